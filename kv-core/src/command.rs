@@ -14,7 +14,7 @@ use crate::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_varint},
     level::Level,
     shard_map::{NodeDescription, Split},
-    types::{Entry, Key, LogIndex, Revision, Sequence, SessionId, ShardId, Value},
+    types::{Entry, Key, LogIndex, Position, Revision, Sequence, SessionId, ShardId, Value},
 };
 
 /// One command of an entry.
@@ -32,7 +32,12 @@ pub enum Command {
     Raise(Level),
     /// The first command after a recovery from the loss of a majority: raises the level, and lets revisions and sessions
     /// count on from far above all that the lost replicas may have given. Not in the meta shard.
-    Recover(Level),
+    Recover {
+        /// The level.
+        level: Level,
+        /// The last position of the shard's arc from now on. It differs from the present one only around a split.
+        last: Position,
+    },
     /// Gives a part of the shard's arc to a new shard. Does nothing if that is done already. Not in the meta shard.
     Split(Box<Split>),
     /// A shard that was split off goes on by itself: nothing is kept for it any more.
@@ -51,7 +56,7 @@ impl Command {
         match self {
             Self::Write(_) | Self::OpenSession | Self::DescribeNode(_) | Self::Mark => false,
             Self::Raise(_)
-            | Self::Recover(_)
+            | Self::Recover { .. }
             | Self::Split(_)
             | Self::Settle(_)
             | Self::Discard(_)
@@ -264,7 +269,7 @@ pub fn encoded_bytes_about(command: &Command) -> usize {
         Command::OpenSession
         | Command::Mark
         | Command::Raise(_)
-        | Command::Recover(_)
+        | Command::Recover { .. }
         | Command::Settle(_)
         | Command::Swept(_) => 64,
         Command::Split(split) => 64 + split.bytes_about(),
@@ -286,9 +291,10 @@ fn encode(command: &Command, out: &mut Vec<u8>) {
             put_u8(out, TAG_RAISE);
             put_varint(out, u64::from(level.0));
         }
-        Command::Recover(level) => {
+        Command::Recover { level, last } => {
             put_u8(out, TAG_RECOVER);
             put_varint(out, u64::from(level.0));
+            put_varint(out, last.0);
         }
         Command::Split(split) => {
             put_u8(out, TAG_SPLIT);
@@ -355,7 +361,7 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
         TAG_MARK => Ok(Command::Mark),
         TAG_DESCRIBE_NODE => Ok(Command::DescribeNode(NodeDescription::decode(reader)?)),
         TAG_RAISE => Ok(Command::Raise(Level::decode(reader)?)),
-        TAG_RECOVER => Ok(Command::Recover(Level::decode(reader)?)),
+        TAG_RECOVER => Ok(Command::Recover { level: Level::decode(reader)?, last: Position(reader.varint()?) }),
         TAG_SPLIT => Ok(Command::Split(Box::new(Split::decode(reader)?))),
         TAG_SETTLE => Ok(Command::Settle(ShardId(reader.varint()?))),
         TAG_DISCARD => {

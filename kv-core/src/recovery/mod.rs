@@ -4,6 +4,7 @@
 //! highest index. Nothing is rewritten. Ordinary entries are appended to its log, in a term of their own, after which this
 //! replica alone votes, and a hard state that commits them ([`Recovery::records`]). All other replicas get tombstones, and
 //! the cluster makes new ones once it runs. A shard of which nothing is left begins anew, empty.
+//! [`arcs`] settles the splits that were under way.
 //!
 //! All that was decided without the replica that is kept can be lost. Entries can come back that stand at the end of its
 //! log that were never decided are decided now, among them writes whose callers were told that they did not happen.
@@ -13,10 +14,12 @@
 //!
 //! [`carry_out`] does it on the disks, so that it can be interrupted at any time.
 
+mod arcs;
 mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::arcs::{Extent, divide_ring};
 pub use self::steps::{Disks, RecoveryError, carry_out, read_remains};
 
 use crate::{
@@ -62,8 +65,8 @@ pub struct Recovery {
     pub copies: Vec<NodeId>,
     /// The map from which the cluster goes on.
     pub map: ShardMap,
-    /// The replicas that the founding placed. A node makes its own at a start if its log has no record of them.
-    pub founded: Vec<(ShardId, ReplicaPlace)>,
+    /// The replicas that the founding or a split placed. A node makes its own if its log has no record of them.
+    pub self_made: BTreeSet<(ShardId, ReplicaPlace)>,
 }
 
 /// The future of one shard.
@@ -107,6 +110,15 @@ struct Candidate<'a> {
     configuration: Configuration,
     /// Term and index of its last entry.
     last: (Term, LogIndex),
+    /// `None` in the meta shard.
+    extent: Option<Extent>,
+}
+
+impl Candidate<'_> {
+    /// The candidate with the highest rank goes on.
+    fn rank(&self) -> (Term, LogIndex) {
+        (if crate::mutant!("L1") { Term(0) } else { self.last.0 }, self.last.1)
+    }
 }
 
 impl Recovery {
@@ -125,14 +137,19 @@ impl Recovery {
         let mut next_replica = highest_replica(newest, remains).0 + RECOVERY_LEAP / 2;
         let mut held: BTreeMap<NodeId, usize> = remains.iter().map(|left| (left.node, 0)).collect();
         let mut shards: Vec<ShardRecovery> = Vec::new();
-        for row in &newest.shards {
-            let candidates = candidates(row.shard, &founding, remains);
-            let newest = |candidate: &&Candidate<'_>| {
-                let (term, index) = candidate.last;
-                (if crate::mutant!("L1") { Term(0) } else { term }, index)
-            };
-            let (place, left) = match candidates.iter().max_by_key(newest) {
-                Some(best) => (best.place, left_of(best, &candidates, &copies)),
+        let logged = remains.iter().flat_map(|left| left.recovered.shards.keys().copied());
+        let is_seen = |shard: &ShardId| newest.row(*shard).is_some() || !crate::mutant!("L2");
+        let logged: BTreeSet<ShardId> = logged.filter(is_seen).collect();
+        let candidates: BTreeMap<_, _> =
+            logged.iter().map(|shard| (*shard, candidates(*shard, &founding, remains))).collect();
+        let best = |shard: ShardId| candidates.get(&shard)?.iter().max_by_key(|candidate| candidate.rank());
+        let extents = logged.iter().filter_map(|shard| Some((*shard, best(*shard)?.extent.as_ref()?)));
+        let splits = extents.clone().flat_map(|(_, extent)| &extent.splits).chain(newest.members.splits.values());
+        let named = newest.shards.iter().map(|row| row.shard).chain(splits.clone().map(|split| split.child));
+        let arcs = divide_ring(newest, extents, named.chain(logged.iter().copied()).max().unwrap_or_default());
+        for shard in std::iter::once(META_SHARD).chain(arcs.keys().copied()) {
+            let (place, left) = match best(shard) {
+                Some(best) => (best.place, left_of(best, arcs.get(&shard), &candidates[&shard], &copies)),
                 None => {
                     next_replica += 1;
                     let emptiest = held.iter().min_by_key(|(_, shards)| **shards).map(|(node, _)| *node);
@@ -141,12 +158,13 @@ impl Recovery {
                 }
             };
             *held.entry(place.node).or_default() += 1;
-            shards.push(ShardRecovery { shard: row.shard, place, left });
+            shards.push(ShardRecovery { shard, place, left });
         }
-        let map = map_after(newest, &shards, is_left);
-        let places = |row: &ShardRow| row.replicas.iter().map(|place| (row.shard, *place)).collect::<Vec<_>>();
-        let founded = founding.shards.iter().flat_map(places).collect();
-        Self { shards, lost, copies, map, founded }
+        let map = map_after(newest, &shards, &arcs, is_left);
+        let groups = founding.shards.iter().map(|row| (row.shard, &row.replicas));
+        let groups = groups.chain(splits.map(|split| (split.child, &split.replicas)));
+        let self_made = groups.flat_map(|(shard, places)| places.iter().map(move |place| (shard, *place))).collect();
+        Self { shards, lost, copies, map, self_made }
     }
 
     /// The states of shards that begin anew on this node. Their files must be durable before any record is.
@@ -201,7 +219,7 @@ impl Recovery {
                 && !log.shards.contains_key(&shard)
                 && !log.tombstones.contains_key(&place.replica)
         };
-        for (shard, place) in self.founded.iter().filter(|(shard, place)| is_unwritten(*shard, *place)) {
+        for (shard, place) in self.self_made.iter().filter(|(shard, place)| is_unwritten(*shard, *place)) {
             removed.push(vec![created(*shard, *place), Record::Tombstone { shard: *shard, replica: place.replica }]);
         }
         let anew = self.shards.iter().filter(|shard| shard.place.node == remains.node && shard.left == Left::Nothing);
@@ -222,9 +240,9 @@ impl Recovery {
         let last = last_of(recovered);
         let term = Term(recovered.hard_state.term.max(last.0).0 + TERMS_LEAP);
         let mut index = last.1;
-        let command = match shard {
-            META_SHARD => Command::Cluster(Box::new(ClusterCommand::Recover(self.map.clone()))),
-            _ => Command::Recover(Level::NEWEST),
+        let command = match self.arc(shard) {
+            None => Command::Cluster(Box::new(ClusterCommand::Recover(self.map.clone()))),
+            Some(arc) => Command::Recover { level: Level::NEWEST, last: arc.last },
         };
         let commands = (EntryKind::Commands, bytes::Bytes::new(), encode_batch(&[command]));
         let changes = changes(configuration_of(recovered), ReplicaPlace { replica: recovered.replica, node });
@@ -252,7 +270,10 @@ fn candidates<'a>(shard: ShardId, founding: &ShardMap, remains: &'a [Remains]) -
         let recovered = left.recovered.shards.get(&shard)?;
         let place = ReplicaPlace { replica: recovered.replica, node: left.node };
         let begins_at = recovered.boundary.index;
-        let checkpoint = left.checkpoints.get(&recovered.replica).map(|footer| footer.header.index);
+        let header = left.checkpoints.get(&recovered.replica).map(|footer| &footer.header);
+        let checkpoint = header.map(|header| header.index);
+        let arc = header.map_or_else(|| founding.row(shard)?.arc, |header| header.arc);
+        let later = recovered.entries.iter().filter(|entry| Some(entry.index) > checkpoint);
         let has_first = begins_at == LogIndex(1) && founded(left.node, recovered.replica);
         let has_state = begins_at > LogIndex(0) && (checkpoint >= Some(begins_at) || has_first);
         has_state.then(|| Candidate {
@@ -260,6 +281,7 @@ fn candidates<'a>(shard: ShardId, founding: &ShardMap, remains: &'a [Remains]) -
             recovered,
             configuration: configuration_of(recovered),
             last: last_of(recovered),
+            extent: arc.map(|arc| Extent::new(arc, header.map_or(&[], |header| &header.offshoots), later)),
         })
     };
     remains.iter().filter_map(candidate).collect()
@@ -282,14 +304,16 @@ fn is_older_copy(left: &Remains, remains: &[Remains]) -> bool {
     left.starts.refused_by().is_some() || remains.iter().filter(|other| other.node != left.node).any(refuses)
 }
 
-fn left_of(best: &Candidate<'_>, candidates: &[Candidate<'_>], copies: &[NodeId]) -> Left {
+fn left_of(best: &Candidate<'_>, arc: Option<&Arc>, candidates: &[Candidate<'_>], copies: &[NodeId]) -> Left {
     let decided = candidates.iter().map(|candidate| candidate.recovered.hard_state.commit).max().unwrap_or_default();
     let undecided = best.last.1.0.saturating_sub(decided.0);
     let has_all = |place: ReplicaPlace| !copies.contains(&place.node);
     let is_left = |replica: ReplicaId| {
         candidates.iter().any(|candidate| candidate.place.replica == replica && has_all(candidate.place))
     };
-    if best.configuration.is_majority(is_left) {
+    // The shard that had the rest of the arc may have taken writes.
+    let takes_back = arc.map(|arc| arc.last) > best.extent.as_ref().map(|extent| extent.arc.last);
+    if best.configuration.is_majority(is_left) && !takes_back {
         return Left::Everything { undecided };
     }
     let voters = best.configuration.all_voters();
@@ -357,17 +381,25 @@ fn highest_replica(map: &ShardMap, remains: &[Remains]) -> ReplicaId {
 }
 
 /// The map from which the cluster goes on: the nodes that are left, with one replica of each shard.
-fn map_after(newest: &ShardMap, shards: &[ShardRecovery], is_left: impl Fn(NodeId) -> bool) -> ShardMap {
+fn map_after(
+    newest: &ShardMap,
+    shards: &[ShardRecovery],
+    arcs: &BTreeMap<ShardId, Arc>,
+    is_left: impl Fn(NodeId) -> bool,
+) -> ShardMap {
     let mut map = newest.clone();
     map.version = MapVersion(map.version.0 + RECOVERY_LEAP);
     let lost: Vec<NodeId> = map.nodes.iter().map(|node| node.node).filter(|node| !is_left(*node)).collect();
     map.nodes.retain(|node| is_left(node.node));
-    map.shards = newest
-        .shards
-        .iter()
-        .zip(shards)
-        .map(|(row, kept)| ShardRow { epoch: Epoch(row.epoch.0 + RECOVERY_LEAP), replicas: vec![kept.place], ..*row })
-        .collect();
+    let epoch = Epoch(newest.shards.iter().map(|row| row.epoch.0).max().unwrap_or(0) + RECOVERY_LEAP);
+    let row = |&ShardRecovery { shard, place, .. }| ShardRow {
+        shard,
+        arc: arcs.get(&shard).copied(),
+        epoch,
+        replicas: vec![place],
+    };
+    map.shards = shards.iter().map(row).collect();
+    map.members.splits.clear();
     map.members.level = Level::NEWEST;
     map.members.plans.clear();
     map.members.removed.clear();

@@ -12,7 +12,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::{Recovery, Remains};
+use super::{Recovery, Remains, arcs::commands_on_arcs};
 use crate::{
     checkpoint::{begin_anew, newest_whole},
     disk::{DiskError, FileDisk, LogDisk},
@@ -97,7 +97,7 @@ pub fn read_remains<F: FileDisk, L: LogDisk>(
     let mut recovered = Log::read(&mut disks.log, settings)?;
     // Of the logs of several nodes there is no room for the writes.
     for entry in recovered.shards.values_mut().flat_map(|shard| &mut shard.entries) {
-        (entry.data, entry.context) = (Bytes::new(), Bytes::copy_from_slice(&entry.context));
+        (entry.data, entry.context) = (commands_on_arcs(entry), Bytes::copy_from_slice(&entry.context));
     }
     let mut whole = |shard: &RecoveredShard| newest_whole(&mut disks.checkpoints, shard, &mut read);
     let found = recovered.shards.values().map(|shard| Ok((shard.replica, whole(shard)?)));

@@ -76,3 +76,26 @@ fn the_entries_leave_one_voter_from_any_configuration() {
         }
     }
 }
+
+#[test]
+fn the_kept_replicas_divide_the_ring_whether_or_not_the_map_knows_a_split() {
+    use crate::{shard_map::Split, types::Position};
+    let (child, cut) = (ShardId(2), Position(1 << 63));
+    let before = record(3, 1, 3).layout();
+    let after = record(3, 2, 3).layout();
+    let [whole, lower, upper] = [&before.shards[1], &after.shards[1], &after.shards[2]].map(|row| row.arc.unwrap());
+    let split = Split { child, cut, epoch: Epoch(2), replicas: after.shards[2].replicas.clone(), ready: Vec::new() };
+    let log = [Command::Split(Box::new(split)), Command::Settle(child)]
+        .map(|command| LogEntry { data: encode_batch(&[command]), ..entry(2, 2) });
+    let halves = BTreeMap::from([(SHARD, lower), (child, upper)]);
+    for map in [&before, &after] {
+        for entries in 0..=2 {
+            let (old, new) = (Extent::new(whole, &[], log[..entries].iter()), Extent::new(upper, &[], [].iter()));
+            assert_eq!(divide_ring(map, [(SHARD, &old), (child, &new)].into_iter(), child), halves);
+            assert_eq!(divide_ring(map, [(child, &new)].into_iter(), child), halves);
+            // The old shard has the records of the upper half until the split is settled.
+            let expected = if entries < 2 { [(SHARD, whole)].into() } else { halves.clone() };
+            assert_eq!(divide_ring(map, [(SHARD, &old)].into_iter(), SHARD), expected);
+        }
+    }
+}

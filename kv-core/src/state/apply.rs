@@ -13,7 +13,7 @@ use crate::{
         sessions::{LastApplied, Remembered},
         tables::Tree,
     },
-    types::{Entry, LogIndex, MapVersion, RECOVERY_LEAP, Revision, Term},
+    types::{Entry, LogIndex, MapVersion, Position, RECOVERY_LEAP, Revision, Term},
 };
 
 impl ShardState {
@@ -43,7 +43,7 @@ impl ShardState {
                 Command::DescribeNode(node) => self.describe_node(node),
                 Command::Mark => CommandOutcome::Marked,
                 Command::Raise(level) => self.raise(*level),
-                Command::Recover(level) => self.recover(*level),
+                Command::Recover { level, last } => self.recover(*level, *last),
                 Command::Split(split) => self.split(split),
                 Command::Settle(shard) => self.settle(*shard),
                 Command::Discard(keys) => self.discard(keys),
@@ -149,9 +149,14 @@ impl ShardState {
     }
 
     /// Goes on after a recovery. Revisions and sessions that the lost replicas have given are never given again.
-    fn recover(&mut self, level: Level) -> CommandOutcome {
-        if self.header.arc.is_none() {
-            return CommandOutcome::Misplaced;
+    ///
+    /// All splits end here: the arc ends at `last`, and the records beyond it are strays.
+    fn recover(&mut self, level: Level, last: Position) -> CommandOutcome {
+        let Some(arc) = &mut self.header.arc else { return CommandOutcome::Misplaced };
+        if arc.last != last || !self.header.offshoots.is_empty() {
+            arc.last = last.max(arc.first);
+            self.header.offshoots.clear();
+            self.header.strays_since = self.header.index;
         }
         self.header.level = self.header.level.max(level);
         self.header.revision.0 += RECOVERY_LEAP;

@@ -70,7 +70,7 @@ pub fn session_bytes_added_max(command: &Command) -> usize {
         | Command::DescribeNode(_)
         | Command::Mark
         | Command::Raise(_)
-        | Command::Recover(_)
+        | Command::Recover { .. }
         | Command::Split(_)
         | Command::Settle(_)
         | Command::Discard(_)

@@ -27,7 +27,7 @@ use kv_core::{
     configuration::ConfigurationChange,
     founding::configuration,
     level::Level,
-    shard_map::{ShardMap, ShardRow},
+    shard_map::{Arc, ShardMap, ShardRow},
     state::{record::StateHeader, sessions::SessionBounds},
     types::{Digest, LogIndex, META_SHARD, ShardId, Term},
 };
@@ -163,6 +163,15 @@ impl Model {
     /// Begins a shard anew, with this first state.
     pub fn begin(&mut self, shard: ShardId, first: StateHeader, bounds: SessionBounds) {
         self.shards.insert(shard, Past::begun(first, bounds));
+    }
+
+    /// Takes one shard from another model. Gives its arc.
+    pub fn adopt(&mut self, shard: ShardId, mut other: Self) -> Option<Arc> {
+        self.shards.extend(other.shards.remove_entry(&shard));
+        match &self.shards.get(&shard)?.state {
+            State::Users(users) => users.arc(),
+            State::Meta(_) => None,
+        }
     }
 
     /// Applies the next entry of a shard's log.

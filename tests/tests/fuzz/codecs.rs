@@ -127,7 +127,7 @@ fn cluster_commands() -> Vec<Command> {
         Command::Discard(vec![Bytes::from_static(b"kkey"), Bytes::from_static(b"kother")]),
         Command::Swept(LogIndex(7)),
     ];
-    let levels = [Command::Raise(Level::MEMBERS), Command::Recover(Level::MEMBERS)];
+    let levels = [Command::Raise(Level::MEMBERS), Command::Recover { level: Level::MEMBERS, last: Position(9) }];
     levels.into_iter().chain(splits).chain(cluster).collect()
 }
 

@@ -23,7 +23,7 @@ impl Model {
             }
             Command::DescribeNode(_) | Command::Cluster(_) => return CommandOutcome::Misplaced,
             Command::Raise(_) => return CommandOutcome::Raised,
-            Command::Recover(_) => return CommandOutcome::Recovered,
+            Command::Recover { .. } => return CommandOutcome::Recovered,
             Command::Mark => return CommandOutcome::Marked,
             Command::Split(_) | Command::Settle(_) | Command::Discard(_) | Command::Swept(_) => {
                 return CommandOutcome::Divided;

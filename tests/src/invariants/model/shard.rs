@@ -57,6 +57,10 @@ impl Shard {
         !self.handed.is_empty() || !self.entries.keys().all(|key| arc.contains(ring::position(key.as_bytes())))
     }
 
+    pub(super) fn arc(&self) -> Option<Arc> {
+        self.header.arc
+    }
+
     pub(super) fn level(&self) -> Level {
         self.header.level
     }
@@ -101,7 +105,12 @@ impl Shard {
                 self.header.level = self.header.level.max(*level);
                 CommandOutcome::Raised
             }
-            Command::Recover(level) => {
+            Command::Recover { level, last } => {
+                let arc = self.header.arc.map(|arc| Arc { last: *last, ..arc });
+                if arc != self.header.arc || !self.header.offshoots.is_empty() {
+                    (self.header.arc, self.header.offshoots, self.header.strays_since) = (arc, Vec::new(), at.0);
+                    self.stray_bytes = 0;
+                }
                 self.header.level = self.header.level.max(*level);
                 self.header.revision.0 += RECOVERY_LEAP;
                 self.header.last_session.0 += RECOVERY_LEAP;

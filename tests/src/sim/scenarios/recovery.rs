@@ -81,10 +81,18 @@ pub fn run(seed: u64, trace: Trace) -> Result<Told, String> {
     plan.divergences = Default::default();
     plan.founding.from_empty = false;
     plan.operated.away = 0;
-    plan.members.splits = 0;
     let mut world = World::new(plan, trace);
     world.observer.keep_decided();
-    world.run_until(world.plan.faults_micros);
+    // Half of the runs with splits end soon after one is planned.
+    let (mut now, mut end) = (0, world.plan.faults_micros);
+    let after_a_split = rng.bool().then(|| rng.u64(..3_000_000));
+    while now < end {
+        now += 20_000;
+        world.run_until(now);
+        if let Some(after) = after_a_split.filter(|_| !world.membership.map.members.splits.is_empty()) {
+            end = end.min(now + after);
+        }
+    }
     if let Some(violation) = &world.failure {
         return Err(violation.to_string());
     }
@@ -201,8 +209,16 @@ impl World {
         let settings = LogSettings { level_max: Level::NEWEST, ..self.plan.log_settings() };
         let left: Vec<usize> = before.iter().map(|remains| remains.node.0 as usize - 1).collect();
         let layout = self.machines[left[0]].record().layout();
-        let mut model = Model::new(&layout, self.plan.settings.session_bounds);
+        keeps_every_shard(recovery, before)?;
+        let mut models = Model::default();
         for kept in &recovery.shards {
+            // A shard that was split off began from all that the older shards had decided, whatever is left of those.
+            let mut model = Model::new(&layout, self.plan.settings.session_bounds);
+            for older in (1..kept.shard.0).map(ShardId).filter(|_| layout.row(kept.shard).is_none()) {
+                for entry in self.observer.decided(older) {
+                    model.decide(older, (entry.index, entry.term), &entry.commands, entry.change.as_ref())?;
+                }
+            }
             let node = kept.place.node.0 as usize - 1;
             let log = Log::read(&mut self.machines[node].disk.log(), &settings).map_err(|error| error.to_string())?;
             let found = log.shards.get(&kept.shard).filter(|found| found.replica == kept.place.replica);
@@ -234,11 +250,30 @@ impl World {
                 let (commands, change) = contents(entry)?;
                 model.decide(kept.shard, (entry.index, entry.term), &commands, change.as_ref())?;
             }
+            if models.adopt(kept.shard, model) != recovery.arc(kept.shard) {
+                return Err(format!(
+                    "one owner does not hold: the state of shard {} has another arc than its row",
+                    kept.shard
+                ));
+            }
         }
-        self.observer.begin_life(&recovery.map, model);
+        self.observer.begin_life(&recovery.map, models);
         left.iter().for_each(|node| self.schedule_start(*node, 0));
         Ok(())
     }
+}
+
+/// Judges that every shard goes on of which a replica with a state is left.
+fn keeps_every_shard(recovery: &Recovery, remains: &[Remains]) -> Result<(), String> {
+    for left in remains {
+        for (shard, found) in &left.recovered.shards {
+            let has_state = found.boundary.index > LogIndex(0) && left.checkpoints.contains_key(&found.replica);
+            if has_state && !recovery.shards.iter().any(|kept| kept.shard == *shard && kept.left != Left::Nothing) {
+                return Err(format!("a recovery keeps each shard that is left does not hold: shard {shard} is gone"));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// A decided entry.

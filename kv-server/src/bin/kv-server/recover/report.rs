@@ -191,7 +191,7 @@ mod tests {
             lost: vec![NodeId(1), NodeId(3)],
             copies: Vec::new(),
             map: ShardMap::default(),
-            founded: Vec::new(),
+            self_made: Default::default(),
         }
     }
 
