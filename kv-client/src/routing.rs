@@ -5,13 +5,14 @@ use std::{
     collections::BTreeSet,
     sync::{
         Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
 use kv_core::{
     router::Router,
-    types::{ClusterId, NodeId, Time},
+    shard_map::MapChanges,
+    types::{ClusterId, MapVersion, NodeId, Time},
 };
 use kv_proto::v1;
 use tokio::{sync::Notify, time::Instant};
@@ -26,6 +27,8 @@ pub(crate) struct Routing {
     addresses: Mutex<NodeAddresses>,
     /// Grows whenever a node's address may have changed.
     addresses_version: AtomicU64,
+    /// Changes did not apply to the known map.
+    needs_whole_map: AtomicBool,
     epoch: Instant,
     /// Notified when a newer map was taken.
     pub(crate) map_changed: Notify,
@@ -41,6 +44,7 @@ impl Routing {
             router: Mutex::new(Router::new()),
             addresses: Mutex::default(),
             addresses_version: AtomicU64::new(0),
+            needs_whole_map: AtomicBool::new(false),
             epoch: Instant::now(),
             map_changed: Notify::new(),
             map_wanted: Notify::new(),
@@ -115,12 +119,30 @@ impl Routing {
         self.router().address(node).unwrap_or_default().to_owned()
     }
 
-    /// Takes a map, if it is newer.
+    /// The version since which the changes of the map are enough; 0 if the whole map is needed.
+    pub(crate) fn changes_since(&self) -> u64 {
+        if self.needs_whole_map.load(Ordering::Relaxed) { 0 } else { self.router().map_version().0 }
+    }
+
+    /// Takes a map or its changes, if they are newer. If changes don't apply, the whole map is fetched.
     ///
     /// # Errors
     /// A description for people, if the map can't be right. Nothing of it is taken.
-    pub(crate) fn take(&self, map: &kv_core::shard_map::ShardMap) -> Result<(), String> {
-        let taken = self.router().take_map(map).map_err(|error| error.to_string())?;
+    pub(crate) fn take(&self, map: v1::ShardMap) -> Result<(), String> {
+        let taken = match (map.base, convert::map(map)) {
+            (Some(v1::MapBase { since, nodes_hash }), changed) => {
+                let changes = MapChanges { since: MapVersion(since), changed, nodes_hash };
+                self.router().take_changes(&changes).unwrap_or_else(|_| {
+                    self.needs_whole_map.store(true, Ordering::Relaxed);
+                    self.map_wanted.notify_one();
+                    false
+                })
+            }
+            (None, map) => {
+                self.needs_whole_map.store(false, Ordering::Relaxed);
+                self.router().take_map(&map).map_err(|error| error.to_string())?
+            }
+        };
         if taken {
             self.addresses_version.fetch_add(1, Ordering::AcqRel);
             self.map_changed.notify_waiters();
@@ -139,7 +161,7 @@ impl Host for Routing {
     }
 
     fn take_map(&self, map: v1::ShardMap) {
-        if let Err(error) = self.take(&convert::map(map)) {
+        if let Err(error) = self.take(map) {
             tracing::warn!(error, "a node sent a map that can't be used");
         }
     }

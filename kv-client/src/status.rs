@@ -223,12 +223,12 @@ pub(crate) async fn ask_all(cluster: &Cluster) -> ClusterDetail {
         ask_nodes(cluster, &map, &mut told).await;
         let maps = told.values().filter_map(|told| told.answer.as_ref().ok()?.map.as_ref());
         let newest = maps.filter(|newer| newer.version > map.version.0).max_by_key(|newer| newer.version);
-        let Some(newer) = newest.map(|newer| convert::map(newer.clone())) else { break };
-        if let Err(error) = routing.take(&newer) {
+        let Some(newer) = newest.cloned() else { break };
+        if let Err(error) = routing.take(newer.clone()) {
             tracing::warn!(error, "a node sent a map that can't be used");
             break;
         }
-        map = newer;
+        map = convert::map(newer);
     }
     detail(cluster, &map, &told)
 }
@@ -345,7 +345,8 @@ async fn ask(address: &str, connect_timeout: Duration) -> Result<NodeAnswer, Str
         let channel = channel(address, connect_timeout).await?;
         let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let mut other = client.clone();
-        let (status, topology) = join(client.status(StatusRequest {}), other.topology(TopologyRequest {})).await;
+        let (status, topology) =
+            join(client.status(StatusRequest {}), other.topology(TopologyRequest::default())).await;
         let status = status.map_err(|status| convert::status(&status).message().to_owned())?.into_inner();
         // A node that is not founded yet has a status, and no map.
         Ok(NodeAnswer { status, map: topology.ok().and_then(|topology| topology.into_inner().map) })

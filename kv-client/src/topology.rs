@@ -3,13 +3,10 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use kv_core::{
-    shard_map::ShardMap,
-    types::{ClusterId, NodeId},
-};
+use kv_core::types::{ClusterId, NodeId};
 use kv_proto::{
     limits::MESSAGE_BYTES_MAX,
-    v1::{TopologyRequest, cluster_client::ClusterClient},
+    v1::{ShardMap, TopologyRequest, cluster_client::ClusterClient},
 };
 use tokio::time::{Instant, timeout};
 
@@ -41,12 +38,14 @@ pub(crate) async fn discover(endpoints: &[String], connect_timeout: Duration, de
     let began = Instant::now();
     let mut reasons = BTreeMap::new();
     loop {
-        let mut asked: FuturesUnordered<_> =
-            endpoints.iter().map(|endpoint| async move { (endpoint, ask(endpoint, connect_timeout).await) }).collect();
+        let mut asked: FuturesUnordered<_> = endpoints
+            .iter()
+            .map(|endpoint| async move { (endpoint, ask(endpoint, 0, connect_timeout).await) })
+            .collect();
         while let Some(Some((endpoint, found))) = timeout_at(deadline, asked.next()).await {
             let routing = found.and_then(|found| {
                 let routing = Routing::new(found.cluster);
-                routing.take(&found.map)?;
+                routing.take(found.map)?;
                 let grace = if node_answered(&routing, found.node, endpoint) { GRACE_ELSEWHERE } else { GRACE };
                 Ok((routing, (Instant::now() + grace).min(deadline)))
             });
@@ -113,7 +112,7 @@ async fn check_rest(
             return Err(Error::not_applied(ErrorKind::WrongCluster, message));
         }
         node_answered(&routing, found.node, &endpoint);
-        let _an_older_map_changes_nothing = routing.take(&found.map);
+        let _an_older_map_changes_nothing = routing.take(found.map);
     }
     Ok(routing)
 }
@@ -141,8 +140,11 @@ pub(crate) async fn keep_fresh(routing: Arc<Routing>, endpoints: Vec<String>, co
         addresses.sort();
         addresses.dedup();
         fastrand::shuffle(&mut addresses);
-        let mut asked: FuturesUnordered<_> =
-            addresses.iter().map(|address| async move { (address, ask(address, connect_timeout).await) }).collect();
+        let since = routing.changes_since();
+        let mut asked: FuturesUnordered<_> = addresses
+            .iter()
+            .map(|address| async move { (address, ask(address, since, connect_timeout).await) })
+            .collect();
         // A node that is silent must not delay the next round, in which the others may have a newer map.
         let mut until = Instant::now() + connect_timeout;
         while let Some(Some((address, found))) = timeout_at(until, asked.next()).await {
@@ -150,7 +152,7 @@ pub(crate) async fn keep_fresh(routing: Arc<Routing>, endpoints: Vec<String>, co
             match found {
                 Ok(found) if found.cluster == routing.cluster() => {
                     routing.node_answered_at(found.node, address);
-                    if let Err(error) = routing.take(&found.map) {
+                    if let Err(error) = routing.take(found.map) {
                         tracing::warn!(error, address, "a node sent a map that can't be used");
                     }
                 }
@@ -176,14 +178,14 @@ fn describe(status: &tonic::Status) -> String {
     }
 }
 
-async fn ask(address: &str, connect_timeout: Duration) -> std::result::Result<Found, String> {
+async fn ask(address: &str, changes_since: u64, connect_timeout: Duration) -> std::result::Result<Found, String> {
     let question = async {
         let channel = channel(address, connect_timeout).await?;
         let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let answer = client.topology(TopologyRequest {}).await;
+        let answer = client.topology(TopologyRequest { changes_since }).await;
         let answer = answer.map_err(|status| describe(&status))?.into_inner();
         match (convert::cluster(&answer.cluster), answer.map) {
-            (Some(cluster), Some(map)) => Ok(Found { cluster, node: NodeId(answer.node), map: convert::map(map) }),
+            (Some(cluster), Some(map)) => Ok(Found { cluster, node: NodeId(answer.node), map }),
             _ => Err("it has no map yet: the cluster is being founded, which needs all its members".to_owned()),
         }
     };

@@ -16,7 +16,7 @@ use crate::{
     command::ClusterCommand,
     configuration::Configuration,
     log::record::LogEntry,
-    shard_map::{NodeDescription, ShardMap},
+    shard_map::{MapChanges, NodeDescription, ShardMap},
     types::{Digest, LogIndex, MapVersion, NodeId, ReplicaId, ShardId, Term},
 };
 
@@ -128,6 +128,8 @@ pub enum PeerMessage {
     },
     /// The sender's map.
     MapTell(ShardMap),
+    /// The sender's map, as its changes since the version that the receiver has asked with.
+    MapChanges(Box<MapChanges>),
     /// Asks the leader of the meta shard to record the sender's addresses, zone and weight.
     DescribeNode(NodeDescription),
     /// The leader of a shard's group orders the receiver to create a replica, which has an empty log.
@@ -253,6 +255,7 @@ impl PeerMessage {
             | Self::LeadershipAnswer { .. }
             | Self::MapAsk { .. }
             | Self::MapTell(_)
+            | Self::MapChanges(_)
             | Self::DescribeNode(_)
             | Self::ClusterTell(_)
             | Self::Unheard { .. } => None,
@@ -273,6 +276,7 @@ impl PeerMessage {
             Self::LeadershipAsk { leaderships, .. } => 16 * leaderships.len(),
             Self::LeadershipAnswer { shards, .. } => 4 * shards.len(),
             Self::MapTell(map) => 200 * map.nodes.len() + 100 * map.shards.len(),
+            Self::MapChanges(changes) => 200 * changes.changed.nodes.len() + 100 * changes.changed.shards.len(),
             Self::CreateReplica { configuration, .. } => configuration.bytes_about(),
             Self::ClusterTell(command) => command.encoded_bytes_about(),
             Self::Unheard { nodes } => 8 * nodes.len(),

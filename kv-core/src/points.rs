@@ -76,6 +76,7 @@ points! {
     StraysDiscarded: "records that were left of a shard that was split off were discarded",
     NodeDeclaredDead: "a node was declared dead after a long silence",
     NodeDeclaredBack: "a dead node had answered for long enough to get replicas again",
+    MapToldAsChanges: "a node made a map from its own and the changes that a peer told",
     MapConfirmedByTwo: "a map was taken because two nodes without the meta shard told the same",
     // Reads.
     ReadWaitedForAsync: "a read waited for an async write that its leader had acknowledged above the index proven",

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     ring,
-    shard_map::{CheckedMap, MapError, ShardMap, ShardRow},
+    shard_map::{CheckedMap, MapChanges, MapError, ShardMap, ShardRow},
     types::{Epoch, Key, MapVersion, NodeId, Position, ShardId, Time},
 };
 
@@ -68,8 +68,8 @@ pub struct Target<'a> {
 pub struct Router {
     map: Option<CheckedMap>,
     map_wanted: bool,
-    /// The last known leader of each shard. At most one entry for a shard of the map.
-    leaders: BTreeMap<ShardId, NodeId>,
+    /// The last known leader of each shard, in the order of the map's rows.
+    leaders: Vec<(ShardId, Option<NodeId>)>,
     /// At most one entry for a node of the map.
     health: BTreeMap<NodeId, Health>,
     /// At most one entry for a node of the map.
@@ -129,9 +129,33 @@ impl Router {
         if let (true, Some(map)) = (taken, &self.map) {
             self.health.retain(|node, _| map.node(*node).is_some());
             self.throttles.retain(|node, _| map.node(*node).is_some());
-            self.leaders.retain(|shard, leader| map.row(*shard).is_some() && map.node(*leader).is_some());
+            self.align_leaders();
         }
         Ok(taken)
+    }
+
+    /// Takes changes of the map from a node, if they are newer. Returns whether they were taken.
+    ///
+    /// # Errors
+    /// If they don't apply to the known map. Then the caller must fetch a whole map.
+    pub fn take_changes(&mut self, changes: &MapChanges) -> Result<bool, MapError> {
+        if self.map.is_some() && changes.changed.version <= self.map_version() {
+            self.map_wanted = false;
+            return Ok(false);
+        }
+        let map = self.map.as_ref().and_then(|own| own.with_changes(changes));
+        self.take_map(&map.ok_or(MapError("its changes are those of another map"))?)
+    }
+
+    /// Puts the known leaders into the order of the map's rows, and forgets those that the map does not have.
+    fn align_leaders(&mut self) {
+        let Some(map) = &self.map else { return };
+        let unknown = map.map().shards.iter().map(|row| (row.shard, None)).collect();
+        for (shard, leader) in std::mem::replace(&mut self.leaders, unknown) {
+            if let Some(index) = map.row_index(shard) {
+                self.leaders[index].1 = leader.filter(|leader| map.node(*leader).is_some());
+            }
+        }
     }
 
     /// The first choice for a key; `None` without a map.
@@ -209,20 +233,20 @@ impl Router {
     }
 
     fn leader(&self, shard: ShardId) -> Option<NodeId> {
-        self.leaders.get(&shard).copied()
+        self.leaders[self.map.as_ref()?.row_index(shard)?].1
     }
 
     fn take_leader(&mut self, shard: ShardId, node: NodeId) {
-        if self.map.as_ref().is_some_and(|map| map.row(shard).is_some() && map.node(node).is_some()) {
-            self.leaders.insert(shard, node);
+        if let Some(index) = self.map.as_ref().and_then(|map| map.node(node).and(map.row_index(shard))) {
+            self.leaders[index].1 = Some(node);
         } else {
             self.map_wanted = true;
         }
     }
 
     fn forget_leader(&mut self, shard: ShardId, node: NodeId) {
-        if self.leader(shard) == Some(node) {
-            self.leaders.remove(&shard);
+        if let Some(index) = self.map.as_ref().and_then(|map| map.row_index(shard)) {
+            self.leaders[index].1.take_if(|leader| *leader == node);
         }
     }
 
@@ -234,6 +258,9 @@ impl Router {
             Ok(taken) => {
                 // If an arc was split, the rest of it may belong to a shard that this router does not know.
                 self.map_wanted |= taken && old_arc != row.arc;
+                if taken {
+                    self.align_leaders();
+                }
                 taken
             }
             Err(_) => {

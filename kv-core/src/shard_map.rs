@@ -10,10 +10,13 @@ use crate::{
     types::{Epoch, Incarnation, MapVersion, NodeId, Position, ReplicaId, ShardId},
 };
 
+mod changes;
 mod checked;
+mod directory;
 pub mod members;
 mod split;
 
+pub use changes::MapChanges;
 pub use checked::{CheckedMap, MapError};
 pub use members::{Members, Plan, Standing};
 pub use split::Split;
@@ -184,6 +187,18 @@ pub struct ShardMap {
 }
 
 impl ShardMap {
+    /// The description of a node.
+    #[must_use]
+    pub fn node(&self, node: NodeId) -> Option<&NodeDescription> {
+        self.nodes.binary_search_by_key(&node, |known| known.node).ok().map(|index| &self.nodes[index])
+    }
+
+    /// The row of a shard.
+    #[must_use]
+    pub fn row(&self, shard: ShardId) -> Option<&ShardRow> {
+        self.shards.binary_search_by_key(&shard, |row| row.shard).ok().map(|index| &self.shards[index])
+    }
+
     /// Encodes the map.
     #[must_use]
     pub fn encode(&self) -> Bytes {

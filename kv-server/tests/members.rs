@@ -34,7 +34,7 @@ async fn admin(cluster: &TestCluster, node: u64) -> ClusterClient<Channel> {
 }
 
 async fn map(cluster: &TestCluster, node: u64) -> v1::ShardMap {
-    admin(cluster, node).await.topology(v1::TopologyRequest {}).await.unwrap().into_inner().map.unwrap()
+    admin(cluster, node).await.topology(v1::TopologyRequest::default()).await.unwrap().into_inner().map.unwrap()
 }
 
 /// Repeats `look` until it returns something.
@@ -288,7 +288,7 @@ async fn nodes_begin_with_the_newest_map_and_can_do_without_it() {
     cluster.restart(1).unwrap();
     until("node 1 serves its map", || async {
         let mut admin = admin(&cluster, 1).await;
-        let map = admin.topology(v1::TopologyRequest {}).await.ok()?.into_inner().map?;
+        let map = admin.topology(v1::TopologyRequest::default()).await.ok()?.into_inner().map?;
         (map.nodes.len() == 4).then_some(())
     })
     .await;

@@ -74,7 +74,7 @@ async fn one_disk_of_three_is_enough_and_the_lost_nodes_stay_out() {
     let mut admin = ClusterClient::connect(format!("http://{}", cluster.addresses(2).unwrap().client)).await.unwrap();
     timeout(PATIENCE, async {
         loop {
-            let map = admin.topology(v1::TopologyRequest {}).await.unwrap().into_inner().map.unwrap();
+            let map = admin.topology(v1::TopologyRequest::default()).await.unwrap().into_inner().map.unwrap();
             if map.shards.iter().all(|row| row.replicas.len() == 3) && map.plans.is_empty() {
                 break;
             }

@@ -193,8 +193,15 @@ async fn a_watch_of_the_map_tells_what_is_and_then_what_changes() {
         }
     }
     // A client that has the map gets only the next change.
-    let have =
-        admin(&cluster, 1).await.topology(v1::TopologyRequest {}).await.unwrap().into_inner().map.unwrap().version;
+    let have = admin(&cluster, 1)
+        .await
+        .topology(v1::TopologyRequest::default())
+        .await
+        .unwrap()
+        .into_inner()
+        .map
+        .unwrap()
+        .version;
     let mut watch = admin(&cluster, 1)
         .await
         .watch_topology(v1::WatchTopologyRequest { map_version: have })

@@ -65,11 +65,12 @@ async fn until(cluster: &TestCluster, what: &str, is_so: impl Fn(u64) -> bool) {
 async fn a_stream_that_is_not_read_is_closed_and_others_go_on() {
     let (cluster, client) = cluster().await;
     let channel = channel(&cluster).await;
-    let topology = ClusterClient::new(channel.clone()).topology(v1::TopologyRequest {}).await.unwrap().into_inner();
+    let topology =
+        ClusterClient::new(channel.clone()).topology(v1::TopologyRequest::default()).await.unwrap().into_inner();
     let rows = topology.map.unwrap().shards;
     let row = rows.iter().find(|row| row.shard != 0).unwrap();
 
-    let hello = v1::Hello { protocol: kv_proto::PROTOCOL, map_version: 0, cluster: topology.cluster };
+    let hello = v1::Hello { protocol: kv_proto::PROTOCOL, cluster: topology.cluster, ..Default::default() };
     let get = || v1::GetRequest { key: "large".into(), ..Default::default() };
     let ops = (0..20).map(|id| v1::Op {
         id,

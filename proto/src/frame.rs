@@ -56,6 +56,7 @@ impl Frame for v1::Envelope {
         List { path: &[4, 1, 11, 6], items_max: DESCRIPTIONS_MAX },
         List { path: &[4, 1, 11, 7], items_max: DESCRIPTIONS_MAX },
         List { path: &[4, 1, 11, 8], items_max: DESCRIPTIONS_MAX },
+        List { path: &[4, 1, 11, 9], items_max: DESCRIPTIONS_MAX },
         List { path: &[4, 1, 14, 2], items_max: ENTRIES_MAX },
     ];
 }

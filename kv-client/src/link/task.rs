@@ -50,7 +50,7 @@ impl Task {
         let channel = connect(&self.address, self.connect_timeout, self.host.keepalive()).await?;
         let (cluster, map_version) = self.host.known();
         let cluster = cluster.0.to_be_bytes().to_vec().into();
-        let hello = v1::Hello { protocol: PROTOCOL, map_version, cluster };
+        let hello = v1::Hello { protocol: PROTOCOL, map_version, cluster, takes_map_changes: true };
         self.shared.begin(stream);
         let outgoing = Outgoing::new(hello, stream, self.shared.clone());
         let mut client = KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);

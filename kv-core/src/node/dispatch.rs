@@ -108,6 +108,7 @@ impl<S: StateStore> Node<S> {
         match message {
             PeerMessage::MapAsk { have } => return self.map_asked(from, have, outputs),
             PeerMessage::MapTell(map) => return self.map_told(from, &map, outputs),
+            PeerMessage::MapChanges(changes) => return self.changes_told(from, &changes, outputs),
             PeerMessage::DescribeNode(description) => return self.described(from, &description, outputs),
             PeerMessage::ClusterTell(command) => return self.cluster_told(from, *command, outputs),
             PeerMessage::Unheard { nodes } => return self.unheard_told(from, nodes),

@@ -18,7 +18,7 @@ use crate::{
     io::Output,
     level::Level,
     message::PeerMessage,
-    shard_map::{ADDRESS_BYTES_MAX, CheckedMap, NodeDescription, ShardMap},
+    shard_map::{ADDRESS_BYTES_MAX, CheckedMap, MapChanges, NodeDescription, ShardMap},
     types::{META_SHARD, MapVersion, NodeId},
 };
 
@@ -47,6 +47,8 @@ pub(super) struct MapKeeper {
     strangers: Vec<NodeId>,
     /// Something showed that there is a newer map.
     is_asked_soon: bool,
+    /// Changes did not apply to the map here.
+    needs_whole: bool,
     asked: u64,
 }
 
@@ -64,6 +66,7 @@ impl MapKeeper {
             heard: None,
             strangers: Vec::new(),
             is_asked_soon: false,
+            needs_whole: false,
             asked: 0,
         }
     }
@@ -132,7 +135,8 @@ impl<S: StateStore> Node<S> {
         let meta = self.replicas.get(META_SHARD);
         let has_meta = meta.is_some_and(|replica| replica.state().is_some() && replica.hears_leader());
         if !has_meta && let Some(to) = self.keeper.next_to_ask(self.id) {
-            let message = PeerMessage::MapAsk { have: self.keeper.map().version };
+            let have = if self.keeper.needs_whole { MapVersion(0) } else { self.keeper.map().version };
+            let message = PeerMessage::MapAsk { have };
             outputs.push(Output::Send { to, message });
         }
     }
@@ -215,13 +219,31 @@ impl<S: StateStore> Node<S> {
     /// A peer asks for a newer map.
     pub(super) fn map_asked(&self, from: NodeId, have: MapVersion, outputs: &mut Vec<Output>) {
         if self.keeper.map().version > have {
-            let message = PeerMessage::MapTell(self.keeper.map().clone());
+            let message = match self.keeper.checked.changes_since(have) {
+                Some(changes) => PeerMessage::MapChanges(Box::new(changes)),
+                None => PeerMessage::MapTell(self.keeper.map().clone()),
+            };
             outputs.push(Output::Send { to: from, message });
+        }
+    }
+
+    /// A peer's map, as changes of the one here.
+    pub(super) fn changes_told(&mut self, from: NodeId, changes: &MapChanges, outputs: &mut Vec<Output>) {
+        if changes.changed.version <= self.keeper.map().version {
+            return;
+        }
+        match self.keeper.checked.with_changes(changes) {
+            Some(map) => {
+                point!(MapToldAsChanges);
+                self.map_told(from, &map, outputs);
+            }
+            None => self.keeper.needs_whole = true,
         }
     }
 
     /// A peer's map.
     pub(super) fn map_told(&mut self, from: NodeId, map: &ShardMap, outputs: &mut Vec<Output>) {
+        self.keeper.needs_whole = false;
         if map.members.level >= Level::MEMBERS {
             return self.map_of_members_told(from, map, outputs);
         }

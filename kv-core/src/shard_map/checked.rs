@@ -3,11 +3,18 @@
 //! Every map from outside is converted to a [`CheckedMap`] before it is used. Later, single rows may be replaced. A
 //! position is then found in the row with the highest epoch, or in none until a new map comes.
 
-use std::{collections::BTreeSet, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use crate::{
-    shard_map::{ADDRESS_BYTES_MAX, NodeDescription, ReplicaPlace, ShardMap, ShardRow},
-    types::{Epoch, META_SHARD, NodeId, Position, ReplicaId, ShardId},
+    shard_map::{
+        ADDRESS_BYTES_MAX, Arc, NodeDescription, ReplicaPlace, ShardMap, ShardRow,
+        changes::{MapChanges, MapHistory},
+        directory::Directory,
+    },
+    types::{Epoch, META_SHARD, MapVersion, NodeId, Position, ReplicaId, ShardId},
 };
 
 /// The error for an invalid map from outside. It says what is wrong.
@@ -26,8 +33,21 @@ impl std::error::Error for MapError {}
 #[derive(Clone, Debug)]
 pub struct CheckedMap {
     map: ShardMap,
+    index: MapIndex,
+    history: MapHistory,
+    /// The map's own rows of shards whose row was replaced; `None` for shards that it did not have.
+    replaced: BTreeMap<ShardId, Option<ShardRow>>,
+}
+
+/// Finds rows and nodes in a time that does not grow with their number.
+#[derive(Clone, Debug)]
+struct MapIndex {
     /// The indexes of rows, ordered by arc. No two of them overlap.
     by_arc: Vec<usize>,
+    /// The first positions of these arcs.
+    firsts: Directory,
+    shards: Directory,
+    nodes: Directory,
 }
 
 impl CheckedMap {
@@ -43,19 +63,20 @@ impl CheckedMap {
         if map.shards.first().is_none_or(|row| row.shard != META_SHARD) {
             return Err(MapError("the meta shard is missing"));
         }
-        let mut replicas = BTreeSet::new();
+        let mut replicas = Vec::new();
         for row in &map.shards {
             check_row(row)?;
-            if row.replicas.iter().any(|place| node_index(&map, place.node).is_none()) {
+            if row.replicas.iter().any(|place| map.node(place.node).is_none()) {
                 return Err(MapError("a replica stands on an unknown node"));
             }
-            if !row.replicas.iter().all(|place| replicas.insert(place.replica)) {
-                return Err(MapError("a replica id is used twice"));
-            }
+            replicas.extend(row.replicas.iter().map(|place| place.replica));
+        }
+        replicas.sort();
+        if replicas.windows(2).any(|pair| pair[0] == pair[1]) {
+            return Err(MapError("a replica id is used twice"));
         }
         check_arcs(&map.shards)?;
-        let by_arc = index(&map.shards);
-        Ok(Self { map, by_arc })
+        Ok(Self { index: MapIndex::new(&map), history: MapHistory::new(map.version), replaced: BTreeMap::new(), map })
     }
 
     /// The map itself.
@@ -68,8 +89,7 @@ impl CheckedMap {
     /// taken.
     #[must_use]
     pub fn row_at(&self, position: Position) -> Option<&ShardRow> {
-        let next = self.by_arc.partition_point(|index| first(&self.map.shards[*index]) <= position);
-        let row = &self.map.shards[*self.by_arc.get(next.checked_sub(1)?)?];
+        let row = &self.map.shards[self.index.by_arc[self.index.firsts.at_most(position.0)?]];
         row.arc.filter(|arc| arc.contains(position)).map(|_| row)
     }
 
@@ -83,13 +103,13 @@ impl CheckedMap {
     /// The row of a shard.
     #[must_use]
     pub fn row(&self, shard: ShardId) -> Option<&ShardRow> {
-        Some(&self.map.shards[self.row_index(shard).ok()?])
+        Some(&self.map.shards[self.row_index(shard)?])
     }
 
     /// The description of a node.
     #[must_use]
     pub fn node(&self, node: NodeId) -> Option<&NodeDescription> {
-        Some(&self.map.nodes[node_index(&self.map, node)?])
+        Some(&self.map.nodes[self.index.nodes.find(node.0)?])
     }
 
     /// Takes a row from a refusal, if it is newer. Returns whether it was taken.
@@ -101,12 +121,16 @@ impl CheckedMap {
         if row.replicas.iter().any(|place| self.node(place.node).is_none()) {
             return Err(MapError("a replica stands on an unknown node"));
         }
-        match self.row_index(row.shard) {
+        let old = match self.map.shards.binary_search_by_key(&row.shard, |known| known.shard) {
             Ok(index) if self.map.shards[index].epoch >= row.epoch => return Ok(false),
-            Ok(index) => self.map.shards[index] = row.clone(),
-            Err(index) => self.map.shards.insert(index, row.clone()),
-        }
-        self.by_arc = index(&self.map.shards);
+            Ok(index) => Some(std::mem::replace(&mut self.map.shards[index], row.clone())),
+            Err(index) => {
+                self.map.shards.insert(index, row.clone());
+                None
+            }
+        };
+        self.replaced.entry(row.shard).or_insert(old);
+        self.index = MapIndex::new(&self.map);
         Ok(true)
     }
 
@@ -118,28 +142,57 @@ impl CheckedMap {
         if map.version <= self.map.version {
             return Ok(false);
         }
-        let mut fresh = Self::new(map.clone())?;
+        *self = self.followed_by(map.clone())?;
+        Ok(true)
+    }
+
+    /// Checks the next map, and notes its changes.
+    ///
+    /// # Errors
+    /// Those of [`CheckedMap::new`].
+    pub fn followed_by(&self, map: ShardMap) -> Result<Self, MapError> {
+        let mut fresh = Self::new(map)?;
+        fresh.history = self.history.after(&self.map, &fresh.map);
         // A row from a refusal may be newer than the map of a node that lags.
-        for row in &self.map.shards {
+        for row in self.replaced.keys().filter_map(|shard| self.row(*shard)) {
             if fresh.row(row.shard).is_some_and(|other| other.arc == row.arc) {
                 let _unknown_node_keeps_the_maps_row = fresh.take_row(row);
             }
         }
-        *self = fresh;
-        Ok(true)
+        Ok(fresh)
     }
 
-    fn row_index(&self, shard: ShardId) -> Result<usize, usize> {
-        self.map.shards.binary_search_by_key(&shard, |row| row.shard)
+    /// The changes that lead from a version to this map; `None` if the whole map must be told. Only for nodes, which take
+    /// no single rows.
+    #[must_use]
+    pub fn changes_since(&self, since: MapVersion) -> Option<MapChanges> {
+        self.history.changes(&self.map, since)
+    }
+
+    /// The map that changes make of this one, not checked yet; `None` if they don't apply, and the whole map is needed.
+    #[must_use]
+    pub fn with_changes(&self, changes: &MapChanges) -> Option<ShardMap> {
+        let own = |row: &ShardRow| self.replaced.get(&row.shard).cloned().unwrap_or_else(|| Some(row.clone()));
+        let (nodes, shards) = (self.map.nodes.clone(), self.map.shards.iter().filter_map(own).collect());
+        changes.applied_to(ShardMap { version: self.map.version, nodes, shards, ..ShardMap::default() })
+    }
+
+    /// The place of a shard among the map's rows.
+    pub(crate) fn row_index(&self, shard: ShardId) -> Option<usize> {
+        self.index.shards.find(shard.0)
     }
 }
 
-fn node_index(map: &ShardMap, node: NodeId) -> Option<usize> {
-    map.nodes.binary_search_by_key(&node, |description| description.node).ok()
-}
-
-fn first(row: &ShardRow) -> Position {
-    row.arc.map(|arc| arc.first).unwrap_or_default()
+impl MapIndex {
+    fn new(map: &ShardMap) -> Self {
+        let arcs = arcs_without_overlap(&map.shards);
+        Self {
+            by_arc: arcs.iter().map(|(_, index)| *index).collect(),
+            firsts: Directory::new(arcs.iter().map(|(arc, _)| arc.first.0).collect()),
+            shards: Directory::new(map.shards.iter().map(|row| row.shard.0).collect()),
+            nodes: Directory::new(map.nodes.iter().map(|node| node.node.0).collect()),
+        }
+    }
 }
 
 fn check_nodes(nodes: &[NodeDescription]) -> Result<(), MapError> {
@@ -183,31 +236,27 @@ fn check_arcs(rows: &[ShardRow]) -> Result<(), MapError> {
     if whole { Ok(()) } else { Err(MapError("the arcs don't cover the ring exactly once")) }
 }
 
-/// The indexes of rows, ordered by arc. Of overlapping rows only the one with the highest epoch is included.
-fn index(rows: &[ShardRow]) -> Vec<usize> {
-    let mut freshest: Vec<usize> = (0..rows.len()).filter(|index| rows[*index].arc.is_some()).collect();
-    freshest.sort_by_key(|index| std::cmp::Reverse(rows[*index].epoch));
-    let mut by_arc: Vec<usize> = Vec::with_capacity(freshest.len());
-    for row in freshest {
-        let Some(arc) = rows[row].arc else { continue };
-        let at = by_arc.partition_point(|other| first(&rows[*other]) < arc.first);
-        let before = at.checked_sub(1).and_then(|at| rows[by_arc[at]].arc).is_none_or(|other| other.last < arc.first);
-        let after = by_arc.get(at).is_none_or(|other| first(&rows[*other]) > arc.last);
-        if before && after {
-            by_arc.insert(at, row);
+/// The arcs, ascending, with the indexes of their rows. Of overlapping rows only the one with the highest epoch is included.
+fn arcs_without_overlap(rows: &[ShardRow]) -> Vec<(Arc, usize)> {
+    let mut arcs: Vec<_> = rows.iter().enumerate().filter_map(|(index, row)| Some((row.arc?, index))).collect();
+    arcs.sort();
+    if arcs.is_sorted_by(|(one, _), (next, _)| one.last < next.first) {
+        return arcs;
+    }
+    arcs.sort_by_key(|(_, index)| (std::cmp::Reverse(rows[*index].epoch), *index));
+    let mut kept: BTreeMap<Position, (Arc, usize)> = BTreeMap::new();
+    for (arc, index) in arcs {
+        if kept.range(..=arc.last).next_back().is_none_or(|(_, (other, _))| other.last < arc.first) {
+            kept.insert(arc.first, (arc, index));
         }
     }
-    by_arc
+    kept.into_values().collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        founding::FoundingRecord,
-        shard_map::Arc,
-        types::{Durability, MapVersion},
-    };
+    use crate::{founding::FoundingRecord, types::Durability};
 
     fn map() -> ShardMap {
         let members = (1..=3)

@@ -46,6 +46,7 @@ pub(crate) struct ResponseSender {
     queue: Arc<ResponseQueue>,
     /// Whether another node forwards its clients' operations on this stream.
     is_from_node: AtomicBool,
+    takes_map_changes: AtomicBool,
 }
 
 impl ResponseSender {
@@ -57,7 +58,18 @@ impl ResponseSender {
             waiting: Mutex::default(),
         });
         connection.add_stream(&queue);
-        (Arc::new(Self { queue: Arc::clone(&queue), is_from_node: AtomicBool::new(false) }), ResponseStream { queue })
+        let (is_from_node, takes_map_changes) = Default::default();
+        (Arc::new(Self { queue: Arc::clone(&queue), is_from_node, takes_map_changes }), ResponseStream { queue })
+    }
+
+    /// Notes whether the client takes changes of the map in place of whole maps.
+    pub(crate) fn set_takes_map_changes(&self, takes: bool) {
+        self.takes_map_changes.store(takes, Ordering::Relaxed);
+    }
+
+    /// Whether the client takes changes of the map in place of whole maps.
+    pub(crate) fn takes_map_changes(&self) -> bool {
+        self.takes_map_changes.load(Ordering::Relaxed)
     }
 
     /// Marks the stream as one of another node.

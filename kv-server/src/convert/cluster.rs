@@ -4,7 +4,8 @@ use kv_core::{
     error::Error,
     ring::RING_VERSION,
     shard_map::{
-        ADDRESS_BYTES_MAX, Arc, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, ShardRow, Split, Standing,
+        ADDRESS_BYTES_MAX, Arc, CheckedMap, MapChanges, Members, NodeDescription, Plan, ReplicaPlace, ShardMap,
+        ShardRow, Split, Standing,
     },
     types::{Durability, Epoch, Incarnation, MapVersion, NodeId, Position, ReplicaId, ShardId},
 };
@@ -24,7 +25,19 @@ pub(crate) fn map_to_wire(map: &ShardMap) -> v1::ShardMap {
         plans: map.members.plans.iter().map(plan_to_wire).collect(),
         removed: map.members.removed.iter().map(|(replica, node)| place(*replica, *node)).collect(),
         splits: map.members.splits.iter().map(split_to_wire).collect(),
+        base: None,
     }
+}
+
+/// Encodes the changes of a map.
+pub(super) fn changes_to_wire(changes: &MapChanges) -> v1::ShardMap {
+    let base = v1::MapBase { since: changes.since.0, nodes_hash: changes.nodes_hash };
+    v1::ShardMap { base: Some(base), ..map_to_wire(&changes.changed) }
+}
+
+/// Encodes the changes of a map since a version. If they are not known, or the version is 0, encodes the whole map.
+pub(crate) fn map_to_wire_since(map: &CheckedMap, since: MapVersion) -> v1::ShardMap {
+    map.changes_since(since).map_or_else(|| map_to_wire(map.map()), |changes| changes_to_wire(&changes))
 }
 
 fn place(replica: ReplicaId, node: NodeId) -> v1::ReplicaPlace {

@@ -10,6 +10,7 @@ use kv_core::{
         CHUNK_BYTES_MAX, ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, MARKS_TOLD_MAX, MarkDigest, MarkReport,
         PeerMessage,
     },
+    shard_map::MapChanges,
     types::{Digest, LogIndex, MapVersion, NodeId, ReplicaId, ShardId, Term},
 };
 use kv_proto::{
@@ -18,7 +19,7 @@ use kv_proto::{
 };
 
 use super::{
-    cluster::{map_from_wire, map_to_wire, node_from_wire, node_to_wire},
+    cluster::{changes_to_wire, map_from_wire, map_to_wire, node_from_wire, node_to_wire},
     heartbeats::{HeartbeatRow, heartbeats_from_wire},
     id_from_wire, id_to_wire,
     raft::{configuration_from_wire, configuration_to_wire, raft_from_wire, raft_to_wire},
@@ -75,6 +76,7 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
         PeerMessage::Marks { report, .. } => Body::Marks(marks_to_wire(report)),
         PeerMessage::MapAsk { have } => Body::MapAsk(v1::MapAsk { map_version: have.0 }),
         PeerMessage::MapTell(map) => Body::MapTell(map_to_wire(&map)),
+        PeerMessage::MapChanges(changes) => Body::MapTell(changes_to_wire(&changes)),
         PeerMessage::DescribeNode(node) => Body::DescribeNode(node_to_wire(&node)),
         PeerMessage::CreateReplica { replica, configuration, .. } => Body::CreateReplica(v1::CreateReplica {
             replica: replica.0,
@@ -167,7 +169,12 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
         Body::SnapshotEnd(end) => PeerMessage::SnapshotEnd { shard, stream: end.stream, complete: end.complete },
         Body::Marks(report) => PeerMessage::Marks { shard, report: marks_from_wire(report)? },
         Body::MapAsk(ask) => PeerMessage::MapAsk { have: MapVersion(ask.map_version) },
-        Body::MapTell(map) => PeerMessage::MapTell(map_from_wire(map)?),
+        Body::MapTell(map) => match (map.base, map_from_wire(map)?) {
+            (Some(v1::MapBase { since, nodes_hash }), changed) => {
+                PeerMessage::MapChanges(Box::new(MapChanges { since: MapVersion(since), changed, nodes_hash }))
+            }
+            (None, map) => PeerMessage::MapTell(map),
+        },
         Body::DescribeNode(node) => PeerMessage::DescribeNode(node_from_wire(node)?),
         Body::CreateReplica(order) => {
             let configuration =

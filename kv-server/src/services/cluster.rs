@@ -8,7 +8,7 @@ use kv_core::{
     io::{Operation, Request as CoreRequest},
     node::{Role, ShardStatus},
     shard_map::CheckedMap,
-    types::{NodeId, RequestId, ShardId},
+    types::{MapVersion, NodeId, RequestId, ShardId},
 };
 use kv_proto::v1::{self, cluster_server::Cluster};
 use tokio_stream::wrappers::WatchStream;
@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status};
 
 use crate::{
     clock,
-    convert::{durability_to_wire, error_to_status, id_to_wire, map_to_wire, unknown_call},
+    convert::{durability_to_wire, error_to_status, id_to_wire, map_to_wire_since, unknown_call},
     metrics::{Method, process_usage},
     orders::{self, Order},
     shared::Shared,
@@ -34,9 +34,9 @@ pub(super) struct ClusterService {
 impl Cluster for ClusterService {
     type WatchTopologyStream = Pin<Box<dyn Stream<Item = Result<v1::TopologyResponse, Status>> + Send>>;
 
-    async fn topology(&self, _: Request<v1::TopologyRequest>) -> Result<Response<v1::TopologyResponse>, Status> {
+    async fn topology(&self, request: Request<v1::TopologyRequest>) -> Result<Response<v1::TopologyResponse>, Status> {
         let map = self.shared.known_map().map_err(|error| error_to_status(&error))?;
-        Ok(Response::new(topology(&self.shared, &map)))
+        Ok(Response::new(topology(&self.shared, &map, MapVersion(request.get_ref().changes_since))))
     }
 
     async fn watch_topology(
@@ -47,8 +47,9 @@ impl Cluster for ClusterService {
         let shared = Arc::clone(&self.shared);
         let closing = shared.closing.clone().cancelled_owned();
         let maps = WatchStream::new(shared.map.subscribe()).filter_map(move |map| {
-            let answer =
-                map.filter(|map| have == 0 || map.map().version.0 > have).map(|map| Ok(topology(&shared, &map)));
+            let answer = map
+                .filter(|map| have == 0 || map.map().version.0 > have)
+                .map(|map| Ok(topology(&shared, &map, MapVersion(0))));
             std::future::ready(answer)
         });
         Ok(Response::new(Box::pin(maps.take_until(closing))))
@@ -152,12 +153,12 @@ impl ClusterService {
     }
 }
 
-fn topology(shared: &Shared, map: &CheckedMap) -> v1::TopologyResponse {
+fn topology(shared: &Shared, map: &CheckedMap, since: MapVersion) -> v1::TopologyResponse {
     let durability = shared.cluster.get().map(|cluster| cluster.record.durability).unwrap_or_default();
     v1::TopologyResponse {
         cluster: id_to_wire(shared.cluster_id().0),
         node: shared.node().0,
-        map: Some(map_to_wire(map.map())),
+        map: Some(map_to_wire_since(map, since)),
         durability: durability_to_wire(durability).into(),
     }
 }

@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 use kv_core::{
     error::{Error, ErrorKind},
     io::Request,
-    types::{Epoch, RequestId, ShardId},
+    types::{Epoch, MapVersion, RequestId, ShardId},
 };
 use kv_proto::{
     PROTOCOL,
@@ -26,7 +26,7 @@ use crate::{
         connection_state::ConnectionState,
         response_stream::{ReplyTo, ResponseSender, ResponseStream},
     },
-    convert::{error_to_status, id_from_wire, id_to_wire, map_to_wire, operation_from_wire},
+    convert::{error_to_status, id_from_wire, id_to_wire, map_to_wire_since, operation_from_wire},
     inbox::overloaded,
     metrics::Method,
     shared::Shared,
@@ -111,6 +111,8 @@ impl StreamReader {
         if hello.map_version == u64::MAX {
             self.sender.set_from_node();
         }
+        self.sender.set_takes_map_changes(hello.takes_map_changes);
+        let since = MapVersion(if hello.takes_map_changes { hello.map_version } else { 0 });
         // The stream is registered before the map is read. A change in between is sent twice, but never missed.
         self.shared.client_streams.add(&self.sender);
         self.sender.welcome(v1::Welcome {
@@ -120,7 +122,8 @@ impl StreamReader {
                 outstanding_max: OUTSTANDING_MAX as u32,
                 message_bytes_max: BATCH_BYTES_MAX as u32,
             }),
-            map: (map.map().version.0 > hello.map_version || hello.map_version == 0).then(|| map_to_wire(map.map())),
+            map: (map.map().version.0 > hello.map_version || hello.map_version == 0)
+                .then(|| map_to_wire_since(&map, since)),
         });
         Ok(())
     }

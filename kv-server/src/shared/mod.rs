@@ -7,6 +7,7 @@ pub(crate) mod peer_contacts;
 mod refused_messages;
 
 use std::{
+    cell::LazyCell,
     collections::BTreeMap,
     panic::AssertUnwindSafe,
     sync::{
@@ -36,7 +37,7 @@ use crate::{
     clock,
     config::Config,
     connections::{memory::PortMemory, response_stream::OpenStreams},
-    convert::map_to_wire,
+    convert::{map_to_wire, map_to_wire_since},
     faults::Faults,
     inbox::{Event, Inbox},
     links::Links,
@@ -261,11 +262,18 @@ impl Shared {
 
     /// Publishes a new map and sends it to clients. An invalid map is not published.
     pub(crate) fn publish_map(&self, map: ShardMap) {
-        let wire = map_to_wire(&map);
-        match CheckedMap::new(map) {
+        let since = self.map_version();
+        let checked = match self.map.borrow().as_ref() {
+            Some(last) => last.followed_by(map),
+            None => CheckedMap::new(map),
+        };
+        match checked.map(Arc::new) {
             Ok(map) => {
-                self.map.send_replace(Some(Arc::new(map)));
-                self.client_streams.each(|stream| stream.push_map(wire.clone()));
+                self.map.send_replace(Some(Arc::clone(&map)));
+                let (changes, whole) = (map_to_wire_since(&map, since), LazyCell::new(|| map_to_wire(map.map())));
+                self.client_streams.each(|stream| {
+                    stream.push_map(if stream.takes_map_changes() { changes.clone() } else { whole.clone() });
+                });
             }
             Err(error) => tracing::error!(%error, "the node's own map is not published"),
         }

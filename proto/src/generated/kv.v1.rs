@@ -87,6 +87,19 @@ pub struct ShardMap {
     /// Splits that are under way, ascending by shard.
     #[prost(message, repeated, tag = "9")]
     pub splits: ::prost::alloc::vec::Vec<ShardSplit>,
+    /// Set if `nodes` and `shards` have only those that have changed. Only a caller that asks for changes gets such a map.
+    #[prost(message, optional, tag = "10")]
+    pub base: ::core::option::Option<MapBase>,
+}
+/// The maps to which changes apply. Changed nodes and rows replace those with their ids, and removed nodes are dropped.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MapBase {
+    /// The oldest such version. A caller with an older map asks for the whole map.
+    #[prost(uint64, tag = "1")]
+    pub since: u64,
+    /// The hash of all nodes after the changes, in kv-core's own encoding. If it differs, the caller asks for the whole map.
+    #[prost(fixed64, tag = "2")]
+    pub nodes_hash: u64,
 }
 /// A node with its standing.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -138,7 +151,11 @@ pub struct ShardSplit {
 }
 /// Asks for the map.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TopologyRequest {}
+pub struct TopologyRequest {
+    /// The version of the caller's map, if the changes since then are enough; 0 = absent: it wants the whole map.
+    #[prost(uint64, tag = "1")]
+    pub changes_since: u64,
+}
 /// Asks for the map and its changes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchTopologyRequest {
@@ -1312,6 +1329,9 @@ pub struct Hello {
     /// The cluster that the client expects: 16 bytes, big-endian; empty if it does not know the cluster yet.
     #[prost(bytes = "bytes", tag = "3")]
     pub cluster: ::prost::bytes::Bytes,
+    /// Whether the node may send the changes of the map in place of whole maps.
+    #[prost(bool, tag = "4")]
+    pub takes_map_changes: bool,
 }
 /// Answers Hello.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2735,7 +2755,7 @@ pub mod peer_message {
         /// Asks for a newer map.
         #[prost(message, tag = "10")]
         MapAsk(super::MapAsk),
-        /// The map.
+        /// The map, or from level 2 on its changes.
         #[prost(message, tag = "11")]
         MapTell(super::ShardMap),
         /// The sender's addresses, zone and weight, for the meta shard's record.

@@ -125,12 +125,12 @@ async fn a_cluster_that_is_not_ours() {
     assert_eq!(ours, raw::topology(&at).await.cluster);
     let protocol = kv_proto::PROTOCOL;
 
-    let hello = Hello { protocol, map_version: 0, cluster: vec![7; 16].into() };
+    let hello = Hello { protocol, cluster: vec![7; 16].into(), ..Hello::default() };
     let status = Stream::open(&at, hello).await.err().unwrap();
     assert_eq!(detail(&status).kind(), v1::ErrorKind::WrongCluster);
     assert!(status.message().contains("check the addresses"), "{status:?}");
 
-    let hello = Hello { protocol, map_version: 0, cluster: vec![7; 3].into() };
+    let hello = Hello { protocol, cluster: vec![7; 3].into(), ..Hello::default() };
     assert_eq!(detail(&Stream::open(&at, hello).await.err().unwrap()).kind(), v1::ErrorKind::Invalid);
 
     let hello = Hello { protocol: protocol + 1, ..Hello::default() };

@@ -37,7 +37,7 @@ pub(crate) async fn unary(address: &str) -> KvClient<Channel> {
 /// A node's map, with the cluster's id.
 pub(crate) async fn topology(address: &str) -> v1::TopologyResponse {
     let mut client = ClusterClient::new(channel(address).await);
-    client.topology(v1::TopologyRequest {}).await.unwrap().into_inner()
+    client.topology(v1::TopologyRequest::default()).await.unwrap().into_inner()
 }
 
 /// A node's counter with this name and this reason.

@@ -16,7 +16,7 @@ use kv_core::{
         ClaimedLeadership, Heartbeat, LeadershipRound, MARKS_TOLD_MAX, MarkDigest, MarkReport, PeerMessage,
         RaftMessage, RaftMessageKind, SnapshotMark,
     },
-    shard_map::{Members, NodeDescription, Plan, ReplicaPlace, ShardMap, Split, Standing},
+    shard_map::{MapChanges, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, Split, Standing},
     types::{Digest, Durability, Epoch, Incarnation, LogIndex, MapVersion, NodeId, Position, ReplicaId, ShardId, Term},
 };
 use kv_proto::v1::{self, peer_message::Body};
@@ -25,7 +25,7 @@ use prost::Message as _;
 use super::super::{FromPeer, HeartbeatRow, batch_from_wire, founding_to_wire, message_to_wire};
 
 /// Number of kinds of [`PeerMessage`].
-pub(super) const KINDS: usize = 16;
+pub(super) const KINDS: usize = 18;
 
 /// Number of a message's kind, below [`KINDS`]. A new kind does not compile here until it is added, and it must be
 /// added to [`message`] too.
@@ -48,6 +48,7 @@ fn number(message: &PeerMessage) -> usize {
         PeerMessage::CreateReplica { .. } => 14,
         PeerMessage::ClusterTell(_) => 15,
         PeerMessage::Unheard { .. } => 16,
+        PeerMessage::MapChanges(_) => 17,
     }
 }
 
@@ -153,6 +154,10 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
             PeerMessage::CreateReplica { shard, replica: ReplicaId(number_of(random)), configuration }
         }
         15 => PeerMessage::ClusterTell(Box::new(cluster_command(random))),
+        17 => {
+            let (since, nodes_hash) = (MapVersion(number_of(random)), random.u64(..));
+            PeerMessage::MapChanges(Box::new(MapChanges { since, changed: map(random), nodes_hash }))
+        }
         _ => PeerMessage::Unheard { nodes: (0..random.usize(..4)).map(|_| NodeId(number_of(random))).collect() },
     }
 }

@@ -163,7 +163,10 @@ fn level_needed(message: &PeerMessage) -> Level {
         PeerMessage::Raft { message, .. } => level_of_raft(message),
         PeerMessage::SnapshotOffer { message: Some(message), .. } => level_of_raft(message),
         PeerMessage::MapTell(map) if map.members != Members::default() => Level::MEMBERS,
-        PeerMessage::CreateReplica { .. } | PeerMessage::ClusterTell(_) | PeerMessage::Unheard { .. } => Level::MEMBERS,
+        PeerMessage::MapChanges(_)
+        | PeerMessage::CreateReplica { .. }
+        | PeerMessage::ClusterTell(_)
+        | PeerMessage::Unheard { .. } => Level::MEMBERS,
         _ => Level::FIRST,
     }
 }

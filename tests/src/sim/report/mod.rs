@@ -303,6 +303,7 @@ pub fn short(message: &PeerMessage) -> String {
             manifest.index,
             if message.is_some() { "snapshot" } else { "state" }
         ),
+        PeerMessage::MapChanges(changes) => format!("map {} since {}", changes.changed.version, changes.since),
         PeerMessage::MapTell(map) => format!("map {}", map.version),
         other => format!("{other:?}"),
     }
