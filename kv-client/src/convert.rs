@@ -213,6 +213,7 @@ pub(crate) fn map(map: v1::ShardMap) -> ShardMap {
             plans: map.plans.into_iter().map(plan).collect(),
             removed: map.removed.iter().map(place).map(|place| (place.replica, place.node)).collect(),
             splits: map.splits.into_iter().map(split).collect(),
+            awaits_acceptance: map.awaits_acceptance,
         },
     }
 }

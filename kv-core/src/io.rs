@@ -131,7 +131,8 @@ pub enum Operation {
         token: Token,
     },
     /// Changes the members of the cluster, or the plans for replicas. Only in the meta shard, and only
-    /// [`ClusterCommand::Join`], [`ClusterCommand::Stand`] and [`ClusterCommand::Plan`].
+    /// [`ClusterCommand::Join`], [`ClusterCommand::Stand`], [`ClusterCommand::Plan`], [`ClusterCommand::Split`] and
+    /// [`ClusterCommand::Accept`].
     ChangeCluster(Box<ClusterCommand>),
     /// Hands the shard's leadership to another node.
     TransferLeader {

@@ -16,6 +16,7 @@ use crate::{
     command::ClusterCommand,
     configuration::Configuration,
     log::record::LogEntry,
+    planner::DiskUsage,
     shard_map::{MapChanges, NodeDescription, ShardMap},
     types::{Digest, LogIndex, MapVersion, NodeId, ReplicaId, ShardId, Term},
 };
@@ -149,6 +150,8 @@ pub enum PeerMessage {
         /// The members.
         nodes: Vec<NodeId>,
     },
+    /// Tells the leader of the meta shard the sender's room, and the sizes of the shards that it leads.
+    DiskUsage(DiskUsage),
 }
 
 /// A round in which a node proves that it still leads.
@@ -257,6 +260,7 @@ impl PeerMessage {
             | Self::MapTell(_)
             | Self::MapChanges(_)
             | Self::DescribeNode(_)
+            | Self::DiskUsage(_)
             | Self::ClusterTell(_)
             | Self::Unheard { .. } => None,
         }
@@ -279,6 +283,7 @@ impl PeerMessage {
             Self::MapChanges(changes) => 200 * changes.changed.nodes.len() + 100 * changes.changed.shards.len(),
             Self::CreateReplica { configuration, .. } => configuration.bytes_about(),
             Self::ClusterTell(command) => command.encoded_bytes_about(),
+            Self::DiskUsage(usage) => 48 * usage.shards.len(),
             Self::Unheard { nodes } => 8 * nodes.len(),
             _ => 0,
         }

@@ -1,7 +1,7 @@
 //! Plans the replicas of shards when nodes join, drain, leave or die.
 //!
-//! The leader of the meta shard asks for the next orders every second ([`next_orders`]), a pure function of the map and of
-//! which nodes answer. So a new leader goes on where the last one was.
+//! The leader of the meta shard asks for the next orders every second ([`next_orders`]), a pure function of the map, of
+//! which nodes answer, and of their reports ([`Survey`]). So a new leader goes on where the last one was.
 //!
 //! - A replica on a node that drains, leaves or is dead gets a successor on another node. The new one is there before the
 //!   old one goes.
@@ -10,18 +10,25 @@
 //! - A node that joined, or was emptied and takes replicas again, gets its share of the replicas and of the preferred
 //!   leaders, by weight. Nothing moves between other nodes. So the replicas stay where a person moves them.
 //!   A shard with a single replica that should have more waits for those: to move its only copy would gain nothing.
+//! - A shard is split if it is too large, or if there are too few for the nodes ([`splits`]).
+//! - A replica goes only to a node that has room for it. The meta shard is small, and goes to any.
 //! - A leaving node that holds nothing any more is removed.
 //!
 //! The meta shard comes before all others, then shards with the fewest replicas on nodes that answer.
 //!
-//! Invariant: by itself nothing lowers the number of a shard's replicas. Only the removal of a node does, if there is no
-//! other node for its replicas: then four become three. Two stay two, since a single copy would be worse.
+//! Invariant: by itself nothing lowers the number of a shard's replicas that answer. Only the removal of a node does, if
+//! there is no other node for its replicas: then four become three. Two stay two, since a single copy would be worse.
 //!
 //! Invariant: the orders come to an end. A replica is moved for balance only if the node that gets it has at least two
 //! fewer, by weight, than the one that gives it.
 
+mod balance;
+mod splits;
+mod survey;
+
 use std::collections::BTreeMap;
 
+pub use self::survey::{DiskUsage, ShardSize, Survey};
 use crate::{
     command::ClusterCommand,
     placement::META_REPLICAS_MAX,
@@ -42,6 +49,8 @@ pub struct Situation<'a, F> {
     pub replication: usize,
     /// Whether a node answers.
     pub is_reached: F,
+    /// Room, sizes and silence.
+    pub survey: &'a Survey,
 }
 
 /// Loads of a node, with all plans carried out.
@@ -51,6 +60,8 @@ struct Load {
     preferred: usize,
     /// Replicas that it is being sent.
     incoming: usize,
+    /// Bytes of these replicas.
+    incoming_bytes: u64,
 }
 
 struct Planner<'a, F> {
@@ -58,6 +69,9 @@ struct Planner<'a, F> {
     loads: BTreeMap<NodeId, Load>,
     /// Nodes that take replicas.
     active: Vec<NodeId>,
+    orders: Vec<ClusterCommand>,
+    /// Plans that may still be begun.
+    plans_left: usize,
 }
 
 /// The next orders, none of which depends on another.
@@ -65,75 +79,45 @@ pub fn next_orders<F: Fn(NodeId) -> bool>(situation: &Situation<'_, F>) -> Vec<C
     let map = situation.map;
     let takes = |node: &NodeId| map.members.standing(*node).takes_replicas();
     let active = map.nodes.iter().map(|node| node.node).filter(takes).collect();
-    let mut planner = Planner { situation, loads: loads(map), active };
-    let mut orders: Vec<ClusterCommand> = removals(map, &situation.is_reached);
-    let mut rows: Vec<&ShardRow> = map.shards.iter().filter(|row| !map.members.is_splitting(row.shard)).collect();
-    let reached = |row: &ShardRow| row.replicas.iter().filter(|place| (situation.is_reached)(place.node)).count();
-    rows.sort_by_key(|row| (row.shard != META_SHARD, reached(row), row.shard));
+    let orders = removals(map, &situation.is_reached);
+    let mut planner = Planner { situation, loads: loads(map, situation.survey), active, orders, plans_left: 0 };
     // A shard without a majority carries out nothing, perhaps for ever: its plan must not hold up the others.
-    let goes_on =
-        |row: &&&ShardRow| map.members.plans.contains_key(&row.shard) && 2 * reached(row) > row.replicas.len();
-    let mut plans_left = PLANS_MAX.saturating_sub(rows.iter().filter(goes_on).count());
-    for row in &rows {
-        let Some(nodes) = planner.nodes_for(row) else { continue };
-        let is_another_order =
-            nodes.len() == row.replicas.len() && nodes.iter().all(|node| row.replica_on(*node).is_some());
-        if is_another_order || plans_left > 0 || row.shard == META_SHARD {
-            plans_left = plans_left.saturating_sub(usize::from(!is_another_order));
-            planner.take(row, &nodes);
-            orders.push(ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
+    let planned = map.members.plans.keys().filter_map(|shard| map.row(*shard));
+    let going_on = planned.filter(|row| 2 * planner.reached(row) > row.replicas.len()).count();
+    planner.plans_left = PLANS_MAX.saturating_sub(going_on);
+    planner.repair();
+    for stage in [Planner::balance_replicas, Planner::split, Planner::balance_leaders, Planner::note_filled] {
+        if planner.orders.is_empty() {
+            stage(&mut planner);
         }
     }
-    if orders.is_empty() {
-        while plans_left > 0
-            && let Some((row, nodes)) = planner.balance(&rows)
-        {
-            plans_left -= 1;
-            rows.retain(|other| other.shard != row.shard);
-            planner.take(row, &nodes);
-            orders.push(ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
-        }
-    }
-    if orders.is_empty() {
-        while let Some((row, nodes)) = planner.balance_leaders(&rows) {
-            rows.retain(|other| other.shard != row.shard);
-            planner.take(row, &nodes);
-            orders.push(ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
-        }
-    }
-    let waits_for_more = map.shards.iter().any(|row| planner.is_only_copy(row));
-    if orders.is_empty() && map.members.plans.is_empty() && !waits_for_more {
-        let filled = map
-            .nodes
-            .iter()
-            .map(|node| node.node)
-            .filter(|node| map.members.standing(*node) == Standing::Filling && (situation.is_reached)(*node));
-        orders.extend(filled.map(|node| ClusterCommand::Filled { node }));
-    }
-    orders
+    planner.orders
 }
 
 /// Removes leaving nodes that hold nothing any more. One that answers deletes its former replicas first: once it is no
 /// member it hears of nothing.
 fn removals(map: &ShardMap, is_reached: impl Fn(NodeId) -> bool) -> Vec<ClusterCommand> {
     let plans = map.members.plans.values().flat_map(|plan| plan.replicas.iter().chain(&plan.others));
-    let held: Vec<NodeId> =
-        map.shards.iter().flat_map(|row| &row.replicas).chain(plans).map(|place| place.node).collect();
+    let places = map.shards.iter().flat_map(|row| &row.replicas).chain(plans);
+    let holds = |node: &NodeId| places.clone().any(|place| place.node == *node);
     let leaving = map.members.standings.iter().filter(|(_, standing)| **standing == Standing::Leaving);
     let deletes = |node: &NodeId| is_reached(*node) && map.members.removed.values().any(|at| at == node);
-    let empty = leaving.map(|(node, _)| *node).filter(|node| !held.contains(node) && !deletes(node));
+    let empty = leaving.map(|(node, _)| *node).filter(|node| !holds(node) && !deletes(node));
     empty.map(|node| ClusterCommand::Stand { node, standing: Standing::Removed }).collect()
 }
 
 /// The loads of all nodes once all plans are carried out.
-fn loads(map: &ShardMap) -> BTreeMap<NodeId, Load> {
+fn loads(map: &ShardMap, survey: &Survey) -> BTreeMap<NodeId, Load> {
     let mut loads: BTreeMap<NodeId, Load> = map.nodes.iter().map(|node| (node.node, Load::default())).collect();
     for row in &map.shards {
         let plan = map.members.plans.get(&row.shard);
         let places = plan.map_or(&row.replicas, |plan| &plan.replicas);
         for (position, place) in places.iter().enumerate() {
             let load = loads.entry(place.node).or_default();
-            load.incoming += usize::from(row.replica_on(place.node).is_none());
+            if row.replica_on(place.node).is_none() {
+                load.incoming += 1;
+                load.incoming_bytes = load.incoming_bytes.saturating_add(survey.bytes_of(row.shard));
+            }
             if row.shard != META_SHARD {
                 load.replicas += 1;
                 load.preferred += usize::from(position == 0);
@@ -144,6 +128,52 @@ fn loads(map: &ShardMap) -> BTreeMap<NodeId, Load> {
 }
 
 impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
+    /// Plans the shards whose replicas must leave their nodes, or that have too few.
+    fn repair(&mut self) {
+        let map = self.situation.map;
+        let is_well = |row: &ShardRow| {
+            row.shard != META_SHARD
+                && !map.members.plans.contains_key(&row.shard)
+                && row.replicas.len() == self.wanted(row.shard, row.replicas.len())
+                && row.replicas.iter().all(|place| map.members.standing(place.node).takes_replicas())
+        };
+        let mut rows: Vec<_> =
+            map.shards.iter().filter(|row| !is_well(row) && !map.members.is_pinned(row.shard)).collect();
+        rows.sort_by_key(|row| (row.shard != META_SHARD, self.reached(row), row.shard));
+        for row in rows {
+            let Some(nodes) = self.without_the_lost(row).or_else(|| self.nodes_for(row)) else { continue };
+            if is_another_order(row, &nodes) || self.plans_left > 0 || row.shard == META_SHARD {
+                self.order(row, nodes);
+            }
+        }
+    }
+
+    /// The number of a shard's replicas on nodes that answer.
+    fn reached(&self, row: &ShardRow) -> usize {
+        row.replicas.iter().filter(|place| (self.situation.is_reached)(place.node)).count()
+    }
+
+    /// Whether a node has room for so many bytes, besides the replicas that it is being sent.
+    fn has_room(&self, node: NodeId, bytes: u64) -> bool {
+        let room = self.situation.survey.room.get(&node);
+        room.is_none_or(|room| *room > bytes.saturating_add(self.loads[&node].incoming_bytes))
+    }
+
+    /// The nodes of a shard without those that are lost, if it then bears more failures: three of five bear none, and three
+    /// of three bear one. The meta shard does not wait until a node is declared dead, since every repair depends on it.
+    fn without_the_lost(&self, row: &ShardRow) -> Option<Vec<NodeId>> {
+        let Situation { map, is_reached, survey, .. } = self.situation;
+        let goes_first = row.shard == META_SHARD && !map.members.awaits_acceptance;
+        let is_lost = |node: &NodeId| {
+            matches!(map.members.standing(*node), Standing::Dead | Standing::Leaving)
+                || (goes_first && survey.long_silent.contains(node))
+        };
+        let (left, silent): (Vec<_>, Vec<_>) =
+            row.replicas.iter().map(|place| place.node).partition(|node| is_reached(*node));
+        let bears_more = left.len() > silent.len() && left.len() % 2 == 1 && left.len() / 2 < row.replicas.len() / 2;
+        (bears_more && silent.iter().all(is_lost) && !map.members.plans.contains_key(&row.shard)).then_some(left)
+    }
+
     /// The nodes that a shard should have its replicas on, if something is to change.
     fn nodes_for(&self, row: &ShardRow) -> Option<Vec<NodeId>> {
         let members = &self.situation.map.members;
@@ -152,8 +182,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         let planned: Vec<NodeId> =
             plan.map_or_else(|| present.clone(), |plan| plan.replicas.iter().map(|place| place.node).collect());
         // Without a majority the group can't change its replicas.
-        let reached = present.iter().filter(|node| (self.situation.is_reached)(**node)).count();
-        if 2 * reached <= present.len() {
+        if 2 * self.reached(row) <= present.len() {
             return None;
         }
         let is_good = |node: &NodeId| members.standing(*node).takes_replicas();
@@ -185,7 +214,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         {
             nodes.push(*node);
         }
-        // A node that is silent for now, or is being sent enough, will have a place soon.
+        // A node that is silent for now, is being sent enough or lacks room may have a place soon.
         // One that is to give up a replica of the shard can get a new one only after that.
         let leftovers = self.leftovers(row.shard);
         let is_place_to_come =
@@ -226,12 +255,13 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     /// The node for a further replica: one of another zone first, then the one with the least load.
     fn successor(&self, row: &ShardRow, nodes: &[NodeId]) -> Option<NodeId> {
         let map = self.situation.map;
-        let zone = |node: NodeId| map.nodes.iter().find(|known| known.node == node).map(|known| known.zone.as_str());
+        let zone = |node: NodeId| map.node(node).map(|known| known.zone.as_str());
         let leftovers = self.leftovers(row.shard);
         let is_candidate = |node: &&NodeDescription| {
             map.members.standing(node.node).takes_replicas()
                 && !nodes.contains(&node.node)
                 && !leftovers.contains(&node.node)
+                && (row.shard == META_SHARD || self.has_room(node.node, self.situation.survey.bytes_of(row.shard)))
                 && (self.situation.is_reached)(node.node)
         };
         let is_busy = |node: &NodeDescription| self.loads[&node.node].incoming >= INCOMING_MAX;
@@ -244,11 +274,13 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         best.filter(|node| !is_busy(node)).map(|node| node.node)
     }
 
-    /// Counts an order.
-    fn take(&mut self, row: &ShardRow, nodes: &[NodeId]) {
+    /// Orders a plan, and counts it.
+    fn order(&mut self, row: &ShardRow, nodes: Vec<NodeId>) {
+        self.plans_left = self.plans_left.saturating_sub(usize::from(!is_another_order(row, &nodes)));
         for node in nodes.iter().filter(|node| row.replica_on(**node).is_none()) {
             let load = self.loads.entry(*node).or_default();
             load.incoming += 1;
+            load.incoming_bytes = load.incoming_bytes.saturating_add(self.situation.survey.bytes_of(row.shard));
             load.replicas += usize::from(row.shard != META_SHARD);
         }
         if let (Some(first), Some(before)) = (nodes.first(), row.preferred_leader())
@@ -262,78 +294,13 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             let load = self.loads.entry(place.node).or_default();
             load.replicas = load.replicas.saturating_sub(usize::from(row.shard != META_SHARD));
         }
+        self.orders.push(ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
     }
+}
 
-    /// A shard with its next nodes, by which a node that joined, or holds nothing, comes closer to its share.
-    fn balance<'r>(&self, rows: &[&'r ShardRow]) -> Option<(&'r ShardRow, Vec<NodeId>)> {
-        let map = self.situation.map;
-        let active = map.nodes.iter().filter(|node| map.members.standing(node.node).takes_replicas());
-        let weights: usize = active.clone().map(|node| node.weight as usize).sum();
-        let total: usize = active.clone().map(|node| self.loads[&node.node].replicas).sum();
-        let shards = map.shards.len() - 1;
-        let is_new = |node: &&NodeDescription| {
-            let load = self.loads[&node.node];
-            let share = total * node.weight as usize / weights.max(1);
-            map.members.standing(node.node) == Standing::Filling
-                && load.replicas < share
-                && load.incoming < INCOMING_MAX
-                && (self.situation.is_reached)(node.node)
-        };
-        let receiver = active.clone().filter(is_new).min_by_key(|node| (self.loads[&node.node].replicas, node.node))?;
-        let own = self.loads[&receiver.node];
-        let wants_to_lead = own.preferred < shards * receiver.weight as usize / weights.max(1);
-        let weight = |node: NodeId| map.nodes.iter().find(|known| known.node == node).map_or(1, |known| known.weight);
-        let free = rows.iter().filter(|row| {
-            row.shard != META_SHARD
-                && !self.is_only_copy(row)
-                && !map.members.plans.contains_key(&row.shard)
-                && row.replica_on(receiver.node).is_none()
-        });
-        let gives =
-            free.flat_map(|row| row.replicas.iter().enumerate().map(move |(position, place)| (*row, position, place)));
-        let is_worth_it = |node: NodeId| {
-            let giver = self.loads[&node].replicas;
-            giver * receiver.weight as usize > (own.replicas + 1) * weight(node) as usize
-        };
-        let zone = |node: NodeId| map.nodes.iter().find(|known| known.node == node).map_or("", |known| &known.zone);
-        // The receiver shares its zone with no other replica, unless the giver does.
-        let keeps_apart = |row: &ShardRow, giver: NodeId| {
-            let others = || row.replicas.iter().map(|place| place.node).filter(move |node| *node != giver);
-            let shares = |own: &str| !own.is_empty() && others().any(|other| zone(other) == own);
-            !shares(&receiver.zone) || shares(zone(giver))
-        };
-        let gives = gives.filter(|(row, _, place)| keeps_apart(row, place.node));
-        let (row, position, _) =
-            gives.filter(|(_, _, place)| is_worth_it(place.node)).max_by_key(|(row, position, place)| {
-                let load = self.loads[&place.node].replicas * 1_000 / weight(place.node).max(1) as usize;
-                (load, (*position == 0) == wants_to_lead, std::cmp::Reverse(row.shard))
-            })?;
-        let mut nodes: Vec<NodeId> = row.replicas.iter().map(|place| place.node).collect();
-        nodes[position] = receiver.node;
-        Some((row, nodes))
-    }
-
-    /// A shard that a node which is being filled is to lead from now on. It has a replica of the shard already.
-    fn balance_leaders<'r>(&self, rows: &[&'r ShardRow]) -> Option<(&'r ShardRow, Vec<NodeId>)> {
-        let map = self.situation.map;
-        let preferred = |node: &NodeDescription| self.loads[&node.node].preferred;
-        let filling = map.nodes.iter().filter(|node| {
-            map.members.standing(node.node) == Standing::Filling && (self.situation.is_reached)(node.node)
-        });
-        let free = |row: &&&ShardRow| row.shard != META_SHARD && !map.members.plans.contains_key(&row.shard);
-        let gains = filling.flat_map(|receiver| {
-            let rows = rows.iter().filter(free).filter(move |row| row.replica_on(receiver.node).is_some());
-            rows.filter_map(move |row| {
-                let leader = map.nodes.iter().find(|node| Some(node.node) == row.preferred_leader())?;
-                let is_worth_it =
-                    preferred(leader) * receiver.weight as usize > (preferred(receiver) + 1) * leader.weight as usize;
-                is_worth_it.then_some((preferred(leader), *row, receiver.node))
-            })
-        });
-        let (_, row, receiver) = gains.max_by_key(|(given, row, _)| (*given, std::cmp::Reverse(row.shard)))?;
-        let others = row.replicas.iter().map(|place| place.node).filter(|node| *node != receiver);
-        Some((row, std::iter::once(receiver).chain(others).collect()))
-    }
+/// Whether these are the nodes that the shard has, so that only its preferred leader changes.
+fn is_another_order(row: &ShardRow, nodes: &[NodeId]) -> bool {
+    nodes.len() == row.replicas.len() && nodes.iter().all(|node| row.replica_on(*node).is_some())
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The settings of a node, with defaults that work for most. Times are in ticks of the logical clock unless stated
 //! otherwise.
 
-use crate::{level::Level, log::record::BLOCK_BYTES_MAX, state::sessions::SessionBounds};
+use crate::{founding::SHARDS_MAX, level::Level, log::record::BLOCK_BYTES_MAX, state::sessions::SessionBounds};
 
 /// Settings of one node. All nodes of a cluster should have the same timing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,6 +70,15 @@ pub struct Settings {
     /// A minute, in which a node was silent or not. After ten silent minutes within an hour its replicas are made anew on
     /// other nodes.
     pub silence_ticks: u64,
+    /// Bytes of files that the node sends to new replicas in a second; 0 for no limit. Voters that lag get theirs at once.
+    pub move_bytes_per_second: u64,
+    /// Bytes of keys and values beyond which a shard is split; 0 for never. The leader of the meta shard decides by its own
+    /// value, as with the next two.
+    pub split_bytes: u64,
+    /// A cluster with more nodes than at its founding splits shards until it has so many for each node.
+    pub shards_per_node: usize,
+    /// With so many shards the cluster splits no more by itself. Only simulations set it.
+    pub shards_max: usize,
     /// The newest level that this build understands. Only simulations of older builds set another than the default.
     pub level: Level,
 }
@@ -135,6 +144,10 @@ impl Default for Settings {
             stream_ticks_max: 12_000,
             raise_ticks: 1_200,
             silence_ticks: 1_200,
+            move_bytes_per_second: 32 * MIB as u64,
+            split_bytes: 4_096 * MIB as u64,
+            shards_per_node: 4,
+            shards_max: SHARDS_MAX as usize,
             level: Level::NEWEST,
         }
     }

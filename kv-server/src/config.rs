@@ -25,6 +25,9 @@ use crate::{
 /// Longest election timeout in ticks. Raft itself accepts up to almost a million, which is too long to be useful.
 const ELECTION_TICKS_MAX: u64 = 10_000;
 
+/// Least rate of moves, and least size for splits. At a lower rate a stream would be given up between two pieces.
+const MOVED_BYTES_MIN: u64 = 65_536;
+
 /// Configuration of a server.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -195,6 +198,15 @@ impl Config {
                  election at least two heartbeats",
                 settings.election_ticks, settings.heartbeat_ticks
             ));
+        }
+        for (name, bytes) in
+            [("move_bytes_per_second", settings.move_bytes_per_second), ("split_bytes", settings.split_bytes)]
+        {
+            if (1..MOVED_BYTES_MIN).contains(&bytes) {
+                return mistake(format!(
+                    "`{name}` is {bytes} bytes; it is {MOVED_BYTES_MIN} at least, or 0 for no limit"
+                ));
+            }
         }
         if settings.checkpoint_ticks == 0 {
             return mistake("a checkpoint after 0 ticks; it can be 1 at least".to_owned());

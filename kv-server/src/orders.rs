@@ -53,6 +53,8 @@ pub(crate) enum Order {
     PlanReplicas(v1::PlanReplicasRequest),
     /// A shard is split.
     SplitShard(v1::SplitShardRequest),
+    /// The cluster may change by itself.
+    AcceptPlan(v1::AcceptPlanRequest),
 }
 
 /// How an order was carried out.
@@ -100,7 +102,7 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
     }
 }
 
-/// Changes a node, plans replicas, or splits a shard.
+/// Carries out any order but one to join.
 ///
 /// # Errors
 /// If it can't be done, or may not have been done.
@@ -118,6 +120,7 @@ async fn carry_out(shared: &Arc<Shared>, order: Order) -> Result<Done, Error> {
     let (kind, is_forwarded) = match &order {
         Order::Join(request) => (OperationKind::SessionWrite, request.forwarded),
         Order::ChangeNode(request) => (OperationKind::SessionWrite, request.forwarded),
+        Order::AcceptPlan(request) => (OperationKind::SessionWrite, request.forwarded),
         Order::PlanReplicas(request) => (OperationKind::Write, request.forwarded),
         Order::SplitShard(request) => (OperationKind::Write, request.forwarded),
     };
@@ -162,6 +165,7 @@ pub(crate) fn command(order: &Order) -> Result<ClusterCommand, Error> {
             }
             ClusterCommand::Stand { node: NodeId(request.node), standing }
         }
+        Order::AcceptPlan(_) => ClusterCommand::Accept,
         Order::PlanReplicas(request) => ClusterCommand::Plan {
             shard: ShardId(request.shard),
             epoch: Epoch(request.epoch),
@@ -247,6 +251,7 @@ async fn pass_on(
             Order::SplitShard(request) => {
                 client.split_shard(v1::SplitShardRequest { forwarded: true, ..request }).await.map(|_| ())
             }
+            Order::AcceptPlan(_) => client.accept_plan(v1::AcceptPlanRequest { forwarded: true }).await.map(|_| ()),
             Order::Join(_) => Ok(()),
         }
     };

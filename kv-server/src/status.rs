@@ -1,7 +1,8 @@
 //! The status of a node as of one turn.
 
 use kv_core::{
-    node::{NodeStatus, ShardStatus},
+    node::{NodeStatus, Outlook, ShardStatus},
+    shard_map::Members,
     types::ShardId,
 };
 
@@ -10,6 +11,10 @@ use kv_core::{
 pub(crate) struct Report {
     /// Status of the core; `None` until the cluster is founded.
     pub(crate) node: Option<NodeStatus>,
+    /// At the leader of the meta shard: the changes that the cluster is about to make by itself.
+    pub(crate) outlook: Option<Outlook>,
+    /// The changes of members that the node's map shows.
+    pub(crate) members: Members,
     /// Whether the node serves requests.
     pub(crate) ready: bool,
     /// Whether all its replicas have caught up, so that the next node may be stopped.

@@ -21,7 +21,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Starts a cluster in which a new build is trusted after a second.
 async fn cluster(nodes: u64, mut change: impl FnMut(&mut Config)) -> TestCluster {
     let start = TestCluster::start_with(nodes, None, |config| {
-        config.shards = 4;
+        (config.shards, config.settings.shards_per_node) = (4, 0);
         config.settings.raise_ticks = 20;
         change(config);
     });

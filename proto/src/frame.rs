@@ -58,6 +58,7 @@ impl Frame for v1::Envelope {
         List { path: &[4, 1, 11, 8], items_max: DESCRIPTIONS_MAX },
         List { path: &[4, 1, 11, 9], items_max: DESCRIPTIONS_MAX },
         List { path: &[4, 1, 14, 2], items_max: ENTRIES_MAX },
+        List { path: &[4, 1, 21, 2], items_max: ENTRIES_MAX },
     ];
 }
 
@@ -67,6 +68,8 @@ macro_rules! without_long_lists {
 
 // Requests without lists, and answers of a node that the caller has chosen itself.
 without_long_lists!(
+    AcceptPlanRequest,
+    AcceptPlanResponse,
     BatchResponseMessage,
     DeleteRequest,
     GetRequest,

@@ -30,6 +30,7 @@ const PLANS_MAX: usize = 4;
 /// The content of an order.
 #[derive(Clone, Debug)]
 pub(super) enum What {
+    Accept,
     Drain(NodeId),
     CancelDrain(NodeId),
     Remove { nodes: Vec<NodeId>, allows_fewer: bool },
@@ -65,6 +66,7 @@ impl Giving<'_> {
             layout.check_level()?;
         }
         match what {
+            What::Accept => self.order(&ClusterOrder::Accept).await.map(|()| Aim::Accepted),
             What::Drain(node) => {
                 if layout.member(*node)?.standing == Standing::Leaving {
                     return Err(invalid(format!("node {node} is being removed, and gives up its replicas anyway")));
@@ -79,14 +81,14 @@ impl Giving<'_> {
             }
             What::Remove { nodes, allows_fewer } => self.remove(&layout, nodes, *allows_fewer).await,
             What::Move { shard, from, to } => {
-                takes_replicas(&layout, *to)?;
+                takes_replica(&layout, *shard, *to)?;
                 let nodes = self.place(&layout, *shard, |shard| moved(shard, *from, *to)).await?;
                 Ok(Aim::Placed(*shard, nodes))
             }
             What::Place { shard, nodes } => {
                 let known = layout.known_shard(*shard)?.planned_nodes();
                 let new = nodes.iter().filter(|node| !known.contains(node));
-                new.copied().try_for_each(|node| takes_replicas(&layout, node))?;
+                new.copied().try_for_each(|node| takes_replica(&layout, *shard, node))?;
                 check_once(nodes)?;
                 let nodes = self.place(&layout, *shard, |_| Ok(nodes.clone())).await?;
                 Ok(Aim::Placed(*shard, nodes))
@@ -164,7 +166,7 @@ impl Giving<'_> {
             let message = format!("replicas of {} are being moved; it can be split afterwards", shard_names(&[shard]));
             return Err(Error::not_applied(ErrorKind::Unavailable, message));
         }
-        let aim = Aim::Split(shard, epoch);
+        let aim = Aim::Split(shard, known.splits_into, known.arc.clone());
         if known.splits_into.is_some() {
             return Ok(aim);
         }
@@ -173,7 +175,7 @@ impl Giving<'_> {
             Err(error) if error.outcome() == Outcome::Unknown => {
                 let layout = ask_all(self.cluster).await.layout;
                 let now = layout.known_shard(shard)?;
-                if now.splits_into.is_some() || now.epoch > epoch { Ok(aim) } else { Err(error) }
+                if now.splits_into.is_some() || now.arc != known.arc { Ok(aim) } else { Err(error) }
             }
             ordered => ordered.map(|()| aim),
         }
@@ -231,8 +233,14 @@ fn on(shard: &Shard) -> String {
     node_names(&shard.planned_nodes())
 }
 
-fn takes_replicas(layout: &Layout, node: NodeId) -> Result<()> {
-    match layout.member(node)?.standing {
+fn takes_replica(layout: &Layout, shard: ShardId, node: NodeId) -> Result<()> {
+    let (member, known) = (layout.member(node)?, layout.known_shard(shard)?);
+    if !known.names(node) && !member.has_room_for(known) {
+        return Err(invalid(format!(
+            "the disk of node {node} has no room for shard {shard}; free some, or name another node"
+        )));
+    }
+    match member.standing {
         standing if standing.takes_replicas() => Ok(()),
         other => Err(invalid(format!("node {node} is {}, and takes no replicas", other.name()))),
     }

@@ -7,11 +7,12 @@ use std::{
 
 use kv_core::{
     shard_map::{self, ReplicaPlace, ShardMap, ShardRow},
-    types::{Epoch, MapVersion, NodeId, ShardId},
+    types::{Epoch, META_SHARD, MapVersion, NodeId, ShardId},
 };
 use kv_proto::v1;
 
 use super::{
+    outlook::Outlook,
     reason::{Group, Reason, Step, sentences},
     wording::node_names,
 };
@@ -37,6 +38,10 @@ pub struct Layout {
     pub removed: BTreeSet<NodeId>,
     /// All shards, ascending by id; the meta shard is 0.
     pub shards: Vec<Shard>,
+    /// Whether the cluster changes nothing by itself until [`Admin::accept_plan`](super::Admin::accept_plan).
+    pub awaits_acceptance: bool,
+    /// The changes that the cluster is about to make by itself; `None` if no leader of the meta shard tells them.
+    pub outlook: Option<Outlook>,
 }
 
 /// The standing of a node in its cluster.
@@ -105,6 +110,17 @@ pub struct Node {
     pub is_heard: Option<bool>,
     /// Whether its version is too old for members that change; `None` if it does not answer.
     pub is_too_old: Option<bool>,
+    /// Bytes of keys and values in the newest checkpoints of its replicas; `None` if it does not tell.
+    pub data_bytes: Option<u64>,
+    /// Bytes of further data for which its disk has room; `None` if it does not tell.
+    pub room_bytes: Option<u64>,
+}
+
+impl Node {
+    /// Whether its disk has room for a replica of the shard, as far as that is known. The meta shard goes to any node.
+    pub(super) fn has_room_for(&self, shard: &Shard) -> bool {
+        shard.shard == META_SHARD || self.room_bytes.is_none_or(|room| room > shard.data_bytes.unwrap_or(0))
+    }
 }
 
 /// A replica of a shard.
@@ -127,6 +143,8 @@ pub struct Shard {
     pub arc: Option<RangeInclusive<u64>>,
     /// The version of its row in the map, which grows when its arc or replicas change.
     pub epoch: Epoch,
+    /// Bytes of keys and values in its newest checkpoint; `None` if its leader does not tell.
+    pub data_bytes: Option<u64>,
     /// The node that leads it, if that is known.
     pub leader: Option<NodeId>,
     /// Its replicas. That of the preferred leader comes first.
@@ -205,12 +223,23 @@ impl Layout {
                 report,
                 commit: answer.map(|answer| answer.status.commit.clone()).filter(|commit| !commit.is_empty()),
                 is_heard: is_heard(node.node, groups.values()),
+                data_bytes: answer.and_then(|answer| {
+                    answer
+                        .status
+                        .shards
+                        .iter()
+                        .try_fold(0_u64, |sum, shard| Some(sum.saturating_add(shard.data_bytes?)))
+                }),
+                room_bytes: answer.and_then(|answer| answer.status.room_bytes),
                 // A version that knows of levels always tells one.
                 is_too_old: answer.and_then(|answer| Some(answer.map.as_ref()?.level == 0)),
             }
         });
         let removed = map.members.standings.iter().filter(|(_, standing)| **standing == shard_map::Standing::Removed);
+        let leader = groups.get(&META_SHARD).and_then(|group| answers.get(&group.leader?));
         let mut layout = Self {
+            awaits_acceptance: map.members.awaits_acceptance,
+            outlook: leader.and_then(|leader| leader.status.outlook.as_ref()).map(Outlook::new),
             map_version: map.version,
             level: map.members.level.0,
             nodes: nodes.collect(),
@@ -227,9 +256,10 @@ impl Layout {
 
     /// The reasons of all shards that are being changed: one sentence for all shards with the same reason, such
     /// as "shards 1 and 2: 62 % sent to node 4".
+    /// Sentences about nodes that are silent or being filled follow, and about splits that are due.
     #[must_use]
     pub fn sentences(&self) -> Vec<String> {
-        sentences(&self.shards.iter().filter_map(Shard::step).collect::<Vec<_>>())
+        [sentences(&self.shards.iter().filter_map(Shard::step).collect::<Vec<_>>()), self.pending()].concat()
     }
 
     /// A node, if it is a member.
@@ -338,6 +368,7 @@ fn shard(row: &ShardRow, map: &ShardMap, group: Option<&Group<'_>>) -> Shard {
         shard: row.shard,
         arc: row.arc.map(|arc| arc.first.0..=arc.last.0),
         epoch: row.epoch,
+        data_bytes: group.and_then(|group| group.leading?.data_bytes),
         leader: group.and_then(|group| group.leader),
         replicas: replicas(&row.replicas),
         plan: plan.map(|plan| Plan { replicas: replicas(&plan.replicas), others: replicas(&plan.others) }),

@@ -30,6 +30,7 @@ mod forecast;
 mod giving;
 mod layout;
 mod order;
+mod outlook;
 mod progress;
 mod reason;
 #[cfg(test)]
@@ -45,6 +46,7 @@ use giving::What;
 pub use forecast::{Forecast, Gain, Loss};
 pub use layout::{Layout, Node, Plan, Replica, Shard, Standing};
 pub use order::{Order, Removal, Wait};
+pub use outlook::{Outlook, RepairHold};
 pub use progress::Progress;
 pub use reason::{Reason, Step};
 
@@ -82,6 +84,12 @@ impl Admin {
     /// Those of [`Client::status`].
     pub async fn shards(&self) -> Result<Vec<Shard>> {
         Ok(self.layout().await?.shards)
+    }
+
+    /// Lets a cluster that was upgraded from release 0.1.0 replace silent nodes and split shards by itself.
+    /// [`Layout::plan`] says what it will do.
+    pub fn accept_plan(&self) -> Order {
+        Order::new(self, What::Accept)
     }
 
     /// Moves all replicas and leaderships of a node to other nodes. It stays a member.

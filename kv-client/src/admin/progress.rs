@@ -1,12 +1,12 @@
 //! Follows an order until it is carried out, by one look at the cluster after another.
 
-use std::fmt;
+use std::{fmt, ops::RangeInclusive};
 
-use kv_core::types::{Epoch, NodeId, ShardId};
+use kv_core::types::{NodeId, ShardId};
 
 use super::{
     layout::{Layout, Shard, Standing},
-    reason::{Reason, Step, sentences},
+    reason::{Reason, Step, percent, sentences},
     wording::{node_names, shard_names},
 };
 use crate::error::{Error, ErrorKind, Result};
@@ -39,6 +39,7 @@ impl Progress {
         }
         let sent = self.steps.iter().map(|step| match step.reason {
             Reason::Sending { percent: Some(percent), .. } => usize::from(percent),
+            Reason::SendingFiles { sent_bytes, bytes, .. } => usize::from(percent(sent_bytes, bytes)),
             Reason::Joining { .. } | Reason::Removing { .. } => 99,
             _ => 0,
         });
@@ -69,6 +70,8 @@ impl fmt::Display for Progress {
 /// The state to which an order leads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Aim {
+    /// The cluster changes by itself.
+    Accepted,
     /// The node takes replicas.
     Active(NodeId),
     /// The node is being drained and holds no replica.
@@ -77,8 +80,8 @@ pub(super) enum Aim {
     Removed(Vec<NodeId>),
     /// The shard has its replicas on these nodes.
     Placed(ShardId, Vec<NodeId>),
-    /// The shard, whose row had this epoch, is split.
-    Split(ShardId, Epoch),
+    /// The shard is split. It had this arc, and may have been splitting into a new shard already.
+    Split(ShardId, Option<ShardId>, Option<RangeInclusive<u64>>),
     /// The node leads the shard.
     Led(ShardId, NodeId),
 }
@@ -104,6 +107,7 @@ impl Following {
     pub(super) fn look(&mut self, layout: &Layout) -> Result<Progress> {
         let (is_done, steps) = match self.aim.clone() {
             Aim::Active(node) => (layout.node(node).is_none_or(|node| node.standing == Standing::Active), Vec::new()),
+            Aim::Accepted => (!layout.awaits_acceptance, Vec::new()),
             Aim::Drained(node) => self.emptied(&[node], layout)?,
             Aim::Removed(nodes) => {
                 let members: Vec<_> = nodes.into_iter().filter(|node| layout.node(*node).is_some()).collect();
@@ -114,9 +118,14 @@ impl Following {
                 (members.is_empty(), steps)
             }
             Aim::Placed(shard, nodes) => self.placed(layout.known_shard(shard)?, &nodes)?,
-            Aim::Split(shard, epoch) => {
+            Aim::Split(shard, into, arc) => {
                 let shard = layout.known_shard(shard)?;
-                let is_done = shard.epoch > epoch && shard.splits_into.is_none();
+                let is_cut = shard.arc != arc || into.is_some_and(|into| layout.shard(into).is_some());
+                if !is_cut && shard.splits_into.is_none() && (self.has_begun || shard.plan.is_some()) {
+                    return Err(replaced("to move the shard's replicas; split it afterwards"));
+                }
+                self.has_begun |= shard.splits_into.is_some();
+                let is_done = is_cut && shard.splits_into.is_none();
                 (is_done, if is_done { Vec::new() } else { vec![step(shard)] })
             }
             Aim::Led(shard, to) => led(layout.known_shard(shard)?, to),

@@ -13,7 +13,7 @@ use kv_proto::v1;
 
 use super::{
     layout::{Layout, Plan, Replica, Shard},
-    wording::{node_names, shard_names},
+    wording::{node_names, shard_names, size},
 };
 use crate::status::NodeAnswer;
 
@@ -30,6 +30,11 @@ pub enum Reason {
     Queued,
     /// Each other node that answers has a replica already, or takes none.
     NoRoom,
+    /// The disks of these nodes have no room for the shard, or for the half that a split copies.
+    DisksFull {
+        /// The nodes.
+        nodes: Vec<NodeId>,
+    },
     /// The shard has no leader. These nodes of its replicas do not answer.
     NoLeader {
         /// The nodes.
@@ -49,8 +54,17 @@ pub enum Reason {
     Sending {
         /// Its node.
         node: NodeId,
-        /// The part of the shard's log that the replica has, in percent. `None` while it is sent a snapshot.
+        /// The part of the shard's log that the replica has, in percent. `None` until the files of a snapshot are known.
         percent: Option<u8>,
+    },
+    /// A new replica gets the files of a snapshot.
+    SendingFiles {
+        /// Its node.
+        node: NodeId,
+        /// Bytes that it has.
+        sent_bytes: u64,
+        /// Bytes of all files.
+        bytes: u64,
     },
     /// New replicas have caught up, and get their votes.
     Joining {
@@ -87,7 +101,10 @@ impl Reason {
     /// Whether nothing can be done until something else has changed.
     #[must_use]
     pub fn is_waiting(&self) -> bool {
-        matches!(self, Self::Queued | Self::NoRoom | Self::NoLeader { .. } | Self::Silent { .. })
+        matches!(
+            self,
+            Self::Queued | Self::NoRoom | Self::DisksFull { .. } | Self::NoLeader { .. } | Self::Silent { .. }
+        )
     }
 
     /// The reason as a phrase that fits one shard or several.
@@ -102,6 +119,10 @@ impl Reason {
                 format!("there is no leader, and {} {} silent", node_names(silent), are(silent))
             }
             Self::Silent { nodes } => format!("{} {} silent", node_names(nodes), are(nodes)),
+            Self::DisksFull { nodes } => format!("too little disk is free on {}", node_names(nodes)),
+            Self::SendingFiles { node, sent_bytes, bytes } => {
+                format!("{} % of {} sent to node {node}", percent(*sent_bytes, *bytes), size(*bytes))
+            }
             Self::Creating { node } => format!("a replica is being created on node {node}"),
             Self::Sending { node, percent: Some(percent) } => format!("{percent} % sent to node {node}"),
             Self::Sending { node, percent: None } => format!("a snapshot is being sent to node {node}"),
@@ -150,6 +171,10 @@ impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&sentence(self.shard.as_slice(), &self.reason))
     }
+}
+
+pub(super) fn percent(part: u64, whole: u64) -> u8 {
+    (u128::from(part.min(whole)) * 100 / u128::from(whole.max(1))) as u8
 }
 
 /// One sentence for all steps with the same reason, such as "shards 1 and 2 wait: node 1 is silent".
@@ -203,11 +228,23 @@ impl<'a> Group<'a> {
             return Some(Reason::NoLeader { silent: shard.nodes().into_iter().filter(is_silent).collect() });
         }
         if let Some(into) = shard.splits_into {
+            let half = shard.data_bytes.unwrap_or(0) / 2;
+            let is_full =
+                |node: &NodeId| layout.node(*node).and_then(|node| node.room_bytes).is_some_and(|room| room <= half);
+            if !shard.copying.is_empty() && shard.copying.iter().all(is_full) {
+                return Some(Reason::DisksFull { nodes: shard.copying.clone() });
+            }
             return Some(Reason::Splitting { into, copying: shard.copying.clone() });
         }
         let Some(plan) = &shard.plan else {
-            let has_room = layout.nodes.iter().any(|node| layout.has_room(node, &planned));
-            return Some(if has_room { Reason::Queued } else { Reason::NoRoom });
+            let takers: Vec<_> = layout.nodes.iter().filter(|node| layout.has_room(node, &planned)).collect();
+            return Some(if takers.is_empty() {
+                Reason::NoRoom
+            } else if takers.iter().any(|node| node.has_room_for(shard)) {
+                Reason::Queued
+            } else {
+                Reason::DisksFull { nodes: takers.iter().map(|node| node.node).collect() }
+            });
         };
         Some(match (self.leading, self.leader) {
             (Some(leading), _) => under_way(shard, plan, leading, layout),
@@ -225,6 +262,12 @@ fn under_way(shard: &Shard, plan: &Plan, leading: &v1::ShardStatus, layout: &Lay
         let node = replica.node;
         match follower(replica) {
             None => return Reason::Creating { node },
+            Some(&v1::FollowerStatus {
+                snapshot_bytes: bytes @ 1..,
+                snapshot_sent_bytes: sent_bytes,
+                active: true,
+                ..
+            }) => return Reason::SendingFiles { node, sent_bytes, bytes },
             Some(follower) if follower.snapshot => return Reason::Sending { node, percent: None },
             Some(follower) if !follower.active => {
                 // A replica answers its leader for the first time once it has been created.
@@ -232,8 +275,7 @@ fn under_way(shard: &Shard, plan: &Plan, leading: &v1::ShardStatus, layout: &Lay
                 return if is_new { Reason::Creating { node } } else { Reason::Silent { nodes: vec![node] } };
             }
             Some(follower) if leading.commit.saturating_sub(follower.matched) > ENTRIES_BEHIND_MAX => {
-                let percent = u128::from(follower.matched) * 100 / u128::from(leading.commit.max(1));
-                return Reason::Sending { node, percent: u8::try_from(percent).ok() };
+                return Reason::Sending { node, percent: Some(percent(follower.matched, leading.commit)) };
             }
             Some(_) => {}
         }

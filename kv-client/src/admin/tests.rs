@@ -25,6 +25,8 @@ fn node(id: u64, zone: &str, replicas: usize) -> Node {
         commit: None,
         is_heard: Some(true),
         is_too_old: None,
+        data_bytes: None,
+        room_bytes: None,
     }
 }
 
@@ -36,6 +38,7 @@ fn shard(id: u64, nodes: &[u64]) -> Shard {
     Shard {
         shard: ShardId(id),
         arc: None,
+        data_bytes: Some(100),
         epoch: Epoch(1),
         leader: Some(NodeId(nodes[0])),
         replicas: replicas(nodes),
@@ -90,6 +93,7 @@ fn a_shard_says_what_it_waits_for() {
         matched,
         active,
         snapshot,
+        ..Default::default()
     };
     let reason = |shard: &Shard, followers: Vec<v1::FollowerStatus>, nodes: Vec<Node>| {
         let leading = v1::ShardStatus { replica: 10, commit: 10_000, followers, ..Default::default() };
@@ -102,15 +106,23 @@ fn a_shard_says_what_it_waits_for() {
     let mut draining = nodes();
     draining[1].standing = Standing::Draining;
     assert_eq!(reason(&moving, Vec::new(), draining.clone()).unwrap(), "waits: the change is not planned yet");
+    draining[2].room_bytes = Some(99);
+    assert_eq!(reason(&moving, Vec::new(), draining.clone()).unwrap(), "waits: too little disk is free on node 3");
     draining.pop();
     assert_eq!(reason(&moving, Vec::new(), draining).unwrap(), "waits: no other node can take a replica; add a node");
 
     moving.plan = Some(Plan { replicas: replicas(&[1, 3]), others: replicas(&[2]) });
     let old = follower(2, 10_000, true, false);
+    let files = v1::FollowerStatus {
+        snapshot_bytes: 1_200 << 20,
+        snapshot_sent_bytes: 750 << 20,
+        ..follower(3, 0, true, true)
+    };
     for (new, expected) in [
         (None, "a replica is being created on node 3"),
         (Some(follower(3, 0, false, false)), "waits: node 3 is silent"),
         (Some(follower(3, 0, true, true)), "a snapshot is being sent to node 3"),
+        (Some(files), "62 % of 1.2 GiB sent to node 3"),
         (Some(follower(3, 6_250, true, false)), "62 % sent to node 3"),
         (Some(follower(3, 9_990, true, false)), "node 3 has caught up, and gets its vote"),
     ] {
@@ -141,4 +153,25 @@ fn a_map_from_before_the_order_is_no_sign_that_it_was_replaced() {
     assert!(!progress.is_done() && progress.steps[0].reason == Reason::Leaving { nodes: vec![node] }, "{progress}");
     seen.nodes.pop();
     assert!(following.look(&seen).unwrap().is_done());
+}
+
+#[test]
+fn a_split_that_gave_way_is_not_reported_as_done() {
+    let mut seen =
+        layout(Vec::new(), vec![Shard { arc: Some(0..=99), splits_into: Some(ShardId(8)), ..shard(7, &[1]) }]);
+    let mut following = Following::new(Aim::Split(ShardId(7), None, Some(0..=99)));
+    assert!(!following.look(&seen).unwrap().is_done());
+    (seen.shards[0].splits_into, seen.shards[0].epoch) = (None, Epoch(2));
+    assert!(following.look(&seen).is_err());
+    seen.shards[0].arc = Some(0..=49);
+    assert!(following.look(&seen).unwrap().is_done());
+}
+
+#[test]
+fn a_silent_node_says_for_how_long_and_what_holds_its_repair() {
+    let silent = vec![v1::SilentNode { node: 2, minutes: 12 }];
+    let told = v1::Outlook { silent, hold: v1::RepairHold::ManySilent.into(), ..Default::default() };
+    let seen = Layout { outlook: Some(super::Outlook::new(&told)), ..layout(vec![node(2, "", 1)], Vec::new()) };
+    let expected = "node 2 has been silent for 12 of the last 60 minutes; many nodes are silent, so only `kv node remove` replaces it";
+    assert_eq!(seen.sentences(), [expected]);
 }

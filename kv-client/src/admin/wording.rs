@@ -1,4 +1,4 @@
-//! Names of nodes and shards in sentences.
+//! Names of nodes and shards, and sizes, in sentences.
 
 use kv_core::types::{META_SHARD, NodeId, ShardId};
 
@@ -18,6 +18,16 @@ pub(super) fn shard_names(shards: &[ShardId]) -> String {
             let (meta, shards): (Vec<ShardId>, Vec<ShardId>) = shards.iter().partition(|shard| **shard == META_SHARD);
             let names = shards.iter().map(ToString::to_string).chain(meta.iter().map(|_| "meta".to_owned()));
             format!("shards {}", listed(&names.collect::<Vec<_>>()))
+        }
+    }
+}
+
+/// "900 B", or "1.2 GiB".
+pub(super) fn size(bytes: u64) -> String {
+    match (bytes.max(1).ilog2() / 10).min(4) as usize {
+        0 => format!("{bytes} B"),
+        unit => {
+            format!("{:.1} {}", bytes as f64 / (1_u64 << (10 * unit)) as f64, ["KiB", "MiB", "GiB", "TiB"][unit - 1])
         }
     }
 }

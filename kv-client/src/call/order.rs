@@ -28,6 +28,8 @@ pub(crate) enum ClusterOrder {
     Plan { shard: ShardId, epoch: Epoch, nodes: Vec<NodeId> },
     /// Splits a shard whose row has this epoch.
     Split { shard: ShardId, epoch: Epoch },
+    /// Lets the cluster change by itself.
+    Accept,
     /// Hands the leadership of a shard to a node.
     Lead { shard: ShardId, to: NodeId },
 }
@@ -36,7 +38,7 @@ impl ClusterOrder {
     /// The shard whose leader takes the order.
     fn shard(&self) -> ShardId {
         match self {
-            Self::Stand { .. } | Self::Plan { .. } | Self::Split { .. } => META_SHARD,
+            Self::Stand { .. } | Self::Plan { .. } | Self::Split { .. } | Self::Accept => META_SHARD,
             Self::Lead { shard, .. } => *shard,
         }
     }
@@ -64,6 +66,7 @@ impl ClusterOrder {
                 let message = v1::SplitShardRequest { shard: shard.0, epoch: epoch.0, forwarded: false };
                 client.split_shard(request(message, until)).await.map(drop)
             }
+            Self::Accept => client.accept_plan(request(v1::AcceptPlanRequest::default(), until)).await.map(drop),
             Self::Lead { shard, to } => {
                 let message = v1::TransferLeaderRequest { shard: shard.0, to: to.0 };
                 client.transfer_leader(request(message, until)).await.map(drop)

@@ -244,6 +244,7 @@ impl Store {
             matched,
             active: !self.members.silent.contains(&place.node),
             snapshot,
+            ..Default::default()
         };
         let others = row.replicas.iter().filter(|other| other.node != node).map(|other| follower(other, commit, false));
         let filling = new.iter().filter(|_| stage > Stage::Planned).map(|place| match stage {

@@ -221,6 +221,12 @@ impl Cluster for Service {
         Ok(Response::new(v1::PlanReplicasResponse {}))
     }
 
+    async fn accept_plan(&self, _: Request<v1::AcceptPlanRequest>) -> Result<Response<v1::AcceptPlanResponse>, Status> {
+        let map = &mut self.store.lock().map;
+        (map.version, map.awaits_acceptance) = (map.version + 1, false);
+        Ok(Response::new(v1::AcceptPlanResponse {}))
+    }
+
     async fn split_shard(
         &self,
         request: Request<v1::SplitShardRequest>,

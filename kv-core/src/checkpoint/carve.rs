@@ -151,7 +151,9 @@ impl CarveTask {
             }
             return Err(Damaged("there is no confirmed checkpoint since the split".to_owned()).into());
         }
-        let base = cx.prepared.get(&self.to).filter(|_| matches!(self.goal, Goal::First(_)));
+        // A base from a checkpoint before an earlier split has the records of that split's shard too.
+        let has_the_arc = |base: &&PreparedBase| matches!(&self.goal, Goal::First(offshoot) if base.footer.header.arc == Some(offshoot.arc()));
+        let base = cx.prepared.get(&self.to).filter(has_the_arc);
         let base = base.and_then(|base| {
             let at = files.iter().position(|file| (file.index, file.digest) == base.source)?;
             Some((base.footer.clone(), at + 1))

@@ -118,6 +118,8 @@ pub(super) struct ReplicaFiles {
     pub(super) files: Vec<ChainFile>,
     /// The footer of the newest checkpoint, or the initial state.
     pub(super) footer: Footer,
+    /// Bytes of the users' entries in that state.
+    pub(super) data_bytes: u64,
     /// The newest checkpoint that is known to be confirmed by a majority; 0 for none.
     pub(super) confirmed: LogIndex,
     /// The newest checkpoint whose records are all in the tree.

@@ -230,6 +230,8 @@ pub enum CheckpointEvent {
         replica: ReplicaId,
         /// The checkpoint; for a replica that has none yet, the initial state.
         footer: Footer,
+        /// Bytes of the users' entries in it.
+        data_bytes: u64,
         /// Index and digest of every checkpoint in the files, ascending; empty for the initial state.
         checkpoints: Vec<(LogIndex, Digest)>,
         /// The newest of them that is confirmed.
@@ -267,6 +269,8 @@ pub enum CheckpointEvent {
         replica: ReplicaId,
         /// The checkpoint.
         footer: Footer,
+        /// Bytes of the users' entries in it.
+        data_bytes: u64,
     },
     /// The checkpoint's records are in the tree. The frozen table can be dropped.
     Inserted {

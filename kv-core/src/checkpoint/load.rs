@@ -356,7 +356,7 @@ impl LoadTask {
         let confirmed = self.confirmed().map(|(index, _)| *index).max();
         let Phase::Clean(scan) = &mut self.phase else { return };
         let Wanted { shard, replica, .. } = self.wanted;
-        let footer = self.chain.footer.clone();
+        let (footer, data_bytes) = (self.chain.footer.clone(), scan.data_bytes);
         let files = std::mem::take(&mut self.chain.files);
         let checkpoints = files.iter().map(|file| (file.index, file.digest)).collect();
         cx.replicas.insert(
@@ -365,6 +365,7 @@ impl LoadTask {
                 set: self.set,
                 files,
                 footer: footer.clone(),
+                data_bytes,
                 confirmed: confirmed.unwrap_or_default(),
                 inserted: footer.header.index,
                 is_loaded: true,
@@ -372,7 +373,16 @@ impl LoadTask {
             },
         );
         let (sessions, nodes) = (std::mem::take(&mut scan.sessions), std::mem::take(&mut scan.nodes));
-        step.events.push(CheckpointEvent::Loaded { shard, replica, footer, checkpoints, confirmed, sessions, nodes });
+        step.events.push(CheckpointEvent::Loaded {
+            shard,
+            replica,
+            footer,
+            data_bytes,
+            checkpoints,
+            confirmed,
+            sessions,
+            nodes,
+        });
     }
 }
 

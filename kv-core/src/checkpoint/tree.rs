@@ -9,7 +9,7 @@ use crate::{
     state::{
         codec::session_of_key,
         digest::RecordSum,
-        record::{SPACE_NODES, StateHeader, TREE_MARK},
+        record::{SPACE_NODES, StateHeader, TREE_MARK, data_bytes},
     },
     types::{Digest, LogIndex, ReplicaId, SessionId},
 };
@@ -34,6 +34,7 @@ pub(super) struct Scan {
     from: Vec<u8>,
     count_max: usize,
     sum: RecordSum,
+    pub(super) data_bytes: u64,
     pub(super) sessions: Vec<(SessionId, Bytes)>,
     pub(super) nodes: Vec<(Bytes, Bytes)>,
 }
@@ -47,6 +48,7 @@ impl Scan {
             from: Vec::new(),
             count_max: SCAN_RECORDS_FIRST,
             sum: RecordSum::default(),
+            data_bytes: 0,
             sessions: Vec::new(),
             nodes: Vec::new(),
         }
@@ -75,6 +77,7 @@ impl Scan {
                 continue;
             }
             self.sum.add(&key, &value);
+            self.data_bytes += data_bytes(&key, &value);
             if let Some(session) = session_of_key(&key) {
                 self.sessions.push((session, value));
             } else if key.first() == Some(&SPACE_NODES) {

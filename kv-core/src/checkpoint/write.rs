@@ -20,7 +20,7 @@ use crate::{
     disk::{DiskError, DiskErrorKind, FileDisk, StateStore},
     state::{
         digest::RecordSum,
-        record::{Footer, FrozenTable, Place, StateHeader},
+        record::{Footer, FrozenTable, Place, StateHeader, data_bytes},
     },
     types::{ReplicaId, ShardId},
 };
@@ -38,6 +38,9 @@ pub(super) struct WriteTask {
     /// Bytes of the old records that are replaced, and of the new ones.
     old_bytes: u64,
     new_bytes: u64,
+    /// The same for the entries of users alone.
+    old_data_bytes: u64,
+    new_data_bytes: u64,
     phase: Phase,
 }
 
@@ -58,7 +61,18 @@ enum Phase {
 
 impl WriteTask {
     pub(super) fn new(shard: ShardId, replica: ReplicaId, table: FrozenTable, header: StateHeader) -> Self {
-        Self { shard, replica, table, order: Vec::new(), header, old_bytes: 0, new_bytes: 0, phase: Phase::Begin }
+        Self {
+            shard,
+            replica,
+            table,
+            order: Vec::new(),
+            header,
+            old_bytes: 0,
+            new_bytes: 0,
+            old_data_bytes: 0,
+            new_data_bytes: 0,
+            phase: Phase::Begin,
+        }
     }
 
     pub(super) fn shard(&self) -> ShardId {
@@ -151,10 +165,12 @@ impl WriteTask {
                 if let Some(old) = old {
                     sum.subtract(key, &old);
                     self.old_bytes += (key.len() + old.len()) as u64;
+                    self.old_data_bytes += data_bytes(key, &old);
                 }
                 if let Some(value) = value {
                     sum.add(key, value);
                     self.new_bytes += (key.len() + value.len()) as u64;
+                    self.new_data_bytes += data_bytes(key, value);
                 }
                 if value.is_some() || !is_base {
                     writer.push(key, value);
@@ -180,7 +196,9 @@ impl WriteTask {
         let freed_bytes = self.old_bytes.saturating_sub(self.new_bytes);
         known.files.push(ChainFile { freed_bytes, ..ChainFile::new(description, kind, &footer) });
         known.footer = footer.clone();
-        step.events.push(CheckpointEvent::Durable { shard: self.shard, replica: self.replica, footer });
+        let data_bytes = (known.data_bytes + self.new_data_bytes).saturating_sub(self.old_data_bytes);
+        known.data_bytes = data_bytes;
+        step.events.push(CheckpointEvent::Durable { shard: self.shard, replica: self.replica, footer, data_bytes });
         self.phase = Phase::Insert { done: 0 };
     }
 

@@ -29,6 +29,8 @@ pub enum ClusterCommand {
     Recover(ShardMap),
     /// Admits a new node, which gets an id. The same incarnation gets the same id again.
     Join(Newcomer),
+    /// Lets an upgraded cluster replace nodes and split shards by itself.
+    Accept,
     /// Changes the standing of a node. One that becomes active is filled first.
     Stand {
         /// The node.
@@ -213,6 +215,7 @@ const TAG_SPLIT: u8 = 11;
 const TAG_DIVIDE: u8 = 12;
 const TAG_SETTLE: u8 = 13;
 const TAG_READY: u8 = 14;
+const TAG_ACCEPT: u8 = 15;
 
 impl ClusterCommand {
     /// An estimate of its bytes in an entry, never too low, and at least 64.
@@ -223,7 +226,8 @@ impl ClusterCommand {
             Self::Join(newcomer) => {
                 32 + newcomer.peer_address.len() + newcomer.client_address.len() + newcomer.zone.len()
             }
-            Self::Stand { .. }
+            Self::Accept
+            | Self::Stand { .. }
             | Self::Filled { .. }
             | Self::Back { .. }
             | Self::Split { .. }
@@ -257,6 +261,7 @@ impl ClusterCommand {
                 put_varint(out, node.0);
                 put_u8(out, *standing as u8);
             }
+            Self::Accept => put_u8(out, TAG_ACCEPT),
             Self::Back { node } => {
                 put_u8(out, TAG_BACK);
                 put_varint(out, node.0);
@@ -323,6 +328,7 @@ impl ClusterCommand {
                 let count = reader.count(1)?;
                 Self::Minute { silent: (0..count).map(|_| reader.varint().map(NodeId)).collect::<Result<_, _>>()? }
             }
+            TAG_ACCEPT => Self::Accept,
             TAG_BACK => Self::Back { node: NodeId(reader.varint()?) },
             TAG_FILLED => Self::Filled { node: NodeId(reader.varint()?) },
             TAG_PLAN => {

@@ -24,6 +24,10 @@ pub struct FollowerStatus {
     pub active: bool,
     /// Whether it is too far behind the log, and a snapshot is on its way to it.
     pub snapshot: bool,
+    /// Bytes of that snapshot; 0 until its files are known.
+    pub snapshot_bytes: u64,
+    /// Bytes of it that the follower has.
+    pub snapshot_sent_bytes: u64,
 }
 
 /// When each follower was last heard.
@@ -94,6 +98,9 @@ impl Consensus {
                     matched: LogIndex(progress.map_or(0, |progress| progress.matched)),
                     active: self.followers.has_heard(*replica, election_ticks),
                     snapshot: progress.is_some_and(|progress| progress.state == ProgressState::Snapshot),
+                    // The node sends the files, and adds their progress.
+                    snapshot_bytes: 0,
+                    snapshot_sent_bytes: 0,
                 }
             })
             .collect()

@@ -46,6 +46,7 @@ impl<S: StateStore> Node<S> {
                     (true, false) => outputs.push(Output::Notice(Notice::DiskEnough { free_bytes: bytes })),
                     _ => {}
                 }
+                self.disk_free_bytes = bytes;
                 self.disk_full = full;
                 self.disk_spent = is_disk_spent(bytes, &self.settings);
             }
@@ -69,6 +70,7 @@ impl<S: StateStore> Node<S> {
         self.tick_streams(now, outputs);
         self.tick_map(outputs);
         self.tick_members(now, outputs);
+        self.tick_planning(outputs);
         self.tick_splits(outputs);
         self.tick_repair(outputs);
         self.tick_full_log();
@@ -111,6 +113,7 @@ impl<S: StateStore> Node<S> {
             PeerMessage::MapChanges(changes) => return self.changes_told(from, &changes, outputs),
             PeerMessage::DescribeNode(description) => return self.described(from, &description, outputs),
             PeerMessage::ClusterTell(command) => return self.cluster_told(from, *command, outputs),
+            PeerMessage::DiskUsage(usage) => return self.usage_told(from, &usage),
             PeerMessage::Unheard { nodes } => return self.unheard_told(from, nodes),
             PeerMessage::CreateReplica { shard, replica, configuration } => {
                 return self.replica_ordered(from, shard, replica, configuration, outputs);

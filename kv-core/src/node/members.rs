@@ -23,16 +23,13 @@ use crate::{
     level::Level,
     log::record::{Boundary, HardState, Record, RecoveredShard},
     message::PeerMessage,
-    planner::{Situation, next_orders},
     replica::{Replica, ReplicaOpening},
     shard_map::{ReplicaPlace, Standing},
-    types::{BatchNumber, META_SHARD, MapVersion, NodeId, ReplicaId, ShardId, Time},
+    types::{BatchNumber, META_SHARD, NodeId, ReplicaId, ShardId, Time},
 };
 
 /// Ticks between two looks at whether the meta shard must hear of something.
 const TELL_TICKS: u64 = 10;
-/// Ticks between two looks at whether replicas are to be moved.
-const PLAN_TICKS: u64 = 20;
 
 /// All that a node knows about peers and their builds, and about replicas that were removed here.
 #[derive(Debug)]
@@ -42,6 +39,8 @@ pub(super) struct MemberKeeper {
     contacts: BTreeMap<NodeId, Contact>,
     /// A peer of a lower level than this build's has been met since the start.
     has_met_older: bool,
+    /// The log was empty at this start, so no older build has run here.
+    is_first_start: bool,
     /// Silent nodes that a person has left out of the raise.
     left_out: BTreeSet<NodeId>,
     /// This node leads the meta shard and has proposed to raise the cluster's level.
@@ -50,8 +49,6 @@ pub(super) struct MemberKeeper {
     required: Level,
     /// The level of the log when it was opened.
     log_level: Level,
-    /// The map and the silent nodes for which there was nothing to order. A look at a large map takes long.
-    idle_at: Option<(MapVersion, Vec<NodeId>)>,
     /// Replicas that were removed from this node for good.
     tombstones: BTreeSet<ReplicaId>,
     /// Those of them whose files are deleted once this block is synced.
@@ -72,16 +69,16 @@ struct Contact {
 }
 
 impl MemberKeeper {
-    pub(super) fn new(log_level: Level, tombstones: BTreeSet<ReplicaId>) -> Self {
+    pub(super) fn new(is_first_start: bool, log_level: Level, tombstones: BTreeSet<ReplicaId>) -> Self {
         Self {
             ticks: 0,
             contacts: BTreeMap::new(),
             has_met_older: false,
+            is_first_start,
             left_out: BTreeSet::new(),
             is_raising: false,
             required: Level::FIRST,
             log_level,
-            idle_at: None,
             tombstones,
             leaving: Vec::new(),
             unlogged: BTreeSet::new(),
@@ -128,9 +125,6 @@ impl<S: StateStore> Node<S> {
         }
         self.raise_cluster(outputs);
         self.raise_shards();
-        if self.members.ticks.is_multiple_of(PLAN_TICKS) {
-            self.plan_replicas();
-        }
         if self.keeper.map().members.level >= Level::MEMBERS {
             self.tell_of_groups(outputs);
             self.tell_of_gone(outputs);
@@ -154,7 +148,9 @@ impl<S: StateStore> Node<S> {
         point!(LevelRaised if !self.members.is_raising);
         self.members.is_raising = true;
         self.require_level(outputs);
-        let map = self.keeper.map().clone();
+        let mut map = self.keeper.map().clone();
+        // The operator of a cluster that an older build may have founded does not expect it to change by itself.
+        map.members.awaits_acceptance = self.members.has_met_older || !self.members.is_first_start;
         self.change_cluster(ClusterCommand::Raise { level: newest, map });
     }
 
@@ -203,25 +199,6 @@ impl<S: StateStore> Node<S> {
                 replica.queue_own(Command::Raise(level));
                 self.dirty(shard);
             }
-        }
-    }
-
-    /// The leader of the meta shard plans replicas for nodes that come and go.
-    fn plan_replicas(&mut self) {
-        let map = self.keeper.map();
-        if !self.leads_cluster() || map.members.level < Level::MEMBERS {
-            return;
-        }
-        let unheard: Vec<NodeId> = map.nodes.iter().map(|node| node.node).filter(|node| !self.hears(*node)).collect();
-        let looked = Some((map.version, unheard));
-        if self.members.idle_at == looked {
-            return;
-        }
-        let is_reached = |node: NodeId| self.hears(node);
-        let orders = next_orders(&Situation { map, replication: self.replication, is_reached });
-        self.members.idle_at = looked.filter(|_| orders.is_empty());
-        for order in orders {
-            self.change_cluster(order);
         }
     }
 

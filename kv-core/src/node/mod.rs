@@ -19,6 +19,7 @@ mod map;
 mod members;
 mod open;
 mod passes;
+mod planning;
 mod repair;
 mod replicas;
 mod rounds;
@@ -30,10 +31,12 @@ mod tests;
 pub use self::{
     first_start::{OpenLogError, open_log},
     open::{OpenError, Opening},
+    planning::Outlook,
+    repair::RepairHold,
 };
 use self::{
-    map::MapKeeper, members::MemberKeeper, repair::RepairKeeper, replicas::Replicas, splits::SplitKeeper,
-    streams::Streams,
+    map::MapKeeper, members::MemberKeeper, planning::PlanKeeper, repair::RepairKeeper, replicas::Replicas,
+    splits::SplitKeeper, streams::Streams,
 };
 pub use crate::{
     consensus::FollowerStatus,
@@ -68,9 +71,11 @@ pub struct Node<S> {
     streams: Streams,
     keeper: MapKeeper,
     members: MemberKeeper,
+    planning: PlanKeeper,
     repair: RepairKeeper,
     splits: SplitKeeper,
     seed: u64,
+    disk_free_bytes: u64,
     disk_full: bool,
     disk_spent: bool,
     log_full: bool,
@@ -110,6 +115,8 @@ pub struct NodeStatus {
     pub shards: Vec<ShardStatus>,
     /// Whether it refuses client writes because little disk is left.
     pub disk_full: bool,
+    /// Bytes of data for which its disk has room.
+    pub room_bytes: u64,
     /// Whether its log's disk has been silent for an election timeout.
     pub log_stalled: bool,
     /// Whether acknowledged async writes are not decided yet.
@@ -209,8 +216,9 @@ impl<S: StateStore> Node<S> {
     pub fn status(&self) -> NodeStatus {
         NodeStatus {
             node: self.id,
-            shards: self.replicas.values().map(Replica::status).collect(),
+            shards: self.replicas.values().map(|replica| self.status_of(replica)).collect(),
             disk_full: self.disk_full,
+            room_bytes: self.room_bytes(),
             log_stalled: self.log_stalled,
             has_undecided: self.has_undecided(),
         }
@@ -219,7 +227,7 @@ impl<S: StateStore> Node<S> {
     /// One replica as it stands.
     #[must_use]
     pub fn shard_status(&self, shard: ShardId) -> Option<ShardStatus> {
-        self.replicas.get(shard).map(Replica::status)
+        self.replicas.get(shard).map(|replica| self.status_of(replica))
     }
 
     /// The shards that the last turn passed over, ascending. The status of no other has changed, except for the

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Node, map::MapKeeper, members::MemberKeeper, passes::replica_seed, repair::RepairKeeper, replicas::Replicas,
-    splits::SplitKeeper, streams::Streams,
+    Node, map::MapKeeper, members::MemberKeeper, passes::replica_seed, planning::PlanKeeper, repair::RepairKeeper,
+    replicas::Replicas, splits::SplitKeeper, streams::Streams,
 };
 use crate::{
     checkpoint::job::CheckpointJob,
@@ -101,7 +101,9 @@ impl<S: StateStore> Node<S> {
         }
         let map = record.layout();
         let repair = RepairKeeper::default();
-        let members = MemberKeeper::new(recovered.level, recovered.tombstones.keys().copied().collect());
+        let is_first_start = recovered.shards.is_empty();
+        let members =
+            MemberKeeper::new(is_first_start, recovered.level, recovered.tombstones.keys().copied().collect());
         for replica in recovered.tombstones.keys() {
             // A crash may have left some of its files.
             outputs.push(Output::Checkpoint(Box::new(CheckpointJob::Destroy { replica: *replica })));
@@ -158,9 +160,11 @@ impl<S: StateStore> Node<S> {
             streams: Streams::default(),
             keeper: MapKeeper::new(map, stored),
             members,
+            planning: PlanKeeper::new(record.members.len()),
             repair,
             splits: SplitKeeper::default(),
             seed,
+            disk_free_bytes: u64::MAX,
             disk_full: false,
             disk_spent: false,
             log_full: false,

@@ -36,6 +36,19 @@ pub(super) struct RepairKeeper {
     looks: u32,
     /// In how many of them a node was silent.
     silent_looks: BTreeMap<NodeId, u32>,
+    /// The hold at the last look.
+    pub(super) hold: Option<RepairHold>,
+}
+
+/// The reason why no silent node is declared dead for now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RepairHold {
+    /// Another node is being replaced.
+    Replacing,
+    /// All nodes of a zone are silent.
+    ZoneSilent,
+    /// More than a fifth of the nodes are silent, and more than one.
+    ManySilent,
 }
 
 impl<S: StateStore> Node<S> {
@@ -97,7 +110,7 @@ impl<S: StateStore> Node<S> {
         }
     }
 
-    fn silences(&self) -> BTreeMap<NodeId, Silence> {
+    pub(super) fn silences(&self) -> BTreeMap<NodeId, Silence> {
         let meta = self.replicas.get(crate::types::META_SHARD);
         meta.and_then(|replica| replica.state()).map(|state| state.silences().clone()).unwrap_or_default()
     }
@@ -115,9 +128,10 @@ impl<S: StateStore> Node<S> {
         let dead = map.nodes.iter().find(|node| {
             standing(node).takes_replicas() && silent.contains(&node.node) && silence(node.node).is_dead()
         });
+        self.repair.hold = if silent.is_empty() { None } else { hold(map, silent) };
         let change = match (back, dead) {
             (Some(back), _) => ClusterCommand::Back { node: back.node },
-            (None, Some(dead)) if !is_held(map, silent) => {
+            (None, Some(dead)) if self.repair.hold.is_none() && !map.members.awaits_acceptance => {
                 ClusterCommand::Stand { node: dead.node, standing: Standing::Dead }
             }
             _ => return,
@@ -128,9 +142,8 @@ impl<S: StateStore> Node<S> {
     }
 }
 
-/// Whether a silent node is not declared dead for now: another one is being replaced, more than a fifth of the nodes are
-/// silent, or a whole zone is. Nodes that were emptied before don't count.
-fn is_held(map: &ShardMap, silent: &BTreeSet<NodeId>) -> bool {
+/// The reason why no silent node is declared dead for now. Nodes that were emptied before don't count.
+fn hold(map: &ShardMap, silent: &BTreeSet<NodeId>) -> Option<RepairHold> {
     let holds = |node: NodeId| map.shards.iter().any(|row| row.replica_on(node).is_some());
     let full: Vec<&NodeDescription> = map.nodes.iter().filter(|node| holds(node.node)).collect();
     let is_silent = |node: &&&NodeDescription| silent.contains(&node.node);
@@ -145,7 +158,13 @@ fn is_held(map: &ShardMap, silent: &BTreeSet<NodeId>) -> bool {
         let zone = full.iter().filter(|other| other.zone == node.zone);
         zone.clone().count() > 1 && zone.clone().all(|other| silent.contains(&other.node))
     });
-    is_replacing || is_zone_silent || full.iter().filter(is_silent).count() > (full.len() / 5).max(1)
+    if is_zone_silent {
+        Some(RepairHold::ZoneSilent)
+    } else if full.iter().filter(is_silent).count() > (full.len() / 5).max(1) {
+        Some(RepairHold::ManySilent)
+    } else {
+        is_replacing.then_some(RepairHold::Replacing)
+    }
 }
 
 #[cfg(test)]
@@ -160,14 +179,14 @@ mod tests {
     #[test]
     fn many_silent_nodes_are_a_matter_of_the_network() {
         let mut map = record(10, 30, 3).layout();
-        assert!(!is_held(&map, &silent(&[1])));
-        assert!(!is_held(&map, &silent(&[1, 2])));
-        assert!(is_held(&map, &silent(&[1, 2, 3])));
+        assert_eq!(hold(&map, &silent(&[1])), None);
+        assert_eq!(hold(&map, &silent(&[1, 2])), None);
+        assert_eq!(hold(&map, &silent(&[1, 2, 3])), Some(RepairHold::ManySilent));
         map.members.standings.insert(NodeId(9), Standing::Dead);
-        assert!(is_held(&map, &silent(&[1, 9])), "one node at a time");
+        assert_eq!(hold(&map, &silent(&[1, 9])), Some(RepairHold::Replacing), "one node at a time");
         let three = record(3, 12, 3).layout();
-        assert!(!is_held(&three, &silent(&[1])));
-        assert!(is_held(&three, &silent(&[1, 2])));
+        assert_eq!(hold(&three, &silent(&[1])), None);
+        assert_eq!(hold(&three, &silent(&[1, 2])), Some(RepairHold::ManySilent));
     }
 
     #[test]
@@ -176,7 +195,7 @@ mod tests {
         for (position, node) in map.nodes.iter_mut().enumerate() {
             node.zone = format!("z{}", position / 2);
         }
-        assert!(!is_held(&map, &silent(&[1, 3])));
-        assert!(is_held(&map, &silent(&[1, 2])));
+        assert_eq!(hold(&map, &silent(&[1, 3])), None);
+        assert_eq!(hold(&map, &silent(&[1, 2])), Some(RepairHold::ZoneSilent));
     }
 }

@@ -43,7 +43,7 @@ pub(super) struct SplitKeeper {
     /// Replicas whose first checkpoint is being made.
     carving: BTreeSet<ReplicaId>,
     /// Replicas of shards that are about to be split off, for which this node has copied most already.
-    prepared: BTreeSet<ReplicaId>,
+    prepared: BTreeMap<ReplicaId, ShardId>,
     /// The searches for records that are left, at the leaders of their shards.
     sweeps: BTreeMap<ShardId, Sweep>,
 }
@@ -85,8 +85,23 @@ impl<S: StateStore> Node<S> {
                 self.begin_sweep(shard);
             }
             self.make_missing(outputs);
+            self.forget_prepared(outputs);
         }
         self.step_sweeps(outputs);
+    }
+
+    /// Forgets the copies for splits that are not on the map any more, and deletes those of splits that gave way. A node that
+    /// starts with an old map may make such a copy again after it has reported it as gone.
+    fn forget_prepared(&mut self, outputs: &mut Vec<Output>) {
+        for (replica, shard) in self.splits.prepared.clone() {
+            if self.keeper.map().members.is_splitting(shard) || self.splits.is_carving(replica) {
+                continue;
+            }
+            self.splits.prepared.remove(&replica);
+            if self.keeper.checked().row(shard).is_none() {
+                self.destroy(replica, outputs);
+            }
+        }
     }
 
     /// Creates the replicas that this node came too late to make. Each begins empty.
@@ -130,7 +145,7 @@ impl<S: StateStore> Node<S> {
             && let Some(arc) = replica.state().and_then(|state| state.arc())
         {
             if arc.contains(split.cut) {
-                let is_ready = split.ready.contains(&self.id) && 2 * split.ready.len() > split.replicas.len();
+                let is_ready = split.ready.contains(&self.id) && split.is_prepared();
                 if is_ready && replica.may_split(split) && self.splits.ticks.is_multiple_of(LOOK_TICKS) {
                     self.queue_own(shard, Command::Split(Box::new(Split { ready: Vec::new(), ..split.clone() })));
                 }
@@ -150,11 +165,12 @@ impl<S: StateStore> Node<S> {
         let (Some(to), Some(replica)) = (place.map(|place| place.replica), self.replicas.get(shard)) else { return };
         if replica.state().and_then(|state| state.arc()).is_none_or(|arc| !arc.contains(split.cut)) {
             self.splits.prepared.remove(&to);
-        } else if self.splits.prepared.contains(&to) {
+        } else if self.splits.prepared.contains_key(&to) {
             if !split.ready.contains(&self.id) {
                 self.tell_cluster(ClusterCommand::Ready { shard, node: self.id }, outputs);
             }
         } else if self.splits.ticks.is_multiple_of(LOOK_TICKS)
+            && self.room_bytes() > replica.size().bytes / 2
             // After a restart the old shard's state may be from before the split, and the new replica there.
             && self.is_wanted(split.child, to)
             && self.splits.carving.insert(to)
@@ -209,9 +225,9 @@ impl<S: StateStore> Node<S> {
     /// Takes the checkpoint thread's report on shards that were split off.
     pub(super) fn offshoot_event(&mut self, event: CheckpointEvent, now: Time, outputs: &mut Vec<Output>) {
         match event {
-            CheckpointEvent::Prepared { replica, .. } => {
+            CheckpointEvent::Prepared { shard, replica } => {
                 self.splits.carving.remove(&replica);
-                self.splits.prepared.insert(replica);
+                self.splits.prepared.insert(replica, shard);
             }
             CheckpointEvent::Carved { shard, replica, footer } => {
                 self.splits.carving.remove(&replica);

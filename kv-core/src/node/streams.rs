@@ -3,6 +3,9 @@
 //! The receiver asks for one piece at a time, so nothing queues here. At most [`STREAMS_MAX`] streams leave a node, and
 //! one a shard; raft always hears how a snapshot that it wanted sent has ended, or it would wait for ever.
 //!
+//! Streams to new replicas share the rate `move_bytes_per_second`. A request for a piece waits for the next tick while the
+//! node has sent more than that.
+//!
 //! Invariant: however often a receiver asks, the node has one piece read at a time for each stream.
 
 use std::collections::BTreeMap;
@@ -13,6 +16,7 @@ use crate::{
     disk::StateStore,
     io::Output,
     message::{KEEP_STREAM, PeerMessage, RaftMessage, SnapshotMark},
+    replica::{Replica, ShardStatus},
     state::record::StateHeader,
     types::{LogIndex, NodeId, ReplicaId, ShardId, Time},
 };
@@ -25,6 +29,8 @@ const QUIET_TICKS_MAX: u64 = 400;
 #[derive(Debug, Default)]
 pub(super) struct Streams {
     outgoing: BTreeMap<u64, Outgoing>,
+    /// Bytes that were sent to new replicas and that no tick has paid for yet.
+    owed_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -37,6 +43,14 @@ struct Outgoing {
     /// A piece is being read. Requests for others are ignored meanwhile, so that a receiver can't queue them without
     /// end.
     reading: bool,
+    /// Whether the receiver is a new replica, so that the rate holds.
+    is_paced: bool,
+    /// The file and offset of a piece that waits for the rate.
+    delayed: Option<(u32, u64)>,
+    /// Bytes of each file.
+    files: Vec<u64>,
+    /// Bytes of all files up to the end of the last piece.
+    sent_bytes: u64,
 }
 
 #[derive(Debug)]
@@ -119,7 +133,20 @@ impl<S: StateStore> Node<S> {
         let Some(replica) = self.replicas.get(shard).map(|replica| replica.id()) else { return false };
         let stream = self.unique.next_number();
         outputs.push(Output::Checkpoint(Box::new(CheckpointJob::Offer { shard, replica, stream })));
-        self.streams.outgoing.insert(stream, Outgoing { shard, to, purpose, quiet_ticks: 0, ticks: 0, reading: false });
+        let is_new = self.keeper.checked().row(shard).is_some_and(|row| row.replica_on(to).is_none());
+        let outgoing = Outgoing {
+            shard,
+            to,
+            purpose,
+            quiet_ticks: 0,
+            ticks: 0,
+            reading: false,
+            is_paced: is_new && self.settings.move_bytes_per_second > 0,
+            delayed: None,
+            files: Vec::new(),
+            sent_bytes: 0,
+        };
+        self.streams.outgoing.insert(stream, outgoing);
         true
     }
 
@@ -158,6 +185,7 @@ impl<S: StateStore> Node<S> {
                 Some(message.clone())
             }
         };
+        outgoing.files = manifest.files.iter().map(|file| file.bytes).collect();
         let (to, shard) = (outgoing.to, outgoing.shard);
         outputs.push(Output::Send { to, message: PeerMessage::SnapshotOffer { shard, stream, manifest, message } });
     }
@@ -171,23 +199,64 @@ impl<S: StateStore> Node<S> {
         offset: u64,
         outputs: &mut Vec<Output>,
     ) {
+        let is_ahead = self.streams.owed_bytes >= self.move_bytes_per_tick();
         if let Some(outgoing) = self.streams.outgoing.get_mut(&stream).filter(|outgoing| outgoing.to == from) {
             outgoing.quiet_ticks = 0;
             point!(PieceAskedTwice if outgoing.reading && file != KEEP_STREAM);
             if file != KEEP_STREAM && !outgoing.reading {
                 outgoing.reading = true;
-                outputs.push(Output::Checkpoint(Box::new(CheckpointJob::ReadPiece { stream, file, offset })));
+                if outgoing.is_paced && is_ahead {
+                    point!(PieceWaitedForTheRate);
+                    outgoing.delayed = Some((file, offset));
+                } else {
+                    outputs.push(Output::Checkpoint(Box::new(CheckpointJob::ReadPiece { stream, file, offset })));
+                }
             }
         }
     }
 
     /// A piece was read.
     fn piece_read(&mut self, stream: u64, file: u32, offset: u64, bytes: bytes::Bytes, outputs: &mut Vec<Output>) {
-        if let Some(Outgoing { shard, to, reading, .. }) = self.streams.outgoing.get_mut(&stream) {
-            *reading = false;
-            let message = PeerMessage::SnapshotChunk { shard: *shard, stream, file, offset, bytes };
-            outputs.push(Output::Send { to: *to, message });
+        if let Some(outgoing) = self.streams.outgoing.get_mut(&stream) {
+            outgoing.reading = false;
+            let before: u64 = outgoing.files.iter().take(file as usize).sum();
+            outgoing.sent_bytes = offset.saturating_add(before + bytes.len() as u64);
+            if outgoing.is_paced {
+                self.streams.owed_bytes += bytes.len() as u64;
+            }
+            let message = PeerMessage::SnapshotChunk { shard: outgoing.shard, stream, file, offset, bytes };
+            outputs.push(Output::Send { to: outgoing.to, message });
         }
+    }
+
+    fn move_bytes_per_tick(&self) -> u64 {
+        self.settings.move_bytes_per_second.saturating_mul(self.settings.tick_micros).div_ceil(1_000_000)
+    }
+
+    /// Each tick: has the pieces read that have waited for the rate.
+    fn pace_streams(&mut self, outputs: &mut Vec<Output>) {
+        let allowed = self.move_bytes_per_tick();
+        self.streams.owed_bytes = self.streams.owed_bytes.saturating_sub(allowed);
+        if self.streams.owed_bytes >= allowed {
+            return;
+        }
+        for (&stream, outgoing) in &mut self.streams.outgoing {
+            if let Some((file, offset)) = outgoing.delayed.take() {
+                outputs.push(Output::Checkpoint(Box::new(CheckpointJob::ReadPiece { stream, file, offset })));
+            }
+        }
+    }
+
+    /// The status of a replica, with the progress of the snapshot that it sends.
+    pub(super) fn status_of(&self, replica: &Replica) -> ShardStatus {
+        let mut status = replica.status();
+        for outgoing in self.streams.outgoing.values().filter(|outgoing| outgoing.shard == status.shard) {
+            if let Some(follower) = status.followers.iter_mut().find(|follower| follower.node == outgoing.to) {
+                follower.snapshot_bytes = outgoing.files.iter().sum();
+                follower.snapshot_sent_bytes = outgoing.sent_bytes.min(follower.snapshot_bytes);
+            }
+        }
+        status
     }
 
     /// The receiver is done.
@@ -230,6 +299,7 @@ impl<S: StateStore> Node<S> {
     /// Each tick: gives up streams whose receiver asks for nothing, that take too long, or whose replica no longer
     /// leads.
     pub(super) fn tick_streams(&mut self, now: Time, outputs: &mut Vec<Output>) {
+        self.pace_streams(outputs);
         let ticks_max = self.settings.stream_ticks_max;
         let mut over = Vec::new();
         for (stream, outgoing) in &mut self.streams.outgoing {

@@ -1,5 +1,7 @@
 //! The orders are carried out by the meta shard's own state, as if every group followed at once.
 
+mod surveys;
+
 use std::collections::BTreeSet;
 
 use super::*;
@@ -16,13 +18,14 @@ struct Cluster {
     replication: usize,
     silent: BTreeSet<NodeId>,
     moved: usize,
+    survey: Survey,
 }
 
 impl Cluster {
     fn new(nodes: u64, shards: u32, replication: u32) -> Self {
         let map = record(nodes, shards, replication).layout();
         let (ledger, replication) = (Ledger::new(&map), replication as usize);
-        Self { ledger, replication, silent: BTreeSet::new(), moved: 0 }
+        Self { ledger, replication, silent: BTreeSet::new(), moved: 0, survey: Survey::default() }
     }
 
     fn map(&self) -> ShardMap {
@@ -58,7 +61,8 @@ impl Cluster {
         for _ in 0..1_000 {
             let map = self.map();
             let is_reached = |node: NodeId| !self.silent.contains(&node);
-            let orders = next_orders(&Situation { map: &map, replication: self.replication, is_reached });
+            let orders =
+                next_orders(&Situation { map: &map, replication: self.replication, survey: &self.survey, is_reached });
             if orders.is_empty() {
                 self.check();
                 return;
@@ -198,7 +202,7 @@ fn zoned(nodes: u64, shards: u32, replication: u32, zones: u64) -> Cluster {
         member.zone = format!("z{}", at as u64 % zones);
     }
     let ledger = Ledger::new(&record.layout());
-    Cluster { ledger, replication: replication as usize, silent: BTreeSet::new(), moved: 0 }
+    Cluster { ledger, replication: replication as usize, silent: BTreeSet::new(), moved: 0, survey: Survey::default() }
 }
 
 fn join_zone(cluster: &mut Cluster, zone: &str) -> NodeId {
@@ -232,7 +236,12 @@ fn one_never_becomes_two() {
     cluster.join(1);
     let map = cluster.map();
     // The third has an id, and is not connected yet.
-    let orders = next_orders(&Situation { map: &map, replication: 3, is_reached: |node| node != NodeId(3) });
+    let orders = next_orders(&Situation {
+        map: &map,
+        replication: 3,
+        survey: &cluster.survey,
+        is_reached: |node| node != NodeId(3),
+    });
     let two = orders.iter().filter(|order| matches!(order, ClusterCommand::Plan { nodes, .. } if nodes.len() == 2));
     assert_eq!(two.count(), 0, "{orders:?}");
 }
@@ -296,7 +305,12 @@ fn plans_that_hang_stop_no_others() {
     let other = map.shards[0].replicas.iter().map(|place| place.node).find(|node| !pair.contains(node)).unwrap();
     cluster.stand(other.0, Standing::Leaving);
     let map = cluster.map();
-    let orders = next_orders(&Situation { map: &map, replication: 3, is_reached: |node| !silent.contains(&node) });
+    let orders = next_orders(&Situation {
+        map: &map,
+        replication: 3,
+        survey: &cluster.survey,
+        is_reached: |node| !silent.contains(&node),
+    });
     assert!(orders.iter().any(|order| matches!(order, ClusterCommand::Plan { shard: META_SHARD, .. })), "{orders:?}");
 }
 
@@ -305,7 +319,7 @@ fn a_removed_node_is_replaced_before_it_goes() {
     let mut cluster = Cluster::new(4, 24, 3);
     cluster.stand(2, Standing::Leaving);
     let map = cluster.map();
-    let orders = next_orders(&Situation { map: &map, replication: 3, is_reached: |_| true });
+    let orders = next_orders(&Situation { map: &map, replication: 3, survey: &cluster.survey, is_reached: |_| true });
     let two = orders.iter().filter(|order| matches!(order, ClusterCommand::Plan { nodes, .. } if nodes.len() == 2));
     assert_eq!(two.count(), 0, "{orders:?}");
 }
@@ -337,7 +351,7 @@ fn a_group_that_has_grown_does_not_shrink_again() {
     // The group may have three voters by now. The row does not show it yet.
     cluster.stand(3, Standing::Draining);
     let map = cluster.map();
-    let orders = next_orders(&Situation { map: &map, replication: 3, is_reached: |_| true });
+    let orders = next_orders(&Situation { map: &map, replication: 3, survey: &cluster.survey, is_reached: |_| true });
     let one = orders.iter().filter(|order| matches!(order, ClusterCommand::Plan { nodes, .. } if nodes.len() == 1));
     assert_eq!(one.count(), 0, "{orders:?}");
 }
@@ -353,7 +367,12 @@ fn a_plan_ends_for_a_node_that_leaves_meanwhile() {
     cluster.silent.insert(nodes[1]);
     cluster.stand(nodes[1].0, Standing::Leaving);
     let map = cluster.map();
-    let orders = next_orders(&Situation { map: &map, replication: 3, is_reached: |node| node != nodes[1] });
+    let orders = next_orders(&Situation {
+        map: &map,
+        replication: 3,
+        survey: &cluster.survey,
+        is_reached: |node| node != nodes[1],
+    });
     let names = |order: &ClusterCommand| match order {
         ClusterCommand::Plan { shard, nodes: wanted, .. } => *shard == row.shard && !wanted.contains(&nodes[1]),
         _ => false,

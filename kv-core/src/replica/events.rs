@@ -5,17 +5,18 @@ use crate::{
     checkpoint::job::CheckpointEvent,
     disk::StateStore,
     message::PeerMessage,
+    planner::ShardSize,
     snapshots::{Fault, LoadedState},
     state::record::Footer,
     turn::Context,
-    types::NodeId,
+    types::{LogIndex, NodeId},
 };
 
 impl Replica {
     /// Takes a message about the shard from a node that holds it. The node takes those about rounds and outgoing
     /// streams itself.
     pub(crate) fn peer_message<S: StateStore>(&mut self, from: NodeId, message: PeerMessage, cx: &mut Context<'_, S>) {
-        let Self { consensus, snapshots, requests } = self;
+        let Self { consensus, snapshots, requests, .. } = self;
         let taken = match message {
             PeerMessage::Marks { report, .. } => snapshots.reported(from, report, consensus, cx),
             PeerMessage::SnapshotOffer { stream, manifest, message, .. } => {
@@ -41,6 +42,13 @@ impl Replica {
     /// Takes a report of the checkpoint thread on a job for this replica. The node takes those about outgoing streams
     /// itself.
     pub(crate) fn checkpoint_event<S: StateStore>(&mut self, event: CheckpointEvent, cx: &mut Context<'_, S>) {
+        if let CheckpointEvent::Loaded { footer, data_bytes, .. }
+        | CheckpointEvent::Durable { footer, data_bytes, .. } = &event
+        {
+            let header = &footer.header;
+            let has_strays = !header.offshoots.is_empty() || header.strays_since > LogIndex(0);
+            self.size = ShardSize { bytes: *data_bytes, arc: header.arc.filter(|_| !has_strays) };
+        }
         let Self { consensus, snapshots, .. } = self;
         let taken = match event {
             CheckpointEvent::Loaded { footer, checkpoints, confirmed, sessions, nodes, .. } => {

@@ -29,6 +29,7 @@ use crate::{
     level::Level,
     log::record::{Boundary, RecoveredShard},
     message::{ClaimedLeadership, RaftMessage},
+    planner::ShardSize,
     requests::Requests,
     settings::Settings,
     shard_map::{CheckedMap, ReplicaPlace, Split},
@@ -46,6 +47,8 @@ pub(crate) struct Replica {
     consensus: Consensus,
     snapshots: Snapshots,
     requests: Requests,
+    /// The size of the newest checkpoint.
+    size: ShardSize,
 }
 
 /// All that a replica needs to start.
@@ -70,6 +73,7 @@ impl Replica {
             consensus: Consensus::open(shard, recovered, checkpoint, seed, settings)?,
             snapshots: Snapshots::new(shard, id, seed, initial, install),
             requests: Requests::new(shard, id),
+            size: ShardSize::default(),
         })
     }
 
@@ -84,6 +88,11 @@ impl Replica {
     /// The state, if it is live.
     pub(crate) fn state(&self) -> Option<&ShardState> {
         self.snapshots.state()
+    }
+
+    /// The size of the newest checkpoint.
+    pub(crate) fn size(&self) -> ShardSize {
+        self.size
     }
 
     pub(crate) fn leads(&self) -> bool {

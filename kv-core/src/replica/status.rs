@@ -66,6 +66,8 @@ pub struct ShardStatus {
     pub log_bytes: usize,
     /// Bytes of changes in memory that no checkpoint has taken over.
     pub table_bytes: usize,
+    /// Bytes of the users' entries in the newest checkpoint.
+    pub data_bytes: u64,
     /// The newest durable checkpoint.
     pub checkpoint: Option<LogIndex>,
     /// The newest checkpoint with which a majority agrees: only such are given to others.
@@ -115,6 +117,7 @@ impl Replica {
             revision: state.map_or(Revision(0), |state| state.revision()),
             log_bytes: store.bytes(),
             table_bytes: self.table_bytes(),
+            data_bytes: self.size.bytes,
             checkpoint: self.snapshots.checkpoint_index(),
             confirmed: self.confirmed_index(),
             disputed: self.snapshots.is_disputed(),

@@ -69,6 +69,8 @@ pub struct Members {
     pub removed: BTreeMap<ReplicaId, NodeId>,
     /// Splits that are under way, by the shard that is split. The new shard has a row once the old one's arc is cut.
     pub splits: BTreeMap<ShardId, Split>,
+    /// The cluster was upgraded from the first level. It replaces no node and splits no shard by itself until a person accepts.
+    pub awaits_acceptance: bool,
 }
 
 impl Members {
@@ -82,6 +84,12 @@ impl Members {
     #[must_use]
     pub fn is_splitting(&self, shard: ShardId) -> bool {
         self.splits.contains_key(&shard) || self.splits.values().any(|split| split.child == shard)
+    }
+
+    /// Whether a split keeps the shard's replicas where they are. One that is still being prepared gives way to a plan.
+    #[must_use]
+    pub fn is_pinned(&self, shard: ShardId) -> bool {
+        self.splits.iter().any(|(parent, split)| split.is_prepared() && (*parent == shard || split.child == shard))
     }
 
     /// Appends its encoding.
@@ -107,6 +115,7 @@ impl Members {
             put_varint(out, shard.0);
             split.encode(out);
         }
+        put_u8(out, u8::from(self.awaits_acceptance));
     }
 
     /// Reads what [`Members::encode`] wrote.
@@ -119,7 +128,7 @@ impl Members {
         let plans = decode_map(reader, 4, |reader| Ok((ShardId(reader.varint()?), Plan::decode(reader)?)))?;
         let removed = decode_map(reader, 2, |reader| Ok((ReplicaId(reader.varint()?), NodeId(reader.varint()?))))?;
         let splits = decode_map(reader, 14, |reader| Ok((ShardId(reader.varint()?), Split::decode(reader)?)))?;
-        Ok(Self { level, standings, plans, removed, splits })
+        Ok(Self { level, standings, plans, removed, splits, awaits_acceptance: reader.bool()? })
     }
 }
 

@@ -25,6 +25,12 @@ pub struct Split {
 }
 
 impl Split {
+    /// Whether a majority of its nodes is ready. Only then the shard's leader may cut the arc.
+    #[must_use]
+    pub fn is_prepared(&self) -> bool {
+        2 * self.ready.len() > self.replicas.len()
+    }
+
     /// Appends its encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, self.child.0);

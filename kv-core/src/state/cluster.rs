@@ -46,8 +46,9 @@ pub struct ClusterState {
     splits: BTreeMap<ShardId, Split>,
     last_node: NodeId,
     last_replica: ReplicaId,
-    /// Ids of shards up to this one may have been given before a recovery.
+    /// Ids of shards up to this one may have been given before a recovery, or to a split that gave way.
     last_shard: ShardId,
+    awaits_acceptance: bool,
 }
 
 /// The account of one shard.
@@ -76,6 +77,7 @@ const KIND_ROW: u8 = 3;
 const KIND_REMOVED: u8 = 4;
 const KIND_SILENCE: u8 = 5;
 const KIND_SPLIT: u8 = 6;
+const KIND_ACCEPTANCE: u8 = 7;
 
 /// The key of a record of this account. Those of node descriptions are shorter.
 fn key(kind: u8, id: u64) -> RecordKey {
@@ -105,6 +107,7 @@ impl ClusterState {
                 (self.last_node, self.last_replica) = (NodeId(reader.varint()?), ReplicaId(reader.varint()?));
                 self.last_shard = ShardId(reader.varint()?);
             }
+            KIND_ACCEPTANCE if id == 0 => self.awaits_acceptance = reader.bool()?,
             KIND_STANDING => drop(self.standings.insert(NodeId(id), decode_standing(&mut reader)?)),
             KIND_ROW => {
                 let row = ShardRow::decode(&mut reader)?;
@@ -137,6 +140,7 @@ impl ClusterState {
                 plans: plans.collect(),
                 removed: self.removed.clone(),
                 splits: self.splits.clone(),
+                awaits_acceptance: self.awaits_acceptance,
             },
         }
     }
@@ -168,6 +172,7 @@ impl ClusterState {
             changes.push(row.record());
             self.rows.insert(row.row.shard, row);
         }
+        self.await_acceptance(map.members.awaits_acceptance, changes);
         self.last_node = map.nodes.iter().map(|node| node.node).max().unwrap_or_default();
         changes.push(self.counters());
         let is_new = |node: &&NodeDescription| !nodes.contains_key(&node.node);
@@ -240,6 +245,10 @@ impl ClusterState {
             ClusterCommand::Stand { node, standing } => self.stand(*node, *standing, nodes, changes),
             ClusterCommand::Minute { silent } => {
                 self.note_minute(silent, nodes, changes);
+                Ok(())
+            }
+            ClusterCommand::Accept => {
+                self.await_acceptance(false, changes);
                 Ok(())
             }
             ClusterCommand::Back { node } => {
@@ -357,6 +366,12 @@ impl ClusterState {
         Ok(())
     }
 
+    fn await_acceptance(&mut self, awaits: bool, changes: &mut Changes) {
+        if std::mem::replace(&mut self.awaits_acceptance, awaits) != awaits {
+            changes.push((key(KIND_ACCEPTANCE, 0), awaits.then(|| vec![1])));
+        }
+    }
+
     fn note_minute(&mut self, silent: &[NodeId], nodes: &BTreeMap<NodeId, NodeDescription>, changes: &mut Changes) {
         let is_member = |node: &NodeId| nodes.contains_key(node) && self.standing(*node) != Standing::Removed;
         let known: BTreeSet<NodeId> =
@@ -399,7 +414,7 @@ impl ClusterState {
         changes: &mut Changes,
     ) -> Result<(), NotChanged> {
         let row = self.rows.get(&shard).ok_or(NotChanged::NoShard)?;
-        if self.is_splitting(shard) {
+        if self.is_splitting(shard) && self.splits.get(&shard).is_none_or(Split::is_prepared) {
             return Err(NotChanged::UnderWay);
         }
         if row.row.epoch != epoch {
@@ -433,6 +448,7 @@ impl ClusterState {
             return Ok(());
         }
         let others: Vec<_> = known.into_iter().filter(|place| !replicas.contains(place)).collect();
+        self.give_up_split(shard, changes);
         let row = self.rows.get_mut(&shard).ok_or(NotChanged::NoShard)?;
         let is_another_order = others.is_empty() && replicas.len() == row.row.replicas.len() && row.plan.is_none();
         if is_another_order {
@@ -499,12 +515,16 @@ impl ClusterState {
         }
         changes.push(row.record());
         for place in removed {
-            self.removed.insert(place.replica, place.node);
-            let mut record = Vec::new();
-            put_varint(&mut record, place.node.0);
-            changes.push((key(KIND_REMOVED, place.replica.0), Some(record)));
+            self.note_removed(place, changes);
         }
         Ok(())
+    }
+
+    fn note_removed(&mut self, place: ReplicaPlace, changes: &mut Changes) {
+        self.removed.insert(place.replica, place.node);
+        let mut record = Vec::new();
+        put_varint(&mut record, place.node.0);
+        changes.push((key(KIND_REMOVED, place.replica.0), Some(record)));
     }
 
     fn counters(&self) -> (RecordKey, Option<Vec<u8>>) {

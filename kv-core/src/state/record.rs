@@ -38,6 +38,12 @@ pub const SPACE_HANDED: u8 = b't';
 /// saves work: the tree is verified in any case.
 pub const TREE_MARK: &[u8] = &[0];
 
+/// The bytes that a record adds to the size of its shard. Only the entries of users count.
+#[must_use]
+pub fn data_bytes(key: &[u8], value: &[u8]) -> u64 {
+    if key.first() == Some(&SPACE_ENTRIES) { (key.len() + value.len()) as u64 } else { 0 }
+}
+
 /// The key of a record. Up to 24 bytes, which is a user's key of up to 23, it needs no allocation.
 pub type RecordKey = SmallVec<[u8; 24]>;
 

@@ -2,6 +2,7 @@
 
 use kv_core::{
     error::Error,
+    planner::{DiskUsage, ShardSize},
     ring::RING_VERSION,
     shard_map::{
         ADDRESS_BYTES_MAX, Arc, CheckedMap, MapChanges, Members, NodeDescription, Plan, ReplicaPlace, ShardMap,
@@ -26,6 +27,7 @@ pub(crate) fn map_to_wire(map: &ShardMap) -> v1::ShardMap {
         removed: map.members.removed.iter().map(|(replica, node)| place(*replica, *node)).collect(),
         splits: map.members.splits.iter().map(split_to_wire).collect(),
         base: None,
+        awaits_acceptance: map.members.awaits_acceptance,
     }
 }
 
@@ -102,6 +104,7 @@ fn members_from_wire(
     plans: Vec<v1::ReplicaPlan>,
     removed: &[v1::ReplicaPlace],
     splits: Vec<v1::ShardSplit>,
+    awaits_acceptance: bool,
 ) -> Result<Members, Error> {
     let standing = |told: &v1::NodeStanding| Ok((NodeId(told.node), standing_from_wire(told.standing)?));
     let places = |places: Vec<v1::ReplicaPlace>| places.into_iter().map(place_from_wire).collect();
@@ -115,6 +118,7 @@ fn members_from_wire(
         plans: plans.into_iter().map(plan).collect(),
         removed: removed.iter().map(|place| (ReplicaId(place.replica), NodeId(place.node))).collect(),
         splits: splits.into_iter().map(split_from_wire).collect(),
+        awaits_acceptance,
     })
 }
 
@@ -130,7 +134,14 @@ pub(crate) fn map_from_wire(map: v1::ShardMap) -> Result<ShardMap, Error> {
         version: MapVersion(map.version),
         nodes: map.nodes.into_iter().map(node_from_wire).collect::<Result<_, _>>()?,
         shards: map.shards.into_iter().map(row_from_wire).collect::<Result<_, _>>()?,
-        members: members_from_wire(map.level, &map.standings, map.plans, &map.removed, map.splits)?,
+        members: members_from_wire(
+            map.level,
+            &map.standings,
+            map.plans,
+            &map.removed,
+            map.splits,
+            map.awaits_acceptance,
+        )?,
     })
 }
 
@@ -164,14 +175,14 @@ pub(super) fn node_from_wire(node: v1::Node) -> Result<NodeDescription, Error> {
 pub(super) fn row_to_wire(row: &ShardRow) -> v1::ShardRow {
     v1::ShardRow {
         shard: row.shard.0,
-        arc: row.arc.map(|arc| v1::Arc { first: arc.first.0, last: arc.last.0 }),
+        arc: row.arc.map(arc_to_wire),
         epoch: row.epoch.0,
         replicas: row.replicas.iter().map(|place| place_to_wire(*place)).collect(),
     }
 }
 
 pub(super) fn row_from_wire(row: v1::ShardRow) -> Result<ShardRow, Error> {
-    let arc = row.arc.map(|arc| Arc { first: Position(arc.first), last: Position(arc.last) });
+    let arc = row.arc.map(arc_from_wire);
     if arc.is_some_and(|arc| arc.first > arc.last) {
         return Err(Error::invalid("an arc that ends before it begins"));
     }
@@ -181,6 +192,30 @@ pub(super) fn row_from_wire(row: v1::ShardRow) -> Result<ShardRow, Error> {
         epoch: Epoch(row.epoch),
         replicas: row.replicas.into_iter().map(place_from_wire).collect(),
     })
+}
+
+fn arc_to_wire(arc: Arc) -> v1::Arc {
+    v1::Arc { first: arc.first.0, last: arc.last.0 }
+}
+
+fn arc_from_wire(arc: v1::Arc) -> Arc {
+    Arc { first: Position(arc.first), last: Position(arc.last) }
+}
+
+pub(super) fn usage_to_wire(usage: DiskUsage) -> v1::DiskUsage {
+    let size = |(shard, size): (ShardId, ShardSize)| v1::ShardSize {
+        shard: shard.0,
+        data_bytes: size.bytes,
+        arc: size.arc.map(arc_to_wire),
+    };
+    v1::DiskUsage { room_bytes: usage.room_bytes, shards: usage.shards.into_iter().map(size).collect() }
+}
+
+pub(super) fn usage_from_wire(usage: v1::DiskUsage) -> DiskUsage {
+    let size = |size: v1::ShardSize| {
+        (ShardId(size.shard), ShardSize { bytes: size.data_bytes, arc: size.arc.map(arc_from_wire) })
+    };
+    DiskUsage { room_bytes: usage.room_bytes, shards: usage.shards.into_iter().map(size).collect() }
 }
 
 pub(super) fn place_to_wire(place: ReplicaPlace) -> v1::ReplicaPlace {

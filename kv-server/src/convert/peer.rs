@@ -19,7 +19,9 @@ use kv_proto::{
 };
 
 use super::{
-    cluster::{changes_to_wire, map_from_wire, map_to_wire, node_from_wire, node_to_wire},
+    cluster::{
+        changes_to_wire, map_from_wire, map_to_wire, node_from_wire, node_to_wire, usage_from_wire, usage_to_wire,
+    },
     heartbeats::{HeartbeatRow, heartbeats_from_wire},
     id_from_wire, id_to_wire,
     raft::{configuration_from_wire, configuration_to_wire, raft_from_wire, raft_to_wire},
@@ -82,6 +84,7 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
             replica: replica.0,
             configuration: Some(configuration_to_wire(&configuration)),
         }),
+        PeerMessage::DiskUsage(usage) => Body::DiskUsage(usage_to_wire(usage)),
         PeerMessage::Unheard { nodes } => {
             Body::Unheard(v1::Unheard { nodes: nodes.into_iter().map(|node| node.0).collect() })
         }
@@ -182,6 +185,7 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
             let (replica, configuration) = (ReplicaId(order.replica), configuration_from_wire(configuration));
             PeerMessage::CreateReplica { shard, replica, configuration }
         }
+        Body::DiskUsage(usage) => PeerMessage::DiskUsage(usage_from_wire(usage)),
         Body::Unheard(unheard) => PeerMessage::Unheard { nodes: unheard.nodes.into_iter().map(NodeId).collect() },
         Body::ClusterTell(bytes) => {
             let mut reader = Reader::new(bytes);

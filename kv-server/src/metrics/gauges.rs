@@ -12,7 +12,7 @@ use crate::status::Report;
 
 type Row<T> = (&'static str, &'static str, fn(&T) -> f64);
 
-const OF_NODE: [Row<Report>; 9] = [
+const OF_NODE: [Row<Report>; 14] = [
     ("kv_ready", "1 if the node takes traffic.", |report| f64::from(u8::from(report.ready))),
     ("kv_inbox_events", "Events that wait for a turn.", |report| report.inbox_events as f64),
     ("kv_requests_outstanding", "Requests taken and not yet answered.", |report| report.requests_outstanding as f64),
@@ -28,9 +28,20 @@ const OF_NODE: [Row<Report>; 9] = [
         report.node.as_ref().map_or(0.0, |node| yes(node.log_stalled))
     }),
     ("kv_disk_free_bytes", "Free bytes on the disk of the data directory.", |report| report.disk_free_bytes as f64),
+    ("kv_disk_room_bytes", "Bytes of data for which the disk has room.", |report| {
+        report.node.as_ref().map_or(0.0, |node| node.room_bytes as f64)
+    }),
+    ("kv_cluster_moves", "Shards whose replicas are being moved.", |report| report.members.plans.len() as f64),
+    ("kv_cluster_splits", "Shards that are being split.", |report| report.members.splits.len() as f64),
+    ("kv_cluster_awaits_acceptance", "1 if the cluster changes nothing by itself until a person accepts.", |report| {
+        yes(report.members.awaits_acceptance)
+    }),
+    ("kv_cluster_repair_held", "At the leader of the meta shard: 1 if no further silent node is replaced.", |report| {
+        yes(report.outlook.as_ref().is_some_and(|outlook| outlook.hold.is_some()))
+    }),
 ];
 
-const OF_SHARD: [Row<ShardStatus>; 13] = [
+const OF_SHARD: [Row<ShardStatus>; 15] = [
     ("kv_shard_leads", "1 if the replica here leads its shard.", |shard| yes(shard.role == Role::Leader)),
     ("kv_shard_term", "The replica's term.", |shard| shard.term.0 as f64),
     ("kv_shard_commit", "The last index known to be committed.", |shard| shard.commit.0 as f64),
@@ -64,6 +75,11 @@ const OF_SHARD: [Row<ShardStatus>; 13] = [
     ("kv_shard_followers_snapshot", "At the leader: followers that are being sent a snapshot.", |shard| {
         followers(shard, |follower| follower.snapshot)
     }),
+    ("kv_shard_snapshot_unsent_bytes", "At the leader: bytes of that snapshot that are not sent yet.", |shard| {
+        shard.followers.iter().map(|follower| follower.snapshot_bytes - follower.snapshot_sent_bytes).sum::<u64>()
+            as f64
+    }),
+    ("kv_shard_data_bytes", "Bytes of the keys and values in the newest checkpoint.", |shard| shard.data_bytes as f64),
 ];
 
 fn yes(is_so: bool) -> f64 {

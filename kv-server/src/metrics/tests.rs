@@ -13,6 +13,8 @@ fn leader() -> ShardStatus {
         matched: LogIndex(matched),
         active: matched > 0,
         snapshot: false,
+        snapshot_bytes: 0,
+        snapshot_sent_bytes: 0,
     };
     ShardStatus {
         shard: ShardId(3),
@@ -35,6 +37,7 @@ fn leader() -> ShardStatus {
         revision: Revision(90),
         log_bytes: 1_000,
         table_bytes: 1_000,
+        data_bytes: 1_000,
         checkpoint: None,
         confirmed: None,
         disputed: false,
@@ -45,7 +48,14 @@ fn leader() -> ShardStatus {
 }
 
 fn report(shards: Vec<ShardStatus>) -> Report {
-    let node = NodeStatus { node: NodeId(1), shards, disk_full: false, log_stalled: false, has_undecided: false };
+    let node = NodeStatus {
+        node: NodeId(1),
+        shards,
+        disk_full: false,
+        room_bytes: 0,
+        log_stalled: false,
+        has_undecided: false,
+    };
     Report { node: Some(node), ..Report::default() }
 }
 

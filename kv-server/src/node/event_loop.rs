@@ -380,6 +380,8 @@ impl EventLoop {
         self.shared.log_lines_lost.absolute(LOG_LINES_LOST.load(Ordering::Relaxed));
         Report {
             node: self.node.as_ref().map(Node::status),
+            outlook: self.node.as_ref().and_then(Node::outlook),
+            members: self.node.as_ref().map(|node| node.map().members.clone()).unwrap_or_default(),
             ready: self.shared.unready.borrow().is_none(),
             caught_up: self.node.as_ref().is_some_and(|node| node.lagging_shard().is_none()),
             inbox_events: self.shared.inbox.len(),

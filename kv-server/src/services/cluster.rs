@@ -6,7 +6,7 @@ use std::{pin::Pin, sync::Arc, time::Duration};
 use futures_util::{Stream, StreamExt};
 use kv_core::{
     io::{Operation, Request as CoreRequest},
-    node::{Role, ShardStatus},
+    node::{Outlook, RepairHold, Role, ShardStatus},
     shard_map::CheckedMap,
     types::{MapVersion, NodeId, RequestId, ShardId},
 };
@@ -84,6 +84,8 @@ impl Cluster for ClusterService {
             }),
             commit: option_env!("KV_COMMIT").unwrap_or_default().to_owned(),
             caught_up: Some(report.caught_up),
+            room_bytes: report.node.as_ref().map(|node| node.room_bytes),
+            outlook: report.outlook.as_ref().map(outlook),
         }))
     }
 
@@ -124,6 +126,15 @@ impl Cluster for ClusterService {
         Ok(Response::new(v1::PlanReplicasResponse {}))
     }
 
+    async fn accept_plan(
+        &self,
+        request: Request<v1::AcceptPlanRequest>,
+    ) -> Result<Response<v1::AcceptPlanResponse>, Status> {
+        let request = request.into_inner();
+        self.order(Order::AcceptPlan(request), request.forwarded).await?;
+        Ok(Response::new(v1::AcceptPlanResponse {}))
+    }
+
     async fn split_shard(
         &self,
         request: Request<v1::SplitShardRequest>,
@@ -160,6 +171,22 @@ fn topology(shared: &Shared, map: &CheckedMap, since: MapVersion) -> v1::Topolog
         node: shared.node().0,
         map: Some(map_to_wire_since(map, since)),
         durability: durability_to_wire(durability).into(),
+    }
+}
+
+fn outlook(outlook: &Outlook) -> v1::Outlook {
+    let hold = match outlook.hold {
+        None => v1::RepairHold::Unspecified,
+        Some(RepairHold::Replacing) => v1::RepairHold::Replacing,
+        Some(RepairHold::ZoneSilent) => v1::RepairHold::ZoneSilent,
+        Some(RepairHold::ManySilent) => v1::RepairHold::ManySilent,
+    };
+    v1::Outlook {
+        silent: outlook.silent.iter().map(|&(node, minutes)| v1::SilentNode { node: node.0, minutes }).collect(),
+        hold: hold.into(),
+        split_bytes: outlook.split_bytes,
+        oversized: outlook.oversized.iter().map(|shard| shard.0).collect(),
+        shards_min: outlook.shards_min as u64,
     }
 }
 
@@ -203,8 +230,11 @@ fn shard_status(shard: &ShardStatus) -> v1::ShardStatus {
                 matched: follower.matched.0,
                 active: follower.active,
                 snapshot: follower.snapshot,
+                snapshot_bytes: follower.snapshot_bytes,
+                snapshot_sent_bytes: follower.snapshot_sent_bytes,
             })
             .collect(),
         trouble: trouble(shard),
+        data_bytes: Some(shard.data_bytes),
     }
 }

@@ -90,6 +90,9 @@ pub struct ShardMap {
     /// Set if `nodes` and `shards` have only those that have changed. Only a caller that asks for changes gets such a map.
     #[prost(message, optional, tag = "10")]
     pub base: ::core::option::Option<MapBase>,
+    /// Whether the cluster replaces no node and splits no shard by itself until AcceptPlan.
+    #[prost(bool, tag = "11")]
+    pub awaits_acceptance: bool,
 }
 /// The maps to which changes apply. Changed nodes and rows replace those with their ids, and removed nodes are dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -230,6 +233,41 @@ pub struct StatusResponse {
     /// builds.
     #[prost(bool, optional, tag = "14")]
     pub caught_up: ::core::option::Option<bool>,
+    /// Bytes of data for which its disk has room. Not set by older builds.
+    #[prost(uint64, optional, tag = "15")]
+    pub room_bytes: ::core::option::Option<u64>,
+    /// Set by the leader of the meta shard, once members can change.
+    #[prost(message, optional, tag = "16")]
+    pub outlook: ::core::option::Option<Outlook>,
+}
+/// The changes that the cluster is about to make by itself.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Outlook {
+    /// The nodes that the leader of the meta shard does not hear.
+    #[prost(message, repeated, tag = "1")]
+    pub silent: ::prost::alloc::vec::Vec<SilentNode>,
+    /// The reason why none of them is replaced for now.
+    #[prost(enumeration = "RepairHold", tag = "2")]
+    pub hold: i32,
+    /// The size beyond which a shard is split; 0 = absent: none is.
+    #[prost(uint64, tag = "3")]
+    pub split_bytes: u64,
+    /// The shards that are larger.
+    #[prost(uint64, repeated, tag = "4")]
+    pub oversized: ::prost::alloc::vec::Vec<u64>,
+    /// Shards are split until there are so many.
+    #[prost(uint64, tag = "5")]
+    pub shards_min: u64,
+}
+/// A node that is not heard.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SilentNode {
+    /// The node.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// Its silent minutes within the last hour. At 10 it is replaced.
+    #[prost(uint32, tag = "2")]
+    pub minutes: u32,
 }
 /// Resources that a node and its process have used since they started. The difference of two readings is the use between
 /// them.
@@ -314,6 +352,9 @@ pub struct ShardStatus {
     /// while its state is only being verified.
     #[prost(string, tag = "15")]
     pub trouble: ::prost::alloc::string::String,
+    /// Bytes of the keys and values in its newest checkpoint. Not set by older builds.
+    #[prost(uint64, optional, tag = "16")]
+    pub data_bytes: ::core::option::Option<u64>,
 }
 /// The progress of a follower, as its leader knows it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -333,6 +374,12 @@ pub struct FollowerStatus {
     /// Whether a snapshot is being sent to it.
     #[prost(bool, tag = "5")]
     pub snapshot: bool,
+    /// Bytes of that snapshot; 0 = absent: they are not known yet.
+    #[prost(uint64, tag = "6")]
+    pub snapshot_bytes: u64,
+    /// Bytes of it that the follower has.
+    #[prost(uint64, tag = "7")]
+    pub snapshot_sent_bytes: u64,
 }
 /// Asks to hand over a leadership.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -398,6 +445,16 @@ pub struct SplitShardRequest {
 /// The split is planned. The map shows how far it is carried out.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SplitShardResponse {}
+/// Asks the cluster to replace nodes and split shards by itself from now on.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcceptPlanRequest {
+    /// Set by a node that passes the order on, which happens once.
+    #[prost(bool, tag = "1")]
+    pub forwarded: bool,
+}
+/// The order is recorded.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcceptPlanResponse {}
 /// The standing of a node in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -472,6 +529,43 @@ impl Durability {
             "DURABILITY_UNSPECIFIED" => Some(Self::Unspecified),
             "DURABILITY_SYNC" => Some(Self::Sync),
             "DURABILITY_ASYNC" => Some(Self::Async),
+            _ => None,
+        }
+    }
+}
+/// The reason why no silent node is replaced for now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RepairHold {
+    /// There is none.
+    Unspecified = 0,
+    /// Another node is being replaced.
+    Replacing = 1,
+    /// All nodes of a zone are silent.
+    ZoneSilent = 2,
+    /// More than a fifth of the nodes are silent, and more than one.
+    ManySilent = 3,
+}
+impl RepairHold {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REPAIR_HOLD_UNSPECIFIED",
+            Self::Replacing => "REPAIR_HOLD_REPLACING",
+            Self::ZoneSilent => "REPAIR_HOLD_ZONE_SILENT",
+            Self::ManySilent => "REPAIR_HOLD_MANY_SILENT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REPAIR_HOLD_UNSPECIFIED" => Some(Self::Unspecified),
+            "REPAIR_HOLD_REPLACING" => Some(Self::Replacing),
+            "REPAIR_HOLD_ZONE_SILENT" => Some(Self::ZoneSilent),
+            "REPAIR_HOLD_MANY_SILENT" => Some(Self::ManySilent),
             _ => None,
         }
     }
@@ -773,6 +867,28 @@ pub mod cluster_client {
             req.extensions_mut().insert(GrpcMethod::new("kv.v1.Cluster", "SplitShard"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lets a cluster that was upgraded from release 0.1.0 replace nodes and split shards by itself. Any node takes the order.
+        pub async fn accept_plan(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AcceptPlanRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AcceptPlanResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kv.v1.Cluster/AcceptPlan");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kv.v1.Cluster", "AcceptPlan"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -845,6 +961,14 @@ pub mod cluster_server {
             request: tonic::Request<super::SplitShardRequest>,
         ) -> std::result::Result<
             tonic::Response<super::SplitShardResponse>,
+            tonic::Status,
+        >;
+        /// Lets a cluster that was upgraded from release 0.1.0 replace nodes and split shards by itself. Any node takes the order.
+        async fn accept_plan(
+            &self,
+            request: tonic::Request<super::AcceptPlanRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AcceptPlanResponse>,
             tonic::Status,
         >;
     }
@@ -1222,6 +1346,51 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SplitShardSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kv.v1.Cluster/AcceptPlan" => {
+                    #[allow(non_camel_case_types)]
+                    struct AcceptPlanSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::AcceptPlanRequest>
+                    for AcceptPlanSvc<T> {
+                        type Response = super::AcceptPlanResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AcceptPlanRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::accept_plan(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AcceptPlanSvc(inner);
                         let codec = crate::frame::FrameCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -2719,7 +2888,7 @@ pub struct PeerMessage {
     /// The content.
     #[prost(
         oneof = "peer_message::Body",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21"
     )]
     pub body: ::core::option::Option<peer_message::Body>,
 }
@@ -2785,6 +2954,9 @@ pub mod peer_message {
         /// The members that the sender doesn't hear.
         #[prost(message, tag = "20")]
         Unheard(super::Unheard),
+        /// The sender's room, and the sizes of the shards that it leads.
+        #[prost(message, tag = "21")]
+        DiskUsage(super::DiskUsage),
     }
 }
 /// A raft message, with all its fields.
@@ -3102,6 +3274,29 @@ pub struct Unheard {
     /// The members' ids.
     #[prost(uint64, repeated, tag = "1")]
     pub nodes: ::prost::alloc::vec::Vec<u64>,
+}
+/// Tells the leader of the meta shard where replicas have room, and which shards are to be split.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DiskUsage {
+    /// Bytes of data for which the sender's disk has room.
+    #[prost(uint64, tag = "1")]
+    pub room_bytes: u64,
+    /// The shards that the sender leads.
+    #[prost(message, repeated, tag = "2")]
+    pub shards: ::prost::alloc::vec::Vec<ShardSize>,
+}
+/// The size of a shard at its newest checkpoint.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardSize {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// Bytes of its keys and values.
+    #[prost(uint64, tag = "2")]
+    pub data_bytes: u64,
+    /// The arc that has all these keys; absent while some may be left of a shard that was split off.
+    #[prost(message, optional, tag = "3")]
+    pub arc: ::core::option::Option<Arc>,
 }
 /// Asks for the map, if the receiver has a newer one.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

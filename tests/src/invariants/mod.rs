@@ -50,6 +50,7 @@ pub mod nothing_read_vanishes;
 pub mod one_owner;
 pub mod revisions;
 pub mod same_state_at_mark;
+pub mod splits_bounded;
 pub mod state_machine_safety;
 pub mod synced;
 

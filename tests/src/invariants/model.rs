@@ -209,6 +209,16 @@ impl Model {
         }
     }
 
+    /// For each split, the greatest size that its shard had with the arc that was cut.
+    #[must_use]
+    pub fn sizes_at_splits(&self) -> Vec<u64> {
+        let sizes = self.shards.values().flat_map(|past| match &past.state {
+            State::Users(users) => &users.sizes_at_splits[..],
+            State::Meta(_) => &[],
+        });
+        sizes.copied().collect()
+    }
+
     /// Checks a fact.
     ///
     /// # Errors

@@ -148,6 +148,7 @@ fn changed_map() -> ShardMap {
         plans: [(ShardId(1), plan)].into(),
         removed: [(ReplicaId(80), NodeId(2))].into(),
         splits: [(ShardId(2), split())].into(),
+        awaits_acceptance: true,
     };
     map
 }

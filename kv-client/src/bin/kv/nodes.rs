@@ -24,8 +24,15 @@ use crate::{
 /// The subcommands of `node`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
-    /// Show all nodes: addresses, state, replicas, log, free space and version
-    List,
+    /// Show all nodes: addresses, state, replicas, data, log, free space and version
+    List {
+        /// Show what the cluster does by itself: nodes that it replaces, and shards that it splits
+        #[arg(long)]
+        plan: bool,
+        /// Let it do so; a cluster that was upgraded from 0.1.0 waits for this once
+        #[arg(long, requires = "plan")]
+        accept: bool,
+    },
     /// Move all replicas and leaderships of a node to others; it stays a member
     Drain {
         /// The node, as in 2 or n2
@@ -56,7 +63,8 @@ pub(crate) enum NodeCommand {
 pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) -> Result<(), Exit> {
     let admin = connect(common).await?.admin();
     match command {
-        NodeCommand::List => {
+        NodeCommand::List { plan: true, accept } => plan(&admin, accept, output).await,
+        NodeCommand::List { .. } => {
             let layout = admin.layout().await?;
             output.line(match output.format {
                 Format::Json => as_json(&layout).to_string(),
@@ -74,6 +82,23 @@ pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) 
         }
         NodeCommand::Remove { nodes, yes, wait } => remove(&admin, nodes.concat(), yes, wait, output).await,
     }
+}
+
+async fn plan(admin: &Admin, accept: bool, output: &Output) -> Result<(), Exit> {
+    let layout = admin.layout().await?;
+    let Some(plan) = layout.plan() else {
+        let cause = "there is no plan: the meta shard has no leader, or not all nodes are upgraded";
+        return Err(Exit::Failure(format!("{cause}{}", under_way(&layout))));
+    };
+    if accept {
+        admin.accept_plan().await.map_err(Exit::Order)?;
+    }
+    let is_accepted = accept || !layout.awaits_acceptance;
+    output.line(match output.format {
+        Format::Json => json!({ "plan": plan, "accepted": is_accepted }).to_string(),
+        _ if is_accepted => format!("{}\n\nthe cluster does this by itself", plan.join("\n")),
+        _ => format!("{}\n\nnone of this happens before `kv node list --plan --accept`", plan.join("\n")),
+    })
 }
 
 async fn remove(
@@ -124,8 +149,20 @@ fn ask(forecast: &Forecast) -> Result<(), Exit> {
 }
 
 fn as_table(layout: &Layout) -> String {
-    let header =
-        ["NODE", "CLIENTS", "PEERS", "ZONE", "WEIGHT", "STATE", "REPLICAS", "LEADS", "LOG", "DISK FREE", "VERSION"];
+    let header = [
+        "NODE",
+        "CLIENTS",
+        "PEERS",
+        "ZONE",
+        "WEIGHT",
+        "STATE",
+        "REPLICAS",
+        "LEADS",
+        "DATA",
+        "LOG",
+        "DISK FREE",
+        "VERSION",
+    ];
     let mut text = table(header, layout.nodes.iter().map(row).collect());
     for node in &layout.nodes {
         if let Err(reason) = &node.report {
@@ -146,7 +183,7 @@ pub(crate) fn under_way(layout: &Layout) -> String {
     if sentences.is_empty() { String::new() } else { format!("\n\n{}", sentences.join("\n")) }
 }
 
-fn row(node: &Node) -> [String; 11] {
+fn row(node: &Node) -> [String; 12] {
     let standing = (node.standing != Standing::Active).then(|| node.standing.name());
     let contact = match &node.report {
         Err(_) => "silent",
@@ -165,6 +202,7 @@ fn row(node: &Node) -> [String; 11] {
         state,
         node.replicas.to_string(),
         node.leads.to_string(),
+        of(node.data_bytes.map(bytes)),
         of(report.map(|report| bytes(report.log_bytes))),
         of(report.map(|report| bytes(report.disk_free_bytes))),
         of(report.map(|report| crate::status::version(&report.version, node.commit.as_deref()))),
@@ -183,6 +221,9 @@ fn as_json(layout: &Layout) -> Value {
             "standing": node.standing.name(),
             "replicas": node.replicas,
             "leads": node.leads,
+            "data_bytes": node.data_bytes,
+            "room_bytes": node.room_bytes,
+            "silent_minutes": layout.outlook.as_ref().and_then(|outlook| outlook.silent.get(&node.node)),
             "heard_by_others": node.is_heard,
         });
         match &node.report {
@@ -200,6 +241,7 @@ fn as_json(layout: &Layout) -> Value {
     json!({
         "map_version": layout.map_version.0,
         "level": layout.level,
+        "awaits_acceptance": layout.awaits_acceptance,
         "nodes": nodes.collect::<Vec<_>>(),
         "removed": layout.removed.iter().map(|node| node.0).collect::<Vec<_>>(),
         "under_way": layout.sentences(),

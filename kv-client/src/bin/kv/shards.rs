@@ -13,7 +13,7 @@ use crate::{
     args::{Common, Format},
     connect,
     exit::Exit,
-    output::{Output, table},
+    output::{Output, bytes, table},
     status::META,
     typed,
     waiting::{Told, give, report},
@@ -22,7 +22,7 @@ use crate::{
 /// The subcommands of `shard`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ShardCommand {
-    /// Show all shards: arc, leader, replicas, and what is being changed
+    /// Show all shards: arc, size, leader, replicas, and what is being changed
     List,
     /// Move a replica from one node to another
     Move {
@@ -109,15 +109,16 @@ fn as_table(layout: &Layout) -> String {
     // The meta shard comes last, because it holds no keys.
     let (meta, shards): (Vec<_>, Vec<_>) = layout.shards.iter().partition(|shard| shard.shard == META);
     let rows = shards.iter().chain(&meta).map(|shard| row(shard)).collect();
-    table(["SHARD", "ARC", "EPOCH", "LEADER", "REPLICAS ON", "TO BE ON", "UNDER WAY"], rows)
+    table(["SHARD", "ARC", "EPOCH", "DATA", "LEADER", "REPLICAS ON", "TO BE ON", "UNDER WAY"], rows)
 }
 
-fn row(shard: &Shard) -> [String; 7] {
+fn row(shard: &Shard) -> [String; 8] {
     let nodes = |nodes: Vec<NodeId>| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
     [
         if shard.shard == META { "meta".to_owned() } else { shard.shard.to_string() },
         shard.arc.as_ref().map_or_else(|| "-".to_owned(), |arc| format!("{:016x}-{:016x}", arc.start(), arc.end())),
         shard.epoch.to_string(),
+        shard.data_bytes.map_or_else(|| "-".to_owned(), bytes),
         shard.leader.map_or_else(|| "-".to_owned(), |leader| leader.to_string()),
         nodes(shard.nodes()),
         shard.plan.as_ref().map(|_| nodes(shard.planned_nodes())).unwrap_or_default(),
@@ -132,6 +133,7 @@ fn as_json(layout: &Layout) -> Value {
             "shard": shard.shard.0,
             "arc": shard.arc.as_ref().map(|arc| json!({ "first": arc.start(), "last": arc.end() })),
             "epoch": shard.epoch.0,
+            "data_bytes": shard.data_bytes,
             "leader": shard.leader.map(|leader| leader.0),
             "nodes": ids(shard.nodes()),
             "planned_nodes": shard.plan.as_ref().map(|_| ids(shard.planned_nodes())),

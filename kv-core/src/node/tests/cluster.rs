@@ -146,6 +146,7 @@ impl Cluster {
                 let event = CheckpointEvent::Loaded {
                     shard,
                     replica,
+                    data_bytes: 0,
                     footer,
                     checkpoints: Vec::new(),
                     confirmed: None,
@@ -159,7 +160,12 @@ impl Cluster {
                 store.write(replica, &table.sorted().collect::<Vec<_>>()).unwrap();
                 let StateHeader { index, .. } = header;
                 let footer = Footer { header, digest: Digest(1) };
-                inputs.push(Input::Checkpoint(Box::new(CheckpointEvent::Durable { shard, replica, footer })));
+                inputs.push(Input::Checkpoint(Box::new(CheckpointEvent::Durable {
+                    shard,
+                    replica,
+                    data_bytes: 0,
+                    footer,
+                })));
                 inputs.push(Input::Checkpoint(Box::new(CheckpointEvent::Inserted { shard, replica, index })));
             }
             CheckpointJob::Confirmed { shard, replica, index, .. } => {

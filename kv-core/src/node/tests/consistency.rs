@@ -96,7 +96,7 @@ fn diverging_checkpoint(cluster: &mut Cluster, node: NodeId, shard: ShardId) -> 
     let index = cluster.nodes[&node].shard_status(shard).unwrap().applied;
     let header = StateHeader { index, term: Term(1), ..StateHeader::default() };
     let footer = Footer { header, digest: Digest(5) };
-    let event = CheckpointEvent::Durable { shard, replica, footer };
+    let event = CheckpointEvent::Durable { shard, replica, data_bytes: 0, footer };
     cluster.inputs.get_mut(&node).unwrap().push(Input::Checkpoint(Box::new(event)));
     index
 }

@@ -5,7 +5,9 @@
 //! 3. The shard's group has cut its arc. Only now the new shard gets a row.
 //! 4. The new shard goes on by itself, and the split is done.
 //!
-//! From 1 to 4 no replica of either shard is moved.
+//! From 2 to 4 no replica of either shard is moved. Before that a plan for the shard's replicas ends the split.
+//!
+//! Invariant: a split ends in this way only while no map has shown it as prepared. So no leader has proposed it.
 
 use super::{Changes, ClusterRow, ClusterState, KIND_SPLIT, key};
 use crate::{
@@ -49,6 +51,16 @@ impl ClusterState {
         self.note_split(shard, Some(split), changes);
         changes.push(self.counters());
         Ok(())
+    }
+
+    /// Ends a split that is not prepared yet. Its nodes delete their copies.
+    pub(super) fn give_up_split(&mut self, shard: ShardId, changes: &mut Changes) {
+        let Some(split) = self.splits.get(&shard).cloned() else { return };
+        point!(SplitGaveWay);
+        self.note_split(shard, None, changes);
+        split.replicas.into_iter().for_each(|place| self.note_removed(place, changes));
+        self.last_shard = self.last_shard.max(split.child);
+        changes.push(self.counters());
     }
 
     /// A node has copied what the new shard will hold.

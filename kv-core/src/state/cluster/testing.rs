@@ -29,7 +29,7 @@ impl Ledger {
         outcome
     }
 
-    /// Carries out all plans, and removes the replicas that are gone. Gives the number of new replicas.
+    /// Carries out all plans and splits, and removes the replicas that are gone. Gives the number of new replicas.
     pub(crate) fn carry_out_plans(&mut self) -> usize {
         let mut new = 0;
         for (shard, plan) in self.map().members.plans {
@@ -44,6 +44,10 @@ impl Ledger {
                 others: Vec::new(),
             };
             assert_eq!(self.apply(&follow), ClusterOutcome::Done);
+        }
+        for (shard, Split { child, .. }) in self.map().members.splits {
+            self.apply(&ClusterCommand::Divide { shard, child });
+            self.apply(&ClusterCommand::Settle { shard, child });
         }
         for (replica, node) in self.map().members.removed {
             assert_eq!(self.apply(&ClusterCommand::Gone { node, replicas: vec![replica] }), ClusterOutcome::Done);

@@ -121,6 +121,9 @@ fn a_split_is_planned_once_and_gives_the_upper_half_away() {
     let order = ClusterCommand::Split { shard, epoch };
     assert_eq!(ledger.apply(&order), ClusterOutcome::Done);
     refused(ledger.apply(&order), NotChanged::UnderWay);
+    for node in [NodeId(1), NodeId(2)] {
+        ledger.apply(&ClusterCommand::Ready { shard, node });
+    }
     let nodes = vec![NodeId(1)];
     refused(ledger.apply(&ClusterCommand::Plan { shard, epoch, nodes }), NotChanged::UnderWay);
     refused(ledger.apply(&ClusterCommand::Split { shard: META_SHARD, epoch: Epoch(1) }), NotChanged::Indivisible);
@@ -143,4 +146,19 @@ fn a_split_is_planned_once_and_gives_the_upper_half_away() {
     assert_eq!(ledger.apply(&settle), ClusterOutcome::Done);
     assert_eq!(ledger.map().members, Members { splits: BTreeMap::new(), ..map.members });
     refused(ledger.apply(&order), NotChanged::Outdated);
+}
+
+#[test]
+fn a_plan_ends_a_split_that_is_not_prepared_and_its_ids_are_not_given_again() {
+    let mut ledger = testing::Ledger::new(&record(3, 2, 3).layout());
+    let (shard, other, epoch) = (ShardId(1), ShardId(2), Epoch(1));
+    ledger.apply(&ClusterCommand::Split { shard, epoch });
+    ledger.apply(&ClusterCommand::Ready { shard, node: NodeId(1) });
+    let split = ledger.map().members.splits[&shard].clone();
+    assert_eq!(ledger.apply(&ClusterCommand::Plan { shard, epoch, nodes: vec![NodeId(1)] }), ClusterOutcome::Done);
+    let members = ledger.map().members;
+    assert!(members.splits.is_empty());
+    assert_eq!(members.removed, split.replicas.iter().map(|place| (place.replica, place.node)).collect());
+    ledger.apply(&ClusterCommand::Split { shard: other, epoch });
+    assert!(ledger.map().members.splits[&other].child > split.child);
 }

@@ -136,7 +136,7 @@ pub(crate) struct Keys {
     /// The data directory [default: data/ID].
     #[arg(long, env = "KV_DATA")]
     data: Option<PathBuf>,
-    /// Number of shards of a new cluster [default: 12]. Must be the same on all nodes and can't be changed later.
+    /// Number of shards of a new cluster [default: 12]. Must be the same on all nodes and stay so, even after splits.
     #[arg(long, env = "KV_SHARDS")]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     shards: Option<u32>,
@@ -186,6 +186,20 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_DISK_RESERVE_BYTES")]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     disk_reserve_bytes: Option<u64>,
+    /// Bytes that this node sends to new replicas in a second; 0 for no limit [default: 33554432].
+    #[arg(long, env = "KV_MOVE_BYTES_PER_SECOND")]
+    #[serde(default, deserialize_with = "file::optionally_quoted")]
+    move_bytes_per_second: Option<u64>,
+    /// A shard with more bytes of keys and values is split; 0 for never [default: 4294967296]. Should be the same on all
+    /// nodes.
+    #[arg(long, env = "KV_SPLIT_BYTES")]
+    #[serde(default, deserialize_with = "file::optionally_quoted")]
+    split_bytes: Option<u64>,
+    /// A cluster with more nodes than at its founding splits shards until it has so many for each node; 0 for never
+    /// [default: 4]. Should be the same on all nodes.
+    #[arg(long, env = "KV_SHARDS_PER_NODE")]
+    #[serde(default, deserialize_with = "file::optionally_quoted")]
+    shards_per_node: Option<usize>,
     /// Storage engine of the key index: sled or redb [default: sled]. It may be changed at any start; the index is then
     /// rebuilt.
     #[arg(long, env = "KV_ENGINE")]
@@ -226,7 +240,7 @@ impl Serve {
         Ok(first_of!(flags, file;
             node, cluster, join, peer, peer_listen, client, client_address, http, data, shards, replication, durability, zone, weight,
             insecure, log_level, tick_ms, heartbeat_ticks, election_ticks, checkpoint_ticks, disk_reserve_bytes,
-            engine, memory_bytes, unread_bytes_max, connections_max))
+            move_bytes_per_second, split_bytes, shards_per_node, engine, memory_bytes, unread_bytes_max, connections_max))
     }
 }
 
@@ -297,6 +311,9 @@ impl Keys {
         settings.election_ticks = self.election_ticks.unwrap_or(settings.election_ticks);
         settings.checkpoint_ticks = self.checkpoint_ticks.unwrap_or(settings.checkpoint_ticks);
         settings.disk_reserve_bytes = self.disk_reserve_bytes.unwrap_or(settings.disk_reserve_bytes);
+        settings.move_bytes_per_second = self.move_bytes_per_second.unwrap_or(settings.move_bytes_per_second);
+        settings.split_bytes = self.split_bytes.unwrap_or(settings.split_bytes);
+        settings.shards_per_node = self.shards_per_node.unwrap_or(settings.shards_per_node);
         Ok(config)
     }
 }

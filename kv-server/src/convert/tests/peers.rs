@@ -16,6 +16,7 @@ use kv_core::{
         ClaimedLeadership, Heartbeat, LeadershipRound, MARKS_TOLD_MAX, MarkDigest, MarkReport, PeerMessage,
         RaftMessage, RaftMessageKind, SnapshotMark,
     },
+    planner::{DiskUsage, ShardSize},
     shard_map::{MapChanges, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, Split, Standing},
     types::{Digest, Durability, Epoch, Incarnation, LogIndex, MapVersion, NodeId, Position, ReplicaId, ShardId, Term},
 };
@@ -25,7 +26,7 @@ use prost::Message as _;
 use super::super::{FromPeer, HeartbeatRow, batch_from_wire, founding_to_wire, message_to_wire};
 
 /// Number of kinds of [`PeerMessage`].
-pub(super) const KINDS: usize = 18;
+pub(super) const KINDS: usize = 19;
 
 /// Number of a message's kind, below [`KINDS`]. A new kind does not compile here until it is added, and it must be
 /// added to [`message`] too.
@@ -49,6 +50,7 @@ fn number(message: &PeerMessage) -> usize {
         PeerMessage::ClusterTell(_) => 15,
         PeerMessage::Unheard { .. } => 16,
         PeerMessage::MapChanges(_) => 17,
+        PeerMessage::DiskUsage(_) => 18,
     }
 }
 
@@ -158,6 +160,11 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
             let (since, nodes_hash) = (MapVersion(number_of(random)), random.u64(..));
             PeerMessage::MapChanges(Box::new(MapChanges { since, changed: map(random), nodes_hash }))
         }
+        18 => {
+            let rows = map(random).shards.into_iter();
+            let shards = rows.map(|row| (row.shard, ShardSize { bytes: number_of(random), arc: row.arc })).collect();
+            PeerMessage::DiskUsage(DiskUsage { room_bytes: number_of(random), shards })
+        }
         _ => PeerMessage::Unheard { nodes: (0..random.usize(..4)).map(|_| NodeId(number_of(random))).collect() },
     }
 }
@@ -252,6 +259,7 @@ fn map(random: &mut Rng) -> ShardMap {
             plans: BTreeMap::from([(ShardId(number_of(random)), plan)]),
             removed: places(random).into_iter().map(|place| (place.replica, place.node)).collect(),
             splits: BTreeMap::from([(ShardId(number_of(random)), split(random))]),
+            awaits_acceptance: random.bool(),
         };
     }
     map

@@ -204,6 +204,7 @@ fn loaded(job: CheckpointJob) -> CheckpointEvent {
     CheckpointEvent::Loaded {
         shard,
         replica,
+        data_bytes: 0,
         footer: Footer { header, digest: Digest(0) },
         checkpoints: Vec::new(),
         confirmed: None,

@@ -254,6 +254,10 @@ impl Cluster for Echo {
         not_here()
     }
 
+    async fn accept_plan(&self, _: Request<v1::AcceptPlanRequest>) -> Result<Response<v1::AcceptPlanResponse>, Status> {
+        not_here()
+    }
+
     async fn split_shard(&self, _: Request<v1::SplitShardRequest>) -> Result<Response<v1::SplitShardResponse>, Status> {
         not_here()
     }

@@ -31,6 +31,14 @@ pub(super) struct Shard {
     handed: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Shards that the last entry has split off, with the index of the split.
     split_off: Vec<(ShardId, LogIndex, Shard)>,
+    /// Bytes of all entries.
+    bytes: u64,
+    /// Those of them that are left of other shards.
+    stray_bytes: u64,
+    /// The most bytes that the present arc has had.
+    bytes_most: u64,
+    /// That figure at each split.
+    pub(super) sizes_at_splits: Vec<u64>,
 }
 
 impl Shard {
@@ -43,6 +51,10 @@ impl Shard {
             sum: RecordSum::default(),
             handed: BTreeMap::new(),
             split_off: Vec::new(),
+            bytes: 0,
+            stray_bytes: 0,
+            bytes_most: 0,
+            sizes_at_splits: Vec::new(),
         }
     }
 
@@ -94,6 +106,7 @@ impl Shard {
         }
         let outcomes =
             (0..).zip(commands).map(|(position, command)| self.command((index, position), command)).collect();
+        self.bytes_most = self.bytes_most.max(self.bytes - self.stray_bytes);
         self.sessions.count_changes(&mut self.sum);
         outcomes
     }
@@ -215,6 +228,9 @@ impl Shard {
             }
         }
         new.sessions.count_changes(&mut new.sum);
+        new.bytes_most = new.bytes;
+        self.stray_bytes += new.bytes;
+        self.sizes_at_splits.push(std::mem::take(&mut self.bytes_most));
         self.split_off.push((split.child, index, new));
         self.header.offshoots.push(offshoot);
         self.header.arc = Some(Arc { first: arc.first, last: Position(split.cut.0 - 1) });
@@ -233,7 +249,9 @@ impl Shard {
                 if let Ok(key) = Key::new(name.to_vec())
                     && !is_kept
                 {
+                    let before = self.bytes;
                     self.hold(&key, None);
+                    self.stray_bytes = self.stray_bytes.saturating_sub(before - self.bytes);
                 }
             }
             Some((b't', rest)) => {
@@ -251,14 +269,18 @@ impl Shard {
         let record = |entry: &Entry| -> Bytes { encode_entry(entry.revision, &entry.value) };
         let record_key = entry_key(key);
         if let Some(entry) = &entry {
-            self.sum.add(&record_key, &record(entry));
+            let record = record(entry);
+            self.sum.add(&record_key, &record);
+            self.bytes += (record_key.len() + record.len()) as u64;
         }
         let old = match entry {
             Some(entry) => self.entries.insert(key.clone(), entry),
             None => self.entries.remove(key),
         };
         if let Some(old) = old {
-            self.sum.subtract(&record_key, &record(&old));
+            let record = record(&old);
+            self.sum.subtract(&record_key, &record);
+            self.bytes -= (record_key.len() + record.len()) as u64;
         }
     }
 }

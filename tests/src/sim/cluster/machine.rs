@@ -31,7 +31,6 @@ use kv_core::{
     },
     message::Lane,
     node::{self, Node, OpenLogError, Opening, ShardStatus},
-    settings::Settings,
     state::record::Footer,
     types::{Digest, Durability, Incarnation, LogIndex, NodeId, ReplicaId, RequestId, ShardId, Time},
 };
@@ -291,7 +290,7 @@ impl Machine {
             map: self.stored_map().map_err(|error| StartError::Disk(error.to_string()))?,
             recovered: recovered.clone(),
             footers,
-            settings: Settings { level: self.build, ..plan.settings.clone() },
+            settings: plan.node_settings(self.build),
             seed: self.rng.u64(..),
             run: self.rng.u64(..),
             now: self.clock.at(now),

@@ -38,7 +38,7 @@ impl World {
                 Ok(false) => Some((moves_end::NAME, "there are plans".to_owned())),
                 Ok(true) => self.unrest(),
             };
-            let Some((property, what)) = lacking else { return };
+            let Some((property, what)) = lacking else { return self.judge_splits() };
             if self.now >= limit {
                 return self.fail(property, what);
             }

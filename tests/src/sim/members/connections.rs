@@ -164,6 +164,7 @@ fn level_needed(message: &PeerMessage) -> Level {
         PeerMessage::SnapshotOffer { message: Some(message), .. } => level_of_raft(message),
         PeerMessage::MapTell(map) if map.members != Members::default() => Level::MEMBERS,
         PeerMessage::MapChanges(_)
+        | PeerMessage::DiskUsage(_)
         | PeerMessage::CreateReplica { .. }
         | PeerMessage::ClusterTell(_)
         | PeerMessage::Unheard { .. } => Level::MEMBERS,

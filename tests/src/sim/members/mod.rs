@@ -52,6 +52,8 @@ pub(crate) enum MemberEvent {
     Welcome(Box<Welcome>),
     /// The operator has a shard split.
     Split,
+    /// The operator lets an upgraded cluster change by itself.
+    Accept,
     /// An event about the operator's orders.
     Order(OrderEvent),
 }
@@ -111,6 +113,7 @@ impl World {
         self.schedule_joins();
         self.schedule_orders();
         self.schedule_splits();
+        self.accept_plan();
     }
 
     pub(crate) fn member_event(&mut self, event: MemberEvent) {
@@ -119,6 +122,7 @@ impl World {
             MemberEvent::Build => self.change_build(),
             MemberEvent::Join { joiner } => self.ask_to_join(joiner),
             MemberEvent::Welcome(welcome) => self.join(*welcome),
+            MemberEvent::Accept => self.accept_plan(),
             MemberEvent::Split => self.order_split(),
             MemberEvent::Order(event) => self.order_event(event),
         }

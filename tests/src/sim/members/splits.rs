@@ -10,9 +10,12 @@ use kv_core::{
 };
 
 use super::{MemberEvent, World, orders::Order};
+use crate::invariants::splits_bounded;
 
 /// An order that was not taken is given again after so many microseconds.
 const AGAIN_MICROS: u64 = 500_000;
+/// The operator looks so often whether the cluster waits for acceptance, in microseconds.
+const ACCEPT_MICROS: u64 = 4_000_000;
 
 impl World {
     /// Schedules all splits of the plan.
@@ -38,6 +41,31 @@ impl World {
         let command = ClusterCommand::Split { shard: row.shard, epoch: row.epoch };
         self.trace.mark(self.now, None, || format!("order: {command:?}"));
         self.push_order(0, node, Order::new(command));
+    }
+
+    /// Looks now and then whether the cluster waits for a person's acceptance, and gives it.
+    pub(super) fn accept_plan(&mut self) {
+        let members = &self.membership.map.members;
+        let is_open = members.level < self.plan.members.newest() || members.awaits_acceptance;
+        if self.quiet || !is_open {
+            return;
+        }
+        if members.awaits_acceptance
+            && let Some(leader) = self.leader_of(META_SHARD)
+        {
+            self.push_order(0, leader, Order::new(ClusterCommand::Accept));
+        }
+        self.push_member_event(ACCEPT_MICROS, MemberEvent::Accept);
+    }
+
+    /// Judges that each split was ordered, or was due by the number of nodes or by the size of its shard.
+    pub(super) fn judge_splits(&mut self) {
+        let plan = &self.plan;
+        let wanted = if plan.members.joins > 0 { plan.machines() * plan.settings.shards_per_node as u64 } else { 0 };
+        let others = plan.members.splits + wanted.saturating_sub(plan.shards);
+        if let Err(what) = splits_bounded::check(&self.observer.sizes_at_splits(), plan.settings.split_bytes, others) {
+            self.fail(splits_bounded::NAME, what);
+        }
     }
 
     /// An order to split a shard was not taken.

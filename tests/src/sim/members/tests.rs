@@ -87,3 +87,33 @@ fn a_message_that_an_older_build_cannot_read_is_found() {
     world.check_readable(1, 0, &message);
     assert!(world.failure.is_some());
 }
+
+/// The number of shards after a run in which the cluster may split by itself. It begins with four on three nodes.
+fn shards_after(joins: u64, split_bytes: u64) -> usize {
+    let mut plan = plan(Members { joins, own_splits: 20, ..Members::default() });
+    (plan.settings.split_bytes, plan.settings.checkpoint_ticks, plan.settings.silence_ticks) = (split_bytes, 40, 40);
+    let mut world = World::new(plan, Trace::new(None));
+    world.run_until(90_000_000);
+    let shards = world.membership.map.shards.len() - 1;
+    assert_eq!(world.end().0.failure, None);
+    shards
+}
+
+#[test]
+fn a_cluster_splits_for_new_nodes_and_for_size_and_for_nothing_else() {
+    assert_eq!(shards_after(0, 1 << 30), 4);
+    assert_eq!(shards_after(1, 1 << 30), 16);
+    assert!(shards_after(0, 100) > 4);
+}
+
+#[test]
+fn only_an_upgraded_cluster_waits_for_acceptance() {
+    for older in [0, 3] {
+        let mut world = World::new(plan(Members { older, ..Members::default() }), Trace::new(None));
+        world.run_until(5_000_000);
+        // All nodes are upgraded, and the operator goes away.
+        world.quieten();
+        world.run_until(60_000_000);
+        assert_eq!(world.membership.map.members.awaits_acceptance, older > 0);
+    }
+}

@@ -172,6 +172,12 @@ impl Observer {
         self.checkers.model().has_strays(shard)
     }
 
+    /// For each split, the greatest size that its shard had with the arc that was cut.
+    #[must_use]
+    pub fn sizes_at_splits(&self) -> Vec<u64> {
+        self.checkers.model().sizes_at_splits()
+    }
+
     /// The level of a shard's state.
     #[must_use]
     pub fn level(&self, shard: ShardId) -> Option<Level> {

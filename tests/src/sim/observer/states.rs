@@ -115,11 +115,9 @@ impl World {
 
     /// Reports the digest of one replica's whole state, each time of another replica.
     pub(in crate::sim) fn look(&mut self) {
-        let replicas = self.machines.len() * self.observer.shards;
-        self.observer.looked_at = (self.observer.looked_at + 1) % replicas;
-        let (node, shard) =
-            (self.observer.looked_at / self.observer.shards, self.observer.looked_at % self.observer.shards);
-        let shard = ShardId(shard as u64);
+        let shards = self.shards();
+        self.observer.looked_at = (self.observer.looked_at + 1) % (self.machines.len() * shards.len());
+        let (node, shard) = (self.observer.looked_at / shards.len(), shards[self.observer.looked_at % shards.len()]);
         // A read that is about to fail must fail for the node, not for the observer.
         if !self.machines[node].store.is_about_to_fail()
             && let Some((index, digest)) = self.machines[node].state_digest(shard)

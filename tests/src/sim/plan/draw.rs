@@ -87,6 +87,7 @@ impl Plan {
         plan.draw_full_merges();
         plan.draw_refetched();
         plan.tighten();
+        plan.draw_growth();
         plan
     }
 

@@ -1,9 +1,12 @@
 //! How the members of the cluster change in a run, drawn from a random stream of its own; see [`crate::sim::members`].
 
 use fastrand::Rng;
-use kv_core::level::Level;
+use kv_core::{level::Level, settings::Settings};
 
 use super::{Kept, Plan, mix};
+
+/// More splits than give way to plans in any run. Each has used up the number of a shard.
+const SPLITS_GIVEN_UP_MAX: u64 = 64;
 
 /// The choices about builds, and about nodes and replicas that come and go.
 #[derive(Clone, Debug)]
@@ -24,6 +27,8 @@ pub struct Members {
     pub stands: f64,
     /// How many shards are split off.
     pub splits: u64,
+    /// The cluster splits shards by itself until it has so many more than at its founding.
+    pub own_splits: u64,
     /// The orders that are given, among those that a run draws. Shrinking keeps those that a failing run needs.
     pub kept: Kept,
 }
@@ -40,6 +45,7 @@ impl Default for Members {
             moves: 0.0,
             stands: 0.0,
             splits: 0,
+            own_splits: 0,
             kept: Kept::All,
         }
     }
@@ -58,6 +64,7 @@ impl Members {
         let joins = if is_calm { 0 } else { joins };
         let others = nodes + joins > 1 && !is_calm;
         let splits = Rng::with_seed(mix(seed, "splits")).u64(..7);
+        let own_splits = Rng::with_seed(mix(seed, "own splits")).u64(..9);
         Self {
             older: if is_mixed { older } else { 0 },
             upgrades: if is_mixed { upgrades } else { 0.0 },
@@ -66,6 +73,7 @@ impl Members {
             moves: if others { moves } else { 0.0 },
             stands: if others && rng.bool() { stands } else { 0.0 },
             splits: if is_calm || splits > 3 { 0 } else { splits },
+            own_splits: if is_calm || own_splits > 3 { 0 } else { own_splits },
             ..Self::default()
         }
     }
@@ -73,7 +81,7 @@ impl Members {
     /// Whether members change in this run, so that the groups of shards do.
     #[must_use]
     pub fn change(&self) -> bool {
-        self.joins > 0 || self.moves > 0.0 || self.stands > 0.0 || self.splits > 0
+        self.joins > 0 || self.moves > 0.0 || self.stands > 0.0 || self.splits > 0 || self.own_splits > 0
     }
 
     /// The newest build.
@@ -93,7 +101,24 @@ impl Plan {
     /// The highest number that a shard can get.
     #[must_use]
     pub fn shards_max(&self) -> u64 {
-        self.shards + self.members.splits
+        let given_up = if self.members.own_splits > 0 { SPLITS_GIVEN_UP_MAX } else { 0 };
+        // A recovery gives a new number to a lost shard that no map has named.
+        self.shards + 2 * self.members.splits + self.members.own_splits + given_up
+    }
+
+    /// The settings of a node with this build.
+    #[must_use]
+    pub fn node_settings(&self, level: Level) -> Settings {
+        Settings { level, shards_max: (self.shards + self.members.own_splits) as usize, ..self.settings.clone() }
+    }
+
+    /// Draws the size and the number of shards at which the cluster splits, and the rate of moves.
+    pub(super) fn draw_growth(&mut self) {
+        let mut rng = self.stream("growth");
+        let bytes_of_a_shard = self.workload.keys * (10 + self.workload.value_bytes_max as u64 / 2) / self.shards;
+        self.settings.split_bytes = bytes_of_a_shard * rng.u64(..4) / 4;
+        self.settings.shards_per_node = [0, 0, 1, 4][rng.usize(..4)];
+        self.settings.move_bytes_per_second = [0, 64 << 10, 32 << 20][rng.usize(..3)];
     }
 }
 

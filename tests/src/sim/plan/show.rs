@@ -167,8 +167,8 @@ impl Plan {
         if members.change() {
             writeln!(
                 f,
-                "  members: {} machines join, {} shards are split, {:.1} moves a minute, {:.1} nodes drained, removed or taken back",
-                members.joins, members.splits, members.moves, members.stands
+                "  members: {} machines join, {} shards are split by order and up to {} without, {:.1} moves a minute, {:.1} nodes drained, removed or taken back",
+                members.joins, members.splits, members.own_splits, members.moves, members.stands
             )?;
         }
         let operated = &self.operated;

@@ -82,6 +82,7 @@ const SMALLER: &[(&str, &[u64])] = &[
     ("members.older", &[0, 1]),
     ("members.joins", &[0, 1]),
     ("members.splits", &[0, 1]),
+    ("members.own_splits", &[0, 1]),
 ];
 
 struct Search<'a> {

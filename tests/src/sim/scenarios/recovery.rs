@@ -81,6 +81,8 @@ pub fn run(seed: u64, trace: Trace) -> Result<Told, String> {
     plan.divergences = Default::default();
     plan.founding.from_empty = false;
     plan.operated.away = 0;
+    // The observer has no place for the numbers that shards get after a recovery.
+    plan.members.own_splits = 0;
     let mut world = World::new(plan, trace);
     world.observer.keep_decided();
     // Half of the runs with splits end soon after one is planned.

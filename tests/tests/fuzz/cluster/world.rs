@@ -248,7 +248,16 @@ impl Cluster {
             store.reset(replica).unwrap();
             let footer = Footer { header, digest: Digest(0) };
             let (checkpoints, sessions, nodes) = (Vec::new(), Vec::new(), Vec::new());
-            CheckpointEvent::Loaded { shard, replica, footer, checkpoints, confirmed: None, sessions, nodes }
+            CheckpointEvent::Loaded {
+                shard,
+                replica,
+                data_bytes: 0,
+                footer,
+                checkpoints,
+                confirmed: None,
+                sessions,
+                nodes,
+            }
         };
         let event = match job {
             CheckpointJob::Load { shard, replica, install: Some(Install { index, term, .. }), .. } => {
@@ -266,7 +275,10 @@ impl Cluster {
                 store.write(replica, &table.sorted().collect::<Vec<_>>()).unwrap();
                 let StateHeader { index, .. } = header;
                 let footer = Footer { header, digest: Digest(1) };
-                self.give(node, Input::Checkpoint(Box::new(CheckpointEvent::Durable { shard, replica, footer })));
+                self.give(
+                    node,
+                    Input::Checkpoint(Box::new(CheckpointEvent::Durable { shard, replica, data_bytes: 0, footer })),
+                );
                 CheckpointEvent::Inserted { shard, replica, index }
             }
             CheckpointJob::Confirmed { shard, replica, index, .. } => {
