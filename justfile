@@ -62,6 +62,10 @@ micro *args:
 engines records="1000000":
     cargo bench -p kv-tests --features engines --bench engines -- {{records}}
 
+# The planner and the maps with 1,000 nodes and 100,000 shards, without data: a join, the bytes of its changes, the time of routing.
+scale *args:
+    cargo run --release -p kv-tests --bin scale -- {{args}}
+
 # Ten times the load that a cluster can bear.
 overload:
     cargo run --release -p kv-tests --bin sim -- --overload

@@ -1,0 +1,33 @@
+//! Times a client's choice of shard, node and address for a key.
+//!
+//! The steps are the same with any number of shards. With keys all over a large map they wait for memory, so both few keys
+//! and many are timed.
+
+use std::{hint::black_box, time::Instant};
+
+use kv_core::{router::Router, shard_map::ShardMap, types::Key};
+
+const ROUTES: usize = 1_000_000;
+const RUNS: usize = 5;
+
+/// Prints the time of routing with each map: the median of the runs.
+pub(crate) fn run(maps: &[ShardMap]) {
+    let keys: Vec<Key> = (0..ROUTES).filter_map(|number| Key::new(format!("key-{number}")).ok()).collect();
+    for map in maps {
+        let mut router = Router::new();
+        router.take_map(map).expect("the maps of this program are valid");
+        let nanos = |keys: &[Key]| {
+            let mut runs = [(); RUNS].map(|()| {
+                let began = Instant::now();
+                for key in keys.iter().cycle().take(ROUTES) {
+                    black_box(router.route(key));
+                }
+                began.elapsed().as_nanos() / ROUTES as u128
+            });
+            runs.sort_unstable();
+            runs[RUNS / 2]
+        };
+        let (shards, few, many) = (map.shards.len() - 1, nanos(&keys[..1_000]), nanos(&keys));
+        println!("routing with {shards} shards: {few} ns among 1,000 keys, {many} ns among 1,000,000");
+    }
+}
