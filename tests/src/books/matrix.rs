@@ -167,13 +167,13 @@ pub const ROWS: &[Row] = &[
     row(
         "a cluster of several builds, upgraded one by one and back",
         (&["build-new", "build-back"], ""),
-        (NONE, "tests with the released binary"),
+        (&["upgrade"], "tests with the released binary"),
         "L S O T U",
     ),
     row(
         "replicas that move, shards that are split, nodes that join, are drained or removed, plans that change half way",
         (&["replicas-moved", "shard-split", "node-joins", "node-drained", "node-leaves"], "with all other faults"),
-        (NONE, "e2e tests"),
+        (&["join", "leave", "drain", "replace", "split"], "e2e tests"),
         "L S O T D U",
     ),
     row("ten times the load", (NONE, "`sim --overload`"), (NONE, "`attack --kind overload`"), "B U"),

@@ -39,7 +39,10 @@ pub(crate) struct Setup {
     pub(crate) older: Option<PathBuf>,
     /// The directory of the run, with all of its files.
     pub(crate) directory: PathBuf,
+    /// Number of founders.
     pub(crate) nodes: usize,
+    /// Number of further machines, for nodes that join.
+    pub(crate) spares: usize,
     pub(crate) shards: u32,
     /// Whether each node has a network namespace.
     pub(crate) namespaces: bool,
@@ -74,6 +77,8 @@ struct Node {
     id: u64,
     /// It joined the cluster.
     has_joined: bool,
+    /// The machine has no node now.
+    is_spare: bool,
     client: SocketAddr,
     http: SocketAddr,
     peer: SocketAddr,
@@ -84,9 +89,10 @@ struct Node {
 impl Cluster {
     /// Prepares a cluster whose nodes don't run yet, with the links between them. Must be called in a runtime.
     pub(crate) fn prepare(setup: Setup) -> Result<(Self, Links), String> {
-        let namespaces = setup.namespaces.then(|| Namespaces::new(setup.nodes)).transpose()?;
+        let machines = setup.nodes + setup.spares;
+        let namespaces = setup.namespaces.then(|| Namespaces::new(machines)).transpose()?;
         let mut cluster = Self { nodes: Vec::new(), disks: Vec::new(), namespaces, setup };
-        for node in 1..=cluster.setup.nodes {
+        for node in 1..=machines {
             let directory = cluster.setup.directory.join("data").join(node.to_string());
             if cluster.setup.disks {
                 let image = cluster.setup.directory.join(format!("disk-{node}.img"));
@@ -122,6 +128,7 @@ impl Cluster {
             is_older: self.setup.older.is_some(),
             id: node as u64,
             has_joined: false,
+            is_spare: node > self.setup.nodes,
             client,
             http,
             peer,
@@ -167,9 +174,24 @@ impl Cluster {
         }
     }
 
-    /// All nodes' numbers, from 1.
-    pub(crate) fn numbers(&self) -> std::ops::RangeInclusive<usize> {
-        1..=self.setup.nodes
+    /// The numbers of all machines, from 1.
+    pub(crate) fn machines(&self) -> std::ops::RangeInclusive<usize> {
+        1..=self.nodes.len()
+    }
+
+    /// The numbers of the machines that have a node. This program knows a node by that number.
+    pub(crate) fn numbers(&self) -> Vec<usize> {
+        self.machines().filter(|node| !self.nodes[node - 1].is_spare).collect()
+    }
+
+    /// A machine without a node.
+    pub(crate) fn spare(&self) -> Option<usize> {
+        self.machines().find(|node| self.nodes[node - 1].is_spare)
+    }
+
+    /// The node has ended for good, and its machine is a spare one.
+    pub(crate) fn vacate(&mut self, node: usize) {
+        self.nodes[node - 1].is_spare = true;
     }
 
     /// The settings.
@@ -316,13 +338,13 @@ impl Cluster {
 
     /// The node that has this id in the cluster.
     pub(crate) fn node_of(&self, id: u64) -> Option<usize> {
-        self.nodes.iter().position(|node| node.id == id).map(|position| position + 1)
+        self.nodes.iter().position(|node| node.id == id && !node.is_spare).map(|position| position + 1)
     }
 
     /// From its next start on the node is a new one, which joins the cluster.
     pub(crate) fn renew(&mut self, node: usize) {
         let place = &mut self.nodes[node - 1];
-        (place.id, place.has_joined, place.is_older) = (0, true, false);
+        (place.id, place.has_joined, place.is_older, place.is_spare) = (0, true, false, false);
     }
 
     /// Notes the id that a new node has got.

@@ -11,7 +11,6 @@ use std::{
 
 use futures_util::future::join_all;
 use kv_client::ClientBuilder;
-use kv_core::types::ShardId;
 use kv_tests::{
     history::{Answer, Name, Operation, index::Index, run::Run},
     judges::{self, Status},
@@ -25,9 +24,11 @@ use tokio::{
 };
 
 use crate::{
+    arcs::Arcs,
+    changes,
     waits::{self, Waits},
     watch,
-    world::{World, shard_of},
+    world::World,
 };
 
 /// The cluster must be whole this long after all faults are undone.
@@ -48,11 +49,15 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
             world.cluster.borrow_mut().spawn(node)?;
         }
     }
+    // After a violation, or with a node that stays out, changes may never end.
+    let can_settle = world.out.borrow().is_empty() && world.violations.borrow().is_empty();
+    if can_settle && let Err(why) = changes::settle(world).await {
+        world.violated(why);
+    }
     if let Err(lacks) = world.wait_whole(WHOLE_WAIT).await {
         world.violated(format!("not whole {} s after all faults were undone: {lacks}", WHOLE_WAIT.as_secs()));
     }
-    let shards = world.cluster.borrow().setup().shards;
-    let shards: Vec<_> = (1..=u64::from(shards)).map(ShardId).collect();
+    let shards = world.arcs.borrow().shards();
     let probes = join_all(shards.iter().map(|shard| world.probe(*shard))).await;
     for (shard, took) in shards.iter().zip(probes) {
         match took {
@@ -78,6 +83,8 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
             ));
         }
     }
+    // The judges have to know of a split that the cluster made by itself meanwhile.
+    world.status().await?;
     keep_metrics(world).await;
     look_for_panics(world);
     Ok(())
@@ -103,7 +110,7 @@ async fn keep_metrics(world: &World) {
 
 /// A panic that was caught took a replica out of service or stopped the node: either is a bug.
 fn look_for_panics(world: &World) {
-    for node in world.nodes() {
+    for node in world.cluster.borrow().machines() {
         let text = fs::read(world.cluster.borrow().log_file(node)).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         let lines: Vec<_> =
@@ -131,7 +138,7 @@ pub(crate) struct Judged {
 /// before it.
 pub(crate) fn judge(
     path: &Path,
-    shards: u32,
+    arcs: &Arcs,
     workloads: &[Workload],
     patience: Option<Duration>,
 ) -> Result<Judged, String> {
@@ -154,7 +161,7 @@ pub(crate) fn judge(
     }
     let silent = workloads.iter().filter(|workload| !is_heard(**workload, run.history.operations())).copied().collect();
     // This program knows the shard of each key, so that the promises about a shard are judged over all of its keys.
-    let index = Index::with_shards(&run.history, |key| shard_of(key.as_str(), shards));
+    let index = Index::with_shards(&run.history, |key| arcs.shard_of(key.as_str()));
     let judged = judges::judge_by(&run, &index);
     let mut violations: Vec<_> =
         judged.violations().map(|(promise, violated)| format!("{}: {}", promise.words(), violated.why)).collect();

@@ -19,7 +19,9 @@
 //! *Caveat*: unlike the simulator's, a run can't be repeated exactly. The seed repeats the faults and their order, but
 //! not the state in which they find the processes.
 
+mod arcs;
 mod campaign;
+mod changes;
 mod cluster;
 mod disks;
 mod end;

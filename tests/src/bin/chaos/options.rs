@@ -32,10 +32,10 @@ pub(crate) struct Options {
     /// The seed of all choices.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Number of nodes.
+    /// Number of nodes at the founding.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=9))]
     pub(crate) nodes: u64,
-    /// Number of shards.
+    /// Number of shards at the founding.
     #[arg(long, default_value_t = 12)]
     pub(crate) shards: u32,
     /// The workloads of the clients, joined by commas: register, append, counter, mix, sessions, async; or `all`.
@@ -125,15 +125,14 @@ impl Options {
             chosen.push(nemesis);
         }
         // Nodes that join are known under one address everywhere, and proxies give each link one of its own.
-        if Self::need(&chosen, Need::Direct) && (!namespaces || Self::need(&chosen, Need::Proxies)) {
+        let has_proxies = Self::need(&chosen, Need::Proxies) || (!namespaces && Self::need(&chosen, Need::Links));
+        if has_proxies && Self::need(&chosen, Need::Direct) {
             let is_among_all = self.nemesis.split(',').any(|name| name.trim() == "all");
-            if !is_among_all && (chosen.len() > 1 || self.older.is_some()) {
-                return Err("replace needs network namespaces, and can't go with slow and cut".to_owned());
+            if !is_among_all {
+                return Err("join and replace can't go with slow and cut, nor with partitions on loopback".to_owned());
             }
-            if is_among_all {
-                chosen.retain(|nemesis| !nemesis.needs().contains(&Need::Direct));
-                lacking.push("replace is left out: proxies are between the nodes".to_owned());
-            }
+            chosen.retain(|nemesis| !nemesis.needs().contains(&Need::Direct));
+            lacking.push("join and replace are left out: proxies are between the nodes".to_owned());
         }
         Ok((chosen, lacking))
     }

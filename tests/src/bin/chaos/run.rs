@@ -100,6 +100,11 @@ fn remove_data(directory: &Path) {
     }
 }
 
+/// The number of machines for nodes that join.
+fn spares(nemeses: &[Nemesis]) -> usize {
+    if nemeses.contains(&Nemesis::Join) { 2 } else { 0 }
+}
+
 fn about(options: &Options, nemeses: &[Nemesis], workloads: &[Workload], namespaces: bool) -> About {
     let mut settings = Settings::default();
     let names: Vec<_> = nemeses.iter().map(|nemesis| nemesis.name()).collect();
@@ -111,7 +116,7 @@ fn about(options: &Options, nemeses: &[Nemesis], workloads: &[Workload], namespa
         version: env!("CARGO_PKG_VERSION").to_owned(),
         seed: options.seed,
         workload: workload.to_owned(),
-        nodes: (1..=options.nodes).map(|node| format!("n{node}")).collect(),
+        nodes: (1..=options.nodes + spares(nemeses) as u64).map(|node| format!("n{node}")).collect(),
         shards: u64::from(options.shards),
         started: campaign::now(),
         settings,
@@ -132,6 +137,7 @@ async fn run_in(
         older: options.older.clone(),
         directory: directory.to_owned(),
         nodes: usize::try_from(options.nodes).map_err(|error| error.to_string())?,
+        spares: spares(nemeses),
         shards: options.shards,
         namespaces: namespaces.is_ok(),
         proxies: Options::need(nemeses, Need::Proxies)
@@ -146,7 +152,7 @@ async fn run_in(
     for node in cluster.numbers() {
         cluster.spawn(node)?;
     }
-    let endpoints: Vec<_> = cluster.numbers().map(|node| cluster.client_address(node).to_string()).collect();
+    let endpoints: Vec<_> = cluster.machines().map(|node| cluster.client_address(node).to_string()).collect();
     let deadline = if options.patient { PATIENT_DEADLINE } else { DEADLINE };
     let builder = || Client::builder().endpoints(endpoints.clone()).connect_timeout(CONNECT_WAIT).deadline(deadline);
     let client = connect(&builder, &mut cluster).await?;
@@ -217,7 +223,7 @@ fn describe(options: &Options, nemeses: &[Nemesis], setup: &Setup, no_namespaces
     println!("cluster     {} nodes of {}, {} shards", setup.nodes, setup.server.display(), setup.shards);
     match no_namespaces {
         None => println!("network     a namespace for each node{}", if setup.proxies { ", with proxies" } else { "" }),
-        Some(why) => println!("network     loopback with proxies: {why}"),
+        Some(why) => println!("network     loopback{}: {why}", if setup.proxies { " with proxies" } else { "" }),
     }
 }
 
@@ -249,7 +255,10 @@ async fn storm(world: &World, options: &Options, nemeses: &[Nemesis]) -> Result<
     });
     let time = async {
         let mut left = options.secs * 10;
-        while left > 0 && options.faults.is_none_or(|most| world.faults.borrow().values().sum::<u64>() < most) {
+        while left > 0
+            && !world.stops.get()
+            && options.faults.is_none_or(|most| world.faults.borrow().values().sum::<u64>() < most)
+        {
             sleep(Duration::from_millis(100)).await;
             left -= 1;
         }
@@ -277,7 +286,7 @@ fn finish(
 ) -> Result<(Vec<String>, Vec<Workload>), String> {
     let setup = world.cluster.borrow().setup().clone();
     let patience = options.patient.then_some(PATIENT_DEADLINE);
-    let judged = end::judge(path, setup.shards, &options.workloads()?, patience)?;
+    let judged = end::judge(path, &world.arcs.borrow(), &options.workloads()?, patience)?;
     let Judged { operations, answers, waits, violations, silent } = judged;
     let mut all = world.violations.borrow().clone();
     all.extend(violations);

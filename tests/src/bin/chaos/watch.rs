@@ -26,8 +26,10 @@ pub(crate) async fn watch(world: &World) {
         if let Ok(status) = world.status().await {
             for shard in &status.shards {
                 let Some(leader) = shard.leader else { continue };
+                // Events name machines, as those of faults do.
+                let Some(node) = world.cluster.borrow().node_of(leader.0) else { continue };
                 if leaders.insert(shard.shard.0, (shard.term, leader.0)) != Some((shard.term, leader.0)) {
-                    let what = What::Leader { shard: shard.shard.0, node: leader.0, term: shard.term };
+                    let what = What::Leader { shard: shard.shard.0, node: node as u64, term: shard.term };
                     let from_micros = world.recorder.micros();
                     world.recorder.event(&RunEvent { from_micros, until_micros: None, what });
                 }

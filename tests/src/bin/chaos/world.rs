@@ -6,8 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kv_client::{Client, ClusterStatus};
-use kv_core::{ring, types::ShardId};
+use kv_client::{Client, ClusterDetail, ClusterStatus, admin::Layout};
+use kv_core::types::ShardId;
 use kv_tests::{
     history::{
         Mode,
@@ -19,6 +19,8 @@ use kv_tests::{
 use tokio::time::sleep;
 
 use crate::{
+    arcs::Arcs,
+    changes::Changes,
     cluster::Cluster,
     links::Links,
     namespaces::{Network, Rule},
@@ -30,7 +32,7 @@ const PROBE_DEADLINE: Duration = Duration::from_secs(20);
 /// A fault is checked by itself only if the cluster is whole before it. This is the longest wait for that.
 const ALONE_WAIT: Duration = Duration::from_secs(15);
 /// Replicas that each shard must have.
-const REPLICAS: usize = 3;
+pub(crate) const REPLICAS: usize = 3;
 /// Callers that do not belong to the load have numbers from here on.
 const PROBES_FROM: u64 = 100_000;
 /// Pause between two looks at the cluster.
@@ -45,6 +47,9 @@ pub(crate) struct World {
     /// For probes, and for the status of the cluster.
     pub(crate) client: Client,
     pub(crate) load: RefCell<Option<Load>>,
+    /// The shards, as of the last status.
+    pub(crate) arcs: RefCell<Arcs>,
+    pub(crate) changes: Changes,
     /// Set when no more faults may begin.
     pub(crate) stops: Cell<bool>,
     /// Nodes under a fault of their process or disk. A node has only one such fault at a time.
@@ -108,6 +113,8 @@ impl World {
             recorder,
             client,
             load: RefCell::default(),
+            arcs: RefCell::default(),
+            changes: Changes::default(),
             stops: Cell::new(false),
             taken: RefCell::default(),
             may_end: RefCell::default(),
@@ -123,7 +130,7 @@ impl World {
     }
 
     pub(crate) fn nodes(&self) -> Vec<usize> {
-        self.cluster.borrow().numbers().collect()
+        self.cluster.borrow().numbers()
     }
 
     /// Reserves a node, if it is free and runs.
@@ -241,7 +248,18 @@ impl World {
 
     /// The status of the cluster.
     pub(crate) async fn status(&self) -> Result<ClusterStatus, String> {
-        self.client.status().await.map_err(|error| error.to_string())
+        Ok(self.detail().await?.status)
+    }
+
+    /// Its members, and the changes that are under way.
+    pub(crate) async fn layout(&self) -> Result<Layout, String> {
+        Ok(self.detail().await?.layout)
+    }
+
+    async fn detail(&self) -> Result<ClusterDetail, String> {
+        let detail = self.client.detailed_status().await.map_err(|error| error.to_string())?;
+        self.arcs.borrow_mut().learn(&detail.layout);
+        Ok(detail)
     }
 
     /// The reason why the cluster is not whole; `None` if it is.
@@ -315,11 +333,11 @@ impl World {
     }
 
     fn key_in(&self, shard: ShardId) -> String {
-        let shards = self.cluster.borrow().setup().shards;
+        let arcs = self.arcs.borrow();
         let mut number = 0_u64;
         loop {
             let key = format!("probe/{}", number);
-            if shard_of(&key, shards) == shard {
+            if arcs.shard_of(&key) == shard {
                 return key;
             }
             number += 1;
@@ -331,13 +349,4 @@ impl World {
         eprintln!("chaos: {what}");
         self.violations.borrow_mut().push(what);
     }
-}
-
-/// The shard of a key in a cluster whose arcs are as they were founded. No version changes them yet.
-pub(crate) fn shard_of(key: &str, shards: u32) -> ShardId {
-    let position = ring::position(key.as_bytes());
-    let arcs = ring::arcs(shards);
-    let place = arcs.iter().position(|arc| arc.first <= position && position <= arc.last);
-    // Shard 0 is the meta shard; the arcs cover the whole ring.
-    ShardId(place.map_or(0, |place| place as u64 + 1))
 }

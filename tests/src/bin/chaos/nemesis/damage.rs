@@ -16,13 +16,12 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use kv_core::types::ShardId;
 use kv_tests::workloads::{Load, own_reads};
 use tokio::time::sleep;
 
 use crate::{
     flips::{Flip, bytes_below, files_below, flip_in_the_log, flip_somewhere},
-    world::{Alone, Taken, World, shard_of},
+    world::{Alone, Taken, World},
 };
 
 /// How long a node may take to refuse its start.
@@ -51,7 +50,9 @@ struct Victim<'a> {
 /// Flips a bit in the key index, the checkpoints or the log.
 pub(super) async fn flip(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(victim) = Victim::kill(world, random).await else { return Ok(false) };
-    let wants_log = random.u8(0..LOG_FLIPS) == 0 && world.out.borrow().is_empty();
+    // A node that stays out while another one leaves would be one too many.
+    let leaving = world.changes.leaving.try_lock();
+    let wants_log = random.u8(0..LOG_FLIPS) == 0 && world.out.borrow().is_empty() && leaving.is_ok();
     let what = if wants_log {
         flip_in_the_log(&files_below(&victim.data.join("log"))?)?
     } else {
@@ -133,7 +134,7 @@ impl<'a> Victim<'a> {
         if world.stops.get() {
             return None;
         }
-        let nodes = world.nodes().len();
+        let nodes = world.cluster.borrow().setup().nodes;
         // The last nodes are the minority: places on the ring do not depend on a node's number.
         let taken = world.take(nodes - random.usize(0..(nodes - 1) / 2))?;
         let data = world.cluster.borrow().data(taken.node);
@@ -158,9 +159,8 @@ impl<'a> Victim<'a> {
             |replica: &kv_client::ReplicaStatus| replica.node.0 == self.world.cluster.borrow().id(self.taken.node);
         let here = status.shards.iter().filter(|shard| shard.replicas.iter().any(is_here));
         let here: Vec<_> = here.map(|shard| shard.shard).collect();
-        let shards = self.world.cluster.borrow().setup().shards;
         let mut keys = self.world.load.borrow().as_ref().map(Load::keys).unwrap_or_default();
-        keys.retain(|key| here.contains(&shard_of(key, shards)));
+        keys.retain(|key| here.contains(&self.world.arcs.borrow().shard_of(key)));
         keys
     }
 
@@ -187,8 +187,7 @@ impl<'a> Victim<'a> {
 
     /// Every shard has to take a write without the node.
     async fn others_serve(&self) {
-        let shards = u64::from(self.world.cluster.borrow().setup().shards);
-        let shards: Vec<_> = (1..=shards).map(ShardId).collect();
+        let shards = self.world.arcs.borrow().shards();
         let took = join_all(shards.iter().map(|shard| self.world.probe(*shard))).await;
         let silent: Vec<_> =
             shards.iter().zip(took).filter(|(_, took)| took.is_none()).map(|(shard, _)| shard).collect();

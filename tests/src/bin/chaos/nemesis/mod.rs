@@ -6,11 +6,12 @@
 mod clock;
 mod damage;
 mod disk;
+mod members;
 mod network;
 mod power;
 mod process;
-mod replace;
 mod slow;
+mod split;
 mod sync;
 mod transfer;
 mod upgrade;
@@ -51,6 +52,9 @@ pub(crate) enum Nemesis {
     IndexLost,
     Upgrade,
     Replace,
+    Join,
+    Drain,
+    Split,
 }
 
 /// A requirement of a nemesis.
@@ -73,10 +77,12 @@ pub(crate) enum Need {
     Older,
     /// Nodes that reach each other without proxies.
     Direct,
+    /// Links that can be blocked: between namespaces, or else by proxies.
+    Links,
 }
 
 impl Nemesis {
-    pub(crate) const ALL: [Self; 24] = [
+    pub(crate) const ALL: [Self; 27] = [
         Self::Kill,
         Self::KillAll,
         Self::Pause,
@@ -101,6 +107,9 @@ impl Nemesis {
         Self::IndexLost,
         Self::Upgrade,
         Self::Replace,
+        Self::Join,
+        Self::Drain,
+        Self::Split,
     ];
 
     /// Its name on the command line and in histories.
@@ -130,6 +139,9 @@ impl Nemesis {
             Self::IndexLost => "index-lost",
             Self::Upgrade => "upgrade",
             Self::Replace => "replace",
+            Self::Join => "join",
+            Self::Drain => "drain",
+            Self::Split => "split",
         }
     }
 
@@ -164,6 +176,9 @@ impl Nemesis {
             Self::LogFlip => "a bit flips in a log; the node must refuse to start until it is flipped back",
             Self::Wipe => "a data directory is gone; the node must refuse to start until it is put back",
             Self::Replace => "a node leaves, or its disk is lost, and a new one joins in its place",
+            Self::Join => "up to two more nodes join; then any node leaves, or its disk is lost and it is removed",
+            Self::Drain => "a node is drained, until it is empty or for up to 20 s, and then filled again",
+            Self::Split => "a shard is split in two",
             Self::Upgrade => "nodes are upgraded one by one; now and then one goes back while an older one is left",
             Self::IndexLost => "a key index is deleted; the node must build it anew and answer for every key",
         }
@@ -176,9 +191,10 @@ impl Nemesis {
             Self::Flip | Self::LogFlip | Self::Wipe => &[],
             Self::IndexLost => &[Need::Checkpoints],
             Self::Upgrade => &[Need::Older],
-            Self::Replace => &[Need::Direct],
+            Self::Replace | Self::Join => &[Need::Direct],
+            Self::Drain | Self::Split => &[],
             // Packets are dropped between namespaces. Without namespaces proxies hold bytes back.
-            Self::Partition | Self::OneWay | Self::Bridge | Self::Flap => &[],
+            Self::Partition | Self::OneWay | Self::Bridge | Self::Flap => &[Need::Links],
             Self::Loss => &[Need::Root, Need::Namespaces],
             Self::Slow | Self::Cut => &[Need::Proxies],
             Self::DiskFull | Self::Power | Self::PowerAll => &[Need::Root, Need::Disks],
@@ -219,7 +235,10 @@ impl Nemesis {
             Self::Wipe => damage::wipe(world, random).await,
             Self::IndexLost => damage::index_lost(world, random).await,
             Self::Upgrade => upgrade::exchange(world, random).await,
-            Self::Replace => replace::replace(world, random).await,
+            Self::Replace => members::replace(world, random).await,
+            Self::Join => members::join(world, random).await,
+            Self::Drain => members::drain(world, random).await,
+            Self::Split => split::split(world, random).await,
         }
     }
 }
@@ -235,7 +254,7 @@ impl Need {
         match self {
             Self::Root => (!tools::is_root()).then(|| "it needs root".to_owned()),
             Self::Namespaces => (!namespaces).then(|| "it needs network namespaces".to_owned()),
-            Self::Proxies | Self::Checkpoints | Self::Older | Self::Direct => None,
+            Self::Proxies | Self::Checkpoints | Self::Older | Self::Direct | Self::Links => None,
             Self::Disks => [Tool::MkfsExt4, Tool::Losetup].into_iter().find_map(Tool::missing),
             Self::Clocks => Tool::Libfaketime.missing(),
             Self::Strace => Tool::Strace.missing(),

@@ -1,0 +1,156 @@
+//! Gives orders to the cluster and follows them, for the nemeses that change members and shards.
+//!
+//! Other faults may delay a change for as long as they go on. It has failed once no fault was made for [`CALM_WAIT`],
+//! which is so at the end of a run at the latest.
+
+use std::{
+    cell::RefCell,
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use kv_client::{
+    NodeId,
+    admin::{Layout, Standing},
+};
+use kv_proto::v1::{self, ChangeNodeRequest, cluster_client::ClusterClient};
+use tokio::{
+    sync::Mutex,
+    time::{sleep, timeout},
+};
+
+use crate::world::World;
+
+/// A change must be carried out within this time without a further fault.
+const CALM_WAIT: Duration = Duration::from_secs(90);
+/// Pause between two looks.
+const LOOK_PAUSE: Duration = Duration::from_millis(200);
+/// Longest wait for an answer to an order.
+const ORDER_WAIT: Duration = Duration::from_secs(2);
+
+/// The changes that are under way.
+#[derive(Default)]
+pub(crate) struct Changes {
+    /// Held while a node leaves. Shards may have two replicas meanwhile, and would not bear the loss of a disk.
+    pub(crate) leaving: Mutex<()>,
+    /// Nodes whose standing a nemesis is changing. No other nemesis gives orders about them.
+    ordered: RefCell<BTreeSet<usize>>,
+}
+
+/// A change that is followed.
+pub(crate) struct Change<'a> {
+    world: &'a World,
+    /// The node that is reserved for it.
+    node: Option<usize>,
+    /// The number of faults of the run, and when it last grew.
+    calm: (u64, Instant),
+    /// The number of orders so far. Each goes to another node than the one before.
+    orders: usize,
+    /// The reason why the last order was not taken.
+    refused: Option<String>,
+}
+
+/// The layout, if members and shards can change: all nodes are upgraded and have agreed on it, and none stays out.
+pub(crate) async fn possible(world: &World) -> Option<Layout> {
+    let layout = world.layout().await.ok()?;
+    let has_level = layout.level >= kv_core::level::Level::MEMBERS.0;
+    (has_level && world.out.borrow().is_empty() && !world.stops.get()).then_some(layout)
+}
+
+/// Records a change, or the violation that it was not carried out. That ends the run: its members are not known then.
+pub(crate) fn record(world: &World, name: &str, from: u64, nodes: &[usize], done: Result<String, String>) -> bool {
+    match done {
+        Ok(detail) => {
+            world.record(name, from, nodes, detail);
+            return true;
+        }
+        // A node that stays out can hold a change up for ever.
+        Err(_) if !world.out.borrow().is_empty() => {}
+        Err(why) => {
+            world.violated(format!("{name}: {why}"));
+            world.stops.set(true);
+        }
+    }
+    false
+}
+
+/// Waits until no change is under way, and the members are exactly the nodes that run.
+pub(crate) async fn settle(world: &World) -> Result<(), String> {
+    let mut change = Change::new(world);
+    let ids: BTreeSet<_> = world.nodes().into_iter().map(|node| world.cluster.borrow().id(node)).collect();
+    let aim = format!("the nodes {ids:?} are the members, and no change is under way");
+    loop {
+        let layout = change.look(&aim).await?;
+        if layout.nodes.iter().map(|node| node.node.0).eq(ids.iter().copied())
+            && layout.nodes.iter().all(|node| node.standing == Standing::Active)
+            && layout.shards.iter().all(|shard| shard.reason.is_none())
+        {
+            return Ok(());
+        }
+    }
+}
+
+impl<'a> Change<'a> {
+    /// A change that reserves no node.
+    pub(crate) fn new(world: &'a World) -> Self {
+        Self { world, node: None, calm: (0, Instant::now()), orders: 0, refused: None }
+    }
+
+    /// A change of a node; `None` if another one is under way.
+    pub(crate) fn of(world: &'a World, node: usize) -> Option<Self> {
+        let mut change = Self::new(world);
+        change.node = Some(world.changes.ordered.borrow_mut().insert(node).then_some(node)?);
+        Some(change)
+    }
+
+    /// The layout after a short pause.
+    ///
+    /// # Errors
+    /// The time for `aim` is over.
+    pub(crate) async fn look(&mut self, aim: &str) -> Result<Layout, String> {
+        sleep(LOOK_PAUSE).await;
+        let layout = self.world.layout().await?;
+        let faults = self.world.faults.borrow().values().sum();
+        if faults != self.calm.0 {
+            self.calm = (faults, Instant::now());
+        }
+        if self.calm.1.elapsed() > CALM_WAIT {
+            let nodes = layout.nodes.iter().map(|node| format!("node {} is {}", node.node, node.standing.name()));
+            let seen: Vec<_> = nodes.chain(layout.sentences()).chain(self.refused.take()).collect();
+            return Err(format!("waited {CALM_WAIT:?} without a fault until {aim}: {}", seen.join("; ")));
+        }
+        // An order to drain that lay at a stopped node can take effect after it was cancelled.
+        for node in layout.nodes.iter().filter(|node| node.standing == Standing::Draining) {
+            let number = self.world.cluster.borrow().node_of(node.node.0);
+            if number.is_some_and(|number| !self.world.changes.ordered.borrow().contains(&number)) {
+                self.order(node.node, v1::Standing::Active).await;
+            }
+        }
+        Ok(layout)
+    }
+
+    /// Orders another standing of a node, once. Returns whether the cluster has recorded it.
+    pub(crate) async fn order(&mut self, node: NodeId, standing: v1::Standing) -> bool {
+        let nodes = self.world.nodes();
+        self.orders += 1;
+        let address = self.world.cluster.borrow().client_address(nodes[self.orders % nodes.len()]);
+        let request = ChangeNodeRequest { node: node.0, standing: standing.into(), forwarded: false };
+        let asked = async {
+            let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"));
+            let endpoint = endpoint.map_err(|error| error.to_string())?;
+            let channel = endpoint.connect().await.map_err(|error| error.to_string())?;
+            ClusterClient::new(channel).change_node(request).await.map_err(|status| status.message().to_owned())
+        };
+        let answer = timeout(ORDER_WAIT, asked).await.unwrap_or_else(|_| Err("no answer".to_owned()));
+        self.refused = answer.err().map(|why| format!("the last order was not taken: {why}"));
+        self.refused.is_none()
+    }
+}
+
+impl Drop for Change<'_> {
+    fn drop(&mut self) {
+        if let Some(node) = self.node {
+            self.world.changes.ordered.borrow_mut().remove(&node);
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Nodes join, leave, are drained and are replaced. Other faults also hit a node while it joins or is drained.
+//!
+//! *Can't produce* two nodes that leave at once, the loss of a disk while a shard has fewer than three replicas, or a
+//! fault of the process of a node that leaves.
+
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
+
+use kv_client::{
+    NodeId,
+    admin::{Layout, Standing},
+};
+use kv_proto::v1;
+
+use crate::{
+    changes::{self, Change},
+    world::{REPLICAS, Taken, World},
+};
+
+/// Milliseconds after which a drain is cancelled, however far it is.
+const DRAINED_MS: std::ops::Range<u64> = 2_000..20_000;
+
+/// A node joins on a spare machine. Once the cluster has grown, any node may leave instead.
+pub(super) async fn join(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
+    let has_grown = world.nodes().len() > world.cluster.borrow().setup().nodes;
+    let spare = world.cluster.borrow().spare().filter(|_| !has_grown || random.bool());
+    let Some(node) = spare else { return leave(world, random).await };
+    let Some(layout) = changes::possible(world).await else { return Ok(false) };
+    let Some(mut change) = Change::of(world, node) else { return Ok(false) };
+    let from = world.recorder.micros();
+    start_anew(world, node)?;
+    let joined = async {
+        let id = until_member(world, &mut change, node, &layout).await?;
+        let aim = format!("node {id} holds a replica, or is filled");
+        loop {
+            let layout = change.look(&aim).await?;
+            if layout.node(id).is_some_and(|new| new.replicas > 0 || new.standing == Standing::Active) {
+                return Ok(format!("node {id} joined"));
+            }
+        }
+    };
+    Ok(changes::record(world, "join", from, &[node], joined.await))
+}
+
+/// Any node leaves, and its machine becomes a spare one.
+async fn leave(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
+    let _leaving = world.changes.leaving.lock().await;
+    let Some((taken, mut change, _)) = dispensable(world, random).await else { return Ok(false) };
+    let (node, from) = (taken.node, world.recorder.micros());
+    let left = async {
+        let (old, how) = dismiss(world, &mut change, node, random.bool()).await?;
+        until_removed(&mut change, old).await?;
+        world.cluster.borrow_mut().vacate(node);
+        Ok(format!("node {old}: {how}"))
+    };
+    Ok(changes::record(world, "leave", from, &[node], left.await))
+}
+
+/// Replaces any node by a new one at the same addresses.
+pub(super) async fn replace(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
+    let _leaving = world.changes.leaving.lock().await;
+    let Some((taken, mut change, layout)) = dispensable(world, random).await else { return Ok(false) };
+    let (node, from) = (taken.node, world.recorder.micros());
+    let replaced = async {
+        let (old, how) = dismiss(world, &mut change, node, random.bool()).await?;
+        start_anew(world, node)?;
+        drop(taken);
+        let new = until_member(world, &mut change, node, &layout).await?;
+        until_removed(&mut change, old).await?;
+        Ok(format!("node {old}: {how}; node {new} came in its place"))
+    };
+    Ok(changes::record(world, "replace", from, &[node], replaced.await))
+}
+
+/// Drains any node for a while. The fault counts if it lost a replica, or its place as a preferred leader.
+pub(super) async fn drain(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
+    let Some(layout) = changes::possible(world).await else { return Ok(false) };
+    let Some(node) = random.choice(world.nodes()) else { return Ok(false) };
+    let Some(mut change) = Change::of(world, node) else { return Ok(false) };
+    let id = NodeId(world.cluster.borrow().id(node));
+    let held = |layout: &Layout| {
+        let preferred = layout.shards.iter().filter(|shard| shard.nodes().first() == Some(&id)).count();
+        (layout.node(id).map_or(0, |node| node.replicas), preferred)
+    };
+    let (from, before) = (world.recorder.micros(), held(&layout));
+    let drained = async {
+        let aim = format!("node {id} is drained");
+        while !change.order(id, v1::Standing::Draining).await {
+            change.look(&aim).await?;
+        }
+        let until = Instant::now() + Duration::from_millis(random.u64(DRAINED_MS));
+        let mut after = before;
+        while after.0 > 0 && Instant::now() < until && !world.stops.get() {
+            after = held(&change.look(&aim).await?);
+        }
+        while !change.order(id, v1::Standing::Active).await {
+            change.look(&format!("node {id} takes replicas again")).await?;
+        }
+        let has_lost = after.0 < before.0 || after.1 < before.1;
+        Ok(has_lost.then(|| format!("node {id}: replicas and preferred leaderships from {before:?} to {after:?}")))
+    };
+    Ok(drained.await.transpose().is_some_and(|drained| changes::record(world, "drain", from, &[node], drained)))
+}
+
+/// Whether each shard bears the loss of a disk, now and after its plan.
+fn has_all_replicas(layout: &Layout) -> bool {
+    layout.shards.iter().all(|shard| shard.replicas.len().min(shard.planned_nodes().len()) >= REPLICAS)
+}
+
+/// Reserves any node, if the cluster can do without one.
+async fn dispensable<'a>(world: &'a World, random: &mut fastrand::Rng) -> Option<(Taken<'a>, Change<'a>, Layout)> {
+    let layout = changes::possible(world).await.filter(has_all_replicas)?;
+    let taken = world.take_any(random)?;
+    let change = Change::of(world, taken.node)?;
+    Some((taken, change, layout))
+}
+
+/// Orders the removal of a node. It is killed before, or else has to end by itself. Returns its id and its fate.
+async fn dismiss(
+    world: &World,
+    change: &mut Change<'_>,
+    node: usize,
+    is_lost: bool,
+) -> Result<(NodeId, &'static str), String> {
+    let id = NodeId(world.cluster.borrow().id(node));
+    if is_lost {
+        world.kill(&[node]);
+        while is_staying(&look_leaving(change, id, &format!("node {id} is being removed")).await?, id) {}
+        return Ok((id, "its disk was lost"));
+    }
+    world.may_end.borrow_mut().insert(node);
+    while world.cluster.borrow_mut().has_ended(node).is_none() {
+        look_leaving(change, id, &format!("node {id} is removed and ends")).await?;
+    }
+    world.may_end.borrow_mut().remove(&node);
+    let words = world.cluster.borrow().last_words(node);
+    if !words.contains("removed") {
+        return Err(format!("node {id} ended while it left, and did not say that it was removed: {words}"));
+    }
+    Ok((id, "it left"))
+}
+
+fn is_staying(layout: &Layout, id: NodeId) -> bool {
+    layout.node(id).is_some_and(|node| node.standing != Standing::Leaving)
+}
+
+/// Looks at the cluster, and orders a node to leave unless it does.
+async fn look_leaving(change: &mut Change<'_>, id: NodeId, aim: &str) -> Result<Layout, String> {
+    let layout = change.look(aim).await?;
+    if is_staying(&layout, id) {
+        change.order(id, v1::Standing::Leaving).await;
+    }
+    Ok(layout)
+}
+
+async fn until_removed(change: &mut Change<'_>, id: NodeId) -> Result<(), String> {
+    let aim = format!("node {id} is removed, and each shard has {REPLICAS} replicas");
+    loop {
+        let layout = look_leaving(change, id, &aim).await?;
+        if layout.node(id).is_none() && has_all_replicas(&layout) {
+            return Ok(());
+        }
+    }
+}
+
+/// Starts a node with an empty directory, so that it joins.
+fn start_anew(world: &World, node: usize) -> Result<(), String> {
+    let mut cluster = world.cluster.borrow_mut();
+    let data = cluster.data(node);
+    if data.exists() {
+        fs::remove_dir_all(&data).map_err(|error| format!("{}: {error}", data.display()))?;
+    }
+    cluster.renew(node);
+    cluster.spawn(node)
+}
+
+/// Waits until the map has a member at the node's address that it had not `before`, and notes its id.
+async fn until_member(world: &World, change: &mut Change<'_>, node: usize, before: &Layout) -> Result<NodeId, String> {
+    let address = world.cluster.borrow().client_address(node).to_string();
+    loop {
+        let layout = change.look(&format!("the new node at {address} is a member")).await?;
+        let new = layout.nodes.iter().find(|new| new.client_address == address && before.node(new.node).is_none());
+        if let Some(new) = new {
+            world.cluster.borrow_mut().name(node, new.node.0);
+            return Ok(new.node);
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! Splits shards, with the call that operators use.
+//!
+//! *Can't produce* a copy that takes long, since the workloads keep little data.
+
+use std::time::Duration;
+
+use crate::{
+    changes::{self, Change},
+    world::World,
+};
+
+/// Pause after a split, for each shard that there is. Shards are never merged, and each one makes the changes of
+/// members longer: ten minutes end with about 50.
+const PAUSE_PER_SHARD: Duration = Duration::from_millis(300);
+
+/// Splits the shard of a random position. The fault counts once its arc is shorter and the new shard goes on by itself.
+pub(super) async fn split(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
+    let Some(layout) = changes::possible(world).await else { return Ok(false) };
+    let position = random.u64(..);
+    let before = layout.shards.iter().find(|shard| shard.arc.as_ref().is_some_and(|arc| arc.contains(&position)));
+    let Some(before) = before else { return Ok(false) };
+    let (shard, from) = (before.shard, world.recorder.micros());
+    let mut change = Change::new(world);
+    let split = async {
+        let mut aim = format!("shard {shard} is split");
+        loop {
+            let layout = change.look(&aim).await?;
+            let Some(now) = layout.shard(shard).filter(|now| now.splits_into.is_none()) else { continue };
+            if now.arc != before.arc {
+                return Ok(format!("shard {shard}; there are {} shards", layout.shards.len() - 1));
+            }
+            // The cluster rightly refuses while replicas of the shard are moved.
+            if let Err(error) = world.client.admin().split(shard).await {
+                aim = format!("shard {shard} is split (an order was not taken: {error})");
+            }
+        }
+    };
+    let is_split = changes::record(world, "split", from, &[], split.await);
+    world.hold(PAUSE_PER_SHARD * layout.shards.len() as u32).await;
+    Ok(is_split)
+}
