@@ -38,6 +38,12 @@ impl Index {
         Self::knowing(history, |key| Some(shard_of(key)))
     }
 
+    /// The same index with each key as if it were alone in a shard.
+    #[must_use]
+    pub fn apart(self) -> Self {
+        Self { group_of: (0..self.keys.len()).collect(), groups: self.keys.len(), ..self }
+    }
+
     fn knowing(history: &History, known: impl Fn(&Name) -> Option<ShardId>) -> Self {
         let mut index = Self::default();
         let mut numbers: HashMap<&Name, usize> = HashMap::new();
@@ -94,7 +100,9 @@ pub fn token_of(operation: &Operation) -> Option<Token> {
     }
 }
 
-fn shard_told(operation: &Operation) -> Option<ShardId> {
+/// The shard that answered an operation, if that is known.
+#[must_use]
+pub fn shard_told(operation: &Operation) -> Option<ShardId> {
     // The last shard that a write was sent to is the one that answered it.
     let stamped = || operation.stamps.last().map(|stamp| stamp.shard).filter(|_| is_decided(operation));
     token_of(operation).map(|token| token.shard).or_else(stamped)

@@ -34,7 +34,11 @@ pub mod text;
 pub mod values;
 pub mod words;
 
-use crate::history::{Name, Operation, index::Index, run::Run};
+use crate::history::{
+    Name, Operation,
+    index::{Index, shard_told},
+    run::{Run, What},
+};
 
 /// The result of judging a run.
 #[derive(Clone, Debug)]
@@ -115,7 +119,16 @@ pub enum Verdict {
 /// Judges a run by all promises.
 #[must_use]
 pub fn judge(run: &Run) -> Judged {
-    judge_by(run, &Index::of(&run.history))
+    let index = Index::of(&run.history);
+    // Keys that one shard answered before its split have revisions of two shards afterwards.
+    judge_by(run, &if has_split(run) { index.apart() } else { index })
+}
+
+/// Whether an answer or an event names a shard that the cluster did not have when the run began.
+fn has_split(run: &Run) -> bool {
+    let is_new = |shard: u64| run.about.shards > 0 && shard > run.about.shards;
+    run.history.operations().iter().filter_map(shard_told).any(|shard| is_new(shard.0))
+        || run.events.iter().any(|event| matches!(event.what, What::Leader { shard, .. } if is_new(shard)))
 }
 
 /// Judges a run with an index that may know the shards of more keys than the answers tell. The promises about a shard

@@ -78,6 +78,17 @@ fn answers_without_an_order_are_bad() {
 }
 
 #[test]
+fn the_halves_of_a_split_shard_count_their_revisions_apart() {
+    let mut run = run("0 c1 1@0 put k a sync => 2@100 written 1 1/2/5\n\
+         1 c1 3@200 put j b sync => 4@300 written 2 1/2/7\n\
+         2 c1 5@400 put k c sync => 6@500 written 2 2/3/8\n");
+    run.about.shards = 1;
+    assert_eq!(broken(&run), []);
+    run.about.shards = 2;
+    assert_eq!(broken(&run), [(Promise::Revisions, vec![1, 2])]);
+}
+
+#[test]
 fn revisions_over_keys_are_judged_where_tokens_tell_the_shard() {
     let history = |shard: u8| {
         format!(
