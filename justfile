@@ -50,6 +50,11 @@ idle secs *shards:
     cargo build --profile dist -p kv-server -p kv-client
     .ci/idle {{secs}} {{shards}}
 
+# The time that a join, a removal and a split take with 1 GiB, and their cost to clients: `just members`, or `MIB=64 just members join repair`.
+members *parts:
+    cargo build --profile dist -p kv-server -p kv-client
+    .ci/members {{parts}}
+
 # Where the CPU of three nodes goes under a load, by stage and as a flame graph: `just flame put 64`, `just flame async 64`, `just flame get 256 gets.svg`.
 flame mix out *svg:
     .ci/flame {{mix}} {{out}} {{svg}}
@@ -99,7 +104,7 @@ upgrade from="fb7aaa8" secs="120":
 # Every nemesis for two minutes, one after the other, added up in tests/chaos.jsonl; needs root and its tools.
 chaos-each secs="120" seed="1":
     cargo build --release -p kv-server -p kv-tests --bins
-    for nemesis in $(target/release/chaos --list | sed -n 's/^\([a-z-]*\)  *[^ ].*/\1/p' | grep -v -x -e each -e nodes); do \
+    for nemesis in $(target/release/chaos --list | sed -n 's/^\([a-z-]*\)  *[^ ].*/\1/p' | grep -v -x -e each -e nodes -e upgrade); do \
         target/release/chaos --nemesis $nemesis --secs {{secs}} --seed {{seed}} --campaign tests/chaos.jsonl || exit 1; \
     done
 
