@@ -237,6 +237,43 @@ fn members_are_changed_in_the_words_that_people_type() {
 }
 
 #[test]
+fn every_listing_says_what_the_cluster_lacks() {
+    let says = |cluster: &Cluster, note: &str| {
+        for args in [&["status"][..], &["node", "list"], &["shard", "list"]] {
+            let output = kv(cluster, args);
+            assert!(text(&output.stdout).contains(note), "{note}: {output:?}");
+        }
+    };
+    let mut cluster = Cluster::start(3);
+    cluster.store.lock().map.level = 1;
+    cluster.store.lock().members.released = [3].into();
+    says(&cluster, "members can't change until node 3 is upgraded");
+    cluster.store.lock().members.released.clear();
+    cluster.raise();
+    assert_eq!(json(&kv(&cluster, &["status", "-o", "json"]))["notes"], serde_json::json!([]));
+    cluster.kill(2);
+    says(&cluster, "add a node with `kv-server serve --join`, and run `kv node remove 2`");
+    let waited = kv(&cluster, &["status", "--wait", "300ms"]);
+    assert!(text(&waited.stderr).contains("node 2 does not answer"), "{waited:?}");
+    cluster.kill(3);
+    cluster.store.lock().leaders.insert(2, 0);
+    says(&cluster, "shard 2 has no majority while nodes 2 and 3 are silent");
+}
+
+#[test]
+fn status_waits_for_moves_only_if_it_is_asked_to() {
+    let cluster = four();
+    cluster.store.lock().members.stage_max = Some(Stage::Entries);
+    assert_eq!(code(&kv(&cluster, &["node", "drain", "2"])), 0);
+    assert_eq!(code(&kv(&cluster, &["status", "--wait", "1m"])), 0);
+    let vain = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
+    assert!(code(&vain) == 6 && text(&vain.stderr).contains("had not settled"), "{vain:?}");
+    cluster.store.lock().members.stage_max = None;
+    let settled = kv(&cluster, &["status", "--wait", "1m", "--settled"]);
+    assert!(code(&settled) == 0 && text(&settled.stdout).contains("node 2 is drained"), "{settled:?}");
+}
+
+#[test]
 fn mistakes_about_members_are_told_with_their_cause() {
     let cluster = four();
     for (args, cause) in [

@@ -139,6 +139,9 @@ pub(crate) struct Status {
     /// Wait at most this long for every shard to have a leader and every node to be ready and to have caught up
     #[arg(long, value_name = "DURATION", value_parser = typed::duration)]
     pub(crate) wait: Option<Duration>,
+    /// Also wait until new nodes have their replicas, and no replica is moved and no shard is split any more
+    #[arg(long, requires = "wait")]
+    pub(crate) settled: bool,
 }
 
 /// Parses the consistency of a read.

@@ -8,6 +8,7 @@ mod commands;
 mod exit;
 mod input;
 mod nodes;
+mod notes;
 mod output;
 mod shards;
 mod status;

@@ -16,6 +16,7 @@ use crate::{
     args::{Common, Format},
     connect,
     exit::Exit,
+    notes::{lost_majorities, nodes_that, notes},
     output::{Output, bytes, table},
     typed,
     waiting::{Told, give, report},
@@ -114,18 +115,19 @@ async fn remove(
         return report("removed already", true, output);
     }
     eprintln!("{forecast}");
+    if let Some(lost) = lost_majorities(&admin.layout().await?) {
+        eprintln!("{lost}");
+    }
     if forecast.weakened().next().is_some() {
         if !yes {
             ask(&forecast)?;
         }
         removal = removal.allow_fewer_replicas();
     }
-    let names: Vec<_> = forecast.removed.iter().map(ToString::to_string).collect();
-    let (what, is) = if names.len() == 1 { ("node", "is") } else { ("nodes", "are") };
-    let names = names.join(", ");
+    let nodes_are = nodes_that(forecast.removed.iter().copied(), "is", "are").unwrap_or_default();
     let told = Told {
-        begun: format!("{what} {names} {is} being removed"),
-        done: format!("{what} {names} {is} removed"),
+        begun: format!("{nodes_are} being removed"),
+        done: format!("{nodes_are} removed"),
         look: "kv node list",
     };
     give(removal, wait, told, output).await
@@ -177,9 +179,13 @@ fn as_table(layout: &Layout) -> String {
     text + &under_way(layout)
 }
 
-/// A paragraph with the changes of replicas that are under way; empty if there are none.
+/// Paragraphs with the changes of replicas that are under way, and with the notes; empty if there are none.
 pub(crate) fn under_way(layout: &Layout) -> String {
-    let sentences = layout.sentences();
+    paragraph(&layout.sentences()) + &paragraph(&notes(layout))
+}
+
+/// Sentences to go below a table, a line for each.
+pub(crate) fn paragraph(sentences: &[String]) -> String {
     if sentences.is_empty() { String::new() } else { format!("\n\n{}", sentences.join("\n")) }
 }
 
@@ -245,5 +251,6 @@ fn as_json(layout: &Layout) -> Value {
         "nodes": nodes.collect::<Vec<_>>(),
         "removed": layout.removed.iter().map(|node| node.0).collect::<Vec<_>>(),
         "under_way": layout.sentences(),
+        "notes": notes(layout),
     })
 }

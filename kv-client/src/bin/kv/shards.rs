@@ -13,6 +13,8 @@ use crate::{
     args::{Common, Format},
     connect,
     exit::Exit,
+    nodes::paragraph,
+    notes::notes,
     output::{Output, bytes, table},
     status::META,
     typed,
@@ -110,6 +112,7 @@ fn as_table(layout: &Layout) -> String {
     let (meta, shards): (Vec<_>, Vec<_>) = layout.shards.iter().partition(|shard| shard.shard == META);
     let rows = shards.iter().chain(&meta).map(|shard| row(shard)).collect();
     table(["SHARD", "ARC", "EPOCH", "DATA", "LEADER", "REPLICAS ON", "TO BE ON", "UNDER WAY"], rows)
+        + &paragraph(&notes(layout))
 }
 
 fn row(shard: &Shard) -> [String; 8] {

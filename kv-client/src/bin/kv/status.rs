@@ -13,7 +13,9 @@ use crate::{
     builder,
     exit::Exit,
     nodes::under_way,
+    notes::{nodes_that, notes, shards_have},
     output::{Output, bytes, table},
+    waiting::Display,
 };
 
 /// Time between two requests, with `--wait`.
@@ -25,16 +27,10 @@ pub(crate) const META: ShardId = ShardId(0);
 /// Shows the cluster. With `--wait`, waits until every shard has a leader and all nodes have caught up, or until the
 /// time is up.
 pub(crate) async fn run(common: &Common, wanted: Status, output: &Output) -> Result<(), Exit> {
-    let began = Instant::now();
-    let wait = wanted.wait.unwrap_or_default();
-    let client = builder(common)?.deadline(wait.max(common.timeout)).connect().await?;
-    let detail = loop {
-        let detail = client.detailed_status().await?;
-        if detail.is_caught_up() || began.elapsed() + LOOK_EVERY > wait {
-            break detail;
-        }
-        tokio::time::sleep(LOOK_EVERY).await;
-    };
+    let mut display = wanted.wait.map(|_| Display::new("waiting"));
+    let detail = look(common, &wanted, display.as_mut()).await;
+    display.iter().for_each(Display::clear);
+    let detail = detail?;
     let status = &detail.status;
     match output.format {
         Format::Json => output.line(as_json(&detail))?,
@@ -45,12 +41,87 @@ pub(crate) async fn run(common: &Common, wanted: Status, output: &Output) -> Res
         let message = format!("no leader: shard {}; a majority of its replicas must run", leaderless.join(", "));
         return Err(Exit::NotReady { message, waited: wanted.wait.is_some() });
     }
-    if wanted.wait.is_some() && !detail.is_caught_up() {
-        let lacks = if status.is_whole() { "had caught up" } else { "was ready" };
-        let message = format!("not every node {lacks} after {}", humantime::format_duration(wait));
+    if let Some(wait) = wanted.wait
+        && let Some(awaited) = awaited(&detail, wanted.settled)
+    {
+        let lacks = match (status.is_whole(), detail.is_caught_up()) {
+            (false, _) => "not every node was ready",
+            (true, false) => "not every node had caught up",
+            (true, true) => "the cluster had not settled",
+        };
+        let message = format!("{lacks} after {}: {awaited}", humantime::format_duration(wait));
         return Err(Exit::NotReady { message, waited: true });
     }
     Ok(())
+}
+
+/// Looks at the cluster until nothing is awaited any more, or the time is up.
+async fn look(common: &Common, wanted: &Status, mut display: Option<&mut Display>) -> Result<ClusterDetail, Exit> {
+    let began = Instant::now();
+    let wait = wanted.wait.unwrap_or_default();
+    let mut tell = |percent, awaited| {
+        if let Some(display) = &mut display {
+            display.tell(percent, awaited);
+        }
+    };
+    let mut connecting = std::pin::pin!(builder(common)?.deadline(wait.max(common.timeout)).connect());
+    let client = loop {
+        match tokio::time::timeout(LOOK_EVERY, &mut connecting).await {
+            Ok(client) => break client?,
+            Err(_) => tell(0, format!("no node at {} serves yet", common.endpoints)),
+        }
+    };
+    let mut most = 1;
+    loop {
+        let detail = client.detailed_status().await?;
+        let awaited = awaited(&detail, wanted.settled).filter(|_| began.elapsed() + LOOK_EVERY <= wait);
+        let Some(awaited) = awaited else { return Ok(detail) };
+        let left = steps_left(&detail, wanted.settled);
+        most = most.max(left);
+        tell((100 * (most - left) / most).min(99), awaited);
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// The things that `--wait` still waits for; `None` if it is done.
+fn awaited(detail: &ClusterDetail, settled: bool) -> Option<String> {
+    let layout = &detail.layout;
+    if detail.is_caught_up() {
+        // A single node has its share, whatever its standing.
+        let is_changing =
+            |standing| standing == Standing::Leaving || (standing == Standing::Filling && layout.nodes.len() > 1);
+        let changes = layout.shards.iter().any(|shard| shard.reason.is_some())
+            || layout.nodes.iter().any(|node| is_changing(node.standing));
+        return (settled && changes).then(|| [layout.sentences(), notes(layout)].concat().join("; "));
+    }
+    let nodes = |ready: Option<bool>| {
+        let such =
+            layout.nodes.iter().filter(move |node| node.report.as_ref().ok().map(|report| report.ready) == ready);
+        such.map(|node| node.node)
+    };
+    let is_behind = |node: &NodeId| detail.nodes.get(node).is_some_and(|node| node.caught_up == Some(false));
+    let parts = [
+        nodes_that(nodes(None), "does not answer", "do not answer"),
+        nodes_that(nodes(Some(false)), "is not ready", "are not ready"),
+        nodes_that(nodes(Some(true)).filter(is_behind), "is catching up", "are catching up"),
+        shards_have(layout, |shard| shard.leader.is_none()).map(|shards| format!("{shards} no leader")),
+    ];
+    Some(parts.into_iter().flatten().chain(layout.sentences()).collect::<Vec<_>>().join("; "))
+}
+
+/// An estimate of the work that is left, for the bar: elections, and replicas that are to be loaded or moved.
+fn steps_left(detail: &ClusterDetail, settled: bool) -> usize {
+    let (shards, nodes) = (&detail.status.shards, &detail.layout.nodes);
+    let replicas = shards.iter().flat_map(|shard| &shard.replicas);
+    let loading = replicas.clone().filter(|replica| replica.report.as_ref().is_none_or(|report| !report.verified));
+    let takers = nodes.iter().filter(|node| node.standing.takes_replicas());
+    let (total, weights) = (replicas.count(), takers.map(|node| node.weight as usize).sum::<usize>().max(1));
+    let to_move = nodes.iter().filter(|_| settled).map(|node| match node.standing {
+        Standing::Active => 0,
+        Standing::Filling => (total * node.weight as usize / weights).saturating_sub(node.replicas),
+        _ => node.replicas,
+    });
+    shards.iter().filter(|shard| shard.leader.is_none()).count() + loading.count() + to_move.sum::<usize>()
 }
 
 fn as_table(detail: &ClusterDetail) -> String {
@@ -176,6 +247,7 @@ fn as_json(detail: &ClusterDetail) -> Value {
         "caught_up": detail.is_caught_up(),
         "nodes": nodes.collect::<Vec<_>>(),
         "shards": shards,
+        "notes": notes(&detail.layout),
     })
 }
 

@@ -14,6 +14,8 @@ use crate::{args::Format, exit::Exit, output::Output};
 
 /// Time between two lines that differ only in how much was sent.
 const LINE_EVERY: Duration = Duration::from_secs(10);
+/// A wait that follows no order writes no line if it is shorter than this.
+const FIRST_LINE_AFTER: Duration = Duration::from_secs(3);
 
 /// An order that can be given with or without a wait.
 pub(crate) trait Given: IntoFuture<Output = kv_client::Result<()>> {
@@ -83,25 +85,38 @@ pub(crate) fn report(message: &str, is_done: bool, output: &Output) -> Result<()
 
 /// Shows progress on standard error.
 #[derive(Debug)]
-struct Display {
+pub(crate) struct Display {
     /// `None` if standard error is no terminal.
     bar: Option<ProgressBar>,
     /// The last line, and when it was written.
     last: Option<(News, Instant)>,
+    /// The earliest time for the next line of [`Display::tell`].
+    quiet_until: Instant,
 }
 
 /// A change in these makes a new line at once.
 type News = (usize, Vec<Step>);
 
 impl Display {
-    fn new(what: &str) -> Self {
+    pub(crate) fn new(what: &str) -> Self {
         let bar = stderr().is_terminal().then(|| {
             let style = ProgressStyle::with_template("{prefix} [{bar:30}] {wide_msg}").expect("the template is valid");
             let bar = ProgressBar::new(100).with_prefix(what.to_owned());
             bar.set_style(style.progress_chars("=> "));
             bar
         });
-        Self { bar, last: None }
+        Self { bar, last: None, quiet_until: Instant::now() + FIRST_LINE_AFTER }
+    }
+
+    /// Shows a wait that follows no order.
+    pub(crate) fn tell(&mut self, percent: usize, awaited: String) {
+        if let Some(bar) = &self.bar {
+            bar.set_position(percent as u64);
+            bar.set_message(awaited);
+        } else if Instant::now() >= self.quiet_until {
+            self.quiet_until = Instant::now() + LINE_EVERY;
+            eprintln!("waiting: {awaited}");
+        }
     }
 
     fn show(&mut self, progress: &Progress) {
@@ -134,7 +149,7 @@ impl Display {
         Some(progress.to_string())
     }
 
-    fn clear(&self) {
+    pub(crate) fn clear(&self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
         }
