@@ -1,12 +1,18 @@
 //! Runs commands against the cluster, with an ordinary client.
 
-use std::time::Instant;
+use std::{
+    cell::Cell,
+    time::{Duration, Instant},
+};
 
-use kv_client::{Client, Error, ErrorKind, Outcome};
+use kv_client::{Client, ClusterDetail, Error, ErrorKind, Outcome, admin::Standing};
 use kv_server::{Failure, Trouble, testing::TestCluster};
 
 use super::command::{Command, HELP};
 use crate::output::{print_error, print_line};
+
+/// A change of members gives the prompt back after this time without news. It may wait for the next command.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
 
 /// The cluster, with a client.
 pub(super) struct Session {
@@ -74,20 +80,9 @@ impl Session {
                 print_line("all links are restored");
                 Ok(0)
             }
-            Command::Join => {
-                return match self.cluster.join_with(|_| {}, |waits| print_line(waits)).await {
-                    Ok(node) => told(Ok(()), &format!("node {node} has joined; replicas come to it by and by")),
-                    Err(failure) => told(Err(failure), ""),
-                };
-            }
-            Command::Drain(node) => {
-                let drained = self.cluster.drain_with(node, |waits| print_line(waits)).await;
-                return told(drained, &format!("node {node} has no replicas any more; it is still a member"));
-            }
-            Command::Remove(node) => {
-                let removed = self.cluster.remove_with(node, |waits| print_line(waits)).await;
-                return told(removed, &format!("node {node} is no member any more"));
-            }
+            Command::Join => return self.join().await,
+            Command::Drain(node) => return self.drain(node).await,
+            Command::Remove(node) => return self.remove(node).await,
             Command::Help | Command::Quit => {
                 print_line(HELP);
                 Ok(0)
@@ -99,8 +94,42 @@ impl Session {
         })
     }
 
+    async fn join(&mut self) -> u8 {
+        let news = News::new();
+        match news.follow(self.cluster.join_with(|_| {}, |waits| news.tell(waits))).await {
+            Some(Ok(node)) => told(Ok(()), &format!("node {node} has joined; replicas come to it by and by")),
+            Some(Err(failure)) => told(Err(failure), ""),
+            None => self.stalled("the new node did not become ready, and was ended").await,
+        }
+    }
+
+    async fn drain(&self, node: u64) -> u8 {
+        let news = News::new();
+        match news.follow(self.cluster.drain_with(node, |waits| news.tell(waits))).await {
+            Some(drained) => told(drained, &format!("node {node} has no replicas any more; it is still a member")),
+            None => self.stalled(&format!("node {node} is not drained yet")).await,
+        }
+    }
+
+    async fn remove(&mut self, node: u64) -> u8 {
+        let news = News::new();
+        match news.follow(self.cluster.remove_with(node, |waits| news.tell(waits))).await {
+            Some(removed) => told(removed, &format!("node {node} is no member any more")),
+            None => self.stalled(&format!("node {node} is not removed yet")).await,
+        }
+    }
+
+    /// Says why a change of members does not go on.
+    async fn stalled(&self, what: &str) -> u8 {
+        if let Ok(layout) = self.client.admin().layout().await {
+            layout.sentences().into_iter().for_each(print_line);
+        }
+        print_error(format!("{what}; \\join, \\restart or \\heal may help, and `status` shows what is under way"));
+        status::TIMEOUT
+    }
+
     async fn show_status(&self) -> Result<u8, Error> {
-        let cluster = self.client.status().await?;
+        let ClusterDetail { status: cluster, layout, .. } = self.client.detailed_status().await?;
         print_line(format_args!("cluster {}  map version {}", cluster.cluster, cluster.map_version));
         for node in &cluster.nodes {
             let leads = cluster.shards.iter().filter(|shard| shard.leader == Some(node.node)).count();
@@ -109,7 +138,9 @@ impl Session {
                 Ok(_) => "not ready".to_owned(),
                 Err(reason) => format!("no answer: {reason}"),
             };
-            print_line(format_args!("  node {}  {}  leads {leads}  {state}", node.node, node.address));
+            let standing = layout.node(node.node).map(|node| node.standing).filter(|is| *is != Standing::Active);
+            let standing = standing.map(|standing| format!(", {}", standing.name())).unwrap_or_default();
+            print_line(format_args!("  node {}  {}  leads {leads}  {state}{standing}", node.node, node.address));
         }
         for shard in &cluster.shards {
             let nodes: Vec<_> = shard.replicas.iter().map(|replica| replica.node.to_string()).collect();
@@ -121,7 +152,33 @@ impl Session {
                 nodes.join(",")
             ));
         }
+        layout.sentences().into_iter().for_each(print_line);
         Ok(0)
+    }
+}
+
+/// The time of the last news about a change of members.
+struct News(Cell<Instant>);
+
+impl News {
+    fn new() -> Self {
+        Self(Cell::new(Instant::now()))
+    }
+
+    fn tell(&self, waits: &str) {
+        self.0.set(Instant::now());
+        print_line(waits);
+    }
+
+    /// The result of a change; `None` if it has stalled.
+    async fn follow<T>(&self, change: impl Future<Output = T>) -> Option<T> {
+        let mut change = std::pin::pin!(change);
+        loop {
+            let left = STALLED_AFTER.checked_sub(self.0.get().elapsed())?;
+            if let Ok(done) = tokio::time::timeout(left, &mut change).await {
+                return Some(done);
+            }
+        }
     }
 }
 
