@@ -25,7 +25,7 @@ use super::{Consensus, convert::entry_from_raft};
 use crate::{
     configuration::{Configuration, ConfigurationChange, ConfigurationStep},
     disk::StateStore,
-    log::record::EntryKind,
+    log::record::{EntryKind, LogEntry},
     message::PeerMessage,
     shard_map::{CheckedMap, Plan, ReplicaPlace},
     turn::Context,
@@ -223,6 +223,17 @@ impl Consensus {
 pub(crate) fn change_of(context: &bytes::Bytes, kind: EntryKind) -> Option<ConfigurationChange> {
     let is_change = kind == EntryKind::ConfigurationV2;
     is_change.then(|| ConfigurationChange::decode(context.clone()).ok()).flatten()
+}
+
+/// The index of the last change but one in a log. It is decided: a leader proposes a change only after it has applied
+/// those before it.
+///
+/// A start must know this even if the commit index is lost. Many entries that came at once fill several blocks, and only
+/// the last one has their commit index. A majority of the voters of two changes ago need not share a replica with one of
+/// the present voters, so both could elect a leader.
+pub(super) fn decided_change(entries: &[LogEntry]) -> Option<LogIndex> {
+    let changes = entries.iter().filter(|entry| entry.kind != EntryKind::Commands);
+    changes.rev().nth(1).map(|entry| entry.index)
 }
 
 /// A step in raft's type. Joint configurations are left by an entry of their own: raft's automatic way can be lost with

@@ -150,7 +150,8 @@ impl Consensus {
             Some(checkpoint) if checkpoint.index >= boundary.index.max(installed) => checkpoint,
             _ => boundary.clone(),
         };
-        hard_state.commit = hard_state.commit.max(start.index);
+        let decided = members::decided_change(&entries);
+        hard_state.commit = hard_state.commit.max(start.index).max(decided.unwrap_or_default());
         if crate::mutant!("B20") {
             hard_state.commit = last;
         }
