@@ -43,7 +43,7 @@ use super::{
     observer::Observer,
     plan::Plan,
     report::{Counts, trace::Trace},
-    scenarios::{crash_points::tape::Tape, founding_steps::Place},
+    scenarios::{changes::stage::Mute, crash_points::tape::Tape, founding_steps::Place},
 };
 use crate::invariants::facts::{Fact, Violation};
 
@@ -176,6 +176,8 @@ pub struct World {
     pub(super) put_right_at: Option<u64>,
     /// The step of the founding at which a fault is to happen.
     pub(super) place: Option<Place>,
+    /// The messages that a scenario has lost on their arrival.
+    pub(super) mutes: Vec<Mute>,
 }
 
 impl World {
@@ -237,6 +239,7 @@ impl World {
             damaged_paths: BTreeSet::new(),
             put_right_at: None,
             place: None,
+            mutes: Vec::new(),
             plan,
         };
         for node in 0..world.plan.nodes as usize {

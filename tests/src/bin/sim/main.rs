@@ -6,6 +6,7 @@
 //! --campaign` adds up long series of runs in a file.
 
 mod campaign;
+mod changes;
 mod crash_points;
 mod failing;
 mod mutants;
@@ -81,7 +82,7 @@ struct Arguments {
     /// Continues with the next seed after a failure.
     #[arg(long)]
     keep_going: bool,
-    /// Crashes one machine of a recorded run at every step of its disk, instead of running the simulation.
+    /// Crashes one machine at every step of its disk in two recorded runs: one of faults, one of a join, moves and a split.
     #[arg(long)]
     crash_points: bool,
     /// With `--crash-points`: the approximate number of disk states to visit.
@@ -105,6 +106,9 @@ struct Arguments {
     /// Lets a cluster lose nodes for good, and recovers it from the disks that are left.
     #[arg(long)]
     recoveries: bool,
+    /// Aims faults at single steps of moves and splits; the seeds take the scenarios in turn.
+    #[arg(long)]
+    changes: bool,
     /// With `--networks`: the first network.
     #[arg(long, default_value_t = 0)]
     from: usize,
@@ -143,6 +147,9 @@ fn main() -> ExitCode {
     }
     if arguments.overload {
         return overload::overload(&arguments);
+    }
+    if arguments.changes {
+        return changes::play_all(&arguments);
     }
     if arguments.recoveries {
         return recoveries::recover_all(&arguments);

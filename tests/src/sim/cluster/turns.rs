@@ -216,6 +216,9 @@ impl World {
             self.queue.push(at, Event::Undelivered { node: from, start, to });
             return;
         }
+        for mute in &self.mutes {
+            messages.retain(|message| !mute.drops(from, to, message));
+        }
         for message in messages.drain(..) {
             self.check_readable(from, to, &message);
             self.give(to, Input::Peer { from: NodeId(from as u64 + 1), message });

@@ -78,7 +78,7 @@ impl World {
     }
 
     /// Lets a machine ask the next member, unless it has joined.
-    pub(super) fn ask_to_join(&mut self, joiner: usize) {
+    pub(crate) fn ask_to_join(&mut self, joiner: usize) {
         let here = &mut self.membership.joiners[joiner];
         if here.node.is_some() || here.was_removed {
             return;

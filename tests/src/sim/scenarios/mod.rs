@@ -1,5 +1,6 @@
 //! Runs that are not drawn from a seed. Each visits one difficult case on purpose, or all cases of one kind.
 
+pub mod changes;
 pub mod crash_points;
 pub mod digraphs;
 #[cfg(test)]

@@ -1,0 +1,81 @@
+//! Scenarios of splits. At the beginning `a` leads the shard, `b` and `c` follow, and `d`, `e` and `f` have no replica of it.
+
+use kv_core::{
+    command::{Command, decode_batch},
+    log::record::{LogEntry, Record},
+};
+
+use super::stage::{About, CHILD, Reached, SECOND, SHARD, Stage, holds, writes, writes_entry};
+
+/// Orders the split, and waits until a node is about to write its entry.
+fn propose(stage: &mut Stage, node: usize) -> Reached {
+    let is_split = |entry: &LogEntry| {
+        decode_batch(&entry.data)
+            .is_ok_and(|commands| commands.iter().any(|command| matches!(command, Command::Split(_))))
+    };
+    stage.order_split()?;
+    stage.until("the split is proposed", |world| writes_entry(world, node, is_split))
+}
+
+/// The followers' disks stall under the entry of the split. Writes queue behind it, and the leader proposes it again.
+pub(super) fn undecided(stage: &mut Stage) -> Reached {
+    let [a, b, c, ..] = stage.nodes(SHARD);
+    propose(stage, a)?;
+    for node in [b, c] {
+        stage.world.machines[node].stalled_until = stage.world.now + SECOND;
+    }
+    stage.until_split()
+}
+
+/// All replicas crash when the arc is cut and no disk has the new shard yet.
+pub(super) fn all_crash(stage: &mut Stage) -> Reached {
+    let [a, b, c, ..] = stage.nodes(SHARD);
+    propose(stage, a)?;
+    stage.slow_checkpoints(Some(4 * SECOND));
+    stage.pass(3 * SECOND);
+    for node in [a, b, c] {
+        stage.restart(node);
+    }
+    // They elect a leader, and so know all that is decided, before their states are loaded.
+    stage.pass(3 * SECOND);
+    Ok(())
+}
+
+/// The new shard elects its leader while one node still copies its files.
+pub(super) fn slow_node(stage: &mut Stage) -> Reached {
+    let [a, ..] = stage.nodes(SHARD);
+    propose(stage, a)?;
+    stage.slow_checkpoints(Some(SECOND / 20));
+    stage.until("the checkpoint of the split is confirmed", |world| {
+        world.machines[a].shard_status(SHARD).is_some_and(|status| status.confirmed.is_some())
+    })?;
+    stage.world.machines[a].slow_factor = 10;
+    stage.until("the slow node has the new shard", |world| holds(world, a, CHILD))
+}
+
+/// A node crashes between the new replica's files and its creation in the log. It comes back after the split, makes an
+/// empty replica, and crashes again before that is filled.
+pub(super) fn files_without_creation(stage: &mut Stage) -> Reached {
+    let [_, _, c, ..] = stage.nodes(SHARD);
+    stage.order_split()?;
+    stage.until("the creation is next", |world| {
+        writes(world, c, |record| matches!(record, Record::Create { shard: CHILD, .. }))
+    })?;
+    stage.crash(c);
+    stage.until_split()?;
+    stage.pass(2 * SECOND);
+    stage.isolate(&[c], About::Shard(CHILD));
+    stage.world.schedule_start(c, 0);
+    stage.until("the late node has the new shard", |world| holds(world, c, CHILD))?;
+    stage.pass(SECOND / 10);
+    stage.restart(c);
+    Ok(())
+}
+
+/// The split is ordered while a learner has no state. It has to wait, since the shard is about to leave its nodes.
+pub(super) fn during_a_move(stage: &mut Stage) -> Reached {
+    let [.., d, e, f] = stage.nodes(SHARD);
+    stage.order_move(SHARD, &[d, e, f])?;
+    stage.until_group("the last learner is added", |group| group.learners.len() == 3)?;
+    stage.order_split()
+}
