@@ -3,22 +3,24 @@
 
 use std::process::ExitCode;
 
-use kv_tests::sim::scenarios::crash_points::{Effort, run};
+use kv_tests::sim::scenarios::crash_points::{Effort, Kind, run};
 
 use super::out::say;
 
 /// For every so many states, one whole cluster continues after a crash.
-const STATES_PER_CLUSTER: u64 = 20_000;
+const STATES_PER_CLUSTER: u64 = 5_000;
 
-/// Visits about `states` disk states for each of `runs` seeds of the recorded run.
+/// Visits about `states` disk states for each of `runs` seeds, half of them in each kind of recorded run.
 pub(crate) fn crash_everywhere(seed: u64, runs: u64, states: u64, keep_going: bool) -> ExitCode {
     let (mut failed, began) = (false, super::cpu_seconds());
-    for seed in seed..seed.saturating_add(runs) {
+    for (seed, kind) in (seed..seed.saturating_add(runs)).flat_map(|seed| [(seed, Kind::Growth), (seed, Kind::Faults)])
+    {
         let before = super::cpu_seconds();
-        let summary = run(Effort { seed, states, clusters: states.div_ceil(STATES_PER_CLUSTER) });
+        let summary =
+            run(Effort { kind, seed, states: states / 2, clusters: (states / 2).div_ceil(STATES_PER_CLUSTER) });
         let seconds = super::cpu_seconds() - before;
         say(format_args!(
-            "story {seed}: {summary}\n{seconds:.1} s of CPU, {:.0} states a second",
+            "story {seed}, {kind:?}: {summary}\n{seconds:.1} s of CPU, {:.0} states a second",
             summary.states() as f64 / seconds
         ));
         if let Some(what) = summary.failure {

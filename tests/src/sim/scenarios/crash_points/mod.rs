@@ -1,7 +1,7 @@
 //! Crashes at every step. One machine of a recorded run loses its power before each change of its disk, and is started
 //! again on every legal state that the crash can leave.
 //!
-//! A whole cluster for each of a million states would take days. A run of three nodes is therefore recorded once:
+//! A whole cluster for each of a million states would take days. Each [`Kind`] of run is therefore recorded once:
 //! images of one machine's disk, and the promises that the machine had made by then ([`tape`]). For each image the
 //! machine's process is started alone, with the same code as in production and with silent peers, and judged against
 //! the promises ([`restart`]). These include all that the node has reported as synced, voted and acknowledged, since
@@ -18,6 +18,7 @@
 //! progress in between. The random runs of the simulator have the last three.
 
 pub(crate) mod cluster;
+mod growth;
 mod restart;
 mod story;
 mod subsets;
@@ -29,17 +30,19 @@ use fastrand::Rng;
 
 use self::{
     restart::Restarter,
-    story::{NODE, Story},
+    story::Story,
     subsets::subsets,
     tape::{Promise, Tape},
 };
 use crate::disk::{SimDisk, image::Image};
 
-pub use self::story::Looks;
+pub use self::story::{Kind, Looks, Part};
 
 /// The amount of work to do.
 #[derive(Clone, Copy, Debug)]
 pub struct Effort {
+    /// The run that is recorded.
+    pub kind: Kind,
     /// The seed of the recorded run.
     pub seed: u64,
     /// The approximate number of disk states to visit.
@@ -53,6 +56,8 @@ pub struct Effort {
 pub struct Summary {
     /// The contents of the recorded run.
     pub looks: Looks,
+    /// Its parts.
+    pub parts: Vec<Part>,
     /// Disk states visited after one crash.
     pub first: u64,
     /// Steps of which all legal states were visited.
@@ -100,6 +105,9 @@ impl fmt::Display for Summary {
             self.same_block,
             self.after_kill
         )?;
+        for Part { name, steps, states } in &self.parts {
+            writeln!(f, "{name}: steps {steps:?}, {states} states after one crash")?;
+        }
         write!(
             f,
             "{} states of replicas compared, {} at an index not seen in the run; {} clusters went on",
@@ -112,10 +120,11 @@ impl fmt::Display for Summary {
 #[must_use]
 pub fn run(effort: Effort) -> Summary {
     let mut summary = Summary::default();
-    match Story::record(effort.seed) {
+    match Story::record(effort.kind, effort.seed) {
         Err(what) => summary.failure = Some(format!("the story does not hold: {what}")),
         Ok(story) => {
             summary.looks = story.looks;
+            summary.parts.clone_from(&story.parts);
             let mut crasher = Crasher {
                 restarter: Restarter::new(&story),
                 rng: Rng::with_seed(effort.seed),
@@ -167,6 +176,9 @@ impl Crasher<'_> {
             let undecided = image.undecided();
             let (chosen, complete) = subsets(undecided.count(), most as usize, &mut self.rng);
             self.summary.complete += u64::from(complete);
+            for part in self.summary.parts.iter_mut().filter(|part| part.steps.contains(&(number as usize))) {
+                part.states += chosen.len() as u64;
+            }
             for subset in chosen {
                 let disk = image.after_power_loss(&undecided, |number| subset.has(number));
                 self.summary.first += 1;
@@ -208,7 +220,7 @@ impl Crasher<'_> {
     /// Starts the machine, and crashes it at every step of its recovery and of the next batch. Returns how many states
     /// of each kind were visited.
     fn crash_all_along(&mut self, disk: &SimDisk, promise: &Promise) -> Result<(u64, u64), String> {
-        let mut tape = Tape::new(NODE, disk);
+        let mut tape = Tape::new(self.restarter.node, disk);
         let told = self.restarter.judge(disk.clone(), promise, Some(&mut tape))?;
         let recovered = disk.images_taken();
         let bytes = self.rng.usize(..SAME_BLOCK_BYTES);

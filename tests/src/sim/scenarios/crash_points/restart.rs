@@ -3,19 +3,20 @@
 //! These properties must hold. The log opens and returns exactly what was promised, with or without the batch in
 //! flight. The checkpoints that were reported as durable exist. Every state that was not lost is proven and applies all
 //! entries that the log knows to be decided, and its digest is that of the same state in the recorded run. No replica
-//! is taken out of service, and nothing panics.
+//! is taken out of service, no removed one keeps a file, and nothing panics.
 
 use std::collections::BTreeMap;
 
 use kv_core::{
     checkpoint::{job::CheckpointEvent, newest_footers},
+    disk::FileDisk,
     io::{Input, Notice, Output},
     log::record::{EntryKind, HardState, LogBatch, LogEntry, Record, Recovered},
     types::{BatchNumber, Digest, LogIndex, NodeId, ReplicaId, ShardId, Time},
 };
 
 use super::{
-    story::{NODE, Story},
+    story::Story,
     tape::{Note, Promise, Tape},
 };
 use crate::{
@@ -35,6 +36,7 @@ const NOW_MICROS: u64 = 100_000_000;
 /// A machine that is started again and again, each time on another disk.
 pub(super) struct Restarter<'a> {
     story: &'a Story,
+    pub(super) node: usize,
     machine: Machine,
     outputs: Vec<Output>,
     inputs: Vec<Input>,
@@ -46,8 +48,9 @@ pub(super) struct Restarter<'a> {
 impl<'a> Restarter<'a> {
     pub(super) fn new(story: &'a Story) -> Self {
         let clock = Clock::new(0, 0);
-        let machine = Machine::new(NodeId(NODE as u64 + 1), clock, &story.plan);
-        Self { story, machine, outputs: Vec::new(), inputs: Vec::new(), compared: 0, not_seen: 0 }
+        let node = story.kind.node();
+        let machine = Machine::new(NodeId(node as u64 + 1), clock, &story.plan);
+        Self { story, node, machine, outputs: Vec::new(), inputs: Vec::new(), compared: 0, not_seen: 0 }
     }
 
     /// Starts the machine on this disk and judges it. Records its disk if there is a tape.
@@ -63,6 +66,8 @@ impl<'a> Restarter<'a> {
         self.machine.process = None;
         self.machine.refused = None;
         self.machine.disk = disk;
+        // Only a machine without an identity asks to join again, and takes the map from this answer.
+        self.machine.newcomer.clone_from(&self.story.newcomer);
         self.machine.store = promise.tree.fork();
         self.outputs.clear();
         self.inputs.clear();
@@ -79,7 +84,7 @@ impl<'a> Restarter<'a> {
             return Err(format!("the log says {told:?}, and promised was {:?}", promise.settled));
         }
         if let Some(tape) = &mut tape {
-            tape.note(NODE, || Note::Told(told.clone()));
+            tape.note(self.node, || Note::Told(told.clone()));
         }
         self.settle(tape)?;
         self.judge_states(promise, &told)?;
@@ -98,10 +103,10 @@ impl<'a> Restarter<'a> {
         let entry = LogEntry { index: last.next(), term, kind, context, data };
         let records = vec![Record::HardState { shard: *shard, hard_state }, Record::Entry { shard: *shard, entry }];
         let batch = LogBatch { number: BatchNumber(u64::MAX), records, ..LogBatch::default() };
-        tape.note(NODE, || Note::Begun(batch.clone()));
+        tape.note(self.node, || Note::Begun(batch.clone()));
         process.writing = Some(batch);
         process.write_log()?;
-        tape.note(NODE, || Note::Synced);
+        tape.note(self.node, || Note::Synced);
         Ok(())
     }
 
@@ -119,7 +124,7 @@ impl<'a> Restarter<'a> {
                     }
                     Output::Notice(Notice::StateLost { shard, .. }) => {
                         if let Some(tape) = &mut tape {
-                            tape.note(NODE, || Note::StateLost(shard));
+                            tape.note(self.node, || Note::StateLost(shard));
                         }
                     }
                     _ => {}
@@ -127,11 +132,11 @@ impl<'a> Restarter<'a> {
             }
             if let Some(batch) = &process.writing {
                 if let Some(tape) = &mut tape {
-                    tape.note(NODE, || Note::Begun(batch.clone()));
+                    tape.note(self.node, || Note::Begun(batch.clone()));
                 }
                 let (_, report) = process.write_log()?;
                 if let Some(tape) = &mut tape {
-                    tape.note(NODE, || Note::Synced);
+                    tape.note(self.node, || Note::Synced);
                 }
                 self.inputs.push(Input::Synced(report));
             }
@@ -170,12 +175,19 @@ impl<'a> Restarter<'a> {
     }
 
     fn judge_states(&mut self, promise: &Promise, told: &Recovered) -> Result<(), String> {
-        for shard in (0..=self.story.plan.shards).map(ShardId) {
+        let directories = self.machine.disk.files().list("").map_err(|error| error.to_string())?;
+        if let Some(replica) = told.tombstones.keys().find(|replica| directories.contains(&format!("r{replica}"))) {
+            return Err(format!("replica {replica} was removed, and still has files"));
+        }
+        let is_founder = self.story.newcomer.is_none();
+        let is_here = |shard: &ShardId| is_founder || told.shards.contains_key(shard);
+        for shard in (0..=self.story.plan.shards_max()).map(ShardId).filter(is_here) {
             let Some(status) = self.machine.shard_status(shard) else {
                 return Err(format!("the node has no replica of shard {shard}"));
             };
             if !status.live {
-                if promise.lost.contains(&shard) {
+                let is_empty = told.shards.get(&shard).is_some_and(|found| found.boundary.index == LogIndex(0));
+                if is_empty || promise.lost.contains(&shard) {
                     continue;
                 }
                 return Err(format!("the state of shard {shard} is not proven"));

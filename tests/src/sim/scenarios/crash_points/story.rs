@@ -1,4 +1,5 @@
-//! The recorded run: twelve seconds of three nodes, in which a disk is caught in every kind of work.
+//! The recorded runs. [`Kind::Growth`] is in [`super::growth`]. [`Kind::Faults`] is twelve seconds of three nodes, in
+//! which a disk is caught in every kind of work:
 //!
 //! | second | event on the recorded node |
 //! |---|---|
@@ -11,14 +12,18 @@
 //! *Left out*: async writes, more than three nodes, and a second fault at the same time, which the simulator's random
 //! runs have; values of more than a few sectors.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 use kv_core::types::{Digest, LogIndex, ShardId};
 
-use super::tape::{Note, Promise, Tape};
+use super::{
+    growth,
+    tape::{Note, Promise, Tape},
+};
 use crate::{
     disk::image::Image,
     sim::{
+        members::maps::Newcomer,
         plan::{Options, Plan},
         report::trace::Trace,
         world::World,
@@ -26,11 +31,53 @@ use crate::{
 };
 
 /// The recorded node. It is the preferred leader of one shard and a follower in others.
-pub(super) const NODE: usize = 0;
+const NODE: usize = 0;
+
+/// The runs that are recorded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A founding member is cut off, damaged and crashed.
+    Faults,
+    /// A machine joins, gets a replica, takes part in a split, and gives a replica up.
+    Growth,
+}
+
+impl Kind {
+    /// The recorded node.
+    pub(super) fn node(self) -> usize {
+        match self {
+            Self::Faults => NODE,
+            Self::Growth => growth::NODE,
+        }
+    }
+
+    /// Plays the run in a new world.
+    pub(super) fn play(self, world: &mut World) {
+        match self {
+            Self::Faults => play(world),
+            Self::Growth => growth::play(world),
+        }
+    }
+}
+
+/// A part of a recorded run.
+#[derive(Clone, Debug)]
+pub struct Part {
+    /// Its name.
+    pub name: &'static str,
+    /// Its steps of the recorded disk.
+    pub steps: Range<usize>,
+    /// Disk states visited after a first crash at one of these steps.
+    pub states: u64,
+}
 
 /// A recorded run.
 pub(super) struct Story {
+    pub(super) kind: Kind,
     pub(super) plan: Plan,
+    pub(super) parts: Vec<Part>,
+    /// The cluster's answer to the recorded machine, if that joins.
+    pub(super) newcomer: Option<Newcomer>,
     /// The disk before each step, with the promises at that moment.
     pub(super) moments: Vec<(Image, Promise)>,
     /// The digest of each state that occurred, on any node.
@@ -76,10 +123,7 @@ pub(super) fn plan(seed: u64) -> Plan {
     plan
 }
 
-/// Plays the run; `prepare` is called before its first event.
-pub(super) fn play(plan: Plan, prepare: impl FnOnce(&mut World)) -> World {
-    let mut world = World::new(plan, Trace::new(None));
-    prepare(&mut world);
+fn play(world: &mut World) {
     world.run_until(3_000_000);
     let links = world.peer_links_of(NODE);
     world.network.cut_all(&links);
@@ -103,19 +147,18 @@ pub(super) fn play(plan: Plan, prepare: impl FnOnce(&mut World)) -> World {
     world.stop(NODE, true, "crashed");
     world.schedule_start(NODE, 100_000);
     world.run_until(12_000_000);
-    world
 }
 
 impl Story {
     /// Plays the run and records it.
     ///
     /// # Errors
-    /// If a property fails even without a crash.
-    pub(super) fn record(seed: u64) -> Result<Self, String> {
-        let plan = plan(seed);
-        let mut world = play(plan.clone(), |world| {
-            world.tape = Some(Tape::new(NODE, &world.machines[NODE].disk));
-        });
+    /// If a property fails even without a crash, or the run lacks one of its parts.
+    pub(super) fn record(kind: Kind, seed: u64) -> Result<Self, String> {
+        let (plan, node) = (if kind == Kind::Growth { growth::plan(seed) } else { plan(seed) }, kind.node());
+        let mut world = World::new(plan.clone(), Trace::new(None));
+        world.tape = Some(Tape::new(node, &world.machines[node].disk));
+        kind.play(&mut world);
         if let Some(violation) = world.failure.take() {
             return Err(violation.to_string());
         }
@@ -123,7 +166,7 @@ impl Story {
             checkpoints: world.counts.checkpoints,
             installs: world.counts.installs,
             states_lost: world.counts.states_lost,
-            recycled: world.machines[NODE].segments_recycled(),
+            recycled: world.machines[node].segments_recycled(),
             ..Looks::default()
         };
         let tape = world.tape.take().expect("it was put in above");
@@ -134,6 +177,10 @@ impl Story {
             image.disk().paths().iter().any(|path| path.contains("base-") && path.ends_with(".new"))
         };
         looks.merges = moments.windows(2).filter(|two| !is_merging(&two[0]) && is_merging(&two[1])).count();
-        Ok(Self { plan, moments, digests: world.observer.digests(), looks })
+        let (parts, newcomer) = match kind {
+            Kind::Faults => (vec![Part { name: "faults", steps: 0..moments.len(), states: 0 }], None),
+            Kind::Growth => (growth::parts(&moments)?, growth::newcomer(&world, &moments)),
+        };
+        Ok(Self { kind, parts, newcomer, plan, moments, digests: world.observer.digests(), looks })
     }
 }
