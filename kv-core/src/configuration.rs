@@ -185,7 +185,7 @@ impl Configuration {
     /// # Errors
     /// If this configuration does not admit the change.
     pub fn after(&self, change: &ConfigurationChange) -> Result<Self, NotAdmitted> {
-        if change.plan < self.plan && !mutant!("GA1") {
+        if change.plan < self.plan && !mutant!("B38") {
             return Err(NotAdmitted);
         }
         let mut next = Self { plan: change.plan, ..self.clone() };

@@ -68,7 +68,7 @@ pub(crate) fn next_step(
     is_ready: impl Fn(ReplicaId) -> bool,
 ) -> Next {
     // A replica may also be elected as a voter, and hear only then that it is none any more.
-    if !configuration.voters.contains(&leader) && !mutant!("B35") {
+    if !configuration.voters.contains(&leader) && !mutant!("GA12") {
         let (ready, others): (Vec<_>, Vec<_>) =
             configuration.voters.iter().copied().partition(|voter| is_ready(*voter));
         return if ready.is_empty() { Next::Wait(others) } else { Next::HandOver(ready) };
@@ -92,6 +92,11 @@ pub(crate) fn next_step(
         };
     }
     let lagging: Vec<_> = promote.iter().copied().filter(|replica| !is_ready(*replica)).collect();
+    if mutant!("GA13")
+        && let Some(learner) = lagging.first()
+    {
+        return Next::Propose(ConfigurationStep::Remove(*learner));
+    }
     let ready = |group: &mut dyn Iterator<Item = &ReplicaId>| group.filter(|replica| is_ready(**replica)).count();
     let ready_then = ready(&mut planned.iter());
     let ready_now = ready(&mut configuration.voters.iter());
@@ -99,7 +104,7 @@ pub(crate) fn next_step(
     let bears_it = 2 * ready_then > planned.len() && (is_smaller || ready_then >= ready_now);
     let is_behind = !lagging.is_empty() && !mutant!("B36");
     let bears_less = !bears_it && !mutant!("GA8");
-    if is_behind || bears_less {
+    if is_behind || bears_less || (mutant!("GA9") && ready_now < configuration.voters.len()) {
         let silent = planned.iter().copied().filter(|replica| !is_ready(*replica));
         return Next::Wait(silent.collect());
     }
@@ -122,18 +127,27 @@ impl Consensus {
         self.replica_on(node).is_some() || map.replicas_of(self.shard).any(|place| place.node == node)
     }
 
-    /// Whether the meta shard must hear of the group's replicas: the row in the map differs, or the plan is carried out.
-    pub(crate) fn has_news(&self, map: &CheckedMap) -> bool {
+    /// The group's replicas, if the meta shard must hear of them.
+    pub(crate) fn news(&self, map: &CheckedMap) -> Option<Configuration> {
+        #[cfg(kv_mutants)]
+        if mutant!("GA1") {
+            return Some(self.proposed_configuration()).filter(|proposed| self.is_news(proposed, map));
+        }
+        self.is_news(&self.configuration, map).then(|| self.configuration.clone())
+    }
+
+    /// Whether the row in the map differs from a configuration, or the plan is carried out with it.
+    fn is_news(&self, configuration: &Configuration, map: &CheckedMap) -> bool {
         let Some(plan) = map.map().members.plans.get(&self.shard) else { return false };
-        if !self.leads() || self.configuration.is_joint() || plan.number < self.configuration.plan {
+        if !self.leads() || configuration.is_joint() || plan.number < configuration.plan {
             return false;
         }
         let is_of = |places: &[ReplicaPlace]| {
-            let voters: BTreeSet<_> = self.configuration.voter_places().collect();
+            let voters: BTreeSet<_> = configuration.voter_places().collect();
             voters == places.iter().copied().collect()
         };
-        let is_last = plan.number == self.configuration.plan;
-        let is_done = is_last && self.configuration.learners.is_empty() && is_of(&plan.replicas);
+        let is_last = plan.number == configuration.plan;
+        let is_done = is_last && configuration.learners.is_empty() && is_of(&plan.replicas);
         is_done || !map.row(self.shard).is_some_and(|row| is_of(&row.replicas))
     }
 
@@ -173,13 +187,17 @@ impl Consensus {
             return;
         }
         self.order_replicas(cx);
+        #[cfg(kv_mutants)]
+        if self.mishandles_joint_configuration() {
+            return;
+        }
         let commit = self.commit();
         let [before, later] = *self.changes.commits.get_or_insert([commit; 2]);
         if self.changes.ticks.is_multiple_of(CAUGHT_UP_TICKS) {
             self.changes.commits = Some([later, commit]);
         }
         // A plan that the group has left behind is one of an old map.
-        let plan = plan.filter(|plan| plan.number >= self.configuration.plan || mutant!("GA1"));
+        let plan = plan.filter(|plan| plan.number >= self.configuration.plan || mutant!("B38"));
         let is_ready =
             |replica: ReplicaId| replica == self.id || self.has_heard(replica) && self.matched(replica) >= Some(before);
         match next_step(&self.configuration, plan, self.id, is_ready) {

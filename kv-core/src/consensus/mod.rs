@@ -20,6 +20,8 @@ pub(crate) mod heartbeats;
 mod leadership;
 mod log;
 mod members;
+#[cfg(kv_mutants)]
+mod planted;
 mod ready;
 mod validate;
 
@@ -150,8 +152,11 @@ impl Consensus {
             Some(checkpoint) if checkpoint.index >= boundary.index.max(installed) => checkpoint,
             _ => boundary.clone(),
         };
-        let decided = members::decided_change(&entries);
+        let decided = members::decided_change(&entries).filter(|_| !mutant!("GA3" | "GA3b"));
         hard_state.commit = hard_state.commit.max(start.index).max(decided.unwrap_or_default());
+        if mutant!("GA3") {
+            hard_state.commit = start.index;
+        }
         if crate::mutant!("B20") {
             hard_state.commit = last;
         }

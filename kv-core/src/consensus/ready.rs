@@ -92,7 +92,9 @@ impl Consensus {
         if let Some(snapshot) = self.snapshot.as_ref().filter(|_| install.is_some()) {
             cx.batcher.need_level(snapshot.level);
         }
-        self.hand_out_changes(ready.committed_entries());
+        if !mutant!("GA2") {
+            self.hand_out_changes(ready.committed_entries());
+        }
         let committed = ready.committed_entries().last().map(|entry| LogIndex(entry.index));
         self.handed_out = committed.unwrap_or(self.handed_out);
         let may_overtake = |message: &RaftMessage| {
@@ -165,7 +167,9 @@ impl Consensus {
         cx: &mut Context<'_, S>,
         snapshots: &mut Vec<RaftMessage>,
     ) -> Option<Released> {
-        if self.flights.front()?.batch.is_some_and(|batch| synced.is_none_or(|synced| batch > synced)) {
+        let is_any_enough = mutant!("GB4") && synced.is_some() && self.synced_term == Term(0);
+        if !is_any_enough && self.flights.front()?.batch.is_some_and(|batch| synced.is_none_or(|synced| batch > synced))
+        {
             return None;
         }
         let flight = self.flights.pop_front()?;

@@ -131,6 +131,8 @@ impl<S: StateStore> Node<S> {
         {
             return;
         }
+        #[cfg(kv_mutants)]
+        self.create_for_a_vote(from, &message, now, outputs);
         let about = message.shard();
         let Some((shard, replica)) = about.and_then(|shard| Some((shard, self.replicas.get(shard)?))) else {
             // A replica that is planned here is created by an order, and not because a message for it came.
@@ -261,6 +263,8 @@ impl<S: StateStore> Node<S> {
             | CheckpointEvent::Carved { .. }
             | CheckpointEvent::CarveFailed { .. }
             | CheckpointEvent::Strays { .. } => {
+                #[cfg(kv_mutants)]
+                self.forget_early_replica(&event);
                 return self.offshoot_event(event, now, outputs);
             }
             CheckpointEvent::Destroyed { replica } => return self.create_cleared(*replica, now, outputs),

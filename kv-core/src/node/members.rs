@@ -360,6 +360,9 @@ impl<S: StateStore> Node<S> {
         outputs: &mut Vec<Output>,
     ) {
         if self.members.coming.insert(replica, (shard, configuration)).is_none() {
+            if mutant!("GB3") {
+                return self.create_cleared(replica, self.last_turn, outputs);
+            }
             self.destroy(replica, outputs);
         }
     }
@@ -388,6 +391,18 @@ impl<S: StateStore> Node<S> {
             return;
         }
         point!(ReplicaCreated);
+        self.open_empty(shard, replica, configuration, now, outputs);
+    }
+
+    /// Logs the creation of a replica without a state, and starts it.
+    pub(super) fn open_empty(
+        &mut self,
+        shard: ShardId,
+        replica: ReplicaId,
+        configuration: Configuration,
+        now: Time,
+        outputs: &mut Vec<Output>,
+    ) {
         let (hard_state, boundary) = (HardState::default(), Boundary { configuration, ..Boundary::default() });
         self.batcher.push(vec![Record::Create { shard, replica, hard_state, boundary: boundary.clone() }]);
         let opening = ReplicaOpening {
@@ -410,8 +425,7 @@ impl<S: StateStore> Node<S> {
 
     /// Removes the replicas that the map lists as removed.
     fn remove_replicas(&mut self, now: Time, outputs: &mut Vec<Output>) {
-        let removed = &self.keeper.map().members.removed;
-        let is_removed = |replica: &&Replica| removed.contains_key(&replica.id());
+        let is_removed = |replica: &&Replica| replica.is_removed(self.keeper.checked());
         let gone: Vec<_> =
             self.replicas.values().filter(is_removed).map(|replica| (replica.shard(), replica.id())).collect();
         for (shard, replica) in gone {
@@ -430,7 +444,7 @@ impl<S: StateStore> Node<S> {
     /// Deletes the files of replicas whose tombstones are synced.
     pub(super) fn delete_removed(&mut self, synced: BatchNumber, outputs: &mut Vec<Output>) {
         self.members.leaving.retain(|(block, replica)| {
-            let is_synced = *block <= synced || mutant!("GA5");
+            let is_synced = *block <= synced || mutant!("GA5b");
             if is_synced {
                 outputs.push(Output::Checkpoint(Box::new(CheckpointJob::Destroy { replica: *replica })));
             }

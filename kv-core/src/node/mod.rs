@@ -20,6 +20,8 @@ mod members;
 mod open;
 mod passes;
 mod planning;
+#[cfg(kv_mutants)]
+mod planted;
 mod repair;
 mod replicas;
 mod rounds;

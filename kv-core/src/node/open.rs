@@ -113,7 +113,8 @@ impl<S: StateStore> Node<S> {
         let mut first = Vec::new();
         for row in &map.shards {
             let Some(replica) = row.replica_on(node) else { continue };
-            if recovered.tombstones.contains_key(&replica) || recovered.shards.contains_key(&row.shard) {
+            let is_removed = recovered.tombstones.contains_key(&replica) && !mutant!("B33");
+            if is_removed || recovered.shards.contains_key(&row.shard) {
                 continue;
             }
             let shard = founded_shard(row, replica);

@@ -128,7 +128,7 @@ impl<S: StateStore> Node<S> {
         let dead = map.nodes.iter().find(|node| {
             standing(node).takes_replicas() && silent.contains(&node.node) && silence(node.node).is_dead()
         });
-        self.repair.hold = if silent.is_empty() { None } else { hold(map, silent) };
+        self.repair.hold = if silent.is_empty() || mutant!("GA14") { None } else { hold(map, silent) };
         let change = match (back, dead) {
             (Some(back), _) => ClusterCommand::Back { node: back.node },
             (None, Some(dead)) if self.repair.hold.is_none() && !map.members.awaits_acceptance => {

@@ -153,7 +153,7 @@ impl<S: StateStore> Node<S> {
                 self.tell_cluster(ClusterCommand::Divide { shard, child }, outputs);
             }
         }
-        let leading = self.replicas.get(child).filter(|replica| replica.leads());
+        let leading = self.replicas.get(if mutant!("GB1") { shard } else { child }).filter(|replica| replica.leads());
         if is_on_map && leading.is_some_and(|replica| replica.state().is_some() && replica.has_committed_in_term()) {
             self.tell_cluster(ClusterCommand::Settle { shard, child }, outputs);
         }

@@ -106,7 +106,7 @@ impl Replica {
 
     /// Whether the replica leads, or has heard the leader lately.
     pub(crate) fn hears_leader(&self) -> bool {
-        self.consensus.hears_leader()
+        self.consensus.hears_leader() || mutant!("GA6")
     }
 
     pub(crate) fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
@@ -122,9 +122,18 @@ impl Replica {
         self.consensus.may_be_on(node, map)
     }
 
+    /// Whether the replica was removed from its group for good.
+    pub(crate) fn is_removed(&self, map: &CheckedMap) -> bool {
+        #[cfg(kv_mutants)]
+        if self.consensus.goes_early(map) {
+            return true;
+        }
+        map.map().members.removed.contains_key(&self.id())
+    }
+
     /// The group's replicas, with the index at which it has them, if the meta shard must hear of them.
-    pub(crate) fn news(&self, map: &CheckedMap) -> Option<(LogIndex, &Configuration)> {
-        self.consensus.has_news(map).then(|| (self.consensus.handed_out(), self.consensus.configuration()))
+    pub(crate) fn news(&self, map: &CheckedMap) -> Option<(LogIndex, Configuration)> {
+        self.consensus.news(map).map(|configuration| (self.consensus.handed_out(), configuration))
     }
 }
 
@@ -263,6 +272,8 @@ impl Replica {
         let mut is_first = true;
         while let Some(applied) = self.snapshots.apply_next(is_first, &self.consensus, cx)? {
             is_first = false;
+            #[cfg(kv_mutants)]
+            self.consensus.change_with_the_state(applied.index);
             let (index, is_mark) = (applied.index, applied.commands.iter().any(Command::is_mark));
             let answered = self.requests.answer_applied(applied, &self.consensus, &self.snapshots, cx);
             if is_mark {
@@ -367,7 +378,7 @@ impl Replica {
         let configuration = self.consensus.configuration();
         let nodes =
             |places: &mut dyn Iterator<Item = ReplicaPlace>| places.map(|place| place.node).collect::<BTreeSet<_>>();
-        let is_plain = !configuration.is_joint() && configuration.learners.is_empty();
+        let is_plain = !configuration.is_joint() && configuration.learners.is_empty() || mutant!("GB5");
         is_plain
             && self.state().is_some_and(|state| state.level() >= Level::MEMBERS)
             && nodes(&mut configuration.voter_places()) == nodes(&mut split.replicas.iter().copied())

@@ -345,7 +345,7 @@ impl Snapshots {
         } else {
             consensus.log().index_with_bytes_above(cx.settings.kept_bytes_max, checkpoint)
         };
-        let retained = self.retained.lowest();
+        let retained = self.retained.lowest().filter(|_| !mutant!("GA11"));
         point!(LogKeptForASnapshot if retained.is_some_and(|retained| retained < target));
         let target = retained.map_or(target, |retained| target.min(retained));
         let configuration = configuration_at(state.header(), target).unwrap_or(consensus.configuration()).clone();

@@ -155,6 +155,9 @@ impl ShardState {
     pub(super) fn split(&mut self, split: &Split) -> CommandOutcome {
         let Some(arc) = self.header.arc else { return CommandOutcome::Misplaced };
         let is_inside = arc.first < split.cut && split.cut <= arc.last;
+        if mutant!("GB6") && !is_inside && arc.first < arc.last {
+            return self.split(&Split { cut: Position(arc.first.0.midpoint(arc.last.0) + 1), ..split.clone() });
+        }
         if !is_inside || self.header.level < Level::MEMBERS {
             return CommandOutcome::Divided;
         }

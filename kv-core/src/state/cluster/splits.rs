@@ -26,7 +26,7 @@ impl ClusterState {
     /// Plans to split a shard in the middle.
     pub(super) fn plan_split(&mut self, shard: ShardId, epoch: Epoch, changes: &mut Changes) -> Result<(), NotChanged> {
         let ClusterRow { row, plan, .. } = self.rows.get(&shard).ok_or(NotChanged::NoShard)?;
-        if self.is_splitting(shard) || plan.is_some() {
+        if self.is_splitting(shard) || (plan.is_some() && !mutant!("GB5")) {
             return Err(NotChanged::UnderWay);
         }
         if row.epoch != epoch {

@@ -2,7 +2,8 @@
 //!
 //! The bugs of the catalogue once shipped in other stores; the others break promises that only this store makes. The
 //! simulator gets no hint. It runs seeds from 1 on until one fails, for at most a minute of CPU time for each bug. Bugs
-//! that only load reveals are searched for under ten times the load that a cluster can serve. Control runs without a
+//! that only load reveals are searched for under ten times the load that a cluster can serve. Bugs in single steps of
+//! moves and splits are searched for in the scenarios of `--changes`, which aim at these steps. Control runs without a
 //! bug must hold, so that a failure is due to the bug. The result is a Markdown table, ready to be pasted; the standard
 //! output has nothing else. Every run of `.ci/run` also plants one of the bugs, and fails if the simulator misses it.
 //!
@@ -13,6 +14,8 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, ExitCode, Stdio},
 };
+
+use kv_tests::sim::scenarios::changes::SEEDS_FOR_ALL;
 
 use super::out::say;
 
@@ -56,12 +59,8 @@ const BUGS: &[(&str, &str)] = &[
     ("B29", "a write of unknown outcome is reported as not applied"),
     ("B30", "a condition is evaluated when the write is proposed, not when it is applied"),
     ("B34", "a node comes back under its id with a wiped disk"),
-    ("B35", "a replica leads on after it has lost its vote"),
-    ("B36", "a replica gets its vote before it has caught up"),
     ("GA4", "a node comes back under its id with an older copy of its disk"),
     ("GB7", "a shard that is split off begins without the sessions of the other"),
-    ("GB9", "a write that waited while its shard was split still runs there"),
-    ("GX1", "a write behind a split is acknowledged early, though its key may be gone"),
     ("GX2", "both halves of a split shard give the same numbers to sessions"),
     ("B41", "requests queue without a bound"),
     ("B42", "heartbeats wait behind a flood of requests"),
@@ -85,6 +84,41 @@ const BUGS: &[(&str, &str)] = &[
     ("L1", "after a lost majority the longest log goes on, not the newest"),
 ];
 
+/// Planted bugs in single steps of moves and splits.
+const IN_CHANGES: &[(&str, &str)] = &[
+    ("B31", "the acknowledgement of a replica without a vote counts for a commit"),
+    ("B32", "a joint configuration is left before it is decided: two changes at once"),
+    ("B33", "a start brings a removed replica back from the founding record"),
+    ("B35", "a joint configuration is left only by the leader that entered it"),
+    ("B36", "a replica gets its vote before it has caught up"),
+    ("B38", "a leader with an old map tries a move again that was given up"),
+    ("B39", "a split drops the writes between the copy and the cut"),
+    ("B40", "a replica is deleted before its successor has the state"),
+    ("GA1", "a step of a move counts as done when it is proposed"),
+    ("GA2", "raft hears that an entry is applied before it hears of its configuration"),
+    ("GA3", "a start forgets the commit index, and goes by an old configuration"),
+    ("GA3b", "a start takes two changes in its log for undecided"),
+    ("GA5", "a request for a vote creates an empty replica of an unknown shard"),
+    ("GA5b", "a replica's files are deleted before its tombstone is synced"),
+    ("GA6", "a replica of the meta shard that hears no leader asks nobody for the map"),
+    ("GA7", "an old voter is deleted with the entry that leaves the joint configuration"),
+    ("GA8", "the voters change without a count of those that answer"),
+    ("GA9", "no voter changes while any is silent"),
+    ("GA10", "a learner is sent a snapshot from before it was added"),
+    ("GA11", "the log above a snapshot is given up while that is being sent"),
+    ("GA12", "a replica leads on after it has lost its vote"),
+    ("GA13", "a learner that is still being filled is removed as a leftover"),
+    ("GA14", "silent nodes are replaced however many there are"),
+    ("GB1", "a split counts as done before any disk has the new shard"),
+    ("GB2", "a request for a vote creates the new shard early, and the split resets it"),
+    ("GB3", "files of a new shard count though its creation was never synced"),
+    ("GB4", "a new replica takes the sync of an earlier block for that of its own records"),
+    ("GB5", "a shard is split while a learner has no state yet"),
+    ("GB6", "a split that is proposed again cuts anew"),
+    ("GB9", "a write that waited while its shard was split still runs there (also B37)"),
+    ("GX1", "a write behind a split is acknowledged early, though its key may be gone"),
+];
+
 /// Bugs that only load reveals.
 const UNDER_LOAD: &[&str] = &["B42"];
 
@@ -92,16 +126,11 @@ const UNDER_LOAD: &[&str] = &["B42"];
 const IN_RECOVERIES: &[&str] = &["L1"];
 
 /// Bugs of the catalogue that can't be planted yet, each with the reason.
-const LEFT_OUT: &[(&str, &str, &str)] = &[
-    ("B31", "the vote of a replica that has none is counted", "the raft library counts the votes"),
-    ("B32", "two changes of a configuration at once", "the raft library takes one change at a time"),
-    ("B33", "a removed node comes back and disturbs", "peers refuse it in the shell, which the simulator plays itself"),
-    (
-        "B43",
-        "a log sink that blocks stops the loop",
-        "the core writes no log; whether the shell's sink blocks no simulation shows",
-    ),
-];
+const LEFT_OUT: &[(&str, &str, &str)] = &[(
+    "B43",
+    "a log sink that blocks stops the loop",
+    "the core writes no log; whether the shell's sink blocks no simulation shows",
+)];
 
 /// Plants a bug for the simulations of this thread.
 #[cfg(kv_mutants)]
@@ -133,8 +162,11 @@ pub(crate) fn find_all(only: &[String]) -> ExitCode {
     row("---", "---", "---", "---:", "---:", "---");
     let mut missed = 0;
     if only.is_empty() {
-        for (control, how) in [("no bug, the first seeds", How::Seeds), ("no bug, under ten times the load", How::Load)]
-        {
+        for (control, how) in [
+            ("no bug, the first seeds", How::Seeds),
+            ("no bug, under ten times the load", How::Load),
+            ("no bug, faults aimed at moves and splits", How::Changes),
+        ] {
             let looked = search(&binary, None, how);
             let holds = looked.as_ref().is_some_and(|looked| looked.by.is_none());
             missed += u32::from(!holds);
@@ -143,11 +175,12 @@ pub(crate) fn find_all(only: &[String]) -> ExitCode {
         }
     }
     let asked = |bug: &str| only.is_empty() || only.iter().any(|other| other == bug);
-    let bugs: Vec<_> = BUGS.iter().filter(|(bug, _)| asked(bug)).collect();
+    let bugs: Vec<_> = BUGS.iter().chain(IN_CHANGES).filter(|(bug, _)| asked(bug)).collect();
     for (bug, what) in &bugs {
         let how = match bug {
             bug if UNDER_LOAD.contains(bug) => How::Load,
             bug if IN_RECOVERIES.contains(bug) => How::Recoveries,
+            bug if IN_CHANGES.iter().any(|(other, _)| other == bug) => How::Changes,
             _ => How::Seeds,
         };
         match search(&binary, Some(bug), how) {
@@ -179,7 +212,7 @@ pub(crate) fn find_all(only: &[String]) -> ExitCode {
 
 /// Prints a row of the table.
 fn row(bug: &str, what: &str, found: &str, seconds: &str, seed: &str, by: &str) {
-    say(format_args!("| {bug:<3} | {what:<83} | {found:<8} | {seconds:>5} | {seed:>4} | {by} |"));
+    say(format_args!("| {bug:<4} | {what:<83} | {found:<8} | {seconds:>5} | {seed:>4} | {by} |"));
 }
 
 /// Runs the tests of log and checkpoints that plant bugs of their own; returns whether all of these are found.
@@ -199,6 +232,8 @@ enum How {
     Load,
     /// Recovers clusters that have lost a majority.
     Recoveries,
+    /// Aims faults at single steps of moves and splits.
+    Changes,
 }
 
 /// The result of a search.
@@ -244,6 +279,8 @@ fn search(binary: &Path, bug: Option<&str>, how: How) -> Option<Looked> {
     match (how, bug) {
         (How::Load, _) => command.arg("--overload"),
         (How::Recoveries, _) => command.args(["--recoveries", "--runs", "1000000", "--cpu-secs", &seconds]),
+        (How::Changes, Some(_)) => command.args(["--changes", "--runs", "1000000", "--cpu-secs", &seconds]),
+        (How::Changes, None) => command.args(["--changes", "--runs", &(CONTROL_RUNS * SEEDS_FOR_ALL).to_string()]),
         (How::Seeds, Some(_)) => command.args(["--runs", "1000000", "--cpu-secs", &seconds, "--shrink-secs", "0"]),
         (How::Seeds, None) => command.args(["--runs", &CONTROL_RUNS.to_string(), "--shrink-secs", "0"]),
     };
@@ -255,7 +292,7 @@ fn search(binary: &Path, bug: Option<&str>, how: How) -> Option<Looked> {
     let last = text.lines().last()?;
     let seconds = last.split(" s of CPU").next()?.rsplit(' ').next()?.to_owned();
     let (by, seed) = match how {
-        How::Seeds | How::Recoveries => failed_seed(&text).unzip(),
+        How::Seeds | How::Recoveries | How::Changes => failed_seed(&text).unzip(),
         How::Load => (text.lines().find_map(|line| line.strip_prefix("FAILED: ")).map(str::to_owned), None),
     };
     // Status 3 means that the time was over before a seed failed.
