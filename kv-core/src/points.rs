@@ -75,6 +75,7 @@ points! {
     PieceWaitedForTheRate: "a piece of a file for a new replica waited for the rate of moves",
     OffshootWasPrepared: "a node had copied most of a shard before it was split off",
     OffshootMade: "a replica of a shard that was split off was made from one of the other shard",
+    OffshootServedAtOnce: "such a replica served without reading its state again",
     OffshootNotMade: "such a replica could not be made, or was not needed any more",
     ReplicaMissing: "a node made an empty replica of a shard that was split off while it was away",
     StraysDiscarded: "records that were left of a shard that was split off were discarded",

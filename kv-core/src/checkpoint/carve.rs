@@ -2,8 +2,12 @@
 //!
 //! This takes two steps, so that the new shard serves soon after the split, however large it is:
 //!
-//! 1. Before the split the records of its arc are copied from the newest confirmed checkpoint: the base.
+//! 1. Before the split the records of its arc are copied from the newest confirmed checkpoint: the base. The
+//!    checkpoints that come meanwhile follow as deltas.
 //! 2. After the split the records that have changed since are copied from the deltas that were written meanwhile.
+//!
+//! The first load does not read this state again: its files were just read back, and its digest was summed from the records
+//! that went into the tree, as at any checkpoint.
 //!
 //! Where the first step was not taken, or a merge has taken these deltas up, the second one copies everything. Since the
 //! split the old shard's records in this arc have not changed, so that each node comes to the same state from whichever
@@ -29,18 +33,28 @@ use crate::{
     disk::{DiskError, FileDisk, StateStore},
     shard_map::Split,
     state::{
+        codec::session_of_key,
         digest::RecordSum,
-        record::{Footer, Offshoot, RecordKey},
+        record::{Footer, Offshoot, RecordKey, data_bytes},
     },
-    types::{Digest, LogIndex, ReplicaId, ShardId},
+    types::{Digest, LogIndex, ReplicaId, SessionId, ShardId},
 };
 
-/// A base that was made before the split.
-#[derive(Clone, Debug)]
-pub(super) struct PreparedBase {
-    /// The checkpoint of the old shard from which it was copied.
+/// How often a base is brought up to a newer checkpoint before the split. Each time there is less to copy.
+const CATCH_UPS_MAX: u32 = 6;
+
+/// A state that was copied from the old shard.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Carving {
+    /// The replica of the old shard.
+    pub(super) from: ReplicaId,
+    /// Its checkpoint from which the state was copied.
     source: (LogIndex, Digest),
-    footer: Footer,
+    pub(super) footer: Footer,
+    /// Bytes of the users' entries.
+    pub(super) data_bytes: u64,
+    /// The sessions, ascending. They come with the split.
+    pub(super) sessions: Vec<(SessionId, Bytes)>,
 }
 
 pub(super) struct CarveTask {
@@ -49,6 +63,7 @@ pub(super) struct CarveTask {
     /// The replica that is made.
     to: ReplicaId,
     goal: Goal,
+    catch_ups: u32,
     phase: Phase,
 }
 
@@ -63,7 +78,7 @@ pub(super) enum Goal {
 enum Phase {
     Begin,
     Copy(Box<Copy>),
-    Close { closing: ClosingFile, footer: Box<Footer>, source: (LogIndex, Digest) },
+    Close { closing: ClosingFile, made: Box<Carving> },
 }
 
 struct Copy {
@@ -73,11 +88,12 @@ struct Copy {
     offshoot: Offshoot,
     /// Whether the new replica has a base already.
     is_delta: bool,
+    made: Carving,
 }
 
 impl CarveTask {
     pub(super) fn new(from: ReplicaId, to: ReplicaId, goal: Goal) -> Self {
-        Self { from, to, goal, phase: Phase::Begin }
+        Self { from, to, goal, catch_ups: 0, phase: Phase::Begin }
     }
 
     pub(super) fn from(&self) -> ReplicaId {
@@ -107,11 +123,10 @@ impl CarveTask {
                     self.phase = closing;
                 }
             }
-            Phase::Close { closing, footer, source } => {
+            Phase::Close { closing, made } => {
                 if closing.step(&mut cx.files, step)?.is_some() {
-                    let (footer, source) = (std::mem::take(&mut **footer), *source);
-                    self.complete(footer, source, cx, step)?;
-                    return Ok(Progress::Done);
+                    let made = std::mem::take(&mut **made);
+                    return self.complete(made, cx, step);
                 }
             }
         }
@@ -121,6 +136,7 @@ impl CarveTask {
     /// Removes what was made.
     pub(super) fn abandon<F: FileDisk, S: StateStore>(&self, cx: &mut Context<F, S>) -> Result<(), DiskError> {
         cx.prepared.remove(&self.to);
+        cx.carved.remove(&self.to);
         let _left_for_the_next_attempt = cx.store.remove(self.to);
         let root = directory(self.to);
         if cx.files.list("")?.contains(&root) {
@@ -151,9 +167,12 @@ impl CarveTask {
             }
             return Err(Damaged("there is no confirmed checkpoint since the split".to_owned()).into());
         }
-        // A base from a checkpoint before an earlier split has the records of that split's shard too.
-        let has_the_arc = |base: &&PreparedBase| matches!(&self.goal, Goal::First(offshoot) if base.footer.header.arc == Some(offshoot.arc()));
-        let base = cx.prepared.get(&self.to).filter(has_the_arc);
+        let base = cx.prepared.get(&self.to).filter(|base| match &self.goal {
+            Goal::Base(_) => self.catch_ups > 0,
+            // A base from a checkpoint before an earlier split has the records of that split's shard too.
+            Goal::First(offshoot) => base.footer.header.arc == Some(offshoot.arc()) || mutant!("S7"),
+        });
+        let data_bytes = base.map_or(0, |base| base.data_bytes);
         let base = base.and_then(|base| {
             let at = files.iter().position(|file| (file.index, file.digest) == base.source)?;
             Some((base.footer.clone(), at + 1))
@@ -183,33 +202,44 @@ impl CarveTask {
         let based_on = base.as_ref().map(|(footer, _)| (footer.header.index, footer.digest));
         let writer = FileWriter::new(target, offshoot.index, based_on);
         let sum = base.as_ref().map(|(footer, _)| RecordSum::of_footer(footer.digest, &footer.header));
-        let copy = Copy { merge, writer, sum: sum.unwrap_or_default(), offshoot, is_delta: base.is_some() };
+        let made =
+            Carving { from: self.from, data_bytes: if base.is_some() { data_bytes } else { 0 }, ..Carving::default() };
+        let copy = Copy { made, merge, writer, sum: sum.unwrap_or_default(), offshoot, is_delta: base.is_some() };
         self.phase = Phase::Copy(Box::new(copy));
         Ok(Progress::More)
     }
 
     fn complete<F: FileDisk, S: StateStore>(
-        &self,
-        footer: Footer,
-        source: (LogIndex, Digest),
+        &mut self,
+        made: Carving,
         cx: &mut Context<F, S>,
         step: &mut Step,
-    ) -> Result<(), Failure> {
-        let (shard, replica) = (self.shard(), self.to);
+    ) -> Result<Progress, Failure> {
+        let (shard, replica, footer) = (self.shard(), self.to, made.footer.clone());
         mark_tree(&cx.store, replica, footer.header.index)?;
         match &self.goal {
             Goal::Base(_) => {
-                cx.prepared.insert(replica, PreparedBase { source, footer });
+                let last = |footer: &Footer| footer.header.arc.map(|arc| arc.last);
+                let is_behind = cx
+                    .replicas
+                    .get(&self.from)
+                    .is_some_and(|known| known.confirmed > made.source.0 && last(&known.footer) == last(&footer));
+                cx.prepared.insert(replica, made);
+                if is_behind && self.catch_ups < CATCH_UPS_MAX {
+                    self.catch_ups += 1;
+                    return self.begin(cx, step);
+                }
                 step.events.push(CheckpointEvent::Prepared { shard, replica });
             }
             Goal::First(_) => {
                 let confirmed = (footer.header.index, footer.digest);
                 note_confirmed(&mut cx.files, &set_directory(replica, 1), confirmed, |_| false)?;
                 cx.prepared.remove(&replica);
+                cx.carved.insert(replica, made);
                 step.events.push(CheckpointEvent::Carved { shard, replica, footer });
             }
         }
-        Ok(())
+        Ok(Progress::Done)
     }
 }
 
@@ -234,11 +264,18 @@ impl Copy {
             if self.is_delta {
                 let keys: Vec<&[u8]> = some.iter().map(|(key, _)| &key[..]).collect();
                 for (key, old) in keys.iter().zip(cx.store.get_many(to, &keys)?) {
-                    old.into_iter().for_each(|old| self.sum.subtract(key, &old));
+                    if let Some(old) = old {
+                        self.sum.subtract(key, &old);
+                        self.made.data_bytes = self.made.data_bytes.saturating_sub(data_bytes(key, &old));
+                    }
                 }
             }
             for (key, value) in some.iter().filter(|(_, value)| value.is_some() || self.is_delta) {
-                value.iter().for_each(|value| self.sum.add(key, value));
+                if let Some(value) = value {
+                    self.sum.add(key, value);
+                    self.made.data_bytes += data_bytes(key, value);
+                    self.made.sessions.extend(session_of_key(key).map(|session| (session, value.clone())));
+                }
                 self.writer.push(key, value.as_deref());
             }
             let changes: Vec<_> = some.iter().map(|(key, value)| (&key[..], value.as_deref())).collect();
@@ -257,6 +294,7 @@ impl Copy {
         let description = self.writer.finish(&mut cx.files, footer.clone())?;
         let writer = std::mem::replace(&mut self.writer, FileWriter::new(String::new(), LogIndex(0), None));
         let closing = ClosingFile::new(Box::new(writer), description);
-        Ok(Some(Phase::Close { closing, footer: Box::new(footer), source: (read.header.index, read.digest) }))
+        let made = Carving { footer, source: (read.header.index, read.digest), ..std::mem::take(&mut self.made) };
+        Ok(Some(Phase::Close { closing, made: Box::new(made) }))
     }
 }

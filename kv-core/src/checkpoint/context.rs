@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     checkpoint::{
-        carve::PreparedBase,
+        carve::Carving,
         chain::{ChainFile, set_directory},
         file_reader::Damaged,
         job::CheckpointEvent,
@@ -155,7 +155,9 @@ pub(super) struct Context<F, S> {
     pub(super) stagings: BTreeMap<(ReplicaId, StagingId), Staging>,
     pub(super) scrubs: BTreeMap<ReplicaId, Scrub>,
     /// Bases of replicas of shards that are about to be split off.
-    pub(super) prepared: BTreeMap<ReplicaId, PreparedBase>,
+    pub(super) prepared: BTreeMap<ReplicaId, Carving>,
+    /// First states of such replicas, until they are loaded.
+    pub(super) carved: BTreeMap<ReplicaId, Carving>,
 }
 
 impl<F, S> Context<F, S> {

@@ -6,7 +6,8 @@
 //! that are not part of the loaded checkpoint are removed only after the load has succeeded: if no checkpoint is
 //! useful, all files stay.
 //!
-//! All this takes time in proportion to the size of the state.
+//! All this takes time in proportion to the size of the state. Only a state that was just [carved](super::carve) is
+//! taken as it is.
 
 use std::collections::VecDeque;
 
@@ -180,7 +181,7 @@ impl LoadTask {
         Ok(())
     }
 
-    fn try_next<F: FileDisk, S>(&mut self, cx: &mut Context<F, S>) -> Result<(), Failure> {
+    fn try_next<F: FileDisk, S: StateStore>(&mut self, cx: &mut Context<F, S>) -> Result<(), Failure> {
         while let Some(chain) = self.candidates.pop_front() {
             let header = &chain.footer.header;
             if header.index < self.wanted.at_least {
@@ -190,6 +191,16 @@ impl LoadTask {
             if install.is_some_and(|install| install.digest != chain.footer.digest) {
                 self.reasons.push("the files of an install have another digest".to_owned());
                 continue;
+            }
+            if let Some(carved) = cx.carved.remove(&self.wanted.replica)
+                && carved.footer == chain.footer
+                && read_mark(&cx.store, self.wanted.replica).is_ok_and(|mark| mark == Some(header.index))
+            {
+                point!(OffshootServedAtOnce);
+                let mut scan = Scan::new();
+                (scan.sessions, scan.data_bytes) = (carved.sessions, carved.data_bytes);
+                (self.chain, self.phase) = (chain, Phase::Clean(scan));
+                return Ok(());
             }
             match MergedReader::open(&mut cx.files, &set_directory(self.wanted.replica, self.set), &chain.names()) {
                 Ok(merge) => {

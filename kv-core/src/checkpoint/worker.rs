@@ -84,6 +84,7 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
                 stagings: BTreeMap::new(),
                 scrubs: BTreeMap::new(),
                 prepared: BTreeMap::new(),
+                carved: BTreeMap::new(),
             },
             offer_jobs: VecDeque::new(),
             staging_jobs: VecDeque::new(),
@@ -344,6 +345,7 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
         cx.offers.drop_replica(replica);
         cx.scrubs.remove(&replica);
         cx.prepared.remove(&replica);
+        cx.carved.remove(&replica);
         cx.stagings.retain(|(of, _), _| *of != replica);
         cx.replicas.remove(&replica);
         let root = directory(replica);

@@ -25,6 +25,8 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
             let Some((shard, replica)) = self.merges.pop_front() else { return Ok(false) };
             let bounds = self.cx.merge_bounds;
             let due = self.cx.replicas.get(&replica).and_then(|known| Some((known, merge::due(known, bounds)?)));
+            // A merge would take the files away that a split copies. The first checkpoint after the split asks again.
+            let due = due.filter(|(known, _)| known.files.len() >= bounds.files_max || !self.is_being_carved(replica));
             self.merge = due.map(|(known, places)| (shard, MergeTask::new(replica, known, places)));
             return Ok(true);
         };

@@ -57,6 +57,13 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
     pub(super) fn offshoots(&mut self, step: &mut Step) -> Result<bool, DiskError> {
         let Some(task) = &mut self.offshoots.task else {
             let Some(job) = self.offshoots.jobs.pop_front() else { return Ok(false) };
+            if let CheckpointJob::Prepare { from, .. } = &job
+                && self.merge.as_ref().is_some_and(|(_, task)| task.replica() == *from)
+            {
+                // The files are about to be replaced.
+                self.offshoots.jobs.push_back(job);
+                return Ok(false);
+            }
             self.offshoots.task = Some(match job {
                 CheckpointJob::Prepare { from, to, split } => {
                     Task::Carve(Box::new(CarveTask::new(from, to, Goal::Base(split))))
@@ -97,6 +104,12 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
         }
         self.offshoots.task = None;
         Ok(true)
+    }
+
+    /// Whether a shard that is split off is being copied from this replica, or will need its next deltas.
+    pub(super) fn is_being_carved(&self, replica: ReplicaId) -> bool {
+        matches!(&self.offshoots.task, Some(Task::Carve(task)) if task.from() == replica)
+            || self.cx.prepared.values().any(|base| base.from == replica)
     }
 
     /// Drops all work for a replica that is gone, or on its files.

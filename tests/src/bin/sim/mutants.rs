@@ -81,6 +81,9 @@ const BUGS: &[(&str, &str)] = &[
     ("M1", "a checkpoint that no majority holds is given to others"),
     ("M2", "a replica throws its state away because one other differs"),
     ("M3", "a replica keeps a state that a majority contradicts"),
+    ("GB14", "a shard is split by its last reported size, even one from before its last split"),
+    ("S7", "a split goes on from a copy that has the keys of an earlier split too"),
+    ("L2", "a recovery keeps only the shards that the stored map names"),
     ("L1", "after a lost majority the longest log goes on, not the newest"),
 ];
 
@@ -123,7 +126,7 @@ const IN_CHANGES: &[(&str, &str)] = &[
 const UNDER_LOAD: &[&str] = &["B42"];
 
 /// Bugs of the recovery from a lost majority.
-const IN_RECOVERIES: &[&str] = &["L1"];
+const IN_RECOVERIES: &[&str] = &["L1", "L2"];
 
 /// Bugs of the catalogue that can't be planted yet, each with the reason.
 const LEFT_OUT: &[(&str, &str, &str)] = &[(
