@@ -136,7 +136,8 @@ impl fmt::Display for Forecast {
                 write!(f, ", and then {has} the data on one disk only")?;
             }
             if then < now {
-                write!(f, "; then {it_survives} {then} failures of nodes instead of {now}")?;
+                let failures = if then == 1 { "failure of a node" } else { "failures of nodes" };
+                write!(f, "; then {it_survives} {then} {failures} instead of {now}")?;
             }
         }
         Ok(())

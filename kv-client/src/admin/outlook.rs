@@ -7,7 +7,7 @@ use kv_proto::v1;
 
 use super::{
     layout::{Layout, Node, Standing},
-    wording::{node_names, shard_names, size},
+    wording::{shard_names, size},
 };
 
 /// The changes that a cluster is about to make by itself, as the leader of its meta shard sees them.
@@ -83,7 +83,6 @@ impl Layout {
     /// Sentences about the things that wait and are no step of a shard.
     pub(super) fn pending(&self) -> Vec<String> {
         let mut pending: Vec<_> = self.nodes.iter().filter_map(|node| self.filling(node)).collect();
-        pending.extend(self.upgrade());
         pending.extend(self.due());
         if self.awaits_acceptance {
             pending.push(
@@ -93,19 +92,6 @@ impl Layout {
         pending
     }
 
-    /// The thing that an upgrade waits for. A cluster of release 0.1.0 alone waits for nothing.
-    fn upgrade(&self) -> Option<String> {
-        let behind: Vec<_> =
-            self.nodes.iter().filter(|node| node.is_too_old != Some(false)).map(|node| node.node).collect();
-        if self.can_change() || behind.len() == self.nodes.len() {
-            return None;
-        }
-        Some(match behind.len() {
-            0 => "all nodes run a version with which members can change; they agree on it within a minute".to_owned(),
-            _ => format!("members can't change until all nodes run a newer version; missing: {}", node_names(&behind)),
-        })
-    }
-
     /// The reason why a node that is being filled gets nothing.
     fn filling(&self, node: &Node) -> Option<String> {
         if node.standing != Standing::Filling {
@@ -113,15 +99,8 @@ impl Layout {
         }
         let lacking: Vec<_> =
             self.shards.iter().filter(|shard| shard.arc.is_some() && !shard.names(node.node)).collect();
-        let is_resting = self.shards.iter().all(|shard| shard.reason.is_none());
-        let takers = self.nodes.iter().filter(|node| node.standing.takes_replicas()).count();
-        if !lacking.is_empty() && !lacking.iter().any(|shard| node.has_room_for(shard)) {
-            Some(format!("node {} waits: too little disk is free for a further replica", node.node))
-        } else if takers == 2 && node.replicas == 0 && is_resting {
-            Some(format!("node {} waits for a third node: two replicas bear no more failures than one", node.node))
-        } else {
-            None
-        }
+        let is_full = !lacking.is_empty() && !lacking.iter().any(|shard| node.has_room_for(shard));
+        is_full.then(|| format!("node {} waits: too little disk is free for a further replica", node.node))
     }
 
     fn due(&self) -> Vec<String> {

@@ -106,7 +106,10 @@ impl Following {
     /// `Conflict` if a later order has replaced it.
     pub(super) fn look(&mut self, layout: &Layout) -> Result<Progress> {
         let (is_done, steps) = match self.aim.clone() {
-            Aim::Active(node) => (layout.node(node).is_none_or(|node| node.standing == Standing::Active), Vec::new()),
+            Aim::Active(node) => {
+                let steps = layout.shards.iter().filter(|shard| shard.names(node)).filter_map(Shard::step);
+                (layout.node(node).is_none_or(|node| node.standing == Standing::Active), steps.collect())
+            }
             Aim::Accepted => (!layout.awaits_acceptance, Vec::new()),
             Aim::Drained(node) => self.emptied(&[node], layout)?,
             Aim::Removed(nodes) => {

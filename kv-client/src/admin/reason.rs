@@ -112,7 +112,7 @@ impl Reason {
         let are = |nodes: &[NodeId]| if nodes.len() == 1 { "is" } else { "are" };
         match self {
             Self::NotTaken(reason) => format!("the order is not taken yet: {reason}"),
-            Self::Queued => "the change is not planned yet".to_owned(),
+            Self::Queued => "other changes come first".to_owned(),
             Self::NoRoom => "no other node can take a replica; add a node".to_owned(),
             Self::NoLeader { silent } if silent.is_empty() => "there is no leader".to_owned(),
             Self::NoLeader { silent } => {
@@ -274,6 +274,7 @@ fn under_way(shard: &Shard, plan: &Plan, leading: &v1::ShardStatus, layout: &Lay
                 let is_new = follower.matched == 0 && layout.node(node).is_some_and(|node| node.report.is_ok());
                 return if is_new { Reason::Creating { node } } else { Reason::Silent { nodes: vec![node] } };
             }
+            Some(follower) if follower.matched == 0 => return Reason::Sending { node, percent: None },
             Some(follower) if leading.commit.saturating_sub(follower.matched) > ENTRIES_BEHIND_MAX => {
                 return Reason::Sending { node, percent: Some(percent(follower.matched, leading.commit)) };
             }
@@ -282,7 +283,11 @@ fn under_way(shard: &Shard, plan: &Plan, leading: &v1::ShardStatus, layout: &Lay
     }
     let nodes = |replicas: &mut dyn Iterator<Item = &Replica>| replicas.map(|replica| replica.node).collect::<Vec<_>>();
     let silent = nodes(&mut plan.replicas.iter().filter(is_silent));
-    if !silent.is_empty() {
+    // The leader waits only if the group would have no majority, or fewer voters that answer than now.
+    let answering = plan.replicas.len() - silent.len();
+    let answering_now = shard.replicas.len() - shard.replicas.iter().filter(is_silent).count();
+    let is_smaller = plan.replicas.len() < shard.replicas.len();
+    if answering <= silent.len() || (!is_smaller && answering < answering_now) {
         return Reason::Silent { nodes: silent };
     }
     let joining = nodes(&mut new());

@@ -105,7 +105,7 @@ fn a_shard_says_what_it_waits_for() {
     assert_eq!(reason(&moving, Vec::new(), nodes()), None);
     let mut draining = nodes();
     draining[1].standing = Standing::Draining;
-    assert_eq!(reason(&moving, Vec::new(), draining.clone()).unwrap(), "waits: the change is not planned yet");
+    assert_eq!(reason(&moving, Vec::new(), draining.clone()).unwrap(), "waits: other changes come first");
     draining[2].room_bytes = Some(99);
     assert_eq!(reason(&moving, Vec::new(), draining.clone()).unwrap(), "waits: too little disk is free on node 3");
     draining.pop();

@@ -2,6 +2,9 @@
 
 use kv_core::types::{META_SHARD, NodeId, ShardId};
 
+/// A longer list is cut short.
+const NAMES_MAX: usize = 16;
+
 /// "node 1", or "nodes 1, 2 and 3".
 pub(super) fn node_names(nodes: &[NodeId]) -> String {
     let numbers: Vec<_> = nodes.iter().map(ToString::to_string).collect();
@@ -36,6 +39,9 @@ fn listed(names: &[String]) -> String {
     match names {
         [] => "none".to_owned(),
         [one] => one.clone(),
+        _ if names.len() > NAMES_MAX => {
+            format!("{} and {} more", names[..NAMES_MAX / 2].join(", "), names.len() - NAMES_MAX / 2)
+        }
         [all @ .., last] => format!("{} and {last}", all.join(", ")),
     }
 }

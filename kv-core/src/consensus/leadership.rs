@@ -341,7 +341,10 @@ impl Consensus {
         leadership.preferred_fit_ticks += 1;
         let has_paused =
             !leadership.has_handed_over || leadership.since_hand_over_ticks >= cx.settings.hand_over_pause_ticks;
-        if leadership.preferred_fit_ticks >= cx.settings.hand_over_ticks && has_paused {
+        // A person waits for a node that drains or leaves.
+        let is_urgent = !cx.map.map().members.standing(cx.node).takes_replicas()
+            && leadership.preferred_fit_ticks >= 2 * cx.settings.election_ticks;
+        if is_urgent || (leadership.preferred_fit_ticks >= cx.settings.hand_over_ticks && has_paused) {
             point!(HandOverToPreferredLeader);
             (leadership.has_handed_over, leadership.is_handing_over) = (true, true);
             leadership.since_hand_over_ticks = 0;

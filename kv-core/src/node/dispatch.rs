@@ -20,6 +20,7 @@ use crate::{
     level::Level,
     message::PeerMessage,
     replica::Replica,
+    shard_map::Standing,
     turn::{Context, is_disk_full, is_disk_spent},
     types::{Epoch, NodeId, ShardId, Time},
 };
@@ -139,6 +140,10 @@ impl<S: StateStore> Node<S> {
             let planned = about.into_iter().flat_map(|shard| self.keeper.checked().replicas_of(shard));
             if planned.into_iter().any(|place| place.node == self.id) {
                 return;
+            }
+            // A node that is being filled may hear of a new replica before its map has the plan.
+            if self.keeper.map().members.standing(self.id) == Standing::Filling {
+                return self.keeper.ask_soon();
             }
             return Self::refuse(from, about, NOT_HERE, outputs);
         };

@@ -39,7 +39,9 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         let is_changing = !map.members.plans.is_empty() || !map.members.splits.is_empty();
         let lacks_replicas =
             |row: &ShardRow| self.is_only_copy(row) || row.replicas.len() < self.wanted(row.shard, row.replicas.len());
-        if is_changing || map.shards[1..].iter().any(lacks_replicas) {
+        // A node that is silent for now has kept the others from giving.
+        let is_one_silent = self.active.iter().any(|node| !(self.situation.is_reached)(*node));
+        if is_changing || is_one_silent || map.shards[1..].iter().any(lacks_replicas) {
             return;
         }
         for node in self.filling() {
@@ -111,7 +113,9 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         let moves = places.filter_map(|(row, at)| {
             let giver = row.replicas[at].node;
             let rank = (*givers.get(&giver)?, (at == 0) == wants_to_lead, Reverse(row.shard));
-            keeps_apart(row, giver).then_some((rank, row, at))
+            // A silent replica goes first, or it would have to be replaced by a further move.
+            let is_in_turn = !(self.situation.is_reached)(giver) || self.reached(row) == row.replicas.len();
+            (is_in_turn && keeps_apart(row, giver)).then_some((rank, row, at))
         });
         let (_, row, at) = moves.max_by_key(|(rank, ..)| *rank)?;
         let mut nodes: Vec<NodeId> = row.replicas.iter().map(|place| place.node).collect();

@@ -91,3 +91,14 @@ fn the_meta_shard_drops_two_silent_voters_of_five_but_not_one_of_three() {
         assert_eq!(cluster.map().shards[0].replicas.len() as u64, nodes);
     }
 }
+
+#[test]
+fn the_successor_of_a_silent_node_takes_nothing_from_the_others() {
+    let mut cluster = Cluster::new(3, 12, 3);
+    cluster.silent.insert(NodeId(2));
+    cluster.join(1);
+    cluster.settle();
+    cluster.stand(2, Standing::Leaving);
+    cluster.settle();
+    assert_eq!(cluster.moved, 13);
+}
