@@ -8,7 +8,7 @@ use kv_client::{
     admin::{Layout, Reason},
 };
 use kv_core::level::Level;
-use kv_proto::v1::{self, cluster_client::ClusterClient};
+use kv_proto::v1::{self, cluster_client::ClusterClient, kv_client::KvClient};
 use kv_server::{Config, testing::TestCluster};
 use tokio::time::{Instant, sleep};
 
@@ -100,4 +100,28 @@ async fn only_a_caller_that_asks_for_changes_gets_them() {
         assert_eq!(map.base.is_some(), changes_since > 0);
     }
     read_all(&client).await;
+}
+
+#[tokio::test]
+async fn sessions_of_single_calls_stay_apart_and_valid_over_a_split() {
+    let (cluster, client) = cluster(|config| config.shards = 1).await;
+    let mut keys = (0..).map(|number| format!("single-{number}"));
+    let key = keys.find(|key| kv_core::ring::position(key.as_bytes()).0 > 1 << 63).unwrap();
+    let node = KvClient::connect(format!("http://{}", cluster.addresses(1).unwrap().client)).await.unwrap();
+    let open = async || {
+        let request = v1::OpenSessionRequest { key: key.clone().into() };
+        node.clone().open_session(request).await.unwrap().into_inner().session
+    };
+    let put = async |session| {
+        let session = Some(v1::SessionStamp { session, sequence: 1, floor: 1 });
+        let request = v1::PutRequest { key: key.clone().into(), session, ..Default::default() };
+        node.clone().put(request).await.unwrap().into_inner().revision.unwrap()
+    };
+    let inherited = open().await;
+    let first = put(inherited).await;
+    assert!(client.admin().split(kv_client::ShardId(1)).wait(Duration::from_secs(120)).await.unwrap().is_done());
+    assert_eq!(put(inherited).await, first, "a repeated write gets its outcome");
+    for later in 1..=3 {
+        assert_eq!(put(open().await).await, first + later, "the write of a new session runs");
+    }
 }

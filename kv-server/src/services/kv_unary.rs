@@ -59,15 +59,12 @@ impl<'a> UnaryCall<'a> {
 
     /// Runs the call. The result has the operation's kind.
     pub(crate) async fn run(&self, key: Position, mut call: v1::op::Operation) -> Result<v1::result::Result, Error> {
-        let shard = self.shared.known_map()?.row_at(key).map(|row| row.shard);
-        if let Some(shard) = shard {
-            session_token::take_shard(&mut call, shard)?;
-        }
+        let founded_shards = self.shared.cluster.get().ok_or_else(|| self.shared.not_founded())?.record.shards;
+        let shard = session_token::founding_shard(key, founded_shards);
+        session_token::take_shard(&mut call, shard, founded_shards)?;
         let operation = operation_from_wire(Some(call.clone()))?;
         let mut answer = self.route(key, &call, &operation).await?;
-        if let Some(shard) = shard {
-            session_token::add_shard(&mut answer, shard);
-        }
+        session_token::add_shard(&mut answer, shard);
         Ok(answer)
     }
 

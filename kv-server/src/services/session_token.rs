@@ -6,14 +6,26 @@
 //! which would never be executed. So the number that `OpenSession` returns also contains the shard, and a write to a
 //! key of another shard is refused.
 //!
+//! This concerns the shards of the founding. One that is split off inherits their sessions, so a key counts for the shard
+//! that had it at the founding. The sessions that the new shard opens have its id in their numbers already. No other
+//! session has such a number, and it passes unchanged.
+//!
 //! Numbers without a shard are those of batch streams, whose clients choose the shard themselves. Single calls accept
 //! them too.
 
-use kv_core::{error::Error, types::ShardId};
+use kv_core::{
+    error::Error,
+    types::{Position, ShardId},
+};
 use kv_proto::v1::{op::Operation, result};
 
 /// Bits of the session's number within its shard. The bits above them hold the shard.
 const SESSION_BITS: u32 = 40;
+
+/// The shard that had a position at the founding of a cluster with so many shards.
+pub(super) fn founding_shard(position: Position, founded_shards: u32) -> ShardId {
+    ShardId(((u128::from(position.0) * u128::from(founded_shards)) >> 64) as u64 + 1)
+}
 
 /// Adds the shard to the number of a session that was opened there.
 pub(super) fn add_shard(answer: &mut result::Result, shard: ShardId) {
@@ -29,13 +41,15 @@ pub(super) fn add_shard(answer: &mut result::Result, shard: ShardId) {
 ///
 /// # Errors
 /// If the session was opened in another shard.
-pub(super) fn take_shard(call: &mut Operation, shard: ShardId) -> Result<(), Error> {
+pub(super) fn take_shard(call: &mut Operation, shard: ShardId, founded_shards: u32) -> Result<(), Error> {
     let stamp = match call {
         Operation::Put(put) => put.session.as_mut(),
         Operation::Delete(delete) => delete.session.as_mut(),
         _ => None,
     };
-    if let Some(stamp) = stamp.filter(|stamp| stamp.session >> SESSION_BITS != 0) {
+    if let Some(stamp) =
+        stamp.filter(|stamp| (1..=u64::from(founded_shards)).contains(&(stamp.session >> SESSION_BITS)))
+    {
         if stamp.session >> SESSION_BITS != shard.0 {
             return Err(Error::invalid(
                 "the session was opened for a key of another shard; open one for this key, or give both the same hash \
@@ -63,14 +77,29 @@ mod tests {
     fn used(session: u64, shard: u64) -> Option<u64> {
         let stamp = SessionStamp { session, sequence: 1, floor: 1 };
         let mut call = Operation::Put(PutRequest { session: Some(stamp), ..Default::default() });
-        take_shard(&mut call, ShardId(shard)).ok()?;
+        take_shard(&mut call, ShardId(shard), 4_096).ok()?;
         let Operation::Put(put) = call else { unreachable!() };
         put.session.map(|stamp| stamp.session)
     }
 
     #[test]
+    fn a_session_of_a_shard_that_was_split_off_is_not_taken_for_an_inherited_one() {
+        let own = (4_097 << SESSION_BITS) + 1;
+        assert_eq!(used(opened(own, 7), 7), Some(own));
+    }
+
+    #[test]
+    fn both_ends_of_an_arc_count_for_its_shard() {
+        for count in [1, 3, 12, 4_096] {
+            for (shard, arc) in (1..).zip(kv_core::ring::arcs(count)) {
+                assert_eq!([arc.first, arc.last].map(|end| founding_shard(end, count)), [ShardId(shard); 2]);
+            }
+        }
+    }
+
+    #[test]
     fn a_session_is_good_for_the_shard_in_which_it_was_opened() {
-        for (session, shard) in [(1, 1), (12, 4_096), ((1 << SESSION_BITS) - 1, (1 << 24) - 1)] {
+        for (session, shard) in [(1, 1), (12, 4_096), ((1 << SESSION_BITS) - 1, 7)] {
             let number = opened(session, shard);
             assert_eq!((used(number, shard), used(number, shard + 1)), (Some(session), None));
         }
