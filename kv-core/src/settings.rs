@@ -70,7 +70,7 @@ pub struct Settings {
     /// A minute, in which a node was silent or not. After ten silent minutes within an hour its replicas are made anew on
     /// other nodes.
     pub silence_ticks: u64,
-    /// Bytes of files that the node sends to new replicas in a second; 0 for no limit. Voters that lag get theirs at once.
+    /// Bytes of files that the node sends to new replicas in a second; 0 for no limit. It never holds up a voter that lags.
     pub move_bytes_per_second: u64,
     /// Bytes of keys and values beyond which a shard is split; 0 for never. The leader of the meta shard decides by its own
     /// value, as with the next two.

@@ -11,7 +11,7 @@
 //!
 //! Where the first step was not taken, or a merge has taken these deltas up, the second one copies everything. Since the
 //! split the old shard's records in this arc have not changed, so that each node comes to the same state from whichever
-//! checkpoint it has.
+//! checkpoint it has, as long as the split is not settled in it.
 //!
 //! Invariant: these files count for nothing before the log has a record that creates the replica. What an interrupted
 //! attempt has left is removed by the next one.
@@ -187,11 +187,12 @@ impl CarveTask {
             cx.store.reset(self.to)?;
         }
         let merge = MergedReader::open(&mut cx.files, &source, &names)?;
+        let header = merge.readers().last().map(|newest| newest.end().footer.footer.header.clone()).unwrap_or_default();
         let offshoot = match &self.goal {
-            Goal::First(offshoot) => (**offshoot).clone(),
+            Goal::First(offshoot) if header.offshoots.contains(offshoot) => (**offshoot).clone(),
+            // The job has waited for so long that the old shard may have discarded the records.
+            Goal::First(_) => return Err(Damaged("the split is settled already".to_owned()).into()),
             Goal::Base(split) => {
-                let read = merge.readers().last().map(|newest| newest.end().footer.footer.header.clone());
-                let header = read.unwrap_or_default();
                 let Some(arc) = header.arc.filter(|arc| arc.contains(split.cut)) else {
                     return Err(Damaged("the shard is split already".to_owned()).into());
                 };

@@ -1,7 +1,7 @@
 //! Gathers the facts for the [planner](crate::planner) at the leader of the meta shard, and proposes its orders.
 //!
 //! Each second every node tells how much room it has, and the sizes of the shards that it leads. No log has these facts: a
-//! new leader has heard them all a second later. Until then it plans no replica on a node that has not told its room.
+//! new leader has heard them all a second later. Until then it plans no data on a node that has not told its room.
 //!
 //! Invariant: a shard is split for its size only if it has been too large for a minute, and only by a size that was
 //! measured for its present arc. A split can't be undone.

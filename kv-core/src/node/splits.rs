@@ -46,6 +46,8 @@ pub(super) struct SplitKeeper {
     prepared: BTreeMap<ReplicaId, ShardId>,
     /// The searches for records that are left, at the leaders of their shards.
     sweeps: BTreeMap<ShardId, Sweep>,
+    /// Replicas in which the checkpoint thread looks for such records. A new search must not take its answer.
+    searched: BTreeSet<ReplicaId>,
 }
 
 #[derive(Debug)]
@@ -145,7 +147,9 @@ impl<S: StateStore> Node<S> {
             && let Some(arc) = replica.state().and_then(|state| state.arc())
         {
             if arc.contains(split.cut) {
-                let is_ready = split.ready.contains(&self.id) && split.is_prepared();
+                // A leader without room will not get ready, and a prepared split holds up all moves of its shard.
+                let is_ready =
+                    (split.ready.contains(&self.id) || !self.has_room_for_half(replica)) && split.is_prepared();
                 if is_ready && replica.may_split(split) && self.splits.ticks.is_multiple_of(LOOK_TICKS) {
                     self.queue_own(shard, Command::Split(Box::new(Split { ready: Vec::new(), ..split.clone() })));
                 }
@@ -170,7 +174,7 @@ impl<S: StateStore> Node<S> {
                 self.tell_cluster(ClusterCommand::Ready { shard, node: self.id }, outputs);
             }
         } else if self.splits.ticks.is_multiple_of(LOOK_TICKS)
-            && self.room_bytes() > replica.size().bytes / 2
+            && self.has_room_for_half(replica)
             // After a restart the old shard's state may be from before the split, and the new replica there.
             && self.is_wanted(split.child, to)
             && self.splits.carving.insert(to)
@@ -178,6 +182,10 @@ impl<S: StateStore> Node<S> {
             let job = CheckpointJob::Prepare { from: replica.id(), to, split: Box::new(split.clone()) };
             outputs.push(Output::Checkpoint(Box::new(job)));
         }
+    }
+
+    fn has_room_for_half(&self, replica: &Replica) -> bool {
+        self.room_bytes() > replica.size().bytes / 2
     }
 
     fn queue_own(&mut self, shard: ShardId, command: Command) -> bool {
@@ -303,7 +311,11 @@ impl<S: StateStore> Node<S> {
         let Some(replica) = self.replicas.get(shard).filter(|replica| replica.leads()) else { return };
         let since = replica.state().map_or(LogIndex(0), |state| state.header().strays_since);
         let is_known = self.splits.sweeps.get(&shard).is_some_and(|sweep| sweep.since == since);
-        if since > LogIndex(0) && !is_known && replica.has_inserted(since) {
+        if since > LogIndex(0)
+            && !is_known
+            && !self.splits.searched.contains(&replica.id())
+            && replica.has_inserted(since)
+        {
             let sweep = Sweep { since, term: replica.term(), next: Some(Bytes::new()) };
             self.splits.sweeps.insert(shard, sweep);
         }
@@ -312,6 +324,7 @@ impl<S: StateStore> Node<S> {
     /// Has the checkpoint thread look on for each search, so much in a tick that callers don't notice.
     fn step_sweeps(&mut self, outputs: &mut Vec<Output>) {
         let replicas = &self.replicas;
+        self.splits.searched.retain(|searched| replicas.values().any(|replica| replica.id() == *searched));
         self.splits.sweeps.retain(|shard, sweep| {
             let Some(replica) = replicas.get(*shard) else { return false };
             let Some(state) = replica.state().filter(|_| replica.leads() && replica.term() == sweep.term) else {
@@ -321,6 +334,7 @@ impl<S: StateStore> Node<S> {
                 let StateHeader { arc, offshoots, .. } = state.header();
                 let header = StateHeader { arc: *arc, offshoots: offshoots.clone(), ..StateHeader::default() };
                 let (shard, replica, header) = (*shard, replica.id(), Box::new(header));
+                self.splits.searched.insert(replica);
                 let job = CheckpointJob::FindStrays { shard, replica, header, from };
                 outputs.push(Output::Checkpoint(Box::new(job)));
             }
@@ -329,6 +343,7 @@ impl<S: StateStore> Node<S> {
     }
 
     fn strays_found(&mut self, shard: ShardId, replica: ReplicaId, keys: Vec<Bytes>, next: Option<Bytes>) {
+        self.splits.searched.remove(&replica);
         if self.replicas.get(shard).is_none_or(|own| own.id() != replica || !own.leads()) {
             return;
         }

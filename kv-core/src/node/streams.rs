@@ -125,15 +125,17 @@ impl<S: StateStore> Node<S> {
     }
 
     fn open_stream(&mut self, shard: ShardId, to: NodeId, purpose: Purpose, outputs: &mut Vec<Output>) -> bool {
-        let outgoing = &self.streams.outgoing;
+        let is_new = self.keeper.checked().row(shard).is_some_and(|row| row.replica_on(to).is_none());
+        let outgoing = &mut self.streams.outgoing;
         if outgoing.len() >= STREAMS_MAX || outgoing.values().any(|other| other.shard == shard) {
             point!(StreamRefused);
+            // A majority may depend on a voter, so the streams before it hurry.
+            outgoing.values_mut().for_each(|other| other.is_paced &= is_new);
             return false;
         }
         let Some(replica) = self.replicas.get(shard).map(|replica| replica.id()) else { return false };
         let stream = self.unique.next_number();
         outputs.push(Output::Checkpoint(Box::new(CheckpointJob::Offer { shard, replica, stream })));
-        let is_new = self.keeper.checked().row(shard).is_some_and(|row| row.replica_on(to).is_none());
         let outgoing = Outgoing {
             shard,
             to,

@@ -42,7 +42,7 @@ pub struct CheckedMap {
 /// Finds rows and nodes in a time that does not grow with their number.
 #[derive(Clone, Debug)]
 struct MapIndex {
-    /// The indexes of rows, ordered by arc. No two of them overlap.
+    /// The indexes of rows, ordered by arc.
     by_arc: Vec<usize>,
     /// The first positions of these arcs.
     firsts: Directory,
@@ -185,7 +185,7 @@ impl CheckedMap {
 
 impl MapIndex {
     fn new(map: &ShardMap) -> Self {
-        let arcs = arcs_without_overlap(&map.shards);
+        let arcs = newest_arcs(&map.shards);
         Self {
             by_arc: arcs.iter().map(|(_, index)| *index).collect(),
             firsts: Directory::new(arcs.iter().map(|(arc, _)| arc.first.0).collect()),
@@ -236,8 +236,9 @@ fn check_arcs(rows: &[ShardRow]) -> Result<(), MapError> {
     if whole { Ok(()) } else { Err(MapError("the arcs don't cover the ring exactly once")) }
 }
 
-/// The arcs, ascending, with the indexes of their rows. Of overlapping rows only the one with the highest epoch is included.
-fn arcs_without_overlap(rows: &[ShardRow]) -> Vec<(Arc, usize)> {
+/// The arcs, ascending, with the indexes of their rows. A row that begins within one of a higher epoch is left out. One that
+/// only reaches into such a row stays: a shard keeps the beginning of its arc when it is split.
+fn newest_arcs(rows: &[ShardRow]) -> Vec<(Arc, usize)> {
     let mut arcs: Vec<_> = rows.iter().enumerate().filter_map(|(index, row)| Some((row.arc?, index))).collect();
     arcs.sort();
     if arcs.is_sorted_by(|(one, _), (next, _)| one.last < next.first) {
@@ -246,7 +247,7 @@ fn arcs_without_overlap(rows: &[ShardRow]) -> Vec<(Arc, usize)> {
     arcs.sort_by_key(|(_, index)| (std::cmp::Reverse(rows[*index].epoch), *index));
     let mut kept: BTreeMap<Position, (Arc, usize)> = BTreeMap::new();
     for (arc, index) in arcs {
-        if kept.range(..=arc.last).next_back().is_none_or(|(_, (other, _))| other.last < arc.first) {
+        if kept.range(..=arc.first).next_back().is_none_or(|(_, (other, _))| other.last < arc.first) {
             kept.insert(arc.first, (arc, index));
         }
     }
@@ -352,7 +353,7 @@ mod tests {
         }
         assert_eq!(checked.take_row(&child), Ok(true));
         assert_eq!(checked.row_at(arc.last), Some(&child));
-        assert_eq!(checked.row_at(arc.first), None, "until the parent's new row or a map comes");
+        assert_eq!(checked.row_at(arc.first), Some(&parent), "the lower half has not moved");
         let mut shortened = parent;
         shortened.epoch = Epoch(2);
         shortened.arc = Some(Arc { first: arc.first, last: Position(middle) });

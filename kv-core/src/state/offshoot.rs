@@ -2,7 +2,7 @@
 //!
 //! A split is an entry of the old shard's log. From then on the old shard's arc ends before the new one's begins, and its
 //! records in the other arc change no more. A copy of its sessions is kept with them. So each node can make its replica of
-//! the new shard from any later checkpoint of the old one, and comes to the same state: that at the split.
+//! the new shard from any checkpoint that names the split, and comes to the same state: that at the split.
 //!
 //! Once a majority of the new replicas goes on by itself, an entry settles the split. The records that the old shard has
 //! left of it are *strays*. Its leader finds them one after the other, and entries discard them.
