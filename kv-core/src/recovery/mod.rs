@@ -31,8 +31,10 @@ use crate::{
     level::Level,
     log::record::{Boundary, EntryKind, HardState, LogEntry, Record, Recovered, RecoveredShard},
     shard_map::{Arc, CheckedMap, ReplicaPlace, ShardMap, ShardRow, Standing},
-    state::record::{Footer, StateHeader},
-    types::{Epoch, LogIndex, META_SHARD, MapVersion, NodeId, RECOVERY_LEAP, ReplicaId, Revision, ShardId, Term},
+    state::record::{Footer, SESSION_BITS, StateHeader},
+    types::{
+        Epoch, LogIndex, META_SHARD, MapVersion, NodeId, RECOVERY_LEAP, ReplicaId, Revision, SessionId, ShardId, Term,
+    },
 };
 
 /// By how much terms rise. Far more elections than the lost nodes can have held, and far fewer than a new replica accepts to
@@ -40,6 +42,9 @@ use crate::{
 const TERMS_LEAP: u64 = 1 << 24;
 /// The first revision of a shard that begins anew. Nobody knows how far the lost one had come.
 const REVISION_ANEW: Revision = Revision(1 << 48);
+
+/// The shard in the tombstones of replicas whose shard nobody knows any more.
+const FORGOTTEN_SHARD: ShardId = ShardId(u32::MAX as u64);
 
 /// The data directory of one node that is left.
 #[derive(Clone, Debug)]
@@ -65,8 +70,10 @@ pub struct Recovery {
     pub copies: Vec<NodeId>,
     /// The map from which the cluster goes on.
     pub map: ShardMap,
-    /// The replicas that the founding or a split placed. A node makes its own if its log has no record of them.
-    pub self_made: BTreeSet<(ShardId, ReplicaPlace)>,
+    /// The replicas that a node may make by itself, or have files of, although its log has no record of them.
+    pub placed: BTreeMap<ReplicaPlace, ShardId>,
+    /// The number of shards at the founding.
+    pub founded_shards: u32,
 }
 
 /// The future of one shard.
@@ -144,6 +151,12 @@ impl Recovery {
             logged.iter().map(|shard| (*shard, candidates(*shard, &founding, remains))).collect();
         let best = |shard: ShardId| candidates.get(&shard)?.iter().max_by_key(|candidate| candidate.rank());
         let extents = logged.iter().filter_map(|shard| Some((*shard, best(*shard)?.extent.as_ref()?)));
+        // An older copy of a directory may have a shard whose arc another one took back in an earlier recovery.
+        let life = |shard: ShardId| best(shard).map(|best| best.last.0.0 / TERMS_LEAP);
+        let all: Vec<_> = extents.collect();
+        let extents = all.iter().copied().filter(|(shard, own)| {
+            !all.iter().any(|(other, extent)| extent.arc.contains(own.arc.first) && life(*other) > life(*shard))
+        });
         let splits = extents.clone().flat_map(|(_, extent)| &extent.splits).chain(newest.members.splits.values());
         let named = newest.shards.iter().map(|row| row.shard).chain(splits.clone().map(|split| split.child));
         let arcs = divide_ring(newest, extents, named.chain(logged.iter().copied()).max().unwrap_or_default());
@@ -161,34 +174,48 @@ impl Recovery {
             shards.push(ShardRecovery { shard, place, left });
         }
         let map = map_after(newest, &shards, &arcs, is_left);
-        let groups = founding.shards.iter().map(|row| (row.shard, &row.replicas));
-        let groups = groups.chain(splits.map(|split| (split.child, &split.replicas)));
-        let self_made = groups.flat_map(|(shard, places)| places.iter().map(move |place| (shard, *place))).collect();
-        Self { shards, lost, copies, map, self_made }
+        let groups = founding.shards.iter().chain(&newest.shards).map(|row| (row.shard, &row.replicas));
+        let plans =
+            newest.members.plans.iter().flat_map(|(shard, plan)| [(*shard, &plan.replicas), (*shard, &plan.others)]);
+        let groups = groups.chain(plans).chain(splits.map(|split| (split.child, &split.replicas)));
+        let removed =
+            newest.members.removed.iter().map(|(&replica, &node)| (ReplicaPlace { replica, node }, FORGOTTEN_SHARD));
+        let mut placed: BTreeMap<_, _> = removed.collect();
+        placed.extend(groups.flat_map(|(shard, places)| places.iter().map(move |place| (*place, shard))));
+        Self { shards, lost, copies, map, placed, founded_shards: record.shards }
     }
 
     /// The states of shards that begin anew on this node. Their files must be durable before any record is.
     #[must_use]
     pub fn first_states(&self, node: NodeId) -> Vec<(ReplicaId, StateHeader)> {
         let anew = self.shards.iter().filter(|shard| shard.place.node == node && shard.left == Left::Nothing);
-        anew.map(|shard| (shard.place.replica, Self::first_state(shard.place, self.arc(shard.shard)))).collect()
+        anew.map(|shard| (shard.place.replica, self.first_state(shard))).collect()
     }
 
-    /// The state of a shard that begins anew with this replica.
+    /// The state of a shard that begins anew. Its terms, revisions and sessions are above those of all earlier lives.
     #[must_use]
-    pub fn first_state(place: ReplicaPlace, arc: Option<Arc>) -> StateHeader {
-        let first = first_boundary(place);
+    pub fn first_state(&self, &ShardRecovery { shard, place, .. }: &ShardRecovery) -> StateHeader {
+        let first = first_boundary(place, self.lives());
+        let is_split_off = shard.0 > u64::from(self.founded_shards);
+        let sessions_from = if is_split_off { shard.0 << SESSION_BITS } else { 0 };
         StateHeader {
             index: first.index,
             term: first.term,
-            arc,
+            arc: self.arc(shard),
             epoch: Epoch(1),
-            revision: REVISION_ANEW,
+            // The revision of the meta shard is the version of the map, which has leapt already.
+            revision: Revision(if shard == META_SHARD { 0 } else { REVISION_ANEW.0.saturating_mul(self.lives()) }),
+            last_session: SessionId(sessions_from.saturating_add(self.lives() * RECOVERY_LEAP)),
             terms: vec![(first.term, first.index)],
             configurations: vec![(first.index, first.configuration)],
             level: Level::NEWEST,
             ..StateHeader::default()
         }
+    }
+
+    /// The number of recoveries, with this one.
+    fn lives(&self) -> u64 {
+        self.map.version.0 / RECOVERY_LEAP
     }
 
     /// The arc of a shard; `None` for the meta shard.
@@ -217,17 +244,21 @@ impl Recovery {
             let log = &remains.recovered;
             place.node == remains.node
                 && !log.shards.contains_key(&shard)
+                && log.shards.values().all(|logged| logged.replica != place.replica)
                 && !log.tombstones.contains_key(&place.replica)
         };
-        for (shard, place) in self.self_made.iter().filter(|(shard, place)| is_unwritten(*shard, *place)) {
-            removed.push(vec![created(*shard, *place), Record::Tombstone { shard: *shard, replica: place.replica }]);
+        for (place, shard) in self.placed.iter().filter(|(place, shard)| is_unwritten(**shard, **place)) {
+            removed.push(vec![
+                created(*shard, *place, self.lives()),
+                Record::Tombstone { shard: *shard, replica: place.replica },
+            ]);
         }
         let anew = self.shards.iter().filter(|shard| shard.place.node == remains.node && shard.left == Left::Nothing);
         for shard in anew {
-            let (replica, boundary) = (shard.place.replica, first_boundary(shard.place));
+            let (replica, boundary) = (shard.place.replica, first_boundary(shard.place, self.lives()));
             let hard_state = first_hard_state(&boundary);
             let begun = RecoveredShard { replica, hard_state, boundary, ..RecoveredShard::default() };
-            let mut records = vec![created(shard.shard, shard.place)];
+            let mut records = vec![created(shard.shard, shard.place, self.lives())];
             records.append(&mut self.go_on(shard.shard, &begun, remains.node));
             // A replica without a usable state may still be there.
             removed.push(records);
@@ -349,14 +380,14 @@ fn changes(mut present: Configuration, kept: ReplicaPlace) -> Vec<ConfigurationC
 }
 
 /// The start of the log of a replica that begins anew, as if it had a snapshot there.
-fn first_boundary(place: ReplicaPlace) -> Boundary {
+fn first_boundary(place: ReplicaPlace, lives: u64) -> Boundary {
     let configuration = Configuration {
         voters: vec![place.replica],
         nodes: BTreeMap::from([(place.replica, place.node)]),
         ..Configuration::default()
     };
     // Tokens of the lost shard are those of lower terms.
-    Boundary { index: LogIndex(1), term: Term(TERMS_LEAP), configuration }
+    Boundary { index: LogIndex(1), term: Term(lives * TERMS_LEAP), configuration }
 }
 
 fn first_hard_state(first: &Boundary) -> HardState {
@@ -364,8 +395,8 @@ fn first_hard_state(first: &Boundary) -> HardState {
 }
 
 /// The record of a replica that begins anew.
-fn created(shard: ShardId, place: ReplicaPlace) -> Record {
-    let boundary = first_boundary(place);
+fn created(shard: ShardId, place: ReplicaPlace, lives: u64) -> Record {
+    let boundary = first_boundary(place, lives);
     Record::Create { shard, replica: place.replica, hard_state: first_hard_state(&boundary), boundary }
 }
 

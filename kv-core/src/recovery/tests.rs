@@ -99,3 +99,13 @@ fn the_kept_replicas_divide_the_ring_whether_or_not_the_map_knows_a_split() {
         }
     }
 }
+
+#[test]
+fn a_shard_that_begins_anew_twice_gives_no_number_twice() {
+    let record = record(3, 1, 3);
+    let empty = [Remains { recovered: Recovered::default(), ..left(&record, 1, 2, 2) }];
+    let first = Recovery::plan(&record, None, &empty);
+    let second = Recovery::plan(&record, Some(&first.map), &empty);
+    let (one, other) = (first.first_state(kept(&first)), second.first_state(kept(&second)));
+    assert!(one.term < other.term && one.revision < other.revision && one.last_session < other.last_session);
+}

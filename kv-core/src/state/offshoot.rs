@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// The numbers of sessions that a shard gives begin with its id, above so many bits. Shards of the founding count from 1.
-const SESSION_BITS: u32 = 40;
+pub const SESSION_BITS: u32 = 40;
 
 /// A shard that was split off and does not go on by itself yet.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -16,7 +16,11 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
-pub use super::{arena::Place, offshoot::Offshoot, table::Table};
+pub use super::{
+    arena::Place,
+    offshoot::{Offshoot, SESSION_BITS},
+    table::Table,
+};
 use crate::{
     configuration::Configuration,
     level::Level,

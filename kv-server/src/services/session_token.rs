@@ -15,12 +15,10 @@
 
 use kv_core::{
     error::Error,
+    state::record::SESSION_BITS,
     types::{Position, ShardId},
 };
 use kv_proto::v1::{op::Operation, result};
-
-/// Bits of the session's number within its shard. The bits above them hold the shard.
-const SESSION_BITS: u32 = 40;
 
 /// The shard that had a position at the founding of a cluster with so many shards.
 pub(super) fn founding_shard(position: Position, founded_shards: u32) -> ShardId {

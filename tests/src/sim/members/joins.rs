@@ -42,7 +42,7 @@ pub(super) struct Joiner {
     /// The machine that it has become.
     node: Option<usize>,
     /// An operator had the node removed before the machine had heard of its id, and it ended.
-    was_removed: bool,
+    pub(super) was_removed: bool,
 }
 
 /// The answer to a machine that joins.

@@ -193,6 +193,10 @@ impl World {
 
     /// Asks a node to carry an order out. A node of release 0.1.0 knows no such request.
     fn ask_cluster(&mut self, node: usize, order: Order) {
+        // The request of a machine that has ended is gone with its connection.
+        if order.joiner.is_some_and(|joiner| self.membership.joiners[joiner].was_removed) {
+            return;
+        }
         let is_up = self.machines[node].process.is_some() && self.machines[node].build >= Level::MEMBERS;
         if !is_up && matches!(order.command, ClusterCommand::Split { .. }) {
             return self.split_refused();

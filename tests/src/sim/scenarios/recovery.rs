@@ -233,7 +233,7 @@ impl World {
             match &kept.left {
                 Left::Nothing => {
                     told.anew += 1;
-                    let first = Recovery::first_state(kept.place, recovery.arc(kept.shard));
+                    let first = recovery.first_state(kept);
                     model.begin(kept.shard, first, self.plan.settings.session_bounds);
                 }
                 Left::Everything { .. } if !is_whole => {

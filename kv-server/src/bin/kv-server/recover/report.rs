@@ -191,7 +191,8 @@ mod tests {
             lost: vec![NodeId(1), NodeId(3)],
             copies: Vec::new(),
             map: ShardMap::default(),
-            self_made: Default::default(),
+            placed: Default::default(),
+            founded_shards: 12,
         }
     }
 

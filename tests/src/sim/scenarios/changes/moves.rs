@@ -3,6 +3,7 @@
 use kv_core::{
     configuration::{Configuration, ConfigurationChange, ConfigurationStep},
     log::record::Record,
+    shard_map::Standing,
     types::{META_SHARD, NodeId},
 };
 
@@ -219,10 +220,14 @@ pub(super) fn many_silent(stage: &mut Stage) -> Reached {
     let [_, b, c, ..] = stage.nodes(META_SHARD);
     stage.crash(b);
     stage.crash(c);
-    let moves = |world: &World| !world.membership.map.members.plans.is_empty();
+    // No hold holds the meta shard.
+    let moves =
+        |world: &World| world.membership.map.members.standings.values().any(|standing| *standing == Standing::Dead);
     if stage.within(20 * SECOND, moves) {
-        let what =
-            format!("with two of six nodes silent there are the plans {:?}", stage.world.membership.map.members.plans);
+        let what = format!(
+            "with two of six nodes silent the standings are {:?}",
+            stage.world.membership.map.members.standings
+        );
         stage.world.fail("nothing moves by itself while many nodes are silent", what);
     }
     stage.world.schedule_start(b, 0);
