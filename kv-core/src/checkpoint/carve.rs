@@ -40,8 +40,8 @@ use crate::{
     types::{Digest, LogIndex, ReplicaId, SessionId, ShardId},
 };
 
-/// How often a base is brought up to a newer checkpoint before the split. Each time there is less to copy.
-const CATCH_UPS_MAX: u32 = 6;
+/// How often a base is brought up to a newer checkpoint before the split. Each time adds a file.
+const CATCH_UPS_MAX: u32 = 24;
 
 /// A state that was copied from the old shard.
 #[derive(Clone, Debug, Default)]
@@ -50,6 +50,7 @@ pub(super) struct Carving {
     pub(super) from: ReplicaId,
     /// Its checkpoint from which the state was copied.
     source: (LogIndex, Digest),
+    catch_ups: u32,
     pub(super) footer: Footer,
     /// Bytes of the users' entries.
     pub(super) data_bytes: u64,
@@ -63,7 +64,6 @@ pub(super) struct CarveTask {
     /// The replica that is made.
     to: ReplicaId,
     goal: Goal,
-    catch_ups: u32,
     phase: Phase,
 }
 
@@ -93,7 +93,7 @@ struct Copy {
 
 impl CarveTask {
     pub(super) fn new(from: ReplicaId, to: ReplicaId, goal: Goal) -> Self {
-        Self { from, to, goal, catch_ups: 0, phase: Phase::Begin }
+        Self { from, to, goal, phase: Phase::Begin }
     }
 
     pub(super) fn from(&self) -> ReplicaId {
@@ -155,6 +155,15 @@ impl CarveTask {
         let known = cx.replicas.get(&self.from).filter(|known| known.is_loaded);
         let Some(known) = known else { return Err(Damaged("the state is not loaded".to_owned()).into()) };
         let (source, files) = (known.directory(self.from), known.confirmed_files());
+        let catch_ups = cx.prepared.get(&self.to).map_or(0, |base| base.catch_ups + 1);
+        if let (Goal::Base(_), Some(base)) = (&self.goal, cx.prepared.get(&self.to)) {
+            let last = |footer: &Footer| footer.header.arc.map(|arc| arc.last);
+            let is_behind = known.confirmed > base.source.0 && last(&known.footer) == last(&base.footer);
+            if !is_behind || catch_ups > CATCH_UPS_MAX {
+                step.events.push(CheckpointEvent::Prepared { shard, replica });
+                return Ok(Progress::Done);
+            }
+        }
         let least = match &self.goal {
             Goal::Base(_) => LogIndex(0),
             Goal::First(offshoot) => offshoot.index,
@@ -168,9 +177,9 @@ impl CarveTask {
             return Err(Damaged("there is no confirmed checkpoint since the split".to_owned()).into());
         }
         let base = cx.prepared.get(&self.to).filter(|base| match &self.goal {
-            Goal::Base(_) => self.catch_ups > 0,
+            Goal::Base(_) => true,
             // A base from a checkpoint before an earlier split has the records of that split's shard too.
-            Goal::First(offshoot) => base.footer.header.arc == Some(offshoot.arc()) || mutant!("S7"),
+            Goal::First(offshoot) => base.footer.header.arc == Some(offshoot.arc()),
         });
         let data_bytes = base.map_or(0, |base| base.data_bytes);
         let base = base.and_then(|base| {
@@ -203,8 +212,12 @@ impl CarveTask {
         let based_on = base.as_ref().map(|(footer, _)| (footer.header.index, footer.digest));
         let writer = FileWriter::new(target, offshoot.index, based_on);
         let sum = base.as_ref().map(|(footer, _)| RecordSum::of_footer(footer.digest, &footer.header));
-        let made =
-            Carving { from: self.from, data_bytes: if base.is_some() { data_bytes } else { 0 }, ..Carving::default() };
+        let made = Carving {
+            from: self.from,
+            catch_ups,
+            data_bytes: if base.is_some() { data_bytes } else { 0 },
+            ..Carving::default()
+        };
         let copy = Copy { made, merge, writer, sum: sum.unwrap_or_default(), offshoot, is_delta: base.is_some() };
         self.phase = Phase::Copy(Box::new(copy));
         Ok(Progress::More)
@@ -220,17 +233,8 @@ impl CarveTask {
         mark_tree(&cx.store, replica, footer.header.index)?;
         match &self.goal {
             Goal::Base(_) => {
-                let last = |footer: &Footer| footer.header.arc.map(|arc| arc.last);
-                let is_behind = cx
-                    .replicas
-                    .get(&self.from)
-                    .is_some_and(|known| known.confirmed > made.source.0 && last(&known.footer) == last(&footer));
                 cx.prepared.insert(replica, made);
-                if is_behind && self.catch_ups < CATCH_UPS_MAX {
-                    self.catch_ups += 1;
-                    return self.begin(cx, step);
-                }
-                step.events.push(CheckpointEvent::Prepared { shard, replica });
+                return self.begin(cx, step);
             }
             Goal::First(_) => {
                 let confirmed = (footer.header.index, footer.digest);

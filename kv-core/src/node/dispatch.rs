@@ -282,7 +282,7 @@ impl<S: StateStore> Node<S> {
             let is_confirmed = matches!(event, CheckpointEvent::Confirmed { .. });
             self.on(shard, now, outputs, |replica, cx| replica.checkpoint_event(event, cx));
             if is_confirmed {
-                self.make_offshoots(shard, outputs);
+                self.follow_checkpoint(shard, outputs);
             }
         }
     }

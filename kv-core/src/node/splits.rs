@@ -33,6 +33,8 @@ use crate::{
 const STEP_TICKS: u64 = 2;
 /// Ticks between two looks at what the shards here have split off. A step that was lost is taken again then.
 const LOOK_TICKS: u64 = 10;
+/// Checkpoints that a leader has made so that little is left to copy after the cut.
+const CHECKPOINTS_BEFORE_CUT_MAX: u32 = 4;
 
 /// The splits under way at this node.
 #[derive(Debug, Default)]
@@ -44,10 +46,22 @@ pub(super) struct SplitKeeper {
     carving: BTreeSet<ReplicaId>,
     /// Replicas of shards that are about to be split off, for which this node has copied most already.
     prepared: BTreeMap<ReplicaId, ShardId>,
+    /// The cuts that this node is about to propose, by the new shard.
+    cuts: BTreeMap<ShardId, Cut>,
     /// The searches for records that are left, at the leaders of their shards.
     sweeps: BTreeMap<ShardId, Sweep>,
     /// Replicas in which the checkpoint thread looks for such records. A new search must not take its answer.
     searched: BTreeSet<ReplicaId>,
+}
+
+#[derive(Debug)]
+struct Cut {
+    /// The tick since which it may be proposed.
+    since: u64,
+    /// Checkpoints that were asked for since then.
+    checkpoints: u32,
+    /// The tick at which it is proposed again; 0 before the first time.
+    next: u64,
 }
 
 #[derive(Debug)]
@@ -88,6 +102,7 @@ impl<S: StateStore> Node<S> {
             }
             self.make_missing(outputs);
             self.forget_prepared(outputs);
+            self.splits.cuts.retain(|child, _| self.keeper.map().members.is_splitting(*child));
         }
         self.step_sweeps(outputs);
     }
@@ -141,7 +156,8 @@ impl<S: StateStore> Node<S> {
     fn step_split(&mut self, shard: ShardId, split: &Split, outputs: &mut Vec<Output>) {
         let child = split.child;
         let is_on_map = self.keeper.checked().row(child).is_some();
-        self.prepare(shard, split, outputs);
+        self.prepare(shard, split, false, outputs);
+        self.make_offshoots(shard, outputs);
         let leading = |shard: ShardId| self.replicas.get(shard).filter(|replica| replica.leads());
         if let Some(replica) = leading(shard)
             && let Some(arc) = replica.state().and_then(|state| state.arc())
@@ -150,7 +166,7 @@ impl<S: StateStore> Node<S> {
                 // A leader without room will not get ready, and a prepared split holds up all moves of its shard.
                 let is_ready =
                     (split.ready.contains(&self.id) || !self.has_room_for_half(replica)) && split.is_prepared();
-                if is_ready && replica.may_split(split) && self.splits.ticks.is_multiple_of(LOOK_TICKS) {
+                if is_ready && replica.may_split(split) && self.is_time_to_cut(shard, split) {
                     self.queue_own(shard, Command::Split(Box::new(Split { ready: Vec::new(), ..split.clone() })));
                 }
             } else if !is_on_map {
@@ -163,17 +179,49 @@ impl<S: StateStore> Node<S> {
         }
     }
 
+    /// Whether the leader proposes the cut now. Callers will wait while the last changes are written and copied, so it first
+    /// has a few checkpoints made, each smaller than the one before.
+    fn is_time_to_cut(&mut self, shard: ShardId, split: &Split) -> bool {
+        let ticks = self.splits.ticks;
+        let is_copying = split.replicas.iter().any(|place| self.splits.is_carving(place.replica));
+        let cut = self.splits.cuts.entry(split.child).or_insert(Cut { since: ticks, checkpoints: 0, next: 0 });
+        let Some(replica) = self.replicas.get_mut(shard).filter(|_| ticks >= cut.next) else { return false };
+        if ticks - cut.since < self.settings.checkpoint_ticks / 2 && cut.next == 0 {
+            if is_copying || replica.is_checkpointing() {
+                return false;
+            }
+            if replica.table_bytes() > self.settings.active_bytes_max / 32
+                && cut.checkpoints < CHECKPOINTS_BEFORE_CUT_MAX
+            {
+                cut.checkpoints += 1;
+                replica.want_checkpoint();
+                self.dirty(shard);
+                return false;
+            }
+        }
+        cut.next = ticks + LOOK_TICKS;
+        true
+    }
+
+    /// A checkpoint of a shard is confirmed: copies for new shards follow it.
+    pub(super) fn follow_checkpoint(&mut self, shard: ShardId, outputs: &mut Vec<Output>) {
+        if let Some(split) = self.keeper.map().members.splits.get(&shard).cloned() {
+            self.prepare(shard, &split, true, outputs);
+        }
+        self.make_offshoots(shard, outputs);
+    }
+
     /// Copies what this node's replica of the new shard will hold, and tells the meta shard when that is done.
-    fn prepare(&mut self, shard: ShardId, split: &Split, outputs: &mut Vec<Output>) {
+    fn prepare(&mut self, shard: ShardId, split: &Split, is_outdated: bool, outputs: &mut Vec<Output>) {
         let place = split.replicas.iter().find(|place| place.node == self.id);
         let (Some(to), Some(replica)) = (place.map(|place| place.replica), self.replicas.get(shard)) else { return };
         if replica.state().and_then(|state| state.arc()).is_none_or(|arc| !arc.contains(split.cut)) {
             self.splits.prepared.remove(&to);
-        } else if self.splits.prepared.contains_key(&to) {
+        } else if self.splits.prepared.contains_key(&to) && !is_outdated {
             if !split.ready.contains(&self.id) {
                 self.tell_cluster(ClusterCommand::Ready { shard, node: self.id }, outputs);
             }
-        } else if self.splits.ticks.is_multiple_of(LOOK_TICKS)
+        } else if (is_outdated || self.splits.ticks.is_multiple_of(LOOK_TICKS))
             && self.has_room_for_half(replica)
             // After a restart the old shard's state may be from before the split, and the new replica there.
             && self.is_wanted(split.child, to)
@@ -195,10 +243,11 @@ impl<S: StateStore> Node<S> {
     }
 
     /// Has the replicas made that this node is to have of shards that were split off from this one.
-    pub(super) fn make_offshoots(&mut self, shard: ShardId, outputs: &mut Vec<Output>) {
+    fn make_offshoots(&mut self, shard: ShardId, outputs: &mut Vec<Output>) {
         let Some(replica) = self.replicas.get(shard) else { return };
         let Some(state) = replica.state() else { return };
         let (from, confirmed) = (replica.id(), replica.confirmed_index());
+        let is_awaited = state.header().offshoots.iter().any(|offshoot| confirmed < Some(offshoot.index));
         for offshoot in &state.header().offshoots {
             let place = offshoot.split.replicas.iter().find(|place| place.node == self.id);
             let Some(to) = place.map(|place| place.replica) else { continue };
@@ -209,6 +258,14 @@ impl<S: StateStore> Node<S> {
                 let offshoot = Box::new(offshoot.clone());
                 outputs.push(Output::Checkpoint(Box::new(CheckpointJob::Carve { from, to, offshoot })));
             }
+        }
+        // A replica that was busy has skipped the mark of the split. The next one that is due may be a minute away.
+        if is_awaited
+            && self.splits.ticks.is_multiple_of(LOOK_TICKS)
+            && let Some(replica) = self.replicas.get_mut(shard).filter(|replica| !replica.is_writing_checkpoint())
+        {
+            replica.want_checkpoint();
+            self.dirty(shard);
         }
     }
 

@@ -142,6 +142,16 @@ impl Replica {
         self.snapshots.table_bytes()
     }
 
+    /// Whether a checkpoint is being written, so that the replica would skip a mark.
+    pub(crate) fn is_writing_checkpoint(&self) -> bool {
+        self.snapshots.is_busy()
+    }
+
+    /// Whether a checkpoint is being written, or is not confirmed yet.
+    pub(crate) fn is_checkpointing(&self) -> bool {
+        self.snapshots.is_busy() || self.confirmed_index() < self.snapshots.checkpoint_index()
+    }
+
     /// Bytes of entries kept in memory.
     pub(crate) fn log_bytes(&self) -> usize {
         self.consensus.log().bytes()

@@ -34,7 +34,7 @@ pub(crate) fn log_notice(notice: &Notice, shared: &Shared) {
             tracing::error!(%shard, %reason, "a replica is out of service until the node is started again");
         }
         Notice::ReplicaCreated { shard, replica } => {
-            tracing::info!(%shard, %replica, "a replica is created here; its state comes from a peer");
+            tracing::info!(%shard, %replica, "a replica is created here");
         }
         Notice::ReplicaRemoved { shard, replica } => {
             tracing::info!(%shard, %replica, "a replica was removed from its shard, and is deleted here");

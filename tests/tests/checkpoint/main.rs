@@ -7,6 +7,7 @@
 mod bench;
 #[cfg(kv_mutants)]
 mod canaries;
+mod carve;
 mod crashes;
 mod damage;
 mod full_disks;

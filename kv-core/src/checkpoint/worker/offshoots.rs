@@ -57,7 +57,8 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
     pub(super) fn offshoots(&mut self, step: &mut Step) -> Result<bool, DiskError> {
         let Some(task) = &mut self.offshoots.task else {
             let Some(job) = self.offshoots.jobs.pop_front() else { return Ok(false) };
-            if let CheckpointJob::Prepare { from, .. } = &job
+            if let CheckpointJob::Prepare { from, to, .. } = &job
+                && !self.cx.prepared.contains_key(to)
                 && self.merge.as_ref().is_some_and(|(_, task)| task.replica() == *from)
             {
                 // The files are about to be replaced.

@@ -82,7 +82,6 @@ const BUGS: &[(&str, &str)] = &[
     ("M2", "a replica throws its state away because one other differs"),
     ("M3", "a replica keeps a state that a majority contradicts"),
     ("GB14", "a shard is split by its last reported size, even one from before its last split"),
-    ("S7", "a split goes on from a copy that has the keys of an earlier split too"),
     ("L2", "a recovery keeps only the shards that the stored map names"),
     ("L1", "after a lost majority the longest log goes on, not the newest"),
 ];
