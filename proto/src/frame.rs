@@ -249,21 +249,24 @@ mod tests {
             standings: vec![v1::NodeStanding::default(); 9],
             plans: vec![v1::ReplicaPlan::default(); 10],
             removed: vec![v1::ReplicaPlace::default(); 11],
+            splits: vec![v1::ShardSplit::default(); 12],
             ..Default::default()
         };
         let marks = v1::MarkReport { checkpoints: vec![v1::MarkDigest::default(); 8], ..Default::default() };
+        let usage = v1::DiskUsage { shards: vec![v1::ShardSize::default(); 13], ..Default::default() };
         let message = |body| v1::PeerMessage { shard: 300, body: Some(body) };
         let bytes = envelope(vec![
             message(peer_message::Body::Raft(raft(6))),
             message(peer_message::Body::SnapshotOffer(offer)),
-            message(peer_message::Body::MapTell(map)),
+            message(peer_message::Body::MapTell(Box::new(map))),
             message(peer_message::Body::Raft(raft(1))),
             message(peer_message::Body::Marks(marks)),
+            message(peer_message::Body::DiskUsage(usage)),
         ]);
         let counted: Vec<usize> = v1::Envelope::LISTS.iter().map(|list| count(&bytes, list.path)).collect();
-        assert_eq!(counted, [5, 7, 2, 3, 4, 5, 9, 10, 11, 8]);
+        assert_eq!(counted, [6, 7, 2, 3, 4, 5, 9, 10, 11, 12, 8, 13]);
         for length in 0..bytes.len() {
-            assert!(count(&bytes[..length], &[4, 1]) <= 5, "a message that is cut short ends the count");
+            assert!(count(&bytes[..length], &[4, 1]) <= 6, "a message that is cut short ends the count");
         }
     }
 }
