@@ -1,6 +1,7 @@
 //! The account is read back whole, and nothing that comes late or is wrong spoils it.
 
 use super::*;
+use crate::types::Epoch;
 use crate::{
     command::ClusterOutcome,
     founding::tests::record,
