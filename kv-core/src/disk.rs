@@ -224,6 +224,12 @@ pub trait StateStore: Clone {
         Ok(())
     }
 
+    /// The trees that exist; none if the index can't be opened now, or keeps nothing over a restart. Only for the
+    /// checkpoint thread.
+    fn trees(&self) -> Vec<ReplicaId> {
+        Vec::new()
+    }
+
     /// The value of a key.
     ///
     /// # Errors

@@ -12,7 +12,7 @@ mod offshoots;
 mod states;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     fmt,
 };
 
@@ -57,6 +57,7 @@ pub struct Worker<F, S> {
     /// Number of steps for which it has waited.
     scrub_waited: u32,
     /// Whether the disk has failed. Then no more work is done.
+    has_begun: bool,
     is_stopped: bool,
 }
 
@@ -99,6 +100,7 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
             turn: 0,
             scrub: None,
             scrub_waited: 0,
+            has_begun: false,
             is_stopped: false,
         }
     }
@@ -158,6 +160,9 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
     /// Does one bounded step of work, if there is any.
     pub fn step(&mut self) -> Step {
         let mut step = Step::default();
+        if !std::mem::replace(&mut self.has_begun, true) {
+            self.remove_stray_trees();
+        }
         if !self.is_stopped {
             let mut is_done = self.scrub_waited >= SCRUB_WAITS_STEPS_MAX && self.scrub(&mut step);
             for _ in 0..LANES {
@@ -320,6 +325,20 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
                 ((replica, staging), discard(&mut self.cx, replica, staging).map_err(Failure::from))
             }
             _ => unreachable!("submit puts only these here"),
+        }
+    }
+
+    /// Removes the trees that have no files. The index is never synced, so a crash can bring back the tree of a copy that
+    /// was deleted, and that no tombstone names. After a failure the next start tries again.
+    fn remove_stray_trees(&mut self) {
+        let trees = self.cx.store.trees();
+        if !trees.is_empty()
+            && let Ok(names) = self.cx.files.list("")
+        {
+            let names = BTreeSet::from_iter(names);
+            for stray in trees.into_iter().filter(|tree| !names.contains(&directory(*tree))) {
+                let _left = self.cx.store.remove(stray);
+            }
         }
     }
 

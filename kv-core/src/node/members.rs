@@ -261,6 +261,7 @@ impl<S: StateStore> Node<S> {
             !self.replicas.values().any(|own| own.id() == *replica)
                 && !self.splits.is_carving(*replica)
                 && !self.members.is_coming(*replica)
+                && !self.members.clearing.contains_key(replica)
                 && !self.members.leaving.iter().any(|(_, leaving)| leaving == replica)
         };
         let gone = removed.map(|(replica, _)| *replica).filter(is_gone);

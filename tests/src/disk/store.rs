@@ -204,6 +204,10 @@ impl Inner {
 }
 
 impl StateStore for MemoryStore {
+    fn trees(&self) -> Vec<ReplicaId> {
+        self.inner.borrow().trees.keys().copied().collect()
+    }
+
     fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let mut inner = self.inner.borrow_mut();
         let found = inner.read(tree)?.get(key).cloned();

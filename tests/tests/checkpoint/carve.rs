@@ -146,3 +146,12 @@ fn nothing_is_copied_once_the_split_is_settled() {
     let events = parent.bench.run();
     assert!(matches!(events[..], [CheckpointEvent::CarveFailed { .. }]), "{events:?}");
 }
+
+#[test]
+fn a_start_removes_the_tree_of_a_deleted_copy_that_a_crash_has_brought_back() {
+    let bench = Parent::new(10).bench;
+    bench.store.reset(NEW).unwrap();
+    let mut bench = bench.restart();
+    bench.step();
+    assert_eq!(bench.store.trees(), [REPLICA]);
+}

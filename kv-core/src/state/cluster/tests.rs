@@ -1,11 +1,10 @@
 //! The account is read back whole, and nothing that comes late or is wrong spoils it.
 
 use super::*;
-use crate::types::Epoch;
 use crate::{
     command::ClusterOutcome,
     founding::tests::record,
-    types::{Incarnation, META_SHARD},
+    types::{Epoch, Incarnation, META_SHARD},
 };
 
 #[test]

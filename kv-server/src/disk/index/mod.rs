@@ -340,6 +340,10 @@ impl StateStore for IndexStore {
         self.on_tree(tree, |database| database.write(tree, changes))
     }
 
+    fn trees(&self) -> Vec<ReplicaId> {
+        self.ready().ok().and_then(|()| Some(self.read_state().database.as_ref()?.trees())).unwrap_or_default()
+    }
+
     fn reset(&self, tree: ReplicaId) -> Result<(), StoreError> {
         // A tree may be refilled because the index has just failed.
         self.ready()?;
