@@ -122,7 +122,9 @@ impl Script {
 
     fn begin(&mut self, words: &[&str]) -> Result<(), String> {
         // The traces of the scripts depend on early checkpoints.
-        let (mut settings, mut shards) = (Settings { checkpoint_percent: 50, ..Settings::default() }, 1);
+        // A join splits no shard here, so that a trace shows only what its script orders.
+        let (mut settings, mut shards) =
+            (Settings { checkpoint_percent: 50, shards_per_node: 0, ..Settings::default() }, 1);
         for word in &words[2..] {
             let (name, value) = word.split_once('=').ok_or_else(|| format!("{word}: a setting is name=value"))?;
             let value: u64 = value.parse().map_err(|_| format!("{word}: not a number"))?;
