@@ -68,7 +68,7 @@ impl Extent {
     }
 
     /// The last position up to which it has all records.
-    fn reach(&self) -> Position {
+    pub(super) fn reach(&self) -> Position {
         let mut last = self.arc.last;
         while let Some(next) =
             self.kept.values().find(|arc| last.0.checked_add(1) == Some(arc.first.0) && arc.last > last)

@@ -155,7 +155,9 @@ impl Recovery {
         let life = |shard: ShardId| best(shard).map(|best| best.last.0.0 / TERMS_LEAP);
         let all: Vec<_> = extents.collect();
         let extents = all.iter().copied().filter(|(shard, own)| {
-            !all.iter().any(|(other, extent)| extent.arc.contains(own.arc.first) && life(*other) > life(*shard))
+            !all.iter().any(|(other, extent)| {
+                (extent.arc.first..=extent.reach()).contains(&own.arc.first) && life(*other) > life(*shard)
+            })
         });
         let splits = extents.clone().flat_map(|(_, extent)| &extent.splits).chain(newest.members.splits.values());
         let named = newest.shards.iter().map(|row| row.shard).chain(splits.clone().map(|split| split.child));
@@ -269,13 +271,16 @@ impl Recovery {
     /// The entries after which a replica alone votes, and the hard state that commits them.
     fn go_on(&self, shard: ShardId, recovered: &RecoveredShard, node: NodeId) -> Vec<Record> {
         let last = last_of(recovered);
-        let term = Term(recovered.hard_state.term.max(last.0).0 + TERMS_LEAP);
+        let term = recovered.hard_state.term.max(last.0).0;
+        // An older copy of a directory makes up for the recoveries that it has missed.
+        let leaps = self.lives().saturating_sub(term / TERMS_LEAP).max(1);
+        let term = Term(term + leaps * TERMS_LEAP);
         let mut index = last.1;
-        let command = match self.arc(shard) {
-            None => Command::Cluster(Box::new(ClusterCommand::Recover(self.map.clone()))),
-            Some(arc) => Command::Recover { level: Level::NEWEST, last: arc.last },
+        let batch = match self.arc(shard) {
+            None => vec![Command::Cluster(Box::new(ClusterCommand::Recover(self.map.clone())))],
+            Some(arc) => vec![Command::Recover { level: Level::NEWEST, last: arc.last }; leaps as usize],
         };
-        let commands = (EntryKind::Commands, bytes::Bytes::new(), encode_batch(&[command]));
+        let commands = (EntryKind::Commands, bytes::Bytes::new(), encode_batch(&batch));
         let changes = changes(configuration_of(recovered), ReplicaPlace { replica: recovered.replica, node });
         // raft reads a change from the context here. The data is for builds that propose one.
         let changes = changes.iter().map(|change| (EntryKind::ConfigurationV2, change.encode(), bytes::Bytes::new()));

@@ -109,3 +109,16 @@ fn a_shard_that_begins_anew_twice_gives_no_number_twice() {
     let (one, other) = (first.first_state(kept(&first)), second.first_state(kept(&second)));
     assert!(one.term < other.term && one.revision < other.revision && one.last_session < other.last_session);
 }
+
+#[test]
+fn a_copy_from_before_an_earlier_recovery_leaps_over_that_one_too() {
+    let record = record(3, 1, 3);
+    let copy = [left(&record, 1, 2, 2)];
+    let first = Recovery::plan(&record, None, &copy);
+    let second = Recovery::plan(&record, Some(&first.map), &copy);
+    for (recovery, leaps) in [(first, 1), (second, 2)] {
+        let Record::Entry { entry, .. } = &recovery.records(&copy[0])[0][0][0] else { panic!("no entry") };
+        assert_eq!(entry.term, Term(2 + leaps * TERMS_LEAP));
+        assert_eq!(crate::command::decode_batch(&entry.data).unwrap().len() as u64, leaps);
+    }
+}
