@@ -230,6 +230,10 @@ pub trait StateStore: Clone {
         Vec::new()
     }
 
+    /// Announces that the caller will prove the whole tree before any replica uses it. An index that may have lost writes
+    /// fails all calls on a tree until this, or a reset.
+    fn begin_proof(&self, _tree: ReplicaId) {}
+
     /// The value of a key.
     ///
     /// # Errors

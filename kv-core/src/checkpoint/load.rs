@@ -244,6 +244,7 @@ impl LoadTask {
     }
 
     fn look_at_tree<F, S: StateStore>(&mut self, cx: &mut Context<F, S>) -> Result<(), Failure> {
+        cx.store.begin_proof(self.wanted.replica);
         let mark = read_mark(&cx.store, self.wanted.replica)?;
         let stands_at = mark.and_then(|mark| self.chain.files.iter().position(|file| file.index == mark));
         self.phase = match stands_at {

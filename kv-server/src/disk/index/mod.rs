@@ -10,7 +10,8 @@
 //!
 //! Invariant: an error for lack of disk space, memory or open files says nothing about the content of the index. The
 //! index is then closed, its directory stays, and it is opened again later ([`opening`]). Until then every call returns
-//! an error.
+//! an error. It may come back without its last writes to any tree, so calls on each tree go on failing until that tree is
+//! proven again or reset.
 
 mod blocks;
 mod opening;
@@ -21,6 +22,7 @@ mod tests;
 mod values;
 
 use std::{
+    collections::BTreeSet,
     fmt, io, mem,
     panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
@@ -171,6 +173,8 @@ struct Shared {
 struct State {
     place: Place,
     database: Option<Box<dyn Database>>,
+    /// Once the index was closed: the trees whose users know that they may have lost writes.
+    usable: Option<BTreeSet<ReplicaId>>,
     /// Without a database: the reason, and the time of the last attempt to open one.
     lack: Option<(String, Instant)>,
     /// A database that the system refused a request. It is closed before its directory is opened again.
@@ -190,7 +194,8 @@ impl IndexStore {
     }
 
     fn with_pause(root: PathBuf, engine: Engine, cache_bytes: usize, pause: Duration) -> Self {
-        let state = State { place: Place::newest(&root, engine), database: None, lack: None, refused: None };
+        let state =
+            State { place: Place::newest(&root, engine), database: None, usable: None, lack: None, refused: None };
         let index = Self {
             shared: Arc::new(Shared { root, engine, cache_bytes, pause, state: RwLock::new(state) }),
             faults: Faults::default(),
@@ -222,12 +227,16 @@ impl IndexStore {
     ) -> Result<T, StoreError> {
         let state = self.read_state();
         let Some(database) = &state.database else { return Err(state.why_there_is_none()) };
+        if state.usable.as_ref().is_some_and(|usable| !usable.contains(&tree)) {
+            return Err(StoreError(format!("it was opened again, and may have lost writes of replica {tree}")));
+        }
         let (generation, result) = (state.place.generation, caught(|| call(&**database)));
         drop(state);
         result.map_err(|problem| self.failed(tree, generation, problem))
     }
 
     fn before_drop(&self, tree: ReplicaId) {
+        self.begin_proof(tree);
         if let Err(error) = self.on_tree(tree, |database| database.before_drop(tree)) {
             tracing::debug!(%error, "a tree can't be read before it is dropped");
         }
@@ -268,7 +277,7 @@ impl IndexStore {
         let Some(mut database) = state.database.take() else { return };
         if is_refused {
             tracing::warn!(%reason, "the system refused the key index something; the index will be opened again");
-            state.refused = Some(database);
+            (state.refused, state.usable) = (Some(database), Some(BTreeSet::new()));
         } else {
             tracing::warn!(%reason, "the key index failed; it will be rebuilt");
             state.place.is_spoiled = true;
@@ -342,6 +351,12 @@ impl StateStore for IndexStore {
 
     fn trees(&self) -> Vec<ReplicaId> {
         self.ready().ok().and_then(|()| Some(self.read_state().database.as_ref()?.trees())).unwrap_or_default()
+    }
+
+    fn begin_proof(&self, tree: ReplicaId) {
+        if let Some(usable) = &mut self.write_state().usable {
+            usable.insert(tree);
+        }
     }
 
     fn reset(&self, tree: ReplicaId) -> Result<(), StoreError> {

@@ -212,3 +212,19 @@ fn engines_have_names() {
     }
     assert_eq!(Engine::named("rocks"), None);
 }
+
+#[test]
+fn after_a_full_disk_no_tree_answers_before_it_is_proven_again() {
+    for engine in ENGINES {
+        let (root, other) = (tempfile::tempdir().unwrap(), ReplicaId(8));
+        let store = filled(root.path(), engine);
+        // Another replica meets the full disk, and has the index opened again.
+        let generation = store.read_state().place.generation;
+        store.failed(other, generation, Problem::Refused("no space".to_owned()));
+        store.reset(other).unwrap();
+        assert_eq!((store.get(other, b"a"), store.trees()), (Ok(None), vec![TREE, other]));
+        assert!(store.get(TREE, b"a").is_err() && store.write(TREE, &[(b"a", None)]).is_err());
+        store.begin_proof(TREE);
+        assert_eq!(store.range(TREE, b"c", 9).unwrap(), [record("c", "1")]);
+    }
+}
