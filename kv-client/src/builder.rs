@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use kv_proto::limits;
+use percent_encoding::percent_decode_str;
 use tokio::time::Instant;
 
 use crate::{
-    Client,
+    Client, Tls,
     client::TIMEOUT_MAX,
     cluster::Cluster,
+    dialer::Dialer,
     error::{Error, ErrorKind, Result},
     types::{Consistency, Durability},
 };
@@ -45,6 +47,7 @@ pub struct ClientBuilder {
     connect_deadline: Option<Duration>,
     pub(crate) consistency: Consistency,
     pub(crate) durability: Option<Durability>,
+    pub(crate) tls: Option<Tls>,
 }
 
 impl ClientBuilder {
@@ -56,6 +59,7 @@ impl ClientBuilder {
             connect_deadline: None,
             consistency: Consistency::default(),
             durability: None,
+            tls: None,
         }
     }
 
@@ -67,10 +71,22 @@ impl ClientBuilder {
 
     /// The first nodes to ask, as `kv://host:port,host:port`. The `kv://` may be left out.
     ///
+    /// `?tls=ca.pem` at the end switches [`Tls`] on, and `&cert=app.pem&key=app.key` adds the client's certificate. In the
+    /// names of these files, write `%26` for `&` and `%25` for `%`.
+    ///
     /// # Errors
     /// `Invalid` if the text is not such a list.
     pub fn url(self, url: &str) -> Result<Self> {
-        Ok(self.endpoints(parse(url)?))
+        Ok(match url.split_once('?') {
+            Some((list, query)) => self.endpoints(parse(list)?).tls(parse_query(query)?),
+            None => self.endpoints(parse(url)?),
+        })
+    }
+
+    /// Encrypts all connections. The client never falls back to a connection without TLS.
+    pub fn tls(mut self, tls: Tls) -> Self {
+        self.tls = Some(tls);
+        self
     }
 
     /// Deadline of each call that sets none; 5 s by default. It includes all retries.
@@ -118,7 +134,8 @@ impl ClientBuilder {
     /// Tokio runtime, which then runs the client's connections.
     ///
     /// # Errors
-    /// * `Invalid` if there is no address, or one is malformed.
+    /// * `Invalid` if there is no address, one is malformed, or a file of [`Tls`] can't be used.
+    /// * `Denied` if the nodes don't accept this client, or it does not accept them.
     /// * `Unavailable` if no node can be reached within the deadline.
     /// * `WrongCluster` if the nodes belong to more than one cluster.
     pub async fn connect(self) -> Result<Client> {
@@ -147,6 +164,8 @@ impl ClientBuilder {
     /// [`ClientBuilder::connect`].
     pub fn connect_lazy(self) -> Result<Client> {
         self.check()?;
+        // A mistake in the certificates shows now, and not at the first call.
+        Dialer::new(&self)?;
         Ok(Client::of_cluster(self, None))
     }
 
@@ -174,6 +193,31 @@ fn parse(url: &str) -> Result<Vec<String>> {
         .collect()
 }
 
+/// The files in `tls=FILE&cert=FILE&key=FILE`. The certificate's file may hold the key too.
+fn parse_query(query: &str) -> Result<Tls> {
+    let mistake = |cause: &str| invalid(format!("{cause}; write kv://host:port?tls=ca.pem&cert=app.pem&key=app.key"));
+    let (mut authorities, mut certificate, mut key) = (None, None, None);
+    for part in query.split('&').map(str::trim).filter(|part| !part.is_empty()) {
+        let (name, file) = part.split_once('=').unwrap_or((part, ""));
+        let place = match name {
+            "tls" => &mut authorities,
+            "cert" => &mut certificate,
+            "key" => &mut key,
+            _ => return Err(mistake(&format!("an address has no parameter {name:?}"))),
+        };
+        let file = percent_decode_str(file).decode_utf8_lossy().into_owned();
+        if file.is_empty() || place.replace(file).is_some() {
+            return Err(mistake(&format!("`{name}` in the address must name one file")));
+        }
+    }
+    let tls = Tls::new(authorities.ok_or_else(|| mistake("the address names no authority"))?);
+    match (certificate, key) {
+        (Some(certificate), key) => Ok(tls.certificate(certificate.clone(), key.unwrap_or(certificate))),
+        (None, Some(_)) => Err(mistake("the address has a key and no certificate")),
+        (None, None) => Ok(tls),
+    }
+}
+
 /// Checks that the address is `host:port`. The host name is not resolved here, but at each connect.
 fn check(address: &str) -> Result<()> {
     let port = address.rsplit_once(':').filter(|(host, _)| {
@@ -197,6 +241,18 @@ fn invalid(message: String) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_address_may_name_certificates() {
+        let tls = |url| ClientBuilder::new().url(url).map(|builder| builder.tls);
+        assert_eq!(tls("a:1").unwrap(), None);
+        assert_eq!(tls("kv://a:1,b:2/?tls=/a%26b/c+d.pem").unwrap(), Some(Tls::new("/a&b/c+d.pem")));
+        assert_eq!(tls("a:1?key=k&tls=t&cert=c").unwrap(), Some(Tls::new("t").certificate("c", "k")));
+        assert_eq!(tls("a:1?tls=t&cert=c\r\n").unwrap(), Some(Tls::new("t").certificate("c", "c")));
+        for wrong in ["a:1?", "a:1?tls", "a:1?tls=", "a:1?tsl=t", "a:1?cert=c", "a:1?tls=t&key=k", "a:1?tls=t&tls=u"] {
+            assert_eq!(tls(wrong).unwrap_err().kind(), ErrorKind::Invalid, "{wrong}");
+        }
+    }
 
     #[test]
     fn addresses_are_a_list_of_host_and_port() {

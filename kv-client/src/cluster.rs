@@ -3,7 +3,6 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError},
-    time::Duration,
 };
 
 use kv_core::types::NodeId;
@@ -11,6 +10,7 @@ use tokio::{runtime::Handle, task::AbortHandle, time::Instant};
 
 use crate::{
     builder::ClientBuilder,
+    dialer::Dialer,
     error::Result,
     link::Link,
     routing::Routing,
@@ -23,7 +23,7 @@ use crate::{
 pub(crate) struct Cluster {
     pub(crate) routing: Arc<Routing>,
     pub(crate) sessions: Sessions,
-    pub(crate) connect_timeout: Duration,
+    pub(crate) dialer: Arc<Dialer>,
     /// The addresses that the application gave.
     endpoints: Vec<String>,
     links: Arc<Links>,
@@ -41,16 +41,17 @@ impl Cluster {
     /// # Errors
     /// Those of [`discover`].
     pub(crate) async fn connect(settings: &ClientBuilder, deadline: Instant) -> Result<Self> {
-        let routing = Arc::new(discover(&settings.endpoints, settings.connect_timeout, deadline).await?);
+        let dialer = Arc::new(Dialer::new(settings)?);
+        let routing = Arc::new(discover(&settings.endpoints, &dialer, deadline).await?);
         let runtime = Handle::current();
-        let refresh = keep_fresh(routing.clone(), settings.endpoints.clone(), settings.connect_timeout);
+        let refresh = keep_fresh(routing.clone(), settings.endpoints.clone(), dialer.clone());
         let refresh = runtime.spawn(refresh).abort_handle();
         let links = Arc::new(Links::default());
         let tidy = runtime.spawn(forget_former_nodes(routing.clone(), links.clone())).abort_handle();
         Ok(Self {
             routing,
             sessions: Sessions::default(),
-            connect_timeout: settings.connect_timeout,
+            dialer,
             endpoints: settings.endpoints.clone(),
             links,
             runtime,
@@ -86,7 +87,14 @@ impl Cluster {
             *checked_at = version;
             return Some(link.clone());
         }
-        let link = Arc::new(Link::open(&self.runtime, node, address, self.connect_timeout, self.routing.clone()));
+        let link = Arc::new(Link::open(
+            &self.runtime,
+            node,
+            address,
+            self.dialer.timeout,
+            self.dialer.clone(),
+            self.routing.clone(),
+        ));
         links.insert(node, (version, link.clone()));
         Some(link)
     }

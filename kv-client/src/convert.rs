@@ -185,6 +185,11 @@ pub(crate) fn error(detail: v1::ErrorDetail) -> CoreError {
     })
 }
 
+/// Whether the node refused a call because of the caller.
+pub(crate) fn is_denial(status: &tonic::Status) -> bool {
+    matches!(status.code(), tonic::Code::Unauthenticated | tonic::Code::PermissionDenied)
+}
+
 /// The error of a failed unary call: from its detail if there is one, otherwise from the gRPC code and message.
 pub(crate) fn status(status: &tonic::Status) -> CoreError {
     if let Some(detail) = kv_proto::status::from_details(status.details()) {

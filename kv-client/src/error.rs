@@ -39,6 +39,8 @@ pub enum ErrorKind {
     Corrupt,
     /// Report it. This is a bug.
     Internal,
+    /// Check the certificates. The nodes don't accept this client, or it does not accept them.
+    Denied,
 }
 
 /// Whether the operation took effect.

@@ -6,6 +6,8 @@
 
 use std::{
     collections::BTreeMap,
+    fmt,
+    panic::AssertUnwindSafe,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -22,16 +24,37 @@ use tokio::{runtime::Handle, time::Instant};
 
 use crate::{
     CONNECT_TIMEOUT_DEFAULT, convert,
-    link::{CONGESTED_RETRY_MS, Host, Keepalive, Link, LinkError},
+    dialer::{Dialer, Keepalive},
+    link::{CONGESTED_RETRY_MS, Host, Link, LinkError},
+    transport::Dial,
 };
 
 /// The streams to other nodes: one for each node that was named in a call, opened when there is something to send.
-#[derive(Debug, Default)]
 pub struct Forwarder {
     links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
+    dialer: AssertUnwindSafe<Arc<dyn Dial>>,
+}
+
+impl Default for Forwarder {
+    fn default() -> Self {
+        Self::with_dialer(Arc::new(Dialer::plain(CONNECT_TIMEOUT_DEFAULT, KEEPALIVE)))
+    }
+}
+
+impl fmt::Debug for Forwarder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Forwarder").field("links", &self.links).finish_non_exhaustive()
+    }
 }
 
 impl Forwarder {
+    /// A forwarder whose connections the server opens itself.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_dialer(dialer: Arc<dyn Dial>) -> Self {
+        Self { links: Mutex::default(), dialer: AssertUnwindSafe(dialer) }
+    }
+
     /// Sends an operation to the node at this address, which must belong to the cluster, and waits at most `timeout`
     /// for the answer.
     ///
@@ -74,8 +97,8 @@ impl Forwarder {
         if let Some(link) = links.get(&node).filter(|link| link.address() == address) {
             return Arc::clone(link);
         }
-        let host = Arc::new(Member(cluster));
-        let link = Link::open(&Handle::current(), node, address.to_owned(), CONNECT_TIMEOUT_DEFAULT, host);
+        let (dialer, host) = (Arc::clone(&self.dialer.0), Arc::new(Member(cluster)));
+        let link = Link::open(&Handle::current(), node, address.to_owned(), CONNECT_TIMEOUT_DEFAULT, dialer, host);
         let link = Arc::new(link);
         links.insert(node, Arc::clone(&link));
         link
@@ -97,10 +120,6 @@ impl Host for Member {
     }
 
     fn take_map(&self, _map: v1::ShardMap) {}
-
-    fn keepalive(&self) -> Keepalive {
-        KEEPALIVE
-    }
 }
 
 /// Converts a key's entry; `None` if the value is too long to come from a correct node.

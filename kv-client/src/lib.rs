@@ -23,7 +23,7 @@
 //! * **Concurrent operations share messages.** There is one connection to each node, opened when it is first needed.
 //!
 //! # Limits
-//! * Connections are not encrypted yet. Use them only within a trusted network.
+//! * Connections are encrypted only with [`Tls`]. Without it, use them only within a trusted network.
 //! * Sessions end with the process. After a restart, an application can't find out the outcome of a write from before.
 //!
 //! # Features
@@ -42,6 +42,7 @@ mod call;
 mod client;
 mod cluster;
 mod convert;
+mod dialer;
 mod error;
 pub mod forward;
 mod link;
@@ -50,6 +51,7 @@ mod requests;
 mod routing;
 mod sessions;
 mod status;
+mod tls;
 mod topology;
 mod types;
 mod update;
@@ -59,6 +61,8 @@ pub mod load;
 pub mod testing;
 #[doc(hidden)] // For the programs of this repository.
 pub mod text;
+#[doc(hidden)] // For the server.
+pub mod transport;
 
 pub use builder::{CONNECT_TIMEOUT_DEFAULT, ClientBuilder, DEADLINE_DEFAULT, ENDPOINTS_MAX};
 pub use client::Client;
@@ -69,5 +73,6 @@ pub use status::{
     ClusterDetail, ClusterStatus, Followed, NodeDetail, NodeReport, NodeStatus, ProcessUsage, ReplicaReport,
     ReplicaStatus, Role, ShardStatus,
 };
+pub use tls::Tls;
 pub use types::{Consistency, Durability, Entry, Fate, NodeId, Previous, Read, Receipt, Revision, ShardId, Token};
 pub use update::{Next, Update};

@@ -13,7 +13,7 @@ use kv_proto::{
 };
 use tokio::time::timeout;
 
-use crate::{admin::Layout, cluster::Cluster, convert, link::task::channel};
+use crate::{admin::Layout, cluster::Cluster, convert, dialer::Dialer};
 
 /// The state of a cluster; made by [`Client::status`](crate::Client::status).
 #[derive(Clone, Debug)]
@@ -240,7 +240,7 @@ async fn ask_nodes(cluster: &Cluster, map: &ShardMap, told: &mut BTreeMap<NodeId
         told.get(node).is_some_and(|told: &Told| told.answer.is_ok() || told.address == address)
     };
     let asked = addresses.filter(|(node, address)| !is_known(node, address)).map(|(node, address)| async move {
-        let answer = ask(&address, cluster.connect_timeout).await;
+        let answer = ask(&address, &cluster.dialer).await;
         (node, Told { address, answer })
     });
     let answers = join_all(asked).await;
@@ -337,12 +337,12 @@ pub(crate) fn report(answer: &v1::StatusResponse) -> NodeReport {
     }
 }
 
-async fn ask(address: &str, connect_timeout: Duration) -> Result<NodeAnswer, String> {
+async fn ask(address: &str, dialer: &Dialer) -> Result<NodeAnswer, String> {
     if address.is_empty() {
         return Err("it has not announced an address for clients".to_owned());
     }
     let question = async {
-        let channel = channel(address, connect_timeout).await?;
+        let channel = dialer.channel(address).await.map_err(|reason| reason.to_string())?;
         let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let mut other = client.clone();
         let (status, topology) =
@@ -351,5 +351,5 @@ async fn ask(address: &str, connect_timeout: Duration) -> Result<NodeAnswer, Str
         // A node that is not founded yet has a status, and no map.
         Ok(NodeAnswer { status, map: topology.ok().and_then(|topology| topology.into_inner().map) })
     };
-    timeout(connect_timeout, question).await.unwrap_or_else(|_| Err(format!("no answer within {connect_timeout:?}")))
+    timeout(dialer.timeout, question).await.unwrap_or_else(|_| Err(dialer.silent().to_string()))
 }

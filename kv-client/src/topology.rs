@@ -12,9 +12,10 @@ use tokio::time::{Instant, timeout};
 
 use crate::{
     convert,
+    dialer::Dialer,
     error::{Error, ErrorKind, Result},
-    link::task::channel,
     routing::Routing,
+    transport::NotConnected,
 };
 
 /// Time between two rounds in which all addresses are asked.
@@ -34,18 +35,17 @@ struct Found {
 ///
 /// # Errors
 /// `Unavailable` with the last error of each address; `WrongCluster` if the addresses belong to more than one cluster.
-pub(crate) async fn discover(endpoints: &[String], connect_timeout: Duration, deadline: Instant) -> Result<Routing> {
+/// `Denied`, at once, if this client and the nodes at all addresses don't accept each other.
+pub(crate) async fn discover(endpoints: &[String], dialer: &Dialer, deadline: Instant) -> Result<Routing> {
     let began = Instant::now();
     let mut reasons = BTreeMap::new();
     loop {
-        let mut asked: FuturesUnordered<_> = endpoints
-            .iter()
-            .map(|endpoint| async move { (endpoint, ask(endpoint, 0, connect_timeout).await) })
-            .collect();
+        let mut asked: FuturesUnordered<_> =
+            endpoints.iter().map(|endpoint| async move { (endpoint, ask(endpoint, 0, dialer).await) }).collect();
         while let Some(Some((endpoint, found))) = timeout_at(deadline, asked.next()).await {
             let routing = found.and_then(|found| {
                 let routing = Routing::new(found.cluster);
-                routing.take(found.map)?;
+                routing.take(found.map).map_err(NotConnected::Unreachable)?;
                 let grace = if node_answered(&routing, found.node, endpoint) { GRACE_ELSEWHERE } else { GRACE };
                 Ok((routing, (Instant::now() + grace).min(deadline)))
             });
@@ -61,23 +61,31 @@ pub(crate) async fn discover(endpoints: &[String], connect_timeout: Duration, de
                 }
             }
         }
-        if Instant::now() + PAUSE >= deadline {
+        let is_denied = |endpoint: &String| reasons.get(endpoint.as_str()).is_some_and(is_denial);
+        if Instant::now() + PAUSE >= deadline || endpoints.iter().all(is_denied) {
             return Err(not_found(endpoints, &reasons, deadline.saturating_duration_since(began)));
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
+fn is_denial(reason: &NotConnected) -> bool {
+    matches!(reason, NotConnected::Denied(_) | NotConnected::Plain)
+}
+
 /// The error when no address has led to a map within `given`.
-fn not_found(endpoints: &[String], reasons: &BTreeMap<&str, String>, given: Duration) -> Error {
+fn not_found(endpoints: &[String], reasons: &BTreeMap<&str, NotConnected>, given: Duration) -> Error {
     // Rounded up to the deadline that the caller set, of which a little had passed before `discover` began.
     let given = Duration::from_millis(given.as_micros().div_ceil(1_000).max(1).try_into().unwrap_or(u64::MAX));
-    let mut told: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut told: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (endpoint, reason) in reasons {
-        told.entry(reason).or_default().push(endpoint);
+        told.entry(reason.to_string()).or_default().push(endpoint);
     }
     let told: Vec<_> = told.iter().map(|(reason, endpoints)| format!("{}: {reason}", endpoints.join(", "))).collect();
     let silent = endpoints.iter().any(|endpoint| !reasons.contains_key(endpoint.as_str()));
+    if !silent && reasons.values().all(is_denial) {
+        return Error::not_applied(ErrorKind::Denied, told.join("; "));
+    }
     let message = match (silent, told.is_empty()) {
         (false, _) => format!("no node could be reached: {}", told.join("; ")),
         (true, true) => format!("no node answered within {given:?}"),
@@ -129,7 +137,8 @@ async fn timeout_at<T>(deadline: Instant, future: impl Future<Output = T>) -> Op
 }
 
 /// Fetches a newer map whenever one is wanted, from the given addresses and those of the map. Runs until it is aborted.
-pub(crate) async fn keep_fresh(routing: Arc<Routing>, endpoints: Vec<String>, connect_timeout: Duration) {
+pub(crate) async fn keep_fresh(routing: Arc<Routing>, endpoints: Vec<String>, dialer: Arc<Dialer>) {
+    let dialer = &*dialer;
     loop {
         routing.map_wanted.notified().await;
         let mut addresses = endpoints.clone();
@@ -141,12 +150,10 @@ pub(crate) async fn keep_fresh(routing: Arc<Routing>, endpoints: Vec<String>, co
         addresses.dedup();
         fastrand::shuffle(&mut addresses);
         let since = routing.changes_since();
-        let mut asked: FuturesUnordered<_> = addresses
-            .iter()
-            .map(|address| async move { (address, ask(address, since, connect_timeout).await) })
-            .collect();
+        let mut asked: FuturesUnordered<_> =
+            addresses.iter().map(|address| async move { (address, ask(address, since, dialer).await) }).collect();
         // A node that is silent must not delay the next round, in which the others may have a newer map.
-        let mut until = Instant::now() + connect_timeout;
+        let mut until = Instant::now() + dialer.timeout;
         while let Some(Some((address, found))) = timeout_at(until, asked.next()).await {
             until = until.min(Instant::now() + REFRESH_PAUSE);
             match found {
@@ -157,7 +164,7 @@ pub(crate) async fn keep_fresh(routing: Arc<Routing>, endpoints: Vec<String>, co
                     }
                 }
                 Ok(_) => tracing::warn!(address, "the node belongs to another cluster"),
-                Err(reason) => tracing::debug!(address, reason, "no map from the node"),
+                Err(reason) => tracing::debug!(address, %reason, "no map from the node"),
             }
         }
         // While a node is down, every failed call wants a newer map. This limits the rate.
@@ -166,28 +173,33 @@ pub(crate) async fn keep_fresh(routing: Arc<Routing>, endpoints: Vec<String>, co
 }
 
 /// Describes for people why an address has no map.
-fn describe(status: &tonic::Status) -> String {
+fn describe(status: &tonic::Status) -> NotConnected {
+    if convert::is_denial(status) {
+        return NotConnected::Denied(status.message().to_owned());
+    }
     let error = convert::status(status);
-    match status.code() {
+    NotConnected::Unreachable(match status.code() {
         // The address is probably a node's port for peers or metrics, or not a kv node at all.
         tonic::Code::Unimplemented => {
             "it does not answer as a kv node answers clients; is this its address for clients?".to_owned()
         }
         code if error.message().is_empty() => code.description().to_owned(),
         _ => error.message().to_owned(),
-    }
+    })
 }
 
-async fn ask(address: &str, changes_since: u64, connect_timeout: Duration) -> std::result::Result<Found, String> {
+async fn ask(address: &str, changes_since: u64, dialer: &Dialer) -> std::result::Result<Found, NotConnected> {
     let question = async {
-        let channel = channel(address, connect_timeout).await?;
+        let channel = dialer.channel(address).await?;
         let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let answer = client.topology(TopologyRequest { changes_since }).await;
         let answer = answer.map_err(|status| describe(&status))?.into_inner();
         match (convert::cluster(&answer.cluster), answer.map) {
             (Some(cluster), Some(map)) => Ok(Found { cluster, node: NodeId(answer.node), map }),
-            _ => Err("it has no map yet: the cluster is being founded, which needs all its members".to_owned()),
+            _ => Err(NotConnected::Unreachable(
+                "it has no map yet: the cluster is being founded, which needs all its members".to_owned(),
+            )),
         }
     };
-    timeout(connect_timeout, question).await.unwrap_or_else(|_| Err(format!("no answer within {connect_timeout:?}")))
+    timeout(dialer.timeout, question).await.unwrap_or_else(|_| Err(dialer.silent()))
 }

@@ -20,6 +20,7 @@ use crate::{
     links::Links,
     memory_budget::MEMORY_BYTES_LEAST,
     stop::{Failure, Trouble},
+    tls::{TlsConfig, TlsMode},
 };
 
 /// Longest election timeout in ticks. Raft itself accepts up to almost a million, which is too long to be useful.
@@ -64,6 +65,8 @@ pub struct Config {
     pub weight: u32,
     /// Allows listening on addresses that other machines can reach, although connections are not encrypted.
     pub insecure: bool,
+    /// The certificates for all three ports. If `None`, no connection is encrypted.
+    pub tls: Option<TlsConfig>,
     /// Approximate memory that the node may use, in bytes. All memory limits follow from it, except those that are set
     /// explicitly. Defaults to half of what the process may use.
     pub memory_bytes: Option<usize>,
@@ -103,6 +106,7 @@ impl Config {
             zone: String::new(),
             weight: 1,
             insecure: false,
+            tls: None,
             memory_bytes: None,
             unread_bytes_max: 0,
             connections_max: CONNECTIONS_MAX,
@@ -267,14 +271,15 @@ impl Listeners {
     /// Binds the configured addresses.
     ///
     /// # Errors
-    /// If an address is in use or invalid, or if other machines could reach it and `insecure` is not set.
+    /// If an address is in use or invalid, or if other machines could reach it without TLS and `insecure` is not set.
     pub fn bind(config: &Config) -> Result<Self, Failure> {
         let peer = config.peer_listen.as_deref().or_else(|| config.own_address()).unwrap_or_default();
+        let may_be_public = config.insecure || config.tls.as_ref().is_some_and(|tls| tls.mode == TlsMode::Require);
         Ok(Self {
-            peer: listener::bind("peers", peer, config.insecure)?,
-            client: listener::bind("clients", &config.client_listen, config.insecure)?,
+            peer: listener::bind("peers", peer, may_be_public)?,
+            client: listener::bind("clients", &config.client_listen, may_be_public)?,
             http: match &config.http_listen {
-                Some(address) => Some(listener::bind("HTTP", address, config.insecure)?),
+                Some(address) => Some(listener::bind("HTTP", address, may_be_public)?),
                 None => None,
             },
         })

@@ -21,7 +21,11 @@ use bytes::Bytes;
 use kv_core::error::Error;
 use tokio::sync::Mutex;
 
-use crate::{connections::listener::PortListener, shared::Shared};
+use crate::{
+    access::{self, Origin},
+    connections::{listener::PortListener, port::Port},
+    shared::Shared,
+};
 
 /// How often metrics are rendered in a second. Beyond it requests get the last result.
 const METRICS_PER_SECOND_MAX: u32 = 20;
@@ -33,8 +37,9 @@ pub(crate) async fn serve(listener: PortListener, shared: Arc<Shared>) {
         .route("/health", get(|| async { "alive\n" }))
         .route("/ready", get(ready))
         .route("/metrics", get(metrics))
-        .layer(map_response(close))
-        .with_state(Arc::new(Pages { shared, metrics: Mutex::new(RenderedMetrics::empty()) }));
+        .with_state(Arc::new(Pages { shared: Arc::clone(&shared), metrics: Mutex::new(RenderedMetrics::empty()) }));
+    let router = access::guard(router, Port::Http, &shared).layer(map_response(close));
+    let router = router.into_make_service_with_connect_info::<Origin>();
     let served = axum::serve(listener, router).with_graceful_shutdown(closing.cancelled_owned()).await;
     if let Err(error) = served {
         tracing::error!(%error, "the HTTP port is closed");

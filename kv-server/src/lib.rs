@@ -11,8 +11,10 @@
 //! * `clock`, `caught_panic`, `faults`, `links`, `log_rate_limit`: small tools.
 //! * [`disk`]: real files behind kv-core's traits. `convert`: wire messages to core types and back.
 //! * `stop`: why and how a node ends. `status`: how it is doing. `metrics`: its registry.
+//! * [`tls`] reads and makes certificates.
 //! * `connections`: guards the ports. `memory_budget` divides a node's memory. `config`: the configuration.
 //! * `inbox`, `shared`: what the tasks and threads of a node share.
+//! * `access`: which caller may do what. `dial`: connections to other nodes.
 //! * `orders`: changes of the cluster's members, which the leader of the meta shard carries out.
 //! * `peers`: connections between nodes. `node`: the event loop and the threads.
 //! * `services`: gRPC. `http`: health checks and metrics. `server` starts and stops a node.
@@ -21,11 +23,13 @@
 #[cfg(kv_mutants)]
 compile_error!("planted bugs are for the simulator only: build the server without --cfg kv_mutants");
 
+mod access;
 mod caught_panic;
 mod clock;
 mod config;
 mod connections;
 mod convert;
+mod dial;
 pub mod disk;
 mod faults;
 mod http;
@@ -44,6 +48,7 @@ mod shared;
 mod status;
 mod stop;
 pub mod testing;
+pub mod tls;
 
 pub use config::{Config, Listeners};
 pub use faults::Faults;

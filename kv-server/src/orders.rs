@@ -12,6 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use kv_client::transport::NotConnected;
 use kv_core::{
     command::{ClusterCommand, ClusterOutcome, Newcomer},
     error::{Error, ErrorKind},
@@ -28,19 +29,16 @@ use kv_proto::{
     v1::{self, cluster_client::ClusterClient, peer_client::PeerClient},
 };
 use tokio::time::{sleep, timeout};
-use tonic::transport::{Channel, Endpoint};
 
 use crate::{
     clock,
-    connections::http2,
     convert::{UNKNOWN_CALL, error_from_status, id_from_wire, map_from_wire, map_to_wire, standing_from_wire},
+    dial::{self, Pings},
     shared::Shared,
 };
 
 /// How long an order is tried, at this node and at others.
 const ORDER_WAIT: Duration = Duration::from_secs(10);
-/// Time limit to connect to another node.
-const CONNECT_WAIT: Duration = Duration::from_secs(2);
 
 /// An order as it came.
 #[derive(Clone, Debug)]
@@ -135,7 +133,7 @@ async fn carry_out(shared: &Arc<Shared>, order: Order) -> Result<Done, Error> {
             ask_here(shared, command.clone(), deadline).await.map(Done::Here)
         } else {
             let patience = Duration::from_micros(answer_micros_max);
-            pass_on(shared.cluster_id(), &map, node, order.clone(), patience).await
+            pass_on(shared, &map, node, order.clone(), patience).await
         };
         let error = match tried {
             Ok(done) => return Ok(done),
@@ -208,7 +206,7 @@ async fn ask_here(shared: &Shared, command: ClusterCommand, deadline: Time) -> R
 
 /// Has another node carry the order out.
 async fn pass_on(
-    cluster: ClusterId,
+    shared: &Shared,
     map: &CheckedMap,
     node: NodeId,
     order: Order,
@@ -236,10 +234,11 @@ async fn pass_on(
     };
     if let Order::Join(request) = order {
         let request = v1::JoinRequest { forwarded: true, ..request };
-        let response = send_join(address, request, cluster, patience).await;
+        let response = send_join(shared, address, request, patience).await;
         return response.map(|response| Done::Joined(Box::new(response))).map_err(failed);
     }
-    let mut client = ClusterClient::new(connect(address).await.map_err(failed)?);
+    let channel = dial::connect_member(shared, node, address, Pings::Rare).await;
+    let mut client = ClusterClient::new(channel.map_err(not_reached).map_err(failed)?);
     let passed = async {
         match order {
             Order::ChangeNode(request) => {
@@ -274,23 +273,24 @@ pub(crate) fn join_request(own: &NodeDescription) -> v1::JoinRequest {
     }
 }
 
-/// Asks the node at this address for peers to admit a new one, if it belongs to this cluster. 0 stands for any cluster.
+/// Asks the node at this address for peers to admit a new one, if it belongs to this node's cluster, or this node has none.
 ///
 /// # Errors
 /// The node's own error, or the reason why there is no answer.
 pub(crate) async fn send_join(
+    shared: &Shared,
     address: &str,
     request: v1::JoinRequest,
-    cluster: ClusterId,
     patience: Duration,
 ) -> Result<v1::JoinResponse, Error> {
-    let mut request = tonic::Request::new(request);
+    let (mut request, cluster) = (tonic::Request::new(request), shared.cluster_id());
     if cluster != ClusterId::default()
         && let Ok(id) = cluster.to_string().parse()
     {
         request.metadata_mut().insert(CLUSTER, id);
     }
-    let mut client = PeerClient::new(connect(address).await?).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
+    let channel = dial::connect(shared, address, address, Pings::Rare).await.map_err(not_reached)?;
+    let mut client = PeerClient::new(channel).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
     match timeout(patience, client.join(request)).await {
         Ok(answered) => answered.map(tonic::Response::into_inner).map_err(|status| error_from_status(&status)),
         Err(_) => Err(no_answer()),
@@ -314,9 +314,6 @@ fn no_answer() -> Error {
     Error::unknown(ErrorKind::Timeout, "no answer in time")
 }
 
-async fn connect(address: &str) -> Result<Channel, Error> {
-    let not_reached = |error: tonic::transport::Error| Error::not_applied(ErrorKind::NoQuorum, http2::describe(&error));
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(not_reached)?;
-    let connecting = http2::peer_endpoint(endpoint).connect_timeout(CONNECT_WAIT);
-    connecting.connect().await.map_err(not_reached)
+fn not_reached(reason: NotConnected) -> Error {
+    Error::not_applied(ErrorKind::NoQuorum, reason.to_string())
 }

@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use kv_client::transport::{host_of, names};
 use kv_core::{
     checkpoint::newest_footers,
     level::Level,
@@ -25,7 +26,11 @@ use kv_core::{
     types::{NodeId, ReplicaId},
 };
 use kv_proto::v1;
-use tokio::{runtime, sync::watch, time::timeout};
+use tokio::{
+    runtime,
+    sync::watch,
+    time::{sleep, timeout},
+};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -43,12 +48,15 @@ use crate::{
     orders, services,
     shared::{LOG_LINES_LOST, Shared, newest_map},
     stop::{Ending, Failure, Trouble},
+    tls::NodeTls,
 };
 
 /// How long a shutdown waits until the leaderships are transferred.
 const HAND_OVER_WAIT: Duration = Duration::from_secs(5);
 /// How long it then waits for open calls, including those that it has forwarded. After that they are aborted.
 const CALLS_WAIT: Duration = Duration::from_secs(5);
+/// Pause between two looks at the streams of other nodes meanwhile.
+const STREAMS_PAUSE: Duration = Duration::from_millis(10);
 /// How long it waits in the end for connections of peers to close.
 const CLOSE_WAIT: Duration = Duration::from_millis(200);
 
@@ -95,17 +103,22 @@ impl Server {
     pub fn start_with(config: Config, listeners: Listeners) -> Result<Self, Failure> {
         config.check()?;
         let addresses = addresses(&listeners).map_err(|error| Failure::new(Trouble::Address, error.to_string()))?;
+        let tls = config.tls.as_ref().map(|tls| NodeTls::open(tls, host_of(config.own_address().unwrap_or_default())));
+        let tls = tls.transpose().map_err(|reason| Failure::new(Trouble::Configuration, reason))?;
         let directory = DataDirectory::open(&config.data, config.node)?;
         check_level(&config, &directory)?;
         let known = directory.identity().map(|identity| identity.node).filter(|node| *node != NodeId(0));
         let node = known.or(Some(config.node).filter(|_| config.join.is_empty()));
-        let shared = Shared::new(&config, node);
+        let shared = Shared::new(&config, node, tls);
         let (path, lock) = (directory.path().to_owned(), directory.lock());
         let (log, recovered) = open_log(&directory, &config)?;
         let mut files = RealFiles::open(directory.join("checkpoints"))?;
         let footers = newest_footers(&mut files)?;
         let store = IndexStore::with_cache(directory.join("index"), config.engine, shared.memory.index_cache_bytes);
-        let description = describe(&config, &addresses);
+        let description = describe(&config, &addresses, shared.tls.as_deref());
+        if let Some(tls) = &shared.tls {
+            tls.serve_clients_at(host_of(&description.client_address));
+        }
         let contacts = (config.contacts(), orders::join_request(&description));
         let entry = Entry::begin(&config, directory, u128::from_le_bytes(random()?), &shared, &description)?;
 
@@ -196,6 +209,16 @@ impl Server {
         }
     }
 
+    /// Reads the certificate files now, and returns whether they have changed. The node also does so every second. Open
+    /// connections stay.
+    ///
+    /// # Errors
+    /// If the files can't be used. The node keeps those from before.
+    pub fn reload_certificates(&self) -> Result<bool, Failure> {
+        let reloaded = self.shared.tls.as_ref().map_or(Ok(false), |tls| tls.reload());
+        reloaded.map_err(|reason| Failure::new(Trouble::Configuration, reason))
+    }
+
     /// Why it has ended or is about to end.
     #[must_use]
     pub fn ending(&self) -> Option<Ending> {
@@ -264,8 +287,9 @@ fn run_loop(
 ) -> io::Result<()> {
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let ran = runtime.block_on(async {
-        let open =
-            |listener, port: Port| port.open(listener, &shared.client_memory, shared.connections_max, &shared.metrics);
+        let open = |listener, port: Port| {
+            port.open(listener, &shared.client_memory, shared.connections_max, shared.tls.clone(), &shared.metrics)
+        };
         let (peers, clients) = (open(listeners.peer, Port::Peers)?, open(listeners.client, Port::Clients)?);
         let closed = ClosedPorts::default();
         shared.spawn("the port for peers", {
@@ -286,6 +310,10 @@ fn run_loop(
         });
         if let Some(listener) = listeners.http {
             shared.spawn("the HTTP port", http::serve(open(listener, Port::Http)?, Arc::clone(shared)));
+        }
+        if let Some(tls) = shared.tls.clone() {
+            let own = Arc::clone(shared);
+            shared.spawn("the monitor of certificates", async move { tls.follow_files(&own.metrics).await });
         }
         shared.spawn("the monitor of disk space", disk_space::watch_disk(data, Arc::clone(shared)));
         shared.spawn("the copy of the map on the disk", newest_map::keep_stored(Arc::clone(shared)));
@@ -330,7 +358,14 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
     }
     // Tells clients to send further requests to other nodes.
     shared.closing.cancel();
-    if timeout(CALLS_WAIT, closed.clients.cancelled()).await.is_err() {
+    let calls_ended = async {
+        closed.clients.cancelled().await;
+        // With TLS, other nodes pass calls on at the port for peers.
+        while shared.client_streams.any_from_node() {
+            sleep(STREAMS_PAUSE).await;
+        }
+    };
+    if timeout(CALLS_WAIT, calls_ended).await.is_err() {
         tracing::warn!("calls that did not end in time are aborted");
     }
     shared.client_streams.each(|sink| {
@@ -392,13 +427,18 @@ fn addresses(listeners: &Listeners) -> io::Result<Addresses> {
 }
 
 /// The addresses and properties that the node tells the cluster.
-fn describe(config: &Config, addresses: &Addresses) -> NodeDescription {
+fn describe(config: &Config, addresses: &Addresses, tls: Option<&NodeTls>) -> NodeDescription {
+    let is_uncertified = |address: &str| tls.is_some_and(|tls| !names(&tls.keys().own, host_of(address)));
     let peer_address = config.own_address().unwrap_or_default().to_owned();
     let client_address = config.client_address.clone().unwrap_or_else(|| {
         let client = addresses.client;
-        match peer_address.rsplit_once(':') {
+        match (peer_address.rsplit_once(':'), config.client_listen.rsplit_once(':')) {
             // An unspecified address can't be connected to. Clients use the host that peers use.
-            Some((host, _)) if client.ip().is_unspecified() => format!("{host}:{}", client.port()),
+            (Some((host, _)), _) if client.ip().is_unspecified() => format!("{host}:{}", client.port()),
+            // Clients check the certificate against this host, so a name stays a name.
+            (_, Some((host, _))) if is_uncertified(&client.to_string()) => {
+                format!("{host}:{}", client.port())
+            }
             _ => client.to_string(),
         }
     });

@@ -21,6 +21,7 @@
 
 mod members;
 mod nemesis;
+mod secure;
 
 use std::{
     collections::BTreeMap,
@@ -51,6 +52,7 @@ pub struct TestCluster {
     nodes: BTreeMap<NodeId, Slot>,
     links: Links,
     data: PathBuf,
+    certificates: Option<secure::Certificates>,
     /// Removes the directory when it is dropped.
     _temporary: Option<TempDir>,
 }
@@ -103,7 +105,8 @@ impl TestCluster {
             let address = port.local_addr().map_err(|error| Failure::new(Trouble::Address, error.to_string()))?;
             members.insert(*id, address.to_string());
         }
-        let mut cluster = Self { nodes: BTreeMap::new(), links: Links::default(), data, _temporary: temporary };
+        let mut cluster =
+            Self { nodes: BTreeMap::new(), links: Links::default(), data, certificates: None, _temporary: temporary };
         for (id, peer) in ports {
             let mut config = Config::new(id, members.clone(), &directories[&id]);
             config.http_listen = Some(LOOPBACK.to_owned());
@@ -170,8 +173,7 @@ impl TestCluster {
     /// # Errors
     /// If no node answers.
     pub async fn client(&self) -> kv_client::Result<Client> {
-        let endpoints = self.nodes.values().map(|slot| slot.addresses.client.to_string());
-        Client::builder().endpoints(endpoints).connect().await
+        Client::connect(self.url()).await
     }
 
     /// Ends the threads of a node where they are, without a flush.

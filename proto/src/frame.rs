@@ -83,6 +83,8 @@ without_long_lists!(
     TopologyResponse,
     ChangeNodeRequest,
     ChangeNodeResponse,
+    InviteRequest,
+    InviteResponse,
     JoinRequest,
     JoinResponse,
     PlanReplicasRequest,

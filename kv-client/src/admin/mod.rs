@@ -28,6 +28,7 @@
 
 mod forecast;
 mod giving;
+mod invitation;
 mod layout;
 mod order;
 mod outlook;
@@ -44,6 +45,7 @@ use crate::{Client, client::TIMEOUT_MAX, error::Result, status::ask_all};
 use giving::What;
 
 pub use forecast::{Forecast, Gain, Loss};
+pub use invitation::Invitation;
 pub use layout::{Layout, Node, Plan, Replica, Shard, Standing};
 pub use order::{Order, Removal, Wait};
 pub use outlook::{Outlook, RepairHold};
@@ -90,6 +92,16 @@ impl Admin {
     /// [`Layout::plan`] says what it will do.
     pub fn accept_plan(&self) -> Order {
         Order::new(self, What::Accept)
+    }
+
+    /// Lets new nodes on this host join a cluster with TLS, for an hour. They also need a node's certificate that names
+    /// the host. A member forgets the invitation when it ends.
+    ///
+    /// # Errors
+    /// If no node has confirmed the invitation. `Invalid` if the cluster has no TLS, or the text is no host.
+    pub async fn invite(&self, host: &str) -> Result<Invitation> {
+        let deadline = Instant::now() + self.client.deadline().min(TIMEOUT_MAX);
+        invitation::invite(self.client.cluster(deadline).await?, host, deadline).await
     }
 
     /// Moves all replicas and leaderships of a node to other nodes. It stays a member.

@@ -16,7 +16,6 @@ use crate::{
     cluster::Cluster,
     convert,
     error::{Error, ErrorKind, Result},
-    link::task::channel,
 };
 
 /// An order to the cluster. It does no harm if it is carried out twice.
@@ -121,7 +120,7 @@ impl Execution<'_> {
             self.not_reached("it has not announced an address for clients yet".into());
             return None;
         };
-        let channel = match timeout_at(until, channel(&address, self.cluster.connect_timeout)).await {
+        let channel = match timeout_at(until, self.cluster.dialer.channel(&address)).await {
             Ok(Ok(channel)) => channel,
             Ok(Err(reason)) => {
                 let reason = format!("{address}: {reason}").into();
@@ -143,6 +142,9 @@ impl Execution<'_> {
             Ok(Err(status)) if status.code() == Code::Unimplemented => {
                 let message = format!("node {node} runs an older version, which can't do this; upgrade it first");
                 return Some(Err(self.failure(ErrorKind::Unsupported, message)));
+            }
+            Ok(Err(status)) if convert::is_denial(&status) => {
+                return Some(Err(self.failure(ErrorKind::Denied, format!("{address}: {}", status.message()))));
             }
             Ok(Err(status)) if kv_proto::status::from_details(status.details()).is_some() => {
                 self.refused(convert::status(&status));

@@ -11,7 +11,7 @@
 mod outgoing;
 mod pacing;
 mod shared;
-pub(crate) mod task;
+mod task;
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,6 +19,7 @@ use kv_core::types::{ClusterId, Epoch, NodeId, ShardId};
 use kv_proto::v1;
 use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle, time::Instant};
 
+use crate::transport::Dial;
 use shared::{Pending, Shared};
 
 /// Most operations in the queue of one link, not counting those already sent. The next one is refused as overloaded.
@@ -26,21 +27,6 @@ pub(crate) const QUEUE_OPERATIONS_MAX: usize = 65_536;
 
 /// Milliseconds after which an operation that a full queue held back is worth sending again.
 pub(crate) const CONGESTED_RETRY_MS: u64 = 20;
-
-/// The keepalive of a connection.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Keepalive {
-    /// A ping is sent after this time without a frame, even if the connection is not in use.
-    pub(crate) interval: Duration,
-    /// The connection is closed if the ping is not answered within this time.
-    pub(crate) timeout: Duration,
-}
-
-impl Default for Keepalive {
-    fn default() -> Self {
-        Self { interval: Duration::from_secs(10), timeout: Duration::from_secs(5) }
-    }
-}
 
 /// The user of a link, which tells it about the cluster and is told what the link learns.
 pub(crate) trait Host: Send + Sync + 'static {
@@ -50,10 +36,6 @@ pub(crate) trait Host: Send + Sync + 'static {
     fn take_map(&self, map: v1::ShardMap);
     /// Called when any message has come from the node, even if no caller waits for it any more.
     fn heard(&self, _node: NodeId) {}
-    /// The keepalive of the connection, which bounds the time until a vanished node is noticed.
-    fn keepalive(&self) -> Keepalive {
-        Keepalive::default()
-    }
 }
 
 /// Why a call on a link has no result.
@@ -88,10 +70,11 @@ impl Link {
         node: NodeId,
         address: String,
         connect_timeout: Duration,
+        dialer: Arc<dyn Dial>,
         host: Arc<dyn Host>,
     ) -> Self {
         let shared = Arc::new(Shared::new(runtime.runtime_flavor()));
-        let task = task::Task { node, address: address.clone(), connect_timeout, shared: shared.clone(), host };
+        let task = task::Task { node, address: address.clone(), connect_timeout, dialer, shared: shared.clone(), host };
         let task = runtime.spawn(task.run()).abort_handle();
         Self { address, shared, task }
     }

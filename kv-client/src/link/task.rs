@@ -10,19 +10,17 @@ use kv_proto::{
     v1::{self, batch_response_message::Message, kv_client::KvClient},
 };
 use tokio::time::timeout;
-use tonic::{
-    Streaming,
-    transport::{Channel, Endpoint},
-};
+use tonic::Streaming;
 
-use super::{Host, Keepalive, outgoing::Outgoing, shared::Shared};
-use crate::convert;
+use super::{Host, outgoing::Outgoing, shared::Shared};
+use crate::{convert, transport::Dial};
 
 /// The data of a link's task.
 pub(super) struct Task {
     pub(super) node: NodeId,
     pub(super) address: String,
     pub(super) connect_timeout: Duration,
+    pub(super) dialer: Arc<dyn Dial>,
     pub(super) shared: Arc<Shared>,
     pub(super) host: Arc<dyn Host>,
 }
@@ -47,7 +45,7 @@ impl Task {
 
     /// Connects, opens the stream and waits for Welcome.
     async fn open(&self, stream: u64) -> Result<Streaming<v1::BatchResponseMessage>, String> {
-        let channel = connect(&self.address, self.connect_timeout, self.host.keepalive()).await?;
+        let channel = self.dialer.dial(self.node, &self.address).await.map_err(|reason| reason.to_string())?;
         let (cluster, map_version) = self.host.known();
         let cluster = cluster.0.to_be_bytes().to_vec().into();
         let hello = v1::Hello { protocol: PROTOCOL, map_version, cluster, takes_map_changes: true };
@@ -91,42 +89,7 @@ impl Task {
     }
 }
 
-/// Connects to an address, with keepalive enabled so that a vanished node is noticed.
-///
-/// # Errors
-/// A description for people, if the connection could not be made.
-pub(crate) async fn channel(address: &str, connect_timeout: Duration) -> Result<Channel, String> {
-    connect(address, connect_timeout, Keepalive::default()).await
-}
-
-async fn connect(address: &str, connect_timeout: Duration, keepalive: Keepalive) -> Result<Channel, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|_| "not an address; write host:port")?;
-    endpoint
-        .connect_timeout(connect_timeout)
-        .tcp_nodelay(true)
-        .http2_keep_alive_interval(keepalive.interval)
-        .keep_alive_timeout(keepalive.timeout)
-        .keep_alive_while_idle(true)
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES)
-        .connect()
-        .await
-        .map_err(|error| innermost(&error))
-}
-
-/// Bytes that a node may send before the client has read them. Then it must wait.
-const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-
 fn describe(status: &tonic::Status) -> String {
     let error = convert::status(status);
     if error.message().is_empty() { status.code().description().to_owned() } else { error.message().to_owned() }
-}
-
-/// The innermost cause of an error: the operating system's message, without the layers around it.
-fn innermost(error: &dyn std::error::Error) -> String {
-    let mut cause = error;
-    while let Some(next) = cause.source() {
-        cause = next;
-    }
-    cause.to_string()
 }

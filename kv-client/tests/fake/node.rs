@@ -221,6 +221,10 @@ impl Cluster for Service {
         Ok(Response::new(v1::PlanReplicasResponse {}))
     }
 
+    async fn invite(&self, _: Request<v1::InviteRequest>) -> Result<Response<v1::InviteResponse>, Status> {
+        Err(Status::unimplemented("these nodes have no TLS"))
+    }
+
     async fn accept_plan(&self, _: Request<v1::AcceptPlanRequest>) -> Result<Response<v1::AcceptPlanResponse>, Status> {
         let map = &mut self.store.lock().map;
         (map.version, map.awaits_acceptance) = (map.version + 1, false);

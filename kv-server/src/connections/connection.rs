@@ -1,4 +1,4 @@
-//! The socket of an accepted connection. It applies the rate limits, and fails once the connection is aborted.
+//! An accepted connection. It applies the rate limits, and fails once the connection is aborted.
 
 use std::{
     io,
@@ -7,13 +7,10 @@ use std::{
     task::{Context, Poll},
 };
 
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
-};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
-use super::{connection_state::ConnectionState, rate_limit::RateLimiter};
+use super::{connection_state::ConnectionState, rate_limit::RateLimiter, socket::Socket};
 
 /// Bytes that a connection may read before other tasks run. Otherwise a client that sends without a pause would occupy
 /// the event loop.
@@ -21,7 +18,7 @@ const TURN_BYTES: usize = 128 * 1024;
 
 /// An accepted connection. It holds its permit until it is dropped, and fails once it is aborted.
 pub(crate) struct Connection {
-    stream: TcpStream,
+    socket: Socket,
     state: Arc<ConnectionState>,
     rate_limiter: Option<RateLimiter>,
     /// Bytes read since other tasks last ran.
@@ -37,8 +34,8 @@ impl Drop for Connection {
 
 impl Connection {
     /// Wraps an accepted socket.
-    pub(crate) fn new(stream: TcpStream, state: Arc<ConnectionState>, rate_limiter: Option<RateLimiter>) -> Self {
-        Self { stream, state, rate_limiter, turn_bytes: 0 }
+    pub(super) fn new(socket: Socket, state: Arc<ConnectionState>, rate_limiter: Option<RateLimiter>) -> Self {
+        Self { socket, state, rate_limiter, turn_bytes: 0 }
     }
 
     /// Its shared state.
@@ -85,14 +82,18 @@ impl AsyncRead for Connection {
         }
         let before = into.filled().len();
         let had_kept = connection.rate_limiter.as_mut().is_some_and(|rate_limiter| rate_limiter.take_buffered(into));
-        let read =
-            if had_kept { Poll::Ready(Ok(())) } else { Pin::new(&mut connection.stream).poll_read(context, into) };
+        let read = if had_kept {
+            Poll::Ready(Ok(()))
+        } else {
+            connection.socket.poll(context, |stream, context| stream.poll_read(context, into))
+        };
         if read.is_pending() {
             connection.turn_bytes = 0;
             if let Some(rate_limiter) = &mut connection.rate_limiter {
                 rate_limiter.drained();
             }
         } else {
+            connection.socket.heard(&into.filled()[before..], &connection.state);
             connection.turn_bytes += into.filled().len() - before;
             if let Some(rate_limiter) = &mut connection.rate_limiter {
                 let passed = rate_limiter.read(&into.filled()[before..]);
@@ -105,7 +106,7 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write(context, bytes);
+        let written = self.socket.poll(context, |stream, context| stream.poll_write(context, bytes));
         self.count_sent(&written);
         self.unless_aborted(context, written)
     }
@@ -115,20 +116,22 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        let written = self.socket.poll(context, |stream, context| stream.poll_write_vectored(context, slices));
         self.count_sent(&written);
         self.unless_aborted(context, written)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
+        true
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+        let done = self.socket.poll(context, |stream, context| stream.poll_flush(context));
+        self.unless_aborted(context, done)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+        let done = self.socket.poll(context, |stream, context| stream.poll_shutdown(context));
+        self.unless_aborted(context, done)
     }
 }

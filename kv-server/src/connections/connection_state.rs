@@ -4,7 +4,7 @@
 use std::{
     net::SocketAddr,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     task::{Context, Poll},
@@ -17,6 +17,7 @@ use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{memory::PortMemory, response_stream::ResponseQueue};
+use crate::tls::Credentials;
 
 /// Estimated cost of an open call beside its headers: its task, its stream and its buffers.
 const CALL_BYTES: usize = 4 * 1024;
@@ -35,6 +36,7 @@ pub(super) struct Usage {
 pub(crate) struct ConnectionState {
     port: Arc<PortMemory>,
     from: Option<SocketAddr>,
+    credentials: OnceLock<Credentials>,
     /// Response bytes given to the connection and not sent yet.
     held_bytes: AtomicUsize,
     /// Bytes of open calls and incomplete messages.
@@ -66,6 +68,7 @@ impl ConnectionState {
         Arc::new(Self {
             port,
             from,
+            credentials: OnceLock::new(),
             held_bytes: AtomicUsize::new(0),
             request_bytes: AtomicUsize::new(0),
             partial_bytes: AtomicUsize::new(0),
@@ -91,6 +94,16 @@ impl ConnectionState {
     /// The client's address, if known.
     pub(crate) fn address(&self) -> Option<SocketAddr> {
         self.from
+    }
+
+    /// The proof that the caller has given of who it is; `None` before the handshake.
+    pub(crate) fn credentials(&self) -> Option<&Credentials> {
+        self.credentials.get()
+    }
+
+    /// Notes the result of the handshake.
+    pub(super) fn set_credentials(&self, credentials: Credentials) {
+        self.credentials.get_or_init(|| credentials);
     }
 
     /// When it was opened.

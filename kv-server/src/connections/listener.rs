@@ -28,6 +28,7 @@ use crate::{
             RateLimiter,
             stall::{CHECK_INTERVAL, StallDetector},
         },
+        socket::Opener,
     },
     log_rate_limit::LogRateLimit,
     metrics::PortCounters,
@@ -53,6 +54,7 @@ pub(crate) struct PortListener {
     full: LogRateLimit,
     memory: Arc<PortMemory>,
     counts: PortCounters,
+    opener: Arc<Opener>,
     /// Present if the port speaks HTTP/2, whose frames are rate-limited.
     stalls: Option<Arc<StallDetector>>,
 }
@@ -64,6 +66,7 @@ impl PortListener {
         memory: &Arc<PortMemory>,
         limits: PortLimits,
         counts: PortCounters,
+        opener: Arc<Opener>,
         is_http2: bool,
     ) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
@@ -74,7 +77,18 @@ impl PortListener {
         tokio::spawn(watch(Arc::downgrade(&evictor), stalls.clone(), counts.evicted.clone()));
         let (errors, full) = (LogRateLimit::default(), LogRateLimit::default());
         let next_eviction = Instant::now();
-        Ok(Self { listener, permits, evictor, next_eviction, errors, full, memory: Arc::clone(memory), counts, stalls })
+        Ok(Self {
+            listener,
+            permits,
+            evictor,
+            next_eviction,
+            errors,
+            full,
+            memory: Arc::clone(memory),
+            counts,
+            opener,
+            stalls,
+        })
     }
 
     /// Waits for the next connection.
@@ -121,7 +135,7 @@ impl PortListener {
         let stalls = self.stalls.clone();
         let rate_limiter =
             stalls.map(|stalls| RateLimiter::new(Arc::clone(&state), self.counts.slowed.clone(), stalls));
-        Some(Connection::new(stream, state, rate_limiter))
+        Some(Connection::new(self.opener.socket(stream, &state), state, rate_limiter))
     }
 
     async fn permit(&mut self, from: SocketAddr) -> Option<OwnedSemaphorePermit> {
@@ -171,8 +185,8 @@ impl axum::serve::Listener for PortListener {
     }
 }
 
-/// Binds an address. Since connections are not encrypted, the address must be on this machine unless `insecure` is set.
-pub(crate) fn bind(what: &str, address: &str, insecure: bool) -> Result<StdListener, Failure> {
+/// Binds an address. It must be a loopback address unless `may_be_public` is set.
+pub(crate) fn bind(what: &str, address: &str, may_be_public: bool) -> Result<StdListener, Failure> {
     let listener = StdListener::bind(address).map_err(|error| {
         let (trouble, hint) = match error.kind() {
             io::ErrorKind::AddrInUse => {
@@ -196,12 +210,12 @@ pub(crate) fn bind(what: &str, address: &str, insecure: bool) -> Result<StdListe
         Failure::new(trouble, format!("can't listen on {address} for {what}: {error}{hint}"))
     })?;
     let local = listener.local_addr().map_err(|error| Failure::new(Trouble::Address, error.to_string()))?;
-    if !insecure && !local.ip().is_loopback() {
+    if !may_be_public && !local.ip().is_loopback() {
         return Err(Failure::new(
             Trouble::Configuration,
             format!(
-                "{address} ({what}) can be reached from other machines, and connections are not encrypted; listen on \
-                 127.0.0.1, or pass --insecure if the network is trusted"
+                "{address} ({what}) can be reached from other machines, and connections need not be encrypted; listen on \
+                 127.0.0.1, require TLS with --tls-cert, or pass --insecure if the network is trusted"
             ),
         ));
     }

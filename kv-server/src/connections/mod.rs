@@ -3,7 +3,8 @@
 //! A connection passes these parts in turn:
 //!
 //! * [`listener`] accepts it, within the limits of its [`port`]; [`eviction`] closes others if the port is full.
-//! * [`connection`] is its socket, and [`rate_limit`] slows down reading if it sends frames or bytes in vain.
+//! * [`socket`] does the handshake of TLS.
+//! * [`connection`] reads and writes it, and [`rate_limit`] slows down reading if it sends frames or bytes in vain.
 //! * [`serve`] runs an HTTP/2 server for it, with the settings in [`http2`].
 //! * [`call_accounting`] counts the memory of its calls, and [`call_errors`] completes the errors of those that fail.
 //! * [`response_stream`] queues the results of a batch stream.
@@ -22,3 +23,4 @@ pub(crate) mod port;
 pub(crate) mod rate_limit;
 pub(crate) mod response_stream;
 pub(crate) mod serve;
+pub(crate) mod socket;

@@ -9,8 +9,9 @@ use super::{
     eviction::PortLimits,
     listener::PortListener,
     memory::{PortMemory, UNREAD_BYTES_MAX},
+    socket::Opener,
 };
-use crate::metrics::Metrics;
+use crate::{metrics::Metrics, tls::NodeTls};
 
 /// Default limit of client connections. A port also takes at most a fixed share of the files that the process may open:
 /// half of them for clients. A full port closes connections without open calls, or refuses new ones: see `eviction.rs`.
@@ -44,6 +45,7 @@ impl Port {
         listener: TcpListener,
         client_memory: &Arc<PortMemory>,
         client_connections_max: usize,
+        tls: Option<Arc<NodeTls>>,
         metrics: &Metrics,
     ) -> io::Result<PortListener> {
         let (files_max, _) = rlimit::Resource::NOFILE.get()?;
@@ -52,11 +54,12 @@ impl Port {
             Self::Clients => Arc::clone(client_memory),
             Self::Peers | Self::Http => PortMemory::new(UNREAD_BYTES_MAX, metrics.unread_closed()),
         };
-        PortListener::open(listener, &memory, limits, metrics.port(self.name()), self != Self::Http)
+        let opener = Opener::new(self, tls, metrics.sockets(self.name()));
+        PortListener::open(listener, &memory, limits, metrics.port(self.name()), opener, self != Self::Http)
     }
 
     /// The value of the label `port` in metrics.
-    fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Clients => "clients",
             Self::Peers => "peers",

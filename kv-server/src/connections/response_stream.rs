@@ -274,6 +274,13 @@ impl OpenStreams {
         open.push(Arc::downgrade(sender));
     }
 
+    /// Whether another node has a stream open.
+    pub(crate) fn any_from_node(&self) -> bool {
+        let mut found = false;
+        self.each(|sender| found |= sender.is_from_node() && !sender.is_closed());
+        found
+    }
+
     /// Calls `work` for each open stream.
     pub(crate) fn each(&self, work: impl FnMut(Arc<ResponseSender>)) {
         let open: Vec<_> = {

@@ -58,7 +58,11 @@ pub(crate) const UNKNOWN_CALL: &str =
 
 /// The status of a call that a build does not know.
 pub(crate) fn unknown_call() -> Status {
-    let (code, message) = (Code::Unimplemented, "this version has no such method");
+    refused_call(Code::Unimplemented, "this version has no such method")
+}
+
+/// The status of a call that was refused before it began, and would be refused again.
+pub(crate) fn refused_call(code: Code, message: &str) -> Status {
     let detail = v1::ErrorDetail {
         kind: v1::ErrorKind::Invalid.into(),
         outcome: v1::Outcome::NotApplied.into(),
@@ -72,6 +76,10 @@ pub(crate) fn unknown_call() -> Status {
 pub(crate) fn error_from_status(status: &Status) -> Error {
     if status.code() == Code::Unimplemented {
         return Error::not_applied(ErrorKind::NoQuorum, UNKNOWN_CALL);
+    }
+    // A denial passes with a new certificate, an invitation or a newer map. `Invalid` would end a node that joins.
+    if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) {
+        return Error::not_applied(ErrorKind::NoQuorum, status.message().to_owned());
     }
     let Some(detail) = status::from_details(status.details()) else {
         return Error::unknown(ErrorKind::NoQuorum, status.message().to_owned());

@@ -17,6 +17,7 @@ use std::{
     fmt,
     fs::{self, File, OpenOptions, TryLockError},
     io,
+    os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -188,7 +189,10 @@ fn identity_of(joiner: &JoinerFile) -> IdentityFile {
 /// have been interrupted before that, and a loss of power would remove them. Directories that this process may not open
 /// were not created by it; those of a file system that has nothing to sync are skipped as well.
 fn make(path: &Path) -> Result<(), DiskError> {
-    fs::create_dir_all(path).map_err(|error| disk_error("make", path, &error))?;
+    // Only the node's user may enter a new directory. One that exists keeps its mode.
+    let made = path.parent().map_or(Ok(()), fs::create_dir_all);
+    let made = made.and_then(|()| fs::DirBuilder::new().recursive(true).mode(0o700).create(path));
+    made.map_err(|error| disk_error("make", path, &error))?;
     let whole = path.canonicalize().map_err(|error| disk_error("look at", path, &error))?;
     for directory in whole.ancestors().skip(1) {
         let Ok(opened) = File::open(directory) else { break };

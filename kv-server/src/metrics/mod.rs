@@ -9,6 +9,7 @@ mod process;
 pub(crate) mod process_usage;
 mod registry;
 mod requests;
+mod security;
 #[cfg(test)]
 mod tests;
 
@@ -19,11 +20,15 @@ use kv_proto::v1::RefusalReason;
 use metrics::{Counter, Gauge};
 use prometheus::{Histogram, IntCounter, IntCounterVec};
 
-pub(crate) use self::requests::{Method, Requests};
 use self::{
     gauges::{Gauges, label},
     process::Process,
     registry::{Registry, handle},
+    security::Security,
+};
+pub(crate) use self::{
+    requests::{Method, Requests},
+    security::SocketCounters,
 };
 use crate::status::Report;
 
@@ -66,6 +71,7 @@ pub(crate) struct Metrics {
     process: Process,
     work: Work,
     refusals: Refusals,
+    security: Security,
 }
 
 /// Metrics of turns and of the log.
@@ -152,6 +158,7 @@ impl Metrics {
             process: Process::new(&registry),
             work: Work::new(&registry),
             refusals: Refusals::new(&registry),
+            security: Security::new(&registry),
             registry,
         }
     }

@@ -71,7 +71,7 @@ impl Registry {
     /// A gauge of another module. Requests with the same name get the same gauge.
     pub(super) fn own_gauge(&self, name: &'static str, help: &str) -> Gauge {
         let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
-        own.gauges.entry(name).or_insert_with(|| Gauge::from_arc(Arc::new(Set(self.gauge(name, help))))).clone()
+        own.gauges.entry(name).or_insert_with(|| gauge_handle(self.gauge(name, help))).clone()
     }
 
     /// All metrics in Prometheus' text format, sorted by name and labels.
@@ -90,6 +90,11 @@ impl Registry {
 /// A handle for other modules.
 pub(super) fn handle(counter: IntCounter) -> Counter {
     Counter::from_arc(Arc::new(Counted(counter)))
+}
+
+/// A handle of a gauge for other modules.
+pub(super) fn gauge_handle(gauge: prometheus::Gauge) -> Gauge {
+    Gauge::from_arc(Arc::new(Set(gauge)))
 }
 
 /// Sets a counter to a total that is counted elsewhere.

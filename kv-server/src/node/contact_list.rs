@@ -47,7 +47,7 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
         if !std::mem::replace(&mut was_lost, true) {
             continue;
         }
-        match orders::send_join(contact, request.clone(), shared.cluster_id(), ANSWER_WAIT).await {
+        match orders::send_join(&shared, contact, request.clone(), ANSWER_WAIT).await {
             Ok(response) => {
                 if let Some(Ok(map)) = response.map.map(map_from_wire) {
                     tracing::info!(%contact, "no known peer answers; the node takes the map from a configured address");

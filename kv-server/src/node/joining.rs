@@ -15,7 +15,6 @@ use kv_core::{
     founding::{Admittance, JoinerFile},
     identity::Life,
     shard_map::NodeDescription,
-    types::ClusterId,
 };
 use kv_proto::v1;
 use tokio::time::sleep;
@@ -110,7 +109,7 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
     let mut reasons: BTreeMap<&String, String> = BTreeMap::new();
     let mut waiting = String::new();
     for address in addresses.iter().cycle() {
-        let answer = orders::send_join(address, request.clone(), ClusterId::default(), ANSWER_WAIT).await;
+        let answer = orders::send_join(shared, address, request.clone(), ANSWER_WAIT).await;
         let life =
             answer.as_ref().map_or_else(|_| Life::default(), |told| Life { number: told.life, run: told.life_run });
         match answer.and_then(|response| orders::admittance(response, shared.incarnation())) {

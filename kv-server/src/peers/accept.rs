@@ -18,6 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::{
+    access::{self, Act, Origin},
     convert::{
         FromPeer, batch_from_wire, count_of, error_to_status, id_from_wire, id_to_wire, level_from_wire, level_to_wire,
         unknown_call,
@@ -58,6 +59,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<v1::Envelope>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
+        let origin = Origin::of(request.extensions());
         let mut inbound = request.into_inner();
         let hello = match timeout(HELLO_WAIT, inbound.message()).await {
             Ok(Ok(Some(v1::Envelope { content: Some(Content::Hello(hello)) }))) => hello,
@@ -71,7 +73,7 @@ impl Peer for PeerService {
         };
         let (answers, outgoing) = mpsc::channel(1);
         let shared = Arc::clone(&self.shared);
-        let content = match handshake(&shared, &hello).await {
+        let content = match handshake(&shared, &origin, &hello).await {
             Ok(caller) => {
                 shared.contacts.accept(caller.node);
                 tokio::spawn(read(Arc::clone(&shared), caller, inbound, answers.clone()));
@@ -108,6 +110,7 @@ impl Peer for PeerService {
         if !orders::are_known(&self.shared) {
             return Err(unknown_call());
         }
+        access::check(&self.shared, &Origin::of(request.extensions()), Act::Join(request.get_ref()))?;
         let cluster = self.shared.cluster_id().to_string();
         if request.metadata().get(CLUSTER).is_some_and(|theirs| theirs.as_bytes() != cluster.as_bytes()) {
             let error = Error::not_applied(ErrorKind::WrongCluster, format!("this node belongs to cluster {cluster}"));
@@ -119,7 +122,7 @@ impl Peer for PeerService {
 }
 
 /// Decides whether to accept the caller, and which of its messages.
-async fn handshake(shared: &Shared, hello: &v1::PeerHello) -> Result<Caller, v1::PeerRefusal> {
+async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> Result<Caller, v1::PeerRefusal> {
     let node = NodeId(hello.node);
     if !shared.links.allows(node, shared.node()) {
         return Err(refusal(v1::RefusalReason::Unspecified, "the link is cut".to_owned()));
@@ -142,6 +145,9 @@ async fn handshake(shared: &Shared, hello: &v1::PeerHello) -> Result<Caller, v1:
         }
     };
     let admission = judge(standing, hello)?;
+    // Nothing of the greeting is stored before this.
+    access::check(shared, origin, Act::Greet(node))
+        .map_err(|denial| refusal(v1::RefusalReason::Protocol, denial.message().to_owned()))?;
     let say = |refused: Refusal| refusal(reason(&refused), refused.to_string());
     let met = starts::introduction(hello.start, hello.run, &hello.earlier);
     if admission == Admission::Member {

@@ -11,7 +11,7 @@ use kv_core::{
 };
 use kv_proto::{
     PROTOCOL,
-    limits::{PEER_KEEPALIVE_INTERVAL, PEER_KEEPALIVE_WAIT, PEER_MESSAGE_BYTES_MAX},
+    limits::PEER_MESSAGE_BYTES_MAX,
     v1::{self, envelope::Content, peer_client::PeerClient},
 };
 use tokio::{
@@ -19,18 +19,16 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Streaming, transport::Endpoint};
+use tonic::Streaming;
 
 use super::{Refusals, queue::LaneQueue};
 use crate::{
-    connections::http2,
     convert::{id_to_wire, level_from_wire, level_to_wire},
+    dial::{self, CONNECT_WAIT, Pings},
     inbox::Event,
     shared::{Shared, directory_starts as starts, peer_contacts::Contact as LinkState},
 };
 
-/// Time limit to connect, and again for the handshake.
-const CONNECT_WAIT: Duration = Duration::from_secs(2);
 /// Pause after the first failed attempt. It doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(25);
 /// Longest pause between attempts.
@@ -140,7 +138,7 @@ impl LaneTask {
     /// Connects, and uses the connection until it breaks.
     async fn connect(&self, attempt: usize) -> Broken {
         let founded = self.shared.cluster.get().is_some();
-        let addresses = self.addresses();
+        let addresses = self.shared.peer_addresses(self.to);
         let Some(address) = addresses.get(attempt % addresses.len().max(1)) else {
             return Broken::NotMade("no address is known".to_owned());
         };
@@ -169,19 +167,6 @@ impl LaneTask {
         refusal.map_or_else(|| "the peer's version was too old".to_owned(), |refusal| refusal.to_string())
     }
 
-    /// The addresses to try in turn: the configured one, and the one in the map.
-    fn addresses(&self) -> Vec<String> {
-        let mut addresses: Vec<_> = self.shared.members.get(&self.to).cloned().into_iter().collect();
-        if let Some(map) = &*self.shared.map.borrow()
-            && let Some(node) = map.node(self.to)
-        {
-            addresses.push(node.peer_address.clone());
-        }
-        addresses.dedup();
-        addresses.retain(|address| !address.is_empty());
-        addresses
-    }
-
     /// Connects and completes the handshake.
     async fn handshake(
         &self,
@@ -189,15 +174,8 @@ impl LaneTask {
         envelopes: &mpsc::Sender<v1::Envelope>,
         outgoing: mpsc::Receiver<v1::Envelope>,
     ) -> Result<Welcomed, String> {
-        let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
-        let mut endpoint = http2::peer_endpoint(endpoint).connect_timeout(CONNECT_WAIT);
-        // Only the main connection gets frequent pings. The others carry long messages, behind which the answer to a
-        // ping may wait.
-        if self.lane == Lane::Main {
-            endpoint =
-                endpoint.http2_keep_alive_interval(PEER_KEEPALIVE_INTERVAL).keep_alive_timeout(PEER_KEEPALIVE_WAIT);
-        }
-        let channel = endpoint.connect().await.map_err(|error| http2::describe(&error))?;
+        let pings = if self.lane == Lane::Main { Pings::Frequent } else { Pings::Rare };
+        let channel = dial::connect(&self.shared, address, address, pings).await.map_err(|error| error.to_string())?;
         let (own, life) = (self.shared.starts.own(), self.shared.starts.life());
         let hello = v1::PeerHello {
             protocol: PROTOCOL,

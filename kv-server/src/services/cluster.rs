@@ -5,6 +5,7 @@ use std::{pin::Pin, sync::Arc, time::Duration};
 
 use futures_util::{Stream, StreamExt};
 use kv_core::{
+    error::Error,
     io::{Operation, Request as CoreRequest},
     node::{Outlook, RepairHold, Role, ShardStatus},
     shard_map::CheckedMap,
@@ -133,6 +134,17 @@ impl Cluster for ClusterService {
         let request = request.into_inner();
         self.order(Order::AcceptPlan(request), request.forwarded).await?;
         Ok(Response::new(v1::AcceptPlanResponse {}))
+    }
+
+    async fn invite(&self, request: Request<v1::InviteRequest>) -> Result<Response<v1::InviteResponse>, Status> {
+        let (host, counted) = (&request.get_ref().host, self.shared.metrics.requests.call(Method::Other));
+        let invited = match self.shared.tls {
+            Some(_) => self.shared.invitations.add(host, clock::now()),
+            None => Err(Error::invalid("a cluster without TLS needs no invitation; start the new node with --join")),
+        };
+        counted.answered(invited).map_err(|error| error_to_status(&error))?;
+        tracing::info!(host, "new nodes on this host may join for an hour");
+        Ok(Response::new(v1::InviteResponse {}))
     }
 
     async fn split_shard(

@@ -24,7 +24,7 @@ pub(super) struct KvService {
 
 impl KvService {
     pub(super) fn new(shared: &Arc<Shared>) -> Self {
-        Self { shared: Arc::clone(shared), forwarder: Forwarder::default() }
+        Self { shared: Arc::clone(shared), forwarder: Forwarder::with_dialer(Arc::<Shared>::clone(shared)) }
     }
 
     async fn call(&self, metadata: &MetadataMap, key: &[u8], call: Operation) -> Result<Answered, Status> {

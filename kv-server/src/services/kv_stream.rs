@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
 use crate::{
-    clock,
+    access, clock,
     connections::{
         connection_state::ConnectionState,
         response_stream::{ReplyTo, ResponseSender, ResponseStream},
@@ -42,7 +42,7 @@ pub(crate) fn open(
     inbound: Streaming<v1::BatchRequestMessage>,
 ) -> ResponseStream {
     let (sender, messages) = ResponseSender::new(connection);
-    tokio::spawn(StreamReader { shared: Arc::clone(shared), sender }.run(inbound));
+    tokio::spawn(StreamReader { shared: Arc::clone(shared), sender }.run(Arc::clone(connection), inbound));
     messages
 }
 
@@ -52,7 +52,7 @@ struct StreamReader {
 }
 
 impl StreamReader {
-    async fn run(self, mut inbound: Streaming<v1::BatchRequestMessage>) {
+    async fn run(self, connection: Arc<ConnectionState>, mut inbound: Streaming<v1::BatchRequestMessage>) {
         let closing = self.shared.closing.clone();
         let read = async {
             if let Err(status) = self.handshake(&mut inbound).await {
@@ -80,6 +80,7 @@ impl StreamReader {
         tokio::select! {
             () = read => {}
             () = closing.cancelled() => {}
+            denial = access::until_revoked(&self.shared, &connection) => self.sender.close(Some(denial)),
         }
     }
 

@@ -20,33 +20,31 @@ use tonic_health::pb::health_server::HealthServer;
 
 use self::{cluster::ClusterService, health::HealthService, kv::KvService};
 use crate::{
+    access,
     connections::{
         call_accounting::CountCalls,
         http2::{self, PEER_PENDING_RESETS_MAX, PENDING_RESETS_MAX},
         listener::PortListener,
+        port::Port,
         serve::serve,
     },
     peers::PeerService,
     shared::Shared,
 };
 
+/// Longest request of a health check, which needs no certificate. It has only a service's name.
+const HEALTH_BYTES_MAX: usize = 4 * 1024;
+
 /// Serves clients until the node closes.
 pub(crate) async fn serve_clients(listener: PortListener, shared: Arc<Shared>) {
-    // Responses are not compressed: it would cost more CPU than the saved bandwidth is worth.
-    let kv = KvServer::new(KvService::new(&shared))
-        .accept_compressed(CompressionEncoding::Gzip)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let cluster = ClusterServer::new(ClusterService { shared: Arc::clone(&shared) })
-        .accept_compressed(CompressionEncoding::Gzip)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let health = HealthServer::new(HealthService { shared: Arc::clone(&shared) });
-    let routes = Routes::new(kv).add_service(cluster).add_service(health);
+    let health =
+        HealthServer::new(HealthService { shared: Arc::clone(&shared) }).max_decoding_message_size(HEALTH_BYTES_MAX);
+    let routes = store_routes(&shared).add_service(health);
     let reflection = "the committed descriptors decode";
     let routes = routes.add_service(descriptions().build_v1().expect(reflection));
     let routes = routes.add_service(descriptions().build_v1alpha().expect(reflection));
     let server = http2::server(PENDING_RESETS_MAX).layer(CountCalls { closing: Some(shared.closing.clone()) });
-    serve(server, routes, listener, shared.closing.clone()).await;
+    serve(server, guarded(routes, Port::Clients, &shared), listener, shared.closing.clone()).await;
 }
 
 /// Serves peers until the node closes.
@@ -55,7 +53,26 @@ pub(crate) async fn serve_peers(listener: PortListener, shared: Arc<Shared>) {
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
     let server = http2::server(PEER_PENDING_RESETS_MAX).layer(CountCalls { closing: None });
-    serve(server, Routes::new(peer), listener, shared.closing_last.clone()).await;
+    // With TLS, nodes pass calls on at this port.
+    let routes = if shared.tls.is_some() { store_routes(&shared).add_service(peer) } else { Routes::new(peer) };
+    serve(server, guarded(routes, Port::Peers, &shared), listener, shared.closing_last.clone()).await;
+}
+
+/// The services `Kv` and `Cluster`.
+fn store_routes(shared: &Arc<Shared>) -> Routes {
+    // Responses are not compressed: it would cost more CPU than the saved bandwidth is worth.
+    let kv = KvServer::new(KvService::new(shared))
+        .accept_compressed(CompressionEncoding::Gzip)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let cluster = ClusterServer::new(ClusterService { shared: Arc::clone(shared) })
+        .accept_compressed(CompressionEncoding::Gzip)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX);
+    Routes::new(kv).add_service(cluster)
+}
+
+fn guarded(routes: Routes, port: Port, shared: &Arc<Shared>) -> Routes {
+    access::guard(routes.into_axum_router(), port, shared).into()
 }
 
 /// Descriptions for gRPC reflection. They cover everything that clients may call, but not the service between nodes.

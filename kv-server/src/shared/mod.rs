@@ -1,6 +1,7 @@
 //! State that the tasks and threads of one node share. Nothing here is global, since a process may run several nodes.
 
 pub(crate) mod directory_starts;
+mod invitations;
 mod leaders;
 pub(crate) mod newest_map;
 pub(crate) mod peer_contacts;
@@ -30,7 +31,7 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    directory_starts::DirectoryStarts, leaders::KnownLeaders, peer_contacts::PeerContacts,
+    directory_starts::DirectoryStarts, invitations::Invitations, leaders::KnownLeaders, peer_contacts::PeerContacts,
     refused_messages::RefusedMessages,
 };
 use crate::{
@@ -41,10 +42,12 @@ use crate::{
     faults::Faults,
     inbox::{Event, Inbox},
     links::Links,
+    log_rate_limit::LogRateLimit,
     memory_budget::MemoryBudget,
     metrics::Metrics,
     status::Report,
     stop::Stop,
+    tls::NodeTls,
 };
 
 /// The cluster, once it is founded.
@@ -102,6 +105,14 @@ pub(crate) struct Shared {
     pub(crate) refused_messages: RefusedMessages,
     /// Which links to peers are allowed.
     pub(crate) links: Links,
+    /// The certificates, if the node has TLS.
+    pub(crate) tls: Option<Arc<NodeTls>>,
+    /// Hosts on which new nodes may join.
+    pub(crate) invitations: Invitations,
+    /// Limits the log messages about denied calls.
+    pub(crate) denials: LogRateLimit,
+    /// Limits those about failed TLS handshakes with peers.
+    pub(crate) failed_dials: LogRateLimit,
     /// Injected faults.
     pub(crate) faults: Faults,
     /// When the node started.
@@ -128,7 +139,7 @@ const REPORT_WAIT: Duration = Duration::from_secs(2);
 
 impl Shared {
     /// State of a node that is not founded yet. It has no id yet if it is to join a cluster.
-    pub(crate) fn new(config: &Config, node: Option<NodeId>) -> Arc<Self> {
+    pub(crate) fn new(config: &Config, node: Option<NodeId>, tls: Option<Arc<NodeTls>>) -> Arc<Self> {
         let metrics = Metrics::new();
         let memory = MemoryBudget::new(config.memory_bytes, config.unread_bytes_max, &config.settings);
         memory.publish(&metrics);
@@ -159,6 +170,10 @@ impl Shared {
             leaders: KnownLeaders::default(),
             refused_messages: RefusedMessages::default(),
             links: config.links.clone(),
+            tls,
+            invitations: Invitations::default(),
+            denials: LogRateLimit::default(),
+            failed_dials: LogRateLimit::default(),
             faults: config.faults.clone(),
             started: clock::now(),
             disk_free_bytes: AtomicU64::new(0),
@@ -228,6 +243,19 @@ impl Shared {
     /// If the cluster is not founded yet.
     pub(crate) fn known_map(&self) -> Result<Arc<CheckedMap>, Error> {
         self.map.borrow().clone().ok_or_else(|| self.not_founded())
+    }
+
+    /// A node's addresses for peers: the configured one, and the one in the map.
+    pub(crate) fn peer_addresses(&self, peer: NodeId) -> Vec<String> {
+        let mut addresses: Vec<_> = self.members.get(&peer).cloned().into_iter().collect();
+        if let Some(map) = &*self.map.borrow()
+            && let Some(node) = map.node(peer)
+        {
+            addresses.push(node.peer_address.clone());
+        }
+        addresses.dedup();
+        addresses.retain(|address| !address.is_empty());
+        addresses
     }
 
     /// The version of the map; 0 if there is none yet.

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::{LOOPBACK, Slot, TestCluster};
 use crate::{
-    Config, Ending, Failure, Faults, Listeners, Server, Trouble,
+    Config, Ending, Failure, Faults, Listeners, Server, Trouble, clock,
     connections::listener,
     disk::RealFiles,
     orders::{self, Order},
@@ -56,6 +56,10 @@ impl TestCluster {
         change(&mut config);
         let http = config.http_listen.as_deref().map(|address| listener::bind("HTTP", address, false)).transpose()?;
         let listeners = Listeners { peer, client: listener::bind("clients", LOOPBACK, false)?, http };
+        for member in self.nodes.values().filter_map(|slot| slot.server.as_ref()) {
+            let invited = member.shared().invitations.add(&address.ip().to_string(), clock::now());
+            invited.map_err(|error| Failure::new(Trouble::Internal, error.to_string()))?;
+        }
         let server = Server::start_with(config.clone(), listeners)?;
         let mut told = None;
         loop {

@@ -455,6 +455,16 @@ pub struct AcceptPlanRequest {
 /// The order is recorded.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AcceptPlanResponse {}
+/// Names a host on which new nodes may join.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InviteRequest {
+    /// The name or IP address in the new node's address for peers, without a port.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+}
+/// The node has noted the invitation.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InviteResponse {}
 /// The standing of a node in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -889,6 +899,25 @@ pub mod cluster_client {
             req.extensions_mut().insert(GrpcMethod::new("kv.v1.Cluster", "AcceptPlan"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lets new nodes on a host join through this node for an hour, or until this node ends. Only a cluster with TLS needs it.
+        pub async fn invite(
+            &mut self,
+            request: impl tonic::IntoRequest<super::InviteRequest>,
+        ) -> std::result::Result<tonic::Response<super::InviteResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kv.v1.Cluster/Invite");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kv.v1.Cluster", "Invite"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -971,6 +1000,11 @@ pub mod cluster_server {
             tonic::Response<super::AcceptPlanResponse>,
             tonic::Status,
         >;
+        /// Lets new nodes on a host join through this node for an hour, or until this node ends. Only a cluster with TLS needs it.
+        async fn invite(
+            &self,
+            request: tonic::Request<super::InviteRequest>,
+        ) -> std::result::Result<tonic::Response<super::InviteResponse>, tonic::Status>;
     }
     /// For clients without an open stream, and for operators. Any node answers.
     #[derive(Debug)]
@@ -1391,6 +1425,49 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AcceptPlanSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kv.v1.Cluster/Invite" => {
+                    #[allow(non_camel_case_types)]
+                    struct InviteSvc<T: Cluster>(pub Arc<T>);
+                    impl<T: Cluster> tonic::server::UnaryService<super::InviteRequest>
+                    for InviteSvc<T> {
+                        type Response = super::InviteResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::InviteRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::invite(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = InviteSvc(inner);
                         let codec = crate::frame::FrameCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

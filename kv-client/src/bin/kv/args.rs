@@ -19,12 +19,13 @@ pub(crate) struct Args {
 
 const EXIT_CODES: &str = "\
 Exit codes: 0 done, 1 failure, 2 usage, 3 key not found, 4 condition did not hold, 5 unavailable, 6 deadline passed,
-8 outcome unknown (a write may have happened)";
+7 denied, 8 outcome unknown (a write may have happened)";
 
 /// Options of all commands.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Common {
-    /// Nodes to begin with, as host:port,host:port; one that answers is enough
+    /// Nodes to begin with, as host:port,host:port; one that answers is enough. With TLS, add
+    /// ?tls=ca.pem&cert=user.pem&key=user.key and put all of it in quotes
     #[arg(long, global = true, env = "KV_ENDPOINTS", default_value = "127.0.0.1:7101", value_name = "LIST")]
     pub(crate) endpoints: String,
     /// Output format; by default a table on a terminal, and raw in a pipe
@@ -60,7 +61,7 @@ pub(crate) enum Command {
     Del(Del),
     /// Show nodes, shards, leaders, terms and lag
     Status(Status),
-    /// List, drain and remove nodes
+    /// List, invite, drain and remove nodes
     #[command(subcommand)]
     Node(NodeCommand),
     /// List shards, move their replicas and leaderships

@@ -20,7 +20,7 @@ pub(crate) enum Exit {
         /// Whether the command waited for the cluster to become ready.
         waited: bool,
     },
-    /// A failed operation: 2, 4, 5, 6 or 8, by its kind and outcome.
+    /// A failed operation: 2, 4, 5, 6, 7 or 8, by its kind and outcome.
     Error(Error),
     /// A failed order to the cluster, with the same codes.
     Order(Error),
@@ -59,6 +59,7 @@ impl Exit {
                 ErrorKind::Conflict => 4,
                 ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::DiskFull => 5,
                 ErrorKind::Timeout => 6,
+                ErrorKind::Denied => 7,
                 _ => 1,
             },
         }
@@ -100,6 +101,9 @@ fn advice(error: &Error) -> &'static str {
         ErrorKind::SessionExpired => "Try again.",
         ErrorKind::Conflict => "Read the key, then decide again.",
         ErrorKind::Invalid => "Correct the request: it can't succeed as it is.",
+        ErrorKind::Denied => {
+            "Certificates are part of --endpoints (or KV_ENDPOINTS), in quotes: 'host:port?tls=ca.pem&cert=user.pem&key=user.key'."
+        }
         ErrorKind::Unsupported => "Upgrade these nodes first.",
         ErrorKind::WrongCluster => "Name the nodes of one cluster in --endpoints (or KV_ENDPOINTS).",
         ErrorKind::Corrupt => {

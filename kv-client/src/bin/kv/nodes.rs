@@ -34,6 +34,11 @@ pub(crate) enum NodeCommand {
         #[arg(long, requires = "plan")]
         accept: bool,
     },
+    /// Let new nodes on a host join a cluster with TLS, for an hour
+    Invite {
+        /// The name or IP address in the new node's --peer
+        host: String,
+    },
     /// Move all replicas and leaderships of a node to others; it stays a member
     Drain {
         /// The node, as in 2 or n2
@@ -72,6 +77,7 @@ pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) 
                 Format::Table | Format::Raw => as_table(&layout),
             })
         }
+        NodeCommand::Invite { host } => invite(&admin, &host, output).await,
         NodeCommand::Drain { node, wait, cancel: false } => {
             let (begun, done) =
                 (format!("node {node} is being drained"), format!("node {node} holds no replica any more"));
@@ -83,6 +89,19 @@ pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) 
         }
         NodeCommand::Remove { nodes, yes, wait } => remove(&admin, nodes.concat(), yes, wait, output).await,
     }
+}
+
+async fn invite(admin: &Admin, host: &str, output: &Output) -> Result<(), Exit> {
+    let invitation = admin.invite(host).await.map_err(Exit::Order)?;
+    for (node, error) in &invitation.missed {
+        eprintln!("node {node} has not confirmed the invitation: {error}");
+    }
+    let ids: Vec<_> = invitation.through.iter().map(|node| node.0).collect();
+    let nodes_let = nodes_that(invitation.through.iter().copied(), "lets", "let").unwrap_or_default();
+    output.line(match output.format {
+        Format::Json => json!({ "host": host, "through": ids }).to_string(),
+        Format::Table | Format::Raw => format!("{nodes_let} {host} join within an hour"),
+    })
 }
 
 async fn plan(admin: &Admin, accept: bool, output: &Output) -> Result<(), Exit> {

@@ -2,6 +2,7 @@
 //! A flag overrides a variable, a variable overrides the file, and the file overrides the default.
 
 mod file;
+mod tls;
 
 use std::{collections::BTreeMap, path::PathBuf};
 
@@ -12,6 +13,8 @@ use kv_server::{
     disk::{DATA_FORMAT, Engine},
 };
 use serde::Deserialize;
+
+use crate::certificates::Certificates;
 
 /// The server of kv, a distributed key-value store.
 #[derive(Debug, Parser)]
@@ -56,6 +59,10 @@ pub(crate) enum Command {
     /// Bring all of them to this machine, and stop their nodes first.
     #[command(after_help = RECOVER_EXIT_CODES)]
     Recover(Recover),
+    /// Make certificates for nodes and users, valid for a year.
+    ///
+    /// The first run makes an authority in DIR. Later runs use it again.
+    Certificates(Certificates),
 }
 
 #[derive(Debug, Args)]
@@ -86,6 +93,9 @@ pub(crate) struct Playground {
     /// Keep the data in this directory. Without it the data is removed at the end.
     #[arg(long)]
     pub(crate) data: Option<PathBuf>,
+    /// Require TLS and certificates of clients, with an authority that is removed at the end.
+    #[arg(long)]
+    pub(crate) secure: bool,
     /// Run these commands, separated by `;`, and exit with their status.
     #[arg(long)]
     pub(crate) execute: Option<String>,
@@ -161,6 +171,22 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_INSECURE", num_args = 0..=1, default_missing_value = "true")]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     insecure: Option<bool>,
+    /// This node's certificate, which switches TLS on for all ports. The node reads its three files again when they change.
+    #[arg(long, env = "KV_TLS_CERT", value_name = "FILE")]
+    tls_cert: Option<PathBuf>,
+    /// The private key of the certificate.
+    #[arg(long, env = "KV_TLS_KEY", value_name = "FILE", hide_env_values = true)]
+    tls_key: Option<PathBuf>,
+    /// The authorities that sign the certificates of nodes and clients, in one file.
+    #[arg(long, env = "KV_TLS_CA", value_name = "FILE")]
+    tls_ca: Option<PathBuf>,
+    /// off, accept or require [default: require with --tls-cert]. With accept the node also takes and opens connections
+    /// without TLS, so that a running cluster can change over.
+    #[arg(long, env = "KV_TLS_MODE")]
+    tls_mode: Option<String>,
+    /// Whether clients need a certificate: required, optional or off [default: required with --tls-cert].
+    #[arg(long, env = "KV_CLIENT_CERTIFICATES")]
+    client_certificates: Option<String>,
     /// What to log: error, warn, info, debug, or a filter [default: info].
     #[arg(long, env = "KV_LOG_LEVEL")]
     log_level: Option<String>,
@@ -239,6 +265,7 @@ impl Serve {
         let flags = self.keys;
         Ok(first_of!(flags, file;
             node, cluster, join, peer, peer_listen, client, client_address, http, data, shards, replication, durability, zone, weight,
+            tls_cert, tls_key, tls_ca, tls_mode, client_certificates,
             insecure, log_level, tick_ms, heartbeat_ticks, election_ticks, checkpoint_ticks, disk_reserve_bytes,
             move_bytes_per_second, split_bytes, shards_per_node, engine, memory_bytes, unread_bytes_max, connections_max))
     }
@@ -283,6 +310,7 @@ impl Keys {
     /// The server's configuration.
     pub(crate) fn config(self) -> Result<Config, Failure> {
         let mut config = self.place()?;
+        config.tls = self.tls()?;
         config.peer_address = self.peer;
         config.peer_listen = self.peer_listen;
         config.client_listen = self.client.unwrap_or_else(|| "127.0.0.1:7101".to_owned());
@@ -365,109 +393,4 @@ pub(crate) fn version() -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use clap::CommandFactory;
-
-    use super::{file::parse as parse_file, *};
-
-    fn serve(arguments: &[&str]) -> Serve {
-        let all = ["kv-server", "serve"].iter().chain(arguments);
-        match Cli::try_parse_from(all).unwrap().command {
-            Some(Command::Serve(serve)) => *serve,
-            other => panic!("{other:?}"),
-        }
-    }
-
-    #[test]
-    fn the_command_line_is_sound() {
-        Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn a_flag_beats_the_file_and_the_file_the_default() {
-        let directory = tempfile::tempdir().unwrap();
-        let file = directory.path().join("kv.toml");
-        let text = "node = 2\ncluster = \"1=a:1,2=b:2\"\nshards = 6\ninsecure = true\ntick_ms = 20\n";
-        std::fs::write(&file, text).unwrap();
-        let serve = serve(&["--config", file.to_str().unwrap(), "--shards", "24"]);
-        let config = serve.keys().unwrap().config().unwrap();
-        assert_eq!((config.node, config.shards, config.replication), (NodeId(2), 24, 3));
-        assert_eq!(config.members[&NodeId(1)], "a:1");
-        assert!(config.insecure);
-        assert_eq!(config.settings.tick_micros, 20_000);
-        assert_eq!(config.data, PathBuf::from("data/2"));
-    }
-
-    #[test]
-    fn a_node_that_joins_needs_neither_an_id_nor_a_cluster() {
-        let join = ["--join", "a:1, b:2", "--peer", "c:3", "--client", "c:4", "--data", "d"];
-        let config = serve(&join).keys().unwrap().config().unwrap();
-        assert_eq!(
-            (config.node, config.join, config.peer_address),
-            (NodeId(0), vec!["a:1".into(), "b:2".into()], Some("c:3".into()))
-        );
-        let file = parse_file("join = \"a:1\"\npeer = \"c:3\"\ndata = \"d\"\n").unwrap().config().unwrap();
-        assert_eq!(file.check(), Ok(()));
-    }
-
-    #[test]
-    fn an_unknown_key_is_refused_and_a_similar_one_suggested() {
-        assert!(parse_file("replicaton = 3").unwrap_err().contains("did you mean `replication`?"));
-        assert!(parse_file("zzz = 3").unwrap_err().contains("the keys are node, cluster"));
-        assert!(parse_file("config = \"x\"").is_err());
-        assert!(parse_file("shards = \"many\"").unwrap_err().contains("line 1"));
-        assert!(parse_file("node = ").is_err());
-    }
-
-    #[test]
-    fn missing_and_invalid_settings_are_reported() {
-        let message = |arguments: &[&str]| serve(arguments).keys().unwrap().config().unwrap_err().message;
-        assert!(message(&["--cluster", "1=a:1"]).contains("--node"));
-        assert!(message(&["--node", "1"]).contains("--cluster"));
-        for bad in ["1", "x=a:1", "1=a", "1=:1", "1=a:x", "1=a:0"] {
-            assert!(message(&["--node", "1", "--cluster", bad]).contains("ID=HOST:PORT"), "{bad}");
-        }
-        assert!(message(&["--node", "1", "--cluster", "1=a:1,1=b:1"]).contains("twice"));
-        assert!(message(&["--join", "a:1"]).contains("--data"));
-        for bad in ["a", "1=a:1", ":1", "a:0", "a:x", "a:1,b"] {
-            assert!(message(&["--data", "d", "--join", bad]).contains("HOST:PORT"), "{bad}");
-        }
-        assert!(message(&["--data", "d", "--join", " , "]).contains("names nobody"));
-        let one = ["--node", "1", "--cluster", "1=a:1", "--durability", "maybe"];
-        assert!(message(&one).contains("sync or async"));
-        let one = ["--node", "1", "--cluster", "1=a:1", "--engine", "rocks"];
-        assert!(message(&one).contains("sled or redb"));
-    }
-
-    /// Fuzz target for configuration files. The parser's tables and error texts can't be bounded tightly: a key of one
-    /// byte becomes a map entry, and an error contains the line that it is in.
-    #[test]
-    fn a_configuration_file() {
-        let full = "join = \"f:1,g:2\"\npeer = \"h:3\"\nnode = 2\ncluster = \"1=a:1,2=b:2\"\npeer_listen = 'x:1'\nclient = \"c:1\"\nclient_address = \"d:2\"\n\
-                    http = \"e:3\"\ndata = \"/data\"\nshards = 6\nreplication = 3\ndurability = \"async\"\nzone = \"z\"\n\
-                    weight = 2\ninsecure = true\nlog_level = \"info\"\ntick_ms = 20\nheartbeat_ticks = 2\n\
-                    election_ticks = 10\ncheckpoint_ticks = 1_200\ndisk_reserve_bytes = 0x1000\nengine = \"redb\"\nunread_bytes_max = 0x1000_0000\nmemory_bytes = 1_000_000_000\n";
-        let nested = format!("node = {}", "[".repeat(500));
-        // The largest numbers. None may be multiplied or used as a size without a check.
-        let huge = "node = 9223372036854775807\ncluster = '9223372036854775807=a:1'\nshards = 4294967295\nweight = 4294967295\n\
-                    replication = 4294967295\ntick_ms = 9223372036854775807\nheartbeat_ticks = 9223372036854775807\n\
-                    election_ticks = 9223372036854775807\ncheckpoint_ticks = 9223372036854775807";
-        let seeds = [full, "node = 1\ncluster = '1=a:1'", huge, "[node]\na.b.c = {d = [1, 2]}", &nested];
-        let seeds = seeds.map(|seed| seed.as_bytes().to_vec()).to_vec();
-        let target = kv_tests::fuzz::Target { name: "configuration", runs: 15_000, bytes_max: 4 * 1024, seeds };
-        target.run(|input| {
-            let mut said = String::new();
-            let info = allocation_counter::measure(|| {
-                said = match file::parse_bytes(input).map(Keys::config) {
-                    Ok(Ok(config)) => format!("{:?}", config.check().map_err(|mistake| mistake.message)),
-                    Ok(Err(mistake)) => mistake.message,
-                    Err(error) => error.lines().last().unwrap_or_default().to_owned(),
-                };
-            });
-            let most = 256 * 1024 + 400 * input.len() as u64;
-            assert!(info.bytes_max <= most, "{} bytes were held for {} bytes", info.bytes_max, input.len());
-            // Errors that differ only in quoted names and values are the same kind.
-            said.split(['`', '"']).step_by(2).collect()
-        });
-    }
-}
+mod tests;

@@ -1,9 +1,10 @@
 //! `kv-server` runs one node of a cluster (`serve`) or a whole cluster to try things out (`playground`), and gets a cluster
-//! back that has lost a majority of its nodes (`recover`).
+//! back that has lost a majority of its nodes (`recover`). It also makes certificates (`certificates`).
 //!
 //! Everything that is global to the process is set up here: the logger, signals, the limit of open files, the exit
 //! code.
 
+mod certificates;
 mod cli;
 mod logging;
 mod output;
@@ -33,6 +34,7 @@ fn main() -> ExitCode {
         Some(Command::Serve(serve)) => serve::run(*serve),
         Some(Command::Playground(playground)) => playground::run(playground),
         Some(Command::Recover(recover)) => recover::run(&recover),
+        Some(Command::Certificates(wanted)) => certificates::run(wanted),
         None => Ok(ExitCode::SUCCESS),
     };
     ran.unwrap_or_else(|failure| {

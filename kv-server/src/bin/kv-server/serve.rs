@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, process::ExitCode};
 
-use kv_server::{Ending, Failure, Server, Trouble};
+use kv_server::{
+    Config, Ending, Failure, Server, Trouble,
+    tls::{ClientCertificates, TlsMode},
+};
 use tokio::{
     runtime,
     signal::unix::{Signal, SignalKind, signal},
@@ -19,15 +22,14 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
     logging::begin(keys.log_level())?;
     let config = keys.config()?;
     raise_file_limit();
-    let (members, join, insecure) = (config.members.clone(), config.join.join(","), config.insecure);
+    let (members, join, protection) = (config.members.clone(), config.join.join(","), protection(&config));
     let data = config.data.display().to_string();
     let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
     let ending = runtime.block_on(async {
         // Signals are handled before the node starts, so that none is missed.
         let mut terminate = signal(SignalKind::terminate()).map_err(system)?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(system)?;
-        let hangup = signal(SignalKind::hangup()).map_err(system)?;
-        tokio::spawn(take_hangups(hangup));
+        let mut hangup = signal(SignalKind::hangup()).map_err(system)?;
         let server = Server::start(config)?;
         let addresses = server.addresses();
         print_line(cli::version());
@@ -40,10 +42,8 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
         }
         let http = addresses.http.map_or_else(|| "off".to_owned(), |http| http.to_string());
         print_line(format_args!("clients {}  peers {}  http {http}", addresses.client, addresses.peer));
-        if insecure {
-            print_line("insecure: connections are not encrypted, and anybody who reaches the ports may read and write");
-        }
-        Ok::<_, Failure>(until_ended(&server, &mut terminate, &mut interrupt).await)
+        print_line(protection);
+        Ok::<_, Failure>(until_ended(&server, &mut terminate, &mut interrupt, &mut hangup).await)
     })?;
     match ending {
         Ending::Shutdown => Ok(ExitCode::SUCCESS),
@@ -53,13 +53,17 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
 }
 
 /// The first signal shuts the node down, the second kills it.
-async fn until_ended(server: &Server, terminate: &mut Signal, interrupt: &mut Signal) -> Ending {
+async fn until_ended(server: &Server, terminate: &mut Signal, interrupt: &mut Signal, hangup: &mut Signal) -> Ending {
     let mut is_stopping = false;
     loop {
         tokio::select! {
             ending = server.ended() => return ending,
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
+            _ = hangup.recv() => {
+                reload(server);
+                continue;
+            }
         }
         if is_stopping {
             server.kill();
@@ -70,10 +74,27 @@ async fn until_ended(server: &Server, terminate: &mut Signal, interrupt: &mut Si
     }
 }
 
-/// SIGHUP means that a terminal was closed, or asks for the configuration to be reloaded. Neither ends the node.
-async fn take_hangups(mut hangup: Signal) {
-    while hangup.recv().await.is_some() {
-        tracing::info!("SIGHUP has no effect; restart the node to change its configuration");
+/// Says how a node with this configuration is protected.
+fn protection(config: &Config) -> &'static str {
+    match config.tls.as_ref().map(|tls| (tls.mode, tls.client_certificates)) {
+        Some((TlsMode::Require, ClientCertificates::Required)) => "TLS required: peers and clients need certificates",
+        Some((TlsMode::Require, _)) => {
+            "TLS required: peers need certificates; anybody who reaches the port for clients may do everything"
+        }
+        Some((TlsMode::Accept, _)) => "TLS accepted, not required: anybody who reaches the ports may do everything",
+        None if config.insecure => {
+            "insecure: connections are not encrypted, and anybody who reaches the ports may read and write"
+        }
+        None => "no TLS: only programs on this machine reach the ports, and they may do everything",
+    }
+}
+
+/// SIGHUP means that a terminal was closed, or asks for a reload. Neither ends the node.
+fn reload(server: &Server) {
+    match server.reload_certificates() {
+        Ok(true) => tracing::info!("SIGHUP: the node uses its new certificate files"),
+        Ok(false) => tracing::info!("SIGHUP: no certificate file has changed; other settings need a restart"),
+        Err(reason) => tracing::warn!(%reason, "SIGHUP: the node keeps the certificate files from before"),
     }
 }
 

@@ -254,6 +254,10 @@ impl Cluster for Echo {
         not_here()
     }
 
+    async fn invite(&self, _: Request<v1::InviteRequest>) -> Result<Response<v1::InviteResponse>, Status> {
+        not_here()
+    }
+
     async fn accept_plan(&self, _: Request<v1::AcceptPlanRequest>) -> Result<Response<v1::AcceptPlanResponse>, Status> {
         not_here()
     }

@@ -106,8 +106,9 @@ impl Options {
             Choice::Zipf(skew) => format!("zipf={skew}"),
             Choice::New => "new".to_owned(),
         };
+        let quote = if common.endpoints.contains('?') { "'" } else { "" };
         format!(
-            "kv --endpoints {} --timeout {} bench --mix put={put},get={}{} --out {} --connections {} --keys {} --key-bytes {} \
+            "kv --endpoints {quote}{}{quote} --timeout {} bench --mix put={put},get={}{} --out {} --connections {} --keys {} --key-bytes {} \
              --prefix {} --distribution {distribution} --value-bytes {} {length} --consistency {} --seed {}{}{}{}",
             common.endpoints,
             time(common.timeout),

@@ -8,7 +8,7 @@ mod run;
 
 use std::{process::ExitCode, sync::mpsc as blocking, thread, time::Instant};
 
-use kv_server::{Failure, Trouble, testing::TestCluster};
+use kv_server::{Config, Failure, Trouble, testing::TestCluster};
 use rustyline::{DefaultEditor, error::ReadlineError};
 use tokio::{
     runtime,
@@ -49,8 +49,12 @@ async fn play(arguments: cli::Playground) -> Result<u8, Failure> {
     let began = Instant::now();
     let shards = arguments.shards;
     let keeps_data = arguments.data.is_some();
-    let start = TestCluster::start_with(arguments.nodes, arguments.data, |config| config.shards = shards);
-    let mut session = Session::begin(start.await?).await?;
+    let change = |config: &mut Config| config.shards = shards;
+    let (cluster, scheme) = match arguments.secure {
+        true => (TestCluster::start_secure_with(arguments.nodes, arguments.data, change).await?, "https"),
+        false => (TestCluster::start_with(arguments.nodes, arguments.data, change).await?, "http"),
+    };
+    let mut session = Session::begin(cluster).await?;
     if let Some(script) = arguments.execute {
         return Ok(execute(&mut session, &script).await);
     }
@@ -64,9 +68,12 @@ async fn play(arguments: cli::Playground) -> Result<u8, Failure> {
     ));
     for node in session.cluster.nodes() {
         if let Some(addresses) = session.cluster.addresses(node) {
-            let http = addresses.http.map(|http| format!("  metrics http://{http}/metrics")).unwrap_or_default();
+            let http = addresses.http.map(|http| format!("  metrics {scheme}://{http}/metrics")).unwrap_or_default();
             print_line(format_args!("  node {node}  clients {}{http}", addresses.client));
         }
+    }
+    if arguments.secure {
+        print_line(format_args!("  export KV_ENDPOINTS='{}'", session.cluster.url()));
     }
     print_line(
         "try  put hello world   get hello   status   \\kill 2   \\restart 2   \\partition 1 2,3   \\heal   \\help",

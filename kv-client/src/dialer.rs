@@ -1,0 +1,100 @@
+//! Opens the connections of a client, with or without TLS.
+
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use kv_core::types::NodeId;
+use rustls::ClientConfig;
+use tokio::{task::spawn_blocking, time::timeout};
+use tonic::transport::Channel;
+
+use crate::{
+    ClientBuilder, Error, ErrorKind, Tls,
+    transport::{self, Dial, NotConnected},
+};
+
+/// Bytes that a node may send before the client has read them. Then it must wait.
+const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+
+/// The keepalive of a connection.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Keepalive {
+    /// A ping is sent after this time without a frame, even if the connection is not in use.
+    pub(crate) interval: Duration,
+    /// The connection is closed if the ping is not answered within this time.
+    pub(crate) timeout: Duration,
+}
+
+impl Default for Keepalive {
+    fn default() -> Self {
+        Self { interval: Duration::from_secs(10), timeout: Duration::from_secs(5) }
+    }
+}
+
+/// Opens connections. They have keepalive, so that a vanished node is noticed.
+#[derive(Debug)]
+pub(crate) struct Dialer {
+    /// Time to connect to one node.
+    pub(crate) timeout: Duration,
+    keepalive: Keepalive,
+    /// The certificates, and their last version that could be used.
+    tls: Option<(Tls, Mutex<Arc<ClientConfig>>)>,
+}
+
+impl Dialer {
+    /// The dialer of a client.
+    ///
+    /// # Errors
+    /// `Invalid` if its certificates can't be used.
+    pub(crate) fn new(settings: &ClientBuilder) -> Result<Self, Error> {
+        let tls = settings.tls.as_ref().map(|tls| tls.load().map(|config| (tls.clone(), Mutex::new(config))));
+        let tls = tls.transpose().map_err(|reason| Error::not_applied(ErrorKind::Invalid, reason))?;
+        Ok(Self { timeout: settings.connect_timeout, keepalive: Keepalive::default(), tls })
+    }
+
+    /// A dialer without TLS.
+    pub(crate) fn plain(timeout: Duration, keepalive: Keepalive) -> Self {
+        Self { timeout, keepalive, tls: None }
+    }
+
+    /// Connects to an address.
+    pub(crate) async fn channel(&self, address: &str) -> Result<Channel, NotConnected> {
+        let endpoint = transport::endpoint(address)?
+            .connect_timeout(self.timeout)
+            .tcp_nodelay(true)
+            .http2_keep_alive_interval(self.keepalive.interval)
+            .keep_alive_timeout(self.keepalive.timeout)
+            .keep_alive_while_idle(true)
+            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(WINDOW_BYTES);
+        let Some((tls, last)) = &self.tls else { return transport::connect_plain(endpoint).await };
+        let config = newest(tls.clone(), last).await;
+        let connecting = Box::pin(transport::connect_tls(endpoint, config, None));
+        timeout(self.timeout, connecting).await.unwrap_or_else(|_| Err(self.silent()))
+    }
+
+    /// The error for a node that does not answer in time.
+    pub(crate) fn silent(&self) -> NotConnected {
+        NotConnected::Unreachable(format!("no answer within {:?}", self.timeout))
+    }
+}
+
+/// Reads the certificates again. Their files may be in the middle of being replaced.
+async fn newest(tls: Tls, last: &Mutex<Arc<ClientConfig>>) -> Arc<ClientConfig> {
+    let loaded = spawn_blocking(move || tls.load()).await.unwrap_or_else(|error| Err(error.to_string()));
+    let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+    match loaded {
+        Ok(config) => *last = config,
+        Err(reason) => tracing::warn!(reason, "the client goes on with the certificates that it read last"),
+    }
+    Arc::clone(&last)
+}
+
+impl Dial for Dialer {
+    fn dial<'a>(&'a self, _: NodeId, address: &'a str) -> BoxFuture<'a, Result<Channel, NotConnected>> {
+        Box::pin(self.channel(address))
+    }
+}

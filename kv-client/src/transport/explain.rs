@@ -1,0 +1,63 @@
+//! Errors of TLS as sentences that say what to do.
+
+use rustls::{AlertDescription, CertificateError, Error, pki_types::UnixTime};
+
+/// Explains an error. `certificate` is the subject of the sentence if the error is about one, as in "its certificate".
+#[must_use]
+pub fn explain(certificate: &str, error: &Error) -> String {
+    match error {
+        Error::InvalidCertificate(error) => format!("{certificate} {}", fault(error)),
+        Error::AlertReceived(AlertDescription::UnknownCA | AlertDescription::DecryptError) => {
+            "the other end does not trust the authority of our certificate; give it that authority's certificate"
+                .to_owned()
+        }
+        Error::AlertReceived(AlertDescription::CertificateExpired) => {
+            "our certificate is not valid by the other end's clock; renew it, or check both clocks".to_owned()
+        }
+        Error::AlertReceived(AlertDescription::BadCertificate | AlertDescription::CertificateUnknown) => {
+            "the other end refuses our certificate; check that it names the host that was dialed".to_owned()
+        }
+        Error::AlertReceived(AlertDescription::NoApplicationProtocol) | Error::NoApplicationProtocol => {
+            "the port serves another protocol: gRPC and HTTP have ports of their own".to_owned()
+        }
+        Error::AlertReceived(AlertDescription::ProtocolVersion) | Error::PeerIncompatible(_) => {
+            format!("the two ends share no version or cipher; kv needs TLS 1.3 ({error})")
+        }
+        error => format!("the TLS handshake failed: {error}"),
+    }
+}
+
+fn fault(error: &CertificateError) -> String {
+    match error {
+        CertificateError::ExpiredContext { time, not_after } => {
+            format!("expired {} ago; renew it", between(*not_after, *time))
+        }
+        CertificateError::NotValidYetContext { time, not_before } => {
+            format!("is not valid for another {}; check the clocks", between(*time, *not_before))
+        }
+        // Another authority may have the name of a trusted one.
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+            "is not signed by a trusted authority; check that both ends use the same one".to_owned()
+        }
+        CertificateError::NotValidForNameContext { expected, .. } => {
+            format!("does not name {}; use one of its names, or make one that has this name", expected.to_str())
+        }
+        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
+            "is for another purpose; a client's needs the usage clientAuth, and a node's serverAuth too".to_owned()
+        }
+        // rustls has no variant for it. `openssl req -x509` makes such certificates.
+        CertificateError::Other(other) if other.to_string() == "CaUsedAsEndEntity" => {
+            "is self-made or that of an authority; use one that a trusted authority has signed".to_owned()
+        }
+        error => format!("can't be used: {error}"),
+    }
+}
+
+fn between(earlier: UnixTime, later: UnixTime) -> String {
+    match later.as_secs().saturating_sub(earlier.as_secs()) {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} minutes", seconds / 60),
+        seconds @ ..172_800 => format!("{} hours", seconds / 3_600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}

@@ -1,0 +1,162 @@
+//! Connections with TLS, for the client and the server alike. Both speak TLS 1.3 only, by rustls with ring.
+//!
+//! Each configuration names its provider of cryptography, so an application's own choice for its process has no effect here.
+
+mod explain;
+pub mod pem;
+
+use std::{error::Error, fmt, io, sync::Arc};
+
+use futures_util::future::BoxFuture;
+use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
+use kv_core::types::NodeId;
+use rustls::{
+    ClientConfig, RootCertStore,
+    crypto::CryptoProvider,
+    pki_types::{CertificateDer, ServerName},
+    server::ParsedCertificate,
+    sign::{CertifiedKey, SingleCertAndKey},
+};
+use tokio_rustls::TlsConnector;
+use tonic::transport::{Channel, Endpoint, Uri};
+use tower::{ServiceExt, service_fn};
+
+pub use self::explain::explain;
+
+/// Connects to nodes.
+pub trait Dial: Send + Sync + 'static {
+    /// Connects to the node that has this address for clients.
+    fn dial<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, Result<Channel, NotConnected>>;
+}
+
+/// Why there is no connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NotConnected {
+    /// The address does not serve at the moment.
+    Unreachable(String),
+    /// The other end closed the connection during the handshake. It may be busy, or speak no TLS.
+    Closed,
+    /// The other end answered, but not with TLS.
+    Plain,
+    /// One end does not accept the other. Another attempt ends in the same way.
+    Denied(String),
+}
+
+impl fmt::Display for NotConnected {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Unreachable(reason) | Self::Denied(reason) => reason,
+            Self::Closed => "it closed the connection during the TLS handshake: it is busy, or runs without TLS",
+            Self::Plain => "it answers without TLS: start it with --tls-cert, or connect without TLS",
+        })
+    }
+}
+
+/// The provider of cryptography.
+#[must_use]
+#[allow(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but it builds quickly and with a C compiler alone"
+)]
+pub fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+/// The settings of a caller that trusts these authorities, and may have a certificate of its own.
+#[must_use]
+pub fn client_config(authorities: Arc<RootCertStore>, own: Option<Arc<CertifiedKey>>) -> Arc<ClientConfig> {
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .expect("ring has cipher suites for TLS 1.3")
+        .with_root_certificates(authorities);
+    let mut config = match own {
+        Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
+        None => builder.with_no_client_auth(),
+    };
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    config.resumption = rustls::client::Resumption::disabled();
+    Arc::new(config)
+}
+
+/// The host of `host:port`, without the brackets of an IPv6 address.
+#[must_use]
+pub fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
+}
+
+/// Whether a certificate has this DNS name or IP address. It says nothing about the certificate's validity.
+#[must_use]
+pub fn names(certificate: &CertificateDer<'_>, host: &str) -> bool {
+    match (ParsedCertificate::try_from(certificate), ServerName::try_from(host)) {
+        (Ok(certificate), Ok(name)) => rustls::client::verify_server_name(&certificate, &name).is_ok(),
+        _ => false,
+    }
+}
+
+/// The endpoint at `host:port`. Its scheme is `http` with TLS too: if an application enables tonic's own TLS, tonic
+/// refuses `https` without its own settings.
+///
+/// # Errors
+/// If the text is no address.
+pub fn endpoint(address: &str) -> Result<Endpoint, NotConnected> {
+    Endpoint::from_shared(format!("http://{address}"))
+        .map_err(|_| NotConnected::Unreachable("not an address; write host:port".to_owned()))
+}
+
+/// Connects without TLS.
+///
+/// # Errors
+/// If the address does not answer.
+pub async fn connect_plain(endpoint: Endpoint) -> Result<Channel, NotConnected> {
+    endpoint.connect().await.map_err(|error| unreachable(&error))
+}
+
+/// Connects with TLS. The other end's certificate must name the endpoint's host, and `further_name` if there is one.
+/// The channel has one connection, and does not connect again. The caller limits the time of the handshake.
+///
+/// # Errors
+/// If the address does not answer, or the handshake fails.
+pub async fn connect_tls(
+    endpoint: Endpoint,
+    config: Arc<ClientConfig>,
+    further_name: Option<&str>,
+) -> Result<Channel, NotConnected> {
+    let address = endpoint.uri().authority().map(ToString::to_string).unwrap_or_default();
+    let name = ServerName::try_from(host_of(&address).to_owned())
+        .map_err(|_| NotConnected::Denied("no certificate can name this host".to_owned()))?;
+    // This connector tries all addresses of a name, as that of a plain channel does.
+    let mut connector = HttpConnector::new();
+    connector.set_nodelay(true);
+    connector.set_connect_timeout(endpoint.get_connect_timeout());
+    let socket = connector.oneshot(endpoint.uri().clone()).await.map_err(|error| unreachable(&error))?.into_inner();
+    let stream = TlsConnector::from(config).connect(name, socket).await.map_err(|error| match tls_error(&error) {
+        Some(rustls::Error::InvalidMessage(_)) => NotConnected::Plain,
+        Some(error) => NotConnected::Denied(explain("its certificate", error)),
+        None => NotConnected::Closed,
+    })?;
+    let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    if let Some(name) = further_name.filter(|name| !shown.is_some_and(|shown| names(shown, name))) {
+        return Err(NotConnected::Denied(format!("its certificate lacks the name {name}")));
+    }
+    let origin: Uri = format!("https://{address}").parse().map_err(|error| unreachable(&error))?;
+    let mut stream = Some(TokioIo::new(stream));
+    let once = service_fn(move |_: Uri| {
+        std::future::ready(stream.take().ok_or_else(|| io::Error::other("the connection was closed")))
+    });
+    endpoint.origin(origin).connect_with_connector(once).await.map_err(|error| unreachable(&error))
+}
+
+/// The error of TLS within that of a stream; `None` if the socket failed.
+#[must_use]
+pub fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
+    error.get_ref()?.downcast_ref()
+}
+
+/// The innermost cause of an error: the operating system's message, without the layers around it.
+fn unreachable(error: &dyn Error) -> NotConnected {
+    let mut cause = error;
+    while let Some(next) = cause.source() {
+        cause = next;
+    }
+    NotConnected::Unreachable(cause.to_string())
+}

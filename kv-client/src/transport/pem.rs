@@ -1,0 +1,162 @@
+//! Reads certificates and keys in the PEM format, however an editor has saved them.
+//!
+//! Invariant: no error and no `Debug` output quotes the text, which may hold a private key.
+
+use std::{fmt, fs::File, io::Read, path::Path, sync::Arc};
+
+use rustls::{
+    RootCertStore,
+    pki_types::{
+        CertificateDer, PrivateKeyDer,
+        pem::{Error, PemObject},
+    },
+    sign::CertifiedKey,
+};
+
+use crate::text;
+
+/// A longer file is refused. All public authorities together take about 200 KiB.
+const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+
+/// Text in the PEM format, with a name for messages.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Pem {
+    name: String,
+    bytes: Vec<u8>,
+}
+
+impl fmt::Debug for Pem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)
+    }
+}
+
+impl Pem {
+    /// Text from memory.
+    #[must_use]
+    pub fn new(name: &str, bytes: Vec<u8>) -> Self {
+        Self { name: name.to_owned(), bytes }
+    }
+
+    /// Reads a file.
+    ///
+    /// # Errors
+    /// If it can't be read, or is too long.
+    pub fn read(path: &Path) -> Result<Self, String> {
+        let (name, mut bytes) = (path.display().to_string(), Vec::new());
+        // The second form is the first in Base64, as stores of secrets have it.
+        if name.contains("-----BEGIN") || name.contains("LS0tLS1CRUdJT") {
+            return Err("a certificate or a key is given as text; give the name of its file".to_owned());
+        }
+        match File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
+            Ok(length) if length as u64 > FILE_BYTES_MAX => {
+                Err(format!("{name} is longer than {FILE_BYTES_MAX} bytes"))
+            }
+            Ok(_) => Ok(Self { name, bytes }),
+            Err(error) => Err(format!("{name} can't be read: {error}")),
+        }
+    }
+
+    /// Its certificates, of which there is at least one.
+    ///
+    /// # Errors
+    /// If it has none, or a damaged one.
+    pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+        match CertificateDer::pem_slice_iter(self.text()?.as_bytes()).collect::<Result<Vec<_>, _>>() {
+            Ok(all) if all.is_empty() => Err(format!("{self:?} has no line -----BEGIN CERTIFICATE-----")),
+            Ok(all) => Ok(all),
+            Err(_) => Err(self.damaged()),
+        }
+    }
+
+    /// Its certificates as trusted authorities.
+    ///
+    /// # Errors
+    /// If it has none, or a damaged one.
+    pub fn authorities(&self) -> Result<Arc<RootCertStore>, String> {
+        let mut authorities = RootCertStore::empty();
+        for certificate in self.certificates()? {
+            authorities.add(certificate).map_err(|_| self.damaged())?;
+        }
+        Ok(Arc::new(authorities))
+    }
+
+    /// Its first private key.
+    ///
+    /// # Errors
+    /// If it has none that can be used without a password.
+    pub fn key(&self) -> Result<PrivateKeyDer<'static>, String> {
+        let text = self.text()?;
+        PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
+            _ if text.contains("ENCRYPTED") => format!("{self:?} needs a password; remove that with `openssl pkey`"),
+            Error::NoItemsFound => format!("{self:?} has no line -----BEGIN PRIVATE KEY-----"),
+            _ => self.damaged(),
+        })
+    }
+
+    /// Its chain of certificates, with the key of the first one.
+    ///
+    /// # Errors
+    /// If either can't be used, or they don't belong together.
+    pub fn with_key(&self, key: &Self) -> Result<Arc<CertifiedKey>, String> {
+        match CertifiedKey::from_der(self.certificates()?, key.key()?, &super::provider()) {
+            Ok(certified) => Ok(Arc::new(certified)),
+            Err(rustls::Error::InconsistentKeys(_)) => Err(format!("{key:?} is not the key of {self:?}")),
+            Err(error @ rustls::Error::InvalidCertificate(_)) => Err(super::explain(&self.name, &error)),
+            Err(_) => Err(format!("{key:?} is no key of ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits")),
+        }
+    }
+
+    /// The text without indentation. Files that were joined may have byte-order marks in their middle, and no line end
+    /// between them.
+    fn text(&self) -> Result<String, String> {
+        let text = text::decode(&self.bytes).map_err(|_| {
+            format!("{self:?} is no text in UTF-8 or UTF-16; convert DER or PKCS #12 to PEM with openssl")
+        })?;
+        let text = text.replace('\u{feff}', "").replace("----------", "-----\n-----");
+        Ok(text.lines().flat_map(|line| [line.trim(), "\n"]).collect())
+    }
+
+    fn damaged(&self) -> String {
+        format!("{self:?} is cut short or damaged; copy it again")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ONE: &str = "-----BEGIN CERTIFICATE-----\nAQID\nBAUG\n-----END CERTIFICATE-----\n";
+
+    fn pem(bytes: impl Into<Vec<u8>>) -> Pem {
+        Pem::new("a.pem", bytes.into())
+    }
+
+    #[test]
+    fn a_file_reads_the_same_however_it_was_saved() {
+        let two = ONE.repeat(2);
+        let windows = format!("\u{feff}{}", ONE.replace('\n', "\r\n")).repeat(2);
+        let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let texts = [windows, two.replace('\n', " \n\n\t  "), ONE.trim().repeat(2), format!("# Zürich\n{two}"), two];
+        for saved in texts.map(String::into_bytes).into_iter().chain([utf16]) {
+            assert_eq!(pem(saved).certificates().unwrap(), vec![CertificateDer::from(vec![1, 2, 3, 4, 5, 6]); 2]);
+        }
+    }
+
+    #[test]
+    fn an_error_names_the_cause_and_quotes_nothing() {
+        let key = ONE.replace("CERTIFICATE", "PRIVATE KEY");
+        for (error, cause) in [
+            (pem(&key[..35]).key().unwrap_err(), "cut short"),
+            (pem(key.replace('\n', " ")).key().unwrap_err(), "damaged"),
+            (pem(key.replace("PRIVATE", "ENCRYPTED PRIVATE")).key().unwrap_err(), "password"),
+            (pem(ONE).key().unwrap_err(), "BEGIN PRIVATE KEY"),
+            (pem(&key[..]).certificates().unwrap_err(), "BEGIN CERTIFICATE"),
+            (pem([0x30, 0x82, 0x01]).certificates().unwrap_err(), "DER"),
+            (pem(ONE).authorities().unwrap_err(), "damaged"),
+            (Pem::read(Path::new(&key)).unwrap_err(), "name of its file"),
+        ] {
+            assert!(error.contains(cause) && !error.contains("AQID"), "{error}");
+        }
+    }
+}

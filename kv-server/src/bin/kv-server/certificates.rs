@@ -1,0 +1,61 @@
+//! `kv-server certificates` makes an authority, and certificates for nodes and users.
+
+use std::{path::PathBuf, process::ExitCode};
+
+use clap::Args;
+use kv_server::{
+    Failure, Trouble,
+    tls::{Authority, Issued},
+};
+
+use crate::output::print_line;
+
+#[derive(Debug, Args)]
+pub(crate) struct Certificates {
+    /// The directory of the authority and of the new files.
+    #[arg(value_name = "DIR")]
+    directory: PathBuf,
+    /// Make or renew the certificate of the node on this host. Give it once for each node. If a node has several names or
+    /// IP addresses, separate them by commas.
+    #[arg(long = "host", value_name = "HOST")]
+    hosts: Vec<String>,
+    /// Make or renew the certificate of this user. A new authority also makes one for `admin`.
+    #[arg(long = "user", value_name = "NAME")]
+    users: Vec<String>,
+}
+
+/// Checks all names, then writes the files and lists them.
+pub(crate) fn run(Certificates { directory, hosts, mut users }: Certificates) -> Result<ExitCode, Failure> {
+    if hosts.is_empty() && users.is_empty() {
+        return Err(Failure::new(
+            Trouble::Configuration,
+            "pass --host HOST for each node, or --user NAME for a client",
+        ));
+    }
+    let nodes: Vec<Vec<_>> = hosts.iter().map(|names| names.split(',').map(str::trim).collect()).collect();
+    nodes.iter().flatten().try_for_each(|host| Authority::host(host).map(drop))?;
+    users.iter().try_for_each(|user| Authority::user_name(user).map(drop))?;
+    let authority = Authority::open(directory)?;
+    if authority.is_new() {
+        list("a new authority", &authority.files());
+        users.retain(|user| user != "admin");
+        users.insert(0, "admin".to_owned());
+    }
+    for names in nodes {
+        list(&format!("the node on {}", names.join(" and ")), &authority.node(&names)?);
+    }
+    for user in users {
+        list(&format!("the user {user}"), &authority.user(&user)?);
+    }
+    print_line("Give each node and user its own two files, and ca.pem. Give ca.key to nobody: it makes certificates.");
+    Ok(ExitCode::SUCCESS)
+}
+
+fn list(owner: &str, issued: &Issued) {
+    let until = humantime::format_rfc3339_seconds(issued.expires).to_string();
+    print_line(format_args!(
+        "{} and {}: {owner}, until {until:.10}",
+        issued.certificate.display(),
+        issued.key.display()
+    ));
+}

@@ -1,0 +1,120 @@
+//! Tests of the settings, and the fuzz target for configuration files.
+
+use clap::CommandFactory;
+
+use super::{file::parse as parse_file, *};
+
+fn serve(arguments: &[&str]) -> Serve {
+    let all = ["kv-server", "serve"].iter().chain(arguments);
+    match Cli::try_parse_from(all).unwrap().command {
+        Some(Command::Serve(serve)) => *serve,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn the_command_line_is_sound() {
+    Cli::command().debug_assert();
+}
+
+#[test]
+fn a_flag_beats_the_file_and_the_file_the_default() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("kv.toml");
+    let text = "node = 2\ncluster = \"1=a:1,2=b:2\"\nshards = 6\ninsecure = true\ntick_ms = 20\n";
+    std::fs::write(&file, text).unwrap();
+    let serve = serve(&["--config", file.to_str().unwrap(), "--shards", "24"]);
+    let config = serve.keys().unwrap().config().unwrap();
+    assert_eq!((config.node, config.shards, config.replication), (NodeId(2), 24, 3));
+    assert_eq!(config.members[&NodeId(1)], "a:1");
+    assert!(config.insecure);
+    assert_eq!(config.settings.tick_micros, 20_000);
+    assert_eq!(config.data, PathBuf::from("data/2"));
+}
+
+#[test]
+fn a_node_that_joins_needs_neither_an_id_nor_a_cluster() {
+    let join = ["--join", "a:1, b:2", "--peer", "c:3", "--client", "c:4", "--data", "d"];
+    let config = serve(&join).keys().unwrap().config().unwrap();
+    assert_eq!(
+        (config.node, config.join, config.peer_address),
+        (NodeId(0), vec!["a:1".into(), "b:2".into()], Some("c:3".into()))
+    );
+    let file = parse_file("join = \"a:1\"\npeer = \"c:3\"\ndata = \"d\"\n").unwrap().config().unwrap();
+    assert_eq!(file.check(), Ok(()));
+}
+
+#[test]
+fn an_unknown_key_is_refused_and_a_similar_one_suggested() {
+    assert!(parse_file("replicaton = 3").unwrap_err().contains("did you mean `replication`?"));
+    assert!(parse_file("zzz = 3").unwrap_err().contains("the keys are node, cluster"));
+    assert!(parse_file("config = \"x\"").is_err());
+    assert!(parse_file("shards = \"many\"").unwrap_err().contains("line 1"));
+    assert!(parse_file("node = ").is_err());
+}
+
+#[test]
+fn missing_and_invalid_settings_are_reported() {
+    let message = |arguments: &[&str]| serve(arguments).keys().unwrap().config().unwrap_err().message;
+    assert!(message(&["--cluster", "1=a:1"]).contains("--node"));
+    assert!(message(&["--node", "1"]).contains("--cluster"));
+    for bad in ["1", "x=a:1", "1=a", "1=:1", "1=a:x", "1=a:0"] {
+        assert!(message(&["--node", "1", "--cluster", bad]).contains("ID=HOST:PORT"), "{bad}");
+    }
+    assert!(message(&["--node", "1", "--cluster", "1=a:1,1=b:1"]).contains("twice"));
+    assert!(message(&["--join", "a:1"]).contains("--data"));
+    for bad in ["a", "1=a:1", ":1", "a:0", "a:x", "a:1,b"] {
+        assert!(message(&["--data", "d", "--join", bad]).contains("HOST:PORT"), "{bad}");
+    }
+    assert!(message(&["--data", "d", "--join", " , "]).contains("names nobody"));
+    let one = ["--node", "1", "--cluster", "1=a:1", "--durability", "maybe"];
+    assert!(message(&one).contains("sync or async"));
+    let one = ["--node", "1", "--cluster", "1=a:1", "--engine", "rocks"];
+    assert!(message(&one).contains("sled or redb"));
+}
+
+/// Fuzz target for configuration files. The parser's tables and error texts can't be bounded tightly: a key of one
+/// byte becomes a map entry, and an error contains the line that it is in.
+#[test]
+fn a_configuration_file() {
+    let full = "join = \"f:1,g:2\"\npeer = \"h:3\"\nnode = 2\ncluster = \"1=a:1,2=b:2\"\npeer_listen = 'x:1'\nclient = \"c:1\"\nclient_address = \"d:2\"\n\
+                http = \"e:3\"\ndata = \"/data\"\nshards = 6\nreplication = 3\ndurability = \"async\"\nzone = \"z\"\n\
+                weight = 2\ninsecure = true\nlog_level = \"info\"\ntick_ms = 20\nheartbeat_ticks = 2\n\
+                election_ticks = 10\ncheckpoint_ticks = 1_200\ndisk_reserve_bytes = 0x1000\nengine = \"redb\"\nunread_bytes_max = 0x1000_0000\nmemory_bytes = 1_000_000_000\n";
+    let nested = format!("node = {}", "[".repeat(500));
+    // The largest numbers. None may be multiplied or used as a size without a check.
+    let huge = "node = 9223372036854775807\ncluster = '9223372036854775807=a:1'\nshards = 4294967295\nweight = 4294967295\n\
+                replication = 4294967295\ntick_ms = 9223372036854775807\nheartbeat_ticks = 9223372036854775807\n\
+                election_ticks = 9223372036854775807\ncheckpoint_ticks = 9223372036854775807";
+    let seeds = [full, "node = 1\ncluster = '1=a:1'", huge, "[node]\na.b.c = {d = [1, 2]}", &nested];
+    let seeds = seeds.map(|seed| seed.as_bytes().to_vec()).to_vec();
+    let target = kv_tests::fuzz::Target { name: "configuration", runs: 15_000, bytes_max: 4 * 1024, seeds };
+    target.run(|input| {
+        let mut said = String::new();
+        let info = allocation_counter::measure(|| {
+            said = match file::parse_bytes(input).map(Keys::config) {
+                Ok(Ok(config)) => format!("{:?}", config.check().map_err(|mistake| mistake.message)),
+                Ok(Err(mistake)) => mistake.message,
+                Err(error) => error.lines().last().unwrap_or_default().to_owned(),
+            };
+        });
+        let most = 256 * 1024 + 400 * input.len() as u64;
+        assert!(info.bytes_max <= most, "{} bytes were held for {} bytes", info.bytes_max, input.len());
+        // Errors that differ only in quoted names and values are the same kind.
+        said.split(['`', '"']).step_by(2).collect()
+    });
+}
+
+#[test]
+fn a_part_of_the_tls_settings_is_a_mistake() {
+    let tls = |text: &str| parse_file(text).unwrap().tls();
+    let files = "tls_cert = 'c'\ntls_key = 'k'\ntls_ca = 'a'\n";
+    assert_eq!(tls(files), Ok(Some(kv_server::tls::TlsConfig::new("c", "k", "a"))));
+    assert_eq!((tls(""), tls(&format!("{files}tls_mode = 'off'"))), (Ok(None), Ok(None)));
+    for part in ["tls_cert = 'c'", "tls_ca = 'a'", "tls_mode = 'require'", "client_certificates = 'required'"] {
+        assert!(tls(part).unwrap_err().message.contains("--tls-key"), "{part}");
+    }
+    for wrong in ["tls_mode = 'on'", "client_certificates = 'yes'"] {
+        assert!(tls(&format!("{files}{wrong}")).is_err(), "{wrong}");
+    }
+}

@@ -1,0 +1,171 @@
+//! The bytes of an accepted connection, decrypted if it speaks TLS.
+//!
+//! The handshake runs in the connection's own task, at its first read or write. So a caller that stalls holds up nobody
+//! else, and is closed like any connection without a call. A caller without TLS gets through even where TLS is required:
+//! `access` then refuses its calls, with a sentence that it can read.
+
+use std::{
+    io,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use kv_client::transport::{explain, tls_error};
+use metrics::Gauge;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+    sync::Mutex,
+    time::{Interval, MissedTickBehavior, interval, timeout},
+};
+use tokio_rustls::TlsAcceptor;
+
+use super::{connection_state::ConnectionState, port::Port};
+use crate::{
+    log_rate_limit::LogRateLimit,
+    metrics::SocketCounters,
+    tls::{Credentials, NodeTls},
+};
+
+/// The first byte of a TLS handshake. No HTTP begins with it.
+const HANDSHAKE_RECORD: u8 = 0x16;
+/// A port begins one handshake in this time, so that the node's turns go on between them. Tokio makes up for ticks that
+/// are at most 5 ms late, so up to three begin together.
+const HANDSHAKE_PAUSE: Duration = Duration::from_millis(2);
+/// A handshake that has not begun after this time is refused. Clients give up after 2 s; with a longer queue, the node
+/// would work only for clients that have gone.
+const HANDSHAKE_WAIT: Duration = Duration::from_secs(1);
+
+/// A stream of bytes in both directions.
+pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+/// Opens the sockets of one port.
+pub(crate) struct Opener {
+    port: Port,
+    tls: Option<Arc<NodeTls>>,
+    pace: Mutex<Interval>,
+    counts: SocketCounters,
+    failures: LogRateLimit,
+}
+
+/// The socket of a connection.
+pub(super) struct Socket {
+    phase: Phase,
+    /// Present at a node without TLS, until the first bytes have come.
+    unheard: Option<Arc<Opener>>,
+}
+
+enum Phase {
+    Opening(BoxFuture<'static, io::Result<Opened>>),
+    Open(Opened),
+    Failed,
+}
+
+struct Opened {
+    stream: Box<dyn Stream>,
+    /// Counts a connection without TLS while it is open.
+    plain: Option<Gauge>,
+}
+
+impl Drop for Opened {
+    fn drop(&mut self) {
+        if let Some(plain) = &self.plain {
+            plain.decrement(1);
+        }
+    }
+}
+
+impl Opener {
+    /// Must be called inside a runtime.
+    pub(super) fn new(port: Port, tls: Option<Arc<NodeTls>>, counts: SocketCounters) -> Arc<Self> {
+        let mut pace = interval(HANDSHAKE_PAUSE);
+        pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Arc::new(Self { port, tls, pace: Mutex::new(pace), counts, failures: LogRateLimit::default() })
+    }
+
+    /// Wraps an accepted stream. The state has the caller's credentials before the socket yields a byte.
+    pub(super) fn socket(self: &Arc<Self>, stream: TcpStream, state: &Arc<ConnectionState>) -> Socket {
+        let (opener, state) = (Arc::clone(self), Arc::clone(state));
+        match self.tls.clone() {
+            None => Socket { phase: Phase::Open(self.plain(stream, &state)), unheard: Some(opener) },
+            Some(tls) => {
+                let opening = async move { opener.open(stream, &tls, &state).await };
+                Socket { phase: Phase::Opening(Box::pin(opening)), unheard: None }
+            }
+        }
+    }
+
+    fn plain(&self, stream: TcpStream, state: &ConnectionState) -> Opened {
+        state.set_credentials(Credentials::Plain);
+        self.counts.plain.increment(1);
+        self.counts.plain_open.increment(1);
+        Opened { stream: Box::new(stream), plain: Some(self.counts.plain_open.clone()) }
+    }
+
+    async fn open(&self, stream: TcpStream, tls: &NodeTls, state: &ConnectionState) -> io::Result<Opened> {
+        let mut first = [0];
+        if stream.peek(&mut first).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if first != [HANDSHAKE_RECORD] {
+            return Ok(self.plain(stream, state));
+        }
+        if timeout(HANDSHAKE_WAIT, async { self.pace.lock().await.tick().await }).await.is_err() {
+            self.failed(state, "too many handshakes wait; clients should keep their connections");
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        let keys = tls.keys();
+        let config = match self.port {
+            Port::Clients => &keys.for_clients,
+            Port::Peers => &keys.for_peers,
+            Port::Http => &keys.for_http,
+        };
+        // Boxed, so that a connection that waits does not hold the memory of a handshake.
+        let accepted = Box::pin(TlsAcceptor::from(Arc::clone(config)).accept(stream)).await;
+        let stream = accepted.inspect_err(|error| match tls_error(error) {
+            Some(error) => self.failed(state, &explain("the caller's certificate", error)),
+            None => self.failed(state, "the caller hung up; it may not trust this node's certificate"),
+        })?;
+        state.set_credentials(tls.keys().judge(stream.get_ref().1.peer_certificates().unwrap_or_default()));
+        Ok(Opened { stream: Box::new(stream), plain: None })
+    }
+
+    fn failed(&self, state: &ConnectionState, reason: &str) {
+        self.counts.handshakes_failed.increment(1);
+        if let Some(unsaid) = self.failures.check() {
+            let from = state.address().map(tracing::field::display);
+            tracing::warn!(port = self.port.name(), from, reason, unsaid, "a TLS handshake has failed");
+        }
+    }
+}
+
+impl Socket {
+    /// Completes the handshake, and then polls the stream with `work`.
+    pub(super) fn poll<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        work: impl FnOnce(Pin<&mut dyn Stream>, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        if let Phase::Opening(opening) = &mut self.phase {
+            self.phase = ready!(opening.as_mut().poll(context)).map_or(Phase::Failed, Phase::Open);
+        }
+        match &mut self.phase {
+            Phase::Open(opened) => work(Pin::new(&mut *opened.stream), context),
+            _ => Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into())),
+        }
+    }
+
+    /// Looks at bytes that were read, to report a caller that tries TLS at a node without it.
+    pub(super) fn heard(&mut self, bytes: &[u8], state: &ConnectionState) {
+        if let Some(opener) = self.unheard.take()
+            && bytes.first() == Some(&HANDSHAKE_RECORD)
+        {
+            opener.failed(state, "the caller speaks TLS, and this node runs without; see --tls-cert");
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! A [`TestCluster`] with TLS, so that an application is tested as it will run.
+
+use std::path::{Path, PathBuf};
+
+use tempfile::TempDir;
+
+use super::TestCluster;
+use crate::{
+    Config, Failure, Trouble,
+    tls::{Authority, Issued, TlsConfig},
+};
+
+/// The certificates of a cluster. They are removed with it, and are never among its data.
+#[derive(Debug)]
+pub(super) struct Certificates {
+    authority: PathBuf,
+    user: Issued,
+    directory: TempDir,
+}
+
+impl TestCluster {
+    /// Starts `nodes` nodes that require TLS and certificates of clients. They have an authority of their own.
+    /// [`TestCluster::client`] and [`TestCluster::url`] bring a certificate, and [`TestCluster::join`] an invitation.
+    ///
+    /// # Errors
+    /// If a node can't be started.
+    pub async fn start_secure(nodes: u64) -> Result<Self, Failure> {
+        Self::start_secure_with(nodes, None, |_| {}).await
+    }
+
+    /// The same, with the arguments of [`TestCluster::start_with`].
+    ///
+    /// # Errors
+    /// If a node can't be started, or ends before it is ready.
+    pub async fn start_secure_with(
+        nodes: u64,
+        data: Option<PathBuf>,
+        mut change: impl FnMut(&mut Config),
+    ) -> Result<Self, Failure> {
+        let directory = tempfile::Builder::new().prefix("kv-certificates-").tempdir();
+        let directory = directory.map_err(|error| Failure::new(Trouble::Disk, error.to_string()))?;
+        let authority = Authority::open(directory.path())?;
+        let (node, user) = (authority.node(&["localhost"])?, authority.user("admin")?);
+        let tls = TlsConfig::new(node.certificate, node.key, authority.files().certificate);
+        let secure = |config: &mut Config| {
+            config.tls = Some(tls.clone());
+            change(config);
+        };
+        let mut cluster = Self::start_with(nodes, data, secure).await?;
+        cluster.certificates = Some(Certificates { authority: tls.authorities, user, directory });
+        Ok(cluster)
+    }
+
+    /// The directory of a secure cluster's certificates. [`Authority::open`] makes further ones there.
+    #[must_use]
+    pub fn certificates(&self) -> Option<&Path> {
+        self.certificates.as_ref().map(|certificates| certificates.directory.path())
+    }
+
+    /// The address of the cluster for `Client::connect` and `kv --endpoints`, with certificates if it is secure.
+    #[must_use]
+    pub fn url(&self) -> String {
+        let addresses: Vec<_> = self.nodes.values().map(|slot| slot.addresses.client.to_string()).collect();
+        let query = self.certificates.as_ref().map(|Certificates { authority, user, .. }| {
+            let [tls, cert, key] = [authority, &user.certificate, &user.key]
+                .map(|path| path.display().to_string().replace('%', "%25").replace('&', "%26"));
+            format!("?tls={tls}&cert={cert}&key={key}")
+        });
+        format!("kv://{}{}", addresses.join(","), query.unwrap_or_default())
+    }
+}

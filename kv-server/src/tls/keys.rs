@@ -1,0 +1,165 @@
+//! One version of a node's certificate files: checked, and ready for handshakes.
+
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use kv_client::transport::{self, explain, names, pem::Pem};
+use rustls::{
+    ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme,
+    client::{danger::HandshakeSignatureValid, verify_server_cert_signed_by_trust_anchor},
+    pki_types::{CertificateDer, UnixTime},
+    server::{
+        NoClientAuth, ParsedCertificate, WebPkiClientVerifier,
+        danger::{ClientCertVerified, ClientCertVerifier},
+    },
+    sign::{CertifiedKey, SingleCertAndKey},
+};
+
+use super::{ClientCertificates, Credentials, NODE_NAME, TlsConfig};
+
+/// The contents of the files.
+#[derive(PartialEq, Eq)]
+pub(super) struct Files {
+    certificate: Pem,
+    key: Pem,
+    authorities: Pem,
+}
+
+impl Files {
+    pub(super) fn read(config: &TlsConfig) -> Result<Self, String> {
+        let (certificate, key) = (Pem::read(&config.certificate)?, Pem::read(&config.key)?);
+        Ok(Self { certificate, key, authorities: Pem::read(&config.authorities)? })
+    }
+}
+
+/// The settings of rustls for each port and for connections to peers.
+pub(crate) struct Keys {
+    pub(crate) for_clients: Arc<ServerConfig>,
+    pub(crate) for_peers: Arc<ServerConfig>,
+    pub(crate) for_http: Arc<ServerConfig>,
+    pub(crate) to_peers: Arc<ClientConfig>,
+    /// The node's own certificate.
+    pub(crate) own: CertificateDer<'static>,
+    /// When the first certificate of its chain expires.
+    pub(super) expires: SystemTime,
+    pub(super) files: Files,
+    verifier: Arc<dyn ClientCertVerifier>,
+}
+
+impl Keys {
+    /// Checks the files as peers will, who reach this node at `host`.
+    pub(super) fn new(files: Files, host: &str, clients: ClientCertificates) -> Result<Self, String> {
+        let (provider, name) = (transport::provider(), format!("{:?}", files.certificate));
+        let (certified, authorities) = (files.certificate.with_key(&files.key)?, files.authorities.authorities()?);
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&authorities), Arc::clone(&provider));
+        let verifier = verifier.build().map_err(|error| format!("{:?} can't be used: {error}", files.authorities))?;
+        let (own, chain) = certified.cert.split_first().ok_or_else(|| format!("{name} has no certificate"))?;
+        let (now, algorithms) = (UnixTime::now(), provider.signature_verification_algorithms.all);
+        verifier
+            .verify_client_cert(own, chain, now)
+            .and_then(|_| ParsedCertificate::try_from(own))
+            .and_then(|own| verify_server_cert_signed_by_trust_anchor(&own, &authorities, chain, now, algorithms))
+            .map_err(|error| explain(&name, &error))?;
+        if let Some(missing) = [NODE_NAME, host].into_iter().find(|needed| !names(own, needed)) {
+            return Err(format!(
+                "{name} does not name {missing}, so peers would refuse it; make one with `kv-server certificates DIR \
+                 --host {host}`"
+            ));
+        }
+        let asks: Arc<dyn ClientCertVerifier> = Arc::new(ProofOfKey(Arc::clone(&verifier)));
+        let of_clients = if clients == ClientCertificates::Off { Arc::new(NoClientAuth) } else { Arc::clone(&asks) };
+        Ok(Self {
+            for_clients: server_config(&certified, &of_clients, &["h2"]),
+            for_peers: server_config(&certified, &asks, &["h2"]),
+            for_http: server_config(&certified, &of_clients, &["http/1.1", "http/1.0"]),
+            own: own.clone(),
+            expires: certified.cert.iter().filter_map(expiry).min().ok_or_else(|| format!("{name} has no expiry"))?,
+            to_peers: transport::client_config(authorities, Some(certified)),
+            files,
+            verifier,
+        })
+    }
+
+    /// Judges the certificates that a caller has shown in a completed handshake.
+    pub(crate) fn judge(&self, shown: &[CertificateDer<'static>]) -> Credentials {
+        let Some((own, chain)) = shown.split_first() else { return Credentials::Anonymous };
+        match self.verifier.verify_client_cert(own, chain, UnixTime::now()) {
+            Ok(_) if names(own, NODE_NAME) => Credentials::Node(own.clone()),
+            Ok(_) => Credentials::Client,
+            Err(error) => Credentials::Invalid(explain("the caller's certificate", &error)),
+        }
+    }
+}
+
+/// The end of a certificate's validity.
+pub(super) fn expiry(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(parsed.validity().not_after.timestamp().try_into().ok()?))
+}
+
+fn server_config(
+    own: &Arc<CertifiedKey>,
+    verifier: &Arc<dyn ClientCertVerifier>,
+    protocols: &[&str],
+) -> Arc<ServerConfig> {
+    let mut config = ServerConfig::builder_with_provider(transport::provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .expect("ring has cipher suites for TLS 1.3")
+        .with_client_cert_verifier(Arc::clone(verifier))
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(own))));
+    config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
+    // Each connection proves its key anew.
+    config.send_tls13_tickets = 0;
+    Arc::new(config)
+}
+
+/// Checks in the handshake only that a caller has the key of its certificate. [`Keys::judge`] checks the certificate right
+/// after it, before the first byte of a call is read.
+///
+/// In TLS 1.3 a caller has finished its handshake before the server sees its certificate. An alert then reaches most gRPC
+/// libraries as a broken connection, and they retry for ever. A refused call says why.
+#[derive(Debug)]
+struct ProofOfKey(Arc<dyn ClientCertVerifier>);
+
+impl ClientCertVerifier for ProofOfKey {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.0.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
+    }
+}

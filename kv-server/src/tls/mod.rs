@@ -1,0 +1,140 @@
+//! The certificates of a node, and an authority that makes them.
+//!
+//! Invariant: a node takes only files that pass the checks of its peers. If new files fail them, it keeps the old ones.
+//! A change of files concerns new connections only.
+
+mod authority;
+mod keys;
+mod settings;
+
+use std::{
+    sync::{Arc, Mutex, OnceLock, PoisonError},
+    time::{Duration, Instant, SystemTime},
+};
+
+use kv_client::transport::names;
+use rustls::pki_types::CertificateDer;
+use tokio::{task::spawn_blocking, time::sleep};
+
+use self::keys::{Files, Keys};
+pub use self::{
+    authority::{Authority, Issued},
+    settings::{ClientCertificates, TlsConfig, TlsMode},
+};
+use crate::metrics::Metrics;
+
+/// The DNS name that makes a certificate that of a node.
+pub const NODE_NAME: &str = "kv-node";
+
+/// Pause between two looks at the files.
+const LOOK_PAUSE: Duration = Duration::from_secs(1);
+const DAY: Duration = Duration::from_secs(24 * 3_600);
+/// With fewer days left, the node warns once a day.
+const WARNING_DAYS: f64 = 14.0;
+
+/// The proof that a caller has given of who it is.
+#[derive(Clone, Debug)]
+pub(crate) enum Credentials {
+    /// It speaks no TLS.
+    Plain,
+    /// It has shown no certificate.
+    Anonymous,
+    /// Its certificate is not valid, for this reason.
+    Invalid(String),
+    /// It has a valid certificate that is not a node's.
+    Client,
+    /// It has this valid certificate of a node.
+    Node(CertificateDer<'static>),
+}
+
+/// The certificates of a running node.
+pub(crate) struct NodeTls {
+    pub(crate) config: TlsConfig,
+    /// The host at which peers reach the node.
+    host: String,
+    /// The host that clients are told, if the first certificate has named it.
+    client_host: OnceLock<String>,
+    keys: Mutex<Arc<Keys>>,
+    /// Held during a reload, so that older files never replace newer ones. The event loop never takes it.
+    reloading: Mutex<()>,
+}
+
+impl NodeTls {
+    /// Reads and checks the files.
+    pub(crate) fn open(config: &TlsConfig, host: &str) -> Result<Arc<Self>, String> {
+        let keys = Mutex::new(Arc::new(Keys::new(Files::read(config)?, host, config.client_certificates)?));
+        Ok(Arc::new(Self {
+            config: config.clone(),
+            host: host.to_owned(),
+            client_host: OnceLock::new(),
+            keys,
+            reloading: Mutex::default(),
+        }))
+    }
+
+    /// The version for new connections.
+    pub(crate) fn keys(&self) -> Arc<Keys> {
+        Arc::clone(&self.keys.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Notes the host that clients are told. If the certificate names it, later ones must too.
+    pub(crate) fn serve_clients_at(&self, host: &str) {
+        if names(&self.keys().own, host) {
+            self.client_host.get_or_init(|| host.to_owned());
+        } else {
+            tracing::warn!(host, "the certificate lacks the host that clients are told; set --client-address");
+        }
+    }
+
+    /// Reads the files again, and returns whether they have changed. It waits for the disk.
+    pub(crate) fn reload(&self) -> Result<bool, String> {
+        let _alone = self.reloading.lock().unwrap_or_else(PoisonError::into_inner);
+        let files = Files::read(&self.config)?;
+        if files == self.keys().files {
+            return Ok(false);
+        }
+        let keys = Arc::new(Keys::new(files, &self.host, self.config.client_certificates)?);
+        if let Some(host) = self.client_host.get().filter(|host| !names(&keys.own, host)) {
+            return Err(format!(
+                "{} does not name {host}, so clients would refuse it",
+                self.config.certificate.display()
+            ));
+        }
+        *self.keys.lock().unwrap_or_else(PoisonError::into_inner) = keys;
+        Ok(true)
+    }
+
+    /// Follows the files, and publishes the days that the certificate has left. It compares contents, so it also sees a
+    /// link that is pointed elsewhere.
+    pub(crate) async fn follow_files(self: Arc<Self>, metrics: &Metrics) {
+        let days = metrics.own_gauge("kv_certificate_days_left", "Days until the node's certificate expires.");
+        let unusable =
+            metrics.own_gauge("kv_certificate_files_unusable", "1 while the certificate files can't be used.");
+        let (mut warned, mut failures) = (None::<Instant>, 0_u64);
+        loop {
+            let left = match self.keys().expires.duration_since(SystemTime::now()) {
+                Ok(left) => left.div_duration_f64(DAY),
+                Err(past) => -past.duration().div_duration_f64(DAY),
+            };
+            days.set(left);
+            if left < WARNING_DAYS && warned.is_none_or(|warned| warned.elapsed() >= DAY) {
+                warned = Some(Instant::now());
+                let file = self.config.certificate.display();
+                tracing::warn!(days_left = left.floor(), %file, "the node's certificate expires; renew it");
+            }
+            sleep(LOOK_PAUSE).await;
+            let tls = Arc::clone(&self);
+            let reloaded = spawn_blocking(move || tls.reload()).await.unwrap_or_else(|error| Err(error.to_string()));
+            failures = if reloaded.is_ok() { 0 } else { failures + 1 };
+            // One failure is no news: a certificate and its key are replaced one after the other.
+            unusable.set(u8::from(failures > 1));
+            match reloaded {
+                Ok(true) => tracing::info!("the node uses its new certificate files"),
+                Err(reason) if failures % 60 == 2 => {
+                    tracing::warn!(%reason, "the certificate files can't be used; the node keeps those from before");
+                }
+                _ => {}
+            }
+        }
+    }
+}

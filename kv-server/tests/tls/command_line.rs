@@ -1,0 +1,50 @@
+//! `kv-server certificates`, and the playground with TLS.
+
+use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
+
+/// The exit code and all output.
+fn run(directory: &Path, arguments: &[&str]) -> (i32, String) {
+    let ran = Command::new(env!("CARGO_BIN_EXE_kv-server")).current_dir(directory).args(arguments).output().unwrap();
+    (ran.status.code().unwrap(), String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap())
+}
+
+fn mode(path: &Path) -> u32 {
+    fs::metadata(path).unwrap().permissions().mode() & 0o777
+}
+
+#[test]
+fn certificates_are_made_as_the_manual_shows() {
+    let directory = tempfile::tempdir().unwrap();
+    let made = directory.path().join("certs");
+    let certificates = |more: &str| {
+        run(directory.path(), &format!("certificates certs {more}").split_whitespace().collect::<Vec<_>>())
+    };
+    for wrong in ["", "--host a --host b:7201", "--host a,", "--user ../a", "--user kv-node"] {
+        assert!(certificates(wrong).0 == 2 && !made.exists(), "{wrong}");
+    }
+    let (code, output) = certificates("--host host1 --host host2 --host host3");
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/security.md")).unwrap();
+    assert_eq!((code, output.lines().count()), (0, 6), "{output}");
+    assert!(output.lines().all(|line| page.contains(line.split(" until ").next().unwrap())), "{output}");
+    assert_eq!(
+        ["", "ca.key", "node-host1.key", "user-admin.key"].map(|name| mode(&made.join(name))),
+        [0o700, 0o600, 0o600, 0o600]
+    );
+
+    let read = || ["ca.pem", "user-admin.pem", "node-host1.pem"].map(|name| fs::read(made.join(name)).unwrap());
+    let before = read();
+    assert_eq!(certificates("--host host1,10.0.0.1").0, 0);
+    assert!(read()[..2] == before[..2] && read()[2] != before[2]);
+    fs::remove_file(made.join("ca.key")).unwrap();
+    assert!(certificates("--host host4").1.contains("ca.key can't be read") && read()[0] == before[0]);
+}
+
+#[test]
+fn the_playground_runs_with_tls_and_no_authority_goes_among_its_data() {
+    let directory = tempfile::tempdir().unwrap();
+    let (code, output) =
+        run(directory.path(), &["playground", "--secure", "--data", "data", "--execute", "put a secret; get a"]);
+    assert!(code == 0 && output.contains("secret"), "{output}");
+    assert_eq!(mode(&directory.path().join("data/1")), 0o700);
+    assert!(run(directory.path(), &["certificates", "data/1/certs", "--host", "a"]).1.contains("data directory"));
+}

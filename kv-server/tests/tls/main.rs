@@ -1,0 +1,8 @@
+//! Clusters with TLS: who is served, wrong certificates, and changes while the cluster serves.
+#![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
+
+mod changes;
+mod command_line;
+mod rights;
+mod support;
+mod wrong;
