@@ -62,7 +62,7 @@ pub struct Settings {
     pub log_bytes_max: u64,
     /// Free bytes on the disk below which puts are refused. Deletes are refused below half of it.
     pub disk_reserve_bytes: u64,
-    /// Time after which a stream of files that has not ended is given up.
+    /// Time after which a stream of files that has not ended is given up. See [`Settings::stream_ticks`].
     pub stream_ticks_max: u64,
     /// Time for which all nodes must have run a build of a new level before the cluster's level is raised, if one of them
     /// was older before. Until then a node can go back to the older build.
@@ -87,6 +87,13 @@ pub struct Settings {
 const SHRUNK_BYTES_LEAST: usize = 2 * 1024 * 1024;
 
 impl Settings {
+    /// The longest time of a stream. A later stream resumes the files, but not their verification. So that may take ten
+    /// times as long: otherwise each attempt for a large shard could end at the same point.
+    #[must_use]
+    pub fn stream_ticks(&self, is_verifying: bool) -> u64 {
+        self.stream_ticks_max.saturating_mul(if is_verifying { 10 } else { 1 })
+    }
+
     /// Settings for a node with less memory: each bound on memory is reduced to this many thousandths of its default.
     /// Bounds that were set to another value stay as they are. So do those of sessions, which must be the same for all
     /// replicas of a shard.

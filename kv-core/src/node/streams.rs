@@ -51,6 +51,8 @@ struct Outgoing {
     files: Vec<u64>,
     /// Bytes of all files up to the end of the last piece.
     sent_bytes: u64,
+    /// The receiver has its pieces, and asks only to keep the stream.
+    is_verifying: bool,
 }
 
 #[derive(Debug)]
@@ -147,6 +149,7 @@ impl<S: StateStore> Node<S> {
             delayed: None,
             files: Vec::new(),
             sent_bytes: 0,
+            is_verifying: false,
         };
         self.streams.outgoing.insert(stream, outgoing);
         true
@@ -204,6 +207,7 @@ impl<S: StateStore> Node<S> {
         let is_ahead = self.streams.owed_bytes >= self.move_bytes_per_tick();
         if let Some(outgoing) = self.streams.outgoing.get_mut(&stream).filter(|outgoing| outgoing.to == from) {
             outgoing.quiet_ticks = 0;
+            outgoing.is_verifying = file == KEEP_STREAM && outgoing.sent_bytes > 0;
             point!(PieceAskedTwice if outgoing.reading && file != KEEP_STREAM);
             if file != KEEP_STREAM && !outgoing.reading {
                 outgoing.reading = true;
@@ -302,11 +306,11 @@ impl<S: StateStore> Node<S> {
     /// leads.
     pub(super) fn tick_streams(&mut self, now: Time, outputs: &mut Vec<Output>) {
         self.pace_streams(outputs);
-        let ticks_max = self.settings.stream_ticks_max;
         let mut over = Vec::new();
         for (stream, outgoing) in &mut self.streams.outgoing {
             outgoing.ticks += 1;
             outgoing.quiet_ticks += 1;
+            let ticks_max = self.settings.stream_ticks(outgoing.is_verifying);
             let deposed = matches!(outgoing.purpose, Purpose::Snapshot { .. })
                 && !self.replicas.get(outgoing.shard).is_some_and(|replica| replica.leads());
             point!(StreamOfTheDeposed if deposed);

@@ -371,7 +371,8 @@ impl Snapshots {
             return self.ask_for_state(consensus, cx);
         };
         transfer.ticks += 1;
-        if transfer.ticks > cx.settings.stream_ticks_max && !matches!(transfer.step, Step::Stepped) {
+        let ticks_max = cx.settings.stream_ticks(matches!(transfer.step, Step::Verifying));
+        if transfer.ticks > ticks_max && !matches!(transfer.step, Step::Stepped) {
             point!(StreamTooLong);
             return self.suspend_transfer(cx);
         }

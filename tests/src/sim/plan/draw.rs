@@ -88,6 +88,10 @@ impl Plan {
         plan.draw_refetched();
         plan.tighten();
         plan.draw_growth();
+        // At 50 records a second a single checkpoint takes a minute, and a move needs several.
+        if plan.costs.step_micros / plan.slice_records_max as u64 >= 20_000 {
+            plan.quiet_micros_max *= 3;
+        }
         plan
     }
 
