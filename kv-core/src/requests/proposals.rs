@@ -361,6 +361,9 @@ impl Requests {
                 let error = Error::overloaded("the shard has too much that is proposed but not yet committed", 20);
                 cx.reply(request, Err(error));
             }
+            // A search for strays does not come back to these.
+            let is_of_sweep = |queued: &Queued| matches!(queued.command, Command::Discard(_) | Command::Swept(_));
+            group.into_iter().filter(is_of_sweep).for_each(|queued| self.proposals.queue(queued));
             return;
         };
         let term = consensus.term();

@@ -155,3 +155,20 @@ fn a_start_removes_the_tree_of_a_deleted_copy_that_a_crash_has_brought_back() {
     bench.step();
     assert_eq!(bench.store.trees(), [REPLICA]);
 }
+
+#[test]
+fn a_search_for_strays_that_fails_reports_those_that_it_has_passed() {
+    let mut parent = Parent::new(100);
+    let child = parent.split(split(2, 1)).shard();
+    parent.checkpoint(&[Command::Settle(child)]);
+    parent.bench.store.fail_read_after(2);
+    let (mut found, mut from) = (Vec::new(), Some(bytes::Bytes::new()));
+    while let Some(key) = from {
+        let header = Box::new(parent.state.header().clone());
+        parent.bench.worker.submit(CheckpointJob::FindStrays { shard: SHARD, replica: REPLICA, header, from: key });
+        let Some(CheckpointEvent::Strays { keys, next, .. }) = parent.bench.run().pop() else { panic!("no report") };
+        found.push(keys.len());
+        from = next;
+    }
+    assert!(found.len() == 2 && found[0] > 0 && found[0] + found[1] == 100, "{found:?}");
+}

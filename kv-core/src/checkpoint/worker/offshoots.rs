@@ -147,10 +147,10 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
 }
 
 impl StrayTask {
-    /// Nothing was found, and the search is to go on from the same key.
+    /// Reports the records found so far. The search is to go on behind them.
     fn put_off(&self) -> CheckpointEvent {
         let (shard, replica, next) = (self.shard, self.replica, Some(self.from.clone()));
-        CheckpointEvent::Strays { shard, replica, keys: Vec::new(), next }
+        CheckpointEvent::Strays { shard, replica, keys: self.keys.clone(), next }
     }
 
     fn step<F, S: StateStore>(&mut self, cx: &Context<F, S>, step: &mut Step) -> Result<Progress, StoreError> {
