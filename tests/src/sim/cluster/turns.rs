@@ -157,11 +157,11 @@ impl World {
                 self.counts.replicas_created += 1;
                 self.trace.mark(self.now, Some(node), || format!("gets a replica of s{shard}"));
             }
-            Notice::ReplicaRemoved { shard, .. } => {
+            Notice::ReplicaRemoved { shard, replica } => {
                 self.counts.replicas_removed += 1;
                 self.trace.mark(self.now, Some(node), || format!("gives up its replica of s{shard}"));
                 self.divergence.forget(node, *shard);
-                self.injector.atlas.forget_files(node, *shard);
+                self.injector.atlas.forget_files(node, *shard, *replica);
             }
             _ => {}
         }

@@ -24,6 +24,8 @@ pub struct Atlas {
     /// Replicas whose files were damaged, each with the number of the node's start that was under way or scheduled
     /// then.
     files: BTreeMap<(usize, ShardId), u64>,
+    /// Replicas that were removed with damaged files. A crash before the tombstone is synced brings them back.
+    removed: BTreeSet<ReplicaId>,
     /// No further damage is allowed for now.
     is_closed: bool,
 }
@@ -48,7 +50,7 @@ impl Atlas {
             Group { voters: vec![replicas.values().copied().collect()], replicas }
         };
         let shards = layout.shards.iter().map(|row| (row.shard, group(row))).collect();
-        Self { shards, logs: BTreeSet::new(), files: BTreeMap::new(), is_closed: false }
+        Self { shards, logs: BTreeSet::new(), files: BTreeMap::new(), removed: BTreeSet::new(), is_closed: false }
     }
 
     /// Takes the groups as they are now. With `is_closed` no further damage is allowed.
@@ -63,8 +65,14 @@ impl Atlas {
     }
 
     /// Forgets the damage to the files of a replica that was deleted.
-    pub fn forget_files(&mut self, node: usize, shard: ShardId) {
-        self.files.remove(&(node, shard));
+    pub fn forget_files(&mut self, node: usize, shard: ShardId, replica: ReplicaId) {
+        self.removed.extend(self.files.remove(&(node, shard)).map(|_| replica));
+    }
+
+    /// Whether a replica had damaged files when it was removed.
+    #[must_use]
+    pub fn was_removed_damaged(&self, replica: ReplicaId) -> bool {
+        self.removed.contains(&replica)
     }
 
     /// Whether this node's log may be damaged. If so, it counts as damaged from now on.

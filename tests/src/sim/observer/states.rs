@@ -49,9 +49,10 @@ impl World {
                 self.counts.loads += 1;
                 (*shard, footer)
             }
-            CheckpointEvent::LoadFailed { shard, reason, .. } => {
+            CheckpointEvent::LoadFailed { shard, replica, reason } => {
                 // Crashes, full disks and installs never cost a replica its state; only damage does.
-                if !self.injector.atlas.has_damaged_files(node, *shard) {
+                let atlas = &self.injector.atlas;
+                if !atlas.has_damaged_files(node, *shard) && !atlas.was_removed_damaged(*replica) {
                     let what = format!("node {} finds none of shard {shard}: {reason}", node + 1);
                     self.fail("a checkpoint that nothing damaged can be loaded", what);
                 }
