@@ -262,6 +262,9 @@ fn cargo_with_bugs(root: &Path) -> Command {
 }
 
 fn build(root: &Path) -> Result<PathBuf, String> {
+    if cfg!(kv_mutants) {
+        return std::env::current_exe().map_err(|error| format!("the variant can't be found: {error}"));
+    }
     let mut cargo = cargo_with_bugs(root);
     let status = cargo
         .args(["build", "--release", "-p", "kv-tests", "--bin", "sim"])
