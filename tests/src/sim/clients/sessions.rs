@@ -138,7 +138,8 @@ impl World {
             open.wakes += 1;
             let wake = open.wakes;
             self.queue.push(self.now + MAP_MICROS, Event::Wake { client, operation: number, wake });
-            return self.ask_for_map_if_wanted(client);
+            // As an attempt without a row does. The answer of a node that lags may have ended the wish for a map.
+            return self.ask_for_map(client);
         }
         let open = here.close(number);
         let error = Error::not_applied(ErrorKind::Timeout, "no map came before the deadline");
