@@ -79,9 +79,10 @@ async fn what_no_peer_would_say_is_not_believed() {
     for key in keys(20) {
         client.put(&key, "unharmed").await.unwrap();
     }
-    let map = until("every node's address is on the map", || async {
+    let map = until("the map has every node's address, and the newest level", || async {
         let map = raw::topology(&address(&cluster, 1)).await.map.unwrap();
-        map.nodes.iter().all(|node| !node.client_address.is_empty()).then_some(map)
+        let is_raised = map.level == kv_core::level::Level::NEWEST.0;
+        (is_raised && map.nodes.iter().all(|node| !node.client_address.is_empty())).then_some(map)
     })
     .await;
     let (welcome, outgoing) = greet(&cluster, hello(&cluster).await).await;

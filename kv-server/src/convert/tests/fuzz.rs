@@ -35,10 +35,10 @@ use crate::{
 };
 
 const SPARE_BYTES: u64 = 64 * 1024;
-/// A message takes at least 2 bytes of a frame and about 200 in memory, and three times that while its list grows. The
+/// A message takes at least 2 bytes of a frame and about 220 in memory, and three times that while its list grows. The
 /// generated code allocates them, so the lists are counted first: one frame creates at most 16,385 messages and 262,144
 /// entries, whatever it contains.
-const PEER_TIMES: u64 = 320;
+const PEER_TIMES: u64 = 340;
 /// An operation takes at least 2 bytes of a frame and about 300 in memory, and three times that while its list grows.
 /// They are counted first as well: a frame creates at most 16,384 of them, which take about 16 MiB.
 const REQUEST_TIMES: u64 = 480;

@@ -181,6 +181,7 @@ fn an_index_that_finds_no_room_is_opened_again_as_it_was() {
         assert!(store.write(TREE, &long).unwrap_err().0.contains("No space left"));
         assert!(store.get(TREE, b"a").unwrap_err().0.contains("no key index now"));
         store.ready().unwrap();
+        store.begin_proof(TREE);
         assert_eq!(store.get(TREE, b"a").unwrap(), Some(Bytes::from("1")), "nothing is wrong with what there was");
         assert!(store.write(TREE, &long).is_err(), "there still is no room");
         fs::remove_file(full).unwrap();
