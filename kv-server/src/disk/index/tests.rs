@@ -186,6 +186,7 @@ fn an_index_that_finds_no_room_is_opened_again_as_it_was() {
         assert!(store.write(TREE, &long).is_err(), "there still is no room");
         fs::remove_file(full).unwrap();
         store.ready().unwrap();
+        store.begin_proof(TREE);
         store.write(TREE, &long).unwrap();
         assert_eq!(store.range(TREE, b"", 9).unwrap().len(), 4);
         assert_eq!(names(directory.path()), directories(engine, 1));
