@@ -133,7 +133,8 @@ pub(crate) async fn until_revoked(shared: &Shared, connection: &ConnectionState)
         maps.mark_changed();
         while maps.changed().await.is_ok() {
             if let Err(denial) = as_member(shared, certificate) {
-                return denial;
+                // The denial itself says `NotApplied`, but operations of the stream may have taken effect.
+                return error_to_status(&Error::unknown(ErrorKind::NoQuorum, denial.message().to_owned()));
             }
         }
     }

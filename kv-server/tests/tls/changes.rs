@@ -209,5 +209,5 @@ async fn a_node_that_is_removed_loses_its_open_stream() {
     let answers = KvClient::new(caller.channel(port).await).batch(requests).await.unwrap().into_inner();
     cluster.remove(node).await.unwrap();
     let end = timeout(PATIENCE, answers.filter_map(Result::err).next()).await.unwrap().unwrap();
-    assert_eq!(end.code(), tonic::Code::PermissionDenied);
+    assert!(end.code() == tonic::Code::Unknown && end.message().contains("no member"), "{end}");
 }
