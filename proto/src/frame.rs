@@ -260,7 +260,7 @@ mod tests {
         let bytes = envelope(vec![
             message(peer_message::Body::Raft(raft(6))),
             message(peer_message::Body::SnapshotOffer(offer)),
-            message(peer_message::Body::MapTell(Box::new(map))),
+            message(peer_message::Body::MapTell(map)),
             message(peer_message::Body::Raft(raft(1))),
             message(peer_message::Body::Marks(marks)),
             message(peer_message::Body::DiskUsage(usage)),

@@ -19,8 +19,6 @@ fn generate() -> Vec<(&'static str, Vec<u8>)> {
     let full = compiler.include_source_info(true).file_descriptor_set();
     let out = tempfile::tempdir().expect("a temporary directory");
     let services = tonic_prost_build::configure().bytes(".").codec_path("crate::frame::FrameCodec");
-    // Every message between nodes takes the memory of the largest kind, and maps are rare.
-    let services = services.boxed(".kv.v1.PeerMessage.body.map_tell");
     services.out_dir(out.path()).compile_fds(full).expect("code from the protos");
     vec![
         ("kv.v1.rs", fs::read(out.path().join("kv.v1.rs")).expect("the generated code")),

@@ -77,8 +77,8 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
         PeerMessage::SnapshotEnd { stream, complete, .. } => Body::SnapshotEnd(v1::SnapshotEnd { stream, complete }),
         PeerMessage::Marks { report, .. } => Body::Marks(marks_to_wire(report)),
         PeerMessage::MapAsk { have } => Body::MapAsk(v1::MapAsk { map_version: have.0 }),
-        PeerMessage::MapTell(map) => Body::MapTell(Box::new(map_to_wire(&map))),
-        PeerMessage::MapChanges(changes) => Body::MapTell(Box::new(changes_to_wire(&changes))),
+        PeerMessage::MapTell(map) => Body::MapTell(map_to_wire(&map)),
+        PeerMessage::MapChanges(changes) => Body::MapTell(changes_to_wire(&changes)),
         PeerMessage::DescribeNode(node) => Body::DescribeNode(node_to_wire(&node)),
         PeerMessage::CreateReplica { replica, configuration, .. } => Body::CreateReplica(v1::CreateReplica {
             replica: replica.0,
@@ -172,7 +172,7 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
         Body::SnapshotEnd(end) => PeerMessage::SnapshotEnd { shard, stream: end.stream, complete: end.complete },
         Body::Marks(report) => PeerMessage::Marks { shard, report: marks_from_wire(report)? },
         Body::MapAsk(ask) => PeerMessage::MapAsk { have: MapVersion(ask.map_version) },
-        Body::MapTell(map) => match (map.base, map_from_wire(*map)?) {
+        Body::MapTell(map) => match (map.base, map_from_wire(map)?) {
             (Some(v1::MapBase { since, nodes_hash }), changed) => {
                 PeerMessage::MapChanges(Box::new(MapChanges { since: MapVersion(since), changed, nodes_hash }))
             }

@@ -3003,7 +3003,7 @@ pub mod peer_message {
         MapAsk(super::MapAsk),
         /// The map, or from level 2 on its changes.
         #[prost(message, tag = "11")]
-        MapTell(::prost::alloc::boxed::Box<super::ShardMap>),
+        MapTell(super::ShardMap),
         /// The sender's addresses, zone and weight, for the meta shard's record.
         #[prost(message, tag = "12")]
         DescribeNode(super::Node),
