@@ -56,8 +56,9 @@ pub struct Worker<F, S> {
     scrub: Option<(ShardId, ReplicaId)>,
     /// Number of steps for which it has waited.
     scrub_waited: u32,
-    /// Whether the disk has failed. Then no more work is done.
+    /// Whether the first step was taken.
     has_begun: bool,
+    /// Whether the disk has failed. Then no more work is done.
     is_stopped: bool,
 }
 
@@ -161,7 +162,7 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
     pub fn step(&mut self) -> Step {
         let mut step = Step::default();
         if !std::mem::replace(&mut self.has_begun, true) {
-            self.remove_stray_trees();
+            self.remove_trees_without_files();
         }
         if !self.is_stopped {
             let mut is_done = self.scrub_waited >= SCRUB_WAITS_STEPS_MAX && self.scrub(&mut step);
@@ -330,14 +331,14 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
 
     /// Removes the trees that have no files. The index is never synced, so a crash can bring back the tree of a copy that
     /// was deleted, and that no tombstone names. After a failure the next start tries again.
-    fn remove_stray_trees(&mut self) {
+    fn remove_trees_without_files(&mut self) {
         let trees = self.cx.store.trees();
         if !trees.is_empty()
             && let Ok(names) = self.cx.files.list("")
         {
             let names = BTreeSet::from_iter(names);
-            for stray in trees.into_iter().filter(|tree| !names.contains(&directory(*tree))) {
-                let _left = self.cx.store.remove(stray);
+            for tree in trees.into_iter().filter(|tree| !names.contains(&directory(*tree))) {
+                let _left = self.cx.store.remove(tree);
             }
         }
     }
