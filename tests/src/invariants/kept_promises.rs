@@ -42,7 +42,7 @@ impl KeptPromises {
             Fact::Started { place, .. } if self.removed.contains(place) => {
                 Some(format!("{place} comes back, though it was removed"))
             }
-            Fact::NotFound { place } if self.said.contains_key(place) => {
+            Fact::NotFound { place } if self.said.get(place).is_some_and(|said| said.term > Term(0)) => {
                 Some(format!("{place} is gone, though it has sent promises"))
             }
             Fact::Removed { place } => {
@@ -168,6 +168,8 @@ mod tests {
     fn a_replica_that_is_gone_may_have_promised_nothing() {
         let gone = Fact::NotFound { place: place(1) };
         assert_eq!(verdict(&[started(1, 1, None, 1, &[]), gone.clone()]), Ok(()));
+        assert_eq!(verdict(&[appended(1, 2, 2, 20), gone.clone()]), Ok(()));
+        assert!(verdict(&[appended(1, 2, 2, 20), accepted(2, 2), gone.clone()]).is_err());
         assert!(verdict(&[voted(2, 2), gone]).is_err());
     }
 

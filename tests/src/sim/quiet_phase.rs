@@ -190,8 +190,18 @@ impl World {
                 return Some(format!("shard {shard} at {newest}; {}", self.looks_of(shard)));
             }
         }
+        // A founder with an empty disk asks only other founders. If none runs, nobody tells it that it was wiped.
+        let (founders, joined) = self.machines.split_at(self.plan.nodes as usize);
+        let runs = |machine: &Machine| machine.process.is_some();
+        let waits_in_vain = |machine: &Machine| {
+            let waits = machine.member.as_ref().is_some_and(|member| member.waits_for.is_some());
+            waits && !founders.iter().any(runs) && joined.iter().any(runs)
+        };
         let is_down = |(node, machine): &(usize, &Machine)| {
-            machine.process.is_none() && machine.refused.is_none() && self.is_member(*node)
+            machine.process.is_none()
+                && machine.refused.is_none()
+                && self.is_member(*node)
+                && !(*node < founders.len() && waits_in_vain(machine))
         };
         let (down, _) = self.machines.iter().enumerate().find(is_down)?;
         let waits_for = self.machines[down].member.as_ref().and_then(|member| member.waits_for.clone());

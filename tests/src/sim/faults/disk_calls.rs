@@ -107,6 +107,7 @@ impl World {
         self.trace.tell(self.now, || format!("FAULT {kind:?} (node {})", node + 1));
         // During the founding the fault would count as damage to members that have no data yet.
         let is_founded = self.all_are_founded();
+        let shards = self.shards();
         self.atlas();
         let rng = &mut self.disk_injector.rng;
         let machine = &mut self.machines[node];
@@ -123,6 +124,10 @@ impl World {
             // Unreadable data counts as damaged, and the next read may be of any file.
             DiskFault::FailedRead => {
                 if is_founded && self.injector.atlas.admits_all_files(node, start) {
+                    // The node may still have replicas that their groups have removed. No majority needs them.
+                    for shard in shards.into_iter().filter(|shard| machine.shard_status(*shard).is_some()) {
+                        self.injector.atlas.admits_files(node, shard, start);
+                    }
                     machine.disk.fail_next_read();
                 }
             }

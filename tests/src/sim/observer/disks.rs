@@ -12,12 +12,13 @@ use super::{Known, Observer, World};
 use crate::invariants::facts::{EntryMark, Fact, Place, SyncedRecord, hash_entry};
 
 impl World {
-    /// Reports the records of a batch that the log is given, except those of groups with a single replica.
+    /// Reports the records of a batch that the log is given, except those of groups with a single replica, and those with
+    /// which a single voter begins its term. They count once they are synced.
     pub(in crate::sim) fn observe_batch(&mut self, node: usize, batch: &LogBatch, facts: &mut Vec<Fact>) {
         let mut untold = std::mem::take(&mut self.observer.untold[node]);
         untold.clear();
         for record in &batch.records {
-            if self.observer.is_alone(record.shard()) {
+            if self.observer.is_alone(record.shard()) || self.observer.elects_itself(node, record.shard(), batch) {
                 untold.push(record.shard());
             } else {
                 self.recorded(node, record, facts);
@@ -79,6 +80,11 @@ impl World {
             let place = place_of(node, *shard, found.replica);
             if untold.contains(shard) || (self.plan.nodes == 1 && !is_back.contains(shard)) {
                 // A write that the crash cut short may be complete on the disk, though its records were never reported.
+                if self.observer.logged(node, *shard).0 != found.replica {
+                    let (replica, boundary) = (found.replica, found.boundary.clone());
+                    let hard_state = HardState { commit: boundary.index, ..found.hard_state };
+                    self.recorded(node, &Record::Create { shard: *shard, replica, hard_state, boundary }, &mut facts);
+                }
                 let told = self.observer.known(node, *shard).appended;
                 for entry in found.entries.iter().filter(|entry| entry.index > told) {
                     self.observer.note_change(*shard, entry);
@@ -153,6 +159,17 @@ impl World {
 }
 
 impl Observer {
+    /// Whether the only voter of a group begins a term with this batch. It says nothing to its learners before the sync, so
+    /// after a crash it may begin the same term with other entries.
+    fn elects_itself(&mut self, node: usize, shard: ShardId, batch: &LogBatch) -> bool {
+        let own = self.place(node, shard).replica;
+        let records = || batch.records.iter().filter(|record| record.shard() == shard);
+        let is_first = |entry: &LogEntry| entry.kind == EntryKind::Commands && entry.data.is_empty();
+        self.groups.newest(shard).is_some_and(|group| group.voters == [own] && !group.is_joint())
+            && records().any(|record| matches!(record, Record::HardState { hard_state, .. } if hard_state.vote == own))
+            && records().any(|record| matches!(record, Record::Entry { entry, .. } if is_first(entry)))
+    }
+
     /// Remembers the change of a configuration that an entry asks for.
     fn note_change(&mut self, shard: ShardId, entry: &LogEntry) {
         if entry.kind == EntryKind::ConfigurationV2
