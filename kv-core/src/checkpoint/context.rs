@@ -13,6 +13,7 @@ use crate::{
         offers::Offers,
         scrub::Scrub,
         staging::Staging,
+        tree::Scan,
     },
     disk::{DiskError, StoreError},
     log::record::StagingId,
@@ -154,6 +155,8 @@ pub(super) struct Context<F, S> {
     pub(super) offers: Offers,
     pub(super) stagings: BTreeMap<(ReplicaId, StagingId), Staging>,
     pub(super) scrubs: BTreeMap<ReplicaId, Scrub>,
+    /// Searches for strays that are under way.
+    pub(super) searches: BTreeMap<ReplicaId, Scan>,
     /// Bases of replicas of shards that are about to be split off.
     pub(super) prepared: BTreeMap<ReplicaId, Carving>,
     /// First states of such replicas, until they are loaded.
@@ -161,6 +164,12 @@ pub(super) struct Context<F, S> {
 }
 
 impl<F, S> Context<F, S> {
+    /// Forgets all scans of a tree that is replaced or removed.
+    pub(super) fn drop_scans(&mut self, replica: ReplicaId) {
+        self.scrubs.remove(&replica);
+        self.searches.remove(&replica);
+    }
+
     /// The bound for a new step.
     pub(super) fn slice(&self) -> Slice {
         Slice { records_max: self.slice_records_max, ..Slice::default() }

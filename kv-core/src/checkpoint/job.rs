@@ -137,8 +137,8 @@ pub enum CheckpointJob {
         /// The shard that was split off.
         offshoot: Box<Offshoot>,
     },
-    /// Looks in a replica's tree for records that are left of shards that were split off. Ends in `Strays`, or without an
-    /// event if the key index fails.
+    /// Looks in a replica's tree for records that are left of shards that were split off. Ends in `Strays`, after
+    /// `TreeFailed` if the tree differs from its checkpoint.
     FindStrays {
         /// The shard.
         shard: ShardId,
@@ -146,7 +146,7 @@ pub enum CheckpointJob {
         replica: ReplicaId,
         /// As much of its state's header as says what is left of others.
         header: Box<StateHeader>,
-        /// The key from which on it looks.
+        /// The key at which the last report ended. With any other key, or in a new tree, the search begins anew.
         from: Bytes,
     },
     /// Reads a slice of a replica's files or of its tree again. Ends in `TreeFailed` if the content is damaged,

@@ -23,7 +23,7 @@ use crate::{
         job::FileDescription,
         tree::Scan,
     },
-    disk::{Change, DiskError, FileDisk, StateStore, StoreError},
+    disk::{DiskError, FileDisk, StateStore},
     types::ReplicaId,
 };
 
@@ -35,7 +35,7 @@ pub(super) struct Scrub {
     /// Files that are still to be read. The first may have been read in part.
     files: VecDeque<FileDescription>,
     part: Part,
-    tree: Scan,
+    pub(super) tree: Scan,
 }
 
 /// The progress within a file.
@@ -69,14 +69,7 @@ impl Scrub {
         slice.report(step);
         self.tree.sessions.clear();
         self.tree.nodes.clear();
-        // While the records of a checkpoint are being inserted, the tree matches no footer.
-        if !is_end || known.inserted != known.footer.header.index {
-            return Ok(false);
-        }
-        if self.tree.digest(&known.footer.header) != known.footer.digest {
-            return Err(StoreError("a record has changed since it was written".to_owned()).into());
-        }
-        Ok(true)
+        Ok(is_end && self.tree.prove(known)?)
     }
 
     fn read_files<F: FileDisk>(
@@ -100,23 +93,6 @@ impl Scrub {
             }
             self.files.pop_front();
             self.part = Part::default();
-        }
-        Ok(())
-    }
-
-    /// Updates the sum before these records are written: for keys that were read already, the new record replaces the
-    /// old one.
-    pub(super) fn before_write<S: StateStore>(
-        &mut self,
-        store: &S,
-        replica: ReplicaId,
-        changes: &[Change<'_>],
-    ) -> Result<(), StoreError> {
-        for (key, value) in changes {
-            if self.tree.has_passed(key) {
-                let old = store.get(replica, key)?;
-                self.tree.replace(key, old.as_deref(), *value);
-            }
         }
         Ok(())
     }

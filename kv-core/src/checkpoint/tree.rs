@@ -3,9 +3,9 @@
 use bytes::Bytes;
 
 use crate::{
-    checkpoint::context::{SLICE_BYTES_MAX, SLICE_RECORDS_MAX, Slice},
+    checkpoint::context::{ReplicaFiles, SLICE_BYTES_MAX, SLICE_RECORDS_MAX, Slice},
     codec::{Reader, put_varint},
-    disk::{StateStore, StoreError},
+    disk::{Change, StateStore, StoreError},
     state::{
         codec::session_of_key,
         digest::RecordSum,
@@ -61,7 +61,19 @@ impl Scan {
         replica: ReplicaId,
         slice: &mut Slice,
     ) -> Result<bool, StoreError> {
-        let count = self.count_max.min(slice.records_left());
+        self.read(store, replica, slice, self.count_max, |_| ())
+    }
+
+    /// Reads at most so many records, and shows each key to `visit`. Returns `true` at the end.
+    pub(super) fn read<S: StateStore>(
+        &mut self,
+        store: &S,
+        replica: ReplicaId,
+        slice: &mut Slice,
+        count_max: usize,
+        mut visit: impl FnMut(&[u8]),
+    ) -> Result<bool, StoreError> {
+        let count = count_max.min(slice.records_left());
         let records = store.range(replica, &self.from, count)?;
         let is_end = records.len() < count;
         for (key, value) in records {
@@ -76,6 +88,7 @@ impl Scan {
             if key == TREE_MARK {
                 continue;
             }
+            visit(&key);
             self.sum.add(&key, &value);
             self.data_bytes += data_bytes(&key, &value);
             if let Some(session) = session_of_key(&key) {
@@ -92,19 +105,40 @@ impl Scan {
         Ok(is_end)
     }
 
-    /// Whether the scan is already past this key.
-    pub(super) fn has_passed(&self, key: &[u8]) -> bool {
-        key < &self.from[..]
+    /// The key from which on the scan reads next.
+    pub(super) fn position(&self) -> &[u8] {
+        &self.from
     }
 
-    /// Replaces a record in the sum. `None` stands for an absent record.
-    pub(super) fn replace(&mut self, key: &[u8], old: Option<&[u8]>, new: Option<&[u8]>) {
-        if let Some(old) = old {
-            self.sum.subtract(key, old);
+    /// Updates the sum before these records are written: for keys that were read already, the new record replaces the
+    /// old one.
+    pub(super) fn before_write<S: StateStore>(
+        &mut self,
+        store: &S,
+        replica: ReplicaId,
+        changes: &[Change<'_>],
+    ) -> Result<(), StoreError> {
+        for (key, value) in changes.iter().filter(|(key, _)| **key < self.from[..]) {
+            if let Some(old) = store.get(replica, key)? {
+                self.sum.subtract(key, &old);
+            }
+            if let Some(new) = value {
+                self.sum.add(key, new);
+            }
         }
-        if let Some(new) = new {
-            self.sum.add(key, new);
+        Ok(())
+    }
+
+    /// Compares a scan that is at its end with the newest checkpoint. Returns `false` while the records of a checkpoint
+    /// are being inserted: the tree matches no footer then.
+    pub(super) fn prove(&self, known: &ReplicaFiles) -> Result<bool, StoreError> {
+        if known.inserted != known.footer.header.index {
+            return Ok(false);
         }
+        if self.digest(&known.footer.header) != known.footer.digest {
+            return Err(StoreError("a record has changed since it was written".to_owned()));
+        }
+        Ok(true)
     }
 
     /// The digest of all records read so far, with this header.

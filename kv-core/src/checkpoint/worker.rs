@@ -85,6 +85,7 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
                 offers: Offers::default(),
                 stagings: BTreeMap::new(),
                 scrubs: BTreeMap::new(),
+                searches: BTreeMap::new(),
                 prepared: BTreeMap::new(),
                 carved: BTreeMap::new(),
             },
@@ -363,7 +364,7 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
         });
         let cx = &mut self.cx;
         cx.offers.drop_replica(replica);
-        cx.scrubs.remove(&replica);
+        cx.drop_scans(replica);
         cx.prepared.remove(&replica);
         cx.carved.remove(&replica);
         cx.stagings.retain(|(of, _), _| *of != replica);
@@ -418,7 +419,7 @@ impl<F, S> fmt::Debug for Worker<F, S> {
 /// that its state differs.
 fn forget<F: FileDisk, S>(cx: &mut Context<F, S>, replica: ReplicaId) -> Result<(), DiskError> {
     cx.offers.drop_replica(replica);
-    cx.scrubs.remove(&replica);
+    cx.drop_scans(replica);
     let root = directory(replica);
     let names = cx.files.list(&root)?;
     let numbers = sets(&names);

@@ -22,7 +22,7 @@ use crate::{
         digest::RecordSum,
         record::{Footer, FrozenTable, Place, StateHeader, data_bytes},
     },
-    types::{ReplicaId, ShardId},
+    types::{LogIndex, ReplicaId, ShardId},
 };
 
 /// Number of old records that are read at once. Values may have 1 MiB each, and are all returned at once.
@@ -217,8 +217,13 @@ impl WriteTask {
         slice.report(step);
         if !changes.is_empty() {
             *done += changes.len();
-            if let Some(scrub) = cx.scrubs.get_mut(&self.replica) {
-                scrub.before_write(&cx.store, self.replica, &changes)?;
+            if self.header.strays_since == LogIndex(0) {
+                // Another leader has finished the search.
+                cx.searches.remove(&self.replica);
+            }
+            let scrub = cx.scrubs.get_mut(&self.replica).map(|scrub| &mut scrub.tree);
+            for scan in scrub.into_iter().chain(cx.searches.get_mut(&self.replica)) {
+                scan.before_write(&cx.store, self.replica, &changes)?;
             }
             cx.store.write(self.replica, &changes)?;
             return Ok(Progress::More);

@@ -172,3 +172,18 @@ fn a_search_for_strays_that_fails_reports_those_that_it_has_passed() {
     }
     assert!(found.len() == 2 && found[0] > 0 && found[0] + found[1] == 100, "{found:?}");
 }
+
+#[test]
+fn a_search_for_strays_does_not_end_in_a_tree_that_lacks_one() {
+    let mut parent = Parent::new(100);
+    let child = parent.split(split(2, 1)).shard();
+    parent.checkpoint(&[Command::Settle(child)]);
+    parent.bench.store.write(REPLICA, &[(b"kkey-7", None)]).expect("the tree works");
+    let (header, from) = (Box::new(parent.state.header().clone()), bytes::Bytes::new());
+    parent.bench.worker.submit(CheckpointJob::FindStrays { shard: SHARD, replica: REPLICA, header, from });
+    let events = parent.bench.run();
+    assert!(
+        matches!(events[..], [CheckpointEvent::TreeFailed { .. }, CheckpointEvent::Strays { next: Some(_), .. }]),
+        "{events:?}"
+    );
+}

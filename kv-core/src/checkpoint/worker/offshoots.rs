@@ -10,9 +10,10 @@ use crate::{
         carve::{CarveTask, Goal},
         context::{Context, Failure, Progress, Slice, Step},
         job::{CheckpointEvent, CheckpointJob},
+        tree::Scan,
     },
     disk::{DiskError, DiskErrorKind, FileDisk, StateStore, StoreError},
-    state::record::{StateHeader, TREE_MARK},
+    state::record::StateHeader,
     types::{ReplicaId, ShardId},
 };
 
@@ -36,6 +37,9 @@ enum Task {
 }
 
 /// Looks through a replica's tree for records of shards that were split off.
+///
+/// The search sums all records, and ends only if the sum is that of the checkpoint. A stray that a damaged tree lacks
+/// would else stay in the files for ever.
 struct StrayTask {
     shard: ShardId,
     replica: ReplicaId,
@@ -81,7 +85,7 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
         };
         let result = match task {
             Task::Carve(task) => task.step(&mut self.cx, step),
-            Task::Strays(task) => task.step(&self.cx, step).map_err(Failure::from),
+            Task::Strays(task) => task.step(&mut self.cx, step).map_err(Failure::from),
         };
         match result {
             Ok(Progress::More) => return Ok(true),
@@ -153,31 +157,42 @@ impl StrayTask {
         CheckpointEvent::Strays { shard, replica, keys: self.keys.clone(), next }
     }
 
-    fn step<F, S: StateStore>(&mut self, cx: &Context<F, S>, step: &mut Step) -> Result<Progress, StoreError> {
-        // A tree that is being made anew lacks records.
-        if !cx.replicas.get(&self.replica).is_some_and(|known| known.is_loaded) {
-            return Err(StoreError("the key index is being proven".to_owned()));
-        }
+    fn step<F, S: StateStore>(&mut self, cx: &mut Context<F, S>, step: &mut Step) -> Result<Progress, StoreError> {
         let mut slice: Slice = cx.slice();
+        // A tree that is being made anew lacks records.
+        let Some(known) = cx.replicas.get_mut(&self.replica).filter(|known| known.is_loaded) else {
+            return Err(StoreError("the key index is being proven".to_owned()));
+        };
+        let scan = cx.searches.entry(self.replica).or_insert_with(Scan::new);
+        if scan.position() != self.from {
+            *scan = Scan::new();
+        }
         let mut is_end = false;
         while !slice.is_full() && !is_end && self.keys.len() < STRAYS_MAX && self.bytes < STRAYS_BYTES_MAX {
-            let records = cx.store.range(self.replica, &self.from, RANGE_RECORDS)?;
-            is_end = records.len() < RANGE_RECORDS;
-            for (key, value) in records {
-                slice.count(&key, Some(&value));
-                self.from = [&key[..], &[0]].concat().into();
-                if key != TREE_MARK && self.header.is_stray(&key) {
+            is_end = scan.read(&cx.store, self.replica, &mut slice, RANGE_RECORDS, |key| {
+                if self.header.is_stray(key) {
                     self.bytes += key.len();
-                    self.keys.push(Bytes::copy_from_slice(&key));
+                    self.keys.push(Bytes::copy_from_slice(key));
                 }
-            }
+            })?;
+            scan.sessions.clear();
+            self.from = Bytes::copy_from_slice(scan.position());
         }
         slice.report(step);
         if !is_end && self.keys.len() < STRAYS_MAX && self.bytes < STRAYS_BYTES_MAX {
             return Ok(Progress::More);
         }
         let (shard, replica, keys) = (self.shard, self.replica, std::mem::take(&mut self.keys));
-        let next = (!is_end).then(|| self.from.clone());
+        let proof = if is_end { scan.prove(known) } else { Ok(false) };
+        let is_proven = proof.unwrap_or_else(|error| {
+            known.is_loaded = false;
+            step.events.push(CheckpointEvent::TreeFailed { shard, replica, reason: error.to_string() });
+            false
+        });
+        if is_proven {
+            cx.searches.remove(&replica);
+        }
+        let next = (!is_proven).then(|| self.from.clone());
         step.events.push(CheckpointEvent::Strays { shard, replica, keys, next });
         Ok(Progress::Done)
     }

@@ -150,7 +150,7 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
 fn put_off<F, S>(cx: &mut Context<F, S>, loading: Loading, reason: String) -> CheckpointEvent {
     let Loading { shard, replica, had_failed } = loading;
     cx.offers.drop_replica(replica);
-    cx.scrubs.remove(&replica);
+    cx.drop_scans(replica);
     cx.replicas.insert(replica, ReplicaFiles { has_failed: had_failed, ..ReplicaFiles::default() });
     CheckpointEvent::LoadPutOff { shard, replica, reason }
 }
