@@ -106,3 +106,15 @@ groups:
         annotations:
           summary: "Nodes run {{ $value }} different builds for a day"
           action: "Finish the upgrade: `sum by (instance, version, commit) (kv_build_info)` shows which node runs what."
+      - alert: KvCertificateExpires
+        expr: kv_certificate_days_left < 14
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} has less than 14 days left"
+          action: "Run `kv-server certificates` again, and copy the files. If you did, the node's log says why it can't use them."
+      - alert: KvAuditLinesLost
+        expr: increase(kv_audit_lines_lost_total[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} loses lines of its audit log"
+          action: "Free space on the disk of the audit log, or audit less with --audit."

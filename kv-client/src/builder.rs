@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use kv_core::users::is_name;
 use kv_proto::limits;
 use percent_encoding::percent_decode_str;
 use tokio::time::Instant;
 
 use crate::{
-    Client, Tls,
+    Client, Secret, Tls,
     client::TIMEOUT_MAX,
     cluster::Cluster,
     dialer::Dialer,
@@ -23,6 +24,9 @@ pub const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
 
 /// The greatest number of addresses that a client accepts. A longer list is refused as `Invalid`.
 pub const ENDPOINTS_MAX: usize = 100;
+
+/// The message for an address that may hold a token, and so is not shown.
+const CREDENTIAL: &str = "this is not an address; write kv://host:port or kv://user:token@host:port,host:port";
 
 /// Configures and makes a [`Client`].
 ///
@@ -48,6 +52,9 @@ pub struct ClientBuilder {
     pub(crate) consistency: Consistency,
     pub(crate) durability: Option<Durability>,
     pub(crate) tls: Option<Tls>,
+    pub(crate) token: Option<Secret>,
+    /// The user whose token it must be.
+    pub(crate) user: Option<String>,
 }
 
 impl ClientBuilder {
@@ -60,6 +67,8 @@ impl ClientBuilder {
             consistency: Consistency::default(),
             durability: None,
             tls: None,
+            token: None,
+            user: None,
         }
     }
 
@@ -72,15 +81,29 @@ impl ClientBuilder {
     /// The first nodes to ask, as `kv://host:port,host:port`. The `kv://` may be left out.
     ///
     /// `?tls=ca.pem` at the end switches [`Tls`] on, and `&cert=app.pem&key=app.key` adds the client's certificate. In the
-    /// names of these files, write `%26` for `&` and `%25` for `%`.
+    /// names of these files, write `%26` for `&` and `%25` for `%`. `kv://user:token@host:port` gives a [token](Self::token).
     ///
     /// # Errors
     /// `Invalid` if the text is not such a list.
-    pub fn url(self, url: &str) -> Result<Self> {
-        Ok(match url.split_once('?') {
-            Some((list, query)) => self.endpoints(parse(list)?).tls(parse_query(query)?),
-            None => self.endpoints(parse(url)?),
-        })
+    pub fn url(mut self, url: &str) -> Result<Self> {
+        let (mut list, query) = url.split_once('?').map_or((url, None), |(list, query)| (list, Some(query)));
+        if let Some((credential, rest)) = list.rsplit_once('@') {
+            let credential =
+                percent_decode_str(credential.strip_prefix("kv://").unwrap_or(credential)).decode_utf8_lossy();
+            let fits = |(user, token): &(&str, &str)| is_name(user) && !token.trim().is_empty() && !token.contains(':');
+            let (user, token) =
+                credential.split_once(':').filter(fits).ok_or_else(|| invalid(CREDENTIAL.to_owned()))?;
+            (self.user, self.token, list) = (Some(user.to_owned()), Some(Secret(token.to_owned())), rest);
+        }
+        self.tls = query.map(parse_query).transpose()?.or(self.tls);
+        Ok(self.endpoints(parse(list)?))
+    }
+
+    /// The token of a user; an empty text for none. It counts before a certificate, and is sent only over TLS or to a loopback
+    /// address. By default a client with [`Tls`] takes the token from the variable `KV_TOKEN`.
+    pub fn token(mut self, token: impl Into<String>) -> Self {
+        (self.user, self.token) = (None, Some(Secret(token.into())));
+        self
     }
 
     /// Encrypts all connections. The client never falls back to a connection without TLS.
@@ -230,6 +253,7 @@ fn check(address: &str) -> Result<()> {
     });
     match port.map(|(_, port)| port.parse::<u16>()) {
         Some(Ok(port)) if port != 0 => Ok(()),
+        _ if address.contains("kv_") => Err(invalid(CREDENTIAL.to_owned())),
         _ => Err(invalid(format!("{address:?} is not an address; write host:port, as in 127.0.0.1:7101"))),
     }
 }

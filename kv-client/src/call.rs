@@ -14,7 +14,7 @@ use std::{sync::Arc, time::Duration};
 use kv_core::{
     error::{Error as CoreError, ErrorKind as CoreKind},
     router::{ANSWER_MICROS_MIN, Attempt, Decision, Destination, Last, OperationKind, WINDOW_MAX},
-    types::{Epoch, NodeId, ShardId},
+    types::{Epoch, NodeId, ShardId, UserId},
 };
 use kv_proto::v1;
 use tokio::time::{Instant, timeout_at};
@@ -200,12 +200,23 @@ struct Execution<'a> {
     leaderless: Option<Arc<str>>,
     /// The key's current entry, if the last answer was a conflict that included it.
     current_entry: Option<Entry>,
+    was_turned_away: bool,
 }
 
 impl<'a> Execution<'a> {
     fn new(cluster: &'a Cluster, kind: OperationKind, destination: Destination, deadline: Instant) -> Self {
         let attempt = Attempt::new(kind, destination, cluster.routing.time(deadline));
-        Self { cluster, kind, deadline, attempt, last: None, unreachable: None, leaderless: None, current_entry: None }
+        Self {
+            cluster,
+            kind,
+            deadline,
+            attempt,
+            last: None,
+            unreachable: None,
+            leaderless: None,
+            current_entry: None,
+            was_turned_away: false,
+        }
     }
 
     /// Waits until the operation can be sent to a node, or needs a new session.
@@ -256,10 +267,12 @@ impl<'a> Execution<'a> {
         let until = (Instant::now() + sending.answer_max).min(self.deadline);
         let (address, failure) = match self.cluster.link(sending.node) {
             None => (None, LinkError::NotSent("it has not announced an address for clients yet".into())),
-            Some(link) => match link.call(sending.shard, sending.epoch, operation, self.deadline, until).await {
-                Ok(result) => return Some(result),
-                Err(failure) => (Some(link.address().to_owned()), failure),
-            },
+            Some(link) => {
+                match link.call(UserId::NOBODY, sending.shard, sending.epoch, operation, self.deadline, until).await {
+                    Ok(result) => return Some(result),
+                    Err(failure) => (Some(link.address().to_owned()), failure),
+                }
+            }
         };
         // After a short deadline a missing answer says nothing about the node, and an earlier failure explains more.
         let was_short = sending.answer_max < ANSWER_MIN && Instant::now() >= until;
@@ -279,6 +292,14 @@ impl<'a> Execution<'a> {
             LinkError::Broken(reason) => {
                 self.unreachable = Some(reason);
                 Failure::ConnectionLost
+            }
+            // One node may have missed a change of the users, so the operation gets a second attempt.
+            LinkError::TurnedAway(reason) if !self.was_turned_away => {
+                (self.was_turned_away, self.unreachable) = (true, Some(reason));
+                Failure::NodeDown
+            }
+            LinkError::TurnedAway(reason) | LinkError::Denied(reason) => {
+                Failure::Refused(CoreError::denied(reason.to_string()))
             }
             LinkError::TimedOut => Failure::NoAnswer,
             LinkError::Full => Failure::HeldHere(congested("too many operations wait for one node")),

@@ -275,7 +275,7 @@ impl Client {
     /// As [`Client::status`].
     pub async fn detailed_status(&self) -> Result<ClusterDetail> {
         let deadline = Instant::now() + self.inner.settings.deadline.min(TIMEOUT_MAX);
-        Ok(status::ask_all(self.cluster(deadline).await?).await)
+        status::ask_all(self.cluster(deadline).await?).await
     }
 
     /// A handle to look at the members of the cluster and to change them: to drain and remove nodes, and to move

@@ -9,10 +9,11 @@ use futures_util::future::BoxFuture;
 use kv_core::types::NodeId;
 use rustls::ClientConfig;
 use tokio::{task::spawn_blocking, time::timeout};
-use tonic::transport::Channel;
+use tonic::{Extensions, Request, metadata::MetadataMap, transport::Channel};
 
 use crate::{
     ClientBuilder, Error, ErrorKind, Tls,
+    credential::{self, NEEDS_TLS, is_loopback},
     transport::{self, Dial, NotConnected},
 };
 
@@ -42,26 +43,41 @@ pub(crate) struct Dialer {
     keepalive: Keepalive,
     /// The certificates, and their last version that could be used.
     tls: Option<(Tls, Mutex<Arc<ClientConfig>>)>,
+    /// The token, if there is one.
+    metadata: MetadataMap,
 }
 
 impl Dialer {
     /// The dialer of a client.
     ///
     /// # Errors
-    /// `Invalid` if its certificates can't be used.
+    /// `Invalid` if its certificates or its token can't be used.
     pub(crate) fn new(settings: &ClientBuilder) -> Result<Self, Error> {
         let tls = settings.tls.as_ref().map(|tls| tls.load().map(|config| (tls.clone(), Mutex::new(config))));
         let tls = tls.transpose().map_err(|reason| Error::not_applied(ErrorKind::Invalid, reason))?;
-        Ok(Self { timeout: settings.connect_timeout, keepalive: Keepalive::default(), tls })
+        Ok(Self {
+            timeout: settings.connect_timeout,
+            keepalive: Keepalive::default(),
+            tls,
+            metadata: credential::metadata(settings)?,
+        })
     }
 
     /// A dialer without TLS.
     pub(crate) fn plain(timeout: Duration, keepalive: Keepalive) -> Self {
-        Self { timeout, keepalive, tls: None }
+        Self { timeout, keepalive, tls: None, metadata: MetadataMap::new() }
+    }
+
+    /// A request with the client's token, for a channel of this dialer.
+    pub(crate) fn request<M>(&self, message: M) -> Request<M> {
+        Request::from_parts(self.metadata(), Extensions::new(), message)
     }
 
     /// Connects to an address.
     pub(crate) async fn channel(&self, address: &str) -> Result<Channel, NotConnected> {
+        if self.tls.is_none() && !self.metadata.is_empty() && !is_loopback(address) {
+            return Err(NotConnected::Denied(NEEDS_TLS.to_owned()));
+        }
         let endpoint = transport::endpoint(address)?
             .connect_timeout(self.timeout)
             .tcp_nodelay(true)
@@ -94,6 +110,10 @@ async fn newest(tls: Tls, last: &Mutex<Arc<ClientConfig>>) -> Arc<ClientConfig> 
 }
 
 impl Dial for Dialer {
+    fn metadata(&self) -> MetadataMap {
+        self.metadata.clone()
+    }
+
     fn dial<'a>(&'a self, _: NodeId, address: &'a str) -> BoxFuture<'a, Result<Channel, NotConnected>> {
         Box::pin(self.channel(address))
     }

@@ -39,7 +39,8 @@ pub enum ErrorKind {
     Corrupt,
     /// Report it. This is a bug.
     Internal,
-    /// Check the certificates. The nodes don't accept this client, or it does not accept them.
+    /// Check the token, the user's rights and the certificates. The nodes don't allow this client the call, or it does not
+    /// accept them.
     Denied,
 }
 
@@ -181,6 +182,7 @@ impl From<kv_core::error::Error> for Error {
             Core::Timeout => ErrorKind::Timeout,
             Core::SessionExpired => ErrorKind::SessionExpired,
             Core::Conflict => ErrorKind::Conflict,
+            _ if error.is_denial() => ErrorKind::Denied,
             Core::Invalid => ErrorKind::Invalid,
             Core::WrongCluster => ErrorKind::WrongCluster,
             Core::Corrupt => ErrorKind::Corrupt,

@@ -14,7 +14,7 @@ use std::{
 
 use kv_core::{
     error::{Error, ErrorKind},
-    types::{ClusterId, Entry, Epoch, NodeId, Revision, ShardId, Value},
+    types::{ClusterId, Entry, Epoch, NodeId, Revision, ShardId, UserId, Value},
 };
 use kv_proto::{
     limits::{PEER_KEEPALIVE_INTERVAL, PEER_KEEPALIVE_WAIT},
@@ -71,9 +71,23 @@ impl Forwarder {
         operation: v1::op::Operation,
         timeout: Duration,
     ) -> Result<v1::result::Result, Error> {
+        self.call_for(UserId::NOBODY, cluster, (node, address), (shard, epoch), operation, timeout).await
+    }
+
+    /// The same, for a user.
+    #[doc(hidden)]
+    pub async fn call_for(
+        &self,
+        user: UserId,
+        cluster: ClusterId,
+        (node, address): (NodeId, &str),
+        (shard, epoch): (ShardId, Epoch),
+        operation: v1::op::Operation,
+        timeout: Duration,
+    ) -> Result<v1::result::Result, Error> {
         let link = self.link(cluster, node, address);
         let deadline = Instant::now() + timeout;
-        match link.call(shard, epoch, operation, deadline, deadline).await {
+        match link.call(user, shard, epoch, operation, deadline, deadline).await {
             Ok(Some(v1::result::Result::Error(mut detail))) => {
                 let entry = detail.current_entry.take().and_then(entry);
                 let error = convert::error(detail);
@@ -129,12 +143,13 @@ fn entry(entry: v1::Entry) -> Option<Entry> {
 
 fn error(node: NodeId, failure: LinkError) -> Error {
     match failure {
-        LinkError::NotSent(reason) => {
+        LinkError::NotSent(reason) | LinkError::TurnedAway(reason) => {
             Error::not_applied(ErrorKind::NoQuorum, format!("node {node}, which leads, can't be reached: {reason}"))
         }
         LinkError::Broken(reason) => {
             Error::unknown(ErrorKind::NoQuorum, format!("node {node} did not answer: {reason}"))
         }
+        LinkError::Denied(reason) => Error::denied(reason.to_string()),
         LinkError::TimedOut => Error::unknown(ErrorKind::Timeout, format!("node {node} did not answer in time")),
         LinkError::Full | LinkError::Congested => {
             Error::overloaded(format!("too many operations wait for node {node}, which leads"), CONGESTED_RETRY_MS)

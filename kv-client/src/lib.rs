@@ -42,6 +42,7 @@ mod call;
 mod client;
 mod cluster;
 mod convert;
+mod credential;
 mod dialer;
 mod error;
 pub mod forward;
@@ -66,6 +67,7 @@ pub mod transport;
 
 pub use builder::{CONNECT_TIMEOUT_DEFAULT, ClientBuilder, DEADLINE_DEFAULT, ENDPOINTS_MAX};
 pub use client::Client;
+pub use credential::{Secret, TOKEN_VARIABLE};
 pub use error::{Error, ErrorKind, Outcome, Result};
 pub use kv_core::types::{ClusterId, Epoch, KEY_BYTES_MAX, LogIndex, MapVersion, Term, VALUE_BYTES_MAX};
 pub use requests::{Call, Change, Delete, Deleting, GET_MANY_AT_ONCE, Get, GetMany, Put, Putting, WaitDurable};

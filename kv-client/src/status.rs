@@ -13,7 +13,10 @@ use kv_proto::{
 };
 use tokio::time::timeout;
 
-use crate::{admin::Layout, cluster::Cluster, convert, dialer::Dialer};
+use crate::{
+    Error, ErrorKind, admin::Layout, cluster::Cluster, convert, dialer::Dialer, topology::describe,
+    transport::NotConnected,
+};
 
 /// The state of a cluster; made by [`Client::status`](crate::Client::status).
 #[derive(Clone, Debug)]
@@ -201,6 +204,8 @@ pub(crate) struct Told {
     pub(crate) address: String,
     /// Its answer, or the reason why there is none.
     pub(crate) answer: Result<NodeAnswer, String>,
+    /// Whether the reason is that the caller lacks the right.
+    is_denied: bool,
 }
 
 /// The answer of a node.
@@ -215,7 +220,10 @@ pub(crate) struct NodeAnswer {
 const MAPS_MAX: usize = 4;
 
 /// Asks every node of the map at once. If one of them has a newer map, the nodes that are new in it are asked too.
-pub(crate) async fn ask_all(cluster: &Cluster) -> ClusterDetail {
+///
+/// # Errors
+/// `Denied` if a node denies the status, and none gives it.
+pub(crate) async fn ask_all(cluster: &Cluster) -> Result<ClusterDetail, Error> {
     let routing = &cluster.routing;
     let mut map = routing.router().map().cloned().unwrap_or_default();
     let mut told = BTreeMap::new();
@@ -230,7 +238,12 @@ pub(crate) async fn ask_all(cluster: &Cluster) -> ClusterDetail {
         }
         map = convert::map(newer);
     }
-    detail(cluster, &map, &told)
+    match told.values().find(|told| told.is_denied).map(|told| &told.answer) {
+        Some(Err(reason)) if told.values().all(|told| told.answer.is_err()) => {
+            Err(Error::not_applied(ErrorKind::Denied, reason.clone()))
+        }
+        _ => Ok(detail(cluster, &map, &told)),
+    }
 }
 
 /// Asks the nodes of a map that were not asked yet, or did not answer at another address than their present one.
@@ -241,7 +254,8 @@ async fn ask_nodes(cluster: &Cluster, map: &ShardMap, told: &mut BTreeMap<NodeId
     };
     let asked = addresses.filter(|(node, address)| !is_known(node, address)).map(|(node, address)| async move {
         let answer = ask(&address, &cluster.dialer).await;
-        (node, Told { address, answer })
+        let is_denied = matches!(answer, Err(NotConnected::Denied(_)));
+        (node, Told { address, answer: answer.map_err(|reason| reason.to_string()), is_denied })
     });
     let answers = join_all(asked).await;
     told.extend(answers);
@@ -337,19 +351,22 @@ pub(crate) fn report(answer: &v1::StatusResponse) -> NodeReport {
     }
 }
 
-async fn ask(address: &str, dialer: &Dialer) -> Result<NodeAnswer, String> {
+async fn ask(address: &str, dialer: &Dialer) -> Result<NodeAnswer, NotConnected> {
     if address.is_empty() {
-        return Err("it has not announced an address for clients".to_owned());
+        return Err(NotConnected::Unreachable("it has not announced an address for clients".to_owned()));
     }
     let question = async {
-        let channel = dialer.channel(address).await.map_err(|reason| reason.to_string())?;
+        let channel = dialer.channel(address).await?;
         let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let mut other = client.clone();
-        let (status, topology) =
-            join(client.status(StatusRequest {}), other.topology(TopologyRequest::default())).await;
-        let status = status.map_err(|status| convert::status(&status).message().to_owned())?.into_inner();
+        let (status, topology) = join(
+            client.status(dialer.request(StatusRequest {})),
+            other.topology(dialer.request(TopologyRequest::default())),
+        )
+        .await;
+        let status = status.map_err(|status| describe(&status))?.into_inner();
         // A node that is not founded yet has a status, and no map.
         Ok(NodeAnswer { status, map: topology.ok().and_then(|topology| topology.into_inner().map) })
     };
-    timeout(dialer.timeout, question).await.unwrap_or_else(|_| Err(dialer.silent().to_string()))
+    timeout(dialer.timeout, question).await.unwrap_or_else(|_| Err(dialer.silent()))
 }

@@ -172,8 +172,8 @@ pub(crate) async fn keep_fresh(routing: Arc<Routing>, endpoints: Vec<String>, di
     }
 }
 
-/// Describes for people why an address has no map.
-fn describe(status: &tonic::Status) -> NotConnected {
+/// Describes for people why a node has refused a question.
+pub(crate) fn describe(status: &tonic::Status) -> NotConnected {
     if convert::is_denial(status) {
         return NotConnected::Denied(status.message().to_owned());
     }
@@ -192,7 +192,7 @@ async fn ask(address: &str, changes_since: u64, dialer: &Dialer) -> std::result:
     let question = async {
         let channel = dialer.channel(address).await?;
         let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let answer = client.topology(TopologyRequest { changes_since }).await;
+        let answer = client.topology(dialer.request(TopologyRequest { changes_since })).await;
         let answer = answer.map_err(|status| describe(&status))?.into_inner();
         match (convert::cluster(&answer.cluster), answer.map) {
             (Some(cluster), Some(map)) => Ok(Found { cluster, node: NodeId(answer.node), map }),

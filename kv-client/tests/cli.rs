@@ -3,7 +3,9 @@
 mod fake;
 
 use std::{
+    fs,
     io::Write,
+    os::unix::fs::PermissionsExt,
     process::{Command, Output, Stdio},
 };
 
@@ -12,8 +14,14 @@ use serde_json::Value;
 
 /// Runs `kv` with these arguments and this standard input.
 fn kv_with(cluster: &Cluster, args: &[&str], input: &[u8]) -> Output {
+    run(("KV_ENDPOINTS", &cluster.url()), args, input)
+}
+
+/// Runs `kv` with only this variable.
+fn run((variable, value): (&str, &str), args: &[&str], input: &[u8]) -> Output {
     let mut child = Command::new(env!("CARGO_BIN_EXE_kv"))
-        .env("KV_ENDPOINTS", cluster.url())
+        .env_clear()
+        .env(variable, value)
         .args(args)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -169,7 +177,7 @@ fn narrow(text: &str) -> String {
 fn documented(cluster: &Cluster, args: &[&str]) -> Output {
     let output = kv(cluster, args);
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/command-line.md");
-    let page = narrow(&std::fs::read_to_string(page).expect("the page is there"));
+    let page = narrow(&fs::read_to_string(page).expect("the page is there"));
     let expected = told(cluster, &[&output.stdout[..], &output.stderr].concat());
     let expected = format!("$ kv {}\n{expected}", args.join(" "));
     assert!(page.contains(&expected), "docs/command-line.md does not show this:\n{expected}");
@@ -291,4 +299,34 @@ fn mistakes_about_members_are_told_with_their_cause() {
     cluster.store.lock().members.released = [3].into();
     let old = kv(&cluster, &["node", "drain", "2"]);
     assert!(code(&old) == 1 && text(&old.stderr).contains("node 3 runs an older version"), "{old:?}");
+}
+
+#[test]
+fn a_context_keeps_its_token_out_of_arguments_and_output() {
+    let (cluster, directory) = (Cluster::start(1), tempfile::tempdir().expect("a directory"));
+    let (path, url) = (directory.path().join(".config/kv/contexts.toml"), cluster.url());
+    let with_token = format!("app:kv_hidden@{}", url.trim_start_matches("kv://"));
+    let ran = |variable, line: &str| {
+        let output = run(variable, &line.split(' ').collect::<Vec<_>>(), b"\xef\xbb\xbfkv_hidden\r\n\r\n");
+        assert!(!format!("{output:?}").contains("hidden"), "{output:?}");
+        code(&output)
+    };
+    assert_eq!(["--help", "get a"].map(|line| ran(("KV_ENDPOINTS", &with_token), line)), [0, 3]);
+    let home = ("HOME", directory.path().to_str().expect("text"));
+    for (line, expected) in [
+        (&*format!("context add one {url} --token-stdin"), 0),
+        (&format!("context add two {with_token}"), 2),
+        (&format!("get a --endpoints {with_token}"), 2),
+        (&format!("--endpoints {with_token} get a"), 2),
+        (&format!("--endpoints {url} get a --context one"), 2),
+        ("put a 1 --context one", 0),
+        ("context use two", 2),
+        ("context list", 0),
+        ("get a", 0),
+    ] {
+        assert_eq!(ran(home, line), expected, "{line}");
+    }
+    assert_eq!(fs::metadata(&path).expect("the file").permissions().mode() & 0o777, 0o600);
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("its owner");
+    assert_eq!([ran(home, "get a"), ran(home, &format!("get a --endpoints {url}"))], [2, 0]);
 }

@@ -11,10 +11,10 @@ use bytes::Bytes;
 
 pub use self::cluster::{ClusterCommand, ClusterOutcome, Newcomer, NotChanged};
 use crate::{
-    codec::{CodecError, Reader, put_bytes, put_u8, put_varint},
+    codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_varint},
     level::Level,
     shard_map::{NodeDescription, Split},
-    types::{Entry, Key, LogIndex, Position, Revision, Sequence, SessionId, ShardId, Value},
+    types::{Entry, Key, LogIndex, Position, Revision, Sequence, SessionId, ShardId, UserId, Value},
 };
 
 /// One command of an entry.
@@ -22,8 +22,8 @@ use crate::{
 pub enum Command {
     /// Changes one key.
     Write(Write),
-    /// Opens a session. The outcome has its number.
-    OpenSession,
+    /// Opens a session that belongs to this user. The outcome has its number.
+    OpenSession(UserId),
     /// Records a node's addresses, zone and weight. Only in the meta shard.
     DescribeNode(NodeDescription),
     /// Makes every replica freeze its state right after this command's entry, so that all can compare their digests.
@@ -54,7 +54,9 @@ impl Command {
     /// Whether a build needs [`Level::MEMBERS`] to read it.
     fn needs_members(&self) -> bool {
         match self {
-            Self::Write(_) | Self::OpenSession | Self::DescribeNode(_) | Self::Mark => false,
+            Self::Write(write) => write.owner().is_some(),
+            Self::OpenSession(user) => *user != UserId::NOBODY,
+            Self::DescribeNode(_) | Self::Mark => false,
             Self::Raise(_)
             | Self::Recover { .. }
             | Self::Split(_)
@@ -87,6 +89,13 @@ pub struct Write {
     pub session: Option<SessionStamp>,
 }
 
+impl Write {
+    /// The user in whose session it runs, if it has both.
+    fn owner(&self) -> Option<UserId> {
+        self.session.map(|stamp| stamp.user).filter(|user| *user != UserId::NOBODY)
+    }
+}
+
 /// The change that a write makes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
@@ -117,6 +126,8 @@ pub struct SessionStamp {
     pub sequence: Sequence,
     /// The lowest sequence of this session that the client still waits for. Outcomes below it are forgotten.
     pub floor: Sequence,
+    /// The user who writes. For every other user than its owner, a session does not exist.
+    pub user: UserId,
 }
 
 /// The outcome of a command.
@@ -192,12 +203,14 @@ const TAG_SPLIT: u8 = 8;
 const TAG_SETTLE: u8 = 9;
 const TAG_DISCARD: u8 = 10;
 const TAG_SWEPT: u8 = 11;
+const TAG_OPEN_OWNED: u8 = 12;
 
 const FLAG_DELETE: u8 = 1;
 const FLAG_ABSENT: u8 = 2;
 const FLAG_REVISION: u8 = 4;
 const FLAG_PREVIOUS: u8 = 8;
 const FLAG_SESSION: u8 = 16;
+const FLAG_USER: u8 = 32;
 
 /// Encodes commands as the data of one log entry.
 #[must_use]
@@ -266,7 +279,7 @@ pub fn encoded_bytes_about(command: &Command) -> usize {
             };
             64 + write.key.as_bytes().len() + value
         }
-        Command::OpenSession
+        Command::OpenSession(_)
         | Command::Mark
         | Command::Raise(_)
         | Command::Recover { .. }
@@ -285,7 +298,11 @@ fn encode(command: &Command, out: &mut Vec<u8>) {
             put_u8(out, TAG_WRITE);
             encode_write(write, out);
         }
-        Command::OpenSession => put_u8(out, TAG_OPEN_SESSION),
+        Command::OpenSession(UserId::NOBODY) => put_u8(out, TAG_OPEN_SESSION),
+        Command::OpenSession(user) => {
+            put_u8(out, TAG_OPEN_OWNED);
+            put_u64(out, user.0);
+        }
         Command::Mark => put_u8(out, TAG_MARK),
         Command::Raise(level) => {
             put_u8(out, TAG_RAISE);
@@ -339,6 +356,9 @@ fn encode_write(write: &Write, out: &mut Vec<u8>) {
     if write.session.is_some() {
         flags |= FLAG_SESSION;
     }
+    if write.owner().is_some() {
+        flags |= FLAG_USER;
+    }
     put_u8(out, flags);
     put_bytes(out, write.key.as_bytes());
     if let Action::Put(value) = &write.action {
@@ -352,12 +372,16 @@ fn encode_write(write: &Write, out: &mut Vec<u8>) {
         put_varint(out, stamp.sequence.0);
         put_varint(out, stamp.floor.0);
     }
+    if let Some(user) = write.owner() {
+        put_u64(out, user.0);
+    }
 }
 
 fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
     match reader.u8()? {
         TAG_WRITE => Ok(Command::Write(decode_write(reader)?)),
-        TAG_OPEN_SESSION => Ok(Command::OpenSession),
+        TAG_OPEN_SESSION => Ok(Command::OpenSession(UserId::NOBODY)),
+        TAG_OPEN_OWNED => Ok(Command::OpenSession(UserId::decode(reader)?)),
         TAG_MARK => Ok(Command::Mark),
         TAG_DESCRIBE_NODE => Ok(Command::DescribeNode(NodeDescription::decode(reader)?)),
         TAG_RAISE => Ok(Command::Raise(Level::decode(reader)?)),
@@ -381,7 +405,10 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
 
 fn decode_write(reader: &mut Reader) -> Result<Write, CodecError> {
     let flags = reader.u8()?;
-    if flags > 31 || (flags & FLAG_ABSENT != 0 && flags & FLAG_REVISION != 0) {
+    if flags > 63
+        || flags & (FLAG_SESSION | FLAG_USER) == FLAG_USER
+        || (flags & FLAG_ABSENT != 0 && flags & FLAG_REVISION != 0)
+    {
         return Err(CodecError("the flags of a write"));
     }
     let key = Key::new(reader.bytes()?).map_err(|_| CodecError("a key within bounds"))?;
@@ -402,6 +429,7 @@ fn decode_write(reader: &mut Reader) -> Result<Write, CodecError> {
             session: SessionId(reader.varint()?),
             sequence: Sequence(reader.varint()?),
             floor: Sequence(reader.varint()?),
+            user: if flags & FLAG_USER != 0 { UserId::decode(reader)? } else { UserId::NOBODY },
         })
     } else {
         None

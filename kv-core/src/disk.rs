@@ -273,3 +273,16 @@ pub trait StateStore: Clone {
     /// If it can't.
     fn remove(&self, tree: ReplicaId) -> Result<(), StoreError>;
 }
+
+/// Replaces a small file at the top of a directory. After a crash it is either complete or that of before.
+pub(crate) fn replace_file(disk: &mut impl FileDisk, path: &str, bytes: &[u8]) -> Result<(), DiskError> {
+    let unfinished = format!("{path}.new");
+    disk.remove(&unfinished)?;
+    if let Err(error) = disk.write(&unfinished, 0, bytes).and_then(|()| disk.sync(&unfinished)) {
+        // The part that was written only takes room.
+        disk.remove(&unfinished)?;
+        return Err(error);
+    }
+    disk.rename(&unfinished, path)?;
+    disk.sync_directory("")
+}

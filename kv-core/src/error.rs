@@ -97,6 +97,7 @@ pub enum Outcome {
 pub struct Error {
     kind: ErrorKind,
     outcome: Outcome,
+    is_denial: bool,
     message: Cow<'static, str>,
     detail: Option<Box<ErrorDetail>>,
 }
@@ -119,17 +120,28 @@ pub struct ErrorDetail {
 impl Error {
     /// An error of this kind. The operation did not take effect.
     pub fn not_applied(kind: ErrorKind, message: impl Into<Cow<'static, str>>) -> Self {
-        Self { kind, outcome: Outcome::NotApplied, message: message.into(), detail: None }
+        Self { kind, outcome: Outcome::NotApplied, is_denial: false, message: message.into(), detail: None }
     }
 
     /// An error of this kind. The operation may have taken effect.
     pub fn unknown(kind: ErrorKind, message: impl Into<Cow<'static, str>>) -> Self {
-        Self { kind, outcome: Outcome::Unknown, message: message.into(), detail: None }
+        Self { kind, outcome: Outcome::Unknown, is_denial: false, message: message.into(), detail: None }
     }
 
     /// The error for a request that can never succeed as it is.
     pub fn invalid(message: impl Into<Cow<'static, str>>) -> Self {
         Self::not_applied(ErrorKind::Invalid, message)
+    }
+
+    /// The error for a caller without the right to its request. Its kind is `Invalid`, which every version knows.
+    pub fn denied(message: impl Into<Cow<'static, str>>) -> Self {
+        Self { is_denial: true, ..Self::invalid(message) }
+    }
+
+    /// Whether the request was refused because of its caller.
+    #[must_use]
+    pub fn is_denial(&self) -> bool {
+        self.is_denial
     }
 
     /// The error for a full queue.

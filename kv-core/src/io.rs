@@ -3,15 +3,18 @@
 //!
 //! Invariant: effects leave a turn only by its return value. The core has no channel, callback, lock or async function.
 
+use std::sync::Arc;
+
 use crate::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
-    command::{ClusterCommand, ClusterOutcome, Previous, Write},
+    command::{Action, ClusterCommand, ClusterOutcome, Previous, Write},
     error::Error,
     level::Level,
     log::record::LogBatch,
     message::PeerMessage,
     shard_map::{NodeDescription, ShardMap},
-    types::{Entry, Epoch, Key, NodeId, ReplicaId, RequestId, Revision, SessionId, ShardId, Time, Token},
+    types::{Entry, Epoch, Key, NodeId, ReplicaId, RequestId, Revision, SessionId, ShardId, Time, Token, UserId},
+    users::{Need, Users},
 };
 
 pub use crate::log::record::LogReport;
@@ -87,6 +90,10 @@ pub enum Output {
     /// Connections with peers of a lower level than this must be closed, and refused from now on. It comes before the
     /// messages that such a peer would not understand.
     RequireLevel(Level),
+    /// Authentication is on, and this table decides from now on.
+    EnforceUsers(Arc<Users>),
+    /// Stores the table that is enforced. Once that is synced, the node may confirm its version.
+    StoreUsers(Arc<Users>),
     /// An event for operators.
     Notice(Notice),
 }
@@ -123,22 +130,56 @@ pub enum Operation {
         /// The durability; `None` for the cluster's default.
         durability: Option<Durability>,
     },
-    /// Opens a session with the shard.
-    OpenSession,
+    /// Opens a session with the shard, for this user.
+    OpenSession(UserId),
     /// Waits until a write is durable, or says that it is lost.
     WaitDurable {
         /// The write.
         token: Token,
     },
     /// Changes the members of the cluster, or the plans for replicas. Only in the meta shard, and only
-    /// [`ClusterCommand::Join`], [`ClusterCommand::Stand`], [`ClusterCommand::Plan`], [`ClusterCommand::Split`] and
-    /// [`ClusterCommand::Accept`].
+    /// [`ClusterCommand::Join`], [`ClusterCommand::Stand`], [`ClusterCommand::Plan`], [`ClusterCommand::Split`],
+    /// [`ClusterCommand::Accept`] and [`ClusterCommand::Ledger`].
     ChangeCluster(Box<ClusterCommand>),
     /// Hands the shard's leadership to another node.
     TransferLeader {
         /// The node that is to lead.
         to: NodeId,
     },
+}
+
+impl Operation {
+    /// The right that its caller needs.
+    #[must_use]
+    pub fn need(&self) -> Need<'_> {
+        match self {
+            Self::Get { key, .. } => Need::Read(key.as_bytes()),
+            Self::Write { write, .. } => Need::Write(write.key.as_bytes()),
+            Self::OpenSession(_) | Self::WaitDurable { .. } => Need::Any,
+            Self::ChangeCluster(_) | Self::TransferLeader { .. } => Need::Admin,
+        }
+    }
+
+    /// Bytes of its key and its value.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Write { write: Write { key, action: Action::Put(value), .. }, .. } => {
+                key.as_bytes().len() + value.as_bytes().len()
+            }
+            Self::Write { write: Write { key, .. }, .. } | Self::Get { key, .. } => key.as_bytes().len(),
+            _ => 0,
+        }
+    }
+
+    /// Names the user whose session it opens or uses.
+    pub fn set_user(&mut self, caller: UserId) {
+        match self {
+            Self::OpenSession(user) => *user = caller,
+            Self::Write { write: Write { session: Some(stamp), .. }, .. } => stamp.user = caller,
+            _ => {}
+        }
+    }
 }
 
 /// How fresh a read must be.

@@ -7,7 +7,7 @@
 //! | level | needed for |
 //! |---|---|
 //! | 1 | all that release 0.1.0 writes |
-//! | 2 | entries that change the members of a group, or the cluster; batches of commands and state headers of format 2; blocks of the log of version 2; nodes that joined after the founding |
+//! | 2 | entries that change the members of a group, or the cluster; batches of commands and state headers of format 2; blocks of the log of version 2; nodes that joined after the founding; users, and sessions that belong to them |
 //!
 //! Invariant: nothing that needs a level is written or sent before the cluster has it. A build of a lower level is
 //! refused from then on: it could not read the entries that it would get.

@@ -47,6 +47,7 @@ pub mod router;
 pub mod settings;
 pub mod shard_map;
 pub mod types;
+pub mod users;
 
 #[cfg(feature = "node")]
 pub mod checkpoint;

@@ -9,6 +9,8 @@
 //! [`BATCH_COMMANDS_MAX`](crate::command::BATCH_COMMANDS_MAX) commands, and a configuration at most
 //! [`REPLICAS_MAX`](crate::configuration::REPLICAS_MAX) replicas of a kind.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use crate::{
@@ -19,6 +21,7 @@ use crate::{
     planner::DiskUsage,
     shard_map::{MapChanges, NodeDescription, ShardMap},
     types::{Digest, LogIndex, MapVersion, NodeId, ReplicaId, ShardId, Term},
+    users::Users,
 };
 
 /// A message from one node to another. Both are founded members of the same cluster.
@@ -152,6 +155,15 @@ pub enum PeerMessage {
     },
     /// Tells the leader of the meta shard the sender's room, and the sizes of the shards that it leads.
     DiskUsage(DiskUsage),
+    /// Tells the version of the sender's table of users; 0 if it has none.
+    UsersVersion(u64),
+    /// Gives the table of users to a node with an older one.
+    UsersTell {
+        /// The table.
+        users: Arc<Users>,
+        /// Whether the sender has a replica of the meta shard that has caught up.
+        is_current: bool,
+    },
 }
 
 /// A round in which a node proves that it still leads.
@@ -261,6 +273,8 @@ impl PeerMessage {
             | Self::MapChanges(_)
             | Self::DescribeNode(_)
             | Self::DiskUsage(_)
+            | Self::UsersVersion(_)
+            | Self::UsersTell { .. }
             | Self::ClusterTell(_)
             | Self::Unheard { .. } => None,
         }
@@ -283,6 +297,7 @@ impl PeerMessage {
             Self::MapChanges(changes) => 200 * changes.changed.nodes.len() + 100 * changes.changed.shards.len(),
             Self::CreateReplica { configuration, .. } => configuration.bytes_about(),
             Self::ClusterTell(command) => command.encoded_bytes_about(),
+            Self::UsersTell { users, .. } => users.encode().len(),
             Self::DiskUsage(usage) => 48 * usage.shards.len(),
             Self::Unheard { nodes } => 8 * nodes.len(),
             _ => 0,

@@ -59,6 +59,12 @@ number!(/** The number of a log batch, which is one block on disk. Starts at 1 a
 number!(/** The number of a request. Assigned by the shell, and repeated in the reply. */ RequestId);
 number!(/** The version of a shard map: the meta shard's revision when the map was made. */ MapVersion);
 number!(/** Ticks of Raft's logical clock. One tick is 50 ms by default. */ Ticks);
+number!(/** The id of a user: a random number other than 0. */ UserId);
+
+impl UserId {
+    /// Every caller, while authentication is off.
+    pub const NOBODY: Self = Self(0);
+}
 
 /// Monotonic time of one node in microseconds, from a clock that continues while the machine is suspended. Times of
 /// different nodes can't be compared.

@@ -1,5 +1,7 @@
 //! The clock of a node. It is monotonic and includes the time that the machine was suspended.
 
+use std::time::UNIX_EPOCH;
+
 use kv_core::types::Time;
 use rustix::time::{ClockId, clock_gettime};
 
@@ -9,6 +11,11 @@ pub(crate) fn now() -> Time {
     let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
     let nanos = u64::try_from(now.tv_nsec).unwrap_or(0);
     Time(seconds * 1_000_000 + nanos / 1_000)
+}
+
+/// Seconds since 1970 by the system's clock, for the audit and for the overlap of tokens.
+pub(crate) fn seconds() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
 }
 
 #[cfg(test)]

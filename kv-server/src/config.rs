@@ -14,6 +14,7 @@ use kv_core::{
 };
 
 use crate::{
+    audit::AuditLog,
     connections::{listener, memory::UNREAD_BYTES_LEAST, port::CONNECTIONS_MAX},
     disk::Engine,
     faults::Faults,
@@ -67,6 +68,8 @@ pub struct Config {
     pub insecure: bool,
     /// The certificates for all three ports. If `None`, no connection is encrypted.
     pub tls: Option<TlsConfig>,
+    /// The audit log; `None` for none.
+    pub audit_log: Option<AuditLog>,
     /// Approximate memory that the node may use, in bytes. All memory limits follow from it, except those that are set
     /// explicitly. Defaults to half of what the process may use.
     pub memory_bytes: Option<usize>,
@@ -107,6 +110,7 @@ impl Config {
             weight: 1,
             insecure: false,
             tls: None,
+            audit_log: None,
             memory_bytes: None,
             unread_bytes_max: 0,
             connections_max: CONNECTIONS_MAX,

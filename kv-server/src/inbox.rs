@@ -10,7 +10,7 @@ use kv_core::{
     error::Error,
     founding::Admittance,
     inbox,
-    io::{Answer, Input, Operation, Request},
+    io::{Answer, Input, Request},
     types::{NodeId, Time},
 };
 use tokio::sync::{Notify, oneshot};
@@ -43,17 +43,7 @@ impl Event {
         match self {
             Self::Peer(_, FromPeer::Node(message)) => message.bytes_about(),
             Self::Peer(_, FromPeer::Founding(_)) => 1_024,
-            Self::Ask(_, request, _) => match &request.operation {
-                Operation::Write { write, .. } => {
-                    let value = match &write.action {
-                        kv_core::command::Action::Put(value) => value.as_bytes().len(),
-                        kv_core::command::Action::Delete => 0,
-                    };
-                    write.key.as_bytes().len() + value
-                }
-                Operation::Get { key, .. } => key.as_bytes().len(),
-                _ => 0,
-            },
+            Self::Ask(_, request, _) => request.operation.bytes(),
             _ => 0,
         }
     }
@@ -182,10 +172,11 @@ pub(crate) fn overloaded() -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kv_core::io::Operation;
     use kv_core::{
         inbox::Limits,
         message::PeerMessage,
-        types::{MapVersion, RequestId, ShardId},
+        types::{MapVersion, RequestId, ShardId, UserId},
     };
 
     fn request() -> (ReplyTo, Request) {
@@ -195,7 +186,7 @@ mod tests {
             shard: ShardId(1),
             epoch: None,
             deadline: Time(0),
-            operation: Operation::OpenSession,
+            operation: Operation::OpenSession(UserId::NOBODY),
         };
         (ReplyTo::Call(sender), request)
     }

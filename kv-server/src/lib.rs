@@ -11,11 +11,12 @@
 //! * `clock`, `caught_panic`, `faults`, `links`, `log_rate_limit`: small tools.
 //! * [`disk`]: real files behind kv-core's traits. `convert`: wire messages to core types and back.
 //! * `stop`: why and how a node ends. `status`: how it is doing. `metrics`: its registry.
-//! * [`tls`] reads and makes certificates.
+//! * [`tls`] reads and makes certificates. `audit`: the audit log.
 //! * `connections`: guards the ports. `memory_budget` divides a node's memory. `config`: the configuration.
 //! * `inbox`, `shared`: what the tasks and threads of a node share.
 //! * `access`: which caller may do what. `dial`: connections to other nodes.
 //! * `orders`: changes of the cluster's members, which the leader of the meta shard carries out.
+//! * `ledger`: changes of users, and the record of acts. `rescue`: a new administrator through the data directory.
 //! * `peers`: connections between nodes. `node`: the event loop and the threads.
 //! * `services`: gRPC. `http`: health checks and metrics. `server` starts and stops a node.
 //! * [`recovery`]: what is left of a cluster that has lost a majority, and how it goes on.
@@ -24,6 +25,7 @@
 compile_error!("planted bugs are for the simulator only: build the server without --cfg kv_mutants");
 
 mod access;
+mod audit;
 mod caught_panic;
 mod clock;
 mod config;
@@ -34,6 +36,7 @@ pub mod disk;
 mod faults;
 mod http;
 mod inbox;
+mod ledger;
 mod links;
 mod log_rate_limit;
 mod memory_budget;
@@ -42,6 +45,7 @@ mod node;
 mod orders;
 mod peers;
 pub mod recovery;
+mod rescue;
 mod server;
 mod services;
 mod shared;
@@ -50,8 +54,10 @@ mod stop;
 pub mod testing;
 pub mod tls;
 
+pub use audit::{AuditLog, Audited};
 pub use config::{Config, Listeners};
 pub use faults::Faults;
 pub use links::Links;
+pub use rescue::new_administrator;
 pub use server::{Addresses, Server};
 pub use stop::{Ending, Failure, Trouble};

@@ -4,7 +4,7 @@
 //! and one that was passed on stays where it is. [`Relay`] decides which node is asked, and whether another one is.
 //!
 //! An order to join or to change a node may be carried out twice without harm, so it is repeated if its fate is
-//! unknown. A plan or a split is not.
+//! unknown. A plan, a split or a change of users is not.
 
 use std::{
     sync::Arc,
@@ -22,17 +22,22 @@ use kv_core::{
     router::{Further, OperationKind, Relay},
     shard_map::{ADDRESS_BYTES_MAX, CheckedMap, NodeDescription, Standing},
     types::{ClusterId, Epoch, Incarnation, META_SHARD, NodeId, RequestId, ShardId, Time},
+    users::{LedgerCommand, Refused},
 };
 use kv_proto::{
     CLUSTER,
     limits::PEER_MESSAGE_BYTES_MAX,
-    v1::{self, cluster_client::ClusterClient, peer_client::PeerClient},
+    v1::{self, cluster_client::ClusterClient, peer_access_client::PeerAccessClient, peer_client::PeerClient},
 };
 use tokio::time::{sleep, timeout};
+use tonic::{Status, transport::Channel};
 
 use crate::{
     clock,
-    convert::{UNKNOWN_CALL, error_from_status, id_from_wire, map_from_wire, map_to_wire, standing_from_wire},
+    convert::{
+        UNKNOWN_CALL, act_to_wire, error_from_status, id_from_wire, map_from_wire, map_to_wire, standing_from_wire,
+        user_to_wire,
+    },
     dial::{self, Pings},
     shared::Shared,
 };
@@ -53,6 +58,8 @@ pub(crate) enum Order {
     SplitShard(v1::SplitShardRequest),
     /// The cluster may change by itself.
     AcceptPlan(v1::AcceptPlanRequest),
+    /// A command for the ledger.
+    Ledger { command: Box<LedgerCommand>, wants_acts: bool, is_forwarded: bool },
 }
 
 /// How an order was carried out.
@@ -61,6 +68,8 @@ enum Done {
     Here(ClusterOutcome),
     /// By another one, which has admitted a new node.
     Joined(Box<v1::JoinResponse>),
+    /// By another one, which tells of its ledger.
+    Ledger(v1::LedgerResponse),
     /// By another one.
     Elsewhere,
 }
@@ -94,13 +103,45 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
                 map: map.as_ref().map(|map| map_to_wire(map.map())),
                 life: life.number,
                 life_run: life.run,
+                users: shared.users.table().map(|users| users.encode().into()).unwrap_or_default(),
             })
         }
         _ => Err(Error::unknown(ErrorKind::Timeout, "the map with the new node is not there yet; ask again")),
     }
 }
 
-/// Carries out any order but one to join.
+/// Has a command for the ledger applied, and reads the ledger after it.
+///
+/// # Errors
+/// If it is refused, or may not have been applied.
+pub(crate) async fn ledger(
+    shared: &Arc<Shared>,
+    command: LedgerCommand,
+    wants_acts: bool,
+    is_forwarded: bool,
+) -> Result<v1::LedgerResponse, Error> {
+    let order = Order::Ledger { command: Box::new(command), wants_acts, is_forwarded };
+    if let Done::Ledger(response) = carry_out(shared, order).await? {
+        return Ok(response);
+    }
+    let (Some(ledger), Ok(map)) = (shared.report().await.ok().and_then(|report| report.ledger), shared.known_map())
+    else {
+        return Err(Error::unknown(
+            ErrorKind::Timeout,
+            "the leader of the meta shard could not read the users in time",
+        ));
+    };
+    let seconds = clock::seconds();
+    Ok(v1::LedgerResponse {
+        version: ledger.users.version(),
+        enabled: ledger.users.is_on(),
+        members: map.map().nodes.iter().map(|member| member.node.0).collect(),
+        users: ledger.users.iter().filter(|_| !wants_acts).map(|user| user_to_wire(user, seconds)).collect(),
+        acts: ledger.acts.iter().filter(|_| wants_acts).map(act_to_wire).collect(),
+    })
+}
+
+/// Carries out an order that has no answer.
 ///
 /// # Errors
 /// If it can't be done, or may not have been done.
@@ -119,6 +160,10 @@ async fn carry_out(shared: &Arc<Shared>, order: Order) -> Result<Done, Error> {
         Order::Join(request) => (OperationKind::SessionWrite, request.forwarded),
         Order::ChangeNode(request) => (OperationKind::SessionWrite, request.forwarded),
         Order::AcceptPlan(request) => (OperationKind::SessionWrite, request.forwarded),
+        Order::Ledger { command, is_forwarded, .. } => match **command {
+            LedgerCommand::Record(_, _, Some(_)) => (OperationKind::Write, *is_forwarded),
+            _ => (OperationKind::SessionWrite, *is_forwarded),
+        },
         Order::PlanReplicas(request) => (OperationKind::Write, request.forwarded),
         Order::SplitShard(request) => (OperationKind::Write, request.forwarded),
     };
@@ -163,6 +208,7 @@ pub(crate) fn command(order: &Order) -> Result<ClusterCommand, Error> {
             }
             ClusterCommand::Stand { node: NodeId(request.node), standing }
         }
+        Order::Ledger { command, .. } => ClusterCommand::Ledger(command.clone()),
         Order::AcceptPlan(_) => ClusterCommand::Accept,
         Order::PlanReplicas(request) => ClusterCommand::Plan {
             shard: ShardId(request.shard),
@@ -225,6 +271,7 @@ async fn pass_on(
             _ if error.message() == UNKNOWN_CALL => Error::invalid(format!(
                 "node {node} leads the cluster and runs an older version that can't do this; upgrade it first"
             )),
+            _ if error.message() == Refused::NoAdministrator.to_string() => Error::denied(error.message().to_owned()),
             // The other node's own words say what to do.
             ErrorKind::Invalid | ErrorKind::NotLeader => error,
             kind => Error::not_applied(kind, named).with_outcome(error.outcome()).with(|detail| {
@@ -238,27 +285,29 @@ async fn pass_on(
         return response.map(|response| Done::Joined(Box::new(response))).map_err(failed);
     }
     let channel = dial::connect_member(shared, node, address, Pings::Rare).await;
-    let mut client = ClusterClient::new(channel.map_err(not_reached).map_err(failed)?);
-    let passed = async {
-        match order {
-            Order::ChangeNode(request) => {
-                client.change_node(v1::ChangeNodeRequest { forwarded: true, ..request }).await.map(|_| ())
-            }
-            Order::PlanReplicas(request) => {
-                client.plan_replicas(v1::PlanReplicasRequest { forwarded: true, ..request }).await.map(|_| ())
-            }
-            Order::SplitShard(request) => {
-                client.split_shard(v1::SplitShardRequest { forwarded: true, ..request }).await.map(|_| ())
-            }
-            Order::AcceptPlan(_) => client.accept_plan(v1::AcceptPlanRequest { forwarded: true }).await.map(|_| ()),
-            Order::Join(_) => Ok(()),
-        }
-    };
+    let passed = send(channel.map_err(not_reached).map_err(failed)?, order);
     match timeout(patience.saturating_sub(began.elapsed()), passed).await {
-        Ok(Ok(())) => Ok(Done::Elsewhere),
-        Ok(Err(status)) => Err(failed(error_from_status(&status))),
+        Ok(done) => done.map_err(|status| failed(error_from_status(&status))),
         Err(_) => Err(failed(no_answer())),
     }
+}
+
+async fn send(channel: Channel, order: Order) -> Result<Done, Status> {
+    let (mut client, forwarded) = (ClusterClient::new(channel.clone()), true);
+    match order {
+        Order::ChangeNode(request) => drop(client.change_node(v1::ChangeNodeRequest { forwarded, ..request }).await?),
+        Order::PlanReplicas(request) => {
+            drop(client.plan_replicas(v1::PlanReplicasRequest { forwarded, ..request }).await?)
+        }
+        Order::SplitShard(request) => drop(client.split_shard(v1::SplitShardRequest { forwarded, ..request }).await?),
+        Order::AcceptPlan(_) => drop(client.accept_plan(v1::AcceptPlanRequest { forwarded }).await?),
+        Order::Ledger { command, wants_acts, .. } => {
+            let request = v1::LedgerRequest { command: command.encode().into(), wants_acts };
+            return Ok(Done::Ledger(PeerAccessClient::new(channel).apply(request).await?.into_inner()));
+        }
+        Order::Join(_) => {}
+    }
+    Ok(Done::Elsewhere)
 }
 
 /// The request of a node to join, without the incarnation of its data directory.

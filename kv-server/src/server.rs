@@ -20,10 +20,10 @@ use kv_core::{
     level::Level,
     log::{Log, LogSettings, record::Recovered},
     node::{self, Node, OpenError, OpenLogError, Opening},
-    settings::Settings,
     shard_map::NodeDescription,
     state::record::Footer,
     types::{NodeId, ReplicaId},
+    users::load_users,
 };
 use kv_proto::v1;
 use tokio::{
@@ -34,6 +34,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    audit::Writer,
     clock,
     config::{Config, Listeners},
     connections::port::Port,
@@ -45,8 +46,8 @@ use crate::{
         event_loop::{EventLoop, EventLoopParts, OpenNode, OpenedNode},
         log_thread,
     },
-    orders, services,
-    shared::{LOG_LINES_LOST, Shared, newest_map},
+    orders, rescue, services,
+    shared::{LOG_LINES_LOST, Shared, newest_map, users},
     stop::{Ending, Failure, Trouble},
     tls::NodeTls,
 };
@@ -110,6 +111,7 @@ impl Server {
         let known = directory.identity().map(|identity| identity.node).filter(|node| *node != NodeId(0));
         let node = known.or(Some(config.node).filter(|_| config.join.is_empty()));
         let shared = Shared::new(&config, node, tls);
+        let audit = protect(&config, &directory, &shared)?;
         let (path, lock) = (directory.path().to_owned(), directory.lock());
         let (log, recovered) = open_log(&directory, &config)?;
         let mut files = RealFiles::open(directory.join("checkpoints"))?;
@@ -124,8 +126,7 @@ impl Server {
 
         let (batches, batches_in) = mpsc::channel();
         let (jobs, jobs_in) = checkpoint_jobs::channel();
-        let settings = shared.memory.settings.clone();
-        let open = opener(recovered, footers, settings, store.clone().with_faults(config.faults.clone()))?;
+        let open = opener(recovered, footers, &shared, store.clone().with_faults(config.faults.clone()))?;
         // Errors in the data of a node that has begun before are found here, before anything runs.
         let (node, open) = match entry.membership()? {
             Some(membership) => (Some(open(membership)?), None),
@@ -162,6 +163,7 @@ impl Server {
                         // Panics of these threads were caught and reported.
                         let _told = worker.join();
                     }
+                    drop(audit);
                     // From here on nobody writes to the directory.
                     drop(lock);
                     ended.send_replace(true);
@@ -185,6 +187,12 @@ impl Server {
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         Some(self.shared.node()).filter(|node| *node != NodeId(0))
+    }
+
+    /// Whether authentication is on, as far as this node knows.
+    #[must_use]
+    pub fn has_users(&self) -> bool {
+        self.shared.users.are_on()
     }
 
     /// The addresses that it listens on.
@@ -258,19 +266,34 @@ impl Drop for Server {
     }
 }
 
+/// Enforces the stored users and opens the audit log, before any port serves.
+fn protect(config: &Config, directory: &DataDirectory, shared: &Shared) -> Result<Option<Writer>, Failure> {
+    if let Some(users) = load_users(&mut RealFiles::at(directory.path()))?.map(Arc::new) {
+        shared.enforce(Arc::clone(&users))?;
+        // The last process may have ended before the file's name was synced.
+        shared.users.store(users);
+    }
+    let Some(log) = &config.audit_log else { return Ok(None) };
+    shared.audit.open(log).map(Some).map_err(|error| {
+        let file = log.file.clone().unwrap_or_default();
+        Failure::new(Trouble::Configuration, format!("the audit log {} can't be used: {error}", file.display()))
+    })
+}
+
 /// Creates the node from its log and its checkpoints, once it is known what it belongs to.
 fn opener(
     recovered: Recovered,
     footers: BTreeMap<ReplicaId, Footer>,
-    settings: Settings,
+    shared: &Arc<Shared>,
     store: IndexStore,
 ) -> Result<OpenNode, Failure> {
     let (seed, run) = (u64::from_le_bytes(random()?), u64::from_le_bytes(random()?));
+    let (settings, tables) = (shared.memory.settings.clone(), shared.users.subscribe());
     Ok(Box::new(move |membership: Membership| {
         let cluster = membership.cluster();
         let Membership { node: id, record, map, .. } = membership;
-        let now = clock::now();
-        let opening = Opening { node: id, record, map, recovered, footers, settings, seed, run, now };
+        let (now, users) = (clock::now(), tables.borrow().clone());
+        let opening = Opening { node: id, record, map, users, recovered, footers, settings, seed, run, now };
         let mut outputs = Vec::new();
         let node = Node::open(opening, store, &mut outputs).map_err(open_failure)?;
         Ok(OpenedNode { node, outputs, id, cluster })
@@ -315,6 +338,8 @@ fn run_loop(
             let own = Arc::clone(shared);
             shared.spawn("the monitor of certificates", async move { tls.follow_files(&own.metrics).await });
         }
+        shared.spawn("the copy of the users on the disk", users::keep_stored(Arc::clone(shared)));
+        shared.spawn("the socket for a new administrator", rescue::serve(data.clone(), Arc::clone(shared)));
         shared.spawn("the monitor of disk space", disk_space::watch_disk(data, Arc::clone(shared)));
         shared.spawn("the copy of the map on the disk", newest_map::keep_stored(Arc::clone(shared)));
         let finds = contact_list::find_lost_peers(Arc::clone(shared), contacts, own);

@@ -1,9 +1,12 @@
 //! The status of a node as of one turn.
 
+use std::sync::Arc;
+
 use kv_core::{
     node::{NodeStatus, Outlook, ShardStatus},
     shard_map::Members,
     types::ShardId,
+    users::Ledger,
 };
 
 /// The status that the event loop reports.
@@ -13,6 +16,8 @@ pub(crate) struct Report {
     pub(crate) node: Option<NodeStatus>,
     /// At the leader of the meta shard: the changes that the cluster is about to make by itself.
     pub(crate) outlook: Option<Outlook>,
+    /// Users and acts, if the node has a replica of the meta shard.
+    pub(crate) ledger: Option<Arc<Ledger>>,
     /// The changes of members that the node's map shows.
     pub(crate) members: Members,
     /// Whether the node serves requests.

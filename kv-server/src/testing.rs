@@ -173,7 +173,7 @@ impl TestCluster {
     /// # Errors
     /// If no node answers.
     pub async fn client(&self) -> kv_client::Result<Client> {
-        Client::connect(self.url()).await
+        self.builder()?.connect().await
     }
 
     /// Ends the threads of a node where they are, without a flush.

@@ -100,6 +100,7 @@ async fn a_stream_answers_every_operation_and_requires_a_greeting() {
     let batch = |ops| message(v1::batch_request_message::Message::Batch(v1::BatchRequest { ops }));
     let hello = message(v1::batch_request_message::Message::Hello(v1::Hello { protocol: 1, ..Default::default() }));
     let op = |id, shard, epoch, key: &'static str| v1::Op {
+        user: 0,
         id,
         shard,
         epoch,

@@ -73,6 +73,7 @@ async fn a_stream_that_is_not_read_is_closed_and_others_go_on() {
     let hello = v1::Hello { protocol: kv_proto::PROTOCOL, cluster: topology.cluster, ..Default::default() };
     let get = || v1::GetRequest { key: "large".into(), ..Default::default() };
     let ops = (0..20).map(|id| v1::Op {
+        user: 0,
         id,
         shard: row.shard,
         epoch: row.epoch,

@@ -62,6 +62,16 @@ impl Frame for v1::Envelope {
     ];
 }
 
+impl Frame for v1::ChangeUserRequest {
+    const LISTS: &'static [List] = &[
+        List { path: &[2, 1], items_max: DESCRIPTIONS_MAX },
+        List { path: &[2, 2], items_max: DESCRIPTIONS_MAX },
+        List { path: &[3, 1], items_max: DESCRIPTIONS_MAX },
+        List { path: &[3, 2], items_max: DESCRIPTIONS_MAX },
+        List { path: &[7, 1], items_max: DESCRIPTIONS_MAX },
+    ];
+}
+
 macro_rules! without_long_lists {
     ($($message:ident),* $(,)?) => { $(impl Frame for v1::$message {})* };
 }
@@ -71,6 +81,15 @@ without_long_lists!(
     AcceptPlanRequest,
     AcceptPlanResponse,
     BatchResponseMessage,
+    ChangeUserResponse,
+    ConfirmRequest,
+    ConfirmResponse,
+    LedgerRequest,
+    LedgerResponse,
+    ListActsRequest,
+    ListActsResponse,
+    ListUsersRequest,
+    ListUsersResponse,
     DeleteRequest,
     GetRequest,
     GetResponse,

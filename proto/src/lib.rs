@@ -24,5 +24,11 @@ pub const PROTOCOL: u32 = 1;
 /// Metadata key of a unary call that the receiving node must answer itself and not forward. The value is ignored.
 pub const HERE_ONLY: &str = "kv-here-only";
 
+/// Metadata key with `Bearer` and the caller's token.
+pub const AUTHORIZATION: &str = "authorization";
+
+/// Optional metadata key with the name of the token's user. The token of another user is refused then.
+pub const USER: &str = "kv-user";
+
 /// Metadata key of a unary call that names the cluster which the caller expects: 32 hexadecimal digits.
 pub const CLUSTER: &str = "kv-cluster";

@@ -31,3 +31,6 @@ pub const PEER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Such a connection is closed if a ping is not answered for this long.
 pub const PEER_KEEPALIVE_WAIT: Duration = Duration::from_secs(2);
+
+/// How long a node waits for all members to confirm a change of users.
+pub const CONFIRM_WAIT: Duration = Duration::from_secs(10);

@@ -26,7 +26,7 @@ use kv_core::{
     state::{ShardState, Tree, record::StateHeader, sessions::SessionBounds},
     types::{
         BatchNumber, Epoch, Incarnation, Key, LogIndex, MapVersion, NodeId, Position, ReplicaId, Revision, Sequence,
-        SessionId, ShardId, Term, Value,
+        SessionId, ShardId, Term, UserId, Value,
     },
 };
 use kv_tests::{
@@ -46,7 +46,12 @@ fn write(key: u64, sequence: u64) -> Command {
         condition: Condition::Always,
         return_previous: false,
         // From a caller that has one operation open at a time.
-        session: Some(SessionStamp { session: SessionId(1), sequence: Sequence(sequence), floor: Sequence(sequence) }),
+        session: Some(SessionStamp {
+            session: SessionId(1),
+            sequence: Sequence(sequence),
+            floor: Sequence(sequence),
+            user: UserId::NOBODY,
+        }),
     })
 }
 
@@ -88,7 +93,7 @@ fn apply(criterion: &mut Criterion) {
             state.apply(&tree, LogIndex(index), Term(1), commands, &mut outcomes).expect("nothing is read");
             outcomes
         };
-        run(&mut state, &[Command::OpenSession]);
+        run(&mut state, &[Command::OpenSession(UserId::NOBODY)]);
         for key in 0..keys {
             sequence += 1;
             run(&mut state, &[write(key, sequence)]);

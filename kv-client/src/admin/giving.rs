@@ -60,7 +60,7 @@ pub(super) struct Giving<'a> {
 impl Giving<'_> {
     /// Gives an order. Returns the state to which it leads.
     pub(super) async fn give(&self, what: &What) -> Result<Aim> {
-        let layout = ask_all(self.cluster).await.layout;
+        let layout = ask_all(self.cluster).await?.layout;
         // Every version hands leaderships over.
         if !matches!(what, What::Lead { .. }) {
             layout.check_level()?;
@@ -148,7 +148,7 @@ impl Giving<'_> {
                 Err(error) if error.kind() == ErrorKind::Invalid => error,
                 Err(error) => return Err(error),
             };
-            let now = ask_all(self.cluster).await.layout.known_shard(shard)?.clone();
+            let now = ask_all(self.cluster).await?.layout.known_shard(shard)?.clone();
             plans += 1;
             if (now.epoch, &now.plan) == (known.epoch, &known.plan) || plans == PLANS_MAX {
                 return Err(refused);
@@ -173,7 +173,7 @@ impl Giving<'_> {
         match self.order(&ClusterOrder::Split { shard, epoch }).await {
             // A second attempt is refused if the first was taken, though its answer was lost.
             Err(error) if error.outcome() == Outcome::Unknown => {
-                let layout = ask_all(self.cluster).await.layout;
+                let layout = ask_all(self.cluster).await?.layout;
                 let now = layout.known_shard(shard)?;
                 if now.splits_into.is_some() || now.arc != known.arc { Ok(aim) } else { Err(error) }
             }

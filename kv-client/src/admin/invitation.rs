@@ -6,9 +6,9 @@ use futures_util::future::join_all;
 use kv_core::types::NodeId;
 use kv_proto::v1::{InviteRequest, cluster_client::ClusterClient};
 use tokio::time::{Instant, timeout_at};
-use tonic::Code;
 
-use crate::{Error, ErrorKind, Outcome, Result, cluster::Cluster, convert};
+use super::users::error_of;
+use crate::{Error, ErrorKind, Outcome, Result, cluster::Cluster};
 
 /// The result of [`Admin::invite`](super::Admin::invite).
 #[derive(Clone, Debug)]
@@ -44,14 +44,6 @@ async fn tell(cluster: &Cluster, node: NodeId, host: &str) -> Result<()> {
     let channel = cluster.dialer.channel(&address).await;
     let channel =
         channel.map_err(|reason| Error::not_applied(ErrorKind::Unavailable, format!("{address}: {reason}")))?;
-    match ClusterClient::new(channel).invite(InviteRequest { host: host.to_owned() }).await {
-        Ok(_) => Ok(()),
-        Err(status) if status.code() == Code::Unimplemented => {
-            Err(Error::not_applied(ErrorKind::Unsupported, format!("node {node} runs a version without TLS")))
-        }
-        Err(status) if convert::is_denial(&status) => {
-            Err(Error::not_applied(ErrorKind::Denied, status.message().to_owned()))
-        }
-        Err(status) => Err(convert::status(&status).into()),
-    }
+    let request = cluster.dialer.request(InviteRequest { host: host.to_owned() });
+    ClusterClient::new(channel).invite(request).await.map(drop).map_err(|status| error_of(node, &status))
 }

@@ -1,4 +1,4 @@
-//! Members of a cluster, and where its replicas are: the orders of an operator.
+//! Members of a cluster, the places of its replicas, and its users: the orders of an operator.
 //!
 //! [`Client::admin`] gives a handle. An order returns once the cluster has recorded it, and the cluster then carries it
 //! out by itself, even if this client ends. [`Order::wait`] follows it.
@@ -34,8 +34,10 @@ mod order;
 mod outlook;
 mod progress;
 mod reason;
+mod rights;
 #[cfg(test)]
 mod tests;
+mod users;
 mod wording;
 
 use kv_core::types::{NodeId, ShardId};
@@ -51,6 +53,8 @@ pub use order::{Order, Removal, Wait};
 pub use outlook::{Outlook, RepairHold};
 pub use progress::Progress;
 pub use reason::{Reason, Step};
+pub use rights::{Limits, Rights};
+pub use users::{Act, Changed, NewToken, User, UserList};
 
 /// Looks at the members of a cluster and changes them; made by [`Client::admin`].
 #[derive(Clone, Debug)]
@@ -69,7 +73,7 @@ impl Admin {
     /// Those of [`Client::status`].
     pub async fn layout(&self) -> Result<Layout> {
         let deadline = Instant::now() + self.client.deadline().min(TIMEOUT_MAX);
-        Ok(ask_all(self.client.cluster(deadline).await?).await.layout)
+        Ok(ask_all(self.client.cluster(deadline).await?).await?.layout)
     }
 
     /// The nodes of [`Admin::layout`].

@@ -158,7 +158,7 @@ impl Wait<'_> {
         };
         let mut following = Following::new(aim);
         loop {
-            let progress = following.look(&ask_all(giving.cluster).await.layout)?;
+            let progress = following.look(&ask_all(giving.cluster).await?.layout)?;
             tell(&progress);
             if progress.is_done() || !has_time() {
                 return Ok(progress);

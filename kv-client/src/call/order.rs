@@ -15,6 +15,7 @@ use super::{Execution, Failure, Next, Sending};
 use crate::{
     cluster::Cluster,
     convert,
+    dialer::Dialer,
     error::{Error, ErrorKind, Result},
 };
 
@@ -43,9 +44,9 @@ impl ClusterOrder {
     }
 
     /// Sends the order. The node is told `until`, so that it does not carry out an order that its caller has given up.
-    async fn send(&self, channel: Channel, until: Instant) -> std::result::Result<(), Status> {
-        fn request<M>(message: M, until: Instant) -> Request<M> {
-            let mut request = Request::new(message);
+    async fn send(&self, dialer: &Dialer, channel: Channel, until: Instant) -> std::result::Result<(), Status> {
+        fn request<M>(dialer: &Dialer, message: M, until: Instant) -> Request<M> {
+            let mut request = dialer.request(message);
             request.set_timeout(until.saturating_duration_since(Instant::now()));
             request
         }
@@ -54,21 +55,23 @@ impl ClusterOrder {
             Self::Stand { node, standing } => {
                 let standing = convert::standing_to_wire(*standing).into();
                 let message = v1::ChangeNodeRequest { node: node.0, standing, forwarded: false };
-                client.change_node(request(message, until)).await.map(drop)
+                client.change_node(request(dialer, message, until)).await.map(drop)
             }
             Self::Plan { shard, epoch, nodes } => {
                 let nodes = nodes.iter().map(|node| node.0).collect();
                 let message = v1::PlanReplicasRequest { shard: shard.0, epoch: epoch.0, nodes, forwarded: false };
-                client.plan_replicas(request(message, until)).await.map(drop)
+                client.plan_replicas(request(dialer, message, until)).await.map(drop)
             }
             Self::Split { shard, epoch } => {
                 let message = v1::SplitShardRequest { shard: shard.0, epoch: epoch.0, forwarded: false };
-                client.split_shard(request(message, until)).await.map(drop)
+                client.split_shard(request(dialer, message, until)).await.map(drop)
             }
-            Self::Accept => client.accept_plan(request(v1::AcceptPlanRequest::default(), until)).await.map(drop),
+            Self::Accept => {
+                client.accept_plan(request(dialer, v1::AcceptPlanRequest::default(), until)).await.map(drop)
+            }
             Self::Lead { shard, to } => {
                 let message = v1::TransferLeaderRequest { shard: shard.0, to: to.0 };
-                client.transfer_leader(request(message, until)).await.map(drop)
+                client.transfer_leader(request(dialer, message, until)).await.map(drop)
             }
         }
     }
@@ -134,7 +137,7 @@ impl Execution<'_> {
             }
         };
         (self.unreachable, self.leaderless) = (None, None);
-        match timeout_at(until, order.send(channel, until)).await {
+        match timeout_at(until, order.send(&self.cluster.dialer, channel, until)).await {
             Ok(Ok(())) => {
                 self.succeeded();
                 return Some(Ok(()));

@@ -15,7 +15,7 @@ mod task;
 
 use std::{sync::Arc, time::Duration};
 
-use kv_core::types::{ClusterId, Epoch, NodeId, ShardId};
+use kv_core::types::{ClusterId, Epoch, NodeId, ShardId, UserId};
 use kv_proto::v1;
 use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle, time::Instant};
 
@@ -45,6 +45,10 @@ pub(crate) enum LinkError {
     NotSent(Arc<str>),
     /// The stream broke before the result came. The operation may have reached the node.
     Broken(Arc<str>),
+    /// The caller lacks the right. The operation was not run.
+    Denied(Arc<str>),
+    /// The node denies the stream to this caller. The operation was not sent.
+    TurnedAway(Arc<str>),
     /// The queue is full. The operation was not sent.
     Full,
     /// The time was up. The operation may have reached the node.
@@ -84,7 +88,7 @@ impl Link {
         &self.address
     }
 
-    /// Sends one operation and waits for its result until `until`. The node is told `deadline`.
+    /// Sends one operation and waits for its result until `until`. The node is told `deadline`. Only a member names a `user`.
     ///
     /// Dropping the future takes the operation out of the queue, if it is still there.
     ///
@@ -92,6 +96,7 @@ impl Link {
     /// If there is no result; the error says whether the operation may have reached the node.
     pub(crate) async fn call(
         &self,
+        user: UserId,
         shard: ShardId,
         epoch: Epoch,
         operation: v1::op::Operation,
@@ -100,7 +105,7 @@ impl Link {
     ) -> Result<Option<v1::result::Result>, LinkError> {
         let (reply, mut result) = oneshot::channel();
         let (bytes, is_urgent) = (bytes_about(&operation), !is_sync_write(&operation));
-        let number = self.shared.push(Pending { shard, epoch, operation, deadline, bytes, is_urgent, reply })?;
+        let number = self.shared.push(Pending { user, shard, epoch, operation, deadline, bytes, is_urgent, reply })?;
         if let Ok(received) = tokio::time::timeout_at(until, &mut result).await {
             return received.unwrap_or_else(|_| Err(LinkError::Broken("the client was closed".into())));
         }

@@ -100,8 +100,16 @@ mod tests {
         let (reply, caller) = oneshot::channel();
         let operation = v1::op::Operation::Put(v1::PutRequest::default());
         let deadline = Instant::now() + Duration::from_secs(60);
-        let pending =
-            Pending { shard: ShardId(shard), epoch: Epoch(1), operation, deadline, bytes: 100, is_urgent, reply };
+        let pending = Pending {
+            user: Default::default(),
+            shard: ShardId(shard),
+            epoch: Epoch(1),
+            operation,
+            deadline,
+            bytes: 100,
+            is_urgent,
+            reply,
+        };
         shared.push(pending).unwrap();
         caller
     }
@@ -123,7 +131,7 @@ mod tests {
         callers.push(ask(&shared, 13));
         assert!(outgoing.next().now_or_never().is_none());
         callers.push(ask(&shared, 14));
-        shared.complete(vec![v1::Result { id: first[0].id, result: None }]);
+        shared.complete(vec![v1::Result { id: first[0].id, result: None, denied: false }]);
         assert_eq!(callers[0].try_recv().unwrap(), Ok(None));
         callers.push(ask(&shared, 15));
         assert_eq!(shards(&ops(outgoing.next().await)), [13, 14, 15]);
@@ -133,14 +141,14 @@ mod tests {
     async fn a_repeated_answer_completes_no_later_caller() {
         let (shared, mut outgoing) = welcomed().await;
         let mut first = ask(&shared, 1);
-        let answer = v1::Result { id: ops(outgoing.next().await)[0].id, result: None };
+        let answer = v1::Result { id: ops(outgoing.next().await)[0].id, result: None, denied: false };
         shared.complete(vec![answer.clone()]);
         assert_eq!(first.try_recv().unwrap(), Ok(None));
         let mut second = ask(&shared, 2);
         let id = ops(outgoing.next().await)[0].id;
         shared.complete(vec![answer]);
         assert!(second.try_recv().is_err(), "its own answer has not come yet");
-        shared.complete(vec![v1::Result { id, result: None }]);
+        shared.complete(vec![v1::Result { id, result: None, denied: false }]);
         assert_eq!(second.try_recv().unwrap(), Ok(None));
     }
 

@@ -10,7 +10,7 @@ use std::{
     task::{Context, Waker},
 };
 
-use kv_core::types::{Epoch, ShardId};
+use kv_core::types::{Epoch, ShardId, UserId};
 use kv_proto::{limits::BATCH_BYTES_MAX, v1};
 use slotmap::{DefaultKey, Key, KeyData, SlotMap};
 use tokio::{
@@ -27,6 +27,7 @@ pub(super) type Reply = oneshot::Sender<Result<Option<v1::result::Result>, LinkE
 /// An operation in the queue.
 #[derive(Debug)]
 pub(super) struct Pending {
+    pub(super) user: UserId,
     pub(super) shard: ShardId,
     pub(super) epoch: Epoch,
     pub(super) operation: v1::op::Operation,
@@ -177,6 +178,7 @@ impl Shared {
             ops.push(v1::Op {
                 id: state.outstanding.insert(next.reply).data().as_ffi(),
                 shard: next.shard.0,
+                user: next.user.0,
                 epoch: next.epoch.0,
                 deadline_ms: u32::try_from(left_ms).unwrap_or(u32::MAX).max(1),
                 operation: Some(next.operation),
@@ -196,7 +198,7 @@ impl Shared {
         let mut state = self.lock();
         for result in results {
             if let Some(reply) = state.outstanding.remove(KeyData::from_ffi(result.id).into()) {
-                replies.push((reply, result.result));
+                replies.push((reply, result));
             }
         }
         state.pacing.release();
@@ -204,11 +206,22 @@ impl Shared {
         drop(state);
         for (reply, result) in replies {
             // The send fails if the caller has stopped waiting.
-            let _gone = reply.send(Ok(result));
+            let _gone = reply.send(match result.result {
+                Some(v1::result::Result::Error(error)) if result.denied => Err(LinkError::Denied(error.message.into())),
+                answer => Ok(answer),
+            });
         }
         if is_something_held {
             // After the callers: on a runtime with one thread their next operations then leave in the same message.
             wake(self.lock());
+        }
+    }
+
+    /// Fails the callers that wait, because the node denies the stream.
+    pub(super) fn denied(&self, reason: &str) {
+        let (queued, denial) = (std::mem::take(&mut self.lock().queue), LinkError::TurnedAway(reason.into()));
+        for pending in queued {
+            let _gone = pending.reply.send(Err(denial.clone()));
         }
     }
 

@@ -10,7 +10,7 @@ use kv_proto::{
     v1::{self, batch_response_message::Message, kv_client::KvClient},
 };
 use tokio::time::timeout;
-use tonic::Streaming;
+use tonic::{Extensions, Request, Streaming};
 
 use super::{Host, outgoing::Outgoing, shared::Shared};
 use crate::{convert, transport::Dial};
@@ -52,7 +52,11 @@ impl Task {
         self.shared.begin(stream);
         let outgoing = Outgoing::new(hello, stream, self.shared.clone());
         let mut client = KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let mut incoming = client.batch(outgoing).await.map_err(|status| describe(&status))?.into_inner();
+        let opened = client.batch(Request::from_parts(self.dialer.metadata(), Extensions::new(), outgoing)).await;
+        if let Some(denial) = opened.as_ref().err().filter(|status| convert::is_denial(status)) {
+            self.shared.denied(denial.message());
+        }
+        let mut incoming = opened.map_err(|status| describe(&status))?.into_inner();
         let first = incoming.message().await.map_err(|status| describe(&status))?.and_then(|first| first.message);
         let Some(Message::Welcome(welcome)) = first else {
             return Err("it does not answer as a kv node does".to_owned());

@@ -18,7 +18,10 @@ use rustls::{
     sign::{CertifiedKey, SingleCertAndKey},
 };
 use tokio_rustls::TlsConnector;
-use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::{
+    metadata::MetadataMap,
+    transport::{Channel, Endpoint, Uri},
+};
 use tower::{ServiceExt, service_fn};
 
 pub use self::explain::explain;
@@ -27,6 +30,11 @@ pub use self::explain::explain;
 pub trait Dial: Send + Sync + 'static {
     /// Connects to the node that has this address for clients.
     fn dial<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, Result<Channel, NotConnected>>;
+
+    /// The metadata by which nodes know the caller.
+    fn metadata(&self) -> MetadataMap {
+        MetadataMap::new()
+    }
 }
 
 /// Why there is no connection.

@@ -134,7 +134,9 @@ impl Service {
                     for op in batch.ops {
                         let id = op.id;
                         match store.take(self.id, op) {
-                            Verdict::Answer(result) => results.push(v1::Result { id, result: Some(result) }),
+                            Verdict::Answer(result) => {
+                                results.push(v1::Result { id, denied: false, result: Some(result) })
+                            }
                             Verdict::Silence => {}
                             Verdict::Break => breaks = true,
                         }

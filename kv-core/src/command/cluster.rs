@@ -1,6 +1,6 @@
 //! Commands of the meta shard that change the members of the cluster and the plans for replicas, with their outcomes.
 //!
-//! All need [`Level::MEMBERS`]. Each may be sent twice: the second time it changes nothing, or is refused.
+//! All need [`Level::MEMBERS`]. Each but those for the ledger may be sent twice: the second time it changes nothing, or is refused.
 
 use std::fmt;
 
@@ -12,6 +12,7 @@ use crate::{
         members::{decode_places, decode_standing, encode_places},
     },
     types::{Epoch, Incarnation, LogIndex, MapVersion, NodeId, ReplicaId, ShardId},
+    users::{LedgerCommand, Refused},
 };
 
 /// A change of the members, or of the plans for replicas.
@@ -31,6 +32,8 @@ pub enum ClusterCommand {
     Join(Newcomer),
     /// Lets an upgraded cluster replace nodes and split shards by itself.
     Accept,
+    /// Changes the users, or records an administrative act.
+    Ledger(Box<LedgerCommand>),
     /// Changes the standing of a node. One that becomes active is filled first.
     Stand {
         /// The node.
@@ -165,6 +168,8 @@ pub enum NotChanged {
     UnderWay,
     /// The shard can't be split: it is the meta shard, its arc is a single position, or the cluster has too many shards.
     Indivisible,
+    /// The ledger has refused.
+    Users(Refused),
 }
 
 impl fmt::Display for NotChanged {
@@ -172,6 +177,7 @@ impl fmt::Display for NotChanged {
         match self {
             Self::Level => f.write_str("not all nodes run a version that can do this; upgrade them first"),
             Self::NoNode(node) => write!(f, "the cluster has no node {node}"),
+            Self::Users(refused) => refused.fmt(f),
             Self::NoShard => f.write_str("there is no such shard"),
             Self::Outdated => {
                 f.write_str("the shard's replicas have changed meanwhile; see `kv shard list`, and order again")
@@ -216,6 +222,7 @@ const TAG_DIVIDE: u8 = 12;
 const TAG_SETTLE: u8 = 13;
 const TAG_READY: u8 = 14;
 const TAG_ACCEPT: u8 = 15;
+const TAG_LEDGER: u8 = 16;
 
 impl ClusterCommand {
     /// An estimate of its bytes in an entry, never too low, and at least 64.
@@ -226,6 +233,7 @@ impl ClusterCommand {
             Self::Join(newcomer) => {
                 32 + newcomer.peer_address.len() + newcomer.client_address.len() + newcomer.zone.len()
             }
+            Self::Ledger(command) => command.encode().len(),
             Self::Accept
             | Self::Stand { .. }
             | Self::Filled { .. }
@@ -260,6 +268,10 @@ impl ClusterCommand {
                 put_u8(out, TAG_STAND);
                 put_varint(out, node.0);
                 put_u8(out, *standing as u8);
+            }
+            Self::Ledger(command) => {
+                put_u8(out, TAG_LEDGER);
+                out.extend(command.encode());
             }
             Self::Accept => put_u8(out, TAG_ACCEPT),
             Self::Back { node } => {
@@ -328,6 +340,7 @@ impl ClusterCommand {
                 let count = reader.count(1)?;
                 Self::Minute { silent: (0..count).map(|_| reader.varint().map(NodeId)).collect::<Result<_, _>>()? }
             }
+            TAG_LEDGER => Self::Ledger(Box::new(LedgerCommand::decode(reader)?)),
             TAG_ACCEPT => Self::Accept,
             TAG_BACK => Self::Back { node: NodeId(reader.varint()?) },
             TAG_FILLED => Self::Filled { node: NodeId(reader.varint()?) },

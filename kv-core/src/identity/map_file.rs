@@ -11,15 +11,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_u128},
-    disk::{DiskError, FileDisk},
+    disk::{DiskError, FileDisk, replace_file},
     shard_map::{CheckedMap, ShardMap},
     types::ClusterId,
 };
 
 /// The path of the newest map in a data directory.
 pub const MAP_PATH: &str = "map";
-/// The path of a map that is not complete yet.
-const UNFINISHED_PATH: &str = "map.new";
 /// First bytes of the file.
 const MAGIC: u64 = u64::from_le_bytes(*b"kv-map\0\0");
 const FORMAT: u8 = 1;
@@ -42,15 +40,7 @@ pub fn load_map(disk: &mut impl FileDisk, cluster: ClusterId) -> Result<Option<S
 /// # Errors
 /// `Full` if there is no room; then the previous map stays. After any other error the process must stop.
 pub fn store_map(disk: &mut impl FileDisk, cluster: ClusterId, map: &ShardMap) -> Result<(), DiskError> {
-    disk.remove(UNFINISHED_PATH)?;
-    let written = disk.write(UNFINISHED_PATH, 0, &encode(cluster, map)).and_then(|()| disk.sync(UNFINISHED_PATH));
-    if let Err(error) = written {
-        // The part that was written only takes room.
-        disk.remove(UNFINISHED_PATH)?;
-        return Err(error);
-    }
-    disk.rename(UNFINISHED_PATH, MAP_PATH)?;
-    disk.sync_directory("")
+    replace_file(disk, MAP_PATH, &encode(cluster, map))
 }
 
 fn encode(cluster: ClusterId, map: &ShardMap) -> Vec<u8> {

@@ -36,7 +36,12 @@ impl<S: StateStore> Node<S> {
             Input::Tick => self.tick(now, outputs),
             Input::Peer { from, message } => self.peer(from, message, now, outputs),
             Input::Undelivered { to, shard } => self.undelivered(to, shard, now, outputs),
-            Input::Contact { peer, level } => self.members.contact(peer, level, self.settings.level),
+            Input::Contact { peer, level } => {
+                self.members.contact(peer, level, self.settings.level);
+                if level >= Some(Level::MEMBERS) {
+                    self.users.tell(peer, outputs);
+                }
+            }
             Input::Request(request) => self.request(request, now, outputs),
             Input::Synced(report) => self.synced(&report, now, outputs),
             Input::Checkpoint(event) => self.checkpoint_event(*event, now, outputs),
@@ -74,6 +79,7 @@ impl<S: StateStore> Node<S> {
         self.tick_planning(outputs);
         self.tick_splits(outputs);
         self.tick_repair(outputs);
+        self.tick_users(outputs);
         self.tick_full_log();
         self.tick_scrub(outputs);
     }
@@ -115,6 +121,8 @@ impl<S: StateStore> Node<S> {
             PeerMessage::DescribeNode(description) => return self.described(from, &description, outputs),
             PeerMessage::ClusterTell(command) => return self.cluster_told(from, *command, outputs),
             PeerMessage::DiskUsage(usage) => return self.usage_told(from, &usage),
+            PeerMessage::UsersVersion(version) => return self.compare_users(from, version, outputs),
+            PeerMessage::UsersTell { users, is_current } => return self.take_users(users, is_current, outputs),
             PeerMessage::Unheard { nodes } => return self.unheard_told(from, nodes),
             PeerMessage::CreateReplica { shard, replica, configuration } => {
                 return self.replica_ordered(from, shard, replica, configuration, outputs);
@@ -196,7 +204,7 @@ impl<S: StateStore> Node<S> {
     fn request(&mut self, request: Request, now: Time, outputs: &mut Vec<Output>) {
         let (id, shard, epoch, durability) = (request.id, request.shard, request.epoch, self.durability);
         if let Operation::ChangeCluster(command) = &request.operation
-            && let Err(error) = self.check_cluster_change(command)
+            && let Err(error) = self.check_cluster_change(command).and_then(|()| self.check_ledger(command))
         {
             return outputs.push(Output::Reply { request: id, result: Err(error) });
         }
@@ -240,6 +248,7 @@ impl<S: StateStore> Node<S> {
             }
         }
         self.delete_removed(number, outputs);
+        self.users.synced(number, outputs);
         for shard in &report.pinned_by {
             self.on(*shard, now, outputs, |replica, cx| replica.unpin_log(cx));
         }

@@ -29,6 +29,7 @@ mod splits;
 mod streams;
 #[cfg(test)]
 mod tests;
+mod users;
 
 pub use self::{
     first_start::{OpenLogError, open_log},
@@ -38,7 +39,7 @@ pub use self::{
 };
 use self::{
     map::MapKeeper, members::MemberKeeper, planning::PlanKeeper, repair::RepairKeeper, replicas::Replicas,
-    splits::SplitKeeper, streams::Streams,
+    splits::SplitKeeper, streams::Streams, users::UserKeeper,
 };
 pub use crate::{
     consensus::FollowerStatus,
@@ -76,6 +77,7 @@ pub struct Node<S> {
     planning: PlanKeeper,
     repair: RepairKeeper,
     splits: SplitKeeper,
+    users: UserKeeper,
     seed: u64,
     disk_free_bytes: u64,
     disk_full: bool,
@@ -164,6 +166,7 @@ impl<S: StateStore> Node<S> {
         self.rounds.emit(outputs);
         self.begin_checkpoints(now, tick, outputs);
         self.map_from_meta(outputs);
+        self.users_from_meta(outputs);
         self.require_level(outputs);
         if let Some(batch) = self.batcher.emit() {
             outputs.push(Output::LogBatch(batch));

@@ -1,10 +1,10 @@
 //! The start of a node: from its log and its checkpoints, or as a founding member without either.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
     Node, map::MapKeeper, members::MemberKeeper, passes::replica_seed, planning::PlanKeeper, repair::RepairKeeper,
-    replicas::Replicas, splits::SplitKeeper, streams::Streams,
+    replicas::Replicas, splits::SplitKeeper, streams::Streams, users::UserKeeper,
 };
 use crate::{
     checkpoint::job::CheckpointJob,
@@ -20,6 +20,7 @@ use crate::{
     state::record::{Footer, StateHeader},
     turn::{Unique, batcher::Batcher, rounds::LeadershipRounds},
     types::{LogIndex, NodeId, ReplicaId, ShardId, Term, Time},
+    users::Users,
 };
 
 /// All that a node needs to start.
@@ -31,6 +32,8 @@ pub struct Opening {
     pub record: FoundingRecord,
     /// The newest map that the node has stored; `None` if it has none, and was a founding member.
     pub map: Option<ShardMap>,
+    /// The table of users that the node has stored; `None` while authentication is off.
+    pub users: Option<Arc<Users>>,
     /// The content of the log; empty if it was just made.
     pub recovered: Recovered,
     /// The newest readable checkpoint of each replica.
@@ -55,6 +58,7 @@ impl Opening {
             node,
             record,
             map: None,
+            users: None,
             recovered: Recovered::default(),
             footers: BTreeMap::new(),
             settings,
@@ -94,7 +98,7 @@ impl<S: StateStore> Node<S> {
     /// # Errors
     /// If the node must not take part: see [`OpenError`].
     pub fn open(opening: Opening, store: S, outputs: &mut Vec<Output>) -> Result<Self, OpenError> {
-        let Opening { node, record, map: stored, mut recovered, footers, settings, seed, run, now } = opening;
+        let Opening { node, record, map: stored, users, mut recovered, footers, settings, seed, run, now } = opening;
         let is_in_map = |map: &ShardMap| map.nodes.iter().any(|known| known.node == node);
         if record.member(node).is_none() && !stored.as_ref().is_some_and(is_in_map) {
             return Err(OpenError::NotMember);
@@ -164,6 +168,7 @@ impl<S: StateStore> Node<S> {
             planning: PlanKeeper::new(record.members.len()),
             repair,
             splits: SplitKeeper::default(),
+            users: UserKeeper::new(users),
             seed,
             disk_free_bytes: u64::MAX,
             disk_full: false,

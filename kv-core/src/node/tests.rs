@@ -14,7 +14,9 @@ use crate::{
     log::record::Recovered,
     message::{PeerMessage, RaftMessageKind},
     state::record::{Footer, StateHeader},
-    types::{Digest, Entry, Key, META_SHARD, ReplicaId, RequestId, Revision, Sequence, SessionId, Term, Token, Value},
+    types::{
+        Digest, Entry, Key, META_SHARD, ReplicaId, RequestId, Revision, Sequence, SessionId, Term, Token, UserId, Value,
+    },
 };
 
 mod catch_up;
@@ -31,6 +33,7 @@ mod probes;
 mod quiescence;
 mod rounds;
 mod stopping;
+mod users;
 
 use cluster::{Cluster, Memory};
 
@@ -122,12 +125,30 @@ fn an_async_write_is_acknowledged_before_any_disk_and_read_once_it_is_decided() 
 }
 
 #[test]
+fn another_user_neither_reads_nor_changes_a_session() {
+    let mut cluster = Cluster::start(3, 1, &Settings::default());
+    let (shard, leader) = cluster.place(&key("a"));
+    cluster.answer(leader, shard, Operation::OpenSession(UserId(7))).unwrap();
+    let mut send = |user, number, durability| {
+        let stamp = SessionStamp { session: SessionId(1), sequence: Sequence(number), floor: Sequence(number), user };
+        cluster.answer(leader, shard, put(Write { session: Some(stamp), ..write("a", "1") }, durability))
+    };
+    send(UserId(7), 1, Durability::Sync).unwrap();
+    for other in [UserId(8), UserId::NOBODY] {
+        for (number, durability) in [(1, Durability::Sync), (5, Durability::Async)] {
+            assert_eq!(send(other, number, durability).unwrap_err().kind(), ErrorKind::SessionExpired);
+        }
+    }
+    assert!(matches!(send(UserId(7), 1, Durability::Sync), Ok(Answer::Written { revision: Revision(1), .. })));
+}
+
+#[test]
 fn a_write_sent_twice_in_a_session_runs_once() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.place(&key("a"));
-    let opened = cluster.answer(leader, shard, Operation::OpenSession);
+    let opened = cluster.answer(leader, shard, Operation::OpenSession(UserId::NOBODY));
     assert_eq!(opened, Ok(Answer::SessionOpened(SessionId(1))));
-    let stamp = SessionStamp { session: SessionId(1), sequence: Sequence(1), floor: Sequence(1) };
+    let stamp = SessionStamp { session: SessionId(1), sequence: Sequence(1), floor: Sequence(1), user: UserId::NOBODY };
     let once = Write { condition: Condition::Absent, session: Some(stamp), ..write("a", "1") };
     let first = cluster.answer(leader, shard, put(once.clone(), Durability::Sync));
     let second = cluster.answer(leader, shard, put(once, Durability::Sync));

@@ -3,7 +3,7 @@
 //! 1. Every directory is marked with the new life, and as one that is being recovered: no node starts from it.
 //! 2. The kept replicas get their last entries, in every directory.
 //! 3. All other replicas get tombstones, and shards of which nothing is left begin anew.
-//! 4. Every directory gets the map from which the cluster goes on, and loses the mark.
+//! 4. Every directory gets the map from which the cluster goes on and the newest table of users, and loses the mark.
 //!
 //! After an interruption a new recovery from the same directories comes to the same replicas: nothing that is kept is
 //! removed, and nothing is removed anywhere before all that is kept is synced.
@@ -24,6 +24,7 @@ use crate::{
         record::{LogBatch, Record, RecoveredShard},
     },
     types::{BatchNumber, ClusterId, NodeId},
+    users::{Users, load_users, store_users},
 };
 
 /// Bytes of records after which the next block begins.
@@ -117,11 +118,12 @@ pub fn carry_out<F: FileDisk, L: LogDisk>(
     directories: Vec<(Remains, Disks<F, L>)>,
     settings: &LogSettings,
 ) -> Result<(), RecoveryError> {
-    let mut begun = Vec::new();
+    let (mut begun, mut tables) = (Vec::new(), Vec::new());
     for (remains, mut disks) in directories {
         let mut starts = Starts::load(&mut disks.files)?.unwrap_or_default();
         starts.begin_recovery(life);
         starts.store(&mut disks.files)?;
+        tables.extend(load_users(&mut disks.files)?);
         begun.push((remains, disks, starts));
     }
     let mut kept = Vec::new();
@@ -141,7 +143,11 @@ pub fn carry_out<F: FileDisk, L: LogDisk>(
         writer.write(records)?;
         removed.push((files, starts));
     }
+    let users = tables.into_iter().max_by_key(Users::version);
     for (mut files, mut starts) in removed {
+        if let Some(users) = &users {
+            store_users(&mut files, users)?;
+        }
         store_map(&mut files, cluster, &recovery.map)?;
         starts.end_recovery();
         starts.store(&mut files)?;

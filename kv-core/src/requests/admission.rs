@@ -51,8 +51,8 @@ impl Requests {
                 let durability = durability_of(&write, durability, default);
                 self.proposals.queue(Queued { waiting, command: Command::Write(write), durability });
             }
-            Operation::OpenSession => {
-                let command = Command::OpenSession;
+            Operation::OpenSession(user) => {
+                let command = Command::OpenSession(user);
                 self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
             }
             Operation::ChangeCluster(command) => {
@@ -106,7 +106,7 @@ impl Requests {
                 let durability = durability_of(write, *durability, default);
                 self.check_write(write, durability, request.epoch, consensus, snapshots, cx)
             }
-            Operation::OpenSession => self.check_open_session(consensus, snapshots, cx),
+            Operation::OpenSession(_) => self.check_open_session(consensus, snapshots, cx),
             Operation::ChangeCluster(_) => {
                 check_leading(consensus, snapshots, cx)?;
                 self.check_room(true, consensus, snapshots, cx)
@@ -275,7 +275,7 @@ fn durability_of(write: &Write, asked: Option<Durability>, default: Durability) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Key, Revision, Sequence, SessionId};
+    use crate::types::{Key, Revision, Sequence, SessionId, UserId};
 
     #[test]
     fn a_write_that_can_not_be_async_is_sync_unless_its_caller_asked_otherwise() {
@@ -287,7 +287,12 @@ mod tests {
             return_previous: false,
             session: None,
         };
-        let stamp = crate::command::SessionStamp { session: SessionId(1), sequence: Sequence(1), floor: Sequence(1) };
+        let stamp = crate::command::SessionStamp {
+            session: SessionId(1),
+            sequence: Sequence(1),
+            floor: Sequence(1),
+            user: UserId::NOBODY,
+        };
         let in_session = Write { session: Some(stamp), ..plain.clone() };
         let others = [
             Write { condition: Condition::Absent, ..plain.clone() },

@@ -7,7 +7,7 @@ use super::{
     refusals::{check_row, hint, not_serving},
 };
 use crate::{
-    command::{ClusterOutcome, Command, CommandOutcome},
+    command::{ClusterOutcome, Command, CommandOutcome, NotChanged},
     consensus::Consensus,
     disk::{StateStore, StoreError},
     error::{Error, ErrorKind},
@@ -17,6 +17,7 @@ use crate::{
     state::{ShardState, TokenState, Tree},
     turn::Context,
     types::{Entry, Revision, Token},
+    users::Refused,
 };
 
 impl Requests {
@@ -246,6 +247,9 @@ fn answer_of<S: StateStore>(
         | CommandOutcome::Raised
         | CommandOutcome::Recovered
         | CommandOutcome::Divided => Ok(Answer::Durable),
+        CommandOutcome::Cluster(ClusterOutcome::NotChanged(NotChanged::Users(reason @ Refused::NoAdministrator))) => {
+            Err(Error::denied(reason.to_string()))
+        }
         CommandOutcome::Cluster(ClusterOutcome::NotChanged(reason)) => Err(Error::invalid(reason.to_string())),
         CommandOutcome::Cluster(outcome) => Ok(Answer::ClusterChanged(outcome)),
         // Whether an earlier sending of the write took effect is not known here; this one did not.

@@ -171,7 +171,7 @@ impl Proposals {
     /// Adds a command of the entry at `index` to the accounts.
     fn add(&mut self, index: LogIndex, command: &Command, early: Option<Time>, notes: &mut Notes) {
         let session_bytes = sessions::session_bytes_added_max(command);
-        let sessions = usize::from(*command == Command::OpenSession);
+        let sessions = usize::from(matches!(command, Command::OpenSession(_)));
         self.session_bytes += session_bytes;
         self.sessions += sessions;
         notes.session_bytes += session_bytes;
@@ -284,7 +284,10 @@ impl Proposals {
     /// applied.
     fn stamp_is_certain(&self, state: &ShardState, stamp: SessionStamp) -> bool {
         let known = state.session(stamp.session).filter(|session| {
-            !session.has_applied(stamp.sequence) && stamp.sequence >= session.floor() && stamp.sequence >= stamp.floor
+            session.owner() == stamp.user
+                && !session.has_applied(stamp.sequence)
+                && stamp.sequence >= session.floor()
+                && stamp.sequence >= stamp.floor
         });
         let Some(session) = known else {
             point!(AsyncWaitedForItsSession);

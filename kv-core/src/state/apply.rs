@@ -13,7 +13,7 @@ use crate::{
         sessions::{LastApplied, Remembered},
         tables::Tree,
     },
-    types::{Entry, LogIndex, MapVersion, Position, RECOVERY_LEAP, Revision, Term},
+    types::{Entry, LogIndex, MapVersion, Position, RECOVERY_LEAP, Revision, Term, UserId},
 };
 
 impl ShardState {
@@ -39,7 +39,7 @@ impl ShardState {
             let at = (index, u32::try_from(position).expect("an entry has at most 1 MiB or one command"));
             let outcome = match command {
                 Command::Write(write) => self.write(tree, at, write)?,
-                Command::OpenSession => self.open_session(at),
+                Command::OpenSession(user) => self.open_session(at, *user),
                 Command::DescribeNode(node) => self.describe_node(node),
                 Command::Mark => CommandOutcome::Marked,
                 Command::Raise(level) => self.raise(*level),
@@ -112,13 +112,13 @@ impl ShardState {
         Ok(Remembered::Written { revision, previous: previous(write.return_previous, old) })
     }
 
-    fn open_session(&mut self, at: LastApplied) -> CommandOutcome {
+    fn open_session(&mut self, at: LastApplied, owner: UserId) -> CommandOutcome {
         // No write runs in the meta shard, so a session would be useless there.
         if self.header.arc.is_none() {
             return CommandOutcome::Misplaced;
         }
         self.header.last_session = self.header.last_session.next();
-        self.sessions.open(self.header.last_session, at);
+        self.sessions.open(self.header.last_session, at, owner);
         CommandOutcome::SessionOpened(self.header.last_session)
     }
 
@@ -191,7 +191,10 @@ impl ShardState {
         let (outcome, newcomer) = self.cluster.apply(command, version, &self.nodes, &mut changes);
         let newcomer = newcomer.filter(|node| self.nodes.get(&node.node) != Some(node));
         // The revision is the map's version.
-        let is_in_map = !matches!(command, ClusterCommand::Raise { .. } | ClusterCommand::Minute { .. });
+        let is_in_map = !matches!(
+            command,
+            ClusterCommand::Raise { .. } | ClusterCommand::Minute { .. } | ClusterCommand::Ledger(_)
+        );
         if is_in_map && (newcomer.is_some() || !changes.is_empty()) {
             self.next_revision();
         }

@@ -13,7 +13,10 @@
 mod plans;
 mod splits;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 
@@ -30,6 +33,7 @@ use crate::{
         silence::Silence,
     },
     types::{LogIndex, MapVersion, NodeId, RECOVERY_LEAP, ReplicaId, ShardId},
+    users::{Act, Ledger, LedgerCommand, Users},
 };
 
 /// The account of the cluster.
@@ -49,6 +53,7 @@ pub struct ClusterState {
     /// Ids of shards up to this one may have been given before a recovery, or to a split that gave way.
     last_shard: ShardId,
     awaits_acceptance: bool,
+    pub(super) ledger: Arc<Ledger>,
 }
 
 /// The account of one shard.
@@ -78,6 +83,8 @@ const KIND_REMOVED: u8 = 4;
 const KIND_SILENCE: u8 = 5;
 const KIND_SPLIT: u8 = 6;
 const KIND_ACCEPTANCE: u8 = 7;
+const KIND_USERS: u8 = 8;
+const KIND_ACT: u8 = 9;
 
 /// The key of a record of this account. Those of node descriptions are shorter.
 fn key(kind: u8, id: u64) -> RecordKey {
@@ -108,6 +115,10 @@ impl ClusterState {
                 self.last_shard = ShardId(reader.varint()?);
             }
             KIND_ACCEPTANCE if id == 0 => self.awaits_acceptance = reader.bool()?,
+            KIND_USERS if id == 0 => {
+                Arc::make_mut(&mut self.ledger).users = Arc::new(Users::decode(reader.take(reader.remaining())?)?);
+            }
+            KIND_ACT => drop(Arc::make_mut(&mut self.ledger).acts.insert(id, Act::decode(&mut reader)?)),
             KIND_STANDING => drop(self.standings.insert(NodeId(id), decode_standing(&mut reader)?)),
             KIND_ROW => {
                 let row = ShardRow::decode(&mut reader)?;
@@ -247,6 +258,7 @@ impl ClusterState {
                 self.note_minute(silent, nodes, changes);
                 Ok(())
             }
+            ClusterCommand::Ledger(command) => self.keep_ledger(command, changes),
             ClusterCommand::Accept => {
                 self.await_acceptance(false, changes);
                 Ok(())
@@ -363,6 +375,18 @@ impl ClusterState {
         // The node was emptied, or began to be.
         let standing = if standing == Standing::Active { Standing::Filling } else { standing };
         self.note_standing(node, standing, changes);
+        Ok(())
+    }
+
+    fn keep_ledger(&mut self, command: &LedgerCommand, changes: &mut Changes) -> Result<(), NotChanged> {
+        let ledger = Arc::make_mut(&mut self.ledger);
+        let before = Arc::clone(&ledger.users);
+        for number in ledger.apply(command).map_err(NotChanged::Users)? {
+            changes.push((key(KIND_ACT, number), ledger.acts.get(&number).map(Act::encode)));
+        }
+        if !Arc::ptr_eq(&before, &ledger.users) {
+            changes.push((key(KIND_USERS, 0), Some(ledger.users.encode())));
+        }
         Ok(())
     }
 

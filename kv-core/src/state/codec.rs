@@ -18,7 +18,9 @@ use crate::{
         record::{Footer, Offshoot, RecordKey, SPACE_ENTRIES, SPACE_NODES, SPACE_SESSIONS, StateHeader, TERMS_MAX},
         sessions::{Remembered, Session},
     },
-    types::{Digest, Entry, Epoch, Key, LogIndex, NodeId, Position, Revision, Sequence, SessionId, Term, Value},
+    types::{
+        Digest, Entry, Epoch, Key, LogIndex, NodeId, Position, Revision, Sequence, SessionId, Term, UserId, Value,
+    },
 };
 
 const HEADER_FORMAT: u8 = 1;
@@ -110,6 +112,9 @@ pub(super) fn encode_session(session: &Session) -> Bytes {
         put_u64(&mut out, sequence.0);
         encode_outcome(outcome, &mut out);
     }
+    if session.owner() != UserId::NOBODY {
+        put_u64(&mut out, session.owner().0);
+    }
     debug_assert_eq!(out.len() + 9, session.bytes());
     out.into()
 }
@@ -147,8 +152,9 @@ pub(super) fn decode_session(bytes: Bytes) -> Result<Session, CodecError> {
         }
         outcomes.insert(sequence, decode_outcome(&mut reader)?);
     }
+    let owner = if reader.remaining() > 0 { UserId::decode(&mut reader)? } else { UserId::NOBODY };
     reader.finish()?;
-    Ok(Session::restore(last_applied, floor, outcomes))
+    Ok(Session::restore(owner, last_applied, floor, outcomes))
 }
 
 fn decode_outcome(reader: &mut Reader) -> Result<Remembered, CodecError> {

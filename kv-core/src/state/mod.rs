@@ -38,6 +38,7 @@ use crate::{
     ring,
     shard_map::{Arc, NodeDescription, ShardMap},
     types::{Entry, Epoch, Key, LogIndex, MapVersion, NodeId, Revision, SessionId, Term, Token},
+    users::Ledger,
 };
 
 use self::{
@@ -327,6 +328,12 @@ impl ShardState {
     #[must_use]
     pub fn silences(&self) -> &BTreeMap<NodeId, Silence> {
         self.cluster.silences()
+    }
+
+    /// Users and administrative acts, as recorded in the meta shard.
+    #[must_use]
+    pub fn ledger(&self) -> &std::sync::Arc<Ledger> {
+        &self.cluster.ledger
     }
 
     /// The nodes of the cluster, as recorded in the meta shard.

@@ -1,6 +1,6 @@
 //! Sessions, by which a write that is sent again runs only once.
 //!
-//! A session belongs to one shard, and is opened by a command in its log. It remembers the outcome of each write that
+//! A session belongs to one shard and one user, and a command opens it. It remembers the outcome of each write that
 //! its client may still send again, including failed conditions. Sessions are part of the replicated state. Their sizes
 //! are encoded bytes and their ages are positions in the log, so that every replica forgets the same at the same index,
 //! and no clock is involved.
@@ -22,7 +22,7 @@ use crate::{
         codec::{OUTCOME_BYTES, OUTCOME_ENTRY_BYTES, SESSION_BYTES, decode_session, encode_session, session_key},
         record::RecordKey,
     },
-    types::{LogIndex, Revision, Sequence, SessionId},
+    types::{LogIndex, Revision, Sequence, SessionId, UserId},
 };
 
 /// Most open writes of a session. A further one is refused as `SessionFull`.
@@ -63,7 +63,7 @@ impl Default for SessionBounds {
 #[must_use]
 pub fn session_bytes_added_max(command: &Command) -> usize {
     match command {
-        Command::OpenSession => SESSION_BYTES,
+        Command::OpenSession(user) => empty_bytes(*user),
         Command::Write(Write { session: Some(_), return_previous: false, .. }) => OUTCOME_BYTES,
         Command::Write(Write { session: Some(_), return_previous: true, .. }) => OUTCOME_BYTES_MAX,
         Command::Write(Write { session: None, .. })
@@ -77,6 +77,11 @@ pub fn session_bytes_added_max(command: &Command) -> usize {
         | Command::Swept(_)
         | Command::Cluster(_) => 0,
     }
+}
+
+/// Encoded bytes of a session without outcomes.
+fn empty_bytes(owner: UserId) -> usize {
+    SESSION_BYTES + if owner == UserId::NOBODY { 0 } else { size_of::<u64>() }
 }
 
 /// The time of a session's last use: the index of the entry, and the position of the command in it.
@@ -135,6 +140,7 @@ impl From<Remembered> for CommandOutcome {
 /// One session: the outcomes of its writes from the floor on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Session {
+    owner: UserId,
     last_applied: LastApplied,
     floor: Sequence,
     outcomes: SequenceMap<Remembered>,
@@ -143,10 +149,21 @@ pub struct Session {
 }
 
 impl Session {
-    pub(super) fn restore(last_applied: LastApplied, floor: Sequence, outcomes: SequenceMap<Remembered>) -> Self {
-        let bytes = SESSION_BYTES + outcomes.iter().map(|(_, outcome)| outcome.bytes()).sum::<usize>();
+    pub(super) fn restore(
+        owner: UserId,
+        last_applied: LastApplied,
+        floor: Sequence,
+        outcomes: SequenceMap<Remembered>,
+    ) -> Self {
+        let bytes = empty_bytes(owner) + outcomes.iter().map(|(_, outcome)| outcome.bytes()).sum::<usize>();
         let entries = outcomes.iter().filter(|(_, outcome)| outcome.holds_entry()).count();
-        Self { last_applied, floor, outcomes, bytes, entries }
+        Self { owner, last_applied, floor, outcomes, bytes, entries }
+    }
+
+    /// The user who opened it.
+    #[must_use]
+    pub fn owner(&self) -> UserId {
+        self.owner
     }
 
     /// The time of its last use.
@@ -210,7 +227,7 @@ impl Session {
 
     fn drop_entries(&mut self) {
         self.outcomes.values_mut().for_each(Remembered::drop_entry);
-        self.bytes = SESSION_BYTES + self.outcomes.len() * OUTCOME_BYTES;
+        self.bytes = empty_bytes(self.owner) + self.outcomes.len() * OUTCOME_BYTES;
         self.entries = 0;
     }
 }
@@ -278,7 +295,7 @@ impl Sessions {
     pub(super) fn restore(&mut self, id: SessionId, encoded: Bytes) -> Result<(), CodecError> {
         let mut session = decode_session(encoded)?;
         if mutant!("B27") {
-            session = Session::restore(session.last_applied, session.floor, SequenceMap::default());
+            session = Session::restore(session.owner, session.last_applied, session.floor, SequenceMap::default());
         }
         if self.sessions.contains_key(&id) || self.by_use.contains_key(&session.last_applied) {
             return Err(CodecError("sessions that differ"));
@@ -307,8 +324,8 @@ impl Sessions {
         self.bytes
     }
 
-    pub(super) fn open(&mut self, id: SessionId, at: LastApplied) {
-        self.put_in(id, Session::restore(at, Sequence(0), SequenceMap::default()), true);
+    pub(super) fn open(&mut self, id: SessionId, at: LastApplied, owner: UserId) {
+        self.put_in(id, Session::restore(owner, at, Sequence(0), SequenceMap::default()), true);
         self.keep_bounds();
     }
 
@@ -318,7 +335,7 @@ impl Sessions {
         if mutant!("B28") && self.has_expired(stamp.session) {
             self.forget(stamp.session);
         }
-        let Some(kept) = self.sessions.get_mut(&stamp.session) else {
+        let Some(kept) = self.sessions.get_mut(&stamp.session).filter(|kept| kept.session.owner == stamp.user) else {
             point!(SessionUnknown);
             return Some(CommandOutcome::SessionExpired);
         };

@@ -20,6 +20,7 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 use tonic::Status;
 
+use super::ticket::Ticket;
 use crate::{connections::connection_state::ConnectionState, convert::answer_to_result};
 
 /// Unsent bytes of one stream. Above it the stream is closed and its queue dropped, since its client does not read.
@@ -29,7 +30,7 @@ const STREAM_UNREAD_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Where the result of a request goes.
 pub(crate) enum ReplyTo {
     /// To this operation of a batch stream.
-    Stream(Arc<ResponseSender>, u64),
+    Stream(Arc<ResponseSender>, u64, Option<Box<Ticket>>),
     /// To a waiting call.
     Call(oneshot::Sender<Result<Answer, Error>>),
 }

@@ -13,7 +13,8 @@ use super::error::error_to_wire;
 /// A result in a stream.
 pub(crate) fn answer_to_result(id: u64, result: Result<Answer, Error>) -> v1::Result {
     let result = result.and_then(answer_to_wire);
-    v1::Result { id, result: Some(result.unwrap_or_else(|error| result::Result::Error(error_to_wire(&error)))) }
+    let denied = result.as_ref().is_err_and(Error::is_denial);
+    v1::Result { id, denied, result: Some(result.unwrap_or_else(|error| result::Result::Error(error_to_wire(&error)))) }
 }
 
 /// A result of a stream or of a single call.

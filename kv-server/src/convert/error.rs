@@ -129,6 +129,7 @@ fn code(error: &Error) -> Code {
         ErrorKind::NotLeader | ErrorKind::StaleEpoch | ErrorKind::NoQuorum => Code::Unavailable,
         ErrorKind::Overloaded | ErrorKind::DiskFull => Code::ResourceExhausted,
         ErrorKind::SessionExpired | ErrorKind::Conflict | ErrorKind::WrongCluster => Code::FailedPrecondition,
+        _ if error.is_denial() => Code::PermissionDenied,
         ErrorKind::Invalid => Code::InvalidArgument,
         ErrorKind::Corrupt => Code::DataLoss,
         _ => Code::Internal,

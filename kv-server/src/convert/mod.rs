@@ -13,6 +13,7 @@ mod request;
 #[cfg(test)]
 mod tests;
 mod timeout;
+mod users;
 
 use bytes::Bytes;
 use kv_core::{error::Error, level::Level};
@@ -25,6 +26,7 @@ pub(crate) use self::{
     peer::{FromPeer, batch_from_wire, count_of, founding_to_wire, message_to_wire},
     request::operation_from_wire,
     timeout::parse_timeout,
+    users::{act_to_wire, rights_from_wire, user_to_wire},
 };
 
 /// Encodes a 128-bit id as 16 bytes in big-endian order.

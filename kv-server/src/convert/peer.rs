@@ -12,6 +12,7 @@ use kv_core::{
     },
     shard_map::MapChanges,
     types::{Digest, LogIndex, MapVersion, NodeId, ReplicaId, ShardId, Term},
+    users::Users,
 };
 use kv_proto::{
     frame::MESSAGES_MAX,
@@ -84,6 +85,10 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
             replica: replica.0,
             configuration: Some(configuration_to_wire(&configuration)),
         }),
+        PeerMessage::UsersVersion(version) => Body::UsersVersion(version),
+        PeerMessage::UsersTell { users, is_current } => {
+            Body::UsersTell(v1::UsersTell { users: users.encode().into(), is_current })
+        }
         PeerMessage::DiskUsage(usage) => Body::DiskUsage(usage_to_wire(usage)),
         PeerMessage::Unheard { nodes } => {
             Body::Unheard(v1::Unheard { nodes: nodes.into_iter().map(|node| node.0).collect() })
@@ -184,6 +189,11 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
                 order.configuration.ok_or_else(|| Error::invalid("an order without a configuration"))?;
             let (replica, configuration) = (ReplicaId(order.replica), configuration_from_wire(configuration));
             PeerMessage::CreateReplica { shard, replica, configuration }
+        }
+        Body::UsersVersion(version) => PeerMessage::UsersVersion(version),
+        Body::UsersTell(v1::UsersTell { users, is_current }) => {
+            let users = Users::decode(users).map_err(|error| Error::invalid(error.to_string()))?;
+            PeerMessage::UsersTell { users: users.into(), is_current }
         }
         Body::DiskUsage(usage) => PeerMessage::DiskUsage(usage_from_wire(usage)),
         Body::Unheard(unheard) => PeerMessage::Unheard { nodes: unheard.nodes.into_iter().map(NodeId).collect() },

@@ -4,7 +4,7 @@ use kv_core::{
     command::{Action, Condition, SessionStamp, Write},
     error::Error,
     io::{Consistency, Operation},
-    types::{Key, LogIndex, Revision, Sequence, SessionId, ShardId, Term, Token, Value},
+    types::{Key, LogIndex, Revision, Sequence, SessionId, ShardId, Term, Token, UserId, Value},
 };
 use kv_proto::v1::{self, op};
 
@@ -16,7 +16,7 @@ pub(crate) fn operation_from_wire(operation: Option<op::Operation>) -> Result<Op
         Some(op::Operation::Get(get)) => get_from_wire(get),
         Some(op::Operation::Put(put)) => put_from_wire(put),
         Some(op::Operation::Delete(delete)) => delete_from_wire(delete),
-        Some(op::Operation::OpenSession(_)) => Ok(Operation::OpenSession),
+        Some(op::Operation::OpenSession(_)) => Ok(Operation::OpenSession(UserId::NOBODY)),
         Some(op::Operation::WaitDurable(wait)) => match wait.token {
             Some(token) => Ok(Operation::WaitDurable {
                 token: Token { shard: ShardId(token.shard), term: Term(token.term), index: LogIndex(token.index) },
@@ -93,6 +93,7 @@ fn session_from_wire(session: Option<v1::SessionStamp>) -> Result<Option<Session
         session: SessionId(stamp.session),
         sequence: Sequence(stamp.sequence),
         floor: Sequence(stamp.floor),
+        user: UserId::NOBODY,
     }))
 }
 

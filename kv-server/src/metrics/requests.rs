@@ -62,7 +62,7 @@ impl Method {
             Operation::Get { .. } => Self::Get,
             Operation::Write { write, .. } if write.action == Action::Delete => Self::Delete,
             Operation::Write { .. } => Self::Put,
-            Operation::OpenSession => Self::OpenSession,
+            Operation::OpenSession(_) => Self::OpenSession,
             Operation::WaitDurable { .. } => Self::WaitDurable,
             Operation::ChangeCluster(_) | Operation::TransferLeader { .. } => Self::Other,
         }

@@ -26,7 +26,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::{
     clock,
     connections::response_stream::{ReplyTo, ResponseSender},
-    convert::FromPeer,
+    convert::{FromPeer, answer_to_wire},
     disk::IndexStore,
     inbox::{Event, overloaded},
     metrics::Method,
@@ -342,6 +342,10 @@ impl EventLoop {
                     None => tracing::error!(%request, ?result, "a request was answered that nobody waits for"),
                 },
                 Output::MapChanged(map) => self.take_map(map),
+                Output::EnforceUsers(users) => {
+                    self.shared.enforce(users).unwrap_or_else(|failure| self.shared.stop.failed(failure))
+                }
+                Output::StoreUsers(users) => self.shared.users.store(users),
                 Output::RequireLevel(level) => self.need_level(level),
                 Output::Notice(notice) => notice_log::log_notice(&notice, &self.shared),
             }
@@ -359,7 +363,10 @@ impl EventLoop {
         }
         self.slow.answered(&pending, self.now, result.is_ok());
         match pending.reply_to {
-            ReplyTo::Stream(sender, operation) => {
+            ReplyTo::Stream(sender, operation, ticket) => {
+                if let Some(ticket) = ticket {
+                    ticket.answered(&result.clone().and_then(answer_to_wire));
+                }
                 if sender.answer(operation, result) {
                     self.answered.push(sender);
                 }
@@ -380,6 +387,7 @@ impl EventLoop {
         self.shared.log_lines_lost.absolute(LOG_LINES_LOST.load(Ordering::Relaxed));
         Report {
             node: self.node.as_ref().map(Node::status),
+            ledger: self.node.as_ref().and_then(Node::ledger).cloned(),
             outlook: self.node.as_ref().and_then(Node::outlook),
             members: self.node.as_ref().map(|node| node.map().members.clone()).unwrap_or_default(),
             ready: self.shared.unready.borrow().is_none(),

@@ -3,18 +3,20 @@
 //! 1. The data directory gets an incarnation, synced.
 //! 2. The node asks the configured addresses in turn, until one answers. The cluster gives the same id to the same
 //!    incarnation, however often it asks.
-//! 3. The answer is stored, synced: first in which life of the cluster the node joins it, then all else. Only then does the
-//!    node greet others as a member.
+//! 3. The answer is stored, synced: first in which life of the cluster the node joins it, and the users, then all else. Only
+//!    then does the node greet others as a member.
 //!
 //! After a crash in step 1 or 2 the node asks again, and after one in step 3 it begins as a member.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use kv_core::{
     error::ErrorKind,
     founding::{Admittance, JoinerFile},
     identity::Life,
     shard_map::NodeDescription,
+    users::Users,
 };
 use kv_proto::v1;
 use tokio::time::sleep;
@@ -112,14 +114,15 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
         let answer = orders::send_join(shared, address, request.clone(), ANSWER_WAIT).await;
         let life =
             answer.as_ref().map_or_else(|_| Life::default(), |told| Life { number: told.life, run: told.life_run });
+        let users = answer.as_ref().map(|told| told.users.clone()).unwrap_or_default();
         match answer.and_then(|response| orders::admittance(response, shared.incarnation())) {
-            Ok(admittance) => match shared.starts.join(life).await {
+            Ok(admittance) => match store_first(shared, life, users).await {
                 Ok(true) => {
                     tracing::info!(node = %admittance.node, %address, "the cluster has admitted this node");
                     return shared.inbox.push(Event::Admitted(Box::new(admittance)));
                 }
                 Ok(false) => drop(reasons.insert(address, "it has answered, but this node's disk is full".to_owned())),
-                Err(error) => return shared.stop.failed(error.into()),
+                Err(failure) => return shared.stop.failed(failure),
             },
             Err(error) if error.kind() == ErrorKind::Invalid => {
                 let sentence = format!("the cluster does not take this node: {}", error.message());
@@ -136,4 +139,16 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
         }
         sleep(PAUSE).await;
     }
+}
+
+/// Stores the parts of the answer without which the node must not begin. False if the disk has no room.
+async fn store_first(shared: &Shared, life: Life, users: Bytes) -> Result<bool, Failure> {
+    if !users.is_empty() {
+        let users = Arc::new(Users::decode(users).unwrap_or_else(|_| Users::locked()));
+        shared.enforce(Arc::clone(&users))?;
+        if !shared.store_users(users).await? {
+            return Ok(false);
+        }
+    }
+    Ok(shared.starts.join(life).await?)
 }

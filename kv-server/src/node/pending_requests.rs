@@ -20,7 +20,7 @@ impl Pending {
     /// Whether the event loop counts the response. A single call is counted where it is handled as a whole, and a
     /// forwarded operation at the node that forwarded it.
     pub(crate) fn is_counted_here(&self) -> bool {
-        matches!(&self.reply_to, ReplyTo::Stream(sender, _) if !sender.is_from_node())
+        matches!(&self.reply_to, ReplyTo::Stream(sender, ..) if !sender.is_from_node())
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, stream};
 use kv_core::{
     error::Error,
     io::{Operation, Request as CoreRequest},
@@ -16,8 +16,10 @@ use tokio_stream::wrappers::WatchStream;
 use tonic::{Request, Response, Status};
 
 use crate::{
+    access::Pass,
     clock,
     convert::{durability_to_wire, error_to_status, id_to_wire, map_to_wire_since, unknown_call},
+    ledger,
     metrics::{Method, process_usage},
     orders::{self, Order},
     shared::Shared,
@@ -47,13 +49,18 @@ impl Cluster for ClusterService {
         let have = request.get_ref().map_version;
         let shared = Arc::clone(&self.shared);
         let closing = shared.closing.clone().cancelled_owned();
+        let (own, pass) = (Arc::clone(&shared), Pass::of(request.extensions()));
+        // An error ends the stream.
+        let revoked = stream::once(async move {
+            Err(error_to_status(&Error::denied(pass.until_revoked(&own).await.message().to_owned())))
+        });
         let maps = WatchStream::new(shared.map.subscribe()).filter_map(move |map| {
             let answer = map
                 .filter(|map| have == 0 || map.map().version.0 > have)
                 .map(|map| Ok(topology(&shared, &map, MapVersion(0))));
             std::future::ready(answer)
         });
-        Ok(Response::new(Box::pin(maps.take_until(closing))))
+        Ok(Response::new(Box::pin(stream::select(maps, revoked).take_until(closing))))
     }
 
     async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
@@ -94,7 +101,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
-        let request = request.into_inner();
+        let (pass, request) = (Pass::of(request.extensions()), request.into_inner());
         let asked = CoreRequest {
             id: RequestId(0),
             shard: ShardId(request.shard),
@@ -102,8 +109,8 @@ impl Cluster for ClusterService {
             deadline: clock::now().plus_micros(TRANSFER_WAIT.as_micros() as u64),
             operation: Operation::TransferLeader { to: NodeId(request.to) },
         };
-        let counted = self.shared.metrics.requests.call(Method::Other);
-        counted.answered(self.shared.inbox.call(asked).await).map_err(|error| error_to_status(&error))?;
+        let what = format!("hand the leadership of shard {} to node {}", request.shard, request.to);
+        self.act(&pass, &what, false, async { self.shared.inbox.call(asked).await.map(drop) }).await?;
         Ok(Response::new(v1::TransferLeaderResponse {}))
     }
 
@@ -111,9 +118,11 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::ChangeNodeRequest>,
     ) -> Result<Response<v1::ChangeNodeResponse>, Status> {
-        let request = request.into_inner();
+        let (pass, request) = (Pass::of(request.extensions()), request.into_inner());
         let is_forwarded = request.forwarded;
-        self.order(Order::ChangeNode(request), is_forwarded).await?;
+        let standing = request.standing().as_str_name().trim_start_matches("STANDING_").to_lowercase();
+        let what = format!("make node {} {standing}", request.node);
+        self.order(&pass, &what, Order::ChangeNode(request), is_forwarded).await?;
         Ok(Response::new(v1::ChangeNodeResponse {}))
     }
 
@@ -121,9 +130,10 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::PlanReplicasRequest>,
     ) -> Result<Response<v1::PlanReplicasResponse>, Status> {
-        let request = request.into_inner();
+        let (pass, request) = (Pass::of(request.extensions()), request.into_inner());
         let is_forwarded = request.forwarded;
-        self.order(Order::PlanReplicas(request), is_forwarded).await?;
+        let what = format!("place shard {} on nodes {:?}", request.shard, request.nodes);
+        self.order(&pass, &what, Order::PlanReplicas(request), is_forwarded).await?;
         Ok(Response::new(v1::PlanReplicasResponse {}))
     }
 
@@ -131,18 +141,22 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::AcceptPlanRequest>,
     ) -> Result<Response<v1::AcceptPlanResponse>, Status> {
-        let request = request.into_inner();
-        self.order(Order::AcceptPlan(request), request.forwarded).await?;
+        let (pass, request) = (Pass::of(request.extensions()), request.into_inner());
+        self.order(&pass, "accept the plan", Order::AcceptPlan(request), request.forwarded).await?;
         Ok(Response::new(v1::AcceptPlanResponse {}))
     }
 
     async fn invite(&self, request: Request<v1::InviteRequest>) -> Result<Response<v1::InviteResponse>, Status> {
-        let (host, counted) = (&request.get_ref().host, self.shared.metrics.requests.call(Method::Other));
-        let invited = match self.shared.tls {
-            Some(_) => self.shared.invitations.add(host, clock::now()),
-            None => Err(Error::invalid("a cluster without TLS needs no invitation; start the new node with --join")),
+        let (pass, host) = (Pass::of(request.extensions()), &request.get_ref().host);
+        let invited = async {
+            match self.shared.tls {
+                Some(_) => self.shared.invitations.add(host, clock::now()),
+                None => {
+                    Err(Error::invalid("a cluster without TLS needs no invitation; start the new node with --join"))
+                }
+            }
         };
-        counted.answered(invited).map_err(|error| error_to_status(&error))?;
+        self.act(&pass, &format!("invite {host:?}"), false, invited).await?;
         tracing::info!(host, "new nodes on this host may join for an hour");
         Ok(Response::new(v1::InviteResponse {}))
     }
@@ -151,26 +165,38 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::SplitShardRequest>,
     ) -> Result<Response<v1::SplitShardResponse>, Status> {
-        let request = request.into_inner();
+        let (pass, request) = (Pass::of(request.extensions()), request.into_inner());
         let is_forwarded = request.forwarded;
-        self.order(Order::SplitShard(request), is_forwarded).await?;
+        self.order(&pass, &format!("split shard {}", request.shard), Order::SplitShard(request), is_forwarded).await?;
         Ok(Response::new(v1::SplitShardResponse {}))
     }
 }
 
 impl ClusterService {
-    /// Has an order carried out. It counts as a request at the node that its client asked.
-    async fn order(&self, order: Order, is_forwarded: bool) -> Result<(), Status> {
+    /// Has an order carried out.
+    async fn order(&self, pass: &Pass, what: &str, order: Order, is_forwarded: bool) -> Result<(), Status> {
         if !orders::are_known(&self.shared) {
             return Err(unknown_call());
         }
+        self.act(pass, what, is_forwarded, orders::change(&self.shared, order)).await
+    }
+
+    /// Records an act and does it. It counts as a request at the node that its client asked.
+    async fn act(
+        &self,
+        pass: &Pass,
+        what: &str,
+        is_forwarded: bool,
+        act: impl Future<Output = Result<(), Error>>,
+    ) -> Result<(), Status> {
+        let recorded = ledger::recorded(&self.shared, pass, what, act);
         let requests = &self.shared.metrics.requests;
         let changed = if is_forwarded {
             requests.came(1, true);
-            orders::change(&self.shared, order).await
+            recorded.await
         } else {
             let counted = requests.call(Method::Other);
-            counted.answered(orders::change(&self.shared, order).await)
+            counted.answered(recorded.await)
         };
         changed.map_err(|error| error_to_status(&error))
     }

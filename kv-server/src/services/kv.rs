@@ -9,12 +9,16 @@ use kv_core::{
     types::Key,
 };
 use kv_proto::v1::{self, kv_server::Kv, op::Operation, result::Result as Answered};
-use tonic::{Request, Response, Status, Streaming, metadata::MetadataMap};
+use tonic::{Extensions, Request, Response, Status, Streaming, metadata::MetadataMap};
 
 use super::{kv_stream, kv_unary::UnaryCall};
 use crate::{
-    connections::connection_state::ConnectionState, convert::error_to_status, metrics::Method, shared::Shared,
+    access::Pass, connections::connection_state::ConnectionState, convert::error_to_status, metrics::Method,
+    shared::Shared,
 };
+
+/// The parts of a request beside its message.
+type Head = (MetadataMap, Extensions);
 
 /// The service.
 pub(super) struct KvService {
@@ -27,22 +31,17 @@ impl KvService {
         Self { shared: Arc::clone(shared), forwarder: Forwarder::with_dialer(Arc::<Shared>::clone(shared)) }
     }
 
-    async fn call(&self, metadata: &MetadataMap, key: &[u8], call: Operation) -> Result<Answered, Status> {
+    async fn call(&self, (metadata, extensions): Head, key: &[u8], call: Operation) -> Result<Answered, Status> {
         let counted = self.shared.metrics.requests.call(Method::of_wire(Some(&call)));
-        let result = match UnaryCall::new(&self.shared, &self.forwarder, metadata) {
-            Ok(unary) => unary.run(position(key), call).await,
+        let result = match UnaryCall::new(&self.shared, &self.forwarder, &metadata) {
+            Ok(unary) => unary.run(&Pass::of(&extensions), position(key), call).await,
             Err(error) => Err(error),
         };
         counted.answered(result).map_err(|error| error_to_status(&error))
     }
 
-    async fn write(
-        &self,
-        metadata: &MetadataMap,
-        key: &[u8],
-        call: Operation,
-    ) -> Result<Response<v1::WriteResponse>, Status> {
-        match self.call(metadata, key, call).await? {
+    async fn write(&self, head: Head, key: &[u8], call: Operation) -> Result<Response<v1::WriteResponse>, Status> {
+        match self.call(head, key, call).await? {
             Answered::Write(response) => Ok(Response::new(response)),
             _ => Err(mismatch()),
         }
@@ -68,39 +67,39 @@ impl Kv for KvService {
         let connection = request.extensions().get::<Arc<ConnectionState>>().cloned();
         // The listener creates this state for every connection.
         let connection = connection.ok_or_else(|| Status::internal("the connection has no state"))?;
-        let answers = kv_stream::open(&self.shared, &connection, request.into_inner());
+        let answers = kv_stream::open(&self.shared, &connection, Pass::of(request.extensions()), request.into_inner());
         Ok(Response::new(Box::pin(answers)))
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        let (metadata, _, get) = request.into_parts();
+        let (metadata, extensions, get) = request.into_parts();
         let key = get.key.clone();
-        match self.call(&metadata, &key, Operation::Get(get)).await? {
+        match self.call((metadata, extensions), &key, Operation::Get(get)).await? {
             Answered::Get(response) => Ok(Response::new(response)),
             _ => Err(mismatch()),
         }
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        let (metadata, _, put) = request.into_parts();
+        let (metadata, extensions, put) = request.into_parts();
         let key = put.key.clone();
-        self.write(&metadata, &key, Operation::Put(put)).await
+        self.write((metadata, extensions), &key, Operation::Put(put)).await
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        let (metadata, _, delete) = request.into_parts();
+        let (metadata, extensions, delete) = request.into_parts();
         let key = delete.key.clone();
-        self.write(&metadata, &key, Operation::Delete(delete)).await
+        self.write((metadata, extensions), &key, Operation::Delete(delete)).await
     }
 
     async fn open_session(
         &self,
         request: Request<v1::OpenSessionRequest>,
     ) -> Result<Response<v1::OpenSessionResponse>, Status> {
-        let (metadata, _, open) = request.into_parts();
+        let (metadata, extensions, open) = request.into_parts();
         let key = Key::new(open.key.clone())
             .map_err(|error| error_to_status(&self.shared.metrics.requests.refused(Method::OpenSession, error)))?;
-        match self.call(&metadata, key.as_bytes(), Operation::OpenSession(open)).await? {
+        match self.call((metadata, extensions), key.as_bytes(), Operation::OpenSession(open)).await? {
             Answered::OpenSession(response) => Ok(Response::new(response)),
             _ => Err(mismatch()),
         }

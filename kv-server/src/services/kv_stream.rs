@@ -10,18 +10,19 @@ use std::{sync::Arc, time::Duration};
 use kv_core::{
     error::{Error, ErrorKind},
     io::Request,
-    types::{Epoch, MapVersion, RequestId, ShardId},
+    types::{Epoch, MapVersion, RequestId, ShardId, UserId},
 };
 use kv_proto::{
     PROTOCOL,
     limits::{BATCH_BYTES_MAX, DEADLINE_MAX, OUTSTANDING_MAX},
     v1::{self, batch_request_message::Message},
 };
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::{Status, Streaming};
 
 use crate::{
-    access, clock,
+    access::{Admission, Pass},
+    clock,
     connections::{
         connection_state::ConnectionState,
         response_stream::{ReplyTo, ResponseSender, ResponseStream},
@@ -34,53 +35,74 @@ use crate::{
 
 /// Time for a client to send its greeting. After that the stream is closed.
 const HELLO_WAIT: Duration = Duration::from_secs(10);
+/// Pause between two looks at whether all is answered, after a client has finished sending.
+const ANSWERED_PAUSE: Duration = Duration::from_millis(100);
+/// Pause before the next message of a user with limits, after a refusal. Refusals cost the node time too.
+const LIMITED_PAUSE: Duration = Duration::from_millis(2);
 
 /// Starts a stream and the task that reads it.
 pub(crate) fn open(
     shared: &Arc<Shared>,
     connection: &Arc<ConnectionState>,
+    pass: Pass,
     inbound: Streaming<v1::BatchRequestMessage>,
 ) -> ResponseStream {
     let (sender, messages) = ResponseSender::new(connection);
-    tokio::spawn(StreamReader { shared: Arc::clone(shared), sender }.run(Arc::clone(connection), inbound));
+    tokio::spawn(StreamReader { shared: Arc::clone(shared), pass, sender }.run(inbound));
     messages
 }
 
 struct StreamReader {
     shared: Arc<Shared>,
     sender: Arc<ResponseSender>,
+    pass: Pass,
 }
 
 impl StreamReader {
-    async fn run(self, connection: Arc<ConnectionState>, mut inbound: Streaming<v1::BatchRequestMessage>) {
-        let closing = self.shared.closing.clone();
-        let read = async {
-            if let Err(status) = self.handshake(&mut inbound).await {
-                return self.sender.close(Some(status));
-            }
-            loop {
-                match inbound.message().await {
-                    Ok(Some(v1::BatchRequestMessage { message: Some(Message::Batch(batch)) })) => self.take(batch),
-                    Ok(Some(_)) => {
-                        return self
-                            .sender
-                            .close(Some(Status::invalid_argument("only batches may follow the greeting")));
-                    }
-                    // The client has finished sending. Its operations are still answered; the last result drops the
-                    // sender.
-                    Ok(None) => return,
-                    // The client is gone, or sent an invalid message.
-                    Err(status) => return self.sender.close(Some(status)),
-                }
-                if self.sender.is_closed() {
-                    return;
-                }
+    async fn run(self, inbound: Streaming<v1::BatchRequestMessage>) {
+        let (shared, pass, sender) = (Arc::clone(&self.shared), self.pass.clone(), Arc::downgrade(&self.sender));
+        let served = async {
+            self.read(inbound).await;
+            // Operations that are still open end with the caller's rights too.
+            while shared.tls.is_some() && sender.upgrade().is_some_and(|sender| !sender.is_closed()) {
+                sleep(ANSWERED_PAUSE).await;
             }
         };
         tokio::select! {
-            () = read => {}
-            () = closing.cancelled() => {}
-            denial = access::until_revoked(&self.shared, &connection) => self.sender.close(Some(denial)),
+            biased;
+            () = shared.closing.cancelled() => {}
+            error = pass.until_revoked(&shared), if shared.tls.is_some() => {
+                if let Some(sender) = sender.upgrade() {
+                    sender.close(Some(error_to_status(&error)));
+                }
+            }
+            () = served => {}
+        }
+    }
+
+    async fn read(self, mut inbound: Streaming<v1::BatchRequestMessage>) {
+        if let Err(status) = self.handshake(&mut inbound).await {
+            return self.sender.close(Some(status));
+        }
+        loop {
+            match inbound.message().await {
+                Ok(Some(v1::BatchRequestMessage { message: Some(Message::Batch(batch)) })) => {
+                    if self.take(batch) {
+                        sleep(LIMITED_PAUSE).await;
+                    }
+                }
+                Ok(Some(_)) => {
+                    return self.sender.close(Some(Status::invalid_argument("only batches may follow the greeting")));
+                }
+                // The client has finished sending. Its operations are still answered; the last result drops the
+                // sender.
+                Ok(None) => return,
+                // The client is gone, or sent an invalid message.
+                Err(status) => return self.sender.close(Some(status)),
+            }
+            if self.sender.is_closed() {
+                return;
+            }
         }
     }
 
@@ -129,22 +151,24 @@ impl StreamReader {
         Ok(())
     }
 
-    /// Admits the operations of a message.
-    fn take(&self, batch: v1::BatchRequest) {
+    /// Admits the operations of a message. Returns whether any of a user with limits was refused.
+    fn take(&self, batch: v1::BatchRequest) -> bool {
         let now = clock::now();
         self.shared.metrics.requests.came(batch.ops.len(), self.sender.is_from_node());
         let mut asked = Vec::with_capacity(batch.ops.len());
         let mut refused = false;
+        let admission = Admission::new(&self.shared, &self.pass);
         for op in batch.ops {
             let id = op.id;
             let method = Method::of_wire(op.operation.as_ref());
             let admitted = if self.sender.begin_operation() {
                 operation_from_wire(op.operation)
+                    .and_then(|mut operation| Ok((admission.admit(&mut operation, UserId(op.user))?, operation)))
             } else {
                 Err(Error::overloaded("the stream has 1,024 operations outstanding; wait for answers", 10))
             };
             match admitted {
-                Ok(operation) => {
+                Ok((ticket, operation)) => {
                     let deadline = match op.deadline_ms {
                         0 => DEADLINE_MAX,
                         ms => Duration::from_millis(u64::from(ms)).min(DEADLINE_MAX),
@@ -156,7 +180,7 @@ impl StreamReader {
                         deadline: now.plus_micros(deadline.as_micros() as u64),
                         operation,
                     };
-                    asked.push((ReplyTo::Stream(Arc::clone(&self.sender), id), request));
+                    asked.push((ReplyTo::Stream(Arc::clone(&self.sender), id, ticket), request));
                 }
                 Err(error) => {
                     refused = true;
@@ -167,7 +191,10 @@ impl StreamReader {
         if let Err(asked) = self.shared.inbox.ask(asked) {
             refused = true;
             for (reply_to, request) in asked {
-                if let ReplyTo::Stream(_, id) = reply_to {
+                if let ReplyTo::Stream(_, id, ticket) = reply_to {
+                    if let Some(ticket) = ticket {
+                        ticket.answered(&Err(overloaded()));
+                    }
                     self.refuse(id, Method::of(&request.operation), overloaded());
                 }
             }
@@ -175,6 +202,7 @@ impl StreamReader {
         if refused {
             self.sender.flush();
         }
+        refused && admission.is_limited()
     }
 
     fn refuse(&self, id: u64, method: Method, error: Error) {

@@ -11,7 +11,7 @@ use kv_core::{
     io::{Consistency, Operation},
     router::{Further, OperationKind, Relay},
     shard_map::{CheckedMap, ShardRow},
-    types::{Durability, NodeId, Position, RequestId, Time},
+    types::{Durability, NodeId, Position, RequestId, Time, UserId},
 };
 use kv_proto::{
     CLUSTER, HERE_ONLY,
@@ -23,6 +23,7 @@ use tonic::metadata::MetadataMap;
 
 use super::session_token;
 use crate::{
+    access::{Admission, Pass},
     clock,
     convert::{answer_to_wire, operation_from_wire, parse_timeout},
     shared::Shared,
@@ -34,6 +35,7 @@ pub(crate) struct UnaryCall<'a> {
     forwarder: &'a Forwarder,
     deadline: Time,
     is_here_only: bool,
+    user: UserId,
 }
 
 impl<'a> UnaryCall<'a> {
@@ -54,16 +56,34 @@ impl<'a> UnaryCall<'a> {
         let timeout = named.unwrap_or(DEADLINE_DEFAULT).min(DEADLINE_MAX);
         let micros = u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX);
         let deadline = clock::now().plus_micros(micros);
-        Ok(Self { shared, forwarder, deadline, is_here_only: metadata.get(HERE_ONLY).is_some() })
+        Ok(Self { shared, user: UserId::NOBODY, forwarder, deadline, is_here_only: metadata.get(HERE_ONLY).is_some() })
     }
 
     /// Runs the call. The result has the operation's kind.
-    pub(crate) async fn run(&self, key: Position, mut call: v1::op::Operation) -> Result<v1::result::Result, Error> {
+    pub(crate) async fn run(
+        mut self,
+        pass: &Pass,
+        key: Position,
+        mut call: v1::op::Operation,
+    ) -> Result<v1::result::Result, Error> {
         let founded_shards = self.shared.cluster.get().ok_or_else(|| self.shared.not_founded())?.record.shards;
         let shard = session_token::founding_shard(key, founded_shards);
         session_token::take_shard(&mut call, shard, founded_shards)?;
-        let operation = operation_from_wire(Some(call.clone()))?;
-        let mut answer = self.route(key, &call, &operation).await?;
+        let mut operation = operation_from_wire(Some(call.clone()))?;
+        let ticket = {
+            let admission = Admission::new(self.shared, pass);
+            self.user = admission.user();
+            admission.admit(&mut operation, UserId::NOBODY)?
+        };
+        let result = tokio::select! {
+            biased;
+            error = pass.until_revoked(self.shared), if self.shared.tls.is_some() => Err(error),
+            result = self.route(key, &call, &operation) => result,
+        };
+        if let Some(ticket) = ticket {
+            ticket.answered(&result);
+        }
+        let mut answer = result?;
         session_token::add_shard(&mut answer, shard);
         Ok(answer)
     }
@@ -159,7 +179,7 @@ impl<'a> UnaryCall<'a> {
             return Err(Error::not_applied(ErrorKind::NoQuorum, message));
         }
         let cluster = self.shared.cluster_id();
-        self.forwarder.call(cluster, (node, address), (row.shard, row.epoch), call, patience).await
+        self.forwarder.call_for(self.user, cluster, (node, address), (row.shard, row.epoch), call, patience).await
     }
 }
 

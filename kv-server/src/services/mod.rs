@@ -1,5 +1,6 @@
 //! The gRPC services for clients and for peers, each on its own port.
 
+mod access;
 mod cluster;
 mod health;
 mod kv;
@@ -11,16 +12,19 @@ use std::sync::Arc;
 
 use kv_proto::{
     limits::{MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX},
-    v1::{cluster_server::ClusterServer, kv_server::KvServer, peer_server::PeerServer},
+    v1::{
+        access_server::AccessServer, cluster_server::ClusterServer, kv_server::KvServer,
+        peer_access_server::PeerAccessServer, peer_server::PeerServer,
+    },
 };
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use tonic::{codec::CompressionEncoding, service::Routes};
 use tonic_health::pb::health_server::HealthServer;
 
-use self::{cluster::ClusterService, health::HealthService, kv::KvService};
+use self::{access::AccessService, cluster::ClusterService, health::HealthService, kv::KvService};
 use crate::{
-    access,
+    access::guard,
     connections::{
         call_accounting::CountCalls,
         http2::{self, PEER_PENDING_RESETS_MAX, PENDING_RESETS_MAX},
@@ -39,7 +43,9 @@ const HEALTH_BYTES_MAX: usize = 4 * 1024;
 pub(crate) async fn serve_clients(listener: PortListener, shared: Arc<Shared>) {
     let health =
         HealthServer::new(HealthService { shared: Arc::clone(&shared) }).max_decoding_message_size(HEALTH_BYTES_MAX);
-    let routes = store_routes(&shared).add_service(health);
+    let access =
+        AccessServer::new(AccessService { shared: Arc::clone(&shared) }).accept_compressed(CompressionEncoding::Gzip);
+    let routes = store_routes(&shared).add_service(health).add_service(access);
     let reflection = "the committed descriptors decode";
     let routes = routes.add_service(descriptions().build_v1().expect(reflection));
     let routes = routes.add_service(descriptions().build_v1alpha().expect(reflection));
@@ -53,8 +59,13 @@ pub(crate) async fn serve_peers(listener: PortListener, shared: Arc<Shared>) {
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
     let server = http2::server(PEER_PENDING_RESETS_MAX).layer(CountCalls { closing: None });
+    let access = PeerAccessServer::new(AccessService { shared: Arc::clone(&shared) });
     // With TLS, nodes pass calls on at this port.
-    let routes = if shared.tls.is_some() { store_routes(&shared).add_service(peer) } else { Routes::new(peer) };
+    let routes = if shared.tls.is_some() {
+        store_routes(&shared).add_service(peer).add_service(access)
+    } else {
+        Routes::new(peer)
+    };
     serve(server, guarded(routes, Port::Peers, &shared), listener, shared.closing_last.clone()).await;
 }
 
@@ -72,7 +83,7 @@ fn store_routes(shared: &Arc<Shared>) -> Routes {
 }
 
 fn guarded(routes: Routes, port: Port, shared: &Arc<Shared>) -> Routes {
-    access::guard(routes.into_axum_router(), port, shared).into()
+    guard(routes.into_axum_router(), port, shared).into()
 }
 
 /// Descriptions for gRPC reflection. They cover everything that clients may call, but not the service between nodes.

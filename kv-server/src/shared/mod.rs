@@ -6,6 +6,7 @@ mod leaders;
 pub(crate) mod newest_map;
 pub(crate) mod peer_contacts;
 mod refused_messages;
+pub(crate) mod users;
 
 use std::{
     cell::LazyCell,
@@ -32,9 +33,10 @@ use tokio_util::sync::CancellationToken;
 
 use self::{
     directory_starts::DirectoryStarts, invitations::Invitations, leaders::KnownLeaders, peer_contacts::PeerContacts,
-    refused_messages::RefusedMessages,
+    refused_messages::RefusedMessages, users::KnownUsers,
 };
 use crate::{
+    audit::Audit,
     clock,
     config::Config,
     connections::{memory::PortMemory, response_stream::OpenStreams},
@@ -107,6 +109,10 @@ pub(crate) struct Shared {
     pub(crate) links: Links,
     /// The certificates, if the node has TLS.
     pub(crate) tls: Option<Arc<NodeTls>>,
+    /// The users, once authentication is on.
+    pub(crate) users: KnownUsers,
+    /// The audit log.
+    pub(crate) audit: Arc<Audit>,
     /// Hosts on which new nodes may join.
     pub(crate) invitations: Invitations,
     /// Limits the log messages about denied calls.
@@ -161,6 +167,10 @@ impl Shared {
                 "kv_log_lines_lost_total",
                 "Lines of the log and of other output that were lost because nobody read them.",
             ),
+            audit: Audit::new(
+                metrics.own_counter("kv_audit_lines_lost_total", "Lines of the audit log that were lost."),
+            ),
+            users: KnownUsers::default(),
             metrics,
             client_memory,
             connections_max: config.connections_max,

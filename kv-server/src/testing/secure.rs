@@ -1,7 +1,11 @@
-//! A [`TestCluster`] with TLS, so that an application is tested as it will run.
+//! A [`TestCluster`] with TLS and users, so that an application is tested as it will run.
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
+use kv_client::{Client, ClientBuilder};
 use tempfile::TempDir;
 
 use super::TestCluster;
@@ -9,6 +13,9 @@ use crate::{
     Config, Failure, Trouble,
     tls::{Authority, Issued, TlsConfig},
 };
+
+/// Time for a new cluster to switch authentication on.
+const ENABLE_WAIT: Duration = Duration::from_secs(120);
 
 /// The certificates of a cluster. They are removed with it, and are never among its data.
 #[derive(Debug)]
@@ -19,8 +26,9 @@ pub(super) struct Certificates {
 }
 
 impl TestCluster {
-    /// Starts `nodes` nodes that require TLS and certificates of clients. They have an authority of their own.
-    /// [`TestCluster::client`] and [`TestCluster::url`] bring a certificate, and [`TestCluster::join`] an invitation.
+    /// Starts `nodes` nodes that require TLS and have authentication on. They have an authority of their own.
+    /// [`TestCluster::client`] and [`TestCluster::url`] bring the certificate of the user `admin`, who has all rights
+    /// and adds other users. [`TestCluster::join`] brings an invitation.
     ///
     /// # Errors
     /// If a node can't be started.
@@ -33,6 +41,38 @@ impl TestCluster {
     /// # Errors
     /// If a node can't be started, or ends before it is ready.
     pub async fn start_secure_with(
+        nodes: u64,
+        data: Option<PathBuf>,
+        change: impl FnMut(&mut Config),
+    ) -> Result<Self, Failure> {
+        let cluster = Self::start_encrypted_with(nodes, data, change).await?;
+        let enabling = async {
+            let admin = cluster.administrator()?.admin();
+            if !admin.users().await?.is_enabled {
+                admin.enable_authentication("admin", &[]).await?;
+            }
+            Ok(())
+        };
+        enabling.await.map_err(|error: kv_client::Error| {
+            Failure::new(Trouble::Internal, format!("authentication can't be switched on: {error}"))
+        })?;
+        Ok(cluster)
+    }
+
+    fn administrator(&self) -> kv_client::Result<Client> {
+        self.builder()?.deadline(ENABLE_WAIT).connect_lazy()
+    }
+
+    /// A builder that ignores `KV_TOKEN`, which is that of another cluster.
+    pub(super) fn builder(&self) -> kv_client::Result<ClientBuilder> {
+        Ok(Client::builder().url(&self.url())?.token(""))
+    }
+
+    /// Starts nodes that require TLS and certificates of clients, with authentication still off.
+    ///
+    /// # Errors
+    /// If a node can't be started, or ends before it is ready.
+    pub async fn start_encrypted_with(
         nodes: u64,
         data: Option<PathBuf>,
         mut change: impl FnMut(&mut Config),

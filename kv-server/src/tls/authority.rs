@@ -10,6 +10,7 @@ use std::{
 };
 
 use kv_client::transport::pem::Pem;
+use kv_core::users::{NAME_BYTES_MAX, is_name};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PublicKeyData,
@@ -22,8 +23,6 @@ use crate::stop::{Failure, Trouble};
 
 const AUTHORITY_DAYS: u32 = 3_650;
 const CERTIFICATE_DAYS: u32 = 365;
-/// The longest common name that X.509 allows.
-const USER_BYTES_MAX: usize = 64;
 /// Each node's certificate has these names too, for programs on its own machine.
 const OWN_MACHINE: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
@@ -141,12 +140,11 @@ impl Authority {
     /// # Errors
     /// If it is empty, too long, or no part of a file's name.
     pub fn user_name(name: &str) -> Result<&str, Failure> {
-        let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte));
-        if is_plain && (1..=USER_BYTES_MAX).contains(&name.len()) && name != NODE_NAME {
+        if is_name(name) && name != NODE_NAME {
             return Ok(name);
         }
         Err(mistake(format!(
-            "{name:?} is no user; write 1 to {USER_BYTES_MAX} of a-z A-Z 0-9 - _ . @, and not {NODE_NAME}"
+            "{name:?} is no user; write 1 to {NAME_BYTES_MAX} of a-z A-Z 0-9 - _ . @, a letter or digit first, and not {NODE_NAME}"
         )))
     }
 

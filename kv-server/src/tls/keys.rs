@@ -6,6 +6,7 @@ use std::{
 };
 
 use kv_client::transport::{self, explain, names, pem::Pem};
+use kv_core::users::is_name;
 use rustls::{
     ClientConfig, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme,
     client::{danger::HandshakeSignatureValid, verify_server_cert_signed_by_trust_anchor},
@@ -87,10 +88,18 @@ impl Keys {
         let Some((own, chain)) = shown.split_first() else { return Credentials::Anonymous };
         match self.verifier.verify_client_cert(own, chain, UnixTime::now()) {
             Ok(_) if names(own, NODE_NAME) => Credentials::Node(own.clone()),
-            Ok(_) => Credentials::Client,
+            Ok(_) => Credentials::Client(user_name(own)),
             Err(error) => Credentials::Invalid(explain("the caller's certificate", &error)),
         }
     }
+}
+
+/// The common name of a certificate, if it has exactly one, and a user could have it.
+fn user_name(certificate: &CertificateDer<'_>) -> Option<String> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    let mut names = parsed.subject().iter_common_name();
+    let name = names.next()?.as_str().ok()?;
+    (names.next().is_none() && is_name(name)).then(|| name.to_owned())
 }
 
 /// The end of a certificate's validity.

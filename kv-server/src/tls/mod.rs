@@ -41,8 +41,8 @@ pub(crate) enum Credentials {
     Anonymous,
     /// Its certificate is not valid, for this reason.
     Invalid(String),
-    /// It has a valid certificate that is not a node's.
-    Client,
+    /// It has a valid certificate that is not a node's, with its common name if a user could have that.
+    Client(Option<String>),
     /// It has this valid certificate of a node.
     Node(CertificateDer<'static>),
 }

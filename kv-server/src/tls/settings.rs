@@ -19,14 +19,14 @@ pub struct TlsConfig {
 }
 
 impl TlsConfig {
-    /// Requires TLS of everybody, and certificates of clients.
+    /// Requires TLS of everybody, and of clients a certificate or a token.
     pub fn new(certificate: impl Into<PathBuf>, key: impl Into<PathBuf>, authorities: impl Into<PathBuf>) -> Self {
         Self {
             certificate: certificate.into(),
             key: key.into(),
             authorities: authorities.into(),
             mode: TlsMode::Require,
-            client_certificates: ClientCertificates::Required,
+            client_certificates: ClientCertificates::OrToken,
         }
     }
 }
@@ -43,7 +43,9 @@ pub enum TlsMode {
 /// Whether clients need a certificate. Health checks never do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientCertificates {
-    /// The node refuses a client without one.
+    /// The node refuses a client without one, until authentication is on. Then a token is enough.
+    OrToken,
+    /// The node refuses a client without one, also if it has a token.
     Required,
     /// The node serves a client without one, and refuses a client with a wrong one.
     Optional,

@@ -113,7 +113,8 @@ async fn a_cluster_goes_from_plain_to_required_node_by_node() {
 
 #[tokio::test]
 async fn certificates_and_their_authority_are_replaced_under_load() {
-    let (new, mut cluster) = (tempfile::tempdir().unwrap(), TestCluster::start_secure(3).await.unwrap());
+    let (new, mut cluster) =
+        (tempfile::tempdir().unwrap(), TestCluster::start_encrypted_with(3, None, |_| {}).await.unwrap());
     let (used, load) = (cluster.certificates().unwrap().to_owned(), Load::begin(&cluster.url()).await);
     let (watcher, old_user) =
         (Caller::named(&used, &[]), text_of(&Authority::open(&used).unwrap().user("old").unwrap()));
@@ -160,7 +161,7 @@ async fn certificates_and_their_authority_are_replaced_under_load() {
 #[tokio::test]
 async fn a_new_node_waits_for_its_invitation() {
     let mut tls = None;
-    let start = TestCluster::start_secure_with(3, None, |config| (tls, config.shards) = (config.tls.clone(), 2));
+    let start = TestCluster::start_encrypted_with(3, None, |config| (tls, config.shards) = (config.tls.clone(), 2));
     let mut cluster = start.await.unwrap();
     let [peer, client] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let join = vec![cluster.addresses(3).unwrap().peer.to_string()];
@@ -183,7 +184,7 @@ async fn a_new_node_waits_for_its_invitation() {
 #[tokio::test]
 async fn a_renewal_must_keep_the_host_that_clients_are_told() {
     let start =
-        TestCluster::start_secure_with(1, None, |config| config.client_address = Some("localhost:1".to_owned()));
+        TestCluster::start_encrypted_with(1, None, |config| config.client_address = Some("localhost:1".to_owned()));
     let cluster = start.await.unwrap();
     let directory = cluster.certificates().unwrap();
     let text = made(Some(directory), &[NODE_NAME, "127.0.0.1"], |_| {});
@@ -195,7 +196,7 @@ async fn a_renewal_must_keep_the_host_that_clients_are_told() {
 
 #[tokio::test]
 async fn a_node_that_is_removed_loses_its_open_stream() {
-    let mut cluster = TestCluster::start_secure_with(3, None, |config| config.shards = 2).await.unwrap();
+    let mut cluster = TestCluster::start_encrypted_with(3, None, |config| config.shards = 2).await.unwrap();
     cluster.client().await.unwrap().admin().invite("localhost").await.unwrap();
     let by_name = |config: &mut Config| {
         config.peer_address = config.peer_address.take().map(|own| own.replace("127.0.0.1", "localhost"))

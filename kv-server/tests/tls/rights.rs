@@ -2,7 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use kv_proto::v1::{self, cluster_client::ClusterClient, envelope::Content, peer_client::PeerClient};
+use kv_client::admin::Rights;
+use kv_proto::v1::{
+    self, batch_request_message::Message as Sent, batch_response_message::Message as Received,
+    cluster_client::ClusterClient, envelope::Content, kv_client::KvClient, op::Operation, peer_client::PeerClient,
+};
 use kv_server::{
     testing::TestCluster,
     tls::{ClientCertificates, NODE_NAME},
@@ -11,31 +15,37 @@ use prost::Message;
 use prost_types::FileDescriptorSet;
 use tonic::Code;
 
-use crate::support::{Caller, certified, made, until};
+use crate::support::{Caller, admin, certified, made, until};
 
 /// For each method: the answers at the port for clients and at that for peers, with one letter for each of [`callers`].
+/// Then those at the port for clients with authentication on, for each of [`users`].
 /// `+` served, `u` unauthenticated, `d` permission denied, `-` no such method.
-const TABLE: &[(&str, &str, &str)] = &[
-    ("/kv.v1.Kv/Batch", "uuu+dd", "uuudd+"),
-    ("/kv.v1.Cluster/AcceptPlan", "uuu+dd", "uuudd+"),
-    ("/kv.v1.Cluster/ChangeNode", "uuu+dd", "uuudd+"),
-    ("/kv.v1.Cluster/PlanReplicas", "uuu+dd", "uuudd+"),
-    ("/kv.v1.Cluster/SplitShard", "uuu+dd", "uuudd+"),
-    ("/kv.v1.Kv/Get", "uuu+dd", "uuud--"),
-    ("/kv.v1.Kv/Put", "uuu+dd", "uuud--"),
-    ("/kv.v1.Kv/Delete", "uuu+dd", "uuud--"),
-    ("/kv.v1.Kv/OpenSession", "uuu+dd", "uuud--"),
-    ("/kv.v1.Cluster/Topology", "uuu+dd", "uuud--"),
-    ("/kv.v1.Cluster/WatchTopology", "uuu+dd", "uuud--"),
-    ("/kv.v1.Cluster/Status", "uuu+dd", "uuud--"),
-    ("/kv.v1.Cluster/TransferLeader", "uuu+dd", "uuud--"),
-    ("/kv.v1.Cluster/Invite", "uuu+dd", "uuud--"),
-    ("/kv.v1.Peer/Exchange", "uuu-dd", "uuud++"),
-    ("/kv.v1.Peer/Join", "uuu-dd", "uuud++"),
-    ("/grpc.health.v1.Health/Check", "u+++++", "uuud--"),
-    ("/grpc.health.v1.Health/Watch", "u+++++", "uuud--"),
-    ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", "uuu+dd", "uuud--"),
-    ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", "uuu+dd", "uuud--"),
+const TABLE: &[(&str, &str, &str, &str)] = &[
+    ("/kv.v1.Kv/Batch", "uuu+dd", "uuudd+", "uuu++++"),
+    ("/kv.v1.Cluster/AcceptPlan", "uuu+dd", "uuudd+", "uuuddd+"),
+    ("/kv.v1.Cluster/ChangeNode", "uuu+dd", "uuudd+", "uuuddd+"),
+    ("/kv.v1.Cluster/PlanReplicas", "uuu+dd", "uuudd+", "uuuddd+"),
+    ("/kv.v1.Cluster/SplitShard", "uuu+dd", "uuudd+", "uuuddd+"),
+    ("/kv.v1.Kv/Get", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Kv/Put", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Kv/Delete", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Kv/OpenSession", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Cluster/Topology", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Cluster/WatchTopology", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Cluster/Status", "uuu+dd", "uuud--", "uuudd++"),
+    ("/kv.v1.Cluster/TransferLeader", "uuu+dd", "uuud--", "uuuddd+"),
+    ("/kv.v1.Cluster/Invite", "uuu+dd", "uuud--", "uuuddd+"),
+    ("/kv.v1.Access/ChangeUser", "uuu+dd", "uuud--", "uuuddd+"),
+    ("/kv.v1.Access/ListUsers", "uuu+dd", "uuud--", "uuuddd+"),
+    ("/kv.v1.Access/ListActs", "uuu+dd", "uuud--", "uuuddd+"),
+    ("/kv.v1.PeerAccess/Apply", "uuu-dd", "uuudd+", "uuuddd-"),
+    ("/kv.v1.PeerAccess/Confirm", "uuu-dd", "uuudd+", "uuuddd-"),
+    ("/kv.v1.Peer/Exchange", "uuu-dd", "uuud++", "uuuddd-"),
+    ("/kv.v1.Peer/Join", "uuu-dd", "uuud++", "uuuddd-"),
+    ("/grpc.health.v1.Health/Check", "u+++++", "uuud--", "+++++++"),
+    ("/grpc.health.v1.Health/Watch", "u+++++", "uuud--", "+++++++"),
+    ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", "uuu+dd", "uuud--", "uuuddd+"),
+    ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", "uuu+dd", "uuud--", "uuuddd+"),
 ];
 
 /// Without TLS; without a certificate; a self-made node; a client; a node on another host; a member.
@@ -48,6 +58,23 @@ fn callers(cluster: &TestCluster) -> [Caller; 6] {
         Caller::named(directory, &["127.0.0.1"]),
         Caller::named(directory, &[NODE_NAME, "127.0.0.2"]),
         Caller::named(directory, &[NODE_NAME, "127.0.0.1"]),
+    ]
+}
+
+/// Nobody; a token with one character changed; a certificate of no user; a reader and a writer of `a/`; a monitor; an
+/// administrator who writes `b/`.
+async fn users(cluster: &TestCluster) -> [Caller; 7] {
+    let (directory, none) = (cluster.certificates().unwrap(), Rights::default);
+    let boss = admin(cluster).add_user("boss", none().admin().write("b/")).await.unwrap().token;
+    let (most, last) = boss.reveal().split_at(66);
+    [
+        Caller::new(directory, None),
+        Caller::with_token(cluster, &format!("{most}{}", u8::from(last == "0"))),
+        Caller::named(directory, &["admin"]),
+        Caller::added(cluster, "reader", none().read("a/")).await,
+        Caller::added(cluster, "writer", none().write("a/")).await,
+        Caller::added(cluster, "monitor", none().monitor()).await,
+        Caller::with_token(cluster, boss.reveal()),
     ]
 }
 
@@ -86,10 +113,10 @@ fn the_table_has_every_method() {
 
 #[tokio::test]
 async fn every_method_answers_as_the_table_says() {
-    let cluster = TestCluster::start_secure(1).await.unwrap();
+    let cluster = TestCluster::start_encrypted_with(1, None, |_| {}).await.unwrap();
     let (callers, ports) = (callers(&cluster), cluster.addresses(1).unwrap());
-    for (path, for_clients, for_peers) in
-        TABLE.iter().chain(&[("/grpc.health.v1.Health/../kv.v1.Kv/Get", "uuu-dd", "uuud--")])
+    for (path, for_clients, for_peers, _) in
+        TABLE.iter().chain(&[("/grpc.health.v1.Health/../kv.v1.Kv/Get", "uuu-dd", "uuud--", "uuuddd-")])
     {
         assert_eq!(answers(&callers, ports.client, path).await, *for_clients, "{path} for clients");
         assert_eq!(answers(&callers, ports.peer, path).await, *for_peers, "{path} for peers");
@@ -111,7 +138,7 @@ async fn every_method_answers_as_the_table_says() {
 #[tokio::test]
 async fn peers_need_certificates_even_if_clients_do_not() {
     for (setting, expected) in [(ClientCertificates::Optional, "u+u+dd"), (ClientCertificates::Off, "u+++++")] {
-        let start = TestCluster::start_secure_with(1, None, |config| {
+        let start = TestCluster::start_encrypted_with(1, None, |config| {
             config.tls.as_mut().unwrap().client_certificates = setting
         });
         let cluster = start.await.unwrap();
@@ -123,7 +150,7 @@ async fn peers_need_certificates_even_if_clients_do_not() {
 
 #[tokio::test]
 async fn a_node_speaks_only_for_its_own_host() {
-    let cluster = TestCluster::start_secure(2).await.unwrap();
+    let cluster = TestCluster::start_encrypted_with(2, None, |_| {}).await.unwrap();
     let ([.., client, stranger, member], ports) = (callers(&cluster), cluster.addresses(1).unwrap());
     let mut asker = ClusterClient::new(client.channel(ports.client).await);
     let topology = asker.topology(v1::TopologyRequest::default()).await.unwrap().into_inner();
@@ -165,4 +192,100 @@ async fn a_node_speaks_only_for_its_own_host() {
     }
     until(async || admin.invite("127.0.0.2").await.unwrap().missed.is_empty()).await;
     assert_ne!(join(own).await.code(), Code::PermissionDenied);
+}
+
+#[tokio::test]
+async fn every_method_answers_each_user_as_the_table_says() {
+    let cluster = TestCluster::start_secure(1).await.unwrap();
+    let (users, callers, ports) = (users(&cluster).await, callers(&cluster), cluster.addresses(1).unwrap());
+    for (path, _, for_peers, for_users) in TABLE {
+        assert_eq!(answers(&users, ports.client, path).await, *for_users, "{path}");
+        assert_eq!(answers(&users, ports.peer, path).await, "uuduuuu", "{path}: no token opens the port for peers");
+        assert_eq!(answers(&callers, ports.peer, path).await, *for_peers, "{path}");
+    }
+    for (path, codes) in [
+        ("/health", [200; 7]),
+        ("/ready", [200; 7]),
+        ("/metrics", [401, 401, 401, 403, 403, 200, 200]),
+        ("/other", [401, 401, 401, 403, 403, 403, 404]),
+    ] {
+        for (user, code) in users.iter().zip(codes) {
+            let response = user.get(ports.http.unwrap(), path).await;
+            assert!(response.starts_with(&format!("HTTP/1.1 {code}")), "{path}: {response}");
+        }
+    }
+}
+
+/// Each operation on the key `a/1`, with the answers to the last four of [`users`].
+fn operations() -> [(&'static str, Operation, &'static str); 5] {
+    let (key, token) = (|| "a/1".into(), Some(v1::Token { shard: 1, term: 1, index: 1 }));
+    [
+        ("get", Operation::Get(v1::GetRequest { key: key(), ..Default::default() }), "++dd"),
+        ("put", Operation::Put(v1::PutRequest { key: key(), ..Default::default() }), "d+dd"),
+        ("delete", Operation::Delete(v1::DeleteRequest { key: key(), ..Default::default() }), "d+dd"),
+        ("open_session", Operation::OpenSession(v1::OpenSessionRequest { key: key() }), "++++"),
+        ("wait_durable", Operation::WaitDurable(v1::WaitDurableRequest { token }), "++++"),
+    ]
+}
+
+/// Sends all operations in one batch, in the name of the user with this id. Returns for each whether it is denied.
+async fn denials(caller: &Caller, address: std::net::SocketAddr, user: u64) -> [bool; 5] {
+    let ops = (0..).zip(operations()).map(|(id, (_, operation, _))| v1::Op {
+        id,
+        shard: 1,
+        user,
+        operation: Some(operation),
+        ..Default::default()
+    });
+    let hello = Sent::Hello(v1::Hello { protocol: kv_proto::PROTOCOL, ..Default::default() });
+    let sent = [hello, Sent::Batch(v1::BatchRequest { ops: ops.collect() })]
+        .map(|message| v1::BatchRequestMessage { message: Some(message) });
+    let stream = KvClient::new(caller.channel(address).await).batch(caller.request(tokio_stream::iter(sent))).await;
+    let (mut stream, mut denied) = (stream.unwrap().into_inner(), [None; 5]);
+    while let Some(received) = stream.message().await.unwrap() {
+        if let Some(Received::Batch(batch)) = received.message {
+            batch.results.iter().for_each(|result| denied[result.id as usize] = Some(result.denied));
+        }
+    }
+    denied.map(Option::unwrap)
+}
+
+#[tokio::test]
+async fn every_operation_needs_its_right_in_a_batch_and_alone_through_any_node() {
+    let messages =
+        FileDescriptorSet::decode(kv_proto::DESCRIPTORS).unwrap().file.into_iter().flat_map(|file| file.message_type);
+    let fields = messages.filter(|message| message.name() == "Op").flat_map(|message| message.field);
+    let known: Vec<_> = fields.filter_map(|field| field.oneof_index.and(field.name)).collect();
+    assert_eq!(known, operations().map(|(name, ..)| name));
+
+    let data = tempfile::tempdir().unwrap();
+    let cluster =
+        TestCluster::start_secure_with(2, Some(data.path().into()), |config| config.shards = 1).await.unwrap();
+    let (users, [.., member], ports) = (users(&cluster).await, callers(&cluster), cluster.addresses(1).unwrap());
+    let file = std::fs::read(data.path().join("1/users")).unwrap();
+    let table = kv_core::users::Users::decode(file[..file.len() - 8].to_vec().into()).unwrap();
+    let id = |name: &str| table.iter().find(|user| user.name == name).unwrap().id.0;
+    assert_eq!(denials(&member, ports.peer, 0).await, [true; 5], "a member has no rights to keys of its own");
+    for (column, (user, name)) in users[3..].iter().zip(["reader", "writer", "monitor", "boss"]).enumerate() {
+        let expected = operations().map(|(.., answers)| answers.as_bytes()[column] == b'd');
+        assert_eq!(denials(user, ports.client, id("admin")).await, expected, "{name} claims to be another");
+        assert_eq!(denials(&member, ports.peer, id(name)).await, expected, "passed on for {name}");
+        for node in [1, 2] {
+            let mut kv = user.kv(&cluster, node).await;
+            for ((what, operation, _), is_denied) in operations().into_iter().zip(expected) {
+                let refusal = match operation {
+                    Operation::Get(get) => kv.get(user.request(get)).await.err(),
+                    Operation::Put(put) => kv.put(user.request(put)).await.err(),
+                    Operation::Delete(delete) => kv.delete(user.request(delete)).await.err(),
+                    Operation::OpenSession(open) => kv.open_session(user.request(open)).await.err(),
+                    Operation::WaitDurable(_) => continue,
+                };
+                assert_eq!(
+                    refusal.map(|status| status.code()),
+                    is_denied.then_some(Code::PermissionDenied),
+                    "{what} by {name}"
+                );
+            }
+        }
+    }
 }

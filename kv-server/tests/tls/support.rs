@@ -3,7 +3,12 @@
 use std::{fs, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use kv_client::transport::{self, pem::Pem};
+use kv_client::{
+    Client,
+    admin::{Admin, Rights},
+    transport::{self, pem::Pem},
+};
+use kv_proto::v1::kv_client::KvClient;
 use kv_server::{testing::TestCluster, tls::Issued};
 use rcgen::{CertificateParams, Issuer, KeyPair};
 use rustls::{ClientConfig, sign::CertifiedKey};
@@ -25,6 +30,15 @@ pub(crate) async fn until(mut holds: impl AsyncFnMut() -> bool) {
         }
     };
     timeout(PATIENCE, looks).await.unwrap();
+}
+
+/// A client with this token, and with the administrator's certificate, which counts only without a token.
+pub(crate) fn client(cluster: &TestCluster, token: &str) -> Client {
+    Client::builder().url(&cluster.url()).unwrap().token(token).deadline(PATIENCE).connect_lazy().unwrap()
+}
+
+pub(crate) fn admin(cluster: &TestCluster) -> Admin {
+    client(cluster, "").admin()
 }
 
 /// A certificate with its key in one text, signed by the authority in a directory or else by itself.
@@ -56,21 +70,53 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// A caller, with TLS or without.
+/// A caller, with TLS or without, and its header `authorization`.
 #[derive(Clone)]
-pub(crate) struct Caller(Option<Arc<ClientConfig>>);
+pub(crate) struct Caller(Option<Arc<ClientConfig>>, Option<String>);
 
 impl Caller {
-    pub(crate) const PLAIN: Self = Self(None);
+    pub(crate) const PLAIN: Self = Self(None, None);
 
     /// It trusts the authority in a directory.
     pub(crate) fn new(directory: &Path, own: Option<Arc<CertifiedKey>>) -> Self {
-        Self(Some(transport::client_config(Pem::read(&directory.join("ca.pem")).unwrap().authorities().unwrap(), own)))
+        Self(
+            Some(transport::client_config(Pem::read(&directory.join("ca.pem")).unwrap().authorities().unwrap(), own)),
+            None,
+        )
     }
 
     /// It also has a valid certificate with these names.
     pub(crate) fn named(directory: &Path, names: &[&str]) -> Self {
         Self::new(directory, Some(certified(&made(Some(directory), names, |_| {}))))
+    }
+
+    /// It has a token, and no certificate.
+    pub(crate) fn with_token(cluster: &TestCluster, token: &str) -> Self {
+        Self(Self::new(cluster.certificates().unwrap(), None).0, Some(format!("Bearer {token}")))
+    }
+
+    /// It is a new user.
+    pub(crate) async fn added(cluster: &TestCluster, name: &str, rights: Rights) -> Self {
+        Self::with_token(cluster, admin(cluster).add_user(name, rights).await.unwrap().token.reveal())
+    }
+
+    pub(crate) fn request<M>(&self, message: M) -> tonic::Request<M> {
+        let mut request = tonic::Request::new(message);
+        request.set_timeout(PATIENCE);
+        if let Some(header) = &self.1 {
+            request.metadata_mut().insert("authorization", header.parse().unwrap());
+        }
+        request
+    }
+
+    pub(crate) async fn kv(&self, cluster: &TestCluster, node: u64) -> KvClient<Channel> {
+        KvClient::new(self.channel(cluster.addresses(node).unwrap().client).await)
+    }
+
+    /// Whether a node takes it for a user.
+    pub(crate) async fn is_known(&self, cluster: &TestCluster, node: u64) -> bool {
+        let refusal = self.call(cluster.addresses(node).unwrap().client, "/kv.v1.Kv/Get").await;
+        refusal.is_none_or(|status| status.code() != tonic::Code::Unauthenticated)
     }
 
     pub(crate) async fn channel(&self, address: SocketAddr) -> Channel {
@@ -94,6 +140,7 @@ impl Caller {
         let (mut sender, connection) = handshake.await.unwrap();
         tokio::spawn(connection);
         let request = Request::post(format!("http://kv{path}")).header("content-type", "application/grpc");
+        let request = self.1.iter().fold(request, |request, header| request.header("authorization", header));
         let (response, _) = sender.send_request(request.body(()).unwrap(), true).unwrap();
         Status::from_header_map(response.await.unwrap().headers())
     }
@@ -101,7 +148,8 @@ impl Caller {
     /// All that comes back for an HTTP request.
     pub(crate) async fn get(&self, address: SocketAddr, path: &str) -> String {
         let (mut stream, mut response) = (self.stream(address, "http/1.1").await, Vec::new());
-        if stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: kv\r\n\r\n").as_bytes()).await.is_ok() {
+        let token = self.1.as_ref().map(|header| format!("authorization: {header}\r\n")).unwrap_or_default();
+        if stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: kv\r\n{token}\r\n").as_bytes()).await.is_ok() {
             let _may_break = stream.read_to_end(&mut response).await;
         }
         String::from_utf8(response).unwrap()

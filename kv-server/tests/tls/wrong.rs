@@ -59,7 +59,7 @@ async fn impostor(text: &str) -> String {
 
 #[tokio::test]
 async fn a_node_refuses_a_wrong_client() {
-    let cluster = TestCluster::start_secure(1).await.unwrap();
+    let cluster = TestCluster::start_encrypted_with(1, None, |_| {}).await.unwrap();
     let (directory, ports) = (cluster.certificates().unwrap(), cluster.addresses(1).unwrap());
     let tls = Tls::new(directory.join("ca.pem"));
     let with = |text: &str| Some(tls.clone().certificate_pem(text, text));
@@ -76,7 +76,7 @@ async fn a_node_refuses_a_wrong_client() {
 
 #[tokio::test]
 async fn a_certificate_is_worth_nothing_without_its_key() {
-    let cluster = TestCluster::start_secure(1).await.unwrap();
+    let cluster = TestCluster::start_encrypted_with(1, None, |_| {}).await.unwrap();
     let (directory, http) = (cluster.certificates().unwrap(), cluster.addresses(1).unwrap().http.unwrap());
     let [valid, own] = [Some(directory), None].map(|signer| certified(&made(signer, &[], |_| {})));
     // A copy of a valid certificate with another key, and a self-made one with the valid one behind it.

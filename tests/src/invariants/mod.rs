@@ -49,6 +49,7 @@ pub mod nothing_left_over;
 pub mod nothing_read_vanishes;
 pub mod one_owner;
 pub mod revisions;
+pub mod rights;
 pub mod same_state_at_mark;
 pub mod splits_bounded;
 pub mod state_machine_safety;

@@ -103,7 +103,7 @@ fn every_judge_of_facts_is_asked() {
     use kv_core::{
         command::Command,
         shard_map::{Arc, ShardMap},
-        types::{Epoch, Position, Token},
+        types::{Epoch, Position, Token, UserId},
     };
 
     use super::{
@@ -143,7 +143,10 @@ fn every_judge_of_facts_is_asked() {
                 current_at_micros: Some(0),
             }],
         ),
-        ("the model of the state", vec![model::tests::decided(2, &[Command::OpenSession]), applied(1, 2, 2, vec![])]),
+        (
+            "the model of the state",
+            vec![model::tests::decided(2, &[Command::OpenSession(UserId::NOBODY)]), applied(1, 2, 2, vec![])],
+        ),
         ("wait_durable", vec![Fact::SaidDurable { place: place(1), token, durable: true }]),
         (
             "nothing read vanishes",

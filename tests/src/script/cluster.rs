@@ -327,7 +327,7 @@ impl Cluster {
                     assert!(matches!(waiting, Some(None)), "{request} was asked once and is answered once");
                 }
                 Output::MapChanged(map) => self.host(node).map = Some(map),
-                Output::RequireLevel(_) => {}
+                Output::RequireLevel(_) | Output::EnforceUsers(_) | Output::StoreUsers(_) => {}
                 Output::Notice(notice) => self.notice(node, &notice),
             }
         }

@@ -46,7 +46,7 @@ use kv_core::{
     shard_map::Standing,
     types::{
         Durability, Epoch, Key, LogIndex, META_SHARD, NodeId, RequestId, Revision, Sequence, SessionId, ShardId, Term,
-        Token, Value,
+        Token, UserId, Value,
     },
 };
 
@@ -200,7 +200,7 @@ fn request(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
             };
             Operation::Get { key: key(what)?, consistency }
         }
-        "open" => Operation::OpenSession,
+        "open" => Operation::OpenSession(UserId::NOBODY),
         "wait" => Operation::WaitDurable { token: token(what)? },
         _ => Operation::TransferLeader { to: NodeId(number(words, 2)?) },
     };
@@ -258,7 +258,7 @@ fn write(command: &str, what: &str, options: &[&str]) -> Result<Operation, Strin
                 let numbers = stamp.split('/').map(parsed).collect::<Result<Vec<_>, _>>()?;
                 let [session, sequence, floor] = numbers[..] else { return Err(format!("{option}: session/no/floor")) };
                 let (session, sequence, floor) = (SessionId(session), Sequence(sequence), Sequence(floor));
-                write.session = Some(SessionStamp { session, sequence, floor });
+                write.session = Some(SessionStamp { session, sequence, floor, user: UserId::NOBODY });
             }
             ("epoch" | "within" | "shard", _) => {}
             _ => return Err(format!("there is no option {option}")),
@@ -294,7 +294,7 @@ fn crowd(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     let (at, count, told) = (node(words, 1)?, number(words, 2)?, cluster.trace.len());
     cluster.number_from(Some(UNNUMBERED));
     for opened in 1..=count {
-        cluster.ask(at, SHARD, None, DEADLINE_MILLIS, Operation::OpenSession);
+        cluster.ask(at, SHARD, None, DEADLINE_MILLIS, Operation::OpenSession(UserId::NOBODY));
         if opened == count || opened.is_multiple_of(OPENED_AT_ONCE) {
             cluster.settle();
         }

@@ -102,6 +102,7 @@ impl Host {
         let mut files = self.disk.files();
         let footers = newest_footers(&mut files).map_err(|error| error.to_string())?;
         let opening = Opening {
+            users: None,
             node: self.id,
             record: self.record.clone(),
             map: self.map.clone(),

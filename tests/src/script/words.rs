@@ -366,7 +366,7 @@ fn command(command: &Command) -> String {
                 .map_or_else(String::new, |stamp| format!(" (session {}, no. {})", stamp.session, stamp.sequence));
             format!("{what}{condition}{session}")
         }
-        Command::OpenSession => "open session".to_owned(),
+        Command::OpenSession(_) => "open session".to_owned(),
         other => format!("{other:?}").chars().take_while(|letter| letter.is_alphanumeric()).collect(),
     }
 }

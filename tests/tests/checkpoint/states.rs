@@ -6,7 +6,7 @@ use kv_core::{
     command::{Action, Command, CommandOutcome, Condition, SessionStamp, Write},
     shard_map::Arc,
     state::{ShardState, Tree, record::StateHeader},
-    types::{Epoch, Key, LogIndex, Position, Sequence, SessionId, Term, Value},
+    types::{Epoch, Key, LogIndex, Position, Sequence, SessionId, Term, UserId, Value},
 };
 
 use crate::bench::{Bench, Load, REPLICA, SHARD};
@@ -25,13 +25,14 @@ fn initial() -> StateHeader {
 
 fn command(random: &mut fastrand::Rng) -> Command {
     if random.u8(0..20) == 0 {
-        return Command::OpenSession;
+        return Command::OpenSession(UserId::NOBODY);
     }
     let sequence = random.u64(1..40);
     let stamp = SessionStamp {
         session: SessionId(random.u64(1..6)),
         sequence: Sequence(sequence),
         floor: Sequence(sequence.saturating_sub(10)),
+        user: UserId::NOBODY,
     };
     Command::Write(Write {
         key: Key::new(format!("key{}", random.u8(0..40))).expect("it is short"),

@@ -94,7 +94,7 @@ impl Stream {
     /// Sends one operation and waits for its result.
     pub(crate) async fn ask(&mut self, shard: u64, epoch: u64, operation: op::Operation) -> result::Result {
         let deadline_ms = PATIENCE.as_millis() as u32;
-        let op = Op { id: 7, shard, epoch, deadline_ms, operation: Some(operation) };
+        let op = Op { id: 7, user: 0, shard, epoch, deadline_ms, operation: Some(operation) };
         let batch = batch_request_message::Message::Batch(BatchRequest { ops: vec![op] });
         self.outgoing.send(BatchRequestMessage { message: Some(batch) }).await.unwrap();
         loop {

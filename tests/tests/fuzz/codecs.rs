@@ -24,8 +24,9 @@ use kv_core::{
     },
     types::{
         ClusterId, Digest, Durability, Epoch, Incarnation, Key, LogIndex, MapVersion, NodeId, Position, ReplicaId,
-        Revision, Sequence, SessionId, ShardId, Term, Value,
+        Revision, Sequence, SessionId, ShardId, Term, UserId, Value,
     },
+    users::{Act, LedgerCommand, Proof, Rights, TokenHash, User, UserChange, Users},
 };
 use kv_tests::fuzz::Target;
 use xxhash_rust::xxh3::xxh3_64;
@@ -74,12 +75,13 @@ fn description(node: u64) -> NodeDescription {
 }
 
 fn commands() -> Vec<Command> {
-    let stamp = SessionStamp { session: SessionId(1), sequence: Sequence(300), floor: Sequence(2) };
+    let stamp =
+        SessionStamp { session: SessionId(1), sequence: Sequence(300), floor: Sequence(2), user: UserId::NOBODY };
     let write = |action, condition, session| {
         Command::Write(Write { key: Key::new("key").unwrap(), action, condition, return_previous: true, session })
     };
     vec![
-        Command::OpenSession,
+        Command::OpenSession(UserId::NOBODY),
         write(Action::Put(Value::new("value").unwrap()), Condition::Always, Some(stamp)),
         write(Action::Delete, Condition::RevisionIs(Revision(1_000)), None),
         write(Action::Put(Value::new("").unwrap()), Condition::Absent, None),
@@ -131,6 +133,25 @@ fn cluster_commands() -> Vec<Command> {
     levels.into_iter().chain(splits).chain(cluster).collect()
 }
 
+fn user_commands() -> Vec<Command> {
+    let (name, token) = (|| "app".to_owned(), TokenHash([7; 32]));
+    let user = User::new(UserId(5), "app", Rights::all(), token);
+    let changes = [
+        UserChange::Add(user.clone()),
+        UserChange::Enable(user, vec![name()]),
+        UserChange::Rights(name(), Rights::all()),
+        UserChange::Limit(name(), [Some(1), None, Some(3)]),
+        UserChange::Rotate(name(), token, 9),
+    ];
+    let users = changes.iter().fold(Users::default(), |users, change| users.after(change, 1).unwrap());
+    let records = changes.map(|change| LedgerCommand::Record(Proof::Certificate(name()), Act::default(), Some(change)));
+    let all =
+        records.into_iter().chain([LedgerCommand::Restore(users.into()), LedgerCommand::Read(Proof::Token(token), 1)]);
+    all.map(|command| Command::Cluster(ClusterCommand::Ledger(command.into()).into()))
+        .chain([Command::OpenSession(UserId(5))])
+        .collect()
+}
+
 fn split() -> Split {
     let replicas = vec![ReplicaPlace { replica: ReplicaId(91), node: NodeId(3) }];
     Split { child: ShardId(9), cut: Position(1 << 63), epoch: Epoch(3), replicas, ready: vec![NodeId(3)] }
@@ -156,10 +177,10 @@ fn changed_map() -> ShardMap {
 #[test]
 fn command() {
     let all = encode_batch(&commands()).to_vec();
-    let many = encode_batch(&vec![Command::OpenSession; 1_000]).to_vec();
-    let most = encode_batch(&vec![Command::OpenSession; BATCH_COMMANDS_MAX]).to_vec();
+    let many = encode_batch(&vec![Command::OpenSession(UserId::NOBODY); 1_000]).to_vec();
+    let most = encode_batch(&vec![Command::OpenSession(UserId::NOBODY); BATCH_COMMANDS_MAX]).to_vec();
     let cluster = encode_batch(&cluster_commands()).to_vec();
-    let seeds = vec![all, many, most, cluster];
+    let seeds = vec![all, many, most, cluster, encode_batch(&user_commands()).to_vec()];
     let target = Target { name: "command", runs: 100_000, bytes_max: BATCH_BYTES_MAX, seeds };
     target.run(|input| {
         let data = Bytes::copy_from_slice(input);

@@ -17,7 +17,7 @@ use kv_core::{
         codec::{decode_footer, encode_footer},
         record::{Footer, StateHeader, TERMS_MAX},
     },
-    types::{BatchNumber, Incarnation, LogIndex, MapVersion, NodeId, ReplicaId, SessionId, ShardId, Term},
+    types::{BatchNumber, Incarnation, LogIndex, MapVersion, NodeId, ReplicaId, SessionId, ShardId, Term, UserId},
 };
 
 use crate::{
@@ -30,7 +30,7 @@ const SEGMENT_BYTES: usize = 320 * 1024;
 
 #[test]
 fn a_batch_of_the_smallest_commands() {
-    let data = encode_batch(&vec![Command::OpenSession; BATCH_COMMANDS_MAX]);
+    let data = encode_batch(&vec![Command::OpenSession(UserId::NOBODY); BATCH_COMMANDS_MAX]);
     let commands = bounded(COMMAND_TIMES, data.len(), || decode_batch(&data)).unwrap();
     assert_eq!(commands.len(), BATCH_COMMANDS_MAX);
 }

@@ -235,6 +235,7 @@ fn damage(disk: &Segments) {
 /// Opens a node with this log. The node must refuse it, or take a turn.
 fn begin(recovered: Recovered) -> String {
     let opening = Opening {
+        users: None,
         node: NodeId(1),
         record: founding(1, 3),
         recovered,

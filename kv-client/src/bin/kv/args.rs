@@ -3,9 +3,16 @@
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
 use clap::{Parser, Subcommand, ValueEnum};
-use kv_client::Consistency;
+use kv_client::{ClientBuilder, Consistency};
 
-use crate::{bench, nodes::NodeCommand, shards::ShardCommand, typed};
+use crate::{
+    bench,
+    context::ContextCommand,
+    nodes::NodeCommand,
+    shards::ShardCommand,
+    typed,
+    users::{AuthCommand, UserCommand},
+};
 
 /// The command line.
 #[derive(Debug, Parser)]
@@ -25,9 +32,22 @@ Exit codes: 0 done, 1 failure, 2 usage, 3 key not found, 4 condition did not hol
 #[derive(Debug, clap::Args)]
 pub(crate) struct Common {
     /// Nodes to begin with, as host:port,host:port; one that answers is enough. With TLS, add
-    /// ?tls=ca.pem&cert=user.pem&key=user.key and put all of it in quotes
-    #[arg(long, global = true, env = "KV_ENDPOINTS", default_value = "127.0.0.1:7101", value_name = "LIST")]
+    /// ?tls=ca.pem&cert=user.pem&key=user.key and put all of it in quotes. A token comes from KV_TOKEN or a context
+    #[arg(
+        long,
+        global = true,
+        env = "KV_ENDPOINTS",
+        hide_env_values = true,
+        default_value = "127.0.0.1:7101",
+        value_name = "LIST"
+    )]
     pub(crate) endpoints: String,
+    /// A saved cluster with its token, in place of --endpoints; by default the current one of `kv context list`
+    #[arg(long, global = true, env = "KV_CONTEXT", value_name = "NAME")]
+    pub(crate) context: Option<String>,
+    /// The endpoints with their token, once they are settled.
+    #[arg(skip)]
+    pub(crate) cluster: Option<ClientBuilder>,
     /// Output format; by default a table on a terminal, and raw in a pipe
     #[arg(short, long, global = true, env = "KV_OUTPUT", value_name = "FORMAT")]
     pub(crate) output: Option<Format>,
@@ -67,6 +87,17 @@ pub(crate) enum Command {
     /// List shards, move their replicas and leaderships
     #[command(subcommand)]
     Shard(ShardCommand),
+    /// Switch authentication on
+    #[command(subcommand)]
+    Auth(AuthCommand),
+    /// List, add, limit and revoke users, and rotate their tokens
+    #[command(subcommand)]
+    User(UserCommand),
+    /// Show the last administrative acts
+    Audit,
+    /// Save clusters and tokens under names
+    #[command(subcommand)]
+    Context(ContextCommand),
     /// Measure throughput and latency
     Bench(Box<bench::Options>),
     /// Print a completion script for a shell

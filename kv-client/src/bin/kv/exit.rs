@@ -4,6 +4,10 @@ use std::process::ExitCode;
 
 use kv_client::{Error, ErrorKind, Outcome};
 
+/// Advice for a new token that nobody has got.
+pub(crate) const LOST_TOKEN: &str =
+    "`kv user rotate` replaces a lost token, and `kv-server new-administrator` that of the last administrator.";
+
 /// The reasons to end with another code than 0.
 #[derive(Debug)]
 pub(crate) enum Exit {
@@ -24,6 +28,8 @@ pub(crate) enum Exit {
     Error(Error),
     /// A failed order to the cluster, with the same codes.
     Order(Error),
+    /// A failed call about users, with the same codes.
+    Users(Error),
     /// 1, without a message: the reader of standard output has closed it.
     OutputClosed,
 }
@@ -37,7 +43,10 @@ impl Exit {
             }
             Self::NotFound => eprintln!("kv: the key is absent"),
             Self::Error(error) => eprintln!("kv: {error}\n    {}", advice(error)),
-            Self::Order(error) => match advice_on_order(error) {
+            Self::Users(error) if error.outcome() == Outcome::Unknown => {
+                eprintln!("kv: {error}\n    `kv audit` shows whether it did. {LOST_TOKEN}");
+            }
+            Self::Order(error) | Self::Users(error) => match advice_on_order(error) {
                 None => eprintln!("kv: {error}"),
                 Some(advice) => eprintln!("kv: {error}\n    {advice}"),
             },
@@ -53,8 +62,8 @@ impl Exit {
             Self::NotFound => 3,
             Self::NotReady { waited: false, .. } => 5,
             Self::NotReady { waited: true, .. } => 6,
-            Self::Error(error) | Self::Order(error) if error.outcome() == Outcome::Unknown => 8,
-            Self::Error(error) | Self::Order(error) => match error.kind() {
+            Self::Error(error) | Self::Order(error) | Self::Users(error) if error.outcome() == Outcome::Unknown => 8,
+            Self::Error(error) | Self::Order(error) | Self::Users(error) => match error.kind() {
                 ErrorKind::Invalid => 2,
                 ErrorKind::Conflict => 4,
                 ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::DiskFull => 5,
@@ -102,7 +111,8 @@ fn advice(error: &Error) -> &'static str {
         ErrorKind::Conflict => "Read the key, then decide again.",
         ErrorKind::Invalid => "Correct the request: it can't succeed as it is.",
         ErrorKind::Denied => {
-            "Certificates are part of --endpoints (or KV_ENDPOINTS), in quotes: 'host:port?tls=ca.pem&cert=user.pem&key=user.key'."
+            "An administrator sees all rights with `kv user list`. A token comes from KV_TOKEN or `kv context`.\n    \
+             Certificates are part of --endpoints (or KV_ENDPOINTS), in quotes: 'host:port?tls=ca.pem&cert=user.pem&key=user.key'."
         }
         ErrorKind::Unsupported => "Upgrade these nodes first.",
         ErrorKind::WrongCluster => "Name the nodes of one cluster in --endpoints (or KV_ENDPOINTS).",

@@ -1,10 +1,11 @@
-//! `kv`, the command line: reads and writes keys, shows the state of a cluster, changes its members, and measures it.
+//! `kv`, the command line: reads and writes keys, shows the state of a cluster, changes its members and users, and measures it.
 //!
 //! Results go to standard output, everything else to standard error. For the exit codes see [`exit`].
 
 mod args;
 mod bench;
 mod commands;
+mod context;
 mod exit;
 mod input;
 mod nodes;
@@ -13,10 +14,11 @@ mod output;
 mod shards;
 mod status;
 mod typed;
+mod users;
 mod values;
 mod waiting;
 
-use clap::{CommandFactory, Parser};
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use kv_client::{Client, ClientBuilder};
 
 use args::{Args, Command, Common};
@@ -24,18 +26,22 @@ use exit::Exit;
 use output::Output;
 
 fn main() -> std::process::ExitCode {
-    let args = Args::parse_from(values::marked(&Args::command(), std::env::args_os()));
+    let matches = Args::command().get_matches_from(values::marked(&Args::command(), std::env::args_os()));
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return Exit::Failure(format!("the runtime could not be started: {error}")).report(),
     };
-    match runtime.block_on(run(args)) {
+    match runtime.block_on(run(&matches)) {
         Ok(()) => std::process::ExitCode::SUCCESS,
         Err(exit) => exit.report(),
     }
 }
 
-async fn run(args: Args) -> Result<(), Exit> {
+async fn run(matches: &ArgMatches) -> Result<(), Exit> {
+    let mut args = Args::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
+    if !matches!(args.command, Command::Context(_) | Command::Completion { .. }) {
+        context::settle(&mut args.common, matches)?;
+    }
     let output = Output::new(args.common.output);
     match args.command {
         Command::Get(get) => commands::get(connect(&args.common).await?, get, &output).await,
@@ -48,6 +54,10 @@ async fn run(args: Args) -> Result<(), Exit> {
         Command::Status(wanted) => status::run(&args.common, wanted, &output).await,
         Command::Node(command) => nodes::run(&args.common, command, &output).await,
         Command::Shard(command) => shards::run(&args.common, command, &output).await,
+        Command::Auth(command) => users::auth(&args.common, command, &output).await,
+        Command::User(command) => users::run(&args.common, command, &output).await,
+        Command::Audit => users::audit(&args.common, &output).await,
+        Command::Context(command) => context::run(command, &output),
         Command::Bench(bench) => bench::run(&args.common, *bench, &output).await,
         Command::Completion { shell } => {
             let mut script = Vec::new();
@@ -57,11 +67,11 @@ async fn run(args: Args) -> Result<(), Exit> {
     }
 }
 
-fn builder(common: &Common) -> Result<ClientBuilder, Exit> {
-    let builder = Client::builder().url(&common.endpoints)?;
-    Ok(builder.deadline(common.timeout).connect_timeout(common.connect_timeout))
+fn builder(common: &Common) -> ClientBuilder {
+    let builder = common.cluster.clone().unwrap_or_else(Client::builder);
+    builder.deadline(common.timeout).connect_timeout(common.connect_timeout)
 }
 
 async fn connect(common: &Common) -> Result<Client, Exit> {
-    Ok(builder(common)?.connect().await?)
+    Ok(builder(common).connect().await?)
 }

@@ -64,7 +64,7 @@ async fn look(common: &Common, wanted: &Status, mut display: Option<&mut Display
             display.tell(percent, awaited);
         }
     };
-    let mut connecting = std::pin::pin!(builder(common)?.deadline(wait.max(common.timeout)).connect());
+    let mut connecting = std::pin::pin!(builder(common).deadline(wait.max(common.timeout)).connect());
     let client = loop {
         match tokio::time::timeout(LOOK_EVERY, &mut connecting).await {
             Ok(client) => break client?,

@@ -127,7 +127,7 @@ impl Cluster {
                     assert!((1..=self.next).contains(&request.0), "{request} was never asked, and got {result:?}");
                     assert!(self.replies.insert(request, result).is_none(), "one reply to each request");
                 }
-                Output::MapChanged(_) | Output::RequireLevel(_) => {}
+                Output::MapChanged(_) | Output::RequireLevel(_) | Output::EnforceUsers(_) | Output::StoreUsers(_) => {}
                 Output::Notice(Notice::Refused { reason, .. }) => self.refused.push(reason),
                 Output::Notice(notice) => assert!(!matches!(notice, Notice::Quarantined { .. }), "{notice:?}"),
             }

@@ -9,7 +9,7 @@ use crate::{
         record::{Footer, TERMS_MAX},
         sessions::Remembered,
     },
-    types::{NodeId, Position},
+    types::{NodeId, Position, UserId},
 };
 
 fn hex(bytes: &[u8]) -> String {
@@ -61,7 +61,7 @@ fn a_session() {
         .map(Sequence)
         .zip(outcomes)
         .for_each(|(sequence, outcome)| assert!(remembered.insert(sequence, outcome).is_none()));
-    let session = Session::restore((LogIndex(9), 2), Sequence(3), remembered);
+    let session = Session::restore(UserId::NOBODY, (LogIndex(9), 2), Sequence(3), remembered);
     let encoded = encode_session(&session);
     assert_eq!(
         hex(&encoded),

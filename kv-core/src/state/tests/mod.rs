@@ -22,7 +22,7 @@ use super::{
 use crate::{
     command::{Action, Command, CommandOutcome, Condition, SessionStamp, Write},
     configuration::{Configuration, ConfigurationStep},
-    types::{Digest, Position, ReplicaId, Revision, Sequence, Value},
+    types::{Digest, Position, ReplicaId, Revision, Sequence, UserId, Value},
 };
 
 const REPLICA: ReplicaId = ReplicaId(1);
@@ -195,7 +195,12 @@ fn put(key_number: u8, bytes: &[u8]) -> Write {
 }
 
 fn stamp(session: u64, sequence: u64, floor: u64) -> Option<SessionStamp> {
-    Some(SessionStamp { session: SessionId(session), sequence: Sequence(sequence), floor: Sequence(floor) })
+    Some(SessionStamp {
+        session: SessionId(session),
+        sequence: Sequence(sequence),
+        floor: Sequence(floor),
+        user: UserId::NOBODY,
+    })
 }
 
 const WHOLE: Arc = Arc { first: Position(0), last: Position(u64::MAX) };
@@ -235,7 +240,7 @@ fn write() -> impl Strategy<Value = Command> {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let command = prop_oneof![8 => write(), 1 => Just(Command::OpenSession)];
+    let command = prop_oneof![8 => write(), 1 => Just(Command::OpenSession(UserId::NOBODY))];
     let step = prop_oneof![
         8 => (0_u64..2, prop::collection::vec(command, 0..6)).prop_map(|(terms, commands)| Step::Entry(terms, commands)),
         2 => Just(Step::Freeze),

@@ -16,7 +16,7 @@ struct Model {
 impl Model {
     fn apply(&mut self, command: &Command) -> CommandOutcome {
         let write = match command {
-            Command::OpenSession => {
+            Command::OpenSession(_) => {
                 let id = self.sessions.len() as u64 + 1;
                 self.sessions.insert(id, (0, BTreeMap::new()));
                 return CommandOutcome::SessionOpened(SessionId(id));

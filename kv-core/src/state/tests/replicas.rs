@@ -4,7 +4,7 @@
 use super::*;
 use crate::{
     shard_map::NodeDescription,
-    types::{Incarnation, NodeId},
+    types::{Incarnation, NodeId, UserId},
 };
 
 proptest! {
@@ -49,7 +49,7 @@ fn the_digest_shows_every_change() {
     check(&replica);
     replica.apply(Term(1), &[Command::Write(put(0, b"x"))]);
     check(&replica);
-    replica.apply(Term(1), &[Command::OpenSession]);
+    replica.apply(Term(1), &[Command::OpenSession(UserId::NOBODY)]);
     check(&replica);
     replica.apply(Term(1), &[Command::Write(Write { session: stamp(1, 1, 1), ..put(0, b"y") })]);
     check(&replica);
@@ -95,7 +95,13 @@ fn the_meta_shard_records_nodes_and_nothing_else() {
     let describe = |address| Command::DescribeNode(node(3, address));
     let outcomes = meta.apply(
         Term(1),
-        &[describe("a:1"), describe("a:1"), Command::Write(put(0, b"x")), Command::OpenSession, describe("b:1")],
+        &[
+            describe("a:1"),
+            describe("a:1"),
+            Command::Write(put(0, b"x")),
+            Command::OpenSession(UserId::NOBODY),
+            describe("b:1"),
+        ],
     );
     let described = CommandOutcome::NodeDescribed;
     let misplaced = CommandOutcome::Misplaced;

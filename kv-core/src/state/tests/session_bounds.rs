@@ -19,7 +19,7 @@ fn previous_of(outcome: &CommandOutcome) -> &Previous {
 fn a_retry_is_answered_as_the_first_time_even_if_it_failed() {
     let mut replica = Replica::new(Some(WHOLE));
     let conditional = Write { condition: Condition::Absent, session: stamp(1, 2, 1), ..put(0, b"c") };
-    let entry = [Command::OpenSession, in_session(1, 1, b"b"), Command::Write(conditional.clone())];
+    let entry = [Command::OpenSession(UserId::NOBODY), in_session(1, 1, b"b"), Command::Write(conditional.clone())];
     let first = replica.apply(Term(1), &entry);
     assert_eq!(first[2], CommandOutcome::Conflict { current: Revision(1) });
     replica.apply(Term(1), &[Command::Write(Write { action: Action::Delete, ..put(0, b"") })]);
@@ -31,7 +31,7 @@ fn a_retry_is_answered_as_the_first_time_even_if_it_failed() {
 #[test]
 fn a_write_below_the_floor_is_finished_and_one_past_1024_open_is_refused() {
     let mut replica = Replica::new(Some(WHOLE));
-    replica.apply(Term(1), &[Command::OpenSession]);
+    replica.apply(Term(1), &[Command::OpenSession(UserId::NOBODY)]);
     let open = SESSION_OPEN_MAX as u64;
     for sequence in 1..=open {
         replica.apply(Term(1), &[in_session(1, sequence, b"x")]);
@@ -53,12 +53,12 @@ fn a_key_that_is_not_in_the_arc_is_not_remembered_but_a_remembered_write_is_answ
     let outside = (0..26).find(|number| !HALF.contains(ring::position(key(*number).as_bytes()))).unwrap();
     let mut replica = Replica::new(Some(HALF));
     let write = Command::Write(Write { session: stamp(1, 1, 1), ..put(outside, b"x") });
-    replica.apply(Term(1), &[Command::OpenSession]);
+    replica.apply(Term(1), &[Command::OpenSession(UserId::NOBODY)]);
     assert_eq!(replica.apply(Term(1), std::slice::from_ref(&write)), [CommandOutcome::NotInArc]);
     assert_eq!(replica.state.session(SessionId(1)).unwrap().open(), 0);
 
     let mut whole = Replica::new(Some(WHOLE));
-    let done = whole.apply(Term(1), &[Command::OpenSession, write.clone()])[1].clone();
+    let done = whole.apply(Term(1), &[Command::OpenSession(UserId::NOBODY), write.clone()])[1].clone();
     whole.state.header.arc = Some(HALF);
     assert_eq!(whole.apply(Term(1), &[write]), [done], "the session's table is asked before the arc");
 }
@@ -67,7 +67,8 @@ fn a_key_that_is_not_in_the_arc_is_not_remembered_but_a_remembered_write_is_answ
 fn a_large_previous_entry_is_returned_but_not_remembered() {
     let mut replica = Replica::new(Some(WHOLE));
     let large = vec![b'x'; OUTCOME_BYTES_MAX];
-    replica.apply(Term(1), &[Command::OpenSession, in_session(1, 1, &large), in_session(1, 2, b"small")]);
+    replica
+        .apply(Term(1), &[Command::OpenSession(UserId::NOBODY), in_session(1, 1, &large), in_session(1, 2, b"small")]);
     let first = replica.outcomes[0][2].clone();
     assert_eq!(previous_of(&first), &Previous::Entry(Entry { revision: Revision(1), value: value(&large) }));
     let again = replica.apply(Term(1), &[in_session(1, 2, b"small")]);
@@ -78,7 +79,11 @@ fn a_large_previous_entry_is_returned_but_not_remembered() {
 fn previous_entries_of_the_least_recent_go_first_then_whole_sessions() {
     // Three sessions of 33 bytes each. An outcome has 17 bytes, or 37 with a previous entry of 8 bytes.
     let mut replica = Replica::with_bounds(Some(WHOLE), Sessions::with_bounds(bounds(10, 3 * 33 + 3 * 37)));
-    let open = [Command::OpenSession, Command::OpenSession, Command::OpenSession];
+    let open = [
+        Command::OpenSession(UserId::NOBODY),
+        Command::OpenSession(UserId::NOBODY),
+        Command::OpenSession(UserId::NOBODY),
+    ];
     replica.apply(Term(1), &[Command::Write(put(0, b"12345678"))]);
     replica.apply(Term(1), &open);
     for session in [3, 1, 2] {
@@ -108,7 +113,15 @@ fn previous_entries_of_the_least_recent_go_first_then_whole_sessions() {
 #[test]
 fn past_the_count_the_least_recently_used_goes() {
     let mut replica = Replica::with_bounds(Some(WHOLE), Sessions::with_bounds(bounds(2, 1 << 20)));
-    replica.apply(Term(1), &[Command::OpenSession, Command::OpenSession, in_session(1, 1, b"x"), Command::OpenSession]);
+    replica.apply(
+        Term(1),
+        &[
+            Command::OpenSession(UserId::NOBODY),
+            Command::OpenSession(UserId::NOBODY),
+            in_session(1, 1, b"x"),
+            Command::OpenSession(UserId::NOBODY),
+        ],
+    );
     assert!(replica.state.session(SessionId(1)).is_some());
     assert!(replica.state.session(SessionId(2)).is_none());
     assert!(replica.state.session(SessionId(3)).is_some());
@@ -118,8 +131,8 @@ proptest! {
     #[test]
     fn a_command_adds_no_more_than_is_said_beforehand(commands in prop::collection::vec(write(), 1..30)) {
         let mut replica = Replica::new(Some(WHOLE));
-        replica.apply(Term(1), &vec![Command::OpenSession; 4]);
-        prop_assert_eq!(replica.state.sessions_bytes(), 4 * session_bytes_added_max(&Command::OpenSession));
+        replica.apply(Term(1), &vec![Command::OpenSession(UserId::NOBODY); 4]);
+        prop_assert_eq!(replica.state.sessions_bytes(), 4 * session_bytes_added_max(&Command::OpenSession(UserId::NOBODY)));
         for command in commands {
             let before = replica.state.sessions_bytes();
             replica.apply(Term(1), std::slice::from_ref(&command));

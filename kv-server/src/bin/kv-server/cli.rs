@@ -14,7 +14,7 @@ use kv_server::{
 };
 use serde::Deserialize;
 
-use crate::certificates::Certificates;
+use crate::{administrator::NewAdministrator, certificates::Certificates};
 
 /// The server of kv, a distributed key-value store.
 #[derive(Debug, Parser)]
@@ -63,6 +63,10 @@ pub(crate) enum Command {
     ///
     /// The first run makes an authority in DIR. Later runs use it again.
     Certificates(Certificates),
+    /// Make an administrator and show its token, when all tokens are lost.
+    ///
+    /// Run it on the machine of a running node, as the node's user. The act is recorded.
+    NewAdministrator(NewAdministrator),
 }
 
 #[derive(Debug, Args)]
@@ -93,7 +97,7 @@ pub(crate) struct Playground {
     /// Keep the data in this directory. Without it the data is removed at the end.
     #[arg(long)]
     pub(crate) data: Option<PathBuf>,
-    /// Require TLS and certificates of clients, with an authority that is removed at the end.
+    /// Require TLS and switch users on, with an authority that is removed at the end.
     #[arg(long)]
     pub(crate) secure: bool,
     /// Run these commands, separated by `;`, and exit with their status.
@@ -184,9 +188,15 @@ pub(crate) struct Keys {
     /// without TLS, so that a running cluster can change over.
     #[arg(long, env = "KV_TLS_MODE")]
     tls_mode: Option<String>,
-    /// Whether clients need a certificate: required, optional or off [default: required with --tls-cert].
+    /// Whether clients need a certificate: or-token, required, optional or off [default: or-token with --tls-cert].
     #[arg(long, env = "KV_CLIENT_CERTIFICATES")]
     client_certificates: Option<String>,
+    /// A file for the audit log, or stdout [default: none].
+    #[arg(long, env = "KV_AUDIT_LOG", value_name = "FILE")]
+    audit_log: Option<PathBuf>,
+    /// The contents of the audit log beside refusals: acts, also writes, or also reads [default: acts].
+    #[arg(long, env = "KV_AUDIT")]
+    audit: Option<String>,
     /// What to log: error, warn, info, debug, or a filter [default: info].
     #[arg(long, env = "KV_LOG_LEVEL")]
     log_level: Option<String>,
@@ -265,7 +275,7 @@ impl Serve {
         let flags = self.keys;
         Ok(first_of!(flags, file;
             node, cluster, join, peer, peer_listen, client, client_address, http, data, shards, replication, durability, zone, weight,
-            tls_cert, tls_key, tls_ca, tls_mode, client_certificates,
+            tls_cert, tls_key, tls_ca, tls_mode, client_certificates, audit_log, audit,
             insecure, log_level, tick_ms, heartbeat_ticks, election_ticks, checkpoint_ticks, disk_reserve_bytes,
             move_bytes_per_second, split_bytes, shards_per_node, engine, memory_bytes, unread_bytes_max, connections_max))
     }
@@ -311,6 +321,7 @@ impl Keys {
     pub(crate) fn config(self) -> Result<Config, Failure> {
         let mut config = self.place()?;
         config.tls = self.tls()?;
+        config.audit_log = self.audit_log()?;
         config.peer_address = self.peer;
         config.peer_listen = self.peer_listen;
         config.client_listen = self.client.unwrap_or_else(|| "127.0.0.1:7101".to_owned());

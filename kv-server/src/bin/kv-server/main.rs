@@ -1,9 +1,11 @@
 //! `kv-server` runs one node of a cluster (`serve`) or a whole cluster to try things out (`playground`), and gets a cluster
-//! back that has lost a majority of its nodes (`recover`). It also makes certificates (`certificates`).
+//! back that has lost a majority of its nodes (`recover`). It also makes certificates (`certificates`)
+//! and administrators (`new-administrator`).
 //!
 //! Everything that is global to the process is set up here: the logger, signals, the limit of open files, the exit
 //! code.
 
+mod administrator;
 mod certificates;
 mod cli;
 mod logging;
@@ -35,6 +37,7 @@ fn main() -> ExitCode {
         Some(Command::Playground(playground)) => playground::run(playground),
         Some(Command::Recover(recover)) => recover::run(&recover),
         Some(Command::Certificates(wanted)) => certificates::run(wanted),
+        Some(Command::NewAdministrator(wanted)) => administrator::run(&wanted),
         None => Ok(ExitCode::SUCCESS),
     };
     ran.unwrap_or_else(|failure| {

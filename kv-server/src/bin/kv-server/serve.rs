@@ -16,6 +16,8 @@ use crate::{cli, logging, output::print_line};
 /// A busy node may need more files than a lower limit allows.
 const FILES_WANTED: u64 = 16_384;
 
+const WITH_USERS: &str = "TLS required, authentication on: peers need certificates, and each user has only its rights";
+
 /// Runs the node.
 pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
     let keys = serve.keys()?;
@@ -42,7 +44,7 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
         }
         let http = addresses.http.map_or_else(|| "off".to_owned(), |http| http.to_string());
         print_line(format_args!("clients {}  peers {}  http {http}", addresses.client, addresses.peer));
-        print_line(protection);
+        print_line(if server.has_users() { WITH_USERS } else { protection });
         Ok::<_, Failure>(until_ended(&server, &mut terminate, &mut interrupt, &mut hangup).await)
     })?;
     match ending {
@@ -77,9 +79,11 @@ async fn until_ended(server: &Server, terminate: &mut Signal, interrupt: &mut Si
 /// Says how a node with this configuration is protected.
 fn protection(config: &Config) -> &'static str {
     match config.tls.as_ref().map(|tls| (tls.mode, tls.client_certificates)) {
-        Some((TlsMode::Require, ClientCertificates::Required)) => "TLS required: peers and clients need certificates",
+        Some((TlsMode::Require, ClientCertificates::Required | ClientCertificates::OrToken)) => {
+            "TLS required: peers and clients need certificates; until authentication is on, each client may do everything"
+        }
         Some((TlsMode::Require, _)) => {
-            "TLS required: peers need certificates; anybody who reaches the port for clients may do everything"
+            "TLS required: peers need certificates; until authentication is on, any client may do everything"
         }
         Some((TlsMode::Accept, _)) => "TLS accepted, not required: anybody who reaches the ports may do everything",
         None if config.insecure => {

@@ -202,7 +202,7 @@ fn an_order() {
     let mut map = record.layout();
     map.nodes.push(NodeDescription { node: NodeId(3), incarnation, ..map.nodes[0].clone() });
     let map = Some(map_to_wire(&map));
-    let joined = v1::JoinResponse { node: 3, record: record.encode(), map, life: 1, life_run: 5 };
+    let joined = v1::JoinResponse { node: 3, record: record.encode(), map, life: 1, life_run: 5, users: Bytes::new() };
     assert!(orders::admittance(joined.clone(), incarnation).is_ok());
     let seeds = [
         join.encode_to_vec(),
@@ -255,7 +255,7 @@ fn a_clients_request() {
         op::Operation::WaitDurable(wait),
         op::Operation::OpenSession(v1::OpenSessionRequest::default()),
     ];
-    let op = |operation| v1::Op { id: 1, shard: 2, epoch: 1, deadline_ms: 9, operation: Some(operation) };
+    let op = |operation| v1::Op { id: 1, shard: 2, epoch: 1, deadline_ms: 9, user: 0, operation: Some(operation) };
     let batch = |ops| {
         let message = v1::BatchRequestMessage { message: Some(Message::Batch(v1::BatchRequest { ops })) };
         [vec![0], message.encode_to_vec()].concat()

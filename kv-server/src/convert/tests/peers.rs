@@ -18,7 +18,11 @@ use kv_core::{
     },
     planner::{DiskUsage, ShardSize},
     shard_map::{MapChanges, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, Split, Standing},
-    types::{Digest, Durability, Epoch, Incarnation, LogIndex, MapVersion, NodeId, Position, ReplicaId, ShardId, Term},
+    types::{
+        Digest, Durability, Epoch, Incarnation, LogIndex, MapVersion, NodeId, Position, ReplicaId, ShardId, Term,
+        UserId,
+    },
+    users::{Rights, TokenHash, User, UserChange, Users},
 };
 use kv_proto::v1::{self, peer_message::Body};
 use prost::Message as _;
@@ -26,7 +30,7 @@ use prost::Message as _;
 use super::super::{FromPeer, HeartbeatRow, batch_from_wire, founding_to_wire, message_to_wire};
 
 /// Number of kinds of [`PeerMessage`].
-pub(super) const KINDS: usize = 19;
+pub(super) const KINDS: usize = 21;
 
 /// Number of a message's kind, below [`KINDS`]. A new kind does not compile here until it is added, and it must be
 /// added to [`message`] too.
@@ -51,6 +55,8 @@ fn number(message: &PeerMessage) -> usize {
         PeerMessage::Unheard { .. } => 16,
         PeerMessage::MapChanges(_) => 17,
         PeerMessage::DiskUsage(_) => 18,
+        PeerMessage::UsersVersion(_) => 19,
+        PeerMessage::UsersTell { .. } => 20,
     }
 }
 
@@ -164,6 +170,14 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
             let rows = map(random).shards.into_iter();
             let shards = rows.map(|row| (row.shard, ShardSize { bytes: number_of(random), arc: row.arc })).collect();
             PeerMessage::DiskUsage(DiskUsage { room_bytes: number_of(random), shards })
+        }
+        19 => PeerMessage::UsersVersion(number_of(random)),
+        20 => {
+            let user = User::new(UserId(random.u64(1..)), "admin", Rights::all(), TokenHash([random.u8(..); 32]));
+            PeerMessage::UsersTell {
+                users: Users::default().after(&UserChange::Rescue(user), 0).unwrap().into(),
+                is_current: random.bool(),
+            }
         }
         _ => PeerMessage::Unheard { nodes: (0..random.usize(..4)).map(|_| NodeId(number_of(random))).collect() },
     }

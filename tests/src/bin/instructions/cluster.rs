@@ -13,7 +13,9 @@ use kv_core::{
     settings::Settings,
     shard_map::ShardMap,
     state::record::Footer,
-    types::{Digest, Durability, Incarnation, Key, NodeId, RequestId, Sequence, SessionId, ShardId, Time, Value},
+    types::{
+        Digest, Durability, Incarnation, Key, NodeId, RequestId, Sequence, SessionId, ShardId, Time, UserId, Value,
+    },
 };
 
 use crate::{disk::MemoryLog, store::Empty};
@@ -88,7 +90,7 @@ impl Cluster {
         let shards: Vec<ShardId> =
             self.map.shards.iter().filter(|row| row.arc.is_some()).map(|row| row.shard).collect();
         for shard in shards {
-            let request = self.ask(shard, Operation::OpenSession);
+            let request = self.ask(shard, Operation::OpenSession(UserId::NOBODY));
             self.settle();
             let opened = self.opened.pop().filter(|(answered, _)| *answered == request);
             let (_, id) = opened.expect("a shard with a leader opens a session");
@@ -104,7 +106,12 @@ impl Cluster {
         for key in keys {
             let shard = self.shard_of(&key);
             let session = self.sessions.get_mut(&shard).expect("every shard with an arc has a session");
-            let stamp = SessionStamp { session: session.id, sequence: session.next, floor: floors[&shard] };
+            let stamp = SessionStamp {
+                session: session.id,
+                sequence: session.next,
+                floor: floors[&shard],
+                user: UserId::NOBODY,
+            };
             session.next = Sequence(session.next.0 + 1);
             let write = Write {
                 key,
@@ -185,7 +192,7 @@ impl Cluster {
                         }
                     }
                     Output::MapChanged(map) => self.map = map,
-                    Output::Notice(_) | Output::RequireLevel(_) => {}
+                    Output::Notice(_) | Output::RequireLevel(_) | Output::EnforceUsers(_) | Output::StoreUsers(_) => {}
                 }
             }
         }

@@ -160,7 +160,7 @@ fn result_of(op: v1::Op, value: &mut Bytes) -> v1::Result {
         }
         Some(Operation::Delete(_)) | None => written(),
     };
-    v1::Result { id: op.id, result: Some(result) }
+    v1::Result { id: op.id, denied: false, result: Some(result) }
 }
 
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;

@@ -26,7 +26,7 @@ const CPU_SECS_MAX: u64 = 60;
 const CONTROL_RUNS: u64 = 5;
 
 /// The planted bugs; `mutant!` marks their places in kv-core. Bugs with a B are from the catalogue. Those with an A, G,
-/// S, R, M or L break promises that only this store makes.
+/// S, R, M, L or U break promises that only this store makes.
 const BUGS: &[(&str, &str)] = &[
     ("B1", "a leader reads its own state without proof that it still leads"),
     ("B2", "the number of a round of reads is used twice"),
@@ -82,6 +82,9 @@ const BUGS: &[(&str, &str)] = &[
     ("M2", "a replica throws its state away because one other differs"),
     ("M3", "a replica keeps a state that a majority contradicts"),
     ("GB14", "a shard is split by its last reported size, even one from before its last split"),
+    ("U1", "a node decides by the older rights in its own replica of the meta shard"),
+    ("U2", "a start forgets that authentication is on"),
+    ("U3", "the meta shard believes the node that an order comes from an administrator"),
     ("L2", "a recovery keeps only the shards that the stored map names"),
     ("L1", "after a lost majority the longest log goes on, not the newest"),
 ];

@@ -10,7 +10,7 @@ use kv_core::{
     codec::{put_u8, put_u32, put_u64},
     command::{CommandOutcome, Previous, SessionStamp},
     state::{codec::session_key, digest::RecordSum, sessions::SessionBounds},
-    types::{LogIndex, Revision, Sequence, SessionId},
+    types::{LogIndex, Revision, Sequence, SessionId, UserId},
 };
 
 /// Bytes of a session's record without outcomes: its key, then index, position, floor and the number of outcomes.
@@ -33,6 +33,7 @@ pub(super) enum Answered {
 
 #[derive(Clone, Debug)]
 struct Session {
+    owner: UserId,
     used: At,
     floor: Sequence,
     outcomes: BTreeMap<Sequence, CommandOutcome>,
@@ -60,17 +61,17 @@ impl Sessions {
         self.sessions.len()
     }
 
-    pub(super) fn open(&mut self, id: SessionId, used: At) {
-        let session = Session { used, floor: Sequence(0), outcomes: BTreeMap::new(), counted: Vec::new() };
+    pub(super) fn open(&mut self, id: SessionId, used: At, owner: UserId) {
+        let session = Session { owner, used, floor: Sequence(0), outcomes: BTreeMap::new(), counted: Vec::new() };
         self.sessions.insert(id, session);
-        self.bytes += SESSION_BYTES;
+        self.bytes += SESSION_BYTES + owner_of(owner).len();
         self.changed.insert(id);
         self.forget();
     }
 
     /// Handles a write that arrives in a session.
     pub(super) fn ask(&mut self, stamp: SessionStamp, at: At) -> Answered {
-        let Some(session) = self.sessions.get_mut(&stamp.session) else {
+        let Some(session) = self.sessions.get_mut(&stamp.session).filter(|session| session.owner == stamp.user) else {
             return Answered::Already(CommandOutcome::SessionExpired);
         };
         session.used = at;
@@ -128,7 +129,8 @@ impl Sessions {
         let oldest = self.sessions.iter().min_by_key(|(_, session)| session.used);
         let id = *oldest.expect("what is over its bound is not empty").0;
         let session = self.sessions.remove(&id).expect("it was just found");
-        self.bytes -= SESSION_BYTES + session.outcomes.values().map(bytes_of).sum::<usize>();
+        self.bytes -=
+            SESSION_BYTES + owner_of(session.owner).len() + session.outcomes.values().map(bytes_of).sum::<usize>();
         self.changed.remove(&id);
         self.gone.push((id, session.counted));
     }
@@ -209,5 +211,11 @@ fn record_of(session: &Session) -> Vec<u8> {
             out.extend_from_slice(value);
         }
     }
+    out.extend(owner_of(session.owner));
     out
+}
+
+/// The end of a session's record.
+fn owner_of(owner: UserId) -> Vec<u8> {
+    if owner == UserId::NOBODY { Vec::new() } else { owner.0.to_le_bytes().to_vec() }
 }

@@ -150,9 +150,9 @@ impl Shard {
             }
             Command::Cluster(_) | Command::DescribeNode(_) => CommandOutcome::Misplaced,
             Command::Write(write) => self.write(at, write),
-            Command::OpenSession => {
+            Command::OpenSession(user) => {
                 self.header.last_session = self.header.last_session.next();
-                self.sessions.open(self.header.last_session, at);
+                self.sessions.open(self.header.last_session, at, *user);
                 CommandOutcome::SessionOpened(self.header.last_session)
             }
         }

@@ -5,7 +5,7 @@ use kv_core::{
     founding::configuration,
     shard_map::{Arc, ReplicaPlace, ShardRow},
     state::{ShardState, Tree, record::StateHeader},
-    types::{Entry, Epoch, Key, NodeId, Position, ReplicaId, Revision, Sequence, SessionId, Term, Value},
+    types::{Entry, Epoch, Key, NodeId, Position, ReplicaId, Revision, Sequence, SessionId, Term, UserId, Value},
 };
 
 use super::super::testing::{SESSIONS as BOUNDS, applied, judge, place};
@@ -59,7 +59,7 @@ fn put(key: &str, value: &str) -> Write {
 
 fn in_session(session: u64, sequence: u64, floor: u64, write: Write) -> Command {
     let (session, sequence, floor) = (SessionId(session), Sequence(sequence), Sequence(floor));
-    Command::Write(Write { session: Some(SessionStamp { session, sequence, floor }), ..write })
+    Command::Write(Write { session: Some(SessionStamp { session, sequence, floor, user: UserId::NOBODY }), ..write })
 }
 
 fn written(revision: u64) -> CommandOutcome {
@@ -73,14 +73,14 @@ fn history() -> Vec<Vec<Command>> {
     let asking = |write: Write| Write { return_previous: true, ..write };
     vec![
         vec![],
-        vec![Command::OpenSession, Command::Write(put("a", "1")), Command::OpenSession],
+        vec![Command::OpenSession(UserId::NOBODY), Command::Write(put("a", "1")), Command::OpenSession(UserId::NOBODY)],
         vec![in_session(1, 1, 1, put("a", "2")), in_session(1, 2, 1, only_if(Condition::Absent, put("a", "3")))],
         vec![in_session(2, 1, 1, asking(put("a", "4"))), in_session(2, 2, 1, asking(put("b", "5")))],
         vec![in_session(1, 1, 1, put("a", "2")), delete("b"), delete("b"), Command::Mark],
         vec![in_session(1, 3, 3, only_if(Condition::RevisionIs(Revision(3)), put("a", "6")))],
         vec![in_session(1, 2, 3, put("a", "7")), in_session(9, 1, 1, put("a", "8"))],
         (0..40).map(|number| in_session(2, 3 + number, 2, asking(put("c", &"x".repeat(200))))).collect(),
-        (0..5).map(|_| Command::OpenSession).collect(),
+        (0..5).map(|_| Command::OpenSession(UserId::NOBODY)).collect(),
     ]
 }
 
@@ -135,7 +135,7 @@ fn the_core_comes_to_what_the_model_comes_to() {
 
 #[test]
 fn another_outcome_is_bad() {
-    let commands = [Command::Write(put("a", "1")), Command::OpenSession];
+    let commands = [Command::Write(put("a", "1")), Command::OpenSession(UserId::NOBODY)];
     let good = [written(1), CommandOutcome::SessionOpened(SessionId(1))];
     assert_eq!(verdict(&[decided(2, &commands), outcome(2, &good)]), Ok(()));
     for bad in [
@@ -153,7 +153,7 @@ fn a_condition_a_previous_entry_and_a_second_run_are_known() {
     let asking = Write { return_previous: true, ..put("a", "2") };
     let absent = Write { condition: Condition::Absent, ..put("a", "3") };
     let commands = [
-        Command::OpenSession,
+        Command::OpenSession(UserId::NOBODY),
         in_session(1, 1, 1, put("a", "1")),
         in_session(1, 1, 1, put("a", "1")),
         Command::Write(asking),
@@ -181,10 +181,10 @@ fn who_is_forgotten_is_known() {
     let bounds = SessionBounds { sessions_max: 2, ..BOUNDS };
     let opened = |id| CommandOutcome::SessionOpened(SessionId(id));
     let commands = [
-        Command::OpenSession,
-        Command::OpenSession,
+        Command::OpenSession(UserId::NOBODY),
+        Command::OpenSession(UserId::NOBODY),
         in_session(1, 1, 1, put("a", "1")),
-        Command::OpenSession,
+        Command::OpenSession(UserId::NOBODY),
         in_session(1, 2, 1, put("a", "2")),
         in_session(2, 1, 1, put("a", "3")),
     ];

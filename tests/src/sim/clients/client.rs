@@ -350,7 +350,7 @@ impl World {
         let here = &mut self.clients[client];
         let open = here.close(number);
         match (open.shard, &open.operation) {
-            (Some(shard), Operation::OpenSession) => self.session_not_opened(client, shard),
+            (Some(shard), Operation::OpenSession(_)) => self.session_not_opened(client, shard),
             (Some(shard), Operation::Write { write, .. }) if error.kind() == ErrorKind::SessionExpired => {
                 self.expired(client, shard, write.session);
                 self.failed(client, &open, &error);
@@ -446,7 +446,7 @@ fn routing(operation: &Operation) -> (OperationKind, Destination) {
         Operation::Get { key, consistency: Consistency::Linearizable } => (OperationKind::Read, key.into()),
         Operation::Get { key, .. } => (OperationKind::ReadAnywhere, key.into()),
         Operation::Write { write, .. } => (OperationKind::SessionWrite, (&write.key).into()),
-        Operation::OpenSession => (OperationKind::SessionWrite, Destination::Shard(ShardId(0))),
+        Operation::OpenSession(_) => (OperationKind::SessionWrite, Destination::Shard(ShardId(0))),
         Operation::WaitDurable { token } => (OperationKind::Read, Destination::Shard(token.shard)),
         Operation::TransferLeader { .. } | Operation::ChangeCluster(_) => {
             (OperationKind::Write, Destination::Shard(ShardId(0)))

@@ -37,7 +37,7 @@ pub fn call(operation: &Operation, slow_ppm_max: u64, async_by_default: bool) ->
             },
         },
         Operation::WaitDurable { token } => history::Call::WaitDurable { token: *token },
-        Operation::OpenSession | Operation::TransferLeader { .. } | Operation::ChangeCluster(_) => {
+        Operation::OpenSession(_) | Operation::TransferLeader { .. } | Operation::ChangeCluster(_) => {
             unreachable!("clients record reads, writes and waits only")
         }
     }
@@ -87,7 +87,7 @@ pub fn asked(operation: &Operation) -> &'static str {
         Operation::Write { durability: Some(Durability::Async), .. } => "write-async",
         Operation::Write { .. } => "write",
         Operation::WaitDurable { .. } => "wait-durable",
-        Operation::OpenSession => "open-session",
+        Operation::OpenSession(_) => "open-session",
         Operation::TransferLeader { .. } => "transfer",
         Operation::ChangeCluster(_) => "change-cluster",
     }

@@ -41,6 +41,7 @@ impl World {
     /// Gives a write its session number and sends it, or opens a session first.
     pub(crate) fn in_session(&mut self, client: usize, number: u64, shard: ShardId) {
         let now = self.now;
+        let user = self.user_of(client);
         let churn_percent = self.plan.clients.churn_percent;
         let here = &mut self.clients[client];
         if let Some(open) = here.open.get_mut(&number) {
@@ -58,7 +59,7 @@ impl World {
                 let deadline = now + OPENING_MICROS_MAX;
                 let attempt = Attempt::new(OperationKind::SessionWrite, Destination::Shard(shard), Time(deadline));
                 let open = Open {
-                    operation: Operation::OpenSession,
+                    operation: Operation::OpenSession(user),
                     recorded: None,
                     deadline,
                     attempt,
@@ -79,7 +80,7 @@ impl World {
         let Some(sequence) = window.take() else { return self.await_room(client, number) };
         let open = here.open.get_mut(&number).expect("the caller has just seen it open");
         if let Operation::Write { write, .. } = &mut open.operation {
-            write.session = Some(SessionStamp { session: id, sequence, floor: sequence });
+            write.session = Some(SessionStamp { session: id, sequence, floor: sequence, user });
         }
         let recorded = open.recorded.expect("a write is recorded");
         self.observer.history.stamp(recorded, history::Stamp { shard, session: id, sequence });

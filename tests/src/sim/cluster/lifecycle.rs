@@ -86,7 +86,10 @@ impl World {
         }
         let mut outputs = std::mem::take(&mut self.outputs);
         match self.machines[node].open(&self.plan, self.now, &mut outputs) {
-            Ok(Opened::Node(recovered)) => self.up(node, start, &recovered, &mut outputs),
+            Ok(Opened::Node(recovered)) => {
+                self.up(node, start, &recovered, &mut outputs);
+                self.begin_with_users(node);
+            }
             Ok(Opened::Founding(first)) => self.begin_founding(node, start, first),
             Err(StartError::Corrupt(reason)) => {
                 self.counts.refused_starts += 1;

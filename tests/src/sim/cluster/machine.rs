@@ -33,6 +33,7 @@ use kv_core::{
     node::{self, Node, OpenLogError, Opening, ShardStatus},
     state::record::Footer,
     types::{Digest, Durability, Incarnation, LogIndex, NodeId, ReplicaId, RequestId, ShardId, Time},
+    users::USERS_PATH,
 };
 
 use super::clock::Clock;
@@ -266,7 +267,8 @@ impl Machine {
         has_identity: bool,
     ) -> Result<(Log<SimLogDisk>, Recovered), StartError> {
         let names = self.disk.files().list("").map_err(|error| StartError::Disk(error.to_string()))?;
-        let is_beside = |name: &String| [IDENTITY, STARTS_PATH, MAP_PATH].iter().any(|other| name.starts_with(other));
+        let is_beside =
+            |name: &String| [IDENTITY, STARTS_PATH, MAP_PATH, USERS_PATH].iter().any(|other| name.starts_with(other));
         let has_checkpoints = !names.iter().all(is_beside);
         let settings = LogSettings { level_max: self.build, ..settings };
         node::open_log(|| Ok(self.disk.log()), settings, has_identity, has_checkpoints).map_err(|error| match error {
@@ -288,6 +290,7 @@ impl Machine {
             node: self.id,
             record: self.founding.clone(),
             map: self.stored_map().map_err(|error| StartError::Disk(error.to_string()))?,
+            users: self.stored_users(plan).map_err(|error| StartError::Disk(error.to_string()))?,
             recovered: recovered.clone(),
             footers,
             settings: plan.node_settings(self.build),

@@ -99,7 +99,7 @@ impl World {
     }
 
     pub(crate) fn perform(&mut self, node: usize, outputs: &mut Vec<Output>) {
-        let mut new_map = None;
+        let (mut new_map, mut new_users, start) = (None, None, self.machines[node].start);
         for output in outputs.drain(..) {
             match output {
                 Output::Send { to, message } => {
@@ -116,6 +116,8 @@ impl World {
                 }
                 Output::Reply { request, result } => self.reply(node, request, result),
                 Output::MapChanged(map) => new_map = Some(map),
+                Output::EnforceUsers(_) => self.judge_users(node),
+                Output::StoreUsers(users) => new_users = Some(users),
                 Output::RequireLevel(level) => self.require_level(node, level),
                 Output::Notice(notice) => self.notice(node, &notice),
             }
@@ -131,6 +133,9 @@ impl World {
         }
         if let Some(map) = new_map {
             self.take_map(node, &map);
+        }
+        if let Some(users) = new_users {
+            self.store_users(node, start, users);
         }
     }
 

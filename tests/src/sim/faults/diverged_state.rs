@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use fastrand::Rng;
 use kv_core::{
     io::Operation,
-    types::{Digest, LogIndex, ShardId},
+    types::{Digest, LogIndex, ShardId, UserId},
 };
 
 use super::repaired_state::RepairedStates;
@@ -183,7 +183,7 @@ impl World {
         let shards: BTreeSet<ShardId> = self.divergence.altered.keys().map(|(_, shard)| *shard).collect();
         for shard in shards {
             if let Some(leader) = self.leader_of(shard) {
-                self.ask_for(leader, shard, Operation::OpenSession);
+                self.ask_for(leader, shard, Operation::OpenSession(UserId::NOBODY));
             }
         }
     }

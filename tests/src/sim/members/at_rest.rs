@@ -15,6 +15,7 @@ use crate::{
         map_is_state,
         moves_end::{self, MovesEnd},
         nothing_left_over::{self, Holding},
+        rights,
     },
     sim::cluster::machine::Machine,
 };
@@ -64,6 +65,9 @@ impl World {
                 self.observer.level(shard)
             );
             return Some(("in quiet, the level is raised", what));
+        }
+        if let Some(what) = self.lacks_users() {
+            return Some((rights::NAME, what));
         }
         let map = self.observer.map()?;
         if let Some((shard, split)) = map.members.splits.first_key_value() {

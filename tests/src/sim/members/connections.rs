@@ -165,6 +165,8 @@ fn level_needed(message: &PeerMessage) -> Level {
         PeerMessage::MapTell(map) if map.members != Members::default() => Level::MEMBERS,
         PeerMessage::MapChanges(_)
         | PeerMessage::DiskUsage(_)
+        | PeerMessage::UsersVersion(_)
+        | PeerMessage::UsersTell { .. }
         | PeerMessage::CreateReplica { .. }
         | PeerMessage::ClusterTell(_)
         | PeerMessage::Unheard { .. } => Level::MEMBERS,

@@ -3,7 +3,7 @@
 //! [`connections`] has what a shell tells the core about its peers, and what it keeps away from them. [`builds`] upgrades
 //! nodes one by one, and sometimes back. [`joins`] has machines that join, [`splits`] shards that are split, [`orders`] an operator who orders replicas and
 //! standings, and [`maps`] the maps on disks. [`groups`] says which replicas have to stay whole meanwhile, and [`at_rest`]
-//! judges the end.
+//! judges the end. [`users`] has users that come and go.
 //!
 //! All choices come from random streams of their own, so that a seed has the same other faults with and without them.
 //!
@@ -20,19 +20,22 @@ pub(crate) mod orders;
 mod splits;
 #[cfg(test)]
 mod tests;
+mod users;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use fastrand::Rng;
 use kv_core::{
     shard_map::{Plan as Replicas, ShardMap},
     types::{RequestId, ShardId},
+    users::Users,
 };
 
 use self::{
     connections::Contacts,
     joins::{Joiner, Welcome},
     orders::{Order, OrderEvent},
+    users::UserOrders,
 };
 use super::{
     plan::Plan,
@@ -54,6 +57,10 @@ pub(crate) enum MemberEvent {
     Split,
     /// The operator lets an upgraded cluster change by itself.
     Accept,
+    /// The operator changes the users.
+    Users,
+    /// A node tries again to store a table of users.
+    StoreUsers { node: usize, start: u64, users: Arc<Users> },
     /// An event about the operator's orders.
     Order(OrderEvent),
 }
@@ -73,6 +80,7 @@ pub(crate) struct Membership {
     builds_rng: Rng,
     joins_rng: Rng,
     splits_rng: Rng,
+    pub(crate) users: UserOrders,
 }
 
 impl Membership {
@@ -88,6 +96,7 @@ impl Membership {
             builds_rng: plan.stream("builds"),
             joins_rng,
             splits_rng: plan.stream("splits"),
+            users: UserOrders::new(plan.stream("users")),
         }
     }
 
@@ -114,6 +123,7 @@ impl World {
         self.schedule_orders();
         self.schedule_splits();
         self.accept_plan();
+        self.order_users();
     }
 
     pub(crate) fn member_event(&mut self, event: MemberEvent) {
@@ -123,6 +133,8 @@ impl World {
             MemberEvent::Join { joiner } => self.ask_to_join(joiner),
             MemberEvent::Welcome(welcome) => self.join(*welcome),
             MemberEvent::Accept => self.accept_plan(),
+            MemberEvent::Users => self.order_users(),
+            MemberEvent::StoreUsers { node, start, users } => self.store_users(node, start, users),
             MemberEvent::Split => self.order_split(),
             MemberEvent::Order(event) => self.order_event(event),
         }

@@ -117,3 +117,13 @@ fn only_an_upgraded_cluster_waits_for_acceptance() {
         assert_eq!(world.membership.map.members.awaits_acceptance, older > 0);
     }
 }
+
+#[test]
+fn changes_of_users_reach_nodes_that_join() {
+    let mut world = World::new(plan(Members { joins: 3, users: 60.0, ..Members::default() }), Trace::new(None));
+    world.run_until(40_000_000);
+    for machine in &world.machines {
+        assert!(machine.stored_users(&world.plan).unwrap().is_some_and(|users| users.version() > 5));
+    }
+    assert_eq!(world.end().0.failure, None);
+}

@@ -85,7 +85,7 @@ impl Plan {
             losses: often cut_micros_max kept;
             unaware: often kept;
             operated: async_by_default stops away away_cut_off;
-            members: level older upgrades back_percent joins moves stands splits own_splits kept;
+            members: level older upgrades back_percent joins moves stands splits own_splits users kept;
             clients: one_endpoint old_map pushes answer_micros_max held_micros_max prompt_percent churn_percent;
             names: often trees_go_back;
         );

@@ -29,6 +29,8 @@ pub struct Members {
     pub splits: u64,
     /// The cluster splits shards by itself until it has so many more than at its founding.
     pub own_splits: u64,
+    /// How often in a simulated minute an operator changes the users, on average.
+    pub users: f64,
     /// The orders that are given, among those that a run draws. Shrinking keeps those that a failing run needs.
     pub kept: Kept,
 }
@@ -46,6 +48,7 @@ impl Default for Members {
             stands: 0.0,
             splits: 0,
             own_splits: 0,
+            users: 0.0,
             kept: Kept::All,
         }
     }
@@ -74,6 +77,7 @@ impl Members {
             stands: if others && rng.bool() { stands } else { 0.0 },
             splits: if is_calm || splits > 3 { 0 } else { splits },
             own_splits: if is_calm || own_splits > 3 { 0 } else { own_splits },
+            users: [0.0, 0.0, 0.0, 60.0][Rng::with_seed(mix(seed, "has users")).usize(..4)],
             ..Self::default()
         }
     }

@@ -164,6 +164,9 @@ impl Plan {
                 members.older, members.upgrades, members.back_percent
             )?;
         }
+        if members.users > 0.0 {
+            writeln!(f, "  users: {:.0} changes a minute", members.users)?;
+        }
         if members.change() {
             writeln!(
                 f,

@@ -144,6 +144,7 @@ impl Search<'_> {
                             "members.upgrades",
                             "members.moves",
                             "members.stands",
+                            "members.users",
                         ]
                         .contains(name);
                     is_kind && !name.ends_with(".lasts_micros") && *often != "0"

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use super::{Report, timeline};
 use crate::{
     history::History,
-    invariants::{Violation, map_is_state, moves_end, nothing_left_over, splits_bounded},
+    invariants::{Violation, map_is_state, moves_end, nothing_left_over, rights, splits_bounded},
 };
 
 /// The most operations that are shown of a history which no check has shrunk.
@@ -76,6 +76,10 @@ const PROMISES: &[(&str, &str)] = &[
     (
         "the same state at a mark",
         "Only what a majority holds is given to others, and only who is contradicted by a majority loses a state.",
+    ),
+    (
+        rights::NAME,
+        "A node that has confirmed a table of users never decides by an older one, and in quiet all have the newest.",
     ),
     (splits_bounded::NAME, "The cluster splits a shard by itself only for its size, or for the number of nodes."),
     (moves_end::NAME, "Once faults end, each plan for a shard's replicas is carried out within a bounded time."),

@@ -10,7 +10,7 @@ use kv_core::{
     io::{Consistency, Input},
     log::record::{EntryKind, LogEntry},
     message::{MARKS_TOLD_MAX, MarkDigest, MarkReport, PeerMessage, RaftMessage, RaftMessageKind, SnapshotMark},
-    types::{Digest, Epoch, Incarnation, LogIndex, MapVersion, NodeId, ReplicaId, ShardId, Term},
+    types::{Digest, Epoch, Incarnation, LogIndex, MapVersion, NodeId, ReplicaId, ShardId, Term, UserId},
 };
 
 use super::{HONEST, LIAR, NODES, spared::Spared, world::Cluster};
@@ -260,8 +260,8 @@ impl Cluster {
                     context: Bytes::new(),
                     data: match script.below(4) {
                         0 => Bytes::new(),
-                        1 => encode_batch(&[Command::OpenSession]),
-                        2 => encode_batch(&vec![Command::OpenSession; usize::from(script.byte())]),
+                        1 => encode_batch(&[Command::OpenSession(UserId::NOBODY)]),
+                        2 => encode_batch(&vec![Command::OpenSession(UserId::NOBODY); usize::from(script.byte())]),
                         _ => Bytes::copy_from_slice(&[script.byte(), script.byte()]),
                     },
                 }

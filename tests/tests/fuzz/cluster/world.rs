@@ -171,7 +171,7 @@ impl Cluster {
                 }
                 Output::Checkpoint(job) => self.checkpoint(node, *job),
                 Output::Reply { request, result } => self.clients.answered(request, &result, self.now),
-                Output::MapChanged(_) | Output::RequireLevel(_) => {}
+                Output::MapChanged(_) | Output::RequireLevel(_) | Output::EnforceUsers(_) | Output::StoreUsers(_) => {}
                 Output::Notice(Notice::Refused { reason, .. }) => *self.refused.entry(reason).or_default() += 1,
                 Output::Notice(Notice::Quarantined { shard, reason }) => {
                     // The node would continue. But no message may bring raft to a state that it considers impossible.

@@ -107,10 +107,13 @@ impl Options {
             Choice::New => "new".to_owned(),
         };
         let quote = if common.endpoints.contains('?') { "'" } else { "" };
+        let cluster = match &common.context {
+            Some(name) => format!("--context '{name}'"),
+            None => format!("--endpoints {quote}{}{quote}", common.endpoints),
+        };
         format!(
-            "kv --endpoints {quote}{}{quote} --timeout {} bench --mix put={put},get={}{} --out {} --connections {} --keys {} --key-bytes {} \
+            "kv {cluster} --timeout {} bench --mix put={put},get={}{} --out {} --connections {} --keys {} --key-bytes {} \
              --prefix {} --distribution {distribution} --value-bytes {} {length} --consistency {} --seed {}{}{}{}",
-            common.endpoints,
             time(common.timeout),
             100 - put,
             self.rate.map_or_else(String::new, |rate| format!(" --rate {rate}")),

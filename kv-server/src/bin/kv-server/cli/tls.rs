@@ -1,13 +1,25 @@
-//! The settings of TLS, from their keys.
+//! The settings of TLS and of the audit log, from their keys.
 
 use kv_server::{
-    Failure,
+    AuditLog, Audited, Failure,
     tls::{ClientCertificates, TlsConfig, TlsMode},
 };
 
 use super::{Keys, mistake};
 
 impl Keys {
+    pub(super) fn audit_log(&self) -> Result<Option<AuditLog>, Failure> {
+        let audited = match self.audit.as_deref() {
+            Some(_) if self.audit_log.is_none() => return Err(mistake("--audit needs --audit-log")),
+            None | Some("acts") => Audited::Acts,
+            Some("writes") => Audited::Writes,
+            Some("reads") => Audited::Reads,
+            Some(other) => return Err(mistake(format!("the audit is of `{other}`; it is of acts, writes or reads"))),
+        };
+        let log = self.audit_log.clone();
+        Ok(log.map(|file| AuditLog::new(Some(file).filter(|file| file.as_os_str() != "stdout"), audited)))
+    }
+
     /// `None` if no key asks for TLS. Keys that ask for a part of it are a mistake, so that no node runs unprotected by
     /// accident.
     pub(super) fn tls(&self) -> Result<Option<TlsConfig>, Failure> {
@@ -20,11 +32,14 @@ impl Keys {
         };
         let clients = match self.client_certificates.as_deref() {
             None => None,
+            Some("or-token") => Some(ClientCertificates::OrToken),
             Some("required") => Some(ClientCertificates::Required),
             Some("optional") => Some(ClientCertificates::Optional),
             Some("off") => Some(ClientCertificates::Off),
             Some(other) => {
-                return Err(mistake(format!("client certificates are `{other}`; they are required, optional or off")));
+                return Err(mistake(format!(
+                    "client certificates are `{other}`; they are or-token, required, optional or off"
+                )));
             }
         };
         match (&self.tls_cert, &self.tls_key, &self.tls_ca) {

@@ -13,7 +13,7 @@ use std::{
 };
 
 use indicatif::{ProgressBar, ProgressStyle};
-use kv_core::{recovery::Left, types::NodeId};
+use kv_core::{recovery::Left, types::NodeId, users::USERS_PATH};
 use kv_server::{
     Failure, Trouble,
     recovery::{LeftCluster, Reading},
@@ -26,7 +26,10 @@ pub(crate) fn run(arguments: &Recover) -> Result<ExitCode, Failure> {
     let cluster = read(&arguments.directories)?;
     let needed = Needed::of(&cluster);
     let command = needed.command(&arguments.directories);
-    let text = report::before(&cluster);
+    let mut text = report::before(&cluster);
+    if arguments.directories.iter().any(|directory| directory.join(USERS_PATH).exists()) {
+        text += "\n\nAuthentication stays on. Revocations that only lost nodes had are lost: check `kv user list`.";
+    }
     if !arguments.apply {
         print_line(format_args!("{text}\n\nNothing was changed. To go on like this:\n    {command}"));
         return Ok(ExitCode::SUCCESS);

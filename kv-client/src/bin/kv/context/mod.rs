@@ -1,0 +1,193 @@
+//! `context`: clusters and tokens under names, so that nobody types a token on a command line.
+//!
+//! Invariant: the token of a context goes only to the endpoints of that context.
+
+mod file;
+
+use std::io::{self, BufRead, IsTerminal, Read};
+
+use clap::{ArgMatches, Subcommand, parser::ValueSource};
+use kv_client::{Client, TOKEN_VARIABLE, text};
+use percent_encoding::percent_decode_str;
+use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
+use serde_json::json;
+
+use self::file::{Context, Contexts};
+use crate::{
+    args::{Common, Format},
+    exit::{Exit, LOST_TOKEN},
+    output::{Output, shown, table},
+};
+
+/// Bytes of standard input that are read for a token.
+const INPUT_BYTES_MAX: u64 = 4_096;
+
+/// The subcommands of `context`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ContextCommand {
+    /// Add a context, or replace it; the first one becomes the current one
+    Add {
+        /// Its name
+        name: String,
+        /// Its nodes and certificates, as for --endpoints
+        address: String,
+        /// Read a token from standard input
+        #[arg(long)]
+        token_stdin: bool,
+    },
+    /// Show all contexts, without their tokens
+    List,
+    /// Make a context the current one
+    Use {
+        /// Its name
+        name: String,
+    },
+    /// Remove a context with its token
+    Remove {
+        /// Its name
+        name: String,
+    },
+}
+
+/// Runs a subcommand.
+pub(crate) fn run(command: ContextCommand, output: &Output) -> Result<(), Exit> {
+    match command {
+        ContextCommand::List => list(&Contexts::read()?, output),
+        ContextCommand::Add { name, address, token_stdin } => {
+            refuse_token(&address)?;
+            let token = token_stdin.then(read_token).transpose()?;
+            add(&name, &address, token).inspect_err(|_| {
+                if token_stdin {
+                    eprintln!("kv: the token is not saved. {LOST_TOKEN}");
+                }
+            })
+        }
+        ContextCommand::Use { name } => Contexts::change(|all| {
+            let context = all.take(&name)?;
+            all.contexts.insert(name.clone(), context);
+            all.current = Some(name);
+            Ok(())
+        }),
+        ContextCommand::Remove { name } => Contexts::change(|all| {
+            all.current.take_if(|current| *current == name);
+            all.take(&name).map(drop)
+        }),
+    }
+}
+
+fn add(name: &str, address: &str, token: Option<String>) -> Result<(), Exit> {
+    // Only the syntax is checked: a token from a pipe is shown once, and must not be lost for a missing file.
+    let _parsed = Client::builder().url(address)?;
+    Contexts::change(|all| {
+        if all.contexts.is_empty() {
+            all.current = Some(name.to_owned());
+        }
+        all.contexts.insert(name.to_owned(), Context { endpoints: absolute(address), token });
+        Ok(())
+    })?;
+    eprintln!("context {} is saved in {}", shown(name.as_bytes()), file::path().unwrap_or_default().display());
+    Ok(())
+}
+
+/// Settles the cluster and the token of a command. An option counts before a variable, and a variable before the current
+/// context. Afterwards `common.endpoints` has no token, and may be shown.
+pub(crate) fn settle(common: &mut Common, matches: &ArgMatches) -> Result<(), Exit> {
+    common.context.take_if(|name| name.is_empty());
+    let (endpoints, named) =
+        (matches.value_source("endpoints"), common.context.as_ref().and(matches.value_source("context")));
+    if endpoints == Some(ValueSource::CommandLine) {
+        refuse_token(&common.endpoints)?;
+    }
+    if named == endpoints {
+        return Err(Exit::Usage("both a context and endpoints are given; leave one of them out".to_owned()));
+    }
+    let (name, mut token) = (common.context.take(), None);
+    if named > endpoints || endpoints == Some(ValueSource::DefaultValue) {
+        let mut all = Contexts::read()?;
+        common.context = name.or(all.current.take());
+        if let Some(name) = &common.context {
+            Context { endpoints: common.endpoints, token } = all.take(name)?;
+        }
+    }
+    let builder = Client::builder().url(&common.endpoints)?;
+    common.cluster = Some(match token {
+        Some(saved) if named == Some(ValueSource::CommandLine) => builder.token(saved),
+        Some(saved) => {
+            builder.token(std::env::var(TOKEN_VARIABLE).ok().filter(|token| !token.is_empty()).unwrap_or(saved))
+        }
+        None => builder,
+    });
+    common.endpoints = without_token(&common.endpoints).to_owned();
+    Ok(())
+}
+
+fn without_token(address: &str) -> &str {
+    let list = address.split('?').next().unwrap_or_default();
+    &address[list.rfind('@').map_or(0, |at| at + 1)..]
+}
+
+fn has_token(address: &str) -> bool {
+    without_token(address) != address
+}
+
+fn refuse_token(argument: &str) -> Result<(), Exit> {
+    let message = "other users of this machine see arguments, so kv takes no token there; put it into KV_TOKEN, or into a \
+                   context with `kv context add NAME ADDRESS --token-stdin`";
+    if has_token(argument) { Err(Exit::Usage(message.to_owned())) } else { Ok(()) }
+}
+
+/// The address with absolute paths, so that it holds in every directory.
+fn absolute(address: &str) -> String {
+    let Some((list, query)) = address.split_once('?') else { return address.to_owned() };
+    let parts = query.split('&').filter_map(|part| part.trim().split_once('=')).map(|(name, file)| {
+        match std::path::absolute(&*percent_decode_str(file).decode_utf8_lossy()) {
+            Ok(path) => format!("{name}={}", path.display().to_string().replace('%', "%25").replace('&', "%26")),
+            Err(_) => format!("{name}={file}"),
+        }
+    });
+    format!("{list}?{}", parts.collect::<Vec<_>>().join("&"))
+}
+
+fn read_token() -> Result<String, Exit> {
+    let (mut input, mut bytes) = (io::stdin().lock().take(INPUT_BYTES_MAX), Vec::new());
+    let read = if input.get_ref().is_terminal() {
+        eprint!("token: ");
+        without_echo(|| input.read_until(b'\n', &mut bytes))
+    } else {
+        input.read_to_end(&mut bytes)
+    };
+    read.map_err(|error| Exit::Failure(format!("standard input: {error}")))?;
+    let text = text::decode(&bytes).unwrap_or_default();
+    // With KV_OUTPUT=json a command prints its token in an object.
+    let object: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+    match object["token"].as_str().unwrap_or(text.trim()) {
+        token if token.starts_with("kv_") && token.bytes().all(|byte| byte.is_ascii_graphic()) => Ok(token.to_owned()),
+        _ => Err(Exit::Usage("standard input must hold one token, which begins with kv_; nothing is saved".to_owned())),
+    }
+}
+
+fn without_echo(read: impl FnOnce() -> io::Result<usize>) -> io::Result<usize> {
+    let usual = tcgetattr(io::stdin())?;
+    let mut silent = usual.clone();
+    silent.local_modes = (silent.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
+    tcsetattr(io::stdin(), OptionalActions::Now, &silent)?;
+    let read = read();
+    tcsetattr(io::stdin(), OptionalActions::Now, &usual)?;
+    read
+}
+
+fn list(all: &Contexts, output: &Output) -> Result<(), Exit> {
+    let contexts = all.contexts.iter().map(|(name, Context { endpoints, token })| {
+        (name, token.is_some() || has_token(endpoints), without_token(endpoints))
+    });
+    if output.format == Format::Json {
+        let contexts = contexts
+            .map(|(name, token, endpoints)| json!({ "name": name, "has_token": token, "endpoints": endpoints }));
+        return output.line(json!({ "current": all.current, "contexts": contexts.collect::<Vec<_>>() }));
+    }
+    let yes = |is: bool| if is { "yes" } else { "no" }.to_owned();
+    let rows = contexts.map(|(name, token, endpoints)| {
+        [shown(name.as_bytes()), yes(all.current.as_ref() == Some(name)), yes(token), shown(endpoints.as_bytes())]
+    });
+    output.line(table(["CONTEXT", "CURRENT", "TOKEN", "ENDPOINTS"], rows.collect()))
+}

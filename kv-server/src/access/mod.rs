@@ -1,0 +1,289 @@
+//! The one place that decides which caller may do what. A node without TLS allows everything.
+//!
+//! | port | call | the caller needs |
+//! |---|---|---|
+//! | clients, HTTP | health checks | nothing |
+//! | clients, HTTP | all others, while authentication is off | a client's certificate, unless the settings waive it; never a node's |
+//! | clients, HTTP | all others, once it is on | to be a user with the right that [`need_of`] names |
+//! | any | an operation on a key | the right that the decoded operation names ([`Admission::admit`]) |
+//! | peers | a greeting as node N | a node's certificate with the host of N |
+//! | peers | a request to join | a node's certificate with the new node's host, and an invitation for it |
+//! | peers | calls that a node passes on | a node's certificate with the host of any member |
+//!
+//! Invariant: [`guard`] wraps all routes of a port, so a new method is for administrators only from its first day.
+
+mod operations;
+mod pass;
+mod peers;
+pub(crate) mod token;
+
+use std::{net::SocketAddr, sync::Arc};
+
+use axum::{
+    Router,
+    extract::{ConnectInfo, Request, connect_info::Connected},
+    http::{
+        HeaderMap, StatusCode,
+        header::{RETRY_AFTER, WWW_AUTHENTICATE},
+    },
+    middleware::{Next, from_fn},
+    response::{IntoResponse, Response},
+    serve::IncomingStream,
+};
+use kv_core::{
+    error::{Error, ErrorKind},
+    types::NodeId,
+    users::{Need, Proof},
+};
+use kv_proto::v1;
+use tonic::{Code, Extensions, Status};
+
+use self::peers::{PEER, allowed_to_node};
+pub(crate) use self::{operations::Admission, pass::Pass};
+use crate::{
+    audit::Line,
+    connections::{connection_state::ConnectionState, listener::PortListener, port::Port},
+    convert::{error_to_status, refused_call, unknown_call},
+    shared::Shared,
+    tls::{ClientCertificates, Credentials, NODE_NAME, TlsMode},
+};
+
+const HEALTH: [&str; 2] = ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"];
+const HTTP_HEALTH: [&str; 2] = ["/health", "/ready"];
+
+/// The right that a call needs before its body is read.
+fn need_of(path: &str) -> Need<'static> {
+    match path {
+        "/kv.v1.Kv/Batch"
+        | "/kv.v1.Kv/Get"
+        | "/kv.v1.Kv/Put"
+        | "/kv.v1.Kv/Delete"
+        | "/kv.v1.Kv/OpenSession"
+        | "/kv.v1.Cluster/Topology"
+        | "/kv.v1.Cluster/WatchTopology" => Need::Any,
+        "/kv.v1.Cluster/Status" | "/metrics" => Need::Monitor,
+        _ => Need::Admin,
+    }
+}
+
+/// The thing that a caller asks for.
+#[derive(Clone, Copy)]
+pub(crate) enum Act<'a> {
+    /// A call with this path.
+    Call(Port, &'a str),
+    /// To speak as this member.
+    Greet(NodeId),
+    /// To have a node admitted.
+    Join(&'a v1::JoinRequest),
+}
+
+/// The connection of a request.
+#[derive(Clone)]
+pub(crate) struct Origin(Option<Arc<ConnectionState>>);
+
+impl Origin {
+    /// Finds it in the extensions of a gRPC or HTTP request.
+    pub(crate) fn of(extensions: &Extensions) -> Self {
+        match extensions.get::<ConnectInfo<Self>>() {
+            Some(ConnectInfo(origin)) => origin.clone(),
+            None => Self(extensions.get().cloned()),
+        }
+    }
+
+    fn address(&self) -> Option<SocketAddr> {
+        self.0.as_deref()?.address()
+    }
+
+    fn credentials(&self) -> Option<&Credentials> {
+        self.0.as_deref()?.credentials()
+    }
+}
+
+impl Act<'_> {
+    fn is_health_check(self) -> bool {
+        match self {
+            Self::Call(Port::Clients, path) => HEALTH.contains(&path),
+            Self::Call(Port::Http, path) => HTTP_HEALTH.contains(&path),
+            _ => false,
+        }
+    }
+}
+
+impl Connected<IncomingStream<'_, PortListener>> for Origin {
+    fn connect_info(stream: IncomingStream<'_, PortListener>) -> Self {
+        Self(Some(Arc::clone(stream.io().state())))
+    }
+}
+
+/// Has each call of a port checked before its body is read.
+pub(crate) fn guard(routes: Router, port: Port, shared: &Arc<Shared>) -> Router {
+    if shared.tls.is_none() {
+        return routes;
+    }
+    let shared = Arc::clone(shared);
+    routes.layer(from_fn(move |mut request: Request, next: Next| {
+        let passed = enter(&shared, Origin::of(request.extensions()), port, request.uri().path(), request.headers());
+        let takes_tokens = shared.users.are_on();
+        async move {
+            match passed {
+                Ok(pass) => {
+                    request.extensions_mut().insert(pass);
+                    next.run(request).await
+                }
+                Err(refusal) if port == Port::Http => page(&refusal, takes_tokens),
+                Err(refusal) => refusal.into_http(),
+            }
+        }
+    }))
+}
+
+fn page(refusal: &Status, takes_tokens: bool) -> Response {
+    let text = format!("{}\n", refusal.message());
+    match refusal.code() {
+        // 401 has to name a scheme, and certificates have none.
+        Code::Unauthenticated if takes_tokens => {
+            (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, "Bearer")], text).into_response()
+        }
+        Code::ResourceExhausted => (StatusCode::TOO_MANY_REQUESTS, [(RETRY_AFTER, "1")], text).into_response(),
+        Code::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, text).into_response(),
+        _ => (StatusCode::FORBIDDEN, text).into_response(),
+    }
+}
+
+/// Decides on a call: by its connection, then by its user.
+fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &HeaderMap) -> Result<Pass, Status> {
+    let act = Act::Call(port, path);
+    check(shared, &origin, act)?;
+    let pass = Pass::new(origin, port, headers);
+    if port == Port::Peers || act.is_health_check() {
+        return Ok(pass);
+    }
+    let Some(users) = shared.users.table() else { return Ok(pass) };
+    if users.is_locked() {
+        return Err(error_to_status(&Error::not_applied(
+            ErrorKind::NoQuorum,
+            "this node has lost its users, and waits for them; ask another",
+        )));
+    }
+    let is_named = |name: &str| headers.get(kv_proto::USER).is_none_or(|said| said == name);
+    let Some(user) = pass.user_in(&users).filter(|user| is_named(&user.name)) else {
+        let refusal = unauthenticated(&unknown(&pass.proof));
+        turn_away(shared, &pass.origin, act, &refusal);
+        return Err(refusal);
+    };
+    let (need, line) = (need_of(path), || Line::new(&user.name, pass.origin.address(), path));
+    if !user.rights.allow(need) {
+        let reason = lacks(&user.name, need);
+        note_denial(shared, port, line(), &reason);
+        return Err(denied(&reason));
+    }
+    let is_on_keys = path.starts_with("/kv.v1.Kv/");
+    // No limit keeps an administrator from lifting it.
+    if let (Some(meter), Some(connection)) =
+        (shared.users.meter(user.id).filter(|_| is_on_keys || !user.rights.admin), &pass.origin.0)
+    {
+        let counted = meter.connect(connection).inspect_err(|_| connection.close());
+        // Operations on keys count when they are decoded.
+        let counted = counted.and_then(|()| if is_on_keys { Ok(()) } else { meter.take(0) });
+        counted.map_err(|error| {
+            shared.audit.refused(line, "limited", error.message());
+            error_to_status(&error)
+        })?;
+    }
+    Ok(pass)
+}
+
+/// Decides by the certificate of a connection.
+pub(crate) fn check(shared: &Shared, origin: &Origin, act: Act<'_>) -> Result<(), Status> {
+    let credentials = origin.credentials().ok_or_else(|| Status::internal("the connection has no state"))?;
+    allowed(shared, credentials, act).inspect_err(|refusal| {
+        if matches!(refusal.code(), Code::Unauthenticated | Code::PermissionDenied) {
+            turn_away(shared, origin, act, refusal);
+        }
+    })
+}
+
+/// Closes a stranger's connection. It keeps no place at the port, and a client comes back with its newest certificate.
+fn turn_away(shared: &Shared, origin: &Origin, act: Act<'_>, refusal: &Status) {
+    let (port, what) = match act {
+        Act::Call(port, path) => (port, path),
+        Act::Greet(_) => (Port::Peers, PEER[0]),
+        Act::Join(_) => (Port::Peers, PEER[1]),
+    };
+    note_denial(shared, port, Line::new("", origin.address(), what), refusal.message());
+    if let Some(connection) = &origin.0 {
+        connection.close();
+    }
+}
+
+/// Counts, logs and audits a denial.
+fn note_denial(shared: &Shared, port: Port, line: Line, reason: &str) {
+    shared.metrics.denied(port.name());
+    if let Some(unsaid) = shared.denials.check() {
+        let from = line.from.map(tracing::field::display);
+        tracing::warn!(port = port.name(), from, reason, unsaid, "a call is denied");
+    }
+    shared.audit.refused(|| line, "denied", reason);
+}
+
+/// The reason for which a proof shows no user.
+fn unknown(proof: &Proof) -> String {
+    match proof {
+        Proof::None => {
+            "this cluster needs a token or a user's certificate, and the caller has shown neither".to_owned()
+        }
+        Proof::Token(_) => "the token is not valid: it is mistyped, another user's, replaced or revoked".to_owned(),
+        Proof::Certificate(name) => format!("the certificate names {name}, who is no user of this cluster"),
+        Proof::Forwarded(_) => "the node that leads the shard does not know the caller as a user".to_owned(),
+    }
+}
+
+/// The reason for a denial to a user. It names no key, because it goes into the log.
+fn lacks(name: &str, need: Need<'_>) -> String {
+    match need {
+        Need::Any => format!("user {name} has no rights"),
+        Need::Read(_) => format!("user {name} may not read this key"),
+        Need::Write(_) => format!("user {name} may not write this key"),
+        Need::Monitor => format!("user {name} may not see the status and the metrics; that needs --monitor"),
+        Need::Admin => format!("user {name} may not do this; it needs --admin"),
+    }
+}
+
+fn allowed(shared: &Shared, credentials: &Credentials, act: Act<'_>) -> Result<(), Status> {
+    let Some(tls) = shared.tls.as_ref().map(|tls| &tls.config) else { return Ok(()) };
+    let is_for_clients = matches!(act, Act::Call(Port::Clients | Port::Http, _));
+    let needs_certificate = match tls.client_certificates {
+        ClientCertificates::Required => true,
+        ClientCertificates::OrToken => !shared.users.are_on(),
+        ClientCertificates::Optional | ClientCertificates::Off => false,
+    };
+    match (credentials, act) {
+        (Credentials::Plain, _) if tls.mode == TlsMode::Require => {
+            Err(unauthenticated("this node requires TLS, and the connection has none"))
+        }
+        (Credentials::Plain, Act::Call(Port::Peers, path)) if !PEER.contains(&path) => Err(unknown_call()),
+        (Credentials::Plain, _) => Ok(()),
+        _ if act.is_health_check() => Ok(()),
+        (Credentials::Invalid(reason), _) => Err(unauthenticated(reason)),
+        (Credentials::Anonymous, _) if is_for_clients && !needs_certificate => Ok(()),
+        (Credentials::Anonymous, _) => {
+            Err(unauthenticated("this port needs a certificate, and the caller has shown none"))
+        }
+        (Credentials::Client(_), _) if is_for_clients => Ok(()),
+        (Credentials::Client(_), _) => Err(denied(&format!(
+            "this is the port for peers, and the caller's certificate lacks the name {NODE_NAME}; clients have another port"
+        ))),
+        (Credentials::Node(_), _) if is_for_clients => {
+            Err(denied("a node's certificate has no rights at this port; use that of a user"))
+        }
+        (Credentials::Node(certificate), act) => allowed_to_node(shared, certificate, act),
+    }
+}
+
+fn unauthenticated(reason: &str) -> Status {
+    refused_call(Code::Unauthenticated, reason)
+}
+
+fn denied(reason: &str) -> Status {
+    refused_call(Code::PermissionDenied, reason)
+}

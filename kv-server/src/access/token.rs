@@ -1,0 +1,39 @@
+//! Tokens: `kv_` and 256 random bits in hexadecimal digits. A node keeps only the SHA-256 of the text.
+
+use kv_core::{
+    error::{Error, ErrorKind},
+    types::UserId,
+    users::{Rights, TokenHash, User},
+};
+use ring::digest::{SHA256, digest};
+
+/// A new token, with its hash.
+pub(crate) fn draw() -> Result<(String, TokenHash), Error> {
+    let token = format!("kv_{:032x}{:032x}", random()?, random()?);
+    let hash = hash(token.as_bytes());
+    Ok((token, hash))
+}
+
+/// A new user, with its token.
+pub(crate) fn new_user(name: &str, rights: Rights) -> Result<(String, User), Error> {
+    let (token, hash) = draw()?;
+    Ok((token, User::new(UserId((random()? as u64).max(1)), name, rights, hash)))
+}
+
+/// The hash of the token in a header `authorization`. A header of another scheme gives a hash that no user has.
+pub(super) fn of_header(header: &[u8]) -> TokenHash {
+    let bearer = header.split_at_checked(7).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "));
+    hash(bearer.map_or(&[], |(_, token)| token.trim_ascii()))
+}
+
+fn hash(token: &[u8]) -> TokenHash {
+    TokenHash(digest(&SHA256, token).as_ref().try_into().expect("SHA-256 has 32 bytes"))
+}
+
+fn random() -> Result<u128, Error> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes).map_err(|error| {
+        Error::not_applied(ErrorKind::Internal, format!("the system provides no random numbers: {error}"))
+    })?;
+    Ok(u128::from_le_bytes(bytes))
+}

@@ -1,0 +1,70 @@
+//! Writes the audit log to the standard output, or to a file that rotates.
+//!
+//! The file is opened for each write, so another program may move it away at any time.
+
+use std::{
+    fs::{self, File, OpenOptions},
+    io::{self, Write},
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+};
+
+/// A file of this size becomes `FILE.1`.
+pub(super) const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// Older files that are kept.
+pub(super) const OLDER_FILES: u32 = 9;
+
+pub(super) struct Sink {
+    file: Option<PathBuf>,
+    is_failing: bool,
+}
+
+impl Sink {
+    /// Checks that the file can be written.
+    pub(super) fn open(file: Option<PathBuf>) -> io::Result<Self> {
+        if let Some(path) = &file {
+            // A pipe would block here, and its reader would see an end after each write.
+            if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
+                return Err(io::Error::other("it is no regular file; name a file, or `stdout`"));
+            }
+            open(path)?;
+        }
+        Ok(Self { file, is_failing: false })
+    }
+
+    /// Appends whole lines. Returns `false` if they are lost.
+    pub(super) fn append(&mut self, lines: &str) -> bool {
+        let written = match &self.file {
+            _ if lines.is_empty() => return true,
+            Some(path) => append(path, lines),
+            None => io::stdout().write_all(lines.as_bytes()),
+        };
+        if let (Err(error), false) = (&written, self.is_failing) {
+            tracing::warn!(%error, "the audit log can't be written; its lines are lost and counted until it can");
+        }
+        self.is_failing = written.is_err();
+        written.is_ok()
+    }
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    OpenOptions::new().create(true).append(true).mode(0o600).open(path)
+}
+
+fn append(path: &Path, lines: &str) -> io::Result<()> {
+    if fs::metadata(path).is_ok_and(|found| found.len() >= FILE_BYTES_MAX) {
+        rotate(&fs::canonicalize(path)?)?;
+    }
+    let mut file = open(path)?;
+    let before = file.metadata()?.len();
+    // A full disk must not leave half a line.
+    file.write_all(lines.as_bytes()).or_else(|error| file.set_len(before).and(Err(error)))
+}
+
+fn rotate(path: &Path) -> io::Result<()> {
+    let older = |number: u32| PathBuf::from([path.as_os_str(), number.to_string().as_ref()].join(".".as_ref()));
+    // Only the files below a gap move, so a rotation that fails again and again drops no further ones.
+    let free = (1..OLDER_FILES).find(|number| !older(*number).exists()).unwrap_or(OLDER_FILES);
+    (1..free).rev().try_for_each(|number| fs::rename(older(number), older(number + 1)))?;
+    fs::rename(path, older(1))
+}

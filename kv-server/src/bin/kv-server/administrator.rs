@@ -1,0 +1,30 @@
+//! `kv-server new-administrator` asks a running node on this machine for a new administrator.
+
+use std::{path::PathBuf, process::ExitCode};
+
+use kv_server::{Failure, new_administrator};
+
+use crate::output::{print_error, print_line};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct NewAdministrator {
+    /// The data directory of the node.
+    #[arg(long, env = "KV_DATA", value_name = "DIR")]
+    data: PathBuf,
+    /// The administrator's name. A user of this name is replaced.
+    #[arg(long, default_value = "admin")]
+    name: String,
+}
+
+/// Prints only the token on the standard output, so that a pipe can take it.
+pub(crate) fn run(wanted: &NewAdministrator) -> Result<ExitCode, Failure> {
+    let (token, unconfirmed) = new_administrator(&wanted.data, &wanted.name)?;
+    print_error(format_args!("user {} has all rights; its token is shown only now", wanted.name));
+    for node in unconfirmed {
+        print_error(format_args!(
+            "node {node} has not confirmed it, and decides as before until it hears another member"
+        ));
+    }
+    print_line(token);
+    Ok(ExitCode::SUCCESS)
+}

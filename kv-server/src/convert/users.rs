@@ -1,0 +1,48 @@
+//! Rights, users and acts as administrators see them. No hash of a token leaves this way.
+
+use bytes::Bytes;
+use kv_core::{
+    error::Error,
+    users::{Act, Limits, Rights, User},
+};
+use kv_proto::v1;
+
+/// Decodes rights. An empty prefix is a mistake: it often comes from a variable that is not set.
+pub(crate) fn rights_from_wire(rights: v1::UserRights) -> Result<Rights, Error> {
+    if rights.read.iter().chain(&rights.write).any(Bytes::is_empty) {
+        return Err(Error::invalid("a prefix is empty; to allow all keys, say so with --all-keys"));
+    }
+    let prefixes = |some, all| if all { vec![Bytes::new()] } else { some };
+    let (read, write) = (prefixes(rights.read, rights.read_all), prefixes(rights.write, rights.write_all));
+    Ok(Rights { read, write, monitor: rights.monitor, admin: rights.admin })
+}
+
+/// Encodes a user at this time, in seconds since 1970.
+pub(crate) fn user_to_wire(user: &User, seconds: u64) -> v1::User {
+    let prefixes =
+        |all: &[Bytes]| if all.iter().any(Bytes::is_empty) { (Vec::new(), true) } else { (all.to_vec(), false) };
+    let ((read, read_all), (write, write_all)) = (prefixes(&user.rights.read), prefixes(&user.rights.write));
+    let (Rights { monitor, admin, .. }, Limits { operations, bytes, connections }) = (&user.rights, user.limits);
+    v1::User {
+        name: user.name.clone(),
+        rights: Some(v1::UserRights { read, write, read_all, write_all, monitor: *monitor, admin: *admin }),
+        limits: Some(v1::UserLimits {
+            operations: Some(operations),
+            bytes: Some(bytes),
+            connections: Some(connections),
+        }),
+        old_token_until: user
+            .former
+            .iter()
+            .map(|(_, until)| *until)
+            .max()
+            .filter(|until| seconds < *until)
+            .unwrap_or(0),
+    }
+}
+
+/// Encodes an act with its number.
+pub(crate) fn act_to_wire((number, act): (&u64, &Act)) -> v1::Act {
+    let Act { seconds, node, user, from, what } = act.clone();
+    v1::Act { number: *number, seconds, node: node.0, user, address: from, what }
+}

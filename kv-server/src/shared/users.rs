@@ -1,0 +1,123 @@
+//! The table of users by which this node decides, and its copy in the data directory.
+//!
+//! Invariant: the node confirms a version only after it enforces it and has synced it.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use kv_core::{
+    disk::DiskError,
+    types::UserId,
+    users::{Limits, Users, store_users},
+};
+use tokio::{sync::watch, time::sleep};
+
+use crate::{
+    connections::meter::{Meter, NodeClock},
+    shared::Shared,
+    stop::{Failure, Trouble},
+    tls::TlsMode,
+};
+
+/// Pause until the next attempt if the disk has no room.
+const FULL_PAUSE: Duration = Duration::from_secs(1);
+
+/// The users, as far as this node knows them.
+#[derive(Default)]
+pub(crate) struct KnownUsers {
+    /// `None` while authentication is off.
+    enforced: watch::Sender<Option<Arc<Users>>>,
+    to_store: watch::Sender<Option<Arc<Users>>>,
+    /// The version on the disk.
+    stored: watch::Sender<u64>,
+    /// Only users with limits have one.
+    meters: Mutex<BTreeMap<UserId, Arc<Meter>>>,
+}
+
+impl KnownUsers {
+    pub(crate) fn table(&self) -> Option<Arc<Users>> {
+        self.enforced.borrow().clone()
+    }
+
+    pub(crate) fn are_on(&self) -> bool {
+        self.enforced.borrow().is_some()
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Arc<Users>>> {
+        self.enforced.subscribe()
+    }
+
+    pub(crate) fn meter(&self, user: UserId) -> Option<Arc<Meter>> {
+        self.meters.lock().unwrap_or_else(PoisonError::into_inner).get(&user).cloned()
+    }
+
+    /// Has a table stored in the background.
+    pub(crate) fn store(&self, users: Arc<Users>) {
+        self.to_store.send_replace(Some(users));
+    }
+
+    /// Waits until this version or a newer one is stored.
+    pub(crate) async fn until_stored(&self, version: u64) {
+        let mut versions = self.stored.subscribe();
+        // The sender lives as long as `self`, so the wait ends only when the condition holds.
+        let _closed = versions.wait_for(|stored| *stored >= version).await;
+    }
+}
+
+impl Shared {
+    /// Whether the node serves and dials TLS only.
+    pub(crate) fn requires_tls(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.config.mode == TlsMode::Require)
+    }
+
+    /// Decides by this table from now on.
+    ///
+    /// # Errors
+    /// If the node does not require TLS. It must end then.
+    pub(crate) fn enforce(&self, users: Arc<Users>) -> Result<(), Failure> {
+        let mut meters = self.users.meters.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut before = std::mem::take(&mut *meters);
+        for user in users.iter().filter(|user| user.limits != Limits::default()) {
+            let kept = before.remove(&user.id).filter(|meter| meter.limits == user.limits);
+            meters.insert(user.id, kept.unwrap_or_else(|| Arc::new(Meter::new(user.limits, NodeClock))));
+        }
+        match users.version() {
+            0 => tracing::warn!("the file `users` is damaged; the node admits nobody until it has the users again"),
+            version => tracing::info!(version, users = users.iter().count(), "the node decides by this table of users"),
+        }
+        self.users.enforced.send_replace(Some(users));
+        let message = "authentication is on in this cluster, so each node must require TLS; start it with --tls-cert, \
+                       --tls-key and --tls-ca, and without --tls-mode";
+        if self.requires_tls() { Ok(()) } else { Err(Failure::new(Trouble::Configuration, message)) }
+    }
+
+    /// Syncs a table that is enforced. False if the disk has no room.
+    pub(crate) async fn store_users(&self, users: Arc<Users>) -> Result<bool, DiskError> {
+        let version = users.version();
+        let is_stored = self.starts.write(move |files| store_users(files, &users)).await?;
+        if is_stored {
+            self.users.stored.send_replace(version);
+        }
+        Ok(is_stored)
+    }
+}
+
+/// Stores each new table for as long as the node runs.
+pub(crate) async fn keep_stored(shared: Arc<Shared>) {
+    shared.founded.cancelled().await;
+    let mut tables = shared.users.to_store.subscribe();
+    loop {
+        let newest = tables.borrow_and_update().clone().filter(|users| users.version() > *shared.users.stored.borrow());
+        match newest {
+            Some(users) => match shared.store_users(users).await {
+                Ok(true) => {}
+                Ok(false) => sleep(FULL_PAUSE).await,
+                Err(error) => return shared.stop.failed(error.into()),
+            },
+            None => drop(tables.changed().await),
+        }
+    }
+}
