@@ -1,6 +1,6 @@
 //! The clock of a node. It is monotonic and includes the time that the machine was suspended.
 
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use kv_core::types::Time;
 use rustix::time::{ClockId, clock_gettime};
@@ -16,6 +16,11 @@ pub(crate) fn now() -> Time {
 /// Seconds since 1970 by the system's clock, for the audit and for the overlap of tokens.
 pub(crate) fn seconds() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
+}
+
+/// The CPU time of this thread.
+pub(crate) fn cpu() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
 #[cfg(test)]

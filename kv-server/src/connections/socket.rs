@@ -5,9 +5,13 @@
 //! `access` then refuses its calls, with a sentence that it can read.
 
 use std::{
+    future::poll_fn,
     io,
     pin::Pin,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -19,12 +23,13 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
     sync::Mutex,
-    time::{Interval, MissedTickBehavior, interval, timeout},
+    time::{Instant, sleep_until, timeout},
 };
 use tokio_rustls::TlsAcceptor;
 
 use super::{connection_state::ConnectionState, port::Port};
 use crate::{
+    clock,
     log_rate_limit::LogRateLimit,
     metrics::SocketCounters,
     tls::{Credentials, NodeTls},
@@ -32,9 +37,13 @@ use crate::{
 
 /// The first byte of a TLS handshake. No HTTP begins with it.
 const HANDSHAKE_RECORD: u8 = 0x16;
-/// A port begins one handshake in this time, so that the node's turns go on between them. Tokio makes up for ticks that
-/// are at most 5 ms late, so up to three begin together.
-const HANDSHAKE_PAUSE: Duration = Duration::from_millis(2);
+/// Shortest time between the beginnings of two handshakes at a port, so that the node's turns go on between them.
+const HANDSHAKE_PAUSE: Duration = Duration::from_millis(1);
+/// Before a handshake, a port also rests so many times the CPU time that those before it took. So they take about a quarter of
+/// the loop at most, with any kind of key and on any machine.
+const HANDSHAKE_REST: u64 = 4;
+/// Longest such rest.
+const HANDSHAKE_REST_MAX: Duration = Duration::from_millis(50);
 /// A handshake that has not begun after this time is refused. Clients give up after 2 s; with a longer queue, the node
 /// would work only for clients that have gone.
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(1);
@@ -48,7 +57,10 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 pub(crate) struct Opener {
     port: Port,
     tls: Option<Arc<NodeTls>>,
-    pace: Mutex<Interval>,
+    /// When the next handshake may begin.
+    next: Mutex<Instant>,
+    /// CPU time of handshakes since the last rest, in microseconds.
+    spent_micros: AtomicU64,
     counts: SocketCounters,
     failures: LogRateLimit,
 }
@@ -83,9 +95,14 @@ impl Drop for Opened {
 impl Opener {
     /// Must be called inside a runtime.
     pub(super) fn new(port: Port, tls: Option<Arc<NodeTls>>, counts: SocketCounters) -> Arc<Self> {
-        let mut pace = interval(HANDSHAKE_PAUSE);
-        pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Arc::new(Self { port, tls, pace: Mutex::new(pace), counts, failures: LogRateLimit::default() })
+        Arc::new(Self {
+            port,
+            tls,
+            next: Mutex::new(Instant::now()),
+            spent_micros: AtomicU64::new(0),
+            counts,
+            failures: LogRateLimit::default(),
+        })
     }
 
     /// Wraps an accepted stream. The state has the caller's credentials before the socket yields a byte.
@@ -115,7 +132,7 @@ impl Opener {
         if first != [HANDSHAKE_RECORD] {
             return Ok(self.plain(stream, state));
         }
-        if timeout(HANDSHAKE_WAIT, async { self.pace.lock().await.tick().await }).await.is_err() {
+        if timeout(HANDSHAKE_WAIT, self.turn()).await.is_err() {
             self.failed(state, "too many handshakes wait; clients should keep their connections");
             return Err(io::ErrorKind::TimedOut.into());
         }
@@ -126,13 +143,31 @@ impl Opener {
             Port::Http => &keys.for_http,
         };
         // Boxed, so that a connection that waits does not hold the memory of a handshake.
-        let accepted = Box::pin(TlsAcceptor::from(Arc::clone(config)).accept(stream)).await;
+        let mut accepting = Box::pin(TlsAcceptor::from(Arc::clone(config)).accept(stream));
+        let accepted = poll_fn(|context| self.timed(|| accepting.as_mut().poll(context))).await;
         let stream = accepted.inspect_err(|error| match tls_error(error) {
             Some(error) => self.failed(state, &explain("the caller's certificate", error)),
             None => self.failed(state, "the caller hung up; it may not trust this node's certificate"),
         })?;
-        state.set_credentials(tls.keys().judge(stream.get_ref().1.peer_certificates().unwrap_or_default()));
+        state.set_credentials(
+            self.timed(|| tls.keys().judge(stream.get_ref().1.peer_certificates().unwrap_or_default())),
+        );
         Ok(Opened { stream: Box::new(stream), plain: None })
+    }
+
+    /// Waits until a handshake may begin.
+    async fn turn(&self) {
+        let mut next = self.next.lock().await;
+        let spent = self.spent_micros.swap(0, Ordering::Relaxed);
+        *next += Duration::from_micros(HANDSHAKE_REST * spent).min(HANDSHAKE_REST_MAX);
+        sleep_until(*next).await;
+        *next = Instant::now() + HANDSHAKE_PAUSE;
+    }
+
+    fn timed<T>(&self, step: impl FnOnce() -> T) -> T {
+        let (before, result) = (clock::cpu(), step());
+        self.spent_micros.fetch_add(clock::cpu().saturating_sub(before).as_micros() as u64, Ordering::Relaxed);
+        result
     }
 
     fn failed(&self, state: &ConnectionState, reason: &str) {

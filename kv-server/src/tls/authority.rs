@@ -155,7 +155,7 @@ impl Authority {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         // OpenSSL's strict checks need it, which Python makes from 3.13 on.
         params.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate().map_err(mistake)?;
+        let key = new_key().map_err(mistake)?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(mistake)?;
         store(&self.directory, stem, &params, &certificate.pem(), &key)
     }
@@ -166,8 +166,13 @@ fn create(directory: &Path) -> Result<Issued, Failure> {
     let mut params = params(&format!("kv authority {:016x}", fastrand::u64(..)), Vec::new(), AUTHORITY_DAYS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let key = KeyPair::generate().map_err(mistake)?;
+    let key = new_key().map_err(mistake)?;
     store(directory, "ca", &params, &params.self_signed(&key).map_err(mistake)?.pem(), &key)
+}
+
+/// A key on P-256. With P-384, a handshake takes ring several times as long.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
 fn params(common_name: &str, hosts: Vec<String>, days: u32) -> Result<CertificateParams, Failure> {
