@@ -22,6 +22,11 @@ impl RightsHold {
         *confirmed = version.max(*confirmed);
     }
 
+    /// A node's disk is replaced by an empty one or an older copy. No node can remember through that.
+    pub fn disk_replaced(&mut self, node: usize) {
+        self.confirmed.remove(&node);
+    }
+
     /// The newest version that a node has confirmed; 0 for none.
     #[must_use]
     pub fn version_of(&self, node: usize) -> u64 {

@@ -86,6 +86,7 @@ impl World {
         self.counts.wiped += 1;
         self.stop(node, true, "loses its disk");
         self.machines[node].wipe();
+        self.membership.users.judge.disk_replaced(node);
         let after = self.restart_delay();
         self.schedule_start(node, after);
     }

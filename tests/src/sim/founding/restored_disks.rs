@@ -198,6 +198,7 @@ impl World {
         self.counts.put_back += 1;
         self.stop(node, true, "has its disk put back");
         self.machines[node].disk = copy;
+        self.membership.users.judge.disk_replaced(node);
         self.machines[node].store.lose();
         if self.copies_rng.u8(..4) == 0 {
             self.machines[node].disk.lose_file(STARTS_PATH);

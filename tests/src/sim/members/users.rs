@@ -34,7 +34,7 @@ pub(crate) struct UserOrders {
     added: Vec<String>,
     /// Users whose revocation was acknowledged.
     revoked: BTreeSet<String>,
-    judge: RightsHold,
+    pub(crate) judge: RightsHold,
 }
 
 impl UserOrders {
@@ -141,7 +141,7 @@ impl World {
         let judge = &self.membership.users.judge;
         self.membership.map.nodes.iter().find_map(|member| {
             let node = member.node.0 as usize - 1;
-            let ledger = self.machines[node].process.as_ref()?.node.ledger();
+            let ledger = self.machines[node].process.as_ref().filter(|_| !self.is_put_back(node))?.node.ledger();
             let version = ledger.map_or(u64::MAX, |ledger| ledger.users.version()).min(judge.version_of(node));
             (version < judge.newest()).then(|| format!("node {} has version {version} of {}", node + 1, judge.newest()))
         })
