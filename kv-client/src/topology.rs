@@ -35,7 +35,8 @@ struct Found {
 ///
 /// # Errors
 /// `Unavailable` with the last error of each address; `WrongCluster` if the addresses belong to more than one cluster.
-/// `Denied`, at once, if this client and the nodes at all addresses don't accept each other.
+/// `Denied`, at once, if this client and the nodes at all addresses don't accept each other; at the deadline, if only some
+/// of them answer.
 pub(crate) async fn discover(endpoints: &[String], dialer: &Dialer, deadline: Instant) -> Result<Routing> {
     let began = Instant::now();
     let mut reasons = BTreeMap::new();
@@ -83,7 +84,9 @@ fn not_found(endpoints: &[String], reasons: &BTreeMap<&str, NotConnected>, given
     }
     let told: Vec<_> = told.iter().map(|(reason, endpoints)| format!("{}: {reason}", endpoints.join(", "))).collect();
     let silent = endpoints.iter().any(|endpoint| !reasons.contains_key(endpoint.as_str()));
-    if !silent && reasons.values().all(is_denial) {
+    if (!silent && reasons.values().all(is_denial))
+        || reasons.values().any(|reason| matches!(reason, NotConnected::Denied(_)))
+    {
         return Error::not_applied(ErrorKind::Denied, told.join("; "));
     }
     let message = match (silent, told.is_empty()) {

@@ -14,14 +14,14 @@ use serde_json::Value;
 
 /// Runs `kv` with these arguments and this standard input.
 fn kv_with(cluster: &Cluster, args: &[&str], input: &[u8]) -> Output {
-    run(("KV_ENDPOINTS", &cluster.url()), args, input)
+    run(&[("KV_ENDPOINTS", &cluster.url())], args, input)
 }
 
-/// Runs `kv` with only this variable.
-fn run((variable, value): (&str, &str), args: &[&str], input: &[u8]) -> Output {
+/// Runs `kv` with only these variables.
+fn run(variables: &[(&str, &str)], args: &[&str], input: &[u8]) -> Output {
     let mut child = Command::new(env!("CARGO_BIN_EXE_kv"))
         .env_clear()
-        .env(variable, value)
+        .envs(variables.iter().copied())
         .args(args)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -307,7 +307,7 @@ fn a_context_keeps_its_token_out_of_arguments_and_output() {
     let (path, url) = (directory.path().join(".config/kv/contexts.toml"), cluster.url());
     let with_token = format!("app:kv_hidden@{}", url.trim_start_matches("kv://"));
     let ran = |variable, line: &str| {
-        let output = run(variable, &line.split(' ').collect::<Vec<_>>(), b"\xef\xbb\xbfkv_hidden\r\n\r\n");
+        let output = run(&[variable], &line.split(' ').collect::<Vec<_>>(), b"\xef\xbb\xbfkv_hidden\r\n\r\n");
         assert!(!format!("{output:?}").contains("hidden"), "{output:?}");
         code(&output)
     };
@@ -320,11 +320,16 @@ fn a_context_keeps_its_token_out_of_arguments_and_output() {
         (&format!("--endpoints {with_token} get a"), 2),
         (&format!("--endpoints {url} get a --context one"), 2),
         ("put a 1 --context one", 0),
+        (&format!("context add one {url}"), 2),
+        (&format!("context list kv_{:064}hidden", 0), 2),
         ("context use two", 2),
         ("context list", 0),
         ("get a", 0),
     ] {
         assert_eq!(ran(home, line), expected, "{line}");
+    }
+    for wrong in ["", "\u{fffd}kv_1"] {
+        assert_eq!(code(&run(&[home, ("KV_TOKEN", wrong)], &["get", "a"], b"")), 2);
     }
     assert_eq!(fs::metadata(&path).expect("the file").permissions().mode() & 0o777, 0o600);
     fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("its owner");

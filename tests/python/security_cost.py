@@ -5,10 +5,11 @@
 It starts two clusters of three nodes on ports 18101 to 19203 of this machine, one of them with TLS and users.
 """
 
-import asyncio
 import json
 import os
 import resource
+import selectors
+import socket
 import ssl
 import statistics
 import subprocess
@@ -45,21 +46,37 @@ def start(nodes: ExitStack, base: int, more: str) -> None:
         nodes.callback(nodes.enter_context(subprocess.Popen(command, stdout=subprocess.DEVNULL)).kill)
 
 
-async def storm() -> None:
+def storm() -> None:
     """Connects 1,000 clients with certificates to one node at once. A client that is refused tries again."""
     tls = ssl.create_default_context(cafile="ca.pem")
     tls.load_cert_chain("user-admin.pem", "user-admin.key")
+    waiting = selectors.DefaultSelector()
+    connected: list[ssl.SSLSocket] = []
 
-    async def connect() -> object:
-        while True:
-            try:
-                return await asyncio.open_connection("127.0.0.1", 19101, ssl=tls)
-            except OSError:
-                await asyncio.sleep(0.1)
+    def begin() -> None:
+        plain = socket.create_connection(("127.0.0.1", 19101))
+        plain.setblocking(False)
+        go_on(tls.wrap_socket(plain, server_hostname="127.0.0.1", do_handshake_on_connect=False))
 
-    await asyncio.sleep(0.4)
+    def go_on(client: ssl.SSLSocket) -> None:
+        try:
+            client.do_handshake()
+            connected.append(client)
+        except ssl.SSLWantReadError:
+            waiting.register(client, selectors.EVENT_READ, client)
+        except OSError:
+            client.close()
+            begin()
+
+    time.sleep(0.5)
     began = time.monotonic()
-    await asyncio.wait_for(asyncio.gather(*(connect() for _ in range(1000))), 60)
+    for _ in range(1000):
+        begin()
+    while len(connected) < 1000:
+        if time.monotonic() > began + 60:
+            sys.exit(f"only {len(connected)} clients have connected")
+        for key, _ in waiting.select(1):
+            go_on(waiting.unregister(key.fileobj).data)
     print(f"  1,000 handshakes in {time.monotonic() - began:.1f} s")
 
 
@@ -72,7 +89,7 @@ def p99(endpoints: str, other: Callable[[], object]) -> float:
 
     party = get_context("fork").Process(target=idly)
     party.start()
-    report = bench(endpoints, "--rate 2000 --out 1024 --duration 3s")
+    report = bench(endpoints, "--rate 500 --out 1024 --duration 3s")
     party.join()
     if party.exitcode != 0 or report["errors"]:
         sys.exit(f"the other party ended with {party.exitcode}; errors: {report['errors']}")
@@ -106,7 +123,7 @@ def main() -> None:
         flooding = "--mix put --prefix flood/ --out 1024 --connections 4 --duration 3s"
         cases = {
             "alone": lambda: p99(admin, lambda: None),
-            "beside a storm": lambda: p99(admin, lambda: asyncio.run(storm())),
+            "beside a storm": lambda: p99(admin, storm),
             "beside a flood": lambda: p99(admin, lambda: bench(flood, flooding)),
         }
         in_turn("ms at p99", cases)

@@ -65,6 +65,16 @@ impl Giving<'_> {
         if !matches!(what, What::Lead { .. }) {
             layout.check_level()?;
         }
+        self.give_by(&layout, what).await.map_err(|error| {
+            if !error.passes() || layout.can_change() || matches!(what, What::Lead { .. }) {
+                return error;
+            }
+            let cause = "the nodes have not agreed on their version yet, which takes a minute after an upgrade";
+            Error::not_applied(error.kind(), format!("{cause}; {}", error.message())).with_outcome(error.outcome())
+        })
+    }
+
+    async fn give_by(&self, layout: &Layout, what: &What) -> Result<Aim> {
         match what {
             What::Accept => self.order(&ClusterOrder::Accept).await.map(|()| Aim::Accepted),
             What::Drain(node) => {
@@ -79,22 +89,22 @@ impl Giving<'_> {
                 self.stand(*node, Wanted::Active).await?;
                 Ok(Aim::Active(*node))
             }
-            What::Remove { nodes, allows_fewer } => self.remove(&layout, nodes, *allows_fewer).await,
+            What::Remove { nodes, allows_fewer } => self.remove(layout, nodes, *allows_fewer).await,
             What::Move { shard, from, to } => {
-                takes_replica(&layout, *shard, *to)?;
-                let nodes = self.place(&layout, *shard, |shard| moved(shard, *from, *to)).await?;
+                takes_replica(layout, *shard, *to)?;
+                let nodes = self.place(layout, *shard, |shard| moved(shard, *from, *to)).await?;
                 Ok(Aim::Placed(*shard, nodes))
             }
             What::Place { shard, nodes } => {
                 let known = layout.known_shard(*shard)?.planned_nodes();
                 let new = nodes.iter().filter(|node| !known.contains(node));
-                new.copied().try_for_each(|node| takes_replica(&layout, *shard, node))?;
+                new.copied().try_for_each(|node| takes_replica(layout, *shard, node))?;
                 check_once(nodes)?;
-                let nodes = self.place(&layout, *shard, |_| Ok(nodes.clone())).await?;
+                let nodes = self.place(layout, *shard, |_| Ok(nodes.clone())).await?;
                 Ok(Aim::Placed(*shard, nodes))
             }
             What::Split(shard) => self.split(layout.known_shard(*shard)?).await,
-            What::Lead { shard, to } => self.lead(&layout, *shard, *to).await,
+            What::Lead { shard, to } => self.lead(layout, *shard, *to).await,
         }
     }
 

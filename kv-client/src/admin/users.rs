@@ -213,7 +213,7 @@ impl Admin {
             let mut request = cluster.dialer.request(message.clone());
             let wait = deadline.saturating_duration_since(Instant::now());
             request.set_timeout(if changes { wait + CONFIRM_WAIT } else { wait });
-            last = match cluster.dialer.channel(&address).await {
+            let error = match cluster.dialer.channel(&address).await {
                 Ok(channel) => match call(AccessClient::new(channel), request).await {
                     Ok(answer) => return Ok(answer.into_inner()),
                     Err(status) if changes => error_of(*node, &status),
@@ -221,12 +221,16 @@ impl Admin {
                 },
                 Err(reason) => Error::not_applied(ErrorKind::Unavailable, format!("{address}: {reason}")),
             };
-            if !last.is_retryable() {
-                break;
+            if !error.is_retryable() {
+                return Err(error);
             }
+            last = error;
             sleep(NEXT_PAUSE).await;
         }
-        Err(last)
+        Err(Error::not_applied(
+            last.kind(),
+            format!("this needs a leader of the meta shard, and none has served: {last}"),
+        ))
     }
 }
 

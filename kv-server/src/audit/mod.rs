@@ -20,7 +20,7 @@ use std::{
 };
 
 use kv_core::{
-    error::{Error, Outcome},
+    error::{Error, ErrorKind, Outcome},
     users::ACT_BYTES_MAX,
 };
 use metrics::Counter;
@@ -242,6 +242,10 @@ impl OpenLine {
         match error {
             None => self.push("ok", ""),
             Some(error) if error.outcome() == Outcome::Unknown => self.push("unknown", error.message()),
+            // The client asks the leader next, and that one audits the operation.
+            Some(error) if matches!(error.kind(), ErrorKind::NotLeader | ErrorKind::StaleEpoch) => {
+                self.push("redirected", "")
+            }
             Some(error) => self.push(if error.is_denial() { "denied" } else { "failed" }, error.message()),
         }
     }

@@ -90,7 +90,7 @@ impl Shared {
         }
         self.users.enforced.send_replace(Some(users));
         let message = "authentication is on in this cluster, so each node must require TLS; start it with --tls-cert, \
-                       --tls-key and --tls-ca, and without --tls-mode";
+                       --tls-key and --tls-ca, and without --tls-mode, or a playground with --secure";
         if self.requires_tls() { Ok(()) } else { Err(Failure::new(Trouble::Configuration, message)) }
     }
 

@@ -102,7 +102,9 @@ fn advice(error: &Error) -> &'static str {
             "Check that the nodes run and that --endpoints (or KV_ENDPOINTS) names them; `kv status` shows which answer. If \
              they are slow to answer, allow more time with --timeout."
         }
-        ErrorKind::Overloaded => "The cluster is overloaded. Try again later, or send fewer operations at once.",
+        ErrorKind::Overloaded => {
+            "A node or this user is at its limit. Try again later, or send fewer operations at once."
+        }
         ErrorKind::DiskFull => "Free space on the node's disk, or delete keys: until then it takes no puts.",
         ErrorKind::Timeout => {
             "Try again, or allow more time with --timeout. `kv status` shows whether a shard has no leader."
@@ -110,9 +112,12 @@ fn advice(error: &Error) -> &'static str {
         ErrorKind::SessionExpired => "Try again.",
         ErrorKind::Conflict => "Read the key, then decide again.",
         ErrorKind::Invalid => "Correct the request: it can't succeed as it is.",
+        ErrorKind::Denied if error.to_string().contains(" may not ") => {
+            "An administrator changes rights with `kv user rights`."
+        }
         ErrorKind::Denied => {
-            "An administrator sees all rights with `kv user list`. A token comes from KV_TOKEN or `kv context`.\n    \
-             Certificates are part of --endpoints (or KV_ENDPOINTS), in quotes: 'host:port?tls=ca.pem&cert=user.pem&key=user.key'."
+            "A token comes from KV_TOKEN or `kv context`. Certificates are part of --endpoints (or KV_ENDPOINTS), in quotes: \
+             'host:port?tls=ca.pem&cert=user.pem&key=user.key'."
         }
         ErrorKind::Unsupported => "Upgrade these nodes first.",
         ErrorKind::WrongCluster => "Name the nodes of one cluster in --endpoints (or KV_ENDPOINTS).",

@@ -26,7 +26,11 @@ use exit::Exit;
 use output::Output;
 
 fn main() -> std::process::ExitCode {
-    let matches = Args::command().get_matches_from(values::marked(&Args::command(), std::env::args_os()));
+    let matches = match Args::command().try_get_matches_from(values::marked(&Args::command(), std::env::args_os())) {
+        Ok(matches) => matches,
+        Err(error) if context::shows_token(&error.to_string()) => return context::token_as_argument().report(),
+        Err(error) => error.exit(),
+    };
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return Exit::Failure(format!("the runtime could not be started: {error}")).report(),

@@ -121,6 +121,9 @@ pub(crate) async fn auth(common: &Common, command: AuthCommand, output: &Output)
     let (AuthCommand::Enable { administrator, keep }, admin) = (command, connect(common).await?.admin());
     let before = admin.users().await.map_err(Exit::Users)?.users;
     let keep: Vec<_> = keep.iter().map(|name| name.trim()).collect();
+    if let Some(name) = keep.iter().find(|name| before.iter().all(|user| user.name != **name)) {
+        return Err(Exit::Usage(format!("there is no user {name:?} to keep; `kv user list` shows all")));
+    }
     let made = admin.enable_authentication(&administrator, &keep).await.map_err(Exit::Users)?;
     for User { name, rights, .. } in before.iter().filter(|user| user.name != administrator) {
         eprintln!("user {name} {}: {rights}", if keep.contains(&name.as_str()) { "stays" } else { "is removed" });

@@ -19,7 +19,10 @@ pub(crate) struct NewAdministrator {
 /// Prints only the token on the standard output, so that a pipe can take it.
 pub(crate) fn run(wanted: &NewAdministrator) -> Result<ExitCode, Failure> {
     let (token, unconfirmed) = new_administrator(&wanted.data, &wanted.name)?;
-    print_error(format_args!("user {} has all rights; its token is shown only now", wanted.name));
+    print_error(format_args!(
+        "user {} has all rights; its earlier tokens have ended, and the new one is shown only now",
+        wanted.name
+    ));
     for node in unconfirmed {
         print_error(format_args!(
             "node {node} has not confirmed it, and decides as before until it hears another member"

@@ -98,6 +98,9 @@ impl Contexts {
 
     /// Takes a context out.
     pub(super) fn take(&mut self, name: &str) -> Result<Context, Exit> {
+        if super::shows_token(name) {
+            return Err(super::token_as_argument());
+        }
         self.contexts
             .remove(name)
             .ok_or_else(|| Exit::Usage(format!("there is no context {name:?}; `kv context list` shows all")))

@@ -79,6 +79,13 @@ fn add(name: &str, address: &str, token: Option<String>) -> Result<(), Exit> {
     // Only the syntax is checked: a token from a pipe is shown once, and must not be lost for a missing file.
     let _parsed = Client::builder().url(address)?;
     Contexts::change(|all| {
+        if token.is_none() && all.contexts.get(name).is_some_and(|known| known.token.is_some()) {
+            let path = file::path().unwrap_or_default();
+            return Err(Exit::Usage(format!(
+                "this would drop the context's token; edit {}, or remove the context first",
+                path.display()
+            )));
+        }
         if all.contexts.is_empty() {
             all.current = Some(name.to_owned());
         }
@@ -110,12 +117,16 @@ pub(crate) fn settle(common: &mut Common, matches: &ArgMatches) -> Result<(), Ex
         }
     }
     let builder = Client::builder().url(&common.endpoints)?;
-    common.cluster = Some(match token {
-        Some(saved) if named == Some(ValueSource::CommandLine) => builder.token(saved),
-        Some(saved) => {
-            builder.token(std::env::var(TOKEN_VARIABLE).ok().filter(|token| !token.is_empty()).unwrap_or(saved))
+    let variable = std::env::var_os(TOKEN_VARIABLE).map(|token| token.to_string_lossy().into_owned());
+    let is_blank = |token: &str| token.trim_start_matches('\u{feff}').trim().is_empty();
+    common.cluster = Some(match (token, variable) {
+        (Some(saved), given) if given.is_none() || named == Some(ValueSource::CommandLine) => builder.token(saved),
+        // The command would run as the user of the context or of the certificate, who often has more rights.
+        (saved, Some(given)) if is_blank(&given) && (saved.is_some() || common.endpoints.contains('?')) => {
+            return Err(Exit::Usage("KV_TOKEN is empty; set it to a token, or unset it".to_owned()));
         }
-        None => builder,
+        (Some(_), Some(given)) => builder.token(given),
+        _ => builder,
     });
     common.endpoints = without_token(&common.endpoints).to_owned();
     Ok(())
@@ -126,14 +137,24 @@ fn without_token(address: &str) -> &str {
     &address[list.rfind('@').map_or(0, |at| at + 1)..]
 }
 
+/// Whether a text has a whole token in it.
+pub(crate) fn shows_token(text: &str) -> bool {
+    text.split("kv_").skip(1).any(|rest| rest.bytes().take_while(u8::is_ascii_hexdigit).count() >= 64)
+}
+
 fn has_token(address: &str) -> bool {
     without_token(address) != address
 }
 
-fn refuse_token(argument: &str) -> Result<(), Exit> {
-    let message = "other users of this machine see arguments, so kv takes no token there; put it into KV_TOKEN, or into a \
-                   context with `kv context add NAME ADDRESS --token-stdin`";
-    if has_token(argument) { Err(Exit::Usage(message.to_owned())) } else { Ok(()) }
+/// The end of a command that has a token among its arguments.
+pub(crate) fn token_as_argument() -> Exit {
+    let message = "other users of this machine see arguments, so kv takes no token there; put it into KV_TOKEN, or pipe \
+                   it to `kv context add NAME ADDRESS --token-stdin`";
+    Exit::Usage(message.to_owned())
+}
+
+fn refuse_token(address: &str) -> Result<(), Exit> {
+    if has_token(address) { Err(token_as_argument()) } else { Ok(()) }
 }
 
 /// The address with absolute paths, so that it holds in every directory.
