@@ -133,6 +133,7 @@ macro_rules! reflection {
                     "grpc.health.v1.Health",
                     "grpc.reflection.v1.ServerReflection",
                     "grpc.reflection.v1alpha.ServerReflection",
+                    "kv.v1.Access",
                     "kv.v1.Cluster",
                     "kv.v1.Kv",
                 ]

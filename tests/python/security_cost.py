@@ -89,7 +89,7 @@ def p99(endpoints: str, other: Callable[[], object]) -> float:
 
     party = get_context("fork").Process(target=idly)
     party.start()
-    report = bench(endpoints, "--rate 500 --out 1024 --duration 3s")
+    report = bench(endpoints, "--rate 2000 --out 1024 --duration 3s")
     party.join()
     if party.exitcode != 0 or report["errors"]:
         sys.exit(f"the other party ended with {party.exitcode}; errors: {report['errors']}")

@@ -68,14 +68,17 @@ impl StreamReader {
                 sleep(ANSWERED_PAUSE).await;
             }
         };
+        // This must run before `served` is dropped, which would end the stream without an error.
+        let revoked = async {
+            let error = pass.until_revoked(&shared).await;
+            if let Some(sender) = sender.upgrade() {
+                sender.close(Some(error_to_status(&error)));
+            }
+        };
         tokio::select! {
             biased;
             () = shared.closing.cancelled() => {}
-            error = pass.until_revoked(&shared), if shared.tls.is_some() => {
-                if let Some(sender) = sender.upgrade() {
-                    sender.close(Some(error_to_status(&error)));
-                }
-            }
+            () = revoked, if shared.tls.is_some() => {}
             () = served => {}
         }
     }
