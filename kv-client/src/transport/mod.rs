@@ -67,7 +67,9 @@ impl fmt::Display for NotConnected {
     reason = "ring has no post-quantum key exchange, but it builds quickly and with a C compiler alone"
 )]
 pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    use rustls::crypto::ring::{default_provider, kx_group};
+    // With P-384, which rustls prefers, a handshake takes several times as long. TLS 1.3 requires P-256 of every client.
+    Arc::new(CryptoProvider { kx_groups: vec![kx_group::X25519, kx_group::SECP256R1], ..default_provider() })
 }
 
 /// The settings of a caller that trusts these authorities, and may have a certificate of its own.
