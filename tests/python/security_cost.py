@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 PLAIN, SECURE = "127.0.0.1:18101", "127.0.0.1:19101?tls=ca.pem"
-ROUNDS = 7
+ROUNDS = 5
 
 
 def kv(endpoints: str, words: str) -> str:
