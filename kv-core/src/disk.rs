@@ -2,8 +2,8 @@
 //!
 //! The shell implements these three traits on real files. The simulator implements them on a disk that loses, tears and
 //! corrupts data. Nothing is durable before the matching sync has returned `Ok`. All calls are synchronous, and made on
-//! the log thread and the checkpoint thread. The exception is [`StateStore::get`], which a turn may call at the same
-//! time.
+//! the log thread and the checkpoint thread. The exceptions are [`StateStore::get`] and [`StateStore::scan`], which a
+//! turn may call at the same time.
 //!
 //! Invariant: a failed write or sync stops the process and is never retried, because the content of the disk is then
 //! unknown. The exception is a full disk, if nothing depends on the file yet, as with a checkpoint or a peer's files:
@@ -12,7 +12,7 @@
 //! *Caveat*: a disk that reports a sync which it has not done can lose votes and acknowledged writes. The node can't
 //! notice that.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt, ops::Bound};
 
 use bytes::Bytes;
 
@@ -207,6 +207,43 @@ impl std::error::Error for StoreError {}
 /// A change of a record: its key, and the new value or, to remove the record, `None`.
 pub type Change<'a> = (&'a [u8], Option<&'a [u8]>);
 
+/// The records that [`StateStore::scan`] reads.
+#[derive(Clone, Copy, Debug)]
+pub struct Span<'a> {
+    /// The lowest key.
+    pub from: &'a [u8],
+    /// The first key above the span.
+    pub to: &'a [u8],
+    /// Whether the highest key comes first.
+    pub reverse: bool,
+    /// Most records; at least 1.
+    pub count_max: usize,
+    /// The read ends with the record that reaches so many bytes of keys and values; at least 1.
+    pub bytes_max: usize,
+}
+
+impl Span<'_> {
+    /// Whether a read of so many records and bytes has to end.
+    #[must_use]
+    pub fn is_full(&self, count: usize, bytes: usize) -> bool {
+        count >= self.count_max || bytes >= self.bytes_max
+    }
+
+    /// Reads the span from ordered records in memory.
+    #[must_use]
+    pub fn read(&self, records: &BTreeMap<Bytes, Bytes>) -> Vec<(Bytes, Bytes)> {
+        let bounds = (Bound::Included(self.from), Bound::Excluded(self.to.max(self.from)));
+        let (mut within, mut found, mut bytes) = (records.range::<[u8], _>(bounds), Vec::new(), 0);
+        while !self.is_full(found.len(), bytes)
+            && let Some((key, value)) = if self.reverse { within.next_back() } else { within.next() }
+        {
+            bytes += key.len() + value.len();
+            found.push((key.clone(), value.clone()));
+        }
+        found
+    }
+}
+
 /// The key index: one ordered tree for each replica. It is a cache that can be rebuilt from files and log; nothing
 /// durable depends on it.
 ///
@@ -254,6 +291,13 @@ pub trait StateStore: Clone {
     /// # Errors
     /// If the tree does not exist or can't be read.
     fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
+
+    /// The first records of a span, in its direction. Another thread may write the tree meanwhile: every record that it
+    /// leaves alone comes exactly once. There are fewer than the span allows only if no more are left.
+    ///
+    /// # Errors
+    /// If the tree does not exist or can't be read.
+    fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
 
     /// Inserts (`Some`) and removes (`None`) records in this order. Not atomic.
     ///

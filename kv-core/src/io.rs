@@ -7,14 +7,16 @@ use std::sync::Arc;
 
 use crate::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
-    command::{Action, ClusterCommand, ClusterOutcome, Previous, Write},
+    command::{ClusterCommand, ClusterOutcome, Previous, Transacted, Transaction, Write},
     error::Error,
     level::Level,
     log::record::LogBatch,
     message::PeerMessage,
+    scan::{Page, PageRequest},
     shard_map::{NodeDescription, ShardMap},
     types::{Entry, Epoch, Key, NodeId, ReplicaId, RequestId, Revision, SessionId, ShardId, Time, Token, UserId},
     users::{Need, Users},
+    watch::{Changes, ChangesRequest},
 };
 
 pub use crate::log::record::LogReport;
@@ -130,6 +132,24 @@ pub enum Operation {
         /// The durability; `None` for the cluster's default.
         durability: Option<Durability>,
     },
+    /// Reads a key with the time that it has left.
+    GetTtl {
+        /// The key.
+        key: Key,
+        /// The consistency of the read.
+        consistency: Consistency,
+    },
+    /// Reads the first keys of a range.
+    Page {
+        /// The range, and the size of the page.
+        request: Box<PageRequest>,
+        /// The consistency of the read.
+        consistency: Consistency,
+    },
+    /// Waits for changes of a range. Any replica answers, but only the leader if the request names no revision.
+    Changes(Box<ChangesRequest>),
+    /// Runs a transaction that [`Transaction::check`] has accepted. It is sync.
+    Transact(Box<Transaction>),
     /// Opens a session with the shard, for this user.
     OpenSession(UserId),
     /// Waits until a write is durable, or says that it is lost.
@@ -153,10 +173,22 @@ impl Operation {
     #[must_use]
     pub fn need(&self) -> Need<'_> {
         match self {
-            Self::Get { key, .. } => Need::Read(key.as_bytes()),
+            Self::Get { key, .. } | Self::GetTtl { key, .. } => Need::Read(key.as_bytes()),
+            Self::Page { request, .. } => Need::ReadRange(&request.scan.range),
+            Self::Changes(request) => Need::ReadRange(&request.range),
+            Self::Transact(transaction) => Need::Transact(transaction),
             Self::Write { write, .. } => Need::Write(write.key.as_bytes()),
             Self::OpenSession(_) | Self::WaitDurable { .. } => Need::Any,
             Self::ChangeCluster(_) | Self::TransferLeader { .. } => Need::Admin,
+        }
+    }
+
+    /// Whether it writes an entry that needs [`Level::MEMBERS`].
+    #[must_use]
+    pub fn needs_members(&self) -> bool {
+        match self {
+            Self::Write { write, .. } => write.action.is_extended(),
+            operation => matches!(operation, Self::Transact(_)),
         }
     }
 
@@ -164,10 +196,13 @@ impl Operation {
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
-            Self::Write { write: Write { key, action: Action::Put(value), .. }, .. } => {
-                key.as_bytes().len() + value.as_bytes().len()
+            Self::Write { write, .. } => {
+                write.key.as_bytes().len() + write.action.value().map_or(0, |value| value.as_bytes().len())
             }
-            Self::Write { write: Write { key, .. }, .. } | Self::Get { key, .. } => key.as_bytes().len(),
+            Self::Get { key, .. } | Self::GetTtl { key, .. } => key.as_bytes().len(),
+            Self::Page { request, .. } => request.scan.range.bytes(),
+            Self::Changes(request) => request.range.bytes(),
+            Self::Transact(transaction) => transaction.bytes(),
             _ => 0,
         }
     }
@@ -177,6 +212,7 @@ impl Operation {
         match self {
             Self::OpenSession(user) => *user = caller,
             Self::Write { write: Write { session: Some(stamp), .. }, .. } => stamp.user = caller,
+            Self::Transact(transaction) => transaction.session.iter_mut().for_each(|stamp| stamp.user = caller),
             _ => {}
         }
     }
@@ -224,6 +260,26 @@ pub enum Answer {
         /// Identifies the write for `WaitDurable`.
         token: Token,
     },
+    /// To `GetTtl`.
+    GotTtl {
+        /// The key's entry; `None` if the key is absent.
+        entry: Option<Entry>,
+        /// Milliseconds until the key is due, rounded up; `None` if it lives for ever.
+        ttl_millis: Option<u64>,
+    },
+    /// To `Page`.
+    Page(Box<Page>),
+    /// To `Changes`; `None` if this replica does not have them.
+    Changes(Option<Box<Changes>>),
+    /// To `Write` with an increment.
+    Counted {
+        /// The revision of the write.
+        revision: Revision,
+        /// The new number.
+        number: i64,
+    },
+    /// To `Transact`.
+    Transacted(Box<Transacted>),
     /// To `OpenSession`.
     SessionOpened(SessionId),
     /// To `WaitDurable`: the write is committed, on disk at a majority, and applied.

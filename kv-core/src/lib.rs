@@ -31,6 +31,7 @@ pub mod points;
 pub mod codec;
 pub mod command;
 pub mod configuration;
+pub mod counter;
 pub mod disk;
 pub mod error;
 pub mod founding;
@@ -41,13 +42,16 @@ pub mod mutants;
 pub mod placement;
 #[cfg(feature = "node")]
 pub mod planner;
+pub mod range;
 pub mod ring;
 pub mod router;
+pub mod scan;
 #[cfg(feature = "node")]
 pub mod settings;
 pub mod shard_map;
 pub mod types;
 pub mod users;
+pub mod watch;
 
 #[cfg(feature = "node")]
 pub mod checkpoint;

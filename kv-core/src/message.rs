@@ -40,6 +40,8 @@ pub enum PeerMessage {
         shard: ShardId,
         /// The number of the probe, never reused by its node.
         probe: u64,
+        /// Watches wait at the replica, so it wants to hear of each commit at once.
+        is_watched: bool,
     },
     /// The leader's answer. It has proved its leadership by a round that began after the probe came.
     ReadProbeAnswer {

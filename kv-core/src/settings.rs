@@ -79,6 +79,8 @@ pub struct Settings {
     pub shards_per_node: usize,
     /// With so many shards the cluster splits no more by itself. Only simulations set it.
     pub shards_max: usize,
+    /// Bytes of recent changes that the node keeps for watches, for all shards together. Most are shared with the log.
+    pub watch_history_bytes: usize,
     /// The newest level that this build understands. Only simulations of older builds set another than the default.
     pub level: Level,
 }
@@ -110,6 +112,7 @@ impl Settings {
             kept_node_bytes_max: shrunk(self.kept_node_bytes_max, usual.kept_node_bytes_max),
             answer_bytes_max: shrunk(self.answer_bytes_max, usual.answer_bytes_max),
             uncommitted_bytes_max: shrunk(self.uncommitted_bytes_max, usual.uncommitted_bytes_max),
+            watch_history_bytes: shrunk(self.watch_history_bytes, usual.watch_history_bytes),
             block_bytes_max: shrunk(self.block_bytes_max, usual.block_bytes_max),
             ..self
         }
@@ -155,6 +158,7 @@ impl Default for Settings {
             split_bytes: 4_096 * MIB as u64,
             shards_per_node: 4,
             shards_max: SHARDS_MAX as usize,
+            watch_history_bytes: 64 * MIB,
             level: Level::NEWEST,
         }
     }

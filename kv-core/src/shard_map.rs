@@ -34,6 +34,27 @@ pub struct Arc {
 }
 
 impl Arc {
+    /// All positions.
+    pub const RING: Self = Self { first: Position(0), last: Position(u64::MAX) };
+
+    /// The beginning of this arc, as far as it lies in another; `None` if the other lacks its first position.
+    #[must_use]
+    pub fn beginning_in(self, other: Self) -> Option<Self> {
+        other.contains(self.first).then(|| Self { last: self.last.min(other.last), ..self })
+    }
+
+    /// Whether another arc is the beginning of this one, or all of it.
+    #[must_use]
+    pub fn begins_with(self, other: Self) -> bool {
+        other.first == self.first && self.contains(other.last)
+    }
+
+    /// The positions of this arc behind another; `None` if there are none.
+    #[must_use]
+    pub fn behind(self, other: Self) -> Option<Self> {
+        (other.last < self.last).then(|| Self { first: self.first.max(other.last.next()), ..self })
+    }
+
     /// Whether the arc contains this position.
     #[must_use]
     pub const fn contains(&self, position: Position) -> bool {

@@ -79,6 +79,8 @@ pub struct AppliedEntry {
 /// The surroundings of one turn.
 pub(crate) struct Context<'a, S> {
     pub(crate) now: Time,
+    /// The node's steady clock. It follows `now`, but never goes back, and never by more than a second at once.
+    pub(crate) steady: Time,
     pub(crate) node: NodeId,
     pub(crate) settings: &'a Settings,
     pub(crate) store: &'a S,
@@ -108,6 +110,8 @@ pub(crate) struct Context<'a, S> {
     pub(crate) apply_bytes_left: &'a mut usize,
     /// Bytes of values that this turn may still read for its answers.
     pub(crate) answer_bytes_left: &'a mut usize,
+    /// Bytes of work that this turn may still do for scans and watches.
+    pub(crate) scan_bytes_left: &'a mut usize,
 }
 
 impl<S: StateStore> Context<'_, S> {

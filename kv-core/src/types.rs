@@ -2,7 +2,7 @@
 //!
 //! Every [`Key`] and [`Value`] is within its bounds, which are checked when it is made.
 
-use std::fmt;
+use std::{fmt, num::NonZeroU64};
 
 use bytes::Bytes;
 
@@ -59,6 +59,7 @@ number!(/** The number of a log batch, which is one block on disk. Starts at 1 a
 number!(/** The number of a request. Assigned by the shell, and repeated in the reply. */ RequestId);
 number!(/** The version of a shard map: the meta shard's revision when the map was made. */ MapVersion);
 number!(/** Ticks of Raft's logical clock. One tick is 50 ms by default. */ Ticks);
+number!(/** A moment on a shard's own clock, which its log carries, in microseconds. 0 until a key gets a deadline. */ LogTime);
 number!(/** The id of a user: a random number other than 0. */ UserId);
 
 impl UserId {
@@ -195,6 +196,30 @@ pub struct Entry {
     pub revision: Revision,
     /// The value.
     pub value: Value,
+}
+
+/// The time to live of a key: 1 millisecond to 100 years.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ttl(NonZeroU64);
+
+impl Ttl {
+    /// The longest time to live, in milliseconds.
+    pub const MILLIS_MAX: u64 = 36_525 * 24 * 3_600 * 1_000;
+
+    /// A time to live of so many milliseconds.
+    ///
+    /// # Errors
+    /// `Invalid` if it is 0 or above [`Self::MILLIS_MAX`].
+    pub fn from_millis(millis: u64) -> Result<Self, Error> {
+        let within = NonZeroU64::new(millis).filter(|millis| millis.get() <= Self::MILLIS_MAX);
+        within.map(Self).ok_or_else(|| Error::invalid("a time to live is between 1 millisecond and 100 years"))
+    }
+
+    /// Its milliseconds.
+    #[must_use]
+    pub const fn millis(self) -> u64 {
+        self.0.get()
+    }
 }
 
 /// The position of a write in its shard's log. It identifies the write when its client later asks whether it became

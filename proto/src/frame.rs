@@ -34,6 +34,9 @@ pub struct List {
 /// Most operations in one message of a client. A stream may have 1,024 outstanding; a few more are answered as
 /// overloaded.
 pub const OPERATIONS_MAX: usize = 16_384;
+/// Most requirements, reads or mutations of all transactions in one message. A client cuts its messages at 1 MiB, and
+/// counts at least 64 bytes for each.
+pub const STEPS_MAX: usize = 16_384 + 128;
 /// Most messages in one envelope of a node, which is cut at 1 MiB and counts at least 64 bytes for each.
 pub const MESSAGES_MAX: usize = 16_384 + 1;
 /// Most entries in one envelope: the smallest that raft makes take about 6 bytes of the 1 MiB that it sends at a time.
@@ -42,7 +45,20 @@ pub const ENTRIES_MAX: usize = 262_144;
 pub const DESCRIPTIONS_MAX: usize = 16_384;
 
 impl Frame for v1::BatchRequestMessage {
-    const LISTS: &'static [List] = &[List { path: &[2, 1], items_max: OPERATIONS_MAX }];
+    const LISTS: &'static [List] = &[
+        List { path: &[2, 1], items_max: OPERATIONS_MAX },
+        List { path: &[2, 1, 16, 1], items_max: STEPS_MAX },
+        List { path: &[2, 1, 16, 2], items_max: STEPS_MAX },
+        List { path: &[2, 1, 16, 3], items_max: STEPS_MAX },
+    ];
+}
+
+impl Frame for v1::TransactRequest {
+    const LISTS: &'static [List] = &[
+        List { path: &[1], items_max: STEPS_MAX },
+        List { path: &[2], items_max: STEPS_MAX },
+        List { path: &[3], items_max: STEPS_MAX },
+    ];
 }
 
 impl Frame for v1::Envelope {
@@ -93,6 +109,16 @@ without_long_lists!(
     DeleteRequest,
     GetRequest,
     GetResponse,
+    GetTtlResponse,
+    IncrementRequest,
+    IncrementResponse,
+    PutWithTtlRequest,
+    RenewRequest,
+    ScanRequest,
+    ScanResponse,
+    TransactResponse,
+    WatchRequest,
+    WatchResponse,
     OpenSessionRequest,
     OpenSessionResponse,
     PutRequest,

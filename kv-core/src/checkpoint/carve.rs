@@ -206,7 +206,7 @@ impl CarveTask {
                     return Err(Damaged("the shard is split already".to_owned()).into());
                 };
                 let (index, term, revision, level) = (header.index, header.term, header.revision, header.level);
-                Offshoot { split: (**split).clone(), last: arc.last, index, term, revision, level }
+                Offshoot { split: (**split).clone(), last: arc.last, index, term, revision, level, time: header.time }
             }
         };
         let based_on = base.as_ref().map(|(footer, _)| (footer.header.index, footer.digest));

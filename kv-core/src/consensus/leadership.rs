@@ -8,12 +8,13 @@ use raft::StateRole;
 
 use super::{Consensus, Verdict, convert::message_to_raft, election::Eagerness};
 use crate::{
+    command::{Command, encode_batch},
     disk::StateStore,
     io::Notice,
     message::{RaftMessage, RaftMessageKind},
     shard_map::ShardRow,
     turn::Context,
-    types::{LogIndex, NodeId, ReplicaId, Term},
+    types::{LogIndex, LogTime, NodeId, ReplicaId, Term},
 };
 
 /// For so many ticks the preferred leader of a new shard, or of one that it has just loaded, campaigns every other
@@ -68,6 +69,8 @@ pub(super) struct Leadership {
     unfit_hand_overs: u32,
     /// Ticks since this replica last led.
     since_led_ticks: u64,
+    /// The shard's time at the last tick, with the term in which this replica led then.
+    parting_time: Option<(Term, LogTime)>,
 }
 
 /// Role, term or leader are others than were last told.
@@ -295,7 +298,7 @@ impl Consensus {
     pub(crate) fn hand_to(&mut self, to: NodeId) -> bool {
         let Some(replica) = self.replica_on(to).filter(|replica| self.is_voter(*replica)) else { return false };
         if replica != self.id {
-            self.raft.transfer_leader(replica.0);
+            self.transfer_leadership(replica);
         }
         true
     }
@@ -349,7 +352,7 @@ impl Consensus {
             (leadership.has_handed_over, leadership.is_handing_over) = (true, true);
             leadership.since_hand_over_ticks = 0;
             leadership.preferred_fit_ticks = 0;
-            self.raft.transfer_leader(preferred.0);
+            self.transfer_leadership(preferred);
         }
     }
 
@@ -372,7 +375,23 @@ impl Consensus {
         self.leadership.is_handing_over = true;
         self.leadership.unfit_hand_overs = self.leadership.unfit_hand_overs.saturating_add(1);
         self.leadership.offers += 1;
-        self.raft.transfer_leader(other.0);
+        self.transfer_leadership(other);
+    }
+
+    /// Sets the shard's time that a hand-over notes in the log, if keys have deadlines. The next leader may have just started,
+    /// and know only the last time in the log.
+    pub(crate) fn note_before_hand_over(&mut self, time: Option<LogTime>) {
+        self.leadership.parting_time = time.map(|time| (self.term(), time));
+    }
+
+    pub(super) fn transfer_leadership(&mut self, to: ReplicaId) {
+        let parting = self.leadership.parting_time.take().filter(|(term, _)| *term == self.term());
+        if let Some((_, time)) = parting.filter(|_| self.leads() && !self.is_handing_over() && to != self.id) {
+            point!(TimeNoted);
+            // Without the entry keys go later, never earlier.
+            let _ = self.propose(encode_batch(&[Command::Time(time)]));
+        }
+        self.raft.transfer_leader(to.0);
     }
 
     /// Whether another replica answers and has all that is committed.

@@ -208,7 +208,7 @@ impl Consensus {
             Next::HandOver(ready) => {
                 point!(HandOverToLeaveTheGroup);
                 let turn = usize::try_from(self.changes.ticks / STEP_TICKS).unwrap_or(0) % ready.len();
-                self.raft.transfer_leader(ready[turn].0);
+                self.transfer_leadership(ready[turn]);
             }
             Next::Propose(_) | Next::Wait(_) | Next::Nothing => {}
         }

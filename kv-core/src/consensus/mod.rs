@@ -328,6 +328,14 @@ impl Consensus {
         self.raft.ping();
     }
 
+    /// A number that grows whenever [`Self::tell_commit`] would tell any follower something new.
+    pub(crate) fn commit_news(&self) -> u64 {
+        let others = self.configuration.nodes.keys().filter(|replica| **replica != self.id);
+        others
+            .filter_map(|replica| self.matched(*replica))
+            .fold(0, |sum, matched| sum.wrapping_add(matched.min(self.commit()).0))
+    }
+
     /// Gives raft a snapshot whose files are staged here.
     ///
     /// `level` is that of the state in it.

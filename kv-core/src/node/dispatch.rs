@@ -208,6 +208,11 @@ impl<S: StateStore> Node<S> {
         {
             return outputs.push(Output::Reply { request: id, result: Err(error) });
         }
+        if self.keeper.map().members.level < Level::MEMBERS
+            && let Err(error) = self.check_older_peers(&request.operation)
+        {
+            return outputs.push(Output::Reply { request: id, result: Err(error) });
+        }
         if self.replicas.get(shard).is_some() {
             let taken = self.on(shard, now, outputs, |replica, cx| replica.request(request, durability, cx));
             if taken.is_none() {
@@ -232,6 +237,21 @@ impl<S: StateStore> Node<S> {
             None => Error::invalid(format!("there is no shard {shard}")),
         };
         outputs.push(Output::Reply { request: id, result: Err(error) });
+    }
+
+    /// Refuses an operation that needs a level for good, while peers are known to run an older build.
+    fn check_older_peers(&self, operation: &Operation) -> Result<(), Error> {
+        if !operation.needs_members() {
+            return Ok(());
+        }
+        let is_older = |node: &NodeId| self.members.level_of(*node).is_some_and(|level| level < Level::MEMBERS);
+        let older = self.keeper.map().nodes.iter().map(|node| node.node).filter(is_older);
+        match older.map(|node| node.to_string()).collect::<Vec<_>>().join(", ") {
+            names if names.is_empty() => Ok(()),
+            names => Err(Error::invalid(format!(
+                "nodes {names} run an older version that can't do this; upgrade them first"
+            ))),
+        }
     }
 
     fn synced(&mut self, report: &LogReport, now: Time, outputs: &mut Vec<Output>) {

@@ -110,7 +110,7 @@ impl MemberKeeper {
         self.tombstones.contains(&replica)
     }
 
-    fn level_of(&self, peer: NodeId) -> Option<Level> {
+    pub(super) fn level_of(&self, peer: NodeId) -> Option<Level> {
         self.contacts.get(&peer).map(|contact| contact.level)
     }
 }

@@ -1,7 +1,7 @@
 //! A node: all replicas of one loop, behind one plain function.
 //!
 //! [`Node::turn`] takes inputs and returns outputs. It reads no clock, draws no random number and does no
-//! IO; the one call out of it is the key index ([`StateStore::get`]).
+//! IO; the only calls out of it read the key index ([`StateStore::get`], [`StateStore::scan`]).
 //!
 //! A turn, in order: inputs go to their replicas; writes are proposed, all reads share a round; raft's Readies are
 //! taken until no replica has one; decided entries are applied and answered; checkpoints begin where they are due; the
@@ -45,6 +45,7 @@ pub use crate::{
     consensus::FollowerStatus,
     replica::{Role, ShardStatus},
     requests::OWN_COMMANDS_MAX,
+    snapshots::NOTE_MICROS,
     turn::AppliedEntry,
 };
 use crate::{
@@ -58,6 +59,10 @@ use crate::{
     turn::{Unique, batcher::Batcher, rounds::LeadershipRounds},
     types::{Digest, Durability, LogIndex, NodeId, ShardId, Time},
 };
+
+/// The steady clock moves by at most this between two turns. So a clock that jumps, or a machine that was suspended, makes
+/// no key due.
+pub const STEADY_STEP_MICROS_MAX: u64 = 1_000_000;
 
 /// A node of a cluster. `S` is its key index.
 pub struct Node<S> {
@@ -93,6 +98,10 @@ pub struct Node<S> {
     stopping: bool,
     /// The time of the last turn.
     last_turn: Time,
+    /// The clock by which the times of shards go on: see [`STEADY_STEP_MICROS_MAX`].
+    steady: Time,
+    /// Whether entries were applied since the histories were last held to their bound.
+    has_applied: bool,
     /// Bytes of all replicas' tables when the turn began, and as they are by now: every change of a replica adds to
     /// them.
     tables_bytes: usize,
@@ -102,6 +111,8 @@ pub struct Node<S> {
     apply_bytes_left: usize,
     /// Bytes of values that this turn may still read for its answers.
     answer_bytes_left: usize,
+    /// Bytes of work that this turn may still do for scans and watches.
+    scan_bytes_left: usize,
     /// Replicas that this turn has touched. They are in no order, and some are there more than once, until the passes.
     dirty: Vec<ShardId>,
     /// Replicas that have more to apply than the last turn did.
@@ -147,7 +158,10 @@ impl<S: StateStore> Node<S> {
             point!(ClockWentBack);
             self.clock_went_back(self.last_turn.micros_since(now));
         }
+        let step_max = if mutant!("GE7") { u64::MAX } else { STEADY_STEP_MICROS_MAX };
+        self.steady = self.steady.plus_micros(now.micros_since(self.last_turn).min(step_max));
         self.last_turn = now;
+        self.scan_bytes_left = self.settings.apply_bytes_max;
         self.apply_bytes_left = self.settings.apply_bytes_max;
         self.answer_bytes_left = self.settings.answer_bytes_max;
         self.dirty.append(&mut self.unfinished);
@@ -165,6 +179,10 @@ impl<S: StateStore> Node<S> {
         self.flush(now, outputs);
         self.rounds.emit(outputs);
         self.begin_checkpoints(now, tick, outputs);
+        self.has_applied |= self.apply_bytes_left < self.settings.apply_bytes_max;
+        if tick && std::mem::take(&mut self.has_applied) {
+            self.keep_histories_within_bound();
+        }
         self.map_from_meta(outputs);
         self.users_from_meta(outputs);
         self.require_level(outputs);
@@ -198,6 +216,22 @@ impl<S: StateStore> Node<S> {
         }
         // The rest waits for marks to be confirmed.
         self.kept_full = total > self.settings.kept_node_bytes_max;
+    }
+
+    /// Past the node's bound, the shards with the longest histories forget their oldest changes.
+    fn keep_histories_within_bound(&mut self) {
+        let mut left = self.settings.watch_history_bytes;
+        if self.replicas.values().map(Replica::history_bytes).sum::<usize>() <= left {
+            return;
+        }
+        let mut sizes: Vec<_> = self.replicas.values().map(Replica::history_bytes).collect();
+        sizes.sort_unstable_by(|a, b| b.cmp(a));
+        while let Some(bytes) = sizes.last().copied().filter(|bytes| *bytes <= left / sizes.len()) {
+            left -= bytes;
+            sizes.pop();
+        }
+        let share = left / sizes.len().max(1);
+        self.replicas.slots().for_each(|slot| slot.replica.cut_history_to(share));
     }
 
     fn dirty(&mut self, shard: ShardId) {

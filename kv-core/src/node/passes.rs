@@ -113,7 +113,7 @@ impl<S: StateStore> Node<S> {
                     return None;
                 }
                 let snapshots = replica.advance(cx);
-                Some((snapshots, replica.has_more_to_apply(cx)))
+                Some((snapshots, replica.has_more_work(cx)))
             });
             match flushed {
                 Some(None) => return false,
@@ -188,6 +188,8 @@ impl<S: StateStore> Node<S> {
     fn visit<'a>(&'a mut self, now: Time, outputs: &'a mut Vec<Output>) -> Visit<'a, S> {
         let cx = Context {
             now,
+            steady: self.steady,
+            scan_bytes_left: &mut self.scan_bytes_left,
             node: self.id,
             settings: &self.settings,
             store: &self.store,

@@ -26,8 +26,8 @@ impl Replica {
                 snapshots.piece_received((from, stream), file, offset, bytes, cx);
                 Ok(())
             }
-            PeerMessage::ReadProbe { probe, .. } => {
-                requests.probed(from, probe, consensus, cx);
+            PeerMessage::ReadProbe { probe, is_watched, .. } => {
+                requests.probed(from, probe, is_watched, consensus, cx);
                 Ok(())
             }
             PeerMessage::ReadProbeAnswer { probe, index, .. } => {

@@ -14,6 +14,7 @@
 //! A [`Fault`] of the state concerns all three: [`Replica::handle`] is the one place that deals with it.
 
 mod events;
+mod expiry;
 pub(crate) mod quiescence;
 mod status;
 
@@ -169,6 +170,7 @@ impl Replica {
         if self.snapshots.is_quarantined() {
             return;
         }
+        self.expire_keys(cx);
         self.consensus.tick(self.snapshots.applied(), self.requests.has_proven_state(), cx);
         self.requests.tick(&self.consensus, &self.snapshots, cx);
         self.snapshots.tick_transfer(&self.consensus, cx);
@@ -244,6 +246,10 @@ impl Replica {
     fn observe_role<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
         let Some(change) = self.consensus.observe() else { return };
         point!(LeaderUnproven if change.leads && self.state().is_none());
+        #[cfg(kv_mutants)]
+        if change.leads {
+            self.snapshots.begin_to_lead(cx.steady);
+        }
         self.requests.role_changed(change, &self.consensus, cx);
         let (shard, term, leader) = (self.shard(), self.consensus.term(), self.leader());
         cx.notice(Notice::Role { shard, leads: change.leads, term, leader });
@@ -265,6 +271,8 @@ impl Replica {
         if !self.snapshots.is_disputed() {
             let answered = self.requests.answer_waiting(&self.consensus, &self.snapshots, cx);
             self.check(answered, cx);
+            let answered = self.requests.answer_ranges(&self.consensus, &mut self.snapshots, cx);
+            self.check(answered, cx);
         }
     }
 
@@ -284,9 +292,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Whether decided entries are left that only the bound of this turn kept from being applied.
-    pub(crate) fn has_more_to_apply<S: StateStore>(&self, cx: &Context<'_, S>) -> bool {
-        self.snapshots.has_more_to_apply(&self.consensus, cx)
+    /// Whether only the bounds of this turn have kept entries from being applied, or scans from being answered.
+    pub(crate) fn has_more_work<S: StateStore>(&self, cx: &Context<'_, S>) -> bool {
+        self.snapshots.has_more_to_apply(&self.consensus, cx) || self.requests.has_ranges_to_read(&self.snapshots)
     }
 
     /// Each tick, and when something asks for a checkpoint: begins one if it is due, or has a mark proposed.

@@ -157,6 +157,16 @@ impl Replica {
         self.consensus.log().bytes()
     }
 
+    /// Bytes of the changes that are kept for watches.
+    pub(crate) fn history_bytes(&self) -> usize {
+        self.snapshots.history.bytes()
+    }
+
+    /// Forgets the oldest of these changes, down to so many bytes.
+    pub(crate) fn cut_history_to(&mut self, bytes_max: usize) {
+        self.snapshots.history.cut_to(bytes_max);
+    }
+
     /// Whether acknowledged async writes are not decided yet.
     pub(crate) fn has_undecided(&self) -> bool {
         self.requests.has_undecided()

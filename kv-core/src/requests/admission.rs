@@ -3,18 +3,20 @@
 use super::{
     DurableWait, Requests,
     proposals::{Queued, Waiting, check_async},
-    reads::{Read, Waiter},
+    reads::{Read, Target, Waiter},
     refusals::{NO_LEADER_RETRY_MS, check_row, not_leading, not_serving},
 };
 use crate::{
-    command::{Action, Command, Condition, Write},
+    command::{Action, Command, Condition, Transaction, Write},
     consensus::Consensus,
     disk::{StateStore, StoreError},
     error::{Error, ErrorKind},
     io::{Answer, Consistency, Durability, Operation, Request},
+    level::Level,
     snapshots::{Phase, Snapshots},
+    state::ShardState,
     turn::Context,
-    types::{Epoch, META_SHARD, NodeId, RequestId, Time},
+    types::{Epoch, META_SHARD, NodeId},
 };
 
 /// Bytes of the sessions of all shards of a node; past it no session is opened.
@@ -42,10 +44,29 @@ impl Requests {
         }
         let Request { id, epoch, deadline, operation, .. } = request;
         let waiting = Waiting { request: id, deadline, answered: false };
+        let read = |target, consistency| Read { request: id, target, epoch, consistency, deadline, asked: false };
         match operation {
             Operation::Get { key, consistency } => {
-                let read = Read { request: id, key, epoch, consistency, deadline, asked: false };
-                return self.queue_read(read, consensus, snapshots, cx);
+                return self.queue_read(read(Target::Entry(key), consistency), consensus, snapshots, cx);
+            }
+            Operation::GetTtl { key, consistency } => {
+                return self.queue_read(read(Target::Ttl(key), consistency), consensus, snapshots, cx);
+            }
+            Operation::Page { request, consistency } => {
+                return self.queue_read(read(Target::Page(request), consistency), consensus, snapshots, cx);
+            }
+            Operation::Changes(request) if request.after.is_none() => {
+                return self.queue_read(
+                    read(Target::Changes(request), Consistency::Linearizable),
+                    consensus,
+                    snapshots,
+                    cx,
+                );
+            }
+            Operation::Changes(request) => self.queue_changes(read(Target::Changes(request), Consistency::Stale), cx),
+            Operation::Transact(transaction) => {
+                let command = Command::Transact(transaction);
+                self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
             }
             Operation::Write { write, durability } => {
                 let durability = durability_of(&write, durability, default);
@@ -92,11 +113,22 @@ impl Requests {
         }
         match &request.operation {
             Operation::TransferLeader { .. } => Ok(()),
-            Operation::Get { consistency: Consistency::Linearizable, .. } => check_leading(consensus, snapshots, cx),
+            Operation::Get { consistency: Consistency::Linearizable, .. }
+            | Operation::GetTtl { consistency: Consistency::Linearizable, .. }
+            | Operation::Page { consistency: Consistency::Linearizable, .. } => check_leading(consensus, snapshots, cx),
+            Operation::Changes(request) if request.after.is_none() => check_leading(consensus, snapshots, cx),
+            Operation::Changes(_) if snapshots.state().is_none() => Err(not_serving(snapshots)),
+            Operation::Transact(transaction) => {
+                self.check_transaction(transaction, request.epoch, consensus, snapshots, cx)
+            }
             Operation::WaitDurable { token } if token.shard != self.shard => {
                 Err(Error::invalid(format!("the token is of shard {}, not of shard {}", token.shard, self.shard)))
             }
-            Operation::Get { .. } | Operation::WaitDurable { .. } => {
+            Operation::Get { .. }
+            | Operation::GetTtl { .. }
+            | Operation::Page { .. }
+            | Operation::Changes(_)
+            | Operation::WaitDurable { .. } => {
                 // A state that is being proven will soon serve; these may not for long.
                 let waits_in_vain =
                     matches!(snapshots.phase(), Phase::Quarantined(_) | Phase::Removed | Phase::Stateless);
@@ -123,9 +155,18 @@ impl Requests {
         if is_too_much {
             return false;
         }
-        let waiting = Waiting { request: RequestId(0), deadline: Time(0), answered: true };
-        self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
+        self.proposals.queue(Queued::own(command));
         true
+    }
+
+    /// Whether an expiry waits to be proposed or applied.
+    pub(crate) fn is_expiring(&self) -> bool {
+        self.proposals.has_expiry()
+    }
+
+    /// Queues an expiry, whatever else waits.
+    pub(crate) fn queue_expiry(&mut self, command: Command) {
+        self.proposals.queue(Queued::own(command));
     }
 
     fn queue_read<S: StateStore>(
@@ -184,11 +225,29 @@ impl Requests {
             // Writes wait for all replicas.
             return Err(not_serving(snapshots));
         }
-        self.check_room(write.action == Action::Delete, consensus, snapshots, cx)?;
-        match snapshots.state() {
-            Some(state) => check_row(state, epoch, &write.key, consensus, cx),
-            None => Err(not_serving(snapshots)),
+        // A lock must not be lost because the disk is nearly full.
+        self.check_room(matches!(write.action, Action::Delete | Action::Renew(_)), consensus, snapshots, cx)?;
+        let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
+        if write.action.is_extended() {
+            check_extended(state, write.action.ttl().is_some(), consensus)?;
         }
+        check_row(state, epoch, &write.key, consensus, cx)
+    }
+
+    fn check_transaction<S: StateStore>(
+        &self,
+        transaction: &Transaction,
+        epoch: Option<Epoch>,
+        consensus: &Consensus,
+        snapshots: &Snapshots,
+        cx: &Context<'_, S>,
+    ) -> Result<(), Error> {
+        check_leading(consensus, snapshots, cx)?;
+        let frees = transaction.mutations.iter().all(|mutation| mutation.put.is_none());
+        self.check_room(frees, consensus, snapshots, cx)?;
+        let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
+        check_extended(state, transaction.has_ttl(), consensus)?;
+        transaction.keys().take(1).try_for_each(|key| check_row(state, epoch, key, consensus, cx))
     }
 
     /// Sessions are held in memory whole: their number is bounded per shard by replicated state, and here for the node.
@@ -266,9 +325,21 @@ fn check_leading<S: StateStore>(
     if leads { Ok(()) } else { Err(not_leading(consensus, cx)) }
 }
 
+/// Whether the shard takes commands of level 2, and its leader knows the time if they need it.
+fn check_extended(state: &ShardState, needs_time: bool, consensus: &Consensus) -> Result<(), Error> {
+    let (message, retry_ms) = if state.level() < Level::MEMBERS {
+        ("the nodes have not agreed yet that they all can do this; all must run, with a version that can", 200)
+    } else if needs_time && state.applied().1 != consensus.term() {
+        ("the shard's new leader is catching up", 10)
+    } else {
+        return Ok(());
+    };
+    Err(Error::not_applied(ErrorKind::NoQuorum, message).with(|detail| detail.retry_after_ms = Some(retry_ms)))
+}
+
 /// The durability that the caller asked for, or else the cluster's default. A write that can't be async is sync then.
 fn durability_of(write: &Write, asked: Option<Durability>, default: Durability) -> Durability {
-    let can_be_async = write.condition == Condition::Always && !write.return_previous;
+    let can_be_async = write.condition == Condition::Always && !write.return_previous && !write.action.has_result();
     asked.unwrap_or(if can_be_async { default } else { Durability::Sync })
 }
 

@@ -3,11 +3,12 @@
 use super::{
     Requests,
     proposals::Waiting,
-    reads::{Proven, Read, Waiter},
+    ranges::RangeRead,
+    reads::{Proven, Read, Target, Waiter},
     refusals::{check_row, hint, not_serving},
 };
 use crate::{
-    command::{ClusterOutcome, Command, CommandOutcome, NotChanged},
+    command::{ClusterOutcome, Command, CommandOutcome, NotChanged, Transaction},
     consensus::Consensus,
     disk::{StateStore, StoreError},
     error::{Error, ErrorKind},
@@ -184,7 +185,7 @@ impl Requests {
     /// Invariant: a turn reads a bounded number of bytes for its answers. Past it reads are refused as overloaded.
     /// Small requests may ask for large values, and nothing can be counted against a client before its answer is made.
     pub(super) fn answer_read<S: StateStore>(
-        &self,
+        &mut self,
         read: &Read,
         age_micros: Option<u64>,
         consensus: &Consensus,
@@ -195,17 +196,28 @@ impl Requests {
             cx.reply(read.request, Err(not_serving(snapshots)));
             return Ok(());
         };
-        let result = match check_row(state, read.epoch, &read.key, consensus, cx) {
+        let (Target::Entry(key) | Target::Ttl(key)) = &read.target else {
+            self.ranges.push_back(RangeRead { read: read.clone(), index: state.applied().0, ticks: 0, ticks_max: 0 });
+            return Ok(());
+        };
+        let result = match check_row(state, read.epoch, key, consensus, cx) {
             Err(error) => Err(error),
             Ok(()) if *cx.answer_bytes_left == 0 => Err(Error::overloaded(
                 "more was asked for at once than the node may hold; ask again a little later",
                 20,
             )),
             Ok(()) => {
-                let entry = state.get(&Tree::new(cx.store, self.replica), &read.key)?;
+                let stored = state.stored(&Tree::new(cx.store, self.replica), key)?;
+                let ttl_millis = stored
+                    .as_ref()
+                    .and_then(|stored| stored.deadline.and_then(|_| stored.ttl_millis(snapshots.time(cx))));
+                let entry = stored.map(|stored| stored.entry).filter(|_| !(mutant!("GE2") && ttl_millis == Some(0)));
                 let bytes = entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
                 *cx.answer_bytes_left = cx.answer_bytes_left.saturating_sub(bytes);
-                Ok(Answer::Got { entry, revision: state.revision(), age_micros })
+                Ok(match read.target {
+                    Target::Ttl(_) => Answer::GotTtl { entry, ttl_millis },
+                    _ => Answer::Got { entry, revision: state.revision(), age_micros },
+                })
             }
         };
         cx.reply(read.request, result);
@@ -242,7 +254,13 @@ fn answer_of<S: StateStore>(
         }
         CommandOutcome::Conflict { current } => Err(Error::conflict(current)),
         CommandOutcome::SessionOpened(session) => Ok(Answer::SessionOpened(session)),
+        CommandOutcome::Counted { revision, number } => Ok(Answer::Counted { revision, number }),
+        CommandOutcome::NotCounted(reason) => Err(reason.into()),
+        CommandOutcome::Transacted(transacted) => Ok(Answer::Transacted(transacted)),
+        CommandOutcome::TooLarge => Err(Transaction::too_large()),
         CommandOutcome::NodeDescribed
+        | CommandOutcome::Timed
+        | CommandOutcome::Expired(_)
         | CommandOutcome::Marked
         | CommandOutcome::Raised
         | CommandOutcome::Recovered

@@ -5,19 +5,26 @@
 //! - [`proposals`]: queued commands become entries of the log.
 //! - [`reads`]: rounds and probes prove how new the state must be.
 //! - [`answers`]: each request gets its answer, exactly once.
+//! - [`ranges`]: pages and changes are read, within a budget for each turn. [`watches`]: requests wait for changes.
 //! - [`refusals`]: the errors for requests that this replica can't serve.
 
 mod admission;
 mod answers;
 mod proposals;
+mod ranges;
 mod reads;
 mod refusals;
+mod watches;
+
+use std::collections::VecDeque;
 
 pub use self::admission::OWN_COMMANDS_MAX;
 use self::{
     proposals::Proposals,
-    reads::{Reads, Waiter},
+    ranges::RangeRead,
+    reads::{Read, Reads, Waiter},
     refusals::{not_leading, not_serving},
+    watches::Watches,
 };
 use crate::{
     consensus::{Consensus, RoleChange},
@@ -35,6 +42,9 @@ pub(crate) struct Requests {
     replica: ReplicaId,
     proposals: Proposals,
     reads: Reads,
+    /// Reads of ranges that need no further proof, oldest first.
+    ranges: VecDeque<RangeRead>,
+    watches: Watches,
     /// Requests that ask whether a write became durable.
     durable_waits: Vec<DurableWait>,
 }
@@ -48,17 +58,29 @@ struct DurableWait {
 impl Requests {
     pub(crate) fn new(shard: ShardId, replica: ReplicaId) -> Self {
         let (proposals, reads) = (Proposals::default(), Reads::default());
-        Self { shard, replica, proposals, reads, durable_waits: Vec::new() }
+        Self {
+            shard,
+            replica,
+            proposals,
+            reads,
+            ranges: VecDeque::new(),
+            watches: Watches::default(),
+            durable_waits: Vec::new(),
+        }
     }
 
     /// How many requests wait.
     pub(crate) fn len(&self) -> usize {
-        self.proposals.len() + self.reads.len() + self.durable_waits.len()
+        self.proposals.len() + self.reads.len() + self.ranges.len() + self.watches.len() + self.durable_waits.len()
     }
 
     /// Whether no request waits, and no round and no probe is under way.
     pub(crate) fn is_idle(&self) -> bool {
-        self.proposals.len() == 0 && self.reads.is_idle() && self.durable_waits.is_empty()
+        self.proposals.len() == 0
+            && self.reads.is_idle()
+            && self.durable_waits.is_empty()
+            && self.ranges.is_empty()
+            && self.watches.is_idle()
     }
 
     /// Whether writes that were acknowledged early are still undecided.
@@ -69,6 +91,7 @@ impl Requests {
     /// Counts ticks that passed while no request waited.
     pub(crate) fn pass(&mut self, ticks: u64) {
         self.reads.pass(ticks);
+        self.watches.pass(ticks);
     }
 
     /// One tick of the logical clock: requests whose deadline has passed are answered, and questions without an answer
@@ -81,6 +104,7 @@ impl Requests {
     ) {
         self.expire(cx);
         self.reads.tick(cx.settings.heartbeat_ticks, consensus.leads());
+        self.tick_watches(consensus, cx);
         self.ask_probe(true, consensus, snapshots, cx);
     }
 
@@ -140,7 +164,7 @@ impl Requests {
             in_vain.extend(queued.waiting.unanswered());
             queued.waiting.answered
         });
-        self.reads.retain(|read| {
+        self.retain_reads(|read| {
             in_vain.push(read.request);
             false
         });
@@ -168,9 +192,19 @@ impl Requests {
     pub(crate) fn clock_went_back(&mut self, micros: u64) {
         self.proposals.clock_went_back(micros);
         self.reads.clock_went_back(micros);
+        for range in self.ranges.iter_mut().chain(&mut self.watches.waiting) {
+            range.read.deadline = range.read.deadline.minus_micros(micros);
+        }
         for wait in &mut self.durable_waits {
             wait.deadline = wait.deadline.minus_micros(micros);
         }
+    }
+
+    /// Keeps only the reads of clients for which `keep` says so.
+    fn retain_reads(&mut self, mut keep: impl FnMut(&Read) -> bool) {
+        self.ranges.retain(|range| keep(&range.read));
+        self.watches.waiting.retain(|range| keep(&range.read));
+        self.reads.retain(keep);
     }
 
     /// Answers requests whose deadline has passed.
@@ -197,7 +231,7 @@ impl Requests {
                 waiting.answered = true;
             }
         }
-        self.reads.retain(|read| keep(read.deadline, read.request, Outcome::NotApplied));
+        self.retain_reads(|read| keep(read.deadline, read.request, Outcome::NotApplied));
         self.durable_waits.retain(|wait| keep(wait.deadline, wait.request, Outcome::Unknown));
         for (request, outcome) in timed_out {
             let error = if outcome == Outcome::Unknown {

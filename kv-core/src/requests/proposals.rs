@@ -33,6 +33,8 @@ use crate::{
 /// Most bytes of commands in one entry, unless a single command is larger.
 const ENTRY_BYTES_MAX: usize = 1024 * 1024;
 
+/// A transaction that reads counts for so many bytes more in its entry. Each may read 2 MiB, and an entry is applied at once.
+const READING_BYTES: usize = ENTRY_BYTES_MAX / 32;
 /// Bytes of commands that wait to be proposed, about. One turn brings far fewer; they gather while a hand-over is under
 /// way. Past it writes are refused as overloaded. Half of what raft by default holds uncommitted, so that it takes them
 /// all when the hand-over comes to nothing.
@@ -63,6 +65,14 @@ pub(super) struct Queued {
     pub(super) durability: Durability,
 }
 
+impl Queued {
+    /// A command of the node's own. No request waits for it.
+    pub(super) fn own(command: Command) -> Self {
+        let waiting = Waiting { request: RequestId(0), deadline: Time(0), answered: true };
+        Self { waiting, command, durability: Durability::Sync }
+    }
+}
+
 /// An entry of this leader's that is not applied yet.
 #[derive(Debug)]
 pub(super) struct Proposed {
@@ -80,6 +90,7 @@ struct Notes {
     splits: usize,
     upkeep: usize,
     marks: usize,
+    expiries: usize,
     /// Of the writes in it that were acknowledged early.
     early_commands: usize,
     early_bytes: usize,
@@ -109,6 +120,7 @@ pub(super) struct Proposals {
     /// Commands of [`is_upkeep`] that are not applied yet.
     upkeep: usize,
     marks: usize,
+    expiries: usize,
     /// Unapplied sequences and the highest floor of each session.
     open: BTreeMap<SessionId, (SequenceMap<u32>, Sequence)>,
 }
@@ -134,6 +146,11 @@ impl Proposals {
     /// Whether a mark waits. Another one would do the same.
     pub(super) fn has_mark(&self) -> bool {
         self.marks > 0 || self.queued.iter().any(|queued| queued.command == Command::Mark)
+    }
+
+    /// Whether an expiry waits.
+    pub(super) fn has_expiry(&self) -> bool {
+        self.expiries > 0 || self.queued.iter().any(|queued| matches!(queued.command, Command::Expire(_)))
     }
 
     /// Whether another command may be queued.
@@ -171,28 +188,28 @@ impl Proposals {
     /// Adds a command of the entry at `index` to the accounts.
     fn add(&mut self, index: LogIndex, command: &Command, early: Option<Time>, notes: &mut Notes) {
         let session_bytes = sessions::session_bytes_added_max(command);
-        let sessions = usize::from(matches!(command, Command::OpenSession(_)));
         self.session_bytes += session_bytes;
-        self.sessions += sessions;
         notes.session_bytes += session_bytes;
-        notes.sessions += sessions;
-        let splits = usize::from(matches!(command, Command::Split(_)));
-        self.splits += splits;
-        notes.splits += splits;
-        let upkeep = usize::from(is_upkeep(command));
-        self.upkeep += upkeep;
-        notes.upkeep += upkeep;
-        let marks = usize::from(*command == Command::Mark);
-        self.marks += marks;
-        notes.marks += marks;
-        if let Command::Write(Write { session: Some(stamp), .. }) = command {
+        if !matches!(command, Command::Write(_)) {
+            let counts = [
+                (matches!(command, Command::OpenSession(_)), &mut self.sessions, &mut notes.sessions),
+                (matches!(command, Command::Split(_)), &mut self.splits, &mut notes.splits),
+                (is_upkeep(command), &mut self.upkeep, &mut notes.upkeep),
+                (matches!(command, Command::Mark), &mut self.marks, &mut notes.marks),
+                (matches!(command, Command::Expire(_)), &mut self.expiries, &mut notes.expiries),
+            ];
+            for (_, all, own) in counts.into_iter().filter(|(counts, ..)| *counts) {
+                (*all, *own) = (*all + 1, *own + 1);
+            }
+        }
+        if let Some(stamp) = command.stamp() {
             let (open, floor) = self.open.entry(stamp.session).or_default();
             // The same sequence may stand in two entries.
             match open.get_mut(stamp.sequence) {
                 Some(count) => *count += 1,
                 None => _ = open.insert(stamp.sequence, 1),
             }
-            notes.stamps.push(*stamp);
+            notes.stamps.push(stamp);
             *floor = (*floor).max(stamp.floor);
         }
         if let Some(now) = early {
@@ -223,6 +240,7 @@ impl Proposals {
         self.splits -= notes.splits;
         self.upkeep -= notes.upkeep;
         self.marks -= notes.marks;
+        self.expiries -= notes.expiries;
         for stamp in &notes.stamps {
             if let Some((open, _)) = self.open.get_mut(&stamp.session) {
                 if let Some(count) = open.get_mut(stamp.sequence) {
@@ -343,13 +361,22 @@ impl Requests {
 
     fn propose_group<S: StateStore>(
         &mut self,
-        group: Vec<Queued>,
+        mut group: Vec<Queued>,
         consensus: &mut Consensus,
         snapshots: &Snapshots,
         cx: &mut Context<'_, S>,
     ) {
-        #[cfg(kv_mutants)]
-        let mut group = group;
+        // A shard that is split off goes on from the time of the split.
+        let has_deadlines =
+            snapshots.state().is_some_and(|state| state.has_deadlines() && state.applied().1 == consensus.term());
+        let needs_time = |queued: &Queued| match &queued.command {
+            Command::Split(_) => has_deadlines,
+            Command::Write(_) if mutant!("GE5") => false,
+            command => command.needs_time(),
+        };
+        if group.iter().any(needs_time) {
+            group.insert(0, Queued::own(Command::Time(snapshots.time(cx))));
+        }
         #[cfg(kv_mutants)]
         for queued in &mut group {
             if let (Command::Write(write), Some(state)) = (&mut queued.command, snapshots.state()) {
@@ -460,7 +487,8 @@ impl Requests {
 fn entry_commands(queued: &[Queued]) -> usize {
     let mut bytes = 0;
     let cut = queued.iter().position(|one| {
-        bytes += encoded_bytes_about(&one.command);
+        let reads = matches!(&one.command, Command::Transact(transaction) if !transaction.reads.is_empty());
+        bytes += encoded_bytes_about(&one.command) + if reads { READING_BYTES } else { 0 };
         bytes > ENTRY_BYTES_MAX
     });
     cut.map_or(queued.len(), |cut| cut.max(1))
@@ -474,6 +502,11 @@ pub(super) fn check_async(write: &Write) -> Result<(), Error> {
     if write.condition != Condition::Always {
         return Err(Error::invalid(
             "an async write can't have a condition: whether it holds is known only when it is decided",
+        ));
+    }
+    if write.action.has_result() {
+        return Err(Error::invalid(
+            "an increment or a renewal can't be async: its result is known only when it is decided",
         ));
     }
     if write.return_previous {

@@ -28,9 +28,11 @@ use crate::{
     disk::StateStore,
     io::{Consistency, Notice},
     message::{ClaimedLeadership, PeerMessage},
+    scan::PageRequest,
     snapshots::Snapshots,
     turn::Context,
     types::{Epoch, Key, LogIndex, NodeId, ReplicaId, RequestId, Term, Time},
+    watch::ChangesRequest,
 };
 
 /// Rounds under way per shard; further reads wait for one to end and share the next.
@@ -40,12 +42,21 @@ const ROUNDS_MAX: usize = 4;
 #[derive(Clone, Debug)]
 pub(super) struct Read {
     pub(super) request: RequestId,
-    pub(super) key: Key,
+    pub(super) target: Target,
     pub(super) epoch: Option<Epoch>,
     pub(super) consistency: Consistency,
     pub(super) deadline: Time,
     /// A probe was sent for it.
     pub(super) asked: bool,
+}
+
+/// The thing that is read.
+#[derive(Clone, Debug)]
+pub(super) enum Target {
+    Entry(Key),
+    Ttl(Key),
+    Page(Box<PageRequest>),
+    Changes(Box<ChangesRequest>),
 }
 
 /// A read or a probe that waits for an index that is proven to be current.
@@ -249,6 +260,7 @@ impl Requests {
         if !consensus.leads() {
             return;
         }
+        self.watches.tell_commit(consensus);
         if self.reads.ask_again {
             point!(RoundAskedAgain);
             self.ask_peers(consensus, cx);
@@ -377,7 +389,8 @@ impl Requests {
             self.reads.follower.probe = None;
         }
         let is_idle = self.reads.follower.waiting.is_empty()
-            && !(is_tick && consensus.needs_current_index() && snapshots.state().is_some());
+            && !(is_tick && consensus.needs_current_index() && snapshots.state().is_some())
+            && !self.watches.need_a_probe(self.reads.follower.fresh_as_of, cx.now);
         if is_idle || consensus.leads() {
             return;
         }
@@ -386,7 +399,10 @@ impl Requests {
         let number = cx.unique.next_number();
         self.reads.follower.probe =
             Some(Probe { number, of: leader, asked_at: cx.now, ticks: 0, index: None, in_vain: false });
-        cx.send(leader, PeerMessage::ReadProbe { shard: self.shard, probe: number });
+        cx.send(
+            leader,
+            PeerMessage::ReadProbe { shard: self.shard, probe: number, is_watched: !self.watches.is_idle() },
+        );
     }
 
     /// Another replica asks for a current index.
@@ -394,6 +410,7 @@ impl Requests {
         &mut self,
         from: NodeId,
         probe: u64,
+        is_watched: bool,
         consensus: &Consensus,
         cx: &mut Context<'_, S>,
     ) {
@@ -404,6 +421,9 @@ impl Requests {
         }
         // A replica that asks anew no longer waits for the answer to its last probe.
         self.reads.probes.insert(from, probe);
+        if is_watched {
+            self.watches.follower_is_watched();
+        }
     }
 
     /// The leader's answer to this replica's probe.

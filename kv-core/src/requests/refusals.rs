@@ -7,11 +7,12 @@ use crate::{
     disk::StateStore,
     error::{Error, ErrorKind},
     level::Level,
+    ring,
     shard_map::ShardRow,
     snapshots::{Phase, Snapshots},
     state::ShardState,
     turn::Context,
-    types::{Epoch, Key, NodeId},
+    types::{Epoch, Key, NodeId, Position},
 };
 
 /// How long a client should wait before it asks a shard without a leader again, in milliseconds.
@@ -75,10 +76,20 @@ pub(super) fn check_row<S: StateStore>(
     } else {
         return Ok(());
     };
-    // The map may not name yet the shard that the key belongs to.
-    let (row, leader) = match state.offshoot_with(key) {
+    Err(elsewhere(Error::not_applied(kind, why), state, ring::position(key.as_bytes()), consensus, cx))
+}
+
+/// Adds to a refusal where a position may be found. The map may not name yet the shard that it belongs to.
+pub(super) fn elsewhere<S: StateStore>(
+    error: Error,
+    state: &ShardState,
+    position: Position,
+    consensus: &Consensus,
+    cx: &Context<'_, S>,
+) -> Error {
+    let (row, leader) = match state.offshoot_at(position) {
         Some(offshoot) => (Some(offshoot.row()), None),
         None => hint(consensus, cx),
     };
-    Err(Error::not_applied(kind, why).with(|detail| (detail.row, detail.leader) = (row, leader)))
+    error.with(|detail| (detail.row, detail.leader) = (row, leader))
 }

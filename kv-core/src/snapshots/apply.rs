@@ -2,9 +2,10 @@
 
 use super::{Fault, Phase, Snapshots};
 use crate::{
-    command::{Command, CommandOutcome, decode_batch, level_of},
+    command::{Command, CommandOutcome, Transacted, decode_batch, level_of},
     consensus::{Consensus, change_of},
     disk::StateStore,
+    level::Level,
     log::record::EntryKind,
     state::Tree,
     turn::{AppliedEntry, Context},
@@ -66,9 +67,16 @@ impl Snapshots {
         }
         let commands = decode_batch(&entry.data).map_err(|error| Fault::BadLog(error.0))?;
         let mut outcomes = Vec::with_capacity(commands.len());
+        let before = state.revision();
         state.apply(&Tree::new(cx.store, self.replica), index, term, &commands, &mut outcomes)?;
+        self.history.record(before, state, &entry.data, (&commands, &outcomes));
+        if let Some(Command::Time(_)) = commands.first() {
+            self.clock.hear(state.time(), consensus.leads() && consensus.term() == term, cx.steady);
+        }
+        // Only entries of level 2 have transactions.
+        let read_bytes = if level_of(&entry.data) > Level::FIRST { outcomes.iter().map(read_bytes).sum() } else { 0 };
         self.checkpointing.applied_bytes(entry.data.len());
-        *cx.apply_bytes_left = cx.apply_bytes_left.saturating_sub(ENTRY_BYTES + entry.data.len());
+        *cx.apply_bytes_left = cx.apply_bytes_left.saturating_sub(ENTRY_BYTES + entry.data.len() + read_bytes);
         if let Some(watched) = cx.watched {
             let (shard, kind, outcomes) = (self.shard, EntryKind::Commands, outcomes.clone());
             watched.push(AppliedEntry { shard, index, term, kind, data: entry.data, outcomes });
@@ -88,4 +96,11 @@ impl Snapshots {
         let is_behind = self.applied().is_some_and(|applied| applied < consensus.handed_out());
         is_behind && cx.tables_bytes < cx.settings.tables_bytes_max
     }
+}
+
+/// Bytes of the values that a transaction has read.
+fn read_bytes(outcome: &CommandOutcome) -> usize {
+    let CommandOutcome::Transacted(transacted) = outcome else { return 0 };
+    let Transacted::Committed { reads: Some(reads), .. } = &**transacted else { return 0 };
+    reads.iter().flatten().map(|entry| entry.value.as_bytes().len()).sum()
 }

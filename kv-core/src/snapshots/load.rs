@@ -7,7 +7,7 @@
 //! The checkpoint thread reads and proves; it answers by [`LoadedState`], or that no checkpoint is of use. The log
 //! above the checkpoint is then applied to the state as if it had just been decided.
 
-use super::{Fault, Phase, Snapshots};
+use super::{Fault, History, Phase, Snapshots, clock::ShardClock};
 use crate::{
     checkpoint::job::CheckpointJob,
     consensus::Consensus,
@@ -133,6 +133,7 @@ impl Snapshots {
         self.note_checkpoint(&footer);
         self.checkpointing.begin_replay();
         let state = state.with_session_bounds(cx.settings.session_bounds).with_table_seed(self.table_seed);
+        (self.clock, self.history) = (ShardClock::new(state.time(), cx.steady), History::new(&state));
         self.phase = Phase::Live(Box::new(state));
         cx.notice(Notice::Verified { shard: self.shard, index });
         Ok(Some(LoadedCheckpoints { checkpoints, confirmed, header: footer.header }))

@@ -8,6 +8,7 @@
 //! and the log applied to it, without raft noticing.
 //!
 //! - [`apply`]: one entry after the other.
+//! - [`clock`]: the shard's time. [`history`]: the recent changes, for watches.
 //! - [`load`]: reading and proving the state, and losing it.
 //! - [`checkpoints`]: when one is made, and how much log it allows to give up.
 //! - [`consistency`]: comparing checkpoints with those of the other replicas.
@@ -18,13 +19,17 @@
 
 mod apply;
 mod checkpoints;
+mod clock;
 mod consistency;
+mod history;
 mod load;
 mod transfer;
 
-pub(crate) use self::{apply::Applied, load::LoadedState};
+pub use self::clock::NOTE_MICROS;
+pub(crate) use self::{apply::Applied, history::History, load::LoadedState};
 use self::{
     checkpoints::{Checkpointing, RetainedLogs},
+    clock::ShardClock,
     consistency::Consistency,
     transfer::{PartialTransfer, Transfer},
 };
@@ -54,6 +59,8 @@ pub(crate) struct Snapshots {
     partial: Option<PartialTransfer>,
     /// Log that is kept for replicas that are being sent a snapshot.
     retained: RetainedLogs,
+    clock: ShardClock,
+    pub(crate) history: History,
 }
 
 /// How far the state of a replica can be trusted.
@@ -110,6 +117,8 @@ impl Snapshots {
             transfer: None,
             partial: None,
             retained: RetainedLogs::default(),
+            clock: ShardClock::default(),
+            history: History::default(),
         }
     }
 
@@ -119,6 +128,12 @@ impl Snapshots {
             Phase::Live(state) => Some(state),
             _ => None,
         }
+    }
+
+    /// Orders the state's tables for scans, as far as the budget of bytes allows. Returns whether they are ordered.
+    pub(crate) fn order(&mut self, budget: &mut usize) -> bool {
+        let Phase::Live(state) = &mut self.phase else { return false };
+        state.order(budget)
     }
 
     pub(crate) fn phase(&self) -> &Phase {
@@ -189,7 +204,8 @@ impl Snapshots {
     /// ticks counts as one, here and in [`Self::pass`].
     pub(crate) fn quiesce<S: StateStore>(&self, consensus: &Consensus, cx: &Context<'_, S>) -> Option<u64> {
         let state = self.state()?;
-        let is_quiescent = self.partial.is_none()
+        let is_quiescent = !(state.has_deadlines() && consensus.leads())
+            && self.partial.is_none()
             && self.retained.is_empty()
             && self.checkpointing.is_quiescent()
             && !self.is_busy()

@@ -1,19 +1,12 @@
-//! Applies entries to a shard's state. The state is changed nowhere else.
+//! Applies entries to a shard's state. Nothing else changes the state.
 
 use crate::{
-    command::{
-        Action, ClusterCommand, ClusterOutcome, Command, CommandOutcome, Condition, NotChanged, Previous, Write,
-    },
+    command::{ClusterCommand, ClusterOutcome, Command, CommandOutcome, NotChanged},
     disk::{StateStore, StoreError},
     level::Level,
     shard_map::NodeDescription,
-    state::{
-        ShardState,
-        codec::{decode_entry, entry_key, entry_parts, node_key},
-        sessions::{LastApplied, Remembered},
-        tables::Tree,
-    },
-    types::{Entry, LogIndex, MapVersion, Position, RECOVERY_LEAP, Revision, Term, UserId},
+    state::{ShardState, codec::node_key, sessions::LastApplied, tables::Tree},
+    types::{LogIndex, MapVersion, Position, RECOVERY_LEAP, Revision, Term, UserId},
 };
 
 impl ShardState {
@@ -39,6 +32,9 @@ impl ShardState {
             let at = (index, u32::try_from(position).expect("an entry has at most 1 MiB or one command"));
             let outcome = match command {
                 Command::Write(write) => self.write(tree, at, write)?,
+                Command::Transact(transaction) => self.transact(tree, at, transaction)?,
+                Command::Time(time) => self.set_time(*time),
+                Command::Expire(due) => self.expire(tree, due)?,
                 Command::OpenSession(user) => self.open_session(at, *user),
                 Command::DescribeNode(node) => self.describe_node(node),
                 Command::Mark => CommandOutcome::Marked,
@@ -53,63 +49,6 @@ impl ShardState {
             outcomes.push(outcome);
         }
         Ok(())
-    }
-
-    /// Applies a write. The session is checked before the arc, because a remembered outcome is final even if the key
-    /// now belongs to another shard.
-    fn write<S: StateStore>(
-        &mut self,
-        tree: &Tree<'_, S>,
-        at: LastApplied,
-        write: &Write,
-    ) -> Result<CommandOutcome, StoreError> {
-        if self.header.arc.is_none() {
-            return Ok(CommandOutcome::Misplaced);
-        }
-        if let Some(answer) = write.session.and_then(|stamp| self.sessions.answer(stamp, at)) {
-            return Ok(answer);
-        }
-        // This is not remembered: the write was not run, and may be sent again with the same number if the arc comes
-        // back to this shard.
-        if !self.owns(&write.key) && !mutant!("GB9") {
-            return Ok(CommandOutcome::NotInArc);
-        }
-        let done = self.run(tree, write)?;
-        if let Some(stamp) = write.session {
-            self.sessions.remember(stamp, done.clone());
-        }
-        Ok(done.into())
-    }
-
-    fn run<S: StateStore>(&mut self, tree: &Tree<'_, S>, write: &Write) -> Result<Remembered, StoreError> {
-        let key = entry_key(&write.key);
-        let is_blind = write.condition == Condition::Always && !write.return_previous && write.action != Action::Delete;
-        // The old record may have to be read from the disk, so it is only read if it is needed.
-        let old = if is_blind { None } else { self.tables.get(tree, &key)? };
-        let old = old.map(decode_entry).transpose().map_err(|error| StoreError(error.to_string()))?;
-        let current = old.as_ref().map_or(Revision(0), |entry| entry.revision);
-        let holds = match write.condition {
-            Condition::Always => true,
-            Condition::Absent => old.is_none(),
-            Condition::RevisionIs(revision) => current == revision,
-        };
-        if !holds {
-            return Ok(Remembered::Conflict { current });
-        }
-        let revision = match &write.action {
-            Action::Put(value) => {
-                let revision = self.next_revision();
-                let (head, rest) = entry_parts(revision, value);
-                self.tables.active.set_joined(&key, Some([&head, rest]));
-                revision
-            }
-            Action::Delete if old.is_none() => Revision(0),
-            Action::Delete => {
-                self.tables.active.set(&key, None);
-                self.next_revision()
-            }
-        };
-        Ok(Remembered::Written { revision, previous: previous(write.return_previous, old) })
     }
 
     fn open_session(&mut self, at: LastApplied, owner: UserId) -> CommandOutcome {
@@ -161,6 +100,7 @@ impl ShardState {
         self.header.level = self.header.level.max(level);
         self.header.revision.0 += RECOVERY_LEAP;
         self.header.last_session.0 += RECOVERY_LEAP;
+        self.search_rows_anew();
         CommandOutcome::Recovered
     }
 
@@ -207,16 +147,8 @@ impl ShardState {
         CommandOutcome::Cluster(outcome)
     }
 
-    fn next_revision(&mut self) -> Revision {
+    pub(super) fn next_revision(&mut self) -> Revision {
         self.header.revision = self.header.revision.next();
         self.header.revision
-    }
-}
-
-fn previous(is_asked: bool, old: Option<Entry>) -> Previous {
-    match old {
-        _ if !is_asked => Previous::NotAsked,
-        Some(entry) => Previous::Entry(entry),
-        None => Previous::Absent,
     }
 }

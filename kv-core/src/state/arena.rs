@@ -30,6 +30,13 @@ const OFFSET_BITS: u32 = (CHUNK_BYTES / HEAD_BYTES).trailing_zeros();
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place(pub(super) u32);
 
+/// A point between two records, or behind the last.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Point {
+    chunk: usize,
+    offset: usize,
+}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Arena {
     /// Only the last one grows, up to its initial capacity.
@@ -122,6 +129,26 @@ impl Arena {
         }
     }
 
+    /// The next record from this point on, in the order in which they were added; moves the point behind it. A record that
+    /// has moved comes again, and its old place still has its key.
+    pub(super) fn next_added(&self, point: &mut Point) -> Option<Place> {
+        if !self.has_behind(*point) {
+            return None;
+        }
+        if point.offset == self.chunks[point.chunk].len() {
+            *point = Point { chunk: point.chunk + 1, offset: 0 };
+        }
+        let place = place_at(point.chunk, point.offset);
+        let head = self.head(place);
+        point.offset += HEAD_BYTES + usize::from(head.key_bytes) + usize::from(head.room);
+        Some(place)
+    }
+
+    /// Whether records were added behind this point.
+    pub(super) fn has_behind(&self, point: Point) -> bool {
+        self.chunks.last().is_some_and(|last| point.chunk + 1 < self.chunks.len() || point.offset < last.len())
+    }
+
     fn add_with_room(&mut self, key: &[u8], room: usize, value: Option<[&[u8]; 2]>) -> Place {
         let bytes = (HEAD_BYTES + key.len() + room).next_multiple_of(HEAD_BYTES);
         let kind = self.store(value);
@@ -140,8 +167,7 @@ impl Arena {
             parts.iter().for_each(|part| chunk.extend_from_slice(part));
         }
         chunk.resize(at + bytes, 0);
-        let place = (number << OFFSET_BITS) | (at / HEAD_BYTES);
-        Place(u32::try_from(place).expect("a table is far smaller than 32 GiB"))
+        place_at(number, at)
     }
 
     /// Stores a value if it is long, and returns its description for the record's header.
@@ -216,6 +242,11 @@ impl Head {
 
     /// The bit that marks a long value.
     const LONG: u32 = 1 << 31;
+}
+
+fn place_at(chunk: usize, offset: usize) -> Place {
+    let place = (chunk << OFFSET_BITS) | (offset / HEAD_BYTES);
+    Place(u32::try_from(place).expect("a table is far smaller than 32 GiB"))
 }
 
 fn split(place: Place) -> (usize, usize) {

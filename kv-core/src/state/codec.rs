@@ -1,44 +1,27 @@
-//! The encoding of a shard's state: records of entries and sessions, and the state header.
+//! The encoding of a shard's state: the keys of records, the records of entries, and the state header.
 //!
-//! Every value has exactly one encoding, because digests are computed from it. The numbers of a session have fixed
-//! widths. So its size, which decides about evictions and must be the same on all replicas, can be computed without
-//! encoding it.
+//! Every value has exactly one encoding, because digests are computed from it.
 
 use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::{
-    codec::{CodecError, Reader, put_u8, put_u32, put_u64, put_u128, put_varint},
-    command::Previous,
+    codec::{CodecError, Reader, put_u8, put_u64, put_u128, put_varint},
     configuration::Configuration,
     level::Level,
-    sequences::SequenceMap,
     shard_map,
-    state::{
-        record::{Footer, Offshoot, RecordKey, SPACE_ENTRIES, SPACE_NODES, SPACE_SESSIONS, StateHeader, TERMS_MAX},
-        sessions::{Remembered, Session},
+    state::record::{
+        Footer, Offshoot, RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_NODES, SPACE_SESSIONS, StateHeader,
+        TERMS_MAX,
     },
-    types::{
-        Digest, Entry, Epoch, Key, LogIndex, NodeId, Position, Revision, Sequence, SessionId, Term, UserId, Value,
-    },
+    types::{Digest, Entry, Epoch, Key, LogIndex, LogTime, NodeId, Position, Revision, SessionId, Term, Value},
 };
 
 const HEADER_FORMAT: u8 = 1;
 /// The format of a header with a level above the first, which follows.
 const HEADER_FORMAT_WITH_LEVEL: u8 = 2;
-
-/// A session without outcomes: its key (9 bytes), then index, position, floor and the count of outcomes.
-pub(super) const SESSION_BYTES: usize = 9 + 8 + 4 + 8 + 4;
-/// An outcome without an entry: sequence, tag, revision.
-pub(super) const OUTCOME_BYTES: usize = 8 + 1 + 8;
-/// Additional bytes of a remembered entry, without its value: its revision and the length of the value.
-pub(super) const OUTCOME_ENTRY_BYTES: usize = 8 + 4;
-
-const TAG_NOT_ASKED: u8 = 1;
-const TAG_ABSENT: u8 = 2;
-const TAG_ENTRY: u8 = 3;
-const TAG_UNAVAILABLE: u8 = 4;
-const TAG_CONFLICT: u8 = 5;
+/// The same for a shard that has a time. That follows the header, with the time of each split.
+const HEADER_FORMAT_WITH_TIME: u8 = 3;
 
 /// The record key of a user's key.
 #[must_use]
@@ -76,18 +59,74 @@ fn numbered_key(space: u8, number: u64) -> RecordKey {
     out
 }
 
-/// Encodes the entry of a key.
+/// The record key that orders a key by its deadline.
 #[must_use]
-pub fn encode_entry(revision: Revision, value: &Value) -> Bytes {
-    let (head, value) = entry_parts(revision, value);
-    [&head[..], value].concat().into()
+pub fn deadline_key(deadline: LogTime, key: &Key) -> RecordKey {
+    let mut out = numbered_key(SPACE_DEADLINES, deadline.0);
+    out.extend_from_slice(key.as_bytes());
+    out
 }
 
-/// The same in two parts. The second is the value.
-pub(super) fn entry_parts(revision: Revision, value: &Value) -> (SmallVec<[u8; 10]>, &[u8]) {
+/// The deadline and the user's key in such a record key; `None` if it is another.
+#[must_use]
+pub fn deadline_of_key(key: &[u8]) -> Option<(LogTime, &[u8])> {
+    let (deadline, name) = key.strip_prefix(&[SPACE_DEADLINES])?.split_first_chunk()?;
+    Some((LogTime(u64::from_be_bytes(*deadline)), name))
+}
+
+/// The record of a user's key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Stored {
+    /// The entry.
+    pub entry: Entry,
+    /// The shard's time at which the key is due; `None` if it lives for ever.
+    pub deadline: Option<LogTime>,
+}
+
+impl Stored {
+    /// Milliseconds from a time until the key is due, rounded up.
+    #[must_use]
+    pub fn ttl_millis(&self, now: LogTime) -> Option<u64> {
+        self.deadline.map(|deadline| deadline.0.saturating_sub(now.0).div_ceil(1_000))
+    }
+
+    /// Its encoding.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        [&record_head(self.entry.revision, self.deadline)[..], self.entry.value.as_bytes()].concat().into()
+    }
+}
+
+/// Encodes the entry of a key without a deadline.
+#[must_use]
+pub fn encode_entry(revision: Revision, value: &Value) -> Bytes {
+    [&record_head(revision, None)[..], value.as_bytes()].concat().into()
+}
+
+/// The bytes of a record before its value. No revision begins with the byte 0.
+#[inline]
+pub(super) fn record_head(revision: Revision, deadline: Option<LogTime>) -> SmallVec<[u8; 24]> {
     let mut head = SmallVec::new();
+    if let Some(deadline) = deadline {
+        head.push(0);
+        put_varint(&mut head, deadline.0);
+    }
     put_varint(&mut head, revision.0);
-    (head, value.as_bytes())
+    head
+}
+
+/// Decodes what [`Stored::encode`] wrote. The value is a slice of the input.
+///
+/// # Errors
+/// If the bytes are damaged.
+#[inline]
+pub fn decode_record(bytes: Bytes) -> Result<Stored, CodecError> {
+    if bytes.first() != Some(&0) {
+        return Ok(Stored { entry: decode_entry(bytes)?, deadline: None });
+    }
+    let mut reader = Reader::new(bytes);
+    let deadline = reader.u8().and_then(|_| reader.varint())?;
+    Ok(Stored { entry: decode_entry(reader.rest())?, deadline: Some(LogTime(deadline)) })
 }
 
 /// Decodes what [`encode_entry`] wrote. The value is a slice of the input.
@@ -99,83 +138,6 @@ pub fn decode_entry(bytes: Bytes) -> Result<Entry, CodecError> {
     let revision = Revision(reader.varint()?);
     let value = Value::new(reader.rest()).map_err(|_| CodecError("a value within bounds"))?;
     Ok(Entry { revision, value })
-}
-
-pub(super) fn encode_session(session: &Session) -> Bytes {
-    let mut out = Vec::with_capacity(session.bytes());
-    let (index, position) = session.last_applied();
-    put_u64(&mut out, index.0);
-    put_u32(&mut out, position);
-    put_u64(&mut out, session.floor().0);
-    put_u32(&mut out, u32::try_from(session.open()).expect("at most 1,024 are open"));
-    for (sequence, outcome) in session.outcomes() {
-        put_u64(&mut out, sequence.0);
-        encode_outcome(outcome, &mut out);
-    }
-    if session.owner() != UserId::NOBODY {
-        put_u64(&mut out, session.owner().0);
-    }
-    debug_assert_eq!(out.len() + 9, session.bytes());
-    out.into()
-}
-
-fn encode_outcome(outcome: &Remembered, out: &mut Vec<u8>) {
-    let (tag, revision) = match outcome {
-        Remembered::Conflict { current } => (TAG_CONFLICT, current),
-        Remembered::Written { revision, previous } => match previous {
-            Previous::NotAsked => (TAG_NOT_ASKED, revision),
-            Previous::Absent => (TAG_ABSENT, revision),
-            Previous::Entry(_) => (TAG_ENTRY, revision),
-            Previous::Unavailable => (TAG_UNAVAILABLE, revision),
-        },
-    };
-    put_u8(out, tag);
-    put_u64(out, revision.0);
-    if let Remembered::Written { previous: Previous::Entry(entry), .. } = outcome {
-        let value = entry.value.as_bytes();
-        put_u64(out, entry.revision.0);
-        put_u32(out, u32::try_from(value.len()).expect("a remembered value has at most 4 KiB"));
-        out.extend_from_slice(value);
-    }
-}
-
-pub(super) fn decode_session(bytes: Bytes) -> Result<Session, CodecError> {
-    let mut reader = Reader::new(bytes);
-    let last_applied = (LogIndex(reader.u64()?), reader.u32()?);
-    let floor = Sequence(reader.u64()?);
-    let count = reader.u32()?;
-    let mut outcomes = SequenceMap::default();
-    for _ in 0..count {
-        let sequence = Sequence(reader.u64()?);
-        if sequence < floor || outcomes.last().is_some_and(|last| sequence <= last) {
-            return Err(CodecError("sequences that rise from the floor"));
-        }
-        outcomes.insert(sequence, decode_outcome(&mut reader)?);
-    }
-    let owner = if reader.remaining() > 0 { UserId::decode(&mut reader)? } else { UserId::NOBODY };
-    reader.finish()?;
-    Ok(Session::restore(owner, last_applied, floor, outcomes))
-}
-
-fn decode_outcome(reader: &mut Reader) -> Result<Remembered, CodecError> {
-    let tag = reader.u8()?;
-    let revision = Revision(reader.u64()?);
-    let previous = match tag {
-        TAG_NOT_ASKED => Previous::NotAsked,
-        TAG_ABSENT => Previous::Absent,
-        TAG_ENTRY => {
-            let revision = Revision(reader.u64()?);
-            let length = reader.u32()? as usize;
-            // A copy, so that a small value does not keep a whole session's bytes alive.
-            let value = Bytes::copy_from_slice(&reader.take(length)?);
-            let value = Value::new(value).map_err(|_| CodecError("a value within bounds"))?;
-            Previous::Entry(Entry { revision, value })
-        }
-        TAG_UNAVAILABLE => Previous::Unavailable,
-        TAG_CONFLICT => return Ok(Remembered::Conflict { current: revision }),
-        _ => return Err(CodecError("a known outcome")),
-    };
-    Ok(Remembered::Written { revision, previous })
 }
 
 /// Appends a footer's encoding.
@@ -201,10 +163,11 @@ pub(super) fn encode_header_for_digest(header: &StateHeader) -> Vec<u8> {
 }
 
 fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuration)], out: &mut Vec<u8>) {
+    let has_time = header.time > LogTime(0);
     if header.level == Level::FIRST {
         put_u8(out, HEADER_FORMAT);
     } else {
-        put_u8(out, HEADER_FORMAT_WITH_LEVEL);
+        put_u8(out, if has_time { HEADER_FORMAT_WITH_TIME } else { HEADER_FORMAT_WITH_LEVEL });
         put_varint(out, u64::from(header.level.0));
     }
     put_varint(out, header.index.0);
@@ -231,13 +194,18 @@ fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuratio
         put_varint(out, header.offshoots.len() as u64);
         header.offshoots.iter().for_each(|offshoot| offshoot.encode(out));
         put_varint(out, header.strays_since.0);
+        if has_time {
+            put_varint(out, header.time.0);
+            header.offshoots.iter().for_each(|offshoot| put_varint(out, offshoot.time.0));
+        }
     }
 }
 
 fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
-    let level = match reader.u8()? {
+    let format = reader.u8()?;
+    let level = match format {
         HEADER_FORMAT => Level::FIRST,
-        HEADER_FORMAT_WITH_LEVEL => match Level::decode(reader)? {
+        HEADER_FORMAT_WITH_LEVEL | HEADER_FORMAT_WITH_TIME => match Level::decode(reader)? {
             Level::FIRST => return Err(CodecError("a level above the first, or format 1")),
             level => level,
         },
@@ -279,6 +247,7 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
         }
         strays_since = LogIndex(reader.varint()?);
     }
+    let time = if format == HEADER_FORMAT_WITH_TIME { decode_times(reader, &mut offshoots)? } else { LogTime(0) };
     Ok(StateHeader {
         index,
         term,
@@ -291,5 +260,15 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
         level,
         offshoots,
         strays_since,
+        time,
     })
+}
+
+/// Reads the shard's time, and gives each split its own.
+fn decode_times(reader: &mut Reader, offshoots: &mut [Offshoot]) -> Result<LogTime, CodecError> {
+    let time = LogTime(reader.varint()?);
+    for offshoot in offshoots {
+        offshoot.time = LogTime(reader.varint()?);
+    }
+    if time == LogTime(0) { Err(CodecError("a time above 0, or format 2")) } else { Ok(time) }
 }

@@ -14,9 +14,13 @@ mod apply;
 mod arena;
 pub mod cluster;
 pub mod codec;
+mod deadlines;
 pub mod digest;
 mod full_digest;
 mod offshoot;
+mod order;
+mod outcomes;
+mod pages;
 pub mod record;
 pub mod sessions;
 pub mod silence;
@@ -25,6 +29,7 @@ pub mod tables;
 #[cfg(test)]
 mod tests;
 pub mod token_state;
+mod writes;
 
 use std::collections::BTreeMap;
 
@@ -43,8 +48,8 @@ use crate::{
 
 use self::{
     cluster::{ClusterState, is_cluster_key},
-    codec::{decode_entry, entry_key, node_key},
-    record::{FrozenTable, StateHeader},
+    codec::{Stored, decode_record, entry_key, node_key},
+    record::{FrozenTable, RecordKey, StateHeader},
     sessions::{SessionBounds, Sessions},
     silence::Silence,
     tables::Tables,
@@ -60,6 +65,8 @@ pub struct ShardState {
     nodes: BTreeMap<NodeId, NodeDescription>,
     cluster: ClusterState,
     changed: bool,
+    /// No row of a deadline in the arc is below this key; `None` if there is none. It only saves work, and is in no digest.
+    first_row: Option<RecordKey>,
 }
 
 impl ShardState {
@@ -127,7 +134,10 @@ impl ShardState {
             }
             nodes.insert(node.node, node);
         }
-        Ok(Self { header, tables: Tables::default(), sessions, nodes, cluster, changed: false })
+        let mut state =
+            Self { header, tables: Tables::default(), sessions, nodes, cluster, changed: false, first_row: None };
+        state.search_rows_anew();
+        Ok(state)
     }
 
     /// The last index applied, and its term.
@@ -209,8 +219,17 @@ impl ShardState {
     /// # Errors
     /// If the key index fails. Its content can't be trusted any more, so the state has to be loaded again.
     pub fn get<S: StateStore>(&self, tree: &Tree<'_, S>, key: &Key) -> Result<Option<Entry>, StoreError> {
+        Ok(self.stored(tree, key)?.map(|stored| stored.entry))
+    }
+
+    /// The same with the key's deadline.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    #[inline]
+    pub fn stored<S: StateStore>(&self, tree: &Tree<'_, S>, key: &Key) -> Result<Option<Stored>, StoreError> {
         let record = self.tables.get(tree, &entry_key(key))?;
-        record.map(decode_entry).transpose().map_err(|error| StoreError(error.to_string()))
+        record.map(decode_record).transpose().map_err(|error| StoreError(error.to_string()))
     }
 
     /// The fate of the write that a token of this shard identifies.

@@ -15,8 +15,9 @@ use bytes::Bytes;
 
 use super::{
     ShardState,
-    codec::{encode_session, session_key},
-    record::{RecordKey, SPACE_ENTRIES, SPACE_HANDED, StateHeader},
+    codec::{deadline_of_key, session_key},
+    outcomes::encode_session,
+    record::{RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_HANDED, StateHeader},
 };
 use crate::{
     codec::{CodecError, Reader, put_u64, put_varint},
@@ -26,7 +27,7 @@ use crate::{
     level::Level,
     ring,
     shard_map::{Arc, ShardRow, Split},
-    types::{Key, LogIndex, Position, Revision, SessionId, ShardId, Term},
+    types::{LogIndex, LogTime, Position, Revision, SessionId, ShardId, Term},
 };
 
 /// The numbers of sessions that a shard gives begin with its id, above so many bits. Shards of the founding count from 1.
@@ -47,6 +48,8 @@ pub struct Offshoot {
     pub revision: Revision,
     /// The level of the new shard's state.
     pub level: Level,
+    /// The shard's time at the split.
+    pub time: LogTime,
 }
 
 impl Offshoot {
@@ -88,6 +91,7 @@ impl Offshoot {
             terms: vec![(self.term, self.index)],
             configurations: vec![(self.index, self.configuration())],
             level: self.level,
+            time: self.time,
             ..StateHeader::default()
         }
     }
@@ -97,6 +101,7 @@ impl Offshoot {
     pub fn own_key(&self, key: &[u8]) -> Option<RecordKey> {
         match key.split_first()? {
             (&SPACE_ENTRIES, name) => self.arc().contains(ring::position(name)).then(|| key.into()),
+            (&SPACE_DEADLINES, _) => self.arc().contains(ring::position(deadline_of_key(key)?.1)).then(|| key.into()),
             (&SPACE_HANDED, rest) => {
                 let session = rest.strip_prefix(&self.shard().0.to_be_bytes()[..])?;
                 Some(session_key(SessionId(u64::from_be_bytes(session.try_into().ok()?))))
@@ -116,7 +121,7 @@ impl Offshoot {
     pub(super) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         let (split, last) = (Split::decode(reader)?, Position(reader.u64()?));
         let (index, term, revision) = (LogIndex(reader.varint()?), Term(reader.varint()?), Revision(reader.varint()?));
-        Ok(Self { split, last, index, term, revision, level: Level::decode(reader)? })
+        Ok(Self { split, last, index, term, revision, level: Level::decode(reader)?, time: LogTime(0) })
     }
 }
 
@@ -137,6 +142,9 @@ impl StateHeader {
         let is_kept = || self.offshoots.iter().any(|offshoot| offshoot.own_key(key).is_some());
         match key.split_first() {
             Some((&SPACE_ENTRIES, name)) => !arc.contains(ring::position(name)) && !is_kept(),
+            Some((&SPACE_DEADLINES, _)) => {
+                deadline_of_key(key).is_some_and(|(_, name)| !arc.contains(ring::position(name))) && !is_kept()
+            }
             Some((&SPACE_HANDED, _)) => !is_kept(),
             _ => false,
         }
@@ -144,10 +152,9 @@ impl StateHeader {
 }
 
 impl ShardState {
-    /// The shard that was split off with this key, as long as this one knows of it.
+    /// The shard that was split off with this position, as long as this one knows of it.
     #[must_use]
-    pub fn offshoot_with(&self, key: &Key) -> Option<&Offshoot> {
-        let position = ring::position(key.as_bytes());
+    pub fn offshoot_at(&self, position: Position) -> Option<&Offshoot> {
         self.header.offshoots.iter().find(|offshoot| offshoot.arc().contains(position))
     }
 
@@ -165,8 +172,16 @@ impl ShardState {
         for (id, session) in self.sessions.iter().filter(|_| !mutant!("GB7")) {
             self.tables.active.set(&handed_key(split.child, id), Some(&encode_session(session)));
         }
-        let StateHeader { index, term, revision, level, .. } = self.header;
-        self.header.offshoots.push(Offshoot { split: split.clone(), last: arc.last, index, term, revision, level });
+        let StateHeader { index, term, revision, level, time, .. } = self.header;
+        self.header.offshoots.push(Offshoot {
+            split: split.clone(),
+            last: arc.last,
+            index,
+            term,
+            revision,
+            level,
+            time,
+        });
         self.header.arc = Some(Arc { last: Position(split.cut.0 - 1), ..arc });
         self.header.epoch = split.epoch;
         CommandOutcome::Divided
@@ -204,6 +219,7 @@ mod tests {
     use super::*;
     use crate::{
         state::codec::entry_key,
+        types::Key,
         types::{Epoch, NodeId, ReplicaId},
     };
 
@@ -219,6 +235,7 @@ mod tests {
             term: Term(2),
             revision: Revision(3),
             level: Level::MEMBERS,
+            time: LogTime(0),
         };
         let arc = Some(Arc { first: Position(0), last: Position(half.0 - 1) });
         let header = StateHeader { arc, offshoots: vec![offshoot.clone()], ..StateHeader::default() };

@@ -5,7 +5,8 @@
 //!
 //! | first byte | key | value | lifetime |
 //! |---|---|---|---|
-//! | `k` | the user's key | revision (varint), value (the rest) | until deleted |
+//! | `d` | a deadline (8 bytes, big-endian), the user's key | nothing | until it is due, or the key has another |
+//! | `k` | the user's key | with a deadline a byte 0 and the deadline (varint); revision (varint), value (the rest) | until deleted |
 //! | `m` | node id (8 bytes, big-endian) | node description | permanent; meta shard only |
 //! | `m` | a kind (1 byte), an id (8 bytes, big-endian) | see [`super::cluster`] | meta shard only, from level 2 on |
 //! | `s` | session id (8 bytes, big-endian) | the session with its outcomes | until evicted |
@@ -25,9 +26,11 @@ use crate::{
     configuration::Configuration,
     level::Level,
     shard_map,
-    types::{Digest, Epoch, LogIndex, Revision, SessionId, Term},
+    types::{Digest, Epoch, LogIndex, LogTime, Revision, SessionId, Term},
 };
 
+/// First byte of the record keys that order users' keys by their deadlines.
+pub const SPACE_DEADLINES: u8 = b'd';
 /// First byte of the record keys of users' entries.
 pub const SPACE_ENTRIES: u8 = b'k';
 /// First byte of the record keys of node descriptions.
@@ -79,6 +82,8 @@ pub struct StateHeader {
     pub offshoots: Vec<Offshoot>,
     /// The index at which the last split was settled, as long as records of the other shard may be left here; else 0.
     pub strays_since: LogIndex,
+    /// The shard's time.
+    pub time: LogTime,
 }
 
 /// Most terms whose first index is remembered.

@@ -14,15 +14,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+pub use super::outcomes::Remembered;
 use crate::{
     codec::CodecError,
-    command::{Command, CommandOutcome, Previous, SessionStamp, Write},
+    command::{Action, Command, CommandOutcome, SessionStamp, Write},
     sequences::SequenceMap,
     state::{
-        codec::{OUTCOME_BYTES, OUTCOME_ENTRY_BYTES, SESSION_BYTES, decode_session, encode_session, session_key},
+        codec::session_key,
+        outcomes::{OUTCOME_BYTES, SESSION_BYTES, decode_session, encode_session},
         record::RecordKey,
     },
-    types::{LogIndex, Revision, Sequence, SessionId, UserId},
+    types::{LogIndex, Sequence, SessionId, UserId},
 };
 
 /// Most open writes of a session. A further one is refused as `SessionFull`.
@@ -64,11 +66,15 @@ impl Default for SessionBounds {
 pub fn session_bytes_added_max(command: &Command) -> usize {
     match command {
         Command::OpenSession(user) => empty_bytes(*user),
+        Command::Write(Write { session: Some(_), action: Action::Increment(..), .. }) => OUTCOME_BYTES + 8,
+        Command::Transact(transaction) => transaction.session.map_or(0, |_| OUTCOME_BYTES_MAX),
         Command::Write(Write { session: Some(_), return_previous: false, .. }) => OUTCOME_BYTES,
         Command::Write(Write { session: Some(_), return_previous: true, .. }) => OUTCOME_BYTES_MAX,
         Command::Write(Write { session: None, .. })
         | Command::DescribeNode(_)
         | Command::Mark
+        | Command::Time(_)
+        | Command::Expire(_)
         | Command::Raise(_)
         | Command::Recover { .. }
         | Command::Split(_)
@@ -86,56 +92,6 @@ fn empty_bytes(owner: UserId) -> usize {
 
 /// The time of a session's last use: the index of the entry, and the position of the command in it.
 pub type LastApplied = (LogIndex, u32);
-
-/// The remembered outcome of a write.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Remembered {
-    /// The write was done.
-    Written {
-        /// The revision of the write; 0 if it changed nothing.
-        revision: Revision,
-        /// The state of the key before the write.
-        previous: Previous,
-    },
-    /// The condition of the write did not hold.
-    ///
-    /// Invariant: the entry that the write met is not remembered, and is in no digest, so that replicas of different
-    /// builds agree. It is read from the state when the answer is made.
-    Conflict {
-        /// The key's revision at that time.
-        current: Revision,
-    },
-}
-
-impl Remembered {
-    fn bytes(&self) -> usize {
-        match self {
-            Self::Written { previous: Previous::Entry(entry), .. } => {
-                OUTCOME_BYTES + OUTCOME_ENTRY_BYTES + entry.value.as_bytes().len()
-            }
-            _ => OUTCOME_BYTES,
-        }
-    }
-
-    fn holds_entry(&self) -> bool {
-        matches!(self, Self::Written { previous: Previous::Entry(_), .. })
-    }
-
-    fn drop_entry(&mut self) {
-        if let Self::Written { previous: previous @ Previous::Entry(_), .. } = self {
-            *previous = Previous::Unavailable;
-        }
-    }
-}
-
-impl From<Remembered> for CommandOutcome {
-    fn from(remembered: Remembered) -> Self {
-        match remembered {
-            Remembered::Written { revision, previous } => Self::Written { revision, previous },
-            Remembered::Conflict { current } => Self::Conflict { current },
-        }
-    }
-}
 
 /// One session: the outcomes of its writes from the floor on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -227,7 +183,7 @@ impl Session {
 
     fn drop_entries(&mut self) {
         self.outcomes.values_mut().for_each(Remembered::drop_entry);
-        self.bytes = empty_bytes(self.owner) + self.outcomes.len() * OUTCOME_BYTES;
+        self.bytes = empty_bytes(self.owner) + self.outcomes.iter().map(|(_, outcome)| outcome.bytes()).sum::<usize>();
         self.entries = 0;
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! Every write sets a record here and most reads look one up, so no other part of a node's memory is accessed as often.
 //! An ordered map would compare a key with a dozen others, all in different places of memory. The hash table compares
-//! it with the one that has the same hash. The records are sorted only once, by [`Table::order`], when the table is
-//! written to a checkpoint.
+//! it with the one that has the same hash. The records are sorted by [`Table::order`] when the table is written to a
+//! checkpoint, and by [`super::order`] if a scan comes.
 //!
 //! Records are never removed, since a deleted one becomes a tombstone. This keeps the probing simple. The content of a
 //! table does not depend on the order in which records were set. The number of bytes does, but that only matters to the
@@ -25,7 +25,7 @@ const SLOTS_MIN: usize = 16;
 #[derive(Clone, Debug, Default)]
 pub struct Table {
     seed: u64,
-    records: Arena,
+    pub(super) records: Arena,
     slots: Vec<Slot>,
     /// Number of records, which is that of used slots.
     count: usize,

@@ -8,10 +8,27 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::{
-    disk::{StateStore, StoreError},
-    state::record::{FrozenTable, Table},
+    disk::{Span, StateStore, StoreError},
+    state::{
+        order::{Keys, Order, RUN_RECORDS_MAX},
+        record::{FrozenTable, Table},
+    },
     types::{LogIndex, ReplicaId},
 };
+
+/// Most deleted records that one [`Tables::walk`] passes.
+const TOMBSTONES_MAX: usize = 4_096;
+/// Bytes for which a record counts beside its own, where the work of a turn is bounded.
+pub(crate) const RECORD_COST_BYTES: usize = 128;
+
+/// The first records of a span.
+pub(super) struct Walked {
+    pub(super) records: Vec<(Bytes, Bytes)>,
+    /// If more may follow: the last key that was looked at.
+    pub(super) last: Option<Bytes>,
+    /// The work that it took, in bytes.
+    pub(super) cost: usize,
+}
 
 /// A replica's tree in the key index.
 #[derive(Clone, Copy, Debug)]
@@ -40,32 +57,87 @@ pub(super) struct Tables {
     seed: u64,
     pub(super) active: Table,
     pub(super) frozen: Option<(LogIndex, FrozenTable)>,
+    active_order: Order,
+    frozen_order: Order,
 }
 
 impl Tables {
     /// Empty tables whose hashes have this seed.
     pub(super) fn with_seed(seed: u64) -> Self {
-        Self { seed, active: Table::with_seed(seed), frozen: None }
+        Self { seed, active: Table::with_seed(seed), ..Self::default() }
     }
 
     pub(super) fn get<S: StateStore>(&self, tree: &Tree<'_, S>, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        if let Some(record) = self.active.get(key) {
-            return Ok(record);
-        }
-        if let Some(record) = self.frozen.as_ref().and_then(|(_, table)| table.get(key)) {
-            return Ok(record);
-        }
-        tree.get(key)
+        self.changed(key).map_or_else(|| tree.get(key), Ok)
     }
 
     pub(super) fn freeze(&mut self, index: LogIndex) -> FrozenTable {
         assert!(self.frozen.is_none(), "the previous frozen table is in the tree");
         let table = Arc::new(std::mem::replace(&mut self.active, Table::with_seed(self.seed)));
         self.frozen = Some((index, Arc::clone(&table)));
+        self.frozen_order = std::mem::take(&mut self.active_order);
         table
     }
 
     pub(super) fn drop_frozen(&mut self, index: LogIndex) -> Option<FrozenTable> {
-        self.frozen.take_if(|(frozen, _)| *frozen == index).map(|(_, table)| table)
+        let (_, table) = self.frozen.take_if(|(frozen, _)| *frozen == index)?;
+        self.frozen_order = Order::default();
+        Some(table)
+    }
+
+    /// Orders the tables further, until the budget of bytes is used up. Returns whether they are ordered.
+    pub(super) fn order(&mut self, budget: &mut usize) -> bool {
+        let frozen = self.frozen.as_ref().map(|(_, table)| (&**table, &mut self.frozen_order));
+        for (table, order) in frozen.into_iter().chain([(&self.active, &mut self.active_order)]) {
+            while !order.is_complete(table) {
+                if *budget == 0 {
+                    return false;
+                }
+                *budget = budget.saturating_sub(RECORD_COST_BYTES * order.step(table, RUN_RECORDS_MAX));
+            }
+        }
+        true
+    }
+
+    /// The first live records of a span. The tables must be [ordered](Self::order).
+    ///
+    /// The checkpoint thread may write the tree meanwhile. It writes only keys of the frozen table, which hides them here.
+    pub(super) fn walk<S: StateStore>(&self, tree: &Tree<'_, S>, span: &Span<'_>) -> Result<Walked, StoreError> {
+        let stored = tree.store.scan(tree.replica, span)?;
+        let stored_bytes = stored.iter().map(|(key, value)| key.len() + value.len()).sum();
+        let has_more = span.is_full(stored.len(), stored_bytes);
+        let mut cost = stored_bytes + RECORD_COST_BYTES * stored.len();
+        let frozen = self.frozen.as_ref().map(|(_, table)| (&**table, &self.frozen_order));
+        let frozen = frozen.filter(|_| !mutant!("GF1"));
+        let mut changed = Keys::new(frozen.into_iter().chain([(&self.active, &self.active_order)]), span);
+        let comes_first = |key: &[u8], other: &[u8]| if span.reverse { key > other } else { key < other };
+        let (mut stored, mut records, mut bytes, mut tombstones) = (stored.into_iter().peekable(), Vec::new(), 0, 0);
+        loop {
+            let next = stored.next_if(|(key, _)| changed.peek().is_none_or(|changed| !comes_first(changed, key)));
+            let (key, mut value) = match (next, changed.peek()) {
+                (Some((key, value)), _) => (key, Some(value)),
+                (None, Some(key)) => (Bytes::copy_from_slice(key), None),
+                (None, None) => return Ok(Walked { records, last: None, cost }),
+            };
+            if changed.pass(&key) {
+                value = self.changed(&key).flatten();
+                cost += RECORD_COST_BYTES + value.as_ref().map_or(0, Bytes::len);
+            }
+            match value {
+                Some(value) => {
+                    bytes += key.len() + value.len();
+                    records.push((key.clone(), value));
+                }
+                None => tombstones += 1,
+            }
+            let is_at_unread = has_more && stored.peek().is_none();
+            if is_at_unread || span.is_full(records.len(), bytes) || tombstones >= TOMBSTONES_MAX {
+                return Ok(Walked { records, last: Some(key), cost });
+            }
+        }
+    }
+
+    fn changed(&self, key: &[u8]) -> Option<Option<Bytes>> {
+        self.active.get(key).or_else(|| self.frozen.as_ref()?.1.get(key))
     }
 }

@@ -4,6 +4,8 @@ use std::fmt;
 
 use bytes::Bytes;
 
+use crate::{command::Transaction, range::KeyRange};
+
 /// Most prefixes of one user. More are refused.
 pub const PREFIXES_MAX: usize = 64;
 
@@ -29,6 +31,10 @@ pub enum Need<'a> {
     Read(&'a [u8]),
     /// To write this key.
     Write(&'a [u8]),
+    /// To read all keys of this range. One prefix must have them all.
+    ReadRange(&'a KeyRange),
+    /// To read all keys of this transaction, and to write those that it changes.
+    Transact(&'a Transaction),
     /// To see the status and the metrics.
     Monitor,
     /// To administer the cluster.
@@ -50,6 +56,11 @@ impl Rights {
             Need::Any => *self != Self::default(),
             Need::Read(key) => has(&self.read, key) || has(&self.write, key),
             Need::Write(key) => has(&self.write, key),
+            Need::ReadRange(range) => self.read.iter().chain(&self.write).any(|prefix| range.is_within(prefix)),
+            Need::Transact(transaction) => {
+                transaction.keys().all(|key| self.allow(Need::Read(key.as_bytes())))
+                    && transaction.mutations.iter().all(|mutation| has(&self.write, mutation.key.as_bytes()))
+            }
             Need::Monitor => self.monitor || self.admin,
             Need::Admin => self.admin,
         }

@@ -45,7 +45,9 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
     let shard = message.shard().map_or(0, |shard| shard.0);
     let body = match message {
         PeerMessage::Raft { message, .. } => Body::Raft(raft_to_wire(message)),
-        PeerMessage::ReadProbe { probe, .. } => Body::ReadProbe(v1::ReadProbe { number: probe }),
+        PeerMessage::ReadProbe { probe, is_watched, .. } => {
+            Body::ReadProbe(v1::ReadProbe { number: probe, is_watched })
+        }
         PeerMessage::ReadProbeAnswer { probe, index, .. } => {
             Body::ReadProbeAnswer(v1::ReadProbeAnswer { number: probe, index: index.map(|index| index.0) })
         }
@@ -136,7 +138,7 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
     let shard = ShardId(message.shard);
     let message = match message.body.ok_or_else(|| Error::invalid("a message of an unknown kind"))? {
         Body::Raft(message) => PeerMessage::Raft { shard, message: raft_from_wire(message)? },
-        Body::ReadProbe(probe) => PeerMessage::ReadProbe { shard, probe: probe.number },
+        Body::ReadProbe(probe) => PeerMessage::ReadProbe { shard, probe: probe.number, is_watched: probe.is_watched },
         Body::ReadProbeAnswer(answer) => {
             PeerMessage::ReadProbeAnswer { shard, probe: answer.number, index: answer.index.map(LogIndex) }
         }

@@ -2227,7 +2227,7 @@ pub struct BatchResponse {
     pub map: ::core::option::Option<ShardMap>,
 }
 /// One operation.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Op {
     /// Chosen by the client, unique among the operations outstanding on the stream, repeated in the result. 0 is a valid
     /// id.
@@ -2246,13 +2246,13 @@ pub struct Op {
     #[prost(fixed64, tag = "10")]
     pub user: u64,
     /// The operation itself.
-    #[prost(oneof = "op::Operation", tags = "5, 6, 7, 8, 9")]
+    #[prost(oneof = "op::Operation", tags = "5, 6, 7, 8, 9, 11, 12, 13, 14, 15, 16, 17")]
     pub operation: ::core::option::Option<op::Operation>,
 }
 /// Nested message and enum types in `Op`.
 pub mod op {
     /// The operation itself.
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Operation {
         /// Reads a key.
         #[prost(message, tag = "5")]
@@ -2269,6 +2269,27 @@ pub mod op {
         /// Waits until an async write is durable or lost.
         #[prost(message, tag = "9")]
         WaitDurable(super::WaitDurableRequest),
+        /// Reads a part of a range from one shard.
+        #[prost(message, tag = "11")]
+        Page(super::PageRequest),
+        /// Writes a key with a time to live.
+        #[prost(message, tag = "12")]
+        PutWithTtl(super::PutWithTtlRequest),
+        /// Gives a key a new time to live.
+        #[prost(message, tag = "13")]
+        Renew(super::RenewRequest),
+        /// Reads a key with the time that it has left.
+        #[prost(message, tag = "14")]
+        GetTtl(super::GetRequest),
+        /// Adds to a number.
+        #[prost(message, tag = "15")]
+        Increment(super::IncrementRequest),
+        /// Runs a transaction.
+        #[prost(message, tag = "16")]
+        Transact(super::TransactRequest),
+        /// Waits for the next changes of a range in one shard.
+        #[prost(message, tag = "17")]
+        Changes(super::ChangesRequest),
     }
 }
 /// The result of one operation.
@@ -2281,7 +2302,7 @@ pub struct Result {
     #[prost(bool, tag = "7")]
     pub denied: bool,
     /// The outcome.
-    #[prost(oneof = "result::Result", tags = "2, 3, 4, 5, 6")]
+    #[prost(oneof = "result::Result", tags = "2, 3, 4, 5, 6, 8, 9, 10, 11, 12")]
     pub result: ::core::option::Option<result::Result>,
 }
 /// Nested message and enum types in `Result`.
@@ -2304,6 +2325,21 @@ pub mod result {
         /// Whether an async write is durable.
         #[prost(message, tag = "6")]
         WaitDurable(super::WaitDurableResponse),
+        /// A part of a range.
+        #[prost(message, tag = "8")]
+        Page(super::PageResponse),
+        /// An entry with the time that it has left.
+        #[prost(message, tag = "9")]
+        GetTtl(super::GetTtlResponse),
+        /// The new number.
+        #[prost(message, tag = "10")]
+        Increment(super::IncrementResponse),
+        /// The outcome of a transaction.
+        #[prost(message, tag = "11")]
+        Transact(super::TransactResponse),
+        /// Changes of a range.
+        #[prost(message, tag = "12")]
+        Changes(super::ChangesResponse),
     }
 }
 /// Reads a key.
@@ -2518,6 +2554,370 @@ pub struct WaitDurableResponse {
     #[prost(enumeration = "Fate", tag = "1")]
     pub fate: i32,
 }
+/// Keys in byte order. If nothing is set: all keys.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyRange {
+    /// Only keys that begin with these bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// Only keys from this one on.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub from: ::prost::bytes::Bytes,
+    /// Only keys below this one; empty = absent: no upper bound.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub to: ::prost::bytes::Bytes,
+}
+/// Reads a range. A key that exists during the whole scan comes exactly once. Each entry was current at some moment of the
+/// scan, but not all at the same moment. A range within one hash tag asks one shard, and every other range asks all.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScanRequest {
+    /// The keys.
+    #[prost(message, optional, tag = "1")]
+    pub range: ::core::option::Option<KeyRange>,
+    /// Whether the highest key comes first.
+    #[prost(bool, tag = "2")]
+    pub reverse: bool,
+    /// Most entries; no limit if not set.
+    #[prost(uint64, optional, tag = "3")]
+    pub limit: ::core::option::Option<u64>,
+    /// Whether to leave the values out.
+    #[prost(bool, tag = "4")]
+    pub keys_only: bool,
+    /// How fresh the entries must be; 0 = absent: linearizable.
+    #[prost(enumeration = "Consistency", tag = "5")]
+    pub consistency: i32,
+    /// As in GetRequest.
+    #[prost(uint64, tag = "6")]
+    pub age_ms_max: u64,
+    /// The scan begins behind this key, in its direction; empty = absent.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub after: ::prost::bytes::Bytes,
+}
+/// A page of a scan: 1 to 1,000 entries, of at most 1 MiB together unless it is a single one.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ScanResponse {
+    /// The entries, in the order of the scan.
+    #[prost(message, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<KeyEntry>,
+}
+/// An entry with its key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyEntry {
+    /// The key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The revision of the write.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+    /// The value; empty if only keys were asked for.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub value: ::prost::bytes::Bytes,
+    /// As in GetTtlResponse.
+    #[prost(uint64, optional, tag = "4")]
+    pub ttl_ms: ::core::option::Option<u64>,
+}
+/// Reads the first keys of a range whose positions lie in an arc. The shard must hold the arc's first position.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PageRequest {
+    /// The keys.
+    #[prost(message, optional, tag = "1")]
+    pub range: ::core::option::Option<KeyRange>,
+    /// The positions.
+    #[prost(message, optional, tag = "2")]
+    pub arc: ::core::option::Option<Arc>,
+    /// Whether the highest key comes first.
+    #[prost(bool, tag = "3")]
+    pub reverse: bool,
+    /// Whether to leave the values out.
+    #[prost(bool, tag = "4")]
+    pub keys_only: bool,
+    /// Most entries: 1 to 1,000.
+    #[prost(uint32, tag = "5")]
+    pub count_max: u32,
+    /// The page ends with the entry that reaches this many bytes: 1 to 1 MiB.
+    #[prost(uint32, tag = "6")]
+    pub bytes_max: u32,
+    /// How fresh the entries must be; 0 = absent: linearizable.
+    #[prost(enumeration = "Consistency", tag = "7")]
+    pub consistency: i32,
+    /// As in GetRequest.
+    #[prost(uint64, tag = "8")]
+    pub age_ms_max: u64,
+}
+/// The first keys of a range in one shard. It may have no entries although more follow.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PageResponse {
+    /// The positions that the page covers: the beginning of the arc that was asked for. Ask other shards for the rest.
+    #[prost(message, optional, tag = "1")]
+    pub arc: ::core::option::Option<Arc>,
+    /// The entries.
+    #[prost(message, repeated, tag = "2")]
+    pub entries: ::prost::alloc::vec::Vec<KeyEntry>,
+    /// Set if more may follow: the range's next `from`, or its next `to` in reverse.
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub next: ::core::option::Option<::prost::bytes::Bytes>,
+}
+/// Writes a key that is deleted after a time: never early, and within 2 seconds while its shard has a leader. A later
+/// write without a time to live makes the key permanent again.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutWithTtlRequest {
+    /// The write.
+    #[prost(message, optional, tag = "1")]
+    pub put: ::core::option::Option<PutRequest>,
+    /// The time to live in milliseconds: 1 to 3,155,760,000,000, which is 100 years.
+    #[prost(uint64, tag = "2")]
+    pub ttl_ms: u64,
+}
+/// Gives a key a new time to live, counted from now. It fails with ERROR_KIND_CONFLICT if the key is absent.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewRequest {
+    /// The key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// As in PutWithTtlRequest.
+    #[prost(uint64, tag = "2")]
+    pub ttl_ms: u64,
+    /// It is done only if the key's revision is this one; 0 = absent: at any revision.
+    #[prost(uint64, tag = "3")]
+    pub if_revision: u64,
+    /// As in PutRequest.
+    #[prost(message, optional, tag = "4")]
+    pub session: ::core::option::Option<SessionStamp>,
+}
+/// An entry with the time that it has left.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetTtlResponse {
+    /// The key's entry; not set if the key is absent.
+    #[prost(message, optional, tag = "1")]
+    pub entry: ::core::option::Option<Entry>,
+    /// Milliseconds until the key is due, rounded up; 0 if it is about to be deleted. Not set if it lives for ever.
+    #[prost(uint64, optional, tag = "2")]
+    pub ttl_ms: ::core::option::Option<u64>,
+}
+/// Adds to a number: the shortest decimal text of a signed 64-bit integer. An absent key counts as 0. Any other value, and
+/// an overflow, fail with ERROR_KIND_INVALID and change nothing. The key keeps its deadline.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IncrementRequest {
+    /// The key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The number to add; it may be negative or 0.
+    #[prost(sint64, tag = "2")]
+    pub by: i64,
+    /// The time to live if the key is new, as in PutWithTtlRequest; 0 = absent: for ever.
+    #[prost(uint64, tag = "3")]
+    pub ttl_ms: u64,
+    /// As in PutRequest.
+    #[prost(message, optional, tag = "4")]
+    pub session: ::core::option::Option<SessionStamp>,
+}
+/// The result of an increment.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IncrementResponse {
+    /// The new number.
+    #[prost(sint64, tag = "1")]
+    pub value: i64,
+    /// The revision of the write.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+}
+/// A transaction: up to 128 keys with the same hash tag, and 2 MiB of keys and values, those read included. If all
+/// requirements hold, the keys are read and then written, at one moment. Otherwise nothing happens.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TransactRequest {
+    /// The requirements.
+    #[prost(message, repeated, tag = "1")]
+    pub requirements: ::prost::alloc::vec::Vec<Requirement>,
+    /// The keys to read. Reads see the state before the writes.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub reads: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The writes; at most one for each key.
+    #[prost(message, repeated, tag = "3")]
+    pub mutations: ::prost::alloc::vec::Vec<Mutation>,
+    /// As in PutRequest.
+    #[prost(message, optional, tag = "4")]
+    pub session: ::core::option::Option<SessionStamp>,
+}
+/// A key must be at a revision.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Requirement {
+    /// The key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The revision; 0 is that of an absent key.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+}
+/// A write in a transaction.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Mutation {
+    /// The key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The new value of a put.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: ::prost::bytes::Bytes,
+    /// Whether the key is deleted. Then `value` and `ttl_ms` must not be set.
+    #[prost(bool, tag = "3")]
+    pub delete: bool,
+    /// As in PutWithTtlRequest; 0 = absent: for ever.
+    #[prost(uint64, tag = "4")]
+    pub ttl_ms: u64,
+}
+/// The outcome of a transaction. A requirement that does not hold is an outcome, not an error: look at which is set.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TransactResponse {
+    /// One of these.
+    #[prost(oneof = "transact_response::Outcome", tags = "1, 2")]
+    pub outcome: ::core::option::Option<transact_response::Outcome>,
+}
+/// Nested message and enum types in `TransactResponse`.
+pub mod transact_response {
+    /// One of these.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Outcome {
+        /// All of it was done.
+        #[prost(message, tag = "1")]
+        Committed(super::Committed),
+        /// Nothing was done.
+        #[prost(message, tag = "2")]
+        Unmet(super::Unmet),
+    }
+}
+/// A transaction was done.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Committed {
+    /// The revision of each mutation, in their order; 0 for the delete of an absent key.
+    #[prost(uint64, repeated, tag = "1")]
+    pub revisions: ::prost::alloc::vec::Vec<u64>,
+    /// The result of each read, in their order.
+    #[prost(message, repeated, tag = "2")]
+    pub reads: ::prost::alloc::vec::Vec<ReadResult>,
+    /// The reads are missing. The transaction was sent again, and the shard remembers outcomes only up to 4 KiB.
+    #[prost(bool, tag = "3")]
+    pub reads_forgotten: bool,
+}
+/// The result of a read in a transaction.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadResult {
+    /// The key's entry; not set if the key is absent.
+    #[prost(message, optional, tag = "1")]
+    pub entry: ::core::option::Option<Entry>,
+}
+/// The first requirement that did not hold.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Unmet {
+    /// Its position in `requirements`, from 0.
+    #[prost(uint32, tag = "1")]
+    pub requirement: u32,
+    /// The key's revision; 0 if it is absent.
+    #[prost(uint64, tag = "2")]
+    pub current: u64,
+}
+/// Begins or ends a watch. The stream stays open when the client has finished sending.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatchRequest {
+    /// Chosen by the client, unique among the watches of the stream, repeated in each response.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Ends the watch with this id. All other fields are ignored then.
+    #[prost(bool, tag = "2")]
+    pub cancel: bool,
+    /// The keys.
+    #[prost(message, optional, tag = "3")]
+    pub range: ::core::option::Option<KeyRange>,
+    /// A token of a watch of the same range, behind which this one goes on; empty = absent: it begins now.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub after: ::prost::bytes::Bytes,
+    /// Whether the entries that exist come first. Ignored with `after`.
+    #[prost(bool, tag = "5")]
+    pub initial: bool,
+    /// Whether to leave the values out.
+    #[prost(bool, tag = "6")]
+    pub keys_only: bool,
+}
+/// News of a watch. Every change of a key comes once and in order. Changes of different shards are not ordered.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WatchResponse {
+    /// The watch.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The kind of news.
+    #[prost(enumeration = "WatchNews", tag = "2")]
+    pub news: i32,
+    /// With WATCH_NEWS_EVENTS: the events. There are none if the response only brings a newer token.
+    #[prost(message, repeated, tag = "3")]
+    pub events: ::prost::alloc::vec::Vec<Event>,
+    /// A watch that begins after this token gets exactly what follows this response.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub token: ::prost::bytes::Bytes,
+    /// With WATCH_NEWS_FAILED: the reason.
+    #[prost(message, optional, tag = "5")]
+    pub error: ::core::option::Option<ErrorDetail>,
+    /// With an error: the caller lacks the right to the range.
+    #[prost(bool, tag = "6")]
+    pub denied: bool,
+}
+/// An event of one key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Event {
+    /// The kind.
+    #[prost(enumeration = "EventKind", tag = "1")]
+    pub kind: i32,
+    /// The key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// The revision of the change.
+    #[prost(uint64, tag = "3")]
+    pub revision: u64,
+    /// The value of a key that exists; empty if only keys were asked for.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub value: ::prost::bytes::Bytes,
+}
+/// Waits for changes of the keys of a range whose positions lie in an arc. Nodes use it to serve Watch.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangesRequest {
+    /// The keys.
+    #[prost(message, optional, tag = "1")]
+    pub range: ::core::option::Option<KeyRange>,
+    /// The positions.
+    #[prost(message, optional, tag = "2")]
+    pub arc: ::core::option::Option<Arc>,
+    /// The revision up to which the caller knows all changes. If it is not set, the leader answers with the present one.
+    #[prost(uint64, optional, tag = "3")]
+    pub after: ::core::option::Option<u64>,
+    /// If set, the caller does not know the keys from this one on, and they are listed.
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    pub unlisted: ::core::option::Option<::prost::bytes::Bytes>,
+    /// Whether to leave the values out.
+    #[prost(bool, tag = "5")]
+    pub keys_only: bool,
+}
+/// Changes in one shard.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChangesResponse {
+    /// This replica does not have the changes. No other field is set.
+    #[prost(bool, tag = "1")]
+    pub lost: bool,
+    /// The positions that the response covers: the beginning of the arc that was asked for.
+    #[prost(message, optional, tag = "2")]
+    pub arc: ::core::option::Option<Arc>,
+    /// The shard that has the next changes of these positions.
+    #[prost(uint64, tag = "3")]
+    pub shard: u64,
+    /// The revision up to which all changes are told.
+    #[prost(uint64, tag = "4")]
+    pub revision: u64,
+    /// The changes, ascending by revision.
+    #[prost(message, repeated, tag = "5")]
+    pub changes: ::prost::alloc::vec::Vec<Event>,
+    /// Entries at that revision, ascending by key.
+    #[prost(message, repeated, tag = "6")]
+    pub listed: ::prost::alloc::vec::Vec<Event>,
+    /// The next `unlisted`.
+    #[prost(bytes = "bytes", optional, tag = "7")]
+    pub unlisted: ::core::option::Option<::prost::bytes::Bytes>,
+}
 /// Why an operation failed, and how to continue.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ErrorDetail {
@@ -2620,6 +3020,92 @@ impl Fate {
             "FATE_DURABLE" => Some(Self::Durable),
             "FATE_LOST" => Some(Self::Lost),
             "FATE_UNKNOWN" => Some(Self::Unknown),
+            _ => None,
+        }
+    }
+}
+/// The kind of a WatchResponse.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum WatchNews {
+    /// Not set.
+    Unspecified = 0,
+    /// The first response: every change from now on will come.
+    Started = 1,
+    /// Events, or only a newer token. A quiet watch gets one about every 5 seconds.
+    Events = 2,
+    /// No replica has the changes behind the token any more. All entries that exist follow, then WATCH_NEWS_SYNCED.
+    HistoryLost = 3,
+    /// All entries that exist have come. A key that no event has named since the start, or since the loss, is absent.
+    Synced = 4,
+    /// The watch has ended, for example after 10 seconds without an answer of a shard. Go on with the last token.
+    Failed = 5,
+}
+impl WatchNews {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "WATCH_NEWS_UNSPECIFIED",
+            Self::Started => "WATCH_NEWS_STARTED",
+            Self::Events => "WATCH_NEWS_EVENTS",
+            Self::HistoryLost => "WATCH_NEWS_HISTORY_LOST",
+            Self::Synced => "WATCH_NEWS_SYNCED",
+            Self::Failed => "WATCH_NEWS_FAILED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "WATCH_NEWS_UNSPECIFIED" => Some(Self::Unspecified),
+            "WATCH_NEWS_STARTED" => Some(Self::Started),
+            "WATCH_NEWS_EVENTS" => Some(Self::Events),
+            "WATCH_NEWS_HISTORY_LOST" => Some(Self::HistoryLost),
+            "WATCH_NEWS_SYNCED" => Some(Self::Synced),
+            "WATCH_NEWS_FAILED" => Some(Self::Failed),
+            _ => None,
+        }
+    }
+}
+/// The kind of an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum EventKind {
+    /// Not set.
+    Unspecified = 0,
+    /// The key was written.
+    Put = 1,
+    /// The key was deleted.
+    Delete = 2,
+    /// The key's time to live has ended.
+    Expired = 3,
+    /// The key exists. The watch lists it at its start, or after a loss of history.
+    Exists = 4,
+}
+impl EventKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "EVENT_KIND_UNSPECIFIED",
+            Self::Put => "EVENT_KIND_PUT",
+            Self::Delete => "EVENT_KIND_DELETE",
+            Self::Expired => "EVENT_KIND_EXPIRED",
+            Self::Exists => "EVENT_KIND_EXISTS",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "EVENT_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "EVENT_KIND_PUT" => Some(Self::Put),
+            "EVENT_KIND_DELETE" => Some(Self::Delete),
+            "EVENT_KIND_EXPIRED" => Some(Self::Expired),
+            "EVENT_KIND_EXISTS" => Some(Self::Exists),
             _ => None,
         }
     }
@@ -2972,6 +3458,153 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kv.v1.Kv", "OpenSession"));
             self.inner.unary(req, path, codec).await
         }
+        /// Reads a range of keys in byte order, over all shards. The node makes a page when the client has taken the one before.
+        /// The deadline of the call is for the whole scan. Each page has 5 seconds. To continue after a failure, scan again from
+        /// the last key that came.
+        pub async fn scan(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ScanRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ScanResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kv.v1.Kv/Scan");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kv.v1.Kv", "Scan"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Writes one key that is deleted after a time. It is a call of its own, so that an older node refuses it.
+        pub async fn put_with_ttl(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PutWithTtlRequest>,
+        ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kv.v1.Kv/PutWithTtl");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kv.v1.Kv", "PutWithTtl"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Gives a key a new time to live. Its value and its revision stay.
+        pub async fn renew(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RenewRequest>,
+        ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kv.v1.Kv/Renew");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kv.v1.Kv", "Renew"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Reads one key with the time that it has left.
+        pub async fn get_ttl(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetRequest>,
+        ) -> std::result::Result<tonic::Response<super::GetTtlResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kv.v1.Kv/GetTtl");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kv.v1.Kv", "GetTtl"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Adds to the number that a key holds.
+        pub async fn increment(
+            &mut self,
+            request: impl tonic::IntoRequest<super::IncrementRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::IncrementResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kv.v1.Kv/Increment");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kv.v1.Kv", "Increment"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Compares, reads and writes keys with one hash tag, all at one moment or not at all.
+        pub async fn transact(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TransactRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TransactResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kv.v1.Kv/Transact");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kv.v1.Kv", "Transact"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Follows the changes of ranges of keys. One stream carries any number of watches, up to the node's limit.
+        pub async fn watch(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::WatchRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::WatchResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kv.v1.Kv/Watch");
+            let mut req = request.into_streaming_request();
+            req.extensions_mut().insert(GrpcMethod::new("kv.v1.Kv", "Watch"));
+            self.inner.streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -3025,6 +3658,61 @@ pub mod kv_server {
             tonic::Response<super::OpenSessionResponse>,
             tonic::Status,
         >;
+        /// Server streaming response type for the Scan method.
+        type ScanStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::ScanResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Reads a range of keys in byte order, over all shards. The node makes a page when the client has taken the one before.
+        /// The deadline of the call is for the whole scan. Each page has 5 seconds. To continue after a failure, scan again from
+        /// the last key that came.
+        async fn scan(
+            &self,
+            request: tonic::Request<super::ScanRequest>,
+        ) -> std::result::Result<tonic::Response<Self::ScanStream>, tonic::Status>;
+        /// Writes one key that is deleted after a time. It is a call of its own, so that an older node refuses it.
+        async fn put_with_ttl(
+            &self,
+            request: tonic::Request<super::PutWithTtlRequest>,
+        ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status>;
+        /// Gives a key a new time to live. Its value and its revision stay.
+        async fn renew(
+            &self,
+            request: tonic::Request<super::RenewRequest>,
+        ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status>;
+        /// Reads one key with the time that it has left.
+        async fn get_ttl(
+            &self,
+            request: tonic::Request<super::GetRequest>,
+        ) -> std::result::Result<tonic::Response<super::GetTtlResponse>, tonic::Status>;
+        /// Adds to the number that a key holds.
+        async fn increment(
+            &self,
+            request: tonic::Request<super::IncrementRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::IncrementResponse>,
+            tonic::Status,
+        >;
+        /// Compares, reads and writes keys with one hash tag, all at one moment or not at all.
+        async fn transact(
+            &self,
+            request: tonic::Request<super::TransactRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TransactResponse>,
+            tonic::Status,
+        >;
+        /// Server streaming response type for the Watch method.
+        type WatchStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::WatchResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Follows the changes of ranges of keys. One stream carries any number of watches, up to the node's limit.
+        async fn watch(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::WatchRequest>>,
+        ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
     }
     /// Keys have 1 byte to 4 KiB, values 0 bytes to 1 MiB. Where a comment says "0 = absent", 0 is the same as leaving the
     /// field out. Revisions, epochs, sessions, sequences, terms, indexes and node ids all begin at 1.
@@ -3358,6 +4046,311 @@ pub mod kv_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kv.v1.Kv/Scan" => {
+                    #[allow(non_camel_case_types)]
+                    struct ScanSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::ServerStreamingService<super::ScanRequest>
+                    for ScanSvc<T> {
+                        type Response = super::ScanResponse;
+                        type ResponseStream = T::ScanStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ScanRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::scan(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ScanSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kv.v1.Kv/PutWithTtl" => {
+                    #[allow(non_camel_case_types)]
+                    struct PutWithTtlSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::PutWithTtlRequest>
+                    for PutWithTtlSvc<T> {
+                        type Response = super::WriteResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PutWithTtlRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::put_with_ttl(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PutWithTtlSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kv.v1.Kv/Renew" => {
+                    #[allow(non_camel_case_types)]
+                    struct RenewSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::RenewRequest>
+                    for RenewSvc<T> {
+                        type Response = super::WriteResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RenewRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::renew(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RenewSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kv.v1.Kv/GetTtl" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetTtlSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::GetRequest>
+                    for GetTtlSvc<T> {
+                        type Response = super::GetTtlResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::get_ttl(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetTtlSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kv.v1.Kv/Increment" => {
+                    #[allow(non_camel_case_types)]
+                    struct IncrementSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::IncrementRequest>
+                    for IncrementSvc<T> {
+                        type Response = super::IncrementResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::IncrementRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::increment(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = IncrementSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kv.v1.Kv/Transact" => {
+                    #[allow(non_camel_case_types)]
+                    struct TransactSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::TransactRequest>
+                    for TransactSvc<T> {
+                        type Response = super::TransactResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TransactRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::transact(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TransactSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kv.v1.Kv/Watch" => {
+                    #[allow(non_camel_case_types)]
+                    struct WatchSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::StreamingService<super::WatchRequest>
+                    for WatchSvc<T> {
+                        type Response = super::WatchResponse;
+                        type ResponseStream = T::WatchStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::WatchRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::watch(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WatchSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -3891,6 +4884,9 @@ pub struct ReadProbe {
     /// Repeated in the answer; never reused by its sender.
     #[prost(uint64, tag = "1")]
     pub number: u64,
+    /// Watches wait at the sender. For two seconds the leader tells each commit at once.
+    #[prost(bool, tag = "2")]
+    pub is_watched: bool,
 }
 /// Answers a ReadProbe.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -22,6 +22,10 @@ impl StateStore for Memory {
         Ok(tree.range(range).take(count_max).map(|(key, value)| (key.clone(), value.clone())).collect())
     }
 
+    fn scan(&self, tree: ReplicaId, span: &crate::disk::Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        Ok(span.read(self.0.borrow().get(&tree).ok_or_else(|| StoreError("no tree".into()))?))
+    }
+
     fn write(&self, tree: ReplicaId, changes: &[crate::disk::Change<'_>]) -> Result<(), StoreError> {
         let mut trees = self.0.borrow_mut();
         let tree = trees.get_mut(&tree).ok_or_else(|| StoreError("no tree".into()))?;

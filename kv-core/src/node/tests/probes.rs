@@ -175,7 +175,7 @@ fn an_index_that_only_an_earlier_leader_knew_is_not_waited_for_in_vain() {
 fn who_does_not_hold_the_shard_is_told_no_index() {
     let mut place = place(&Settings::default());
     let (leader, shard) = (place.leader, place.shard);
-    let outputs = place.hear(leader, place.stranger, PeerMessage::ReadProbe { shard, probe: 7 });
+    let outputs = place.hear(leader, place.stranger, PeerMessage::ReadProbe { shard, probe: 7, is_watched: false });
     assert_eq!(refusals(&outputs), ["its sender is not the group's replica on that node"]);
     assert!(!outputs.iter().any(|output| matches!(output, Output::Send { .. })), "{outputs:?}");
 }
@@ -186,7 +186,9 @@ fn a_peer_that_asks_without_end_takes_no_clients_place_and_is_answered_once() {
     let (leader, shard) = (place.leader, place.shard);
     let from = place.followers[0];
     let inputs = place.cluster.inputs.get_mut(&leader).unwrap();
-    inputs.extend((1..=20).map(|probe| Input::Peer { from, message: PeerMessage::ReadProbe { shard, probe } }));
+    inputs.extend(
+        (1..=20).map(|probe| Input::Peer { from, message: PeerMessage::ReadProbe { shard, probe, is_watched: false } }),
+    );
     let read = place.cluster.ask(leader, shard, get("a", Consistency::Linearizable));
     let outputs = place.turn(leader);
     let refusal = outputs.iter().find(|output| matches!(output, Output::Reply { request, .. } if *request == read));

@@ -5,7 +5,8 @@ use crate::{
     command::Previous,
     sequences::SequenceMap,
     state::{
-        codec::{decode_footer, decode_session, encode_entry, encode_footer, encode_session, session_key},
+        codec::{decode_footer, encode_entry, encode_footer, session_key},
+        outcomes::{decode_session, encode_session},
         record::{Footer, TERMS_MAX},
         sessions::Remembered,
     },
@@ -112,6 +113,6 @@ proptest! {
         let bytes = Bytes::from(bytes);
         let _ = decode_session(bytes.clone());
         let _ = decode_footer(&mut Reader::new(bytes.clone()));
-        let _ = decode_entry(bytes);
+        let _ = decode_record(bytes);
     }
 }

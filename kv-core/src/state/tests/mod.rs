@@ -42,6 +42,10 @@ impl StateStore for Store {
         Ok(records.range(from..).take(count_max).map(|(key, value)| (key.clone(), value.clone())).collect())
     }
 
+    fn scan(&self, _: ReplicaId, span: &crate::disk::Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        Ok(span.read(&self.0.borrow()))
+    }
+
     fn write(&self, _: ReplicaId, changes: &[crate::disk::Change<'_>]) -> Result<(), StoreError> {
         let mut records = self.0.borrow_mut();
         for (key, value) in changes {

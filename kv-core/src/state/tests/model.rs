@@ -29,6 +29,9 @@ impl Model {
                 return CommandOutcome::Divided;
             }
             Command::Write(write) => write,
+            Command::Transact(_) | Command::Time(_) | Command::Expire(_) => {
+                unreachable!("the simulator's model has these")
+            }
         };
         if let Some(stamp) = write.session {
             let Some((floor, outcomes)) = self.sessions.get_mut(&stamp.session.0) else {
@@ -67,14 +70,10 @@ impl Model {
             self.revision += 1;
             revision = Revision(self.revision);
         }
-        match &write.action {
-            Action::Put(value) => {
-                self.entries.insert(write.key.clone(), Entry { revision, value: value.clone() });
-            }
-            Action::Delete => {
-                self.entries.remove(&write.key);
-            }
-        }
+        match write.action.value() {
+            Some(value) => self.entries.insert(write.key.clone(), Entry { revision, value: value.clone() }),
+            None => self.entries.remove(&write.key),
+        };
         let previous = match old {
             _ if !write.return_previous => Previous::NotAsked,
             None => Previous::Absent,

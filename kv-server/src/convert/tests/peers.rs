@@ -106,7 +106,7 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
     let shard = ShardId(number_of(random));
     match kind {
         0 => PeerMessage::Raft { shard, message: raft(random) },
-        1 => PeerMessage::ReadProbe { shard, probe: number_of(random) },
+        1 => PeerMessage::ReadProbe { shard, probe: number_of(random), is_watched: random.bool() },
         2 => {
             let index = random.bool().then(|| LogIndex(number_of(random)));
             PeerMessage::ReadProbeAnswer { shard, probe: number_of(random), index }

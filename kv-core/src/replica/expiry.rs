@@ -1,0 +1,21 @@
+//! The leader's part in expiry: at each tick it proposes the keys that are due.
+//!
+//! One expiry is under way at a time, and nothing that clients send holds it up. Past its size keys go late, the oldest first.
+
+use super::Replica;
+use crate::{command::Command, disk::StateStore, state::ShardState, turn::Context};
+
+impl Replica {
+    pub(super) fn expire_keys<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+        let is_current = |state: &ShardState| state.has_deadlines() && state.applied().1 == self.term();
+        let keeps_time = self.leads() && self.state().is_some_and(is_current) && !self.snapshots.is_disputed();
+        self.consensus.note_before_hand_over(keeps_time.then(|| self.snapshots.time(cx)));
+        if !keeps_time || self.requests.is_expiring() {
+            return;
+        }
+        match self.snapshots.next_expiry(cx) {
+            Ok(Some(due)) => self.requests.queue_expiry(Command::Expire(due)),
+            other => self.check(other.map(drop), cx),
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Requests of watches that wait for changes.
+//!
+//! When the state changes, the changed keys are sorted once, and each request looks its range up in them. Requests without a
+//! match stay, and move on to the new revision, so that a quiet watch never falls behind the history.
+//!
+//! A follower with watches probes its leader twice a second. The probe proves that its state is recent, and has the leader tell
+//! each commit at once.
+//!
+//! Invariant: a replica that can't prove its state to be recent says so, and never that nothing has changed.
+
+use super::{
+    Requests,
+    ranges::RangeRead,
+    reads::{Read, Target},
+    refusals::NO_LEADER_RETRY_MS,
+};
+use crate::{
+    consensus::Consensus,
+    disk::StateStore,
+    error::{Error, ErrorKind},
+    shard_map::Arc,
+    snapshots::Snapshots,
+    state::ShardState,
+    turn::Context,
+    types::{Key, LogIndex, Revision, Time},
+    watch::PROGRESS_MICROS,
+};
+
+/// A follower with watches probes when its state was last proven so many microseconds ago.
+const PROBE_MICROS: u64 = 500_000;
+/// It ends their waits when it has had no proof for so long.
+const CUT_OFF_MICROS: u64 = 2_000_000;
+/// A replica counts as watched for so many ticks after the last request, or the last probe of a watched follower.
+const WATCHED_TICKS: u64 = 40;
+
+/// The requests of one replica that wait for changes.
+#[derive(Debug, Default)]
+pub(super) struct Watches {
+    pub(super) waiting: Vec<RangeRead>,
+    /// Revision and arc of the state for which they were last looked at.
+    seen: (Revision, Option<Arc>),
+    watched_ticks: u64,
+    /// At the leader: ticks for which followers hear of each commit at once, and how much they have heard.
+    eager_ticks: u64,
+    told_commit: u64,
+}
+
+impl Watches {
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// Whether nobody has watched this replica lately.
+    pub(super) fn is_idle(&self) -> bool {
+        self.watched_ticks == 0 && self.waiting.is_empty()
+    }
+
+    /// Counts ticks that passed while it was idle.
+    pub(super) fn pass(&mut self, ticks: u64) {
+        self.eager_ticks = self.eager_ticks.saturating_sub(ticks);
+    }
+
+    /// Whether a follower whose state was proven at this time has to probe.
+    pub(super) fn need_a_probe(&self, fresh_as_of: Option<Time>, now: Time) -> bool {
+        !self.is_idle() && fresh_as_of.is_none_or(|since| now.micros_since(since) >= PROBE_MICROS)
+    }
+
+    pub(super) fn follower_is_watched(&mut self) {
+        self.eager_ticks = WATCHED_TICKS;
+    }
+
+    /// The leader tells watched followers of new commits, which they would otherwise hear with the next heartbeat.
+    #[inline]
+    pub(super) fn tell_commit(&mut self, consensus: &mut Consensus) {
+        if self.eager_ticks > 0 && std::mem::replace(&mut self.told_commit, consensus.commit_news()) != self.told_commit
+        {
+            consensus.tell_commit();
+        }
+    }
+}
+
+impl Requests {
+    /// Queues a request for the changes behind a revision. It needs no proof.
+    pub(super) fn queue_changes<S: StateStore>(&mut self, read: Read, cx: &Context<'_, S>) {
+        let micros = PROGRESS_MICROS.min(read.deadline.micros_since(cx.now) / 2);
+        let ticks_max = (micros / cx.settings.tick_micros).max(1);
+        self.watches.watched_ticks = WATCHED_TICKS;
+        self.ranges.push_back(RangeRead { read, index: LogIndex(0), ticks: 0, ticks_max });
+    }
+
+    /// Lets a request wait that has found no change in this state.
+    pub(super) fn wait_for_changes<S: StateStore>(
+        &mut self,
+        mut range: RangeRead,
+        state: &ShardState,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) {
+        if !consensus.hears_leader() {
+            return cx.reply(range.read.request, Err(cut_off()));
+        }
+        if let Target::Changes(request) = &mut range.read.target {
+            request.after = request.after.max(Some(state.revision()));
+        }
+        self.watches.waiting.push(range);
+    }
+
+    /// Queues the requests again for which the state has news.
+    #[inline]
+    pub(super) fn wake_watches(&mut self, snapshots: &Snapshots) {
+        let Some(state) = snapshots.state() else { return };
+        let now = (state.revision(), state.arc());
+        let before = std::mem::replace(&mut self.watches.seen, now);
+        if before != now && !self.watches.waiting.is_empty() {
+            let events = snapshots.history.after(before.0).filter(|_| before.1 == now.1);
+            let keys = events.map(|events| events.map(|event| event.key).collect());
+            self.wake_for(keys, before.0, now.0);
+        }
+    }
+
+    /// `keys` are those that have changed between two revisions; `None` if all requests must look for themselves.
+    fn wake_for(&mut self, mut keys: Option<Vec<Key>>, before: Revision, now: Revision) {
+        keys.iter_mut().for_each(|keys| keys.sort_unstable());
+        let woken = self.watches.waiting.extract_if(.., |range| {
+            let (Target::Changes(request), Some(keys)) = (&mut range.read.target, &keys) else { return true };
+            if request.after > Some(now) {
+                return false;
+            }
+            let first = keys.get(keys.partition_point(|key| *key.as_bytes() < request.range.from));
+            let is_touched = first.is_some_and(|key| request.range.contains(key.as_bytes()));
+            let is_woken = is_touched || request.after != Some(before);
+            if !is_woken || mutant!("GD4") && range.ticks + 1 >= range.ticks_max / 2 {
+                request.after = Some(now);
+            }
+            is_woken
+        });
+        self.ranges.extend(woken);
+    }
+
+    /// Each tick: ends the waits that have lasted long enough, and all if the replica is cut off.
+    pub(super) fn tick_watches<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        let watches = &mut self.watches;
+        watches.pass(1);
+        watches.watched_ticks = watches.watched_ticks.saturating_sub(1);
+        if watches.waiting.is_empty() {
+            return;
+        }
+        let fresh_as_of = self.reads.follower.fresh_as_of;
+        let is_recent =
+            consensus.leads() || fresh_as_of.is_some_and(|since| cx.now.micros_since(since) < CUT_OFF_MICROS);
+        let is_recent = is_recent || mutant!("GD9");
+        let unproven_ticks_max = if is_recent { u64::MAX } else { CUT_OFF_MICROS / cx.settings.tick_micros };
+        let ended = watches.waiting.extract_if(.., |range| {
+            range.ticks += 1;
+            range.ticks >= range.ticks_max.min(unproven_ticks_max)
+        });
+        for range in ended {
+            if is_recent {
+                self.ranges.push_back(range);
+            } else {
+                cx.reply(range.read.request, Err(cut_off()));
+            }
+        }
+    }
+}
+
+fn cut_off() -> Error {
+    point!(WatchCutOff);
+    Error::not_applied(ErrorKind::NoQuorum, "the replica hears no leader, or lags behind it")
+        .with(|detail| detail.retry_after_ms = Some(NO_LEADER_RETRY_MS))
+}

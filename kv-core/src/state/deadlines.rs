@@ -1,0 +1,134 @@
+//! Keys with deadlines: the shard's time, the order by deadline, and expiry.
+//!
+//! A deadline stands in its entry's record. A second record, its *row*, has deadline and key in its own key, so that rows are
+//! in the order in which keys are due. Rows are part of the state like all records: digests cover them, and checkpoints and
+//! splits carry them. So nothing has to rebuild the order, and a row that a key index has lost does not go unnoticed.
+//!
+//! A put without a time to live does not read the old record, and leaves its row behind. That row goes when it is due.
+//!
+//! Invariant: a key is gone when an entry says so, never because a clock does. That entry deletes a key only if it still has
+//! the deadline that the leader saw, and the shard's time has reached it.
+
+use super::{
+    ShardState, Tree,
+    codec::{Stored, deadline_key, deadline_of_key},
+    record::{RecordKey, SPACE_DEADLINES},
+};
+use crate::{
+    command::CommandOutcome,
+    disk::{Span, StateStore, StoreError},
+    level::Level,
+    range::successor,
+    ring,
+    types::{Key, LogTime, Revision, Ttl},
+};
+
+/// Most keys of one expiry. A leader proposes one a tick, so a shard deletes up to 5,120 keys a second.
+const EXPIRY_KEYS_MAX: usize = 256;
+/// Bytes of work that one search for due keys may take.
+const SEARCH_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+impl ShardState {
+    /// The shard's time, as the last entry with one has set it.
+    #[must_use]
+    pub fn time(&self) -> LogTime {
+        self.header.time
+    }
+
+    /// Whether keys may have deadlines.
+    #[must_use]
+    pub fn has_deadlines(&self) -> bool {
+        self.first_row.is_some()
+    }
+
+    /// The first keys that are due at this time, with their deadlines. The work is bounded, so it may find none although some
+    /// are due; the next call goes on from there.
+    ///
+    /// # Errors
+    /// If the key index fails.
+    pub fn due<S: StateStore>(&mut self, tree: &Tree<'_, S>, now: LogTime) -> Result<Vec<(LogTime, Key)>, StoreError> {
+        let mut budget = SEARCH_BYTES_MAX;
+        while let Some(from) = &self.first_row
+            && deadline_of_key(from).is_none_or(|(deadline, _)| deadline <= now)
+            && self.tables.order(&mut budget)
+            && budget > 0
+        {
+            let to = &[SPACE_DEADLINES + 1];
+            let span = Span { from, to, reverse: false, count_max: EXPIRY_KEYS_MAX, bytes_max: usize::MAX };
+            let walked = self.tables.walk(tree, &span)?;
+            budget = budget.saturating_sub(walked.cost);
+            let is_own = |name: &[u8]| self.header.arc.is_some_and(|arc| arc.contains(ring::position(name)));
+            let rows = walked.records.iter().filter_map(|(row, _)| {
+                let (deadline, name) = deadline_of_key(row).filter(|(_, name)| is_own(name))?;
+                Some((deadline, Key::new(row.slice_ref(name)).ok()?))
+            });
+            let mut rows: Vec<_> = rows.collect();
+            if let Some((deadline, key)) = rows.first() {
+                self.first_row = Some(deadline_key(*deadline, key));
+                rows.retain(|(deadline, _)| *deadline <= now);
+                return Ok(rows);
+            }
+            self.first_row = walked.last.map(|last| successor(&last)[..].into());
+        }
+        Ok(Vec::new())
+    }
+
+    /// Forgets where the first row is: the state was loaded, or its arc has grown.
+    pub(super) fn search_rows_anew(&mut self) {
+        let may_have_rows = self.header.time > LogTime(0) && !mutant!("GE9");
+        self.first_row = may_have_rows.then(|| RecordKey::from_slice(&[SPACE_DEADLINES]));
+    }
+
+    /// The deadline of a key that gets this time to live now.
+    pub(super) fn deadline_after(&self, ttl: Ttl) -> LogTime {
+        #[cfg(kv_mutants)]
+        if mutant!("GE1") {
+            return LogTime(crate::mutants::clock_micros() + ttl.millis() * 1_000);
+        }
+        LogTime(self.header.time.0.saturating_add(ttl.millis() * 1_000))
+    }
+
+    /// Replaces the row of a key.
+    #[inline]
+    pub(super) fn move_row(&mut self, key: &Key, old: Option<LogTime>, new: Option<LogTime>) {
+        if let Some(old) = old.filter(|_| old != new) {
+            self.tables.active.set(&deadline_key(old, key), None);
+        }
+        if let Some(new) = new.filter(|_| old != new) {
+            let row = deadline_key(new, key);
+            self.tables.active.set(&row, Some(&[]));
+            if self.first_row.as_ref().is_none_or(|first| row < *first) {
+                self.first_row = Some(row);
+            }
+        }
+    }
+
+    pub(super) fn set_time(&mut self, time: LogTime) -> CommandOutcome {
+        if self.header.arc.is_none() || self.header.level < Level::MEMBERS {
+            return CommandOutcome::Misplaced;
+        }
+        self.header.time = self.header.time.max(time);
+        CommandOutcome::Timed
+    }
+
+    pub(super) fn expire<S: StateStore>(
+        &mut self,
+        tree: &Tree<'_, S>,
+        due: &[(LogTime, Key)],
+    ) -> Result<CommandOutcome, StoreError> {
+        let mut revisions = Vec::with_capacity(due.len());
+        for (deadline, key) in due {
+            if *deadline > self.header.time || !self.owns(key) {
+                revisions.push(Revision(0));
+                continue;
+            }
+            let is_due = |stored: &Stored| stored.deadline == Some(*deadline) || mutant!("GE3");
+            let old = self.stored(tree, key)?.filter(is_due);
+            point!(KeyExpired if old.is_some());
+            point!(ExpiryOvertaken if old.is_none());
+            self.move_row(key, Some(*deadline), None);
+            revisions.push(self.delete(key, old.as_ref()));
+        }
+        Ok(CommandOutcome::Expired(revisions))
+    }
+}

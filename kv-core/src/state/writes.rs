@@ -1,0 +1,184 @@
+//! Applies writes and transactions to a shard's entries.
+
+use super::{
+    ShardState, Tree,
+    codec::{Stored, entry_key, record_head},
+    sessions::{LastApplied, Remembered},
+};
+use crate::{
+    command::{
+        Action, CommandOutcome, Condition, Previous, SessionStamp, Transacted, Transaction, Write,
+        transaction::TRANSACTION_BYTES_MAX,
+    },
+    counter,
+    disk::{StateStore, StoreError},
+    types::{Key, LogTime, Revision, Value},
+};
+
+impl ShardState {
+    pub(super) fn write<S: StateStore>(
+        &mut self,
+        tree: &Tree<'_, S>,
+        at: LastApplied,
+        write: &Write,
+    ) -> Result<CommandOutcome, StoreError> {
+        let is_own = self.owns(&write.key) || mutant!("GB9");
+        self.once(at, write.session, is_own, |state| state.run(tree, write))
+    }
+
+    pub(super) fn transact<S: StateStore>(
+        &mut self,
+        tree: &Tree<'_, S>,
+        at: LastApplied,
+        transaction: &Transaction,
+    ) -> Result<CommandOutcome, StoreError> {
+        let is_own = transaction.keys().all(|key| self.owns(key));
+        let stamp = transaction.session.filter(|_| !mutant!("T2"));
+        self.once(at, stamp, is_own, |state| state.run_transaction(tree, transaction))
+    }
+
+    /// Runs a command unless its session has its outcome. The session is checked before the arc, because a remembered outcome
+    /// is final even if the key now belongs to another shard.
+    #[inline]
+    fn once(
+        &mut self,
+        at: LastApplied,
+        stamp: Option<SessionStamp>,
+        is_own: bool,
+        run: impl FnOnce(&mut Self) -> Result<Remembered, StoreError>,
+    ) -> Result<CommandOutcome, StoreError> {
+        if self.header.arc.is_none() {
+            return Ok(CommandOutcome::Misplaced);
+        }
+        if let Some(answer) = stamp.and_then(|stamp| self.sessions.answer(stamp, at)) {
+            return Ok(answer);
+        }
+        // This is not remembered: the write was not run, and may be sent again with the same number if the arc comes
+        // back to this shard.
+        if !is_own {
+            return Ok(CommandOutcome::NotInArc);
+        }
+        let done = run(self)?;
+        if let Some(stamp) = stamp {
+            self.sessions.remember(stamp, done.clone());
+        }
+        Ok(done.into())
+    }
+
+    fn run<S: StateStore>(&mut self, tree: &Tree<'_, S>, write: &Write) -> Result<Remembered, StoreError> {
+        let key = &write.key;
+        // The old record may have to be read from the disk, so it is only read if it is needed.
+        if let (Action::Put(value), Condition::Always, false) = (&write.action, write.condition, write.return_previous)
+        {
+            return Ok(Remembered::Written {
+                revision: self.put(key, None, value, None),
+                previous: Previous::NotAsked,
+            });
+        }
+        let old = self.stored(tree, key)?;
+        let current = revision_of(old.as_ref());
+        let holds = match write.condition {
+            Condition::Always => true,
+            Condition::Absent => old.is_none(),
+            Condition::RevisionIs(revision) => current == revision,
+        };
+        if !holds {
+            return Ok(Remembered::Conflict { current });
+        }
+        let held = old.as_ref().and_then(|old| old.deadline);
+        let deadline = write.action.ttl().map(|ttl| self.deadline_after(ttl));
+        let revision = match (&write.action, &old) {
+            (Action::Put(value), _) => self.put(key, held, value, held.filter(|_| mutant!("GE10"))),
+            (Action::PutWithTtl(value, _), _) => self.put(key, held, value, deadline),
+            (Action::Delete, _) => self.delete(key, old.as_ref()),
+            (Action::Renew(_), None) => return Ok(Remembered::Conflict { current }),
+            (Action::Renew(_), Some(old)) => {
+                self.hold(key, current, &old.entry.value, deadline);
+                self.move_row(key, held, deadline);
+                current
+            }
+            (Action::Increment(by, _), _) => {
+                return Ok(match counter::add(old.as_ref().map(|old| &old.entry.value.as_bytes()[..]), *by) {
+                    Ok(number) => {
+                        let deadline = if old.is_some() { held } else { deadline };
+                        Remembered::Counted {
+                            revision: self.put(key, held, &counter::value_of(number), deadline),
+                            number,
+                        }
+                    }
+                    Err(reason) => Remembered::NotCounted(reason),
+                });
+            }
+        };
+        let previous = match old {
+            _ if !write.return_previous => Previous::NotAsked,
+            Some(old) => Previous::Entry(old.entry),
+            None => Previous::Absent,
+        };
+        Ok(Remembered::Written { revision, previous })
+    }
+
+    fn run_transaction<S: StateStore>(
+        &mut self,
+        tree: &Tree<'_, S>,
+        transaction: &Transaction,
+    ) -> Result<Remembered, StoreError> {
+        let checked = if mutant!("T1") { 1 } else { usize::MAX };
+        for (requirement, (key, revision)) in transaction.requirements.iter().enumerate().take(checked) {
+            let current = revision_of(self.stored(tree, key)?.as_ref());
+            if current != *revision {
+                return Ok(Remembered::Transacted(Box::new(Transacted::Unmet { requirement, current })));
+            }
+        }
+        let (mut reads, mut bytes) = (Vec::with_capacity(transaction.reads.len()), transaction.bytes());
+        for key in &transaction.reads {
+            let entry = self.get(tree, key)?;
+            bytes += entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
+            if bytes > TRANSACTION_BYTES_MAX {
+                return Ok(Remembered::TooLarge);
+            }
+            reads.push(entry);
+        }
+        let mut revisions = Vec::with_capacity(transaction.mutations.len());
+        for mutation in &transaction.mutations {
+            let is_blind = matches!(mutation.put, Some((_, None)));
+            let old = if is_blind { None } else { self.stored(tree, &mutation.key)? };
+            revisions.push(match &mutation.put {
+                Some((value, ttl)) => {
+                    let deadline = ttl.map(|ttl| self.deadline_after(ttl));
+                    self.put(&mutation.key, old.and_then(|old| old.deadline), value, deadline)
+                }
+                None => self.delete(&mutation.key, old.as_ref()),
+            });
+        }
+        Ok(Remembered::Transacted(Box::new(Transacted::Committed { revisions, reads: Some(reads) })))
+    }
+
+    /// Sets a key at the next revision. `held` is its old deadline, as far as that is known.
+    #[inline]
+    fn put(&mut self, key: &Key, held: Option<LogTime>, value: &Value, deadline: Option<LogTime>) -> Revision {
+        let revision = self.next_revision();
+        self.hold(key, revision, value, deadline);
+        if held != deadline {
+            self.move_row(key, held, deadline);
+        }
+        revision
+    }
+
+    #[inline]
+    fn hold(&mut self, key: &Key, revision: Revision, value: &Value, deadline: Option<LogTime>) {
+        self.tables.active.set_joined(&entry_key(key), Some([&record_head(revision, deadline), value.as_bytes()]));
+    }
+
+    /// Deletes a key at the next revision. Returns 0 if it is absent.
+    pub(super) fn delete(&mut self, key: &Key, old: Option<&Stored>) -> Revision {
+        let Some(old) = old else { return Revision(0) };
+        self.tables.active.set(&entry_key(key), None);
+        self.move_row(key, old.deadline, None);
+        self.next_revision()
+    }
+}
+
+fn revision_of(stored: Option<&Stored>) -> Revision {
+    stored.map_or(Revision(0), |stored| stored.entry.revision)
+}

@@ -1,0 +1,298 @@
+//! Follows a range of keys through all shards: which replica to ask, and what to tell the caller.
+//!
+//! Each arc has one request under way at most. A replica that lacks the history behind a place says so, and the other
+//! replicas are asked. The history counts as lost when each has been asked and none had it. A replica that does not answer
+//! has three tries.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    Changes, ChangesRequest, Event, PROGRESS_MICROS, WatchToken,
+    token::{Place, cluster_hash, range_hash},
+};
+use crate::{
+    error::{Error, ErrorKind},
+    range::KeyRange,
+    router::Remedy,
+    shard_map::{CheckedMap, ShardRow},
+    types::{ClusterId, META_SHARD, NodeId, Position, ShardId, Time},
+};
+
+/// A watch ends with an error when the requests of one arc have failed for so many microseconds.
+pub const FAILING_MICROS_MAX: u64 = 10_000_000;
+/// The pause after all replicas of a shard were asked in vain, in microseconds. It doubles up to eightfold.
+const PAUSE_MICROS: u64 = 50_000;
+/// Rounds over the replicas after which those that gave no answer count as lacking the history too.
+const LOST_ROUNDS: u32 = 3;
+/// Rounds for which a watch waits until the map has a shard. Then it asks the one that the map names.
+const UNKNOWN_ROUNDS: u32 = 8;
+
+/// The beginning of a watch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// With the next change.
+    Now,
+    /// With the entries that exist.
+    Initial,
+    /// Behind a place of an earlier watch.
+    After(WatchToken),
+}
+
+/// News for the caller of a watch, in order. Each comes with the token for all up to and including it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum News {
+    /// The first news: every change from now on will come.
+    Started,
+    /// Events; none if only the token is newer. [`WatchToken::pass`] gives the tokens between them.
+    Events(Vec<Event>),
+    /// No replica has the changes behind the place. All entries that exist follow.
+    HistoryLost,
+    /// All entries that exist have come.
+    Synced,
+}
+
+/// A request to send. Its result must be given to [`Watcher::answered`], also if it could not be sent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ask {
+    /// Its number.
+    pub id: u64,
+    /// Microseconds to wait before it is sent.
+    pub pause_micros: u64,
+    /// The node to ask; 0 if the map names none. The request fails then.
+    pub node: NodeId,
+    /// The shard.
+    pub shard: ShardId,
+    /// The time that the node gets for its answer, in microseconds.
+    pub deadline_micros: u64,
+    /// The request.
+    pub request: ChangesRequest,
+}
+
+/// One watch. The caller sends all [asks](Self::asks) and gives it each [answer](Self::answered), again and again. It asks
+/// for more only when its own caller has taken the news.
+#[derive(Debug)]
+pub struct Watcher {
+    range: KeyRange,
+    keys_only: bool,
+    token: WatchToken,
+    /// The tries of each place, by the first position of its arc.
+    tries: BTreeMap<Position, Tries>,
+    /// The requests under way.
+    asked: BTreeMap<u64, (Position, NodeId, ShardId)>,
+    last_id: u64,
+    is_started: bool,
+    told_at: Time,
+}
+
+#[derive(Debug, Default)]
+struct Tries {
+    is_asking: bool,
+    /// The node that answered last, or that another has named as the leader.
+    node: Option<NodeId>,
+    /// Nodes that were asked in vain in this round.
+    tried: BTreeSet<NodeId>,
+    /// Nodes that lack the history.
+    lacking: BTreeSet<NodeId>,
+    /// The round in which the first of them said so.
+    lacking_since: Option<u32>,
+    rounds: u32,
+    failing_since: Option<Time>,
+}
+
+impl Watcher {
+    /// A watch of a range in this cluster.
+    ///
+    /// # Errors
+    /// `Invalid` if the range is empty or too long, or the token is that of another watch.
+    pub fn new(
+        range: KeyRange,
+        start: Start,
+        keys_only: bool,
+        cluster: ClusterId,
+        map: &CheckedMap,
+    ) -> Result<Self, Error> {
+        range.check()?;
+        if range.is_empty() {
+            return Err(Error::invalid("the range is empty: its end is not above its beginning"));
+        }
+        let token = match start {
+            Start::After(token) => token.check(cluster, &range).map(|()| token)?,
+            Start::Now | Start::Initial => {
+                let is_listing = start == Start::Initial;
+                let places = first_places(&range, is_listing, map);
+                WatchToken { cluster: cluster_hash(cluster), range: range_hash(&range), is_listing, places }
+            }
+        };
+        let (tries, asked) = (BTreeMap::new(), BTreeMap::new());
+        Ok(Self { range, keys_only, token, tries, asked, last_id: 0, is_started: false, told_at: Time(0) })
+    }
+
+    /// The requests to send now. Each goes to the replica that answered last, and at first to one on the node `near`.
+    #[must_use]
+    pub fn asks(&mut self, map: &CheckedMap, near: NodeId) -> Vec<Ask> {
+        let mut asks = Vec::new();
+        for place in self.token.places.iter().filter(|place| self.is_started || place.after.is_none()) {
+            let tries = self.tries.entry(place.arc.first).or_default();
+            if std::mem::replace(&mut tries.is_asking, true) {
+                continue;
+            }
+            let row = row_of(place, map, tries.rounds);
+            let shard = row.map_or(place.shard, |row| row.shard);
+            let (node, pause_micros) = tries.next_node(row, near);
+            self.last_id += 1;
+            self.asked.insert(self.last_id, (place.arc.first, node, shard));
+            let Place { arc, after, unlisted, .. } = place.clone();
+            // The answer comes at once unless it waits for changes. After a failure it comes soon, so that the watch
+            // finds a replica that works before its time is up.
+            let is_patient = after.is_some() && unlisted.is_none() && tries.failing_since.is_none();
+            let deadline_micros = if is_patient { 2 * PROGRESS_MICROS } else { 2_000_000 };
+            let request = ChangesRequest { range: self.range.clone(), arc, after, unlisted, keys_only: self.keys_only };
+            asks.push(Ask { id: self.last_id, pause_micros, node, shard, deadline_micros, request });
+        }
+        asks
+    }
+
+    /// [`News::Started`], once, as soon as every arc has a place. Call it before the first [`Self::asks`].
+    #[must_use]
+    pub fn started(&mut self) -> Vec<(News, WatchToken)> {
+        let mut news = Vec::new();
+        if !self.is_started && self.token.places.iter().all(|place| place.after.is_some()) {
+            self.is_started = true;
+            news.push((News::Started, self.token.clone()));
+        }
+        if self.is_started && self.token.is_listing && self.token.places.iter().all(|place| place.unlisted.is_none()) {
+            self.token.is_listing = false;
+            news.push((News::Synced, self.token.clone()));
+        }
+        news
+    }
+
+    /// Takes the result of a request. `Ok(None)` says that the replica lacks the history.
+    ///
+    /// # Errors
+    /// If the watch can't go on. Another one may go on after its last token.
+    pub fn answered(
+        &mut self,
+        id: u64,
+        result: Result<Option<Changes>, Error>,
+        map: &CheckedMap,
+        now: Time,
+    ) -> Result<Vec<(News, WatchToken)>, Error> {
+        // Requests from before a loss of history are forgotten.
+        let Some((first, node, shard)) = self.asked.remove(&id) else { return Ok(Vec::new()) };
+        let at = self.token.places.partition_point(|place| place.arc.first < first);
+        let tries = self.tries.entry(first).or_default();
+        tries.is_asking = false;
+        match result {
+            Ok(Some(changes)) => {
+                *tries =
+                    Tries { node: Some(node).filter(|_| self.token.places[at].after.is_some()), ..Tries::default() };
+                return self.take(at, changes, now);
+            }
+            Ok(None) => {
+                tries.lacking.insert(node);
+                tries.lacking_since.get_or_insert(tries.rounds);
+                tries.node = None;
+            }
+            Err(error) => tries.failed(node, error, now)?,
+        }
+        tries.tried.insert(node);
+        let lacks = |row: &ShardRow| row.replicas.iter().all(|place| tries.lacking.contains(&place.node));
+        let has_waited = tries.lacking_since.is_some_and(|round| tries.rounds >= round + LOST_ROUNDS);
+        if !(map.row(shard).is_some_and(lacks) || has_waited) {
+            return Ok(Vec::new());
+        }
+        // The shard may have forgotten that it gave the arc away. Its present owner may have the place.
+        if let Some(owner) = map.row_at(first).filter(|row| row.shard != shard) {
+            self.token.places[at].shard = owner.shard;
+            *tries = Tries::default();
+            return Ok(Vec::new());
+        }
+        Ok(self.begin_again(map))
+    }
+
+    fn take(&mut self, at: usize, changes: Changes, now: Time) -> Result<Vec<(News, WatchToken)>, Error> {
+        let Changes { arc, shard, revision, changes, listed, unlisted } = changes;
+        let place = self.token.places[at].clone();
+        if !place.arc.begins_with(arc) || Some(revision) < place.after {
+            return Err(Error::not_applied(ErrorKind::Internal, "a shard's changes do not fit the watch"));
+        }
+        let mut news = Vec::new();
+        // Each token must have the arcs and the revision on which the events behind it build.
+        let mut tell = |events: Vec<Event>, token: &WatchToken| news.push((News::Events(events), token.clone()));
+        let rest = place.arc.behind(arc);
+        if let Some(rest) = rest {
+            point!(WatchMetASplit);
+            self.token.places[at].arc = arc;
+            let after = if mutant!("GD7") { None } else { place.after };
+            self.token.places.insert(at + 1, Place { arc: rest, after, ..place.clone() });
+        }
+        if rest.is_some() && self.is_started {
+            tell(Vec::new(), &self.token);
+        }
+        (self.token.places[at].shard, self.token.places[at].after) = (shard, Some(revision));
+        let is_due = now < self.told_at || now.micros_since(self.told_at) >= PROGRESS_MICROS / 2;
+        if self.is_started && (!changes.is_empty() || !listed.is_empty() || is_due) {
+            tell(changes, &self.token);
+            self.told_at = now;
+        }
+        self.token.places[at].unlisted = unlisted;
+        if !listed.is_empty() {
+            tell(listed, &self.token);
+        }
+        news.extend(self.started());
+        Ok(news)
+    }
+
+    fn begin_again(&mut self, map: &CheckedMap) -> Vec<(News, WatchToken)> {
+        point!(WatchLostHistory);
+        self.tries.clear();
+        self.asked.clear();
+        self.token.is_listing = !mutant!("GD2" | "GD6");
+        self.token.places = first_places(&self.range, self.token.is_listing, map);
+        if mutant!("GD2") { Vec::new() } else { vec![(News::HistoryLost, self.token.clone())] }
+    }
+}
+
+impl Tries {
+    /// The node to ask, and the pause before.
+    fn next_node(&mut self, row: Option<&ShardRow>, near: NodeId) -> (NodeId, u64) {
+        let nodes = || row.into_iter().flat_map(|row| &row.replicas).map(|place| place.node);
+        let untried = |tries: &Self| {
+            let preferred = tries.node.into_iter().chain(nodes().find(|node| *node == near));
+            preferred.chain(nodes()).find(|node| !tries.tried.contains(node))
+        };
+        if let Some(node) = untried(self) {
+            return (node, 0);
+        }
+        self.tried.clear();
+        self.rounds = self.rounds.saturating_add(1);
+        (untried(self).unwrap_or_default(), PAUSE_MICROS << (self.rounds - 1).min(3))
+    }
+
+    fn failed(&mut self, node: NodeId, error: Error, now: Time) -> Result<(), Error> {
+        let since = *self.failing_since.get_or_insert(now);
+        if Remedy::of(error.kind()) == Remedy::Nothing {
+            return Err(error);
+        }
+        if now.micros_since(since) >= FAILING_MICROS_MAX {
+            let message = format!("a shard has not served the watch for 10 seconds; last: {}", error.message());
+            return Err(Error::not_applied(ErrorKind::NoQuorum, message));
+        }
+        self.node = error.leader().filter(|leader| *leader != node);
+        Ok(())
+    }
+}
+
+fn first_places(range: &KeyRange, is_listing: bool, map: &CheckedMap) -> Vec<Place> {
+    let place = |arc| Place { arc, shard: META_SHARD, after: None, unlisted: is_listing.then(|| range.from.clone()) };
+    range.arcs(map.map()).into_iter().map(place).collect()
+}
+
+/// The row of the shard to ask. A shard that the map lacks was just split off, or is gone since a recovery.
+fn row_of<'a>(place: &Place, map: &'a CheckedMap, rounds: u32) -> Option<&'a ShardRow> {
+    if place.shard == META_SHARD || place.after.is_none() {
+        return map.row_at(place.arc.first);
+    }
+    map.row(place.shard).or_else(|| map.row_at(place.arc.first).filter(|_| rounds >= UNKNOWN_ROUNDS))
+}
