@@ -16,7 +16,10 @@
 mod blocks;
 mod opening;
 mod redb_engine;
+#[cfg(test)]
+mod scan_tests;
 mod sled_engine;
+mod span;
 #[cfg(test)]
 mod tests;
 mod values;
@@ -32,7 +35,7 @@ use std::{
 
 use bytes::Bytes;
 use kv_core::{
-    disk::{Change, StateStore, StoreError},
+    disk::{Change, Span, StateStore, StoreError},
     types::ReplicaId,
 };
 
@@ -97,6 +100,7 @@ trait Database: Send + Sync {
     fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, Problem>;
     fn get_many(&self, tree: ReplicaId, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, Problem>;
     fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, Problem>;
+    fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, Problem>;
     /// Calls `call` with each record of a tree in ascending order, until it fails. The tree must not be written to
     /// meanwhile.
     fn each(&self, tree: ReplicaId, call: &mut Call<'_>) -> Result<(), Problem>;
@@ -343,6 +347,11 @@ impl StateStore for IndexStore {
 
     fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.on_tree(tree, |database| database.range(tree, from, count_max))
+    }
+
+    fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        self.faults.in_lookup();
+        self.on_tree(tree, |database| database.scan(tree, span))
     }
 
     fn write(&self, tree: ReplicaId, changes: &[Change<'_>]) -> Result<(), StoreError> {

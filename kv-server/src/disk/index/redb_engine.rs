@@ -13,13 +13,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use kv_core::{disk::Change, types::ReplicaId};
+use kv_core::{
+    disk::{Change, Span},
+    types::ReplicaId,
+};
 use redb::{
     CommitError, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageError, TableDefinition, TableError,
     TableHandle, TransactionError, WriteTransaction,
 };
 
-use super::{Call, Database, Problem, tree_name, tree_replica};
+use super::{Call, Database, Problem, span::Gathered, tree_name, tree_replica};
 
 /// An empty table with this name is the note.
 const HAS_STUBS: &str = "has stubs";
@@ -124,6 +127,16 @@ impl Database for RedbEngine {
                 Ok((Bytes::copy_from_slice(key.value()), Bytes::copy_from_slice(value.value())))
             })
             .collect()
+    }
+
+    fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, Problem> {
+        self.check(tree)?;
+        let records = self.database.begin_read()?.open_table(table(&tree_name(tree)))?;
+        let (mut within, mut gathered) = (records.range(span.from..span.to.max(span.from))?, Gathered::new(span));
+        while let Some((key, value)) = if span.reverse { within.next_back() } else { within.next() }.transpose()?
+            && gathered.add(key.value(), value.value())
+        {}
+        Ok(gathered.records)
     }
 
     fn each(&self, tree: ReplicaId, call: &mut Call<'_>) -> Result<(), Problem> {

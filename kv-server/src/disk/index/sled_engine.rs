@@ -8,6 +8,9 @@
 //! checkpoint was most of the cost. Trees are only searched forwards: sled's backward iteration goes wrong with keys
 //! that contain many bytes of 255.
 
+mod landmarks;
+mod scan;
+
 use std::{
     collections::BTreeMap,
     io,
@@ -21,9 +24,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use kv_core::{disk::Change, types::ReplicaId};
+use kv_core::{
+    disk::{Change, Span},
+    types::ReplicaId,
+};
 use sled::IVec;
 
+use self::landmarks::{Landmarks, STRETCH_BLOCKS};
 use super::{
     Call, Database, Problem,
     blocks::{self, Merged},
@@ -83,6 +90,10 @@ impl Database for SledEngine {
         self.tree(tree)?.range(from, count_max)
     }
 
+    fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, Problem> {
+        self.tree(tree)?.scan(span)
+    }
+
     fn each(&self, tree: ReplicaId, call: &mut Call<'_>) -> Result<(), Problem> {
         self.tree(tree)?.each(call)
     }
@@ -126,7 +137,7 @@ pub(super) fn system_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> 
 const HAS_STUBS: &[u8] = b"has stubs";
 
 /// A tree of blocks with their bounds as keys. Only one thread writes and reads ranges; others may look up single
-/// records at the same time.
+/// records and scan at the same time.
 struct BlockTree {
     tree: sled::Tree,
     /// Incremented after each block that takes over records from another.
@@ -134,11 +145,13 @@ struct BlockTree {
     /// Whether each record is in one block only. After a crash this is restored before the tree is first used.
     is_settled: AtomicBool,
     settling: Mutex<()>,
+    landmarks: Landmarks,
 }
 
 impl BlockTree {
     fn new(tree: sled::Tree) -> Self {
-        Self { tree, moves: AtomicU64::new(0), is_settled: AtomicBool::new(false), settling: Mutex::new(()) }
+        let (moves, is_settled, settling, landmarks) = Default::default();
+        Self { tree, moves, is_settled, settling, landmarks }
     }
 
     /// After a crash, a block may still contain records that have moved to new blocks. These are removed from it;
@@ -152,7 +165,7 @@ impl BlockTree {
         if self.is_settled.load(Ordering::SeqCst) {
             return Ok(());
         }
-        let mut overlapping = Vec::new();
+        let (mut overlapping, mut marks, mut rest) = (Vec::new(), Vec::new(), 0);
         let mut before: Option<IVec> = None;
         for entry in &self.tree {
             let (bound, block) = entry?;
@@ -165,8 +178,11 @@ impl BlockTree {
             if stale > 0 {
                 overlapping.push((bound.clone(), block.clone(), stale));
             }
+            rest = (rest + 1) % STRETCH_BLOCKS;
+            marks.extend((rest == 0).then(|| bound.clone()));
             before = Some(bound);
         }
+        self.landmarks.set(marks, rest);
         for (bound, block, stale) in overlapping {
             let keys = blocks::records(&block).take(stale);
             let gone: Vec<Change<'_>> = keys.map(|record| Ok((record?.0, None))).collect::<Result<_, Problem>>()?;
@@ -278,17 +294,18 @@ impl BlockTree {
     fn replace(&self, bound: &[u8], merged: &Merged) -> Result<(), Problem> {
         let mut blocks = merged.blocks();
         let Some((_, last)) = blocks.pop() else {
-            self.tree.remove(bound)?;
+            if self.tree.remove(bound)?.is_some() {
+                self.landmarks.removed(bound);
+            }
             return Ok(());
         };
         for (key, block) in &blocks {
-            self.tree.insert(key, *block)?;
+            self.insert(key, block)?;
             // This happens before the next block is written, because a reader that missed this one may come to that
             // one.
             self.moves.fetch_add(1, Ordering::SeqCst);
         }
-        self.tree.insert(bound, last)?;
-        Ok(())
+        self.insert(bound, last)
     }
 }
 

@@ -36,7 +36,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use kv_core::{disk::Change, state::record::SPACE_ENTRIES, types::ReplicaId};
+use kv_core::{
+    disk::{Change, Span},
+    state::record::SPACE_ENTRIES,
+    types::ReplicaId,
+};
 
 use self::{
     files::Files,
@@ -199,6 +203,11 @@ fn stub_of(key: &[u8], value: &[u8]) -> Result<Option<Stub>, Problem> {
     if may_be_long(key) { Stub::decode(value) } else { Ok(None) }
 }
 
+/// The length of the value that an engine's value is or stands for.
+pub(super) fn real_bytes(key: &[u8], value: &[u8]) -> usize {
+    stub_of(key, value).ok().flatten().map_or(value.len(), |stub| stub.bytes as usize)
+}
+
 impl Database for LongValues {
     fn trees(&self) -> Vec<ReplicaId> {
         self.engine.trees()
@@ -231,6 +240,19 @@ impl Database for LongValues {
             self.fill(keys.iter().map(|key: &Bytes| &key[..]), &mut values)?;
             Ok(keys.into_iter().zip(values).collect())
         })
+    }
+
+    fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, Problem> {
+        loop {
+            let writes = self.writes.load(Ordering::SeqCst);
+            let (keys, mut values): (Vec<_>, Vec<_>) = self.engine.scan(tree, span)?.into_iter().unzip();
+            let filled = self.fill(keys.iter().map(|key: &Bytes| &key[..]), &mut values);
+            fence(Ordering::SeqCst);
+            // A page takes too long to wait for a time without writes. It is read again only if a slot has changed.
+            if filled.is_ok() || self.writes.load(Ordering::SeqCst) == writes {
+                return filled.map(|()| keys.into_iter().zip(values).collect());
+            }
+        }
     }
 
     fn each(&self, tree: ReplicaId, call: &mut Call<'_>) -> Result<(), Problem> {
