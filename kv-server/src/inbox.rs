@@ -3,8 +3,14 @@
 //! The tasks of the event loop and the log and checkpoint threads fill it; each turn empties it. The core's inbox
 //! decides on the order and on what is refused, so that the simulator runs the same code. This module adds the lock and
 //! the waiting: of the event loop for input, and of peers' connections for room.
+//!
+//! The polls of this node's watches wait in a queue of their own, which the limit of watches bounds. All of them may come at
+//! once, and must not take the room of other requests.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::{
+    collections::VecDeque,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
 
 use kv_core::{
     error::Error,
@@ -15,7 +21,15 @@ use kv_core::{
 };
 use tokio::sync::{Notify, oneshot};
 
-use crate::{clock, connections::response_stream::ReplyTo, convert::FromPeer, status::Report};
+use crate::{
+    clock,
+    connections::{mailbox::Poll, response_stream::ReplyTo},
+    convert::FromPeer,
+    status::Report,
+};
+
+/// Most polls of watches that one turn takes. The others wait for the next.
+const TURN_POLLS_MAX: usize = 1_024;
 
 /// Something that happened.
 pub(crate) enum Event {
@@ -53,6 +67,7 @@ impl Event {
 #[derive(Default)]
 pub(crate) struct Inbox {
     queue: Mutex<inbox::Inbox<Event>>,
+    polls: Mutex<VecDeque<Box<Poll>>>,
     /// Notified when an event was added.
     filled: Notify,
     /// Notified when messages of peers were taken out.
@@ -105,6 +120,12 @@ impl Inbox {
         })
     }
 
+    /// Adds the poll of a watch. It is never refused.
+    pub(crate) fn poll(&self, poll: Box<Poll>) {
+        self.polls().push_back(poll);
+        self.filled.notify_one();
+    }
+
     /// Adds messages of a peer in their order, and waits for room.
     pub(crate) async fn push_peer(&self, from: NodeId, messages: Vec<FromPeer>) {
         let mut messages = messages.into_iter().peekable();
@@ -151,12 +172,21 @@ impl Inbox {
         if has_room && !had_room {
             self.room.notify_waiters();
         }
-        is_empty
+        let mut polls = self.polls();
+        for poll in std::iter::from_fn(|| polls.pop_front()).filter(|poll| poll.is_wanted()).take(TURN_POLLS_MAX) {
+            let request = poll.request(now);
+            into.push(Event::Ask(ReplyTo::Watch(poll), request, now));
+        }
+        is_empty && polls.is_empty()
     }
 
     /// Number of waiting events.
     pub(crate) fn len(&self) -> usize {
-        self.lock().len()
+        self.lock().len() + self.polls().len()
+    }
+
+    fn polls(&self) -> MutexGuard<'_, VecDeque<Box<Poll>>> {
+        self.polls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock(&self) -> MutexGuard<'_, inbox::Inbox<Event>> {

@@ -18,6 +18,7 @@
 //! * `orders`: changes of the cluster's members, which the leader of the meta shard carries out.
 //! * `ledger`: changes of users, and the record of acts. `rescue`: a new administrator through the data directory.
 //! * `peers`: connections between nodes. `node`: the event loop and the threads.
+//! * `data`: single calls, scans and watches, for callers without a map.
 //! * `services`: gRPC. `http`: health checks and metrics. `server` starts and stops a node.
 //! * [`recovery`]: what is left of a cluster that has lost a majority, and how it goes on.
 
@@ -31,6 +32,7 @@ mod clock;
 mod config;
 mod connections;
 mod convert;
+mod data;
 mod dial;
 pub mod disk;
 mod faults;

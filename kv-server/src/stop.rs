@@ -11,6 +11,7 @@ use std::{
 
 use kv_core::{
     disk::{DiskError, DiskErrorKind},
+    error::{Error, ErrorKind},
     log::LogError,
     node::OpenLogError,
 };
@@ -129,6 +130,11 @@ impl From<DiskError> for Failure {
         };
         Self::new(Trouble::Disk, format!("{error}{hint}"))
     }
+}
+
+/// The error with which a node that stops ends scans, watches, and requests that wait for changes.
+pub(crate) fn stopping() -> Error {
+    Error::not_applied(ErrorKind::NoQuorum, "the node stops; go on at another")
 }
 
 /// How a node is to end, or has ended.

@@ -59,6 +59,13 @@ fn need_of(path: &str) -> Need<'static> {
         | "/kv.v1.Kv/Put"
         | "/kv.v1.Kv/Delete"
         | "/kv.v1.Kv/OpenSession"
+        | "/kv.v1.Kv/Scan"
+        | "/kv.v1.Kv/PutWithTtl"
+        | "/kv.v1.Kv/Renew"
+        | "/kv.v1.Kv/GetTtl"
+        | "/kv.v1.Kv/Increment"
+        | "/kv.v1.Kv/Transact"
+        | "/kv.v1.Kv/Watch"
         | "/kv.v1.Cluster/Topology"
         | "/kv.v1.Cluster/WatchTopology" => Need::Any,
         "/kv.v1.Cluster/Status" | "/metrics" => Need::Monitor,
@@ -244,6 +251,12 @@ fn lacks(name: &str, need: Need<'_>) -> String {
         Need::Any => format!("user {name} has no rights"),
         Need::Read(_) => format!("user {name} may not read this key"),
         Need::Write(_) => format!("user {name} may not write this key"),
+        Need::ReadRange(_) => {
+            format!("user {name} may not read all keys of this range; it must lie within one prefix of its rights")
+        }
+        Need::Transact(_) => {
+            format!("user {name} may not read all keys of this transaction, or not write all that it changes")
+        }
         Need::Monitor => format!("user {name} may not see the status and the metrics; that needs --monitor"),
         Need::Admin => format!("user {name} may not do this; it needs --admin"),
     }

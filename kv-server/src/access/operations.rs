@@ -1,19 +1,22 @@
-//! Decides on each decoded operation, of a stream or of a single call: by its user's limits, then by its rights.
+//! Decides on each decoded operation, of a stream or of a single call, and on scans and watches:
+//! by its user's limits, then by its rights.
 
 use std::sync::Arc;
 
 use kv_core::{
-    command::Action,
+    command::Transaction,
     error::Error,
     io::Operation,
-    types::UserId,
+    range::KeyRange,
+    types::{Key, UserId},
     users::{Need, Proof, User, Users},
 };
 
 use super::{Pass, lacks, note_denial, unknown};
 use crate::{
-    audit::{Audited, Line},
+    audit::{Audited, Line, OpenLine},
     connections::{meter::Meter, ticket::Ticket},
+    metrics::Method,
     shared::Shared,
 };
 
@@ -57,42 +60,100 @@ impl<'a> Admission<'a> {
             let proof = Proof::Forwarded(said);
             operation.set_user(said);
             let user = self.users.as_ref().and_then(|users| users.identify(&proof, 0));
-            return self.allowed(user, &proof, operation).map(|()| None);
+            return self.allowed(user, &proof, operation.need(), || self.line(user, operation)).map(|()| None);
         }
         operation.set_user(self.user());
         let (audit, line) = (&self.shared.audit, || self.line(self.user.as_ref(), operation));
-        if let Some(meter) = &self.meter {
-            meter.take(operation.bytes()).inspect_err(|error| audit.refused(line, "limited", error.message()))?;
-        }
-        self.allowed(self.user.as_ref(), &self.pass.proof, operation)?;
-        let is_audited = match operation.need() {
-            Need::Read(_) => audit.has(Audited::Reads),
-            Need::Write(_) => audit.has(Audited::Writes),
-            _ => false,
+        self.begin(operation.need(), operation.bytes(), line)?;
+        let lines = match operation.need() {
+            Need::Read(_) | Need::ReadRange(_) if audit.has(Audited::Reads) => vec![audit.begin(line())],
+            Need::Write(_) if audit.has(Audited::Writes) => vec![audit.begin(line())],
+            Need::Transact(transaction) if audit.has(Audited::Writes) => self.transaction_lines(transaction),
+            _ => Vec::new(),
         };
-        Ok(Ticket::new(self.meter.clone(), is_audited.then(|| audit.begin(line()))))
+        Ok(Ticket::new(self.meter.clone(), lines))
     }
 
-    fn allowed(&self, user: Option<&Arc<User>>, proof: &Proof, operation: &Operation) -> Result<(), Error> {
+    /// Admits a scan or a watch as one operation. Returns its line, if reads are audited.
+    pub(crate) fn admit_range(&self, what: &str, range: &KeyRange) -> Result<Option<OpenLine>, Error> {
+        let (audit, line) = (&self.shared.audit, || self.range_line(self.user.as_ref(), what, range));
+        self.begin(Need::ReadRange(range), range.bytes(), line)?;
+        Ok(audit.has(Audited::Reads).then(|| audit.begin(line())))
+    }
+
+    /// Decides whether an open scan or watch may give out so many bytes more. The user owes them.
+    pub(crate) fn read_on(&self, what: &str, range: &KeyRange, bytes: usize) -> Result<(), Error> {
+        let user = self.user.as_ref();
+        self.allowed(user, &self.pass.proof, Need::ReadRange(range), || self.range_line(user, what, range))?;
+        self.meter.iter().for_each(|meter| meter.owe(bytes));
+        Ok(())
+    }
+
+    /// Counts an operation of the caller, and checks its right.
+    fn begin(&self, need: Need<'_>, bytes: usize, line: impl Fn() -> Line) -> Result<(), Error> {
+        if let Some(meter) = &self.meter {
+            meter.take(bytes).inspect_err(|error| self.shared.audit.refused(&line, "limited", error.message()))?;
+        }
+        self.allowed(self.user.as_ref(), &self.pass.proof, need, line)
+    }
+
+    fn allowed(
+        &self,
+        user: Option<&Arc<User>>,
+        proof: &Proof,
+        need: Need<'_>,
+        line: impl FnOnce() -> Line,
+    ) -> Result<(), Error> {
         let reason = match user {
             _ if self.users.is_none() => return Ok(()),
-            Some(user) if user.rights.allow(operation.need()) => return Ok(()),
-            Some(user) => lacks(&user.name, operation.need()),
+            Some(user) if user.rights.allow(need) => return Ok(()),
+            Some(user) => lacks(&user.name, need),
             None => unknown(proof),
         };
-        note_denial(self.shared, self.pass.port, self.line(user, operation), &reason);
+        note_denial(self.shared, self.pass.port, line(), &reason);
         Err(Error::denied(reason))
     }
 
     fn line(&self, user: Option<&Arc<User>>, operation: &Operation) -> Line {
-        let (what, key) = match operation {
-            Operation::Get { key, .. } => ("get", Some(key)),
-            Operation::Write { write, .. } if write.action == Action::Delete => ("delete", Some(&write.key)),
-            Operation::Write { write, .. } => ("put", Some(&write.key)),
-            Operation::OpenSession(_) => ("open_session", None),
-            Operation::WaitDurable { .. } => ("wait_durable", None),
-            Operation::ChangeCluster(_) | Operation::TransferLeader { .. } => ("order", None),
+        let what = match Method::of(operation) {
+            Method::Other => "order",
+            method => method.name(),
         };
-        Line { key: key.map(|key| key.as_bytes().to_vec()), ..self.pass.line_as(user, what) }
+        let key = match operation.need() {
+            Need::ReadRange(range) => return self.range_line(user, what, range),
+            Need::Read(key) | Need::Write(key) => Some(key),
+            Need::Transact(transaction) => {
+                let lacks = |need| user.is_some_and(|user| !user.rights.allow(need));
+                let mut written = transaction.mutations.iter().map(|mutation| &mutation.key.as_bytes()[..]);
+                let mut keys = transaction.keys().map(|key| &key.as_bytes()[..]);
+                let first = keys.clone().next();
+                written
+                    .find(|key| lacks(Need::Write(key)))
+                    .or_else(|| keys.find(|key| lacks(Need::Read(key))))
+                    .or(first)
+            }
+            Need::Any | Need::Monitor | Need::Admin => None,
+        };
+        Line { key: key.map(<[u8]>::to_vec), ..self.pass.line_as(user, what) }
+    }
+
+    fn range_line(&self, user: Option<&Arc<User>>, what: &str, range: &KeyRange) -> Line {
+        let (key, to) = (Some(range.from.to_vec()), range.to.as_deref().map(<[u8]>::to_vec));
+        Line { key, to, ..self.pass.line_as(user, what) }
+    }
+
+    /// A line for each key that a transaction changes, and for each that it reads or requires if reads are audited.
+    fn transaction_lines(&self, transaction: &Transaction) -> Vec<OpenLine> {
+        let audit = &self.shared.audit;
+        let line = |what, key: &Key| {
+            audit.begin(Line { key: Some(key.as_bytes().to_vec()), ..self.pass.line_as(self.user.as_ref(), what) })
+        };
+        let read = transaction.requirements.iter().map(|(key, _)| key).chain(&transaction.reads);
+        let read = read.filter(|_| audit.has(Audited::Reads)).map(|key| line("transact_get", key));
+        let written = transaction.mutations.iter();
+        read.chain(
+            written.map(|one| line(if one.put.is_some() { "transact_put" } else { "transact_delete" }, &one.key)),
+        )
+        .collect()
     }
 }

@@ -13,7 +13,13 @@ use tokio::time::sleep;
 use tonic::Extensions;
 
 use super::{Origin, peers::as_member, token};
-use crate::{audit::Line, clock, connections::port::Port, shared::Shared, tls::Credentials};
+use crate::{
+    audit::Line,
+    clock,
+    connections::{connection_state::ConnectionState, port::Port},
+    shared::Shared,
+    tls::Credentials,
+};
 
 /// Pause between two looks at whether the overlap of an old token has ended.
 const OVERLAP_PAUSE: Duration = Duration::from_secs(1);
@@ -43,6 +49,11 @@ impl Pass {
     /// The pass of a request. At a node without TLS it proves nothing.
     pub(crate) fn of(extensions: &Extensions) -> Self {
         extensions.get().cloned().unwrap_or_else(|| Self { origin: Origin::of(extensions), ..Self::LOCAL })
+    }
+
+    /// The connection on which the call has come.
+    pub(crate) fn connection(&self) -> Option<&Arc<ConnectionState>> {
+        self.origin.0.as_ref()
     }
 
     /// Whether a member passes the call on. That member has limited and audited it.

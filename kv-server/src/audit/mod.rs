@@ -62,9 +62,9 @@ impl AuditLog {
 pub enum Audited {
     /// Refusals and administrative acts.
     Acts,
-    /// Puts and deletes.
+    /// Operations that change keys.
     Writes,
-    /// Gets.
+    /// Gets, scans and watches.
     Reads,
 }
 
@@ -75,7 +75,10 @@ pub(crate) struct Line {
     pub(crate) user: String,
     pub(crate) from: Option<SocketAddr>,
     pub(crate) what: String,
+    /// For a range: its lowest key.
     pub(crate) key: Option<Vec<u8>>,
+    /// The first key behind a range, if it has an end.
+    pub(crate) to: Option<Vec<u8>>,
 }
 
 impl Line {
@@ -87,7 +90,7 @@ impl Line {
             }
             false => what.to_owned(),
         };
-        Self { user: user.to_owned(), from, what, key: None }
+        Self { user: user.to_owned(), from, what, key: None, to: None }
     }
 }
 
@@ -107,15 +110,18 @@ impl Record {
     }
 
     fn json(&self) -> String {
-        let (Line { user, from, what, key }, time) = (&self.line, humantime::format_rfc3339_millis(self.time));
+        let (Line { user, from, what, key, to }, time) = (&self.line, humantime::format_rfc3339_millis(self.time));
         let mut object =
             json!({ "time": time.to_string(), "user": user, "from": from, "what": what, "outcome": self.outcome });
-        match key.as_deref().map(|key| (key, std::str::from_utf8(key))) {
-            Some((_, Ok(text))) if !text.contains(char::is_control) => object["key"] = json!(text),
-            Some((key, _)) => {
-                object["key_hex"] = json!(key.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+        for (name, key) in [("key", key), ("to", to)] {
+            match key.as_deref().map(|key| (key, std::str::from_utf8(key))) {
+                Some((_, Ok(text))) if !text.contains(char::is_control) => object[name] = json!(text),
+                Some((key, _)) => {
+                    object[format!("{name}_hex")] =
+                        json!(key.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+                }
+                None => {}
             }
-            None => {}
         }
         if !self.reason.is_empty() {
             object["reason"] = json!(self.reason);
@@ -192,9 +198,12 @@ impl Audit {
     }
 
     fn push(&self, record: Record) {
-        let (Line { user, what, key, .. }, mut queues) = (&record.line, self.lock());
-        let more =
-            size_of::<Record>() + user.len() + what.len() + record.reason.len() + key.as_ref().map_or(0, Vec::len);
+        let (Line { user, what, key, to, .. }, mut queues) = (&record.line, self.lock());
+        let more = size_of::<Record>()
+            + user.len()
+            + what.len()
+            + record.reason.len()
+            + key.iter().chain(to).map(Vec::len).sum::<usize>();
         let (records, bytes) = &mut queues.lines[usize::from(key.is_some())];
         if *bytes + more > QUEUE_BYTES_MAX {
             return self.lose(&mut queues, 1);

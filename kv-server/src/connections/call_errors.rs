@@ -32,7 +32,8 @@ use crate::{
 /// Services whose errors carry a detail.
 const SERVICES: [&str; 3] = ["/kv.v1.Kv/", "/kv.v1.Access/", "/kv.v1.Cluster/"];
 /// Their methods that change nothing.
-const READS: [&str; 6] = ["Get", "ListUsers", "ListActs", "Topology", "WatchTopology", "Status"];
+const READS: [&str; 9] =
+    ["Get", "GetTtl", "Scan", "Watch", "ListUsers", "ListActs", "Topology", "WatchTopology", "Status"];
 const TIMEOUT: &str = "grpc-timeout";
 /// A call is answered at least this long before its deadline, or a tenth of its time if that is less, so that the
 /// response still reaches a distant client. The node gets a deadline that is earlier by as much again, two ticks,

@@ -288,6 +288,46 @@ impl Drop for OpenCall {
     }
 }
 
+/// Memory that a scan or a watch holds for its client. It counts as unread responses until this is dropped.
+pub(crate) struct Unread {
+    connection: Option<Arc<ConnectionState>>,
+    bytes: usize,
+}
+
+impl Unread {
+    /// Counts so many bytes for a connection, if there is one.
+    pub(crate) fn new(connection: Option<&Arc<ConnectionState>>, bytes: usize) -> Self {
+        let mut unread = Self { connection: connection.cloned(), bytes: 0 };
+        unread.set(bytes);
+        unread
+    }
+
+    /// The bytes that it counts.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Counts so many bytes from now on. Above the port's limit, the connection that holds the most is closed.
+    pub(crate) fn set(&mut self, bytes: usize) {
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        let Some(connection) = &self.connection else { return };
+        if bytes > before {
+            connection.held_bytes.fetch_add(bytes - before, Ordering::Relaxed);
+            connection.port.add_responses(bytes - before);
+            connection.port.enforce_limit();
+        } else {
+            connection.held_bytes.fetch_sub(before - bytes, Ordering::Relaxed);
+            connection.port.remove_responses(before - bytes);
+        }
+    }
+}
+
+impl Drop for Unread {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
 /// Response bytes given to a connection. They are dropped once they are sent or the connection is closed.
 struct HeldBytes {
     bytes: Bytes,

@@ -79,12 +79,19 @@ impl<C: Clock + Clone> Meter<C> {
         }
         if let Some(rate) = &self.bytes {
             let refusal = |ms| Error::overloaded("the user is at its limit of bytes a second", ms);
-            let mut debt = self.debt(rate);
-            let owed = &mut debt.0;
-            while *owed > 0 {
-                *owed = rate.take(*owed).map_err(refusal)?;
-            }
-            *owed = rate.take(bytes as u64).map_err(refusal)?;
+            self.pay().map_err(refusal)?;
+            let owed = rate.take(bytes as u64).map_err(refusal)?;
+            lock(&self.owed).0 += owed;
+        }
+        Ok(())
+    }
+
+    /// Pays the bytes that the user owes, or returns the milliseconds to wait before the next payment.
+    pub(crate) fn pay(&self) -> Result<(), u64> {
+        let Some(rate) = &self.bytes else { return Ok(()) };
+        let mut debt = self.debt(rate);
+        while debt.0 > 0 {
+            debt.0 = rate.take(debt.0)?;
         }
         Ok(())
     }
@@ -99,7 +106,7 @@ impl<C: Clock + Clone> Meter<C> {
 
     /// Counts the bytes of an answer.
     pub(crate) fn owe(&self, bytes: usize) {
-        if let Some(rate) = &self.bytes {
+        if let Some(rate) = self.bytes.as_ref().filter(|_| bytes > 0) {
             self.debt(rate).0 += rate.take(bytes as u64).unwrap_or(bytes as u64);
         }
     }

@@ -7,7 +7,7 @@
 //! * [`connection`] reads and writes it, and [`rate_limit`] slows down reading if it sends frames or bytes in vain.
 //! * [`serve`] runs an HTTP/2 server for it, with the settings in [`http2`].
 //! * [`call_accounting`] counts the memory of its calls, and [`call_errors`] completes the errors of those that fail.
-//! * [`response_stream`] queues the results of a batch stream.
+//! * [`response_stream`] queues the results of a batch stream, and [`mailbox`] the answers for a watch.
 //! * [`connection_state`] is shared by all of these, and [`memory`] adds up what all connections of a port hold, and
 //!   closes the largest consumer above the limit.
 
@@ -18,6 +18,7 @@ pub(crate) mod connection_state;
 pub(crate) mod eviction;
 pub(crate) mod http2;
 pub(crate) mod listener;
+pub(crate) mod mailbox;
 pub(crate) mod memory;
 pub(crate) mod meter;
 pub(crate) mod port;

@@ -20,7 +20,7 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 use tonic::Status;
 
-use super::ticket::Ticket;
+use super::{mailbox, ticket::Ticket};
 use crate::{connections::connection_state::ConnectionState, convert::answer_to_result};
 
 /// Unsent bytes of one stream. Above it the stream is closed and its queue dropped, since its client does not read.
@@ -33,6 +33,8 @@ pub(crate) enum ReplyTo {
     Stream(Arc<ResponseSender>, u64, Option<Box<Ticket>>),
     /// To a waiting call.
     Call(oneshot::Sender<Result<Answer, Error>>),
+    /// To a watch of this node.
+    Watch(Box<mailbox::Poll>),
 }
 
 /// A queued message, with the number of results and the bytes that it counts for.

@@ -8,7 +8,7 @@ use kv_core::{
 };
 use kv_proto::v1::{self, previous, result};
 
-use super::error::error_to_wire;
+use super::{error::error_to_wire, ranges::page_to_wire, transaction::transacted_to_wire, watch::changes_to_wire};
 
 /// A result in a stream.
 pub(crate) fn answer_to_result(id: u64, result: Result<Answer, Error>) -> v1::Result {
@@ -25,6 +25,15 @@ pub(crate) fn answer_to_wire(answer: Answer) -> Result<result::Result, Error> {
         Answer::SessionOpened(session) => {
             Ok(result::Result::OpenSession(v1::OpenSessionResponse { session: session.0 }))
         }
+        Answer::GotTtl { entry, ttl_millis } => {
+            Ok(result::Result::GetTtl(v1::GetTtlResponse { entry: entry.map(entry_to_wire), ttl_ms: ttl_millis }))
+        }
+        Answer::Counted { revision, number } => {
+            Ok(result::Result::Increment(v1::IncrementResponse { value: number, revision: revision.0 }))
+        }
+        Answer::Transacted(transacted) => Ok(result::Result::Transact(transacted_to_wire(*transacted))),
+        Answer::Page(page) => Ok(result::Result::Page(page_to_wire(*page))),
+        Answer::Changes(changes) => Ok(result::Result::Changes(changes_to_wire(changes))),
         Answer::Durable => Ok(fate(v1::Fate::Durable)),
         Answer::Lost => Ok(fate(v1::Fate::Lost)),
         Answer::Forgotten => Ok(fate(v1::Fate::Unknown)),

@@ -194,11 +194,11 @@ pub(super) fn row_from_wire(row: v1::ShardRow) -> Result<ShardRow, Error> {
     })
 }
 
-fn arc_to_wire(arc: Arc) -> v1::Arc {
+pub(super) fn arc_to_wire(arc: Arc) -> v1::Arc {
     v1::Arc { first: arc.first.0, last: arc.last.0 }
 }
 
-fn arc_from_wire(arc: v1::Arc) -> Arc {
+pub(super) fn arc_from_wire(arc: v1::Arc) -> Arc {
     Arc { first: Position(arc.first), last: Position(arc.last) }
 }
 

@@ -9,11 +9,14 @@ mod error;
 mod heartbeats;
 mod peer;
 mod raft;
+mod ranges;
 mod request;
 #[cfg(test)]
 mod tests;
 mod timeout;
+mod transaction;
 mod users;
+mod watch;
 
 use bytes::Bytes;
 use kv_core::{error::Error, level::Level};
@@ -24,9 +27,11 @@ pub(crate) use self::{
     error::{UNKNOWN_CALL, error_from_status, error_to_status, refused_call, unknown_call},
     heartbeats::HeartbeatRow,
     peer::{FromPeer, batch_from_wire, count_of, founding_to_wire, message_to_wire},
+    ranges::{found_to_wire, misfit, page_from_wire, page_request_to_wire, scan_from_wire},
     request::operation_from_wire,
     timeout::parse_timeout,
     users::{act_to_wire, rights_from_wire, user_to_wire},
+    watch::{changes_from_wire, changes_request_to_wire, failure_to_wire, news_to_wire, watch_from_wire},
 };
 
 /// Encodes a 128-bit id as 16 bytes in big-endian order.

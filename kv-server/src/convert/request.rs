@@ -4,11 +4,14 @@ use kv_core::{
     command::{Action, Condition, SessionStamp, Write},
     error::Error,
     io::{Consistency, Operation},
-    types::{Key, LogIndex, Revision, Sequence, SessionId, ShardId, Term, Token, UserId, Value},
+    types::{Durability, Key, LogIndex, Revision, Sequence, SessionId, ShardId, Term, Token, Ttl, UserId, Value},
 };
 use kv_proto::v1::{self, op};
 
-use super::cluster::durability_from_wire;
+use super::{
+    cluster::durability_from_wire, ranges::page_request_from_wire, transaction::transaction_from_wire,
+    watch::changes_request_from_wire,
+};
 
 /// Decodes an operation of a stream.
 pub(crate) fn operation_from_wire(operation: Option<op::Operation>) -> Result<Operation, Error> {
@@ -23,27 +26,62 @@ pub(crate) fn operation_from_wire(operation: Option<op::Operation>) -> Result<Op
             }),
             None => Err(Error::invalid("wait_durable without a token; give the token that the write returned")),
         },
+        Some(op::Operation::Page(page)) => page_request_from_wire(page),
+        Some(op::Operation::PutWithTtl(put)) => put_with_ttl_from_wire(put),
+        Some(op::Operation::Renew(renew)) => {
+            let condition = if renew.if_revision == 0 { Condition::Always } else { condition_on(renew.if_revision) };
+            sync_write(Key::new(renew.key)?, Action::Renew(Ttl::from_millis(renew.ttl_ms)?), condition, renew.session)
+        }
+        Some(op::Operation::GetTtl(get)) => {
+            let consistency = consistency_from_wire(get.consistency, get.age_ms_max)?;
+            Ok(Operation::GetTtl { key: Key::new(get.key)?, consistency })
+        }
+        Some(op::Operation::Increment(add)) => sync_write(
+            Key::new(add.key)?,
+            Action::Increment(add.by, ttl_if_set(add.ttl_ms)?),
+            Condition::Always,
+            add.session,
+        ),
+        Some(op::Operation::Transact(request)) => Ok(Operation::Transact(Box::new(transaction_from_wire(request)?))),
+        Some(op::Operation::Changes(request)) => Ok(Operation::Changes(Box::new(changes_request_from_wire(request)?))),
         None => Err(Error::invalid(
-            "an unknown operation; this version knows get, put, delete, open_session and wait_durable",
+            "an unknown operation; this version knows get, put, delete, open_session, wait_durable, page, put_with_ttl, \
+             renew, get_ttl, increment, transact and changes",
         )),
     }
 }
 
 /// Decodes a get.
 pub(crate) fn get_from_wire(get: v1::GetRequest) -> Result<Operation, Error> {
-    let consistency = match v1::Consistency::try_from(get.consistency) {
+    let consistency = consistency_from_wire(get.consistency, get.age_ms_max)?;
+    Ok(Operation::Get { key: Key::new(get.key)?, consistency })
+}
+
+/// Decodes the consistency of a read.
+pub(super) fn consistency_from_wire(consistency: i32, age_ms_max: u64) -> Result<Consistency, Error> {
+    Ok(match v1::Consistency::try_from(consistency) {
         Ok(v1::Consistency::Unspecified | v1::Consistency::Linearizable) => Consistency::Linearizable,
         // No replica can prove an age of 0. The leader can prove that its state was current after the request arrived.
-        Ok(v1::Consistency::Bounded) if get.age_ms_max == 0 => Consistency::Linearizable,
-        Ok(v1::Consistency::Bounded) => Consistency::Bounded { age_micros_max: get.age_ms_max.saturating_mul(1_000) },
+        Ok(v1::Consistency::Bounded) if age_ms_max == 0 => Consistency::Linearizable,
+        Ok(v1::Consistency::Bounded) => Consistency::Bounded { age_micros_max: age_ms_max.saturating_mul(1_000) },
         Ok(v1::Consistency::Stale) => Consistency::Stale,
-        Err(_) => return Err(Error::invalid(format!("consistency {} is not known", get.consistency))),
-    };
-    Ok(Operation::Get { key: Key::new(get.key)?, consistency })
+        Err(_) => return Err(Error::invalid(format!("consistency {consistency} is not known"))),
+    })
 }
 
 /// Decodes a put.
 pub(crate) fn put_from_wire(put: v1::PutRequest) -> Result<Operation, Error> {
+    put_as(put, Action::Put)
+}
+
+fn put_with_ttl_from_wire(request: v1::PutWithTtlRequest) -> Result<Operation, Error> {
+    let put =
+        request.put.ok_or_else(|| Error::invalid("put_with_ttl without a put; give the key and the value in `put`"))?;
+    let ttl = Ttl::from_millis(request.ttl_ms)?;
+    put_as(put, |value| Action::PutWithTtl(value, ttl))
+}
+
+fn put_as(put: v1::PutRequest, action: impl FnOnce(Value) -> Action) -> Result<Operation, Error> {
     let condition = match put.condition {
         None | Some(v1::put_request::Condition::IfAbsent(false)) => Condition::Always,
         Some(v1::put_request::Condition::IfAbsent(true)) => Condition::Absent,
@@ -51,7 +89,7 @@ pub(crate) fn put_from_wire(put: v1::PutRequest) -> Result<Operation, Error> {
     };
     let write = Write {
         key: Key::new(put.key)?,
-        action: Action::Put(Value::new(put.value)?),
+        action: action(Value::new(put.value)?),
         condition,
         return_previous: put.return_previous,
         session: session_from_wire(put.session)?,
@@ -76,12 +114,28 @@ pub(crate) fn delete_from_wire(delete: v1::DeleteRequest) -> Result<Operation, E
     Ok(Operation::Write { write, durability: durability_from_wire(delete.durability)? })
 }
 
+/// A write that is sync whatever the cluster's default is.
+fn sync_write(
+    key: Key,
+    action: Action,
+    condition: Condition,
+    session: Option<v1::SessionStamp>,
+) -> Result<Operation, Error> {
+    let write = Write { key, action, condition, return_previous: false, session: session_from_wire(session)? };
+    Ok(Operation::Write { write, durability: Some(Durability::Sync) })
+}
+
+/// Decodes a time to live for which 0 means: for ever.
+pub(super) fn ttl_if_set(millis: u64) -> Result<Option<Ttl>, Error> {
+    (millis != 0).then(|| Ttl::from_millis(millis)).transpose()
+}
+
 /// Revision 0 stands for an absent key, here as everywhere.
 fn condition_on(revision: u64) -> Condition {
     if revision == 0 { Condition::Absent } else { Condition::RevisionIs(Revision(revision)) }
 }
 
-fn session_from_wire(session: Option<v1::SessionStamp>) -> Result<Option<SessionStamp>, Error> {
+pub(super) fn session_from_wire(session: Option<v1::SessionStamp>) -> Result<Option<SessionStamp>, Error> {
     let Some(stamp) = session else { return Ok(None) };
     if stamp.session == 0 || stamp.sequence == 0 {
         return Err(Error::invalid("session and sequence begin at 1; open a session, or leave the stamp out"));
@@ -100,7 +154,7 @@ fn session_from_wire(session: Option<v1::SessionStamp>) -> Result<Option<Session
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kv_core::{error::ErrorKind, types::Durability};
+    use kv_core::error::ErrorKind;
 
     fn put(key: &'static str) -> v1::PutRequest {
         v1::PutRequest { key: key.into(), value: "v".into(), ..Default::default() }

@@ -13,7 +13,8 @@
 //! load of new keys.
 //!
 //! *Not included*: sessions, up to 256 MiB a node, because their limits are part of the replicated state; and
-//! incomplete messages of peers, which have a limit of their own so that clients can't cost a peer its connection.
+//! incomplete messages of peers, which have a limit of their own so that clients can't cost a peer its connection. The
+//! limit of watches shrinks by the same factor, but has no part: a node without watches would lose that memory.
 
 #[cfg(target_os = "linux")]
 mod system_limit;
@@ -58,7 +59,7 @@ pub(crate) struct MemoryBudget {
     pub(crate) unread_bytes_max: usize,
     /// Events that wait for a turn.
     pub(crate) inbox: Limits,
-    /// Factor for the queues to peers, in thousandths of their default limits.
+    /// Factor for the queues to peers and for watches, in thousandths of their default limits.
     pub(crate) thousandths: usize,
     /// Settings of the core, with its memory limits.
     pub(crate) settings: Settings,

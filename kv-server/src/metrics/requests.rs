@@ -37,12 +37,46 @@ pub(crate) enum Method {
     OpenSession,
     /// Waits until a write is durable.
     WaitDurable,
+    /// Sets a key for a time.
+    PutWithTtl,
+    /// Gives a key a new time to live.
+    Renew,
+    /// Reads a key with its time to live.
+    GetTtl,
+    /// Adds to a number.
+    Increment,
+    /// Runs a transaction.
+    Transact,
+    /// Reads a page of one shard.
+    Page,
+    /// Waits for changes of one shard.
+    Changes,
+    /// Makes a page of a scan over all shards.
+    Scan,
+    /// Begins a watch.
+    Watch,
     /// Transfers a leadership, changes the cluster, or is unknown to this version.
     Other,
 }
 
 impl Method {
-    const ALL: [Self; 6] = [Self::Get, Self::Put, Self::Delete, Self::OpenSession, Self::WaitDurable, Self::Other];
+    const ALL: [Self; 15] = [
+        Self::Get,
+        Self::Put,
+        Self::Delete,
+        Self::OpenSession,
+        Self::WaitDurable,
+        Self::PutWithTtl,
+        Self::Renew,
+        Self::GetTtl,
+        Self::Increment,
+        Self::Transact,
+        Self::Page,
+        Self::Changes,
+        Self::Scan,
+        Self::Watch,
+        Self::Other,
+    ];
 
     /// Name in metrics and in the log.
     pub(crate) fn name(self) -> &'static str {
@@ -52,6 +86,15 @@ impl Method {
             Self::Delete => "delete",
             Self::OpenSession => "open_session",
             Self::WaitDurable => "wait_durable",
+            Self::PutWithTtl => "put_with_ttl",
+            Self::Renew => "renew",
+            Self::GetTtl => "get_ttl",
+            Self::Increment => "increment",
+            Self::Transact => "transact",
+            Self::Page => "page",
+            Self::Changes => "changes",
+            Self::Scan => "scan",
+            Self::Watch => "watch",
             Self::Other => "other",
         }
     }
@@ -60,8 +103,17 @@ impl Method {
     pub(crate) fn of(operation: &Operation) -> Self {
         match operation {
             Operation::Get { .. } => Self::Get,
-            Operation::Write { write, .. } if write.action == Action::Delete => Self::Delete,
-            Operation::Write { .. } => Self::Put,
+            Operation::Write { write, .. } => match write.action {
+                Action::Put(_) => Self::Put,
+                Action::Delete => Self::Delete,
+                Action::PutWithTtl(..) => Self::PutWithTtl,
+                Action::Renew(_) => Self::Renew,
+                Action::Increment(..) => Self::Increment,
+            },
+            Operation::GetTtl { .. } => Self::GetTtl,
+            Operation::Transact(_) => Self::Transact,
+            Operation::Page { .. } => Self::Page,
+            Operation::Changes(_) => Self::Changes,
             Operation::OpenSession(_) => Self::OpenSession,
             Operation::WaitDurable { .. } => Self::WaitDurable,
             Operation::ChangeCluster(_) | Operation::TransferLeader { .. } => Self::Other,
@@ -76,6 +128,13 @@ impl Method {
             Some(op::Operation::Delete(_)) => Self::Delete,
             Some(op::Operation::OpenSession(_)) => Self::OpenSession,
             Some(op::Operation::WaitDurable(_)) => Self::WaitDurable,
+            Some(op::Operation::PutWithTtl(_)) => Self::PutWithTtl,
+            Some(op::Operation::Renew(_)) => Self::Renew,
+            Some(op::Operation::GetTtl(_)) => Self::GetTtl,
+            Some(op::Operation::Increment(_)) => Self::Increment,
+            Some(op::Operation::Transact(_)) => Self::Transact,
+            Some(op::Operation::Page(_)) => Self::Page,
+            Some(op::Operation::Changes(_)) => Self::Changes,
             None => Self::Other,
         }
     }
@@ -109,8 +168,9 @@ impl End {
     /// The value of the label. Only writes have conditions, and only requests that change something can have an unknown
     /// outcome.
     fn name(self, method: Method) -> &'static str {
-        let writes = matches!(method, Method::Put | Method::Delete);
-        let changes = !matches!(method, Method::Get | Method::WaitDurable);
+        let writes = matches!(method, Method::Put | Method::Delete | Method::PutWithTtl | Method::Renew);
+        let changes =
+            writes || matches!(method, Method::Increment | Method::Transact | Method::OpenSession | Method::Other);
         match self {
             Self::Ok => "ok",
             Self::Conflict if writes => "conflict",

@@ -40,7 +40,7 @@ use crate::{
     peers::Peers,
     shared::{Cluster, LOG_LINES_LOST, Shared},
     status::{Readiness, Report},
-    stop::{Failure, Trouble},
+    stop::{Failure, Trouble, stopping},
 };
 
 /// Parts that the event loop is built from.
@@ -153,9 +153,10 @@ impl EventLoop {
         // After a stall there is one tick, and not all that were missed.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut events = Vec::new();
-        let mut is_leaving = false;
+        let (mut is_leaving, mut is_closing) = (false, false);
         let mut abrupt = std::pin::pin!(shared.stop.abrupt());
         let mut asked = std::pin::pin!(shared.stop.requested());
+        let mut closing = std::pin::pin!(shared.closing.cancelled());
         loop {
             tokio::select! {
                 biased;
@@ -163,6 +164,11 @@ impl EventLoop {
                 () = &mut asked, if !is_leaving => {
                     is_leaving = true;
                     shared.inbox.push(Event::Input(Input::HandOver));
+                }
+                () = &mut closing, if !is_closing => {
+                    is_closing = true;
+                    // They would keep their streams open for seconds.
+                    self.pending.take_polls().into_iter().for_each(|poll| self.answer(poll, Err(stopping())));
                 }
                 _ = ticks.tick() => shared.inbox.push(Event::Input(Input::Tick)),
                 () = shared.inbox.filled() => {}
@@ -249,6 +255,9 @@ impl EventLoop {
         let pending = pending(reply_to, &request, since);
         if self.node.is_none() {
             return self.answer(pending, Err(self.shared.not_founded()));
+        }
+        if pending.method == Method::Changes && self.shared.closing.is_cancelled() {
+            return self.answer(pending, Err(stopping()));
         }
         request.id = self.pending.add(pending);
         self.inputs.push(Input::Request(request));
@@ -375,6 +384,7 @@ impl EventLoop {
                 // The receiver may have stopped waiting.
                 let _gone = answer.send(result);
             }
+            ReplyTo::Watch(poll) => poll.answer(result),
         }
     }
 

@@ -1,6 +1,7 @@
 //! Requests that the node has taken and not answered yet.
 
 use kv_core::types::{RequestId, ShardId, Time};
+use tokio::sync::oneshot;
 
 use crate::{connections::response_stream::ReplyTo, metrics::Method};
 
@@ -60,6 +61,16 @@ impl PendingRequests {
         Some(pending)
     }
 
+    /// Takes all requests that wait for changes, to answer them early. Their later results go nowhere.
+    pub(crate) fn take_polls(&mut self) -> Vec<Pending> {
+        let waiting = self.places.iter_mut().filter_map(|place| place.pending.as_mut());
+        let take = |pending: &mut Pending| {
+            let reply_to = std::mem::replace(&mut pending.reply_to, ReplyTo::Call(oneshot::channel().0));
+            Pending { reply_to, ..*pending }
+        };
+        waiting.filter(|pending| pending.method == Method::Changes).map(take).collect()
+    }
+
     /// Number of pending requests.
     pub(crate) fn len(&self) -> usize {
         self.places.len() - self.free.len()
@@ -74,7 +85,7 @@ mod tests {
     fn a_request_id_is_answered_once_and_never_reused() {
         let mut requests = PendingRequests::default();
         let pending = || Pending {
-            reply_to: ReplyTo::Call(tokio::sync::oneshot::channel().0),
+            reply_to: ReplyTo::Call(oneshot::channel().0),
             method: Method::Get,
             shard: ShardId(1),
             since: Time(1),

@@ -19,8 +19,8 @@ impl SlowRequests {
     /// Called when a request is answered.
     pub(crate) fn answered(&self, pending: &Pending, now: Time, succeeded: bool) {
         let took = now.micros_since(pending.since);
-        // Waiting for durability is expected to take long.
-        if took < SLOW_MICROS || pending.method == Method::WaitDurable {
+        // Waiting for durability or for changes is expected to take long.
+        if took < SLOW_MICROS || matches!(pending.method, Method::WaitDurable | Method::Changes) {
             return;
         }
         let Some(unnamed) = self.log_limit.check() else { return };

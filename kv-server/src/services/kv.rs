@@ -1,47 +1,60 @@
-//! The service `Kv`: batch streams and single calls.
+//! The service `Kv`: batch streams, single calls, scans and watches.
 
-use std::{pin::Pin, sync::Arc};
+use std::sync::Arc;
 
-use kv_client::forward::Forwarder;
-use kv_core::{
-    error::{Error, ErrorKind},
-    ring::position,
-    types::Key,
+use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
+use kv_core::error::{Error, ErrorKind};
+use kv_proto::{
+    CLUSTER, HERE_ONLY,
+    limits::DEADLINE_DEFAULT,
+    v1::{self, kv_server::Kv, op::Operation, result::Result as Answered},
 };
-use kv_proto::v1::{self, kv_server::Kv, op::Operation, result::Result as Answered};
-use tonic::{Extensions, Request, Response, Status, Streaming, metadata::MetadataMap};
+use tonic::{Request, Response, Status, Streaming, metadata::MetadataMap};
 
-use super::{kv_stream, kv_unary::UnaryCall};
+use super::{kv_stream, kv_watch::WatchStream};
 use crate::{
-    access::Pass, connections::connection_state::ConnectionState, convert::error_to_status, metrics::Method,
+    access::Pass,
+    connections::connection_state::ConnectionState,
+    convert::{error_to_status, parse_timeout},
+    data::Data,
+    metrics::Method,
     shared::Shared,
 };
 
-/// The parts of a request beside its message.
-type Head = (MetadataMap, Extensions);
-
 /// The service.
 pub(super) struct KvService {
-    shared: Arc<Shared>,
-    forwarder: Forwarder,
+    data: Data,
 }
 
 impl KvService {
     pub(super) fn new(shared: &Arc<Shared>) -> Self {
-        Self { shared: Arc::clone(shared), forwarder: Forwarder::with_dialer(Arc::<Shared>::clone(shared)) }
+        Self { data: Data::new(shared) }
     }
 
-    async fn call(&self, (metadata, extensions): Head, key: &[u8], call: Operation) -> Result<Answered, Status> {
-        let counted = self.shared.metrics.requests.call(Method::of_wire(Some(&call)));
-        let result = match UnaryCall::new(&self.shared, &self.forwarder, &metadata) {
-            Ok(unary) => unary.run(&Pass::of(&extensions), position(key), call).await,
-            Err(error) => Err(error),
-        };
-        counted.answered(result).map_err(|error| error_to_status(&error))
+    /// The data, as the metadata of a call asks for it.
+    fn data(&self, metadata: &MetadataMap, method: Method) -> Result<Data, Status> {
+        let shared = self.data.shared();
+        if let Some(theirs) = metadata.get(CLUSTER)
+            && theirs.as_bytes() != shared.cluster_id().to_string().as_bytes()
+        {
+            let message = format!("this node belongs to cluster {}; check the addresses", shared.cluster_id());
+            let error = shared.metrics.requests.refused(method, Error::not_applied(ErrorKind::WrongCluster, message));
+            return Err(error_to_status(&error));
+        }
+        Ok(if metadata.contains_key(HERE_ONLY) { self.data.clone().here_only() } else { self.data.clone() })
     }
 
-    async fn write(&self, head: Head, key: &[u8], call: Operation) -> Result<Response<v1::WriteResponse>, Status> {
-        match self.call(head, key, call).await? {
+    async fn call(&self, request: Request<Operation>) -> Result<Answered, Status> {
+        let (metadata, extensions, call) = request.into_parts();
+        let data = self.data(&metadata, Method::of_wire(Some(&call)))?;
+        // The header contains a shorter timeout than the caller's: see `call_errors.rs`.
+        let timeout = metadata.get("grpc-timeout").and_then(|text| parse_timeout(text.to_str().ok()?));
+        let result = data.call(&Pass::of(&extensions), timeout.unwrap_or(DEADLINE_DEFAULT), call).await;
+        result.map_err(|error| error_to_status(&error))
+    }
+
+    async fn write(&self, request: Request<Operation>) -> Result<Response<v1::WriteResponse>, Status> {
+        match self.call(request).await? {
             Answered::Write(response) => Ok(Response::new(response)),
             _ => Err(mismatch()),
         }
@@ -58,7 +71,9 @@ fn mismatch() -> Status {
 
 #[tonic::async_trait]
 impl Kv for KvService {
-    type BatchStream = Pin<Box<dyn futures_util::Stream<Item = Result<v1::BatchResponseMessage, Status>> + Send>>;
+    type BatchStream = BoxStream<'static, Result<v1::BatchResponseMessage, Status>>;
+    type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;
+    type WatchStream = WatchStream;
 
     async fn batch(
         &self,
@@ -67,41 +82,80 @@ impl Kv for KvService {
         let connection = request.extensions().get::<Arc<ConnectionState>>().cloned();
         // The listener creates this state for every connection.
         let connection = connection.ok_or_else(|| Status::internal("the connection has no state"))?;
-        let answers = kv_stream::open(&self.shared, &connection, Pass::of(request.extensions()), request.into_inner());
+        let answers =
+            kv_stream::open(self.data.shared(), &connection, Pass::of(request.extensions()), request.into_inner());
         Ok(Response::new(Box::pin(answers)))
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
-        let (metadata, extensions, get) = request.into_parts();
-        let key = get.key.clone();
-        match self.call((metadata, extensions), &key, Operation::Get(get)).await? {
+        match self.call(request.map(Operation::Get)).await? {
             Answered::Get(response) => Ok(Response::new(response)),
             _ => Err(mismatch()),
         }
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        let (metadata, extensions, put) = request.into_parts();
-        let key = put.key.clone();
-        self.write((metadata, extensions), &key, Operation::Put(put)).await
+        self.write(request.map(Operation::Put)).await
     }
 
     async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
-        let (metadata, extensions, delete) = request.into_parts();
-        let key = delete.key.clone();
-        self.write((metadata, extensions), &key, Operation::Delete(delete)).await
+        self.write(request.map(Operation::Delete)).await
     }
 
     async fn open_session(
         &self,
         request: Request<v1::OpenSessionRequest>,
     ) -> Result<Response<v1::OpenSessionResponse>, Status> {
-        let (metadata, extensions, open) = request.into_parts();
-        let key = Key::new(open.key.clone())
-            .map_err(|error| error_to_status(&self.shared.metrics.requests.refused(Method::OpenSession, error)))?;
-        match self.call((metadata, extensions), key.as_bytes(), Operation::OpenSession(open)).await? {
+        match self.call(request.map(Operation::OpenSession)).await? {
             Answered::OpenSession(response) => Ok(Response::new(response)),
             _ => Err(mismatch()),
         }
+    }
+
+    async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
+        let (metadata, extensions, scan) = request.into_parts();
+        let pages = self.data(&metadata, Method::Scan)?.scan(Pass::of(&extensions), scan);
+        let pages = pages.map_err(|error| error_to_status(&error))?;
+        Ok(Response::new(pages.map_err(|error| error_to_status(&error)).boxed()))
+    }
+
+    async fn put_with_ttl(
+        &self,
+        request: Request<v1::PutWithTtlRequest>,
+    ) -> Result<Response<v1::WriteResponse>, Status> {
+        self.write(request.map(Operation::PutWithTtl)).await
+    }
+
+    async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        self.write(request.map(Operation::Renew)).await
+    }
+
+    async fn get_ttl(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetTtlResponse>, Status> {
+        match self.call(request.map(Operation::GetTtl)).await? {
+            Answered::GetTtl(response) => Ok(Response::new(response)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn increment(
+        &self,
+        request: Request<v1::IncrementRequest>,
+    ) -> Result<Response<v1::IncrementResponse>, Status> {
+        match self.call(request.map(Operation::Increment)).await? {
+            Answered::Increment(response) => Ok(Response::new(response)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn transact(&self, request: Request<v1::TransactRequest>) -> Result<Response<v1::TransactResponse>, Status> {
+        match self.call(request.map(Operation::Transact)).await? {
+            Answered::Transact(response) => Ok(Response::new(response)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn watch(&self, request: Request<Streaming<v1::WatchRequest>>) -> Result<Response<WatchStream>, Status> {
+        let (metadata, extensions, requests) = request.into_parts();
+        Ok(Response::new(WatchStream::open(self.data(&metadata, Method::Watch)?, Pass::of(&extensions), requests)))
     }
 }

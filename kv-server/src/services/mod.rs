@@ -5,8 +5,7 @@ mod cluster;
 mod health;
 mod kv;
 mod kv_stream;
-mod kv_unary;
-mod session_token;
+mod kv_watch;
 
 use std::sync::Arc;
 

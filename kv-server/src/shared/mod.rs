@@ -39,7 +39,7 @@ use crate::{
     audit::Audit,
     clock,
     config::Config,
-    connections::{memory::PortMemory, response_stream::OpenStreams},
+    connections::{mailbox::Watches, memory::PortMemory, response_stream::OpenStreams},
     convert::{map_to_wire, map_to_wire_since},
     faults::Faults,
     inbox::{Event, Inbox},
@@ -97,6 +97,8 @@ pub(crate) struct Shared {
     pub(crate) connections_max: usize,
     /// Open batch streams of clients.
     pub(crate) client_streams: OpenStreams,
+    /// The watches that this node serves.
+    pub(crate) watches: Arc<Watches>,
     /// State of the connections to and from peers, as last logged.
     pub(crate) contacts: PeerContacts,
     /// Starts of this node's and its peers' data directories.
@@ -159,6 +161,7 @@ impl Shared {
             incarnation: Mutex::default(),
             members: config.members.clone(),
             inbox: Inbox::new(memory.inbox),
+            watches: Watches::new(memory.thousandths, &metrics),
             memory,
             stop: Stop::default(),
             closing: CancellationToken::new(),

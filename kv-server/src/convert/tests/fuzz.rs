@@ -27,7 +27,7 @@ use super::{
         FromPeer, batch_from_wire, id_to_wire, map_to_wire, message_to_wire, operation_from_wire,
         request::{delete_from_wire, get_from_wire, put_from_wire},
     },
-    peers,
+    data, peers,
 };
 use crate::{
     orders::{self, Order},
@@ -41,10 +41,10 @@ const SPARE_BYTES: u64 = 64 * 1024;
 const PEER_TIMES: u64 = 340;
 /// An operation takes at least 2 bytes of a frame and about 300 in memory, and three times that while its list grows.
 /// They are counted first as well: a frame creates at most 16,384 of them, which take about 16 MiB.
-const REQUEST_TIMES: u64 = 480;
+pub(super) const REQUEST_TIMES: u64 = 480;
 
 /// Runs a decoder, which may hold at most `times` bytes for each byte of input, plus 64 KiB.
-fn bounded<R>(times: u64, input_bytes: usize, decode: impl FnOnce() -> R) -> R {
+pub(super) fn bounded<R>(times: u64, input_bytes: usize, decode: impl FnOnce() -> R) -> R {
     let mut result = None;
     let info = allocation_counter::measure(|| result = Some(catch_unwind(AssertUnwindSafe(decode))));
     let result = result.expect("it was just set").unwrap_or_else(|panic| resume_unwind(panic));
@@ -164,7 +164,7 @@ fn greeting() -> v1::PeerHello {
 }
 
 /// Errors that differ only in their position are the same kind.
-fn undecoded(status: &Status) -> String {
+pub(super) fn undecoded(status: &Status) -> String {
     status.message().split(':').next().unwrap_or_default().to_owned()
 }
 
@@ -262,6 +262,7 @@ fn a_clients_request() {
     };
     let mut seeds: Vec<Vec<u8>> = operations.iter().map(|operation| batch(vec![op(operation.clone())])).collect();
     seeds.push(batch(operations.map(op).to_vec()));
+    seeds.extend(data::operations().map(|operation| batch(vec![op(operation)])));
     seeds.push(batch(vec![v1::Op::default(); 1_000]));
     seeds.push([vec![1], put.encode_to_vec()].concat());
     seeds.push([vec![2], delete.encode_to_vec()].concat());
@@ -285,9 +286,10 @@ fn a_clients_request() {
         match read {
             Ok(Ok(operations)) => {
                 let names = operations.iter().take(3).map(|operation| format!("{operation:?}"));
-                names.map(|name| name.split([' ', '{']).next().unwrap_or_default().to_owned()).collect()
+                names.map(|name| name.split([' ', '{', '(']).next().unwrap_or_default().to_owned()).collect()
             }
-            Ok(Err(error)) => error.message().to_owned(),
+            // Quoted keys differ.
+            Ok(Err(error)) => error.message().split('"').next().unwrap_or_default().to_owned(),
             Err(status) => undecoded(&status),
         }
     });

@@ -43,7 +43,16 @@ pub(super) fn take_shard(call: &mut Operation, shard: ShardId, founded_shards: u
     let stamp = match call {
         Operation::Put(put) => put.session.as_mut(),
         Operation::Delete(delete) => delete.session.as_mut(),
-        _ => None,
+        Operation::PutWithTtl(request) => request.put.as_mut().and_then(|put| put.session.as_mut()),
+        Operation::Renew(renew) => renew.session.as_mut(),
+        Operation::Increment(increment) => increment.session.as_mut(),
+        Operation::Transact(transaction) => transaction.session.as_mut(),
+        Operation::Get(_)
+        | Operation::GetTtl(_)
+        | Operation::Page(_)
+        | Operation::Changes(_)
+        | Operation::OpenSession(_)
+        | Operation::WaitDurable(_) => None,
     };
     if let Some(stamp) =
         stamp.filter(|stamp| (1..=u64::from(founded_shards)).contains(&(stamp.session >> SESSION_BITS)))

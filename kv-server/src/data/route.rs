@@ -8,64 +8,50 @@ use std::{borrow::Cow, sync::Arc, time::Duration};
 use kv_client::forward::Forwarder;
 use kv_core::{
     error::{Error, ErrorKind},
-    io::{Consistency, Operation},
+    io::{Answer, Consistency, Operation},
+    ring::position,
     router::{Further, OperationKind, Relay},
     shard_map::{CheckedMap, ShardRow},
-    types::{Durability, NodeId, Position, RequestId, Time, UserId},
+    types::{Durability, Key, NodeId, Position, RequestId, Time, UserId},
 };
-use kv_proto::{
-    CLUSTER, HERE_ONLY,
-    limits::{DEADLINE_DEFAULT, DEADLINE_MAX},
-    v1,
-};
+use kv_proto::{limits::DEADLINE_MAX, v1};
 use tokio::time::sleep;
-use tonic::metadata::MetadataMap;
 
-use super::session_token;
+use super::{Data, session_token};
 use crate::{
     access::{Admission, Pass},
     clock,
-    convert::{answer_to_wire, operation_from_wire, parse_timeout},
+    convert::{answer_to_wire, operation_from_wire},
     shared::Shared,
 };
 
-/// A call in progress.
-pub(crate) struct UnaryCall<'a> {
-    shared: &'a Arc<Shared>,
-    forwarder: &'a Forwarder,
-    deadline: Time,
-    is_here_only: bool,
-    user: UserId,
+/// The way of a call or a page to a replica.
+pub(super) struct Route<'a> {
+    pub(super) shared: &'a Arc<Shared>,
+    pub(super) forwarder: &'a Forwarder,
+    pub(super) deadline: Time,
+    pub(super) is_here_only: bool,
+    pub(super) user: UserId,
 }
 
-impl<'a> UnaryCall<'a> {
-    /// A call with its metadata.
-    pub(crate) fn new(
-        shared: &'a Arc<Shared>,
-        forwarder: &'a Forwarder,
-        metadata: &MetadataMap,
-    ) -> Result<Self, Error> {
-        if let Some(theirs) = metadata.get(CLUSTER)
-            && theirs.as_bytes() != shared.cluster_id().to_string().as_bytes()
-        {
-            let message = format!("this node belongs to cluster {}; check the addresses", shared.cluster_id());
-            return Err(Error::not_applied(ErrorKind::WrongCluster, message));
-        }
-        let named = metadata.get("grpc-timeout").and_then(|text| parse_timeout(text.to_str().ok()?));
-        // The header contains a shorter timeout than the caller's: see `call_errors.rs`.
-        let timeout = named.unwrap_or(DEADLINE_DEFAULT).min(DEADLINE_MAX);
-        let micros = u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX);
-        let deadline = clock::now().plus_micros(micros);
-        Ok(Self { shared, user: UserId::NOBODY, forwarder, deadline, is_here_only: metadata.get(HERE_ONLY).is_some() })
+/// The answer of a replica.
+pub(super) enum Reply {
+    /// Of one at this node.
+    Here(Answer),
+    /// Of one at another node.
+    There(v1::result::Result),
+}
+
+impl<'a> Route<'a> {
+    /// A route for so long, and at most for [`DEADLINE_MAX`].
+    pub(super) fn new(data: &'a Data, forwarder: &'a Forwarder, timeout: Duration) -> Self {
+        let deadline = clock::now().plus_micros(timeout.min(DEADLINE_MAX).as_micros() as u64);
+        Self { shared: data.shared(), user: UserId::NOBODY, forwarder, deadline, is_here_only: data.is_here_only }
     }
 
-    /// Runs the call. The result has the operation's kind.
-    pub(crate) async fn run(
-        mut self,
-        pass: &Pass,
-        key: Position,
-        mut call: v1::op::Operation,
-    ) -> Result<v1::result::Result, Error> {
+    /// Admits and runs a single call. The result has the operation's kind.
+    pub(super) async fn call(mut self, pass: &Pass, mut call: v1::op::Operation) -> Result<v1::result::Result, Error> {
+        let key = position_of(&call)?;
         let founded_shards = self.shared.cluster.get().ok_or_else(|| self.shared.not_founded())?.record.shards;
         let shard = session_token::founding_shard(key, founded_shards);
         session_token::take_shard(&mut call, shard, founded_shards)?;
@@ -75,11 +61,15 @@ impl<'a> UnaryCall<'a> {
             self.user = admission.user();
             admission.admit(&mut operation, UserId::NOBODY)?
         };
-        let result = tokio::select! {
+        let reply = tokio::select! {
             biased;
             error = pass.until_revoked(self.shared), if self.shared.tls.is_some() => Err(error),
-            result = self.route(key, &call, &operation) => result,
+            reply = self.ask(key, &call, &operation) => reply,
         };
+        let result = reply.and_then(|reply| match reply {
+            Reply::Here(answer) => answer_to_wire(answer),
+            Reply::There(result) => Ok(result),
+        });
         if let Some(ticket) = ticket {
             ticket.answered(&result);
         }
@@ -88,18 +78,14 @@ impl<'a> UnaryCall<'a> {
         Ok(answer)
     }
 
-    async fn route(
+    /// Runs an admitted operation at the shard that has a position. `call` is its form for other nodes.
+    pub(super) async fn ask(
         &self,
         key: Position,
         call: &v1::op::Operation,
         operation: &Operation,
-    ) -> Result<v1::result::Result, Error> {
-        let kind = match operation {
-            Operation::Get { consistency: Consistency::Linearizable, .. } => OperationKind::Read,
-            Operation::Get { .. } => OperationKind::ReadAnywhere,
-            Operation::Write { write, .. } if write.session.is_none() => OperationKind::Write,
-            _ => OperationKind::SessionWrite,
-        };
+    ) -> Result<Reply, Error> {
+        let kind = kind_of(operation);
         let leader = match self.shared.known_map()?.row_at(key) {
             Some(row) if kind != OperationKind::ReadAnywhere => self.shared.leaders.leader_of(row.shard),
             _ => None,
@@ -113,10 +99,10 @@ impl<'a> UnaryCall<'a> {
             };
             let (node, answer_micros_max) = relay.next(row, clock::now());
             let tried = if node == self.shared.node() {
-                self.ask_here(row, operation.as_ref().clone()).await
+                self.ask_here(row, operation.as_ref().clone()).await.map(Reply::Here)
             } else {
                 let patience = Duration::from_micros(answer_micros_max);
-                self.forward(&map, row, node, call.as_ref().clone(), patience).await
+                self.forward(&map, row, node, call.as_ref().clone(), patience).await.map(Reply::There)
             };
             let error = match tried {
                 Ok(reply) => {
@@ -154,7 +140,7 @@ impl<'a> UnaryCall<'a> {
         }
     }
 
-    async fn ask_here(&self, row: &ShardRow, operation: Operation) -> Result<v1::result::Result, Error> {
+    async fn ask_here(&self, row: &ShardRow, operation: Operation) -> Result<Answer, Error> {
         let request = kv_core::io::Request {
             id: RequestId(0),
             shard: row.shard,
@@ -162,7 +148,7 @@ impl<'a> UnaryCall<'a> {
             deadline: self.deadline,
             operation,
         };
-        answer_to_wire(self.shared.inbox.call(request).await?)
+        self.shared.inbox.call(request).await
     }
 
     async fn forward(
@@ -183,10 +169,58 @@ impl<'a> UnaryCall<'a> {
     }
 }
 
+/// The position of the key of a single call. Decoding refuses a call whose key is missing.
+fn position_of(call: &v1::op::Operation) -> Result<Position, Error> {
+    use v1::op::Operation as Call;
+    let key = match call {
+        Call::Get(get) | Call::GetTtl(get) => Some(&get.key),
+        Call::Put(put) => Some(&put.key),
+        Call::Delete(delete) => Some(&delete.key),
+        Call::PutWithTtl(request) => request.put.as_ref().map(|put| &put.key),
+        Call::Renew(renew) => Some(&renew.key),
+        Call::Increment(increment) => Some(&increment.key),
+        Call::Transact(request) => {
+            let required = request.requirements.first().map(|requirement| &requirement.key);
+            request.mutations.first().map(|mutation| &mutation.key).or(required).or(request.reads.first())
+        }
+        Call::OpenSession(open) => Key::new(open.key.clone()).map(|_| Some(&open.key))?,
+        Call::WaitDurable(_) | Call::Page(_) | Call::Changes(_) => {
+            return Err(Error::invalid("this operation is no single call; send it on a batch stream"));
+        }
+    };
+    Ok(key.map(|key| position(key)).unwrap_or_default())
+}
+
+/// Which nodes may run an operation, and whether it may run twice.
+fn kind_of(operation: &Operation) -> OperationKind {
+    match operation {
+        Operation::Get { consistency, .. }
+        | Operation::GetTtl { consistency, .. }
+        | Operation::Page { consistency, .. } => {
+            if *consistency == Consistency::Linearizable {
+                OperationKind::Read
+            } else {
+                OperationKind::ReadAnywhere
+            }
+        }
+        Operation::Write { write, .. } if write.session.is_none() => OperationKind::Write,
+        Operation::Transact(transaction) if transaction.session.is_none() => {
+            if transaction.mutations.is_empty() {
+                OperationKind::Read
+            } else {
+                OperationKind::Write
+            }
+        }
+        _ => OperationKind::SessionWrite,
+    }
+}
+
 /// Makes a write wait until it is committed, whatever durability its caller requested.
 fn make_sync(call: &mut v1::op::Operation, operation: &mut Operation) {
     match call {
-        v1::op::Operation::Put(put) => put.durability = v1::Durability::Sync.into(),
+        v1::op::Operation::Put(put) | v1::op::Operation::PutWithTtl(v1::PutWithTtlRequest { put: Some(put), .. }) => {
+            put.durability = v1::Durability::Sync.into()
+        }
         v1::op::Operation::Delete(delete) => delete.durability = v1::Durability::Sync.into(),
         _ => {}
     }

@@ -1,0 +1,195 @@
+//! Scans, watches, transactions and times to live on the wire, and their fuzz target.
+
+use bytes::Bytes;
+use kv_core::{
+    error::{Error, ErrorKind},
+    io::{Answer, Consistency, Operation},
+    range::KeyRange,
+    scan::{Found, Page, PageRequest, Scan},
+    shard_map::Arc,
+    types::{ClusterId, Entry, Key, Position, Revision, ShardId, Value},
+    watch::{Changes, ChangesRequest, Event, EventKind, WatchToken},
+};
+use kv_proto::{
+    frame,
+    v1::{self, op, result},
+};
+use kv_tests::fuzz::Target;
+use prost::Message;
+use tonic::Status;
+
+use super::{
+    super::*,
+    fuzz::{REQUEST_TIMES, bounded, undecoded},
+};
+
+const ARC: Arc = Arc { first: Position(5), last: Position(90) };
+
+fn page_request() -> PageRequest {
+    let scan = Scan { range: KeyRange::prefix(b"a/"), reverse: true, keys_only: false };
+    PageRequest { scan, arc: ARC, count_max: 3, bytes_max: 100 }
+}
+
+fn changes_request() -> ChangesRequest {
+    let (range, unlisted) = (KeyRange::prefix(b"a/"), Some("a/5".into()));
+    ChangesRequest { range, arc: ARC, after: Some(Revision(0)), unlisted, keys_only: true }
+}
+
+fn page() -> Page {
+    let entry = Entry { revision: Revision(4), value: Value::new("v").unwrap() };
+    let found = |key, ttl_millis| Found { key: Key::new(key).unwrap(), entry: entry.clone(), ttl_millis };
+    Page { arc: ARC, entries: vec![found("a/2", Some(0)), found("a/1", None)], next: Some("a/1".into()) }
+}
+
+fn changes() -> Box<Changes> {
+    let event = |kind| Event { kind, key: Key::new("a/1").unwrap(), revision: Revision(3), value: Value::default() };
+    let (changes, listed) =
+        ([EventKind::Put, EventKind::Delete, EventKind::Expired].map(event).to_vec(), vec![event(EventKind::Exists)]);
+    Box::new(Changes {
+        arc: ARC,
+        shard: ShardId(2),
+        revision: Revision(3),
+        changes,
+        listed,
+        unlisted: Some(Bytes::new()),
+    })
+}
+
+fn transaction() -> v1::TransactRequest {
+    v1::TransactRequest {
+        requirements: vec![v1::Requirement { key: "{t}1".into(), revision: 3 }],
+        reads: vec!["{t}2".into()],
+        mutations: vec![v1::Mutation { key: "{t}3".into(), value: "v".into(), delete: false, ttl_ms: 9 }],
+        session: Some(v1::SessionStamp { session: 1, sequence: 2, floor: 1 }),
+    }
+}
+
+/// A valid operation of each kind beyond gets, puts, deletes and sessions.
+pub(super) fn operations() -> [op::Operation; 7] {
+    let put = Some(v1::PutRequest { key: "k".into(), ..Default::default() });
+    [
+        op::Operation::Page(page_request_to_wire(&page_request(), Consistency::Stale)),
+        op::Operation::PutWithTtl(v1::PutWithTtlRequest { put, ttl_ms: 5 }),
+        op::Operation::Renew(v1::RenewRequest { key: "k".into(), ttl_ms: 5, if_revision: 2, session: None }),
+        op::Operation::GetTtl(v1::GetRequest { key: "k".into(), ..Default::default() }),
+        op::Operation::Increment(v1::IncrementRequest { key: "k".into(), by: -1, ttl_ms: 5, session: None }),
+        op::Operation::Transact(transaction()),
+        op::Operation::Changes(changes_request_to_wire(changes_request())),
+    ]
+}
+
+fn answer(answer: Answer) -> result::Result {
+    answer_to_wire(answer).unwrap()
+}
+
+#[test]
+fn requests_and_answers_between_nodes_come_back_as_they_went() {
+    for consistency in [Consistency::Linearizable, Consistency::Bounded { age_micros_max: 7_000 }, Consistency::Stale] {
+        let decoded =
+            operation_from_wire(Some(op::Operation::Page(page_request_to_wire(&page_request(), consistency))));
+        assert_eq!(decoded, Ok(Operation::Page { request: Box::new(page_request()), consistency }));
+    }
+    let decoded = operation_from_wire(Some(op::Operation::Changes(changes_request_to_wire(changes_request()))));
+    assert_eq!(decoded, Ok(Operation::Changes(Box::new(changes_request()))));
+    let result::Result::Page(sent) = answer(Answer::Page(Box::new(page()))) else { panic!("a page") };
+    assert_eq!(page_from_wire(sent, &page_request()), Ok(page()));
+    for changes in [Some(changes()), None] {
+        let result::Result::Changes(sent) = answer(Answer::Changes(changes.clone())) else { panic!("changes") };
+        assert_eq!(changes_from_wire(sent, &changes_request().range), Ok(changes));
+    }
+}
+
+#[test]
+fn an_answer_that_does_not_fit_its_request_is_refused() {
+    let result::Result::Page(sent) = answer(Answer::Page(Box::new(page()))) else { panic!("a page") };
+    let changed: [fn(&mut PageRequest); 4] = [
+        |asked| asked.scan.reverse = false,
+        |asked| asked.scan.range = KeyRange::prefix(b"a/1"),
+        |asked| asked.count_max = 1,
+        |asked| asked.arc.last = Position(89),
+    ];
+    for change in changed {
+        let mut asked = page_request();
+        change(&mut asked);
+        assert_eq!(page_from_wire(sent.clone(), &asked), Err(misfit()), "{asked:?}");
+    }
+    let result::Result::Changes(sent) = answer(Answer::Changes(Some(changes()))) else { panic!("changes") };
+    assert_eq!(changes_from_wire(sent.clone(), &KeyRange::prefix(b"b")), Err(misfit()));
+    assert_eq!(changes_from_wire(v1::ChangesResponse { revision: 2, ..sent }, &KeyRange::default()), Err(misfit()));
+}
+
+#[test]
+fn requests_out_of_bounds_are_refused_with_their_cause() {
+    use op::Operation::{Changes, Increment, Page, PutWithTtl, Renew, Transact};
+    let [Page(page), PutWithTtl(put), Renew(renew), _, Increment(add), _, Changes(changes)] = operations() else {
+        panic!()
+    };
+    let (long, key) = (Bytes::from(vec![b'k'; 4_098]), Bytes::from("{t}3"));
+    let delete = v1::Mutation { key: key.clone(), delete: true, ttl_ms: 1, ..Default::default() };
+    for (operation, cause) in [
+        (Page(v1::PageRequest { count_max: 0, ..page.clone() }), "count_max"),
+        (Page(v1::PageRequest { count_max: 1_001, ..page.clone() }), "count_max"),
+        (Page(v1::PageRequest { bytes_max: (1 << 20) + 1, ..page.clone() }), "bytes_max"),
+        (Page(v1::PageRequest { arc: Some(v1::Arc { first: 2, last: 1 }), ..page.clone() }), "arc"),
+        (
+            Page(v1::PageRequest { range: Some(v1::KeyRange { prefix: long.clone(), ..Default::default() }), ..page }),
+            "4098",
+        ),
+        (PutWithTtl(v1::PutWithTtlRequest { ttl_ms: 0, ..put }), "time to live"),
+        (PutWithTtl(v1::PutWithTtlRequest { put: None, ttl_ms: 1 }), "without a put"),
+        (Renew(v1::RenewRequest { ttl_ms: 0, ..renew }), "time to live"),
+        (Increment(v1::IncrementRequest { ttl_ms: u64::MAX, ..add }), "time to live"),
+        (Transact(v1::TransactRequest::default()), "empty"),
+        (Transact(v1::TransactRequest { reads: vec!["{u}".into()], ..transaction() }), "hash tag"),
+        (Transact(v1::TransactRequest { reads: vec![key; 129], ..transaction() }), "128"),
+        (Transact(v1::TransactRequest { mutations: vec![delete], ..transaction() }), "deletes"),
+        (Changes(v1::ChangesRequest { arc: None, ..changes.clone() }), "arc"),
+        (Changes(v1::ChangesRequest { unlisted: Some(long), ..changes }), "4098"),
+    ] {
+        let error = operation_from_wire(Some(operation)).unwrap_err();
+        assert!(error.kind() == ErrorKind::Invalid && error.message().contains(cause), "{cause}: {error}");
+    }
+}
+
+/// The request of a scan, a watch or a transaction, or the page or the changes of another node. The first byte says which.
+#[test]
+fn a_range_or_its_answer() {
+    let range = Some(v1::KeyRange { prefix: "a/".into(), from: "a/1".into(), to: "a/7".into() });
+    let scan = v1::ScanRequest { range: range.clone(), after: "a/2".into(), limit: Some(3), ..Default::default() };
+    let after = WatchToken::at(ClusterId(1), &KeyRange::default(), Revision(3), None).encode();
+    let answers = [Answer::Page(Box::new(page())), Answer::Changes(Some(changes()))];
+    let seeds = [
+        scan.encode_to_vec(),
+        v1::WatchRequest { range, after, ..Default::default() }.encode_to_vec(),
+        transaction().encode_to_vec(),
+    ];
+    let answers = answers.map(|answer| [vec![3], answer_to_result(1, Ok(answer)).encode_to_vec()].concat());
+    let seeds = seeds.into_iter().zip(0..).map(|(seed, what)| [vec![what], seed].concat()).chain(answers).collect();
+    Target { name: "range", runs: 40_000, bytes_max: 4 * 1024, seeds }.run(|input| {
+        let Some((what, bytes)) = input.split_first() else { return "nothing".to_owned() };
+        let bytes = Bytes::copy_from_slice(bytes);
+        let read: Result<Result<&str, Error>, Status> = bounded(REQUEST_TIMES, bytes.len(), || {
+            Ok(match what % 4 {
+                0 => scan_from_wire(frame::decode(bytes)?)
+                    .map(|(scan, _)| scan.range.check().map(|()| "a scan").unwrap()),
+                1 => watch_from_wire(frame::decode(bytes)?).map(|_| "a watch"),
+                2 => operation_from_wire(Some(op::Operation::Transact(frame::decode(bytes)?))).map(|_| "a transaction"),
+                _ => match v1::Result::decode(bytes).ok().and_then(|result| result.result) {
+                    Some(result::Result::Page(page)) => page_from_wire(page, &page_request()).map(|_| "a page"),
+                    Some(result::Result::Changes(found)) => {
+                        changes_from_wire(found, &KeyRange::default()).map(|_| "changes")
+                    }
+                    _ => Ok("another answer"),
+                },
+            })
+        });
+        match read {
+            Ok(Ok(what)) => what.to_owned(),
+            // Numbers and quoted keys differ.
+            Ok(Err(error)) => {
+                error.message().chars().take_while(|letter| !letter.is_ascii_digit() && *letter != '"').collect()
+            }
+            Err(status) => undecoded(&status),
+        }
+    });
+}

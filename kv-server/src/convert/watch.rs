@@ -1,0 +1,135 @@
+//! Converts watches, their news, and the changes of single shards.
+
+use kv_core::{
+    error::Error,
+    range::KeyRange,
+    types::{Key, Revision, ShardId, Value},
+    watch::{Changes, ChangesRequest, Event, EventKind, News, Start, WatchToken},
+};
+use kv_proto::v1;
+
+use super::{
+    cluster::arc_to_wire,
+    compact,
+    error::error_to_wire,
+    ranges::{bound_from_wire, misfit, positions_from_wire, range_from_wire, range_to_wire},
+};
+
+/// Decodes the keys of a watch, and its beginning.
+pub(crate) fn watch_from_wire(watch: v1::WatchRequest) -> Result<(KeyRange, Start), Error> {
+    let start = match (watch.after.is_empty(), watch.initial) {
+        (false, _) => Start::After(WatchToken::decode(&compact(watch.after))?),
+        (true, true) => Start::Initial,
+        (true, false) => Start::Now,
+    };
+    Ok((range_from_wire(watch.range)?, start))
+}
+
+/// Encodes news of the watch with this id.
+pub(crate) fn news_to_wire(id: u64, news: News, token: &WatchToken) -> v1::WatchResponse {
+    let (news, events) = match news {
+        News::Started => (v1::WatchNews::Started, Vec::new()),
+        News::Events(events) => (v1::WatchNews::Events, events_to_wire(events)),
+        News::HistoryLost => (v1::WatchNews::HistoryLost, Vec::new()),
+        News::Synced => (v1::WatchNews::Synced, Vec::new()),
+    };
+    v1::WatchResponse { id, news: news.into(), events, token: token.encode(), error: None, denied: false }
+}
+
+/// Encodes the end of the watch with this id.
+pub(crate) fn failure_to_wire(id: u64, error: &Error) -> v1::WatchResponse {
+    let (news, denied) = (v1::WatchNews::Failed.into(), error.is_denial());
+    v1::WatchResponse { id, news, error: Some(error_to_wire(error)), denied, ..Default::default() }
+}
+
+/// Decodes the request for the changes of one shard.
+pub(super) fn changes_request_from_wire(request: v1::ChangesRequest) -> Result<ChangesRequest, Error> {
+    Ok(ChangesRequest {
+        range: range_from_wire(request.range)?,
+        arc: positions_from_wire(request.arc)?,
+        after: request.after.map(Revision),
+        unlisted: request.unlisted.map(bound_from_wire).transpose()?,
+        keys_only: request.keys_only,
+    })
+}
+
+/// Encodes the request for the changes of one shard.
+pub(crate) fn changes_request_to_wire(request: ChangesRequest) -> v1::ChangesRequest {
+    v1::ChangesRequest {
+        range: Some(range_to_wire(&request.range)),
+        arc: Some(arc_to_wire(request.arc)),
+        after: request.after.map(|after| after.0),
+        unlisted: request.unlisted,
+        keys_only: request.keys_only,
+    }
+}
+
+/// Encodes the changes of one shard, or that the replica lacks them.
+pub(super) fn changes_to_wire(changes: Option<Box<Changes>>) -> v1::ChangesResponse {
+    let Some(changes) = changes else { return v1::ChangesResponse { lost: true, ..Default::default() } };
+    v1::ChangesResponse {
+        lost: false,
+        arc: Some(arc_to_wire(changes.arc)),
+        shard: changes.shard.0,
+        revision: changes.revision.0,
+        changes: events_to_wire(changes.changes),
+        listed: events_to_wire(changes.listed),
+        unlisted: changes.unlisted,
+    }
+}
+
+/// Decodes the changes with which another node has answered a request for this range.
+pub(crate) fn changes_from_wire(
+    response: v1::ChangesResponse,
+    range: &KeyRange,
+) -> Result<Option<Box<Changes>>, Error> {
+    if response.lost {
+        return Ok(None);
+    }
+    let events = |events: Vec<v1::Event>, are_listed: bool| {
+        let fits = |event: &Event| {
+            range.contains(event.key.as_bytes())
+                && event.revision.0 <= response.revision
+                && (event.kind == EventKind::Exists) == are_listed
+        };
+        events.into_iter().map(|event| event_from_wire(event).filter(fits)).collect::<Option<_>>().ok_or_else(misfit)
+    };
+    Ok(Some(Box::new(Changes {
+        arc: positions_from_wire(response.arc).map_err(|_| misfit())?,
+        shard: ShardId(response.shard),
+        revision: Revision(response.revision),
+        changes: events(response.changes, false)?,
+        listed: events(response.listed, true)?,
+        unlisted: response.unlisted.map(bound_from_wire).transpose().map_err(|_| misfit())?,
+    })))
+}
+
+fn events_to_wire(events: Vec<Event>) -> Vec<v1::Event> {
+    let one = |Event { kind, key, revision, value }| {
+        let kind = match kind {
+            EventKind::Put => v1::EventKind::Put,
+            EventKind::Delete => v1::EventKind::Delete,
+            EventKind::Expired => v1::EventKind::Expired,
+            EventKind::Exists => v1::EventKind::Exists,
+        };
+        v1::Event {
+            kind: kind.into(),
+            key: key.as_bytes().clone(),
+            revision: revision.0,
+            value: value.as_bytes().clone(),
+        }
+    };
+    events.into_iter().map(one).collect()
+}
+
+fn event_from_wire(event: v1::Event) -> Option<Event> {
+    let kind = match event.kind() {
+        v1::EventKind::Put => EventKind::Put,
+        v1::EventKind::Delete => EventKind::Delete,
+        v1::EventKind::Expired => EventKind::Expired,
+        v1::EventKind::Exists => EventKind::Exists,
+        v1::EventKind::Unspecified => return None,
+    };
+    let (key, value) = (Key::new(event.key).ok()?, Value::new(event.value).ok()?);
+    Some(Event { kind, key, revision: Revision(event.revision), value })
+}

@@ -1,0 +1,67 @@
+//! The streams on which watches wait at other nodes.
+//!
+//! A poll stays outstanding for seconds, and a stream takes only [`OUTSTANDING_MAX`] operations. So polls never share a
+//! stream with calls, and a node opens more streams as its polls grow. Each stream has a connection.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use kv_client::forward::Forwarder;
+use kv_core::{error::Error, shard_map::CheckedMap, types::NodeId};
+use kv_proto::limits::OUTSTANDING_MAX;
+
+/// Polls of one stream. The rest is room for those that this node has given up before the other one.
+const LANE_POLLS_MAX: usize = OUTSTANDING_MAX - 24;
+/// Streams to one node. Further polls fail as overloaded, and their watches ask other replicas.
+const LANES_MAX: usize = 64;
+
+/// The forwarders for each node. Each poll holds a reference to its forwarder.
+#[derive(Default)]
+pub(super) struct Lanes(Mutex<BTreeMap<NodeId, Vec<Arc<Forwarder>>>>);
+
+impl Lanes {
+    /// A forwarder with room for a poll to a node. The caller keeps it until the poll has ended.
+    pub(super) fn to(&self, node: NodeId, open: impl FnOnce() -> Forwarder) -> Result<Arc<Forwarder>, Error> {
+        let mut nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let lanes = nodes.entry(node).or_default();
+        let polls = |lane: &Arc<Forwarder>| Arc::strong_count(lane) - 1;
+        // The last lane stays while the one before is more than half full, or it would be closed and opened all the time.
+        while matches!(&lanes[..], [.., before, last] if polls(last) == 0 && polls(before) < LANE_POLLS_MAX / 2) {
+            lanes.pop();
+        }
+        if let Some(lane) = lanes.iter().find(|lane| polls(lane) < LANE_POLLS_MAX) {
+            return Ok(Arc::clone(lane));
+        }
+        if lanes.len() >= LANES_MAX {
+            return Err(Error::overloaded(format!("too many watches of this node wait at node {node}"), 1_000));
+        }
+        let lane = Arc::new(open());
+        lanes.push(Arc::clone(&lane));
+        Ok(lane)
+    }
+
+    /// Closes the streams to nodes that have left the cluster.
+    pub(super) fn retain(&self, map: &CheckedMap) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|node, _| map.node(*node).is_some());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lanes_grow_with_the_polls_up_to_their_limit_and_shrink_again() {
+        let lanes = Lanes::default();
+        let (poll, count) = (|| lanes.to(NodeId(2), Forwarder::default), || lanes.0.lock().unwrap()[&NodeId(2)].len());
+        let mut polls: Vec<_> = (0..=LANE_POLLS_MAX).map(|_| poll().unwrap()).collect();
+        assert_eq!(count(), 2);
+        polls.extend(std::iter::from_fn(|| poll().ok()));
+        assert_eq!((polls.len(), count()), (LANES_MAX * LANE_POLLS_MAX, LANES_MAX));
+        polls.truncate(10);
+        assert!(Arc::ptr_eq(&poll().unwrap(), &polls[0]));
+        assert_eq!(count(), 1);
+    }
+}

@@ -1,0 +1,183 @@
+//! Drives one watch: sends the asks of its [`Watcher`], and gives it the answers from its [`Mailbox`].
+//!
+//! New polls leave only when the reader has taken all news of the answers that have come.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures_util::stream::BoxStream;
+use kv_core::{
+    error::{Error, ErrorKind},
+    io::Answer,
+    types::{Epoch, UserId},
+    watch::{News, WatchToken, Watcher},
+};
+use kv_proto::v1;
+use tokio::time::sleep;
+
+use super::{
+    Data, forwarder,
+    reader::{self, Reader, Source},
+};
+use crate::{
+    access::Pass,
+    clock,
+    connections::mailbox::{Backlog, Kept, Mail, Mailbox, Poll},
+    convert::{changes_from_wire, changes_request_to_wire, misfit, news_to_wire, watch_from_wire},
+    metrics::Method,
+};
+
+struct OpenWatch {
+    reader: Reader,
+    id: u64,
+    watcher: Watcher,
+    mailbox: Arc<Mailbox>,
+    /// News that the reader has not taken, and the account of the answer that has brought them.
+    news: std::vec::IntoIter<(News, WatchToken)>,
+    kept: Option<Kept>,
+    /// Polls whose answers found no room.
+    #[expect(clippy::vec_box, reason = "a poll is passed on in its box")]
+    again: Vec<Box<Poll>>,
+    /// The time of the request, until it has its first response.
+    since: Option<Instant>,
+}
+
+pub(super) fn open(
+    data: &Data,
+    backlog: Arc<Backlog>,
+    pass: Pass,
+    request: v1::WatchRequest,
+) -> Result<BoxStream<'static, Result<v1::WatchResponse, Error>>, Error> {
+    let (shared, id, keys_only) = (data.shared(), request.id, request.keys_only);
+    let ((range, start), map) = (watch_from_wire(request)?, shared.known_map()?);
+    let (reader, revoked, line) = Reader::admit(data, pass, Method::Watch.name(), range.clone())?;
+    let begun = Watcher::new(range.clone(), start, keys_only, shared.cluster_id(), &map)
+        .and_then(|watcher| Ok((watcher, shared.watches.slot(range.arcs(map.map()).len())?)));
+    // A watch may stay open for days, so its line does not wait for its end.
+    if let Some(line) = line {
+        line.end(begun.as_ref().err());
+    }
+    let (mut watcher, slot) = begun?;
+    data.node.polls.retain(&map);
+    shared.metrics.requests.came(1, false);
+    let (mailbox, news) = (Mailbox::open(range, keys_only, backlog, slot), watcher.started().into_iter());
+    let watch =
+        OpenWatch { reader, id, watcher, mailbox, news, kept: None, again: Vec::new(), since: Some(Instant::now()) };
+    Ok(reader::items(watch, revoked))
+}
+
+impl Source for OpenWatch {
+    type Item = v1::WatchResponse;
+
+    fn reader(&self) -> &Reader {
+        &self.reader
+    }
+
+    async fn next(&mut self) -> Result<Option<v1::WatchResponse>, Error> {
+        loop {
+            self.reader.until_paid().await;
+            if let Some(response) = self.response()? {
+                return Ok(Some(response));
+            }
+            self.ask()?;
+            self.mailbox.filled().await;
+        }
+    }
+
+    fn end(&mut self, error: Option<&Error>) {
+        self.count(error);
+    }
+}
+
+impl OpenWatch {
+    /// The next response that the answers so far give.
+    fn response(&mut self) -> Result<Option<v1::WatchResponse>, Error> {
+        loop {
+            if let Some((news, token)) = self.news.next() {
+                if news == News::HistoryLost {
+                    self.reader.data.shared().watches.histories_lost.increment(1);
+                }
+                let response = news_to_wire(self.id, news, &token);
+                self.reader.give(response.events.iter().map(|event| event.key.len() + event.value.len()).sum())?;
+                self.count(None);
+                return Ok(Some(response));
+            }
+            (self.news, self.kept) = Default::default();
+            match self.mailbox.take() {
+                Some(Mail::Answer(id, result, kept)) => {
+                    let (map, result) =
+                        (self.reader.data.shared().known_map()?, result.map(|found| found.map(|boxed| *boxed)));
+                    self.news = self.watcher.answered(id, result, &map, clock::now())?.into_iter();
+                    self.kept = Some(kept);
+                }
+                Some(Mail::Again(poll)) => self.again.push(poll),
+                None => return Ok(None),
+            }
+        }
+    }
+
+    /// Sends a poll for each arc that has none.
+    fn ask(&mut self) -> Result<(), Error> {
+        let (data, user) = (&self.reader.data, self.reader.user);
+        for ask in self.watcher.asks(&*data.shared().known_map()?, data.shared().node()) {
+            send(data, user, Duration::from_micros(ask.pause_micros), Poll::new(&self.mailbox, ask));
+        }
+        for poll in std::mem::take(&mut self.again) {
+            send(data, user, Duration::ZERO, poll);
+        }
+        Ok(())
+    }
+
+    /// Counts the request as answered, once.
+    fn count(&mut self, error: Option<&Error>) {
+        if let Some(since) = self.since.take() {
+            self.reader.data.shared().metrics.requests.answered(Method::Watch, since.elapsed(), error);
+        }
+    }
+}
+
+impl Drop for OpenWatch {
+    fn drop(&mut self) {
+        self.count(Some(&Error::not_applied(ErrorKind::Timeout, "the client stopped waiting")));
+        self.mailbox.close();
+    }
+}
+
+/// Sends a poll after a pause. Its answer comes to its mailbox, whether or not the reader reads.
+fn send(data: &Data, user: UserId, pause: Duration, poll: Box<Poll>) {
+    if !pause.is_zero() {
+        let data = data.clone();
+        tokio::spawn(async move {
+            sleep(pause).await;
+            if poll.is_wanted() {
+                send(&data, user, Duration::ZERO, poll);
+            }
+        });
+    } else if poll.node == data.shared().node() {
+        data.shared().inbox.poll(poll);
+    } else {
+        let data = data.clone();
+        tokio::spawn(async move {
+            let result = ask_there(&data, user, &poll).await;
+            poll.answer(result);
+        });
+    }
+}
+
+async fn ask_there(data: &Data, user: UserId, poll: &Poll) -> Result<Answer, Error> {
+    let (shared, node) = (data.shared(), poll.node);
+    let address = shared.known_map()?.node(node).map(|node| node.client_address.clone()).unwrap_or_default();
+    if address.is_empty() {
+        return Err(Error::not_applied(ErrorKind::NoQuorum, "the map has no address of a replica yet"));
+    }
+    let lane = data.node.polls.to(node, || forwarder(shared))?;
+    let call = v1::op::Operation::Changes(changes_request_to_wire(poll.changes()));
+    // The other node answers after half of this time at the latest.
+    let patience = Duration::from_micros(poll.deadline_micros);
+    match lane.call_for(user, shared.cluster_id(), (node, &address), (poll.shard, Epoch(0)), call, patience).await? {
+        v1::result::Result::Changes(changes) => changes_from_wire(changes, &poll.mailbox.range).map(Answer::Changes),
+        _ => Err(misfit()),
+    }
+}
