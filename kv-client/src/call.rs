@@ -35,18 +35,13 @@ impl Cluster {
     /// # Errors
     /// The error of the last attempt, with the outcome of the whole operation.
     pub(crate) async fn run(self: &Arc<Self>, operation: &Operation, deadline: Instant) -> Result<Answer> {
-        let (kind, destination) = match operation {
-            Operation::Get { key, consistency: Consistency::Linearizable } => (OperationKind::Read, key.into()),
-            Operation::Get { key, .. } => (OperationKind::ReadAnywhere, key.into()),
-            Operation::Write(write) => (OperationKind::SessionWrite, (&write.key).into()),
-            Operation::WaitDurable(token) => (OperationKind::Read, Destination::Shard(token.shard)),
-        };
+        let (kind, destination) = route(operation);
         let mut execution = Execution::new(self, kind, destination, deadline);
         let mut stamped: Option<(ShardId, Stamp)> = None;
         loop {
-            if let (None, Operation::Write(write)) = (&stamped, operation) {
+            if let (None, Some(key)) = (&stamped, operation.session_key()) {
                 // Before the node is chosen, because the answer to the opening of a session shows who leads the shard.
-                let shard = self.routing.router().route(&write.key).map(|target| target.shard);
+                let shard = self.routing.router().route(key).map(|target| target.shard);
                 if let Some(shard) = shard {
                     stamped = Some((shard, self.take_stamp(shard, &execution).await?));
                 }
@@ -156,6 +151,23 @@ impl Cluster {
                 Err(error) => execution.refused(error),
             }
         }
+    }
+}
+
+/// The kind of an operation, and its shard.
+fn route(operation: &Operation) -> (OperationKind, Destination) {
+    let read = |consistency: &Consistency| match consistency {
+        Consistency::Linearizable => OperationKind::Read,
+        Consistency::Bounded(_) | Consistency::Stale => OperationKind::ReadAnywhere,
+    };
+    match operation {
+        Operation::Get { key, consistency } | Operation::GetTtl { key, consistency } => (read(consistency), key.into()),
+        Operation::Page { request, consistency } => (read(consistency), Destination::Position(request.arc.first)),
+        Operation::Write(write) => (OperationKind::SessionWrite, (&write.key).into()),
+        Operation::Transact(transaction) => {
+            (OperationKind::SessionWrite, Destination::Position(transaction.position()))
+        }
+        Operation::WaitDurable(token) => (OperationKind::Read, Destination::Shard(token.shard)),
     }
 }
 

@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use kv_core::{shard_map::ShardMap, watch::WatchToken};
 use tokio::{sync::OnceCell, time::Instant};
 
 use crate::{
@@ -20,6 +21,7 @@ use crate::{
     testing::MemoryKv,
     types::{Consistency, Durability, Entry, Token},
     update::{Next, Update},
+    watch::{self, Feed, Subscription},
 };
 
 /// A client of one cluster. It is cheap to clone, can be used from many tasks at once, and is closed when its last
@@ -308,14 +310,42 @@ impl Client {
     }
 
     pub(crate) async fn run(&self, operation: Operation, deadline: Option<Duration>) -> Result<Answer> {
-        let deadline = deadline.unwrap_or(self.inner.settings.deadline);
         match &self.inner.backend {
             Backend::Cluster(found) => {
-                let deadline = Instant::now() + deadline.min(TIMEOUT_MAX);
+                let deadline = self.instant(deadline);
                 self.found(found, deadline).await?.run(&operation, deadline).await
             }
             Backend::Memory(memory) => memory.run(operation),
         }
+    }
+
+    /// Starts a watch. Returns its first token, and its news from there on.
+    pub(crate) async fn subscribe(
+        &self,
+        watch: Subscription,
+        deadline: Option<Duration>,
+    ) -> Result<(WatchToken, Feed)> {
+        match &self.inner.backend {
+            Backend::Cluster(found) => {
+                let deadline = self.instant(deadline);
+                watch::follow(self.found(found, deadline).await?.clone(), watch, deadline).await
+            }
+            Backend::Memory(memory) => memory.subscribe(watch),
+        }
+    }
+
+    /// Looks at the map of the shards. That of a store in memory is empty.
+    pub(crate) async fn with_map<T>(&self, deadline: Option<Duration>, look: impl FnOnce(&ShardMap) -> T) -> Result<T> {
+        let router = match &self.inner.backend {
+            Backend::Cluster(found) => Some(self.found(found, self.instant(deadline)).await?.routing.router()),
+            Backend::Memory(_) => None,
+        };
+        Ok(look(router.as_ref().and_then(|router| router.map()).unwrap_or(&ShardMap::default())))
+    }
+
+    /// The end of a call that begins now.
+    fn instant(&self, deadline: Option<Duration>) -> Instant {
+        Instant::now() + deadline.unwrap_or(self.inner.settings.deadline).min(TIMEOUT_MAX)
     }
 
     /// The cluster.

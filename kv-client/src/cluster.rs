@@ -16,6 +16,7 @@ use crate::{
     routing::Routing,
     sessions::Sessions,
     topology::{discover, keep_fresh},
+    watch::Connections,
 };
 
 /// A cluster, as its client sees it.
@@ -24,6 +25,7 @@ pub(crate) struct Cluster {
     pub(crate) routing: Arc<Routing>,
     pub(crate) sessions: Sessions,
     pub(crate) dialer: Arc<Dialer>,
+    pub(crate) watches: Connections,
     /// The addresses that the application gave.
     endpoints: Vec<String>,
     links: Arc<Links>,
@@ -52,6 +54,7 @@ impl Cluster {
             routing,
             sessions: Sessions::default(),
             dialer,
+            watches: Connections::default(),
             endpoints: settings.endpoints.clone(),
             links,
             runtime,

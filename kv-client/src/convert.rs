@@ -1,22 +1,25 @@
-//! Converts between the protocol's messages and the client's types. No other module does.
+//! Converts between the protocol's messages and the client's types. No module but this one and its child does.
 //!
 //! The messages of a node are not trusted: one that lacks a part becomes an error, never a panic.
+
+mod data;
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use kv_core::{
-    command::Condition,
+    command::{Action, Condition},
     error::{Error as CoreError, ErrorKind as CoreKind},
     level::Level,
     shard_map::{Arc, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, ShardRow, Split, Standing},
     types::{
         ClusterId, Epoch, Incarnation, LogIndex, MapVersion, NodeId, Position, ReplicaId, Revision, ShardId, Term,
-        Token,
+        Token, Ttl, Value,
     },
 };
 use kv_proto::v1;
 
+pub(crate) use self::data::{news, watch_request};
 use crate::{
     operation::{Answer, Operation, Write},
     types::{Consistency, Durability, Entry, Fate, Previous, Read, Receipt},
@@ -25,24 +28,30 @@ use crate::{
 /// The message for an operation. A write carries its stamp.
 pub(crate) fn operation(operation: &Operation, stamp: Option<v1::SessionStamp>) -> v1::op::Operation {
     match operation {
-        Operation::Get { key, consistency } => {
-            let (consistency, age_ms_max) = match consistency {
-                Consistency::Linearizable => (v1::Consistency::Linearizable, 0),
-                Consistency::Bounded(age) => {
-                    (v1::Consistency::Bounded, u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
-                }
-                Consistency::Stale => (v1::Consistency::Stale, 0),
-            };
-            v1::op::Operation::Get(v1::GetRequest {
-                key: key.as_bytes().clone(),
-                consistency: consistency.into(),
-                age_ms_max,
-            })
-        }
+        Operation::Get { key, consistency } => v1::op::Operation::Get(get_request(key.as_bytes(), *consistency)),
+        Operation::GetTtl { key, consistency } => v1::op::Operation::GetTtl(get_request(key.as_bytes(), *consistency)),
+        Operation::Page { request, consistency } => v1::op::Operation::Page(data::page_request(request, *consistency)),
+        Operation::Transact(transaction) => v1::op::Operation::Transact(data::transact_request(transaction, stamp)),
         Operation::Write(write) => write_operation(write, stamp),
         Operation::WaitDurable(token) => {
             v1::op::Operation::WaitDurable(v1::WaitDurableRequest { token: Some(token_to_wire(*token)) })
         }
+    }
+}
+
+fn get_request(key: &Bytes, consistency: Consistency) -> v1::GetRequest {
+    let (consistency, age_ms_max) = consistency_to_wire(consistency);
+    v1::GetRequest { key: key.clone(), consistency, age_ms_max }
+}
+
+/// The fields `consistency` and `age_ms_max` of a read.
+fn consistency_to_wire(consistency: Consistency) -> (i32, u64) {
+    match consistency {
+        Consistency::Linearizable => (v1::Consistency::Linearizable.into(), 0),
+        Consistency::Bounded(age) => {
+            (v1::Consistency::Bounded.into(), u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
+        }
+        Consistency::Stale => (v1::Consistency::Stale.into(), 0),
     }
 }
 
@@ -55,18 +64,31 @@ fn write_operation(write: &Write, session: Option<v1::SessionStamp>) -> v1::op::
         Some(Durability::Async) => v1::Durability::Async,
     }
     .into();
-    match &write.value {
-        Some(value) => {
-            use v1::put_request::Condition as Wire;
-            let condition = match write.condition {
-                Condition::Always => None,
-                Condition::Absent => Some(Wire::IfAbsent(true)),
-                Condition::RevisionIs(revision) => Some(Wire::IfRevision(revision.0)),
-            };
-            let value = value.as_bytes().clone();
-            v1::op::Operation::Put(v1::PutRequest { key, value, return_previous, durability, session, condition })
+    let put = |key, value: &Value| {
+        use v1::put_request::Condition as Wire;
+        let condition = match write.condition {
+            Condition::Always => None,
+            Condition::Absent => Some(Wire::IfAbsent(true)),
+            Condition::RevisionIs(revision) => Some(Wire::IfRevision(revision.0)),
+        };
+        v1::PutRequest { key, value: value.as_bytes().clone(), return_previous, durability, session, condition }
+    };
+    match &write.action {
+        Action::Put(value) => v1::op::Operation::Put(put(key, value)),
+        Action::PutWithTtl(value, ttl) => {
+            v1::op::Operation::PutWithTtl(v1::PutWithTtlRequest { put: Some(put(key, value)), ttl_ms: ttl.millis() })
         }
-        None => {
+        Action::Renew(ttl) => {
+            let if_revision = if let Condition::RevisionIs(revision) = write.condition { revision.0 } else { 0 };
+            v1::op::Operation::Renew(v1::RenewRequest { key, ttl_ms: ttl.millis(), if_revision, session })
+        }
+        Action::Increment(by, ttl) => v1::op::Operation::Increment(v1::IncrementRequest {
+            key,
+            by: *by,
+            ttl_ms: ttl.map_or(0, Ttl::millis),
+            session,
+        }),
+        Action::Delete => {
             use v1::delete_request::Condition as Wire;
             let condition = match write.condition {
                 Condition::Always => None,
@@ -91,6 +113,16 @@ pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> R
             revision: Revision(response.revision),
             age: response.age_ms.map(Duration::from_millis),
         })),
+        (Operation::GetTtl { key, .. }, Some(Wire::GetTtl(response))) => {
+            data::found(key, response).map(Answer::Found).ok_or_else(mismatch)
+        }
+        (Operation::Page { request, .. }, Some(Wire::Page(response))) => {
+            data::page(request, response).map(Answer::Page).ok_or_else(mismatch)
+        }
+        (Operation::Transact(transaction), Some(Wire::Transact(response))) => {
+            data::transacted(transaction, response).map(Answer::Transacted).ok_or_else(mismatch)
+        }
+        (Operation::Write(_), Some(Wire::Increment(response))) => Ok(Answer::Counted(response.value)),
         (Operation::Write(_), Some(Wire::Write(response))) => Ok(Answer::Receipt(receipt(response))),
         (Operation::WaitDurable(_), Some(Wire::WaitDurable(response))) => Ok(Answer::Fate(match response.fate() {
             v1::Fate::Durable => Fate::Durable,

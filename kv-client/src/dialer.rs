@@ -75,6 +75,16 @@ impl Dialer {
 
     /// Connects to an address.
     pub(crate) async fn channel(&self, address: &str) -> Result<Channel, NotConnected> {
+        self.channel_with(address, WINDOW_BYTES, WINDOW_BYTES).await
+    }
+
+    /// Connects to an address, with these windows for each stream and for all together.
+    pub(crate) async fn channel_with(
+        &self,
+        address: &str,
+        stream_window_bytes: u32,
+        connection_window_bytes: u32,
+    ) -> Result<Channel, NotConnected> {
         if self.tls.is_none() && !self.metadata.is_empty() && !is_loopback(address) {
             return Err(NotConnected::Denied(NEEDS_TLS.to_owned()));
         }
@@ -84,8 +94,8 @@ impl Dialer {
             .http2_keep_alive_interval(self.keepalive.interval)
             .keep_alive_timeout(self.keepalive.timeout)
             .keep_alive_while_idle(true)
-            .initial_stream_window_size(WINDOW_BYTES)
-            .initial_connection_window_size(WINDOW_BYTES);
+            .initial_stream_window_size(stream_window_bytes)
+            .initial_connection_window_size(connection_window_bytes);
         let Some((tls, last)) = &self.tls else { return transport::connect_plain(endpoint).await };
         let config = newest(tls.clone(), last).await;
         let connecting = Box::pin(transport::connect_tls(endpoint, config, None));

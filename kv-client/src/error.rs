@@ -25,8 +25,9 @@ pub enum ErrorKind {
     Timeout,
     /// Read the key and decide. The write's session expired while the write was under way. It happened at most once.
     SessionExpired,
-    /// Read the key again and decide. The condition of the write did not hold. [`Error::current`] has the key's
-    /// revision. An order to the cluster ([`admin`](crate::admin)) fails with this if a later order has replaced it.
+    /// Read the key again and decide. The condition of a write or a requirement of a transaction did not hold, or another
+    /// holds the lock. [`Error::current`] has the key's revision.
+    /// An order to the cluster ([`admin`](crate::admin)) fails with this if a later order has replaced it.
     Conflict,
     /// Correct the request. It can never succeed as it is.
     Invalid,
@@ -62,6 +63,7 @@ pub struct Error {
     retry_after: Option<Duration>,
     current: Option<Revision>,
     current_entry: Option<Box<Entry>>,
+    key: Option<Box<[u8]>>,
 }
 
 impl Error {
@@ -118,6 +120,13 @@ impl Error {
         self.current_entry.as_deref()
     }
 
+    /// With [`ErrorKind::Conflict`] of a transaction: the key of the first requirement that did not hold. Of a lock: its
+    /// name. Otherwise `None`.
+    #[must_use]
+    pub fn key(&self) -> Option<&[u8]> {
+        self.key.as_deref()
+    }
+
     pub(crate) fn into_current_entry(self) -> Option<Entry> {
         self.current_entry.map(|entry| *entry)
     }
@@ -130,6 +139,7 @@ impl Error {
             retry_after: None,
             current: None,
             current_entry: None,
+            key: None,
         }
     }
 
@@ -153,9 +163,19 @@ impl Error {
         self
     }
 
+    pub(crate) fn with_key(mut self, key: &[u8]) -> Self {
+        self.key = Some(key.into());
+        self
+    }
+
     pub(crate) fn message(&self) -> &str {
         &self.message
     }
+}
+
+/// The beginning of a key, as it may stand in a message.
+pub(crate) fn shown(key: &[u8]) -> String {
+    format!("\"{}\"", key[..key.len().min(64)].escape_ascii())
 }
 
 impl fmt::Display for Error {
@@ -192,6 +212,11 @@ impl From<kv_core::error::Error> for Error {
             kv_core::error::Outcome::NotApplied => Outcome::NotApplied,
             kv_core::error::Outcome::Unknown => Outcome::Unknown,
         };
+        // Release 0.1.0 has no kind of error for this.
+        if kind == ErrorKind::Invalid && error.message().starts_with("an unknown operation") {
+            let message = "a node runs an older version, which can't do this; upgrade all nodes first";
+            return Self::not_applied(ErrorKind::Unsupported, message).with_outcome(outcome);
+        }
         Self::not_applied(kind, error.message().to_owned())
             .with_outcome(outcome)
             .with_retry_after(error.retry_after_ms().map(Duration::from_millis))

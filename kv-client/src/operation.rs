@@ -2,8 +2,9 @@
 //! memory.
 
 use kv_core::{
-    command::Condition,
-    types::{Key, Token, Value},
+    command::{Action, Condition, Transacted, Transaction},
+    scan::{Found, Page, PageRequest},
+    types::{Key, Token},
 };
 
 use crate::types::{Consistency, Durability, Fate, Read, Receipt};
@@ -18,10 +19,37 @@ pub(crate) enum Operation {
         /// The consistency of the read.
         consistency: Consistency,
     },
-    /// Writes or deletes a key.
+    /// Reads a key with the time that it has left.
+    GetTtl {
+        /// The key.
+        key: Key,
+        /// The consistency of the read.
+        consistency: Consistency,
+    },
+    /// Reads the first keys of a range in one shard.
+    Page {
+        /// The range, and the size of the page.
+        request: Box<PageRequest>,
+        /// The consistency of the read.
+        consistency: Consistency,
+    },
+    /// Changes a key.
     Write(Write),
+    /// Runs a transaction that [`Transaction::check`] has accepted.
+    Transact(Box<Transaction>),
     /// Waits until an async write is durable or lost.
     WaitDurable(Token),
+}
+
+impl Operation {
+    /// The key by which a write or a transaction finds its shard and its session; `None` for all other operations.
+    pub(crate) fn session_key(&self) -> Option<&Key> {
+        match self {
+            Self::Write(write) => Some(&write.key),
+            Self::Transact(transaction) => transaction.keys().next(),
+            Self::Get { .. } | Self::GetTtl { .. } | Self::Page { .. } | Self::WaitDurable(_) => None,
+        }
+    }
 }
 
 /// A change of one key.
@@ -29,8 +57,8 @@ pub(crate) enum Operation {
 pub(crate) struct Write {
     /// The key.
     pub(crate) key: Key,
-    /// The new value; `None` to delete the key.
-    pub(crate) value: Option<Value>,
+    /// The change.
+    pub(crate) action: Action,
     /// The write is done only if this condition holds.
     pub(crate) condition: Condition,
     /// Whether to return the key's previous entry.
@@ -44,8 +72,16 @@ pub(crate) struct Write {
 pub(crate) enum Answer {
     /// To `Get`.
     Read(Read),
-    /// To `Write`.
+    /// To `GetTtl`.
+    Found(Option<Found>),
+    /// To `Page`.
+    Page(Page),
+    /// To `Write`, except for an increment.
     Receipt(Receipt),
+    /// To an increment: the new number.
+    Counted(i64),
+    /// To `Transact`.
+    Transacted(Transacted),
     /// To `WaitDurable`.
     Fate(Fate),
 }

@@ -10,13 +10,14 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use kv_core::{
-    command::Condition,
+    command::{Action, Condition},
     types::{Key, Value},
 };
 
 use crate::{
     Client,
     error::{Error, ErrorKind, Result},
+    expiry::ttl_of,
     operation::{Answer, Operation, Write},
     types::{Consistency, Durability, Entry, Fate, Read, Receipt, Revision, Token},
 };
@@ -102,10 +103,9 @@ pub type Put = Change<Putting>;
 pub type Delete = Change<Deleting>;
 
 impl<What> Change<What> {
-    fn of(client: Client, key: &[u8], value: Option<Result<Value>>) -> Self {
+    fn of(client: Client, key: &[u8], action: Result<Action>) -> Self {
         let write = key_of(key).and_then(|key| {
-            let value = value.transpose()?;
-            Ok(Write { key, value, condition: Condition::Always, return_previous: false, durability: None })
+            Ok(Write { key, action: action?, condition: Condition::Always, return_previous: false, durability: None })
         });
         Self { client, write, deadline: None, what: PhantomData }
     }
@@ -142,18 +142,29 @@ impl<What> Change<What> {
 
 impl Put {
     pub(crate) fn new(client: Client, key: &[u8], value: Bytes) -> Self {
-        Self::of(client, key, Some(Value::new(value).map_err(Error::from)))
+        Self::of(client, key, Value::new(value).map(Action::Put).map_err(Error::from))
     }
 
     /// Writes only if the key is absent. Otherwise the call fails with `Conflict`.
     pub fn if_absent(self) -> Self {
         self.with(|write| write.condition = Condition::Absent)
     }
+
+    /// Lets the key expire after this time: 1 millisecond to 100 years, rounded up to milliseconds. The key is never gone
+    /// early, and is gone within 2 seconds of its time while its shard has a leader. A later put without a time to live makes
+    /// it permanent again.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.write = self.write.and_then(|write| {
+            let value = write.action.value().cloned().unwrap_or_default();
+            Ok(Write { action: Action::PutWithTtl(value, ttl_of(ttl)?), ..write })
+        });
+        self
+    }
 }
 
 impl Delete {
     pub(crate) fn new(client: Client, key: &[u8]) -> Self {
-        Self::of(client, key, None)
+        Self::of(client, key, Ok(Action::Delete))
     }
 }
 
@@ -257,12 +268,12 @@ async fn run_write(client: Client, write: Result<Write>, deadline: Option<Durati
     }
 }
 
-fn key_of(key: &[u8]) -> Result<Key> {
+pub(crate) fn key_of(key: &[u8]) -> Result<Key> {
     Ok(Key::new(Bytes::copy_from_slice(key))?)
 }
 
 /// The error for an answer of the wrong kind. Neither backend gives one, unless it has a bug.
-fn misfit(answer: &Answer) -> Error {
+pub(crate) fn misfit(answer: &Answer) -> Error {
     Error::not_applied(ErrorKind::Internal, format!("the answer does not fit the request: {answer:?}"))
         .with_outcome(crate::Outcome::Unknown)
 }

@@ -2,27 +2,29 @@
 //!
 //! The store behaves as a cluster of one shard that never fails by itself. [`MemoryKv::fail`] makes operations fail as
 //! they may in a real cluster, so that a test can check how the application handles conflicts, overload and unknown
-//! outcomes. Every write is durable at once, every read is linearizable, and deadlines never pass.
+//! outcomes. Every write is durable at once, every read is linearizable, and the deadlines of calls never pass.
+//!
+//! Keys expire exactly on time, by Tokio's clock: a test can pause that, or call [`MemoryKv::advance`]. Watches have the
+//! last 16 MiB of changes, or those since [`MemoryKv::forget_history`].
 
 mod failure;
+mod store;
+mod watcher;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::VecDeque,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use bytes::Bytes;
-use kv_core::{
-    command::Condition,
-    types::{Key, LogIndex, Term},
-};
+use kv_core::watch::WatchToken;
 
+use self::{failure::Target, store::Store};
 use crate::{
     Client,
     error::{Error, ErrorKind, Outcome, Result},
-    operation::{Answer, Operation, Write},
-    types::{Durability, Entry, Fate, Previous, Read, Receipt, Revision, ShardId, Token},
+    operation::{Answer, Operation},
+    watch::{Feed, Subscription},
 };
 
 pub use failure::Failure;
@@ -61,8 +63,7 @@ pub struct MemoryKv {
 
 #[derive(Debug, Default)]
 struct State {
-    entries: BTreeMap<Key, (Revision, Bytes)>,
-    revision: Revision,
+    store: Store,
     faults: VecDeque<Fault>,
     /// In the order in which the test added them. Used-up failures are removed.
     failures: Vec<Failure>,
@@ -99,32 +100,49 @@ impl MemoryKv {
         self.lock().faults.push_back(fault);
     }
 
+    /// Moves the store's clock forwards, so that keys expire without a wait. Tokio's clock stays as it is: the holder of a
+    /// lock that expires in this way learns of it at its next renewal, like a process that was paused.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// use std::time::Duration;
+    ///
+    /// let kv = kv_client::testing::MemoryKv::new();
+    /// kv.client().put("session/7", "ada").ttl(Duration::from_secs(3600)).await?;
+    /// kv.advance(Duration::from_secs(3600));
+    /// assert_eq!(kv.client().get("session/7").await?, None);
+    /// # Ok(()) }
+    /// ```
+    pub fn advance(&self, time: Duration) {
+        let store = &mut self.lock().store;
+        store.advanced = store.advanced.saturating_add(time);
+        store.expire();
+        store.changed.notify_waiters();
+    }
+
+    /// Forgets all changes so far. A watch that has not read up to here gets
+    /// [`Event::HistoryLost`](crate::Event::HistoryLost).
+    pub fn forget_history(&self) {
+        self.lock().store.forget_history();
+    }
+
     pub(crate) fn run(&self, operation: Operation) -> Result<Answer> {
         let mut state = self.lock();
-        let is_write = matches!(operation, Operation::Write(_));
-        let lost = |message: &'static str| {
-            let outcome = if is_write { Outcome::Unknown } else { Outcome::NotApplied };
-            Error::not_applied(ErrorKind::Timeout, message).with_outcome(outcome)
-        };
-        match state.faults.pop_front() {
-            None => {
-                let struck = state.failures.iter_mut().find_map(|failure| failure.strike(&operation));
-                state.failures.retain(|failure| !failure.is_over());
-                match struck {
-                    None => state.apply(operation),
-                    Some((error, happens)) => {
-                        let _dropped = happens.then(|| state.apply(operation));
-                        Err(error)
-                    }
-                }
-            }
-            Some(Fault::Refuse(kind)) => Err(Error::not_applied(kind, "refused by a planned fault")),
-            Some(Fault::LoseRequest) => Err(lost("the request was lost by a planned fault")),
-            Some(Fault::LoseAnswer) => {
+        match state.failure(Target::Operation(&operation)) {
+            None => state.store.apply(operation),
+            Some((error, happens)) => {
                 // The caller never sees this answer, not even an error.
-                let _answer = state.apply(operation);
-                Err(lost("the answer was lost by a planned fault"))
+                let _answer = happens.then(|| state.store.apply(operation));
+                Err(error)
             }
+        }
+    }
+
+    pub(crate) fn subscribe(&self, subscription: Subscription) -> Result<(WatchToken, Feed)> {
+        let mut state = self.lock();
+        match state.failure(Target::Watch(&subscription.range)) {
+            None => watcher::follow(self.clone(), &mut state.store, subscription),
+            Some((error, _)) => Err(error),
         }
     }
 
@@ -135,60 +153,29 @@ impl MemoryKv {
 }
 
 impl State {
-    fn apply(&mut self, operation: Operation) -> Result<Answer> {
-        match operation {
-            Operation::Get { key, .. } => {
-                Ok(Answer::Read(Read { entry: self.entry(&key), revision: self.revision, age: Some(Duration::ZERO) }))
+    /// If this call has to fail, returns the error and whether the call takes effect.
+    fn failure(&mut self, target: Target<'_>) -> Option<(Error, bool)> {
+        let lost = |message: &'static str| {
+            let outcome = if target.is_write() { Outcome::Unknown } else { Outcome::NotApplied };
+            Error::not_applied(ErrorKind::Timeout, message).with_outcome(outcome)
+        };
+        match self.faults.pop_front() {
+            None => {
+                let struck = self.failures.iter_mut().find_map(|failure| failure.strike(target));
+                self.failures.retain(|failure| !failure.is_over());
+                struck
             }
-            Operation::Write(write) => self.write(write).map(Answer::Receipt),
-            Operation::WaitDurable(token) if token.index.0 <= self.revision.0 => Ok(Answer::Fate(Fate::Durable)),
-            Operation::WaitDurable(_) => Ok(Answer::Fate(Fate::Unknown)),
+            Some(Fault::Refuse(kind)) => Some((Error::not_applied(kind, "refused by a planned fault"), false)),
+            Some(Fault::LoseRequest) => Some((lost("the request was lost by a planned fault"), false)),
+            Some(Fault::LoseAnswer) => Some((lost("the answer was lost by a planned fault"), true)),
         }
-    }
-
-    fn write(&mut self, write: Write) -> Result<Receipt> {
-        let held = self.entry(&write.key);
-        let current = held.as_ref().map(|entry| entry.revision);
-        let holds = match write.condition {
-            Condition::Always => true,
-            Condition::Absent => held.is_none(),
-            // Revision 0 stands for an absent key.
-            Condition::RevisionIs(revision) => current.unwrap_or_default() == revision,
-        };
-        if !holds {
-            let conflict = Error::from(kv_core::error::Error::conflict(current.unwrap_or_default()));
-            return Err(conflict.with_current_entry(held.filter(|_| write.return_previous)));
-        }
-        let revision = match (write.value, &held) {
-            (Some(value), _) => {
-                self.revision = self.revision.next();
-                self.entries.insert(write.key, (self.revision, value.as_bytes().clone()));
-                self.revision
-            }
-            (None, Some(_)) => {
-                self.revision = self.revision.next();
-                self.entries.remove(&write.key);
-                self.revision
-            }
-            (None, None) => Revision(0),
-        };
-        let previous = match (write.return_previous, held) {
-            (false, _) => Previous::NotAsked,
-            (true, None) => Previous::Absent,
-            (true, Some(entry)) => Previous::Entry(entry),
-        };
-        let token = Token { shard: ShardId(1), term: Term(1), index: LogIndex(self.revision.0) };
-        Ok(Receipt { revision: Some(revision), previous, token: Some(token), durability: Durability::Sync })
-    }
-
-    fn entry(&self, key: &Key) -> Option<Entry> {
-        self.entries.get(key).map(|(revision, value)| Entry { value: value.clone(), revision: *revision })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{Durability, Entry, Previous, Revision};
 
     #[tokio::test]
     async fn writes_are_conditional_and_versioned() {

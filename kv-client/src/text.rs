@@ -1,10 +1,14 @@
-//! Decodes text files, however an editor has saved them.
+//! Reads what people write: text files, however an editor has saved them, and [times](duration()).
 //!
 //! Windows tools write UTF-16 (`>` of PowerShell), put a byte-order mark before UTF-8, and end lines with CR LF. Very
 //! old tools end them with CR alone. All of these decode to the same text. Other encodings can't be recognized from
 //! their bytes: such a file is refused, with the line and the byte.
 
+mod duration;
+
 use std::fmt;
+
+pub use self::duration::duration;
 
 /// The error for bytes that are neither UTF-8 nor UTF-16.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use kv_core::scan::Found;
 
 pub use kv_core::types::{NodeId, Revision, ShardId, Token};
 
@@ -13,6 +14,28 @@ pub struct Entry {
     pub value: Bytes,
     /// The revision of the write: grows with every change in the key's shard.
     pub revision: Revision,
+}
+
+/// An entry with its key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyEntry {
+    /// The key.
+    pub key: Bytes,
+    /// The value; empty if only keys were asked for.
+    pub value: Bytes,
+    /// The revision of the write.
+    pub revision: Revision,
+    /// The time that the key has left; zero if it is about to be deleted. `None` if it lives for ever, and in the events of
+    /// a watch.
+    pub ttl: Option<Duration>,
+}
+
+impl From<Found> for KeyEntry {
+    fn from(Found { key, entry, ttl_millis }: Found) -> Self {
+        let (key, value) = (key.as_bytes().clone(), entry.value.as_bytes().clone());
+        Self { key, value, revision: entry.revision, ttl: ttl_millis.map(Duration::from_millis) }
+    }
 }
 
 /// The result of a read, with its age.

@@ -136,7 +136,7 @@ async fn settle<What>(
 
 /// Time to wait after this number of conflicts: none after the first, then a random time that grows, so that many
 /// concurrent updates of a key do not all return at once.
-fn pause(conflicts: u32) -> Duration {
+pub(crate) fn pause(conflicts: u32) -> Duration {
     match conflicts {
         0 => Duration::ZERO,
         _ => Duration::from_micros(fastrand::u64(..=PAUSE_MICROS_MAX.min(500 << conflicts.min(10)))),

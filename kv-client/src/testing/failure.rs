@@ -1,6 +1,7 @@
 //! Selects which operations of a [`MemoryKv`](super::MemoryKv) fail, how, and how often.
 
 use bytes::Bytes;
+use kv_core::{command::Action, range::KeyRange};
 
 use crate::{
     error::{Error, ErrorKind, Outcome},
@@ -37,13 +38,61 @@ pub struct Failure {
     left: Option<u32>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Which {
     All,
     Gets,
     Puts,
     Deletes,
+    Renewals,
+    Increments,
+    Transactions,
     Writes,
+    Scans,
+    Watches,
+}
+
+/// A call that may have to fail.
+#[derive(Clone, Copy)]
+pub(super) enum Target<'a> {
+    Operation(&'a Operation),
+    /// The start of a watch.
+    Watch(&'a KeyRange),
+}
+
+impl Target<'_> {
+    pub(super) fn is_write(self) -> bool {
+        matches!(self, Self::Operation(operation) if operation.session_key().is_some())
+    }
+
+    /// The narrowest choice that includes it.
+    fn which(self) -> Which {
+        match self {
+            Self::Operation(Operation::Get { .. } | Operation::GetTtl { .. }) => Which::Gets,
+            Self::Operation(Operation::Write(Write { action, .. })) => match action {
+                Action::Put(_) | Action::PutWithTtl(..) => Which::Puts,
+                Action::Delete => Which::Deletes,
+                Action::Renew(_) => Which::Renewals,
+                Action::Increment(..) => Which::Increments,
+            },
+            Self::Operation(Operation::Transact(_)) => Which::Transactions,
+            Self::Operation(Operation::Page { .. }) => Which::Scans,
+            Self::Operation(Operation::WaitDurable(_)) => Which::All,
+            Self::Watch(_) => Which::Watches,
+        }
+    }
+
+    fn has_key(self, wanted: &Bytes) -> bool {
+        match self {
+            Self::Operation(
+                Operation::Get { key, .. } | Operation::GetTtl { key, .. } | Operation::Write(Write { key, .. }),
+            ) => key.as_bytes() == wanted,
+            Self::Operation(Operation::Transact(transaction)) => transaction.keys().any(|key| key.as_bytes() == wanted),
+            Self::Operation(Operation::Page { request, .. }) => request.scan.range.contains(wanted),
+            Self::Operation(Operation::WaitDurable(_)) => false,
+            Self::Watch(range) => range.contains(wanted),
+        }
+    }
 }
 
 impl Failure {
@@ -65,12 +114,12 @@ impl Failure {
         self.outcome(Outcome::Unknown)
     }
 
-    /// Only gets fail.
+    /// Only reads of single keys fail.
     pub fn gets(self) -> Self {
         self.only(Which::Gets)
     }
 
-    /// Only puts fail.
+    /// Only puts fail, also those that take a lock.
     pub fn puts(self) -> Self {
         self.only(Which::Puts)
     }
@@ -80,12 +129,37 @@ impl Failure {
         self.only(Which::Deletes)
     }
 
-    /// Only puts and deletes fail.
+    /// Only renewals fail, also those that keep a lock.
+    pub fn renewals(self) -> Self {
+        self.only(Which::Renewals)
+    }
+
+    /// Only increments fail.
+    pub fn increments(self) -> Self {
+        self.only(Which::Increments)
+    }
+
+    /// Only transactions fail, also the commits of interactive ones.
+    pub fn transactions(self) -> Self {
+        self.only(Which::Transactions)
+    }
+
+    /// Only scans fail. Each page counts as one operation.
+    pub fn scans(self) -> Self {
+        self.only(Which::Scans)
+    }
+
+    /// Only the starts of watches fail.
+    pub fn watches(self) -> Self {
+        self.only(Which::Watches)
+    }
+
+    /// Only puts, deletes, renewals, increments and transactions fail.
     pub fn writes(self) -> Self {
         self.only(Which::Writes)
     }
 
-    /// Only operations on this key fail.
+    /// Only operations on this key fail: also transactions that name it, and scans and watches whose range has it.
     pub fn key(mut self, key: impl AsRef<[u8]>) -> Self {
         self.key = Some(Bytes::copy_from_slice(key.as_ref()));
         self
@@ -109,24 +183,18 @@ impl Failure {
     }
 
     /// If this operation has to fail, counts it, and returns the error and whether the operation takes effect.
-    pub(super) fn strike(&mut self, operation: &Operation) -> Option<(Error, bool)> {
-        let (fits, key) = match operation {
-            Operation::Get { key, .. } => (matches!(self.which, Which::All | Which::Gets), Some(key)),
-            Operation::Write(Write { key, value: Some(_), .. }) => {
-                (matches!(self.which, Which::All | Which::Writes | Which::Puts), Some(key))
-            }
-            Operation::Write(Write { key, value: None, .. }) => {
-                (matches!(self.which, Which::All | Which::Writes | Which::Deletes), Some(key))
-            }
-            Operation::WaitDurable(_) => (matches!(self.which, Which::All), None),
+    pub(super) fn strike(&mut self, target: Target<'_>) -> Option<(Error, bool)> {
+        let fits = match self.which {
+            Which::All => true,
+            Which::Writes => target.is_write(),
+            which => which == target.which(),
         };
-        let is_its_key = self.key.as_ref().is_none_or(|wanted| key.is_some_and(|key| key.as_bytes() == wanted));
+        let is_its_key = self.key.as_ref().is_none_or(|wanted| target.has_key(wanted));
         if !fits || !is_its_key || self.left == Some(0) {
             return None;
         }
         self.left = self.left.map(|left| left - 1);
-        let is_write = matches!(operation, Operation::Write(_));
-        let outcome = if is_write { self.outcome } else { Outcome::NotApplied };
+        let outcome = if target.is_write() { self.outcome } else { Outcome::NotApplied };
         Some((Error::not_applied(self.kind, "a planned failure").with_outcome(outcome), self.happens))
     }
 

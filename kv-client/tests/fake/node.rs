@@ -3,7 +3,7 @@
 
 use std::{net::TcpListener, pin::Pin, thread::JoinHandle};
 
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, stream};
 use kv_proto::v1::{
     self,
     batch_request_message::Message as Asked,
@@ -73,6 +73,8 @@ type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 #[tonic::async_trait]
 impl Kv for Service {
     type BatchStream = ReceiverStream<Result<v1::BatchResponseMessage, Status>>;
+    type ScanStream = Answers<v1::ScanResponse>;
+    type WatchStream = Answers<v1::WatchResponse>;
 
     async fn batch(
         &self,
@@ -99,6 +101,42 @@ impl Kv for Service {
 
     async fn delete(&self, _: Request<v1::DeleteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
         Err(Status::unimplemented("the client uses the stream"))
+    }
+
+    async fn put_with_ttl(&self, _: Request<v1::PutWithTtlRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        Err(Status::unimplemented("the client uses the stream"))
+    }
+
+    async fn renew(&self, _: Request<v1::RenewRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        Err(Status::unimplemented("the client uses the stream"))
+    }
+
+    async fn get_ttl(&self, _: Request<v1::GetRequest>) -> Result<Response<v1::GetTtlResponse>, Status> {
+        Err(Status::unimplemented("the client uses the stream"))
+    }
+
+    async fn increment(&self, _: Request<v1::IncrementRequest>) -> Result<Response<v1::IncrementResponse>, Status> {
+        Err(Status::unimplemented("the client uses the stream"))
+    }
+
+    async fn transact(&self, _: Request<v1::TransactRequest>) -> Result<Response<v1::TransactResponse>, Status> {
+        Err(Status::unimplemented("the client uses the stream"))
+    }
+
+    async fn scan(&self, _: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
+        Err(Status::unimplemented("the client uses the stream"))
+    }
+
+    async fn watch(
+        &self,
+        request: Request<Streaming<v1::WatchRequest>>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let request = request.into_inner().message().await?.expect("a request");
+        let mut store = self.store.lock();
+        store.watched.push((self.id, request));
+        let responses = store.watches.pop_front().ok_or_else(|| Status::unimplemented(""))?;
+        let silence = stream::pending().take(usize::from(store.keeps_watches_open));
+        Ok(Response::new(stream::iter(responses).map(Ok).chain(silence).boxed()))
     }
 
     async fn open_session(

@@ -66,6 +66,12 @@ pub struct Store {
     pub seen: Vec<Seen>,
     /// The number of operations in each message.
     pub messages: Vec<usize>,
+    /// The responses of the next watches. Without any, a node has no watches, like one of release 0.1.0.
+    pub watches: VecDeque<Vec<v1::WatchResponse>>,
+    /// Whether a watch is silent after its responses. Otherwise it is closed.
+    pub keeps_watches_open: bool,
+    /// The requests for watches, with their nodes.
+    pub watched: Vec<(u64, v1::WatchRequest)>,
     entries: BTreeMap<Bytes, (u64, Bytes)>,
     revision: u64,
     sessions: BTreeMap<u64, BTreeMap<u64, Answer>>,
@@ -85,6 +91,9 @@ impl Store {
             plans: VecDeque::new(),
             seen: Vec::new(),
             messages: Vec::new(),
+            watches: VecDeque::new(),
+            keeps_watches_open: false,
+            watched: Vec::new(),
             entries: BTreeMap::new(),
             revision: 0,
             sessions: BTreeMap::new(),
@@ -180,6 +189,8 @@ impl Store {
             Operation::WaitDurable(_) => {
                 Answer::WaitDurable(v1::WaitDurableResponse { fate: v1::Fate::Durable.into() })
             }
+            // The answer of release 0.1.0.
+            _ => Answer::Error(refusal(v1::ErrorKind::Invalid, "an unknown operation; this version knows get, put")),
         }
     }
 

@@ -1,0 +1,146 @@
+//! The messages of scans, transactions and watches.
+
+use bytes::Bytes;
+use kv_core::{
+    command::{Mutation, Transacted, Transaction},
+    error::{Error as CoreError, Outcome},
+    range::KeyRange,
+    scan::{Found, Page, PageRequest},
+    shard_map::Arc,
+    types::{Entry, Key, Position, Revision, Ttl, Value},
+    watch::{Event, EventKind, News, Start, WatchToken},
+};
+use kv_proto::v1;
+
+use super::{consistency_to_wire, error, mismatch};
+use crate::{types::Consistency, watch::Subscription};
+
+/// A range that is not empty. On the wire, an empty upper bound means none.
+fn range_to_wire(range: &KeyRange) -> v1::KeyRange {
+    v1::KeyRange { prefix: Bytes::new(), from: range.from.clone(), to: range.to.clone().unwrap_or_default() }
+}
+
+pub(super) fn page_request(request: &PageRequest, consistency: Consistency) -> v1::PageRequest {
+    let (consistency, age_ms_max) = consistency_to_wire(consistency);
+    v1::PageRequest {
+        range: Some(range_to_wire(&request.scan.range)),
+        arc: Some(v1::Arc { first: request.arc.first.0, last: request.arc.last.0 }),
+        reverse: request.scan.reverse,
+        keys_only: request.scan.keys_only,
+        count_max: u32::try_from(request.count_max).unwrap_or(u32::MAX),
+        bytes_max: u32::try_from(request.bytes_max).unwrap_or(u32::MAX),
+        consistency,
+        age_ms_max,
+    }
+}
+
+/// `None` if the response can't be the answer to the request.
+pub(super) fn page(asked: &PageRequest, response: v1::PageResponse) -> Option<Page> {
+    let arc = response.arc.map(|arc| Arc { first: Position(arc.first), last: Position(arc.last) });
+    let arc = arc.filter(|arc| asked.arc.begins_with(*arc))?;
+    let found = |told: v1::KeyEntry| {
+        let entry = entry(v1::Entry { revision: told.revision, value: told.value })?;
+        Some(Found { key: Key::new(told.key).ok()?, entry, ttl_millis: told.ttl_ms })
+    };
+    Some(Page { arc, entries: response.entries.into_iter().map(found).collect::<Option<_>>()?, next: response.next })
+}
+
+/// The outer `None` says that the response can't be right.
+pub(super) fn found(key: &Key, response: v1::GetTtlResponse) -> Option<Option<Found>> {
+    let entry = optional_entry(response.entry)?;
+    Some(entry.map(|entry| Found { key: key.clone(), entry, ttl_millis: response.ttl_ms }))
+}
+
+fn entry(entry: v1::Entry) -> Option<Entry> {
+    Some(Entry { revision: Revision(entry.revision), value: Value::new(entry.value).ok()? })
+}
+
+fn optional_entry(told: Option<v1::Entry>) -> Option<Option<Entry>> {
+    told.map_or(Some(None), |told| entry(told).map(Some))
+}
+
+pub(super) fn transact_request(transaction: &Transaction, session: Option<v1::SessionStamp>) -> v1::TransactRequest {
+    let requirement =
+        |(key, revision): &(Key, Revision)| v1::Requirement { key: key.as_bytes().clone(), revision: revision.0 };
+    let mutation = |Mutation { key, put }: &Mutation| v1::Mutation {
+        key: key.as_bytes().clone(),
+        value: put.as_ref().map(|(value, _)| value.as_bytes().clone()).unwrap_or_default(),
+        delete: put.is_none(),
+        ttl_ms: put.as_ref().and_then(|(_, ttl)| *ttl).map_or(0, Ttl::millis),
+    };
+    v1::TransactRequest {
+        requirements: transaction.requirements.iter().map(requirement).collect(),
+        reads: transaction.reads.iter().map(|key| key.as_bytes().clone()).collect(),
+        mutations: transaction.mutations.iter().map(mutation).collect(),
+        session,
+    }
+}
+
+/// `None` if the response can't be the answer to the transaction.
+pub(super) fn transacted(asked: &Transaction, response: v1::TransactResponse) -> Option<Transacted> {
+    match response.outcome? {
+        v1::transact_response::Outcome::Unmet(unmet) => {
+            let requirement = usize::try_from(unmet.requirement).ok().filter(|at| *at < asked.requirements.len())?;
+            Some(Transacted::Unmet { requirement, current: Revision(unmet.current) })
+        }
+        v1::transact_response::Outcome::Committed(v1::Committed { revisions, reads, reads_forgotten }) => {
+            if revisions.len() != asked.mutations.len() || !(reads_forgotten || reads.len() == asked.reads.len()) {
+                return None;
+            }
+            let reads: Vec<_> = reads.into_iter().map(|read| optional_entry(read.entry)).collect::<Option<_>>()?;
+            let reads = Some(reads).filter(|reads| reads.len() == asked.reads.len());
+            Some(Transacted::Committed { revisions: revisions.into_iter().map(Revision).collect(), reads })
+        }
+    }
+}
+
+/// The only request of a `Watch` call.
+pub(crate) fn watch_request(subscription: &Subscription) -> v1::WatchRequest {
+    v1::WatchRequest {
+        id: 1,
+        cancel: false,
+        range: Some(range_to_wire(&subscription.range)),
+        after: match &subscription.start {
+            Start::After(token) => token.encode(),
+            Start::Now | Start::Initial => Bytes::new(),
+        },
+        initial: subscription.start == Start::Initial,
+        keys_only: subscription.keys_only,
+    }
+}
+
+/// The news of a response, with the token behind it.
+///
+/// # Errors
+/// The reason for which the node has ended the watch; `Internal` if any part of the response can't be read.
+pub(crate) fn news(response: v1::WatchResponse) -> Result<(News, WatchToken), CoreError> {
+    let misfit = || mismatch().with_outcome(Outcome::NotApplied);
+    let news = match response.news() {
+        v1::WatchNews::Started => News::Started,
+        v1::WatchNews::Events => {
+            News::Events(response.events.into_iter().map(event).collect::<Option<_>>().ok_or_else(misfit)?)
+        }
+        v1::WatchNews::HistoryLost => News::HistoryLost,
+        v1::WatchNews::Synced => News::Synced,
+        v1::WatchNews::Failed | v1::WatchNews::Unspecified => {
+            return Err(match response.error {
+                Some(detail) if response.denied => CoreError::denied(detail.message),
+                Some(detail) => error(detail).with_outcome(Outcome::NotApplied),
+                None => misfit(),
+            });
+        }
+    };
+    Ok((news, WatchToken::decode(&response.token).map_err(|_| misfit())?))
+}
+
+fn event(event: v1::Event) -> Option<Event> {
+    let kind = match event.kind() {
+        v1::EventKind::Put => EventKind::Put,
+        v1::EventKind::Delete => EventKind::Delete,
+        v1::EventKind::Expired => EventKind::Expired,
+        v1::EventKind::Exists => EventKind::Exists,
+        v1::EventKind::Unspecified => return None,
+    };
+    let (key, value) = (Key::new(event.key).ok()?, Value::new(event.value).ok()?);
+    Some(Event { kind, key, revision: Revision(event.revision), value })
+}

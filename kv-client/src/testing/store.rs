@@ -1,0 +1,247 @@
+//! The entries of a [`MemoryKv`](super::MemoryKv), their deadlines, and the history of their changes.
+//!
+//! No task expires keys. Each operation and each step of a watch first [expires](Store::expire) those that are due.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::Bound,
+    sync::Arc,
+    time::Duration,
+};
+
+use kv_core::{
+    command::{Action, Condition, Transacted, Transaction, transaction::TRANSACTION_BYTES_MAX},
+    counter,
+    error::Error as CoreError,
+    range::{KeyRange, successor},
+    scan::{Found, Page, PageRequest},
+    types::{self, ClusterId, Key, LogIndex, Term, Ttl, Value},
+    watch::{Event, EventKind},
+};
+use tokio::{sync::Notify, time::Instant};
+
+use crate::{
+    error::{Error, Result},
+    expiry::millis_rounded_up,
+    operation::{Answer, Operation, Write},
+    types::{Durability, Entry, Fate, Previous, Read, Receipt, Revision, ShardId, Token},
+};
+
+/// Bytes of the changes that are kept for watches, with [`CHANGE_BYTES`] for each. Beyond it the oldest are forgotten.
+const HISTORY_BYTES_MAX: usize = 16 * 1024 * 1024;
+const CHANGE_BYTES: usize = 128;
+
+#[derive(Debug)]
+pub(super) struct Store {
+    /// Each store refuses the watch tokens of every other.
+    pub(super) cluster: ClusterId,
+    entries: BTreeMap<bytes::Bytes, Held>,
+    pub(super) revision: Revision,
+    /// The store's clock is the time since `born`, plus `advanced`.
+    born: Instant,
+    pub(super) advanced: Duration,
+    deadlines: BTreeSet<(Duration, Key)>,
+    /// The last changes, up to `revision`, without a gap.
+    pub(super) history: VecDeque<Event>,
+    history_bytes: usize,
+    /// Notified when a watch may have news, or an earlier deadline to wait for.
+    pub(super) changed: Arc<Notify>,
+}
+
+#[derive(Debug)]
+struct Held {
+    key: Key,
+    entry: types::Entry,
+    deadline: Option<Duration>,
+}
+
+impl Default for Store {
+    fn default() -> Self {
+        Self {
+            cluster: ClusterId(fastrand::u128(1..)),
+            entries: BTreeMap::new(),
+            revision: Revision(0),
+            born: Instant::now(),
+            advanced: Duration::ZERO,
+            deadlines: BTreeSet::new(),
+            history: VecDeque::new(),
+            history_bytes: 0,
+            changed: Arc::default(),
+        }
+    }
+}
+
+impl Store {
+    pub(super) fn apply(&mut self, operation: Operation) -> Result<Answer> {
+        self.expire();
+        match operation {
+            Operation::Get { key, .. } => {
+                Ok(Answer::Read(Read { entry: self.entry(&key), revision: self.revision, age: Some(Duration::ZERO) }))
+            }
+            Operation::GetTtl { key, .. } => Ok(Answer::Found(self.held(&key).map(|held| self.found(held, false)))),
+            Operation::Page { request, .. } => Ok(Answer::Page(self.page(&request))),
+            Operation::Write(write) => self.write(write),
+            Operation::Transact(transaction) => self.transact(*transaction).map(Answer::Transacted),
+            Operation::WaitDurable(token) if token.index.0 <= self.revision.0 => Ok(Answer::Fate(Fate::Durable)),
+            Operation::WaitDurable(_) => Ok(Answer::Fate(Fate::Unknown)),
+        }
+    }
+
+    /// Removes the keys that are due, and returns the time until the next one is.
+    pub(super) fn expire(&mut self) -> Option<Duration> {
+        loop {
+            let (deadline, key) = self.deadlines.first()?.clone();
+            match deadline.saturating_sub(self.now()) {
+                Duration::ZERO => self.remove(key, EventKind::Expired),
+                left => return Some(left),
+            };
+        }
+    }
+
+    pub(super) fn forget_history(&mut self) {
+        (self.history, self.history_bytes) = (VecDeque::new(), 0);
+    }
+
+    pub(super) fn page(&self, request: &PageRequest) -> Page {
+        let (scan, mut page) = (&request.scan, Page { arc: request.arc, entries: Vec::new(), next: None });
+        if scan.range.is_empty() {
+            return page;
+        }
+        let KeyRange { from, to } = scan.range.clone();
+        let mut within = self.entries.range((Bound::Included(from), to.map_or(Bound::Unbounded, Bound::Excluded)));
+        let mut bytes = 0;
+        while let Some((key, held)) = if scan.reverse { within.next_back() } else { within.next() } {
+            let found = self.found(held, scan.keys_only);
+            bytes += found.bytes();
+            page.entries.push(found);
+            if page.entries.len() >= request.count_max || bytes >= request.bytes_max {
+                page.next = Some(if scan.reverse { key.clone() } else { successor(key) });
+                break;
+            }
+        }
+        page
+    }
+
+    fn write(&mut self, write: Write) -> Result<Answer> {
+        let Write { key, action, condition, return_previous, .. } = write;
+        let held = self.entry(&key);
+        // Revision 0 stands for an absent key.
+        let current = self.revision_of(&key);
+        let holds = match condition {
+            Condition::Always => true,
+            Condition::Absent => held.is_none(),
+            Condition::RevisionIs(revision) => current == revision,
+        };
+        if !holds || (held.is_none() && matches!(action, Action::Renew(_))) {
+            return Err(Error::from(CoreError::conflict(current)).with_current_entry(held.filter(|_| return_previous)));
+        }
+        let deadline = self.deadline(action.ttl());
+        let revision = match action {
+            Action::Put(value) | Action::PutWithTtl(value, _) => self.put(key, value, deadline),
+            Action::Delete => self.remove(key, EventKind::Delete),
+            Action::Renew(_) => {
+                if let Some(held) = self.take(&key) {
+                    self.hold(Held { deadline, ..held });
+                }
+                current
+            }
+            Action::Increment(by, _) => {
+                let number = counter::add(held.as_ref().map(|entry| &entry.value[..]), by).map_err(CoreError::from)?;
+                let deadline = self.held(&key).map_or(deadline, |held| held.deadline);
+                self.put(key, counter::value_of(number), deadline);
+                return Ok(Answer::Counted(number));
+            }
+        };
+        let previous = match (return_previous, held) {
+            (false, _) => Previous::NotAsked,
+            (true, None) => Previous::Absent,
+            (true, Some(entry)) => Previous::Entry(entry),
+        };
+        let token = Some(Token { shard: ShardId(1), term: Term(1), index: LogIndex(self.revision.0) });
+        Ok(Answer::Receipt(Receipt { revision: Some(revision), previous, token, durability: Durability::Sync }))
+    }
+
+    fn transact(&mut self, transaction: Transaction) -> Result<Transacted> {
+        for (requirement, (key, required)) in transaction.requirements.iter().enumerate() {
+            let current = self.revision_of(key);
+            if current != *required {
+                return Ok(Transacted::Unmet { requirement, current });
+            }
+        }
+        let reads: Vec<_> = transaction.reads.iter().map(|key| self.held(key).map(|held| held.entry.clone())).collect();
+        let read_bytes: usize = reads.iter().flatten().map(|entry| entry.value.as_bytes().len()).sum();
+        if transaction.bytes() + read_bytes > TRANSACTION_BYTES_MAX {
+            return Err(Transaction::too_large().into());
+        }
+        let revisions = transaction.mutations.into_iter().map(|mutation| match mutation.put {
+            Some((value, ttl)) => self.put(mutation.key, value, self.deadline(ttl)),
+            None => self.remove(mutation.key, EventKind::Delete),
+        });
+        Ok(Transacted::Committed { revisions: revisions.collect(), reads: Some(reads) })
+    }
+
+    fn put(&mut self, key: Key, value: Value, deadline: Option<Duration>) -> Revision {
+        self.take(&key);
+        let revision = self.record(EventKind::Put, key.clone(), value.clone());
+        self.hold(Held { key, entry: types::Entry { revision, value }, deadline });
+        revision
+    }
+
+    fn remove(&mut self, key: Key, kind: EventKind) -> Revision {
+        self.take(&key).map_or(Revision(0), |_| self.record(kind, key, Value::default()))
+    }
+
+    fn hold(&mut self, held: Held) {
+        self.deadlines.extend(held.deadline.map(|deadline| (deadline, held.key.clone())));
+        self.entries.insert(held.key.as_bytes().clone(), held);
+    }
+
+    fn take(&mut self, key: &Key) -> Option<Held> {
+        self.changed.notify_waiters();
+        let held = self.entries.remove(key.as_bytes())?;
+        if let Some(deadline) = held.deadline {
+            self.deadlines.remove(&(deadline, key.clone()));
+        }
+        Some(held)
+    }
+
+    /// Gives a change its revision.
+    fn record(&mut self, kind: EventKind, key: Key, value: Value) -> Revision {
+        self.revision = self.revision.next();
+        let event = Event { kind, key, revision: self.revision, value };
+        self.history_bytes += CHANGE_BYTES + event.bytes();
+        self.history.push_back(event);
+        while self.history_bytes > HISTORY_BYTES_MAX
+            && let Some(oldest) = self.history.pop_front()
+        {
+            self.history_bytes -= CHANGE_BYTES + oldest.bytes();
+        }
+        self.revision
+    }
+
+    fn now(&self) -> Duration {
+        self.born.elapsed().saturating_add(self.advanced)
+    }
+
+    fn deadline(&self, ttl: Option<Ttl>) -> Option<Duration> {
+        ttl.map(|ttl| self.now().saturating_add(Duration::from_millis(ttl.millis())))
+    }
+
+    fn held(&self, key: &Key) -> Option<&Held> {
+        self.entries.get(key.as_bytes())
+    }
+
+    fn revision_of(&self, key: &Key) -> Revision {
+        self.held(key).map_or(Revision(0), |held| held.entry.revision)
+    }
+
+    fn entry(&self, key: &Key) -> Option<Entry> {
+        self.held(key).map(|held| Entry { value: held.entry.value.as_bytes().clone(), revision: held.entry.revision })
+    }
+
+    fn found(&self, held: &Held, keys_only: bool) -> Found {
+        let value = if keys_only { Value::default() } else { held.entry.value.clone() };
+        let ttl_millis = held.deadline.map(|deadline| millis_rounded_up(deadline.saturating_sub(self.now())));
+        Found { key: held.key.clone(), entry: types::Entry { value, ..held.entry }, ttl_millis }
+    }
+}

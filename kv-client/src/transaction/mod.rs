@@ -1,0 +1,219 @@
+//! Transactions: several keys with one hash tag, compared, read and written at one moment or not at all.
+//!
+//! A [`Transaction`] is one request. It takes a stamp and is sent again like a put, so it happens at most once.
+//! [`interactive`] builds such requests from what a closure reads and writes.
+
+mod interactive;
+
+use std::{future::IntoFuture, time::Duration};
+
+use bytes::Bytes;
+use kv_core::{
+    command::{self, Mutation, Transacted},
+    ring::hash_tag,
+    types::{Key, Value},
+};
+
+pub use self::interactive::{Interactive, Txn};
+use crate::{
+    Client, LockGuard,
+    error::{Error, ErrorKind, Result, shown},
+    expiry::ttl_of,
+    operation::{Answer, Operation},
+    requests::{Call, key_of, misfit},
+    types::{Entry, Revision},
+};
+
+impl Client {
+    /// Runs a transaction in one request. If all its requirements hold, its keys are read and then written, at one moment.
+    /// Otherwise nothing happens. It is always sync.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// use kv_client::{ErrorKind, Transaction};
+    ///
+    /// let sign_up = Transaction::new().require_absent("{ada}.name").put("{ada}.name", "Ada").put("{ada}.plan", "free");
+    /// assert_eq!(client.transact(sign_up.clone()).await?.revisions.len(), 2);
+    /// let error = client.transact(sign_up).await.unwrap_err();
+    /// assert_eq!((error.kind(), error.key()), (ErrorKind::Conflict, Some(&b"{ada}.name"[..])));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// `Conflict` if a requirement does not hold: [`Error::key`] and [`Error::current`] describe the first such one.
+    /// `Invalid` if the transaction breaks a rule of [`Transaction`]. Otherwise as [`Client::put`].
+    pub fn transact(&self, transaction: Transaction) -> Transact {
+        Transact { client: self.clone(), transaction, deadline: None }
+    }
+}
+
+/// Requirements, reads and writes for [`Client::transact`].
+///
+/// All keys need the same hash tag: the bytes between the first `{` and the next `}`, as in `{user7}.name` and
+/// `{user7}.mail`. A transaction has at most 128 keys, and 2 MiB of keys and values, those that it reads included. It writes
+/// each key at most once.
+#[derive(Clone, Debug, Default)]
+#[must_use = "nothing happens until it is given to Client::transact"]
+pub struct Transaction {
+    steps: command::Transaction,
+    /// The positions of the requirements that stand for locks.
+    fences: Vec<usize>,
+    /// The first argument that was out of bounds.
+    invalid: Option<Error>,
+}
+
+impl Transaction {
+    /// An empty transaction.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Requires that the key is at this revision; 0 stands for an absent key.
+    pub fn require(self, key: impl AsRef<[u8]>, revision: Revision) -> Self {
+        self.with(key_of(key.as_ref()), |steps, key| steps.requirements.push((key, revision)))
+    }
+
+    /// Requires that the key is absent.
+    pub fn require_absent(self, key: impl AsRef<[u8]>) -> Self {
+        self.require(key, Revision(0))
+    }
+
+    /// Requires that this guard still holds its lock. The store itself checks it, so a former holder can't write.
+    ///
+    /// The lock's key is a key of the transaction. So the lock's name needs the hash tag of the data, as `{jobs}.lock` has
+    /// for `{jobs}/17`.
+    pub fn fence(mut self, guard: &LockGuard) -> Self {
+        self.fences.push(self.steps.requirements.len());
+        self.require(guard.name(), guard.token())
+    }
+
+    /// Reads the key, as it is before the transaction's writes. The result is in [`Committed::reads`].
+    pub fn get(self, key: impl AsRef<[u8]>) -> Self {
+        self.with(key_of(key.as_ref()), |steps, key| steps.reads.push(key))
+    }
+
+    /// Writes the key, without a time to live.
+    pub fn put(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+        self.write(mutation(key.as_ref(), Some((value.into(), None))))
+    }
+
+    /// Writes the key with a time to live, as [`Put::ttl`](crate::Put::ttl) does.
+    pub fn put_with_ttl(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>, ttl: Duration) -> Self {
+        self.write(mutation(key.as_ref(), Some((value.into(), Some(ttl)))))
+    }
+
+    /// Deletes the key.
+    pub fn delete(self, key: impl AsRef<[u8]>) -> Self {
+        self.write(mutation(key.as_ref(), None))
+    }
+
+    fn write(self, mutation: Result<Mutation>) -> Self {
+        self.with(mutation, |steps, mutation| steps.mutations.push(mutation))
+    }
+
+    fn with<T>(mut self, step: Result<T>, add: impl FnOnce(&mut command::Transaction, T)) -> Self {
+        match step {
+            Ok(step) => add(&mut self.steps, step),
+            Err(error) => self.invalid = self.invalid.or(Some(error)),
+        }
+        self
+    }
+
+    fn locks(&self) -> impl Iterator<Item = &(Key, Revision)> {
+        self.fences.iter().filter_map(|at| self.steps.requirements.get(*at))
+    }
+
+    fn check(&self) -> Result<()> {
+        if let Some(error) = &self.invalid {
+            return Err(error.clone());
+        }
+        if let Some((lock, _)) = self.locks().next()
+            && let Some(other) = self.steps.keys().find(|key| hash_tag(key.as_bytes()) != hash_tag(lock.as_bytes()))
+        {
+            let message = format!(
+                "the lock {} can't fence the key {}, which may lie in another shard; give the lock's name and the keys the \
+                 same hash tag, as in {{jobs}}.lock and {{jobs}}/17",
+                shown(lock.as_bytes()),
+                shown(other.as_bytes())
+            );
+            return Err(Error::not_applied(ErrorKind::Invalid, message));
+        }
+        Ok(self.steps.check()?)
+    }
+
+    /// The error for a requirement that did not hold.
+    fn unmet(&self, requirement: usize, current: Revision) -> Error {
+        let Some((key, required)) = self.steps.requirements.get(requirement) else {
+            return Error::not_applied(ErrorKind::Internal, "the node names a requirement that the transaction lacks");
+        };
+        let state = |revision: Revision| match revision {
+            Revision(0) => "absent".to_owned(),
+            revision => format!("at revision {revision}"),
+        };
+        let name = shown(key.as_bytes());
+        let message = if self.fences.contains(&requirement) {
+            format!("the lock {name} is no longer held under the token {required}; nothing was written")
+        } else {
+            format!("a requirement did not hold: the key {name} is {}, not {}", state(current), state(*required))
+        };
+        Error::not_applied(ErrorKind::Conflict, message).with_current(Some(current)).with_key(key.as_bytes())
+    }
+
+    async fn run(&self, client: &Client, deadline: Option<Duration>) -> Result<Committed> {
+        self.check()?;
+        match client.run(Operation::Transact(Box::new(self.steps.clone())), deadline).await? {
+            Answer::Transacted(Transacted::Committed { revisions, reads }) => {
+                let entry = |read: Option<kv_core::types::Entry>| {
+                    read.map(|entry| Entry { value: entry.value.as_bytes().clone(), revision: entry.revision })
+                };
+                Ok(Committed { revisions, reads: reads.map(|reads| reads.into_iter().map(entry).collect()) })
+            }
+            Answer::Transacted(Transacted::Unmet { requirement, current }) => Err(self.unmet(requirement, current)),
+            other => Err(misfit(&other)),
+        }
+    }
+}
+
+fn mutation(key: &[u8], put: Option<(Bytes, Option<Duration>)>) -> Result<Mutation> {
+    let key = key_of(key)?;
+    let Some((value, ttl)) = put else { return Ok(Mutation { key, put: None }) };
+    Ok(Mutation { key, put: Some((Value::new(value)?, ttl.map(ttl_of).transpose()?)) })
+}
+
+/// The result of a transaction that was done.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Committed {
+    /// The revision of each put and delete, in their order; 0 for the delete of an absent key.
+    pub revisions: Vec<Revision>,
+    /// The result of each get, in their order. `None` if the transaction was sent again and its results have more than
+    /// the 4 KiB that the shard remembers. The transaction was done all the same.
+    pub reads: Option<Vec<Option<Entry>>>,
+}
+
+/// The run of a [`Transaction`]; made by [`Client::transact`].
+#[derive(Debug)]
+#[must_use = "nothing is read or written until it is awaited"]
+pub struct Transact {
+    client: Client,
+    transaction: Transaction,
+    deadline: Option<Duration>,
+}
+
+impl Transact {
+    /// Sets the deadline of the call.
+    pub fn deadline(mut self, deadline: Duration) -> Self {
+        self.deadline = Some(deadline);
+        self
+    }
+}
+
+impl IntoFuture for Transact {
+    type Output = Result<Committed>;
+    type IntoFuture = Call<Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move { self.transaction.run(&self.client, self.deadline).await })
+    }
+}
