@@ -4,6 +4,7 @@
 mod accounts;
 mod changes;
 mod command_line;
+mod readers;
 mod rights;
 mod support;
 mod users;

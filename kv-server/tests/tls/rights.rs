@@ -30,6 +30,13 @@ const TABLE: &[(&str, &str, &str, &str)] = &[
     ("/kv.v1.Kv/Put", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Kv/Delete", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Kv/OpenSession", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Kv/Scan", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Kv/PutWithTtl", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Kv/Renew", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Kv/GetTtl", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Kv/Increment", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Kv/Transact", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Kv/Watch", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Cluster/Topology", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Cluster/WatchTopology", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Cluster/Status", "uuu+dd", "uuud--", "uuudd++"),
@@ -216,20 +223,53 @@ async fn every_method_answers_each_user_as_the_table_says() {
     }
 }
 
-/// Each operation on the key `a/1`, with the answers to the last four of [`users`].
-fn operations() -> [(&'static str, Operation, &'static str); 5] {
+const OPERATIONS: usize = 20;
+
+/// Each operation on the key `a/1` or on keys around it, with the answers to the last four of [`users`].
+fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
     let (key, token) = (|| "a/1".into(), Some(v1::Token { shard: 1, term: 1, index: 1 }));
+    let arc = Some(v1::Arc { first: 0, last: u64::MAX });
+    let range = |from: &'static str, to: &'static str| {
+        Some(v1::KeyRange { from: from.into(), to: to.into(), ..Default::default() })
+    };
+    let page =
+        |range| Operation::Page(v1::PageRequest { range, arc, count_max: 1, bytes_max: 1, ..Default::default() });
+    let changes = |range| Operation::Changes(v1::ChangesRequest { range, arc, ..Default::default() });
+    let put = Some(v1::PutRequest { key: key(), ..Default::default() });
+    let transact = |required: &'static str, read: &'static str, written: &[&'static str]| {
+        Operation::Transact(v1::TransactRequest {
+            requirements: vec![v1::Requirement { key: required.into(), revision: 0 }],
+            reads: vec![read.into()],
+            mutations: written.iter().map(|key| v1::Mutation { key: (*key).into(), ..Default::default() }).collect(),
+            session: None,
+        })
+    };
     [
         ("get", Operation::Get(v1::GetRequest { key: key(), ..Default::default() }), "++dd"),
         ("put", Operation::Put(v1::PutRequest { key: key(), ..Default::default() }), "d+dd"),
         ("delete", Operation::Delete(v1::DeleteRequest { key: key(), ..Default::default() }), "d+dd"),
         ("open_session", Operation::OpenSession(v1::OpenSessionRequest { key: key() }), "++++"),
         ("wait_durable", Operation::WaitDurable(v1::WaitDurableRequest { token }), "++++"),
+        ("page", page(range("a/", "a0")), "++dd"),
+        ("page", page(range("a/", "a0\0")), "dddd"),
+        ("page", page(None), "dddd"),
+        ("put_with_ttl", Operation::PutWithTtl(v1::PutWithTtlRequest { put, ttl_ms: 1_000_000 }), "d+dd"),
+        ("renew", Operation::Renew(v1::RenewRequest { key: key(), ttl_ms: 1_000_000, ..Default::default() }), "d+dd"),
+        ("get_ttl", Operation::GetTtl(v1::GetRequest { key: key(), ..Default::default() }), "++dd"),
+        ("increment", Operation::Increment(v1::IncrementRequest { key: "a/2".into(), ..Default::default() }), "d+dd"),
+        ("transact", transact("a/{t}1", "a/{t}2", &[]), "++dd"),
+        ("transact", transact("a/{t}1", "a/{t}2", &["a/{t}3"]), "d+dd"),
+        ("transact", transact("b/{t}", "a/{t}2", &["a/{t}3"]), "dddd"),
+        ("transact", transact("a/{t}1", "b/{t}", &["a/{t}3"]), "dddd"),
+        ("transact", transact("a/{t}1", "a/{t}2", &["a/{t}3", "b/{t}"]), "dddd"),
+        ("changes", changes(range("a/5", "a/6")), "++dd"),
+        ("changes", changes(range("a", "a0")), "dddd"),
+        ("changes", changes(range("a/", "")), "dddd"),
     ]
 }
 
 /// Sends all operations in one batch, in the name of the user with this id. Returns for each whether it is denied.
-async fn denials(caller: &Caller, address: std::net::SocketAddr, user: u64) -> [bool; 5] {
+async fn denials(caller: &Caller, address: std::net::SocketAddr, user: u64) -> [bool; OPERATIONS] {
     let ops = (0..).zip(operations()).map(|(id, (_, operation, _))| v1::Op {
         id,
         shard: 1,
@@ -241,7 +281,7 @@ async fn denials(caller: &Caller, address: std::net::SocketAddr, user: u64) -> [
     let sent = [hello, Sent::Batch(v1::BatchRequest { ops: ops.collect() })]
         .map(|message| v1::BatchRequestMessage { message: Some(message) });
     let stream = KvClient::new(caller.channel(address).await).batch(caller.request(tokio_stream::iter(sent))).await;
-    let (mut stream, mut denied) = (stream.unwrap().into_inner(), [None; 5]);
+    let (mut stream, mut denied) = (stream.unwrap().into_inner(), [None; OPERATIONS]);
     while let Some(received) = stream.message().await.unwrap() {
         if let Some(Received::Batch(batch)) = received.message {
             batch.results.iter().for_each(|result| denied[result.id as usize] = Some(result.denied));
@@ -256,16 +296,19 @@ async fn every_operation_needs_its_right_in_a_batch_and_alone_through_any_node()
         FileDescriptorSet::decode(kv_proto::DESCRIPTORS).unwrap().file.into_iter().flat_map(|file| file.message_type);
     let fields = messages.filter(|message| message.name() == "Op").flat_map(|message| message.field);
     let known: Vec<_> = fields.filter_map(|field| field.oneof_index.and(field.name)).collect();
-    assert_eq!(known, operations().map(|(name, ..)| name));
+    let mut names = operations().map(|(name, ..)| name).to_vec();
+    names.dedup();
+    assert_eq!(known, names);
 
     let data = tempfile::tempdir().unwrap();
     let cluster =
         TestCluster::start_secure_with(2, Some(data.path().into()), |config| config.shards = 1).await.unwrap();
     let (users, [.., member], ports) = (users(&cluster).await, callers(&cluster), cluster.addresses(1).unwrap());
+    until(async || admin(&cluster).layout().await.unwrap().level == 2).await;
     let file = std::fs::read(data.path().join("1/users")).unwrap();
     let table = kv_core::users::Users::decode(file[..file.len() - 8].to_vec().into()).unwrap();
     let id = |name: &str| table.iter().find(|user| user.name == name).unwrap().id.0;
-    assert_eq!(denials(&member, ports.peer, 0).await, [true; 5], "a member has no rights to keys of its own");
+    assert_eq!(denials(&member, ports.peer, 0).await, [true; OPERATIONS], "a member has no rights to keys of its own");
     for (column, (user, name)) in users[3..].iter().zip(["reader", "writer", "monitor", "boss"]).enumerate() {
         let expected = operations().map(|(.., answers)| answers.as_bytes()[column] == b'd');
         assert_eq!(denials(user, ports.client, id("admin")).await, expected, "{name} claims to be another");
@@ -279,6 +322,25 @@ async fn every_operation_needs_its_right_in_a_batch_and_alone_through_any_node()
                     Operation::Delete(delete) => kv.delete(user.request(delete)).await.err(),
                     Operation::OpenSession(open) => kv.open_session(user.request(open)).await.err(),
                     Operation::WaitDurable(_) => continue,
+                    Operation::PutWithTtl(put) => kv.put_with_ttl(user.request(put)).await.err(),
+                    Operation::Renew(renew) => kv.renew(user.request(renew)).await.err(),
+                    Operation::GetTtl(get) => kv.get_ttl(user.request(get)).await.err(),
+                    Operation::Increment(add) => kv.increment(user.request(add)).await.err(),
+                    Operation::Transact(request) => kv.transact(user.request(request)).await.err(),
+                    Operation::Page(v1::PageRequest { range, .. }) => {
+                        match kv.scan(user.request(v1::ScanRequest { range, ..Default::default() })).await {
+                            Ok(pages) => pages.into_inner().message().await.err(),
+                            Err(status) => Some(status),
+                        }
+                    }
+                    Operation::Changes(v1::ChangesRequest { range, .. }) => {
+                        let request = tokio_stream::once(v1::WatchRequest { range, ..Default::default() });
+                        let mut news = kv.watch(user.request(request)).await.unwrap().into_inner();
+                        let first = news.message().await.unwrap().unwrap();
+                        let expected = if is_denied { v1::WatchNews::Failed } else { v1::WatchNews::Started };
+                        assert_eq!((first.news(), first.denied), (expected, is_denied), "a watch by {name}");
+                        continue;
+                    }
                 };
                 assert_eq!(
                     refusal.map(|status| status.code()),

@@ -1,0 +1,7 @@
+//! Scans, watches, times to live, counters and transactions, as a gRPC client of another language uses them.
+#![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
+
+mod calls;
+mod scans;
+mod support;
+mod watches;

@@ -1,0 +1,134 @@
+//! Clusters, and raw calls to their nodes.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use kv_client::Client;
+use kv_proto::v1::{self, WatchNews, kv_client::KvClient};
+use kv_server::{Config, testing::TestCluster};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    sync::mpsc,
+    time::{sleep, timeout},
+};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Request, Streaming, transport::Channel};
+
+/// Only a test that fails waits so long.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+
+pub(crate) async fn until(mut holds: impl AsyncFnMut() -> bool) {
+    let looks = async {
+        while !holds().await {
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(PATIENCE, looks).await.unwrap();
+}
+
+/// A cluster that takes all operations.
+pub(crate) async fn cluster(nodes: u64, shards: u32, mut change: impl FnMut(&mut Config)) -> (TestCluster, Client) {
+    let start = TestCluster::start_with(nodes, None, |config| {
+        (config.shards, config.settings.raise_ticks) = (shards, 4);
+        change(config);
+    });
+    let cluster = start.await.unwrap();
+    let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap();
+    until(async || client.admin().layout().await.unwrap().level == 2).await;
+    (cluster, client)
+}
+
+pub(crate) async fn node(cluster: &TestCluster, node: u64) -> KvClient<Channel> {
+    KvClient::connect(format!("http://{}", cluster.addresses(node).unwrap().client)).await.unwrap()
+}
+
+pub(crate) fn patient<M>(message: M) -> Request<M> {
+    let mut request = Request::new(message);
+    request.set_timeout(PATIENCE);
+    request
+}
+
+pub(crate) fn prefix(prefix: &str) -> Option<v1::KeyRange> {
+    Some(v1::KeyRange { prefix: prefix.to_owned().into(), ..Default::default() })
+}
+
+/// Puts the keys `PREFIX0000` and so on, and returns them.
+pub(crate) async fn fill(client: &Client, prefix: &str, count: usize, value_bytes: usize) -> Vec<Bytes> {
+    let keys: Vec<Bytes> = (0..count).map(|number| format!("{prefix}{number:04}").into()).collect();
+    let puts = stream::iter(keys.clone()).map(|key| client.put(key, vec![7; value_bytes]).into_future());
+    puts.buffer_unordered((1 << 20) / value_bytes.max(4_096)).try_collect::<Vec<_>>().await.unwrap();
+    keys
+}
+
+/// The value of a node's sample.
+pub(crate) async fn metric(cluster: &TestCluster, node: u64, sample: &str) -> f64 {
+    let mut stream = TcpStream::connect(cluster.addresses(node).unwrap().http.unwrap()).await.unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").await.unwrap();
+    let mut text = String::new();
+    stream.read_to_string(&mut text).await.unwrap();
+    // A node that is too busy to report has no value.
+    text.lines().find_map(|line| line.strip_prefix(sample)?.strip_prefix(' ')?.parse().ok()).unwrap_or(f64::NAN)
+}
+
+/// A stream of watches.
+pub(crate) struct Watches {
+    requests: mpsc::UnboundedSender<v1::WatchRequest>,
+    pub(crate) responses: Streaming<v1::WatchResponse>,
+}
+
+impl Watches {
+    pub(crate) async fn open(mut node: KvClient<Channel>) -> Self {
+        let (requests, sent) = mpsc::unbounded_channel();
+        Self { requests, responses: node.watch(UnboundedReceiverStream::new(sent)).await.unwrap().into_inner() }
+    }
+
+    pub(crate) fn send(&self, request: v1::WatchRequest) {
+        self.requests.send(request).unwrap();
+    }
+
+    /// Begins a watch, and waits until it has started. No other watch of the stream may have news.
+    pub(crate) async fn start(&mut self, request: v1::WatchRequest) -> Bytes {
+        let id = request.id;
+        self.send(request);
+        let first = self.next().await;
+        assert_eq!((first.id, first.news()), (id, WatchNews::Started), "{first:?}");
+        first.token
+    }
+
+    /// The next response that has more than a token.
+    pub(crate) async fn next(&mut self) -> v1::WatchResponse {
+        let read = async {
+            loop {
+                let response = self.responses.message().await.unwrap().unwrap();
+                if response.news() != WatchNews::Events || !response.events.is_empty() {
+                    return response;
+                }
+            }
+        };
+        timeout(PATIENCE, read).await.unwrap()
+    }
+
+    /// At least so many events, and the token behind them.
+    pub(crate) async fn events(&mut self, count: usize) -> (Vec<v1::Event>, Bytes) {
+        let (mut events, mut token) = (Vec::new(), Bytes::new());
+        while events.len() < count {
+            let response = self.next().await;
+            assert_eq!(response.news(), WatchNews::Events, "{response:?}");
+            events.extend(response.events);
+            token = response.token;
+        }
+        (events, token)
+    }
+}
+
+pub(crate) fn watch(id: u64, keys: &str) -> v1::WatchRequest {
+    v1::WatchRequest { id, range: prefix(keys), ..Default::default() }
+}
+
+pub(crate) fn sorted_keys(events: &[v1::Event]) -> Vec<Bytes> {
+    let mut keys: Vec<_> = events.iter().map(|event| event.key.clone()).collect();
+    keys.sort();
+    keys
+}
