@@ -90,7 +90,7 @@ pub struct Lock {
 
 impl Lock {
     /// Sets how long the lock outlives a holder that has died or is cut off; [`LOCK_TTL_DEFAULT`] if it is not set. A holder
-    /// keeps its lock through any outage that is shorter than two thirds of this.
+    /// keeps its lock through an outage of up to about two thirds of this.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self

@@ -13,11 +13,12 @@ use kv_core::{
     ring::hash_tag,
     types::{Key, Value},
 };
+use tokio::time::Instant;
 
 pub use self::interactive::{Interactive, Txn};
 use crate::{
     Client, LockGuard,
-    error::{Error, ErrorKind, Result, shown},
+    error::{Error, ErrorKind, Outcome, Result, shown},
     expiry::ttl_of,
     operation::{Answer, Operation},
     requests::{Call, key_of, misfit},
@@ -162,6 +163,21 @@ impl Transaction {
 
     async fn run(&self, client: &Client, deadline: Option<Duration>) -> Result<Committed> {
         self.check()?;
+        if !self.steps.mutations.is_empty() {
+            return self.send(client, deadline).await;
+        }
+        // Without writes it has no effect, so it can run anew if the shard has forgotten its reads.
+        let (began, deadline) = (Instant::now(), deadline.unwrap_or(client.deadline()));
+        loop {
+            let sent = self.send(client, Some(deadline.saturating_sub(began.elapsed()))).await;
+            let committed = sent.map_err(|error| error.with_outcome(Outcome::NotApplied))?;
+            if committed.reads.is_some() {
+                return Ok(committed);
+            }
+        }
+    }
+
+    async fn send(&self, client: &Client, deadline: Option<Duration>) -> Result<Committed> {
         match client.run(Operation::Transact(Box::new(self.steps.clone())), deadline).await? {
             Answer::Transacted(Transacted::Committed { revisions, reads }) => {
                 let entry = |read: Option<kv_core::types::Entry>| {
@@ -187,8 +203,8 @@ fn mutation(key: &[u8], put: Option<(Bytes, Option<Duration>)>) -> Result<Mutati
 pub struct Committed {
     /// The revision of each put and delete, in their order; 0 for the delete of an absent key.
     pub revisions: Vec<Revision>,
-    /// The result of each get, in their order. `None` if the transaction was sent again and its results have more than
-    /// the 4 KiB that the shard remembers. The transaction was done all the same.
+    /// The result of each get, in their order. `None` if a transaction with writes was sent again, and its results have
+    /// more than the 4 KiB that the shard remembers. The transaction was done all the same.
     pub reads: Option<Vec<Option<Entry>>>,
 }
 

@@ -1,0 +1,16 @@
+//! Scans, transactions, watches and locks under planned failures. kv-server's tests run them on a real cluster.
+#![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
+
+#[path = "../fake/mod.rs"]
+mod fake;
+mod memory;
+mod nodes;
+
+use std::time::Duration;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// Only a test that fails comes near this limit.
+async fn soon<T>(future: impl IntoFuture<Output = T>) -> T {
+    tokio::time::timeout(Duration::from_secs(90), future).await.expect("it happens in time")
+}
