@@ -1,0 +1,42 @@
+//! Concurrent transfers between accounts. Each is a transaction, so the sum stays the same and no account is overdrawn.
+//!
+//! `cargo run -p kv-client --example bank_transfer [URL]`
+
+mod common;
+
+use common::Failed;
+use kv_client::{Client, Transaction, Txn};
+
+// The keys of a transaction need the same hash tag.
+const ADA: &str = "example/{bank}/ada";
+const BOB: &str = "example/{bank}/bob";
+
+async fn balance(txn: &Txn, account: &str) -> Result<u64, Failed> {
+    let entry = txn.get(account).await?.ok_or("there is no such account")?;
+    Ok(str::from_utf8(&entry.value)?.parse()?)
+}
+
+async fn transfer(client: &Client, from: &str, to: &str, amount: u64) -> Result<(), Failed> {
+    let transfer = client.try_transaction(async |txn| {
+        let left = balance(&txn, from).await?.checked_sub(amount).ok_or("the balance is too low")?;
+        txn.put(from, left.to_string());
+        txn.put(to, (balance(&txn, to).await? + amount).to_string());
+        Ok(())
+    });
+    transfer.await
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Failed> {
+    let client = common::client().await?;
+    client.transact(Transaction::new().put(ADA, "100").put(BOB, "100")).await?;
+    tokio::try_join!(transfer(&client, ADA, BOB, 30), transfer(&client, BOB, ADA, 5), transfer(&client, ADA, BOB, 20))?;
+    if let Err(error) = transfer(&client, ADA, BOB, 1_000).await {
+        println!("refused: {error}");
+    }
+    let both =
+        client.try_transaction(async |txn| Ok::<_, Failed>((balance(&txn, ADA).await?, balance(&txn, BOB).await?)));
+    let (ada, bob) = both.await?;
+    println!("ada has {ada}, bob has {bob}, together {}", ada + bob);
+    Ok(())
+}

@@ -1,0 +1,50 @@
+//! Three candidates lead in turn, and an observer sees each of them. A fence keeps a former leader from writing.
+//!
+//! `cargo run -p kv-client --example leader_election [URL]`
+
+mod common;
+
+use std::time::Duration;
+
+use common::Failed;
+use kv_client::{Client, Leaders, LockGuard, Transaction};
+
+/// It has the hash tag of the keys that the leader writes, so that it can fence them.
+const ELECTION: &str = "example/{scheduler}/leader";
+
+async fn run(client: &Client, name: &'static str) -> Result<(), Failed> {
+    let leadership = client.election(ELECTION).campaign(name).ttl(Duration::from_secs(10)).await?;
+    tokio::select! {
+        led = lead(client, name, &leadership) => led?,
+        () = leadership.lost() => return Err(format!("{name} has lost the leadership").into()),
+    }
+    Ok(leadership.release().await?)
+}
+
+async fn lead(client: &Client, name: &str, leadership: &LockGuard) -> Result<(), Failed> {
+    let plan = Transaction::new().fence(leadership).put("example/{scheduler}/plan", format!("made by {name}"));
+    client.transact(plan).await?;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    Ok(())
+}
+
+async fn observe(mut leaders: Leaders) -> Result<(), Failed> {
+    let mut seen = 0;
+    while seen < 3
+        && let Some(leader) = leaders.next().await
+    {
+        if let Some(leader) = leader? {
+            println!("{} leads with token {}", String::from_utf8_lossy(&leader.value), leader.revision);
+            seen += 1;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Failed> {
+    let client = common::client().await?;
+    let leaders = client.election(ELECTION).observe().await?;
+    tokio::try_join!(observe(leaders), run(&client, "host1"), run(&client, "host2"), run(&client, "host3"))?;
+    Ok(())
+}
