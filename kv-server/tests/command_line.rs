@@ -68,6 +68,33 @@ fn configuration_errors_are_reported() {
 }
 
 #[test]
+fn no_error_shows_a_token() {
+    let directory = tempfile::tempdir().unwrap();
+    let digits = "0123456789abcdef".repeat(4);
+    let (token, file) = (format!("kv_{digits}"), directory.path().join("kv.toml"));
+    fs::write(&file, format!("node = {token}\n")).unwrap();
+    let from_variable = |argument| Command::new(SERVER).args(["serve", argument]).env("KV_NODE", &token).output();
+    for ran in [
+        run(&[&token]),
+        run(&["serve", &token]),
+        run(&["serve", &format!("--{token}")]),
+        run(&["serve", "--shards", &token]),
+        run(&["serve", "--node", "1", "--cluster", &token]),
+        run(&["serve", "--config", &token]),
+        run(&["serve", "--config", file.to_str().unwrap()]),
+        run(&["playground", "--log-level", &token]),
+        from_variable("--insecure").unwrap(),
+        from_variable("--help").unwrap(),
+    ] {
+        let said = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
+        assert!(
+            ran.status.code() == Some(2) && said.contains("kv_<hidden>") && !said.contains(&digits[..16]),
+            "{said}"
+        );
+    }
+}
+
+#[test]
 fn the_version_names_commit_and_data_format() {
     let ran = run(&["--version"]);
     let said = String::from_utf8(ran.stdout).unwrap();

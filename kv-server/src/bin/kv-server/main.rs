@@ -13,6 +13,7 @@ mod output;
 mod playground;
 mod recover;
 mod serve;
+mod tokens;
 
 use std::process::ExitCode;
 
@@ -22,7 +23,10 @@ use kv_server::Trouble;
 use crate::cli::{Cli, Command};
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(error) => tokens::without_tokens(error).exit(),
+    };
     let _last = match output::begin() {
         Ok(last) => last,
         // Without output there is no way to report the error.

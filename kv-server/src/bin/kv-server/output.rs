@@ -27,6 +27,8 @@ use std::{
 use kv_server::Server;
 use tokio::sync::Notify;
 
+use crate::tokens;
+
 /// Limit of bytes that wait for the reader of a stream. Above it lines of the log are lost.
 const WAITING_BYTES_MAX: usize = 1024 * 1024;
 /// Additional room for lines that are not part of the log, above all the last message of the process.
@@ -87,9 +89,9 @@ pub(crate) fn print_line(line: impl Display) {
     STDOUT.push(format!("{line}\n").as_bytes(), PRINTED_BYTES_MAX);
 }
 
-/// Prints a line to stderr that is not part of the log.
+/// Prints a line to stderr that is not part of the log. It shows no token.
 pub(crate) fn print_error(line: impl Display) {
-    STDERR.push(format!("{line}\n").as_bytes(), PRINTED_BYTES_MAX);
+    STDERR.push(&tokens::hidden(format!("{line}\n").as_bytes()), PRINTED_BYTES_MAX);
 }
 
 /// Waits until all output so far is written or lost.
@@ -127,7 +129,7 @@ impl Write for Log {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
         let is_own = OWN_LINES.with_borrow_mut(|own| own.as_mut().map(|own| own.extend_from_slice(lines)).is_some());
         if !is_own {
-            STDERR.push(lines, 0);
+            STDERR.push(&tokens::hidden(lines), 0);
         }
         Ok(lines.len())
     }
