@@ -1,5 +1,7 @@
 //! The configuration of a server. The binary reads it from a file, flags and the environment.
 
+mod sites;
+
 use std::{
     collections::BTreeMap,
     net::{IpAddr, TcpListener},
@@ -13,6 +15,7 @@ use kv_core::{
     types::{Durability, NodeId},
 };
 
+pub(crate) use self::sites::Sites;
 use crate::{
     audit::AuditLog,
     connections::{listener, memory::UNREAD_BYTES_LEAST, port::CONNECTIONS_MAX},
@@ -52,6 +55,13 @@ pub struct Config {
     pub client_address: Option<String>,
     /// Where to listen for health checks and metrics. If `None`, the node serves neither.
     pub http_listen: Option<String>,
+    /// Whether the HTTP port also serves keys, under `/v1/`.
+    pub http_data: bool,
+    /// Further names under which callers reach those keys, such as `kv.example.com`. IP addresses, `localhost` and the
+    /// hosts of the node's own addresses need no entry.
+    pub http_hosts: Vec<String>,
+    /// Origins of web pages that may use those keys, such as `https://app.example.com`.
+    pub http_origins: Vec<String>,
     /// The data directory. It is created if it does not exist.
     pub data: PathBuf,
     /// Number of shards of a new cluster.
@@ -102,6 +112,9 @@ impl Config {
             client_listen: "127.0.0.1:0".to_owned(),
             client_address: None,
             http_listen: None,
+            http_data: false,
+            http_hosts: Vec::new(),
+            http_origins: Vec::new(),
             data: data.into(),
             shards: SHARDS_DEFAULT,
             replication: REPLICATION_DEFAULT,
@@ -192,6 +205,12 @@ impl Config {
                 self.unread_bytes_max
             ));
         }
+        Sites::check(self).or_else(mistake)?;
+        self.check_settings()
+    }
+
+    fn check_settings(&self) -> Result<(), Failure> {
+        let mistake = |message: String| Err(Failure::new(Trouble::Configuration, message));
         let settings = &self.settings;
         if settings.election_ticks > ELECTION_TICKS_MAX {
             return mistake(format!(

@@ -19,7 +19,7 @@
 //! * `ledger`: changes of users, and the record of acts. `rescue`: a new administrator through the data directory.
 //! * `peers`: connections between nodes. `node`: the event loop and the threads.
 //! * `data`: single calls, scans and watches, for callers without a map.
-//! * `services`: gRPC. `http`: health checks and metrics. `server` starts and stops a node.
+//! * `services`: gRPC. `http`: health checks, metrics, and keys over HTTP. `server` starts and stops a node.
 //! * [`recovery`]: what is left of a cluster that has lost a majority, and how it goes on.
 
 #[cfg(kv_mutants)]

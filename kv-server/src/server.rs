@@ -331,8 +331,11 @@ fn run_loop(
                 drop(is_open);
             }
         });
-        if let Some(listener) = listeners.http {
-            shared.spawn("the HTTP port", http::serve(open(listener, Port::Http)?, Arc::clone(shared)));
+        match (listeners.http, closed.http_data.clone().drop_guard()) {
+            (Some(listener), is_open) => {
+                shared.spawn("the HTTP port", http::serve(open(listener, Port::Http)?, Arc::clone(shared), is_open));
+            }
+            (None, is_open) => drop(is_open),
         }
         if let Some(tls) = shared.tls.clone() {
             let own = Arc::clone(shared);
@@ -361,6 +364,8 @@ fn run_loop(
 struct ClosedPorts {
     clients: CancellationToken,
     peers: CancellationToken,
+    /// The HTTP port stays open for health checks. This is cancelled when it has answered its last request for data.
+    http_data: CancellationToken,
 }
 
 /// Shuts the node down in order: transfers leaderships, answers accepted requests, closes connections.
@@ -385,6 +390,7 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
     shared.closing.cancel();
     let calls_ended = async {
         closed.clients.cancelled().await;
+        closed.http_data.cancelled().await;
         // With TLS, other nodes pass calls on at the port for peers.
         while shared.client_streams.any_from_node() {
             sleep(STREAMS_PAUSE).await;

@@ -20,7 +20,7 @@ pub(crate) mod token;
 use std::{net::SocketAddr, sync::Arc};
 
 use axum::{
-    Router,
+    Extension, Router,
     extract::{ConnectInfo, Request, connect_info::Connected},
     http::{
         HeaderMap, StatusCode,
@@ -50,6 +50,8 @@ use crate::{
 
 const HEALTH: [&str; 2] = ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"];
 const HTTP_HEALTH: [&str; 2] = ["/health", "/ready"];
+/// The beginning of all paths of the HTTP port that serve keys.
+pub(crate) const HTTP_DATA: &str = "/v1/";
 
 /// The right that a call needs before its body is read.
 fn need_of(path: &str) -> Need<'static> {
@@ -69,6 +71,7 @@ fn need_of(path: &str) -> Need<'static> {
         | "/kv.v1.Cluster/Topology"
         | "/kv.v1.Cluster/WatchTopology" => Need::Any,
         "/kv.v1.Cluster/Status" | "/metrics" => Need::Monitor,
+        _ if path.starts_with(HTTP_DATA) => Need::Any,
         _ => Need::Admin,
     }
 }
@@ -137,7 +140,10 @@ pub(crate) fn guard(routes: Router, port: Port, shared: &Arc<Shared>) -> Router 
                     request.extensions_mut().insert(pass);
                     next.run(request).await
                 }
-                Err(refusal) if port == Port::Http => page(&refusal, takes_tokens),
+                // Under `HTTP_DATA` the port makes JSON of the refusal.
+                Err(refusal) if port == Port::Http => {
+                    (Extension(refusal.clone()), page(&refusal, takes_tokens)).into_response()
+                }
                 Err(refusal) => refusal.into_http(),
             }
         }
@@ -184,7 +190,7 @@ fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &Head
         note_denial(shared, port, line(), &reason);
         return Err(denied(&reason));
     }
-    let is_on_keys = path.starts_with("/kv.v1.Kv/");
+    let is_on_keys = path.starts_with("/kv.v1.Kv/") || path.starts_with(HTTP_DATA);
     // No limit keeps an administrator from lifting it.
     if let (Some(meter), Some(connection)) =
         (shared.users.meter(user.id).filter(|_| is_on_keys || !user.rights.admin), &pass.origin.0)

@@ -106,11 +106,6 @@ impl ConnectionState {
         self.credentials.get_or_init(|| credentials);
     }
 
-    /// When it was opened.
-    pub(crate) fn opened(&self) -> Instant {
-        self.opened
-    }
-
     /// Whether a call was ever made on it.
     pub(crate) fn has_called(&self) -> bool {
         self.calls.load(Ordering::Relaxed) > 0

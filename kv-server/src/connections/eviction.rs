@@ -11,7 +11,8 @@
 //! If none of these exists, the new connection is closed at once, and its client tries another node.
 //!
 //! A connection that makes no call for a while after it was opened is closed even if there is room: half a handshake,
-//! endless headers, a scanner. A connection that was used may be idle for as long as it answers keepalive pings.
+//! endless headers, a scanner. A connection that was used may be idle for as long as it answers keepalive pings. The
+//! HTTP port has no pings, so it limits that time too.
 //!
 //! Connections that speak HTTP/2 get a GOAWAY first. A call that is being sent at that moment is either served or sent
 //! again elsewhere, so none is lost. The permit is free at once, and the connection has [`CLOSE_WAIT`] to end. Other
@@ -50,6 +51,8 @@ pub(crate) struct PortLimits {
     pub(crate) connections_max: usize,
     /// Time until a connection must have made its first call. After that it is closed.
     pub(crate) first_call_wait: Duration,
+    /// Time between the end of a call and the next one, if it is limited. After that the connection is closed.
+    pub(crate) idle_wait: Option<Duration>,
 }
 
 /// The connections of a port.
@@ -66,6 +69,11 @@ impl Evictor {
     pub(crate) fn new(limits: PortLimits) -> Arc<Self> {
         let closing_permits = Arc::new(Semaphore::new((limits.connections_max / 8).clamp(1, CLOSING_MAX)));
         Arc::new(Self { limits, list: Mutex::default(), closing_permits })
+    }
+
+    /// Its limit of connections.
+    pub(crate) fn connections_max(&self) -> usize {
+        self.limits.connections_max
     }
 
     /// Adds a new connection.
@@ -107,8 +115,9 @@ impl Evictor {
     /// Closes connections that have made no call in time. Returns how many.
     pub(crate) fn close_unused(&self, now: Instant) -> usize {
         let late = |connection: &Arc<ConnectionState>| {
-            !connection.has_called()
-                && now.duration_since(connection.opened()) >= self.limits.first_call_wait
+            let wait = if connection.has_called() { self.limits.idle_wait } else { Some(self.limits.first_call_wait) };
+            connection.is_idle()
+                && wait.is_some_and(|wait| now.duration_since(connection.idle_since()) >= wait)
                 && !connection.is_closing()
         };
         self.close_all(self.open().iter().filter(|connection| late(connection)))
@@ -163,7 +172,7 @@ mod tests {
 
     fn evictor(connections_max: usize) -> (Arc<Evictor>, Arc<PortMemory>) {
         let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::noop());
-        (Evictor::new(PortLimits { connections_max, first_call_wait: WAIT }), memory)
+        (Evictor::new(PortLimits { connections_max, first_call_wait: WAIT, idle_wait: None }), memory)
     }
 
     fn add(evictor: &(Arc<Evictor>, Arc<PortMemory>), host: u8) -> Arc<ConnectionState> {
@@ -233,9 +242,22 @@ mod tests {
         let (asks, silent) = (add(&evictor, 1), add(&evictor, 1));
         let call = asks.call(0);
         drop(call);
-        let due = silent.opened() + WAIT;
+        let due = silent.idle_since() + WAIT;
         assert_eq!(evictor.0.close_unused(due - Duration::from_micros(1)), 0);
         assert_eq!((evictor.0.close_unused(due), evictor.0.close_unused(due)), (1, 0));
         assert!(silent.is_aborted() && !asks.is_aborted());
+    }
+
+    #[test]
+    fn a_limit_of_idle_time_counts_from_the_last_call_and_spares_open_calls() {
+        let limits = PortLimits { connections_max: 4, first_call_wait: WAIT, idle_wait: Some(2 * WAIT) };
+        let evictor = (Evictor::new(limits), evictor(4).1);
+        let (idle, busy) = (add(&evictor, 1), add(&evictor, 1));
+        let _open = busy.call(0);
+        drop(idle.call(0));
+        let due = idle.idle_since() + 2 * WAIT;
+        assert_eq!(evictor.0.close_unused(due - Duration::from_micros(1)), 0);
+        assert_eq!((evictor.0.close_unused(due), evictor.0.close_unused(due + 100 * WAIT)), (1, 0));
+        assert!(idle.is_aborted() && !busy.is_aborted());
     }
 }

@@ -91,6 +91,11 @@ impl PortListener {
         })
     }
 
+    /// Its limit of connections.
+    pub(crate) fn connections_max(&self) -> usize {
+        self.evictor.connections_max()
+    }
+
     /// Waits for the next connection.
     pub(crate) async fn accept_next(&mut self) -> (Connection, SocketAddr) {
         loop {

@@ -6,14 +6,14 @@
 //! its fullest stream is closed and its queue freed; if most of the bytes have left our queues, the whole connection is
 //! closed. Its operations end with an unknown outcome, as on any broken stream.
 //!
-//! Invariant: a client that does not read harms only itself. The ports for peers and for HTTP have limits of their own,
-//! so that no client costs a peer its connection.
+//! Invariant: a client that does not read harms only itself. The ports for clients and for HTTP share one limit. The
+//! port for peers has its own, so that no client costs a peer its connection.
 //!
 //! Requests count as well: each open call with its headers, and the received part of each incomplete message. They can
 //! only be freed by closing the connection.
 //!
 //! *Not counted*: responses of the turn that is running, which `Settings::answer_bytes_max` of the core limits, and
-//! those of the HTTP port (short texts).
+//! those to health checks and scrapes (short texts).
 
 use std::{
     net::SocketAddr,

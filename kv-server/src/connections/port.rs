@@ -22,7 +22,8 @@ const PEER_CONNECTIONS_MAX: usize = 1_024;
 const HTTP_CONNECTIONS_MAX: usize = 256;
 /// A connection that makes no call for this long after it was opened is closed.
 const FIRST_CALL_WAIT: Duration = Duration::from_secs(20);
-/// Time limit of a connection to the HTTP port, for the request and its response.
+/// A connection to the HTTP port is closed after this time without an open call. Only requests for data are calls, so it is
+/// also the time limit of every other request with its response.
 const HTTP_WAIT: Duration = Duration::from_secs(10);
 
 /// A port of the node.
@@ -32,14 +33,14 @@ pub(crate) enum Port {
     Clients,
     /// For peers.
     Peers,
-    /// For health checks and metrics.
+    /// For health checks, metrics, and data if the node serves it there.
     Http,
 }
 
 impl Port {
-    /// Starts to accept connections on a bound socket. `client_memory` and `client_connections_max` apply to the port
-    /// for clients; the other ports have limits of their own, so that clients can't cost a peer its connection. Must be
-    /// called inside a runtime.
+    /// Starts to accept connections on a bound socket. `client_connections_max` applies to the port for clients, and
+    /// `client_memory` also to the HTTP port. The port for peers has limits of its own, so that clients can't cost a peer
+    /// its connection. Must be called inside a runtime.
     pub(crate) fn open(
         self,
         listener: TcpListener,
@@ -51,8 +52,8 @@ impl Port {
         let (files_max, _) = rlimit::Resource::NOFILE.get()?;
         let limits = self.limits(client_connections_max, usize::try_from(files_max).unwrap_or(usize::MAX));
         let memory = match self {
-            Self::Clients => Arc::clone(client_memory),
-            Self::Peers | Self::Http => PortMemory::new(UNREAD_BYTES_MAX, metrics.unread_closed()),
+            Self::Clients | Self::Http => Arc::clone(client_memory),
+            Self::Peers => PortMemory::new(UNREAD_BYTES_MAX, metrics.unread_closed()),
         };
         let opener = Opener::new(self, tls, metrics.sockets(self.name()));
         PortListener::open(listener, &memory, limits, metrics.port(self.name()), opener, self != Self::Http)
@@ -75,7 +76,8 @@ impl Port {
             Self::Peers => (PEER_CONNECTIONS_MAX, 8, FIRST_CALL_WAIT),
             Self::Http => (HTTP_CONNECTIONS_MAX, 16, HTTP_WAIT),
         };
-        PortLimits { connections_max: connections_max.min(files_max / share).max(1), first_call_wait }
+        let idle_wait = (self == Self::Http).then_some(HTTP_WAIT);
+        PortLimits { connections_max: connections_max.min(files_max / share).max(1), first_call_wait, idle_wait }
     }
 }
 

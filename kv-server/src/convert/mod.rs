@@ -24,7 +24,7 @@ use kv_core::{error::Error, level::Level};
 pub(crate) use self::{
     answer::{answer_to_result, answer_to_wire},
     cluster::{durability_to_wire, map_from_wire, map_to_wire, map_to_wire_since, standing_from_wire},
-    error::{UNKNOWN_CALL, error_from_status, error_to_status, refused_call, unknown_call},
+    error::{UNKNOWN_CALL, error_from_status, error_to_status, error_to_wire, refused_call, unknown_call},
     heartbeats::HeartbeatRow,
     peer::{FromPeer, batch_from_wire, count_of, founding_to_wire, message_to_wire},
     ranges::{found_to_wire, misfit, page_from_wire, page_request_to_wire, scan_from_wire},

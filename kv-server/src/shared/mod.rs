@@ -38,7 +38,7 @@ use self::{
 use crate::{
     audit::Audit,
     clock,
-    config::Config,
+    config::{Config, Sites},
     connections::{mailbox::Watches, memory::PortMemory, response_stream::OpenStreams},
     convert::{map_to_wire, map_to_wire_since},
     faults::Faults,
@@ -95,6 +95,8 @@ pub(crate) struct Shared {
     pub(crate) client_memory: Arc<PortMemory>,
     /// Limit of client connections.
     pub(crate) connections_max: usize,
+    /// The names and origins for which the HTTP port serves data; `None` if it serves none.
+    pub(crate) http_sites: Option<Sites>,
     /// Open batch streams of clients.
     pub(crate) client_streams: OpenStreams,
     /// The watches that this node serves.
@@ -177,6 +179,7 @@ impl Shared {
             metrics,
             client_memory,
             connections_max: config.connections_max,
+            http_sites: Sites::of(config),
             client_streams: OpenStreams::default(),
             contacts: PeerContacts::default(),
             starts: DirectoryStarts::default(),

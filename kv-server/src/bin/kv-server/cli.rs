@@ -147,6 +147,19 @@ pub(crate) struct Keys {
     /// Where to listen for health checks and metrics. Without it the node serves neither.
     #[arg(long, env = "KV_HTTP")]
     http: Option<String>,
+    /// Also serve keys at the HTTP port, under /v1/. Needs --http.
+    #[arg(long, env = "KV_HTTP_DATA", num_args = 0..=1, default_missing_value = "true")]
+    #[serde(default, deserialize_with = "file::optionally_quoted")]
+    http_data: Option<bool>,
+    /// Further names under which callers reach /v1/: NAME,NAME. IP addresses, localhost and the hosts of this node's
+    /// addresses need no entry.
+    #[arg(long, env = "KV_HTTP_HOSTS", value_name = "NAMES")]
+    #[serde(default, deserialize_with = "file::text_or_list")]
+    http_hosts: Option<String>,
+    /// Web pages that may use /v1/: https://HOST,http://HOST:PORT [default: none].
+    #[arg(long, env = "KV_HTTP_ORIGINS", value_name = "ORIGINS")]
+    #[serde(default, deserialize_with = "file::text_or_list")]
+    http_origins: Option<String>,
     /// The data directory [default: data/ID].
     #[arg(long, env = "KV_DATA")]
     data: Option<PathBuf>,
@@ -276,6 +289,7 @@ impl Serve {
         Ok(first_of!(flags, file;
             node, cluster, join, peer, peer_listen, client, client_address, http, data, shards, replication, durability, zone, weight,
             tls_cert, tls_key, tls_ca, tls_mode, client_certificates, audit_log, audit,
+            http_data, http_hosts, http_origins,
             insecure, log_level, tick_ms, heartbeat_ticks, election_ticks, checkpoint_ticks, disk_reserve_bytes,
             move_bytes_per_second, split_bytes, shards_per_node, engine, memory_bytes, unread_bytes_max, connections_max))
     }
@@ -327,6 +341,9 @@ impl Keys {
         config.client_listen = self.client.unwrap_or_else(|| "127.0.0.1:7101".to_owned());
         config.client_address = self.client_address;
         config.http_listen = self.http;
+        config.http_data = self.http_data.unwrap_or(false);
+        config.http_hosts = parse_list(self.http_hosts.as_deref());
+        config.http_origins = parse_list(self.http_origins.as_deref());
         config.shards = self.shards.unwrap_or(config.shards);
         config.replication = self.replication.unwrap_or(config.replication);
         config.durability = match self.durability.as_deref() {
@@ -355,6 +372,10 @@ impl Keys {
         settings.shards_per_node = self.shards_per_node.unwrap_or(settings.shards_per_node);
         Ok(config)
     }
+}
+
+fn parse_list(text: Option<&str>) -> Vec<String> {
+    text.unwrap_or_default().split(',').map(str::trim).filter(|part| !part.is_empty()).map(str::to_owned).collect()
 }
 
 fn parse_join(text: &str) -> Result<Vec<String>, Failure> {

@@ -25,6 +25,7 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
     let config = keys.config()?;
     raise_file_limit();
     let (members, join, protection) = (config.members.clone(), config.join.join(","), protection(&config));
+    let serves_data = config.http_data;
     let data = config.data.display().to_string();
     let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
     let ending = runtime.block_on(async {
@@ -43,7 +44,8 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
             None => print_line(format_args!("a new node, which joins its cluster through {join}, data in {data}")),
         }
         let http = addresses.http.map_or_else(|| "off".to_owned(), |http| http.to_string());
-        print_line(format_args!("clients {}  peers {}  http {http}", addresses.client, addresses.peer));
+        let keys = if serves_data { "  with keys under /v1/" } else { "" };
+        print_line(format_args!("clients {}  peers {}  http {http}{keys}", addresses.client, addresses.peer));
         print_line(if server.has_users() { WITH_USERS } else { protection });
         Ok::<_, Failure>(until_ended(&server, &mut terminate, &mut interrupt, &mut hangup).await)
     })?;

@@ -75,6 +75,14 @@ pub(super) fn optionally_quoted<'de, D: Deserializer<'de>, T: DeserializeOwned>(
     value.try_into().map(Some).map_err(|error: toml::de::Error| D::Error::custom(error.message()))
 }
 
+/// Accepts a text with commas, as the flag does, or a list of texts.
+pub(super) fn text_or_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    let value = Value::deserialize(deserializer)?;
+    let parts = value.as_array().map_or(std::slice::from_ref(&value), Vec::as_slice);
+    let parts: Option<Vec<_>> = parts.iter().map(Value::as_str).collect();
+    parts.map(|parts| Some(parts.join(","))).ok_or_else(|| D::Error::custom("expected a string or a list of strings"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

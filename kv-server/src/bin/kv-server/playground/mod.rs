@@ -49,7 +49,7 @@ async fn play(arguments: cli::Playground) -> Result<u8, Failure> {
     let began = Instant::now();
     let shards = arguments.shards;
     let keeps_data = arguments.data.is_some();
-    let change = |config: &mut Config| config.shards = shards;
+    let change = |config: &mut Config| (config.shards, config.http_data) = (shards, true);
     let (cluster, scheme) = match arguments.secure {
         true => (TestCluster::start_secure_with(arguments.nodes, arguments.data, change).await?, "https"),
         false => (TestCluster::start_with(arguments.nodes, arguments.data, change).await?, "http"),

@@ -1,8 +1,7 @@
-//! The HTTP port: liveness, readiness and metrics.
+//! Liveness, readiness and metrics.
 //!
-//! Each connection serves one request. It is closed after the response, or when its time is up (see
-//! `connections/port.rs`), so that nobody can hold it. Rendering metrics needs a report from the event loop, so it
-//! happens at most [`METRICS_PER_SECOND_MAX`] times a second; other requests get the last result.
+//! Rendering metrics needs a report from the event loop, so it happens at most [`METRICS_PER_SECOND_MAX`] times a
+//! second; other requests get the last result.
 
 use std::{
     sync::Arc,
@@ -12,38 +11,26 @@ use std::{
 use axum::{
     Router,
     extract::State,
-    http::{HeaderValue, StatusCode, header},
-    middleware::map_response,
-    response::{IntoResponse, Response},
+    http::{StatusCode, header},
+    response::IntoResponse,
     routing::get,
 };
 use bytes::Bytes;
 use kv_core::error::Error;
 use tokio::sync::Mutex;
 
-use crate::{
-    access::{self, Origin},
-    connections::{listener::PortListener, port::Port},
-    shared::Shared,
-};
+use crate::shared::Shared;
 
 /// How often metrics are rendered in a second. Beyond it requests get the last result.
 const METRICS_PER_SECOND_MAX: u32 = 20;
 
-/// Serves until the node closes.
-pub(crate) async fn serve(listener: PortListener, shared: Arc<Shared>) {
-    let closing = shared.closing_last.clone();
-    let router = Router::new()
+/// The three pages.
+pub(super) fn routes(shared: &Arc<Shared>) -> Router {
+    Router::new()
         .route("/health", get(|| async { "alive\n" }))
         .route("/ready", get(ready))
         .route("/metrics", get(metrics))
-        .with_state(Arc::new(Pages { shared: Arc::clone(&shared), metrics: Mutex::new(RenderedMetrics::empty()) }));
-    let router = access::guard(router, Port::Http, &shared).layer(map_response(close));
-    let router = router.into_make_service_with_connect_info::<Origin>();
-    let served = axum::serve(listener, router).with_graceful_shutdown(closing.cancelled_owned()).await;
-    if let Err(error) = served {
-        tracing::error!(%error, "the HTTP port is closed");
-    }
+        .with_state(Arc::new(Pages { shared: Arc::clone(shared), metrics: Mutex::new(RenderedMetrics::empty()) }))
 }
 
 /// State of the request handlers.
@@ -73,11 +60,6 @@ impl RenderedMetrics {
         self.times += 1;
         self.times <= METRICS_PER_SECOND_MAX
     }
-}
-
-async fn close(mut response: Response) -> Response {
-    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-    response
 }
 
 async fn ready(State(pages): State<Arc<Pages>>) -> impl IntoResponse {

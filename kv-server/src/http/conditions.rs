@@ -1,0 +1,78 @@
+//! Revisions as entity tags, and the headers `If-Match` and `If-None-Match`.
+//!
+//! The tag of revision 17 is `"17"`. An absent key matches `"0"`, as it has revision 0 in gRPC.
+//!
+//! Invariant: a condition that the store can't check is refused, so a write never runs without its condition.
+
+use axum::http::{HeaderMap, HeaderName, header};
+use kv_core::error::Error;
+
+/// The header with the tag of a revision.
+pub(super) fn etag(revision: u64) -> [(HeaderName, String); 1] {
+    [(header::ETAG, format!("\"{revision}\""))]
+}
+
+/// The condition of a request.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Condition {
+    /// It has none.
+    Always,
+    /// `If-Match`: the key is at this revision.
+    At(u64),
+    /// `If-None-Match: *`: the key is absent.
+    Absent,
+    /// `If-None-Match` with tags: the key is at none of these revisions.
+    NotAt(Vec<u64>),
+}
+
+impl Condition {
+    /// Reads the headers.
+    pub(super) fn of(headers: &HeaderMap) -> Result<Self, Error> {
+        let items = |name| {
+            let lines = headers.get_all(name).into_iter().map(|line| line.to_str().unwrap_or_default());
+            lines.flat_map(|line| line.split(',')).map(str::trim).collect::<Vec<_>>()
+        };
+        match (&items(header::IF_MATCH)[..], &items(header::IF_NONE_MATCH)[..]) {
+            ([], []) => Ok(Self::Always),
+            ([], ["*"]) => Ok(Self::Absent),
+            ([], tags) => {
+                // Proxies that compress make a tag weak.
+                let revisions = tags.iter().map(|tag| revision(tag.strip_prefix("W/").unwrap_or(tag)));
+                revisions.collect::<Option<_>>().map(Self::NotAt).ok_or_else(|| {
+                    Error::invalid("If-None-Match takes * or ETags: revisions in double quotes, such as \"17\"")
+                })
+            }
+            (tags, []) => revision(tags[0]).filter(|_| tags.len() == 1).map(Self::At).ok_or_else(|| {
+                Error::invalid("If-Match takes one strong ETag: a revision in double quotes, such as \"17\"")
+            }),
+            _ => Err(Error::invalid("the request has both If-Match and If-None-Match; leave one out")),
+        }
+    }
+
+    /// Whether it holds for a key at this revision.
+    pub(super) fn holds(&self, revision: u64) -> bool {
+        match self {
+            Self::Always => true,
+            Self::At(wanted) => revision == *wanted,
+            Self::Absent => revision == 0,
+            Self::NotAt(known) => !known.contains(&revision),
+        }
+    }
+
+    /// The revision at which a write needs its key, if any.
+    pub(super) fn for_write(self) -> Result<Option<u64>, Error> {
+        match self {
+            Self::Always => Ok(None),
+            Self::At(revision) => Ok(Some(revision)),
+            Self::Absent => Ok(Some(0)),
+            Self::NotAt(_) => {
+                Err(Error::invalid("a write takes If-None-Match only with *; for a revision use If-Match"))
+            }
+        }
+    }
+}
+
+fn revision(tag: &str) -> Option<u64> {
+    let digits = tag.strip_prefix('"')?.strip_suffix('"')?;
+    digits.parse().ok().filter(|revision: &u64| revision.to_string() == digits)
+}

@@ -1,0 +1,45 @@
+//! Entries as JSON. A key or a value that is no UTF-8 stands in base64, under its name with `64` behind it.
+
+use axum::{
+    http::header,
+    response::{IntoResponse, Response},
+};
+use base64::{Engine, engine::general_purpose::STANDARD};
+use serde::{Serialize, Serializer, ser::SerializeMap};
+
+/// An entry of a listing, or the subject of an event.
+pub(super) struct Entry<'a> {
+    pub(super) key: &'a [u8],
+    /// `None` if the key is gone, or only keys were asked for.
+    pub(super) value: Option<&'a [u8]>,
+    pub(super) revision: u64,
+    pub(super) ttl_ms: Option<u64>,
+}
+
+impl Serialize for Entry<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        for (name, name64, bytes) in [("key", "key64", Some(self.key)), ("value", "value64", self.value)] {
+            match bytes.map(|bytes| str::from_utf8(bytes).map_err(|_| STANDARD.encode(bytes))) {
+                Some(Ok(text)) => map.serialize_entry(name, text)?,
+                Some(Err(encoded)) => map.serialize_entry(name64, &encoded)?,
+                None => {}
+            }
+        }
+        map.serialize_entry("revision", &self.revision)?;
+        if let Some(ttl_ms) = self.ttl_ms {
+            map.serialize_entry("ttl_ms", &ttl_ms)?;
+        }
+        map.end()
+    }
+}
+
+/// One line of JSON, with its end.
+pub(super) fn line(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("all names are strings, and a string takes all that is written") + "\n"
+}
+
+/// A response with status 200.
+pub(super) fn response(value: &impl Serialize) -> Response {
+    ([(header::CONTENT_TYPE, "application/json")], line(value)).into_response()
+}

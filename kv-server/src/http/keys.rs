@@ -1,0 +1,165 @@
+//! Reads, writes and deletes one key, and waits for its next change.
+//!
+//! Writes are sync whatever the cluster's default is, because only then does the answer have a revision. They have no
+//! session, so the node repeats none whose outcome is unknown.
+
+use std::time::Duration;
+
+use axum::{
+    http::{StatusCode, header},
+    response::{IntoResponse, Response},
+};
+use bytes::Bytes;
+use kv_core::{
+    error::{Error, ErrorKind},
+    range::successor,
+    types::{Key, Revision, Ttl},
+};
+use kv_proto::{
+    limits::{DEADLINE_DEFAULT, DEADLINE_MAX},
+    v1::{self, delete_request, op::Operation, put_request, result::Result as Answered},
+};
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    Call,
+    conditions::{Condition, etag},
+    events::Feed,
+    json,
+    problem::{self, Problem},
+};
+
+/// Longest `wait`. A longer one is refused.
+const WAIT_MAX: Duration = Duration::from_secs(600);
+
+/// Answers a GET or a HEAD.
+pub(super) async fn get(call: Call<'_>, key: Key) -> Result<Response, Problem> {
+    call.query.allow("a read of a key", &["key", "consistency", "wait", "timeout"])?;
+    let (condition, (consistency, age_ms_max)) = (Condition::of(&call.head.headers)?, call.query.consistency()?);
+    let request = v1::GetRequest { key: key.as_bytes().clone(), consistency: consistency.into(), age_ms_max };
+    let is_linearizable = consistency == v1::Consistency::Linearizable;
+    let read = match call.query.duration("wait", WAIT_MAX)? {
+        None => read(&call, &request).await,
+        Some(_) if matches!(condition, Condition::Always | Condition::At(_)) => Err(Error::invalid(
+            "`wait` needs If-None-Match with the ETag that you have, or with \"0\" if the key is absent",
+        )),
+        Some(_) if !is_linearizable => Err(Error::invalid("`wait` reads linearizably; leave `consistency` out")),
+        Some(wait) => read_once_it_holds(&call, &request, &condition, Instant::now() + wait).await,
+    };
+    let v1::GetResponse { entry, age_ms, .. } = read.map_err(Problem::of_read)?;
+    let age = age_ms.filter(|_| !is_linearizable).map(|age_ms| [("kv-age-ms", age_ms.to_string())]);
+    let Some(v1::Entry { revision, value }) = entry else { return Ok((age, problem::absent()).into_response()) };
+    match condition {
+        _ if condition.holds(revision) => {
+            Ok((age, etag(revision), [(header::CONTENT_TYPE, "application/octet-stream")], value).into_response())
+        }
+        Condition::At(_) => Err(Error::conflict(Revision(revision)).into()),
+        _ => Ok((StatusCode::NOT_MODIFIED, age, etag(revision), ()).into_response()),
+    }
+}
+
+async fn read(call: &Call<'_>, request: &v1::GetRequest) -> Result<v1::GetResponse, Error> {
+    match call.api.data.call(&call.pass, timeout(call)?, Operation::Get(request.clone())).await? {
+        Answered::Get(response) => Ok(response),
+        _ => Err(mismatch()),
+    }
+}
+
+/// Returns the first state of the key for which the condition holds, or its state at the end of the wait.
+///
+/// The watch starts before the read, so each change is in one of them.
+async fn read_once_it_holds(
+    call: &Call<'_>,
+    request: &v1::GetRequest,
+    condition: &Condition,
+    end: Instant,
+) -> Result<v1::GetResponse, Error> {
+    let range = v1::KeyRange { from: request.key.clone(), to: successor(&request.key), ..Default::default() };
+    let watch = v1::WatchRequest { range: Some(range), ..Default::default() };
+    let (mut feed, _started) = Feed::start(call, watch, timeout(call)?).await?;
+    let holds = |entry: &Option<v1::Entry>| condition.holds(entry.as_ref().map_or(0, |entry| entry.revision));
+    let mut last = read(call, request).await?;
+    while !holds(&last.entry) {
+        // A silent watch does not prove that the key is unchanged: this node may be cut off.
+        let Ok(news) = timeout_at(end, feed.next()).await else { return read(call, request).await };
+        let news = news?;
+        // The history was lost, and a deleted key has no event then.
+        if news.news() == v1::WatchNews::Synced {
+            last = read(call, request).await?;
+        }
+        let later = news.events.into_iter().filter(|event| event.revision > last.revision);
+        let mut entries = later.map(|event| match event.kind() {
+            v1::EventKind::Delete | v1::EventKind::Expired => None,
+            _ => Some(v1::Entry { revision: event.revision, value: event.value }),
+        });
+        if let Some(entry) = entries.find(holds) {
+            last.entry = entry;
+        }
+    }
+    Ok(last)
+}
+
+/// Answers a PUT.
+pub(super) async fn put(call: Call<'_>, key: Key, value: Bytes) -> Result<Response, Problem> {
+    call.query.allow("a write of a key", &["key", "ttl", "timeout"])?;
+    let headers = &call.head.headers;
+    if headers.contains_key(header::CONTENT_RANGE) {
+        return Err(Problem::invalid("a value is written whole; leave Content-Range out"));
+    }
+    if headers.get_all(header::CONTENT_ENCODING).iter().any(|coding| coding != "identity") {
+        let message = "the node stores the body as it is and keeps no headers; leave Content-Encoding out";
+        return Err(Problem::refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
+    }
+    let ttl = call.query.read("ttl", |text| {
+        let millis = kv_client::text::duration(text)?.as_nanos().div_ceil(1_000_000);
+        Ttl::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)).map_err(|error| error.message().to_owned())
+    })?;
+    let put = v1::PutRequest {
+        key: key.as_bytes().clone(),
+        value,
+        condition: Condition::of(headers)?.for_write()?.map(put_request::Condition::IfRevision),
+        durability: v1::Durability::Sync.into(),
+        ..Default::default()
+    };
+    let operation = match ttl {
+        Some(ttl) => Operation::PutWithTtl(v1::PutWithTtlRequest { put: Some(put), ttl_ms: ttl.millis() }),
+        None => Operation::Put(put),
+    };
+    let written = write(&call, operation).await?;
+    Ok((etag(written.revision), json::response(&written)).into_response())
+}
+
+/// Answers a DELETE.
+pub(super) async fn delete(call: Call<'_>, key: Key) -> Result<Response, Problem> {
+    call.query.allow("a delete of a key", &["key", "timeout"])?;
+    let delete = v1::DeleteRequest {
+        key: key.as_bytes().clone(),
+        condition: Condition::of(&call.head.headers)?.for_write()?.map(delete_request::Condition::IfRevision),
+        durability: v1::Durability::Sync.into(),
+        ..Default::default()
+    };
+    Ok(json::response(&write(&call, Operation::Delete(delete)).await?))
+}
+
+/// The answer to a write.
+#[derive(serde::Serialize)]
+struct Written {
+    /// 0 for the delete of an absent key.
+    revision: u64,
+}
+
+async fn write(call: &Call<'_>, operation: Operation) -> Result<Written, Error> {
+    match call.api.data.call(&call.pass, timeout(call)?, operation).await? {
+        Answered::Write(v1::WriteResponse { revision: Some(revision), .. }) => Ok(Written { revision }),
+        _ => Err(mismatch()),
+    }
+}
+
+/// The time that the cluster has for one operation.
+fn timeout(call: &Call<'_>) -> Result<Duration, Error> {
+    Ok(call.query.duration("timeout", DEADLINE_MAX)?.unwrap_or(DEADLINE_DEFAULT))
+}
+
+fn mismatch() -> Error {
+    Error::unknown(ErrorKind::Internal, "the result does not match the request; the nodes may run different versions")
+}

@@ -1,0 +1,74 @@
+//! Lists a range of keys, one page for each request. The node keeps nothing between pages: the address of the next one
+//! has the last key.
+
+use axum::response::Response;
+use futures_util::StreamExt;
+use kv_core::error::{Error, ErrorKind};
+use kv_proto::{limits::DEADLINE_MAX, v1};
+use serde::Serialize;
+use tokio::time::timeout;
+
+use super::{Call, json, problem::Problem, query::quoted};
+
+/// Default and highest `limit`.
+const ENTRIES_MAX: usize = 1_000;
+/// Bytes of keys and values in a page, unless it has a single entry. Further entries go into the next page.
+const PAGE_BYTES_MAX: usize = 1024 * 1024;
+
+#[derive(Serialize)]
+struct Page<'a> {
+    entries: Vec<json::Entry<'a>>,
+    /// The path and parameters of the next page; `None` on the last one.
+    next: Option<String>,
+}
+
+/// Answers a GET or a HEAD without a key.
+pub(super) async fn page(call: Call<'_>) -> Result<Response, Problem> {
+    let query = &call.query;
+    query.allow("a listing", &["prefix", "from", "to", "after", "limit", "reverse", "keys_only", "consistency"])?;
+    let limit = query.read("limit", |text| {
+        let limit = text.parse().ok().filter(|limit| (1..=ENTRIES_MAX).contains(limit));
+        limit.ok_or_else(|| {
+            format!("it is {}, and can be 1 to {ENTRIES_MAX}; `next` leads to more", quoted(text.as_bytes()))
+        })
+    })?;
+    let (limit, keys_only) = (limit.unwrap_or(ENTRIES_MAX), query.switch("keys_only")?);
+    let (consistency, age_ms_max) = query.consistency()?;
+    let request = v1::ScanRequest {
+        range: Some(query.range()),
+        reverse: query.switch("reverse")?,
+        // One more tells whether there is a next page.
+        limit: Some(limit as u64 + 1),
+        keys_only,
+        consistency: consistency.into(),
+        age_ms_max,
+        after: query.bytes("after").unwrap_or_default(),
+    };
+    let late = |_| Err(Error::not_applied(ErrorKind::Timeout, "the page was not complete in time; lower `limit`"));
+    let collected = timeout(DEADLINE_MAX, collect(&call, request, limit)).await.unwrap_or_else(late);
+    let (entries, has_more) = collected.map_err(Problem::of_read)?;
+    let next = entries.last().filter(|_| has_more).map(|last| format!("/v1/keys?{}", query.with_after(&last.key)));
+    let entries = entries.iter().map(|v1::KeyEntry { key, revision, value, ttl_ms }| json::Entry {
+        key,
+        value: (!keys_only).then_some(value),
+        revision: *revision,
+        ttl_ms: *ttl_ms,
+    });
+    Ok(json::response(&Page { entries: entries.collect(), next }))
+}
+
+/// The entries of a page, and whether another one follows them.
+async fn collect(call: &Call<'_>, request: v1::ScanRequest, limit: usize) -> Result<(Vec<v1::KeyEntry>, bool), Error> {
+    let mut responses = call.api.data.scan(call.pass.clone(), request)?;
+    let (mut entries, mut bytes) = (Vec::new(), 0);
+    while let Some(response) = responses.next().await {
+        for entry in response?.entries {
+            bytes += entry.key.len() + entry.value.len();
+            if entries.len() == limit || (bytes > PAGE_BYTES_MAX && !entries.is_empty()) {
+                return Ok((entries, true));
+            }
+            entries.push(entry);
+        }
+    }
+    Ok((entries, false))
+}

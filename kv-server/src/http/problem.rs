@@ -1,0 +1,176 @@
+//! Errors as `application/problem+json` (RFC 9457), with the kind and the outcome that gRPC gives them.
+//!
+//! Proxies, libraries and `curl --retry` send a PUT or a DELETE again because of its status alone: after 408, 429 and
+//! most of the 5xx.
+//!
+//! Invariant: a write that may have taken effect fails with [`UNKNOWN_OUTCOME`] and without `Retry-After`. No other
+//! error has that status.
+
+use std::borrow::Cow;
+
+use axum::{
+    http::{HeaderName, HeaderValue, StatusCode, header},
+    response::{IntoResponse, Response},
+};
+use kv_core::error::{Error, ErrorKind, Outcome};
+use serde::Serialize;
+use tonic::{Code, Status};
+
+use super::json;
+use crate::convert::{error_from_status, error_to_wire};
+
+/// HTTP has no status for an unknown outcome. Clients give this one no meaning, and take it for an error.
+const UNKNOWN_OUTCOME: StatusCode = StatusCode::FAILED_DEPENDENCY;
+
+/// An error with its status.
+#[derive(Debug)]
+pub(super) struct Problem {
+    status: StatusCode,
+    error: Error,
+    header: Option<Box<(HeaderName, HeaderValue)>>,
+}
+
+/// The JSON of a problem.
+#[derive(Default, Serialize)]
+pub(super) struct Document<'a> {
+    title: &'static str,
+    status: u16,
+    detail: Cow<'a, str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kind: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    outcome: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    current: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_after_ms: Option<u64>,
+}
+
+impl Problem {
+    /// A request that can never succeed as it is.
+    pub(super) fn invalid(message: impl Into<Cow<'static, str>>) -> Self {
+        Error::invalid(message).into()
+    }
+
+    /// The same, with a status that says more than 400.
+    pub(super) fn refused(status: StatusCode, message: impl Into<Cow<'static, str>>) -> Self {
+        Self::invalid(message).with_status(status)
+    }
+
+    /// A request with another method than those that are `allowed`.
+    pub(super) fn method(allowed: &'static str, advice: &str) -> Self {
+        let problem = Self::refused(StatusCode::METHOD_NOT_ALLOWED, format!("this path takes {allowed}; {advice}"));
+        Self { header: Some(Box::new((header::ALLOW, HeaderValue::from_static(allowed)))), ..problem }
+    }
+
+    /// The error of a read. A read has no effect, so it can always be sent again.
+    pub(super) fn of_read(error: Error) -> Self {
+        error.with_outcome(Outcome::NotApplied).into()
+    }
+
+    /// The same problem with another status.
+    pub(super) fn with_status(self, status: StatusCode) -> Self {
+        Self { status, ..self }
+    }
+
+    /// Replaces the text with which `access` has refused a caller. Other responses stay as they are.
+    pub(super) fn in_place_of_page(mut page: Response) -> Response {
+        let Some(refusal) = page.extensions_mut().remove::<Status>() else { return page };
+        let error = match refusal.code() {
+            Code::Unauthenticated | Code::PermissionDenied => Error::denied(refusal.message().to_owned()),
+            _ => error_from_status(&refusal).with_outcome(Outcome::NotApplied),
+        };
+        let scheme = page.headers_mut().remove(header::WWW_AUTHENTICATE);
+        let header = scheme.map(|scheme| Box::new((header::WWW_AUTHENTICATE, scheme)));
+        Self { status: page.status(), error, header }.into_response()
+    }
+
+    /// Its JSON.
+    pub(super) fn document(&self) -> Document<'_> {
+        let detail = error_to_wire(&self.error);
+        Document {
+            kind: Some(detail.kind().as_str_name()),
+            outcome: Some(detail.outcome().as_str_name()),
+            current: detail.current,
+            retry_after_ms: self.retry_after_ms(),
+            ..Document::new(self.status, self.error.to_string().into())
+        }
+    }
+
+    fn retry_after_ms(&self) -> Option<u64> {
+        self.error.retry_after_ms().filter(|_| self.error.outcome() == Outcome::NotApplied)
+    }
+}
+
+impl From<Error> for Problem {
+    fn from(error: Error) -> Self {
+        let status = match error.kind() {
+            _ if error.outcome() == Outcome::Unknown => UNKNOWN_OUTCOME,
+            _ if error.is_denial() => StatusCode::FORBIDDEN,
+            ErrorKind::NotLeader | ErrorKind::StaleEpoch | ErrorKind::NoQuorum => StatusCode::SERVICE_UNAVAILABLE,
+            ErrorKind::Overloaded => StatusCode::TOO_MANY_REQUESTS,
+            ErrorKind::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
+            ErrorKind::Timeout => StatusCode::GATEWAY_TIMEOUT,
+            ErrorKind::Conflict => StatusCode::PRECONDITION_FAILED,
+            ErrorKind::Invalid => StatusCode::BAD_REQUEST,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        Self { status, error, header: None }
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        let mut response = self.document().response(self.status);
+        let pause = self.retry_after_ms().map(|pause_ms| (header::RETRY_AFTER, pause_ms.div_ceil(1_000).into()));
+        response.headers_mut().extend(pause.into_iter().chain(self.header.map(|header| *header)));
+        response
+    }
+}
+
+impl<'a> Document<'a> {
+    fn new(status: StatusCode, detail: Cow<'a, str>) -> Self {
+        Self {
+            title: status.canonical_reason().unwrap_or_default(),
+            status: status.as_u16(),
+            detail,
+            ..Self::default()
+        }
+    }
+
+    fn response(&self, status: StatusCode) -> Response {
+        (status, [(header::CONTENT_TYPE, "application/problem+json")], json::line(self)).into_response()
+    }
+}
+
+/// The answer to a read of an absent key. That is no error in gRPC, so it has no kind.
+pub(super) fn absent() -> Response {
+    let document = Document::new(StatusCode::NOT_FOUND, "the key is absent".into());
+    Document { current: Some(0), ..document }.response(StatusCode::NOT_FOUND)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unknown_outcome_has_its_status_and_nothing_invites_its_retry() {
+        for kind in ErrorKind::ALL {
+            let paused = |error: Error| error.with(|detail| detail.retry_after_ms = Some(1_200));
+            let unknown = Problem::from(paused(Error::unknown(kind, "so"))).into_response();
+            assert_eq!(
+                (unknown.status().as_u16(), unknown.headers().get(header::RETRY_AFTER)),
+                (424, None),
+                "{kind:?}"
+            );
+            for refusal in [
+                Problem::from(paused(Error::not_applied(kind, "so"))),
+                Problem::of_read(paused(Error::unknown(kind, "so"))),
+            ] {
+                let refusal = refusal.into_response();
+                assert_ne!(refusal.status(), UNKNOWN_OUTCOME, "{kind:?}");
+                assert_eq!(refusal.headers()[header::RETRY_AFTER], "2");
+            }
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! Reads the key in a path, and the parameters behind it.
+//!
+//! Invariant: nothing is ignored. A parameter that is unknown, given twice or malformed fails the request with its name,
+//! because a mistyped `ttl` or `prefix` would otherwise change what the request does.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use bytes::Bytes;
+use kv_core::{error::Error, types::Key};
+use kv_proto::v1;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
+
+/// Most parameters of a request. No path takes as many, so more are refused.
+const PARAMETERS_MAX: usize = 16;
+/// An error quotes so many characters of the caller's text.
+const QUOTED_CHARS_MAX: usize = 60;
+/// Parameters whose values are bytes. Each also has a form in base64, with `64` behind its name.
+const BYTES: [&str; 5] = ["key", "prefix", "from", "to", "after"];
+/// Bytes that are escaped in the addresses that the node writes.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'/');
+
+/// The decoded parameters of a request. `key64` stands here as `key`, and so on.
+#[derive(Debug)]
+pub(super) struct Query(BTreeMap<String, Bytes>);
+
+impl Query {
+    /// Reads the text behind the `?`. A `+` is a space there, as in forms.
+    pub(super) fn parse(text: &str) -> Result<Self, Error> {
+        let mut parameters = BTreeMap::new();
+        for pair in text.split('&').filter(|pair| !pair.is_empty()) {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            let wrong = |cause: &str| Error::invalid(format!("the parameter {} {cause}", quoted(name.as_bytes())));
+            let (name, value) = match name.strip_suffix("64").filter(|name| BYTES.contains(name)) {
+                Some(name) => {
+                    (name, from_base64(&unescaped(value).map_err(wrong)?).ok_or_else(|| wrong("is no base64"))?)
+                }
+                None => (name, unescaped(&value.replace('+', " ")).map_err(wrong)?),
+            };
+            if parameters.insert(name.to_owned(), value).is_some() {
+                return Err(wrong("is given twice; give it once"));
+            }
+            if parameters.len() > PARAMETERS_MAX {
+                return Err(Error::invalid("the request has too many parameters; write an `&` in a value as %26"));
+            }
+        }
+        Ok(Self(parameters))
+    }
+
+    /// Refuses all parameters but these. `request` names the request for the message.
+    pub(super) fn allow(&self, request: &str, known: &[&str]) -> Result<(), Error> {
+        let Some(name) = self.0.keys().find(|name| !known.contains(&name.as_str())) else { return Ok(()) };
+        let is_near = |known: &&&str| name.len() <= QUOTED_CHARS_MAX && strsim::jaro_winkler(name, known) > 0.85;
+        let advice = match known.iter().find(is_near) {
+            Some(near) => format!("did you mean `{near}`?"),
+            None => format!("it takes {}", known.join(", ")),
+        };
+        Err(Error::invalid(format!("{request} has no parameter {}; {advice}", quoted(name.as_bytes()))))
+    }
+
+    /// The value of a parameter.
+    pub(super) fn bytes(&self, name: &str) -> Option<Bytes> {
+        self.0.get(name).cloned()
+    }
+
+    /// The value of a parameter as `read` makes it from its text, which says the cause if it can't.
+    pub(super) fn read<T>(&self, name: &str, read: impl FnOnce(&str) -> Result<T, String>) -> Result<Option<T>, Error> {
+        let value = self.0.get(name).map(|value| read(&String::from_utf8_lossy(value))).transpose();
+        value.map_err(|cause| Error::invalid(format!("the parameter `{name}` is wrong: {cause}")))
+    }
+
+    /// Whether a switch is on. Its name alone switches it on.
+    pub(super) fn switch(&self, name: &str) -> Result<bool, Error> {
+        let value = self.read(name, |text| match text.to_ascii_lowercase().as_str() {
+            "" | "true" | "1" => Ok(true),
+            "false" | "0" => Ok(false),
+            _ => Err(format!("it is {}, and can be true or false", quoted(text.as_bytes()))),
+        });
+        Ok(value?.unwrap_or(false))
+    }
+
+    /// A time above 0 and up to `longest`.
+    pub(super) fn duration(&self, name: &str, longest: Duration) -> Result<Option<Duration>, Error> {
+        self.read(name, |text| match kv_client::text::duration(text)? {
+            time if time.is_zero() || time > longest => {
+                Err(format!("it must be above 0 and at most {}", humantime::format_duration(longest)))
+            }
+            time => Ok(time),
+        })
+    }
+
+    /// The parameter `consistency`, with the greatest age in milliseconds.
+    pub(super) fn consistency(&self) -> Result<(v1::Consistency, u64), Error> {
+        let value = self.read("consistency", |text| match (text, text.strip_prefix("bounded=")) {
+            ("linearizable", _) => Ok((v1::Consistency::Linearizable, 0)),
+            ("stale", _) => Ok((v1::Consistency::Stale, 0)),
+            (_, Some(age)) => {
+                let age_ms = kv_client::text::duration(age)?.as_millis();
+                Ok((v1::Consistency::Bounded, u64::try_from(age_ms).unwrap_or(u64::MAX)))
+            }
+            _ => Err(format!("it is {}, and can be linearizable, stale or bounded=500ms", quoted(text.as_bytes()))),
+        });
+        Ok(value?.unwrap_or((v1::Consistency::Linearizable, 0)))
+    }
+
+    /// The key that a parameter names.
+    pub(super) fn key(&self) -> Result<Option<Key>, Error> {
+        self.bytes("key").map(Key::new).transpose()
+    }
+
+    /// The key that the last segment of a path names.
+    pub(super) fn key_of_path(&self, segment: &str) -> Result<Key, Error> {
+        if self.0.contains_key("key") {
+            return Err(Error::invalid("the path and a parameter both name a key; leave one out"));
+        }
+        if segment.is_empty() {
+            return Err(Error::invalid("the path names no key; to list keys, leave the last slash out"));
+        }
+        // Proxies and libraries merge slashes and resolve dots, which would lead to another key.
+        if segment.contains('/') {
+            return Err(Error::invalid(
+                "a key is one segment of the path; write its slashes as %2F, or use /v1/keys?key=KEY",
+            ));
+        }
+        Key::new(unescaped(segment).map_err(|cause| Error::invalid(format!("the key {cause}")))?)
+    }
+
+    /// The parameters `prefix`, `from` and `to`.
+    pub(super) fn range(&self) -> v1::KeyRange {
+        let [prefix, from, to] = ["prefix", "from", "to"].map(|name| self.bytes(name).unwrap_or_default());
+        v1::KeyRange { prefix, from, to }
+    }
+
+    /// The same parameters as text, with this value for `after`.
+    pub(super) fn with_after(&self, key: &[u8]) -> String {
+        let others =
+            self.0.iter().filter(|(name, _)| *name != "after").map(|(name, value)| (name.as_str(), &value[..]));
+        let pairs =
+            others.chain([("after", key)]).map(|(name, value)| format!("{name}={}", percent_encode(value, ESCAPED)));
+        pairs.collect::<Vec<_>>().join("&")
+    }
+}
+
+fn unescaped(text: &str) -> Result<Bytes, &'static str> {
+    let is_escape =
+        |rest: &str| rest.get(..2).is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()));
+    if !text.split('%').skip(1).all(is_escape) {
+        return Err("has a `%` without two hexadecimal digits behind it; write a percent sign as %25");
+    }
+    Ok(percent_decode_str(text).collect())
+}
+
+/// Reads base64 in either alphabet, with or without padding.
+pub(super) fn from_base64(text: &[u8]) -> Option<Bytes> {
+    let text = str::from_utf8(text).ok()?.trim_end_matches('=').replace('+', "-").replace('/', "_");
+    URL_SAFE_NO_PAD.decode(text).ok().map(Bytes::from)
+}
+
+/// The beginning of a caller's text, for a message.
+pub(super) fn quoted(text: &[u8]) -> String {
+    let text = String::from_utf8_lossy(text);
+    let shown: String = text.chars().take(QUOTED_CHARS_MAX).collect();
+    format!("`{}{}`", shown.escape_debug(), if shown.len() < text.len() { "..." } else { "" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_address_of_the_next_page_keeps_every_byte() {
+        let all: Vec<u8> = (0..=255).collect();
+        let first = Query::parse("prefix64=+/8=&reverse&after=a&to=b+%2B").unwrap();
+        let next = Query::parse(&first.with_after(&all)).unwrap();
+        assert_eq!(
+            next.range(),
+            v1::KeyRange { prefix: vec![0xfb, 0xff].into(), from: Bytes::new(), to: "b +".into() }
+        );
+        assert_eq!((next.bytes("after"), next.switch("reverse")), (Some(all.into()), Ok(true)));
+    }
+
+    #[test]
+    fn no_text_makes_the_readers_panic_or_puts_a_control_character_into_a_message() {
+        let words =
+            ["%", "%1b", "%F", "ä", "&", "=", "+", "/", "key", "64", "wait=", "consistency=bounded=", "9", "e9", "h"];
+        let mut random = fastrand::Rng::with_seed(1);
+        for _ in 0..20_000 {
+            let text: String = (0..random.usize(..9)).map(|_| words[random.usize(..words.len())]).collect();
+            let errors = match Query::parse(&text) {
+                Ok(query) => vec![
+                    query.allow("it", &["key"]).err(),
+                    query.key_of_path(&text).err(),
+                    query.consistency().err(),
+                    query.switch("wait").err(),
+                    query.duration("wait", Duration::from_secs(9)).err(),
+                ],
+                Err(error) => vec![Some(error)],
+            };
+            assert!(errors.iter().flatten().all(|error| !error.message().contains(char::is_control)), "{text}");
+        }
+    }
+}
