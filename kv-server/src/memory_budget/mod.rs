@@ -1,9 +1,9 @@
 //! Divides the memory that a node may use among its limits.
 //!
-//! A node holds changes that are in no checkpoint yet, log entries for lagging followers, pages of its key index,
-//! unread responses, and queues for turns and connections. Each has a limit, and all limits follow from one budget. A
-//! large budget gives the default limits; a smaller one shrinks all by the same factor. When a limit is reached, the
-//! node refuses writes as overloaded.
+//! A node holds changes that are in no checkpoint yet, log entries for lagging followers, recent changes for watches,
+//! pages of its key index, unread responses, and queues for turns and connections. Each has a limit, and all limits
+//! follow from one budget. A large budget gives the default limits; a smaller one shrinks all by the same factor. When a
+//! limit is reached, the node refuses writes as overloaded.
 //!
 //! Invariant: all memory limits follow from this budget, except those of sessions, which must be equal on all replicas.
 //! A new limit needs a row in [`PARTS`].
@@ -37,7 +37,7 @@ pub(crate) const MEMORY_BYTES_LEAST: usize = 128 * MIB;
 const BASE_BYTES: usize = 64 * MIB;
 
 /// Default limits, and the memory that each byte of them costs, in percent.
-const PARTS: [(usize, usize); 8] = [
+const PARTS: [(usize, usize); 9] = [
     (256 * MIB, 150), // tables
     (256 * MIB, 120), // log entries kept for followers
     (INDEX_CACHE_BYTES, 200),
@@ -46,6 +46,7 @@ const PARTS: [(usize, usize); 8] = [
     (64 * MIB, 100), // requests that wait for a turn
     (32 * MIB, 100), // peer messages that wait for a turn
     (288 * MIB, 50), // queues to two peers, which share most of their memory with the log
+    (64 * MIB, 100), // history for watches, which may outlive the log entries that it shares its values with
 ];
 
 /// Memory limits of a node.
@@ -116,6 +117,11 @@ impl MemoryBudget {
             "Limit of the log entries kept in memory for followers.",
             settings.kept_node_bytes_max,
         );
+        tell(
+            "kv_memory_watch_history_max_bytes",
+            "Limit of the recent changes kept for watches: a watch that falls further behind loses its history.",
+            settings.watch_history_bytes,
+        );
         tell("kv_memory_index_cache_max_bytes", "Pages that the key index keeps in memory.", self.index_cache_bytes);
         tell(
             "kv_memory_unread_max_bytes",
@@ -163,12 +169,13 @@ mod tests {
 
     #[test]
     fn a_large_budget_gives_the_default_limits() {
-        let memory = memory(2 * 1024);
+        let memory = memory(1_536);
         assert_eq!((&memory.settings, memory.inbox), (&Settings::default(), Limits::default()));
         assert_eq!((memory.index_cache_bytes, memory.unread_bytes_max), (INDEX_CACHE_BYTES, UNREAD_BYTES_MAX));
         assert_eq!((PARTS[0].0, PARTS[1].0), (memory.settings.tables_bytes_max, memory.settings.kept_node_bytes_max));
         let waiting = (memory.inbox.requests_bytes_max, memory.inbox.peer_bytes_max);
         assert_eq!((PARTS[4].0, (PARTS[5].0, PARTS[6].0)), (memory.settings.answer_bytes_max, waiting));
+        assert_eq!(PARTS[8].0, memory.settings.watch_history_bytes);
     }
 
     #[test]
@@ -179,7 +186,7 @@ mod tests {
             let waiting = [inbox.requests_bytes_max, inbox.peer_bytes_max];
             let bounds = [tables, log, index_cache_bytes, unread_bytes_max, settings.answer_bytes_max];
             let queues = shrunk_bytes(PARTS[7].0, thousandths(budget_mib * MIB));
-            let bounds = bounds.into_iter().chain(waiting).chain([queues]).zip(PARTS);
+            let bounds = bounds.into_iter().chain(waiting).chain([queues, settings.watch_history_bytes]).zip(PARTS);
             let cost: usize = bounds.map(|(bytes, (_, percent))| bytes / 100 * percent).sum();
             assert!(BASE_BYTES + cost <= (budget_mib + 1) * MIB, "{} MiB of {budget_mib}", (BASE_BYTES + cost) / MIB);
             assert!(BASE_BYTES + cost >= (budget_mib - 2) * MIB, "{} MiB of {budget_mib}", (BASE_BYTES + cost) / MIB);

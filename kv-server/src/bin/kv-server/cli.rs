@@ -264,6 +264,11 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_UNREAD_BYTES_MAX")]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     unread_bytes_max: Option<usize>,
+    /// Memory for recent changes, in bytes. A watch that falls further behind reads all its keys again [default:
+    /// 67108864, or less with little memory].
+    #[arg(long, env = "KV_WATCH_HISTORY_BYTES")]
+    #[serde(default, deserialize_with = "file::optionally_quoted")]
+    watch_history_bytes: Option<usize>,
     /// Limit of client connections, at most half of the files that the process may open. At the limit, connections
     /// without an open call are closed to make room; if there are none, new ones are refused [default: 10000].
     #[arg(long, env = "KV_CONNECTIONS_MAX")]
@@ -289,7 +294,7 @@ impl Serve {
         Ok(first_of!(flags, file;
             node, cluster, join, peer, peer_listen, client, client_address, http, data, shards, replication, durability, zone, weight,
             tls_cert, tls_key, tls_ca, tls_mode, client_certificates, audit_log, audit,
-            http_data, http_hosts, http_origins,
+            http_data, http_hosts, http_origins, watch_history_bytes,
             insecure, log_level, tick_ms, heartbeat_ticks, election_ticks, checkpoint_ticks, disk_reserve_bytes,
             move_bytes_per_second, split_bytes, shards_per_node, engine, memory_bytes, unread_bytes_max, connections_max))
     }
@@ -370,6 +375,7 @@ impl Keys {
         settings.move_bytes_per_second = self.move_bytes_per_second.unwrap_or(settings.move_bytes_per_second);
         settings.split_bytes = self.split_bytes.unwrap_or(settings.split_bytes);
         settings.shards_per_node = self.shards_per_node.unwrap_or(settings.shards_per_node);
+        settings.watch_history_bytes = self.watch_history_bytes.unwrap_or(settings.watch_history_bytes);
         Ok(config)
     }
 }

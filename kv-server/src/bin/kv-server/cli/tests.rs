@@ -33,6 +33,21 @@ fn a_flag_beats_the_file_and_the_file_the_default() {
 }
 
 #[test]
+fn data_over_http_and_the_history_of_watches_are_set_by_flags_or_keys() {
+    let one = "--node 1 --cluster 1=a:1 --http a:2";
+    let config = |flags: String| serve(&flags.split(' ').collect::<Vec<_>>()).keys().unwrap().config().unwrap();
+    assert!(!config(one.to_owned()).http_data);
+    let flags = format!("{one} --http-data --http-hosts b,c --http-origins http://d:1 --watch-history-bytes 7");
+    let file = "node = 1\ncluster = '1=a:1'\nhttp = 'a:2'\nhttp_data = true\nhttp_hosts = ['b', 'c']\n\
+                http_origins = 'http://d:1, '\nwatch_history_bytes = 7";
+    for config in [config(flags), parse_file(file).unwrap().config().unwrap()] {
+        assert_eq!((config.check(), config.http_data, config.settings.watch_history_bytes), (Ok(()), true, 7));
+        assert_eq!([config.http_hosts.join(" "), config.http_origins.join(" ")], ["b c", "http://d:1"]);
+    }
+    assert!(parse_file("http_hosts = ['a', 7]").unwrap_err().contains("a list of strings"));
+}
+
+#[test]
 fn a_node_that_joins_needs_neither_an_id_nor_a_cluster() {
     let join = ["--join", "a:1, b:2", "--peer", "c:3", "--client", "c:4", "--data", "d"];
     let config = serve(&join).keys().unwrap().config().unwrap();
