@@ -162,7 +162,7 @@ impl Merge {
         if rest.as_ref() == Some(&asked) {
             return Err(misfit());
         }
-        part.rest = rest.filter(|rest| !(rest.is_empty() || mutant!("GF5") && page.entries.is_empty()));
+        part.rest = rest.filter(|rest| !rest.is_empty());
         part.bytes += page.entries.iter().map(Found::bytes).sum::<usize>();
         part.found.extend(page.entries);
         if let Some(other) = std::mem::replace(&mut part.arc, page.arc).behind(page.arc).filter(|_| !mutant!("GF2")) {

@@ -246,10 +246,6 @@ impl Replica {
     fn observe_role<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
         let Some(change) = self.consensus.observe() else { return };
         point!(LeaderUnproven if change.leads && self.state().is_none());
-        #[cfg(kv_mutants)]
-        if change.leads {
-            self.snapshots.begin_to_lead(cx.steady);
-        }
         self.requests.role_changed(change, &self.consensus, cx);
         let (shard, term, leader) = (self.shard(), self.consensus.term(), self.leader());
         cx.notice(Notice::Role { shard, leads: change.leads, term, leader });

@@ -146,8 +146,8 @@ impl Requests {
             return;
         }
         let fresh_as_of = self.reads.follower.fresh_as_of;
-        let is_recent =
-            consensus.leads() || fresh_as_of.is_some_and(|since| cx.now.micros_since(since) < CUT_OFF_MICROS);
+        let is_recent = (consensus.leads() && consensus.has_caught_up())
+            || fresh_as_of.is_some_and(|since| cx.now.micros_since(since) < CUT_OFF_MICROS);
         let is_recent = is_recent || mutant!("GD9");
         let unproven_ticks_max = if is_recent { u64::MAX } else { CUT_OFF_MICROS / cx.settings.tick_micros };
         let ended = watches.waiting.extract_if(.., |range| {

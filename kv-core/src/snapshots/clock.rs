@@ -48,14 +48,6 @@ impl Snapshots {
         self.clock.now(cx.steady)
     }
 
-    /// The replica begins to lead.
-    #[cfg(kv_mutants)]
-    pub(crate) fn begin_to_lead(&mut self, steady: Time) {
-        if let Some(state) = self.state().filter(|_| mutant!("GE6")) {
-            self.clock = ShardClock::new(state.time(), steady);
-        }
-    }
-
     /// The keys of the next expiry; `None` if no entry is needed. An expiry without keys only notes the time.
     pub(crate) fn next_expiry<S: StateStore>(
         &mut self,

@@ -65,7 +65,7 @@ impl History {
         let mut events = Vec::new();
         if last.0 - before.0 != commands.len() as u64 || !commands.iter().all(is_plain) {
             // Changes that the lost replicas have told may be gone.
-            if state.arc().is_none() || (outcomes.contains(&CommandOutcome::Recovered) && !mutant!("GD11")) {
+            if state.arc().is_none() || outcomes.contains(&CommandOutcome::Recovered) {
                 *self = Self::new(state);
                 return;
             }

@@ -5,7 +5,7 @@ use std::{fmt::Display, ops::Bound, path::Path};
 use bytes::Bytes;
 use fjall::{Database as Fjall, Keyspace, KeyspaceCreateOptions};
 use kv_core::{
-    disk::{Change, StateStore, StoreError},
+    disk::{Change, Span, StateStore, StoreError},
     types::ReplicaId,
 };
 
@@ -48,6 +48,19 @@ impl StateStore for FjallStore {
             Ok((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
         };
         records.map(copy).collect()
+    }
+
+    fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        let mut within = self.keyspace(tree)?.range::<&[u8], _>(span.from..span.to);
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        while !span.is_full(found.len(), bytes)
+            && let Some(record) = if span.reverse { within.next_back() } else { within.next() }
+        {
+            let (key, value) = record.into_inner().map_err(failed)?;
+            bytes += key.len() + value.len();
+            found.push((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)));
+        }
+        Ok(found)
     }
 
     fn write(&self, tree: ReplicaId, changes: &[Change<'_>]) -> Result<(), StoreError> {

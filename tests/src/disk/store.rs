@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use kv_core::{
-    disk::{Change, StateStore, StoreError},
+    disk::{Change, Span, StateStore, StoreError},
     state::record::SPACE_ENTRIES,
     types::ReplicaId,
 };
@@ -219,6 +219,13 @@ impl StateStore for MemoryStore {
         let mut inner = self.inner.borrow_mut();
         let records = inner.read(tree)?.range::<[u8], _>((Bound::Included(from), Bound::Unbounded));
         let found: Vec<_> = records.take(count_max).map(|(key, value)| (key.clone(), value.clone())).collect();
+        found.iter().try_for_each(|(key, _)| inner.readable(tree, key))?;
+        Ok(found)
+    }
+
+    fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        let mut inner = self.inner.borrow_mut();
+        let found = span.read(inner.read(tree)?);
         found.iter().try_for_each(|(key, _)| inner.readable(tree, key))?;
         Ok(found)
     }

@@ -21,19 +21,26 @@
 //! | Acknowledged writes are there in the end | ours | [`acknowledged_present`] | the history |
 //! | Revisions grow in real time | ours | [`revisions`] | the history |
 //! | One order explains each key's answers | Herlihy and Wing 1990 | [`linearizability`] | the history |
+//! | A scan gives each key that was there all the time, once, in order | ours | [`scan`] | each scan |
+//! | A watch tells each change once, in order, or says that it can't | ours | [`watch`] | each event, and in quiet |
+//! | A transaction runs once, within its call, and its caller hears that outcome | ours | [`atomic`] | each answer |
+//! | No key goes early | ours | [`expiry`] | each expiry |
 //! | Plans for replicas are carried out | ours | [`moves_end`] | in quiet |
 //! | No learner, joint group, or part of a removed replica remains | ours | [`nothing_left_over`] | in quiet |
 //! | The map's rows are what the groups have | ours | [`map_is_state`] | in quiet |
 //!
-//! [`Checkers`] checks them all but for the last three, which the simulator judges once faults have ended. A check does not trust any node and keeps its own records. Each costs a map lookup or
+//! [`Checkers`] checks them all but for the last seven. The simulator's clients call four of them, and it judges the
+//! other three once faults have ended. A check does not trust any node and keeps its own records. Each costs a map lookup or
 //! two per fact, so that the checks do not slow a simulation down.
 
 pub mod acknowledged_present;
 pub mod async_suffix;
+pub mod atomic;
 pub mod bounded_age;
 pub mod durable_truth;
 pub mod election_safety;
 pub mod exactly_once;
+pub mod expiry;
 pub mod facts;
 pub mod groups;
 pub mod kept_promises;
@@ -51,9 +58,12 @@ pub mod one_owner;
 pub mod revisions;
 pub mod rights;
 pub mod same_state_at_mark;
+pub mod scan;
 pub mod splits_bounded;
 pub mod state_machine_safety;
 pub mod synced;
+pub mod versions;
+pub mod watch;
 
 pub use facts::{Fact, Violation};
 
@@ -129,6 +139,11 @@ impl Checkers {
     #[must_use]
     pub fn model(&self) -> &model::Model {
         &self.model
+    }
+
+    /// Takes the effects of the commands that were decided since the last call.
+    pub fn take_effects(&mut self) -> Vec<(Moment, model::Effect)> {
+        self.model.take_effects()
     }
 
     /// Checks a fact, at the time when it happens.

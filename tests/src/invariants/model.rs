@@ -29,7 +29,8 @@ use kv_core::{
     level::Level,
     shard_map::{Arc, ShardMap, ShardRow},
     state::{record::StateHeader, sessions::SessionBounds},
-    types::{Digest, LogIndex, META_SHARD, ShardId, Term},
+    types::{Digest, Key, LogIndex, META_SHARD, ShardId, Term, Ttl},
+    watch::Event,
 };
 
 use self::{meta::Meta, shard::Shard};
@@ -42,12 +43,25 @@ use crate::history::Moment;
 /// The index of the first state of a founded shard.
 const FOUNDED: LogIndex = LogIndex(1);
 
+/// An effect of a decided command, for the judges of scans, watches, transactions and expiry.
+#[derive(Clone, Debug)]
+pub enum Effect {
+    /// A key has changed.
+    Changed(Event),
+    /// A key has got a time to live from the command that is told next.
+    Timed(Key, Ttl),
+    /// A write or a transaction was run, with this outcome. Those that a session answers are not.
+    Ran(Command, CommandOutcome),
+}
+
 /// The right state of all shards.
 #[derive(Debug, Default)]
 pub struct Model {
     shards: BTreeMap<ShardId, Past>,
     /// Digests of states that no decided entry has produced yet, with the replicas that reported them.
     early: BTreeMap<(ShardId, LogIndex), Vec<(Place, Digest)>>,
+    /// Effects that nobody has taken yet, with the moments at which they were decided.
+    effects: Vec<(Moment, Effect)>,
 }
 
 /// The right state of one shard, and what became of it at each index.
@@ -157,7 +171,7 @@ impl Model {
     #[must_use]
     pub fn new(layout: &ShardMap, bounds: SessionBounds) -> Self {
         let shards = layout.shards.iter().map(|row| (row.shard, Past::founded(row, bounds))).collect();
-        Self { shards, early: BTreeMap::new() }
+        Self { shards, ..Self::default() }
     }
 
     /// Begins a shard anew, with this first state.
@@ -209,6 +223,20 @@ impl Model {
         }
     }
 
+    /// Takes the effects of the commands that were decided since the last call.
+    pub fn take_effects(&mut self) -> Vec<(Moment, Effect)> {
+        std::mem::take(&mut self.effects)
+    }
+
+    /// A key that still waits for its deadline.
+    #[must_use]
+    pub fn key_with_deadline(&self) -> Option<&Key> {
+        self.shards.values().find_map(|past| match &past.state {
+            State::Users(users) => users.key_with_deadline(),
+            State::Meta(_) => None,
+        })
+    }
+
     /// For each split, the greatest size that its shard had with the arc that was cut.
     #[must_use]
     pub fn sizes_at_splits(&self) -> Vec<u64> {
@@ -230,6 +258,9 @@ impl Model {
                     return Ok(());
                 }
                 let decided = self.decide(*shard, (*index, *term), commands, change.as_ref());
+                if let Some(Past { state: State::Users(users), .. }) = self.shards.get_mut(shard) {
+                    self.effects.extend(users.effects.drain(..).map(|effect| (at, effect)));
+                }
                 decided.and_then(|()| self.told_before(*shard, *index))
             }
             Fact::Applied { place, entry, commands, .. } => self.same_outcomes(*place, entry.index, commands),

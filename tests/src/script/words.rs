@@ -322,6 +322,7 @@ pub fn answer(request: RequestId, result: &Result<Answer, Error>) -> String {
         Ok(Answer::TransferBegun) => "transfer begun".to_owned(),
         Ok(Answer::ClusterChanged(ClusterOutcome::Joined(node))) => format!("joined as node {node}"),
         Ok(Answer::ClusterChanged(_)) => "done".to_owned(),
+        Ok(other) => format!("{other:?}"),
         Err(error) => refusal(error),
     };
     format!("c{request}: {what}")
@@ -356,6 +357,7 @@ fn command(command: &Command) -> String {
             let what = match action {
                 Action::Put(put) => format!("{key}={}", value(put)),
                 Action::Delete => format!("del {key}"),
+                other => format!("{key}: {other:?}"),
             };
             let condition = match condition {
                 Condition::Always => String::new(),

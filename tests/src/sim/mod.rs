@@ -29,6 +29,7 @@
 //! | [`world`], [`event_queue`], [`quiet_phase`] | the loop that takes one event after the other, and the end of a run |
 //! | [`cluster`] | machines, processes, turns, disk threads, clocks, the network |
 //! | [`clients`] | clients with their sessions, maps and workload |
+//! | [`data`] | the clients' scans, watches, transactions, counters and keys with deadlines |
 //! | [`founding`] | nodes that found their cluster in the run, and the faults of that time |
 //! | [`members`] | builds of different levels, nodes that join and leave, replicas that move |
 //! | [`faults`] | everything else that goes wrong, one file for each kind |
@@ -43,6 +44,7 @@
 mod chance;
 pub mod clients;
 pub mod cluster;
+pub(crate) mod data;
 pub mod event_queue;
 pub mod faults;
 pub mod founding;

@@ -78,6 +78,9 @@ impl World {
             self.wait_for(limit, "in quiet, every shard gets one leader", Self::leaderless);
         }
         self.rest(self.now.max(limit) + self.plan.quiet_micros_max);
+        let before = self.now;
+        self.end_data();
+        limit += self.now - before;
         self.wait_for(limit, "in quiet, every replica catches up", Self::lagging);
         if self.failure.is_none() {
             self.compare_states();
@@ -128,7 +131,7 @@ impl World {
         self.wait_for(limit, "in quiet, every operation ends", Self::still_open);
     }
 
-    fn wait_for(&mut self, limit: u64, property: &'static str, lacking: fn(&Self) -> Option<String>) {
+    pub(super) fn wait_for(&mut self, limit: u64, property: &'static str, lacking: fn(&Self) -> Option<String>) {
         while self.failure.is_none() {
             let Some(what) = lacking(self) else { return };
             if self.now >= limit {

@@ -25,6 +25,7 @@ use super::{
         machine::{LANES, Machine},
         network::{End, Network},
     },
+    data::{DataClients, DataEvent},
     event_queue::Queue,
     faults::{
         deposed_leaders::{Unaware, UnawareMaker},
@@ -112,6 +113,8 @@ pub(super) enum Event {
     Map(MapEvent),
     /// An event about members that change.
     Members(MemberEvent),
+    /// An event of scans, watches and transactions.
+    Data(DataEvent),
 }
 
 /// Everything of one run.
@@ -123,6 +126,7 @@ pub struct World {
     pub(super) machines: Vec<Machine>,
     pub(super) clients: Vec<Client>,
     pub(super) keys: Keys,
+    pub(super) data: DataClients,
     pub(super) injector: Injector,
     pub(super) storms: StormMaker,
     pub(super) disk_injector: DiskInjector,
@@ -203,6 +207,7 @@ impl World {
             clients,
             keys: Keys::new(&plan, record.layout()),
             injector: Injector::new(&plan),
+            data: DataClients::new(&plan),
             storms: StormMaker::new(&plan),
             disk_injector: DiskInjector::new(&plan),
             divergence: Divergence::new(&plan),
@@ -263,6 +268,7 @@ impl World {
         world.schedule_name_fault();
         world.schedule_stream_cut();
         world.schedule_members();
+        world.schedule_data();
         if world.plan.names.trees_go_back {
             world.machines.iter().for_each(|machine| machine.store.keep_journal());
         }
@@ -337,6 +343,7 @@ impl World {
             Event::Founding(event) => self.founding_event(event),
             Event::Map(event) => self.map_event(event),
             Event::Members(event) => self.member_event(event),
+            Event::Data(event) => self.data_event(event),
         }
     }
 

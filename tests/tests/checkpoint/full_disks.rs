@@ -8,7 +8,7 @@ use kv_core::{
         Worker,
         job::{CheckpointEvent, CheckpointJob},
     },
-    disk::{Change, StateStore, StoreError},
+    disk::{Change, Span, StateStore, StoreError},
     types::{LogIndex, ReplicaId},
 };
 use kv_tests::disk::MemoryStore;
@@ -91,6 +91,10 @@ impl StateStore for Refused {
 
     fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.store()?.range(tree, from, count_max)
+    }
+
+    fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        self.store()?.scan(tree, span)
     }
 
     fn write(&self, tree: ReplicaId, changes: &[Change<'_>]) -> Result<(), StoreError> {

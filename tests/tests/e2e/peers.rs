@@ -115,7 +115,7 @@ async fn what_no_peer_would_say_is_not_believed() {
         messages.push(said(row.shard, Body::SnapshotChunk(v1::SnapshotChunk { stream: 5, ..Default::default() })));
         messages.push(said(row.shard, Body::SnapshotOffer(v1::SnapshotOffer::default())));
         messages.push(said(row.shard, Body::MapTell(v1::ShardMap { version: u64::MAX, ..Default::default() })));
-        messages.push(said(999, Body::ReadProbe(v1::ReadProbe { number: 1 })));
+        messages.push(said(999, Body::ReadProbe(v1::ReadProbe { number: 1, is_watched: false })));
         messages.push(said(0, Body::Founding(vec![0xff; 50].into())));
         let batch = Content::Batch(PeerBatch { messages, start: 0 });
         outgoing.send(Envelope { content: Some(batch) }).await.unwrap();

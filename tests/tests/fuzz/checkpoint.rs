@@ -15,7 +15,7 @@ use kv_core::{
     },
     codec::Reader,
     configuration::Configuration,
-    disk::{Change, DiskError, DiskErrorKind, FileDisk, StateStore, StoreError},
+    disk::{Change, DiskError, DiskErrorKind, FileDisk, Span, StateStore, StoreError},
     log::record::StagingId,
     state::{
         ShardState,
@@ -114,6 +114,10 @@ impl StateStore for Uncounted {
 
     fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.0.range(tree, from, count_max)
+    }
+
+    fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        self.0.scan(tree, span)
     }
 
     fn write(&self, tree: ReplicaId, changes: &[Change<'_>]) -> Result<(), StoreError> {

@@ -303,7 +303,7 @@ fn each_of_the_plainest_lies_is_refused_and_counted() {
         cluster.settle();
         assert_eq!(cluster.refused.values().sum::<u64>(), number, "{shown}");
     }
-    let unknown = PeerMessage::ReadProbe { shard: ShardId(77), probe: 1 };
+    let unknown = PeerMessage::ReadProbe { shard: ShardId(77), probe: 1, is_watched: false };
     let other = PeerMessage::DescribeNode(cluster.nodes[&node].map().nodes[0].clone());
     let mut map = cluster.nodes[&node].map().clone();
     map.version = MapVersion(1_000_000);

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use kv_core::{
     codec::Reader,
     command::{
-        Action, BATCH_COMMANDS_MAX, ClusterCommand, Command, Condition, Newcomer, SessionStamp, Write, decode_batch,
-        encode_batch,
+        Action, BATCH_COMMANDS_MAX, ClusterCommand, Command, Condition, Mutation, Newcomer, SessionStamp, Transaction,
+        Write, decode_batch, encode_batch,
     },
     configuration::Configuration,
     founding::{
@@ -19,12 +19,12 @@ use kv_core::{
     shard_map::{Arc, CheckedMap, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, ShardRow, Split, Standing},
     state::{
         ShardState,
-        codec::{decode_entry, decode_footer, encode_entry, encode_footer, node_key},
+        codec::{Stored, decode_footer, decode_record, encode_entry, encode_footer, node_key},
         record::{Footer, Offshoot, StateHeader},
     },
     types::{
-        ClusterId, Digest, Durability, Epoch, Incarnation, Key, LogIndex, MapVersion, NodeId, Position, ReplicaId,
-        Revision, Sequence, SessionId, ShardId, Term, UserId, Value,
+        ClusterId, Digest, Durability, Entry, Epoch, Incarnation, Key, LogIndex, LogTime, MapVersion, NodeId, Position,
+        ReplicaId, Revision, Sequence, SessionId, ShardId, Term, Ttl, UserId, Value,
     },
     users::{Act, LedgerCommand, Proof, Rights, TokenHash, User, UserChange, Users},
 };
@@ -130,7 +130,33 @@ fn cluster_commands() -> Vec<Command> {
         Command::Swept(LogIndex(7)),
     ];
     let levels = [Command::Raise(Level::MEMBERS), Command::Recover { level: Level::MEMBERS, last: Position(9) }];
-    levels.into_iter().chain(splits).chain(cluster).collect()
+    levels.into_iter().chain(splits).chain(cluster).chain(data_commands()).collect()
+}
+
+/// Commands with times to live, counters and transactions.
+fn data_commands() -> Vec<Command> {
+    let (key, ttl) = (|| Key::new("key").unwrap(), Ttl::from_millis(1_500).unwrap());
+    let stamp = SessionStamp { session: SessionId(3), sequence: Sequence(9), floor: Sequence(8), user: UserId(5) };
+    let transaction = Transaction {
+        requirements: vec![(key(), Revision(7))],
+        reads: vec![key()],
+        mutations: vec![
+            Mutation { key: key(), put: None },
+            Mutation { key: key(), put: Some((Value::default(), Some(ttl))) },
+        ],
+        session: Some(stamp),
+    };
+    let actions = [Action::PutWithTtl(Value::default(), ttl), Action::Renew(ttl), Action::Increment(-2, None)];
+    let writes = actions.map(|action| Write {
+        key: key(),
+        action,
+        condition: Condition::Always,
+        return_previous: false,
+        session: None,
+    });
+    let others =
+        [Command::Time(LogTime(9)), Command::Expire(vec![(LogTime(8), key())]), Command::Transact(transaction.into())];
+    writes.into_iter().map(Command::Write).chain(others).collect()
 }
 
 fn user_commands() -> Vec<Command> {
@@ -334,6 +360,7 @@ fn state() {
         term: Term(3),
         revision: Revision(7),
         level: Level::MEMBERS,
+        time: LogTime(5),
     };
     let header = StateHeader {
         index: LogIndex(40),
@@ -347,17 +374,23 @@ fn state() {
         level: Level::MEMBERS,
         offshoots: vec![offshoot],
         strays_since: LogIndex(33),
+        time: LogTime(9),
     };
     let mut footer = Vec::new();
     encode_footer(&Footer { header: header.clone(), digest: Digest(5) }, &mut footer);
     let mut node = Vec::new();
     description(2).encode(&mut node);
     let mut session = Vec::new();
-    session.extend_from_slice(&[9, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0]);
-    for (sequence, tag) in [(2_u64, 1_u8), (3, 3), (9, 5)] {
+    session.extend_from_slice(&[9, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0]);
+    for (sequence, tag) in [(2_u64, 1_u8), (3, 3), (9, 5), (10, 6), (11, 12)] {
         session.extend_from_slice(&sequence.to_le_bytes());
         session.push(tag);
         session.extend_from_slice(&7_u64.to_le_bytes());
+        match tag {
+            6 => session.extend_from_slice(&[1; 8]),
+            12 => session.extend([&[1; 7 * 8][..], &1_u32.to_le_bytes(), &[0; 12]].concat()),
+            _ => {}
+        }
         if tag == 3 {
             session.extend_from_slice(&6_u64.to_le_bytes());
             session.extend_from_slice(&4_u32.to_le_bytes());
@@ -368,6 +401,11 @@ fn state() {
         with_mode(0, &footer),
         with_mode(1, &session),
         with_mode(2, &node),
+        with_mode(
+            3,
+            &Stored { entry: Entry { revision: Revision(3), value: Value::default() }, deadline: Some(LogTime(900)) }
+                .encode(),
+        ),
         with_mode(3, &encode_entry(Revision(300), &Value::new("value").unwrap())),
     ];
     let target = Target { name: "state", runs: 150_000, bytes_max: BYTES_MAX, seeds };
@@ -408,8 +446,8 @@ fn state() {
                 assert_eq!(again, bytes, "one node's description has two encodings");
                 "a node".to_owned()
             }),
-            _ => bounded(2, length, || decode_entry(bytes.clone())).map(|entry| {
-                assert_eq!(encode_entry(entry.revision, &entry.value), bytes, "one entry has two encodings");
+            _ => bounded(2, length, || decode_record(bytes.clone())).map(|stored| {
+                assert_eq!(stored.encode(), bytes, "one entry has two encodings");
                 "an entry".to_owned()
             }),
         };

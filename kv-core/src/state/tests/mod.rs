@@ -3,6 +3,7 @@
 //! A [`Replica`] here is a state with a key index and the log that it has applied. So it can be frozen, inserted into
 //! its tree and loaded again at any time, and must then behave like one for which that never happened.
 
+mod data;
 mod golden;
 mod model;
 mod replicas;

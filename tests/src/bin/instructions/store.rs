@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kv_core::{
-    disk::{Change, StateStore, StoreError},
+    disk::{Change, Span, StateStore, StoreError},
     types::ReplicaId,
 };
 
@@ -15,6 +15,10 @@ impl StateStore for Empty {
     }
 
     fn range(&self, _tree: ReplicaId, _from: &[u8], _count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        Ok(Vec::new())
+    }
+
+    fn scan(&self, _tree: ReplicaId, _span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         Ok(Vec::new())
     }
 

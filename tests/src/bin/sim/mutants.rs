@@ -26,7 +26,7 @@ const CPU_SECS_MAX: u64 = 60;
 const CONTROL_RUNS: u64 = 5;
 
 /// The planted bugs; `mutant!` marks their places in kv-core. Bugs with a B are from the catalogue. Those with an A, G,
-/// S, R, M, L or U break promises that only this store makes.
+/// S, R, M, L, T or U break promises that only this store makes.
 const BUGS: &[(&str, &str)] = &[
     ("B1", "a leader reads its own state without proof that it still leads"),
     ("B2", "the number of a round of reads is used twice"),
@@ -85,6 +85,30 @@ const BUGS: &[(&str, &str)] = &[
     ("U1", "a node decides by the older rights in its own replica of the meta shard"),
     ("U2", "a start forgets that authentication is on"),
     ("U3", "the meta shard believes the node that an order comes from an administrator"),
+    ("GF1", "a scan does not look into the frozen table"),
+    ("GF2", "a scan believes its map during a split"),
+    ("GF3", "a shard's page has the records that are left of a split"),
+    ("GF4", "a scan gives out keys before all shards have come that far"),
+    ("GF6", "a scan with nothing left of its limit goes on without one"),
+    ("GF9", "a scan's merge compares lengths first"),
+    ("GF13", "a backward page goes on at its last key, not below it"),
+    ("GE1", "each replica adds a time to live to its own clock"),
+    ("GE2", "a read hides a key that is due by the replica's estimate"),
+    ("GE3", "an expiry names only the key"),
+    ("GE5", "a write with a time to live brings no time with it"),
+    ("GE7", "the shard's time follows a clock that jumps"),
+    ("GE9", "a state that is loaded forgets that keys have deadlines"),
+    ("GE10", "a put without a time to live keeps the old deadline"),
+    ("GE12", "an expiry is no event of a watch"),
+    ("T1", "a transaction checks only its first requirement"),
+    ("T2", "a transaction that is sent again runs again"),
+    ("GD1", "the token of an event names the revision after it"),
+    ("GD2", "a watch that has lost its place goes on from now, and says nothing"),
+    ("GD3", "the history claims one change more than it keeps"),
+    ("GD4", "a watch's progress overtakes its events"),
+    ("GD6", "a watch that has lost its place does not list the entries"),
+    ("GD7", "after a split a watch begins in the new shard with its present revision"),
+    ("GD9", "a replica that is cut off tells watches that nothing has changed"),
     ("L2", "a recovery keeps only the shards that the stored map names"),
     ("L1", "after a lost majority the longest log goes on, not the newest"),
 ];

@@ -7,18 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
-    codec::{put_u8, put_u32, put_u64},
-    command::{CommandOutcome, Previous, SessionStamp},
+    codec::{put_u32, put_u64},
+    command::{CommandOutcome, Previous, SessionStamp, Transacted},
+    counter::NotCounted,
     state::{codec::session_key, digest::RecordSum, sessions::SessionBounds},
-    types::{LogIndex, Revision, Sequence, SessionId, UserId},
+    types::{Entry, LogIndex, Sequence, SessionId, UserId},
 };
 
 /// Bytes of a session's record without outcomes: its key, then index, position, floor and the number of outcomes.
 const SESSION_BYTES: usize = (1 + 8) + 8 + 4 + 8 + 4;
-/// Bytes of an outcome in it: sequence, tag, revision.
-const OUTCOME_BYTES: usize = 8 + 1 + 8;
-/// Bytes of a previous entry in it, without the value: revision and length.
-const ENTRY_BYTES: usize = 8 + 4;
 
 /// The place of a command: the index of its entry, and its position in it.
 type At = (LogIndex, u32);
@@ -168,20 +165,58 @@ impl Sessions {
 
 /// The bytes that a remembered outcome takes in its session's record.
 fn bytes_of(outcome: &CommandOutcome) -> usize {
-    OUTCOME_BYTES + entry_bytes(outcome)
+    8 + outcome_record(outcome).len()
 }
 
+/// The bytes of the entries in it, which may be forgotten.
 fn entry_bytes(outcome: &CommandOutcome) -> usize {
-    match outcome {
-        CommandOutcome::Written { previous: Previous::Entry(entry), .. } => ENTRY_BYTES + entry.value.as_bytes().len(),
-        _ => 0,
-    }
+    let mut without = outcome.clone();
+    drop_entry(&mut without);
+    bytes_of(outcome) - bytes_of(&without)
 }
 
 fn drop_entry(outcome: &mut CommandOutcome) {
-    if let CommandOutcome::Written { previous: previous @ Previous::Entry(_), .. } = outcome {
-        *previous = Previous::Unavailable;
+    match outcome {
+        CommandOutcome::Written { previous: previous @ Previous::Entry(_), .. } => *previous = Previous::Unavailable,
+        CommandOutcome::Transacted(transacted) => {
+            if let Transacted::Committed { reads, .. } = &mut **transacted {
+                reads.take_if(|reads| !reads.is_empty());
+            }
+        }
+        _ => {}
     }
+}
+
+/// An outcome in the record of its session: a tag, a number, and what else it has.
+fn outcome_record(outcome: &CommandOutcome) -> Vec<u8> {
+    let count = |count: usize| u32::try_from(count).expect("an outcome is short").to_le_bytes().to_vec();
+    let entry = |entry: Option<&Entry>| {
+        let (revision, value) = entry.map_or((0, &[][..]), |entry| (entry.revision.0, entry.value.as_bytes()));
+        [&revision.to_le_bytes()[..], &count(value.len()), value].concat()
+    };
+    let (tag, number, rest) = match outcome {
+        CommandOutcome::Written { revision, previous: Previous::NotAsked } => (1, revision.0, Vec::new()),
+        CommandOutcome::Written { revision, previous: Previous::Absent } => (2, revision.0, Vec::new()),
+        CommandOutcome::Written { revision, previous: Previous::Entry(held) } => (3, revision.0, entry(Some(held))),
+        CommandOutcome::Written { revision, previous: Previous::Unavailable } => (4, revision.0, Vec::new()),
+        CommandOutcome::Conflict { current } => (5, current.0, Vec::new()),
+        CommandOutcome::Counted { revision, number } => (6, revision.0, number.to_le_bytes().to_vec()),
+        CommandOutcome::NotCounted(NotCounted::NoNumber) => (7, 0, Vec::new()),
+        CommandOutcome::NotCounted(NotCounted::Overflow) => (8, 0, Vec::new()),
+        CommandOutcome::TooLarge => (9, 0, Vec::new()),
+        CommandOutcome::Transacted(transacted) => match &**transacted {
+            Transacted::Unmet { requirement, current } => (10, current.0, count(*requirement)),
+            Transacted::Committed { revisions, reads } => {
+                let mut rest: Vec<u8> = revisions.iter().flat_map(|revision| revision.0.to_le_bytes()).collect();
+                rest.extend(reads.iter().flat_map(|reads| count(reads.len())));
+                rest.extend(reads.iter().flatten().flat_map(|read| entry(read.as_ref())));
+                (if reads.is_some() { 12 } else { 11 }, revisions.len() as u64, rest)
+            }
+        },
+        // No other outcome is remembered.
+        _ => (0, 0, Vec::new()),
+    };
+    [&[tag][..], &number.to_le_bytes(), &rest].concat()
 }
 
 /// The record of a session, as a checkpoint holds it.
@@ -193,23 +228,7 @@ fn record_of(session: &Session) -> Vec<u8> {
     put_u32(&mut out, u32::try_from(session.outcomes.len()).expect("at most 1,024 are open"));
     for (sequence, outcome) in &session.outcomes {
         put_u64(&mut out, sequence.0);
-        let (tag, revision) = match outcome {
-            CommandOutcome::Written { revision, previous: Previous::NotAsked } => (1, *revision),
-            CommandOutcome::Written { revision, previous: Previous::Absent } => (2, *revision),
-            CommandOutcome::Written { revision, previous: Previous::Entry(_) } => (3, *revision),
-            CommandOutcome::Written { revision, previous: Previous::Unavailable } => (4, *revision),
-            CommandOutcome::Conflict { current } => (5, *current),
-            // No other outcome is remembered.
-            _ => (0, Revision(0)),
-        };
-        put_u8(&mut out, tag);
-        put_u64(&mut out, revision.0);
-        if let CommandOutcome::Written { previous: Previous::Entry(entry), .. } = outcome {
-            let value = entry.value.as_bytes();
-            put_u64(&mut out, entry.revision.0);
-            put_u32(&mut out, u32::try_from(value.len()).expect("a remembered value has at most 4 KiB"));
-            out.extend_from_slice(value);
-        }
+        out.extend(outcome_record(outcome));
     }
     out.extend(owner_of(session.owner));
     out

@@ -1,30 +1,34 @@
 //! A shard of users' keys in the model: entries, sessions and counters.
 
-use std::collections::BTreeMap;
+mod writes;
 
-use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+
 use kv_core::{
-    command::{Action, Command, CommandOutcome, Condition, Previous, Write},
+    command::{Command, CommandOutcome},
     configuration::ConfigurationChange,
     level::Level,
     ring,
     shard_map::{Arc, Split},
     state::{
-        codec::{encode_entry, entry_key},
+        codec::{Stored, deadline_of_key, entry_key},
         digest::RecordSum,
         record::{Offshoot, StateHeader, TERMS_MAX},
         sessions::SessionBounds,
     },
-    types::{Digest, Entry, Key, LogIndex, Position, RECOVERY_LEAP, Revision, ShardId, Term},
+    types::{Digest, Key, LogIndex, LogTime, Position, RECOVERY_LEAP, ShardId, Term},
 };
 
-use super::sessions::{Answered, Sessions};
+use super::{Effect, sessions::Sessions};
 
 /// The right state of one shard.
 #[derive(Debug)]
 pub(super) struct Shard {
     header: StateHeader,
-    entries: BTreeMap<Key, Entry>,
+    entries: BTreeMap<Key, Stored>,
+    rows: BTreeSet<(LogTime, Key)>,
+    /// The effects of commands that nobody has taken yet.
+    pub(super) effects: Vec<Effect>,
     sessions: Sessions,
     sum: RecordSum,
     /// The sessions that are kept for shards that were split off, by their keys.
@@ -47,6 +51,8 @@ impl Shard {
         Self {
             header,
             entries: BTreeMap::new(),
+            rows: BTreeSet::new(),
+            effects: Vec::new(),
             sessions: Sessions::new(bounds),
             sum: RecordSum::default(),
             handed: BTreeMap::new(),
@@ -65,8 +71,18 @@ impl Shard {
 
     /// Whether records are left of a shard that was split off.
     pub(super) fn has_strays(&self) -> bool {
-        let arc = self.header.arc.expect("only the meta shard has none");
-        !self.handed.is_empty() || !self.entries.keys().all(|key| arc.contains(ring::position(key.as_bytes())))
+        !self.handed.is_empty()
+            || !self.entries.keys().chain(self.rows.iter().map(|(_, key)| key)).all(|key| self.owns(key))
+    }
+
+    /// A key of its arc that has a deadline, or has had one that is still recorded.
+    pub(super) fn key_with_deadline(&self) -> Option<&Key> {
+        let timed = self.entries.iter().filter(|(_, stored)| stored.deadline.is_some()).map(|(key, _)| key);
+        timed.chain(self.rows.iter().map(|(_, key)| key)).find(|key| self.owns(key))
+    }
+
+    fn owns(&self, key: &Key) -> bool {
+        self.header.arc.expect("only the meta shard has none").contains(ring::position(key.as_bytes()))
     }
 
     pub(super) fn arc(&self) -> Option<Arc> {
@@ -149,7 +165,14 @@ impl Shard {
                 CommandOutcome::Divided
             }
             Command::Cluster(_) | Command::DescribeNode(_) => CommandOutcome::Misplaced,
-            Command::Write(write) => self.write(at, write),
+            Command::Write(_) | Command::Transact(_) => self.once(at, command),
+            Command::Time(time) => {
+                self.header.time = self.header.time.max(*time);
+                CommandOutcome::Timed
+            }
+            Command::Expire(due) => {
+                CommandOutcome::Expired(due.iter().map(|(deadline, key)| self.expire(*deadline, key)).collect())
+            }
             Command::OpenSession(user) => {
                 self.header.last_session = self.header.last_session.next();
                 self.sessions.open(self.header.last_session, at, *user);
@@ -158,63 +181,13 @@ impl Shard {
         }
     }
 
-    fn write(&mut self, at: (LogIndex, u32), write: &Write) -> CommandOutcome {
-        if let Some(stamp) = write.session
-            && let Answered::Already(outcome) = self.sessions.ask(stamp, at)
-        {
-            return outcome;
-        }
-        let arc = self.header.arc.expect("only the meta shard has none");
-        if !arc.contains(ring::position(write.key.as_bytes())) {
-            return CommandOutcome::NotInArc;
-        }
-        let outcome = self.run(write);
-        if let Some(stamp) = write.session {
-            self.sessions.remember(stamp, &outcome);
-        }
-        outcome
-    }
-
-    fn run(&mut self, write: &Write) -> CommandOutcome {
-        let old = self.entries.get(&write.key).cloned();
-        let current = old.as_ref().map_or(Revision(0), |entry| entry.revision);
-        let holds = match write.condition {
-            Condition::Always => true,
-            Condition::Absent => old.is_none(),
-            Condition::RevisionIs(revision) => revision == current,
-        };
-        if !holds {
-            return CommandOutcome::Conflict { current };
-        }
-        let revision = match &write.action {
-            Action::Delete if old.is_none() => Revision(0),
-            Action::Delete => {
-                self.hold(&write.key, None);
-                self.header.revision = self.header.revision.next();
-                self.header.revision
-            }
-            Action::Put(value) => {
-                self.header.revision = self.header.revision.next();
-                let revision = self.header.revision;
-                self.hold(&write.key, Some(Entry { revision, value: value.clone() }));
-                revision
-            }
-        };
-        let previous = match old {
-            _ if !write.return_previous => Previous::NotAsked,
-            Some(entry) => Previous::Entry(entry),
-            None => Previous::Absent,
-        };
-        CommandOutcome::Written { revision, previous }
-    }
-
     fn split(&mut self, split: &Split) -> CommandOutcome {
         let arc = self.header.arc.expect("only the meta shard has none");
         if split.cut <= arc.first || split.cut > arc.last {
             return CommandOutcome::Divided;
         }
-        let StateHeader { index, term, revision, level, .. } = self.header;
-        let offshoot = Offshoot { split: split.clone(), last: arc.last, index, term, revision, level };
+        let StateHeader { index, term, revision, level, time, .. } = self.header;
+        let offshoot = Offshoot { split: split.clone(), last: arc.last, index, term, revision, level, time };
         for (session, record) in self.sessions.records() {
             let key = [&b"t"[..], &split.child.0.to_be_bytes(), &session.0.to_be_bytes()].concat();
             self.sum.add(&key, &record);
@@ -226,6 +199,11 @@ impl Shard {
             if ring::position(key.as_bytes()) >= split.cut && ring::position(key.as_bytes()) <= arc.last {
                 new.hold(key, Some(entry.clone()));
             }
+        }
+        for (deadline, key) in
+            self.rows.iter().filter(|(_, key)| offshoot.arc().contains(ring::position(key.as_bytes())))
+        {
+            new.hold_row(*deadline, key, true);
         }
         new.sessions.count_changes(&mut new.sum);
         new.bytes_most = new.bytes;
@@ -242,16 +220,24 @@ impl Shard {
     fn discard(&mut self, record: &[u8]) {
         let arc = self.header.arc.expect("only the meta shard has none");
         let offshoots = &self.header.offshoots;
+        let stray = |name: &[u8]| {
+            let at = ring::position(name);
+            let is_kept = arc.contains(at) || offshoots.iter().any(|offshoot| offshoot.arc().contains(at));
+            Key::new(name.to_vec()).ok().filter(|_| !is_kept)
+        };
         match record.split_first() {
             Some((b'k', name)) => {
-                let at = ring::position(name);
-                let is_kept = arc.contains(at) || offshoots.iter().any(|offshoot| offshoot.arc().contains(at));
-                if let Ok(key) = Key::new(name.to_vec())
-                    && !is_kept
-                {
+                if let Some(key) = stray(name) {
                     let before = self.bytes;
                     self.hold(&key, None);
                     self.stray_bytes = self.stray_bytes.saturating_sub(before - self.bytes);
+                }
+            }
+            Some((b'd', _)) => {
+                if let Some((deadline, key)) =
+                    deadline_of_key(record).and_then(|(deadline, name)| Some((deadline, stray(name)?)))
+                {
+                    self.hold_row(deadline, &key, false);
                 }
             }
             Some((b't', rest)) => {
@@ -265,11 +251,9 @@ impl Shard {
     }
 
     /// Sets or removes the entry of a key.
-    fn hold(&mut self, key: &Key, entry: Option<Entry>) {
-        let record = |entry: &Entry| -> Bytes { encode_entry(entry.revision, &entry.value) };
+    fn hold(&mut self, key: &Key, entry: Option<Stored>) {
         let record_key = entry_key(key);
-        if let Some(entry) = &entry {
-            let record = record(entry);
+        if let Some(record) = entry.as_ref().map(Stored::encode) {
             self.sum.add(&record_key, &record);
             self.bytes += (record_key.len() + record.len()) as u64;
         }
@@ -277,10 +261,19 @@ impl Shard {
             Some(entry) => self.entries.insert(key.clone(), entry),
             None => self.entries.remove(key),
         };
-        if let Some(old) = old {
-            let record = record(&old);
+        if let Some(record) = old.as_ref().map(Stored::encode) {
             self.sum.subtract(&record_key, &record);
             self.bytes -= (record_key.len() + record.len()) as u64;
+        }
+    }
+
+    /// Sets or removes the record that orders a key by a deadline.
+    fn hold_row(&mut self, deadline: LogTime, key: &Key, is_held: bool) {
+        let (row, record) = ((deadline, key.clone()), [&b"d"[..], &deadline.0.to_be_bytes(), key.as_bytes()].concat());
+        if is_held && self.rows.insert(row.clone()) {
+            self.sum.add(&record, &[]);
+        } else if !is_held && self.rows.remove(&row) {
+            self.sum.subtract(&record, &[]);
         }
     }
 }

@@ -17,15 +17,18 @@ use std::collections::BTreeMap;
 
 use fastrand::Rng;
 use kv_core::{
+    command::SessionStamp,
     error::{Error, ErrorKind, Outcome},
     founding::FoundingRecord,
     io::{Answer, Consistency, Operation, Request},
-    router::{Attempt, Decision, Destination, Last, OperationKind, Router, Window},
+    router::{Attempt, Decision, Last, OperationKind, Router, Window},
     types::{Durability, Key, RequestId, SessionId, ShardId, Time, Token},
 };
 
 use super::{
-    maps, record,
+    maps,
+    operations::{routing, set_stamp, stamp_of, written_key},
+    record,
     sessions::{Session, shard_of},
     workload::Workload,
 };
@@ -34,6 +37,7 @@ use crate::{
     sim::{
         chance,
         cluster::{network::Fate, requests::TWICE},
+        data::WATCHES,
         plan::Plan,
         world::{Event, World},
     },
@@ -91,6 +95,8 @@ pub(crate) struct Open {
     /// `Some` in the quiet phase, where the operation must succeed; the number is how many more writes may end with an
     /// unknown outcome.
     pub(crate) must_succeed: Option<u32>,
+    /// The number of the scan or call of [`crate::sim::data`] that it belongs to. Such an operation is not in the history.
+    pub(crate) data: Option<u64>,
 }
 
 impl Client {
@@ -181,18 +187,31 @@ impl World {
         let recorded = self.observer.history.invoke(client as u64, call, moment);
         self.trace.note([self.now, client as u64, recorded]);
         self.trace.tell(self.now, || format!("c{client} asks {recorded}: {operation:?}"));
+        self.open(client, operation, deadline, (Some(recorded), None), must_succeed);
+    }
+
+    /// Opens an operation of the history, or of the data clients, and takes its first step.
+    pub(crate) fn open(
+        &mut self,
+        client: usize,
+        operation: Operation,
+        deadline: u64,
+        (recorded, data): (Option<u64>, Option<u64>),
+        must_succeed: Option<u32>,
+    ) {
         let here = &mut self.clients[client];
         let (kind, destination) = routing(&operation);
         let wants_session = kind == OperationKind::SessionWrite && here.rng.u32(..100) >= SESSIONLESS_PERCENT;
         let kind = if wants_session || kind != OperationKind::SessionWrite { kind } else { OperationKind::Write };
-        let wants_session = wants_session && matches!(operation, Operation::Write { .. });
+        let wants_session = wants_session && written_key(&operation).is_some();
         let shard = shard_of(&here.router, &operation).filter(|_| wants_session);
         let is_alone = must_succeed.is_some() && kind == OperationKind::Write;
         let attempt_ends = if is_alone { deadline.min(self.now + ALONE_MICROS_MAX) } else { deadline };
         let open = Open {
             attempt: Attempt::new(kind, destination, Time(attempt_ends)),
             operation,
-            recorded: Some(recorded),
+            recorded,
+            data,
             deadline,
             request: None,
             wakes: 0,
@@ -228,16 +247,17 @@ impl World {
             }
             Decision::Send { node, shard, epoch, answer_micros_max } => {
                 let mut operation = open.operation.clone();
-                if let Operation::Write { write, durability } = &mut operation {
-                    if open.attempt.must_be_sync() {
-                        *durability = Some(Durability::Sync);
-                    }
-                    if let Some(stamp) = &mut write.session {
-                        let window = open.shard.and_then(|shard| here.windows.get(&(shard, stamp.session)));
-                        stamp.floor = window.expect("its sequence is open in its session's window").floor();
-                    }
+                if let Operation::Write { durability, .. } = &mut operation
+                    && open.attempt.must_be_sync()
+                {
+                    *durability = Some(Durability::Sync);
                 }
-                let may_be_sent_again = open.in_session || !matches!(open.operation, Operation::Write { .. });
+                if let Some(stamp) = stamp_of(&operation) {
+                    let window = open.shard.and_then(|shard| here.windows.get(&(shard, stamp.session)));
+                    let floor = window.expect("its sequence is open in its session's window").floor();
+                    set_stamp(&mut operation, Some(SessionStamp { floor, ..stamp }));
+                }
+                let may_be_sent_again = open.in_session || written_key(&open.operation).is_none();
                 here.last_request += 1;
                 let id = RequestId(here.last_request);
                 open.request = Some(id);
@@ -264,7 +284,7 @@ impl World {
         self.ask_for_map_if_wanted(client);
     }
 
-    fn send_request(&mut self, client: usize, node: usize, request: Request, remaining_micros: u64) {
+    pub(crate) fn send_request(&mut self, client: usize, node: usize, request: Request, remaining_micros: u64) {
         let id = request.id;
         self.trace.tell(self.now, || format!("c{client} -> n{} request {id} for shard {}", node + 1, request.shard));
         let end = self.machines.len() + client;
@@ -297,6 +317,9 @@ impl World {
     /// Handles a connection that broke, or an answer that did not come in time. Does nothing if the operation has moved
     /// on.
     pub(crate) fn client_unanswered(&mut self, client: usize, request: RequestId, last: Last<'_>) {
+        if request.0 & WATCHES != 0 {
+            return self.watch_answered(request, Err(Error::unknown(ErrorKind::Timeout, "no answer came")));
+        }
         let here = &mut self.clients[client];
         let Some((number, _)) = here.requests.remove(&request) else { return };
         if here.open.get(&number).is_some_and(|open| open.request == Some(request)) {
@@ -310,6 +333,9 @@ impl World {
     }
 
     pub(crate) fn client_answer(&mut self, client: usize, request: RequestId, result: Result<Answer, Error>) {
+        if request.0 & WATCHES != 0 {
+            return self.watch_answered(request, result);
+        }
         let now = Time(self.now);
         let here = &mut self.clients[client];
         let Some((number, _)) = here.requests.remove(&request) else { return };
@@ -328,6 +354,9 @@ impl World {
         let here = &mut self.clients[client];
         if let (Answer::SessionOpened(id), Some(shard)) = (&answer, open.shard) {
             return self.session_opened(client, shard, *id);
+        }
+        if let Some(number) = open.data {
+            return self.data_answered(number, &open.operation, Ok(answer));
         }
         match (&answer, &open.operation) {
             (Answer::Got { entry, .. }, Operation::Get { key, .. }) => {
@@ -351,8 +380,8 @@ impl World {
         let open = here.close(number);
         match (open.shard, &open.operation) {
             (Some(shard), Operation::OpenSession(_)) => self.session_not_opened(client, shard),
-            (Some(shard), Operation::Write { write, .. }) if error.kind() == ErrorKind::SessionExpired => {
-                self.expired(client, shard, write.session);
+            (Some(shard), operation) if error.kind() == ErrorKind::SessionExpired => {
+                self.expired(client, shard, stamp_of(operation));
                 self.failed(client, &open, &error);
             }
             _ => self.failed(client, &open, &error),
@@ -360,11 +389,14 @@ impl World {
     }
 
     pub(crate) fn failed(&mut self, client: usize, open: &Open, error: &Error) {
+        if let Some(number) = open.data {
+            return self.data_answered(number, &open.operation, Err(error.clone()));
+        }
         if error.kind() == ErrorKind::Invalid {
             let what = format!("{:?} failed: {error}", open.operation);
             self.fail("who keeps to the rules is not told otherwise", what);
         }
-        if let (Some(uncertain_max), Some(key)) = (open.must_succeed, open.write_key()) {
+        if let (Some(uncertain_max), Some(key)) = (open.must_succeed, written_key(&open.operation)) {
             // Where a shard remembers few sessions, the honest answer may be that the outcome is unknown. The next
             // write gets a known one.
             let expired = error.kind() == ErrorKind::SessionExpired;
@@ -405,16 +437,6 @@ impl World {
     }
 }
 
-impl Open {
-    /// The key that the operation writes, if it is a write.
-    fn write_key(&self) -> Option<&Key> {
-        match &self.operation {
-            Operation::Write { write, .. } => Some(&write.key),
-            _ => None,
-        }
-    }
-}
-
 impl Client {
     /// A description of the oldest open operation, for messages.
     pub(crate) fn first_open(&self) -> String {
@@ -430,26 +452,11 @@ impl Client {
     /// Removes an operation that has ended, and closes its sequence in its session.
     pub(crate) fn close(&mut self, number: u64) -> Open {
         let open = self.open.remove(&number).expect("an operation ends once");
-        if let (Some(shard), Operation::Write { write, .. }) = (open.shard, &open.operation)
-            && let Some(stamp) = write.session
+        if let (Some(shard), Some(stamp)) = (open.shard, stamp_of(&open.operation))
             && let Some(window) = self.windows.get_mut(&(shard, stamp.session))
         {
             window.close(stamp.sequence);
         }
         open
-    }
-}
-
-/// The kind and the destination that the router needs; a write counts as one in a session.
-fn routing(operation: &Operation) -> (OperationKind, Destination) {
-    match operation {
-        Operation::Get { key, consistency: Consistency::Linearizable } => (OperationKind::Read, key.into()),
-        Operation::Get { key, .. } => (OperationKind::ReadAnywhere, key.into()),
-        Operation::Write { write, .. } => (OperationKind::SessionWrite, (&write.key).into()),
-        Operation::OpenSession(_) => (OperationKind::SessionWrite, Destination::Shard(ShardId(0))),
-        Operation::WaitDurable { token } => (OperationKind::Read, Destination::Shard(token.shard)),
-        Operation::TransferLeader { .. } | Operation::ChangeCluster(_) => {
-            (OperationKind::Write, Destination::Shard(ShardId(0)))
-        }
     }
 }

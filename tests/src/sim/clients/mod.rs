@@ -3,6 +3,7 @@
 pub mod client;
 pub(super) mod direct_callers;
 pub(super) mod maps;
+mod operations;
 pub mod record;
 mod sessions;
 pub mod workload;

@@ -37,7 +37,7 @@ pub fn call(operation: &Operation, slow_ppm_max: u64, async_by_default: bool) ->
             },
         },
         Operation::WaitDurable { token } => history::Call::WaitDurable { token: *token },
-        Operation::OpenSession(_) | Operation::TransferLeader { .. } | Operation::ChangeCluster(_) => {
+        _ => {
             unreachable!("clients record reads, writes and waits only")
         }
     }
@@ -65,7 +65,7 @@ pub fn answer(answer: &Answer) -> history::Answer {
         Answer::Durable => history::Answer::Durability(history::Durability::Durable),
         Answer::Lost => history::Answer::Durability(history::Durability::Lost),
         Answer::Forgotten => history::Answer::Durability(history::Durability::Unknown),
-        Answer::SessionOpened(_) | Answer::TransferBegun | Answer::ClusterChanged(_) => {
+        _ => {
             unreachable!("answers to what is not recorded are not recorded")
         }
     }
@@ -84,6 +84,11 @@ pub fn asked(operation: &Operation) -> &'static str {
         Operation::Get { consistency: io::Consistency::Linearizable, .. } => "get",
         Operation::Get { consistency: io::Consistency::Bounded { .. }, .. } => "get-bounded",
         Operation::Get { consistency: io::Consistency::Stale, .. } => "get-stale",
+        Operation::GetTtl { .. } => "get-ttl",
+        Operation::Page { .. } => "page",
+        Operation::Changes(_) => "changes",
+        Operation::Transact(_) => "transact",
+        Operation::Write { write, .. } if write.action.is_extended() => "write-timed-or-counted",
         Operation::Write { durability: Some(Durability::Async), .. } => "write-async",
         Operation::Write { .. } => "write",
         Operation::WaitDurable { .. } => "wait-durable",
@@ -110,10 +115,7 @@ pub fn told(answer: &history::Answer) -> &'static str {
 /// The value that a write puts; `None` for a delete.
 #[must_use]
 pub fn value(action: &Action) -> Option<Name> {
-    match action {
-        Action::Put(value) => Some(Name::of(value.as_bytes())),
-        Action::Delete => None,
-    }
+    action.value().map(|value| Name::of(value.as_bytes()))
 }
 
 /// An entry that a client or a checker was shown.

@@ -15,7 +15,10 @@ use kv_core::{
     types::{SessionId, ShardId, Time},
 };
 
-use super::client::Open;
+use super::{
+    client::Open,
+    operations::{set_stamp, stamp_of, written_key},
+};
 use crate::{
     history,
     sim::world::{Event, World},
@@ -68,6 +71,7 @@ impl World {
                     shard: Some(shard),
                     in_session: false,
                     must_succeed: None,
+                    data: None,
                 };
                 let opening = here.add(open);
                 self.go_on(client, opening, Last::Nothing);
@@ -79,11 +83,10 @@ impl World {
         let window = here.windows.entry((shard, id)).or_insert_with(|| Window::of(open_max));
         let Some(sequence) = window.take() else { return self.await_room(client, number) };
         let open = here.open.get_mut(&number).expect("the caller has just seen it open");
-        if let Operation::Write { write, .. } = &mut open.operation {
-            write.session = Some(SessionStamp { session: id, sequence, floor: sequence, user });
+        set_stamp(&mut open.operation, Some(SessionStamp { session: id, sequence, floor: sequence, user }));
+        if let Some(recorded) = open.recorded {
+            self.observer.history.stamp(recorded, history::Stamp { shard, session: id, sequence });
         }
-        let recorded = open.recorded.expect("a write is recorded");
-        self.observer.history.stamp(recorded, history::Stamp { shard, session: id, sequence });
         self.go_on(client, number, Last::Nothing);
     }
 
@@ -96,9 +99,7 @@ impl World {
         if now + ROOM_MICROS < open.deadline {
             // The write looks for its shard and for a session again from the beginning.
             open.shard = None;
-            if let Operation::Write { write, .. } = &mut open.operation {
-                write.session = None;
-            }
+            set_stamp(&mut open.operation, None);
             open.wakes += 1;
             let wake = open.wakes;
             return self.queue.push(now + ROOM_MICROS, Event::Wake { client, operation: number, wake });
@@ -151,9 +152,7 @@ impl World {
     pub(crate) fn renew(&mut self, client: usize, number: u64) {
         let open = self.clients[client].close(number);
         let shard = open.shard.expect("only a write in a session finds it expired");
-        if let Operation::Write { write, .. } = &open.operation {
-            self.expired(client, shard, write.session);
-        }
+        self.expired(client, shard, stamp_of(&open.operation));
         let shard = shard_of(&self.clients[client].router, &open.operation).unwrap_or(shard);
         let number = self.clients[client].add(open);
         self.again(client, number, shard);
@@ -183,8 +182,5 @@ impl World {
 
 /// The shard of a write's key; `None` without a map.
 pub(crate) fn shard_of(router: &Router, operation: &Operation) -> Option<ShardId> {
-    match operation {
-        Operation::Write { write, .. } => router.route(&write.key).map(|target| target.shard),
-        _ => None,
-    }
+    router.route(written_key(operation)?).map(|target| target.shard)
 }

@@ -124,7 +124,10 @@ impl World {
         let clock = &mut self.machines[node].clock;
         match storm {
             Storm::ClockRate => clock.run_at(self.now, draw_rate_ppm(rng)),
-            Storm::ClockForward => clock.jump(self.now, draw_jump_micros(rng) as i64),
+            Storm::ClockForward => {
+                clock.jump(self.now, draw_jump_micros(rng) as i64);
+                self.data.clock_jumped(self.now);
+            }
             _ => {
                 let back = draw_jump_micros(rng).max(BACK_MICROS_MIN);
                 // A clock close to zero would go back by less, and the next turn might not see it.

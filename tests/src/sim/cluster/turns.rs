@@ -1,7 +1,6 @@
 //! Turns of nodes, the outputs of a turn, and the messages between nodes.
 
 use kv_core::{
-    command::Action,
     error::Error,
     identity::Admission,
     io::{Input, Notice, Operation, Output, Request},
@@ -240,13 +239,7 @@ fn overloaded() -> Error {
 /// The approximate size of a request in bytes, as the shell counts it.
 fn request_bytes(request: &Request) -> usize {
     match &request.operation {
-        Operation::Write { write, .. } => {
-            let value = match &write.action {
-                Action::Put(value) => value.as_bytes().len(),
-                Action::Delete => 0,
-            };
-            64 + write.key.as_bytes().len() + value
-        }
+        operation @ (Operation::Write { .. } | Operation::Transact(_)) => 64 + operation.bytes(),
         _ => 64,
     }
 }

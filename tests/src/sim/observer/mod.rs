@@ -17,7 +17,7 @@ use kv_core::{
     configuration::ConfigurationChange,
     level::Level,
     shard_map::ShardMap,
-    types::{Digest, LogIndex, ReplicaId, ShardId, Term},
+    types::{Digest, Key, LogIndex, ReplicaId, ShardId, Term},
 };
 
 use super::{cluster::machine::founding_record, plan::Plan, scenarios::recovery::Decided, world::World};
@@ -27,7 +27,7 @@ use crate::{
         Bounds, Checkers,
         facts::{Fact, Place, ReplicaView, Violation},
         groups::Groups,
-        model::Model,
+        model::{Effect, Model},
     },
 };
 
@@ -176,6 +176,17 @@ impl Observer {
     #[must_use]
     pub fn sizes_at_splits(&self) -> Vec<u64> {
         self.checkers.model().sizes_at_splits()
+    }
+
+    /// Takes the effects of the commands that were decided since the last call.
+    pub fn take_effects(&mut self) -> Vec<(Moment, Effect)> {
+        self.checkers.take_effects()
+    }
+
+    /// A key that still waits for its deadline.
+    #[must_use]
+    pub fn key_with_deadline(&self) -> Option<&Key> {
+        self.checkers.model().key_with_deadline()
     }
 
     /// The level of a shard's state.

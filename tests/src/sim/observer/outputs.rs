@@ -324,8 +324,9 @@ fn contents(entry: &AppliedEntry) -> Result<(Vec<Command>, Option<ConfigurationC
 
 fn applied_commands(commands: &[Command], entry: &AppliedEntry) -> Vec<AppliedCommand> {
     let told = commands.iter().zip(&entry.outcomes).map(|(command, outcome)| {
-        let Command::Write(write) = command else {
-            return AppliedCommand { stamp: None, write: None, outcome: outcome.clone() };
+        let write = match command {
+            Command::Write(write) if !write.action.has_result() => write,
+            _ => return AppliedCommand { stamp: None, write: None, outcome: outcome.clone() },
         };
         AppliedCommand {
             stamp: write.session.map(|stamp| (stamp.session, stamp.sequence)),

@@ -73,6 +73,7 @@ impl Plan {
             streams_cut: 0,
             full_merges: 0,
             refetched: 0,
+            data: Default::default(),
             operated: Operated::draw(seed, nodes),
             members: Members::draw(seed, nodes),
             clients: Clients::draw(seed),
@@ -88,6 +89,7 @@ impl Plan {
         plan.draw_refetched();
         plan.tighten();
         plan.draw_growth();
+        plan.draw_data();
         // At 50 records a second a single checkpoint takes a minute, and a move needs several.
         if plan.costs.step_micros / plan.slice_records_max as u64 >= 20_000 {
             plan.quiet_micros_max *= 3;
@@ -157,6 +159,7 @@ impl Plan {
             streams_cut: 0,
             full_merges: 0,
             refetched: 0,
+            data: Default::default(),
             operated: Operated::default(),
             members: Members::default(),
             clients: Clients::default(),

@@ -72,7 +72,8 @@ impl Plan {
             settings: tick_micros heartbeat_ticks election_ticks hand_over_ticks hand_over_pause_ticks checkpoint_ticks checkpoint_percent
                 active_bytes_max apply_bytes_max tables_bytes_max kept_bytes_max kept_node_bytes_max uncommitted_bytes_max
                 async_commands_max async_bytes_max async_micros_max waiting_requests_max block_bytes_max log_bytes_max
-                disk_reserve_bytes stream_ticks_max raise_ticks silence_ticks split_bytes shards_per_node move_bytes_per_second;
+                disk_reserve_bytes stream_ticks_max raise_ticks silence_ticks split_bytes shards_per_node move_bytes_per_second
+                watch_history_bytes;
             inbox: requests_max wait_micros_max peer_bytes_max turn_inputs_max turn_bytes_max;
             costs: turn_micros input_micros sync_micros_min sync_micros_max install_micros_max step_micros start_micros;
             links: delay_micros_min jitter_micros ordered drop_ppm duplicate_ppm late_ppm late_micros_max reported_percent;
@@ -87,6 +88,7 @@ impl Plan {
             operated: async_by_default stops away away_cut_off;
             members: level older upgrades back_percent joins moves stands splits own_splits users kept;
             clients: one_endpoint old_map pushes answer_micros_max held_micros_max prompt_percent churn_percent;
+            data: operations_per_second watches ttl_millis_max interrupted_percent;
             names: often trees_go_back;
         );
         let bounds = &mut self.settings.session_bounds;

@@ -8,6 +8,7 @@
 //! are.
 
 mod clients;
+mod data;
 mod deposed_leaders;
 mod directories;
 mod diverged_state;
@@ -33,6 +34,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::{cluster::clock, faults::storms::Storms};
 
 pub use clients::Clients;
+pub use data::Data;
 pub use deposed_leaders::Unaware;
 pub use directories::Names;
 pub use diverged_state::Divergences;
@@ -117,6 +119,8 @@ pub struct Plan {
     pub operated: Operated,
     /// How its members change.
     pub members: Members,
+    /// Scans, watches, expiry, counters and transactions.
+    pub data: Data,
     /// The largest drift of a clock, in parts per million too fast or too slow.
     pub drift_ppm_max: u64,
 }

@@ -174,6 +174,13 @@ impl Plan {
                 members.joins, members.splits, members.own_splits, members.moves, members.stands
             )?;
         }
+        if let data @ super::Data { operations_per_second: 1.., .. } = self.data {
+            writeln!(
+                f,
+                "  data: {} scans, transactions and the like a second, times to live up to {} ms, {} watches, {} bytes of history",
+                data.operations_per_second, data.ttl_millis_max, data.watches, self.settings.watch_history_bytes
+            )?;
+        }
         let operated = &self.operated;
         if operated.async_by_default || operated.stops > 0.0 || operated.away > 0 {
             writeln!(

@@ -83,6 +83,8 @@ const SMALLER: &[(&str, &[u64])] = &[
     ("members.joins", &[0, 1]),
     ("members.splits", &[0, 1]),
     ("members.own_splits", &[0, 1]),
+    ("data.operations_per_second", &[0, 1]),
+    ("data.watches", &[0, 1]),
 ];
 
 struct Search<'a> {

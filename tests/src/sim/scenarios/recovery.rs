@@ -106,6 +106,7 @@ pub fn run(seed: u64, trace: Trace) -> Result<Told, String> {
     let mut told = Told::default();
     let (recovery, remains) = world.recover(&left, &mut rng, &mut told)?;
     world.membership.users.recovered(&left);
+    world.data.forget();
     world.begin_life(&recovery, &remains, &mut told)?;
     world.settle();
     match world.failure {

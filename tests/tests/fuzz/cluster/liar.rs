@@ -147,7 +147,7 @@ impl Cluster {
         let other = ShardId(script.number(shard.0));
         let asked = if script.byte() < 230 { shard } else { other };
         match script.below(24) {
-            0 => PeerMessage::ReadProbe { shard: asked, probe: number },
+            0 => PeerMessage::ReadProbe { shard: asked, probe: number, is_watched: number % 2 == 1 },
             1 => self.probe_answer(node, asked, script),
             2 => {
                 let (at_least, at_most) = (LogIndex(script.number(0)), LogIndex(script.number(index)));

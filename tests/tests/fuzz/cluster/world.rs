@@ -187,7 +187,7 @@ impl Cluster {
     fn note(&mut self, node: NodeId, to: NodeId, message: &PeerMessage) {
         match message {
             PeerMessage::LeadershipAsk { round, .. } => drop(self.asked.insert(node, *round)),
-            PeerMessage::ReadProbe { shard, probe } => {
+            PeerMessage::ReadProbe { shard, probe, .. } => {
                 self.probes.insert((node, *shard), *probe);
                 self.fresh_probes.entry(node).or_default().insert(*shard, (to, *probe));
             }

@@ -1,0 +1,113 @@
+//! Tests of pages, deadlines and transactions at the bounds that simulated runs don't reach, and of their stored bytes.
+
+use super::*;
+use crate::{
+    command::{Mutation, Transacted, Transaction, decode_batch, encode_batch},
+    range::KeyRange,
+    scan::{Merge, Scan},
+    types::{LogTime, Ttl, VALUE_BYTES_MAX},
+};
+
+fn raised() -> Replica {
+    let mut replica = Replica::new(Some(Arc::RING));
+    replica.apply(Term(1), &[Command::Raise(Level::MEMBERS)]);
+    replica
+}
+
+fn name(number: usize) -> Key {
+    Key::new(format!("{{a}}{number:05}")).unwrap()
+}
+
+fn change(key: Key, action: Action) -> Command {
+    Command::Write(Write { key, action, condition: Condition::Always, return_previous: false, session: None })
+}
+
+fn timed(number: usize, millis: u64) -> Command {
+    change(name(number), Action::PutWithTtl(Value::new("v").unwrap(), Ttl::from_millis(millis).unwrap()))
+}
+
+/// The keys of a whole scan, and the number of pages without an entry that the shard gave for it.
+fn scan(replica: &mut Replica, range: KeyRange, reverse: bool) -> (Vec<Key>, usize) {
+    assert!(replica.state.order(&mut (1 << 30)));
+    let mut merge = Merge::new(Scan { range, reverse, keys_only: false }, None, &ShardMap::default());
+    let (mut keys, mut empty) = (Vec::new(), 0);
+    while !merge.is_done() {
+        for request in merge.requests() {
+            let tree = Tree::new(&replica.store, REPLICA);
+            let (page, _) = replica.state.page(&tree, &request, request.arc, LogTime(0)).unwrap();
+            empty += usize::from(page.entries.is_empty() && page.next.is_some());
+            merge.take(page).unwrap();
+        }
+        keys.extend(merge.next_page().into_iter().map(|found| found.key));
+    }
+    (keys, empty)
+}
+
+#[test]
+fn a_scan_passes_many_deleted_keys_in_bounded_pages() {
+    let mut replica = raised();
+    let puts: Vec<_> = (0..30_000).map(|number| change(name(number), Action::Put(Value::default()))).collect();
+    replica.apply(Term(1), &puts[..20_000]);
+    replica.freeze();
+    replica.insert();
+    replica.apply(Term(1), &puts[20_000..]);
+    replica.freeze();
+    let deletes: Vec<_> = (1_500..29_000).map(|number| change(name(number), Action::Delete)).collect();
+    replica.apply(Term(1), &deletes);
+    assert!(!replica.state.order(&mut 1), "one step orders one run");
+
+    let left: Vec<_> = (0..1_500).chain(29_000..30_000).map(name).collect();
+    let (forward, empty) = scan(&mut replica, KeyRange::default(), false);
+    assert!(forward == left && empty > 0, "{} keys, {empty} empty pages", forward.len());
+    replica.insert();
+    let (backward, _) = scan(&mut replica, KeyRange::prefix(b"{a}"), true);
+    assert!(backward.iter().rev().eq(&left));
+}
+
+#[test]
+fn many_due_keys_go_in_steps_and_the_oldest_first() {
+    let mut replica = raised();
+    let mut commands = vec![Command::Time(LogTime(1))];
+    commands.extend((0..1_000).map(|number| timed(number, 1_000 - number as u64)));
+    replica.apply(Term(1), &commands);
+    replica.freeze();
+    replica.insert();
+    replica.reload();
+    let now = LogTime(600_001);
+    let mut gone = Vec::new();
+    while let due @ [_, ..] = &replica.state.due(&Tree::new(&replica.store, REPLICA), now).unwrap()[..] {
+        assert!(due.len() <= 256);
+        gone.extend(due.iter().map(|(_, key)| key.clone()));
+        replica.apply(Term(1), &[Command::Time(now), Command::Expire(due.to_vec())]);
+    }
+    assert!(gone == (400..1_000).rev().map(name).collect::<Vec<_>>());
+    assert!(replica.get(&name(399)).is_some() && replica.get(&name(400)).is_none());
+}
+
+#[test]
+fn a_transaction_that_would_read_too_much_does_nothing() {
+    let mut replica = raised();
+    let long = Value::new(vec![0; VALUE_BYTES_MAX]).unwrap();
+    replica.apply(Term(1), &[change(name(0), Action::Put(long))]);
+    let mutations = vec![Mutation { key: name(0), put: None }];
+    let reading = |reads| {
+        Command::Transact(Box::new(Transaction { reads, mutations: mutations.clone(), ..Transaction::default() }))
+    };
+    assert_eq!(replica.apply(Term(1), &[reading(vec![name(0); 2])]), [CommandOutcome::TooLarge]);
+    let held = replica.get(&name(0));
+    let committed = Transacted::Committed { revisions: vec![Revision(2)], reads: Some(vec![held]) };
+    assert!(replica.apply(Term(1), &[reading(vec![name(0)])]) == [CommandOutcome::Transacted(committed.into())]);
+}
+
+#[test]
+fn deadlines_have_these_bytes() {
+    let commands = [Command::Time(LogTime(7)), timed(1, 2)];
+    let data = encode_batch(&commands);
+    assert_eq!(&data[..], b"\x02\x02\x0e\x07\x01\x40\x08{a}00001\x01\x01v\x02");
+    assert_eq!(decode_batch(&data).unwrap(), commands);
+    let mut replica = raised();
+    replica.apply(Term(1), &commands);
+    let (table, _) = replica.state.freeze();
+    let row = (&b"d\0\0\0\0\0\0\x07\xd7{a}00001"[..], Some(&b""[..]));
+    assert_eq!(table.sorted().collect::<Vec<_>>(), [row, (b"k{a}00001", Some(b"\0\xd7\x0f\x01v"))]);
+}

@@ -1,0 +1,154 @@
+//! Writes, transactions and expiries in the model.
+
+use kv_core::{
+    command::{
+        Action, Command, CommandOutcome, Condition, Previous, Transacted, Transaction, Write,
+        transaction::TRANSACTION_BYTES_MAX,
+    },
+    counter,
+    state::codec::Stored,
+    types::{Entry, Key, LogIndex, LogTime, Revision, Ttl, Value},
+    watch::{Event, EventKind},
+};
+
+use super::Shard;
+use crate::invariants::model::{Effect, sessions::Answered};
+
+impl Shard {
+    /// Runs a write or a transaction, unless its session knows the outcome.
+    pub(super) fn once(&mut self, at: (LogIndex, u32), command: &Command) -> CommandOutcome {
+        if let Some(stamp) = command.stamp()
+            && let Answered::Already(outcome) = self.sessions.ask(stamp, at)
+        {
+            return outcome;
+        }
+        let outcome = match command {
+            Command::Write(write) if self.owns(&write.key) => self.write(write),
+            Command::Transact(transaction) if transaction.keys().all(|key| self.owns(key)) => {
+                self.transact(transaction)
+            }
+            _ => return CommandOutcome::NotInArc,
+        };
+        if let Some(stamp) = command.stamp() {
+            self.sessions.remember(stamp, &outcome);
+        }
+        self.effects.push(Effect::Ran(command.clone(), outcome.clone()));
+        outcome
+    }
+
+    fn write(&mut self, write: &Write) -> CommandOutcome {
+        let (key, current) = (&write.key, self.revision_of(&write.key));
+        let old = self.entries.get(key).cloned();
+        let holds = match write.condition {
+            Condition::Always => true,
+            Condition::Absent => old.is_none(),
+            Condition::RevisionIs(revision) => revision == current,
+        };
+        let revision = match (&write.action, &old) {
+            _ if !holds => return CommandOutcome::Conflict { current },
+            (Action::Renew(_), None) => return CommandOutcome::Conflict { current },
+            (Action::Delete, _) => self.remove(key, EventKind::Delete),
+            (Action::Put(value), _) if write.condition == Condition::Always && !write.return_previous => {
+                self.put(key, value, None)
+            }
+            (Action::Put(value) | Action::PutWithTtl(value, _), _) => {
+                let deadline = self.replace_deadline(key, write.action.ttl());
+                self.put(key, value, deadline)
+            }
+            (Action::Renew(ttl), Some(old)) => {
+                let deadline = self.replace_deadline(key, Some(*ttl));
+                self.hold(key, Some(Stored { deadline, entry: old.entry.clone() }));
+                current
+            }
+            (Action::Increment(by, ttl), _) => {
+                let number = match counter::add(old.as_ref().map(|old| &old.entry.value.as_bytes()[..]), *by) {
+                    Ok(number) => number,
+                    Err(reason) => return CommandOutcome::NotCounted(reason),
+                };
+                let deadline = old.map_or_else(|| self.replace_deadline(key, *ttl), |old| old.deadline);
+                return CommandOutcome::Counted {
+                    revision: self.put(key, &counter::value_of(number), deadline),
+                    number,
+                };
+            }
+        };
+        let previous = match old {
+            _ if !write.return_previous => Previous::NotAsked,
+            Some(old) => Previous::Entry(old.entry),
+            None => Previous::Absent,
+        };
+        CommandOutcome::Written { revision, previous }
+    }
+
+    fn transact(&mut self, transaction: &Transaction) -> CommandOutcome {
+        let required = transaction.requirements.iter().map(|(key, revision)| (self.revision_of(key), *revision));
+        if let Some((requirement, (current, _))) =
+            required.enumerate().find(|(_, (current, revision))| current != revision)
+        {
+            return CommandOutcome::Transacted(Box::new(Transacted::Unmet { requirement, current }));
+        }
+        let reads: Vec<_> =
+            transaction.reads.iter().map(|key| self.entries.get(key).map(|held| held.entry.clone())).collect();
+        let read_bytes: usize = reads.iter().flatten().map(|entry| entry.value.as_bytes().len()).sum();
+        if transaction.bytes() + read_bytes > TRANSACTION_BYTES_MAX {
+            return CommandOutcome::TooLarge;
+        }
+        let revisions = transaction.mutations.iter().map(|mutation| match &mutation.put {
+            None => self.remove(&mutation.key, EventKind::Delete),
+            Some((value, None)) => self.put(&mutation.key, value, None),
+            Some((value, ttl)) => {
+                let deadline = self.replace_deadline(&mutation.key, *ttl);
+                self.put(&mutation.key, value, deadline)
+            }
+        });
+        CommandOutcome::Transacted(Box::new(Transacted::Committed {
+            revisions: revisions.collect(),
+            reads: Some(reads),
+        }))
+    }
+
+    pub(super) fn expire(&mut self, deadline: LogTime, key: &Key) -> Revision {
+        if deadline > self.header.time || !self.owns(key) {
+            return Revision(0);
+        }
+        self.hold_row(deadline, key, false);
+        let is_due = self.entries.get(key).is_some_and(|held| held.deadline == Some(deadline));
+        if is_due { self.remove(key, EventKind::Expired) } else { Revision(0) }
+    }
+
+    fn revision_of(&self, key: &Key) -> Revision {
+        self.entries.get(key).map_or(Revision(0), |held| held.entry.revision)
+    }
+
+    /// Removes the row of a key's deadline, and adds that of a new one. A put that reads nothing leaves the old row.
+    fn replace_deadline(&mut self, key: &Key, ttl: Option<Ttl>) -> Option<LogTime> {
+        if let Some(old) = self.entries.get(key).and_then(|held| held.deadline) {
+            self.hold_row(old, key, false);
+        }
+        let deadline = LogTime(self.header.time.0 + 1_000 * ttl?.millis());
+        self.hold_row(deadline, key, true);
+        self.effects.push(Effect::Timed(key.clone(), ttl?));
+        Some(deadline)
+    }
+
+    fn put(&mut self, key: &Key, value: &Value, deadline: Option<LogTime>) -> Revision {
+        let revision = self.change(EventKind::Put, key, value.clone());
+        self.hold(key, Some(Stored { entry: Entry { revision, value: value.clone() }, deadline }));
+        revision
+    }
+
+    fn remove(&mut self, key: &Key, kind: EventKind) -> Revision {
+        if !self.entries.contains_key(key) {
+            return Revision(0);
+        }
+        self.replace_deadline(key, None);
+        self.hold(key, None);
+        self.change(kind, key, Value::default())
+    }
+
+    fn change(&mut self, kind: EventKind, key: &Key, value: Value) -> Revision {
+        self.header.revision = self.header.revision.next();
+        self.effects.push(Effect::Changed(Event { kind, key: key.clone(), revision: self.header.revision, value }));
+        self.header.revision
+    }
+}

@@ -1,0 +1,57 @@
+//! The parts of an operation that a client needs to send it: its kind, its destination, and its place in a session.
+
+use kv_core::{
+    command::SessionStamp,
+    io::{Consistency, Operation},
+    router::{Destination, OperationKind},
+    types::{Key, ShardId},
+};
+
+/// The kind and the destination that the router needs; a write counts as one in a session.
+pub(super) fn routing(operation: &Operation) -> (OperationKind, Destination) {
+    let reading = |consistency: &Consistency| match consistency {
+        Consistency::Linearizable => OperationKind::Read,
+        _ => OperationKind::ReadAnywhere,
+    };
+    match operation {
+        Operation::Get { key, consistency } | Operation::GetTtl { key, consistency } => {
+            (reading(consistency), key.into())
+        }
+        Operation::Page { request, consistency } => (reading(consistency), Destination::Position(request.arc.first)),
+        Operation::Changes(request) => (OperationKind::ReadAnywhere, Destination::Position(request.arc.first)),
+        Operation::Write { write, .. } => (OperationKind::SessionWrite, (&write.key).into()),
+        Operation::Transact(transaction) => {
+            (OperationKind::SessionWrite, Destination::Position(transaction.position()))
+        }
+        Operation::OpenSession(_) => (OperationKind::SessionWrite, Destination::Shard(ShardId(0))),
+        Operation::WaitDurable { token } => (OperationKind::Read, Destination::Shard(token.shard)),
+        Operation::TransferLeader { .. } | Operation::ChangeCluster(_) => {
+            (OperationKind::Write, Destination::Shard(ShardId(0)))
+        }
+    }
+}
+
+/// The key of a write, or one of a transaction.
+pub(super) fn written_key(operation: &Operation) -> Option<&Key> {
+    match operation {
+        Operation::Write { write, .. } => Some(&write.key),
+        Operation::Transact(transaction) => transaction.keys().next(),
+        _ => None,
+    }
+}
+
+pub(super) fn stamp_of(operation: &Operation) -> Option<SessionStamp> {
+    match operation {
+        Operation::Write { write, .. } => write.session,
+        Operation::Transact(transaction) => transaction.session,
+        _ => None,
+    }
+}
+
+pub(super) fn set_stamp(operation: &mut Operation, stamp: Option<SessionStamp>) {
+    match operation {
+        Operation::Write { write, .. } => write.session = stamp,
+        Operation::Transact(transaction) => transaction.session = stamp,
+        _ => {}
+    }
+}
