@@ -1,10 +1,11 @@
-//! Watches, locks and scans while nodes stop, shards are split, and readers stall.
+//! Watches, locks and scans while nodes stop, shards are split, readers stall, and rights are taken away.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use kv_client::{ErrorKind, Keys, Transaction};
+use kv_client::{Client, ErrorKind, Event, Keys, Transaction, admin::Rights};
+use kv_server::testing::TestCluster;
 
-use crate::{cluster, keys, put, put_all, soon, text};
+use crate::{PATIENCE, cluster, event, keys, put, put_all, soon, text};
 
 /// The watch's node is not known, so each node is stopped in turn.
 #[tokio::test]
@@ -73,7 +74,7 @@ async fn a_scan_and_a_watch_go_on_beside_a_writer_and_a_split() {
     });
     let shards = async || client.admin().layout().await.unwrap().shards;
     let before = shards().await;
-    client.admin().split(before.last().unwrap().shard).wait(crate::PATIENCE).await.unwrap();
+    client.admin().split(before.last().unwrap().shard).wait(PATIENCE).await.unwrap();
     assert_eq!(shards().await.len(), before.len() + 1);
     for (scan, found) in scans.iter_mut().zip(&mut found) {
         while let Some(entry) = scan.next().await {
@@ -120,4 +121,53 @@ async fn watches_that_are_not_read_stall_no_other() {
             assert_eq!(put(watching).await.key, format!("{{flood}}{number}"));
         }
     }
+}
+
+#[tokio::test]
+async fn a_watch_whose_history_is_gone_lists_the_keys_that_are_left() {
+    let start = TestCluster::start_with(1, None, |config| {
+        (config.shards, config.settings.raise_ticks, config.settings.watch_history_bytes) = (2, 20, 100_000);
+    });
+    let cluster = start.await.unwrap();
+    let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap();
+    let all: Vec<_> = (0..20).map(|number| format!("key/{number:02}")).collect();
+    let token = client.watch_prefix("key/").await.unwrap().token();
+    put_all(&client, &all, vec![0; 50_000]).await;
+    client.delete(&all[0]).await.unwrap();
+    let mut watching = client.watch_prefix("key/").after(token).await.unwrap();
+    assert_eq!(event(&mut watching).await, Event::HistoryLost);
+    let mut listed = Vec::new();
+    loop {
+        watching = client.watch_prefix("key/").after(watching.token()).await.unwrap();
+        match event(&mut watching).await {
+            Event::Exists(entry) => listed.push(text(&entry.key)),
+            Event::Synced => break,
+            other => panic!("{other:?}"),
+        }
+    }
+    listed.sort();
+    assert_eq!(listed, all[1..]);
+}
+
+#[tokio::test]
+async fn over_tls_a_watch_ends_when_its_user_loses_the_right() {
+    let cluster = TestCluster::start_secure_with(1, None, |config| config.shards = 1).await.unwrap();
+    let connect = || Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE);
+    let admin = connect().connect().await.unwrap().admin();
+    let user = admin.add_user("app", Rights::default().write("app/")).await.unwrap();
+    let client = connect().token(user.token.reveal()).connect().await.unwrap();
+    assert_eq!(client.watch(..).await.unwrap_err().kind(), ErrorKind::Denied);
+    assert_eq!(client.scan(..).await.unwrap_err().kind(), ErrorKind::Denied);
+    assert_eq!(soon(client.lock("other")).await.unwrap_err().kind(), ErrorKind::Denied);
+    let mut watching = client.watch_prefix("app/").await.unwrap();
+    client.put("app/a", "v").await.unwrap();
+    assert_eq!(put(&mut watching).await.key, "app/a");
+    admin.set_rights("app", Rights::default().write("other/")).await.unwrap();
+    let error = loop {
+        if let Err(error) = soon(watching.next()).await.unwrap() {
+            break error;
+        }
+    };
+    assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
+    assert!(watching.next().await.is_none());
 }
