@@ -45,7 +45,6 @@ pub use crate::{
     consensus::FollowerStatus,
     replica::{Role, ShardStatus},
     requests::OWN_COMMANDS_MAX,
-    snapshots::NOTE_MICROS,
     turn::AppliedEntry,
 };
 use crate::{

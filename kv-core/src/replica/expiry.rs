@@ -7,15 +7,18 @@ use crate::{command::Command, disk::StateStore, state::ShardState, turn::Context
 
 impl Replica {
     pub(super) fn expire_keys<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+        if self.keeps_time() && !self.requests.is_expiring() {
+            match self.snapshots.next_expiry(cx) {
+                Ok(Some(due)) => self.requests.queue_expiry(Command::Expire(due)),
+                other => self.check(other.map(drop), cx),
+            }
+        }
+        self.consensus.note_before_hand_over(self.keeps_time().then(|| self.snapshots.time(cx)));
+    }
+
+    /// Whether it leads a shard whose keys have deadlines, and has applied all entries of earlier terms.
+    fn keeps_time(&self) -> bool {
         let is_current = |state: &ShardState| state.has_deadlines() && state.applied().1 == self.term();
-        let keeps_time = self.leads() && self.state().is_some_and(is_current) && !self.snapshots.is_disputed();
-        self.consensus.note_before_hand_over(keeps_time.then(|| self.snapshots.time(cx)));
-        if !keeps_time || self.requests.is_expiring() {
-            return;
-        }
-        match self.snapshots.next_expiry(cx) {
-            Ok(Some(due)) => self.requests.queue_expiry(Command::Expire(due)),
-            other => self.check(other.map(drop), cx),
-        }
+        self.state().is_some_and(is_current) && self.leads() && !self.snapshots.is_disputed()
     }
 }

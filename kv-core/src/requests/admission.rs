@@ -107,6 +107,11 @@ impl Requests {
             point!(TooManyWaited);
             return Err(Error::overloaded("too many requests wait for this shard", 50));
         }
+        if matches!(request.operation, Operation::Page { .. } | Operation::Changes(_))
+            && self.ranges.len() + self.watches.len() >= cx.settings.waiting_requests_max
+        {
+            return Err(Error::overloaded("too many scans and watches wait for this shard", 50));
+        }
         if request.deadline <= cx.now {
             point!(CameTooLate);
             return Err(Error::not_applied(ErrorKind::Timeout, "the deadline passed before the request was looked at"));

@@ -2,7 +2,7 @@
 //! new enough.
 //!
 //! - [`admission`]: a request is refused at once with the reason, or queued.
-//! - [`proposals`]: queued commands become entries of the log.
+//! - [`proposals`]: queued commands become entries of the log, of the size that [`entry_size`] allows.
 //! - [`reads`]: rounds and probes prove how new the state must be.
 //! - [`answers`]: each request gets its answer, exactly once.
 //! - [`ranges`]: pages and changes are read, within a budget for each turn. [`watches`]: requests wait for changes.
@@ -10,6 +10,7 @@
 
 mod admission;
 mod answers;
+mod entry_size;
 mod proposals;
 mod ranges;
 mod reads;
@@ -44,6 +45,8 @@ pub(crate) struct Requests {
     reads: Reads,
     /// Reads of ranges that need no further proof, oldest first.
     ranges: VecDeque<RangeRead>,
+    /// Ticks for which they have had no turn.
+    starved_ticks: u64,
     watches: Watches,
     /// Requests that ask whether a write became durable.
     durable_waits: Vec<DurableWait>,
@@ -64,14 +67,15 @@ impl Requests {
             proposals,
             reads,
             ranges: VecDeque::new(),
+            starved_ticks: 0,
             watches: Watches::default(),
             durable_waits: Vec::new(),
         }
     }
 
-    /// How many requests wait.
+    /// How many requests wait, but for scans and watches. Those have a bound of their own, so that they keep no write out.
     pub(crate) fn len(&self) -> usize {
-        self.proposals.len() + self.reads.len() + self.ranges.len() + self.watches.len() + self.durable_waits.len()
+        self.proposals.len() + self.reads.len() + self.durable_waits.len()
     }
 
     /// Whether no request waits, and no round and no probe is under way.
@@ -104,6 +108,7 @@ impl Requests {
     ) {
         self.expire(cx);
         self.reads.tick(cx.settings.heartbeat_ticks, consensus.leads());
+        self.starved_ticks = if self.ranges.is_empty() { 0 } else { self.starved_ticks + 1 };
         self.tick_watches(consensus, cx);
         self.ask_probe(true, consensus, snapshots, cx);
     }

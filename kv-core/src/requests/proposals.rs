@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::{
     Requests,
+    entry_size::entry_commands,
     refusals::{hint, not_leading},
 };
 use crate::{
@@ -30,11 +31,6 @@ use crate::{
     types::{LogIndex, RequestId, Sequence, SessionId, Term, Time, Token},
 };
 
-/// Most bytes of commands in one entry, unless a single command is larger.
-const ENTRY_BYTES_MAX: usize = 1024 * 1024;
-
-/// A transaction that reads counts for so many bytes more in its entry. Each may read 2 MiB, and an entry is applied at once.
-const READING_BYTES: usize = ENTRY_BYTES_MAX / 32;
 /// Bytes of commands that wait to be proposed, about. One turn brings far fewer; they gather while a hand-over is under
 /// way. Past it writes are refused as overloaded. Half of what raft by default holds uncommitted, so that it takes them
 /// all when the hand-over comes to nothing.
@@ -352,7 +348,7 @@ impl Requests {
             return;
         }
         while !queued.is_empty() {
-            let later = queued.split_off(entry_commands(&queued));
+            let later = queued.split_off(entry_commands(queued.iter().map(|queued| &queued.command)));
             point!(CommandsCut if !later.is_empty());
             self.propose_group(queued, consensus, snapshots, cx);
             queued = later;
@@ -481,17 +477,6 @@ impl Requests {
             }
         }
     }
-}
-
-/// How many of these commands go into one entry: at least one.
-fn entry_commands(queued: &[Queued]) -> usize {
-    let mut bytes = 0;
-    let cut = queued.iter().position(|one| {
-        let reads = matches!(&one.command, Command::Transact(transaction) if !transaction.reads.is_empty());
-        bytes += encoded_bytes_about(&one.command) + if reads { READING_BYTES } else { 0 };
-        bytes > ENTRY_BYTES_MAX
-    });
-    cut.map_or(queued.len(), |cut| cut.max(1))
 }
 
 /// Refuses writes that can't be async. For others the accounts decide.

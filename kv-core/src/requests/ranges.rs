@@ -27,6 +27,8 @@ use crate::{
     watch::{Changes, ChangesRequest, Event, EventKind},
 };
 
+/// A replica whose reads have had no turn for so many ticks makes one even if other shards have used the budget up.
+const STARVED_TICKS: u64 = 2;
 /// An answer ends when it has looked at so many changes.
 const CHANGES_LOOKED_AT_MAX: usize = 16_384;
 /// Most entries and bytes that one answer lists. A watch has an answer of every shard under way.
@@ -45,7 +47,7 @@ pub(super) struct RangeRead {
 }
 
 impl Requests {
-    /// Answers reads of ranges, as far as the turn's budget allows. One gets its turn in any case.
+    /// Answers reads of ranges, as far as the turn's budget allows.
     ///
     /// # Errors
     /// If the key index fails. The reads that are left are answered from the state that is loaded then.
@@ -57,10 +59,11 @@ impl Requests {
         cx: &mut Context<'_, S>,
     ) -> Result<(), StoreError> {
         self.wake_watches(snapshots);
-        if !self.ranges.is_empty() {
+        if self.starved_ticks >= STARVED_TICKS {
             *cx.scan_bytes_left = (*cx.scan_bytes_left).max(1);
         }
         while self.has_ranges_to_read(snapshots) && *cx.scan_bytes_left > 0 {
+            self.starved_ticks = 0;
             let needs_order = self.ranges.front().is_some_and(|range| match &range.read.target {
                 Target::Changes(request) => request.unlisted.is_some() && request.after.is_some(),
                 _ => true,

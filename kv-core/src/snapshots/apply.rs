@@ -2,10 +2,9 @@
 
 use super::{Fault, Phase, Snapshots};
 use crate::{
-    command::{Command, CommandOutcome, Transacted, decode_batch, level_of},
+    command::{Command, CommandOutcome, decode_batch, level_of},
     consensus::{Consensus, change_of},
     disk::StateStore,
-    level::Level,
     log::record::EntryKind,
     state::Tree,
     turn::{AppliedEntry, Context},
@@ -73,8 +72,7 @@ impl Snapshots {
         if let Some(Command::Time(_)) = commands.first() {
             self.clock.hear(state.time(), consensus.leads() && consensus.term() == term, cx.steady);
         }
-        // Only entries of level 2 have transactions.
-        let read_bytes = if level_of(&entry.data) > Level::FIRST { outcomes.iter().map(read_bytes).sum() } else { 0 };
+        let read_bytes = state.take_read_bytes();
         self.checkpointing.applied_bytes(entry.data.len());
         *cx.apply_bytes_left = cx.apply_bytes_left.saturating_sub(ENTRY_BYTES + entry.data.len() + read_bytes);
         if let Some(watched) = cx.watched {
@@ -96,11 +94,4 @@ impl Snapshots {
         let is_behind = self.applied().is_some_and(|applied| applied < consensus.handed_out());
         is_behind && cx.tables_bytes < cx.settings.tables_bytes_max
     }
-}
-
-/// Bytes of the values that a transaction has read.
-fn read_bytes(outcome: &CommandOutcome) -> usize {
-    let CommandOutcome::Transacted(transacted) = outcome else { return 0 };
-    let Transacted::Committed { reads: Some(reads), .. } = &**transacted else { return 0 };
-    reads.iter().flatten().map(|entry| entry.value.as_bytes().len()).sum()
 }

@@ -14,10 +14,6 @@ use crate::{
     types::{Key, LogTime, Time},
 };
 
-/// A leader of keys with deadlines notes the time in the log after so many microseconds without. A replica that has just
-/// started may be behind by as much.
-pub const NOTE_MICROS: u64 = 60_000_000;
-
 /// The shard's time at a moment of the node's steady clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ShardClock {
@@ -56,7 +52,6 @@ impl Snapshots {
         let now = self.time(cx);
         let Phase::Live(state) = &mut self.phase else { return Ok(None) };
         let due = state.due(&Tree::new(cx.store, self.replica), now)?;
-        let is_note_due = state.has_deadlines() && now.0.saturating_sub(state.time().0) >= NOTE_MICROS;
-        Ok((is_note_due || !due.is_empty()).then_some(due))
+        Ok((state.is_note_due(now) || !due.is_empty()).then_some(due))
     }
 }

@@ -25,7 +25,6 @@ mod history;
 mod load;
 mod transfer;
 
-pub use self::clock::NOTE_MICROS;
 pub(crate) use self::{apply::Applied, history::History, load::LoadedState};
 use self::{
     checkpoints::{Checkpointing, RetainedLogs},

@@ -23,6 +23,9 @@ use crate::{
     types::{Key, LogTime, Revision, Ttl},
 };
 
+/// A leader of keys with deadlines notes the time in the log after so many microseconds without. A replica that has just
+/// started may be behind by as much.
+pub const NOTE_MICROS: u64 = 60_000_000;
 /// Most keys of one expiry. A leader proposes one a tick, so a shard deletes up to 5,120 keys a second.
 const EXPIRY_KEYS_MAX: usize = 256;
 /// Bytes of work that one search for due keys may take.
@@ -41,6 +44,12 @@ impl ShardState {
         self.first_row.is_some()
     }
 
+    /// Whether the leader has to note the time in the log.
+    #[must_use]
+    pub fn is_note_due(&self, now: LogTime) -> bool {
+        self.has_deadlines() && now.0.saturating_sub(self.header.time.0) >= NOTE_MICROS
+    }
+
     /// The first keys that are due at this time, with their deadlines. The work is bounded, so it may find none although some
     /// are due; the next call goes on from there.
     ///
@@ -48,8 +57,10 @@ impl ShardState {
     /// If the key index fails.
     pub fn due<S: StateStore>(&mut self, tree: &Tree<'_, S>, now: LogTime) -> Result<Vec<(LogTime, Key)>, StoreError> {
         let mut budget = SEARCH_BYTES_MAX;
+        // The first row may be gone long before its deadline. Then no time has to be noted for it.
+        let is_doubted = self.is_note_due(now);
         while let Some(from) = &self.first_row
-            && deadline_of_key(from).is_none_or(|(deadline, _)| deadline <= now)
+            && (is_doubted || deadline_of_key(from).is_none_or(|(deadline, _)| deadline <= now))
             && self.tables.order(&mut budget)
             && budget > 0
         {
@@ -123,7 +134,7 @@ impl ShardState {
                 continue;
             }
             let is_due = |stored: &Stored| stored.deadline == Some(*deadline) || mutant!("GE3");
-            let old = self.stored(tree, key)?.filter(is_due);
+            let old = self.read(tree, key)?.filter(is_due);
             point!(KeyExpired if old.is_some());
             point!(ExpiryOvertaken if old.is_none());
             self.move_row(key, Some(*deadline), None);

@@ -54,7 +54,7 @@ use self::{
     silence::Silence,
     tables::Tables,
 };
-pub use self::{sessions::Session, tables::Tree, token_state::TokenState};
+pub use self::{deadlines::NOTE_MICROS, sessions::Session, tables::Tree, token_state::TokenState};
 
 /// The state of one shard at the last index applied.
 #[derive(Clone, Debug)]
@@ -67,6 +67,8 @@ pub struct ShardState {
     changed: bool,
     /// No row of a deadline in the arc is below this key; `None` if there is none. It only saves work, and is in no digest.
     first_row: Option<RecordKey>,
+    /// Bytes of values that commands have read, until they are taken. In no digest either.
+    read_bytes: usize,
 }
 
 impl ShardState {
@@ -134,8 +136,16 @@ impl ShardState {
             }
             nodes.insert(node.node, node);
         }
-        let mut state =
-            Self { header, tables: Tables::default(), sessions, nodes, cluster, changed: false, first_row: None };
+        let mut state = Self {
+            header,
+            tables: Tables::default(),
+            sessions,
+            nodes,
+            cluster,
+            changed: false,
+            first_row: None,
+            read_bytes: 0,
+        };
         state.search_rows_anew();
         Ok(state)
     }

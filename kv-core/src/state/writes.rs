@@ -75,7 +75,7 @@ impl ShardState {
                 previous: Previous::NotAsked,
             });
         }
-        let old = self.stored(tree, key)?;
+        let old = self.read(tree, key)?;
         let current = revision_of(old.as_ref());
         let holds = match write.condition {
             Condition::Always => true,
@@ -125,14 +125,14 @@ impl ShardState {
     ) -> Result<Remembered, StoreError> {
         let checked = if mutant!("T1") { 1 } else { usize::MAX };
         for (requirement, (key, revision)) in transaction.requirements.iter().enumerate().take(checked) {
-            let current = revision_of(self.stored(tree, key)?.as_ref());
+            let current = revision_of(self.read(tree, key)?.as_ref());
             if current != *revision {
                 return Ok(Remembered::Transacted(Box::new(Transacted::Unmet { requirement, current })));
             }
         }
         let (mut reads, mut bytes) = (Vec::with_capacity(transaction.reads.len()), transaction.bytes());
         for key in &transaction.reads {
-            let entry = self.get(tree, key)?;
+            let entry = self.read(tree, key)?.map(|stored| stored.entry);
             bytes += entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
             if bytes > TRANSACTION_BYTES_MAX {
                 return Ok(Remembered::TooLarge);
@@ -142,7 +142,7 @@ impl ShardState {
         let mut revisions = Vec::with_capacity(transaction.mutations.len());
         for mutation in &transaction.mutations {
             let is_blind = matches!(mutation.put, Some((_, None)));
-            let old = if is_blind { None } else { self.stored(tree, &mutation.key)? };
+            let old = if is_blind { None } else { self.read(tree, &mutation.key)? };
             revisions.push(match &mutation.put {
                 Some((value, ttl)) => {
                     let deadline = ttl.map(|ttl| self.deadline_after(ttl));
@@ -152,6 +152,18 @@ impl ShardState {
             });
         }
         Ok(Remembered::Transacted(Box::new(Transacted::Committed { revisions, reads: Some(reads) })))
+    }
+
+    /// Bytes of the values that commands have read since the last call. A small command may read much.
+    pub fn take_read_bytes(&mut self) -> usize {
+        std::mem::take(&mut self.read_bytes)
+    }
+
+    #[inline]
+    pub(super) fn read<S: StateStore>(&mut self, tree: &Tree<'_, S>, key: &Key) -> Result<Option<Stored>, StoreError> {
+        let stored = self.stored(tree, key)?;
+        self.read_bytes += stored.as_ref().map_or(0, |stored| stored.entry.value.as_bytes().len());
+        Ok(stored)
     }
 
     /// Sets a key at the next revision. `held` is its old deadline, as far as that is known.

@@ -56,6 +56,12 @@ impl WatchToken {
         (self.places[0].after, self.places[0].unlisted.as_ref())
     }
 
+    /// The number of its arcs. A watch has a request under way for each.
+    #[must_use]
+    pub fn arcs(&self) -> usize {
+        self.places.len()
+    }
+
     /// Checks that a watch of this range may begin after the token.
     ///
     /// # Errors

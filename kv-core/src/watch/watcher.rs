@@ -1,10 +1,11 @@
 //! Follows a range of keys through all shards: which replica to ask, and what to tell the caller.
 //!
 //! Each arc has one request under way at most. A replica that lacks the history behind a place says so, and the other
-//! replicas are asked. The history counts as lost when each has been asked and none had it. A replica that does not answer
-//! has three tries.
+//! replicas are asked. The history counts as lost when all have said so, or none has given it within four seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
 
 use super::{
     Changes, ChangesRequest, Event, PROGRESS_MICROS, WatchToken,
@@ -13,7 +14,6 @@ use super::{
 use crate::{
     error::{Error, ErrorKind},
     range::KeyRange,
-    router::Remedy,
     shard_map::{CheckedMap, ShardRow},
     types::{ClusterId, META_SHARD, NodeId, Position, ShardId, Time},
 };
@@ -22,8 +22,8 @@ use crate::{
 pub const FAILING_MICROS_MAX: u64 = 10_000_000;
 /// The pause after all replicas of a shard were asked in vain, in microseconds. It doubles up to eightfold.
 const PAUSE_MICROS: u64 = 50_000;
-/// Rounds over the replicas after which those that gave no answer count as lacking the history too.
-const LOST_ROUNDS: u32 = 3;
+/// Once a replica lacks the history, the others have so many microseconds to show that they have it.
+const LOST_MICROS: u64 = 4_000_000;
 /// Rounds for which a watch waits until the map has a shard. Then it asks the one that the map names.
 const UNKNOWN_ROUNDS: u32 = 8;
 
@@ -93,8 +93,8 @@ struct Tries {
     tried: BTreeSet<NodeId>,
     /// Nodes that lack the history.
     lacking: BTreeSet<NodeId>,
-    /// The round in which the first of them said so.
-    lacking_since: Option<u32>,
+    /// The time at which the first of them said so.
+    lacking_since: Option<Time>,
     rounds: u32,
     failing_since: Option<Time>,
 }
@@ -191,14 +191,14 @@ impl Watcher {
             }
             Ok(None) => {
                 tries.lacking.insert(node);
-                tries.lacking_since.get_or_insert(tries.rounds);
+                tries.lacking_since.get_or_insert(now);
                 tries.node = None;
             }
             Err(error) => tries.failed(node, error, now)?,
         }
         tries.tried.insert(node);
         let lacks = |row: &ShardRow| row.replicas.iter().all(|place| tries.lacking.contains(&place.node));
-        let has_waited = tries.lacking_since.is_some_and(|round| tries.rounds >= round + LOST_ROUNDS);
+        let has_waited = tries.lacking_since.is_some_and(|since| now.micros_since(since) >= LOST_MICROS);
         if !(map.row(shard).is_some_and(lacks) || has_waited) {
             return Ok(Vec::new());
         }
@@ -218,27 +218,29 @@ impl Watcher {
             return Err(Error::not_applied(ErrorKind::Internal, "a shard's changes do not fit the watch"));
         }
         let mut news = Vec::new();
-        // Each token must have the arcs and the revision on which the events behind it build.
         let mut tell = |events: Vec<Event>, token: &WatchToken| news.push((News::Events(events), token.clone()));
-        let rest = place.arc.behind(arc);
-        if let Some(rest) = rest {
+        // `WatchToken::pass` builds on the token before. So the caller hears of every change of a place but its revision.
+        if let Some(rest) = place.arc.behind(arc) {
             point!(WatchMetASplit);
             self.token.places[at].arc = arc;
             let after = if mutant!("GD7") { None } else { place.after };
             self.token.places.insert(at + 1, Place { arc: rest, after, ..place.clone() });
-        }
-        if rest.is_some() && self.is_started {
             tell(Vec::new(), &self.token);
         }
         (self.token.places[at].shard, self.token.places[at].after) = (shard, Some(revision));
         let is_due = now < self.told_at || now.micros_since(self.told_at) >= PROGRESS_MICROS / 2;
-        if self.is_started && (!changes.is_empty() || !listed.is_empty() || is_due) {
+        let has_moved = shard != place.shard && !mutant!("W1");
+        if !changes.is_empty() || !listed.is_empty() || is_due || has_moved {
             tell(changes, &self.token);
             self.told_at = now;
         }
+        let has_listed = !listed.is_empty() || (unlisted != place.unlisted && !mutant!("W2"));
         self.token.places[at].unlisted = unlisted;
-        if !listed.is_empty() {
+        if has_listed {
             tell(listed, &self.token);
+        }
+        if !self.is_started {
+            news.clear();
         }
         news.extend(self.started());
         Ok(news)
@@ -272,7 +274,8 @@ impl Tries {
 
     fn failed(&mut self, node: NodeId, error: Error, now: Time) -> Result<(), Error> {
         let since = *self.failing_since.get_or_insert(now);
-        if Remedy::of(error.kind()) == Remedy::Nothing {
+        // The requests are valid. A node that says otherwise runs an older build, and another replica may serve.
+        if error.is_denial() || matches!(error.kind(), ErrorKind::WrongCluster | ErrorKind::Internal) {
             return Err(error);
         }
         if now.micros_since(since) >= FAILING_MICROS_MAX {
@@ -285,7 +288,7 @@ impl Tries {
 }
 
 fn first_places(range: &KeyRange, is_listing: bool, map: &CheckedMap) -> Vec<Place> {
-    let place = |arc| Place { arc, shard: META_SHARD, after: None, unlisted: is_listing.then(|| range.from.clone()) };
+    let place = |arc| Place { arc, shard: META_SHARD, after: None, unlisted: is_listing.then(Bytes::new) };
     range.arcs(map.map()).into_iter().map(place).collect()
 }
 

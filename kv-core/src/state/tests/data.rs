@@ -111,3 +111,12 @@ fn deadlines_have_these_bytes() {
     let row = (&b"d\0\0\0\0\0\0\x07\xd7{a}00001"[..], Some(&b""[..]));
     assert_eq!(table.sorted().collect::<Vec<_>>(), [row, (b"k{a}00001", Some(b"\0\xd7\x0f\x01v"))]);
 }
+
+#[test]
+fn a_shard_whose_last_deadline_is_gone_notes_no_time() {
+    let mut replica = raised();
+    replica.apply(Term(1), &[Command::Time(LogTime(1)), timed(1, Ttl::MILLIS_MAX), change(name(1), Action::Delete)]);
+    let later = LogTime(2 * NOTE_MICROS);
+    assert_eq!(replica.state.due(&Tree::new(&replica.store, REPLICA), later), Ok(Vec::new()));
+    assert!(!replica.state.has_deadlines() && !replica.state.is_note_due(later));
+}

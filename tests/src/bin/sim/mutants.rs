@@ -26,7 +26,7 @@ const CPU_SECS_MAX: u64 = 60;
 const CONTROL_RUNS: u64 = 5;
 
 /// The planted bugs; `mutant!` marks their places in kv-core. Bugs with a B are from the catalogue. Those with an A, G,
-/// S, R, M, L, T or U break promises that only this store makes.
+/// S, R, M, L, T, U or W break promises that only this store makes.
 const BUGS: &[(&str, &str)] = &[
     ("B1", "a leader reads its own state without proof that it still leads"),
     ("B2", "the number of a round of reads is used twice"),
@@ -109,6 +109,8 @@ const BUGS: &[(&str, &str)] = &[
     ("GD6", "a watch that has lost its place does not list the entries"),
     ("GD7", "after a split a watch begins in the new shard with its present revision"),
     ("GD9", "a replica that is cut off tells watches that nothing has changed"),
+    ("W1", "a watch does not tell that its place has moved to a shard that was split off"),
+    ("W2", "a watch does not tell that the listing of an arc has ended"),
     ("L2", "a recovery keeps only the shards that the stored map names"),
     ("L1", "after a lost majority the longest log goes on, not the newest"),
 ];

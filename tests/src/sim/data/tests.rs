@@ -2,7 +2,7 @@
 
 use kv_core::{
     command::{Action, Condition, Write},
-    node::NOTE_MICROS,
+    state::NOTE_MICROS,
     types::{NodeId, ShardId, Ttl, Value},
 };
 

@@ -1,0 +1,58 @@
+//! The number of commands that go into one entry.
+//!
+//! An entry is applied at once, and a small command may read or write a value of 1 MiB. So such commands count for more than
+//! their bytes.
+
+use crate::{
+    command::{Action, Command, Write, encoded_bytes_about},
+    types::LogTime,
+};
+
+/// Most bytes of commands in one entry, unless a single command is larger.
+const ENTRY_BYTES_MAX: usize = 1024 * 1024;
+/// Added for a command that may keep a value in memory: a renewal writes it again, and a transaction may return 2 MiB.
+const KEEPING_BYTES: usize = ENTRY_BYTES_MAX / 32;
+/// Added for each key that a transaction may look up.
+const LOOKUP_BYTES: usize = ENTRY_BYTES_MAX / 256;
+
+/// How many of these commands go into one entry: at least one.
+pub(super) fn entry_commands<'a>(mut commands: impl ExactSizeIterator<Item = &'a Command>) -> usize {
+    // The leader may put the time before them.
+    let (all, mut bytes) = (commands.len(), encoded_bytes_about(&Command::Time(LogTime(0))));
+    let cut = commands.position(|command| {
+        bytes += encoded_bytes_about(command) + added_bytes(command);
+        bytes > ENTRY_BYTES_MAX
+    });
+    cut.map_or(all, |cut| cut.max(1))
+}
+
+fn added_bytes(command: &Command) -> usize {
+    match command {
+        Command::Write(Write { action: Action::Renew(_), .. }) => KEEPING_BYTES,
+        Command::Transact(transaction) => {
+            let blind = transaction.mutations.iter().filter(|mutation| matches!(mutation.put, Some((_, None))));
+            LOOKUP_BYTES * (transaction.keys().count() - blind.count())
+                + if transaction.reads.is_empty() { 0 } else { KEEPING_BYTES }
+        }
+        _ => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        command::{BATCH_COMMANDS_MAX, Condition},
+        types::{Key, Ttl},
+    };
+
+    #[test]
+    fn an_entry_has_room_for_the_time_and_for_few_renewals() {
+        let expiries = vec![Command::Expire(Vec::new()); BATCH_COMMANDS_MAX];
+        assert_eq!(entry_commands(expiries.iter()), BATCH_COMMANDS_MAX - 1);
+        let (key, action) = (Key::new("k").unwrap(), Action::Renew(Ttl::from_millis(1).unwrap()));
+        let renewal =
+            Command::Write(Write { key, action, condition: Condition::Always, return_previous: false, session: None });
+        assert_eq!(entry_commands(vec![renewal; 100].iter()), 31);
+    }
+}
