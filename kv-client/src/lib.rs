@@ -75,6 +75,9 @@ mod types;
 mod update;
 mod watch;
 
+#[cfg(feature = "cli")]
+#[doc(hidden)] // For the programs of this repository.
+pub mod console;
 #[cfg(feature = "load")]
 pub mod load;
 pub mod testing;

@@ -3,11 +3,16 @@
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
 use clap::{Parser, Subcommand, ValueEnum};
-use kv_client::{ClientBuilder, Consistency};
+use kv_client::{
+    ClientBuilder, Consistency,
+    console::{self, options},
+};
 
 use crate::{
     bench,
     context::ContextCommand,
+    import::Import,
+    lock::Lock,
     nodes::NodeCommand,
     shards::ShardCommand,
     typed,
@@ -64,9 +69,9 @@ pub(crate) struct Common {
 pub(crate) enum Format {
     /// For people
     Table,
-    /// One JSON object
+    /// One JSON object; scan and watch write one a line
     Json,
-    /// The value's exact bytes, or the bare number
+    /// The value's exact bytes, the bare number, or lines with tabs between their fields
     Raw,
 }
 
@@ -77,8 +82,28 @@ pub(crate) enum Command {
     Get(Get),
     /// Write a key
     Put(Put),
-    /// Delete a key
+    /// Delete a key, or all keys with a prefix
     Del(Del),
+    /// List keys and their values in byte order
+    Scan(Scan),
+    /// Show or set the time that a key has left
+    Ttl(options::Ttl),
+    /// Add to a counter
+    Incr(options::Incr),
+    /// Check, read and write keys with one hash tag, all at once or not at all
+    #[command(after_help = STATEMENTS)]
+    Txn {
+        /// The file with the statements; by default standard input
+        file: Option<PathBuf>,
+    },
+    /// Show the changes of keys as they happen
+    Watch(options::Watch),
+    /// Run a command while a lock is held
+    Lock(Lock),
+    /// Write keys to standard output as JSON lines
+    Export(options::Range),
+    /// Write the keys of an export to the cluster
+    Import(Import),
     /// Show nodes, shards, leaders, terms and lag
     Status(Status),
     /// List, invite, drain and remove nodes
@@ -107,6 +132,28 @@ pub(crate) enum Command {
     },
 }
 
+const STATEMENTS: &str = r#"One statement a line. Each get sees the state before the writes:
+  require KEY REVISION
+  require-absent KEY
+  get KEY
+  put KEY VALUE [--ttl DURATION]
+  del KEY
+All keys need the same hash tag, as {user7}.name and {user7}.mail have. # begins a comment.
+'Single quotes' keep text as it is; "double quotes" know \n \r \t \0 \\ \" \xff \u{20ac}.
+The same in JSON, one object after the other or in an array:
+  {"op":"require","key":"a","revision":7} {"op":"put","key":"a","value":"1","ttl_ms":30000}"#;
+
+/// Lists keys.
+#[derive(Debug, clap::Args)]
+#[group(skip)]
+pub(crate) struct Scan {
+    #[command(flatten)]
+    pub(crate) options: options::Scan,
+    /// How fresh the entries must be: linearizable, stale, or bounded=AGE as in bounded=500ms
+    #[arg(long, default_value = "linearizable", value_parser = consistency)]
+    pub(crate) consistency: Consistency,
+}
+
 /// Reads a key.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Get {
@@ -129,6 +176,9 @@ pub(crate) struct Put {
     /// Read the value from a file
     #[arg(long, value_name = "PATH")]
     pub(crate) file: Option<PathBuf>,
+    /// Delete the key after this time, as in 30s, 1h30m or 7d; without it the key stays
+    #[arg(long, value_name = "DURATION", value_parser = console::ttl)]
+    pub(crate) ttl: Option<Duration>,
     /// Only if the key is absent
     #[arg(long, conflicts_with = "if_revision")]
     pub(crate) if_absent: bool,
@@ -149,11 +199,22 @@ Write -- before a key that begins with -, and before a value that is the name of
   kv put -- -key value
   kv put key -- --file";
 
-/// Deletes a key.
+/// Deletes a key, or many.
 #[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("many").conflicts_with_all(["key", "if_revision", "previous", "is_async"]))]
 pub(crate) struct Del {
     /// The key
-    pub(crate) key: OsString,
+    #[arg(required_unless_present = "many")]
+    pub(crate) key: Option<OsString>,
+    /// Delete all keys that begin with this, one by one, after a question
+    #[arg(long, group = "many")]
+    pub(crate) prefix: Option<OsString>,
+    /// Delete all keys of the cluster, after a question
+    #[arg(long, group = "many")]
+    pub(crate) all_keys: bool,
+    /// Do not ask
+    #[arg(short, long, conflicts_with = "key")]
+    pub(crate) yes: bool,
     /// Only if the key is at this revision; 0 = absent
     #[arg(long, value_name = "REVISION")]
     pub(crate) if_revision: Option<u64>,

@@ -1,8 +1,14 @@
-//! `get`, `put` and `del`.
+//! `get`, `put`, `del`, `ttl` and `incr`: commands on one key.
 
 use std::os::unix::ffi::OsStrExt;
 
-use kv_client::{Client, Durability, Previous, Receipt, Revision};
+use kv_client::{
+    Client, Durability, Outcome, Previous, Receipt, Revision,
+    console::{
+        self,
+        options::{Incr, Ttl},
+    },
+};
 use serde_json::{Value, json};
 
 use crate::{
@@ -35,6 +41,9 @@ pub(crate) async fn get(client: Client, get: Get, output: &Output) -> Result<(),
 /// Writes a key.
 pub(crate) async fn put(client: Client, put: Put, value: Vec<u8>, output: &Output) -> Result<(), Exit> {
     let mut call = client.put(put.key.as_bytes(), value);
+    if let Some(ttl) = put.ttl {
+        call = call.ttl(ttl);
+    }
     if put.if_absent {
         call = call.if_absent();
     }
@@ -51,8 +60,8 @@ pub(crate) async fn put(client: Client, put: Put, value: Vec<u8>, output: &Outpu
 }
 
 /// Deletes a key. Deleting an absent key succeeds.
-pub(crate) async fn del(client: Client, del: Del, output: &Output) -> Result<(), Exit> {
-    let mut call = client.delete(del.key.as_bytes());
+pub(crate) async fn del(client: Client, key: &[u8], del: &Del, output: &Output) -> Result<(), Exit> {
+    let mut call = client.delete(key);
     if let Some(revision) = del.if_revision {
         call = call.if_revision(Revision(revision));
     }
@@ -63,6 +72,38 @@ pub(crate) async fn del(client: Client, del: Del, output: &Output) -> Result<(),
         call = call.durability(Durability::Async);
     }
     report(&call.await?, output)
+}
+
+/// Shows or sets the time that a key has left. In a pipe it is whole seconds, rounded up, or `none`.
+pub(crate) async fn ttl(client: Client, ttl: Ttl, output: &Output) -> Result<(), Exit> {
+    let (revision, left) = ttl.run(&client).await?.ok_or(Exit::NotFound)?;
+    let key = ttl.key.as_bytes();
+    match output.format {
+        Format::Raw => output.line(left.map_or("none".to_owned(), |left| console::seconds(left).to_string())),
+        Format::Json => {
+            let mut object = json!({ "revision": revision.0, "ttl_ms": left.map(console::millis) });
+            json_bytes(&mut object, "key", key);
+            output.line(object)
+        }
+        Format::Table => {
+            let row = [shown(key), revision.to_string(), console::time_left(left)];
+            output.line(table(["KEY", "REVISION", "TTL"], vec![row]))
+        }
+    }
+}
+
+/// Adds to a counter, and writes the new number.
+pub(crate) async fn incr(client: Client, incr: Incr, output: &Output) -> Result<(), Exit> {
+    let value = incr.run(&client).await.map_err(|error| match error.outcome() {
+        Outcome::Unknown => {
+            Exit::stopped(error, "The number was added once or not at all. `kv get` shows the counter.")
+        }
+        Outcome::NotApplied => error.into(),
+    })?;
+    match output.format {
+        Format::Json => output.line(json!({ "value": value })),
+        Format::Raw | Format::Table => output.line(value),
+    }
 }
 
 fn report(receipt: &Receipt, output: &Output) -> Result<(), Exit> {

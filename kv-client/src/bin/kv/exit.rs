@@ -26,6 +26,10 @@ pub(crate) enum Exit {
     },
     /// A failed operation: 2, 4, 5, 6, 7 or 8, by its kind and outcome.
     Error(Error),
+    /// A command that an error has stopped, with the same codes, and with a sentence on how far it got.
+    Stopped(Error, String),
+    /// A code of another program, or one that stands for its fate, with a message if that program gave none.
+    Status(u8, Option<String>),
     /// A failed order to the cluster, with the same codes.
     Order(Error),
     /// A failed call about users, with the same codes.
@@ -35,14 +39,29 @@ pub(crate) enum Exit {
 }
 
 impl Exit {
+    /// An error, with a sentence on how far the command got.
+    pub(crate) fn stopped(error: Error, state: impl Into<String>) -> Self {
+        Self::Stopped(error, state.into())
+    }
+
     /// Writes the message to standard error and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
         match self {
-            Self::Failure(message) | Self::Usage(message) | Self::NotReady { message, .. } => {
+            Self::Failure(message)
+            | Self::Usage(message)
+            | Self::NotReady { message, .. }
+            | Self::Status(_, Some(message)) => {
                 eprintln!("kv: {message}")
             }
             Self::NotFound => eprintln!("kv: the key is absent"),
             Self::Error(error) => eprintln!("kv: {error}\n    {}", advice(error)),
+            // The usual advice on these two is about a single write.
+            Self::Stopped(error, state)
+                if error.outcome() == Outcome::Unknown || error.kind() == ErrorKind::Conflict =>
+            {
+                eprintln!("kv: {error}\n    {state}");
+            }
+            Self::Stopped(error, state) => eprintln!("kv: {error}\n    {}\n    {state}", advice(error)),
             Self::Users(error) if error.outcome() == Outcome::Unknown => {
                 eprintln!("kv: {error}\n    `kv audit` shows whether it did. {LOST_TOKEN}");
             }
@@ -50,7 +69,7 @@ impl Exit {
                 None => eprintln!("kv: {error}"),
                 Some(advice) => eprintln!("kv: {error}\n    {advice}"),
             },
-            Self::OutputClosed => {}
+            Self::OutputClosed | Self::Status(_, None) => {}
         }
         ExitCode::from(self.code())
     }
@@ -62,15 +81,18 @@ impl Exit {
             Self::NotFound => 3,
             Self::NotReady { waited: false, .. } => 5,
             Self::NotReady { waited: true, .. } => 6,
-            Self::Error(error) | Self::Order(error) | Self::Users(error) if error.outcome() == Outcome::Unknown => 8,
-            Self::Error(error) | Self::Order(error) | Self::Users(error) => match error.kind() {
-                ErrorKind::Invalid => 2,
-                ErrorKind::Conflict => 4,
-                ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::DiskFull => 5,
-                ErrorKind::Timeout => 6,
-                ErrorKind::Denied => 7,
-                _ => 1,
-            },
+            Self::Status(code, _) => *code,
+            Self::Error(error) | Self::Stopped(error, _) | Self::Order(error) | Self::Users(error) => {
+                match error.kind() {
+                    _ if error.outcome() == Outcome::Unknown => 8,
+                    ErrorKind::Invalid => 2,
+                    ErrorKind::Conflict => 4,
+                    ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::DiskFull => 5,
+                    ErrorKind::Timeout => 6,
+                    ErrorKind::Denied => 7,
+                    _ => 1,
+                }
+            }
         }
     }
 }

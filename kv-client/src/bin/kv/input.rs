@@ -1,16 +1,40 @@
-//! The value of a `put`: from the argument, standard input, or a file. The bytes are used exactly as they are.
+//! Input: files, answers to questions, and the value of a `put`, whose bytes are used exactly as they are.
 
 use std::{
     ffi::OsStr,
     fs::File,
-    io::{self, Read},
-    os::unix::ffi::OsStrExt,
+    io::{self, Read, Write},
+    os::{fd::AsFd, unix::ffi::OsStrExt},
     path::Path,
 };
 
 use kv_client::VALUE_BYTES_MAX;
 
-use crate::exit::Exit;
+use crate::{exit::Exit, output::shown};
+
+/// Opens a file, or standard input for `-`. Returns it with its name for messages.
+///
+/// # Errors
+/// If it can't be opened, or is a directory.
+pub(crate) fn open(path: &Path) -> Result<(File, String), Exit> {
+    let (file, name) = match path.as_os_str().as_bytes() {
+        b"-" => (io::stdin().as_fd().try_clone_to_owned().map(File::from), "standard input".to_owned()),
+        name => (File::open(path), shown(name)),
+    };
+    match file {
+        Ok(file) if file.metadata().is_ok_and(|is| is.is_dir()) => Err(Exit::Usage(format!("{name} is a directory"))),
+        Ok(file) => Ok((file, name)),
+        Err(error) => Err(Exit::Usage(format!("{name}: {error}"))),
+    }
+}
+
+/// Asks a question on the terminal. Only yes is agreement.
+pub(crate) fn agrees(question: &str) -> bool {
+    eprint!("{question} [y/N] ");
+    let mut answer = String::new();
+    let read = io::stderr().flush().and_then(|()| io::stdin().read_line(&mut answer));
+    read.is_ok() && ["y", "yes"].contains(&answer.trim().to_lowercase().as_str())
+}
 
 /// The value of a put.
 ///

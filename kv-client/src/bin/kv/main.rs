@@ -1,4 +1,4 @@
-//! `kv`, the command line: reads and writes keys, shows the state of a cluster, changes its members and users, and measures it.
+//! `kv`, the command line: reads, writes and watches keys, shows the state of a cluster, changes its members and users, and measures it.
 //!
 //! Results go to standard output, everything else to standard error. For the exit codes see [`exit`].
 
@@ -7,16 +7,23 @@ mod bench;
 mod commands;
 mod context;
 mod exit;
+mod export;
+mod import;
 mod input;
+mod lock;
 mod nodes;
 mod notes;
 mod output;
+mod record;
+mod scan;
 mod shards;
 mod status;
+mod txn;
 mod typed;
 mod users;
 mod values;
 mod waiting;
+mod watch;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use kv_client::{Client, ClientBuilder};
@@ -35,7 +42,10 @@ fn main() -> std::process::ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return Exit::Failure(format!("the runtime could not be started: {error}")).report(),
     };
-    match runtime.block_on(run(&matches)) {
+    let ended = runtime.block_on(run(&matches));
+    // A write to a reader that has stalled must not hold up the end.
+    runtime.shutdown_background();
+    match ended {
         Ok(()) => std::process::ExitCode::SUCCESS,
         Err(exit) => exit.report(),
     }
@@ -54,7 +64,28 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
             let value = input::value(put.value.as_deref(), put.file.as_deref())?;
             commands::put(connect(&args.common).await?, put, value, &output).await
         }
-        Command::Del(del) => commands::del(connect(&args.common).await?, del, &output).await,
+        Command::Del(del) => match &del.key {
+            Some(key) => commands::del(connect(&args.common).await?, key.as_encoded_bytes(), &del, &output).await,
+            None => {
+                let prefix = del.prefix.as_ref().map(|prefix| prefix.as_encoded_bytes());
+                scan::check_delete(prefix, del.yes)?;
+                scan::delete(connect(&args.common).await?, prefix.unwrap_or_default(), del.yes, &output).await
+            }
+        },
+        Command::Scan(wanted) => scan::scan(connect(&args.common).await?, wanted, &output).await,
+        Command::Ttl(ttl) => commands::ttl(connect(&args.common).await?, ttl, &output).await,
+        Command::Incr(incr) => commands::incr(connect(&args.common).await?, incr, &output).await,
+        Command::Txn { file } => {
+            let script = txn::read(file.as_deref())?;
+            txn::run(connect(&args.common).await?, script, &output).await
+        }
+        Command::Watch(wanted) => watch::run(connect(&args.common).await?, wanted, &output).await,
+        Command::Lock(wanted) => lock::run(connect(&args.common).await?, wanted).await,
+        Command::Export(range) => export::run(connect(&args.common).await?, range, &output).await,
+        Command::Import(wanted) => {
+            let source = import::open(&wanted)?;
+            import::run(connect(&args.common).await?, wanted, source, &output).await
+        }
         Command::Status(wanted) => status::run(&args.common, wanted, &output).await,
         Command::Node(command) => nodes::run(&args.common, command, &output).await,
         Command::Shard(command) => shards::run(&args.common, command, &output).await,

@@ -1,7 +1,7 @@
 //! `node`: lists the members of the cluster, drains and removes them.
 
 use std::{
-    io::{self, IsTerminal, Write},
+    io::{self, IsTerminal},
     time::Duration,
 };
 
@@ -16,6 +16,7 @@ use crate::{
     args::{Common, Format},
     connect,
     exit::Exit,
+    input,
     notes::{lost_majorities, nodes_that, notes},
     output::{Output, bytes, table},
     typed,
@@ -160,12 +161,9 @@ fn ask(forecast: &Forecast) -> Result<(), Exit> {
         ));
     }
     let them = if forecast.removed.len() == 1 { "it" } else { "them" };
-    eprint!("Remove {them} all the same? [y/N] ");
-    let mut answer = String::new();
-    let read = io::stderr().flush().and_then(|()| io::stdin().read_line(&mut answer));
-    match read {
-        Ok(_) if ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) => Ok(()),
-        _ => Err(Exit::Failure("nothing was changed".to_owned())),
+    match input::agrees(&format!("Remove {them} all the same?")) {
+        true => Ok(()),
+        false => Err(Exit::Failure("nothing was changed".to_owned())),
     }
 }
 

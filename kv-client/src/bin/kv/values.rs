@@ -5,6 +5,9 @@
 //! options of `put`, then `--`, then the key and all other words. After the key only the options of `put` count as
 //! options. Before the key nothing changes: `kv put -h` prints help, and a key that begins with a dash must follow
 //! `--`.
+//!
+//! The same holds for the number of `incr`. Other commands on keys only take such a word as the argument of an option,
+//! as in `kv del --prefix -x`, unless it is an option itself.
 
 use std::ffi::{OsStr, OsString};
 
@@ -12,17 +15,19 @@ use clap::{Arg, ArgAction, Command};
 
 use crate::typed;
 
-/// The arguments of the process: reordered if they are those of a `put`; with ids in one word if they are those of `node`
+/// The arguments of the process: reordered if they are those of a command on keys; with ids in one word if they are those of `node`
 /// or `shard`.
 pub(crate) fn marked(kv: &Command, arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut kv = kv.clone();
     // This copies the global options to the subcommands.
     kv.build();
     let arguments: Vec<_> = arguments.into_iter().collect();
-    let (Some(put), Some(at)) = (kv.find_subcommand("put"), subcommand(&kv, &arguments)) else { return arguments };
-    if arguments[at] != "put" {
+    let Some(at) = subcommand(&kv, &arguments) else { return arguments };
+    let has_value = ["put", "incr"].iter().any(|name| arguments[at] == *name);
+    let is_on_keys = has_value || ["del", "scan", "watch", "export"].iter().any(|name| arguments[at] == *name);
+    let Some(command) = kv.find_subcommand(&arguments[at]).filter(|_| is_on_keys) else {
         return typed::joined(arguments, at);
-    }
+    };
     let (before, words) = arguments.split_at(at + 1);
     let (mut options, mut positional) = (before.to_vec(), Vec::new());
     let mut words = words.iter().cloned();
@@ -31,11 +36,11 @@ pub(crate) fn marked(kv: &Command, arguments: impl IntoIterator<Item = OsString>
             positional.extend(words.by_ref());
             break;
         }
-        match option(put, &word) {
+        match option(command, &word) {
             Some(false) => options.push(word),
             Some(true) => match words.next() {
                 // Joined to one word, or clap would take the argument for an option.
-                Some(argument) if is_dashed(&argument) && argument != "--" && option(put, &argument).is_none() => {
+                Some(argument) if is_dashed(&argument) && argument != "--" && option(command, &argument).is_none() => {
                     options.push([word, argument].join(OsStr::new("=")));
                 }
                 argument => {
@@ -43,7 +48,7 @@ pub(crate) fn marked(kv: &Command, arguments: impl IntoIterator<Item = OsString>
                     options.extend(argument);
                 }
             },
-            None if positional.is_empty() && is_dashed(&word) => options.push(word),
+            None if (positional.is_empty() || !has_value) && is_dashed(&word) => options.push(word),
             None => positional.push(word),
         }
     }
@@ -154,6 +159,24 @@ mod tests {
         assert_eq!(put(&["put", "k", "--", "--if-absent"]).value.as_deref(), Some(OsStr::new("--if-absent")));
         let dashed = put(&["put", "--", "-k", "-5"]);
         assert_eq!((dashed.key.to_str(), dashed.value.as_deref()), (Some("-k"), Some(OsStr::new("-5"))));
+    }
+
+    #[test]
+    fn a_prefix_or_a_number_may_begin_with_a_dash() {
+        let command = |line: &str| parsed(&line.split(' ').collect::<Vec<_>>()).map(|args| args.command);
+        let Ok(Wanted::Scan(scan)) = command("scan --from -x1 --reverse -- -x") else { panic!("no scan") };
+        assert_eq!((scan.options.range.prefix, scan.options.range.from), (Some("-x".into()), Some("-x1".into())));
+        assert!(matches!(command("del --prefix -x --yes"), Ok(Wanted::Del(del)) if del.prefix == Some("-x".into())));
+        assert!(matches!(command("incr k -5 --ttl 1m"), Ok(Wanted::Incr(incr)) if incr.by == -5));
+        assert!(matches!(command("lock -x --wait 0 -- ls -l --ttl"), Ok(Wanted::Lock(_))));
+        assert_eq!(command("scan a -h").unwrap_err(), ErrorKind::DisplayHelp);
+        // The first is `--prefix $UNSET --yes`.
+        for wrong in
+            ["del --prefix --yes", "del --yes", "del", "del k --prefix p", "del --prefix p --all-keys", "scan -x"]
+        {
+            assert!(command(wrong).is_err(), "{wrong}");
+        }
+        assert_eq!(command("incr k -h").unwrap_err(), ErrorKind::ValueValidation);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use kv_client::admin::{Order, Progress, Reason, Removal, Step, Wait};
 
 use serde_json::json;
@@ -81,6 +81,17 @@ pub(crate) fn report(message: &str, is_done: bool, output: &Output) -> Result<()
         Format::Json => output.line(json!({ "done": is_done, "message": message })),
         Format::Table | Format::Raw => output.line(message),
     }
+}
+
+/// A count of keys on standard error, with a bar if their number is known. It shows only on a terminal, and goes when
+/// it is dropped.
+pub(crate) fn bar(doing: &'static str, total: Option<u64>) -> ProgressBar {
+    let (bar, template) = match total {
+        Some(total) => (ProgressBar::new(total), "{prefix} [{bar:30}] {human_pos} of {human_len} keys, {eta} left"),
+        None => (ProgressBar::no_length(), "{prefix}: {human_pos} keys"),
+    };
+    let style = ProgressStyle::with_template(template).expect("the template is valid").progress_chars("=> ");
+    bar.with_style(style).with_prefix(doing).with_finish(ProgressFinish::AndClear)
 }
 
 /// Shows progress on standard error.

@@ -1,0 +1,159 @@
+//! The JSON object of one key, as `export` writes it and as `import` and `txn` read it.
+//!
+//! Bytes stand in one of three fields: `key` as text, `key64` as base64, or `key_hex` as `-o json` writes them; the same
+//! for `value`. An unknown field is refused, so that a misspelt `ttl_ms` does not make a key permanent.
+
+use std::time::Duration;
+
+use base64::{Engine, engine::general_purpose::STANDARD, engine::general_purpose::STANDARD_NO_PAD};
+use kv_client::{KeyEntry, console::millis};
+use kv_core::types::Ttl;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::output::shown;
+
+/// The fields of an object. `null` is the same as no field.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "an object with a key")]
+pub(crate) struct Record {
+    /// Only in a transaction.
+    pub(crate) op: Option<String>,
+    key: Option<Value>,
+    key64: Option<Value>,
+    key_hex: Option<Value>,
+    value: Option<Value>,
+    value64: Option<Value>,
+    value_hex: Option<Value>,
+    ttl_ms: Option<Value>,
+    revision: Option<Value>,
+    /// `kv get -o json` writes it.
+    #[serde(rename = "age_ms")]
+    _age_ms: Option<Value>,
+}
+
+impl Record {
+    /// The key.
+    pub(crate) fn key(&mut self) -> Result<Vec<u8>, String> {
+        let key = bytes("key", [self.key.take(), self.key64.take(), self.key_hex.take()])?;
+        key.ok_or_else(|| "the key is missing; write \"key\" or \"key64\"".to_owned())
+    }
+
+    /// The value, if there is one.
+    pub(crate) fn value(&mut self) -> Result<Option<Vec<u8>>, String> {
+        bytes("value", [self.value.take(), self.value64.take(), self.value_hex.take()])
+    }
+
+    /// The time to live, if there is one.
+    pub(crate) fn ttl(&self) -> Result<Option<Duration>, String> {
+        let Some(millis) = number("ttl_ms", self.ttl_ms.as_ref())? else { return Ok(None) };
+        Ttl::from_millis(millis)
+            .map(|_| Some(Duration::from_millis(millis)))
+            .map_err(|error| format!("\"ttl_ms\" is {millis}: {}; without the field a key stays", error.message()))
+    }
+
+    /// The revision, if there is one.
+    pub(crate) fn revision(&self) -> Result<Option<u64>, String> {
+        number("revision", self.revision.as_ref())
+    }
+}
+
+/// The message for a missing value.
+pub(crate) const NO_VALUE: &str = "the value is missing; write \"value\" or \"value64\", and \"\" for an empty one";
+
+/// The object that `export` writes for an entry.
+pub(crate) fn of_entry(entry: &KeyEntry) -> Value {
+    let mut object = json!({});
+    for (name, bytes) in [("key", &entry.key), ("value", &entry.value)] {
+        match std::str::from_utf8(bytes) {
+            Ok(text) => object[name] = json!(text),
+            Err(_) => object[format!("{name}64")] = json!(STANDARD.encode(bytes)),
+        }
+    }
+    if let Some(ttl) = entry.ttl {
+        // A key that is due has 0 left, which is no time to live.
+        object["ttl_ms"] = json!(millis(ttl).max(1));
+    }
+    object
+}
+
+/// The cause of an error of the JSON parser, with the column but without the line.
+pub(crate) fn cause(error: &serde_json::Error) -> String {
+    let text = error.to_string();
+    let cause = text.rsplit_once(" at line ").map_or(&*text, |(cause, _)| cause);
+    let cause = match cause.split_once(", expected one of") {
+        Some((unknown, _)) => format!("{unknown}; an entry has key or key64, value or value64, and ttl_ms"),
+        None if error.is_eof() => "the JSON ends too early".to_owned(),
+        None if cause == "expected value" => "this is no JSON value; put text in double quotes".to_owned(),
+        None => cause.to_owned(),
+    };
+    format!("column {}: {}", error.column(), shown(cause.as_bytes()))
+}
+
+fn bytes(name: &str, fields: [Option<Value>; 3]) -> Result<Option<Vec<u8>>, String> {
+    let mut given = ["", "64", "_hex"].into_iter().zip(fields).filter_map(|(suffix, field)| Some((suffix, field?)));
+    let Some((suffix, field)) = given.next() else { return Ok(None) };
+    if let Some((other, _)) = given.next() {
+        return Err(format!("there are both \"{name}{suffix}\" and \"{name}{other}\"; keep one"));
+    }
+    let Value::String(text) = field else {
+        return Err(format!("\"{name}{suffix}\" is no string; keys and values are bytes, so put it in quotes"));
+    };
+    match suffix {
+        "" => Ok(Some(text.into_bytes())),
+        "64" => {
+            from_base64(&text).map(Some).ok_or_else(|| format!("\"{name}64\" is no base64; text belongs in \"{name}\""))
+        }
+        _ => from_hex(&text).map(Some).ok_or_else(|| format!("\"{name}_hex\" is no pairs of hexadecimal digits")),
+    }
+}
+
+/// Reads both alphabets, with or without padding, and with the line breaks that the tool `base64` makes.
+fn from_base64(text: &str) -> Option<Vec<u8>> {
+    let plain = text.replace(['\n', '\r'], "").replace('-', "+").replace('_', "/");
+    STANDARD_NO_PAD.decode(plain.trim_end_matches('=')).ok()
+}
+
+fn from_hex(text: &str) -> Option<Vec<u8>> {
+    let digit = |digit: u8| char::from(digit).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
+    let (pairs, []) = text.as_bytes().as_chunks::<2>() else { return None };
+    pairs.iter().map(|[high, low]| Some(digit(*high)? << 4 | digit(*low)?)).collect()
+}
+
+/// A whole number. Tools that know only floating point write 5 as 5.0, and those that fear it as "5".
+fn number(name: &str, field: Option<&Value>) -> Result<Option<u64>, String> {
+    const EXACT_MAX: f64 = (1_u64 << 53) as f64;
+    let Some(field) = field else { return Ok(None) };
+    let float = || field.as_f64().filter(|is| is.fract() == 0.0 && (0.0..EXACT_MAX).contains(is)).map(|is| is as u64);
+    let number = field.as_u64().or_else(float).or_else(|| field.as_str()?.parse().ok());
+    number.map(Some).ok_or_else(|| format!("\"{name}\" is no whole number from 0 on; write only its digits"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(text: &str) -> Record {
+        serde_json::from_str(text).unwrap()
+    }
+
+    #[test]
+    fn bytes_and_numbers_are_read_in_all_their_forms() {
+        for field in
+            [r#""key64":"+/8=""#, r#""key64":"-_8""#, r#""key64":"+/\n8=\n""#, r#""key_hex":"FBff","key":null"#]
+        {
+            assert_eq!(record(&format!("{{{field}}}")).key(), Ok(vec![0xfb, 0xff]), "{field}");
+        }
+        for number in ["1500", "1500.0", "1.5e3", "\"1500\""] {
+            assert_eq!(record(&format!("{{\"ttl_ms\":{number}}}")).ttl(), Ok(Some(Duration::from_millis(1_500))));
+        }
+        for wrong in ["0", "-1", "1.5", "\"30s\"", "true", "1e30"] {
+            assert!(record(&format!("{{\"ttl_ms\":{wrong}}}")).ttl().unwrap_err().contains("ttl_ms"), "{wrong}");
+        }
+        for wrong in
+            [r#""key64":"a b""#, r#""key_hex":"abc""#, r#""key_hex":"+1""#, r#""key":1"#, r#""key":"a","key64":"YQ""#]
+        {
+            assert!(record(&format!("{{{wrong}}}")).key().is_err(), "{wrong}");
+        }
+    }
+}
