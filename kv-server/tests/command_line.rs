@@ -120,6 +120,46 @@ fn a_script_ends_with_the_status_of_what_failed() {
 }
 
 #[test]
+fn the_playground_does_ranges_expiry_transactions_and_locks() {
+    let script = |script: &str| {
+        let ran = run(&["playground", "--nodes", "1", "--shards", "1", "--execute", script]);
+        (ran.status.code().unwrap(), String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap())
+    };
+    let (code, text) = script(
+        "put a/1 x; put a/2 y z; scan a/ --reverse; del --prefix a/ --yes; incr n -5; ttl n; put n 1 --ttl 1h; ttl n; \
+         txn; require-absent {t}a; put {t}a 1; get {t}b; commit; lock l; unlock l; lock l; lock l",
+    );
+    let parts = [
+        "y z\na/1",
+        "(2 keys)",
+        "OK 2 keys deleted\n-5\nnone\n",
+        "OK committed\nput  {t}a",
+        "{t}b  absent",
+        "released",
+    ];
+    assert!(code == 4 && parts.iter().all(|part| text.contains(part)) && text.matches("none").count() == 1, "{text}");
+    for (wrong, cause) in [("put a 1; del --prefix a", "would delete 1 key"), ("txn; put a 1", "lacks its `commit`")] {
+        let (code, text) = script(wrong);
+        assert!(code == 2 && text.contains(cause), "{text}");
+    }
+}
+
+#[test]
+fn the_prompt_shows_events_and_commits_no_transaction_with_a_wrong_line() {
+    let mut command = Command::new(SERVER);
+    command.args(["playground", "--nodes", "1", "--shards", "1"]);
+    let mut running =
+        Running(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
+    let typed = "watch\ntxn\nrequire a\nput a wrong\ncommit\nput a right --ttl 1ms\n";
+    running.0.stdin.as_mut().unwrap().write_all(typed.as_bytes()).unwrap();
+    let lines = BufReader::new(running.0.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let events: Vec<_> = lines.filter(|line| line.contains("watch: ")).take(2).collect();
+    assert!(events[0].ends_with("right") && events[1].contains("watch: expired  a"), "{events:?}");
+    running.terminate();
+    running.0.wait().unwrap();
+}
+
+#[test]
 fn the_help_lists_the_exit_codes() {
     let help = String::from_utf8(run(&["--help"]).stdout).unwrap();
     let words = help.split_whitespace().collect::<Vec<_>>().join(" ");

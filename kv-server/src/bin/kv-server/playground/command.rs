@@ -1,11 +1,18 @@
 //! Commands of the playground's prompt.
 
+use std::time::Duration;
+
+use kv_client::console::{self, shown};
+
+use super::data::Data;
+
 /// A command.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Command {
-    Put(String, String),
+    Put(String, String, Option<Duration>),
     Get(String),
     Delete(String),
+    Data(Box<Data>),
     Status,
     Kill(u64),
     Restart(u64),
@@ -21,8 +28,16 @@ pub(super) enum Command {
 /// Description of all commands.
 pub(super) const HELP: &str = "\
 put KEY VALUE          write a key; the value is the rest of the line, without quotes around it
+put KEY VALUE --ttl 5s the same, and the key is deleted after that time
 get KEY                read a key
-del KEY                delete a key
+del KEY                delete a key; `del --prefix P --yes` deletes all that begin with P
+scan [PREFIX]          list keys; with --from A, --to B, --reverse, --limit N, --keys-only
+ttl KEY                the time that a key has left; --set 1m gives it a new one
+incr KEY [BY]          add to a counter; --ttl 1m is for a new one
+txn                    begin a transaction: lines of require KEY REVISION, require-absent KEY, get, put
+                       and del, on keys with one hash tag as in {a}x; then `commit` or `abort`
+watch [PREFIX]         show changes until `unwatch`; with --key K, --initial, --keys-only
+lock NAME              hold a lock until `unlock NAME`; with --ttl 15s, --wait 1m
 status                 nodes, shards, leaders
 \\kill 2                kill a node
 \\restart 2             start it again
@@ -31,6 +46,7 @@ status                 nodes, shards, leaders
 \\join                  add a node
 \\drain 2               move all replicas of node 2 to other nodes; it stays a member
 \\remove 2              the same, and then remove node 2 for good; it may be dead
+\\sleep 2s              let time pass
 \\help                  this text
 \\quit                  end the cluster (or Ctrl-D)";
 
@@ -49,12 +65,21 @@ impl Command {
             rest => whole(rest),
         };
         let node = || rest.parse().map_err(|_| format!("which node? Give its number: {word} 2"));
+        let data = || Data::of_line(line).map(|data| Self::Data(Box::new(data)));
         match word {
             "put" => match first(rest)? {
-                (key, value) if !value.is_empty() => Ok(Self::Put(key.to_owned(), whole(value)?)),
+                (key, value) if !value.is_empty() => {
+                    let (value, ttl) = without_ttl(value)?;
+                    Ok(Self::Put(key.to_owned(), whole(value)?, ttl))
+                }
                 _ => Err("put what? Give a key and a value: put hello world".to_owned()),
             },
             "get" => Ok(Self::Get(key()?)),
+            "del" | "delete" if ["--prefix", "--all-keys", "--yes"].iter().any(|option| rest.starts_with(option)) => {
+                data()
+            }
+            "scan" | "ttl" | "incr" | "txn" | "watch" | "unwatch" | "lock" | "unlock" | "\\sleep" => data(),
+            "commit" | "abort" => Err("no transaction is open; `txn` begins one".to_owned()),
             "del" | "delete" => Ok(Self::Delete(key()?)),
             "status" => Ok(Self::Status),
             "\\kill" => Ok(Self::Kill(node()?)),
@@ -71,7 +96,7 @@ impl Command {
             "\\remove" => Ok(Self::Remove(node()?)),
             "\\help" | "help" | "?" => Ok(Self::Help),
             "\\quit" | "quit" | "exit" => Ok(Self::Quit),
-            _ => Err(format!("`{word}` is no command; \\help lists them")),
+            _ => Err(format!("`{}` is no command; \\help lists them", shown(word.as_bytes()))),
         }
     }
 }
@@ -93,6 +118,22 @@ pub(super) fn split_script(script: &str) -> impl Iterator<Item = &str> {
         (None, _) => character == ';',
     });
     parts.map(str::trim).filter(|line| !line.is_empty())
+}
+
+/// Takes `--ttl DURATION` off the end of a value. In quotes it is a part of the value.
+fn without_ttl(text: &str) -> Result<(&str, Option<Duration>), String> {
+    let quoted = if text.starts_with(['"', '\'']) { text.len() - first(text)?.1.len() } else { 0 };
+    let is_option = |at: &usize| {
+        *at >= quoted
+            && text[..*at].chars().next_back().is_none_or(char::is_whitespace)
+            && text[at + "--ttl".len()..].chars().next().is_none_or(|next| next == '=' || next.is_whitespace())
+    };
+    let Some(at) = text.match_indices("--ttl").map(|(at, _)| at).find(is_option) else { return Ok((text, None)) };
+    if at == 0 {
+        return Err("the value comes first: put hello world --ttl 30s".to_owned());
+    }
+    let time = text[at + "--ttl".len()..].trim_start_matches('=').trim();
+    Ok((text[..at].trim_end(), Some(console::ttl(time).map_err(|why| format!("--ttl: {why}"))?)))
 }
 
 /// Splits off the first word, or the quoted text at the beginning.
@@ -129,7 +170,7 @@ mod tests {
 
     #[test]
     fn quotes_are_removed_as_in_a_shell() {
-        let put = |key: &str, value: &str| Ok(Command::Put(key.into(), value.into()));
+        let put = |key: &str, value: &str| Ok(Command::Put(key.into(), value.into(), None));
         assert_eq!(Command::parse("put hello \"from the majority\""), put("hello", "from the majority"));
         assert_eq!(Command::parse("put 'a b'  it's"), put("a b", "it's"));
         assert_eq!(Command::parse("put a \"\""), put("a", ""));
@@ -139,8 +180,32 @@ mod tests {
     }
 
     #[test]
+    fn a_time_to_live_follows_the_value() {
+        let put = |value: &str, seconds: Option<u64>| {
+            Ok(Command::Put("k".into(), value.into(), seconds.map(Duration::from_secs)))
+        };
+        assert_eq!(Command::parse("put k two words --ttl 1m30s"), put("two words", Some(90)));
+        assert_eq!(Command::parse("put k 'a --ttl 5' --ttl=7"), put("a --ttl 5", Some(7)));
+        assert_eq!(Command::parse("put k \"a --ttl 5\""), put("a --ttl 5", None));
+        assert_eq!(Command::parse("put k a--ttl --ttls"), put("a--ttl --ttls", None));
+        for bad in ["put k --ttl 5", "put k v --ttl", "put k v --ttl soon", "put k v --ttl 0"] {
+            assert!(Command::parse(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn the_options_are_those_of_kv() {
+        <Data as clap::CommandFactory>::command().debug_assert();
+        for line in ["scan 'a b' --reverse --limit 2", "incr k -5", "del --prefix a -y", "lock -x", "\\sleep 1.5s"] {
+            assert!(matches!(Command::parse(line), Ok(Command::Data(_))), "{line}");
+        }
+        assert!(Command::parse("scan --revers").unwrap_err().contains("--reverse"));
+        assert_eq!(Command::parse("del '--prefix'"), Ok(Command::Delete("--prefix".into())));
+    }
+
+    #[test]
     fn lines_are_read() {
-        assert_eq!(Command::parse("put a b c"), Ok(Command::Put("a".into(), "b c".into())));
+        assert_eq!(Command::parse("put a b c"), Ok(Command::Put("a".into(), "b c".into(), None)));
         assert_eq!(Command::parse("get a"), Ok(Command::Get("a".into())));
         assert_eq!(Command::parse("\\partition 1 2,3"), Ok(Command::Partition(vec![1], vec![2, 3])));
         assert_eq!(Command::parse("\\kill 2"), Ok(Command::Kill(2)));

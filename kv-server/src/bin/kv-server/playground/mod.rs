@@ -4,25 +4,23 @@
 //! after them.
 
 mod command;
+mod data;
 mod run;
 
 use std::{process::ExitCode, sync::mpsc as blocking, thread, time::Instant};
 
 use kv_server::{Config, Failure, Trouble, testing::TestCluster};
-use rustyline::{DefaultEditor, error::ReadlineError};
+use rustyline::{DefaultEditor, ExternalPrinter, error::ReadlineError};
 use tokio::{
     runtime,
     signal::unix::{SignalKind, signal},
     sync::mpsc,
 };
 
-use self::{
-    command::{Command, HELP, split_script},
-    run::Session,
-};
+use self::{command::split_script, run::Session};
 use crate::{
     cli, logging,
-    output::{flushed, print_error, print_line},
+    output::{flushed, print_line},
 };
 
 /// Runs the cluster and the commands, until a signal ends them.
@@ -56,7 +54,9 @@ async fn play(arguments: cli::Playground) -> Result<u8, Failure> {
     };
     let mut session = Session::begin(cluster).await?;
     if let Some(script) = arguments.execute {
-        return Ok(execute(&mut session, &script).await);
+        let status = execute(&mut session, &script).await;
+        session.open.close().await;
+        return Ok(status);
     }
     print_line(format_args!("{} playground", cli::version()));
     print_line(format_args!(
@@ -79,24 +79,21 @@ async fn play(arguments: cli::Playground) -> Result<u8, Failure> {
         "try  put hello world   get hello   status   \\kill 2   \\restart 2   \\partition 1 2,3   \\heal   \\help",
     );
     prompt(&mut session).await?;
+    session.open.close().await;
     Ok(0)
 }
 
 /// Runs commands separated by `;` until one fails. Returns the status of the last one.
 async fn execute(session: &mut Session, script: &str) -> u8 {
     for line in split_script(script) {
-        let status = match Command::parse(line) {
-            Ok(Command::Quit) => return 0,
-            Ok(command) => session.run(command).await,
-            Err(message) => {
-                print_error(message);
-                USAGE
-            }
-        };
+        let Some(status) = session.run_line(line).await else { break };
         flushed().await;
         if status != 0 {
             return status;
         }
+    }
+    if session.open.is_in_transaction() {
+        return data::refuse("the transaction lacks its `commit`, so it changed nothing");
     }
     0
 }
@@ -104,41 +101,68 @@ async fn execute(session: &mut Session, script: &str) -> u8 {
 async fn prompt(session: &mut Session) -> Result<(), Failure> {
     let terminal =
         |error: ReadlineError| Failure::new(Trouble::Internal, format!("the terminal can't be used: {error}"));
-    let (ask, mut typed) = lines(DefaultEditor::new().map_err(terminal)?);
+    let mut editor = DefaultEditor::new().map_err(terminal)?;
+    let above = above_prompt(&mut editor);
+    let (ask, mut typed) = lines(editor);
     loop {
         // Everything printed so far must appear before the prompt.
         flushed().await;
         // The reading thread ends when this channel is closed.
-        if ask.send(()).is_err() {
+        if ask.send(if session.open.is_in_transaction() { "txn> " } else { "kv> " }).is_err() {
             break;
         }
-        let line = match typed.recv().await {
+        let line = loop {
+            tokio::select! {
+                biased;
+                line = typed.recv() => break line,
+                () = show_news(session, &above) => {}
+            }
+        };
+        let line = match line {
             Some(Ok(line)) => line,
             None | Some(Err(ReadlineError::Eof | ReadlineError::Interrupted)) => break,
             Some(Err(error)) => return Err(terminal(error)),
         };
-        match Command::parse(line.trim()) {
-            _ if line.trim().is_empty() => {}
-            Ok(Command::Quit) => break,
-            Ok(Command::Help) => print_line(HELP),
-            Ok(command) => {
-                session.run(command).await;
+        // A terminal hands over a pasted block as one text.
+        for line in line.lines().map(str::trim).filter(|line| !line.is_empty()) {
+            if session.run_line(line).await.is_none() {
+                return Ok(());
             }
-            Err(message) => print_error(message),
         }
     }
     Ok(())
 }
 
+/// Shows the next news that comes while the prompt waits.
+async fn show_news(session: &mut Session, above: &mpsc::Sender<String>) {
+    match above.reserve().await {
+        Ok(room) => room.send(session.open.news().await),
+        Err(_no_terminal) => {
+            print_line(session.open.news().await);
+            flushed().await;
+        }
+    }
+}
+
+/// Starts a thread that writes lines above the one that is being typed, which may block until the next prompt. Without
+/// a terminal the channel is closed.
+fn above_prompt(editor: &mut DefaultEditor) -> mpsc::Sender<String> {
+    let (above, mut lines) = mpsc::channel::<String>(1);
+    if let Ok(mut printer) = editor.create_external_printer() {
+        thread::spawn(move || while lines.blocking_recv().is_some_and(|line| printer.print(line + "\n").is_ok()) {});
+    }
+    above
+}
+
 type Typed = Result<String, ReadlineError>;
 
-/// Starts a thread that reads a line on request. Reading blocks, and signals must not wait for it.
-fn lines(mut editor: DefaultEditor) -> (blocking::Sender<()>, mpsc::Receiver<Typed>) {
+/// Starts a thread that reads a line for each prompt that it is sent. Reading blocks, and signals must not wait for it.
+fn lines(mut editor: DefaultEditor) -> (blocking::Sender<&'static str>, mpsc::Receiver<Typed>) {
     let (ask, asked) = blocking::channel();
     let (lines, typed) = mpsc::channel(1);
     thread::spawn(move || {
-        while asked.recv().is_ok() {
-            let line = editor.readline("kv> ");
+        while let Ok(prompt) = asked.recv() {
+            let line = editor.readline(prompt);
             if let Ok(line) = &line
                 && !line.trim().is_empty()
             {
@@ -153,7 +177,5 @@ fn lines(mut editor: DefaultEditor) -> (blocking::Sender<()>, mpsc::Receiver<Typ
     (ask, typed)
 }
 
-/// Status of an invalid command.
-const USAGE: u8 = 2;
 /// Shells add this to the number of the signal that ended a program.
 const SIGNALLED: u8 = 128;

@@ -2,13 +2,17 @@
 
 use std::{
     cell::Cell,
+    io::{self, IsTerminal},
     time::{Duration, Instant},
 };
 
-use kv_client::{Client, ClusterDetail, Error, ErrorKind, Outcome, admin::Standing};
+use kv_client::{Client, ClusterDetail, Error, ErrorKind, Outcome, admin::Standing, console::shown};
 use kv_server::{Failure, Trouble, testing::TestCluster};
 
-use super::command::{Command, HELP};
+use super::{
+    command::{Command, HELP},
+    data::{Open, refuse},
+};
 use crate::output::{print_error, print_line};
 
 /// A change of members gives the prompt back after this time without news. It may wait for the next command.
@@ -18,38 +22,53 @@ const STALLED_AFTER: Duration = Duration::from_secs(10);
 pub(super) struct Session {
     pub(super) cluster: TestCluster,
     client: Client,
+    pub(super) open: Open,
 }
 
 /// Exit statuses of commands, the same as those of `kv`.
-mod status {
-    pub(super) const FAILURE: u8 = 1;
-    pub(super) const USAGE: u8 = 2;
-    pub(super) const NOT_FOUND: u8 = 3;
-    pub(super) const CONFLICT: u8 = 4;
-    pub(super) const UNAVAILABLE: u8 = 5;
-    pub(super) const TIMEOUT: u8 = 6;
-    pub(super) const UNKNOWN: u8 = 8;
+pub(super) mod status {
+    pub(crate) const FAILURE: u8 = 1;
+    pub(crate) const USAGE: u8 = 2;
+    pub(crate) const NOT_FOUND: u8 = 3;
+    pub(crate) const CONFLICT: u8 = 4;
+    pub(crate) const UNAVAILABLE: u8 = 5;
+    pub(crate) const TIMEOUT: u8 = 6;
+    pub(crate) const UNKNOWN: u8 = 8;
 }
 
 impl Session {
     /// Connects to a cluster that is ready.
     pub(super) async fn begin(cluster: TestCluster) -> Result<Self, Failure> {
         let client = cluster.client().await.map_err(|error| Failure::new(Trouble::Internal, error.to_string()))?;
-        Ok(Self { cluster, client })
+        Ok(Self { cluster, client, open: Open::default() })
     }
 
-    /// Runs a command and returns its status, 0 if it succeeded.
-    pub(super) async fn run(&mut self, command: Command) -> u8 {
+    /// Runs a line and returns its status, 0 if it succeeded; `None` if the line ends the playground.
+    pub(super) async fn run_line(&mut self, line: &str) -> Option<u8> {
+        let status = match Command::parse(line) {
+            Ok(Command::Quit) => return None,
+            Ok(Command::Help) => self.run(Command::Help).await,
+            _ if self.open.is_in_transaction() => status_of(self.open.add_to_transaction(&self.client, line).await),
+            Ok(command) => self.run(command).await,
+            Err(message) => refuse(message),
+        };
+        self.open.settle().await;
+        Some(status)
+    }
+
+    async fn run(&mut self, command: Command) -> u8 {
         let began = Instant::now();
         let done = |what: String| {
             print_line(format_args!("{what}  {:.1} ms", began.elapsed().as_secs_f64() * 1_000.0));
             Ok(0)
         };
         let result = match command {
-            Command::Put(key, value) => match self.client.put(key, value).await {
-                Ok(receipt) => done(format!("OK revision {}", receipt.revision.unwrap_or_default())),
-                Err(error) => Err(error),
-            },
+            Command::Put(key, value, ttl) => {
+                let put = self.client.put(key, value);
+                let put = if let Some(ttl) = ttl { put.ttl(ttl) } else { put };
+                put.await.and_then(|receipt| done(format!("OK revision {}", receipt.revision.unwrap_or_default())))
+            }
+            Command::Data(command) => self.open.run(&self.client, *command).await,
             Command::Delete(key) => match self.client.delete(key).await {
                 Ok(receipt) => match receipt.revision.unwrap_or_default().0 {
                     0 => done("OK it was absent".to_owned()),
@@ -59,7 +78,10 @@ impl Session {
             },
             Command::Get(key) => match self.client.get(key).await {
                 Ok(Some(entry)) => {
-                    print_line(String::from_utf8_lossy(&entry.value));
+                    match io::stdout().is_terminal() {
+                        true => print_line(shown(&entry.value)),
+                        false => print_line(String::from_utf8_lossy(&entry.value)),
+                    }
                     Ok(0)
                 }
                 Ok(None) => {
@@ -88,10 +110,7 @@ impl Session {
                 Ok(0)
             }
         };
-        result.unwrap_or_else(|error| {
-            print_error(&error);
-            exit_status(&error)
-        })
+        status_of(result)
     }
 
     async fn join(&mut self) -> u8 {
@@ -193,6 +212,14 @@ fn told(done: Result<(), Failure>, what: &str) -> u8 {
             status::FAILURE
         }
     }
+}
+
+/// The status of a command. An error is printed.
+fn status_of(result: Result<u8, Error>) -> u8 {
+    result.unwrap_or_else(|error| {
+        print_error(&error);
+        exit_status(&error)
+    })
 }
 
 fn exit_status(error: &Error) -> u8 {

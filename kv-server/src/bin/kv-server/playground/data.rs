@@ -1,0 +1,276 @@
+//! Commands of the prompt on ranges, counters, transactions, watches and locks. They take the options of `kv`.
+//!
+//! A prompt differs in three things. A transaction is the lines between `txn` and `commit`. A watch goes on beside later
+//! commands, until `unwatch`. A lock is held until `unlock`.
+
+use std::{collections::BTreeMap, ffi::OsString, os::unix::ffi::OsStringExt, time::Duration};
+
+use clap::{Parser, error::ErrorKind};
+use futures_util::{
+    FutureExt, StreamExt,
+    future::select_all,
+    stream::{BoxStream, SelectAll},
+};
+use kv_client::{
+    Client, Error, LockGuard,
+    console::{
+        self, Listing, Told, counted, options, shown,
+        statement::{self, Statement},
+        words,
+    },
+    text,
+};
+use tokio::time::{Instant, timeout_at};
+
+use super::run::status;
+use crate::output::{flushed, print_error, print_line};
+
+/// Entries of a scan whose columns are lined up together.
+const ROWS_AT_ONCE: usize = 100;
+/// After a command, events are shown until none has come for this long.
+const QUIET: Duration = Duration::from_millis(100);
+/// The prompt comes back after this time, however many events come.
+const EVENTS_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// A command with options.
+#[derive(Debug, PartialEq, Eq, Parser)]
+#[command(multicall = true, color = clap::ColorChoice::Never)]
+pub(super) enum Data {
+    /// List keys and their values in byte order
+    Scan(options::Scan),
+    /// Show or set the time that a key has left
+    Ttl(options::Ttl),
+    /// Add to a counter
+    Incr(options::Incr),
+    /// Delete all keys with a prefix
+    #[command(alias = "delete")]
+    Del {
+        /// Their prefix
+        #[arg(long, required_unless_present = "all_keys")]
+        prefix: Option<OsString>,
+        /// All keys of the cluster
+        #[arg(long, conflicts_with = "prefix")]
+        all_keys: bool,
+        /// Delete them; without this they are only counted
+        #[arg(short, long)]
+        yes: bool,
+    },
+    /// Begin a transaction; `commit` runs the lines up to it, and `abort` drops them
+    Txn,
+    /// Show changes from now on
+    Watch(options::Watch),
+    /// End all watches
+    Unwatch,
+    /// Take a lock, and hold it until `unlock`
+    #[command(mut_arg("wait", |wait| wait.default_value("0")))]
+    Lock(options::Lock),
+    /// Release a lock
+    Unlock {
+        /// The key of the lock
+        #[arg(allow_hyphen_values = true)]
+        name: OsString,
+    },
+    /// Let time pass
+    #[command(name = "\\sleep")]
+    Sleep {
+        /// The time, as in 2s
+        #[arg(value_parser = text::duration)]
+        time: Duration,
+    },
+}
+
+impl Data {
+    /// Parses a line. The error is a mistake with its cause, or the help that was asked for.
+    pub(super) fn of_line(line: &str) -> Result<Self, String> {
+        let words = words::split(line)?.into_iter().map(|word| OsString::from_vec(word.bytes));
+        Self::try_parse_from(words).map_err(|error| match (error.kind(), error.to_string()) {
+            (ErrorKind::DisplayHelp, help) => help.trim_end().to_owned(),
+            (_, text) => {
+                let lines = text.trim_start_matches("error: ").lines().filter(|line| !line.is_empty());
+                lines.map(|line| shown(line.as_bytes())).collect::<Vec<_>>().join("\n")
+            }
+        })
+    }
+}
+
+/// The things that outlast a command.
+#[derive(Default)]
+pub(super) struct Open {
+    transaction: Option<Draft>,
+    /// The lines of all watches.
+    watches: SelectAll<BoxStream<'static, String>>,
+    locks: BTreeMap<OsString, LockGuard>,
+}
+
+/// A transaction that is being typed.
+#[derive(Default)]
+struct Draft {
+    statements: Vec<Statement>,
+    /// A line was refused. The rest of a pasted block must not run without it.
+    has_mistake: bool,
+}
+
+impl Open {
+    /// Runs a command and returns its status.
+    pub(super) async fn run(&mut self, client: &Client, command: Data) -> Result<u8, Error> {
+        match command {
+            Data::Scan(options) => return scan(client, &options).await,
+            Data::Ttl(ttl) => match ttl.run(client).await? {
+                Some((_, left)) => print_line(console::time_left(left)),
+                None => {
+                    print_line("(absent)");
+                    return Ok(status::NOT_FOUND);
+                }
+            },
+            Data::Incr(incr) => print_line(incr.run(client).await?),
+            Data::Del { prefix, yes, .. } => return delete(client, prefix, yes).await,
+            Data::Txn => self.transaction = Some(Draft::default()),
+            Data::Watch(watch) => {
+                let keys_only = watch.keys_only;
+                let lines = watch.start(client).await?.filter_map(move |event| {
+                    std::future::ready(match &event {
+                        Ok(event) => {
+                            Some(Told::of(event, keys_only)).filter(|is| !is.is_progress()).map(|is| is.line())
+                        }
+                        Err(error) => Some(format!("ended: {error}")),
+                    })
+                });
+                self.watches.push(lines.map(|line| format!("watch: {line}")).boxed());
+                print_line("watching; `unwatch` ends it");
+            }
+            Data::Unwatch => {
+                self.watches.clear();
+                print_line("all watches are ended");
+            }
+            Data::Lock(lock) => {
+                let guard = lock.take(client, "playground".to_owned()).await?;
+                print_line(format_args!("OK fencing number {}; `unlock` releases it", guard.token()));
+                self.locks.insert(lock.name, guard);
+            }
+            Data::Unlock { name } => {
+                let Some(guard) = self.locks.remove(&name) else {
+                    return Ok(refuse("this prompt does not hold that lock"));
+                };
+                guard.release().await?;
+                print_line("OK released");
+            }
+            Data::Sleep { time } => self.show_news(time, time).await,
+        }
+        Ok(0)
+    }
+
+    /// Whether lines go to [`Self::add_to_transaction`].
+    pub(super) fn is_in_transaction(&self) -> bool {
+        self.transaction.is_some()
+    }
+
+    /// Takes a line of the open transaction, and returns its status.
+    pub(super) async fn add_to_transaction(&mut self, client: &Client, line: &str) -> Result<u8, Error> {
+        let mut draft = self.transaction.take().unwrap_or_default();
+        match line.to_ascii_lowercase().as_str() {
+            "abort" => print_line("nothing was changed"),
+            "commit" if draft.has_mistake => {
+                return Ok(refuse("a line was wrong, so nothing was changed; begin again"));
+            }
+            "commit" => {
+                let committed = client.transact(statement::transaction(&draft.statements)).await?;
+                print_line("OK committed");
+                for done in statement::results(&draft.statements, &committed) {
+                    print_line(done.line());
+                    flushed().await;
+                }
+            }
+            _ => {
+                let added = Statement::parse(line).map(|statement| draft.statements.extend(statement));
+                draft.has_mistake |= added.is_err();
+                self.transaction = Some(draft);
+                return Ok(added.map_or_else(|why| refuse(format!("{why}; `abort` ends the transaction")), |()| 0));
+            }
+        }
+        Ok(0)
+    }
+
+    /// Waits for the next event of a watch, or the loss of a lock.
+    pub(super) async fn news(&mut self) -> String {
+        let locks = &self.locks;
+        let lost = async {
+            if locks.is_empty() {
+                std::future::pending::<()>().await;
+            }
+            let losses = locks.iter().map(|(name, guard)| guard.lost().map(|()| name.clone()).boxed());
+            select_all(losses).await.0
+        };
+        let name = tokio::select! {
+            Some(line) = self.watches.next() => return line,
+            name = lost => name,
+        };
+        self.locks.remove(&name);
+        format!("lock: {} is lost", shown(name.as_encoded_bytes()))
+    }
+
+    /// Shows the events that a command has caused, so that they stand before the next command.
+    pub(super) async fn settle(&mut self) {
+        if !self.watches.is_empty() && !self.is_in_transaction() {
+            self.show_news(QUIET, EVENTS_TIME_MAX).await;
+        }
+    }
+
+    /// Shows news until there has been none for `quiet`, and at most for `time`.
+    async fn show_news(&mut self, quiet: Duration, time: Duration) {
+        let began = Instant::now();
+        while let Some(left) = time.checked_sub(began.elapsed())
+            && let Ok(line) = tokio::time::timeout(quiet.min(left), self.news()).await
+        {
+            print_line(line);
+            flushed().await;
+        }
+    }
+
+    /// Releases all locks, for data that is kept. A lock that can't be released in time ends with its time to live.
+    pub(super) async fn close(&mut self) {
+        let until = Instant::now() + EVENTS_TIME_MAX;
+        for guard in std::mem::take(&mut self.locks).into_values() {
+            let _released = timeout_at(until, guard.release()).await;
+        }
+    }
+}
+
+async fn scan(client: &Client, options: &options::Scan) -> Result<u8, Error> {
+    let mut parts = match options.call(client) {
+        Ok(scan) => scan.stream().chunks(ROWS_AT_ONCE),
+        Err(why) => return Ok(refuse(why)),
+    };
+    let (mut listing, mut count) = (Listing::new(options.keys_only), 0);
+    while let Some(part) = parts.next().await {
+        let part: Vec<_> = part.into_iter().collect::<Result<_, _>>()?;
+        count += part.len() as u64;
+        for line in listing.lines(&part) {
+            print_line(line);
+            flushed().await;
+        }
+    }
+    print_line(format_args!("({})", counted(count)));
+    Ok(0)
+}
+
+/// Deletes the keys of a prefix; `None` stands for `--all-keys`.
+async fn delete(client: &Client, prefix: Option<OsString>, yes: bool) -> Result<u8, Error> {
+    if prefix.as_ref().is_some_and(|prefix| prefix.is_empty()) {
+        return Ok(refuse("nothing was deleted: the prefix is empty. To delete every key, write --all-keys"));
+    }
+    let prefix = prefix.unwrap_or_default().into_vec();
+    if !yes {
+        let count = console::count_prefix(client, &prefix, || {}).await?;
+        return Ok(refuse(format!("this would delete {}; confirm with --yes", counted(count))));
+    }
+    let mut deleted = 0;
+    let done = console::delete_prefix(client, &prefix, || deleted += 1).await;
+    print_line(format_args!("{} {} deleted", if done.is_ok() { "OK" } else { "at least" }, counted(deleted)));
+    done.map(|()| 0)
+}
+
+/// Says why a command is not run.
+pub(super) fn refuse(why: impl std::fmt::Display) -> u8 {
+    print_error(why);
+    status::USAGE
+}
