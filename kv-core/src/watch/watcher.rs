@@ -3,7 +3,7 @@
 //! Each arc has one request under way at most. A replica that lacks the history behind a place says so, and the other
 //! replicas are asked. The history counts as lost when all have said so, or none has given it within four seconds.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
@@ -15,7 +15,7 @@ use crate::{
     error::{Error, ErrorKind},
     range::KeyRange,
     shard_map::{CheckedMap, ShardRow},
-    types::{ClusterId, META_SHARD, NodeId, Position, ShardId, Time},
+    types::{ClusterId, META_SHARD, NodeId, ShardId, Time},
 };
 
 /// A watch ends with an error when the requests of one arc have failed for so many microseconds.
@@ -75,18 +75,17 @@ pub struct Watcher {
     range: KeyRange,
     keys_only: bool,
     token: WatchToken,
-    /// The tries of each place, by the first position of its arc.
-    tries: BTreeMap<Position, Tries>,
-    /// The requests under way.
-    asked: BTreeMap<u64, (Position, NodeId, ShardId)>,
+    /// The tries of each place of the token, in the same order.
+    tries: Vec<Tries>,
     last_id: u64,
     is_started: bool,
     told_at: Time,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Tries {
-    is_asking: bool,
+    /// The request under way: its number, and where it went.
+    asked: Option<(u64, NodeId, ShardId)>,
     /// The node that answered last, or that another has named as the leader.
     node: Option<NodeId>,
     /// Nodes that were asked in vain in this round.
@@ -123,24 +122,23 @@ impl Watcher {
                 WatchToken { cluster: cluster_hash(cluster), range: range_hash(&range), is_listing, places }
             }
         };
-        let (tries, asked) = (BTreeMap::new(), BTreeMap::new());
-        Ok(Self { range, keys_only, token, tries, asked, last_id: 0, is_started: false, told_at: Time(0) })
+        let tries = vec![Tries::default(); token.places.len()];
+        Ok(Self { range, keys_only, token, tries, last_id: 0, is_started: false, told_at: Time(0) })
     }
 
     /// The requests to send now. Each goes to the replica that answered last, and at first to one on the node `near`.
     #[must_use]
     pub fn asks(&mut self, map: &CheckedMap, near: NodeId) -> Vec<Ask> {
         let mut asks = Vec::new();
-        for place in self.token.places.iter().filter(|place| self.is_started || place.after.is_none()) {
-            let tries = self.tries.entry(place.arc.first).or_default();
-            if std::mem::replace(&mut tries.is_asking, true) {
+        for (place, tries) in self.token.places.iter().zip(&mut self.tries) {
+            if tries.asked.is_some() || (!self.is_started && place.after.is_some()) {
                 continue;
             }
             let row = row_of(place, map, tries.rounds);
             let shard = row.map_or(place.shard, |row| row.shard);
             let (node, pause_micros) = tries.next_node(row, near);
             self.last_id += 1;
-            self.asked.insert(self.last_id, (place.arc.first, node, shard));
+            tries.asked = Some((self.last_id, node, shard));
             let Place { arc, after, unlisted, .. } = place.clone();
             // The answer comes at once unless it waits for changes. After a failure it comes soon, so that the watch
             // finds a replica that works before its time is up.
@@ -179,10 +177,10 @@ impl Watcher {
         now: Time,
     ) -> Result<Vec<(News, WatchToken)>, Error> {
         // Requests from before a loss of history are forgotten.
-        let Some((first, node, shard)) = self.asked.remove(&id) else { return Ok(Vec::new()) };
-        let at = self.token.places.partition_point(|place| place.arc.first < first);
-        let tries = self.tries.entry(first).or_default();
-        tries.is_asking = false;
+        let mut places = self.tries.iter_mut().enumerate();
+        let asked = places.find_map(|(at, tries)| Some((at, tries.asked.take_if(|asked| asked.0 == id)?)));
+        let Some((at, (_, node, shard))) = asked else { return Ok(Vec::new()) };
+        let (first, tries) = (self.token.places[at].arc.first, &mut self.tries[at]);
         match result {
             Ok(Some(changes)) => {
                 *tries =
@@ -225,6 +223,7 @@ impl Watcher {
             self.token.places[at].arc = arc;
             let after = if mutant!("GD7") { None } else { place.after };
             self.token.places.insert(at + 1, Place { arc: rest, after, ..place.clone() });
+            self.tries.insert(at + 1, Tries::default());
             tell(Vec::new(), &self.token);
         }
         (self.token.places[at].shard, self.token.places[at].after) = (shard, Some(revision));
@@ -248,10 +247,9 @@ impl Watcher {
 
     fn begin_again(&mut self, map: &CheckedMap) -> Vec<(News, WatchToken)> {
         point!(WatchLostHistory);
-        self.tries.clear();
-        self.asked.clear();
         self.token.is_listing = !mutant!("GD2" | "GD6");
         self.token.places = first_places(&self.range, self.token.is_listing, map);
+        self.tries = vec![Tries::default(); self.token.places.len()];
         if mutant!("GD2") { Vec::new() } else { vec![(News::HistoryLost, self.token.clone())] }
     }
 }

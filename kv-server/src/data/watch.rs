@@ -12,7 +12,7 @@ use kv_core::{
     error::{Error, ErrorKind},
     io::Answer,
     types::{Epoch, UserId},
-    watch::{News, WatchToken, Watcher},
+    watch::{News, Start, WatchToken, Watcher},
 };
 use kv_proto::v1;
 use tokio::time::sleep;
@@ -53,8 +53,11 @@ pub(super) fn open(
     let (shared, id, keys_only) = (data.shared(), request.id, request.keys_only);
     let ((range, start), map) = (watch_from_wire(request)?, shared.known_map()?);
     let (reader, revoked, line) = Reader::admit(data, pass, Method::Watch.name(), range.clone())?;
+    // A watch has a request under way for each arc of its token, and a caller can make a token with any number of them.
+    let in_token = if let Start::After(token) = &start { token.arcs() } else { 0 };
+    let followed = range.arcs(map.map()).len().max(in_token);
     let begun = Watcher::new(range.clone(), start, keys_only, shared.cluster_id(), &map)
-        .and_then(|watcher| Ok((watcher, shared.watches.slot(range.arcs(map.map()).len())?)));
+        .and_then(|watcher| Ok((watcher, shared.watches.slot(followed)?)));
     // A watch may stay open for days, so its line does not wait for its end.
     if let Some(line) = line {
         line.end(begun.as_ref().err());

@@ -16,7 +16,7 @@ const SHARD: ShardId = ShardId(1);
 fn with_one_key(ttl_secs: u64) -> (World, u64) {
     let mut plan = Plan::draw(1, Options { light: true, ..Options::default() });
     plan.shards = 1;
-    let mut world = World::new(plan, Trace::default());
+    let mut world = World::new(plan, Trace::new(None));
     world.run_until(5 * SECOND);
     world.closing = true;
     let action = Action::PutWithTtl(Value::default(), Ttl::from_millis(ttl_secs * 1_000).unwrap());
