@@ -16,6 +16,7 @@
 //! with a million keys.
 
 mod caller;
+pub mod data;
 pub mod own_reads;
 mod tasks;
 

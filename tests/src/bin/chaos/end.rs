@@ -83,6 +83,15 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
             ));
         }
     }
+    let data = world.data.borrow_mut().take();
+    if let Some(mut data) = data {
+        let findings = data.finish().await?;
+        // The cluster is whole, so a final read that fails is an error of the store.
+        for violation in findings.iter().flat_map(|finding| finding.violations().into_iter().chain(finding.unread())) {
+            world.violated(violation);
+        }
+        *world.findings.borrow_mut() = findings;
+    }
     // The judges have to know of a split that the cluster made by itself meanwhile.
     world.status().await?;
     keep_metrics(world).await;

@@ -5,6 +5,9 @@
 //! can't run. In the end all faults are undone, the cluster has to become whole, every key is read, and the history is
 //! judged.
 //!
+//! With `--data` the workloads of [`kv_tests::workloads::data`] run too. They have judges of their own, and their calls
+//! are not in the history.
+//!
 //! A run leaves a directory, which is printed at the end. It holds `run.jsonl` (the history, with faults and leaders),
 //! `run.html` (its page), the nodes' logs and metrics, and `seed`. If a promise was broken, it also holds the data of
 //! all nodes.

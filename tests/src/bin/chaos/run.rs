@@ -14,7 +14,10 @@ use kv_tests::{
         recorder::Recorder,
         run::{About, Settings},
     },
-    workloads::{Load, Shape, Workload},
+    workloads::{
+        Load, Shape, Workload,
+        data::{DataLoad, Finding},
+    },
 };
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -174,6 +177,10 @@ async fn run_in(
         key_secs: KEY_SECS,
         seed: options.seed,
     };
+    if options.data {
+        let data = DataLoad::start(&clients, options.seed).await?;
+        *world.data.borrow_mut() = Some(data);
+    }
     *world.load.borrow_mut() = Some(Load::start(&clients, &world.recorder, &shape));
     let stormed = tokio::select! {
         _ = watch::watch(&world) => Ok(()),
@@ -200,6 +207,10 @@ async fn run_in(
 fn proves_something(options: &Options, nemeses: &[Nemesis], world: &World, silent: &[Workload]) -> Result<(), String> {
     if let Some(workload) = silent.first() {
         return Err(format!("nothing of the workload {workload} was done: the run says nothing of it"));
+    }
+    let idle: Vec<_> = world.findings.borrow().iter().filter_map(Finding::idle).collect();
+    if !idle.is_empty() {
+        return Err(idle.join("; "));
     }
     let faults = world.faults.borrow();
     let idle = nemeses.iter().filter(|nemesis| !faults.contains_key(nemesis.name()));
@@ -293,6 +304,7 @@ fn finish(
     let faults = world.faults.borrow().clone();
     let failovers = world.failovers.borrow().clone();
     println!("operations  {operations}: {answers:?}");
+    world.findings.borrow().iter().for_each(|finding| println!("{finding}"));
     println!("waits       {waits}");
     println!("faults      {faults:?}");
     let resident: Vec<_> = world.resident_bytes_max.borrow().values().map(|bytes| bytes / 1024 / 1024).collect();
@@ -307,7 +319,7 @@ fn finish(
             nodes: setup.nodes,
             namespaces: setup.namespaces,
             nemeses: nemeses.iter().map(|nemesis| nemesis.name().to_owned()).collect(),
-            workload: options.workload.clone(),
+            workload: format!("{}{}", options.workload, if options.data { ",data" } else { "" }),
             secs: world.recorder.micros() / 1_000_000,
             faults,
             operations: operations as u64,

@@ -14,7 +14,10 @@ use kv_tests::{
         recorder::Recorder,
         run::{RunEvent, What},
     },
-    workloads::{Caller, Change, Load, Told},
+    workloads::{
+        Caller, Change, Load, Told,
+        data::{DataLoad, Finding},
+    },
 };
 use tokio::time::sleep;
 
@@ -47,6 +50,9 @@ pub(crate) struct World {
     /// For probes, and for the status of the cluster.
     pub(crate) client: Client,
     pub(crate) load: RefCell<Option<Load>>,
+    /// The workloads of `--data` while they run, and their findings afterwards.
+    pub(crate) data: RefCell<Option<DataLoad>>,
+    pub(crate) findings: RefCell<Vec<Finding>>,
     /// The shards, as of the last status.
     pub(crate) arcs: RefCell<Arcs>,
     pub(crate) changes: Changes,
@@ -113,6 +119,8 @@ impl World {
             recorder,
             client,
             load: RefCell::default(),
+            data: RefCell::default(),
+            findings: RefCell::default(),
             arcs: RefCell::default(),
             changes: Changes::default(),
             stops: Cell::new(false),

@@ -2,9 +2,9 @@
 //!
 //! This program makes no faults. Kill nodes or cut networks meanwhile, by any means. The keys (`register/0/3` and the
 //! like) are deleted before, since values of an earlier run would look like values that no client wrote, and
-//! afterwards.
+//! afterwards. The workloads of `--data` have new keys in each run, which are deleted afterwards.
 
-use std::{collections::BTreeMap, path::Path, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use kv_client::{Client, ClientBuilder};
 use kv_tests::{
@@ -12,9 +12,14 @@ use kv_tests::{
         recorder::Recorder,
         run::{About, RunEvent, Settings, What},
     },
-    workloads::{Load, Shape, Workload},
+    workloads::{
+        Load, Shape, Workload,
+        data::{DataLoad, Finding},
+    },
 };
 use tokio::time::sleep;
+
+use crate::Arguments;
 
 /// Number of clients, each with connections and a router of its own.
 const CLIENTS: usize = 4;
@@ -35,9 +40,9 @@ const CLOCK_DRIFT_PPM: u64 = 500;
 /// Pause between two requests for the leaders.
 const LOOK_PAUSE: Duration = Duration::from_millis(250);
 
-/// Runs a load for this number of seconds and records it into a file.
-pub(crate) fn record(endpoints: &[String], secs: u64, workload: &str, seed: u64, file: &Path) -> Result<(), String> {
-    let workloads = match workload {
+/// Runs a load and records it into the file. Returns the findings of the workloads of `--data`.
+pub(crate) fn record(arguments: &Arguments) -> Result<Vec<Finding>, String> {
+    let workloads = match arguments.workload.as_str() {
         "mixed" => Workload::ALL.to_vec(),
         name => vec![Workload::named(name).ok_or_else(|| {
             let names: Vec<_> = Workload::ALL.iter().map(|workload| workload.name()).collect();
@@ -46,12 +51,14 @@ pub(crate) fn record(endpoints: &[String], secs: u64, workload: &str, seed: u64,
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|fault| format!("no runtime: {fault}"))?;
-    let deadline = DEADLINE;
+    let (deadline, seed) = (DEADLINE, arguments.seed);
     let shape = Shape { workloads, tasks: TASKS, keys: KEYS, pause: PAUSE, deadline, key_secs: KEY_SECS, seed };
-    runtime.block_on(run(endpoints, secs, workload, &shape, file))
+    runtime.block_on(run(arguments, &shape))
 }
 
-async fn run(endpoints: &[String], secs: u64, workload: &str, shape: &Shape, file: &Path) -> Result<(), String> {
+async fn run(arguments: &Arguments, shape: &Shape) -> Result<Vec<Finding>, String> {
+    let Arguments { cluster: endpoints, workload, file, .. } = arguments;
+    let secs = arguments.secs;
     let connect = |deadline| Client::builder().endpoints(endpoints.to_vec()).deadline(deadline);
     let steady = connected(connect(PATIENCE)).await?;
     let status = steady.status().await.map_err(|fault| format!("no status of the cluster: {fault}"))?;
@@ -77,6 +84,7 @@ async fn run(endpoints: &[String], secs: u64, workload: &str, shape: &Shape, fil
     for _ in 0..CLIENTS {
         clients.push(connected(connect(DEADLINE)).await?);
     }
+    let data = if arguments.data { Some(DataLoad::start(&clients, shape.seed).await?) } else { None };
     crate::say(&format!("check: {TASKS} tasks for {secs} s"));
     let mut load = Load::start(&clients, &recorder, shape);
     tokio::select! {
@@ -87,11 +95,19 @@ async fn run(endpoints: &[String], secs: u64, workload: &str, shape: &Shape, fil
     let (read, unread) = load.final_reads(steady.clone()).await;
     crate::say(&format!("check: {read} keys read in the end, {} of them not answered", unread.len()));
     recorder.finish().map_err(|fault| format!("{}: {fault}", file.display()))?;
+    let mut findings = Vec::new();
+    if let Some(mut data) = data {
+        crate::say("check: waiting for watchers to catch up and for keys to expire");
+        findings = data.finish().await?;
+        if let Err(fault) = data.clear(&steady).await {
+            crate::say(&format!("check: {fault}"));
+        }
+    }
     // The history is complete. Keys that can't be deleted only take up disk space.
     if let Err(fault) = clear(&steady, &keys).await {
         crate::say(&format!("check: {fault}; its keys stay"));
     }
-    Ok(())
+    Ok(findings)
 }
 
 async fn connected(builder: ClientBuilder) -> Result<Client, String> {

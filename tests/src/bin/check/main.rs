@@ -1,6 +1,7 @@
 //! `check` judges saved histories: it says whether the store's promises allow the answers that clients had.
 //!
-//! `check FILE --cluster ADDRESSES` makes the history first, on a running cluster.
+//! `check FILE --cluster ADDRESSES` makes the history first, on a running cluster. With `--data` the workloads of
+//! [`kv_tests::workloads::data`] run too. Their findings count for the exit status, but are not in the file.
 //!
 //! `check FILE` reads a run as JSON lines (`tests/src/history/json.rs` describes the format, which other programs may
 //! write too), a history as the simulator prints it, or a register's log as Jepsen writes it, and prints a verdict. A
@@ -26,6 +27,7 @@ use kv_tests::{
     history::{Name, edn, run::Run},
     judges::{self, Verdict, generate, register, text},
     report,
+    workloads::data::Finding,
 };
 
 /// Judges a saved history by the store's promises.
@@ -56,6 +58,12 @@ struct Arguments {
     /// With --cluster: register, append, counter, mix, sessions, async, or mixed for all of them.
     #[arg(long, default_value = "mixed")]
     workload: String,
+    /// With --cluster: also run four workloads with judges of their own: transfers and counters, watches with a final
+    /// scan, locks with fencing, and keys with deadlines. They check invariants, not linearizability. Their calls are
+    /// not in FILE or the page, so only this run judges them. Their keys begin with kv-check/ and are deleted afterwards.
+    /// No node may run release 0.1.0.
+    #[arg(long, requires = "cluster", conflicts_with = "generate")]
+    data: bool,
     /// Make up a run of this many operations on a store without faults, write it to FILE, and judge it.
     #[arg(long, value_name = "OPERATIONS")]
     generate: Option<u64>,
@@ -101,9 +109,8 @@ fn run(arguments: &Arguments) -> Result<Verdict, String> {
         let file = File::create(&arguments.file).map_err(|fault| format!("{shown}: {fault}"))?;
         made_up.write(BufWriter::new(file)).map_err(|fault| format!("{shown}: {fault}"))?;
     }
-    if !arguments.cluster.is_empty() {
-        cluster::record(&arguments.cluster, arguments.secs, &arguments.workload, arguments.seed, &arguments.file)?;
-    }
+    let findings = if arguments.cluster.is_empty() { Vec::new() } else { cluster::record(arguments)? };
+    findings.iter().for_each(print_finding);
     let began = Instant::now();
     let input = input::read(&arguments.file).map_err(|fault| format!("{shown}: {fault}"))?;
     let read_secs = began.elapsed().as_secs_f64();
@@ -134,7 +141,23 @@ fn run(arguments: &Arguments) -> Result<Verdict, String> {
         }
     };
     say(&format!("read in {read_secs:.2} s, judged in {:.2} s", began.elapsed().as_secs_f64() - read_secs));
-    Ok(verdict)
+    let all = worst(verdict, findings.iter().map(Finding::verdict));
+    if all != verdict {
+        let word = if all == Verdict::Violated { "VIOLATED" } else { "UNDECIDED, which is no pass" };
+        print(&format!("{word}: see the workloads of --data above\n"));
+    }
+    Ok(all)
+}
+
+/// A violation outweighs an undecided verdict, and that outweighs a pass.
+fn worst(first: Verdict, others: impl Iterator<Item = Verdict>) -> Verdict {
+    others.fold(first, |worst, other| if worst == Verdict::Violated || other == Verdict::Ok { worst } else { other })
+}
+
+fn print_finding(finding: &Finding) {
+    print(&format!("{finding}\n"));
+    finding.violations().iter().for_each(|violation| print(&format!("VIOLATION   {violation}\n")));
+    finding.idle().into_iter().chain(finding.unread()).for_each(|why| print(&format!("UNDECIDED   {why}\n")));
 }
 
 /// Prints to the standard output. A closed pipe is not an error of the history.

@@ -1,0 +1,223 @@
+//! Workloads for transactions, counters, watches, scans, locks and expiry on a real cluster, each with its own judge.
+//!
+//! | Workload | Its judge demands |
+//! |---|---|
+//! | [`transfers`] | all accounts of a hash tag always have the same sum; counters count each increment once |
+//! | [`watches`] | each watcher sees each acknowledged put once and in order, or hears of a loss before; a scan agrees |
+//! | [`locks`] | tokens rise, and no fenced write commits once a later holder has the lock |
+//! | [`deadlines`] | no key goes early, and all are gone in the end |
+//!
+//! Each workload keeps a record in memory, and its judge is a function of that record. No call enters the saved history.
+//! The keys begin with `kv-check/` and a random name of the run, so they meet neither those of the other workloads nor
+//! late writes of an earlier run.
+//!
+//! *Caveat*: the judges check these invariants only. They do not search for an order of all operations, and the records
+//! can't be judged again after the run.
+
+mod deadlines;
+mod finding;
+mod locks;
+mod transfers;
+mod watches;
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use kv_client::{Client, Consistency, Error, ErrorKind, KeyEntry};
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, sleep},
+};
+
+pub use self::finding::Finding;
+
+/// Longest pause of a task between two calls, in milliseconds. The mean is half of it.
+const PAUSE_MILLIS_MAX: u64 = 100;
+/// A call that must succeed is repeated for this long. The cluster is whole at such times.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// Pause before such a call is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// The four workloads, while they run.
+#[derive(Debug)]
+pub struct DataLoad {
+    common: Arc<Common>,
+    workloads: Vec<JoinHandle<Finding>>,
+}
+
+/// The state that all tasks share.
+#[derive(Debug)]
+struct Common {
+    clients: Vec<Client>,
+    /// The beginning of all keys.
+    prefix: String,
+    began: Instant,
+    stops: AtomicBool,
+}
+
+impl DataLoad {
+    /// Opens the accounts, and starts the workloads on these clients.
+    ///
+    /// # Errors
+    /// If the cluster commits no transaction, for example because a node runs release 0.1.0.
+    pub async fn start(clients: &[Client], seed: u64) -> Result<Self, String> {
+        if clients.is_empty() {
+            return Err("the workloads of --data need a client".to_owned());
+        }
+        let common = Arc::new(Common {
+            clients: clients.to_vec(),
+            prefix: format!("kv-check/{:016x}/", fastrand::u64(..)),
+            began: Instant::now(),
+            stops: AtomicBool::new(false),
+        });
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut task = |name| Task { common: common.clone(), name, random: random.fork(), failures: Arc::default() };
+        let opened = transfers::open(&mut task("transfers")).await;
+        opened.map_err(|error| format!("--data needs transactions, and the cluster commits none: {error}"))?;
+        let workloads = vec![
+            tokio::spawn(transfers::run(task("transfers"))),
+            tokio::spawn(watches::run(task("watches"))),
+            tokio::spawn(locks::run(task("locks"))),
+            tokio::spawn(deadlines::run(task("deadlines"))),
+        ];
+        Ok(Self { common, workloads })
+    }
+
+    /// Stops the workloads, lets them read their final state, and judges them. Wait until the cluster is whole before.
+    ///
+    /// # Errors
+    /// If a task panicked.
+    pub async fn finish(&mut self) -> Result<Vec<Finding>, String> {
+        self.common.stops.store(true, Ordering::Relaxed);
+        let mut findings = Vec::new();
+        for workload in self.workloads.drain(..) {
+            findings.push(workload.await.map_err(|error| format!("a workload of --data failed: {error}"))?);
+        }
+        Ok(findings)
+    }
+
+    /// Deletes the keys of this run, and no others.
+    ///
+    /// # Errors
+    /// If a call fails. The message names the prefix of the keys that stay.
+    pub async fn clear(&self, client: &Client) -> Result<(), String> {
+        let prefix = &self.common.prefix;
+        let failed = |error: Error| format!("the keys under {prefix} can't be deleted: {error}");
+        for entry in client.scan_prefix(prefix).keys_only().await.map_err(failed)? {
+            client.delete(entry.key).await.map_err(failed)?;
+        }
+        Ok(())
+    }
+}
+
+/// The means of one task of a workload.
+#[derive(Debug)]
+struct Task {
+    common: Arc<Common>,
+    /// The name of the workload.
+    name: &'static str,
+    random: fastrand::Rng,
+    /// The workload's failed calls of each kind: their number, and the last one.
+    failures: Arc<Mutex<BTreeMap<String, (u64, Error)>>>,
+}
+
+impl Task {
+    /// Another task of the same workload.
+    fn fork(&mut self) -> Self {
+        Self {
+            common: self.common.clone(),
+            name: self.name,
+            random: self.random.fork(),
+            failures: self.failures.clone(),
+        }
+    }
+
+    /// Any of the clients.
+    fn client(&mut self) -> Client {
+        self.common.clients[self.random.usize(..self.common.clients.len())].clone()
+    }
+
+    /// A key of this workload.
+    fn key(&self, rest: &str) -> String {
+        format!("{}{}/{rest}", self.common.prefix, self.name)
+    }
+
+    /// The time since the start.
+    fn now(&self) -> Duration {
+        self.common.began.elapsed()
+    }
+
+    fn stops(&self) -> bool {
+        self.common.stops.load(Ordering::Relaxed)
+    }
+
+    /// Pauses, and says whether the task should make another call.
+    async fn goes_on(&mut self) -> bool {
+        sleep(Duration::from_millis(self.random.u64(1..=PAUSE_MILLIS_MAX))).await;
+        !self.stops()
+    }
+
+    /// Counts a failure, and passes the result on. A conflict is a regular answer.
+    fn noted<T>(&self, result: kv_client::Result<T>) -> kv_client::Result<T> {
+        if let Err(error) = &result
+            && error.kind() != ErrorKind::Conflict
+        {
+            let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+            let kind = format!("{:?}", error.kind());
+            let count = failures.get(&kind).map_or(0, |(count, _)| *count);
+            failures.insert(kind, (count + 1, error.clone()));
+        }
+        result
+    }
+
+    /// Repeats a call until it succeeds, for at most [`PATIENCE`].
+    async fn insist<T>(&mut self, call: impl Fn(Client) -> kv_client::Call<kv_client::Result<T>>) -> Result<T, String> {
+        let began = Instant::now();
+        loop {
+            let result = call(self.client()).await;
+            match self.noted(result) {
+                Ok(answer) => return Ok(answer),
+                Err(error) if began.elapsed() > PATIENCE => return Err(error.to_string()),
+                Err(_) => {}
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// All keys of this workload, by a linearizable scan.
+    async fn scan(&mut self) -> Result<Vec<KeyEntry>, String> {
+        let prefix = self.key("");
+        let scan = |client: Client| client.scan_prefix(&prefix).consistency(Consistency::Linearizable).into_future();
+        self.insist(scan).await.map_err(|error| format!("no scan of {prefix} succeeded in the end: {error}"))
+    }
+
+    /// Adds the failed calls to the finding of the workload's judge.
+    fn complete(&self, mut finding: Finding) -> Finding {
+        for (kind, (count, last)) in self.failures.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+            finding.summary.push_str(&format!("; {count} calls failed as {kind}"));
+            if last.kind() == ErrorKind::Invalid {
+                finding.violated(format!("{count} valid calls were refused as invalid, the last one with: {last}"));
+            }
+            if let Some(idle) = &mut finding.idle {
+                idle.push_str(&format!("; the last call that failed as {kind}: {last}"));
+            }
+        }
+        finding
+    }
+}
+
+/// The number in a value.
+fn number(value: &[u8]) -> Option<i64> {
+    std::str::from_utf8(value).ok()?.parse().ok()
+}
+
+/// A key as evidence shows it.
+fn text(key: &[u8]) -> String {
+    key.escape_ascii().to_string()
+}

@@ -1,0 +1,148 @@
+//! Writers put rising numbers to keys in many shards, and watchers note every event.
+//!
+//! One watcher keeps its watch for the whole run. The others go away again and again, and make their watch anew from the
+//! text of its token, at any client. One of them begins with the entries that exist. In the end a scan reads all keys,
+//! and each watcher has to reach the revisions of that scan.
+
+mod judge;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use kv_client::{Client, Durability, Event, KeyEntry, Outcome, WatchToken, Watching};
+use tokio::time::{Instant, sleep, timeout};
+
+use self::judge::{Fate, Record, Seen, Version, Watched};
+use super::{Finding, RETRY_PAUSE, Task, number, text};
+
+/// Number of writers.
+const WRITERS: usize = 4;
+/// Number of keys of each writer.
+const KEYS: usize = 4;
+/// The watchers: whether each begins with the entries that exist, and whether it makes its watch anew.
+const WATCHERS: [(bool, bool); 3] = [(false, false), (false, true), (true, true)];
+/// A watcher reads for so many milliseconds before it goes away.
+const READING_MILLIS: std::ops::Range<u64> = 100..3_000;
+/// It stays away for at most so many milliseconds.
+const AWAY_MILLIS_MAX: u64 = 1_000;
+/// A watcher must reach the final scan within this time.
+const CATCH_UP: Duration = Duration::from_secs(60);
+
+/// The entries of the final scan, once it has ended.
+type Goal = Arc<OnceLock<Vec<Version>>>;
+
+pub(super) async fn run(mut task: Task) -> Finding {
+    let goal = Goal::default();
+    let mut watchers = Vec::new();
+    for (initial, resumes) in WATCHERS {
+        // A watch from now must have started before the first put. The other kind starts among the puts.
+        let watching = if initial { None } else { start(&mut task, false).await };
+        watchers.push(watch(task.fork(), watching, resumes, goal.clone()));
+    }
+    let writers = join_all((0..WRITERS).map(|writer| write(task.fork(), writer)));
+    let mut scanner = task.fork();
+    let written = async move {
+        let puts = writers.await.into_iter().flatten().collect();
+        let scan: Result<Vec<_>, _> = scanner.scan().await.map(|entries| entries.iter().map(version).collect());
+        goal.get_or_init(|| scan.clone().unwrap_or_default());
+        (puts, scan)
+    };
+    let ((puts, scan), watchers) = tokio::join!(written, join_all(watchers));
+    task.complete(judge::judge(&Record { puts, watchers, scan }))
+}
+
+fn version(entry: &KeyEntry) -> Version {
+    // No writer puts 0, so the judge refuses a value that is no number.
+    Version { key: text(&entry.key), number: number(&entry.value).unwrap_or(0), revision: entry.revision.0 }
+}
+
+async fn write(mut task: Task, writer: usize) -> Vec<((String, i64), Fate)> {
+    let (mut puts, mut number) = (Vec::new(), 0);
+    while task.goes_on().await {
+        number += 1;
+        let key = writer * KEYS + task.random.usize(..KEYS);
+        let key = task.key(&key.to_string());
+        let result = task.client().put(&key, number.to_string()).durability(Durability::Sync).await;
+        let fate = match task.noted(result) {
+            Ok(receipt) => receipt.revision.map_or(Fate::Unknown, |revision| Fate::Done(revision.0)),
+            Err(error) if error.outcome() == Outcome::Unknown => Fate::Unknown,
+            Err(_) => Fate::NotApplied,
+        };
+        puts.push(((key, number), fate));
+    }
+    puts
+}
+
+async fn start(task: &mut Task, initial: bool) -> Option<Watching> {
+    let prefix = task.key("");
+    let start = |client: Client| {
+        let watch = client.watch_prefix(&prefix);
+        if initial { watch.initial() } else { watch }.into_future()
+    };
+    task.insist(start).await.ok()
+}
+
+/// Notes the events of a watch. Without one, it starts a watch that begins with the entries that exist.
+async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: Goal) -> Watched {
+    let mut watched = Watched { initial: watching.is_none(), seen: Vec::new() };
+    let watching = match watching {
+        Some(watching) => Some(watching),
+        None => {
+            sleep(Duration::from_millis(AWAY_MILLIS_MAX / 2)).await;
+            start(&mut task, true).await
+        }
+    };
+    let Some(mut watching) = watching else { return watched };
+    let (mut reached, mut catching_up) = (BTreeMap::new(), None);
+    // The first turn is short, so that a short run has one.
+    let mut leaves = Instant::now() + Duration::from_millis(READING_MILLIS.start);
+    loop {
+        if let Some(goal) = goal.get() {
+            let has_reached = goal.iter().all(|entry| reached.get(&entry.key) >= Some(&entry.revision));
+            if has_reached || catching_up.get_or_insert_with(Instant::now).elapsed() > CATCH_UP {
+                return watched;
+            }
+        }
+        if resumes && !task.stops() && Instant::now() >= leaves {
+            let token = watching.token().to_string();
+            if let Some(anew) = resume(&mut task, &token, &mut watched).await {
+                watching = anew;
+            }
+            leaves = Instant::now() + Duration::from_millis(task.random.u64(READING_MILLIS));
+        }
+        let Ok(next) = timeout(RETRY_PAUSE, watching.next()).await else { continue };
+        let Some(result) = next else {
+            watched.seen.push(Seen::Wrong("the end of its watch".to_owned()));
+            return watched;
+        };
+        let seen = match task.noted(result) {
+            Ok(Event::Put(entry)) => Seen::Put(version(&entry)),
+            Ok(Event::Exists(entry)) => Seen::Exists(version(&entry)),
+            Ok(Event::HistoryLost) => Seen::HistoryLost,
+            Ok(Event::Synced) => Seen::Synced,
+            Ok(Event::Progress(_)) | Err(_) => continue,
+            Ok(other) => Seen::Wrong(format!("{other:?}, although no key is deleted")),
+        };
+        if let Seen::Put(version) | Seen::Exists(version) = &seen {
+            reached.insert(version.key.clone(), version.revision);
+        }
+        watched.seen.push(seen);
+    }
+}
+
+/// Stays away for a while, and starts a watch behind the token. After a failure the watcher reads on in its old watch.
+async fn resume(task: &mut Task, token: &str, watched: &mut Watched) -> Option<Watching> {
+    sleep(Duration::from_millis(task.random.u64(..AWAY_MILLIS_MAX))).await;
+    let Ok(parsed) = token.parse::<WatchToken>() else {
+        watched.seen.push(Seen::Wrong(format!("the token {token}, which can't be parsed")));
+        return None;
+    };
+    let result = task.client().watch_prefix(task.key("")).after(parsed).await;
+    let watching = task.noted(result).ok()?;
+    watched.seen.push(Seen::Resumed);
+    Some(watching)
+}
