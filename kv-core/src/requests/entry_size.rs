@@ -4,7 +4,7 @@
 //! their bytes.
 
 use crate::{
-    command::{Action, Command, Write, encoded_bytes_about},
+    command::{Action, Command, Condition, Write, encoded_bytes_about},
     types::LogTime,
 };
 
@@ -12,7 +12,7 @@ use crate::{
 const ENTRY_BYTES_MAX: usize = 1024 * 1024;
 /// Added for a command that may keep a value in memory: a renewal writes it again, and a transaction may return 2 MiB.
 const KEEPING_BYTES: usize = ENTRY_BYTES_MAX / 32;
-/// Added for each key that a transaction may look up.
+/// Added for each key that a write or a transaction may look up.
 const LOOKUP_BYTES: usize = ENTRY_BYTES_MAX / 256;
 
 /// How many of these commands go into one entry: at least one.
@@ -29,6 +29,10 @@ pub(super) fn entry_commands<'a>(mut commands: impl ExactSizeIterator<Item = &'a
 fn added_bytes(command: &Command) -> usize {
     match command {
         Command::Write(Write { action: Action::Renew(_), .. }) => KEEPING_BYTES,
+        Command::Write(Write {
+            action: Action::Put(_), condition: Condition::Always, return_previous: false, ..
+        }) => 0,
+        Command::Write(_) => LOOKUP_BYTES,
         Command::Transact(transaction) => {
             let blind = transaction.mutations.iter().filter(|mutation| matches!(mutation.put, Some((_, None))));
             LOOKUP_BYTES * (transaction.keys().count() - blind.count())
@@ -42,17 +46,21 @@ fn added_bytes(command: &Command) -> usize {
 mod tests {
     use super::*;
     use crate::{
-        command::{BATCH_COMMANDS_MAX, Condition},
-        types::{Key, Ttl},
+        command::BATCH_COMMANDS_MAX,
+        types::{Key, Ttl, Value},
     };
 
     #[test]
-    fn an_entry_has_room_for_the_time_and_for_few_renewals() {
+    fn an_entry_has_room_for_the_time_and_for_few_commands_that_read() {
         let expiries = vec![Command::Expire(Vec::new()); BATCH_COMMANDS_MAX];
         assert_eq!(entry_commands(expiries.iter()), BATCH_COMMANDS_MAX - 1);
-        let (key, action) = (Key::new("k").unwrap(), Action::Renew(Ttl::from_millis(1).unwrap()));
-        let renewal =
-            Command::Write(Write { key, action, condition: Condition::Always, return_previous: false, session: None });
-        assert_eq!(entry_commands(vec![renewal; 100].iter()), 31);
+        let of_thousand = |action| {
+            let key = Key::new("k").unwrap();
+            let write = Write { key, action, condition: Condition::Always, return_previous: false, session: None };
+            entry_commands(vec![Command::Write(write); 1_000].iter())
+        };
+        assert_eq!(of_thousand(Action::Renew(Ttl::from_millis(1).unwrap())), 31);
+        assert!((240..256).contains(&of_thousand(Action::Increment(1, None))));
+        assert_eq!(of_thousand(Action::Put(Value::default())), 1_000);
     }
 }

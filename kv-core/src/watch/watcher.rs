@@ -1,7 +1,7 @@
 //! Follows a range of keys through all shards: which replica to ask, and what to tell the caller.
 //!
 //! Each arc has one request under way at most. A replica that lacks the history behind a place says so, and the other
-//! replicas are asked. The history counts as lost when all have said so, or none has given it within four seconds.
+//! replicas are asked. The history counts as lost when all have said so, or none has given it in four seconds and a round.
 
 use std::collections::BTreeSet;
 
@@ -20,6 +20,8 @@ use crate::{
 
 /// A watch ends with an error when the requests of one arc have failed for so many microseconds.
 pub const FAILING_MICROS_MAX: u64 = 10_000_000;
+/// It has also asked all replicas so many times then. Time alone proves nothing: it passes while the reader stalls.
+const FAILING_ROUNDS: u32 = 2;
 /// The pause after all replicas of a shard were asked in vain, in microseconds. It doubles up to eightfold.
 const PAUSE_MICROS: u64 = 50_000;
 /// Once a replica lacks the history, the others have so many microseconds to show that they have it.
@@ -92,8 +94,8 @@ struct Tries {
     tried: BTreeSet<NodeId>,
     /// Nodes that lack the history.
     lacking: BTreeSet<NodeId>,
-    /// The time at which the first of them said so.
-    lacking_since: Option<Time>,
+    /// The time and the round in which the first of them said so.
+    lacking_since: Option<(Time, u32)>,
     rounds: u32,
     failing_since: Option<Time>,
 }
@@ -189,14 +191,16 @@ impl Watcher {
             }
             Ok(None) => {
                 tries.lacking.insert(node);
-                tries.lacking_since.get_or_insert(now);
+                tries.lacking_since.get_or_insert((now, tries.rounds));
                 tries.node = None;
             }
             Err(error) => tries.failed(node, error, now)?,
         }
         tries.tried.insert(node);
         let lacks = |row: &ShardRow| row.replicas.iter().all(|place| tries.lacking.contains(&place.node));
-        let has_waited = tries.lacking_since.is_some_and(|since| now.micros_since(since) >= LOST_MICROS);
+        let has_waited = tries
+            .lacking_since
+            .is_some_and(|(since, round)| now.micros_since(since) >= LOST_MICROS && tries.rounds > round);
         if !(map.row(shard).is_some_and(lacks) || has_waited) {
             return Ok(Vec::new());
         }
@@ -276,7 +280,7 @@ impl Tries {
         if error.is_denial() || matches!(error.kind(), ErrorKind::WrongCluster | ErrorKind::Internal) {
             return Err(error);
         }
-        if now.micros_since(since) >= FAILING_MICROS_MAX {
+        if now.micros_since(since) >= FAILING_MICROS_MAX && self.rounds >= FAILING_ROUNDS {
             let message = format!("a shard has not served the watch for 10 seconds; last: {}", error.message());
             return Err(Error::not_applied(ErrorKind::NoQuorum, message));
         }
@@ -296,4 +300,45 @@ fn row_of<'a>(place: &Place, map: &'a CheckedMap, rounds: u32) -> Option<&'a Sha
         return map.row_at(place.arc.first);
     }
     map.row(place.shard).or_else(|| map.row_at(place.arc.first).filter(|_| rounds >= UNKNOWN_ROUNDS))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{founding::tests::record, types::Revision};
+
+    /// A watch that has started, in a cluster of one shard on three nodes.
+    fn started() -> (Watcher, CheckedMap) {
+        let map = CheckedMap::new(record(3, 1, 3).layout()).unwrap();
+        let mut watcher = Watcher::new(KeyRange::default(), Start::Now, false, ClusterId(1), &map).unwrap();
+        let ask = watcher.asks(&map, NodeId(1)).remove(0);
+        let (arc, shard, revision) = (ask.request.arc, ask.shard, Revision(7));
+        let changes = Changes { arc, shard, revision, changes: Vec::new(), listed: Vec::new(), unlisted: None };
+        assert_eq!(watcher.answered(ask.id, Ok(Some(changes)), &map, Time(0)).unwrap()[0].0, News::Started);
+        (watcher, map)
+    }
+
+    /// Answers one request after the other, a minute apart. Returns how many it took until the watch said something, and that.
+    fn with_slow_reader(answer: fn(NodeId) -> Result<Option<Changes>, Error>) -> (u64, Result<News, Error>) {
+        let (mut watcher, map) = started();
+        let said = (1..100).find_map(|count| {
+            let ask = watcher.asks(&map, NodeId(1)).remove(0);
+            let news = watcher.answered(ask.id, answer(ask.node), &map, Time(count * 60_000_000));
+            Some((count, news.map(|news| news.into_iter().next().map(|(news, _)| news)).transpose()?))
+        });
+        said.unwrap()
+    }
+
+    fn silent(_: NodeId) -> Result<Option<Changes>, Error> {
+        Err(Error::not_applied(ErrorKind::Timeout, "no answer"))
+    }
+
+    #[test]
+    fn a_slow_reader_gives_up_nothing_before_all_replicas_were_asked() {
+        assert_eq!(with_slow_reader(|_| Ok(None)), (3, Ok(News::HistoryLost)));
+        let one_lacks = |node| if node == NodeId(1) { Ok(None) } else { silent(node) };
+        assert_eq!(with_slow_reader(one_lacks), (4, Ok(News::HistoryLost)));
+        let (count, failed) = with_slow_reader(silent);
+        assert_eq!((count, failed.unwrap_err().kind()), (7, ErrorKind::NoQuorum));
+    }
 }
