@@ -196,7 +196,8 @@ fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u64, Option<&'a [u8]>)> {
             Some(content)
         }
         5 => skip(4).map(|_| None)?,
-        // Groups are deprecated in protobuf, and none of our messages has one.
+        // The ends of a group. The decoder skips a group and goes on, so the count goes on too, and includes its fields.
+        3 | 4 => None,
         _ => return None,
     };
     Some((key >> 3, content))
@@ -282,6 +283,13 @@ mod tests {
         assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
         assert!(decode::<v1::Envelope>(envelope(vec![v1::PeerMessage::default(); MESSAGES_MAX])).is_ok());
         assert!(decode::<v1::Envelope>(envelope(vec![v1::PeerMessage::default(); MESSAGES_MAX + 1])).is_err());
+    }
+
+    #[test]
+    fn a_group_hides_no_list_behind_it() {
+        let behind_group = |operations| Bytes::from([&[0x7b, 0x7c], &batch(operations)[..]].concat());
+        assert!(decode::<v1::BatchRequestMessage>(behind_group(OPERATIONS_MAX)).is_ok());
+        assert!(decode::<v1::BatchRequestMessage>(behind_group(OPERATIONS_MAX + 1)).is_err());
     }
 
     /// The paths are numbers of fields: each must lead to the list that it is meant for.
