@@ -13,7 +13,6 @@ use kv_proto::v1;
 
 use super::{
     cluster::{arc_from_wire, arc_to_wire},
-    compact,
     request::consistency_from_wire,
 };
 
@@ -29,10 +28,10 @@ pub(super) fn range_to_wire(range: &KeyRange) -> v1::KeyRange {
     v1::KeyRange { prefix: Bytes::new(), from: range.from.clone(), to: range.to.clone().unwrap_or_default() }
 }
 
-/// Checks the length of a bound, which may be kept for long.
+/// Checks the length of a bound, which may be kept for long. The copy releases the buffer of its message.
 pub(super) fn bound_from_wire(bound: Bytes) -> Result<Bytes, Error> {
     let range = KeyRange { from: bound, to: None };
-    range.check().map(|()| compact(range.from))
+    range.check().map(|()| Bytes::copy_from_slice(&range.from))
 }
 
 /// Decodes an arc that must be there.

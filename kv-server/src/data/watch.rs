@@ -29,6 +29,9 @@ use crate::{
     metrics::Method,
 };
 
+/// So many bytes of a token count as one followed shard. A token in the middle of a listing has a key for each arc.
+const FOLLOWED_BYTES: usize = 1024;
+
 struct OpenWatch {
     reader: Reader,
     id: u64,
@@ -50,12 +53,12 @@ pub(super) fn open(
     pass: Pass,
     request: v1::WatchRequest,
 ) -> Result<BoxStream<'static, Result<v1::WatchResponse, Error>>, Error> {
-    let (shared, id, keys_only) = (data.shared(), request.id, request.keys_only);
+    let (shared, id, keys_only, token_bytes) = (data.shared(), request.id, request.keys_only, request.after.len());
     let ((range, start), map) = (watch_from_wire(request)?, shared.known_map()?);
     let (reader, revoked, line) = Reader::admit(data, pass, Method::Watch.name(), range.clone())?;
     // A watch has a request under way for each arc of its token, and a caller can make a token with any number of them.
     let in_token = if let Start::After(token) = &start { token.arcs() } else { 0 };
-    let followed = range.arcs(map.map()).len().max(in_token);
+    let followed = range.arcs(map.map()).len().max(in_token).max(token_bytes / FOLLOWED_BYTES);
     let begun = Watcher::new(range.clone(), start, keys_only, shared.cluster_id(), &map)
         .and_then(|watcher| Ok((watcher, shared.watches.slot(followed)?)));
     // A watch may stay open for days, so its line does not wait for its end.

@@ -11,6 +11,7 @@ use std::{
     task::{Context, Poll},
 };
 
+use bytes::Bytes;
 use futures_util::{
     FutureExt, Stream, StreamExt,
     future::BoxFuture,
@@ -54,6 +55,15 @@ enum State {
     Ended,
 }
 
+/// A request that does not keep the buffer of its message in memory. Unknown fields can make that far larger than the request.
+fn detached(mut request: v1::WatchRequest) -> v1::WatchRequest {
+    let bounds = request.range.iter_mut().flat_map(|range| [&mut range.prefix, &mut range.from, &mut range.to]);
+    for field in bounds.chain([&mut request.after]) {
+        *field = Bytes::copy_from_slice(field);
+    }
+    request
+}
+
 impl WatchStream {
     /// Starts a stream and the task that reads it.
     pub(super) fn open(data: Data, pass: Pass, mut inbound: Streaming<v1::WatchRequest>) -> Self {
@@ -62,7 +72,7 @@ impl WatchStream {
             let read = async {
                 while let Some(request) = inbound.message().await.transpose() {
                     let bytes = request.as_ref().map_or(0, |request| REQUEST_BYTES + request.encoded_len());
-                    let request = request.map(|request| (request, Unread::new(connection.as_ref(), bytes)));
+                    let request = request.map(|request| (detached(request), Unread::new(connection.as_ref(), bytes)));
                     if sender.send(request).is_err() || bytes == 0 {
                         return;
                     }
