@@ -112,6 +112,16 @@ impl Lock {
     }
 
     async fn acquire(self) -> Result<LockGuard> {
+        let mut unknown_at = None;
+        let ttl = self.ttl;
+        let acquired = self.contend(&mut unknown_at).await;
+        // A put of unknown outcome may hold the lock for its time to live, whatever later attempts were told.
+        let may_hold = unknown_at.is_some_and(|at| at.elapsed() < ttl);
+        acquired.map_err(|error| if may_hold { error.with_outcome(Outcome::Unknown) } else { error })
+    }
+
+    /// Tries until the wait is over. Notes when an attempt last ended with an unknown outcome.
+    async fn contend(self, unknown_at: &mut Option<Instant>) -> Result<LockGuard> {
         let (began, lock) = (Instant::now(), std::sync::Arc::new(self));
         let left = || lock.wait.saturating_sub(began.elapsed());
         let (mut watching, mut is_uncertain) = (None, false);
@@ -129,6 +139,9 @@ impl Lock {
                     return Err(closed.with_outcome(Outcome::Unknown));
                 }
             };
+            if error.outcome() == Outcome::Unknown {
+                *unknown_at = Some(Instant::now());
+            }
             is_uncertain |= error.kind() != ErrorKind::Conflict;
             if left().is_zero() {
                 return Err(error);
@@ -168,7 +181,9 @@ impl Lock {
         let sent = Instant::now();
         let renewed = self.client.renew(&self.name, self.ttl).if_revision(token).await;
         // Whatever the renewal did, the put has happened.
-        renewed.map_err(|error| if error.passes() { error.with_outcome(Outcome::Unknown) } else { error })?;
+        renewed.map_err(|error| {
+            if error.kind() == ErrorKind::Conflict { error } else { error.with_outcome(Outcome::Unknown) }
+        })?;
         let guard = self.guard(token, sent);
         if guard.is_lost() {
             let message = "the cluster answers more slowly than the lock's time to live; set a longer one";

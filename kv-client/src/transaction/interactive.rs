@@ -124,7 +124,8 @@ impl<T, E: From<Error>> Interactive<'_, T, E> {
             match commit.run(&client, Some(left(deadline))).await {
                 Ok(_) => return result,
                 Err(error) if is_race(&error, &commit) => {}
-                Err(error) => return result.and(Err(error.into())),
+                // The closure's own error is not given out either: its reads may have been of different moments.
+                Err(error) => return Err(error.into()),
             }
             // The first retry waits too: a round is long, and all who lost it would meet again.
             conflicts += 1;

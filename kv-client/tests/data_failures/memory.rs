@@ -156,6 +156,25 @@ async fn a_contender_recognizes_its_own_put_or_waits_it_out() {
     }
     kv.fail_next(Fault::LoseAnswer);
     drop(soon(client.lock("d").value("me").ttl(Duration::from_millis(300))).await.unwrap());
+
+    // The wait ends at the contender's own put, so the error must not say that nothing happened.
+    kv.fail_next(Fault::LoseAnswer);
+    let blocked = client.lock("e").value("me").ttl(HOUR).wait(Duration::from_millis(500)).await.unwrap_err();
+    assert_eq!(blocked.outcome(), Outcome::Unknown);
+}
+
+#[tokio::test]
+async fn the_error_of_a_closure_is_not_given_out_if_its_reads_cant_be_checked() {
+    let kv = MemoryKv::new();
+    let client = kv.client();
+    kv.fail(Failure::new(ErrorKind::Unavailable).transactions());
+    let failed = client.try_transaction(async |txn| {
+        txn.get("{t}a").await?;
+        txn.get("{t}b").await?;
+        Err::<(), Box<dyn std::error::Error + Send + Sync>>("perhaps torn".into())
+    });
+    let error = failed.deadline(HOUR).await.unwrap_err();
+    assert_eq!(error.downcast_ref::<kv_client::Error>().map(kv_client::Error::kind), Some(ErrorKind::Unavailable));
 }
 
 #[tokio::test]
