@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt};
 use kv_core::types::Ttl;
 
-use crate::{Client, Event, KeyEntry, Result, Revision, text};
+use crate::{Client, Durability, Event, KeyEntry, Result, Revision, text};
 
 /// Most deletes of [`delete_prefix`] that run at once. The next one begins when one is answered.
 const DELETES_AT_ONCE: usize = 256;
@@ -169,13 +169,15 @@ pub async fn count_prefix(client: &Client, prefix: &[u8], mut counted: impl FnMu
     .await
 }
 
-/// Deletes the keys that begin with a prefix, each on its own. `deleted` hears of each.
+/// Deletes the keys that begin with a prefix, each by a sync write of its own. `deleted` hears of each.
 ///
 /// # Errors
 /// The first of the scan or of a delete. Deletes that are under way then may still happen.
 pub async fn delete_prefix(client: &Client, prefix: &[u8], mut deleted: impl FnMut()) -> Result<()> {
     let keys = client.scan_prefix(prefix).keys_only().stream();
-    let mut deletes = keys.map_ok(|entry| client.delete(entry.key).into_future()).try_buffer_unordered(DELETES_AT_ONCE);
+    let mut deletes = keys
+        .map_ok(|entry| client.delete(entry.key).durability(Durability::Sync).into_future())
+        .try_buffer_unordered(DELETES_AT_ONCE);
     while let Some(receipt) = deletes.next().await {
         // Revision 0: the key had gone since the scan.
         if receipt?.revision != Some(Revision(0)) {

@@ -84,7 +84,8 @@ pub(crate) async fn scan(client: Client, scan: Scan, output: &Output) -> Result<
 }
 
 fn as_json(entry: &KeyEntry, keys_only: bool) -> serde_json::Value {
-    let mut object = json!({ "revision": entry.revision.0, "ttl_ms": entry.ttl.map(millis) });
+    // `import` reads this, and takes no time to live of 0.
+    let mut object = json!({ "revision": entry.revision.0, "ttl_ms": entry.ttl.map(|ttl| millis(ttl).max(1)) });
     json_bytes(&mut object, "key", &entry.key);
     if !keys_only {
         json_bytes(&mut object, "value", &entry.value);

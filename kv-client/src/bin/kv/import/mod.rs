@@ -3,6 +3,7 @@
 //! * A key has at most one write under way, so its last line wins.
 //! * Answers are taken in the order of the lines. So all lines before the first failure are written, and an import from
 //!   that line on ends in the same state, whatever became of later lines.
+//! * Writes are sync, whatever the cluster's default is. A line that counts as written stays.
 //! * A file is checked whole before its first write. A pipe can be read only once: it is written up to its first mistake.
 
 mod entries;
@@ -19,7 +20,7 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesOrdered};
 use indicatif::ProgressBar;
-use kv_client::{Client, Error, console::counted};
+use kv_client::{Client, Durability, Error, console::counted};
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -155,7 +156,7 @@ async fn write(
         if let Some(entry) = waiting.take_if(|entry| has_room && !keys.contains(&entry.key)) {
             keys.insert(entry.key.clone());
             bytes += entry.key.len() + entry.value.len();
-            let put = client.put(&entry.key, entry.value.clone());
+            let put = client.put(&entry.key, entry.value.clone()).durability(Durability::Sync);
             let put = if let Some(ttl) = entry.ttl { put.ttl(ttl) } else { put };
             writes.push_back(async { (put.await, entry) });
         }

@@ -75,7 +75,10 @@ impl Command {
                 _ => Err("put what? Give a key and a value: put hello world".to_owned()),
             },
             "get" => Ok(Self::Get(key()?)),
-            "del" | "delete" if ["--prefix", "--all-keys", "--yes"].iter().any(|option| rest.starts_with(option)) => {
+            "del" | "delete"
+                if rest.split([' ', '=']).any(|word| ["--prefix", "--all-keys"].contains(&word))
+                    && rest.starts_with('-') =>
+            {
                 data()
             }
             "scan" | "ttl" | "incr" | "txn" | "watch" | "unwatch" | "lock" | "unlock" | "\\sleep" => data(),
