@@ -156,10 +156,13 @@ async fn a_contender_recognizes_its_own_put_or_waits_it_out() {
     }
     kv.fail_next(Fault::LoseAnswer);
     drop(soon(client.lock("d").value("me").ttl(Duration::from_millis(300))).await.unwrap());
+}
 
-    // The wait ends at the contender's own put, so the error must not say that nothing happened.
+#[tokio::test]
+async fn a_wait_that_ends_at_the_contenders_own_put_has_an_unknown_outcome() {
+    let kv = MemoryKv::new();
     kv.fail_next(Fault::LoseAnswer);
-    let blocked = client.lock("e").value("me").ttl(HOUR).wait(Duration::from_millis(500)).await.unwrap_err();
+    let blocked = kv.client().lock("e").value("me").ttl(HOUR).wait(Duration::from_millis(500)).await.unwrap_err();
     assert_eq!(blocked.outcome(), Outcome::Unknown);
 }
 

@@ -134,8 +134,16 @@ async fn a_watch_whose_history_is_gone_lists_the_keys_that_are_left() {
     let token = client.watch_prefix("key/").await.unwrap().token();
     put_all(&client, &all, vec![0; 50_000]).await;
     client.delete(&all[0]).await.unwrap();
-    let mut watching = client.watch_prefix("key/").after(token).await.unwrap();
-    assert_eq!(event(&mut watching).await, Event::HistoryLost);
+    // A node cuts its history down at ticks. Until then the changes still come.
+    let lost = async {
+        loop {
+            let mut watching = client.watch_prefix("key/").after(token.clone()).await.unwrap();
+            if event(&mut watching).await == Event::HistoryLost {
+                break watching;
+            }
+        }
+    };
+    let mut watching = soon(lost).await;
     let mut listed = Vec::new();
     loop {
         watching = client.watch_prefix("key/").after(watching.token()).await.unwrap();

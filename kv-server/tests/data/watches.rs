@@ -133,9 +133,17 @@ async fn a_watch_whose_history_is_gone_is_told_so_and_gets_what_exists() {
     let token = watches.start(watch(1, "k/")).await;
     drop(watches);
     let all = fill(&client, "k/", 100, 1_000).await;
-    let mut watches = Watches::open(node(&cluster, 1).await).await;
-    watches.start(v1::WatchRequest { after: token, ..watch(1, "k/") }).await;
-    assert_eq!(watches.next().await.news(), WatchNews::HistoryLost);
+    // A node cuts its history down at ticks. Until then the changes still come.
+    let lost = async {
+        loop {
+            let mut watches = Watches::open(node(&cluster, 1).await).await;
+            watches.start(v1::WatchRequest { after: token.clone(), ..watch(1, "k/") }).await;
+            if watches.next().await.news() == WatchNews::HistoryLost {
+                break watches;
+            }
+        }
+    };
+    let mut watches = timeout(PATIENCE, lost).await.unwrap();
     assert_eq!(sorted_keys(&watches.events(all.len()).await.0), all);
     assert_eq!(watches.next().await.news(), WatchNews::Synced);
     assert_eq!(metric(&cluster, 1, "kv_watch_histories_lost_total").await, 1.0);
