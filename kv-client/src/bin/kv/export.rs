@@ -1,4 +1,4 @@
-//! `export`: writes entries as JSON lines, each a [record](crate::record), in the order of their keys.
+//! `export`: writes entries as JSON lines, each a [record], in the order of their keys.
 
 use std::io::{self, IsTerminal};
 
