@@ -159,6 +159,12 @@ fn result_of(op: v1::Op, value: &mut Bytes) -> v1::Result {
             result::Result::WaitDurable(v1::WaitDurableResponse { fate: v1::Fate::Durable.into() })
         }
         Some(Operation::Delete(_)) | None => written(),
+        Some(_) => result::Result::Error(v1::ErrorDetail {
+            kind: v1::ErrorKind::Invalid.into(),
+            outcome: v1::Outcome::NotApplied.into(),
+            message: "this server only echoes gets, puts and deletes".to_owned(),
+            ..Default::default()
+        }),
     };
     v1::Result { id: op.id, denied: false, result: Some(result) }
 }
@@ -172,6 +178,8 @@ fn not_here<T>() -> Result<Response<T>, Status> {
 #[tonic::async_trait]
 impl Kv for Echo {
     type BatchStream = Answers<v1::BatchResponseMessage>;
+    type ScanStream = Answers<v1::ScanResponse>;
+    type WatchStream = Answers<v1::WatchResponse>;
 
     async fn batch(
         &self,
@@ -198,6 +206,34 @@ impl Kv for Echo {
         &self,
         _: Request<v1::OpenSessionRequest>,
     ) -> Result<Response<v1::OpenSessionResponse>, Status> {
+        not_here()
+    }
+
+    async fn scan(&self, _: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
+        not_here()
+    }
+
+    async fn put_with_ttl(&self, _: Request<v1::PutWithTtlRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        not_here()
+    }
+
+    async fn renew(&self, _: Request<v1::RenewRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        not_here()
+    }
+
+    async fn get_ttl(&self, _: Request<v1::GetRequest>) -> Result<Response<v1::GetTtlResponse>, Status> {
+        not_here()
+    }
+
+    async fn increment(&self, _: Request<v1::IncrementRequest>) -> Result<Response<v1::IncrementResponse>, Status> {
+        not_here()
+    }
+
+    async fn transact(&self, _: Request<v1::TransactRequest>) -> Result<Response<v1::TransactResponse>, Status> {
+        not_here()
+    }
+
+    async fn watch(&self, _: Request<Streaming<v1::WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
         not_here()
     }
 }
