@@ -204,6 +204,8 @@ impl Running {
         drop(command);
         let mut lines = BufReader::new(running.0.stdout.take().unwrap()).lines().map(Result::unwrap);
         let addresses = lines.find(|line| line.starts_with("clients ")).expect("it says where it listens");
+        // Stdout is closed here. Were the last line still to come, it would count as lost.
+        lines.next().expect("it says how it is protected");
         (running, addresses.split_whitespace().skip(1).step_by(2).map(str::to_owned).collect())
     }
 
@@ -314,7 +316,7 @@ async fn a_stalled_reader_of_the_log_delays_nobody_and_lost_lines_are_reported()
     let (read, mut lines) = tokio::sync::mpsc::unbounded_channel();
     std::thread::spawn(move || BufReader::new(reader).lines().try_for_each(|line| read.send(line.unwrap())));
     let mut until = async |text: &str| {
-        while let Some(line) = lines.recv().await {
+        while let Some(line) = tokio::time::timeout(PATIENCE, lines.recv()).await.expect(text) {
             assert!(line.starts_with('{') && line.ends_with('}'), "it is not whole: {line}");
             if line.contains(text) {
                 return true;
