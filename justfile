@@ -3,7 +3,7 @@
 # Formatting, lints and docs, without writing anything.
 check:
     cargo fmt --all -- --check
-    cargo clippy --locked --workspace --all-targets -- -D warnings
+    cargo clippy --locked --workspace --all-targets --features kv-tests/peers -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
 
 # The same, mending what can be mended.
