@@ -96,7 +96,7 @@ impl Requests {
         consensus: &Consensus,
         cx: &mut Context<'_, S>,
     ) {
-        if !consensus.hears_leader() {
+        if !consensus.hears_leader() && !mutant!("GD9") {
             return cx.reply(range.read.request, Err(cut_off()));
         }
         if let Target::Changes(request) = &mut range.read.target {

@@ -5,6 +5,7 @@
 //! status 1. `sim --mutants` builds a variant of itself with planted bugs and shows that each is found. `sim
 //! --campaign` adds up long series of runs in a file.
 
+mod bugs;
 mod campaign;
 mod changes;
 mod crash_points;
@@ -70,6 +71,9 @@ struct Arguments {
     /// No faults, 3 nodes, 4 shards, 10 operations a second: measures the speed of the simulator.
     #[arg(long)]
     light: bool,
+    /// Short runs that consist mostly of scans, watches, expiry and transactions, with many splits.
+    #[arg(long, conflicts_with_all = ["plan", "campaign"])]
+    data: bool,
     /// Writes all events as text to this file (`-` is the standard output).
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     trace: Option<PathBuf>,
@@ -195,6 +199,9 @@ fn plan(arguments: &Arguments, seed: u64) -> Result<Plan, String> {
         }
         None => Plan::draw(seed, Options { sim_secs: arguments.sim_secs, light: arguments.light }),
     };
+    if arguments.data {
+        plan.aim_at_data();
+    }
     arguments.set.iter().try_for_each(|setting| plan.set(setting))?;
     Ok(plan)
 }

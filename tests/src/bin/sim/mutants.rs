@@ -1,11 +1,10 @@
 //! Shows that the simulator finds bugs: builds a variant with planted bugs, and runs it with each of them.
 //!
 //! The bugs of the catalogue once shipped in other stores; the others break promises that only this store makes. The
-//! simulator gets no hint. It runs seeds from 1 on until one fails, for at most a minute of CPU time for each bug. Bugs
-//! that only load reveals are searched for under ten times the load that a cluster can serve. Bugs in single steps of
-//! moves and splits are searched for in the scenarios of `--changes`, which aim at these steps. Control runs without a
-//! bug must hold, so that a failure is due to the bug. The result is a Markdown table, ready to be pasted; the standard
-//! output has nothing else. Every run of `.ci/run` also plants one of the bugs, and fails if the simulator misses it.
+//! simulator runs seeds from 1 on until one fails, for at most a minute of CPU time for each bug. Most bugs get plain seeds;
+//! [`crate::bugs`] names those that get another kind of run, or a hint. The seed that has failed must hold without the bug,
+//! and so must some control runs. The result is a Markdown table, ready to be pasted; the standard output has nothing else.
+//! Every run of `.ci/run` also plants one of the bugs, and fails if the simulator misses it.
 //!
 //! The bugs exist only in builds with `--cfg kv_mutants`. This is a cfg and not a Cargo feature, because a build of the
 //! whole workspace would unify a feature into the server. kv-server does not compile with the cfg.
@@ -17,151 +16,16 @@ use std::{
 
 use kv_tests::sim::scenarios::changes::SEEDS_FOR_ALL;
 
-use super::out::say;
+use super::{
+    bugs::{BUGS, HINTS, IN_CHANGES, IN_DATA, IN_RECOVERIES, LEFT_OUT, UNDER_LOAD},
+    out::say,
+};
 
 /// A bug that is not found within so many CPU seconds counts as missed.
 const CPU_SECS_MAX: u64 = 60;
 
 /// The number of seeds in the control runs without a bug.
 const CONTROL_RUNS: u64 = 5;
-
-/// The planted bugs; `mutant!` marks their places in kv-core. Bugs with a B are from the catalogue. Those with an A, G,
-/// S, R, M, L, T, U or W break promises that only this store makes.
-const BUGS: &[(&str, &str)] = &[
-    ("B1", "a leader reads its own state without proof that it still leads"),
-    ("B2", "the number of a round of reads is used twice"),
-    ("B3", "a new leader answers reads before it has committed in its term"),
-    ("B4", "a round of reads whose answers are lost is never asked again, and whoever waits for it hangs"),
-    ("B5", "reads are answered on a lease that is measured in ticks"),
-    ("B6", "a follower answers a read before it has applied up to the index that it asked for"),
-    ("B7", "a bounded read is answered at the start, before the log is replayed"),
-    ("B8", "a read is answered at the old owner after a split"),
-    ("B9", "a write is acknowledged before it is synced"),
-    ("B10", "a vote leaves before it is synced"),
-    ("B11", "an append is acknowledged to the leader before it is synced"),
-    ("B12", "a failed sync of the log is ignored"),
-    ("B13", "a new file's name is not synced in its directory"),
-    ("B14", "the log is given up before the checkpoint is durable"),
-    ("B15", "recovery drops a good end of the log"),
-    ("B16", "entries that conflict are not overwritten"),
-    ("B17", "damage at the end of the log is taken for a torn write, and cut"),
-    ("B18", "a recycled segment shows old records as new"),
-    ("B19", "the applied index is ahead of the state after a restart"),
-    ("B20", "after a restart, all that is in the log counts as committed"),
-    ("B21", "after a restart, what is committed counts as applied"),
-    ("B22", "a snapshot's files are switched before the log says so"),
-    ("B23", "a second snapshot is taken in while one is being installed"),
-    ("B24", "a snapshot comes without its sessions"),
-    ("B25", "a replica draws a number of its own while it applies"),
-    ("B26", "a retry of a write of unknown outcome runs twice"),
-    ("B27", "a session that is read back has forgotten its outcomes"),
-    ("B28", "each replica's own clock decides which sessions have expired"),
-    ("B29", "a write of unknown outcome is reported as not applied"),
-    ("B30", "a condition is evaluated when the write is proposed, not when it is applied"),
-    ("B34", "a node comes back under its id with a wiped disk"),
-    ("GA4", "a node comes back under its id with an older copy of its disk"),
-    ("GB7", "a shard that is split off begins without the sessions of the other"),
-    ("GX2", "both halves of a split shard give the same numbers to sessions"),
-    ("B41", "requests queue without a bound"),
-    ("B42", "heartbeats wait behind a flood of requests"),
-    ("A1", "a leader acknowledges async writes past their bound"),
-    ("A2", "wait_durable goes by the applied index, whatever its term"),
-    ("A3", "an async write of unknown outcome is sent again as async, and its last token believed"),
-    ("A4", "a write of unknown outcome goes on under another session"),
-    ("A5", "an async write is acknowledged though its session may refuse it"),
-    ("S1", "all replicas alike forget an entry when they make a checkpoint"),
-    ("S2", "all replicas alike forget the session that was used last"),
-    ("S3", "the arcs of two shards overlap by one position"),
-    ("S4", "a node stops again and again though its disk is in order"),
-    ("S5", "a shard takes no writes while any of its replicas is away"),
-    ("S6", "a start takes files from a peer for proven by the name of their directory"),
-    ("R1", "a read joins a round that began before it came"),
-    ("R2", "a replica whose term is newer still recognises the leader of an older one"),
-    ("R3", "an answer to an earlier round of reads counts for the one under way"),
-    ("M1", "a checkpoint that no majority holds is given to others"),
-    ("M2", "a replica throws its state away because one other differs"),
-    ("M3", "a replica keeps a state that a majority contradicts"),
-    ("GB14", "a shard is split by its last reported size, even one from before its last split"),
-    ("U1", "a node decides by the older rights in its own replica of the meta shard"),
-    ("U2", "a start forgets that authentication is on"),
-    ("U3", "the meta shard believes the node that an order comes from an administrator"),
-    ("GF1", "a scan does not look into the frozen table"),
-    ("GF2", "a scan believes its map during a split"),
-    ("GF3", "a shard's page has the records that are left of a split"),
-    ("GF4", "a scan gives out keys before all shards have come that far"),
-    ("GF6", "a scan with nothing left of its limit goes on without one"),
-    ("GF9", "a scan's merge compares lengths first"),
-    ("GF13", "a backward page goes on at its last key, not below it"),
-    ("GE1", "each replica adds a time to live to its own clock"),
-    ("GE2", "a read hides a key that is due by the replica's estimate"),
-    ("GE3", "an expiry names only the key"),
-    ("GE5", "a write with a time to live brings no time with it"),
-    ("GE7", "the shard's time follows a clock that jumps"),
-    ("GE9", "a state that is loaded forgets that keys have deadlines"),
-    ("GE10", "a put without a time to live keeps the old deadline"),
-    ("GE12", "an expiry is no event of a watch"),
-    ("T1", "a transaction checks only its first requirement"),
-    ("T2", "a transaction that is sent again runs again"),
-    ("GD1", "the token of an event names the revision after it"),
-    ("GD2", "a watch that has lost its place goes on from now, and says nothing"),
-    ("GD3", "the history claims one change more than it keeps"),
-    ("GD4", "a watch's progress overtakes its events"),
-    ("GD6", "a watch that has lost its place does not list the entries"),
-    ("GD7", "after a split a watch begins in the new shard with its present revision"),
-    ("GD9", "a replica that is cut off tells watches that nothing has changed"),
-    ("W1", "a watch does not tell that its place has moved to a shard that was split off"),
-    ("W2", "a watch does not tell that the listing of an arc has ended"),
-    ("L2", "a recovery keeps only the shards that the stored map names"),
-    ("L1", "after a lost majority the longest log goes on, not the newest"),
-];
-
-/// Planted bugs in single steps of moves and splits.
-const IN_CHANGES: &[(&str, &str)] = &[
-    ("B31", "the acknowledgement of a replica without a vote counts for a commit"),
-    ("B32", "a joint configuration is left before it is decided: two changes at once"),
-    ("B33", "a start brings a removed replica back from the founding record"),
-    ("B35", "a joint configuration is left only by the leader that entered it"),
-    ("B36", "a replica gets its vote before it has caught up"),
-    ("B38", "a leader with an old map tries a move again that was given up"),
-    ("B39", "a split drops the writes between the copy and the cut"),
-    ("B40", "a replica is deleted before its successor has the state"),
-    ("GA1", "a step of a move counts as done when it is proposed"),
-    ("GA2", "raft hears that an entry is applied before it hears of its configuration"),
-    ("GA3", "a start forgets the commit index, and goes by an old configuration"),
-    ("GA3b", "a start takes two changes in its log for undecided"),
-    ("GA5", "a request for a vote creates an empty replica of an unknown shard"),
-    ("GA5b", "a replica's files are deleted before its tombstone is synced"),
-    ("GA6", "a replica of the meta shard that hears no leader asks nobody for the map"),
-    ("GA7", "an old voter is deleted with the entry that leaves the joint configuration"),
-    ("GA8", "the voters change without a count of those that answer"),
-    ("GA9", "no voter changes while any is silent"),
-    ("GA10", "a learner is sent a snapshot from before it was added"),
-    ("GA11", "the log above a snapshot is given up while that is being sent"),
-    ("GA12", "a replica leads on after it has lost its vote"),
-    ("GA13", "a learner that is still being filled is removed as a leftover"),
-    ("GA14", "silent nodes are replaced however many there are"),
-    ("GB1", "a split counts as done before any disk has the new shard"),
-    ("GB2", "a request for a vote creates the new shard early, and the split resets it"),
-    ("GB3", "files of a new shard count though its creation was never synced"),
-    ("GB4", "a new replica takes the sync of an earlier block for that of its own records"),
-    ("GB5", "a shard is split while a learner has no state yet"),
-    ("GB6", "a split that is proposed again cuts anew"),
-    ("GB9", "a write that waited while its shard was split still runs there (also B37)"),
-    ("GX1", "a write behind a split is acknowledged early, though its key may be gone"),
-];
-
-/// Bugs that only load reveals.
-const UNDER_LOAD: &[&str] = &["B42"];
-
-/// Bugs of the recovery from a lost majority.
-const IN_RECOVERIES: &[&str] = &["L1", "L2"];
-
-/// Bugs of the catalogue that can't be planted yet, each with the reason.
-const LEFT_OUT: &[(&str, &str, &str)] = &[(
-    "B43",
-    "a log sink that blocks stops the loop",
-    "the core writes no log; whether the shell's sink blocks no simulation shows",
-)];
 
 /// Plants a bug for the simulations of this thread.
 #[cfg(kv_mutants)]
@@ -197,6 +61,7 @@ pub(crate) fn find_all(only: &[String]) -> ExitCode {
             ("no bug, the first seeds", How::Seeds),
             ("no bug, under ten times the load", How::Load),
             ("no bug, faults aimed at moves and splits", How::Changes),
+            ("no bug, runs of scans, watches, expiry and transactions", How::Data),
         ] {
             let looked = search(&binary, None, how);
             let holds = looked.as_ref().is_some_and(|looked| looked.by.is_none());
@@ -206,16 +71,23 @@ pub(crate) fn find_all(only: &[String]) -> ExitCode {
         }
     }
     let asked = |bug: &str| only.is_empty() || only.iter().any(|other| other == bug);
-    let bugs: Vec<_> = BUGS.iter().chain(IN_CHANGES).filter(|(bug, _)| asked(bug)).collect();
+    let bugs: Vec<_> = BUGS.iter().chain(IN_CHANGES).chain(IN_DATA).filter(|(bug, _)| asked(bug)).collect();
     for (bug, what) in &bugs {
         let how = match bug {
             bug if UNDER_LOAD.contains(bug) => How::Load,
             bug if IN_RECOVERIES.contains(bug) => How::Recoveries,
             bug if IN_CHANGES.iter().any(|(other, _)| other == bug) => How::Changes,
+            bug if IN_DATA.iter().any(|(other, _)| other == bug) => How::Data,
             _ => How::Seeds,
         };
         match search(&binary, Some(bug), how) {
-            Some(Looked { by: Some(by), seed, seconds }) => row(bug, what, "yes", &seconds, &seed, &by),
+            Some(Looked { by: Some(by), seed, seconds }) if holds_without(&binary, bug, how, &seed) => {
+                row(bug, what, if hint(bug).is_empty() { "yes" } else { "hinted" }, &seconds, &seed, &by);
+            }
+            Some(Looked { by: Some(by), seed, seconds }) => {
+                missed += 1;
+                row(bug, what, "FAILS WITHOUT THE BUG", &seconds, &seed, &by);
+            }
             looked => {
                 missed += 1;
                 row(bug, what, "NO", &looked.map(|looked| looked.seconds).unwrap_or_default(), "", "");
@@ -265,6 +137,8 @@ enum How {
     Recoveries,
     /// Aims faults at single steps of moves and splits.
     Changes,
+    /// Runs one seed after the other, each mostly of scans, watches, expiry and transactions.
+    Data,
 }
 
 /// The result of a search.
@@ -305,28 +179,47 @@ fn build(root: &Path) -> Result<PathBuf, String> {
     root.join(TARGET).join("release/sim").canonicalize().map_err(|error| format!("the variant can't be found: {error}"))
 }
 
+/// The choices that a search for this bug overrides.
+fn hint(bug: &str) -> &'static str {
+    HINTS.iter().find(|(other, _)| *other == bug).map_or("", |(_, choices)| choices)
+}
+
+/// The command for runs of this kind, with the hint for a bug. It plants none.
+fn runs(binary: &Path, how: How, bug: Option<&str>) -> Command {
+    let mut command = Command::new(binary);
+    command.args(["--brief", "--shrink-secs", "0"]).args(match how {
+        How::Seeds => None,
+        How::Load => Some("--overload"),
+        How::Recoveries => Some("--recoveries"),
+        How::Changes => Some("--changes"),
+        How::Data => Some("--data"),
+    });
+    command.args(bug.map_or("", hint).split_whitespace().flat_map(|choice| ["--set", choice]));
+    command
+}
+
+/// Whether the seed that has found a bug holds without it. The run under load has no seed, and is a control run itself.
+fn holds_without(binary: &Path, bug: &str, how: How, seed: &str) -> bool {
+    how == How::Load
+        || runs(binary, how, Some(bug)).args(["--seed", seed]).output().is_ok_and(|ended| ended.status.success())
+}
+
 /// Searches for a bug, or does the control runs; `None` if the variant could not be run or failed in another way.
 fn search(binary: &Path, bug: Option<&str>, how: How) -> Option<Looked> {
-    let mut command = Command::new(binary);
-    command.arg("--brief");
-    let seconds = CPU_SECS_MAX.to_string();
+    let mut command = runs(binary, how, bug);
     match (how, bug) {
-        (How::Load, _) => command.arg("--overload"),
-        (How::Recoveries, _) => command.args(["--recoveries", "--runs", "1000000", "--cpu-secs", &seconds]),
-        (How::Changes, Some(_)) => command.args(["--changes", "--runs", "1000000", "--cpu-secs", &seconds]),
-        (How::Changes, None) => command.args(["--changes", "--runs", &(CONTROL_RUNS * SEEDS_FOR_ALL).to_string()]),
-        (How::Seeds, Some(_)) => command.args(["--runs", "1000000", "--cpu-secs", &seconds, "--shrink-secs", "0"]),
-        (How::Seeds, None) => command.args(["--runs", &CONTROL_RUNS.to_string(), "--shrink-secs", "0"]),
+        (How::Load, _) => &mut command,
+        (_, Some(_)) => command.args(["--runs", "1000000", "--cpu-secs", &CPU_SECS_MAX.to_string()]),
+        (How::Changes, None) => command.args(["--runs", &(CONTROL_RUNS * SEEDS_FOR_ALL).to_string()]),
+        (_, None) => command.args(["--runs", &CONTROL_RUNS.to_string()]),
     };
-    if let Some(bug) = bug {
-        command.args(["--mutant", bug]);
-    }
+    command.args(bug.into_iter().flat_map(|bug| ["--mutant", bug]));
     let output = command.stderr(Stdio::inherit()).output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout);
     let last = text.lines().last()?;
     let seconds = last.split(" s of CPU").next()?.rsplit(' ').next()?.to_owned();
     let (by, seed) = match how {
-        How::Seeds | How::Recoveries | How::Changes => failed_seed(&text).unzip(),
+        How::Seeds | How::Data | How::Recoveries | How::Changes => failed_seed(&text).unzip(),
         How::Load => (text.lines().find_map(|line| line.strip_prefix("FAILED: ")).map(str::to_owned), None),
     };
     // Status 3 means that the time was over before a seed failed.

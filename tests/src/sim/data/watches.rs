@@ -168,7 +168,7 @@ impl World {
         if breaks_off {
             self.restart_watch(number);
         } else if is_interrupted {
-            let micros = self.data.rng.u64(..8_000_000);
+            let micros = self.data.rng.u64(..self.plan.data.pause_micros_max.max(1));
             self.pause_watch(number, micros);
         } else {
             self.go_on_watching(number);

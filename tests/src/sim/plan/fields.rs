@@ -88,7 +88,7 @@ impl Plan {
             operated: async_by_default stops away away_cut_off;
             members: level older upgrades back_percent joins moves stands splits own_splits users kept;
             clients: one_endpoint old_map pushes answer_micros_max held_micros_max prompt_percent churn_percent;
-            data: operations_per_second watches ttl_millis_max interrupted_percent;
+            data: operations_per_second watches ttl_millis_max interrupted_percent pause_micros_max;
             names: often trees_go_back;
         );
         let bounds = &mut self.settings.session_bounds;
