@@ -11,6 +11,8 @@ mod export;
 mod import;
 mod input;
 mod lock;
+#[cfg(test)]
+mod mutation;
 mod nodes;
 mod notes;
 mod output;

@@ -168,6 +168,7 @@ fn as_json(done: &Done) -> serde_json::Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mutation;
 
     const LINES: &str =
         "# a move\nrequire {a}x 7\nrequire-absent {a}y\n\nget {a}x\nput {a}y \"ü\\n\" --ttl 1.5s\ndel {a}x";
@@ -211,6 +212,33 @@ mod tests {
         ] {
             let why = parse(&bytes).unwrap_err();
             assert!(why.starts_with(expected), "{why}");
+        }
+    }
+
+    /// The number of the line or the element that the message for an input names; `None` if it has no wrong statement.
+    fn place(bytes: &[u8]) -> Option<usize> {
+        let why = parse(bytes).err().filter(|why| !why.starts_with("there is no statement"))?;
+        let rest = why.strip_prefix("line ").or_else(|| why.strip_prefix("element "));
+        let number = rest.and_then(|rest| rest.split_once(": ")?.0.parse().ok());
+        assert!(number > Some(0) && !why.contains(['\x1b', '\0']), "{}: {why:?}", bytes.escape_ascii());
+        number
+    }
+
+    #[test]
+    fn damaged_input_is_read_or_gets_its_place() {
+        let (objects, array) = (OBJECTS.join("\n"), format!("[{}]", OBJECTS.join(",\n")));
+        // JSON may go on in the next line, so its mistake may show later.
+        for (text, later) in [(LINES, 0), (&objects, OBJECTS.len()), (&array, OBJECTS.len())] {
+            let mut refused = 0;
+            for (bytes, line) in mutation::in_one_line(text) {
+                let Some(told) = place(&bytes) else { continue };
+                assert!((line..=line + later).contains(&told), "{told} for {line}: {}", bytes.escape_ascii());
+                refused += 1;
+            }
+            assert!(refused > 500, "{refused}");
+            for (bytes, lines) in mutation::anywhere(text) {
+                assert!(place(&bytes) <= Some(lines), "{}", bytes.escape_ascii());
+            }
         }
     }
 }

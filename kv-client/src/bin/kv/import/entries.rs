@@ -67,6 +67,7 @@ fn parse(line: u64, text: &str) -> Result<Option<Entry>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mutation;
 
     const GOOD: &str = r#"{"key":"a","value":"1"}"#;
 
@@ -105,6 +106,30 @@ mod tests {
         ] {
             let mistake = lines(&format!("{GOOD}\n\n{wrong}\n{GOOD}"), 1).unwrap_err();
             assert!(mistake.line == 3 && mistake.cause.contains(cause), "{wrong}: {mistake:?}");
+        }
+    }
+
+    #[test]
+    fn damaged_input_is_read_up_to_the_line_that_it_names() {
+        let others =
+            [r#"{"key64":"/wA=","ttl_ms":30000,"value":"ü\n"}"#, r#"{"key_hex":"00ff","value64":"","revision":7}"#];
+        let text = [GOOD, others[0], others[1], GOOD].join("\n");
+        let mut refused = 0;
+        for (bytes, line) in mutation::in_one_line(&text) {
+            let mut taken = 0;
+            let take = |_| {
+                taken += 1;
+                true
+            };
+            let Err(Mistake { line: told, cause }) = read(&bytes[..], 1, take) else { continue };
+            assert_eq!((told, taken + 1), (line as u64, line), "{}: {cause}", bytes.escape_ascii());
+            refused += 1;
+        }
+        assert!(refused > 500, "{refused}");
+        for (bytes, lines) in mutation::anywhere(&text) {
+            let Err(Mistake { line, cause }) = read(&bytes[..], 1, |_| true) else { continue };
+            let is_plain = !cause.is_empty() && !cause.contains(['\x1b', '\0']);
+            assert!((1..=lines as u64).contains(&line) && is_plain, "{}: {line}: {cause:?}", bytes.escape_ascii());
         }
     }
 }

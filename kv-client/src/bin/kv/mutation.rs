@@ -1,0 +1,54 @@
+//! Damaged inputs for the tests of the parsers. The same text gives the same inputs in every run.
+
+use fastrand::Rng;
+
+/// Pieces that mean something to a parser or a decoder, divided by `|`.
+const PIECES: &[u8] =
+    b"\"|'|\\|\\u|\\ud800|\\x|{|}|[|]|,|:|#| |\t|\0|\x1b|-|.|=|null|1e999|99999999999999999999|--ttl|\
+    \xff|\xc3|\xc3\xbc|\xef\xbb\xbf|\xc2\xa0|\xe2\x80\xa8|\xf0\x9f\x8f\x94|\r|\n";
+
+/// Inputs of each kind for one text.
+const INPUTS: usize = 1_500;
+
+/// The text with one of its lines damaged, and the number of that line. The first line and all line ends stay.
+pub(crate) fn in_one_line(text: &str) -> impl Iterator<Item = (Vec<u8>, usize)> {
+    let mut rng = Rng::with_seed(1);
+    (0..INPUTS).map(move |_| {
+        let mut lines: Vec<_> = text.lines().map(|line| line.as_bytes().to_vec()).collect();
+        let at = rng.usize(1..lines.len());
+        damage(&mut lines[at], &mut rng);
+        lines[at].retain(|byte| !b"\r\n".contains(byte));
+        (lines.join(&b"\r\n"[..]), at + 1)
+    })
+}
+
+/// The text in UTF-8 or UTF-16, damaged anywhere, and the highest number that one of its lines can have.
+pub(crate) fn anywhere(text: &str) -> impl Iterator<Item = (Vec<u8>, usize)> {
+    let mut rng = Rng::with_seed(2);
+    (0..INPUTS).map(move |_| {
+        let mut bytes: Vec<_> = match rng.u8(..4) {
+            0 => text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            1 => "\u{feff}".encode_utf16().chain(text.encode_utf16()).flat_map(u16::to_be_bytes).collect(),
+            _ => text.as_bytes().to_vec(),
+        };
+        damage(&mut bytes, &mut rng);
+        let lines = 1 + bytes.iter().filter(|byte| b"\r\n".contains(byte)).count();
+        (bytes, lines)
+    })
+}
+
+fn damage(bytes: &mut Vec<u8>, rng: &mut Rng) {
+    let pieces: Vec<_> = PIECES.split(|byte| *byte == b'|').collect();
+    for _ in 0..rng.usize(1..4) {
+        let from = rng.usize(..=bytes.len());
+        let to = bytes.len().min(from + rng.usize(..12));
+        let (end, piece) = match rng.u8(..10) {
+            0 => (bytes.len(), Vec::new()),
+            1 => (from, bytes[from..to].to_vec()),
+            2 | 3 => (to, Vec::new()),
+            4 | 5 => (bytes.len().min(from + 1), vec![rng.u8(..)]),
+            _ => (from, pieces[rng.usize(..pieces.len())].to_vec()),
+        };
+        bytes.splice(from..end, piece);
+    }
+}
