@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kv_core::users::is_name;
+use kv_core::{range::KeyRange, users::is_name};
 use kv_proto::limits;
 use percent_encoding::percent_decode_str;
 use tokio::time::Instant;
@@ -13,6 +13,7 @@ use crate::{
     cluster::Cluster,
     dialer::Dialer,
     error::{Error, ErrorKind, Result},
+    near,
     types::{Consistency, Durability},
 };
 
@@ -55,6 +56,7 @@ pub struct ClientBuilder {
     pub(crate) token: Option<Secret>,
     /// The user whose token it must be.
     pub(crate) user: Option<String>,
+    pub(crate) near: Option<near::Settings>,
 }
 
 impl ClientBuilder {
@@ -69,6 +71,7 @@ impl ClientBuilder {
             tls: None,
             token: None,
             user: None,
+            near: None,
         }
     }
 
@@ -153,11 +156,39 @@ impl ClientBuilder {
         self
     }
 
+    /// Answers bounded gets of the keys under a prefix from a cache in the client, of at most so many bytes. A client has one
+    /// such cache, which its clones share; a second call replaces the first.
+    ///
+    /// The promise of [`Consistency::Bounded`] stays the same. The cache follows the changes of the keys, and answers only while
+    /// it can prove that an entry is within the bound. Otherwise the get goes to the cluster. Absent keys are cached too.
+    ///
+    /// * Only [`Client::get`] and [`Client::get_many`] use it, with a bound of 100 ms or more.
+    /// * An entry counts with its key, its value and 192 bytes. The entry that was read least recently makes room.
+    /// * Each shard that is being read gets one or two requests in each third of the bound, and at least each second.
+    /// * The user needs the right to read the whole prefix. A user who loses it may get answers from the cache for as long as
+    ///   the bound, and at most for 10 s.
+    ///
+    /// ```no_run
+    /// # async fn example() -> kv_client::Result<()> {
+    /// use kv_client::{Client, Consistency};
+    /// use std::time::Duration;
+    ///
+    /// let client = Client::builder().url("kv://127.0.0.1:7101")?.near_cache("flags/", 16 << 20).connect().await?;
+    /// let flag = client.get("flags/dark").consistency(Consistency::Bounded(Duration::from_secs(1))).await?;
+    /// println!("{} hits", client.near_cache_statistics().hits);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn near_cache(mut self, prefix: impl AsRef<[u8]>, bytes_max: usize) -> Self {
+        self.near = Some(near::Settings { range: KeyRange::prefix(prefix.as_ref()), bytes_max });
+        self
+    }
+
     /// Asks the given nodes for the cluster's map until one answers, and makes the client. Must be called within a
     /// Tokio runtime, which then runs the client's connections.
     ///
     /// # Errors
-    /// * `Invalid` if there is no address, one is malformed, or a file of [`Tls`] can't be used.
+    /// * `Invalid` if there is no address, one is malformed, a file of [`Tls`] can't be used, or a near-cache could hold nothing.
     /// * `Denied` if the nodes don't accept this client, or it does not accept them.
     /// * `Unavailable` if no node can be reached within the deadline.
     /// * `WrongCluster` if the nodes belong to more than one cluster.
@@ -199,6 +230,7 @@ impl ClientBuilder {
                 self.endpoints.len()
             )));
         }
+        self.near.iter().try_for_each(near::Settings::check)?;
         self.endpoints.iter().try_for_each(|endpoint| check(endpoint))
     }
 }

@@ -5,6 +5,7 @@
 //! attempts, so that it runs at most once. The router also decides whether a write with an uncertain outcome is sent
 //! again as a sync write, and whether a write whose session has expired may go on in a new one.
 
+mod changes;
 mod order;
 
 pub(crate) use order::ClusterOrder;
@@ -275,16 +276,28 @@ impl<'a> Execution<'a> {
     }
 
     /// Sends the operation once. `None` if there is no result; then [`next`](Self::next) decides how to go on.
-    async fn send(&mut self, sending: &Sending, operation: v1::op::Operation) -> Option<Option<v1::result::Result>> {
+    fn send(
+        &mut self,
+        sending: &Sending,
+        operation: v1::op::Operation,
+    ) -> impl Future<Output = Option<Option<v1::result::Result>>> {
+        self.send_telling(sending, operation, self.deadline)
+    }
+
+    /// The same, and the node is told this deadline. The wait for its answer does not depend on it.
+    async fn send_telling(
+        &mut self,
+        sending: &Sending,
+        operation: v1::op::Operation,
+        told: Instant,
+    ) -> Option<Option<v1::result::Result>> {
         let until = (Instant::now() + sending.answer_max).min(self.deadline);
         let (address, failure) = match self.cluster.link(sending.node) {
             None => (None, LinkError::NotSent("it has not announced an address for clients yet".into())),
-            Some(link) => {
-                match link.call(UserId::NOBODY, sending.shard, sending.epoch, operation, self.deadline, until).await {
-                    Ok(result) => return Some(result),
-                    Err(failure) => (Some(link.address().to_owned()), failure),
-                }
-            }
+            Some(link) => match link.call(UserId::NOBODY, sending.shard, sending.epoch, operation, told, until).await {
+                Ok(result) => return Some(result),
+                Err(failure) => (Some(link.address().to_owned()), failure),
+            },
         };
         // After a short deadline a missing answer says nothing about the node, and an earlier failure explains more.
         let was_short = sending.answer_max < ANSWER_MIN && Instant::now() >= until;

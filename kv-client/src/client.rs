@@ -15,6 +15,7 @@ use crate::{
     admin::Admin,
     cluster::Cluster,
     error::{Error, ErrorKind, Result},
+    near::{NearCache, NearCacheStatistics},
     operation::{Answer, Operation},
     requests::{Delete, Get, GetMany, Put, WaitDurable},
     status::{self, ClusterDetail, ClusterStatus},
@@ -287,6 +288,13 @@ impl Client {
         Admin::new(self.clone())
     }
 
+    /// The counts and the size of the [near-cache](ClientBuilder::near_cache). All are 0 for a client without one.
+    #[must_use]
+    pub fn near_cache_statistics(&self) -> NearCacheStatistics {
+        let Backend::Cluster(found) = &self.inner.backend else { return NearCacheStatistics::default() };
+        found.get().and_then(|cluster| cluster.near.as_ref()).map(NearCache::statistics).unwrap_or_default()
+    }
+
     /// A client of a cluster. If the cluster is not found yet, the first call looks for it.
     pub(crate) fn of_cluster(settings: ClientBuilder, found: Option<Cluster>) -> Self {
         let backend = Backend::Cluster(OnceCell::new_with(found.map(Arc::new)));
@@ -313,7 +321,11 @@ impl Client {
         match &self.inner.backend {
             Backend::Cluster(found) => {
                 let deadline = self.instant(deadline);
-                self.found(found, deadline).await?.run(&operation, deadline).await
+                let cluster = self.found(found, deadline).await?;
+                match &cluster.near {
+                    Some(near) => near.run(cluster, &operation, deadline).await,
+                    None => cluster.run(&operation, deadline).await,
+                }
             }
             Backend::Memory(memory) => memory.run(operation),
         }

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use kv_core::types::NodeId;
+use kv_core::{shard_map::ShardMap, types::NodeId};
 use tokio::{runtime::Handle, task::AbortHandle, time::Instant};
 
 use crate::{
@@ -13,6 +13,7 @@ use crate::{
     dialer::Dialer,
     error::Result,
     link::Link,
+    near::NearCache,
     routing::Routing,
     sessions::Sessions,
     topology::{discover, keep_fresh},
@@ -26,6 +27,7 @@ pub(crate) struct Cluster {
     pub(crate) sessions: Sessions,
     pub(crate) dialer: Arc<Dialer>,
     pub(crate) watches: Connections,
+    pub(crate) near: Option<NearCache>,
     /// The addresses that the application gave.
     endpoints: Vec<String>,
     links: Arc<Links>,
@@ -50,11 +52,14 @@ impl Cluster {
         let refresh = runtime.spawn(refresh).abort_handle();
         let links = Arc::new(Links::default());
         let tidy = runtime.spawn(forget_former_nodes(routing.clone(), links.clone())).abort_handle();
+        let near = settings.near.as_ref();
+        let near = near.map(|near| NearCache::new(near, routing.router().map().unwrap_or(&ShardMap::default())));
         Ok(Self {
             routing,
             sessions: Sessions::default(),
             dialer,
             watches: Connections::default(),
+            near,
             endpoints: settings.endpoints.clone(),
             links,
             runtime,
@@ -109,6 +114,7 @@ impl Cluster {
         self.refresh.abort();
         self.tidy.abort();
         self.sessions.close();
+        self.near.iter().for_each(NearCache::close);
     }
 }
 

@@ -19,7 +19,7 @@ use kv_core::{
 };
 use kv_proto::v1;
 
-pub(crate) use self::data::{news, watch_request};
+pub(crate) use self::data::{changes, changes_request, news, watch_request};
 use crate::{
     operation::{Answer, Operation, Write},
     types::{Consistency, Durability, Entry, Fate, Previous, Read, Receipt},

@@ -23,6 +23,7 @@
 //! | several keys at one moment | [`Client::transact`], [`Client::transaction`] |
 //! | changes as they happen | [`Client::watch`] |
 //! | locks and elections | [`Client::lock`], [`Client::election`] |
+//! | bounded reads from the client's memory | [`ClientBuilder::near_cache`] |
 //!
 //! # Guarantees
 //! * **A write happens at most once**, however often it is sent. Each write carries a number in a session with its
@@ -62,6 +63,7 @@ pub mod forward;
 mod keys;
 mod link;
 mod lock;
+mod near;
 mod operation;
 mod requests;
 mod routing;
@@ -94,6 +96,7 @@ pub use expiry::{GetTtl, Increment, Renew};
 pub use keys::Keys;
 pub use kv_core::types::{ClusterId, Epoch, KEY_BYTES_MAX, LogIndex, MapVersion, Term, VALUE_BYTES_MAX};
 pub use lock::{Election, LOCK_TTL_DEFAULT, Leaders, Lock, LockGuard};
+pub use near::NearCacheStatistics;
 pub use requests::{Call, Change, Delete, Deleting, GET_MANY_AT_ONCE, Get, GetMany, Put, Putting, WaitDurable};
 pub use scan::{Entries, Scan};
 pub use status::{

@@ -46,7 +46,7 @@ pub struct Read {
     /// The shard's revision at which this result holds.
     pub revision: Revision,
     /// The greatest possible age of the result when the node answered: zero for a linearizable read; `None` for a stale
-    /// read whose age the node could not determine.
+    /// read whose age the node could not determine. For an answer of the near-cache, it is the age when the cache answered.
     pub age: Option<Duration>,
 }
 

@@ -7,8 +7,8 @@ use kv_core::{
     range::KeyRange,
     scan::{Found, Page, PageRequest},
     shard_map::Arc,
-    types::{Entry, Key, Position, Revision, Ttl, Value},
-    watch::{Event, EventKind, News, Start, WatchToken},
+    types::{Entry, Key, Position, Revision, ShardId, Ttl, Value},
+    watch::{Changes, ChangesRequest, Event, EventKind, News, Start, WatchToken},
 };
 use kv_proto::v1;
 
@@ -131,6 +131,39 @@ pub(crate) fn news(response: v1::WatchResponse) -> Result<(News, WatchToken), Co
         }
     };
     Ok((news, WatchToken::decode(&response.token).map_err(|_| misfit())?))
+}
+
+/// The operation that asks one shard for changes.
+pub(crate) fn changes_request(request: &ChangesRequest) -> v1::op::Operation {
+    v1::op::Operation::Changes(v1::ChangesRequest {
+        range: Some(range_to_wire(&request.range)),
+        arc: Some(v1::Arc { first: request.arc.first.0, last: request.arc.last.0 }),
+        after: request.after.map(|after| after.0),
+        unlisted: request.unlisted.clone(),
+        keys_only: request.keys_only,
+    })
+}
+
+/// The changes in a shard's answer; `None` if the replica lacks them.
+///
+/// # Errors
+/// The node's own error; `Internal` if the answer does not fit the request.
+pub(crate) fn changes(
+    asked: &ChangesRequest,
+    result: Option<v1::result::Result>,
+) -> Result<Option<Changes>, CoreError> {
+    let response = match result {
+        Some(v1::result::Result::Changes(response)) if response.lost && asked.after.is_some() => return Ok(None),
+        Some(v1::result::Result::Changes(response)) => response,
+        Some(v1::result::Result::Error(detail)) => return Err(error(detail)),
+        _ => return Err(mismatch()),
+    };
+    let (shard, revision) = (ShardId(response.shard), Revision(response.revision));
+    let arc = response.arc.map(|arc| Arc { first: Position(arc.first), last: Position(arc.last) });
+    let arc = arc.filter(|arc| asked.arc.begins_with(*arc) && Some(revision) >= asked.after).ok_or_else(mismatch)?;
+    let events = |events: Vec<v1::Event>| events.into_iter().map(event).collect::<Option<_>>().ok_or_else(mismatch);
+    let (changes, listed) = (events(response.changes)?, events(response.listed)?);
+    Ok(Some(Changes { arc, shard, revision, changes, listed, unlisted: response.unlisted }))
 }
 
 fn event(event: v1::Event) -> Option<Event> {
