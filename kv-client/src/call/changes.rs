@@ -33,7 +33,10 @@ impl Cluster {
             };
             match convert::changes(request, result) {
                 Ok(changes) => {
-                    execution.succeeded();
+                    // Any replica tells its changes, so only the answer with the revision shows who leads.
+                    if request.after.is_none() {
+                        execution.succeeded();
+                    }
                     return Ok(changes);
                 }
                 Err(error) => {

@@ -56,7 +56,7 @@ pub struct NearCacheStatistics {
     pub evictions: u64,
     /// Entries that were dropped because their key was written, deleted or has expired.
     pub invalidations: u64,
-    /// Times that it could not get the changes of a shard, as after a split, and gave up the shard's entries. These count as
+    /// Times that it could not get the changes of a shard, as after some splits, and gave up entries. These count as
     /// `entries` until they are read again or evicted.
     pub resets: u64,
     /// Questions for a proof that have failed. The client logs each reason with `tracing`.
@@ -163,8 +163,8 @@ impl NearCache {
         match cluster.changes(&request, Instant::now() + DEADLINE_DEFAULT).await {
             Ok(Some(changes)) => Reply::Changes(changes),
             Ok(None) => Reply::HistoryLost,
-            Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Invalid) => {
-                tracing::warn!(%error, "the near-cache is not used; it needs nodes with watches, and the right to read its whole prefix");
+            Err(error) if error.kind() == ErrorKind::Denied => {
+                tracing::warn!(%error, "the near-cache is not used; it needs the right to read its whole prefix");
                 Reply::Refused
             }
             Err(error) => {

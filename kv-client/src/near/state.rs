@@ -105,7 +105,7 @@ pub(super) enum Reply {
     HistoryLost,
     /// No answer came.
     Failed,
-    /// The user lacks the right, or the node does not know the question.
+    /// The user lacks the right.
     Refused,
 }
 

@@ -2874,7 +2874,7 @@ pub struct Event {
     #[prost(bytes = "bytes", tag = "4")]
     pub value: ::prost::bytes::Bytes,
 }
-/// Waits for changes of the keys of a range whose positions lie in an arc. Nodes use it to serve Watch.
+/// Waits for changes of the keys of a range whose positions lie in an arc. Watch and the near-cache of kv-client use it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangesRequest {
     /// The keys.
