@@ -34,7 +34,7 @@ use crate::{
     invariants::{facts::Fact, model::Model},
     sim::{
         cluster::machine::IDENTITY,
-        plan::{Options, Plan},
+        plan::{Members, Options, Plan},
         report::trace::Trace,
         world::World,
     },
@@ -83,6 +83,11 @@ pub fn run(seed: u64, trace: Trace) -> Result<Told, String> {
     plan.operated.away = 0;
     // The observer has no place for the numbers that shards get after a recovery.
     plan.members.own_splits = 0;
+    // A stored map is seldom older than a split, so a third of the runs begins to split at once.
+    if plan.stream("recovery in a split").u32(..3) == 0 {
+        plan.members = Members { splits: 3, ..Members::default() };
+        plan.faults_micros = plan.faults_micros.min(8_000_000);
+    }
     let mut world = World::new(plan, trace);
     world.observer.keep_decided();
     // Half of the runs with splits end soon after one is planned.
