@@ -36,7 +36,8 @@ impl Target for Driver {
                 answer.map(|_| ()).map_err(|status| format!("{:?}", status.code()))
             }
             Self::Etcd(client) => {
-                let request = PutRequest { key: Bytes::copy_from_slice(key.as_bytes()), value: value.clone() };
+                let request =
+                    PutRequest { key: Bytes::copy_from_slice(key.as_bytes()), value: value.clone(), lease: 0 };
                 let answer = client.clone().put(request).await;
                 answer.map(|_| ()).map_err(|status| format!("{:?}", status.code()))
             }
@@ -57,7 +58,7 @@ impl Target for Driver {
                 Ok(answer.into_inner().entry.is_some())
             }
             Self::Etcd(client) => {
-                let request = RangeRequest { key: Bytes::copy_from_slice(key.as_bytes()), serializable: false };
+                let request = RangeRequest { key: Bytes::copy_from_slice(key.as_bytes()), ..Default::default() };
                 let answer = client.clone().range(request).await.map_err(|status| format!("{:?}", status.code()))?;
                 Ok(!answer.into_inner().kvs.is_empty())
             }

@@ -7,10 +7,13 @@
 //! The tables also show two limits of the machine: an echo over the stream that kv's clients use, and a loop of
 //! fdatasyncs.
 //!
+//! With `--bounds` it measures scans, watches, transactions and expiry instead: see [`bounds`].
+//!
 //! *Caveats*: the load and the servers share the machine. Redis can lose acknowledged writes, as its manual says, and
 //! is linearizable in none of its settings. State that a system keeps between repetitions (page cache, compaction)
 //! stays.
 
+mod bounds;
 mod drivers;
 mod echo;
 mod etcd;
@@ -80,6 +83,8 @@ struct Args {
     /// Writes the plots of throughput and CPU to this directory, as SVG
     #[arg(long)]
     plots: Option<PathBuf>,
+    #[command(flatten)]
+    bounds: bounds::Options,
 }
 
 fn main() -> ExitCode {
@@ -93,6 +98,7 @@ fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let ran = runtime.map_err(|error| error.to_string()).and_then(|runtime| match args.echo {
         Some(node) => runtime.block_on(echo::serve(node, &args.echo_addresses)),
+        None if args.bounds.are_wanted() => runtime.block_on(bounds::run(&args)),
         None => runtime.block_on(run(&args)),
     });
     match ran {
@@ -110,7 +116,7 @@ async fn run(args: &Args) -> Result<(), String> {
     let data = systems::data(args.data.clone())?;
     let mut systems = Vec::new();
     for kind in kinds {
-        let system = System::start(kind, args.server.clone(), data.path()).await?;
+        let system = System::start(kind, args.server.clone(), &[], data.path()).await?;
         println!("{}", system.describe());
         systems.push(system);
     }

@@ -47,6 +47,21 @@ impl Usage {
     }
 }
 
+/// The CPU time of the current threads of some processes, precise enough for a single scan. It lacks the time of threads
+/// that have ended, so it is only for short work that starts none.
+///
+/// # Errors
+/// If one of the processes has ended.
+pub(crate) fn cpu_of_threads(processes: &[u32]) -> Result<Duration, String> {
+    let mut nanos = 0;
+    for process in processes {
+        let tasks = Process::new(i32::try_from(*process).unwrap_or(i32::MAX)).and_then(|process| process.tasks());
+        let tasks = tasks.map_err(|error| format!("process {process} is not to be read: {error}"))?;
+        nanos += tasks.filter_map(|task| task.ok()?.schedstat().ok()).map(|stat| stat.sum_exec_runtime).sum::<u64>();
+    }
+    Ok(Duration::from_nanos(nanos))
+}
+
 /// The resources that this process has used, in the form in which kv's servers report theirs.
 ///
 /// # Errors
@@ -131,5 +146,6 @@ mod tests {
         let usage = Usage::of(&[std::process::id()]).unwrap();
         assert!(usage.resident_bytes > 0);
         assert!(Usage::of(&[u32::MAX]).is_err());
+        assert!(cpu_of_threads(&[u32::MAX]).is_err());
     }
 }

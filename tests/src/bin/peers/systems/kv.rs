@@ -15,8 +15,8 @@ use crate::{drivers::Driver, ports};
 
 const PACKAGE: &str = "this workspace: cargo build --release -p kv-server";
 
-/// Starts three nodes.
-pub(super) fn start(kind: Kind, server: Option<PathBuf>, place: &Path) -> Result<System, String> {
+/// Starts three nodes, with these further settings.
+pub(super) fn start(kind: Kind, server: Option<PathBuf>, settings: &[&str], place: &Path) -> Result<System, String> {
     let server = match server {
         Some(server) => server,
         None => std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("kv-server"),
@@ -32,7 +32,7 @@ pub(super) fn start(kind: Kind, server: Option<PathBuf>, place: &Path) -> Result
         let node = (index + 1).to_string();
         let mut command = Command::new(&server);
         command.args(["serve", "--node", &node, "--cluster", &members.join(","), "--client", address, "--data"]);
-        command.arg(place.join(&node));
+        command.arg(place.join(&node)).args(settings);
         if kind == Kind::KvRedb {
             command.args(["--engine", "redb"]);
         }

@@ -24,7 +24,7 @@ use crate::{
 
 /// Connections to each node of a system that is asked by single gRPC calls. Several are needed, since a server handles
 /// the frames of a connection one at a time.
-const UNARY_CONNECTIONS: usize = 3;
+pub(crate) const UNARY_CONNECTIONS: usize = 3;
 /// Number of nodes of each cluster.
 pub(crate) const NODES: usize = 3;
 /// A cluster that does not serve after this time has failed.
@@ -90,7 +90,7 @@ pub(crate) struct System {
     pub(crate) kind: Kind,
     version: String,
     /// The address of each node for clients.
-    addresses: Vec<String>,
+    pub(crate) addresses: Vec<String>,
     processes: Vec<Process>,
 }
 
@@ -106,15 +106,20 @@ impl Drop for Process {
 }
 
 impl System {
-    /// Starts the system in this directory, and waits until a put succeeds.
+    /// Starts the system in this directory, and waits until a put succeeds. Only servers of kv get the settings.
     ///
     /// # Errors
     /// If its program is missing (the message names the Debian package), or it does not serve in time.
-    pub(crate) async fn start(kind: Kind, server: Option<PathBuf>, data: &Path) -> Result<Self, String> {
+    pub(crate) async fn start(
+        kind: Kind,
+        server: Option<PathBuf>,
+        settings: &[&str],
+        data: &Path,
+    ) -> Result<Self, String> {
         let place = data.join(kind.name().replace([' ', ',', '+'], "-"));
         fs::create_dir_all(&place).map_err(|error| format!("{}: {error}", place.display()))?;
         let system = match kind {
-            Kind::Kv | Kind::KvRedb | Kind::KvUnary | Kind::KvAsync => kv::start(kind, server, &place)?,
+            Kind::Kv | Kind::KvRedb | Kind::KvUnary | Kind::KvAsync => kv::start(kind, server, settings, &place)?,
             Kind::Etcd => etcd::start(kind, &place)?,
             Kind::Echo => echo::start(kind, &place)?,
             Kind::RedisWait | Kind::Redis => redis::start(kind, &place)?,

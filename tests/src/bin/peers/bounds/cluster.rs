@@ -1,0 +1,114 @@
+//! A cluster for one turn, and connections to it. Its processes and its directory go when it is dropped.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use kv_client::{Client, Transaction};
+use tempfile::TempDir;
+use tokio::time::sleep;
+use tonic::transport::{Channel, Endpoint};
+
+use super::{PATIENCE, in_time, store::Store, text};
+use crate::{
+    etcd::wire::{StatusRequest, maintenance_client::MaintenanceClient},
+    systems::{Kind, NODES, System, UNARY_CONNECTIONS},
+};
+
+/// Pause between two looks at a cluster that is not ready.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Three nodes. They are named by their position, from 0.
+pub(super) struct Cluster {
+    /// The processes. They end before the directory is removed.
+    pub(super) system: System,
+    _directory: TempDir,
+}
+
+impl Cluster {
+    /// Starts a cluster in a new directory below `data`, and waits until it has settled.
+    pub(super) async fn start(
+        kind: Kind,
+        server: Option<PathBuf>,
+        settings: &[&str],
+        data: &Path,
+    ) -> Result<Self, String> {
+        let directory = tempfile::tempdir_in(data).map_err(|error| format!("{}: {error}", data.display()))?;
+        let cluster =
+            Self { system: System::start(kind, server, settings, directory.path()).await?, _directory: directory };
+        if kind == Kind::Kv {
+            in_time("settled cluster", cluster.settled()).await?;
+        }
+        Ok(cluster)
+    }
+
+    /// Waits until each shard of kv has its preferred leader, and the cluster's level allows transactions.
+    async fn settled(&self) -> Result<(), String> {
+        let client = self.client().await?;
+        loop {
+            let status = client.status().await.map_err(text)?;
+            let is_led = status.is_whole() && status.shards.iter().all(|shard| shard.leader == shard.owner);
+            if is_led && client.transact(Transaction::new().delete("probe")).await.is_ok() {
+                return Ok(());
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// A new client of kv.
+    pub(super) async fn client(&self) -> Result<Client, String> {
+        Client::builder().endpoints(self.system.addresses.clone()).deadline(PATIENCE).connect().await.map_err(text)
+    }
+
+    /// A new connection to a node.
+    pub(super) async fn channel(&self, node: usize) -> Result<Channel, String> {
+        let address = self.system.addresses[node].trim_start_matches("http://");
+        Endpoint::from_shared(format!("http://{address}"))
+            .map_err(text)?
+            .timeout(PATIENCE)
+            .connect()
+            .await
+            .map_err(text)
+    }
+
+    /// New connections to the leaders.
+    pub(super) async fn store(&self) -> Result<Store, String> {
+        match self.system.kind {
+            Kind::Etcd => Ok(Store::Etcd(self.channel(self.etcd_leader().await?).await?)),
+            _ => Ok(Store::Kv(self.client().await?)),
+        }
+    }
+
+    /// A store for each of so many callers. They share one client of kv, or a few connections to etcd.
+    pub(super) async fn stores(&self, callers: usize) -> Result<Vec<Store>, String> {
+        let mut stores = Vec::new();
+        for _ in 0..if self.system.kind == Kind::Etcd { UNARY_CONNECTIONS } else { 1 } {
+            stores.push(self.store().await?);
+        }
+        Ok(stores.into_iter().cycle().take(callers).collect())
+    }
+
+    /// The node that leads the shard of a key.
+    pub(super) async fn leader(&self, key: &str) -> Result<usize, String> {
+        if self.system.kind == Kind::Etcd {
+            return self.etcd_leader().await;
+        }
+        let position = kv_core::ring::position(key.as_bytes()).0;
+        let shards = self.client().await?.detailed_status().await.map_err(text)?.layout.shards;
+        let shard = shards.iter().find(|shard| shard.arc.as_ref().is_some_and(|arc| arc.contains(&position)));
+        let leader = shard.and_then(|shard| shard.leader).ok_or("the key's shard has no leader")?;
+        Ok(leader.0 as usize - 1)
+    }
+
+    async fn etcd_leader(&self) -> Result<usize, String> {
+        for node in 0..NODES {
+            let status = MaintenanceClient::new(self.channel(node).await?).status(StatusRequest {}).await;
+            let status = status.map_err(text)?.into_inner();
+            if status.header.is_some_and(|header| header.member_id == status.leader) {
+                return Ok(node);
+            }
+        }
+        Err("no member leads".to_owned())
+    }
+}

@@ -1,0 +1,202 @@
+//! Many keys with deadlines: how long other calls stall, and how late the keys go.
+//!
+//! The keys are written at an even rate for half of `--due-secs`. Half of them live for that half, and the others for twice
+//! as long. So all exist when the writes end, and their deadlines are spread evenly over the `--due-secs` that follow.
+//!
+//! A watch sees a tenth of the keys go. A key's time counts from the call that wrote it until its event, so the lateness
+//! includes the write's way to the leader and the event's way back. At the end a scan must find no key at all.
+//!
+//! Meanwhile a probe with connections of its own writes a key, reads it, and pauses for a millisecond.
+
+use std::{
+    cell::Cell,
+    collections::HashMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use tokio::{
+    task::JoinSet,
+    time::{sleep, sleep_until, timeout_at},
+};
+
+use super::{
+    PATIENCE, Turn, in_time, joined, millis,
+    store::{Store, Visit, bytes},
+    table::{Bound, Table, quantile},
+    value,
+    watches::{Watched, Watches},
+};
+use crate::systems::Kind;
+
+const PREFIX: &str = "ttl/";
+/// The keys that are watched: those whose number ends in 0.
+const WATCHED: &str = "ttl/0/";
+/// Most writes that are outstanding.
+const WRITERS: usize = 256;
+/// Keys of the probe: enough to have some in every shard.
+const PROBED_KEYS: u64 = 64;
+const PROBE_PAUSE: Duration = Duration::from_millis(1);
+
+/// The times of the keys.
+#[derive(Clone, Copy)]
+struct Schedule {
+    began: Instant,
+    keys: u64,
+    /// The time of the writes, and the shorter time to live.
+    half_secs: u64,
+}
+
+impl Schedule {
+    /// A key, the time at which it is to be written, and its seconds to live.
+    fn key(&self, number: u64) -> (String, Instant, u64) {
+        let at = self.began + Duration::from_secs(self.half_secs).mul_f64(number as f64 / self.keys as f64);
+        (format!("{PREFIX}{}/{number:010}", number % 10), at, self.half_secs * (1 + number / 10 % 2))
+    }
+}
+
+/// The watched keys that were written and have not gone, each with the earliest time at which it may go.
+#[derive(Clone, Default)]
+struct Deadlines(Arc<Mutex<HashMap<Bytes, Instant>>>);
+
+impl Deadlines {
+    fn lock(&self) -> MutexGuard<'_, HashMap<Bytes, Instant>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes that a key has gone, and returns how late. A key that goes early or twice is an error.
+    fn gone(&self, key: &[u8], now: Instant) -> Result<Duration, String> {
+        let name = key.escape_ascii();
+        let due = self.lock().remove(key).ok_or_else(|| format!("{name} went twice, or was never written"))?;
+        now.checked_duration_since(due).ok_or_else(|| format!("{name} went {:?} early", due - now))
+    }
+}
+
+/// One turn.
+pub(super) async fn measure(turn: &Turn<'_>, table: &mut Table) -> Result<(), String> {
+    let (cluster, options) = (turn.cluster(&[]).await?, &turn.args.bounds);
+    let (stores, prober) = (cluster.stores(WRITERS).await?, cluster.store().await?);
+    let channel = cluster.channel(cluster.leader(WATCHED).await?).await?;
+    let watches = Watches::open(turn.kind, channel, &[(1, Watched::Prefix(WATCHED.to_owned()))]).await?;
+    let keys = if turn.kind == Kind::Etcd { options.leases } else { options.deadlines };
+    let schedule = Schedule { began: Instant::now(), keys, half_secs: options.due_secs / 2 };
+    let (deadlines, is_written, is_over) = (Deadlines::default(), Cell::new(false), Cell::new(false));
+    let (writing, late, [writes, expiry]) = tokio::try_join!(
+        async {
+            write(stores, schedule, &deadlines).await?;
+            is_written.set(true);
+            Ok(schedule.began.elapsed())
+        },
+        async {
+            let late = lateness(watches, schedule, &deadlines).await;
+            is_over.set(true);
+            late
+        },
+        async { Ok([probe(&prober, &is_written).await?, probe(&prober, &is_over).await?]) },
+    )?;
+    // Keys that nobody watches may be due a moment after the last watched one.
+    sleep(Duration::from_secs(2)).await;
+    in_time("end of the scan", prober.scan(PREFIX, &mut NoKey)).await?;
+
+    let mut add = |name: &str, digits, bound, value| table.row(name, digits, bound).add(turn.kind, value);
+    add("keys with deadlines", 0, Bound::None, keys as f64);
+    add("seconds in which they were written", 1, Bound::None, writing.as_secs_f64());
+    for (phase, calls) in [("while they are written", writes), ("while they expire", expiry)] {
+        let at = |share| quantile(&calls, share).unwrap_or(0.0);
+        add(&format!("{phase}: p99 of the probe, ms"), 1, Bound::None, at(0.99));
+        add(&format!("{phase}: longest call of the probe, ms"), 1, Bound::AtMost(50.0), at(1.0));
+    }
+    add("lateness of a key: p50, ms", 0, Bound::None, quantile(&late, 0.5).ok_or("no key went")?);
+    add("lateness of a key: most, ms", 0, Bound::AtMost(2_000.0), quantile(&late, 1.0).ok_or("no key went")?);
+    Ok(())
+}
+
+/// Writes each key at its time, or as soon afterwards as the cluster takes it.
+async fn write(stores: Vec<Store>, schedule: Schedule, deadlines: &Deadlines) -> Result<(), String> {
+    let mut writers = JoinSet::new();
+    for (writer, store) in (0..).zip(stores) {
+        let deadlines = deadlines.clone();
+        writers.spawn(async move {
+            for number in (writer..schedule.keys).step_by(WRITERS) {
+                let (key, at, secs) = schedule.key(number);
+                if at > Instant::now() {
+                    sleep_until(at.into()).await;
+                }
+                if key.starts_with(WATCHED) {
+                    deadlines.lock().insert(bytes(&key), Instant::now() + Duration::from_secs(secs));
+                }
+                store.put_with_ttl(&key, value(number), secs).await?;
+            }
+            Ok(())
+        });
+    }
+    joined(writers).await.map(drop)
+}
+
+/// Waits until all watched keys have gone, and returns the milliseconds by which each was late.
+async fn lateness(mut watches: Watches, schedule: Schedule, deadlines: &Deadlines) -> Result<Vec<f64>, String> {
+    let (watched, mut late) = (schedule.keys.div_ceil(10) as usize, Vec::new());
+    while late.len() < watched {
+        let limit = Instant::now() + Duration::from_secs(2 * schedule.half_secs) + PATIENCE;
+        let change = timeout_at(limit.into(), watches.next()).await;
+        let change = change.map_err(|_| format!("{} watched keys do not go", watched - late.len()))??;
+        if change.value.is_none() {
+            late.push(millis(deadlines.gone(&change.key, Instant::now())?));
+        }
+    }
+    Ok(late)
+}
+
+/// Writes and reads keys until the flag is set, and returns the milliseconds of each call.
+async fn probe(store: &Store, is_done: &Cell<bool>) -> Result<Vec<f64>, String> {
+    let mut calls = Vec::new();
+    for number in (0..).take_while(|_| !is_done.get()) {
+        let (key, began) = (format!("probe/{:010}", number % PROBED_KEYS), Instant::now());
+        let revision = store.put(&key, value(number)).await?;
+        let written = Instant::now();
+        if store.get(&key).await? != Some((revision, value(number))) {
+            return Err(format!("{key} does not hold its last write, of revision {revision}"));
+        }
+        calls.extend([millis(written - began), millis(written.elapsed())]);
+        sleep(PROBE_PAUSE).await;
+    }
+    Ok(calls)
+}
+
+/// Refuses every entry of a scan.
+struct NoKey;
+
+impl Visit for NoKey {
+    fn visit(&mut self, key: &[u8], _: &[u8]) -> Result<(), String> {
+        Err(format!("{} is still there, 2 s after the last watched key went", key.escape_ascii()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deadlines_are_spread_evenly_behind_the_writes() {
+        let schedule = Schedule { began: Instant::now(), keys: 6_000, half_secs: 30 };
+        let (mut all, mut watched) = ([0; 9], [0; 9]);
+        for (key, at, secs) in (0..schedule.keys).map(|number| schedule.key(number)) {
+            let due = ((at - schedule.began + Duration::from_micros(1)).as_secs() + secs) as usize / 10;
+            all[due] += 1;
+            watched[due] += usize::from(key.starts_with(WATCHED));
+            assert_eq!(key.len(), 16);
+        }
+        assert_eq!(all, [0, 0, 0, 1_000, 1_000, 1_000, 1_000, 1_000, 1_000]);
+        assert_eq!(watched, all.map(|keys| keys / 10));
+    }
+
+    #[test]
+    fn a_key_goes_once_and_never_early() {
+        let (deadlines, now, second) = (Deadlines::default(), Instant::now(), Duration::from_secs(1));
+        deadlines.lock().extend([(bytes("a"), now), (bytes("b"), now + 2 * second)]);
+        assert_eq!(deadlines.gone(b"a", now + second), Ok(second));
+        assert!(deadlines.gone(b"a", now + second).unwrap_err().contains("twice"));
+        assert!(deadlines.gone(b"b", now + second).unwrap_err().contains("early"));
+    }
+}

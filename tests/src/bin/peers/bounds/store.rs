@@ -1,0 +1,154 @@
+//! The same operations on kv and on etcd.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_client::{Client, Durability, ErrorKind, Revision, Transaction};
+use tonic::transport::Channel;
+
+use super::text;
+use crate::etcd::wire::{
+    Compare, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest, compare,
+    kv_client::KvClient, lease_client::LeaseClient,
+};
+
+/// Entries of a page of kv, and so of etcd.
+const PAGE_ENTRIES: i64 = kv_core::scan::PAGE_ENTRIES_MAX as i64;
+
+/// A connection to the leaders of a cluster.
+#[derive(Clone)]
+pub(super) enum Store {
+    /// kv-client.
+    Kv(Client),
+    /// gRPC to etcd's leader.
+    Etcd(Channel),
+}
+
+impl Store {
+    /// Writes a key, and returns its revision.
+    pub(super) async fn put(&self, key: &str, value: Bytes) -> Result<u64, String> {
+        match self {
+            Self::Kv(client) => {
+                let receipt = client.put(key, value).durability(Durability::Sync).await.map_err(text)?;
+                Ok(receipt.revision.ok_or("a sync put has no revision")?.0)
+            }
+            Self::Etcd(channel) => {
+                let answer = KvClient::new(channel.clone()).put(PutRequest { key: bytes(key), value, lease: 0 }).await;
+                revision(answer.map_err(text)?.into_inner().header)
+            }
+        }
+    }
+
+    /// Writes a key that lives for whole seconds. etcd needs two calls: one for a lease, and the put.
+    pub(super) async fn put_with_ttl(&self, key: &str, value: Bytes, secs: u64) -> Result<(), String> {
+        match self {
+            Self::Kv(client) => {
+                let put = client.put(key, value).ttl(Duration::from_secs(secs)).durability(Durability::Sync);
+                put.await.map(drop).map_err(text)
+            }
+            Self::Etcd(channel) => {
+                let lease = LeaseClient::new(channel.clone()).lease_grant(LeaseGrantRequest { ttl: secs as i64 }).await;
+                let lease = lease.map_err(text)?.into_inner();
+                if lease.ttl != secs as i64 {
+                    return Err(format!("a lease of {secs} s was granted for {} s", lease.ttl));
+                }
+                let request = PutRequest { key: bytes(key), value, lease: lease.id };
+                KvClient::new(channel.clone()).put(request).await.map(drop).map_err(text)
+            }
+        }
+    }
+
+    /// The revision and the value of a key.
+    pub(super) async fn get(&self, key: &str) -> Result<Option<(u64, Bytes)>, String> {
+        match self {
+            Self::Kv(client) => Ok(client.get(key).await.map_err(text)?.map(|entry| (entry.revision.0, entry.value))),
+            Self::Etcd(channel) => {
+                let request = RangeRequest { key: bytes(key), ..Default::default() };
+                let mut answer = KvClient::new(channel.clone()).range(request).await.map_err(text)?.into_inner();
+                Ok(answer.kvs.pop().map(|entry| (entry.mod_revision as u64, entry.value)))
+            }
+        }
+    }
+
+    /// Gives all keys the value if each is at its revision. Returns the new revisions, or `None` if one was not.
+    pub(super) async fn transact(&self, keys: &[(String, u64)], value: &Bytes) -> Result<Option<Vec<u64>>, String> {
+        match self {
+            Self::Kv(client) => {
+                let transaction = keys.iter().fold(Transaction::new(), |transaction, (key, revision)| {
+                    transaction.require(key, Revision(*revision)).put(key, value.clone())
+                });
+                match client.transact(transaction).await {
+                    Ok(committed) => Ok(Some(committed.revisions.iter().map(|revision| revision.0).collect())),
+                    Err(error) if error.kind() == ErrorKind::Conflict => Ok(None),
+                    Err(error) => Err(text(error)),
+                }
+            }
+            Self::Etcd(channel) => {
+                let mut request = TxnRequest::default();
+                for (key, revision) in keys {
+                    let (key, target) = (bytes(key), compare::Target::Mod.into());
+                    request.compare.push(Compare { target, key: key.clone(), mod_revision: Some(*revision as i64) });
+                    let put = PutRequest { key, value: value.clone(), lease: 0 };
+                    request.success.push(RequestOp { request_put: Some(put) });
+                }
+                let answer = KvClient::new(channel.clone()).txn(request).await.map_err(text)?.into_inner();
+                let revision = revision(answer.header)?;
+                Ok(answer.succeeded.then(|| vec![revision; keys.len()]))
+            }
+        }
+    }
+
+    /// Shows each key that begins with a prefix, and its value, in pages of [`PAGE_ENTRIES`].
+    pub(super) async fn scan(&self, prefix: &str, visit: &mut impl Visit) -> Result<(), String> {
+        match self {
+            Self::Kv(client) => {
+                let mut entries = client.scan_prefix(prefix).stream();
+                while let Some(entry) = entries.next().await {
+                    let entry = entry.map_err(text)?;
+                    visit.visit(&entry.key, &entry.value)?;
+                }
+                Ok(())
+            }
+            Self::Etcd(channel) => ranges(channel, prefix, PAGE_ENTRIES, visit).await,
+        }
+    }
+}
+
+/// A reader of a scan.
+pub(super) trait Visit {
+    /// Takes the next entry. An error ends the scan.
+    fn visit(&mut self, key: &[u8], value: &[u8]) -> Result<(), String>;
+}
+
+/// Reads a prefix from etcd in pages of `limit` entries, or in one answer if that is 0.
+pub(super) async fn ranges(channel: &Channel, prefix: &str, limit: i64, visit: &mut impl Visit) -> Result<(), String> {
+    let mut client = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+    let mut key = bytes(prefix);
+    loop {
+        let request = RangeRequest { key, range_end: end_of(prefix), limit, serializable: false };
+        let page = client.range(request).await.map_err(text)?.into_inner();
+        page.kvs.iter().try_for_each(|entry| visit.visit(&entry.key, &entry.value))?;
+        match page.kvs.last().filter(|_| page.more) {
+            Some(last) => key = [&last.key[..], &[0]].concat().into(),
+            None => return Ok(()),
+        }
+    }
+}
+
+/// The first key behind all that begin with a prefix. Text has no byte 255, so the last byte can grow.
+pub(super) fn end_of(prefix: &str) -> Bytes {
+    let mut end = prefix.as_bytes().to_vec();
+    if let Some(last) = end.last_mut() {
+        *last += 1;
+    }
+    end.into()
+}
+
+/// A key as messages hold it.
+pub(super) fn bytes(key: &str) -> Bytes {
+    Bytes::copy_from_slice(key.as_bytes())
+}
+
+fn revision(header: Option<ResponseHeader>) -> Result<u64, String> {
+    Ok(header.ok_or("an answer has no header")?.revision as u64)
+}

@@ -1,0 +1,137 @@
+//! The table of figures and bounds, in Markdown. A bound is judged by the median of the rounds.
+
+use std::fmt;
+
+use crate::systems::Kind;
+
+/// The demand on kv's figure.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Bound {
+    /// The figure only informs.
+    None,
+    /// It is at most this.
+    AtMost(f64),
+    /// It is at least so many times etcd's.
+    TimesEtcd(f64),
+    /// The bound, in words, of something that kv does not have.
+    NotBuilt(&'static str),
+}
+
+/// Rows in the order in which they were first named.
+#[derive(Debug, Default)]
+pub(super) struct Table(Vec<Row>);
+
+/// One figure, with its value in each round.
+#[derive(Debug)]
+pub(super) struct Row {
+    name: String,
+    /// Digits behind the point.
+    digits: usize,
+    bound: Bound,
+    kv: Vec<f64>,
+    etcd: Vec<f64>,
+}
+
+impl Table {
+    /// The row with this name. It is added if it is new.
+    pub(super) fn row(&mut self, name: &str, digits: usize, bound: Bound) -> &mut Row {
+        let at = self.0.iter().position(|row| row.name == name).unwrap_or_else(|| {
+            self.0.push(Row { name: name.to_owned(), digits, bound, kv: Vec::new(), etcd: Vec::new() });
+            self.0.len() - 1
+        });
+        &mut self.0[at]
+    }
+}
+
+impl Row {
+    /// Adds the value of a round.
+    pub(super) fn add(&mut self, kind: Kind, value: f64) {
+        if kind == Kind::Etcd { &mut self.etcd } else { &mut self.kv }.push(value);
+    }
+
+    /// The median, and the range if there are several rounds.
+    fn cell(&self, values: &[f64]) -> String {
+        let at = |share| quantile(values, share).map(|value| number(value, self.digits)).unwrap_or_default();
+        if values.len() > 1 { format!("{} ({} to {})", at(0.5), at(0.0), at(1.0)) } else { at(0.5) }
+    }
+
+    /// The bound in words, and whether it is met.
+    fn verdict(&self) -> (String, String) {
+        let (kv, etcd) = (quantile(&self.kv, 0.5), quantile(&self.etcd, 0.5));
+        let word = |is_met| if is_met { "met" } else { "**missed**" };
+        let (bound, verdict) = match self.bound {
+            Bound::None => return Default::default(),
+            Bound::AtMost(most) => (
+                format!("at most {}", number(most, usize::from(most.fract() != 0.0))),
+                kv.map(|kv| word(kv <= most).to_owned()),
+            ),
+            Bound::TimesEtcd(least) => {
+                let times = kv.zip(etcd).map(|(kv, etcd)| kv / etcd);
+                (
+                    format!("{least} times etcd's"),
+                    times.map(|times| format!("{}: {times:.1} times", word(times >= least))),
+                )
+            }
+            Bound::NotBuilt(bound) => (bound.to_owned(), Some("**missed**: kv has none".to_owned())),
+        };
+        (bound, verdict.unwrap_or_else(|| "not measured".to_owned()))
+    }
+}
+
+impl fmt::Display for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "| figure | kv | etcd | bound for kv | |\n|---|---|---|---|---|")?;
+        for row in &self.0 {
+            let (bound, verdict) = row.verdict();
+            writeln!(f, "| {} | {} | {} | {bound} | {verdict} |", row.name, row.cell(&row.kv), row.cell(&row.etcd))?;
+        }
+        Ok(())
+    }
+}
+
+/// The least value that this share of all values does not exceed; `None` if there are none.
+pub(super) fn quantile(values: &[f64], share: f64) -> Option<f64> {
+    let mut sorted = values.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    sorted.get(((sorted.len() as f64 * share).ceil() as usize).saturating_sub(1)).copied()
+}
+
+/// A number with commas between the thousands.
+pub(super) fn number(value: f64, digits: usize) -> String {
+    let mut text = format!("{value:.digits$}");
+    let mut at = text.find('.').unwrap_or(text.len());
+    while at > 3 + usize::from(value.is_sign_negative()) {
+        at -= 3;
+        text.insert(at, ',');
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn line(bound: Bound, kv: &[f64], etcd: &[f64]) -> String {
+        let mut table = Table::default();
+        for (kind, values) in [(Kind::Kv, kv), (Kind::Etcd, etcd)] {
+            values.iter().for_each(|value| table.row("x", 0, bound).add(kind, *value));
+        }
+        table.to_string().lines().last().unwrap().to_owned()
+    }
+
+    #[test]
+    fn the_median_is_judged() {
+        assert_eq!(line(Bound::AtMost(5.0), &[9.0, 1.0, 5.0], &[7.0]), "| x | 5 (1 to 9) | 7 | at most 5 | met |");
+        assert!(line(Bound::AtMost(5.0), &[9.0, 1.0, 6.0], &[]).ends_with("| **missed** |"));
+        assert!(line(Bound::TimesEtcd(3.0), &[30.0], &[10.0]).ends_with("| met: 3.0 times |"));
+        assert!(line(Bound::TimesEtcd(3.0), &[29.0], &[10.0]).ends_with("| **missed**: 2.9 times |"));
+        assert!(line(Bound::TimesEtcd(3.0), &[29.0], &[]).ends_with("| not measured |"));
+    }
+
+    #[test]
+    fn numbers_and_quantiles() {
+        assert_eq!([number(1_234_567.0, 0), number(-123.0, 1), number(999.96, 1)], ["1,234,567", "-123.0", "1,000.0"]);
+        let values: Vec<_> = (1..=200).rev().map(f64::from).collect();
+        assert_eq!([0.0, 0.5, 0.99, 1.0].map(|share| quantile(&values, share).unwrap()), [1.0, 100.0, 198.0, 200.0]);
+    }
+}

@@ -1,0 +1,117 @@
+//! Watches: the time from a put to its event on an idle cluster, and the memory of many watchers of one node.
+
+use std::time::{Duration, Instant};
+
+use tokio::{sync::mpsc, task::JoinSet, time::sleep};
+
+use super::{
+    Turn,
+    cluster::Cluster,
+    in_time, millis,
+    store::bytes,
+    table::{Bound, Table, number, quantile},
+    value,
+    watches::{Change, Watched, Watches},
+};
+use crate::{measure::Usage, systems::NODES};
+
+/// The keys whose events are timed. The hash tag gives them one leader.
+const PREFIX: &str = "{watch}/";
+/// Puts for each place of the watcher in a turn.
+const PUTS: u64 = 300;
+/// Pause before each of them, in which the cluster becomes idle.
+const PAUSE: Duration = Duration::from_millis(5);
+
+/// Watchers whose memory is measured.
+const WATCHERS: u64 = 10_000;
+/// They stay quiet for so long first. kv gives each two newer tokens meanwhile.
+const QUIET: Duration = Duration::from_secs(11);
+/// Afterwards one in so many must get an event.
+const CHECKED_EVERY: usize = 100;
+/// Streams of a connection, as in kv-client.
+const STREAMS_MAX: usize = 128;
+
+/// One turn of puts with a watcher at the leader, then with one at a follower.
+pub(super) async fn delay(turn: &Turn<'_>, table: &mut Table) -> Result<(), String> {
+    let cluster = turn.cluster(&[]).await?;
+    let leader = cluster.leader(PREFIX).await?;
+    for (place, node) in [("the leader", leader), ("a follower", (leader + 1) % NODES)] {
+        let (after_answer, after_call) = delays(&cluster, node).await?;
+        for (name, delays, share, bound) in [
+            ("acknowledgement to event, p50", &after_answer, 0.5, Bound::AtMost(2.0)),
+            ("acknowledgement to event, p99", &after_answer, 0.99, Bound::None),
+            ("call of the put to event, p50", &after_call, 0.5, Bound::None),
+        ] {
+            let delay = quantile(delays, share).ok_or("no event was timed")?;
+            table.row(&format!("watcher at {place}: {name}, ms"), 2, bound).add(turn.kind, delay);
+        }
+    }
+    if cluster.leader(PREFIX).await? != leader {
+        return Err("the leader has changed meanwhile; run it again on a quieter machine".to_owned());
+    }
+    Ok(())
+}
+
+/// Milliseconds to each event from its put's acknowledgement, negative if the event came first, and from its put's call.
+async fn delays(cluster: &Cluster, node: usize) -> Result<(Vec<f64>, Vec<f64>), String> {
+    let (store, watched) = (cluster.store().await?, [(1, Watched::Prefix(PREFIX.to_owned()))]);
+    let mut watches = Watches::open(cluster.system.kind, cluster.channel(node).await?, &watched).await?;
+    let (mut after_answer, mut after_call) = (Vec::new(), Vec::new());
+    for number in 0..PUTS {
+        sleep(PAUSE).await;
+        let (key, began) = (format!("{PREFIX}{number:08}"), Instant::now());
+        let ((revision, answered), (change, came)) =
+            tokio::try_join!(async { Ok((store.put(&key, value(number)).await?, millis(began.elapsed()))) }, async {
+                Ok::<_, String>((in_time("event", watches.next()).await?, millis(began.elapsed())))
+            },)?;
+        check(&change, &Change { watch: 1, key: bytes(&key), revision, value: Some(value(number)) })?;
+        after_answer.push(came - answered);
+        after_call.push(came);
+    }
+    Ok((after_answer, after_call))
+}
+
+/// One turn of many watchers, in three forms.
+pub(super) async fn memory(turn: &Turn<'_>, table: &mut Table) -> Result<(), String> {
+    for (name, watched, per_stream) in [
+        ("keys on one stream", Watched::Key as fn(String) -> Watched, WATCHERS),
+        ("prefixes on one stream", Watched::Prefix, WATCHERS),
+        ("prefixes with a stream each", Watched::Prefix, 1),
+    ] {
+        let grown = growth(&turn.cluster(&[]).await?, watched, per_stream as usize).await?;
+        let name = format!("{} watchers of {name}: MiB", number(WATCHERS as f64, 0));
+        table.row(&name, 0, Bound::AtMost(100.0)).add(turn.kind, grown as f64 / f64::from(1 << 20));
+    }
+    Ok(())
+}
+
+/// The bytes by which the resident memory of the first node grows with its watchers.
+async fn growth(cluster: &Cluster, watched: fn(String) -> Watched, per_stream: usize) -> Result<u64, String> {
+    let key = |id: u64| format!("watched/{id:07}/");
+    let all: Vec<_> = (1..=WATCHERS).map(|id| (id, watched(key(id)))).collect();
+    let (store, node) = (cluster.store().await?, [cluster.system.processes()[0]]);
+    let before = Usage::of(&node)?.resident_bytes;
+    let ((sender, mut changes), mut readers) = (mpsc::channel(1), JoinSet::new());
+    for of_connection in all.chunks(per_stream * STREAMS_MAX) {
+        let channel = cluster.channel(0).await?;
+        for of_stream in of_connection.chunks(per_stream) {
+            let mut watches = Watches::open(cluster.system.kind, channel.clone(), of_stream).await?;
+            let sender = sender.clone();
+            readers.spawn(async move { while sender.send(watches.next().await).await.is_ok() {} });
+        }
+    }
+    if let Ok(news) = tokio::time::timeout(QUIET, changes.recv()).await {
+        return Err(format!("a quiet watcher got {news:?}"));
+    }
+    let grown = Usage::of(&node)?.resident_bytes.saturating_sub(before);
+    for id in (1..=WATCHERS).step_by(CHECKED_EVERY) {
+        let revision = store.put(&key(id), value(id)).await?;
+        let change = in_time("event", async { changes.recv().await.ok_or("no watcher is left")? }).await?;
+        check(&change, &Change { watch: id, key: bytes(&key(id)), revision, value: Some(value(id)) })?;
+    }
+    Ok(grown)
+}
+
+fn check(change: &Change, expected: &Change) -> Result<(), String> {
+    if change == expected { Ok(()) } else { Err(format!("a watcher got {change:?} in place of {expected:?}")) }
+}

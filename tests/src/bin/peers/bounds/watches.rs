@@ -1,0 +1,143 @@
+//! A gRPC stream of watches at one node of kv or etcd. kv-client is not used, since it chooses the node itself.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use kv_proto::v1;
+use tonic::{Streaming, transport::Channel};
+
+use super::{
+    in_time,
+    store::{bytes, end_of},
+    text,
+};
+use crate::{
+    etcd::wire::{self, watch_client::WatchClient},
+    systems::Kind,
+};
+
+/// The keys of a watch.
+pub(super) enum Watched {
+    /// One key.
+    Key(String),
+    /// All keys that begin with this.
+    Prefix(String),
+}
+
+/// An event.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Change {
+    /// The id of the watch.
+    pub(super) watch: u64,
+    /// The key.
+    pub(super) key: Bytes,
+    /// The revision of the change.
+    pub(super) revision: u64,
+    /// The value of a put; `None` if the key has expired.
+    pub(super) value: Option<Bytes>,
+}
+
+/// An open stream.
+pub(super) struct Watches {
+    responses: Responses,
+    /// The number of watches that have begun.
+    started: usize,
+    /// The events of the responses so far that were not given out.
+    changes: VecDeque<Change>,
+}
+
+enum Responses {
+    Kv(Streaming<v1::WatchResponse>),
+    Etcd(Streaming<wire::WatchResponse>),
+}
+
+impl Watches {
+    /// Opens a stream, and waits until all its watches have begun. Their ids must not be 0.
+    pub(super) async fn open(kind: Kind, channel: Channel, watches: &[(u64, Watched)]) -> Result<Self, String> {
+        let responses = if kind == Kind::Etcd {
+            let requests: Vec<_> = watches.iter().map(|(id, watched)| watched.for_etcd(*id)).collect();
+            let opened = WatchClient::new(channel).watch(stream::iter(requests).chain(stream::pending())).await;
+            Responses::Etcd(opened.map_err(text)?.into_inner())
+        } else {
+            let requests: Vec<_> = watches.iter().map(|(id, watched)| watched.for_kv(*id)).collect();
+            let mut client = v1::kv_client::KvClient::new(channel);
+            let opened = client.watch(stream::iter(requests).chain(stream::pending())).await;
+            Responses::Kv(opened.map_err(text)?.into_inner())
+        };
+        let mut this = Self { responses, started: 0, changes: VecDeque::new() };
+        while this.started < watches.len() {
+            in_time("start of a watch", this.receive()).await?;
+        }
+        Ok(this)
+    }
+
+    /// The next event. It may wait for ever, and loses nothing if it is dropped.
+    pub(super) async fn next(&mut self) -> Result<Change, String> {
+        loop {
+            if let Some(change) = self.changes.pop_front() {
+                return Ok(change);
+            }
+            self.receive().await?;
+        }
+    }
+
+    async fn receive(&mut self) -> Result<(), String> {
+        const ENDED: &str = "the stream of watches has ended";
+        match &mut self.responses {
+            Responses::Kv(responses) => {
+                let response = responses.message().await.map_err(text)?.ok_or(ENDED)?;
+                match response.news() {
+                    v1::WatchNews::Started => self.started += 1,
+                    v1::WatchNews::Events => {}
+                    other => return Err(format!("a watch got {other:?}: {:?}", response.error)),
+                }
+                for event in response.events {
+                    let value = match event.kind() {
+                        v1::EventKind::Put => Some(event.value),
+                        v1::EventKind::Expired => None,
+                        other => return Err(format!("a watch got an event {other:?}")),
+                    };
+                    self.changes.push_back(Change {
+                        watch: response.id,
+                        key: event.key,
+                        revision: event.revision,
+                        value,
+                    });
+                }
+            }
+            Responses::Etcd(responses) => {
+                let response = responses.message().await.map_err(text)?.ok_or(ENDED)?;
+                if response.canceled {
+                    return Err(format!("a watch was cancelled: {}", response.cancel_reason));
+                }
+                self.started += usize::from(response.created);
+                for event in response.events {
+                    let is_put = event.r#type() == wire::event::Type::Put;
+                    let wire::KeyValue { key, mod_revision, value } = event.kv.ok_or("an event has no key")?;
+                    let (watch, revision) = (response.watch_id as u64, mod_revision as u64);
+                    self.changes.push_back(Change { watch, key, revision, value: is_put.then_some(value) });
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Watched {
+    fn for_kv(&self, id: u64) -> v1::WatchRequest {
+        let range = match self {
+            Self::Key(key) => v1::KeyRange { from: bytes(key), to: format!("{key}\0").into(), ..Default::default() },
+            Self::Prefix(prefix) => v1::KeyRange { prefix: bytes(prefix), ..Default::default() },
+        };
+        v1::WatchRequest { id, range: Some(range), ..Default::default() }
+    }
+
+    fn for_etcd(&self, id: u64) -> wire::WatchRequest {
+        let (key, range_end) = match self {
+            Self::Key(key) => (bytes(key), Bytes::new()),
+            Self::Prefix(prefix) => (bytes(prefix), end_of(prefix)),
+        };
+        wire::WatchRequest { create_request: Some(wire::WatchCreateRequest { key, range_end, watch_id: id as i64 }) }
+    }
+}
