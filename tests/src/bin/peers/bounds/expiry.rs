@@ -1,7 +1,7 @@
 //! Many keys with deadlines: how long other calls stall, and how late the keys go.
 //!
-//! The keys are written at an even rate for half of `--due-secs`. Half of them live for that half, and the others for twice
-//! as long. So all exist when the writes end, and their deadlines are spread evenly over the `--due-secs` that follow.
+//! The keys are written at an even rate for a minute, and each lives for a minute. So all exist when the writes end, and their
+//! deadlines are spread evenly over the next minute. Options set another time than a minute.
 //!
 //! A watch sees a tenth of the keys go. A key's time counts from the call that wrote it until its event, so the lateness
 //! includes the write's way to the leader and the event's way back. At the end a scan must find no key at all.
@@ -44,15 +44,15 @@ const PROBE_PAUSE: Duration = Duration::from_millis(1);
 struct Schedule {
     began: Instant,
     keys: u64,
-    /// The time of the writes, and the shorter time to live.
-    half_secs: u64,
+    /// The length of the writes, and the time to live.
+    secs: u64,
 }
 
 impl Schedule {
-    /// A key, the time at which it is to be written, and its seconds to live.
-    fn key(&self, number: u64) -> (String, Instant, u64) {
-        let at = self.began + Duration::from_secs(self.half_secs).mul_f64(number as f64 / self.keys as f64);
-        (format!("{PREFIX}{}/{number:010}", number % 10), at, self.half_secs * (1 + number / 10 % 2))
+    /// A key, and the time at which it is to be written.
+    fn key(&self, number: u64) -> (String, Instant) {
+        let at = self.began + Duration::from_secs(self.secs).mul_f64(number as f64 / self.keys as f64);
+        (format!("{PREFIX}{}/{number:010}", number % 10), at)
     }
 }
 
@@ -79,8 +79,11 @@ pub(super) async fn measure(turn: &Turn<'_>, table: &mut Table) -> Result<(), St
     let (stores, prober) = (cluster.stores(WRITERS).await?, cluster.store().await?);
     let channel = cluster.channel(cluster.leader(WATCHED).await?).await?;
     let watches = Watches::open(turn.kind, channel, &[(1, Watched::Prefix(WATCHED.to_owned()))]).await?;
-    let keys = if turn.kind == Kind::Etcd { options.leases } else { options.deadlines };
-    let schedule = Schedule { began: Instant::now(), keys, half_secs: options.due_secs / 2 };
+    let (keys, secs) = match turn.kind {
+        Kind::Etcd => (options.leases, options.lease_secs),
+        _ => (options.deadlines, options.deadline_secs),
+    };
+    let schedule = Schedule { began: Instant::now(), keys, secs };
     let (deadlines, is_written, is_over) = (Deadlines::default(), Cell::new(false), Cell::new(false));
     let (writing, late, [writes, expiry]) = tokio::try_join!(
         async {
@@ -119,14 +122,14 @@ async fn write(stores: Vec<Store>, schedule: Schedule, deadlines: &Deadlines) ->
         let deadlines = deadlines.clone();
         writers.spawn(async move {
             for number in (writer..schedule.keys).step_by(WRITERS) {
-                let (key, at, secs) = schedule.key(number);
+                let (key, at) = schedule.key(number);
                 if at > Instant::now() {
                     sleep_until(at.into()).await;
                 }
                 if key.starts_with(WATCHED) {
-                    deadlines.lock().insert(bytes(&key), Instant::now() + Duration::from_secs(secs));
+                    deadlines.lock().insert(bytes(&key), Instant::now() + Duration::from_secs(schedule.secs));
                 }
-                store.put_with_ttl(&key, value(number), secs).await?;
+                store.put_with_ttl(&key, value(number), schedule.secs).await?;
             }
             Ok(())
         });
@@ -138,7 +141,7 @@ async fn write(stores: Vec<Store>, schedule: Schedule, deadlines: &Deadlines) ->
 async fn lateness(mut watches: Watches, schedule: Schedule, deadlines: &Deadlines) -> Result<Vec<f64>, String> {
     let (watched, mut late) = (schedule.keys.div_ceil(10) as usize, Vec::new());
     while late.len() < watched {
-        let limit = Instant::now() + Duration::from_secs(2 * schedule.half_secs) + PATIENCE;
+        let limit = Instant::now() + Duration::from_secs(schedule.secs) + PATIENCE;
         let change = timeout_at(limit.into(), watches.next()).await;
         let change = change.map_err(|_| format!("{} watched keys do not go", watched - late.len()))??;
         if change.value.is_none() {
@@ -178,17 +181,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deadlines_are_spread_evenly_behind_the_writes() {
-        let schedule = Schedule { began: Instant::now(), keys: 6_000, half_secs: 30 };
-        let (mut all, mut watched) = ([0; 9], [0; 9]);
-        for (key, at, secs) in (0..schedule.keys).map(|number| schedule.key(number)) {
-            let due = ((at - schedule.began + Duration::from_micros(1)).as_secs() + secs) as usize / 10;
-            all[due] += 1;
-            watched[due] += usize::from(key.starts_with(WATCHED));
+    fn writes_are_spread_evenly_and_a_tenth_is_watched() {
+        let schedule = Schedule { began: Instant::now(), keys: 6_000, secs: 60 };
+        let (mut all, mut watched) = ([0; 6], [0; 6]);
+        for (key, at) in (0..schedule.keys).map(|number| schedule.key(number)) {
+            let part = (at - schedule.began + Duration::from_micros(1)).as_secs() as usize / 10;
+            all[part] += 1;
+            watched[part] += usize::from(key.starts_with(WATCHED));
             assert_eq!(key.len(), 16);
         }
-        assert_eq!(all, [0, 0, 0, 1_000, 1_000, 1_000, 1_000, 1_000, 1_000]);
-        assert_eq!(watched, all.map(|keys| keys / 10));
+        assert_eq!((all, watched), ([1_000; 6], [100; 6]));
     }
 
     #[test]

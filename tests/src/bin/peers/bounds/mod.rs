@@ -18,7 +18,7 @@ mod transactions;
 mod watch;
 mod watches;
 
-use std::{fmt::Display, path::Path, time::Duration};
+use std::{cell::RefCell, collections::BTreeSet, fmt::Display, path::Path, time::Duration};
 
 use bytes::Bytes;
 use clap::{ValueEnum, value_parser};
@@ -42,14 +42,17 @@ pub(crate) struct Options {
     #[arg(conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo"])]
     bounds: Option<Vec<Part>>,
     /// Keys with deadlines that kv gets
-    #[arg(long, default_value_t = 1_000_000, requires = "bounds", value_parser = value_parser!(u64).range(20..=100_000_000))]
+    #[arg(long, default_value_t = 1_000_000, requires = "bounds", value_parser = value_parser!(u64).range(1..=100_000_000))]
     deadlines: u64,
+    /// Seconds within which they are written, and then seconds within which they are due
+    #[arg(long, default_value_t = 60, requires = "bounds", value_parser = value_parser!(u64).range(2..=3_600))]
+    deadline_secs: u64,
     /// Keys with a lease each that etcd gets. It revokes at most 1,000 leases a second
-    #[arg(long, default_value_t = 50_000, requires = "bounds", value_parser = value_parser!(u64).range(20..=100_000_000))]
+    #[arg(long, default_value_t = 48_000, requires = "bounds", value_parser = value_parser!(u64).range(1..=100_000_000))]
     leases: u64,
-    /// Seconds within which all these keys are due
-    #[arg(long, default_value_t = 60, requires = "bounds", value_parser = value_parser!(u64).range(4..=3_600))]
-    due_secs: u64,
+    /// The same as --deadline-secs, for etcd
+    #[arg(long, default_value_t = 60, requires = "bounds", value_parser = value_parser!(u64).range(2..=3_600))]
+    lease_secs: u64,
 }
 
 impl Options {
@@ -79,12 +82,16 @@ struct Turn<'a> {
     kind: Kind,
     args: &'a Args,
     data: &'a Path,
+    /// The versions of the systems that have run.
+    versions: &'a RefCell<BTreeSet<String>>,
 }
 
 impl Turn<'_> {
     /// A new cluster. Only servers of kv get the settings.
     async fn cluster(&self, settings: &[&str]) -> Result<Cluster, String> {
-        Cluster::start(self.kind, self.args.server.clone(), settings, self.data).await
+        let cluster = Cluster::start(self.kind, self.args.server.clone(), settings, self.data).await?;
+        self.versions.borrow_mut().insert(cluster.system.describe());
+        Ok(cluster)
     }
 }
 
@@ -98,14 +105,12 @@ pub(crate) async fn run(args: &Args) -> Result<(), String> {
     }
     let named = args.bounds.bounds.as_deref().filter(|parts| !parts.is_empty());
     let (data, mut table) = (systems::data(args.data.clone())?, Table::default());
-    for kind in [Kind::Kv, Kind::Etcd] {
-        println!("{}", Turn { kind, args, data: data.path() }.cluster(&[]).await?.system.describe());
-    }
+    let versions = RefCell::default();
     for part in named.unwrap_or(Part::value_variants()) {
         let rounds = if *part == Part::Expiry { 1 } else { args.repeat };
         for (round, kind) in (1..=rounds).flat_map(|round| [(round, Kind::Kv), (round, Kind::Etcd)]) {
             eprintln!("{part:?}, round {round} of {rounds}: {}", kind.name());
-            let turn = Turn { kind, args, data: data.path() };
+            let turn = Turn { kind, args, data: data.path(), versions: &versions };
             let ran = match part {
                 Part::Scan => scan::measure(&turn, &mut table).await,
                 Part::Watch => watch::delay(&turn, &mut table).await,
@@ -119,6 +124,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), String> {
             }
         }
     }
+    versions.take().iter().for_each(|version| println!("{version}"));
     println!("\n{table}\nrepeat with: {}", crate::command());
     Ok(())
 }

@@ -21,8 +21,10 @@ use super::{
 use crate::{measure::cpu_of_threads, systems::Kind};
 
 const PREFIX: &str = "scan/";
-/// Puts that are outstanding while the keys are written.
-const WRITERS: usize = 256;
+/// While the keys are written: the number of outstanding writes, and the keys of each, for kv and for etcd. etcd gets
+/// transactions only because they fill it many times faster.
+const KV_WRITES: (usize, usize) = (256, 1);
+const ETCD_WRITES: (usize, usize) = (4, 100);
 /// Pause before each scan, in which the servers finish earlier work.
 const REST: Duration = Duration::from_millis(500);
 /// Settings with which kv makes a checkpoint a second after a write, not a minute.
@@ -71,12 +73,13 @@ fn add(table: &mut Table, kind: Kind, name: &str, scanned: Scanned) {
 
 /// Writes the entries, and returns a store whose connections are open.
 async fn fill(cluster: &Cluster, entries: &[(String, Bytes)]) -> Result<Store, String> {
-    let (stores, mut writers) = (cluster.stores(WRITERS).await?, JoinSet::new());
+    let (outstanding, keys) = if cluster.system.kind == Kind::Etcd { ETCD_WRITES } else { KV_WRITES };
+    let (stores, mut writers) = (cluster.stores(outstanding).await?, JoinSet::new());
     for (writer, store) in stores.iter().cloned().enumerate() {
-        let share: Vec<_> = entries.iter().skip(writer).step_by(WRITERS).cloned().collect();
+        let share: Vec<_> = entries.chunks(keys).skip(writer).step_by(outstanding).map(<[_]>::to_vec).collect();
         writers.spawn(async move {
-            for (key, value) in share {
-                store.put(&key, value).await?;
+            for entries in share {
+                store.put_all(entries).await?;
             }
             Ok(())
         });

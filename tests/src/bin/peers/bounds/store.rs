@@ -39,6 +39,20 @@ impl Store {
         }
     }
 
+    /// Writes some keys: kv one after the other, etcd in one transaction.
+    pub(super) async fn put_all(&self, entries: Vec<(String, Bytes)>) -> Result<(), String> {
+        if let Self::Etcd(channel) = self {
+            let puts = entries.into_iter().map(|(key, value)| PutRequest { key: key.into(), value, lease: 0 });
+            let success = puts.map(|put| RequestOp { request_put: Some(put) }).collect();
+            let request = TxnRequest { compare: Vec::new(), success };
+            return KvClient::new(channel.clone()).txn(request).await.map(drop).map_err(text);
+        }
+        for (key, value) in entries {
+            self.put(&key, value).await?;
+        }
+        Ok(())
+    }
+
     /// Writes a key that lives for whole seconds. etcd needs two calls: one for a lease, and the put.
     pub(super) async fn put_with_ttl(&self, key: &str, value: Bytes, secs: u64) -> Result<(), String> {
         match self {
