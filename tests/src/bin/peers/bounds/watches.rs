@@ -1,10 +1,11 @@
 //! A gRPC stream of watches at one node of kv or etcd. kv-client is not used, since it chooses the node itself.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
+use futures_util::{Stream, StreamExt, stream};
 use kv_proto::v1;
+use tokio::sync::Semaphore;
 use tonic::{Streaming, transport::Channel};
 
 use super::{
@@ -16,6 +17,10 @@ use crate::{
     etcd::wire::{self, watch_client::WatchClient},
     systems::Kind,
 };
+
+/// Most watches of a stream that were asked for and have not begun. The next one waits. Thousands at once overload a slow node
+/// of kv, since each start asks the leaders of all its shards.
+const STARTING_MAX: usize = 16;
 
 /// The keys of a watch.
 pub(super) enum Watched {
@@ -55,19 +60,22 @@ enum Responses {
 impl Watches {
     /// Opens a stream, and waits until all its watches have begun. Their ids must not be 0.
     pub(super) async fn open(kind: Kind, channel: Channel, watches: &[(u64, Watched)]) -> Result<Self, String> {
+        let room = Arc::new(Semaphore::new(STARTING_MAX));
         let responses = if kind == Kind::Etcd {
             let requests: Vec<_> = watches.iter().map(|(id, watched)| watched.for_etcd(*id)).collect();
-            let opened = WatchClient::new(channel).watch(stream::iter(requests).chain(stream::pending())).await;
+            let opened = WatchClient::new(channel).watch(paced(requests, room.clone())).await;
             Responses::Etcd(opened.map_err(text)?.into_inner())
         } else {
             let requests: Vec<_> = watches.iter().map(|(id, watched)| watched.for_kv(*id)).collect();
             let mut client = v1::kv_client::KvClient::new(channel);
-            let opened = client.watch(stream::iter(requests).chain(stream::pending())).await;
+            let opened = client.watch(paced(requests, room.clone())).await;
             Responses::Kv(opened.map_err(text)?.into_inner())
         };
         let mut this = Self { responses, started: 0, changes: VecDeque::new() };
         while this.started < watches.len() {
+            let before = this.started;
             in_time("start of a watch", this.receive()).await?;
+            room.add_permits(this.started - before);
         }
         Ok(this)
     }
@@ -122,6 +130,18 @@ impl Watches {
         }
         Ok(())
     }
+}
+
+/// The requests, each of which uses up a permit. The stream then stays open.
+fn paced<T: Send>(requests: Vec<T>, room: Arc<Semaphore>) -> impl Stream<Item = T> + Send {
+    let sent = stream::iter(requests).then(move |request| {
+        let permit = room.clone().acquire_owned();
+        async move {
+            permit.await.expect("the semaphore is never closed").forget();
+            request
+        }
+    });
+    sent.chain(stream::pending())
 }
 
 impl Watched {
