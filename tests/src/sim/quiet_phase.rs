@@ -204,6 +204,8 @@ impl World {
             machine.process.is_none()
                 && machine.refused.is_none()
                 && self.is_member(*node)
+                // Such a machine asks to join again, and is rightly refused if it was removed meanwhile.
+                && !machine.has_forgotten_to_have_joined()
                 && !(*node < founders.len() && waits_in_vain(machine))
         };
         let (down, _) = self.machines.iter().enumerate().find(is_down)?;
