@@ -228,8 +228,8 @@ impl<S: StateStore> Node<S> {
                 Error::not_applied(ErrorKind::NotLeader, format!("shard {shard} does not stand on this node"))
                     .with(|detail| (detail.row, detail.leader) = (Some(row), leader))
             }
-            // Its caller may know more than the map here: the shard was split off. No row of the founding has its epoch.
-            None if self.keeper.map().members.level >= Level::MEMBERS || epoch > Some(Epoch(1)) => {
+            // The shard may have been split off since this node got its map. Only shards of the founding have epoch 1.
+            None if epoch.map_or(self.keeper.map().members.level >= Level::MEMBERS, |epoch| epoch > Epoch(1)) => {
                 self.keeper.ask_soon();
                 Error::not_applied(ErrorKind::NoQuorum, format!("this node does not know shard {shard} yet"))
                     .with(|detail| detail.retry_after_ms = Some(50))
