@@ -358,6 +358,7 @@ impl World {
         let paused = until > self.now;
         if paused {
             self.queue.push(until, event);
+            self.held_up_until(until);
         }
         paused
     }

@@ -44,6 +44,13 @@ impl World {
         }
     }
 
+    /// A node stands still until this time. Messages from before a correction of settings wait for it so long.
+    pub(crate) fn held_up_until(&mut self, until: u64) {
+        if let Some(at) = self.put_right_at.as_mut().filter(|at| self.now < **at + LATELY_MICROS) {
+            *at = until.max(*at);
+        }
+    }
+
     /// Checks that the reason for which a node ended is true.
     pub(crate) fn check_sentence(&mut self, node: usize, sentence: &str) {
         let id = NodeId(node as u64 + 1);

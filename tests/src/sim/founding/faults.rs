@@ -122,7 +122,8 @@ impl World {
     pub(crate) fn put_right(&mut self, node: usize) {
         let was_otherwise = self.machines[node].member.as_mut().and_then(|member| member.otherwise.take()).is_some();
         if was_otherwise {
-            self.put_right_at = Some(self.now);
+            // A node that stands still gets the messages from before only afterwards.
+            self.put_right_at = self.machines.iter().map(|machine| machine.paused_until.max(self.now)).max();
             self.stop(node, false, "is put right");
             self.schedule_start(node, 1_000);
         }
