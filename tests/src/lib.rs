@@ -7,6 +7,8 @@ pub mod fuzz;
 pub mod history;
 pub mod invariants;
 pub mod judges;
+#[cfg(test)]
+mod protocol_model;
 pub mod report;
 pub mod script;
 pub mod server;

@@ -1,0 +1,286 @@
+//! The rules model how a shard applies each entry and serves a read. They hand every commit and every answer to the judge. They
+//! leave out refusals for load or size, which act like a lost message or a Resolve.
+//!
+//! Each `self.has(Fault::…)` is a planted fault. Take it as `false` to read the protocol.
+
+use super::{
+    Fault, Model,
+    judge::{self, Judged},
+    scenario::{A, ABSENT, B, C, KEYS, Map, Value},
+    state::{Lock, Outcome, Reads, State, Verdict, WaitingRead},
+    steps::{LockName, NamedLocks, Step, names},
+};
+
+impl Model {
+    pub(super) fn apply(&self, before: &State, step: Step) -> Judged<State> {
+        let mut state = *before;
+        match step {
+            Step::Prepare { txn, shard, keys } => self.prepare(&mut state, txn, shard, keys),
+            Step::Decide { txn, shard, locks } => self.decide(&mut state, txn, shard, locks)?,
+            Step::Resolve { txn, shard, lock } => self.resolve(&mut state, txn, shard, lock)?,
+            Step::Finish { lock, verdict } => self.finish(&mut state, lock, verdict),
+            Step::Strike { lock } => self.strike(&mut state, lock),
+            Step::Write { index, key, value } => self.write(&mut state, index, key, value),
+            Step::BeginRead { key } => self.begin_read(&mut state, key)?,
+            Step::EndRead => self.end_read(&mut state)?,
+            Step::Forget { txn } => self.forget(&mut state, txn),
+            Step::Split => self.split(&mut state),
+        }
+        judge::follow_read(before, &mut state);
+        Ok(state)
+    }
+
+    /// A foreign shard locks all of the transaction's keys that it owns, or none.
+    fn prepare(&self, state: &mut State, txn: usize, shard: usize, mut keys: [bool; KEYS]) {
+        let uses = &self.scenario.transactions[txn].uses;
+        for at in 0..KEYS {
+            let key = &state.keys[at];
+            if !keys[at] {
+                continue;
+            } else if self.map(state)[at] != shard {
+                return;
+            } else if key.holder().is_some_and(|holder| self.is_same_identity(txn, holder)) {
+                // The key keeps its lock and gives the same answer again.
+                keys[at] = false;
+            } else if key.is_locked || !uses[at].accepts(key.value) {
+                state.fates[txn].reported_aborted |= self.has(Fault::CoordinatorReportsAbort);
+                return;
+            } else if key.newest == self.scenario.locks_per_key {
+                return;
+            }
+        }
+        for at in (0..KEYS).filter(|&at| keys[at]) {
+            let key = &mut state.keys[at];
+            key.is_locked = true;
+            key.newest += 1;
+            *key.lock_mut(key.newest) = Lock {
+                transaction: txn as u8,
+                read: uses[at].read(key.value),
+                may_drop: self.has(Fault::CoordinatorDropsLocks),
+                ..Lock::default()
+            };
+        }
+    }
+
+    /// The home decides an undecided transaction. It answers with the outcome, and with a verdict on each lock.
+    fn decide(&self, state: &mut State, txn: usize, shard: usize, locks: NamedLocks) -> Judged {
+        if self.home(state, txn) != shard {
+            return Ok(());
+        }
+        let transaction = &self.scenario.transactions[txn];
+        let own_keys = || (0..KEYS).filter(|&key| transaction.uses[key].is_used() && locks[key].is_none());
+        let has_moved_key = own_keys().any(|key| self.map(state)[key] != shard);
+        let mut outcome = state.sessions[shard][transaction.number];
+        let is_undecided = match outcome {
+            Outcome::Undecided => true,
+            Outcome::Committed(_) => has_moved_key && self.has(Fault::MovedKeyUndoesOutcome),
+            Outcome::Aborted => self.has(Fault::DecideIgnoresAbort),
+            Outcome::Forgotten => self.has(Fault::ForgottenIsUndecided),
+        };
+        if is_undecided {
+            if self.has(Fault::FinishBeforeCommit) {
+                names(locks).for_each(|lock| self.give_verdict(state, lock, Verdict::Commit));
+                return Ok(());
+            }
+            let is_moved = has_moved_key && !self.has(Fault::DecideSkipsMovedKey);
+            let is_busy = own_keys().any(|key| state.keys[key].is_locked) && !self.has(Fault::DecideIgnoresLocks);
+            let is_conflict = own_keys().any(|key| !transaction.uses[key].accepts(state.keys[key].value));
+            outcome = if is_moved || is_busy || is_conflict {
+                Outcome::Aborted
+            } else {
+                Outcome::Committed(self.commit(state, txn, locks)?)
+            };
+            if !(is_busy && self.has(Fault::BusyIsNotRemembered)) {
+                state.sessions[shard][transaction.number] = outcome;
+            }
+        }
+        for lock in names(locks) {
+            let verdict = match outcome {
+                Outcome::Committed(_) if self.has(Fault::CommittedMeansCommit) => Verdict::Commit,
+                Outcome::Forgotten if self.has(Fault::ForgottenMeansDrop) => Verdict::Drop,
+                _ => verdict_of_list(state, lock),
+            };
+            self.give_verdict(state, lock, verdict);
+        }
+        if self.has(Fault::CoordinatorReportsOwnReads)
+            && let Outcome::Committed(reads) = &mut outcome
+        {
+            names(locks).for_each(|lock| reads[lock.key] = state.keys[lock.key].lock(lock.revision).read);
+        }
+        self.judge_answer(state, txn, outcome)
+    }
+
+    /// The home changes its own keys and lists the locks that write. The Decide carries the values that the Prepares read.
+    fn commit(&self, state: &mut State, txn: usize, locks: NamedLocks) -> Judged<Reads> {
+        self.judge_commit(state, txn)?;
+        let (map, home) = (self.map(state), self.home(state, txn));
+        Ok([A, B, C].map(|at| {
+            let (key, uses) = (&mut state.keys[at], self.scenario.transactions[txn].uses[at]);
+            if let Some(revision) = locks[at] {
+                key.lock_mut(revision).is_listed = uses.action.is_some();
+                return key.lock(revision).read;
+            }
+            let read = uses.read(key.value);
+            // A shard can't change a key that it does not own.
+            key.value = uses.action.filter(|_| map[at] == home).unwrap_or(key.value);
+            read
+        }))
+    }
+
+    /// The home aborts an undecided transaction, even if its own keys are locked. It answers like Decide.
+    pub(super) fn resolve(&self, state: &mut State, txn: usize, shard: usize, lock: Option<LockName>) -> Judged {
+        let is_home = self.home(state, txn) == shard;
+        if !is_home && !self.has(Fault::FormerHomeAnswers) {
+            return Ok(());
+        }
+        let outcome = &mut state.sessions[shard][self.scenario.transactions[txn].number];
+        if *outcome == Outcome::Undecided {
+            if self.has(Fault::ResolveWaitsForDecide) {
+                return Ok(());
+            }
+            if !self.has(Fault::ResolveRemembersNothing) {
+                *outcome = Outcome::Aborted;
+            }
+        }
+        let outcome = *outcome;
+        if let Some(lock) = lock {
+            let knows_list = is_home && !self.has(Fault::ResolveFromMemory);
+            self.give_verdict(state, lock, if knows_list { verdict_of_list(state, lock) } else { Verdict::Drop });
+        }
+        self.judge_answer(state, txn, outcome)
+    }
+
+    fn give_verdict(&self, state: &mut State, lock: LockName, verdict: Verdict) {
+        let key = &mut state.keys[lock.key];
+        if self.needs_verdicts(key, lock.revision) {
+            key.lock_mut(lock.revision).send_finish(verdict);
+        }
+    }
+
+    /// The key's shard frees the lock, if it still has this very lock.
+    pub(super) fn finish(&self, state: &mut State, name: LockName, verdict: Verdict) {
+        let key = &mut state.keys[name.key];
+        let txn = key.lock(name.revision).owner();
+        if key.holds(name.revision) || (self.has(Fault::FinishIgnoresRevision) && key.holder() == Some(txn)) {
+            key.is_locked = false;
+            if verdict == Verdict::Commit {
+                key.value = self.action(txn, name.key).unwrap_or(key.value);
+            }
+        }
+        if !self.needs_verdicts(key, name.revision) {
+            let lock = key.lock_mut(name.revision);
+            (lock.may_commit, lock.may_drop) = (false, false);
+        }
+    }
+
+    /// The home takes a lock that is gone off its list.
+    pub(super) fn strike(&self, state: &mut State, name: LockName) {
+        let lock = state.keys[name.key].lock_mut(name.revision);
+        lock.is_listed = false;
+        let txn = lock.owner();
+        if self.has(Fault::StrikeIgnoresRevision) {
+            unlist(state, |key, owner| key == name.key && self.home_key(owner) == self.home_key(txn));
+        }
+        if self.has(Fault::ListNamesShards) {
+            let (first, now) = (&self.scenario.maps[0], self.map(state));
+            if (0..KEYS).all(|key| now[key] != now[name.key] || state.keys[key].holder() != Some(txn)) {
+                unlist(state, |key, owner| owner == txn && first[key] == first[name.key]);
+            }
+        }
+    }
+
+    /// A single write or an expiry changes nothing on a locked key, and comes again later.
+    fn write(&self, state: &mut State, index: usize, key: usize, value: Value) {
+        let key = &mut state.keys[key];
+        let is_applied = !key.is_locked || self.has(Fault::WriteIgnoresLock);
+        if is_applied {
+            key.value = value;
+        }
+        if is_applied || self.has(Fault::EarlyAcknowledgement) {
+            key.truth = value;
+            state.writes_done[index] = true;
+        }
+    }
+
+    /// A read looks at the key's shard, and never asks the home. It answers at once unless the key has a lock with an action.
+    fn begin_read(&self, state: &mut State, at: usize) -> Judged {
+        let key = &state.keys[at];
+        let value_was_true = key.value == key.truth;
+        let must_wait = key.holder().is_some_and(|holder| self.action(holder, at).is_some());
+        if must_wait && !self.has(Fault::ReadDoesNotWait) {
+            state.read = Some(WaitingRead { key: at as u8, revision: key.newest, value_was_true });
+            return Ok(());
+        }
+        judge::judge_read(value_was_true)
+    }
+
+    /// The read answers with the key's value once the lock that it met is gone. It ignores any later lock.
+    fn end_read(&self, state: &mut State) -> Judged {
+        let Some(read) = state.read else { return Ok(()) };
+        let key = &state.keys[usize::from(read.key)];
+        let ends_early = self.has(Fault::ReadWaitsOnlyForCommit) && key.lock(read.revision).is_listed;
+        if key.holds(read.revision) && !ends_early {
+            return Ok(());
+        }
+        state.read = None;
+        judge::judge_read(read.value_was_true)
+    }
+
+    /// The home evicts the session, or the client raises its floor. The list stays.
+    fn forget(&self, state: &mut State, txn: usize) {
+        state.sessions[self.home(state, txn)][self.scenario.transactions[txn].number] = Outcome::Forgotten;
+        if self.has(Fault::ListGoesWithSession) {
+            unlist(state, |_, owner| owner == txn);
+        }
+    }
+
+    /// Locks follow their keys, and lists follow their home keys. Both children get the whole session.
+    fn split(&self, state: &mut State) {
+        let old = self.map(state);
+        state.splits_done += 1;
+        let new = self.map(state);
+        for key in 0..KEYS {
+            state.sessions[new[key]] = state.sessions[old[key]];
+        }
+        if self.has(Fault::ListStaysBehind) {
+            unlist(state, |_, owner| old[self.home_key(owner)] != new[self.home_key(owner)]);
+        }
+    }
+
+    /// Whether a lock of `other` passes for a lock of `txn`.
+    pub(super) fn is_same_identity(&self, txn: usize, other: usize) -> bool {
+        let without_digest = |txn: usize| (self.home_key(txn), self.scenario.transactions[txn].number);
+        txn == other || (self.has(Fault::LockHasNoDigest) && without_digest(txn) == without_digest(other))
+    }
+
+    /// The value that the transaction's lock will write.
+    fn action(&self, txn: usize, key: usize) -> Option<Value> {
+        let action = self.scenario.transactions[txn].uses[key].action;
+        action.filter(|&value| value != ABSENT || !self.has(Fault::DeleteIsNoAction))
+    }
+
+    fn map(&self, state: &State) -> &'static Map {
+        &self.scenario.maps[usize::from(state.splits_done)]
+    }
+
+    pub(super) fn home_key(&self, txn: usize) -> usize {
+        self.scenario.transactions[txn].home_key
+    }
+
+    pub(super) fn home(&self, state: &State, txn: usize) -> usize {
+        self.map(state)[self.home_key(txn)]
+    }
+}
+
+fn verdict_of_list(state: &State, lock: LockName) -> Verdict {
+    if state.keys[lock.key].lock(lock.revision).is_listed { Verdict::Commit } else { Verdict::Drop }
+}
+
+/// Takes the locks that `is_chosen(key, owner)` accepts off their lists. Only faults do this.
+fn unlist(state: &mut State, is_chosen: impl Fn(usize, usize) -> bool) {
+    for (at, key) in state.keys.iter_mut().enumerate() {
+        for lock in &mut key.locks {
+            lock.is_listed &= !is_chosen(at, lock.owner());
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! The search models every order of events: it visits all states of a scenario, nearest first, so its traces are the shortest.
+//! It has the judge look at each state and each step.
+//!
+//! It remembers a state by a hash of 64 bits, so a collision would leave out the states behind it. The chance of a collision is
+//! below 1 in 10^7 for a million states, and about 1 in 4,000 for a hundred million.
+
+use std::{
+    collections::{HashMap, VecDeque, hash_map::Entry},
+    fmt,
+    hash::{Hash, Hasher},
+};
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Model, judge::Violation, scenario::TRANSACTIONS_MAX, state::State, steps::Step};
+
+/// The result of a search that found nothing.
+pub(super) struct Coverage {
+    pub(super) states: usize,
+    /// Whether each transaction commits in some run. A protocol that never commits would pass the judge too.
+    pub(super) commits: [bool; TRANSACTIONS_MAX],
+}
+
+/// The shortest way to a violation.
+pub(super) struct Trace {
+    steps: Vec<(Step, State)>,
+    /// The step that the judge refused. Without one, the judge refused the last state or the recovery from it.
+    refused: Option<Step>,
+    violation: Violation,
+}
+
+/// Each visited state's hash, with the hash of the state before it.
+type Parents = HashMap<u64, u64>;
+
+impl Model {
+    /// Stops at the first violation that is wanted. Any other violation only ends the run that has it.
+    pub(super) fn search(&self, is_wanted: impl Fn(Violation) -> bool) -> Result<Coverage, Trace> {
+        let first = hash_of(&State::first());
+        let mut parents = Parents::from([(first, first)]);
+        let mut queue = VecDeque::from([(first, State::first())]);
+        let mut commits = [false; TRANSACTIONS_MAX];
+        let mut steps = Vec::new();
+        while let Some((hash, state)) = queue.pop_front() {
+            match self.judge_state(&state) {
+                Err(violation) if is_wanted(violation) => return Err(self.trace(&parents, hash, None, violation)),
+                Err(_) => continue,
+                Ok(()) => {}
+            }
+            for (commits, fate) in commits.iter_mut().zip(&state.fates) {
+                *commits |= fate.committed.is_some();
+            }
+            self.list_steps(&state, &mut steps);
+            for &step in &steps {
+                match self.apply(&state, step) {
+                    Ok(next) if next != state => {
+                        if let Entry::Vacant(entry) = parents.entry(hash_of(&next)) {
+                            queue.push_back((*entry.key(), next));
+                            entry.insert(hash);
+                        }
+                    }
+                    Err(violation) if is_wanted(violation) => {
+                        return Err(self.trace(&parents, hash, Some(step), violation));
+                    }
+                    Ok(_) | Err(_) => {}
+                }
+            }
+        }
+        Ok(Coverage { states: parents.len(), commits })
+    }
+
+    /// Walks from the first state to the state with the hash `last` again, and notes the steps.
+    fn trace(&self, parents: &Parents, last: u64, refused: Option<Step>, violation: Violation) -> Trace {
+        let parent_of = |hash: &u64| Some(parents[hash]).filter(|parent| parent != hash);
+        let hashes: Vec<u64> = std::iter::successors(Some(last), parent_of).collect();
+        let (mut state, mut choices, mut steps) = (State::first(), Vec::new(), Vec::new());
+        for &hash in hashes.iter().rev().skip(1) {
+            self.list_steps(&state, &mut choices);
+            let mut results = choices.iter().filter_map(|&step| Some((step, self.apply(&state, step).ok()?)));
+            let (step, next) = results.find(|(_, next)| hash_of(next) == hash).expect("the search took this step");
+            steps.push((step, next));
+            state = next;
+        }
+        Trace { steps, refused, violation }
+    }
+}
+
+impl fmt::Display for Trace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (step, state) in &self.steps {
+            writeln!(f, "  {:<32}{state}", step.to_string())?;
+        }
+        match self.refused {
+            Some(step) => writeln!(f, "  {:<32} {:?}", step.to_string(), self.violation),
+            None => writeln!(f, "  {:<32} {:?}", "Now, or after recovery", self.violation),
+        }
+    }
+}
+
+fn hash_of(state: &State) -> u64 {
+    let mut bytes = StateBytes { bytes: [0; _], length: 0 };
+    state.hash(&mut bytes);
+    bytes.finish()
+}
+
+/// Collects a state's fields and hashes them in one go. Hashing each by itself would cost more than the step.
+struct StateBytes {
+    bytes: [u8; 2 * size_of::<State>()],
+    length: usize,
+}
+
+impl Hasher for StateBytes {
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|&byte| self.write_u8(byte));
+    }
+
+    fn write_u8(&mut self, byte: u8) {
+        self.bytes[self.length] = byte;
+        self.length += 1;
+    }
+
+    /// Only the lengths of arrays and the tags of enums come here. They fit in a byte.
+    fn write_usize(&mut self, small: usize) {
+        self.write_u8(small as u8);
+    }
+
+    fn finish(&self) -> u64 {
+        xxh3_64(&self.bytes[..self.length])
+    }
+}

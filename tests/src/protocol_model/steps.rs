@@ -1,0 +1,152 @@
+//! The steps model the senders and the network: they are all that may happen next in a state. This file judges nothing. It leaves
+//! out timers and the senders' good sense, so a coordinator may give up or begin again at any moment.
+
+use std::fmt;
+
+use super::{
+    Fault, Model,
+    scenario::{A, B, C, KEYS, SHARDS_MAX, Value},
+    state::{KEY_NAMES, Key, Revision, State, Verdict},
+};
+
+/// The name of a lock. A trace writes the second lock of the key b as `b2`.
+#[derive(Clone, Copy)]
+pub(super) struct LockName {
+    pub(super) key: usize,
+    pub(super) revision: Revision,
+}
+
+/// A Decide names a lock for each foreign key. It takes the transaction's other keys for the home's own.
+pub(super) type NamedLocks = [Option<Revision>; KEYS];
+
+/// A shard applies an entry or serves a read. The sender chose `shard` by a map that may be out of date.
+#[derive(Clone, Copy)]
+pub(super) enum Step {
+    Prepare { txn: usize, shard: usize, keys: [bool; KEYS] },
+    Decide { txn: usize, shard: usize, locks: NamedLocks },
+    Resolve { txn: usize, shard: usize, lock: Option<LockName> },
+    Finish { lock: LockName, verdict: Verdict },
+    Strike { lock: LockName },
+    Write { index: usize, key: usize, value: Value },
+    BeginRead { key: usize },
+    EndRead,
+    Forget { txn: usize },
+    Split,
+}
+
+impl Model {
+    /// Replaces `steps` with all steps that may come next. Many of them change nothing.
+    pub(super) fn list_steps(&self, state: &State, steps: &mut Vec<Step>) {
+        steps.clear();
+        for txn in 0..self.scenario.transactions.len() {
+            for map in 0..=usize::from(state.splits_done) {
+                self.coordinator_steps(state, txn, map, steps);
+            }
+            steps.push(Step::Forget { txn });
+        }
+        for key in 0..KEYS {
+            for revision in 1..=state.keys[key].newest {
+                self.lock_steps(state, LockName { key, revision }, steps);
+            }
+        }
+        match state.read {
+            None => steps.extend([A, B, C].map(|key| Step::BeginRead { key })),
+            Some(_) => steps.push(Step::EndRead),
+        }
+        for (index, &(key, value)) in self.scenario.writes.iter().enumerate() {
+            if !state.writes_done[index] {
+                steps.push(Step::Write { index, key, value });
+            }
+        }
+        if usize::from(state.splits_done) + 1 < self.scenario.maps.len() {
+            steps.push(Step::Split);
+        }
+    }
+
+    /// The steps of all coordinators that go by one map.
+    fn coordinator_steps(&self, state: &State, txn: usize, map: usize, steps: &mut Vec<Step>) {
+        let (transaction, map) = (&self.scenario.transactions[txn], &self.scenario.maps[map]);
+        let home = map[transaction.home_key];
+        for shard in (0..SHARDS_MAX).filter(|&shard| shard != home) {
+            let keys = [A, B, C].map(|key| transaction.uses[key].is_used() && map[key] == shard);
+            if keys != [false; KEYS] {
+                steps.push(Step::Prepare { txn, shard, keys });
+            }
+        }
+        steps.push(Step::Resolve { txn, shard: home, lock: None });
+
+        // For each foreign key, a coordinator may know any lock that the transaction ever had there.
+        let mut choices: Vec<NamedLocks> = vec![[None; KEYS]];
+        for key in (0..KEYS).filter(|&key| transaction.uses[key].is_used() && map[key] != home) {
+            for mut locks in std::mem::take(&mut choices) {
+                for revision in 1..=state.keys[key].newest {
+                    if self.is_same_identity(txn, state.keys[key].lock(revision).owner()) {
+                        locks[key] = Some(revision);
+                        choices.push(locks);
+                    }
+                }
+            }
+        }
+        steps.extend(choices.into_iter().map(|locks| Step::Decide { txn, shard: home, locks }));
+    }
+
+    /// The steps that name one lock. They come from a coordinator or from recovery.
+    fn lock_steps(&self, state: &State, name: LockName, steps: &mut Vec<Step>) {
+        let lock = state.keys[name.key].lock(name.revision);
+        let txn = lock.owner();
+        if self.needs_verdicts(&state.keys[name.key], name.revision) {
+            for map in &self.scenario.maps[..=usize::from(state.splits_done)] {
+                steps.push(Step::Resolve { txn, shard: map[self.home_key(txn)], lock: Some(name) });
+            }
+        }
+        if lock.may_commit {
+            steps.push(Step::Finish { lock: name, verdict: Verdict::Commit });
+        }
+        if lock.may_drop {
+            steps.push(Step::Finish { lock: name, verdict: Verdict::Drop });
+        }
+        // Only an applied Finish says that a lock is gone.
+        let is_said_gone = !state.keys[name.key].holds(name.revision) || self.has(Fault::GoneFromMemory);
+        if is_said_gone {
+            steps.push(Step::Strike { lock: name });
+        }
+    }
+
+    /// A Finish for a lock that is gone changes nothing. The model keeps no such Finish, which saves most of its states.
+    pub(super) fn needs_verdicts(&self, key: &Key, revision: Revision) -> bool {
+        key.holds(revision) || self.has(Fault::FinishIgnoresRevision)
+    }
+}
+
+impl fmt::Display for LockName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}{}", KEY_NAMES[self.key], self.revision)
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Prepare { txn, shard, .. } => write!(f, "Prepare T{txn} in shard {shard}"),
+            Self::Decide { txn, shard, locks } => {
+                write!(f, "Decide T{txn} in shard {shard}")?;
+                names(locks).try_for_each(|lock| write!(f, ", {lock}"))
+            }
+            Self::Resolve { txn, shard, lock } => {
+                write!(f, "Resolve T{txn} in shard {shard}")?;
+                lock.iter().try_for_each(|lock| write!(f, ", {lock}"))
+            }
+            Self::Finish { lock, verdict } => write!(f, "Finish {lock}, {verdict:?}"),
+            Self::Strike { lock } => write!(f, "Strike {lock}"),
+            Self::Write { key, value, .. } => write!(f, "A client writes {}={value}", KEY_NAMES[key]),
+            Self::BeginRead { key } => write!(f, "A read looks at {}", KEY_NAMES[key]),
+            Self::EndRead => write!(f, "The read answers"),
+            Self::Forget { txn } => write!(f, "The home forgets T{txn}"),
+            Self::Split => write!(f, "A shard splits"),
+        }
+    }
+}
+
+pub(super) fn names(locks: NamedLocks) -> impl Iterator<Item = LockName> {
+    (0..KEYS).filter_map(move |key| Some(LockName { key, revision: locks[key]? }))
+}

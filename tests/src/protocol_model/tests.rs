@@ -1,0 +1,214 @@
+//! The scenarios model the situations in which the protocol is most likely to break. A test judges all states of one scenario.
+//! The small scenarios leave out some keys and locks to run in seconds. The large ones have more of both, and run only on demand.
+//!
+//! A row of a transaction and a row of a map have one column for each of the keys a, b and c.
+
+use super::{
+    Model,
+    scenario::{A, ABSENT, B, C, DELETE, INITIAL, READ, Scenario, UNUSED, put, require, transaction},
+};
+
+/// Both transactions have the home key a, so their locks on b share one list.
+pub(super) const ONE_HOME: Scenario = Scenario {
+    transactions: &[transaction(0, [put(2), put(2), UNUSED]), transaction(1, [put(3), DELETE, UNUSED])],
+    maps: &[[0, 1, 1]],
+    writes: &[(B, 4), (B, ABSENT)],
+    locks_per_key: 4,
+};
+
+/// Each transaction requires the old value of the other one's home key, so at most one may commit.
+pub(super) const CROSSING: Scenario = Scenario {
+    transactions: &[
+        transaction(0, [put(2), require(INITIAL), UNUSED]),
+        transaction(1, [require(INITIAL), put(3), UNUSED]),
+    ],
+    maps: &[[0, 1, 1]],
+    writes: &[(A, 4), (B, 5)],
+    locks_per_key: 4,
+};
+
+/// The home of T0 splits, and the home key a goes to the new shard.
+pub(super) const HOME_KEY_MOVES: Scenario = Scenario {
+    transactions: &[transaction(0, [put(2), put(2), put(2)]), transaction(1, [UNUSED, put(3).and_read(), READ])],
+    maps: &[[0, 0, 1], [2, 0, 1]],
+    writes: &[(B, 4)],
+    locks_per_key: 2,
+};
+
+/// The home of T0 splits, and its own key b goes to the new shard.
+pub(super) const OWN_KEY_MOVES: Scenario = Scenario {
+    transactions: &[
+        transaction(0, [put(2), DELETE.and_read(), put(2)]),
+        transaction(1, [require(INITIAL), UNUSED, put(3)]),
+    ],
+    maps: &[[0, 0, 1], [0, 2, 1]],
+    writes: &[(B, 4)],
+    locks_per_key: 2,
+};
+
+/// The foreign shard of T0 splits between its two locks. Until then it is the only shard of T1.
+pub(super) const FOREIGN_SHARD_SPLITS: Scenario = Scenario {
+    transactions: &[
+        transaction(0, [put(2), put(2), DELETE]),
+        transaction(1, [UNUSED, put(3), require(ABSENT).and_put(3).and_read()]),
+    ],
+    maps: &[[0, 1, 1], [0, 2, 1]],
+    writes: &[(C, 4)],
+    locks_per_key: 2,
+};
+
+/// T1 must see all of T0's writes or none. The two have different homes.
+pub(super) const READ_ONLY: Scenario = Scenario {
+    transactions: &[transaction(0, [UNUSED, put(2), put(2)]), transaction(1, [READ, READ, READ])],
+    maps: &[[0, 1, 2]],
+    writes: &[(C, 4)],
+    locks_per_key: 3,
+};
+
+/// A faulty client sends two different requests under one number. The second gets the first one's outcome, and writes nothing.
+pub(super) const ONE_NUMBER: Scenario = Scenario {
+    transactions: &[
+        transaction(0, [put(2), put(2).and_read(), UNUSED]),
+        transaction(0, [put(3), put(3).and_read(), UNUSED]),
+    ],
+    ..ONE_HOME
+};
+
+/// The two requests under one number have different home keys. After the split, each child may commit one of them.
+const ONE_NUMBER_TWO_HOMES: Scenario = Scenario {
+    transactions: &[transaction(0, [put(2), UNUSED, put(2)]), transaction(0, [UNUSED, put(3), put(3).and_read()])],
+    maps: &[[0, 0, 1], [0, 2, 1]],
+    writes: &[(C, 4)],
+    locks_per_key: 3,
+};
+
+/// Judges all states of the scenario and returns their number. The small tests pin it, so the model can't shrink unnoticed.
+#[track_caller]
+fn walk(scenario: Scenario) -> usize {
+    let coverage = match (Model { scenario, fault: None }).search(|_| true) {
+        Ok(coverage) => coverage,
+        Err(trace) => panic!("the protocol is wrong:\n{trace}"),
+    };
+    for txn in 0..scenario.transactions.len() {
+        assert!(coverage.commits[txn], "T{txn} commits in no run, so the scenario proves little");
+    }
+    println!("{} states", coverage.states);
+    coverage.states
+}
+
+#[test]
+fn two_transactions_share_a_home() {
+    assert_eq!(walk(ONE_HOME), 105_556);
+}
+
+#[test]
+fn two_transactions_cross() {
+    assert_eq!(walk(CROSSING), 6_129);
+}
+
+#[test]
+fn a_split_moves_the_home_key() {
+    assert_eq!(walk(HOME_KEY_MOVES), 140_275);
+}
+
+#[test]
+fn a_split_moves_another_key_of_the_home() {
+    assert_eq!(walk(OWN_KEY_MOVES), 192_985);
+}
+
+#[test]
+fn a_foreign_shard_splits() {
+    assert_eq!(walk(FOREIGN_SHARD_SPLITS), 56_780);
+}
+
+#[test]
+fn a_read_only_transaction_runs_beside_a_writer() {
+    assert_eq!(walk(READ_ONLY), 122_858);
+}
+
+#[test]
+fn two_requests_have_one_number() {
+    assert_eq!(walk(ONE_NUMBER), 98_104);
+}
+
+#[test]
+fn two_requests_have_one_number_and_their_home_splits() {
+    assert_eq!(walk(ONE_NUMBER_TWO_HOMES), 25_414);
+}
+
+mod large {
+    use super::*;
+
+    #[test]
+    #[ignore = "a large scenario"]
+    fn two_transactions_cross_over_three_shards() {
+        const SCENARIO: Scenario = Scenario {
+            transactions: &[
+                transaction(0, [put(2), put(2).and_read(), require(INITIAL)]),
+                transaction(1, [require(INITIAL), put(3), DELETE]),
+            ],
+            maps: &[[0, 1, 2]],
+            writes: &[(B, 4)],
+            locks_per_key: 4,
+        };
+        walk(SCENARIO);
+    }
+
+    #[test]
+    #[ignore = "a large scenario"]
+    fn a_split_moves_the_home_key() {
+        walk(Scenario { locks_per_key: 4, ..HOME_KEY_MOVES });
+    }
+
+    #[test]
+    #[ignore = "a large scenario"]
+    fn a_split_moves_another_key_of_the_home() {
+        walk(Scenario { locks_per_key: 4, ..OWN_KEY_MOVES });
+    }
+
+    #[test]
+    #[ignore = "a large scenario"]
+    fn a_foreign_shard_splits() {
+        walk(Scenario { locks_per_key: 4, ..FOREIGN_SHARD_SPLITS });
+    }
+
+    #[test]
+    #[ignore = "a large scenario"]
+    fn one_shard_splits_twice() {
+        const SCENARIO: Scenario = Scenario {
+            transactions: &[transaction(0, [put(2), put(2), READ]), transaction(1, [UNUSED, put(3), put(3)])],
+            maps: &[[0, 0, 0], [0, 0, 1], [0, 2, 1]],
+            writes: &[(C, 4)],
+            locks_per_key: 4,
+        };
+        walk(SCENARIO);
+    }
+
+    #[test]
+    #[ignore = "a large scenario"]
+    fn a_read_only_transaction_runs_beside_a_writer_of_all_keys() {
+        const SCENARIO: Scenario = Scenario {
+            transactions: &[transaction(0, [put(2), put(2), put(2)]), transaction(1, [READ, READ, READ])],
+            maps: &[[0, 1, 2]],
+            writes: &[(A, 4), (C, 5)],
+            locks_per_key: 4,
+        };
+        walk(SCENARIO);
+    }
+
+    #[test]
+    #[ignore = "a large scenario"]
+    fn three_transactions_form_a_ring_and_a_shard_splits() {
+        const SCENARIO: Scenario = Scenario {
+            transactions: &[
+                transaction(0, [put(2), put(2), UNUSED]),
+                transaction(1, [UNUSED, put(3), put(3)]),
+                transaction(2, [require(INITIAL), UNUSED, put(4)]),
+            ],
+            maps: &[[0, 1, 1], [0, 2, 1]],
+            writes: &[],
+            locks_per_key: 4,
+        };
+        walk(SCENARIO);
+    }
+}
