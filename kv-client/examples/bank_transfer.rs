@@ -7,9 +7,9 @@ mod common;
 use common::Failed;
 use kv_client::{Client, Transaction, Txn};
 
-// The keys of a transaction need the same hash tag.
-const ADA: &str = "example/{bank}/ada";
-const BOB: &str = "example/{bank}/bob";
+// The accounts may lie in different shards.
+const ADA: &str = "example/bank/ada";
+const BOB: &str = "example/bank/bob";
 
 async fn balance(txn: &Txn, account: &str) -> Result<u64, Failed> {
     let entry = txn.get(account).await?.ok_or("there is no such account")?;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use common::Failed;
 use kv_client::{Client, Leaders, LockGuard, Transaction};
 
-/// It has the hash tag of the keys that the leader writes, so that it can fence them.
+/// It has the hash tag of the keys that the leader writes, so that a fenced write costs no more than a put.
 const ELECTION: &str = "example/{scheduler}/leader";
 
 async fn run(client: &Client, name: &'static str) -> Result<(), Failed> {

@@ -5,12 +5,14 @@
 
 pub mod cluster;
 mod encoding;
+pub mod steps;
 pub mod transaction;
 
 use bytes::Bytes;
 
 #[cfg(feature = "node")]
 pub(crate) use self::encoding::encode_commands;
+use self::steps::{Step, Stepped};
 pub use self::{
     cluster::{ClusterCommand, ClusterOutcome, Newcomer, NotChanged},
     encoding::{BATCH_COMMANDS_MAX, decode_batch, encode_batch, encoded_bytes_about, level_of},
@@ -30,6 +32,8 @@ pub enum Command {
     Write(Write),
     /// Compares, reads and changes several keys at one moment.
     Transact(Box<Transaction>),
+    /// A step of a transaction over shards.
+    Step(Box<Step>),
     /// Sets the shard's clock, unless it is further already. Times to live in later commands count from here.
     Time(LogTime),
     /// Deletes each of these keys if it still has this deadline, and the shard's clock has reached it.
@@ -70,6 +74,7 @@ impl Command {
             Self::OpenSession(user) => *user != UserId::NOBODY,
             Self::DescribeNode(_) | Self::Mark => false,
             Self::Transact(_)
+            | Self::Step(_)
             | Self::Time(_)
             | Self::Expire(_)
             | Self::Raise(_)
@@ -88,6 +93,7 @@ impl Command {
         match self {
             Self::Write(write) => write.session,
             Self::Transact(transaction) => transaction.session,
+            Self::Step(step) => step.stamp(),
             _ => None,
         }
     }
@@ -98,6 +104,7 @@ impl Command {
         match self {
             Self::Write(write) => write.action.ttl().is_some(),
             Self::Transact(transaction) => transaction.has_ttl(),
+            Self::Step(step) => step.needs_time(),
             Self::Expire(_) => true,
             _ => false,
         }
@@ -233,6 +240,10 @@ pub enum CommandOutcome {
     Transacted(Box<Transacted>),
     /// Not done: the transaction would read too much.
     TooLarge,
+    /// The outcome of a step of a transaction over shards.
+    Stepped(Box<Stepped>),
+    /// Not done, and not remembered: a transaction over shards has locked a key.
+    Locked,
     /// The shard's clock was set.
     Timed,
     /// The revision at which each key of an expiry was deleted; 0 for those that stay.

@@ -7,7 +7,10 @@ use std::sync::Arc;
 
 use crate::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
-    command::{ClusterCommand, ClusterOutcome, Previous, Transacted, Transaction, Write},
+    command::{
+        ClusterCommand, ClusterOutcome, Previous, Transacted, Transaction, Write,
+        steps::{Step, StepAnswer},
+    },
     error::Error,
     level::Level,
     log::record::LogBatch,
@@ -103,7 +106,7 @@ pub enum Output {
 /// A request that the server has accepted. Keys and values are within bounds by their types.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// Its number, repeated in the reply.
+    /// Its number, below [`RequestId::FIRST_OF_NODE`]. The reply repeats it.
     pub id: RequestId,
     /// Its shard, according to the client's map.
     pub shard: ShardId,
@@ -150,6 +153,8 @@ pub enum Operation {
     Changes(Box<ChangesRequest>),
     /// Runs a transaction that [`Transaction::check`] has accepted. It is sync.
     Transact(Box<Transaction>),
+    /// Runs a step of a transaction over shards. Only nodes ask for it.
+    Step(Box<Step>),
     /// Opens a session with the shard, for this user.
     OpenSession(UserId),
     /// Waits until a write is durable, or says that it is lost.
@@ -179,7 +184,7 @@ impl Operation {
             Self::Transact(transaction) => Need::Transact(transaction),
             Self::Write { write, .. } => Need::Write(write.key.as_bytes()),
             Self::OpenSession(_) | Self::WaitDurable { .. } => Need::Any,
-            Self::ChangeCluster(_) | Self::TransferLeader { .. } => Need::Admin,
+            Self::Step(_) | Self::ChangeCluster(_) | Self::TransferLeader { .. } => Need::Admin,
         }
     }
 
@@ -188,7 +193,7 @@ impl Operation {
     pub fn needs_members(&self) -> bool {
         match self {
             Self::Write { write, .. } => write.action.is_extended(),
-            operation => matches!(operation, Self::Transact(_)),
+            operation => matches!(operation, Self::Transact(_) | Self::Step(_)),
         }
     }
 
@@ -280,6 +285,8 @@ pub enum Answer {
     },
     /// To `Transact`.
     Transacted(Box<Transacted>),
+    /// To `Step`.
+    Stepped(Box<StepAnswer>),
     /// To `OpenSession`.
     SessionOpened(SessionId),
     /// To `WaitDurable`: the write is committed, on disk at a majority, and applied.

@@ -15,7 +15,10 @@ use bytes::Bytes;
 
 use crate::{
     checkpoint::job::Manifest,
-    command::ClusterCommand,
+    command::{
+        ClusterCommand,
+        steps::{Step, StepAnswer, StepFailure},
+    },
     configuration::Configuration,
     log::record::LogEntry,
     planner::DiskUsage,
@@ -157,6 +160,22 @@ pub enum PeerMessage {
     },
     /// Tells the leader of the meta shard the sender's room, and the sizes of the shards that it leads.
     DiskUsage(DiskUsage),
+    /// Asks the leader of a shard to run a step of a transaction over shards. The sender need not hold the shard.
+    Step {
+        /// The shard.
+        shard: ShardId,
+        /// The number of the step, never used for another by its node.
+        number: u64,
+        /// The step.
+        step: Box<Step>,
+    },
+    /// Answers a [`PeerMessage::Step`].
+    StepAnswer {
+        /// The number of the step.
+        number: u64,
+        /// The result.
+        result: Box<Result<StepAnswer, StepFailure>>,
+    },
     /// Tells the version of the sender's table of users; 0 if it has none.
     UsersVersion(u64),
     /// Gives the table of users to a node with an older one.
@@ -234,7 +253,7 @@ pub const MAIN_LANE_BYTES_MAX: usize = 64 * 1024;
 pub enum Lane {
     /// Heartbeats, votes, acknowledgements, small appends and all other short messages.
     Main,
-    /// Large appends.
+    /// Large appends and steps.
     Bulk,
     /// Files.
     Snapshot,
@@ -246,6 +265,7 @@ impl PeerMessage {
     pub fn lane(&self) -> Lane {
         match self {
             Self::Raft { message, .. } if message.payload_bytes() > MAIN_LANE_BYTES_MAX => Lane::Bulk,
+            Self::Step { .. } | Self::StepAnswer { .. } if self.bytes_about() > MAIN_LANE_BYTES_MAX => Lane::Bulk,
             Self::SnapshotOffer { .. }
             | Self::SnapshotWant { .. }
             | Self::SnapshotChunk { .. }
@@ -267,6 +287,7 @@ impl PeerMessage {
             | Self::SnapshotWant { shard, .. }
             | Self::SnapshotChunk { shard, .. }
             | Self::SnapshotEnd { shard, .. }
+            | Self::Step { shard, .. }
             | Self::Marks { shard, .. } => Some(*shard),
             Self::LeadershipAsk { .. }
             | Self::LeadershipAnswer { .. }
@@ -278,6 +299,7 @@ impl PeerMessage {
             | Self::UsersVersion(_)
             | Self::UsersTell { .. }
             | Self::ClusterTell(_)
+            | Self::StepAnswer { .. }
             | Self::Unheard { .. } => None,
         }
     }
@@ -301,6 +323,8 @@ impl PeerMessage {
             Self::ClusterTell(command) => command.encoded_bytes_about(),
             Self::UsersTell { users, .. } => users.encode().len(),
             Self::DiskUsage(usage) => 48 * usage.shards.len(),
+            Self::Step { step, .. } => step.bytes_about(),
+            Self::StepAnswer { result, .. } => (**result).as_ref().map_or(0, StepAnswer::bytes_about),
             Self::Unheard { nodes } => 8 * nodes.len(),
             _ => 0,
         }

@@ -61,6 +61,16 @@ macro_rules! points {
 }
 
 points! {
+    PrepareMetALock: "a transaction over shards found a key of another shard locked",
+    PreparedTwice: "a transaction over shards found a key locked by itself",
+    DecideMetALock: "a transaction over shards found a key of its home locked or gone",
+    StepMetASplit: "a step of a transaction came to a shard that had given one of its keys away",
+    ReadWaitedForALock: "a read waited for the lock of a transaction",
+    WriteWaitedForALock: "a write waited for the lock of a transaction",
+    LockRecovered: "a leader asked the home about a lock that had stood for a second",
+    LockRecoveredAsCommitted: "the home said that such a lock was committed",
+    ListRecovered: "the leader of a home finished a lock that had stood on its list for a second",
+    ListOutlivedItsOutcome: "a lock was on its home's list when the session had forgotten the transaction",
     ReplicaKnownFromTheMap: "a replica that was not in the group's configuration here was known from the map",
     HandOverToLeaveTheGroup: "a leader that had to leave its group handed the leadership over first",
     LevelRaised: "the leader of the meta shard began to raise the cluster's level",

@@ -50,7 +50,7 @@ number!(/** The id of a shard: one arc of the ring, one Raft group. 0 is the met
 number!(/** The id of a replica, also its raft id. Starts at 1, and is never reused; 0 stands for none. */ ReplicaId);
 number!(/** A Raft term. Every shard starts in term 1. */ Term);
 number!(/** An index in a shard's log. Every shard starts as if it had a snapshot at index 1. */ LogIndex);
-number!(/** A version of a shard's state. Each change of a key gets the next one. 0 stands for an absent key. */ Revision);
+number!(/** A version of a shard's state. Each change of a key gets a higher one. 0 stands for an absent key. */ Revision);
 number!(/** The version of a shard's row in the map. Grows when its arc or replicas change. Starts at 1. */ Epoch);
 number!(/** The id of a client's session with one shard, which assigns it. Never reused. Starts at 1. */ SessionId);
 number!(/** The number of a write within its session. Starts at 1. */ Sequence);
@@ -65,6 +65,25 @@ number!(/** The id of a user: a random number other than 0. */ UserId);
 impl UserId {
     /// Every caller, while authentication is off.
     pub const NOBODY: Self = Self(0);
+    /// The owner of the sessions that nodes open for themselves, so that no caller can use them.
+    pub const NODE: Self = Self(u64::MAX);
+}
+
+impl RequestId {
+    /// The shell's numbers are below this one. The node numbers its own requests to its replicas from here on.
+    pub const FIRST_OF_NODE: Self = Self(1 << 63);
+
+    /// The node's own request with this count.
+    #[must_use]
+    pub const fn of_node(count: u64) -> Self {
+        Self(Self::FIRST_OF_NODE.0 | count)
+    }
+
+    /// Whether it is one of the node's own.
+    #[must_use]
+    pub const fn is_of_node(self) -> bool {
+        self.0 >= Self::FIRST_OF_NODE.0
+    }
 }
 
 /// Monotonic time of one node in microseconds, from a clock that continues while the machine is suspended. Times of

@@ -1,6 +1,6 @@
 //! Watches: the changes of a range of keys, each once and in order.
 //!
-//! Each change of a key gets the next revision of its shard, and a shard that is split off counts on from the revision of
+//! Each change of a key raises the revision of its shard, and a shard that is split off counts on from the revision of
 //! the split. So the place of a watch is a revision for each arc of the ring: its [`WatchToken`]. A [`Watcher`] asks a replica of
 //! each shard for the changes behind its place, and the replica answers when it has some. A replica holds nothing for a
 //! watcher but its request. So a watcher that does not read costs nothing, and may lose its place.
@@ -52,7 +52,7 @@ pub struct Changes {
     pub shard: ShardId,
     /// The revision up to which all changes are told.
     pub revision: Revision,
-    /// The changes, ascending by revision.
+    /// The changes, ascending by place.
     pub changes: Vec<Event>,
     /// Entries at that revision, ascending by key.
     pub listed: Vec<Event>,
@@ -69,6 +69,8 @@ pub struct Event {
     pub key: Key,
     /// The revision of the change.
     pub revision: Revision,
+    /// The shard's revision after the change. It is above `revision` if a transaction over shards had locked the key.
+    pub place: Revision,
     /// The value of a key that exists; empty if only keys were asked for.
     pub value: Value,
 }

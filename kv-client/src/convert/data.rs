@@ -79,6 +79,7 @@ pub(super) fn transact_request(transaction: &Transaction, session: Option<v1::Se
 /// `None` if the response can't be the answer to the transaction.
 pub(super) fn transacted(asked: &Transaction, response: v1::TransactResponse) -> Option<Transacted> {
     match response.outcome? {
+        v1::transact_response::Outcome::Aborted(_) => Some(Transacted::Aborted),
         v1::transact_response::Outcome::Unmet(unmet) => {
             let requirement = usize::try_from(unmet.requirement).ok().filter(|at| *at < asked.requirements.len())?;
             Some(Transacted::Unmet { requirement, current: Revision(unmet.current) })
@@ -175,5 +176,11 @@ fn event(event: v1::Event) -> Option<Event> {
         v1::EventKind::Unspecified => return None,
     };
     let (key, value) = (Key::new(event.key).ok()?, Value::new(event.value).ok()?);
-    Some(Event { kind, key, revision: Revision(event.revision), value })
+    Some(Event {
+        kind,
+        key,
+        revision: Revision(event.revision),
+        place: Revision(event.place.max(event.revision)),
+        value,
+    })
 }

@@ -37,8 +37,8 @@ impl Client {
     /// in any order, and a holder that asks again waits for itself.
     ///
     /// **A lock alone is advice.** A holder may be paused until its lock has gone to another, and write afterwards. With
-    /// [`Transaction::fence`](crate::Transaction::fence) the store refuses such a write; the lock's name needs the hash tag
-    /// of the data for that. Other systems can compare the [token](LockGuard::token).
+    /// [`Transaction::fence`](crate::Transaction::fence) the store refuses such a write. Other systems can compare the
+    /// [token](LockGuard::token).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {

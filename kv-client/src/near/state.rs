@@ -143,8 +143,12 @@ impl State {
         let age_micros = now.micros_since(arc.fresh_as_of?) + 1;
         let cached =
             self.entries.get(key).filter(|cached| cached.read_at >= arc.start && age_micros <= bound_micros)?;
-        let (revision, age) = (cached.read_at.max(arc.place?), Some(Duration::from_micros(age_micros)));
-        Some(Read { entry: cached.entry.clone(), revision, age })
+        // A transaction over shards may have drawn a revision below `place` for this key, whose change is still to come.
+        Some(Read {
+            entry: cached.entry.clone(),
+            revision: cached.read_at,
+            age: Some(Duration::from_micros(age_micros)),
+        })
     }
 
     /// Keeps the cluster's answer to a read, unless a change may have overtaken it.
@@ -256,10 +260,10 @@ impl State {
     fn pass(&mut self, arc: &mut Followed, changes: &Changes) {
         for change in &changes.changes {
             let key = &change.key.as_bytes()[..];
-            if self.entries.peek(key).is_some_and(|cached| cached.read_at < change.revision) {
+            if self.entries.peek(key).is_some_and(|cached| cached.read_at < change.place) {
                 self.invalidate(key);
             }
-            arc.changed = arc.changed.max(change.revision);
+            arc.changed = arc.changed.max(change.place);
         }
         // A shard that has given the arc away has nothing more to tell. The next round finds the new one.
         if arc.place.replace(changes.revision) == Some(changes.revision) {

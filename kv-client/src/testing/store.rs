@@ -208,7 +208,7 @@ impl Store {
     /// Gives a change its revision.
     fn record(&mut self, kind: EventKind, key: Key, value: Value) -> Revision {
         self.revision = self.revision.next();
-        let event = Event { kind, key, revision: self.revision, value };
+        let event = Event { kind, key, revision: self.revision, place: self.revision, value };
         self.history_bytes += CHANGE_BYTES + event.bytes();
         self.history.push_back(event);
         while self.history_bytes > HISTORY_BYTES_MAX

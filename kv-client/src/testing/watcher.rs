@@ -107,6 +107,7 @@ impl Watcher {
             kind: EventKind::Exists,
             key: found.key,
             revision: found.entry.revision,
+            place: found.entry.revision,
             value: found.entry.value,
         });
         News::Events(listed.collect())

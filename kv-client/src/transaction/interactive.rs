@@ -210,7 +210,7 @@ impl Txn {
         self.write(key.as_ref(), Some((value.into(), None)));
     }
 
-    /// Writes a key with a time to live, which counts from the commit.
+    /// Writes a key with a time to live, which counts from the commit or a little later.
     pub fn put_with_ttl(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>, ttl: Duration) {
         self.write(key.as_ref(), Some((value.into(), Some(ttl))));
     }

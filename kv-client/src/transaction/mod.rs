@@ -1,6 +1,7 @@
-//! Transactions: several keys with one hash tag, compared, read and written at one moment or not at all.
+//! Transactions: several keys, compared, read and written at one moment or not at all.
 //!
-//! A [`Transaction`] is one request. It takes a stamp and is sent again like a put, so it happens at most once.
+//! A [`Transaction`] is one request. It takes a stamp and is sent again like a put, so it happens at most once. If the
+//! cluster aborts it, it goes on under a new stamp.
 //! [`interactive`] builds such requests from what a closure reads and writes.
 
 mod interactive;
@@ -10,7 +11,6 @@ use std::{future::IntoFuture, time::Duration};
 use bytes::Bytes;
 use kv_core::{
     command::{self, Mutation, Transacted},
-    ring::hash_tag,
     types::{Key, Value},
 };
 use tokio::time::Instant;
@@ -18,6 +18,7 @@ use tokio::time::Instant;
 pub use self::interactive::{Interactive, Txn};
 use crate::{
     Client, LockGuard,
+    client::TIMEOUT_MAX,
     error::{Error, ErrorKind, Outcome, Result, shown},
     expiry::ttl_of,
     operation::{Answer, Operation},
@@ -42,7 +43,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// `Conflict` if a requirement does not hold: [`Error::key`] and [`Error::current`] describe the first such one.
+    /// `Conflict` if a requirement does not hold: [`Error::key`] and [`Error::current`] describe such a one.
+    /// `Timeout` if other transactions hold its keys until the deadline.
     /// `Invalid` if the transaction breaks a rule of [`Transaction`]. Otherwise as [`Client::put`].
     pub fn transact(&self, transaction: Transaction) -> Transact {
         Transact { client: self.clone(), transaction, deadline: None }
@@ -51,9 +53,11 @@ impl Client {
 
 /// Requirements, reads and writes for [`Client::transact`].
 ///
-/// All keys need the same hash tag: the bytes between the first `{` and the next `}`, as in `{user7}.name` and
-/// `{user7}.mail`. A transaction has at most 128 keys, and 2 MiB of keys and values, those that it reads included. It writes
-/// each key at most once.
+/// A transaction has at most 128 keys, and 2 MiB of keys and values, those that it reads included. It writes each key at most
+/// once.
+///
+/// The keys may lie in any shards. With one hash tag, as in `{user7}.name` and `{user7}.mail`, it costs as much as a put.
+/// Otherwise it locks the keys outside its first key's shard, also those that it only reads, and takes twice as long.
 #[derive(Clone, Debug, Default)]
 #[must_use = "nothing happens until it is given to Client::transact"]
 pub struct Transaction {
@@ -82,8 +86,8 @@ impl Transaction {
 
     /// Requires that this guard still holds its lock. The store itself checks it, so a former holder can't write.
     ///
-    /// The lock's key is a key of the transaction. So the lock's name needs the hash tag of the data, as `{jobs}.lock` has
-    /// for `{jobs}/17`.
+    /// The lock's key is a key of the transaction. It costs least if the lock's name has the hash tag of the data, as
+    /// `{jobs}.lock` has for `{jobs}/17`.
     pub fn fence(mut self, guard: &LockGuard) -> Self {
         self.fences.push(self.steps.requirements.len());
         self.require(guard.name(), guard.token())
@@ -129,17 +133,6 @@ impl Transaction {
         if let Some(error) = &self.invalid {
             return Err(error.clone());
         }
-        if let Some((lock, _)) = self.locks().next()
-            && let Some(other) = self.steps.keys().find(|key| hash_tag(key.as_bytes()) != hash_tag(lock.as_bytes()))
-        {
-            let message = format!(
-                "the lock {} can't fence the key {}, which may lie in another shard; give the lock's name and the keys the \
-                 same hash tag, as in {{jobs}}.lock and {{jobs}}/17",
-                shown(lock.as_bytes()),
-                shown(other.as_bytes())
-            );
-            return Err(Error::not_applied(ErrorKind::Invalid, message));
-        }
         Ok(self.steps.check()?)
     }
 
@@ -163,32 +156,55 @@ impl Transaction {
 
     async fn run(&self, client: &Client, deadline: Option<Duration>) -> Result<Committed> {
         self.check()?;
-        if !self.steps.mutations.is_empty() {
-            return self.send(client, deadline).await;
-        }
-        // Without writes it has no effect, so it can run anew if the shard has forgotten its reads.
-        let (began, deadline) = (Instant::now(), deadline.unwrap_or(client.deadline()));
+        let deadline = Instant::now() + deadline.unwrap_or(client.deadline()).min(TIMEOUT_MAX);
+        let (is_read_only, mut aborts) = (self.steps.mutations.is_empty(), 0);
         loop {
-            let sent = self.send(client, Some(deadline.saturating_sub(began.elapsed()))).await;
-            let committed = sent.map_err(|error| error.with_outcome(Outcome::NotApplied))?;
-            if committed.reads.is_some() {
-                return Ok(committed);
+            let began = Instant::now();
+            match self.send(client, deadline.saturating_duration_since(began)).await {
+                // Without writes it has no effect, so it can run anew if the shard has forgotten its reads.
+                Ok(Some(Committed { reads: None, .. })) if is_read_only => {}
+                Ok(Some(committed)) => return Ok(committed),
+                Ok(None) => {
+                    aborts += 1;
+                    let pause = pause_after_abort(began.elapsed(), aborts);
+                    if Instant::now() + pause >= deadline {
+                        let message = format!(
+                            "the transaction was aborted {aborts} times before the deadline: other transactions held its \
+                             keys, or one of its shards did not answer"
+                        );
+                        return Err(Error::not_applied(ErrorKind::Timeout, message));
+                    }
+                    tokio::time::sleep(pause).await;
+                }
+                Err(error) if is_read_only => return Err(error.with_outcome(Outcome::NotApplied)),
+                Err(error) => return Err(error),
             }
         }
     }
 
-    async fn send(&self, client: &Client, deadline: Option<Duration>) -> Result<Committed> {
-        match client.run(Operation::Transact(Box::new(self.steps.clone())), deadline).await? {
+    /// `None` if the cluster has aborted it.
+    async fn send(&self, client: &Client, deadline: Duration) -> Result<Option<Committed>> {
+        match client.run(Operation::Transact(Box::new(self.steps.clone())), Some(deadline)).await? {
             Answer::Transacted(Transacted::Committed { revisions, reads }) => {
                 let entry = |read: Option<kv_core::types::Entry>| {
                     read.map(|entry| Entry { value: entry.value.as_bytes().clone(), revision: entry.revision })
                 };
-                Ok(Committed { revisions, reads: reads.map(|reads| reads.into_iter().map(entry).collect()) })
+                Ok(Some(Committed { revisions, reads: reads.map(|reads| reads.into_iter().map(entry).collect()) }))
             }
             Answer::Transacted(Transacted::Unmet { requirement, current }) => Err(self.unmet(requirement, current)),
+            Answer::Transacted(Transacted::Aborted) => Ok(None),
             other => Err(misfit(&other)),
         }
     }
+}
+
+/// Longest pause after an abort.
+const ABORT_PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// A random pause, because transactions that have aborted each other would meet again. An aborted try takes two syncs. The
+/// pause is up to one sync at first, and doubles up to sixteen.
+fn pause_after_abort(try_took: Duration, aborts: u32) -> Duration {
+    (try_took / 2 * (1 << (aborts - 1).min(4))).min(ABORT_PAUSE_MAX).mul_f64(fastrand::f64())
 }
 
 fn mutation(key: &[u8], put: Option<(Bytes, Option<Duration>)>) -> Result<Mutation> {

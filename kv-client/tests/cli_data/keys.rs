@@ -88,11 +88,13 @@ fn a_transaction_happens_whole_or_not_at_all() {
 
     txn("put {u}c 1\nrequire-absent {u}a\nrequire-absent {u}b\n").fails(4, "in line 3");
     txn("put {u}c 1\nput {u}d two words\n").fails(2, "standard input: line 2: there are too many words");
-    txn("put {u}c 1\nput other 2\n").fails(2, "hash tag");
     assert_eq!(cluster.kv("get {u}c").code, 3);
 
     let objects = br#"[{"op":"get","key":"{u}b"},{"op":"put","key":"{u}c","value64":"/w=="}]"#;
     let results = json(&cluster.run(&words("txn - -o json"), objects).ok());
     assert_eq!((&results["results"][0]["value_hex"], &results["results"][1]["op"]), (&"7820ff".into(), &"put".into()));
     assert_eq!(cluster.kv("get {u}c").bytes, b"\xff");
+
+    txn("del {u}c\nput other 2\n").ok();
+    assert_eq!((cluster.kv("get {u}c").code, cluster.kv("get other").bytes), (3, b"2".to_vec()));
 }

@@ -16,7 +16,13 @@ fn started(after: u64) -> v1::WatchResponse {
 }
 
 fn puts(first: u64, last: u64) -> v1::WatchResponse {
-    let put = |revision| v1::Event { kind: v1::EventKind::Put.into(), key: "a".into(), revision, value: "v".into() };
+    let put = |revision| v1::Event {
+        kind: v1::EventKind::Put.into(),
+        key: "a".into(),
+        revision,
+        place: 0,
+        value: "v".into(),
+    };
     v1::WatchResponse { news: v1::WatchNews::Events.into(), events: (first..=last).map(put).collect(), ..started(last) }
 }
 

@@ -16,6 +16,8 @@
 //! Invariant: these files count for nothing before the log has a record that creates the replica. What an interrupted
 //! attempt has left is removed by the next one.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 use crate::{
@@ -35,7 +37,7 @@ use crate::{
     state::{
         codec::session_of_key,
         digest::RecordSum,
-        record::{Footer, Offshoot, RecordKey, data_bytes},
+        record::{Footer, Offshoot, RecordKey, data_bytes, is_resident},
     },
     types::{Digest, LogIndex, ReplicaId, SessionId, ShardId},
 };
@@ -56,6 +58,8 @@ pub(super) struct Carving {
     pub(super) data_bytes: u64,
     /// The sessions, ascending. They come with the split.
     pub(super) sessions: Vec<(SessionId, Bytes)>,
+    /// The other records that stay in memory.
+    pub(super) resident: BTreeMap<Bytes, Bytes>,
 }
 
 pub(super) struct CarveTask {
@@ -181,7 +185,7 @@ impl CarveTask {
             // A base from a checkpoint before an earlier split has the records of that split's shard too.
             Goal::First(offshoot) => base.footer.header.arc == Some(offshoot.arc()),
         });
-        let data_bytes = base.map_or(0, |base| base.data_bytes);
+        let (data_bytes, resident) = base.map(|base| (base.data_bytes, base.resident.clone())).unwrap_or_default();
         let base = base.and_then(|base| {
             let at = files.iter().position(|file| (file.index, file.digest) == base.source)?;
             Some((base.footer.clone(), at + 1))
@@ -216,6 +220,7 @@ impl CarveTask {
             from: self.from,
             catch_ups,
             data_bytes: if base.is_some() { data_bytes } else { 0 },
+            resident: if base.is_some() { resident } else { BTreeMap::new() },
             ..Carving::default()
         };
         let copy = Copy { made, merge, writer, sum: sum.unwrap_or_default(), offshoot, is_delta: base.is_some() };
@@ -280,6 +285,15 @@ impl Copy {
                     self.sum.add(key, value);
                     self.made.data_bytes += data_bytes(key, value);
                     self.made.sessions.extend(session_of_key(key).map(|session| (session, value.clone())));
+                }
+                if is_resident(key) {
+                    // Copies, so that a lock does not keep a whole block of the file alive.
+                    match value {
+                        Some(value) => {
+                            self.made.resident.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))
+                        }
+                        None => self.made.resident.remove(&key[..]),
+                    };
                 }
                 self.writer.push(key, value.as_deref());
             }

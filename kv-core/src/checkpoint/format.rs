@@ -19,7 +19,7 @@ use crate::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_u128, put_varint},
     state::{
         codec::{decode_footer, encode_footer},
-        record::{Footer, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_HANDED, SPACE_NODES, SPACE_SESSIONS},
+        record::{Footer, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_HANDED, SPACE_SESSIONS, is_resident},
     },
     types::{Digest, LogIndex},
 };
@@ -102,7 +102,9 @@ pub(super) fn put_record(out: &mut Vec<u8>, key: &[u8], value: Option<&[u8]>) {
 
 pub(super) fn read_record(reader: &mut Reader) -> Result<(Bytes, Option<Bytes>), CodecError> {
     let key = reader.bytes()?;
-    if !matches!(key.first(), Some(&(SPACE_DEADLINES | SPACE_ENTRIES | SPACE_NODES | SPACE_SESSIONS | SPACE_HANDED))) {
+    if !matches!(key.first(), Some(&(SPACE_DEADLINES | SPACE_ENTRIES | SPACE_SESSIONS | SPACE_HANDED)))
+        && !is_resident(&key)
+    {
         return Err(CodecError("a key of a known space"));
     }
     let value = if reader.bool()? { Some(reader.bytes()?) } else { None };

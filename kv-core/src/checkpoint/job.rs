@@ -238,8 +238,8 @@ pub enum CheckpointEvent {
         confirmed: Option<LogIndex>,
         /// All sessions, encoded, ascending.
         sessions: Vec<(SessionId, Bytes)>,
-        /// All records of [`crate::state::record::SPACE_NODES`], encoded, in key order.
-        nodes: Vec<(Bytes, Bytes)>,
+        /// All records that [stay in memory](crate::state::record::is_resident), encoded, in key order.
+        resident: Vec<(Bytes, Bytes)>,
     },
     /// No useful checkpoint can be read: the state must come from a peer.
     LoadFailed {

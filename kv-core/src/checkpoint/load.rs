@@ -199,6 +199,7 @@ impl LoadTask {
                 point!(OffshootServedAtOnce);
                 let mut scan = Scan::new();
                 (scan.sessions, scan.data_bytes) = (carved.sessions, carved.data_bytes);
+                scan.resident = carved.resident.into_iter().collect();
                 (self.chain, self.phase) = (chain, Phase::Clean(scan));
                 return Ok(());
             }
@@ -384,7 +385,7 @@ impl LoadTask {
                 has_failed: false,
             },
         );
-        let (sessions, nodes) = (std::mem::take(&mut scan.sessions), std::mem::take(&mut scan.nodes));
+        let (sessions, resident) = (std::mem::take(&mut scan.sessions), std::mem::take(&mut scan.resident));
         step.events.push(CheckpointEvent::Loaded {
             shard,
             replica,
@@ -393,7 +394,7 @@ impl LoadTask {
             checkpoints,
             confirmed,
             sessions,
-            nodes,
+            resident,
         });
     }
 }

@@ -68,7 +68,7 @@ impl Scrub {
         let is_end = self.tree.slice(store, replica, &mut slice)?;
         slice.report(step);
         self.tree.sessions.clear();
-        self.tree.nodes.clear();
+        self.tree.resident.clear();
         Ok(is_end && self.tree.prove(known)?)
     }
 

@@ -9,7 +9,7 @@ use crate::{
     state::{
         codec::session_of_key,
         digest::RecordSum,
-        record::{SPACE_NODES, StateHeader, TREE_MARK, data_bytes},
+        record::{StateHeader, TREE_MARK, data_bytes, is_resident},
     },
     types::{Digest, LogIndex, ReplicaId, SessionId},
 };
@@ -36,7 +36,7 @@ pub(super) struct Scan {
     sum: RecordSum,
     pub(super) data_bytes: u64,
     pub(super) sessions: Vec<(SessionId, Bytes)>,
-    pub(super) nodes: Vec<(Bytes, Bytes)>,
+    pub(super) resident: Vec<(Bytes, Bytes)>,
 }
 
 /// Number of records in the first read. Values may have 1 MiB each, and are all returned at once.
@@ -50,7 +50,7 @@ impl Scan {
             sum: RecordSum::default(),
             data_bytes: 0,
             sessions: Vec::new(),
-            nodes: Vec::new(),
+            resident: Vec::new(),
         }
     }
 
@@ -93,8 +93,8 @@ impl Scan {
             self.data_bytes += data_bytes(&key, &value);
             if let Some(session) = session_of_key(&key) {
                 self.sessions.push((session, value));
-            } else if key.first() == Some(&SPACE_NODES) {
-                self.nodes.push((key, value));
+            } else if is_resident(&key) {
+                self.resident.push((key, value));
             }
         }
         if slice.bytes > SLICE_BYTES_MAX {

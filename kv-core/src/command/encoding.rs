@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::{Action, ClusterCommand, Command, Condition, SessionStamp, Transaction, Write};
+use super::{Action, ClusterCommand, Command, Condition, SessionStamp, Transaction, Write, steps::Step};
 use crate::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_varint},
     level::Level,
@@ -36,6 +36,7 @@ const TAG_OPEN_OWNED: u8 = 12;
 const TAG_TRANSACT: u8 = 13;
 const TAG_TIME: u8 = 14;
 const TAG_EXPIRE: u8 = 15;
+const TAG_STEP: u8 = 16;
 
 const FLAG_DELETE: u8 = 1;
 const FLAG_ABSENT: u8 = 2;
@@ -115,6 +116,7 @@ pub fn encoded_bytes_about(command: &Command) -> usize {
             64 + action + write.key.as_bytes().len() + write.action.value().map_or(0, |value| value.as_bytes().len())
         }
         Command::Transact(transaction) => 64 + 16 * transaction.keys().count() + transaction.bytes(),
+        Command::Step(step) => step.bytes_about(),
         Command::Expire(due) => 64 + due.iter().map(|(_, key)| 12 + key.as_bytes().len()).sum::<usize>(),
         Command::OpenSession(_)
         | Command::Mark
@@ -139,6 +141,10 @@ fn encode(command: &Command, out: &mut Vec<u8>) {
         Command::Transact(transaction) => {
             put_u8(out, TAG_TRANSACT);
             transaction.encode(out);
+        }
+        Command::Step(step) => {
+            put_u8(out, TAG_STEP);
+            step.encode(out);
         }
         Command::Time(time) => {
             put_u8(out, TAG_TIME);
@@ -255,6 +261,7 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
     match reader.u8()? {
         TAG_WRITE => Ok(Command::Write(decode_write(reader)?)),
         TAG_TRANSACT => Ok(Command::Transact(Box::new(Transaction::decode(reader)?))),
+        TAG_STEP => Ok(Command::Step(Box::new(Step::decode(reader)?))),
         TAG_TIME => Ok(Command::Time(LogTime(reader.varint()?))),
         TAG_EXPIRE => {
             let count = reader.count(3)?;

@@ -1,7 +1,7 @@
-//! Transactions in one shard: several keys, one command, all or nothing.
+//! Transactions: several keys, all or nothing.
 //!
-//! Invariant: all keys of a transaction have one position on the ring. Keys that only happen to share a shard are refused,
-//! because the next split could part them.
+//! A transaction whose keys have one hash tag is one command, since no split parts them. Any other is *spread*, and takes the
+//! [`steps`](super::steps) of a transaction over shards.
 
 use std::collections::BTreeSet;
 
@@ -55,11 +55,13 @@ pub enum Transacted {
     },
     /// Nothing was done: a requirement did not hold.
     Unmet {
-        /// The position of the first such requirement.
+        /// The position of such a requirement: in one shard, of the first.
         requirement: usize,
         /// The revision of its key; 0 if it is absent.
         current: Revision,
     },
+    /// Nothing was done: a spread transaction met another one, or took too long. It may succeed under a new sequence.
+    Aborted,
 }
 
 impl Transaction {
@@ -69,7 +71,26 @@ impl Transaction {
         self.mutations.iter().map(|mutation| &mutation.key).chain(required).chain(&self.reads)
     }
 
-    /// The position of its keys, if it is valid.
+    /// Whether its keys have several hash tags.
+    #[must_use]
+    pub fn is_spread(&self) -> bool {
+        let mut tags = self.keys().map(|key| ring::hash_tag(key.as_bytes()));
+        tags.next().is_some_and(|first| tags.any(|tag| tag != first))
+    }
+
+    /// Its requirements, reads and writes at some positions.
+    #[must_use]
+    pub fn part(&self, has: impl Fn(Position) -> bool) -> Self {
+        let has = |key: &Key| has(ring::position(key.as_bytes()));
+        Self {
+            requirements: self.requirements.iter().filter(|(key, _)| has(key)).cloned().collect(),
+            reads: self.reads.iter().filter(|key| has(key)).cloned().collect(),
+            mutations: self.mutations.iter().filter(|mutation| has(&mutation.key)).cloned().collect(),
+            session: None,
+        }
+    }
+
+    /// The position of its first key. The shard of that key takes the transaction, and has its session.
     #[must_use]
     pub fn position(&self) -> Position {
         self.keys().next().map(|key| ring::position(key.as_bytes())).unwrap_or_default()
@@ -85,11 +106,11 @@ impl Transaction {
     /// Checks everything that does not depend on the state.
     ///
     /// # Errors
-    /// `Invalid` if it is empty or too large, writes a key twice, or has keys with different hash tags.
+    /// `Invalid` if it is empty or too large, or writes a key twice.
     pub fn check(&self) -> Result<(), Error> {
-        let Some(first) = self.keys().next() else {
+        if self.keys().next().is_none() {
             return Err(Error::invalid("the transaction is empty; require, read or write a key"));
-        };
+        }
         let longest = self.requirements.len().max(self.reads.len()).max(self.mutations.len());
         let has_too_many = || self.keys().collect::<BTreeSet<_>>().len() > TRANSACTION_KEYS_MAX;
         if longest > TRANSACTION_KEYS_MAX || (3 * longest > TRANSACTION_KEYS_MAX && has_too_many()) {
@@ -101,15 +122,6 @@ impl Transaction {
             return Err(Self::too_large());
         }
         let shown = |key: &Key| format!("\"{}\"", key.as_bytes()[..key.as_bytes().len().min(64)].escape_ascii());
-        if let Some(other) = self.keys().find(|key| ring::hash_tag(key.as_bytes()) != ring::hash_tag(first.as_bytes()))
-        {
-            return Err(Error::invalid(format!(
-                "the keys {} and {} may lie in different shards; give all keys of a transaction the same hash tag, as in \
-                 {{user7}}.name and {{user7}}.mail",
-                shown(first),
-                shown(other)
-            )));
-        }
         let is_again = |(at, one): &(usize, &Mutation)| self.mutations[..*at].iter().any(|other| other.key == one.key);
         match self.mutations.iter().enumerate().find(is_again) {
             Some((_, twice)) => {
@@ -134,6 +146,16 @@ impl Transaction {
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        self.encode_steps(out);
+        put_u8(out, u8::from(self.session.is_some()));
+        if let Some(stamp) = self.session {
+            put_u8(out, u8::from(stamp.user != UserId::NOBODY));
+            encode_stamp(stamp, out);
+        }
+    }
+
+    /// Encodes all but its place in a session.
+    pub(super) fn encode_steps(&self, out: &mut Vec<u8>) {
         put_varint(out, self.requirements.len() as u64);
         for (key, revision) in &self.requirements {
             put_bytes(out, key.as_bytes());
@@ -150,36 +172,41 @@ impl Transaction {
                 put_varint(out, ttl.map_or(0, Ttl::millis));
             }
         }
-        put_u8(out, u8::from(self.session.is_some()));
-        if let Some(stamp) = self.session {
-            put_u8(out, u8::from(stamp.user != UserId::NOBODY));
-            encode_stamp(stamp, out);
-        }
     }
 
     pub(super) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
-        fn list<T>(reader: &mut Reader, item: fn(&mut Reader) -> Result<T, CodecError>) -> Result<Vec<T>, CodecError> {
-            let count = reader.count(2)?;
-            if count > TRANSACTION_KEYS_MAX {
-                return Err(CodecError("at most 128 keys of a transaction"));
-            }
-            let mut items = Vec::with_capacity(count);
-            for _ in 0..count {
-                items.push(item(reader)?);
-            }
-            Ok(items)
-        }
-        let requirements = list(reader, |reader| Ok((decode_key(reader)?, Revision(reader.varint()?))))?;
-        let reads = list(reader, decode_key)?;
-        let mutations = list(reader, |reader| {
-            let key = decode_key(reader)?;
-            let put = if reader.bool()? { Some((decode_value(reader)?, decode_ttl(reader)?)) } else { None };
-            Ok(Mutation { key, put })
-        })?;
+        let steps = Self::decode_steps(reader)?;
         let session = match reader.bool()? {
             true => Some(reader.bool().and_then(|has_user| decode_stamp(reader, has_user))?),
             false => None,
         };
-        Ok(Self { requirements, reads, mutations, session })
+        Ok(Self { session, ..steps })
     }
+
+    pub(super) fn decode_steps(reader: &mut Reader) -> Result<Self, CodecError> {
+        let requirements = decode_list(reader, |reader| Ok((decode_key(reader)?, Revision(reader.varint()?))))?;
+        let reads = decode_list(reader, decode_key)?;
+        let mutations = decode_list(reader, |reader| {
+            let key = decode_key(reader)?;
+            let put = if reader.bool()? { Some((decode_value(reader)?, decode_ttl(reader)?)) } else { None };
+            Ok(Mutation { key, put })
+        })?;
+        Ok(Self { requirements, reads, mutations, session: None })
+    }
+}
+
+/// Reads a list of at most [`TRANSACTION_KEYS_MAX`] items.
+pub(super) fn decode_list<T>(
+    reader: &mut Reader,
+    item: fn(&mut Reader) -> Result<T, CodecError>,
+) -> Result<Vec<T>, CodecError> {
+    let count = reader.count(1)?;
+    if count > TRANSACTION_KEYS_MAX {
+        return Err(CodecError("at most 128 keys of a transaction"));
+    }
+    let mut items = Vec::with_capacity(count.min(reader.remaining() / 2));
+    for _ in 0..count {
+        items.push(item(reader)?);
+    }
+    Ok(items)
 }

@@ -80,6 +80,7 @@ impl<S: StateStore> Node<S> {
         self.tick_splits(outputs);
         self.tick_repair(outputs);
         self.tick_users(outputs);
+        self.tick_transactions(now, outputs);
         self.tick_full_log();
         self.tick_scrub(outputs);
     }
@@ -123,6 +124,12 @@ impl<S: StateStore> Node<S> {
             PeerMessage::DiskUsage(usage) => return self.usage_told(from, &usage),
             PeerMessage::UsersVersion(version) => return self.compare_users(from, version, outputs),
             PeerMessage::UsersTell { users, is_current } => return self.take_users(users, is_current, outputs),
+            PeerMessage::Step { shard, number, step } => {
+                return self.step_asked((from, number), shard, step, now, outputs);
+            }
+            PeerMessage::StepAnswer { number, result } => {
+                return self.step_answered(from, number, *result, now, outputs);
+            }
             PeerMessage::Unheard { nodes } => return self.unheard_told(from, nodes),
             PeerMessage::CreateReplica { shard, replica, configuration } => {
                 return self.replica_ordered(from, shard, replica, configuration, outputs);
@@ -201,7 +208,7 @@ impl<S: StateStore> Node<S> {
         }
     }
 
-    fn request(&mut self, request: Request, now: Time, outputs: &mut Vec<Output>) {
+    pub(super) fn request(&mut self, request: Request, now: Time, outputs: &mut Vec<Output>) {
         let (id, shard, epoch, durability) = (request.id, request.shard, request.epoch, self.durability);
         if let Operation::ChangeCluster(command) = &request.operation
             && let Err(error) = self.check_cluster_change(command).and_then(|()| self.check_ledger(command))
@@ -214,6 +221,11 @@ impl<S: StateStore> Node<S> {
             return outputs.push(Output::Reply { request: id, result: Err(error) });
         }
         if self.replicas.get(shard).is_some() {
+            if let Operation::Transact(transaction) = &request.operation
+                && transaction.is_spread()
+            {
+                return self.coordinate((id, request.deadline), shard, (**transaction).clone(), now, outputs);
+            }
             let taken = self.on(shard, now, outputs, |replica, cx| replica.request(request, durability, cx));
             if taken.is_none() {
                 let error = Error::unknown(ErrorKind::Internal, "the replica failed on the request");
@@ -318,7 +330,7 @@ impl<S: StateStore> Node<S> {
 
     /// Runs `work` on a shard's replica and marks it as touched.
     #[inline]
-    fn on<R>(
+    pub(super) fn on<R>(
         &mut self,
         shard: ShardId,
         now: Time,

@@ -29,6 +29,7 @@ mod splits;
 mod streams;
 #[cfg(test)]
 mod tests;
+mod transactions;
 mod users;
 
 pub use self::{
@@ -39,7 +40,7 @@ pub use self::{
 };
 use self::{
     map::MapKeeper, members::MemberKeeper, planning::PlanKeeper, repair::RepairKeeper, replicas::Replicas,
-    splits::SplitKeeper, streams::Streams, users::UserKeeper,
+    splits::SplitKeeper, streams::Streams, transactions::Transactions, users::UserKeeper,
 };
 pub use crate::{
     consensus::FollowerStatus,
@@ -82,6 +83,7 @@ pub struct Node<S> {
     repair: RepairKeeper,
     splits: SplitKeeper,
     users: UserKeeper,
+    transactions: Transactions,
     seed: u64,
     disk_free_bytes: u64,
     disk_full: bool,
@@ -170,12 +172,13 @@ impl<S: StateStore> Node<S> {
             "a replica was changed and its tables not added up"
         );
         self.tables_bytes = self.tables_bytes_now;
-        let mut tick = false;
+        let (mut tick, first_output) = (false, outputs.len());
         for input in inputs.drain(..) {
             tick |= matches!(input, Input::Tick);
             self.take(now, input, outputs);
         }
         self.flush(now, outputs);
+        self.go_on_with_replies(first_output, now, outputs);
         self.rounds.emit(outputs);
         self.begin_checkpoints(now, tick, outputs);
         self.has_applied |= self.apply_bytes_left < self.settings.apply_bytes_max;
@@ -188,12 +191,14 @@ impl<S: StateStore> Node<S> {
         if let Some(batch) = self.batcher.emit() {
             outputs.push(Output::LogBatch(batch));
         }
+        self.transactions.take_replies(first_output, outputs);
         in_order(&mut self.dirty);
         self.changed.append(&mut self.dirty);
     }
 
     fn clock_went_back(&mut self, micros: u64) {
         self.replicas.slots().for_each(|slot| slot.awake().clock_went_back(micros));
+        self.transactions.clock_went_back(micros);
     }
 
     /// Past the node's bound of kept entries, of which it has so many bytes, the shards with the most of them give up
@@ -311,17 +316,18 @@ impl<S: StateStore> Node<S> {
         self.replicas.get_mut(shard).is_some_and(|replica| replica.damage_state(random))
     }
 
-    /// Whether the last turn left something to be applied: another one should follow soon, with inputs or without.
+    /// Whether the last turn left something to be applied or sent: another one should follow soon, with inputs or without.
     #[must_use]
     pub fn has_more(&self) -> bool {
-        !self.unfinished.is_empty()
+        !self.unfinished.is_empty() || self.transactions.has_replies()
     }
 
     /// Whether the node may stop, and no client would gain if it waited: it leads no shard, or no other node takes its
-    /// leaderships, and no write that was acknowledged early is undecided.
+    /// leaderships, no write that was acknowledged early is undecided, and it leaves no locks behind.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        !self.replicas.values().any(|replica| replica.has_to_hand_over() || replica.has_undecided())
+        self.transactions.is_idle()
+            && !self.replicas.values().any(|replica| replica.has_to_hand_over() || replica.has_undecided())
     }
 
     /// The first of the node's shards whose replica has not applied yet what was decided when the node came back, or

@@ -169,6 +169,7 @@ impl<S: StateStore> Node<S> {
             repair,
             splits: SplitKeeper::default(),
             users: UserKeeper::new(users),
+            transactions: Default::default(),
             seed,
             disk_free_bytes: u64::MAX,
             disk_full: false,

@@ -51,8 +51,8 @@ impl Replica {
         }
         let Self { consensus, snapshots, .. } = self;
         let taken = match event {
-            CheckpointEvent::Loaded { footer, checkpoints, confirmed, sessions, nodes, .. } => {
-                self.loaded(LoadedState { footer, checkpoints, confirmed, sessions, nodes }, cx)
+            CheckpointEvent::Loaded { footer, checkpoints, confirmed, sessions, resident, .. } => {
+                self.loaded(LoadedState { footer, checkpoints, confirmed, sessions, resident }, cx)
             }
             CheckpointEvent::LoadFailed { reason, .. } => snapshots.load_failed(reason),
             CheckpointEvent::TreeFailed { reason, .. } => Err(Fault::Distrusted(reason)),

@@ -7,10 +7,17 @@ use crate::{command::Command, disk::StateStore, state::ShardState, turn::Context
 
 impl Replica {
     pub(super) fn expire_keys<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
-        if self.keeps_time() && !self.requests.is_expiring() {
-            match self.snapshots.next_expiry(cx) {
-                Ok(Some(due)) => self.requests.queue_expiry(Command::Expire(due)),
-                other => self.check(other.map(drop), cx),
+        if !self.requests.is_expiring() {
+            let due = if self.keeps_time() { self.snapshots.due(cx) } else { Ok(Vec::new()) };
+            match (due, self.snapshots.state()) {
+                (Ok(mut due), Some(state)) => {
+                    self.requests.spare_locked(&mut due, state);
+                    // An expiry without keys only notes the time.
+                    if !due.is_empty() || (self.keeps_time() && state.is_note_due(self.snapshots.time(cx))) {
+                        self.requests.queue_expiry(Command::Expire(due));
+                    }
+                }
+                (due, _) => self.check(due.map(drop), cx),
             }
         }
         self.consensus.note_before_hand_over(self.keeps_time().then(|| self.snapshots.time(cx)));

@@ -17,6 +17,7 @@ mod events;
 mod expiry;
 pub(crate) mod quiescence;
 mod status;
+mod transactions;
 
 use std::collections::BTreeSet;
 
@@ -182,11 +183,14 @@ impl Replica {
         let mut unsent = Vec::new();
         // An entry that is applied may free a round or end a hand-over, so that a second pass finds more to do.
         for _ in 0..PASSES_MAX {
+            self.unblock(cx);
             self.propose(cx);
             self.take_readies(&mut unsent, cx);
             self.observe_role(cx);
             self.apply_and_answer(cx);
-            if !self.consensus.has_ready() && !self.requests.can_begin_round(&self.consensus) {
+            let can_go_on =
+                self.requests.can_begin_round(&self.consensus) || self.requests.can_unblock(&self.snapshots);
+            if !self.consensus.has_ready() && !can_go_on {
                 break;
             }
         }

@@ -7,7 +7,10 @@ use super::{
     refusals::{NO_LEADER_RETRY_MS, check_row, not_leading, not_serving},
 };
 use crate::{
-    command::{Action, Command, Condition, Transaction, Write},
+    command::{
+        Action, Command, Condition, Transaction, Write,
+        steps::{NotDone, Step, StepAnswer},
+    },
     consensus::Consensus,
     disk::{StateStore, StoreError},
     error::{Error, ErrorKind},
@@ -68,6 +71,12 @@ impl Requests {
                 let command = Command::Transact(transaction);
                 self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
             }
+            Operation::Step(step) if self.gives_way(&step, snapshots) => {
+                cx.reply(id, Ok(Answer::Stepped(Box::new(StepAnswer::NotGranted(NotDone::Aborted)))));
+            }
+            Operation::Step(step) => {
+                self.proposals.queue(Queued { waiting, command: Command::Step(step), durability: Durability::Sync });
+            }
             Operation::Write { write, durability } => {
                 let durability = durability_of(&write, durability, default);
                 self.proposals.queue(Queued { waiting, command: Command::Write(write), durability });
@@ -126,6 +135,7 @@ impl Requests {
             Operation::Transact(transaction) => {
                 self.check_transaction(transaction, request.epoch, consensus, snapshots, cx)
             }
+            Operation::Step(step) => self.check_step(step, consensus, snapshots, cx),
             Operation::WaitDurable { token } if token.shard != self.shard => {
                 Err(Error::invalid(format!("the token is of shard {}, not of shard {}", token.shard, self.shard)))
             }
@@ -239,7 +249,7 @@ impl Requests {
         check_row(state, epoch, &write.key, consensus, cx)
     }
 
-    fn check_transaction<S: StateStore>(
+    pub(crate) fn check_transaction<S: StateStore>(
         &self,
         transaction: &Transaction,
         epoch: Option<Epoch>,
@@ -248,11 +258,39 @@ impl Requests {
         cx: &Context<'_, S>,
     ) -> Result<(), Error> {
         check_leading(consensus, snapshots, cx)?;
-        let frees = transaction.mutations.iter().all(|mutation| mutation.put.is_none());
-        self.check_room(frees, consensus, snapshots, cx)?;
+        self.check_room(only_frees(transaction), consensus, snapshots, cx)?;
         let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
         check_extended(state, transaction.has_ttl(), consensus)?;
         transaction.keys().take(1).try_for_each(|key| check_row(state, epoch, key, consensus, cx))
+    }
+
+    /// Steps that free locks are taken even where writes are refused. Otherwise a full disk would block keys of other shards.
+    fn check_step<S: StateStore>(
+        &self,
+        step: &Step,
+        consensus: &Consensus,
+        snapshots: &Snapshots,
+        cx: &Context<'_, S>,
+    ) -> Result<(), Error> {
+        check_leading(consensus, snapshots, cx)?;
+        let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
+        if !state.arc().is_some_and(|arc| step.positions().into_iter().all(|position| arc.contains(position)))
+            && !mutant!("GC11")
+        {
+            return Err(Error::not_applied(ErrorKind::StaleEpoch, "a key is not in this shard's arc"));
+        }
+        match step.transaction() {
+            Some(transaction) => self.check_room(only_frees(transaction), consensus, snapshots, cx)?,
+            None if self.proposals.has_room() => {}
+            None => return Err(Error::overloaded("the shard's leadership is being handed over", 50)),
+        }
+        check_extended(state, step.needs_time(), consensus)
+    }
+
+    /// Whether a step would lock a key for which a write has waited longer.
+    fn gives_way(&self, step: &Step, snapshots: &Snapshots) -> bool {
+        let (Step::Prepare(prepare), Some(state)) = (step, snapshots.state()) else { return false };
+        prepare.part.keys().any(|key| self.blocked.has_write_for(key, state))
     }
 
     /// Sessions are held in memory whole: their number is bounded per shard by replicated state, and here for the node.
@@ -314,6 +352,10 @@ impl Requests {
         }
         Ok(())
     }
+}
+
+fn only_frees(transaction: &Transaction) -> bool {
+    transaction.mutations.iter().all(|mutation| mutation.put.is_none())
 }
 
 fn check_leading<S: StateStore>(

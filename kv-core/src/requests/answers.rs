@@ -15,7 +15,7 @@ use crate::{
     io::{Answer, Consistency},
     message::PeerMessage,
     snapshots::{Applied, Snapshots},
-    state::{ShardState, TokenState, Tree},
+    state::{ShardState, TokenState, Tree, locks::Intent},
     turn::Context,
     types::{Entry, Revision, Token},
     users::Refused,
@@ -48,6 +48,15 @@ impl Requests {
         for ((waiting, outcome), command) in proposed.waiting.into_iter().zip(outcomes).zip(&commands) {
             let Some(request) = waiting.unanswered() else { continue };
             let met = match outcome {
+                CommandOutcome::Locked => {
+                    let state = snapshots.state().ok_or_else(|| not_serving(snapshots));
+                    if let Err(error) =
+                        state.and_then(|state| self.blocked.hold_write(waiting, command, state, cx.settings))
+                    {
+                        cx.reply(request, Err(error));
+                    }
+                    continue;
+                }
                 CommandOutcome::Conflict { current } if looked_up.is_ok() => {
                     self.conflicting_entry(command, current, snapshots, cx)
                 }
@@ -180,10 +189,7 @@ impl Requests {
         }
     }
 
-    /// Answers a read from the state as it is. Arc and epoch are checked here, against the replicated state.
-    ///
-    /// Invariant: a turn reads a bounded number of bytes for its answers. Past it reads are refused as overloaded.
-    /// Small requests may ask for large values, and nothing can be counted against a client before its answer is made.
+    /// Answers a read from the state as it is, unless it must wait for a lock.
     pub(super) fn answer_read<S: StateStore>(
         &mut self,
         read: &Read,
@@ -196,6 +202,25 @@ impl Requests {
             cx.reply(read.request, Err(not_serving(snapshots)));
             return Ok(());
         };
+        if self.blocked.holds_up(read, age_micros, state, cx) {
+            return Ok(());
+        }
+        self.answer_from(state, read, age_micros, (consensus, snapshots), cx)
+    }
+
+    /// Arc and epoch are checked here, against the replicated state.
+    ///
+    /// Invariant: a turn reads a bounded number of bytes for its answers. Past it reads are refused as overloaded.
+    /// Small requests may ask for large values, and nothing can be counted against a client before its answer is made.
+    #[inline]
+    pub(super) fn answer_from<S: StateStore>(
+        &mut self,
+        state: &ShardState,
+        read: &Read,
+        age_micros: Option<u64>,
+        (consensus, snapshots): (&Consensus, &Snapshots),
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), StoreError> {
         let (Target::Entry(key) | Target::Ttl(key)) = &read.target else {
             self.ranges.push_back(RangeRead { read: read.clone(), index: state.applied().0, ticks: 0, ticks_max: 0 });
             return Ok(());
@@ -214,8 +239,14 @@ impl Requests {
                 let entry = stored.map(|stored| stored.entry).filter(|_| !(mutant!("GE2") && ttl_millis == Some(0)));
                 let bytes = entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
                 *cx.answer_bytes_left = cx.answer_bytes_left.saturating_sub(bytes);
-                Ok(match read.target {
-                    Target::Ttl(_) => Answer::GotTtl { entry, ttl_millis },
+                Ok(match (&read.target, state.lock_of(key).filter(|lock| lock.intent != Intent::Keep)) {
+                    (Target::Ttl(_), _) => Answer::GotTtl { entry, ttl_millis },
+                    // The entry is from before the lock's write. A stale read can't know since when that is committed.
+                    (_, Some(lock)) => Answer::Got {
+                        entry,
+                        revision: Revision(lock.revision.0.saturating_sub(1)),
+                        age_micros: age_micros.filter(|_| read.consistency != Consistency::Stale),
+                    },
                     _ => Answer::Got { entry, revision: state.revision(), age_micros },
                 })
             }
@@ -258,6 +289,8 @@ fn answer_of<S: StateStore>(
         CommandOutcome::NotCounted(reason) => Err(reason.into()),
         CommandOutcome::Transacted(transacted) => Ok(Answer::Transacted(transacted)),
         CommandOutcome::TooLarge => Err(Transaction::too_large()),
+        CommandOutcome::Stepped(stepped) => Ok(Answer::Stepped(Box::new(stepped.answer))),
+        CommandOutcome::Locked => Err(Error::overloaded("a transaction has locked the key", 20)),
         CommandOutcome::NodeDescribed
         | CommandOutcome::Timed
         | CommandOutcome::Expired(_)

@@ -4,7 +4,7 @@
 //! their bytes.
 
 use crate::{
-    command::{Action, Command, Condition, Write, encoded_bytes_about},
+    command::{Action, Command, Condition, Transaction, Write, encoded_bytes_about, steps::Step},
     types::LogTime,
 };
 
@@ -33,13 +33,19 @@ fn added_bytes(command: &Command) -> usize {
             action: Action::Put(_), condition: Condition::Always, return_previous: false, ..
         }) => 0,
         Command::Write(_) => LOOKUP_BYTES,
-        Command::Transact(transaction) => {
-            let blind = transaction.mutations.iter().filter(|mutation| matches!(mutation.put, Some((_, None))));
-            LOOKUP_BYTES * (transaction.keys().count() - blind.count())
-                + if transaction.reads.is_empty() { 0 } else { KEEPING_BYTES }
-        }
+        Command::Transact(transaction) => added_for_keys(transaction),
+        Command::Step(step) => match &**step {
+            Step::Finish(locks) => LOOKUP_BYTES * locks.len(),
+            step => step.transaction().map_or(0, added_for_keys),
+        },
         _ => 0,
     }
+}
+
+fn added_for_keys(transaction: &Transaction) -> usize {
+    let blind = transaction.mutations.iter().filter(|mutation| matches!(mutation.put, Some((_, None))));
+    LOOKUP_BYTES * (transaction.keys().count() - blind.count())
+        + if transaction.reads.is_empty() { 0 } else { KEEPING_BYTES }
 }
 
 #[cfg(test)]

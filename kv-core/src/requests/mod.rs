@@ -6,10 +6,12 @@
 //! - [`reads`]: rounds and probes prove how new the state must be.
 //! - [`answers`]: each request gets its answer, exactly once.
 //! - [`ranges`]: pages and changes are read, within a budget for each turn. [`watches`]: requests wait for changes.
+//! - [`blocked`]: reads and writes wait for the locks of transactions over shards.
 //! - [`refusals`]: the errors for requests that this replica can't serve.
 
 mod admission;
 mod answers;
+mod blocked;
 mod entry_size;
 mod proposals;
 mod ranges;
@@ -21,6 +23,7 @@ use std::collections::VecDeque;
 
 pub use self::admission::OWN_COMMANDS_MAX;
 use self::{
+    blocked::Blocked,
     proposals::Proposals,
     ranges::RangeRead,
     reads::{Read, Reads, Waiter},
@@ -48,6 +51,7 @@ pub(crate) struct Requests {
     /// Ticks for which they have had no turn.
     starved_ticks: u64,
     watches: Watches,
+    blocked: Blocked,
     /// Requests that ask whether a write became durable.
     durable_waits: Vec<DurableWait>,
 }
@@ -69,13 +73,15 @@ impl Requests {
             ranges: VecDeque::new(),
             starved_ticks: 0,
             watches: Watches::default(),
+            blocked: Blocked::default(),
             durable_waits: Vec::new(),
         }
     }
 
-    /// How many requests wait, but for scans and watches. Those have a bound of their own, so that they keep no write out.
+    /// How many requests wait, but for scans and watches. Unless they wait for a lock, those have a bound of their own, so
+    /// that they keep no write out.
     pub(crate) fn len(&self) -> usize {
-        self.proposals.len() + self.reads.len() + self.durable_waits.len()
+        self.proposals.len() + self.reads.len() + self.blocked.len() + self.durable_waits.len()
     }
 
     /// Whether no request waits, and no round and no probe is under way.
@@ -84,6 +90,7 @@ impl Requests {
             && self.reads.is_idle()
             && self.durable_waits.is_empty()
             && self.ranges.is_empty()
+            && self.blocked.len() == 0
             && self.watches.is_idle()
     }
 
@@ -141,6 +148,10 @@ impl Requests {
         let queued = self.proposals.take_queued();
         let mut requests: Vec<RequestId> =
             queued.into_iter().filter_map(|queued| queued.waiting.unanswered()).collect();
+        self.blocked.retain_writes(|waiting| {
+            requests.push(waiting.request);
+            false
+        });
         for waiter in std::mem::take(&mut self.reads.waiting) {
             match waiter {
                 Waiter::Read(read) if read.consistency == Consistency::Linearizable => requests.push(read.request),
@@ -168,6 +179,10 @@ impl Requests {
         self.proposals.retain_queued(|queued| {
             in_vain.extend(queued.waiting.unanswered());
             queued.waiting.answered
+        });
+        self.blocked.retain_writes(|waiting| {
+            in_vain.push(waiting.request);
+            false
         });
         self.retain_reads(|read| {
             in_vain.push(read.request);
@@ -197,6 +212,7 @@ impl Requests {
     pub(crate) fn clock_went_back(&mut self, micros: u64) {
         self.proposals.clock_went_back(micros);
         self.reads.clock_went_back(micros);
+        self.blocked.clock_went_back(micros);
         for range in self.ranges.iter_mut().chain(&mut self.watches.waiting) {
             range.read.deadline = range.read.deadline.minus_micros(micros);
         }
@@ -209,6 +225,7 @@ impl Requests {
     fn retain_reads(&mut self, mut keep: impl FnMut(&Read) -> bool) {
         self.ranges.retain(|range| keep(&range.read));
         self.watches.waiting.retain(|range| keep(&range.read));
+        self.blocked.retain_reads(&mut keep);
         self.reads.retain(keep);
     }
 
@@ -236,6 +253,7 @@ impl Requests {
                 waiting.answered = true;
             }
         }
+        self.blocked.retain_writes(|waiting| keep(waiting.deadline, waiting.request, Outcome::NotApplied));
         self.retain_reads(|read| keep(read.deadline, read.request, Outcome::NotApplied));
         self.durable_waits.retain(|wait| keep(wait.deadline, wait.request, Outcome::Unknown));
         for (request, outcome) in timed_out {

@@ -11,24 +11,17 @@
 //! An async write is acknowledged early only if it is certain to take effect once its entry commits; otherwise it waits
 //! as a sync write does.
 
+mod entries;
+
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{
-    Requests,
-    entry_size::entry_commands,
-    refusals::{hint, not_leading},
-};
 use crate::{
-    command::{Command, Condition, SessionStamp, Write, encode_commands, encoded_bytes_about},
-    consensus::Consensus,
-    disk::StateStore,
-    error::{Error, ErrorKind},
-    io::{Answer, Durability},
+    command::{Command, Condition, SessionStamp, Write, encoded_bytes_about, steps::Step},
+    error::Error,
+    io::Durability,
     sequences::SequenceMap,
-    snapshots::Snapshots,
     state::{ShardState, sessions},
-    turn::Context,
-    types::{LogIndex, RequestId, Sequence, SessionId, Term, Time, Token},
+    types::{LogIndex, RequestId, Sequence, SessionId, Term, Time},
 };
 
 /// Bytes of commands that wait to be proposed, about. One turn brings far fewer; they gather while a hand-over is under
@@ -84,6 +77,7 @@ struct Notes {
     session_bytes: usize,
     sessions: usize,
     splits: usize,
+    prepares: usize,
     upkeep: usize,
     marks: usize,
     expiries: usize,
@@ -107,12 +101,16 @@ pub(super) struct Proposals {
     early: VecDeque<(LogIndex, Option<Time>)>,
     /// The last index with a write that this leader acknowledged early.
     acknowledged: LogIndex,
+    /// The last index that has left the accounts. A state that is loaded again may be behind it.
+    taken: LogIndex,
     early_commands: usize,
     early_bytes: usize,
     session_bytes: usize,
     sessions: usize,
     /// Splits that are not applied yet: a write behind one may find its key gone.
     splits: usize,
+    /// The same for steps that lock keys: a write behind one may find its key locked.
+    prepares: usize,
     /// Commands of [`is_upkeep`] that are not applied yet.
     upkeep: usize,
     marks: usize,
@@ -190,6 +188,7 @@ impl Proposals {
             let counts = [
                 (matches!(command, Command::OpenSession(_)), &mut self.sessions, &mut notes.sessions),
                 (matches!(command, Command::Split(_)), &mut self.splits, &mut notes.splits),
+                (is_prepare(command), &mut self.prepares, &mut notes.prepares),
                 (is_upkeep(command), &mut self.upkeep, &mut notes.upkeep),
                 (matches!(command, Command::Mark), &mut self.marks, &mut notes.marks),
                 (matches!(command, Command::Expire(_)), &mut self.expiries, &mut notes.expiries),
@@ -225,6 +224,7 @@ impl Proposals {
     pub(super) fn take(&mut self, index: LogIndex) -> Option<Proposed> {
         let proposed = self.proposed.remove(&index)?;
         let notes = &proposed.notes;
+        self.taken = self.taken.max(index);
         self.count -= proposed.waiting.len();
         while self.early.front().is_some_and(|(early, _)| *early <= index) {
             self.early.pop_front();
@@ -234,6 +234,7 @@ impl Proposals {
         self.session_bytes -= notes.session_bytes;
         self.sessions -= notes.sessions;
         self.splits -= notes.splits;
+        self.prepares -= notes.prepares;
         self.upkeep -= notes.upkeep;
         self.marks -= notes.marks;
         self.expiries -= notes.expiries;
@@ -325,158 +326,8 @@ fn is_upkeep(command: &Command) -> bool {
     )
 }
 
-impl Requests {
-    /// Proposes the commands that were queued, unless a hand-over of the leadership is under way.
-    pub(crate) fn propose<S: StateStore>(
-        &mut self,
-        consensus: &mut Consensus,
-        snapshots: &Snapshots,
-        cx: &mut Context<'_, S>,
-    ) {
-        if self.proposals.queued.is_empty() {
-            return;
-        }
-        if consensus.is_handing_over() {
-            point!(WriteWaitedForAHandOver);
-            return;
-        }
-        let mut queued = self.proposals.take_queued();
-        if !consensus.leads() {
-            for request in queued.iter().filter_map(|queued| queued.waiting.unanswered()) {
-                cx.reply(request, Err(not_leading(consensus, cx)));
-            }
-            return;
-        }
-        while !queued.is_empty() {
-            let later = queued.split_off(entry_commands(queued.iter().map(|queued| &queued.command)));
-            point!(CommandsCut if !later.is_empty());
-            self.propose_group(queued, consensus, snapshots, cx);
-            queued = later;
-        }
-    }
-
-    fn propose_group<S: StateStore>(
-        &mut self,
-        mut group: Vec<Queued>,
-        consensus: &mut Consensus,
-        snapshots: &Snapshots,
-        cx: &mut Context<'_, S>,
-    ) {
-        // A shard that is split off goes on from the time of the split.
-        let has_deadlines =
-            snapshots.state().is_some_and(|state| state.has_deadlines() && state.applied().1 == consensus.term());
-        let needs_time = |queued: &Queued| match &queued.command {
-            Command::Split(_) => has_deadlines,
-            Command::Write(_) if mutant!("GE5") => false,
-            command => command.needs_time(),
-        };
-        if group.iter().any(needs_time) {
-            group.insert(0, Queued::own(Command::Time(snapshots.time(cx))));
-        }
-        #[cfg(kv_mutants)]
-        for queued in &mut group {
-            if let (Command::Write(write), Some(state)) = (&mut queued.command, snapshots.state()) {
-                let tree = crate::state::Tree::new(cx.store, self.replica);
-                crate::mutants::replica::evaluate_when_proposed(write, state, &tree);
-            }
-        }
-        let data = encode_commands(group.iter().map(|queued| &queued.command));
-        let Ok(index) = consensus.propose(data) else {
-            point!(ProposedTooMuch);
-            for request in group.iter().filter_map(|queued| queued.waiting.unanswered()) {
-                let error = Error::overloaded("the shard has too much that is proposed but not yet committed", 20);
-                cx.reply(request, Err(error));
-            }
-            // A search for strays does not come back to these.
-            let is_of_sweep = |queued: &Queued| matches!(queued.command, Command::Discard(_) | Command::Swept(_));
-            group.into_iter().filter(is_of_sweep).for_each(|queued| self.proposals.queue(queued));
-            return;
-        };
-        let term = consensus.term();
-        let mut notes = Notes::default();
-        let mut kept = Vec::with_capacity(group.len());
-        for Queued { mut waiting, command, durability } in group {
-            let early =
-                durability == Durability::Async && self.may_acknowledge_early(&command, consensus, snapshots, cx);
-            if early {
-                waiting.answered = true;
-                let token = Token { shard: self.shard, term, index };
-                cx.reply(waiting.request, Ok(Answer::Accepted { token }));
-            }
-            self.proposals.add(index, &command, early.then_some(cx.now), &mut notes);
-            kept.push(waiting);
-        }
-        self.proposals.count += kept.len();
-        self.proposals.proposed.insert(index, Proposed { term, waiting: kept, notes });
-    }
-
-    /// Whether a write may be acknowledged before its entry is decided: only if the entry's commit is all that it
-    /// needs. The accounts hold everything of this leader's that is not applied, the commands before it in its own
-    /// entry included.
-    fn may_acknowledge_early<S: StateStore>(
-        &self,
-        command: &Command,
-        consensus: &Consensus,
-        snapshots: &Snapshots,
-        cx: &Context<'_, S>,
-    ) -> bool {
-        let (Some(state), Command::Write(write)) = (snapshots.state(), command) else { return false };
-        // All that is unapplied is this leader's own, hence in the accounts.
-        point!(AsyncWaitedForItsTerm if state.applied().1 != consensus.term());
-        let may_be_gone = self.proposals.splits > 0 && !mutant!("GX1");
-        if state.applied().1 != consensus.term() || !state.owns(&write.key) || may_be_gone {
-            return false;
-        }
-        let (accounts, settings) = (&self.proposals, cx.settings);
-        let few = accounts.early_commands < settings.async_commands_max;
-        let small = accounts.early_bytes + encoded_bytes_about(command) <= settings.async_bytes_max;
-        let young = accounts.is_oldest_early_within(cx.now, settings.async_micros_max);
-        let within = few && small && young || crate::mutant!("A1");
-        if !within {
-            point!(AsyncWaitedForCommands if !few);
-            point!(AsyncWaitedForBytes if !small);
-            point!(AsyncWaitedForAge if !young);
-            return false;
-        }
-        let Some(stamp) = write.session else { return true };
-        // No entry before this write may evict a session, or the write could find its own gone.
-        let bytes = state.sessions_bytes() + accounts.session_bytes + sessions::session_bytes_added_max(command);
-        let sessions = state.sessions_count() + accounts.sessions;
-        let bounds = state.session_bounds();
-        let is_kept = bytes <= bounds.bytes_max && sessions <= bounds.sessions_max;
-        point!(AsyncWaitedForEviction if !is_kept);
-        is_kept && (accounts.stamp_is_certain(state, stamp) || crate::mutant!("A5"))
-    }
-
-    /// Answers the commands up to an index that this replica has not applied as unknown.
-    pub(super) fn give_up_proposals_up_to<S: StateStore>(&mut self, index: LogIndex, cx: &mut Context<'_, S>) {
-        while let Some(first) =
-            self.proposals.proposed.first_key_value().map(|(first, _)| *first).filter(|first| *first <= index)
-        {
-            let waiting = self.proposals.take(first).map(|proposed| proposed.waiting).unwrap_or_default();
-            for request in waiting.iter().filter_map(Waiting::unanswered) {
-                let message = "the replica took its state over from another one that had applied the write already";
-                cx.reply(request, Err(Error::unknown(ErrorKind::NoQuorum, message)));
-            }
-        }
-    }
-
-    /// The leadership is lost: commands that are not applied may still be decided.
-    pub(crate) fn give_up_proposals<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
-        for waiting in self.proposals.take_all() {
-            if !waiting.answered {
-                point!(WritesUnknown);
-                let message = "the leader lost its leadership before the write was decided";
-                let error = if crate::mutant!("B29") {
-                    Error::not_applied(ErrorKind::NotLeader, message)
-                } else {
-                    Error::unknown(ErrorKind::NotLeader, message)
-                };
-                let (row, leader) = hint(consensus, cx);
-                cx.reply(waiting.request, Err(error.with(|detail| (detail.row, detail.leader) = (row, leader))));
-            }
-        }
-    }
+fn is_prepare(command: &Command) -> bool {
+    matches!(command, Command::Step(step) if matches!(**step, Step::Prepare(_)))
 }
 
 /// Refuses writes that can't be async. For others the accounts decide.

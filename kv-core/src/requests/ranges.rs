@@ -142,6 +142,9 @@ impl Requests {
                 return Ok(None);
             }
         }
+        if mutant!("GD8") && told.revision == state.revision() && told.listed.is_empty() {
+            told.revision.0 += self.proposals.len() as u64;
+        }
         Ok(Some(Ok(Answer::Changes(Some(Box::new(told))))))
     }
 
@@ -161,6 +164,7 @@ impl Requests {
             kind: EventKind::Exists,
             key,
             revision: entry.revision,
+            place: entry.revision,
             value: entry.value,
         };
         (told.listed, told.unlisted) = (page.entries.into_iter().map(event).collect(), page.next);
@@ -182,14 +186,14 @@ fn add_changes(
     }
     let Some(events) = history.after(after) else { return false };
     let (end, mut bytes, mut cost) = (told.revision, 0, RECORD_COST_BYTES);
-    for (looked_at, mut event) in events.take_while(|event| event.revision <= end).enumerate() {
+    for (looked_at, mut event) in events.take_while(|event| event.place <= end).enumerate() {
         let is_told = known.contains(event.key.as_bytes()) && told.arc.contains(ring::position(event.key.as_bytes()));
         if request.keys_only {
             event.value = Value::default();
         }
         let is_full = told.changes.len() >= PAGE_ENTRIES_MAX || (bytes > 0 && bytes + event.bytes() > PAGE_BYTES_MAX);
         if (is_told && is_full) || looked_at >= CHANGES_LOOKED_AT_MAX {
-            told.revision = Revision(event.revision.0 - 1);
+            told.revision = Revision(event.place.0 - 1);
             break;
         }
         cost += RECORD_COST_BYTES;

@@ -44,14 +44,10 @@ impl Snapshots {
         self.clock.now(cx.steady)
     }
 
-    /// The keys of the next expiry; `None` if no entry is needed. An expiry without keys only notes the time.
-    pub(crate) fn next_expiry<S: StateStore>(
-        &mut self,
-        cx: &Context<'_, S>,
-    ) -> Result<Option<Vec<(LogTime, Key)>>, StoreError> {
+    /// The first keys that are due now.
+    pub(crate) fn due<S: StateStore>(&mut self, cx: &Context<'_, S>) -> Result<Vec<(LogTime, Key)>, StoreError> {
         let now = self.time(cx);
-        let Phase::Live(state) = &mut self.phase else { return Ok(None) };
-        let due = state.due(&Tree::new(cx.store, self.replica), now)?;
-        Ok((state.is_note_due(now) || !due.is_empty()).then_some(due))
+        let Phase::Live(state) = &mut self.phase else { return Ok(Vec::new()) };
+        state.due(&Tree::new(cx.store, self.replica), now)
     }
 }

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use crate::{
-    command::{Action, Command, CommandOutcome, Transacted, decode_batch},
+    command::{Action, Command, CommandOutcome, Transacted, decode_batch, steps::Change},
     counter,
     state::{ShardState, record::Offshoot},
     types::{Key, Revision, Value},
@@ -38,11 +38,13 @@ struct Kept {
     data: Bytes,
     /// The changes; none if each command is one.
     events: Box<[Event]>,
+    /// Bytes of keys and values that come from locks, and not from the data.
+    beside: usize,
 }
 
 impl Kept {
     fn bytes(&self) -> usize {
-        2 * size_of::<Self>() + self.data.len() + size_of_val(&*self.events)
+        2 * size_of::<Self>() + self.data.len() + size_of_val(&*self.events) + self.beside
     }
 }
 
@@ -63,7 +65,8 @@ impl History {
         let ((commands, outcomes), last) = (applied, state.revision());
         let is_plain = |command: &Command| matches!(command, Command::Write(write) if !write.action.is_extended());
         let mut events = Vec::new();
-        if last.0 - before.0 != commands.len() as u64 || !commands.iter().all(is_plain) {
+        let is_one_each = last.0 - before.0 == commands.len() as u64 && commands.iter().all(is_plain);
+        if !is_one_each {
             // Changes that the lost replicas have told may be gone.
             if state.arc().is_none() || outcomes.contains(&CommandOutcome::Recovered) {
                 *self = Self::new(state);
@@ -76,8 +79,11 @@ impl History {
                 .zip(outcomes)
                 .for_each(|(command, outcome)| add_events(command, outcome, before, &mut events));
         }
-        if last > before {
-            let kept = Kept { last, data: data.clone(), events: events.into() };
+        // A lock draws a revision, and changes nothing yet.
+        if last > before && (is_one_each || !events.is_empty()) {
+            let beside = events.iter().filter(|event| event.place > event.revision).map(Event::bytes).sum();
+            let last = events.last().map_or(last, |event| event.place);
+            let kept = Kept { last, data: data.clone(), events: events.into(), beside };
             self.bytes += kept.bytes();
             self.entries.push_back(kept);
         }
@@ -110,7 +116,7 @@ impl History {
     /// The changes above a revision, ascending; `None` if some are forgotten.
     pub(crate) fn after(&self, revision: Revision) -> Option<impl Iterator<Item = Event>> {
         let entries = self.entries.range(self.entries.partition_point(|kept| kept.last <= revision)..);
-        (revision >= self.since).then(|| entries.flat_map(events_of).filter(move |event| event.revision > revision))
+        (revision >= self.since).then(|| entries.flat_map(events_of).filter(move |event| event.place > revision))
     }
 }
 
@@ -122,8 +128,8 @@ fn events_of(kept: &Kept) -> Vec<Event> {
     let revisions = (kept.last.0 + 1 - commands.len() as u64..).map(Revision);
     let event = |(command, revision)| match command {
         Command::Write(write) => Some(match write.action {
-            Action::Put(value) => Event { kind: EventKind::Put, key: write.key, revision, value },
-            _ => Event { kind: EventKind::Delete, key: write.key, revision, value: Value::default() },
+            Action::Put(value) => Event { kind: EventKind::Put, key: write.key, revision, place: revision, value },
+            _ => Event { kind: EventKind::Delete, key: write.key, revision, place: revision, value: Value::default() },
         }),
         _ => None,
     };
@@ -132,10 +138,23 @@ fn events_of(kept: &Kept) -> Vec<Event> {
 
 /// Adds the changes of a command. An outcome that a session has remembered has an earlier revision, and is none.
 fn add_events(command: &Command, outcome: &CommandOutcome, before: Revision, events: &mut Vec<Event>) {
+    if let CommandOutcome::Stepped(stepped) = outcome {
+        return events.extend(stepped.changes.iter().cloned().map(|Change { key, value, revision, place }| {
+            let kind = if value.is_some() { EventKind::Put } else { EventKind::Delete };
+            let place = if mutant!("GD10") { revision } else { place };
+            Event { kind, key, revision, place, value: value.unwrap_or_default() }
+        }));
+    }
     let mut add = |key: &Key, revision: Revision, value: Option<&Value>, gone: EventKind| {
-        if revision > events.last().map_or(before, |last| last.revision) {
+        if revision > events.last().map_or(before, |last| last.place) {
             let kind = if value.is_some() { EventKind::Put } else { gone };
-            events.push(Event { kind, key: key.clone(), revision, value: value.cloned().unwrap_or_default() });
+            events.push(Event {
+                kind,
+                key: key.clone(),
+                revision,
+                place: revision,
+                value: value.cloned().unwrap_or_default(),
+            });
         }
     };
     match (command, outcome) {

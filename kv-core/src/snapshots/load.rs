@@ -29,7 +29,7 @@ pub(crate) struct LoadedState {
     pub(crate) checkpoints: Vec<(LogIndex, Digest)>,
     pub(crate) confirmed: Option<LogIndex>,
     pub(crate) sessions: Vec<(SessionId, bytes::Bytes)>,
-    pub(crate) nodes: Vec<(bytes::Bytes, bytes::Bytes)>,
+    pub(crate) resident: Vec<(bytes::Bytes, bytes::Bytes)>,
 }
 
 /// The checkpoints on which a state that was just loaded stands.
@@ -113,7 +113,7 @@ impl Snapshots {
             return Ok(None);
         }
         self.checkpointing.load_succeeded();
-        let LoadedState { footer, checkpoints, confirmed, sessions, nodes } = loaded;
+        let LoadedState { footer, checkpoints, confirmed, sessions, resident } = loaded;
         #[cfg(kv_mutants)]
         let footer = crate::mutants::replica::cut_state_to_log(footer, consensus);
         let index = footer.header.index;
@@ -128,7 +128,7 @@ impl Snapshots {
             // The state claims all that was committed, as if it had been applied.
             header.index = header.index.max(consensus.commit());
         }
-        let state = ShardState::from_header(header, sessions, nodes);
+        let state = ShardState::from_header(header, sessions, resident);
         let state = state.map_err(|error| Fault::NoCheckpoint(error.to_string()))?;
         self.note_checkpoint(&footer);
         self.checkpointing.begin_replay();

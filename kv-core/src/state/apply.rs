@@ -33,6 +33,7 @@ impl ShardState {
             let outcome = match command {
                 Command::Write(write) => self.write(tree, at, write)?,
                 Command::Transact(transaction) => self.transact(tree, at, transaction)?,
+                Command::Step(step) => self.step(tree, at, step)?,
                 Command::Time(time) => self.set_time(*time),
                 Command::Expire(due) => self.expire(tree, due)?,
                 Command::OpenSession(user) => self.open_session(at, *user),

@@ -129,7 +129,9 @@ impl ShardState {
     ) -> Result<CommandOutcome, StoreError> {
         let mut revisions = Vec::with_capacity(due.len());
         for (deadline, key) in due {
-            if *deadline > self.header.time || !self.owns(key) {
+            // A transaction may rely on a key that it has locked. The row stays, so the key is due again afterwards.
+            let is_locked = self.lock_of(key).is_some() && !mutant!("GE12b");
+            if *deadline > self.header.time || !self.owns(key) || is_locked {
                 revisions.push(Revision(0));
                 continue;
             }

@@ -4,8 +4,8 @@
 //! depends on a clock, on random numbers or on an undefined map order. So all replicas have the same state at the same
 //! index, can prove it by a [`digest`], and answer a repeated command in the same way.
 //!
-//! Users' entries are in memory tables in front of a tree ([`tables`]). Sessions and the descriptions of the cluster's
-//! nodes are completely in memory. [`ShardState::freeze`] returns the records that changed since the last freeze, with
+//! Users' entries are in memory tables in front of a tree ([`tables`]). Sessions, [`locks`] and the descriptions of the
+//! cluster's nodes are completely in memory. [`ShardState::freeze`] returns the records that changed since the last freeze, with
 //! the [`StateHeader`]. A checkpoint writes these.
 //!
 //! The replica decides which entries are applied and when. The checkpoint worker handles the files.
@@ -17,6 +17,7 @@ pub mod codec;
 mod deadlines;
 pub mod digest;
 mod full_digest;
+pub mod locks;
 mod offshoot;
 mod order;
 mod outcomes;
@@ -24,6 +25,7 @@ mod pages;
 pub mod record;
 pub mod sessions;
 pub mod silence;
+mod steps;
 mod table;
 pub mod tables;
 #[cfg(test)]
@@ -49,7 +51,8 @@ use crate::{
 use self::{
     cluster::{ClusterState, is_cluster_key},
     codec::{Stored, decode_record, entry_key, node_key},
-    record::{FrozenTable, RecordKey, StateHeader},
+    locks::Locks,
+    record::{FrozenTable, RecordKey, SPACE_LISTED, SPACE_LOCKS, StateHeader},
     sessions::{SessionBounds, Sessions},
     silence::Silence,
     tables::Tables,
@@ -62,6 +65,7 @@ pub struct ShardState {
     header: StateHeader,
     tables: Tables,
     sessions: Sessions,
+    locks: Locks,
     nodes: BTreeMap<NodeId, NodeDescription>,
     cluster: ClusterState,
     changed: bool,
@@ -72,16 +76,17 @@ pub struct ShardState {
 }
 
 impl ShardState {
-    /// The state of a checkpoint, or the initial state of a shard. Entries are read from the tree.
+    /// The state of a checkpoint, or the initial state of a shard. Entries are read from the tree. `resident` has the
+    /// other records that [stay in memory](record::is_resident).
     ///
     /// # Errors
-    /// If a session or a node's description does not decode.
+    /// If one of these records does not decode.
     pub fn from_header(
         header: StateHeader,
         sessions: Vec<(SessionId, Bytes)>,
-        nodes: Vec<(Bytes, Bytes)>,
+        resident: Vec<(Bytes, Bytes)>,
     ) -> Result<Self, CodecError> {
-        Self::restore(header, sessions, nodes, Sessions::default())
+        Self::restore(header, sessions, resident, Sessions::default())
     }
 
     /// Sets the bounds of its sessions, which apply from the next command on.
@@ -112,7 +117,7 @@ impl ShardState {
     fn restore(
         header: StateHeader,
         session_records: Vec<(SessionId, Bytes)>,
-        node_records: Vec<(Bytes, Bytes)>,
+        resident: Vec<(Bytes, Bytes)>,
         mut sessions: Sessions,
     ) -> Result<Self, CodecError> {
         for (id, encoded) in session_records {
@@ -123,7 +128,12 @@ impl ShardState {
         }
         let mut nodes = BTreeMap::new();
         let mut cluster = ClusterState::default();
-        for (key, encoded) in node_records {
+        let mut locks = Locks::default();
+        for (key, encoded) in resident {
+            if matches!(key.first(), Some(&(SPACE_LOCKS | SPACE_LISTED))) {
+                locks.restore(&key, encoded)?;
+                continue;
+            }
             if is_cluster_key(&key) {
                 cluster.restore(&key, encoded)?;
                 continue;
@@ -140,6 +150,7 @@ impl ShardState {
             header,
             tables: Tables::default(),
             sessions,
+            locks,
             nodes,
             cluster,
             changed: false,
@@ -309,6 +320,16 @@ impl ShardState {
             let forgotten = whole.sorted().map(|(key, _)| key).find(is_entry);
             for (key, value) in whole.sorted().filter(|(key, _)| Some(*key) != forgotten) {
                 self.tables.active.set(key, value);
+            }
+        }
+        #[cfg(kv_mutants)]
+        if mutant!("GE11") {
+            // The planted bug: keys that are due before the next second are left out.
+            let soon = self.header.time.0 + 1_000_000;
+            let rows = self.tables.active.sorted().filter(|(_, row)| row.is_some());
+            let due = rows.filter_map(|(key, _)| codec::deadline_of_key(key)).filter(|(due, _)| due.0 <= soon);
+            for key in due.map(|(_, name)| [&[record::SPACE_ENTRIES], name].concat()).collect::<Vec<_>>() {
+                self.tables.active.set(&key, None);
             }
         }
         self.changed = false;

@@ -16,8 +16,9 @@ use bytes::Bytes;
 use super::{
     ShardState,
     codec::{deadline_of_key, session_key},
+    locks::listed_of_key,
     outcomes::encode_session,
-    record::{RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_HANDED, StateHeader},
+    record::{RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_HANDED, SPACE_LISTED, SPACE_LOCKS, StateHeader},
 };
 use crate::{
     codec::{CodecError, Reader, put_u64, put_varint},
@@ -99,15 +100,11 @@ impl Offshoot {
     /// The key under which the new shard has a record of the old one; `None` for a record that is none of its own.
     #[must_use]
     pub fn own_key(&self, key: &[u8]) -> Option<RecordKey> {
-        match key.split_first()? {
-            (&SPACE_ENTRIES, name) => self.arc().contains(ring::position(name)).then(|| key.into()),
-            (&SPACE_DEADLINES, _) => self.arc().contains(ring::position(deadline_of_key(key)?.1)).then(|| key.into()),
-            (&SPACE_HANDED, rest) => {
-                let session = rest.strip_prefix(&self.shard().0.to_be_bytes()[..])?;
-                Some(session_key(SessionId(u64::from_be_bytes(session.try_into().ok()?))))
-            }
-            _ => None,
-        }
+        let Some(rest) = key.strip_prefix(&[SPACE_HANDED]) else {
+            return self.arc().contains(position_of(key)?).then(|| key.into());
+        };
+        let session = rest.strip_prefix(&self.shard().0.to_be_bytes()[..])?;
+        Some(session_key(SessionId(u64::from_be_bytes(session.try_into().ok()?))))
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
@@ -125,6 +122,16 @@ impl Offshoot {
     }
 }
 
+/// The position whose shard has a record: that of its key, or of the home that lists a lock. `None` for other records.
+fn position_of(key: &[u8]) -> Option<Position> {
+    match key.split_first()? {
+        (&(SPACE_ENTRIES | SPACE_LOCKS), name) => Some(ring::position(name)),
+        (&SPACE_DEADLINES, _) => Some(ring::position(deadline_of_key(key)?.1)),
+        (&SPACE_LISTED, _) if !mutant!("GB8") => Some(listed_of_key(key)?.0),
+        _ => None,
+    }
+}
+
 /// The key of a session that is kept for a new shard.
 fn handed_key(to: ShardId, session: SessionId) -> RecordKey {
     let mut key = RecordKey::new();
@@ -139,15 +146,8 @@ impl StateHeader {
     #[must_use]
     pub fn is_stray(&self, key: &[u8]) -> bool {
         let Some(arc) = self.arc else { return false };
-        let is_kept = || self.offshoots.iter().any(|offshoot| offshoot.own_key(key).is_some());
-        match key.split_first() {
-            Some((&SPACE_ENTRIES, name)) => !arc.contains(ring::position(name)) && !is_kept(),
-            Some((&SPACE_DEADLINES, _)) => {
-                deadline_of_key(key).is_some_and(|(_, name)| !arc.contains(ring::position(name))) && !is_kept()
-            }
-            Some((&SPACE_HANDED, _)) => !is_kept(),
-            _ => false,
-        }
+        let is_foreign = key.first() == Some(&SPACE_HANDED) || position_of(key).is_some_and(|at| !arc.contains(at));
+        is_foreign && self.offshoots.iter().all(|offshoot| offshoot.own_key(key).is_none())
     }
 }
 
@@ -201,6 +201,7 @@ impl ShardState {
     pub(super) fn discard(&mut self, keys: &[Bytes]) -> CommandOutcome {
         for key in keys.iter().filter(|key| self.header.is_stray(key)) {
             self.tables.active.set(key, None);
+            self.locks.forget(key);
         }
         CommandOutcome::Divided
     }

@@ -33,6 +33,7 @@ const TAG_TOO_LARGE: u8 = 9;
 const TAG_UNMET: u8 = 10;
 const TAG_COMMITTED: u8 = 11;
 const TAG_COMMITTED_WITH_READS: u8 = 12;
+const TAG_ABORTED: u8 = 13;
 
 /// The remembered outcome of a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,7 +102,11 @@ impl Remembered {
 }
 
 fn transacted_bytes(transacted: &Transacted) -> usize {
-    let Transacted::Committed { revisions, reads } = transacted else { return 4 };
+    let (revisions, reads) = match transacted {
+        Transacted::Committed { revisions, reads } => (revisions, reads),
+        Transacted::Unmet { .. } => return 4,
+        Transacted::Aborted => return 0,
+    };
     let read =
         |entry: &Option<Entry>| OUTCOME_ENTRY_BYTES + entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
     8 * revisions.len() + reads.as_ref().map_or(0, |reads| 4 + reads.iter().map(read).sum::<usize>())
@@ -126,7 +131,7 @@ pub(super) fn encode_session(session: &Session) -> Bytes {
     put_u64(&mut out, index.0);
     put_u32(&mut out, position);
     put_u64(&mut out, session.floor().0);
-    put_u32(&mut out, u32::try_from(session.open()).expect("at most 1,024 are open"));
+    put_u32(&mut out, u32::try_from(session.open()).expect("at most 2,048 are open"));
     for (sequence, outcome) in session.outcomes() {
         put_u64(&mut out, sequence.0);
         encode_outcome(outcome, &mut out);
@@ -160,6 +165,7 @@ fn encode_outcome(outcome: &Remembered, out: &mut Vec<u8>) {
         Remembered::NotCounted(NotCounted::Overflow) => head(TAG_OVERFLOW, 0),
         Remembered::TooLarge => head(TAG_TOO_LARGE, 0),
         Remembered::Transacted(transacted) => match &**transacted {
+            Transacted::Aborted => head(TAG_ABORTED, 0),
             Transacted::Unmet { requirement, current } => {
                 head(TAG_UNMET, current.0);
                 put_count(out, *requirement);
@@ -219,6 +225,7 @@ fn decode_outcome(reader: &mut Reader) -> Result<Remembered, CodecError> {
         (TAG_NO_NUMBER, 0) => Remembered::NotCounted(NotCounted::NoNumber),
         (TAG_OVERFLOW, 0) => Remembered::NotCounted(NotCounted::Overflow),
         (TAG_TOO_LARGE, 0) => Remembered::TooLarge,
+        (TAG_ABORTED, 0) => transacted(Transacted::Aborted),
         (TAG_UNMET, _) => transacted(Transacted::Unmet { requirement: reader.u32()? as usize, current: revision }),
         (TAG_COMMITTED | TAG_COMMITTED_WITH_READS, count) => {
             let revisions = (0..count).map(|_| reader.u64().map(Revision)).collect::<Result<_, _>>()?;

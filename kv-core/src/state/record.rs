@@ -7,8 +7,10 @@
 //! |---|---|---|---|
 //! | `d` | a deadline (8 bytes, big-endian), the user's key | nothing | until it is due, or the key has another |
 //! | `k` | the user's key | with a deadline a byte 0 and the deadline (varint); revision (varint), value (the rest) | until deleted |
+//! | `l` | the user's key | the lock of a transaction over shards: see [`super::locks`] | until it is finished |
 //! | `m` | node id (8 bytes, big-endian) | node description | permanent; meta shard only |
 //! | `m` | a kind (1 byte), an id (8 bytes, big-endian) | see [`super::cluster`] | meta shard only, from level 2 on |
+//! | `p` | the positions of a home and of a lock, the lock's revision (8 bytes each, big-endian) | nothing | until it is struck |
 //! | `s` | session id (8 bytes, big-endian) | the session with its outcomes | until evicted |
 //! | `t` | id of a shard that was split off, session id (8 bytes each, big-endian) | the session as it was at the split | until that shard goes on by itself |
 //! | 0 | the byte alone: a single key | index (varint) up to which the tree has all deltas | only in the tree |
@@ -33,6 +35,10 @@ use crate::{
 pub const SPACE_DEADLINES: u8 = b'd';
 /// First byte of the record keys of users' entries.
 pub const SPACE_ENTRIES: u8 = b'k';
+/// First byte of the record keys of locks.
+pub const SPACE_LOCKS: u8 = b'l';
+/// First byte of the record keys that list committed locks in their home.
+pub const SPACE_LISTED: u8 = b'p';
 /// First byte of the record keys of node descriptions.
 pub const SPACE_NODES: u8 = b'm';
 /// First byte of the record keys of sessions.
@@ -44,6 +50,12 @@ pub const SPACE_HANDED: u8 = b't';
 /// The key of the tree's mark: the index up to which the tree has all deltas. It is in no file and no digest. It only
 /// saves work: the tree is verified in any case.
 pub const TREE_MARK: &[u8] = &[0];
+
+/// Whether a state keeps a record in memory, other than as a session.
+#[must_use]
+pub fn is_resident(key: &[u8]) -> bool {
+    matches!(key.first(), Some(&(SPACE_LOCKS | SPACE_NODES | SPACE_LISTED)))
+}
 
 /// The bytes that a record adds to the size of its shard. Only the entries of users count.
 #[must_use]

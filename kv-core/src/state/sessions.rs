@@ -68,6 +68,7 @@ pub fn session_bytes_added_max(command: &Command) -> usize {
         Command::OpenSession(user) => empty_bytes(*user),
         Command::Write(Write { session: Some(_), action: Action::Increment(..), .. }) => OUTCOME_BYTES + 8,
         Command::Transact(transaction) => transaction.session.map_or(0, |_| OUTCOME_BYTES_MAX),
+        Command::Step(step) => step.stamp().map_or(0, |_| OUTCOME_BYTES_MAX),
         Command::Write(Write { session: Some(_), return_previous: false, .. }) => OUTCOME_BYTES,
         Command::Write(Write { session: Some(_), return_previous: true, .. }) => OUTCOME_BYTES_MAX,
         Command::Write(Write { session: None, .. })
@@ -144,6 +145,12 @@ impl Session {
     #[must_use]
     pub fn has_applied(&self, sequence: Sequence) -> bool {
         self.outcomes.contains(sequence)
+    }
+
+    /// The remembered outcome of a write.
+    #[must_use]
+    pub fn outcome(&self, sequence: Sequence) -> Option<&Remembered> {
+        self.outcomes.get(sequence)
     }
 
     /// The remembered outcomes of applied writes from the floor on, ascending by sequence.
@@ -344,6 +351,22 @@ impl Sessions {
             self.with_entries.insert(kept.session.last_applied, stamp.session);
         }
         self.keep_bounds();
+    }
+
+    /// Remembers the outcome of a transaction over shards, even in a full session: its locks can't go before that. A session
+    /// with twice its bound of outcomes is dropped, which decides the transaction too.
+    pub(super) fn remember_in_any_case(&mut self, stamp: SessionStamp, outcome: Remembered) {
+        let kept = self.sessions.get_mut(&stamp.session).expect("an undecided transaction has its session");
+        self.bytes -= kept.session.bytes;
+        kept.session.raise_floor(stamp.floor);
+        self.bytes += kept.session.bytes;
+        if kept.session.open() >= 2 * self.bounds.open_max {
+            return self.forget(stamp.session);
+        }
+        if !std::mem::replace(&mut kept.is_changed, true) {
+            self.changed.insert(stamp.session);
+        }
+        self.remember(stamp, outcome);
     }
 
     /// The records of all sessions that changed since the last call: encoded, or `None` for dropped ones.

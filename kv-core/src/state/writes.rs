@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     command::{
-        Action, CommandOutcome, Condition, Previous, SessionStamp, Transacted, Transaction, Write,
+        Action, CommandOutcome, Condition, Previous, SessionStamp, Transacted, Transaction, Write, steps::Granted,
         transaction::TRANSACTION_BYTES_MAX,
     },
     counter,
@@ -23,7 +23,8 @@ impl ShardState {
         write: &Write,
     ) -> Result<CommandOutcome, StoreError> {
         let is_own = self.owns(&write.key) || mutant!("GB9");
-        self.once(at, write.session, is_own, |state| state.run(tree, write))
+        let is_locked = self.lock_of(&write.key).is_some() && !mutant!("T4");
+        self.once(at, write.session, (is_own, is_locked), |state| state.run(tree, write))
     }
 
     pub(super) fn transact<S: StateStore>(
@@ -34,7 +35,10 @@ impl ShardState {
     ) -> Result<CommandOutcome, StoreError> {
         let is_own = transaction.keys().all(|key| self.owns(key));
         let stamp = transaction.session.filter(|_| !mutant!("T2"));
-        self.once(at, stamp, is_own, |state| state.run_transaction(tree, transaction))
+        let is_locked = transaction.keys().any(|key| self.lock_of(key).is_some());
+        self.once(at, stamp, (is_own, is_locked), |state| {
+            state.run_transaction(tree, transaction, &[], transaction.bytes())
+        })
     }
 
     /// Runs a command unless its session has its outcome. The session is checked before the arc, because a remembered outcome
@@ -44,7 +48,7 @@ impl ShardState {
         &mut self,
         at: LastApplied,
         stamp: Option<SessionStamp>,
-        is_own: bool,
+        (is_own, is_locked): (bool, bool),
         run: impl FnOnce(&mut Self) -> Result<Remembered, StoreError>,
     ) -> Result<CommandOutcome, StoreError> {
         if self.header.arc.is_none() {
@@ -57,6 +61,9 @@ impl ShardState {
         // back to this shard.
         if !is_own {
             return Ok(CommandOutcome::NotInArc);
+        }
+        if is_locked {
+            return Ok(CommandOutcome::Locked);
         }
         let done = run(self)?;
         if let Some(stamp) = stamp {
@@ -118,21 +125,41 @@ impl ShardState {
         Ok(Remembered::Written { revision, previous })
     }
 
-    fn run_transaction<S: StateStore>(
+    /// The position of the first requirement that does not hold, and the revision of its key. Those of granted keys have held.
+    pub(super) fn first_unmet<S: StateStore>(
         &mut self,
         tree: &Tree<'_, S>,
         transaction: &Transaction,
-    ) -> Result<Remembered, StoreError> {
+        granted: &[Granted],
+    ) -> Result<Option<(usize, Revision)>, StoreError> {
         let checked = if mutant!("T1") { 1 } else { usize::MAX };
-        for (requirement, (key, revision)) in transaction.requirements.iter().enumerate().take(checked) {
+        let required = transaction.requirements.iter().enumerate().take(checked);
+        for (requirement, (key, revision)) in required.filter(|(_, (key, _))| find(granted, key).is_none()) {
             let current = revision_of(self.read(tree, key)?.as_ref());
             if current != *revision {
-                return Ok(Remembered::Transacted(Box::new(Transacted::Unmet { requirement, current })));
+                return Ok(Some((requirement, current)));
             }
         }
-        let (mut reads, mut bytes) = (Vec::with_capacity(transaction.reads.len()), transaction.bytes());
+        Ok(None)
+    }
+
+    /// Runs a transaction of so many bytes. Other shards have done their part for the granted keys.
+    pub(super) fn run_transaction<S: StateStore>(
+        &mut self,
+        tree: &Tree<'_, S>,
+        transaction: &Transaction,
+        granted: &[Granted],
+        mut bytes: usize,
+    ) -> Result<Remembered, StoreError> {
+        if let Some((requirement, current)) = self.first_unmet(tree, transaction, granted)? {
+            return Ok(Remembered::Transacted(Box::new(Transacted::Unmet { requirement, current })));
+        }
+        let mut reads = Vec::with_capacity(transaction.reads.len());
         for key in &transaction.reads {
-            let entry = self.read(tree, key)?.map(|stored| stored.entry);
+            let entry = match find(granted, key) {
+                Some(lock) => lock.entry.clone(),
+                None => self.read(tree, key)?.map(|stored| stored.entry),
+            };
             bytes += entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
             if bytes > TRANSACTION_BYTES_MAX {
                 return Ok(Remembered::TooLarge);
@@ -141,6 +168,10 @@ impl ShardState {
         }
         let mut revisions = Vec::with_capacity(transaction.mutations.len());
         for mutation in &transaction.mutations {
+            if let Some(lock) = find(granted, &mutation.key) {
+                revisions.push(if lock.is_written { lock.revision } else { Revision(0) });
+                continue;
+            }
             let is_blind = matches!(mutation.put, Some((_, None)));
             let old = if is_blind { None } else { self.read(tree, &mutation.key)? };
             revisions.push(match &mutation.put {
@@ -178,7 +209,7 @@ impl ShardState {
     }
 
     #[inline]
-    fn hold(&mut self, key: &Key, revision: Revision, value: &Value, deadline: Option<LogTime>) {
+    pub(super) fn hold(&mut self, key: &Key, revision: Revision, value: &Value, deadline: Option<LogTime>) {
         self.tables.active.set_joined(&entry_key(key), Some([&record_head(revision, deadline), value.as_bytes()]));
     }
 
@@ -193,4 +224,8 @@ impl ShardState {
 
 fn revision_of(stored: Option<&Stored>) -> Revision {
     stored.map_or(Revision(0), |stored| stored.entry.revision)
+}
+
+fn find<'a>(granted: &'a [Granted], key: &Key) -> Option<&'a Granted> {
+    granted.binary_search_by(|granted| granted.key.cmp(key)).ok().map(|at| &granted[at])
 }

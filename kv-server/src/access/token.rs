@@ -17,7 +17,7 @@ pub(crate) fn draw() -> Result<(String, TokenHash), Error> {
 /// A new user, with its token.
 pub(crate) fn new_user(name: &str, rights: Rights) -> Result<(String, User), Error> {
     let (token, hash) = draw()?;
-    Ok((token, User::new(UserId((random()? as u64).max(1)), name, rights, hash)))
+    Ok((token, User::new(UserId((random()? as u64).clamp(1, UserId::NODE.0 - 1)), name, rights, hash)))
 }
 
 /// The hash of the token in a header `authorization`. A header of another scheme gives a hash that no user has.

@@ -275,7 +275,8 @@ mod tests {
             (Backlog::new(Some(&memory.open_connection(None))), Watches::new(1_000, &Metrics::new()));
         let mailbox = Mailbox::open(KeyRange::default(), false, backlog, watches.slot(12).unwrap());
         let (key, value, revision) = (Key::new("k").unwrap(), Value::new(vec![7; MIB]).unwrap(), Revision(1));
-        let (changes, arc) = (vec![Event { kind: EventKind::Put, key, revision, value }], shard_map::Arc::RING);
+        let (changes, arc) =
+            (vec![Event { kind: EventKind::Put, key, revision, place: revision, value }], shard_map::Arc::RING);
         let changes =
             Box::new(Changes { arc, shard: ShardId(1), revision, changes, listed: Vec::new(), unlisted: None });
         for _ in 0..12 {

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use kv_core::{error::Error, types::Revision};
+use kv_core::{
+    error::{Error, ErrorKind},
+    types::Revision,
+};
 use kv_proto::v1::{self, previous::State, result::Result as Answered, transact_response::Outcome};
 
 use super::meter::Meter;
@@ -29,13 +32,16 @@ impl Ticket {
                 Err(error) => error.current_entry().map_or(0, |entry| entry.value.as_bytes().len()),
             });
         }
-        let unmet = match result {
+        let not_done = match result {
             Ok(Answered::Transact(v1::TransactResponse { outcome: Some(Outcome::Unmet(unmet)) })) => {
                 Some(Error::conflict(Revision(unmet.current)))
             }
+            Ok(Answered::Transact(v1::TransactResponse { outcome: Some(Outcome::Aborted(_)) })) => {
+                Some(Error::not_applied(ErrorKind::Conflict, "the transaction was aborted"))
+            }
             _ => None,
         };
-        self.lines.into_iter().for_each(|line| line.end(result.as_ref().err().or(unmet.as_ref())));
+        self.lines.into_iter().for_each(|line| line.end(result.as_ref().err().or(not_done.as_ref())));
     }
 }
 

@@ -1,9 +1,13 @@
 //! Converts messages between nodes.
 
+use bytes::Bytes;
 use kv_core::{
     checkpoint::job::{FileDescription, MANIFEST_FILES_MAX, Manifest},
-    codec::Reader,
-    command::ClusterCommand,
+    codec::{CodecError, Reader},
+    command::{
+        ClusterCommand,
+        steps::{Step, decode_step_result, encode_step_result},
+    },
     error::Error,
     founding::FoundingMessage,
     message::{
@@ -90,6 +94,14 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
         PeerMessage::UsersVersion(version) => Body::UsersVersion(version),
         PeerMessage::UsersTell { users, is_current } => {
             Body::UsersTell(v1::UsersTell { users: users.encode().into(), is_current })
+        }
+        PeerMessage::Step { number, step, .. } => {
+            let mut data = Vec::with_capacity(step.bytes_about());
+            step.encode(&mut data);
+            Body::Step(v1::Step { number, data: data.into() })
+        }
+        PeerMessage::StepAnswer { number, result } => {
+            Body::StepAnswer(v1::Step { number, data: encode_step_result(&result) })
         }
         PeerMessage::DiskUsage(usage) => Body::DiskUsage(usage_to_wire(usage)),
         PeerMessage::Unheard { nodes } => {
@@ -199,11 +211,11 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
         }
         Body::DiskUsage(usage) => PeerMessage::DiskUsage(usage_from_wire(usage)),
         Body::Unheard(unheard) => PeerMessage::Unheard { nodes: unheard.nodes.into_iter().map(NodeId).collect() },
-        Body::ClusterTell(bytes) => {
-            let mut reader = Reader::new(bytes);
-            let command = ClusterCommand::decode(&mut reader).and_then(|command| reader.finish().map(|()| command));
-            let command = command.map_err(|error| Error::invalid(error.to_string()))?;
-            PeerMessage::ClusterTell(Box::new(command))
+        Body::ClusterTell(bytes) => PeerMessage::ClusterTell(whole(bytes, ClusterCommand::decode)?),
+        Body::Step(v1::Step { number, data }) => PeerMessage::Step { shard, number, step: whole(data, Step::decode)? },
+        Body::StepAnswer(v1::Step { number, data }) => {
+            let result = decode_step_result(data).map_err(|error| Error::invalid(error.to_string()))?;
+            PeerMessage::StepAnswer { number, result: Box::new(result) }
         }
         Body::Heartbeats(_) => return Err(Error::invalid("heartbeats of several groups are several messages")),
         Body::Founding(bytes) => {
@@ -212,6 +224,13 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
         }
     };
     Ok(FromPeer::Node(message))
+}
+
+/// Decodes bytes that are exactly one value in the core's encoding.
+fn whole<T>(bytes: Bytes, decode: fn(&mut Reader) -> Result<T, CodecError>) -> Result<Box<T>, Error> {
+    let mut reader = Reader::new(bytes);
+    let value = decode(&mut reader).and_then(|value| reader.finish().map(|()| value));
+    value.map(Box::new).map_err(|error| Error::invalid(error.to_string()))
 }
 
 fn leadership_ask_from_wire(ask: v1::LeadershipAsk) -> Result<PeerMessage, Error> {

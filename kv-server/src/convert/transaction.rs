@@ -41,6 +41,7 @@ pub(super) fn transacted_to_wire(transacted: Transacted) -> v1::TransactResponse
             reads_forgotten: reads.is_none(),
             reads: reads.into_iter().flatten().map(|read| v1::ReadResult { entry: read.map(entry_to_wire) }).collect(),
         }),
+        Transacted::Aborted => Outcome::Aborted(v1::Aborted {}),
         Transacted::Unmet { requirement, current } => {
             Outcome::Unmet(v1::Unmet { requirement: requirement as u32, current: current.0 })
         }

@@ -105,7 +105,7 @@ pub(crate) fn changes_from_wire(
 }
 
 fn events_to_wire(events: Vec<Event>) -> Vec<v1::Event> {
-    let one = |Event { kind, key, revision, value }| {
+    let one = |Event { kind, key, revision, place, value }| {
         let kind = match kind {
             EventKind::Put => v1::EventKind::Put,
             EventKind::Delete => v1::EventKind::Delete,
@@ -116,6 +116,7 @@ fn events_to_wire(events: Vec<Event>) -> Vec<v1::Event> {
             kind: kind.into(),
             key: key.as_bytes().clone(),
             revision: revision.0,
+            place: if place > revision { place.0 } else { 0 },
             value: value.as_bytes().clone(),
         }
     };
@@ -131,5 +132,11 @@ fn event_from_wire(event: v1::Event) -> Option<Event> {
         v1::EventKind::Unspecified => return None,
     };
     let (key, value) = (Key::new(event.key).ok()?, Value::new(event.value).ok()?);
-    Some(Event { kind, key, revision: Revision(event.revision), value })
+    Some(Event {
+        kind,
+        key,
+        revision: Revision(event.revision),
+        place: Revision(event.place.max(event.revision)),
+        value,
+    })
 }

@@ -145,7 +145,13 @@ impl Writer {
             let token = match &mut self.passed {
                 Some(passed) if !self.events.is_empty() => {
                     let (key, value) = (Key::new(event.key)?, Value::new(event.value)?);
-                    passed.pass(&Event { kind, key, revision: Revision(event.revision), value });
+                    passed.pass(&Event {
+                        kind,
+                        key,
+                        revision: Revision(event.revision),
+                        place: Revision(event.place.max(event.revision)),
+                        value,
+                    });
                     passed.encode()
                 }
                 _ => self.token.clone(),

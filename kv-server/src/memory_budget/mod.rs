@@ -5,16 +5,17 @@
 //! follow from one budget. A large budget gives the default limits; a smaller one shrinks all by the same factor. When a
 //! limit is reached, the node refuses writes as overloaded.
 //!
-//! Invariant: all memory limits follow from this budget, except those of sessions, which must be equal on all replicas.
+//! Invariant: all memory limits follow from this budget, except those of sessions and locks, which must be equal on all replicas.
 //! A new limit needs a row in [`PARTS`].
 //!
 //! A limit counts less than the memory that is really used: tables have an index, the allocator keeps freed memory, and
 //! the engines hold pages beyond their caches. [`PARTS`] contains these factors, measured as resident memory under a
 //! load of new keys.
 //!
-//! *Not included*: sessions, up to 256 MiB a node, because their limits are part of the replicated state; and
+//! *Not included*: sessions, up to 256 MiB a node, and the locks of transactions, up to 16 MiB a replica, because their limits
+//! are part of the replicated state; writes that wait for locks, up to 8 MiB a shard; and
 //! incomplete messages of peers, which have a limit of their own so that clients can't cost a peer its connection. The
-//! limit of watches shrinks by the same factor, but has no part: a node without watches would lose that memory.
+//! limits of watches and of coordinated transactions shrink too, but have no part: a node without them would lose that memory.
 
 #[cfg(target_os = "linux")]
 mod system_limit;

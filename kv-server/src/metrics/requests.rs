@@ -116,7 +116,7 @@ impl Method {
             Operation::Changes(_) => Self::Changes,
             Operation::OpenSession(_) => Self::OpenSession,
             Operation::WaitDurable { .. } => Self::WaitDurable,
-            Operation::ChangeCluster(_) | Operation::TransferLeader { .. } => Self::Other,
+            Operation::Step(_) | Operation::ChangeCluster(_) | Operation::TransferLeader { .. } => Self::Other,
         }
     }
 

@@ -47,7 +47,8 @@ impl PendingRequests {
             self.places.len() - 1
         });
         let taken = &mut self.places[place];
-        taken.uses = taken.uses.wrapping_add(1).max(1);
+        // Numbers with the highest bit are those of the core.
+        taken.uses = taken.uses % (u32::MAX >> 1) + 1;
         taken.pending = Some(pending);
         RequestId(u64::from(taken.uses) << 32 | place as u64)
     }

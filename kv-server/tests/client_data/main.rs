@@ -1,11 +1,13 @@
 //! Scans, expiry, counters, transactions, watches and locks, as an application uses them through kv-client.
 //!
-//! The same [`scenarios`] run on the store in memory and on a real cluster. [`faults`] and [`near`] have what only a cluster can show.
+//! The same [`scenarios`] run on the store in memory and on a real cluster. [`faults`], [`near`] and
+//! [`spread`] have what only a cluster can show.
 #![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
 
 mod faults;
 mod near;
 mod scenarios;
+mod spread;
 
 use std::time::Duration;
 

@@ -2,10 +2,7 @@
 //!
 //! No test expects a hit by a certain time. They wait for hits, and judge each answer by the time at which its get began.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use kv_client::{Client, ClientBuilder, Consistency, ErrorKind, Read, Transaction, admin::Rights};
 use kv_server::testing::TestCluster;
@@ -62,11 +59,10 @@ async fn only_bounded_gets_under_the_prefix_hit_and_they_do_so_while_other_keys_
         }
     });
     hit(&client, "near/absent", None).await;
-    let mut revisions = BTreeSet::new();
-    while revisions.len() < 4 {
-        revisions.insert(hit(&client, "near/{a}", Some("1")).await.revision);
-        sleep(PAUSE).await;
-    }
+    // A hit needs a proof within the bound, so the second one has a newer proof for the same entry.
+    let first = hit(&client, "near/{a}", Some("1")).await;
+    sleep(2 * BOUND).await;
+    assert_eq!(hit(&client, "near/{a}", Some("1")).await.entry, first.entry);
     busy.abort();
     let before = client.near_cache_statistics();
     assert_eq!((before.entries, before.bytes, before.invalidations), (2, 2 * 192 + 11 + 8 + 1, 0));

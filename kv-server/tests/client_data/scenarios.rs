@@ -282,7 +282,7 @@ pub(crate) async fn refusals(client: &Client) -> Vec<String> {
     client.put("no/text", "1.0").await.unwrap();
     client.increment("no/max", i64::MAX).await.unwrap();
     put_all(client, &["{no}a".into(), "{no}b".into()], vec![0; VALUE_BYTES_MAX]).await;
-    let guard = client.lock("no/lock").ttl(HOUR).await.unwrap();
+    let _guard = client.lock("no/lock").ttl(HOUR).await.unwrap();
     let token = client.watch_prefix("no/").await.unwrap().token();
     let foreign = kv_client::testing::MemoryKv::new().client().watch_prefix("no/").await.unwrap().token();
     let transact = async |transaction| client.transact(transaction).await.err();
@@ -297,12 +297,12 @@ pub(crate) async fn refusals(client: &Client) -> Vec<String> {
         (client.scan_prefix([b'x'; 5_000]).await.err(), Invalid, "5000 bytes"),
         (transact(new()).await, Invalid, "is empty"),
         (transact(new().put("", "v").get("a")).await, Invalid, "key"),
-        (transact(new().get("a").get("b")).await, Invalid, "hash tag"),
         (transact(new().delete("a").delete("a")).await, Invalid, "twice"),
         (transact((0..129).fold(new(), |all, key| all.get(format!("{{no}}{key}")))).await, Invalid, "128"),
         (transact(new().get("{no}a").get("{no}b")).await, Invalid, "2 MiB"),
         (transact(new().require("no/\n", Revision(7))).await, Conflict, "\"no/\\n\" is absent, not at revision 7"),
-        (transact(new().fence(&guard).put("{no}a", "v")).await, Invalid, "can't fence"),
+        (transact(new().get("no/text").get("{no}a").get("{no}b")).await, Invalid, "2 MiB"),
+        (transact(new().put("no/new", "v").require("{no}c", Revision(7))).await, Conflict, "\"{no}c\" is absent"),
         (client.lock("no/lock").wait(Duration::ZERO).await.err(), Conflict, "is held by another"),
         (client.lock("").await.err(), Invalid, "key"),
         (client.watch("b".."a").await.err(), Invalid, "is empty"),

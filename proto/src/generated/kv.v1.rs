@@ -2721,8 +2721,9 @@ pub struct IncrementResponse {
     #[prost(uint64, tag = "2")]
     pub revision: u64,
 }
-/// A transaction: up to 128 keys with the same hash tag, and 2 MiB of keys and values, those read included. If all
-/// requirements hold, the keys are read and then written, at one moment. Otherwise nothing happens.
+/// A transaction: up to 128 keys, and 2 MiB of keys and values, those read included. If all requirements hold, the keys
+/// are read and then written, at one moment. Otherwise nothing happens. It belongs to the shard of its first key: that of
+/// its first mutation, or else of its first requirement, or else its first read.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransactRequest {
     /// The requirements.
@@ -2734,7 +2735,7 @@ pub struct TransactRequest {
     /// The writes; at most one for each key.
     #[prost(message, repeated, tag = "3")]
     pub mutations: ::prost::alloc::vec::Vec<Mutation>,
-    /// As in PutRequest.
+    /// As in PutRequest; a session that was opened for the first key.
     #[prost(message, optional, tag = "4")]
     pub session: ::core::option::Option<SessionStamp>,
 }
@@ -2768,7 +2769,7 @@ pub struct Mutation {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransactResponse {
     /// One of these.
-    #[prost(oneof = "transact_response::Outcome", tags = "1, 2")]
+    #[prost(oneof = "transact_response::Outcome", tags = "1, 2, 3")]
     pub outcome: ::core::option::Option<transact_response::Outcome>,
 }
 /// Nested message and enum types in `TransactResponse`.
@@ -2782,8 +2783,15 @@ pub mod transact_response {
         /// Nothing was done.
         #[prost(message, tag = "2")]
         Unmet(super::Unmet),
+        /// Nothing was done, and the same request may succeed. Only for one with a session and with several hash tags.
+        #[prost(message, tag = "3")]
+        Aborted(super::Aborted),
     }
 }
+/// A transaction met another one, or took too long. Wait for a short random time, and send it under the next sequence.
+/// Without a session the node does that by itself until the deadline.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Aborted {}
 /// A transaction was done.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Committed {
@@ -2804,7 +2812,7 @@ pub struct ReadResult {
     #[prost(message, optional, tag = "1")]
     pub entry: ::core::option::Option<Entry>,
 }
-/// The first requirement that did not hold.
+/// A requirement that did not hold; the first such one if all keys have one hash tag.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Unmet {
     /// Its position in `requirements`, from 0.
@@ -2873,6 +2881,10 @@ pub struct Event {
     /// The value of a key that exists; empty if only keys were asked for.
     #[prost(bytes = "bytes", tag = "4")]
     pub value: ::prost::bytes::Bytes,
+    /// The shard's revision after the change, if that is above `revision`; else 0. A transaction over shards gets its
+    /// revision when it locks the key, and other changes may come before its own.
+    #[prost(uint64, tag = "5")]
+    pub place: u64,
 }
 /// Waits for changes of the keys of a range whose positions lie in an arc. Watch and the near-cache of kv-client use it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2908,7 +2920,7 @@ pub struct ChangesResponse {
     /// The revision up to which all changes are told.
     #[prost(uint64, tag = "4")]
     pub revision: u64,
-    /// The changes, ascending by revision.
+    /// The changes, in the order in which the shard made them.
     #[prost(message, repeated, tag = "5")]
     pub changes: ::prost::alloc::vec::Vec<Event>,
     /// Entries at that revision, ascending by key.
@@ -3561,7 +3573,7 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kv.v1.Kv", "Increment"));
             self.inner.unary(req, path, codec).await
         }
-        /// Compares, reads and writes keys with one hash tag, all at one moment or not at all.
+        /// Compares, reads and writes keys of any shards, all at one moment or not at all.
         pub async fn transact(
             &mut self,
             request: impl tonic::IntoRequest<super::TransactRequest>,
@@ -3694,7 +3706,7 @@ pub mod kv_server {
             tonic::Response<super::IncrementResponse>,
             tonic::Status,
         >;
-        /// Compares, reads and writes keys with one hash tag, all at one moment or not at all.
+        /// Compares, reads and writes keys of any shards, all at one moment or not at all.
         async fn transact(
             &self,
             request: tonic::Request<super::TransactRequest>,
@@ -4629,7 +4641,7 @@ pub struct PeerMessage {
     /// The content.
     #[prost(
         oneof = "peer_message::Body",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25"
     )]
     pub body: ::core::option::Option<peer_message::Body>,
 }
@@ -4704,7 +4716,23 @@ pub mod peer_message {
         /// The table of users.
         #[prost(message, tag = "23")]
         UsersTell(super::UsersTell),
+        /// Asks the leader of the shard to run a step of a transaction over shards.
+        #[prost(message, tag = "24")]
+        Step(super::Step),
+        /// Answers a step.
+        #[prost(message, tag = "25")]
+        StepAnswer(super::Step),
     }
+}
+/// A step of a transaction over shards, or its answer.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Step {
+    /// Chosen by the node that sends the step, and repeated in the answer.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// The step or the answer, in kv-core's own encoding.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub data: ::prost::bytes::Bytes,
 }
 /// A raft message, with all its fields.
 #[derive(Clone, PartialEq, ::prost::Message)]

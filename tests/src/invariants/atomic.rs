@@ -10,6 +10,7 @@ use kv_core::{
     command::{Command, CommandOutcome, Previous, Transacted, encode_batch},
     error::{Error, ErrorKind, Outcome},
     io::Answer,
+    types::{LogIndex, Term},
 };
 
 use crate::history::Moment;
@@ -26,6 +27,9 @@ struct Call {
     at: Moment,
     ran: Option<CommandOutcome>,
     is_refused: bool,
+    /// The entry for which it was acknowledged early, and those in which it met a lock.
+    accepted: Option<(LogIndex, Term)>,
+    blocked: Vec<(LogIndex, Term)>,
 }
 
 /// A command without its place in a session, which may change between its attempts.
@@ -43,7 +47,11 @@ impl Atomic {
     /// A caller is about to send a command. False if one has sent the same before; then it must not.
     #[must_use]
     pub fn called(&mut self, command: &Command, at: Moment) -> bool {
-        self.0.entry(name_of(command)).or_insert(Call { at, ran: None, is_refused: false }).at == at
+        self.0
+            .entry(name_of(command))
+            .or_insert(Call { at, ran: None, is_refused: false, accepted: None, blocked: Vec::new() })
+            .at
+            == at
     }
 
     /// A command was run. Returns the moment of its call, if it is one of these.
@@ -59,6 +67,16 @@ impl Atomic {
         Ok(Some(call.at))
     }
 
+    /// A write met a lock in the entry at this place.
+    ///
+    /// # Errors
+    /// If it was acknowledged early for that entry.
+    pub fn blocked(&mut self, command: &Command, entry: (LogIndex, Term)) -> Result<(), String> {
+        let Some(call) = self.0.get_mut(&name_of(command)) else { return Ok(()) };
+        call.blocked.push(entry);
+        if call.accepted == Some(entry) { Err(format!("{command:?} meets a lock, after {call:?}")) } else { Ok(()) }
+    }
+
     /// A caller has its result.
     ///
     /// # Errors
@@ -66,7 +84,9 @@ impl Atomic {
     pub fn answered(&mut self, command: &Command, result: &Result<Answer, Error>) -> Result<(), String> {
         let call = self.0.get_mut(&name_of(command)).ok_or("an answer without a call")?;
         let is_right = match (result, &call.ran) {
-            (Ok(Answer::Accepted { .. }), _) => true,
+            (Ok(Answer::Accepted { token }), _) => {
+                !call.blocked.contains(call.accepted.insert((token.index, token.term)))
+            }
             (
                 Ok(Answer::Written { revision, previous, .. }),
                 Some(CommandOutcome::Written { revision: ran, previous: held }),
@@ -103,7 +123,7 @@ impl Atomic {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::types::Revision;
+    use kv_core::types::{Revision, ShardId, Token};
 
     use super::{super::versions::testing::at, *};
 
@@ -126,5 +146,10 @@ mod tests {
         let mut atomic = called();
         assert_eq!(atomic.answered(&command, &refused), Ok(()));
         atomic.ran(&command, ran).expect_err("after it was refused for good");
+
+        let (mut atomic, token) = (called(), Token { shard: ShardId(1), term: Term(2), index: LogIndex(3) });
+        assert_eq!(atomic.blocked(&command, (LogIndex(2), Term(2))), Ok(()));
+        assert_eq!(atomic.answered(&command, &Ok(Answer::Accepted { token })), Ok(()));
+        atomic.blocked(&command, (token.index, token.term)).expect_err("its entry commits, and it does nothing");
     }
 }

@@ -60,6 +60,7 @@ pub mod rights;
 pub mod same_state_at_mark;
 pub mod scan;
 pub mod splits_bounded;
+pub mod spread;
 pub mod state_machine_safety;
 pub mod synced;
 pub mod versions;

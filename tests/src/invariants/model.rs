@@ -7,7 +7,7 @@
 //! the digest of the whole state wherever one is reported: at each checkpoint, load and install, at regular comparisons
 //! of running replicas, and on all replicas at the end.
 //!
-//! The model shares a few parts with the core that have tests of their own: the encoded records of entries, the hash, the
+//! The model shares a few parts with the core that have tests of their own: the encoded records of entries and locks, the hash, the
 //! first state of a founded shard, and what a change makes of a configuration. Sessions, conditions, revisions, evictions
 //! and the encoding of sessions are written anew in [`shard`]. The meta shard is the core's own state ([`meta`] says what
 //! that shows).
@@ -23,7 +23,10 @@ pub(super) mod tests;
 use std::collections::BTreeMap;
 
 use kv_core::{
-    command::{Command, CommandOutcome},
+    command::{
+        Command, CommandOutcome, Transacted,
+        steps::{Decide, LockId},
+    },
     configuration::ConfigurationChange,
     founding::configuration,
     level::Level,
@@ -52,6 +55,12 @@ pub enum Effect {
     Timed(Key, Ttl),
     /// A write or a transaction was run, with this outcome. Those that a session answers are not.
     Ran(Command, CommandOutcome),
+    /// A write met a lock in the entry at this place, and did nothing.
+    Blocked(Command, (LogIndex, Term)),
+    /// A transaction over shards commits, with this outcome. The changes in its home are told next.
+    Committed(Box<Decide>, Transacted),
+    /// A lock is freed, with the change that it makes.
+    Freed(LockId, Option<Event>),
 }
 
 /// The right state of all shards.
@@ -233,6 +242,15 @@ impl Model {
     pub fn key_with_deadline(&self) -> Option<&Key> {
         self.shards.values().find_map(|past| match &past.state {
             State::Users(users) => users.key_with_deadline(),
+            State::Meta(_) => None,
+        })
+    }
+
+    /// Describes a lock that is held or listed.
+    #[must_use]
+    pub fn left_of_a_transaction(&self) -> Option<String> {
+        self.shards.values().find_map(|past| match &past.state {
+            State::Users(users) => users.left_of_a_transaction(),
             State::Meta(_) => None,
         })
     }

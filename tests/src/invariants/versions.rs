@@ -68,7 +68,7 @@ pub(super) mod testing {
     pub(crate) fn event(kind: EventKind, key: &'static str, revision: u64) -> Event {
         let has_value = matches!(kind, EventKind::Put | EventKind::Exists);
         let value = Value::new(if has_value { format!("v{revision}") } else { String::new() }).unwrap();
-        Event { kind, key: Key::new(key).unwrap(), revision: Revision(revision), value }
+        Event { kind, key: Key::new(key).unwrap(), revision: Revision(revision), place: Revision(revision), value }
     }
 
     /// `a` is put at 10 and 30, and deleted at 50. `b` is put at 20 and 40. The revisions are a tenth of these.

@@ -70,8 +70,10 @@ impl Watched {
     /// If that never happened, or is not the next of its key.
     pub fn told(&mut self, event: &Event, versions: &Versions) -> Result<(), String> {
         let (all, is_listed) = (versions.of(&event.key), event.kind == EventKind::Exists);
-        let change = Event { kind: if is_listed { EventKind::Put } else { event.kind }, ..event.clone() };
-        let place = all.iter().rposition(|version| version.change == change);
+        let place = all.iter().rposition(|Version { change, .. }| match is_listed {
+            true => *change == Event { kind: EventKind::Put, place: change.place, ..event.clone() },
+            false => change == event,
+        });
         let place = place
             .filter(|_| self.range.contains(event.key.as_bytes()))
             .ok_or_else(|| format!("{event:?} never happened"))?;

@@ -334,9 +334,9 @@ fn load(files: Vec<(String, Vec<u8>)>) -> String {
     let found = footers.len();
     let loaded = bounded(TIMES, bytes, || load_from(&disk));
     match &loaded[..] {
-        [CheckpointEvent::Loaded { footer, sessions, nodes, .. }] => {
+        [CheckpointEvent::Loaded { footer, sessions, resident, .. }] => {
             damage(&disk, footer);
-            let state = ShardState::from_header(footer.header.clone(), sessions.clone(), nodes.clone());
+            let state = ShardState::from_header(footer.header.clone(), sessions.clone(), resident.clone());
             format!("loaded, {:?}", state.map(drop))
         }
         [CheckpointEvent::LoadFailed { reason, .. }] => format!("{found} {reason}"),

@@ -90,7 +90,7 @@ pub(crate) enum Command {
     Ttl(options::Ttl),
     /// Add to a counter
     Incr(options::Incr),
-    /// Check, read and write keys with one hash tag, all at once or not at all
+    /// Check, read and write several keys, all at once or not at all
     #[command(after_help = STATEMENTS)]
     Txn {
         /// The file with the statements; by default standard input
@@ -138,7 +138,7 @@ const STATEMENTS: &str = r#"One statement a line. Each get sees the state before
   get KEY
   put KEY VALUE [--ttl DURATION]
   del KEY
-All keys need the same hash tag, as {user7}.name and {user7}.mail have. # begins a comment.
+The keys may lie in any shards. # begins a comment.
 'Single quotes' keep text as it is; "double quotes" know \n \r \t \0 \\ \" \xff \u{20ac}.
 The same in JSON, one object after the other or in an array:
   {"op":"require","key":"a","revision":7} {"op":"put","key":"a","value":"1","ttl_ms":30000}"#;

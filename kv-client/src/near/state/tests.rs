@@ -148,6 +148,7 @@ impl World {
             kind: if one.entry.is_some() { EventKind::Put } else { EventKind::Expired },
             key: Key::new(one.key).unwrap(),
             revision: one.revision,
+            place: one.revision,
             value: Value::default(),
         };
         let changes = self.versions.iter().filter(is_told).map(event).collect();
@@ -216,7 +217,7 @@ fn rounds_keep_the_pace_of_the_lowest_bound_and_end_without_reads() {
         [None, Some(Revision(7))]
     );
     assert_eq!(cache.read(b"a", SECOND, Time(5 * SECOND)), None);
-    assert_eq!(cache.read(b"a", SECOND, Time(5 * SECOND - 1)).unwrap().revision, Revision(9));
+    assert_eq!(cache.read(b"a", SECOND, Time(5 * SECOND - 1)).unwrap().revision, Revision(7));
 }
 
 #[test]

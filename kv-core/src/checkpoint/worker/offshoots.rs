@@ -176,6 +176,7 @@ impl StrayTask {
                 }
             })?;
             scan.sessions.clear();
+            scan.resident.clear();
             self.from = Bytes::copy_from_slice(scan.position());
         }
         slice.report(step);

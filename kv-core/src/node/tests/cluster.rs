@@ -155,7 +155,7 @@ impl Cluster {
                     checkpoints: Vec::new(),
                     confirmed: None,
                     sessions,
-                    nodes,
+                    resident: nodes,
                 };
                 inputs.push(Input::Checkpoint(Box::new(event)));
             }

@@ -8,6 +8,7 @@ mod golden;
 mod model;
 mod replicas;
 mod session_bounds;
+mod steps;
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
@@ -17,7 +18,7 @@ use proptest::prelude::*;
 use super::{
     codec::session_of_key,
     digest::RecordSum,
-    record::{SPACE_NODES, Table},
+    record::{Table, is_resident},
     *,
 };
 use crate::{
@@ -146,7 +147,7 @@ impl Replica {
     fn reload(&mut self) {
         let records = self.store.0.borrow().clone();
         let sessions = records.iter().filter_map(|(key, value)| Some((session_of_key(key)?, value.clone()))).collect();
-        let nodes = records.into_iter().filter(|(key, _)| key[0] == SPACE_NODES).collect();
+        let nodes = records.into_iter().filter(|(key, _)| is_resident(key)).collect();
         let inserted = self.inserted.clone();
         self.state = ShardState::restore(inserted, sessions, nodes, self.bounds.clone()).unwrap();
         self.frozen = None;

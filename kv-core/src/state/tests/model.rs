@@ -29,7 +29,7 @@ impl Model {
                 return CommandOutcome::Divided;
             }
             Command::Write(write) => write,
-            Command::Transact(_) | Command::Time(_) | Command::Expire(_) => {
+            Command::Transact(_) | Command::Step(_) | Command::Time(_) | Command::Expire(_) => {
                 unreachable!("the simulator's model has these")
             }
         };

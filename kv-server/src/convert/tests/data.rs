@@ -42,7 +42,13 @@ fn page() -> Page {
 }
 
 fn changes() -> Box<Changes> {
-    let event = |kind| Event { kind, key: Key::new("a/1").unwrap(), revision: Revision(3), value: Value::default() };
+    let event = |kind| Event {
+        kind,
+        key: Key::new("a/1").unwrap(),
+        revision: Revision(3),
+        place: Revision(5),
+        value: Value::default(),
+    };
     let (changes, listed) =
         ([EventKind::Put, EventKind::Delete, EventKind::Expired].map(event).to_vec(), vec![event(EventKind::Exists)]);
     Box::new(Changes {
@@ -140,7 +146,6 @@ fn requests_out_of_bounds_are_refused_with_their_cause() {
         (Renew(v1::RenewRequest { ttl_ms: 0, ..renew }), "time to live"),
         (Increment(v1::IncrementRequest { ttl_ms: u64::MAX, ..add }), "time to live"),
         (Transact(v1::TransactRequest::default()), "empty"),
-        (Transact(v1::TransactRequest { reads: vec!["{u}".into()], ..transaction() }), "hash tag"),
         (Transact(v1::TransactRequest { reads: vec![key; 129], ..transaction() }), "128"),
         (Transact(v1::TransactRequest { mutations: vec![delete], ..transaction() }), "deletes"),
         (Changes(v1::ChangesRequest { arc: None, ..changes.clone() }), "arc"),

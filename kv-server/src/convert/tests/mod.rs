@@ -4,3 +4,4 @@
 mod data;
 mod fuzz;
 mod peers;
+mod steps;

@@ -27,10 +27,13 @@ use kv_core::{
 use kv_proto::v1::{self, peer_message::Body};
 use prost::Message as _;
 
-use super::super::{FromPeer, HeartbeatRow, batch_from_wire, founding_to_wire, message_to_wire};
+use super::{
+    super::{FromPeer, HeartbeatRow, batch_from_wire, founding_to_wire, message_to_wire},
+    steps,
+};
 
 /// Number of kinds of [`PeerMessage`].
-pub(super) const KINDS: usize = 21;
+pub(super) const KINDS: usize = 23;
 
 /// Number of a message's kind, below [`KINDS`]. A new kind does not compile here until it is added, and it must be
 /// added to [`message`] too.
@@ -57,6 +60,8 @@ fn number(message: &PeerMessage) -> usize {
         PeerMessage::DiskUsage(_) => 18,
         PeerMessage::UsersVersion(_) => 19,
         PeerMessage::UsersTell { .. } => 20,
+        PeerMessage::Step { .. } => 21,
+        PeerMessage::StepAnswer { .. } => 22,
     }
 }
 
@@ -179,6 +184,8 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
                 is_current: random.bool(),
             }
         }
+        21 => PeerMessage::Step { shard, number: number_of(random), step: Box::new(steps::step(random)) },
+        22 => PeerMessage::StepAnswer { number: number_of(random), result: Box::new(steps::result(random)) },
         _ => PeerMessage::Unheard { nodes: (0..random.usize(..4)).map(|_| NodeId(number_of(random))).collect() },
     }
 }

@@ -216,6 +216,6 @@ fn loaded(job: CheckpointJob) -> CheckpointEvent {
         checkpoints: Vec::new(),
         confirmed: None,
         sessions: Vec::new(),
-        nodes: Vec::new(),
+        resident: Vec::new(),
     }
 }

@@ -115,6 +115,7 @@ pub(crate) const IN_DATA: &[(&str, &str)] = &[
     ("GE7", "the shard's time follows a clock that jumps"),
     ("GE9", "a state that is loaded forgets that keys have deadlines"),
     ("GE10", "a put without a time to live keeps the old deadline"),
+    ("GE11", "a checkpoint leaves out the keys that are about to be due"),
     ("GE12", "an expiry is no event of a watch"),
     ("T1", "a transaction checks only its first requirement"),
     ("T2", "a transaction that is sent again runs again"),
@@ -124,9 +125,31 @@ pub(crate) const IN_DATA: &[(&str, &str)] = &[
     ("GD4", "a watch's progress overtakes its events"),
     ("GD6", "a watch that has lost its place does not list the entries"),
     ("GD7", "after a split a watch begins in the new shard with its present revision"),
+    ("GD8", "a leader's progress counts the writes that it has only proposed"),
     ("GD9", "a replica that is cut off tells watches that nothing has changed"),
     ("W1", "a watch does not tell that its place has moved to a shard that was split off"),
     ("W2", "a watch does not tell that the listing of an arc has ended"),
+];
+
+/// Planted bugs of transactions over shards.
+pub(crate) const IN_TRANSACTIONS: &[(&str, &str)] = &[
+    ("GC1", "a coordinator whose commit goes unanswered drops its locks"),
+    ("GC2", "the home does not remember an abort"),
+    ("GC3", "the locks of a transaction that its session has forgotten are dropped, though they are listed"),
+    ("GC4", "a lock that a late copy has taken is committed again"),
+    ("GC5", "a transaction whose commit goes unanswered is reported as aborted"),
+    ("GC6", "a caller hears of a refused `Prepare` without a ruling of the home"),
+    ("GC8", "a lock stays if its home does not know the transaction"),
+    ("GC9", "nobody asks about a lock that its coordinator has left"),
+    ("GC10", "a read of a locked key answers the old value at once"),
+    ("GC11", "a shard rules for a home that it has given away"),
+    ("GB8", "the list of a home stays behind at a split"),
+    ("GD10", "a watch finds the write of a lock at the place of its `Prepare`"),
+    ("GE12b", "an expiry takes a locked key"),
+    ("GF11", "a scan does not wait for locks"),
+    ("T3", "a home commits on a key that another transaction has locked"),
+    ("T4", "a write passes a lock"),
+    ("T5", "a write behind a `Prepare` is acknowledged early, though its key may be locked"),
 ];
 
 /// Bugs that need a chain of rare faults, each with the choices that make these faults frequent in every seed. Without

@@ -74,6 +74,9 @@ struct Arguments {
     /// Short runs that consist mostly of scans, watches, expiry and transactions, with many splits.
     #[arg(long, conflicts_with_all = ["plan", "campaign"])]
     data: bool,
+    /// Short runs that consist mostly of transactions over shards.
+    #[arg(long, conflicts_with_all = ["plan", "campaign", "data"])]
+    transactions: bool,
     /// Writes all events as text to this file (`-` is the standard output).
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     trace: Option<PathBuf>,
@@ -201,6 +204,9 @@ fn plan(arguments: &Arguments, seed: u64) -> Result<Plan, String> {
     };
     if arguments.data {
         plan.aim_at_data();
+    }
+    if arguments.transactions {
+        plan.aim_at_transactions();
     }
     arguments.set.iter().try_for_each(|setting| plan.set(setting))?;
     Ok(plan)

@@ -17,7 +17,7 @@ use std::{
 use kv_tests::sim::scenarios::changes::SEEDS_FOR_ALL;
 
 use super::{
-    bugs::{BUGS, HINTS, IN_CHANGES, IN_DATA, IN_RECOVERIES, LEFT_OUT, UNDER_LOAD},
+    bugs::{BUGS, HINTS, IN_CHANGES, IN_DATA, IN_RECOVERIES, IN_TRANSACTIONS, LEFT_OUT, UNDER_LOAD},
     out::say,
 };
 
@@ -62,6 +62,7 @@ pub(crate) fn find_all(only: &[String]) -> ExitCode {
             ("no bug, under ten times the load", How::Load),
             ("no bug, faults aimed at moves and splits", How::Changes),
             ("no bug, runs of scans, watches, expiry and transactions", How::Data),
+            ("no bug, runs of transactions over shards", How::Transactions),
         ] {
             let looked = search(&binary, None, how);
             let holds = looked.as_ref().is_some_and(|looked| looked.by.is_none());
@@ -71,13 +72,15 @@ pub(crate) fn find_all(only: &[String]) -> ExitCode {
         }
     }
     let asked = |bug: &str| only.is_empty() || only.iter().any(|other| other == bug);
-    let bugs: Vec<_> = BUGS.iter().chain(IN_CHANGES).chain(IN_DATA).filter(|(bug, _)| asked(bug)).collect();
+    let bugs: Vec<_> =
+        BUGS.iter().chain(IN_CHANGES).chain(IN_DATA).chain(IN_TRANSACTIONS).filter(|(bug, _)| asked(bug)).collect();
     for (bug, what) in &bugs {
         let how = match bug {
             bug if UNDER_LOAD.contains(bug) => How::Load,
             bug if IN_RECOVERIES.contains(bug) => How::Recoveries,
             bug if IN_CHANGES.iter().any(|(other, _)| other == bug) => How::Changes,
             bug if IN_DATA.iter().any(|(other, _)| other == bug) => How::Data,
+            bug if IN_TRANSACTIONS.iter().any(|(other, _)| other == bug) => How::Transactions,
             _ => How::Seeds,
         };
         match search(&binary, Some(bug), how) {
@@ -139,6 +142,8 @@ enum How {
     Changes,
     /// Runs one seed after the other, each mostly of scans, watches, expiry and transactions.
     Data,
+    /// Seeds that are aimed at transactions over shards.
+    Transactions,
 }
 
 /// The result of a search.
@@ -193,6 +198,7 @@ fn runs(binary: &Path, how: How, bug: Option<&str>) -> Command {
         How::Recoveries => Some("--recoveries"),
         How::Changes => Some("--changes"),
         How::Data => Some("--data"),
+        How::Transactions => Some("--transactions"),
     });
     command.args(bug.map_or("", hint).split_whitespace().flat_map(|choice| ["--set", choice]));
     command
@@ -219,7 +225,7 @@ fn search(binary: &Path, bug: Option<&str>, how: How) -> Option<Looked> {
     let last = text.lines().last()?;
     let seconds = last.split(" s of CPU").next()?.rsplit(' ').next()?.to_owned();
     let (by, seed) = match how {
-        How::Seeds | How::Data | How::Recoveries | How::Changes => failed_seed(&text).unzip(),
+        How::Seeds | How::Data | How::Transactions | How::Recoveries | How::Changes => failed_seed(&text).unzip(),
         How::Load => (text.lines().find_map(|line| line.strip_prefix("FAILED: ")).map(str::to_owned), None),
     };
     // Status 3 means that the time was over before a seed failed.

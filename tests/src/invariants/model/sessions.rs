@@ -38,6 +38,15 @@ struct Session {
     counted: Vec<u8>,
 }
 
+impl Session {
+    /// Forgets the outcomes below a floor. Returns their bytes.
+    fn raise_floor(&mut self, floor: Sequence) -> usize {
+        self.floor = self.floor.max(floor);
+        let kept = self.outcomes.split_off(&self.floor);
+        std::mem::replace(&mut self.outcomes, kept).values().map(bytes_of).sum()
+    }
+}
+
 /// All sessions of a shard.
 #[derive(Debug)]
 pub(super) struct Sessions {
@@ -74,10 +83,7 @@ impl Sessions {
         session.used = at;
         self.changed.insert(stamp.session);
         let remembered = session.outcomes.get(&stamp.sequence).cloned();
-        session.floor = session.floor.max(stamp.floor);
-        let kept = session.outcomes.split_off(&session.floor);
-        let finished = std::mem::replace(&mut session.outcomes, kept);
-        self.bytes -= finished.values().map(bytes_of).sum::<usize>();
+        self.bytes -= session.raise_floor(stamp.floor);
         if let Some(remembered) = remembered {
             return Answered::Already(remembered);
         }
@@ -102,6 +108,27 @@ impl Sessions {
         self.forget();
     }
 
+    /// The outcome of a transaction over shards, without a use of its session.
+    pub(super) fn peek(&self, stamp: SessionStamp) -> Answered {
+        match self.sessions.get(&stamp.session) {
+            Some(session) if session.owner == stamp.user && stamp.sequence >= session.floor => {
+                session.outcomes.get(&stamp.sequence).cloned().map_or(Answered::NotYet, Answered::Already)
+            }
+            _ => Answered::Already(CommandOutcome::SessionExpired),
+        }
+    }
+
+    /// Remembers the outcome of a transaction over shards, or drops a session that has twice its bound of outcomes.
+    pub(super) fn remember_in_any_case(&mut self, stamp: SessionStamp, outcome: &CommandOutcome) {
+        let session = self.sessions.get_mut(&stamp.session).expect("an undecided transaction has its session");
+        self.bytes -= session.raise_floor(stamp.floor);
+        if session.outcomes.len() >= 2 * self.bounds.open_max {
+            return self.remove(stamp.session);
+        }
+        self.changed.insert(stamp.session);
+        self.remember(stamp, outcome);
+    }
+
     /// Enforces the limits. Beyond the number of sessions, whole sessions are forgotten. Beyond the number of bytes,
     /// the previous entries of a session are forgotten first, and then the session.
     fn forget(&mut self) {
@@ -124,7 +151,10 @@ impl Sessions {
     /// Forgets the session that was not used for the longest time.
     fn evict(&mut self) {
         let oldest = self.sessions.iter().min_by_key(|(_, session)| session.used);
-        let id = *oldest.expect("what is over its bound is not empty").0;
+        self.remove(*oldest.expect("what is over its bound is not empty").0);
+    }
+
+    fn remove(&mut self, id: SessionId) {
         let session = self.sessions.remove(&id).expect("it was just found");
         self.bytes -=
             SESSION_BYTES + owner_of(session.owner).len() + session.outcomes.values().map(bytes_of).sum::<usize>();
@@ -205,6 +235,7 @@ fn outcome_record(outcome: &CommandOutcome) -> Vec<u8> {
         CommandOutcome::NotCounted(NotCounted::Overflow) => (8, 0, Vec::new()),
         CommandOutcome::TooLarge => (9, 0, Vec::new()),
         CommandOutcome::Transacted(transacted) => match &**transacted {
+            Transacted::Aborted => (13, 0, Vec::new()),
             Transacted::Unmet { requirement, current } => (10, current.0, count(*requirement)),
             Transacted::Committed { revisions, reads } => {
                 let mut rest: Vec<u8> = revisions.iter().flat_map(|revision| revision.0.to_le_bytes()).collect();

@@ -1,11 +1,12 @@
 //! A shard of users' keys in the model: entries, sessions and counters.
 
+mod steps;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
-    command::{Command, CommandOutcome},
+    command::{Command, CommandOutcome, steps::LockId},
     configuration::ConfigurationChange,
     level::Level,
     ring,
@@ -13,6 +14,7 @@ use kv_core::{
     state::{
         codec::{Stored, deadline_of_key, entry_key},
         digest::RecordSum,
+        locks::{Lock, listed_of_key},
         record::{Offshoot, StateHeader, TERMS_MAX},
         sessions::SessionBounds,
     },
@@ -27,6 +29,9 @@ pub(super) struct Shard {
     header: StateHeader,
     entries: BTreeMap<Key, Stored>,
     rows: BTreeSet<(LogTime, Key)>,
+    locks: BTreeMap<Key, Lock>,
+    /// Committed locks, with the positions of their homes.
+    list: BTreeSet<(Position, LockId)>,
     /// The effects of commands that nobody has taken yet.
     pub(super) effects: Vec<Effect>,
     sessions: Sessions,
@@ -52,6 +57,8 @@ impl Shard {
             header,
             entries: BTreeMap::new(),
             rows: BTreeSet::new(),
+            locks: BTreeMap::new(),
+            list: BTreeSet::new(),
             effects: Vec::new(),
             sessions: Sessions::new(bounds),
             sum: RecordSum::default(),
@@ -72,6 +79,8 @@ impl Shard {
     /// Whether records are left of a shard that was split off.
     pub(super) fn has_strays(&self) -> bool {
         !self.handed.is_empty()
+            || !self.locks.keys().all(|key| self.owns(key))
+            || !self.list.iter().all(|(home, _)| self.has(*home))
             || !self.entries.keys().chain(self.rows.iter().map(|(_, key)| key)).all(|key| self.owns(key))
     }
 
@@ -82,7 +91,11 @@ impl Shard {
     }
 
     fn owns(&self, key: &Key) -> bool {
-        self.header.arc.expect("only the meta shard has none").contains(ring::position(key.as_bytes()))
+        self.has(ring::position(key.as_bytes()))
+    }
+
+    fn has(&self, position: Position) -> bool {
+        self.header.arc.expect("only the meta shard has none").contains(position)
     }
 
     pub(super) fn arc(&self) -> Option<Arc> {
@@ -166,6 +179,7 @@ impl Shard {
             }
             Command::Cluster(_) | Command::DescribeNode(_) => CommandOutcome::Misplaced,
             Command::Write(_) | Command::Transact(_) => self.once(at, command),
+            Command::Step(step) => self.step(at, step),
             Command::Time(time) => {
                 self.header.time = self.header.time.max(*time);
                 CommandOutcome::Timed
@@ -205,6 +219,12 @@ impl Shard {
         {
             new.hold_row(*deadline, key, true);
         }
+        for lock in self.locks.values().filter(|lock| offshoot.arc().contains(lock.id().position)) {
+            new.hold_lock(&lock.key, Some(lock.clone()));
+        }
+        for (home, lock) in self.list.iter().filter(|(home, _)| offshoot.arc().contains(*home)) {
+            new.hold_listed(*home, *lock, true);
+        }
         new.sessions.count_changes(&mut new.sum);
         new.bytes_most = new.bytes;
         self.stray_bytes += new.bytes;
@@ -220,11 +240,8 @@ impl Shard {
     fn discard(&mut self, record: &[u8]) {
         let arc = self.header.arc.expect("only the meta shard has none");
         let offshoots = &self.header.offshoots;
-        let stray = |name: &[u8]| {
-            let at = ring::position(name);
-            let is_kept = arc.contains(at) || offshoots.iter().any(|offshoot| offshoot.arc().contains(at));
-            Key::new(name.to_vec()).ok().filter(|_| !is_kept)
-        };
+        let is_kept = |at| arc.contains(at) || offshoots.iter().any(|offshoot| offshoot.arc().contains(at));
+        let stray = |name: &[u8]| Key::new(name.to_vec()).ok().filter(|_| !is_kept(ring::position(name)));
         match record.split_first() {
             Some((b'k', name)) => {
                 if let Some(key) = stray(name) {
@@ -238,6 +255,16 @@ impl Shard {
                     deadline_of_key(record).and_then(|(deadline, name)| Some((deadline, stray(name)?)))
                 {
                     self.hold_row(deadline, &key, false);
+                }
+            }
+            Some((b'l', name)) => {
+                if let Some(key) = stray(name) {
+                    self.hold_lock(&key, None);
+                }
+            }
+            Some((b'p', _)) => {
+                if let Some((home, lock)) = listed_of_key(record).filter(|(home, _)| !is_kept(*home)) {
+                    self.hold_listed(home, lock, false);
                 }
             }
             Some((b't', rest)) => {

@@ -58,12 +58,12 @@ impl DataClients {
         transaction
     }
 
-    fn value(&self, number: usize) -> Value {
+    pub(super) fn value(&self, number: usize) -> Value {
         Value::new(format!("d{}-{number}.", self.last)).expect("a short value is a value")
     }
 
     /// The revision of a key: mostly the present one, sometimes the one before.
-    fn revision_of(&mut self, key: &Key) -> Revision {
+    pub(super) fn revision_of(&mut self, key: &Key) -> Revision {
         let version = self.versions.of(key).iter().rev().nth(usize::from(self.rng.u32(..6) == 0));
         version.filter(|version| version.exists()).map_or(Revision(0), |version| version.change.revision)
     }
@@ -79,6 +79,9 @@ fn command_of(operation: &Operation) -> Command {
 
 impl World {
     pub(super) fn begin_call(&mut self, client: usize) {
+        if self.plan.data.spread_percent > 0 && self.data.rng.u32(..100) < self.plan.data.spread_percent {
+            return self.begin_spread(client);
+        }
         let operation = self.data.draw_operation(self.plan.data.ttl_millis_max);
         self.call(client, operation);
     }

@@ -1,13 +1,14 @@
 //! The clients' scans, watches, transactions, counters and keys with deadlines.
 //!
 //! They go through the ordinary clients' routers and sessions, but are not in the history. The judges compare them with the
-//! changes that the model has made: [`atomic`], [`scan`](crate::invariants::scan), [`watch`] and [`expiry`]. Writes have keys of their own, in a few hash
+//! changes that the model has made: [`atomic`], [`Spread`], [`scan`](crate::invariants::scan), [`watch`] and [`expiry`]. Writes have keys of their own, in a few hash
 //! tags. Scans and watches also cover the keys of the history.
 //!
 //! *Never produced*: a transaction near its bounds, an overflow, more changes than one answer holds, a watch over a recovery.
 
 mod calls;
 mod scans;
+mod spread;
 #[cfg(test)]
 mod tests;
 mod watches;
@@ -16,6 +17,7 @@ use std::collections::BTreeMap;
 
 use fastrand::Rng;
 use kv_core::{
+    command::Mutation,
     error::{Error, Outcome},
     io::{Answer, Operation},
     range::KeyRange,
@@ -35,6 +37,7 @@ use crate::invariants::{
     atomic::{self, Atomic},
     expiry::{self, Expiry},
     model::Effect,
+    spread::Spread,
     versions::Versions,
     watch,
 };
@@ -68,8 +71,12 @@ pub(crate) struct DataClients {
     watches: Vec<Watching>,
     /// For each request of a watch: the watch, and its number there.
     asked: BTreeMap<RequestId, (usize, u64)>,
+    /// The changes as the shards have applied them, which watches tell.
     versions: Versions,
     atomic: Atomic,
+    spread: Spread,
+    /// The number of transactions over shards that callers have heard to be committed.
+    commits: u64,
     expiry: Expiry,
     /// Decided entries were lost, so only the model judges.
     is_after_loss: bool,
@@ -86,6 +93,8 @@ impl DataClients {
             asked: BTreeMap::new(),
             versions: Versions::default(),
             atomic: Atomic::default(),
+            spread: Spread::default(),
+            commits: 0,
             expiry: Expiry::default(),
             is_after_loss: false,
         }
@@ -168,6 +177,7 @@ impl World {
         *self.counts.operations.entry((record::asked(operation), told)).or_default() += 1;
         match operation {
             Operation::Page { .. } | Operation::GetTtl { .. } => self.scan_answered(number, result),
+            Operation::Transact(transaction) if transaction.is_spread() => self.spread_answered(transaction, &result),
             _ => self.call_answered(operation, &result),
         }
     }
@@ -186,7 +196,30 @@ impl World {
                         .for_each(|(key, ttl)| self.data.expiry.timed(key, ttl, called.unwrap_or(at).micros)),
                     Err(what) => self.fail(atomic::NAME, what),
                 },
+                Effect::Blocked(command, entry) => {
+                    if let Err(what) = self.data.atomic.blocked(&command, entry) {
+                        self.fail(atomic::NAME, what);
+                    }
+                }
+                Effect::Committed(decide, outcome) => match self.data.spread.committed(at, &decide, &outcome) {
+                    Ok((called, transaction)) => {
+                        for Mutation { key, put } in &transaction.mutations {
+                            let ttl = put.as_ref().and_then(|(_, ttl)| *ttl);
+                            ttl.into_iter().for_each(|ttl| self.data.expiry.timed(key.clone(), ttl, called.micros));
+                        }
+                    }
+                    Err(what) => self.fail(atomic::NAME, what),
+                },
+                Effect::Freed(lock, change) => {
+                    if let Err(what) = self.data.spread.freed(lock, change.as_ref()) {
+                        self.fail(atomic::NAME, what);
+                    }
+                    change.into_iter().for_each(|change| self.data.versions.add(at, change));
+                }
                 Effect::Changed(change) => {
+                    if let Err(what) = self.data.spread.changed(at, &change) {
+                        self.fail(atomic::NAME, what);
+                    }
                     if change.kind == EventKind::Expired
                         && let Err(what) = self.data.expiry.expired(&change.key, at.micros, rate_ppm)
                     {
@@ -203,6 +236,8 @@ impl World {
         if self.plan.data.operations_per_second == 0 {
             return;
         }
+        let limit = self.now + self.plan.quiet_micros_max;
+        self.end_transactions(limit);
         let limit = self.now + self.plan.quiet_micros_max;
         let waits =
             |world: &Self| world.observer.key_with_deadline().map(|key| format!("{key:?} still has a deadline"));

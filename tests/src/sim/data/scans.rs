@@ -52,6 +52,19 @@ impl World {
         }
     }
 
+    /// Begins a linearizable read of one key.
+    pub(super) fn read_key(&mut self, client: usize, key: Key) {
+        let (scan, consistency) = (Scan { range: KeyRange::key(&key), ..Scan::default() }, Consistency::Linearizable);
+        let began = Some(self.observer.own_moment());
+        let scanned = Scanned { scan, limit: None, began, found: Vec::new(), is_complete: false };
+        self.data.last += 1;
+        self.data.scans.insert(
+            self.data.last,
+            Scanning { client, consistency, merge: None, count_max: 1, unanswered: 0, scanned },
+        );
+        self.ask_for_scan(self.data.last, client, Operation::GetTtl { key, consistency });
+    }
+
     fn ask_for_scan(&mut self, number: u64, client: usize, operation: Operation) {
         self.open(client, operation, self.now + self.plan.workload.deadline_micros, (None, Some(number)), None);
     }
@@ -101,7 +114,7 @@ impl World {
 
     fn end_scan(&mut self, number: u64, is_complete: bool) {
         let Some(Scanning { scanned, .. }) = self.data.scans.remove(&number) else { return };
-        if let Err(what) = scan::check(&Scanned { is_complete, ..scanned }, &self.data.versions) {
+        if let Err(what) = scan::check(&Scanned { is_complete, ..scanned }, self.data.spread.versions()) {
             self.fail(scan::NAME, what);
         }
     }

@@ -169,6 +169,8 @@ fn level_needed(message: &PeerMessage) -> Level {
         | PeerMessage::UsersTell { .. }
         | PeerMessage::CreateReplica { .. }
         | PeerMessage::ClusterTell(_)
+        | PeerMessage::Step { .. }
+        | PeerMessage::StepAnswer { .. }
         | PeerMessage::Unheard { .. } => Level::MEMBERS,
         _ => Level::FIRST,
     }

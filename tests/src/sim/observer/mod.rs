@@ -189,6 +189,12 @@ impl Observer {
         self.checkers.model().key_with_deadline()
     }
 
+    /// Describes a lock that is held or listed.
+    #[must_use]
+    pub fn left_of_a_transaction(&self) -> Option<String> {
+        self.checkers.model().left_of_a_transaction()
+    }
+
     /// The level of a shard's state.
     #[must_use]
     pub fn level(&self, shard: ShardId) -> Option<Level> {

@@ -19,6 +19,8 @@ pub struct Data {
     pub interrupted_percent: u32,
     /// The longest time for which a watch stops reading, in microseconds.
     pub pause_micros_max: u64,
+    /// Percentage of the calls that are transactions over several hash tags.
+    pub spread_percent: u32,
 }
 
 impl Default for Data {
@@ -30,6 +32,7 @@ impl Default for Data {
             ttl_millis_max: 0,
             interrupted_percent: 0,
             pause_micros_max: 8_000_000,
+            spread_percent: 0,
         }
     }
 }
@@ -45,6 +48,7 @@ impl Plan {
             watches: rng.usize(..=2),
             ttl_millis_max: [300, 3_000, 20_000][rng.usize(..3)],
             interrupted_percent: [0, 2, 20][rng.usize(..3)],
+            spread_percent: [0, 20, 60, 60][self.stream("spread").usize(..4)],
             ..Data::default()
         };
         self.settings.watch_history_bytes = [4 << 10, 64 << 10, 64 << 20][rng.usize(..3)];
@@ -64,6 +68,7 @@ impl Plan {
             ttl_millis_max: [300, 3_000][rng.usize(..2)],
             interrupted_percent: [10, 30][rng.usize(..2)],
             pause_micros_max: [100_000, 2_000_000][rng.usize(..2)],
+            spread_percent: [0, 20][self.stream("spread").usize(..2)],
         };
         self.settings.watch_history_bytes = [1 << 10, 4 << 10, 64 << 20][rng.usize(..3)];
         // A shard refuses more watches than requests may wait, and those would never start.
@@ -78,5 +83,26 @@ impl Plan {
             self.data = Data { operations_per_second: 2, interrupted_percent: 0, ..self.data };
             self.workload.operations_per_second = 5;
         }
+    }
+
+    /// Turns the plan into a short run that consists mostly of transactions over shards. Its clients often send one again
+    /// while the first coordinator still has it, and steps come late, twice or never.
+    pub fn aim_at_transactions(&mut self) {
+        self.aim_at_data();
+        let mut rng = self.stream("aimed at transactions");
+        self.faults_micros = rng.u64(10..=25) * 1_000_000;
+        self.shards = rng.u64(2..=4);
+        self.members.splits = rng.u64(..=8);
+        self.workload.operations_per_second = 5;
+        self.data =
+            Data { operations_per_second: [20, 60][rng.usize(..2)], watches: 2, spread_percent: 60, ..self.data };
+        self.clients.answer_micros_max = [0, 5_000, 30_000][rng.usize(..3)];
+        self.clients.churn_percent = [0, 30][rng.usize(..2)];
+        self.links.duplicate_ppm = [0, 100_000][rng.usize(..2)];
+        self.links.drop_ppm = [0, 20_000][rng.usize(..2)];
+        (self.links.late_ppm, self.links.late_micros_max) = ([0, 50_000][rng.usize(..2)], 200_000);
+        self.faults.kill = self.faults.kill.max([0.0, 20.0][rng.usize(..2)]);
+        self.faults.transfer = self.faults.transfer.max([0.0, 30.0][rng.usize(..2)]);
+        self.faults.pause = self.faults.pause.max([0.0, 20.0][rng.usize(..2)]);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! | Workload | Its judge demands |
 //! |---|---|
-//! | [`transfers`] | all accounts of a hash tag always have the same sum; counters count each increment once |
+//! | [`transfers`] | all accounts of a bank, in one shard or in many, always have the same sum; counters count each increment once |
 //! | [`watches`] | each watcher sees each acknowledged put once and in order, or hears of a loss before; a scan agrees |
 //! | [`locks`] | tokens rise, and no fenced write commits once a later holder has the lock |
 //! | [`deadlines`] | no key goes early, and all are gone in the end |

@@ -1,6 +1,7 @@
-//! Transactions move money between the accounts of a hash tag, and increments raise counters.
+//! Transactions move money between the accounts of a bank, and increments raise counters. The keys of the first bank
+//! have one hash tag. Those of the others have none, so their transactions go over shards.
 //!
-//! Auditors read all accounts of a tag in one transaction, and must always find the same sum. A lost transfer would keep
+//! Auditors read all accounts of a bank in one transaction, and must always find the same sum. A lost transfer would keep
 //! the sum, so each transfer also raises a count of its task. Those counts are judged like the counters.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -10,15 +11,15 @@ use kv_client::{Client, Entry, Outcome, Transaction};
 
 use super::{Finding, Task, number, text};
 
-/// Number of hash tags.
-const TAGS: usize = 3;
-/// Number of accounts of each tag.
+/// Number of banks.
+const BANKS: usize = 3;
+/// Number of accounts of each bank.
 const ACCOUNTS: usize = 5;
 /// Each account's balance at the start. Balances may become negative.
 const BALANCE: i64 = 100;
-/// The sum of the accounts of a tag.
+/// The sum of the accounts of a bank.
 const SUM: i64 = BALANCE * ACCOUNTS as i64;
-/// Number of tasks that transfer within each tag, and of those that raise each counter.
+/// Number of tasks that transfer within each bank, and of those that raise each counter.
 const RIVALS: usize = 2;
 /// Number of counters.
 const COUNTERS: usize = 2;
@@ -34,10 +35,10 @@ struct Record {
     end: Result<BTreeMap<String, Option<i64>>, String>,
 }
 
-/// A read of all accounts of a tag.
+/// A read of all accounts of a bank.
 #[derive(Debug)]
 struct Audit {
-    tag: usize,
+    bank: usize,
     at: Duration,
     /// `None` for an account that is absent or holds no number.
     balances: Vec<Option<i64>>,
@@ -61,14 +62,18 @@ impl Tally {
     }
 }
 
-fn accounts(task: &Task, tag: usize) -> Vec<String> {
-    (0..ACCOUNTS).map(|account| task.key(&format!("{{bank{tag}}}/account/{account}"))).collect()
+fn key_of(task: &Task, bank: usize, name: &str) -> String {
+    task.key(&if bank == 0 { format!("{{bank0}}/{name}") } else { format!("bank{bank}/{name}") })
+}
+
+fn accounts(task: &Task, bank: usize) -> Vec<String> {
+    (0..ACCOUNTS).map(|account| key_of(task, bank, &format!("account/{account}"))).collect()
 }
 
 /// Gives each account its balance.
 pub(super) async fn open(task: &mut Task) -> Result<(), String> {
-    for tag in 0..TAGS {
-        let accounts = accounts(task, tag);
+    for bank in 0..BANKS {
+        let accounts = accounts(task, bank);
         // The requirement keeps a late copy from resetting the accounts.
         let opening = Transaction::new().require_absent(&accounts[0]);
         let opening = accounts.iter().fold(opening, |opening, key| opening.put(key, BALANCE.to_string()));
@@ -87,8 +92,8 @@ pub(super) async fn open(task: &mut Task) -> Result<(), String> {
 }
 
 pub(super) async fn run(mut task: Task) -> Finding {
-    let auditors = join_all((0..TAGS).map(|tag| audit(task.fork(), tag)));
-    let movers = join_all((0..TAGS * RIVALS).map(|mover| transfer(task.fork(), mover)));
+    let auditors = join_all((0..BANKS).map(|bank| audit(task.fork(), bank)));
+    let movers = join_all((0..BANKS * RIVALS).map(|mover| transfer(task.fork(), mover)));
     let counters = join_all((0..COUNTERS).map(|counter| count(task.fork(), counter)));
     let (audits, transfers, counters) = tokio::join!(auditors, movers, counters);
     let end = task.scan().await;
@@ -96,15 +101,15 @@ pub(super) async fn run(mut task: Task) -> Finding {
     task.complete(judge(&Record { audits: audits.into_iter().flatten().collect(), transfers, counters, end }))
 }
 
-async fn audit(mut task: Task, tag: usize) -> Vec<Audit> {
-    let read = accounts(&task, tag).iter().fold(Transaction::new(), Transaction::get);
+async fn audit(mut task: Task, bank: usize) -> Vec<Audit> {
+    let read = accounts(&task, bank).iter().fold(Transaction::new(), Transaction::get);
     let mut audits = Vec::new();
     loop {
         let is_last = !task.goes_on().await;
         let result = task.client().transact(read.clone()).await;
         if let Ok(committed) = task.noted(result) {
             let balances = committed.reads.into_iter().flatten().map(|entry| number(&entry?.value)).collect();
-            audits.push(Audit { tag, at: task.now(), balances });
+            audits.push(Audit { bank, at: task.now(), balances });
         }
         if is_last {
             return audits;
@@ -113,9 +118,9 @@ async fn audit(mut task: Task, tag: usize) -> Vec<Audit> {
 }
 
 async fn transfer(mut task: Task, mover: usize) -> Tally {
-    let tag = mover % TAGS;
-    let mut accounts = accounts(&task, tag);
-    let mut tally = Tally { key: task.key(&format!("{{bank{tag}}}/count/{mover}")), ..Tally::default() };
+    let bank = mover % BANKS;
+    let mut accounts = accounts(&task, bank);
+    let mut tally = Tally { key: key_of(&task, bank, &format!("count/{mover}")), ..Tally::default() };
     while task.goes_on().await {
         task.random.shuffle(&mut accounts);
         let amount = task.random.i64(1..=20);
@@ -168,10 +173,10 @@ fn judge(record: &Record) -> Finding {
     finding.needs(audits, "no read of all accounts succeeded");
     finding.needs(increments, "no increment was acknowledged");
     finding.unread = record.end.as_ref().err().cloned();
-    for Audit { tag, at, balances } in &record.audits {
+    for Audit { bank, at, balances } in &record.audits {
         let sum = balances.iter().try_fold(0_i64, |sum, balance| sum.checked_add((*balance)?));
         if sum != Some(SUM) {
-            finding.violated(format!("at {at:.3?} the accounts of bank{tag} did not sum to {SUM}: {balances:?}"));
+            finding.violated(format!("at {at:.3?} the accounts of bank{bank} did not sum to {SUM}: {balances:?}"));
         }
     }
     for tally in tallies() {
@@ -206,7 +211,7 @@ mod tests {
     /// One transfer, and a counter with one unknown increment.
     fn record(balances: [Option<i64>; 2], transfers: i64, sums: &[i64], counter: i64) -> Record {
         Record {
-            audits: vec![Audit { tag: 0, at: Duration::ZERO, balances: balances.to_vec() }],
+            audits: vec![Audit { bank: 0, at: Duration::ZERO, balances: balances.to_vec() }],
             transfers: vec![Tally { key: "t".to_owned(), sums: vec![1], unknown: 0 }],
             counters: vec![Tally { key: "c".to_owned(), sums: sums.to_vec(), unknown: 1 }],
             end: Ok(BTreeMap::from([("t".to_owned(), Some(transfers)), ("c".to_owned(), Some(counter))])),

@@ -247,7 +247,7 @@ impl Cluster {
         let loaded = |shard, replica, header| {
             store.reset(replica).unwrap();
             let footer = Footer { header, digest: Digest(0) };
-            let (checkpoints, sessions, nodes) = (Vec::new(), Vec::new(), Vec::new());
+            let (checkpoints, sessions, resident) = (Vec::new(), Vec::new(), Vec::new());
             CheckpointEvent::Loaded {
                 shard,
                 replica,
@@ -256,7 +256,7 @@ impl Cluster {
                 checkpoints,
                 confirmed: None,
                 sessions,
-                nodes,
+                resident,
             }
         };
         let event = match job {

@@ -35,7 +35,7 @@ scan [PREFIX]          list keys; with --from A, --to B, --reverse, --limit N, -
 ttl KEY                the time that a key has left; --set 1m gives it a new one
 incr KEY [BY]          add to a counter; --ttl 1m is for a new one
 txn                    begin a transaction: lines of require KEY REVISION, require-absent KEY, get, put
-                       and del, on keys with one hash tag as in {a}x; then `commit` or `abort`
+                       and del; then `commit` or `abort`
 watch [PREFIX]         show changes until `unwatch`; with --key K, --initial, --keys-only
 lock NAME              hold a lock until `unlock NAME`; with --ttl 15s, --wait 1m
 status                 nodes, shards, leaders

@@ -71,7 +71,7 @@ enum Part {
     Watch,
     /// The memory of 10,000 watchers
     Watchers,
-    /// Transactions in one shard beside puts, for --secs each
+    /// Transactions beside puts, for --secs each
     Transactions,
     /// Many keys with deadlines; one turn, whatever --repeat says
     Expiry,

@@ -13,8 +13,6 @@ pub(super) enum Bound {
     AtMost(f64),
     /// It is at least so many times etcd's.
     TimesEtcd(f64),
-    /// The bound, in words, of something that kv does not have.
-    NotBuilt(&'static str),
 }
 
 /// Rows in the order in which they were first named.
@@ -72,7 +70,6 @@ impl Row {
                     times.map(|times| format!("{}: {times:.1} times", word(times >= least))),
                 )
             }
-            Bound::NotBuilt(bound) => (bound.to_owned(), Some("**missed**: kv has none".to_owned())),
         };
         (bound, verdict.unwrap_or_else(|| "not measured".to_owned()))
     }

@@ -2,9 +2,12 @@
 //!
 //! All keys have one hash tag. Each caller has keys of its own, so every transaction must commit. A transaction requires
 //! the revision of each of its keys, and writes each.
+//!
+//! Afterwards one caller times puts, and transactions of two keys in different shards.
 
 use std::time::{Duration, Instant};
 
+use kv_core::ring;
 use tokio::task::JoinSet;
 
 use super::{
@@ -46,12 +49,43 @@ pub(super) async fn measure(turn: &Turn<'_>, table: &mut Table) -> Result<(), St
         table.row(&format!("{name}: CPU us a key"), 1, Bound::None).add(turn.kind, per_key);
         table.row(&format!("{name}: the same in puts"), 2, Bound::AtMost(1.3)).add(turn.kind, per_key / put);
     }
-    table.row("transaction over two shards: latency in puts", 1, Bound::NotBuilt("at most 2.5"));
+    let (put, spread) = latencies(&callers[0].store, Duration::from_secs(turn.args.secs)).await?;
+    table.row("put, one at a time: p50 ms", 2, Bound::None).add(turn.kind, put);
+    table.row("transaction over two shards, one at a time: p50 ms", 2, Bound::None).add(turn.kind, spread);
+    table.row("transaction over two shards: the same in puts", 2, Bound::AtMost(2.5)).add(turn.kind, spread / put);
     let mut checks = JoinSet::new();
     for caller in callers {
         checks.spawn(caller.check());
     }
     joined(checks).await.map(drop)
+}
+
+/// The medians of the latencies of puts, and of transactions over two shards, in milliseconds. Each follows the one before
+/// at once. The keys of a transaction lie in different halves of the ring, which no shard spans.
+async fn latencies(store: &Store, time: Duration) -> Result<(f64, f64), String> {
+    let half = |upper: u64| {
+        let keys = (0..).map(|key| (format!("spread/{key}"), 0));
+        keys.filter(move |(key, _)| ring::position(key.as_bytes()).0 >> 63 == upper).take(KEYS)
+    };
+    let mut pairs: Vec<_> = half(0).zip(half(1)).map(<[(String, u64); 2]>::from).collect();
+    let mut medians = [0.0; 2];
+    for (is_spread, median) in [false, true].into_iter().zip(&mut medians) {
+        let (end, mut millis) = (Instant::now() + time, Vec::new());
+        while Instant::now() < end {
+            for pair in &mut pairs {
+                let began = Instant::now();
+                let revisions = match is_spread {
+                    true => store.transact(pair, &value(1)).await?.ok_or("a transaction over shards was refused")?,
+                    false => vec![store.put(&pair[0].0, value(1)).await?],
+                };
+                millis.push(began.elapsed().as_secs_f64() * 1e3);
+                pair.iter_mut().zip(revisions).for_each(|(key, revision)| key.1 = revision);
+            }
+        }
+        millis.sort_unstable_by(f64::total_cmp);
+        *median = millis[millis.len() / 2];
+    }
+    Ok(medians.into())
 }
 
 /// Lets all callers write for this long. Returns the number of keys that they have written.

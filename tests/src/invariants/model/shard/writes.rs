@@ -22,7 +22,15 @@ impl Shard {
         {
             return outcome;
         }
+        let is_locked = |key: &Key| self.locks.contains_key(key);
         let outcome = match command {
+            Command::Write(write) if self.owns(&write.key) && is_locked(&write.key) => {
+                self.effects.push(Effect::Blocked(command.clone(), (at.0, self.header.term)));
+                return CommandOutcome::Locked;
+            }
+            Command::Transact(one) if one.keys().all(|key| self.owns(key)) && one.keys().any(is_locked) => {
+                return CommandOutcome::Locked;
+            }
             Command::Write(write) if self.owns(&write.key) => self.write(write),
             Command::Transact(transaction) if transaction.keys().all(|key| self.owns(key)) => {
                 self.transact(transaction)
@@ -80,7 +88,7 @@ impl Shard {
         CommandOutcome::Written { revision, previous }
     }
 
-    fn transact(&mut self, transaction: &Transaction) -> CommandOutcome {
+    pub(super) fn transact(&mut self, transaction: &Transaction) -> CommandOutcome {
         let required = transaction.requirements.iter().map(|(key, revision)| (self.revision_of(key), *revision));
         if let Some((requirement, (current, _))) =
             required.enumerate().find(|(_, (current, revision))| current != revision)
@@ -108,7 +116,7 @@ impl Shard {
     }
 
     pub(super) fn expire(&mut self, deadline: LogTime, key: &Key) -> Revision {
-        if deadline > self.header.time || !self.owns(key) {
+        if deadline > self.header.time || !self.owns(key) || self.locks.contains_key(key) {
             return Revision(0);
         }
         self.hold_row(deadline, key, false);
@@ -116,12 +124,12 @@ impl Shard {
         if is_due { self.remove(key, EventKind::Expired) } else { Revision(0) }
     }
 
-    fn revision_of(&self, key: &Key) -> Revision {
+    pub(super) fn revision_of(&self, key: &Key) -> Revision {
         self.entries.get(key).map_or(Revision(0), |held| held.entry.revision)
     }
 
     /// Removes the row of a key's deadline, and adds that of a new one. A put that reads nothing leaves the old row.
-    fn replace_deadline(&mut self, key: &Key, ttl: Option<Ttl>) -> Option<LogTime> {
+    pub(super) fn replace_deadline(&mut self, key: &Key, ttl: Option<Ttl>) -> Option<LogTime> {
         if let Some(old) = self.entries.get(key).and_then(|held| held.deadline) {
             self.hold_row(old, key, false);
         }
@@ -148,7 +156,13 @@ impl Shard {
 
     fn change(&mut self, kind: EventKind, key: &Key, value: Value) -> Revision {
         self.header.revision = self.header.revision.next();
-        self.effects.push(Effect::Changed(Event { kind, key: key.clone(), revision: self.header.revision, value }));
+        self.effects.push(Effect::Changed(Event {
+            kind,
+            key: key.clone(),
+            revision: self.header.revision,
+            place: self.header.revision,
+            value,
+        }));
         self.header.revision
     }
 }

@@ -1,0 +1,24 @@
+//! A replica's part in transactions over shards, beside the steps that it takes like other requests.
+
+use super::Replica;
+use crate::{command::Transaction, disk::StateStore, error::Error, turn::Context};
+
+impl Replica {
+    /// Checks that this replica would take a transaction as its home.
+    pub(crate) fn check_transaction<S: StateStore>(
+        &self,
+        transaction: &Transaction,
+        cx: &Context<'_, S>,
+    ) -> Result<(), Error> {
+        self.requests.check_transaction(transaction, None, &self.consensus, &self.snapshots, cx)
+    }
+
+    /// Lets the requests go on whose locks are gone.
+    #[inline]
+    pub(super) fn unblock<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+        if self.requests.can_unblock(&self.snapshots) {
+            let answered = self.requests.unblock(&self.consensus, &self.snapshots, cx);
+            self.check(answered, cx);
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Random steps of transactions over shards, and random results, for the test of messages between nodes.
+
+use fastrand::Rng;
+use kv_core::{
+    command::{
+        Mutation, Transaction,
+        steps::{Decide, Granted, LockId, NotDone, Owner, Prepare, Resolve, Ruling, Step, StepAnswer, StepFailure},
+    },
+    error::ErrorKind,
+    types::{Entry, Key, NodeId, Position, Revision, Sequence, SessionId, Ttl, UserId, Value},
+};
+
+pub(super) fn step(random: &mut Rng) -> Step {
+    let (session, sequence, user) = (SessionId(random.u64(..)), Sequence(random.u64(..)), UserId(random.u64(..2)));
+    let owner = Owner { home: Position(random.u64(..)), session, sequence, user, digest: random.u64(..) };
+    let mutation = |random: &mut Rng| {
+        let put = random.bool().then(|| (Value::new("v").unwrap(), Ttl::from_millis(random.u64(..3)).ok()));
+        Mutation { key: key(random), put }
+    };
+    let transaction = Transaction {
+        requirements: some(random, |random| (key(random), Revision(random.u64(..)))),
+        reads: some(random, key),
+        mutations: some(random, mutation),
+        session: None,
+    };
+    let bytes = random.usize(..1 << 21);
+    match random.u32(..5) {
+        0 => Step::Prepare(Prepare { owner, part: transaction, read_bytes_max: bytes }),
+        1 => Step::Decide(Decide { stamp: owner.stamp(), transaction, bytes, granted: some(random, granted) }),
+        2 => Step::Resolve(Resolve {
+            owner,
+            floor: Sequence(random.u64(..)),
+            reason: not_done(random),
+            locks: some(random, lock),
+        }),
+        3 => Step::Finish(some(random, |random| (lock(random), random.bool()))),
+        _ => Step::Strike(some(random, |random| (Position(random.u64(..)), lock(random)))),
+    }
+}
+
+pub(super) fn result(random: &mut Rng) -> Result<StepAnswer, StepFailure> {
+    let ruling = match random.u32(..7) {
+        0 => return Ok(StepAnswer::Granted(some(random, granted))),
+        1 => return Ok(StepAnswer::NotGranted(not_done(random))),
+        2 => return Ok(StepAnswer::Done),
+        3 => {
+            let leader = random.bool().then_some(NodeId(3));
+            return Err(StepFailure { kind: random.choice(ErrorKind::ALL).unwrap(), leader });
+        }
+        4 => Ruling::Forgotten,
+        5 => Ruling::NotDone(not_done(random)),
+        _ => Ruling::Committed {
+            revisions: some(random, |random| Revision(random.u64(..))),
+            reads: random.bool().then(|| some(random, entry)),
+        },
+    };
+    Ok(StepAnswer::Ruled(ruling, some(random, lock)))
+}
+
+fn some<T>(random: &mut Rng, one: impl Fn(&mut Rng) -> T) -> Vec<T> {
+    (0..random.usize(..4)).map(|_| one(random)).collect()
+}
+
+fn key(random: &mut Rng) -> Key {
+    Key::new(random.u32(..).to_string()).unwrap()
+}
+
+fn lock(random: &mut Rng) -> LockId {
+    LockId { position: Position(random.u64(..)), revision: Revision(random.u64(..)) }
+}
+
+fn entry(random: &mut Rng) -> Option<Entry> {
+    random.bool().then(|| Entry { revision: Revision(random.u64(1..)), value: Value::new("read").unwrap() })
+}
+
+fn granted(random: &mut Rng) -> Granted {
+    Granted { key: key(random), revision: Revision(random.u64(..)), is_written: random.bool(), entry: entry(random) }
+}
+
+fn not_done(random: &mut Rng) -> NotDone {
+    let unmet = NotDone::Unmet { requirement: random.usize(..128), current: Revision(random.u64(..)) };
+    random.choice([NotDone::Aborted, NotDone::TooLarge, unmet]).unwrap()
+}

@@ -1,0 +1,82 @@
+//! Transactions over shards on a real cluster. Twelve keys without a hash tag lie in all three shards.
+
+use kv_client::{ErrorKind, Transaction, VALUE_BYTES_MAX};
+use kv_proto::v1::{self, kv_client::KvClient, transact_response::Outcome};
+use tonic::Code;
+
+use super::*;
+
+fn names() -> Vec<String> {
+    (0..12).map(|number| format!("spread/{number:02}")).collect()
+}
+
+#[tokio::test]
+async fn rivals_on_the_same_keys_all_commit_and_readers_see_no_half() {
+    let (cluster, client) = cluster().await;
+    let putting = |first: usize| {
+        let keys = names().into_iter().cycle().skip(first).take(12);
+        keys.fold(Transaction::new(), |all, key| all.put(key, first.to_string()))
+    };
+    client.transact(putting(0)).await.unwrap();
+    let rivals: Vec<_> = (1..6).map(|first| tokio::spawn(client.transact(putting(first)).into_future())).collect();
+    // A caller without a session never hears of an abort: the node begins again by itself.
+    let mut unary = KvClient::connect(format!("http://{}", cluster.addresses(2).unwrap().client)).await.unwrap();
+    let put = |key: String| v1::Mutation { key: key.into(), value: "bare".into(), ..Default::default() };
+    let mut request = tonic::Request::new(v1::TransactRequest {
+        mutations: names().into_iter().map(put).collect(),
+        ..Default::default()
+    });
+    request.set_timeout(PATIENCE);
+    let bare = tokio::spawn(async move { unary.transact(request).await });
+    for _ in 0..5 {
+        let reads = client.transact(names().iter().fold(Transaction::new(), Transaction::get)).await.unwrap().reads;
+        let values: Vec<_> = reads.unwrap().into_iter().map(|entry| entry.unwrap().value).collect();
+        assert!(values.iter().all(|value| *value == values[0]), "{values:?}");
+    }
+    for rival in rivals {
+        assert_eq!(rival.await.unwrap().unwrap().revisions.len(), 12);
+    }
+    match bare.await.unwrap() {
+        Ok(response) => assert!(matches!(response.get_ref().outcome, Some(Outcome::Committed(_))), "{response:?}"),
+        // On a busy machine the leader may change while the commit is under way.
+        Err(status) => {
+            assert!(matches!(status.code(), Code::Unknown | Code::Unavailable | Code::DeadlineExceeded), "{status:?}")
+        }
+    }
+}
+
+#[tokio::test]
+async fn gets_scans_and_watches_show_the_revisions_of_the_commit() {
+    let (_cluster, client) = cluster().await;
+    let mut watching = client.watch_prefix("spread/").await.unwrap();
+    let transaction = names().iter().fold(Transaction::new(), |all, key| all.put_with_ttl(key, "v", 40 * PATIENCE));
+    let written: Vec<_> = names().into_iter().zip(client.transact(transaction).await.unwrap().revisions).collect();
+    let seen = |entry: KeyEntry| (text(&entry.key), entry.revision);
+    assert_eq!(client.get(&written[11].0).await.unwrap().unwrap().revision, written[11].1);
+    let scanned = client.scan_prefix("spread/").await.unwrap();
+    assert!(scanned.iter().all(|entry| entry.ttl > Some(PATIENCE)), "{scanned:?}");
+    assert_eq!(scanned.into_iter().map(seen).collect::<Vec<_>>(), written);
+
+    // The token behind each event leads to the next one, also among the keys that one entry has finished.
+    let mut told = Vec::new();
+    for _ in 0..12 {
+        told.push(seen(put(&mut watching).await));
+        watching = client.watch_prefix("spread/").after(watching.token()).await.unwrap();
+    }
+    told.sort();
+    assert_eq!(told, written);
+}
+
+#[tokio::test]
+async fn large_values_cross_shards_and_a_lock_fences_keys_of_any_shard() {
+    let (_cluster, client) = cluster().await;
+    let value = Bytes::from(vec![7; 2 * VALUE_BYTES_MAX / 13]);
+    let guard = client.lock("fence").ttl(40 * PATIENCE).await.unwrap();
+    let fenced = names().iter().fold(Transaction::new().fence(&guard), |all, key| all.put(key, value.clone()));
+    client.transact(fenced.clone()).await.unwrap();
+    let reads = client.transact(names().iter().fold(Transaction::new(), Transaction::get)).await.unwrap().reads;
+    assert_eq!(reads.unwrap().iter().flatten().filter(|entry| entry.value == value).count(), 12);
+    guard.release().await.unwrap();
+    let error = client.transact(fenced).await.unwrap_err();
+    assert_eq!((error.kind(), error.key()), (ErrorKind::Conflict, Some(&b"fence"[..])));
+}

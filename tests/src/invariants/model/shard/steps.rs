@@ -1,0 +1,204 @@
+//! The steps of transactions over shards in the model. It knows no bound of locks or lists: no run comes near them.
+
+use std::collections::BTreeSet;
+
+use kv_core::{
+    command::{
+        CommandOutcome, Transacted,
+        steps::{Change, Decide, Granted, LockId, NotDone, Prepare, Resolve, Ruling, Step, StepAnswer, Stepped},
+    },
+    state::{
+        codec::Stored,
+        locks::{Intent, Lock, listed_key},
+    },
+    types::{Entry, Key, LogIndex, Position, Revision},
+    watch::{Event, EventKind},
+};
+
+use super::Shard;
+use crate::invariants::model::{Effect, sessions::Answered};
+
+impl Shard {
+    pub(super) fn step(&mut self, at: (LogIndex, u32), step: &Step) -> CommandOutcome {
+        if !step.positions().into_iter().all(|position| self.has(position)) {
+            return CommandOutcome::NotInArc;
+        }
+        let first_effect = self.effects.len();
+        let answer = match step {
+            Step::Prepare(prepare) => self.prepare(prepare),
+            Step::Decide(decide) => {
+                let outcome = self.decide(at, decide);
+                self.ruled(outcome, decide.transaction.position(), decide.granted.iter().map(Granted::id).collect())
+            }
+            Step::Resolve(resolve) => {
+                let outcome = self.resolve(resolve);
+                self.ruled(outcome, resolve.owner.home, resolve.locks.clone())
+            }
+            Step::Finish(locks) => {
+                locks.iter().for_each(|(lock, commits)| self.finish(*lock, *commits));
+                StepAnswer::Done
+            }
+            Step::Strike(locks) => {
+                locks.iter().for_each(|(home, lock)| self.hold_listed(*home, *lock, false));
+                StepAnswer::Done
+            }
+        };
+        // The judge takes the times to live from the call.
+        self.effects.extract_if(first_effect.., |effect| matches!(effect, Effect::Timed(..))).for_each(drop);
+        let changes = self.effects[first_effect..].iter().filter_map(|effect| match effect {
+            Effect::Changed(event) | Effect::Freed(_, Some(event)) => {
+                let Event { kind, key, revision, place, value } = event.clone();
+                Some(Change { key, value: (kind == EventKind::Put).then_some(value), revision, place })
+            }
+            _ => None,
+        });
+        CommandOutcome::Stepped(Box::new(Stepped { answer, changes: changes.collect() }))
+    }
+
+    /// A lock in its arc, or one on its list.
+    pub(in crate::invariants::model) fn left_of_a_transaction(&self) -> Option<String> {
+        let lock = self.locks.values().find(|lock| self.owns(&lock.key)).map(|lock| format!("{lock:?} is held"));
+        lock.or_else(|| {
+            self.list.iter().find(|(home, _)| self.has(*home)).map(|listed| format!("{listed:?} is listed"))
+        })
+    }
+
+    fn prepare(&mut self, Prepare { owner, part, .. }: &Prepare) -> StepAnswer {
+        if part.keys().any(|key| self.locks.get(key).is_some_and(|lock| lock.owner != *owner)) {
+            return StepAnswer::NotGranted(NotDone::Aborted);
+        }
+        for (requirement, (key, required)) in part.requirements.iter().enumerate() {
+            if self.revision_of(key) != *required {
+                return StepAnswer::NotGranted(NotDone::Unmet { requirement, current: self.revision_of(key) });
+            }
+        }
+        let granted = part.keys().collect::<BTreeSet<_>>().into_iter().map(|key| {
+            if !self.locks.contains_key(key) {
+                let intent = match part.mutations.iter().find(|mutation| mutation.key == *key).map(|one| &one.put) {
+                    Some(Some((value, ttl))) => Intent::Put(value.clone(), *ttl),
+                    Some(None) if self.entries.contains_key(key) => Intent::Delete,
+                    _ => Intent::Keep,
+                };
+                self.header.revision = self.header.revision.next();
+                self.hold_lock(
+                    key,
+                    Some(Lock { key: key.clone(), owner: *owner, revision: self.header.revision, intent }),
+                );
+            }
+            let entry = self.entries.get(key).filter(|_| part.reads.contains(key)).map(|held| held.entry.clone());
+            let lock = &self.locks[key];
+            Granted { key: key.clone(), revision: lock.revision, is_written: lock.intent != Intent::Keep, entry }
+        });
+        StepAnswer::Granted(granted.collect())
+    }
+
+    fn decide(&mut self, at: (LogIndex, u32), decide: &Decide) -> CommandOutcome {
+        let outcome = match self.sessions.ask(decide.stamp, at) {
+            Answered::Already(CommandOutcome::SessionFull) => outcome_of(NotDone::Aborted),
+            Answered::Already(outcome) => return outcome,
+            Answered::NotYet => self.run(decide),
+        };
+        self.sessions.remember_in_any_case(decide.stamp, &outcome);
+        outcome
+    }
+
+    /// Runs the home's own part as a transaction, and merges its results with those of the locks.
+    fn run(&mut self, decide: &Decide) -> CommandOutcome {
+        let (whole, lock_of) = (&decide.transaction, |key: &Key| decide.granted.iter().find(|lock| lock.key == *key));
+        let own = whole.part(|position| decide.granted.iter().all(|lock| lock.id().position != position));
+        if own.keys().any(|key| !self.owns(key) || self.locks.contains_key(key)) {
+            return outcome_of(NotDone::Aborted);
+        }
+        let first_effect = self.effects.len();
+        let CommandOutcome::Transacted(transacted) = self.transact(&own) else { unreachable!("runs read little") };
+        let (mut revisions, mut reads) = match *transacted {
+            Transacted::Committed { revisions, reads } => (revisions.into_iter(), reads.into_iter().flatten()),
+            Transacted::Unmet { requirement, current } => {
+                let requirement = whole.requirements.iter().position(|one| *one == own.requirements[requirement]);
+                return outcome_of(NotDone::Unmet { requirement: requirement.expect("it is a part"), current });
+            }
+            Transacted::Aborted => unreachable!("a transaction in one shard is never aborted"),
+        };
+        let revision = |key: &Key| match lock_of(key) {
+            Some(lock) => Some(if lock.is_written { lock.revision } else { Revision(0) }),
+            None => revisions.next(),
+        };
+        let read = |key: &Key| lock_of(key).map(|lock| lock.entry.clone()).or_else(|| reads.next());
+        let revisions = whole.mutations.iter().map(|mutation| &mutation.key).filter_map(revision).collect();
+        let committed = Transacted::Committed { revisions, reads: Some(whole.reads.iter().filter_map(read).collect()) };
+        for lock in decide.granted.iter().filter(|lock| lock.is_written) {
+            self.hold_listed(whole.position(), lock.id(), true);
+        }
+        self.effects.insert(first_effect, Effect::Committed(Box::new(decide.clone()), committed.clone()));
+        CommandOutcome::Transacted(Box::new(committed))
+    }
+
+    fn resolve(&mut self, resolve @ Resolve { owner, reason, .. }: &Resolve) -> CommandOutcome {
+        if let Answered::Already(outcome) = self.sessions.peek(owner.stamp()) {
+            return outcome;
+        }
+        self.sessions.remember_in_any_case(resolve.stamp(), &outcome_of(*reason));
+        outcome_of(*reason)
+    }
+
+    fn ruled(&self, outcome: CommandOutcome, home: Position, mut locks: Vec<LockId>) -> StepAnswer {
+        locks.retain(|lock| self.list.contains(&(home, *lock)));
+        let ruling = match outcome {
+            CommandOutcome::Transacted(transacted) => (*transacted).into(),
+            CommandOutcome::TooLarge => Ruling::NotDone(NotDone::TooLarge),
+            _ => Ruling::Forgotten,
+        };
+        StepAnswer::Ruled(ruling, locks)
+    }
+
+    fn finish(&mut self, id: LockId, commits: bool) {
+        let Some(Lock { key, revision, intent, .. }) = self.locks.values().find(|lock| lock.id() == id).cloned() else {
+            return;
+        };
+        self.hold_lock(&key, None);
+        let (kind, value) = match intent {
+            Intent::Put(value, ttl) if commits => {
+                let deadline = ttl.and_then(|_| self.replace_deadline(&key, ttl));
+                self.hold(&key, Some(Stored { entry: Entry { revision, value: value.clone() }, deadline }));
+                (EventKind::Put, value)
+            }
+            Intent::Delete if commits => {
+                self.replace_deadline(&key, None);
+                self.hold(&key, None);
+                (EventKind::Delete, Default::default())
+            }
+            _ => return self.effects.push(Effect::Freed(id, None)),
+        };
+        self.header.revision = self.header.revision.next();
+        self.effects.push(Effect::Freed(id, Some(Event { kind, key, revision, place: self.header.revision, value })));
+    }
+
+    /// Sets or removes the lock of a key.
+    pub(super) fn hold_lock(&mut self, key: &Key, lock: Option<Lock>) {
+        if let Some((record_key, record)) = self.locks.remove(key).as_ref().map(Lock::record) {
+            self.sum.subtract(&record_key, &record);
+        }
+        if let Some(lock) = lock {
+            let (record_key, record) = lock.record();
+            self.sum.add(&record_key, &record);
+            self.locks.insert(key.clone(), lock);
+        }
+    }
+
+    /// Puts a lock on the list of a home, or takes it off.
+    pub(super) fn hold_listed(&mut self, home: Position, lock: LockId, is_listed: bool) {
+        if is_listed && self.list.insert((home, lock)) {
+            self.sum.add(&listed_key(home, lock), &[]);
+        } else if !is_listed && self.list.remove(&(home, lock)) {
+            self.sum.subtract(&listed_key(home, lock), &[]);
+        }
+    }
+}
+
+fn outcome_of(reason: NotDone) -> CommandOutcome {
+    CommandOutcome::Transacted(Box::new(match reason {
+        NotDone::Unmet { requirement, current } => Transacted::Unmet { requirement, current },
+        NotDone::Aborted => Transacted::Aborted,
+        NotDone::TooLarge => return CommandOutcome::TooLarge,
+    }))
+}
