@@ -11,7 +11,7 @@
 //! *Never produced*: a checkpoint file that rots under a running replica (the fault `rot-running` does that, and the
 //! scrub's own tests are the only ones to judge that the scrub finds it); shards without writes, since they have no
 //! marks; a wrong majority, which no node can notice; answers of a wrong replica that reach a client before the replica
-//! is found.
+//! is found; transactions over shards beside a wrong replica, through which it could spread.
 
 use std::collections::{BTreeMap, BTreeSet};
 

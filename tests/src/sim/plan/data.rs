@@ -52,6 +52,15 @@ impl Plan {
             ..Data::default()
         };
         self.settings.watch_history_bytes = [4 << 10, 64 << 10, 64 << 20][rng.usize(..3)];
+        self.keep_altered_states_from_spreading();
+    }
+
+    /// A run with altered states has no transactions over shards. The simulator hides the answers of such a replica from
+    /// clients, but a leader also answers the steps of transactions, and a wrong answer there changes other shards.
+    fn keep_altered_states_from_spreading(&mut self) {
+        if self.divergences.often > 0.0 {
+            self.data.spread_percent = 0;
+        }
     }
 
     /// Turns the plan into a short run that consists mostly of these operations, with many watches and splits. In a quarter of
@@ -71,6 +80,7 @@ impl Plan {
             spread_percent: [0, 20][self.stream("spread").usize(..2)],
         };
         self.settings.watch_history_bytes = [1 << 10, 4 << 10, 64 << 20][rng.usize(..3)];
+        self.keep_altered_states_from_spreading();
         // A shard refuses more watches than requests may wait, and those would never start.
         self.settings.waiting_requests_max = Settings::default().waiting_requests_max;
         if self.stream("clocks that jump").u32(..4) == 0 {
@@ -88,6 +98,7 @@ impl Plan {
     /// Turns the plan into a short run that consists mostly of transactions over shards. Its clients often send one again
     /// while the first coordinator still has it, and steps come late, twice or never.
     pub fn aim_at_transactions(&mut self) {
+        self.divergences.often = 0.0;
         self.aim_at_data();
         let mut rng = self.stream("aimed at transactions");
         self.faults_micros = rng.u64(10..=25) * 1_000_000;
