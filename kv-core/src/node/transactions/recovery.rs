@@ -2,7 +2,7 @@
 //!
 //! Once a second the node looks at the shards that it leads. A lock that it sees for the second time goes to the home, which
 //! aborts an undecided transaction and says how to finish the lock. A listed lock that it sees for the second time is finished,
-//! and then struck. So a dead coordinator blocks a key for two seconds at most, while the shards have leaders.
+//! and then struck. So a dead coordinator blocks a key for up to two seconds and two syncs, while the shards have leaders.
 //!
 //! Invariant: the time decides no safety. A transaction that is only slow is aborted, and its client begins again.
 
