@@ -56,8 +56,8 @@ impl Client {
 /// A transaction has at most 128 keys, and 2 MiB of keys and values, those that it reads included. It writes each key at most
 /// once.
 ///
-/// The keys may lie in any shards. With one hash tag, as in `{user7}.name` and `{user7}.mail`, it costs as much as a put.
-/// Otherwise it locks the keys outside its first key's shard, also those that it only reads, and takes twice as long.
+/// The keys may lie in any shards. With one hash tag, as in `{user7}.name` and `{user7}.mail`, it needs one sync, like a put.
+/// Otherwise it locks the keys outside its first key's shard, also those that it only reads, and needs two in a row.
 #[derive(Clone, Debug, Default)]
 #[must_use = "nothing happens until it is given to Client::transact"]
 pub struct Transaction {
