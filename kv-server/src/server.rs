@@ -116,7 +116,8 @@ impl Server {
         let (log, recovered) = open_log(&directory, &config)?;
         let mut files = RealFiles::open(directory.join("checkpoints"))?;
         let footers = newest_footers(&mut files)?;
-        let store = IndexStore::with_cache(directory.join("index"), config.engine, shared.memory.index_cache_bytes);
+        let store =
+            IndexStore::with_memory(directory.join("index"), config.engine, shared.memory.index(&shared.metrics));
         let description = describe(&config, &addresses, shared.tls.as_deref());
         if let Some(tls) = &shared.tls {
             tls.serve_clients_at(host_of(&description.client_address));

@@ -1,6 +1,8 @@
 //! Tests how requests change the metrics of a cluster.
 #![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
 
+use std::time::Duration;
+
 use kv_proto::v1::{self, kv_client::KvClient};
 use kv_server::testing::TestCluster;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -71,5 +73,41 @@ async fn the_manual_has_every_metric() {
     assert!(names.len() > 50, "{names:?}");
     for name in names {
         assert!(page.contains(&format!("| `{name}`")) || page.contains(&format!("| `{name}{{")), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn filters_answer_for_absent_keys_and_for_no_others_also_after_a_restart() {
+    let mut cluster = TestCluster::start_with(1, None, |config| config.settings.checkpoint_ticks = 2).await.unwrap();
+    let client = cluster.client().await.unwrap();
+    for number in 0..20 {
+        client.put(format!("present/{number}"), "v").await.unwrap();
+    }
+    let in_the_index = async {
+        while sums(&cluster, ["kv_shard_table_bytes{"]).await != [0.0] {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), in_the_index).await.unwrap();
+    for restarts in [false, true] {
+        if restarts {
+            cluster.kill(1).unwrap();
+            cluster.restart(1).unwrap();
+            cluster.ready().await.unwrap();
+        }
+        for number in 0..20 {
+            assert!(client.get(format!("present/{number}")).await.unwrap().is_some());
+        }
+        let samples = ["kv_index_filter_skipped_total ", "kv_index_filter_bytes ", "kv_memory_index_filter_max_bytes "];
+        let [before, ..] = sums(&cluster, samples).await;
+        // The engine answers while a checkpoint changes the filter, and a scrape may repeat the one before it.
+        let skipping = async {
+            while sums(&cluster, samples).await[0] < before + 20.0 {
+                assert!(client.get("absent").await.unwrap().is_none());
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(120), skipping).await.unwrap();
+        let [_, bytes, bytes_max] = sums(&cluster, samples).await;
+        assert!((8_192.0..bytes_max).contains(&bytes), "{bytes} of {bytes_max}");
     }
 }

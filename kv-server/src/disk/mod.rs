@@ -26,7 +26,11 @@ use rustix::io::Errno;
 
 pub use kv_core::founding::DATA_FORMAT;
 
-pub(crate) use self::{directory::unusable_starts, index::INDEX_CACHE_BYTES, remains::LeftDirectory};
+pub(crate) use self::{
+    directory::unusable_starts,
+    index::{FilterShare, INDEX_CACHE_BYTES, INDEX_FILTER_BYTES, IndexMemory},
+    remains::LeftDirectory,
+};
 
 pub use self::{
     directory::{DataDirectory, DirectoryError},

@@ -1,9 +1,10 @@
 //! Divides the memory that a node may use among its limits.
 //!
 //! A node holds changes that are in no checkpoint yet, log entries for lagging followers, recent changes for watches,
-//! pages of its key index, unread responses, and queues for turns and connections. Each has a limit, and all limits
-//! follow from one budget. A large budget gives the default limits; a smaller one shrinks all by the same factor. When a
-//! limit is reached, the node refuses writes as overloaded.
+//! pages and filters of its key index, unread responses, and queues for turns and connections. Each has a limit, and all
+//! limits follow from one budget. A large budget gives the default limits; a smaller one shrinks all by the same factor.
+//! When a limit is reached, the node refuses writes as overloaded. Only the limit of the filters grows beyond its
+//! default, because they need memory for each key.
 //!
 //! Invariant: all memory limits follow from this budget, except those of sessions and locks, which must be equal on all replicas.
 //! A new limit needs a row in [`PARTS`].
@@ -20,6 +21,8 @@
 #[cfg(target_os = "linux")]
 mod system_limit;
 
+use std::sync::Arc;
+
 use kv_core::{
     inbox::Limits,
     settings::{Settings, shrunk_bytes},
@@ -27,7 +30,7 @@ use kv_core::{
 
 use crate::{
     connections::memory::{UNREAD_BYTES_LEAST, UNREAD_BYTES_MAX},
-    disk::INDEX_CACHE_BYTES,
+    disk::{FilterShare, INDEX_CACHE_BYTES, INDEX_FILTER_BYTES, IndexMemory},
     metrics::Metrics,
 };
 
@@ -36,9 +39,15 @@ const MIB: usize = 1024 * 1024;
 pub(crate) const MEMORY_BYTES_LEAST: usize = 128 * MIB;
 /// Memory of an empty node, which no limit counts: threads, and buffers of the log and of checkpoints.
 const BASE_BYTES: usize = 64 * MIB;
+/// A budget that is enough for all default limits.
+const AMPLE_BYTES: usize = 1_536 * MIB;
+/// The filters get one byte of so many by which a budget is more than ample, up to [`FILTER_BYTES_MAX`].
+const FILTER_DIVISOR: usize = 64;
+/// Highest limit of the filters: enough for about 600 million keys.
+const FILTER_BYTES_MAX: usize = 1_024 * MIB;
 
 /// Default limits, and the memory that each byte of them costs, in percent.
-const PARTS: [(usize, usize); 9] = [
+const PARTS: [(usize, usize); 10] = [
     (256 * MIB, 150), // tables
     (256 * MIB, 120), // log entries kept for followers
     (INDEX_CACHE_BYTES, 200),
@@ -48,6 +57,7 @@ const PARTS: [(usize, usize); 9] = [
     (32 * MIB, 100), // peer messages that wait for a turn
     (288 * MIB, 50), // queues to two peers, which share most of their memory with the log
     (64 * MIB, 100), // history for watches, which may outlive the log entries that it shares its values with
+    (INDEX_FILTER_BYTES, 100),
 ];
 
 /// Memory limits of a node.
@@ -57,6 +67,8 @@ pub(crate) struct MemoryBudget {
     pub(crate) budget_bytes: usize,
     /// Cache of the key index.
     pub(crate) index_cache_bytes: usize,
+    /// Bloom filters of the key index.
+    pub(crate) index_filter_bytes: usize,
     /// Unread responses of clients.
     pub(crate) unread_bytes_max: usize,
     /// Events that wait for a turn.
@@ -79,9 +91,11 @@ impl MemoryBudget {
             0 => shrunk(UNREAD_BYTES_MAX).max(UNREAD_BYTES_LEAST),
             set => set,
         };
+        let spare_bytes = budget_bytes.saturating_sub(AMPLE_BYTES);
         Self {
             budget_bytes,
             index_cache_bytes: shrunk(INDEX_CACHE_BYTES),
+            index_filter_bytes: (shrunk(INDEX_FILTER_BYTES) + spare_bytes / FILTER_DIVISOR).min(FILTER_BYTES_MAX),
             unread_bytes_max,
             inbox: Limits {
                 requests_bytes_max: shrunk(usual.requests_bytes_max),
@@ -91,6 +105,12 @@ impl MemoryBudget {
             thousandths,
             settings: settings.clone().shrunk_to(thousandths),
         }
+    }
+
+    /// The part of the key index, whose filters report to these metrics.
+    pub(crate) fn index(&self, metrics: &Metrics) -> IndexMemory {
+        let filters = Arc::new(FilterShare::new(self.index_filter_bytes).with_metrics(metrics));
+        IndexMemory { cache_bytes: self.index_cache_bytes, filters }
     }
 
     /// Publishes the budget and its parts as metrics.
@@ -124,6 +144,11 @@ impl MemoryBudget {
             settings.watch_history_bytes,
         );
         tell("kv_memory_index_cache_max_bytes", "Pages that the key index keeps in memory.", self.index_cache_bytes);
+        tell(
+            "kv_memory_index_filter_max_bytes",
+            "Limit of the key index's Bloom filters: keys beyond it have none.",
+            self.index_filter_bytes,
+        );
         tell(
             "kv_memory_unread_max_bytes",
             "Limit of the responses that clients have not read: above it the client with the most unread bytes is \
@@ -182,16 +207,24 @@ mod tests {
     #[test]
     fn the_cost_of_all_limits_stays_within_the_budget() {
         for budget_mib in [MEMORY_BYTES_LEAST / MIB, 192, 256, 384, 512, 1_024] {
-            let MemoryBudget { settings, inbox, index_cache_bytes, unread_bytes_max, .. } = memory(budget_mib);
+            let MemoryBudget { settings, inbox, index_cache_bytes, index_filter_bytes, unread_bytes_max, .. } =
+                memory(budget_mib);
             let (tables, log) = (settings.tables_bytes_max, settings.kept_node_bytes_max);
             let waiting = [inbox.requests_bytes_max, inbox.peer_bytes_max];
             let bounds = [tables, log, index_cache_bytes, unread_bytes_max, settings.answer_bytes_max];
             let queues = shrunk_bytes(PARTS[7].0, thousandths(budget_mib * MIB));
-            let bounds = bounds.into_iter().chain(waiting).chain([queues, settings.watch_history_bytes]).zip(PARTS);
+            let rest = [queues, settings.watch_history_bytes, index_filter_bytes];
+            let bounds = bounds.into_iter().chain(waiting).chain(rest).zip(PARTS);
             let cost: usize = bounds.map(|(bytes, (_, percent))| bytes / 100 * percent).sum();
             assert!(BASE_BYTES + cost <= (budget_mib + 1) * MIB, "{} MiB of {budget_mib}", (BASE_BYTES + cost) / MIB);
             assert!(BASE_BYTES + cost >= (budget_mib - 2) * MIB, "{} MiB of {budget_mib}", (BASE_BYTES + cost) / MIB);
         }
+    }
+
+    #[test]
+    fn the_filters_get_a_part_of_a_budget_that_is_more_than_ample() {
+        let filters = [1_536, 4_096, 1_000_000].map(|budget_mib| memory(budget_mib).index_filter_bytes);
+        assert_eq!(filters, [INDEX_FILTER_BYTES, 64 * MIB, FILTER_BYTES_MAX]);
     }
 
     #[test]

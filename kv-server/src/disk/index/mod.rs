@@ -12,8 +12,12 @@
 //! index is then closed, its directory stays, and it is opened again later ([`opening`]). Until then every call returns
 //! an error. It may come back without its last writes to any tree, so calls on each tree go on failing until that tree is
 //! proven again or reset.
+//!
+//! A call passes two layers on its way to the engine: [`values`] keeps long values in files, and [`filter`] answers for
+//! absent keys.
 
 mod blocks;
+mod filter;
 mod opening;
 mod redb_engine;
 #[cfg(test)]
@@ -39,7 +43,8 @@ use kv_core::{
     types::ReplicaId,
 };
 
-use self::{opening::Place, redb_engine::RedbEngine, sled_engine::SledEngine, values::LongValues};
+pub(crate) use self::filter::{FilterShare, INDEX_FILTER_BYTES};
+use self::{filter::Filtered, opening::Place, redb_engine::RedbEngine, sled_engine::SledEngine, values::LongValues};
 use super::may_pass;
 use crate::faults::Faults;
 
@@ -47,6 +52,20 @@ use crate::faults::Faults;
 const PAUSE: Duration = Duration::from_secs(1);
 /// Default cache of the engine in bytes, for the whole node. Pages beyond it are dropped, and read again when needed.
 pub(crate) const INDEX_CACHE_BYTES: usize = 64 * 1024 * 1024;
+
+/// The memory that an index may use.
+#[derive(Clone)]
+pub(crate) struct IndexMemory {
+    /// Cache of the engine.
+    pub(crate) cache_bytes: usize,
+    pub(crate) filters: Arc<FilterShare>,
+}
+
+impl Default for IndexMemory {
+    fn default() -> Self {
+        Self { cache_bytes: INDEX_CACHE_BYTES, filters: Arc::new(FilterShare::new(INDEX_FILTER_BYTES)) }
+    }
+}
 
 /// The storage engine of the key index. Engines return the same results at different costs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -74,8 +93,9 @@ impl Engine {
         }
     }
 
-    fn open(self, directory: &Path, cache_bytes: usize) -> Result<Box<dyn Database>, Problem> {
-        let engine = self.open_engine(&directory.join("engine"), cache_bytes)?;
+    fn open(self, directory: &Path, memory: &IndexMemory) -> Result<Box<dyn Database>, Problem> {
+        let engine = self.open_engine(&directory.join("engine"), memory.cache_bytes)?;
+        let engine = Box::new(Filtered::new(engine, &memory.filters));
         Ok(Box::new(LongValues::open(engine, &directory.join("values"))?))
     }
 
@@ -116,8 +136,8 @@ trait Database: Send + Sync {
     /// Notes that stubs are going to be written. The note can only be lost together with everything that is written
     /// after it.
     fn note_stubs(&self) -> Result<(), Problem>;
-    /// Closes what can be closed safely, before the rest is leaked.
-    fn close_files(&mut self) {}
+    /// Closes and frees what is safe to, before the rest is leaked.
+    fn release(&mut self) {}
 }
 
 /// Handles one record.
@@ -170,12 +190,12 @@ struct Shared {
     root: PathBuf,
     engine: Engine,
     pause: Duration,
-    cache_bytes: usize,
     state: RwLock<State>,
 }
 
 struct State {
     place: Place,
+    memory: IndexMemory,
     database: Option<Box<dyn Database>>,
     /// Once the index was closed: the trees whose users know that they may have lost writes.
     usable: Option<BTreeSet<ReplicaId>>,
@@ -189,19 +209,19 @@ impl IndexStore {
     /// Opens the index below this directory, or creates a new one if there is none or it can't be used. This never
     /// fails. Without an index, all calls fail until [`StateStore::ready`] opens one.
     pub fn open(root: impl Into<PathBuf>, engine: Engine) -> Self {
-        Self::with_cache(root, engine, INDEX_CACHE_BYTES)
+        Self::with_memory(root, engine, IndexMemory::default())
     }
 
-    /// The same, with another cache size.
-    pub(crate) fn with_cache(root: impl Into<PathBuf>, engine: Engine, cache_bytes: usize) -> Self {
-        Self::with_pause(root.into(), engine, cache_bytes, PAUSE)
+    /// The same, with other limits of memory.
+    pub(crate) fn with_memory(root: impl Into<PathBuf>, engine: Engine, memory: IndexMemory) -> Self {
+        Self::with_pause(root.into(), engine, memory, PAUSE)
     }
 
-    fn with_pause(root: PathBuf, engine: Engine, cache_bytes: usize, pause: Duration) -> Self {
-        let state =
-            State { place: Place::newest(&root, engine), database: None, usable: None, lack: None, refused: None };
+    fn with_pause(root: PathBuf, engine: Engine, memory: IndexMemory, pause: Duration) -> Self {
+        let place = Place::newest(&root, engine);
+        let state = State { place, memory, database: None, usable: None, lack: None, refused: None };
         let index = Self {
-            shared: Arc::new(Shared { root, engine, cache_bytes, pause, state: RwLock::new(state) }),
+            shared: Arc::new(Shared { root, engine, pause, state: RwLock::new(state) }),
             faults: Faults::default(),
         };
         // The reason for a failure was logged.
@@ -285,7 +305,7 @@ impl IndexStore {
         } else {
             tracing::warn!(%reason, "the key index failed; it will be rebuilt");
             state.place.is_spoiled = true;
-            database.close_files();
+            database.release();
             mem::forget(database);
         }
     }
@@ -300,7 +320,7 @@ impl State {
 
 impl StateStore for IndexStore {
     fn ready(&self) -> Result<(), StoreError> {
-        let (place, refused) = {
+        let (place, memory, refused) = {
             let mut state = self.write_state();
             if state.database.is_some() {
                 return Ok(());
@@ -308,14 +328,14 @@ impl StateStore for IndexStore {
             if state.lack.as_ref().is_some_and(|(_, tried)| tried.elapsed() < self.shared.pause) {
                 return Err(state.why_there_is_none());
             }
-            (state.place, state.refused.take())
+            (state.place, state.memory.clone(), state.refused.take())
         };
         // After an error for lack of space, an engine can shut down properly, and only then releases its files.
         if catch_unwind(AssertUnwindSafe(|| drop(refused))).is_err() {
             tracing::warn!("the key index could not be closed");
         }
         // No lock is held here, so that lookups in a turn fail at once instead of waiting.
-        let (place, opened) = place.open(&self.shared.root, self.shared.engine, self.shared.cache_bytes);
+        let (place, opened) = place.open(&self.shared.root, self.shared.engine, &memory);
         let mut state = self.write_state();
         state.place = place;
         match opened {

@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{Database, Engine, Problem, caught};
+use super::{Database, Engine, IndexMemory, Problem, caught};
 
 /// The newest directory of an index.
 #[derive(Clone, Copy, Debug)]
@@ -33,9 +33,9 @@ impl Place {
         self,
         root: &Path,
         engine: Engine,
-        cache_bytes: usize,
+        memory: &IndexMemory,
     ) -> (Self, Result<Box<dyn Database>, String>) {
-        self.open_by(root, engine, |directory| caught(|| engine.open(directory, cache_bytes)))
+        self.open_by(root, engine, |directory| caught(|| engine.open(directory, memory)))
     }
 
     fn open_by(
@@ -123,7 +123,7 @@ fn empty(directory: &Path) {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::INDEX_CACHE_BYTES, *};
+    use super::*;
 
     #[test]
     fn only_databases_are_removed() {
@@ -150,7 +150,7 @@ mod tests {
     fn an_index_survives_temporary_errors_and_is_removed_first_if_damaged() {
         let directory = tempfile::tempdir().unwrap();
         let (root, engine) = (directory.path(), Engine::Redb);
-        let (place, opened) = Place::newest(root, engine).open(root, engine, INDEX_CACHE_BYTES);
+        let (place, opened) = Place::newest(root, engine).open(root, engine, &IndexMemory::default());
         drop(opened.unwrap());
         let refused = |_: &Path| Err(Problem::Refused("no room".to_owned()));
         for _ in 0..3 {
@@ -163,7 +163,7 @@ mod tests {
                 return Err(Problem::Failed("a page is damaged".to_owned()));
             }
             assert_eq!(names(root), [""; 0], "it takes the room of the one before");
-            engine.open(path, INDEX_CACHE_BYTES)
+            engine.open(path, &IndexMemory::default())
         });
         assert!(opened.is_ok());
         assert_eq!((fresh.generation, names(root)), (2, vec!["redb-values-2".to_owned()]));

@@ -20,7 +20,7 @@ fn directories(engine: Engine, generation: u64) -> [String; 1] {
 }
 
 fn filled(root: &Path, engine: Engine) -> IndexStore {
-    let store = IndexStore::with_pause(root.to_owned(), engine, INDEX_CACHE_BYTES, Duration::ZERO);
+    let store = IndexStore::with_pause(root.to_owned(), engine, IndexMemory::default(), Duration::ZERO);
     store.reset(TREE).unwrap();
     store.write(TREE, &[b"a", b"b", b"c"].map(|key| (&key[..], Some(&b"1"[..])))).unwrap();
     store
@@ -199,7 +199,7 @@ fn an_index_that_can_not_be_created_is_created_later() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path().join("index");
         fs::write(&root, b"in the way").unwrap();
-        let store = IndexStore::with_pause(root.clone(), engine, INDEX_CACHE_BYTES, Duration::ZERO);
+        let store = IndexStore::with_pause(root.clone(), engine, IndexMemory::default(), Duration::ZERO);
         assert!(store.reset(TREE).is_err());
         fs::remove_file(&root).unwrap();
         store.reset(TREE).unwrap();

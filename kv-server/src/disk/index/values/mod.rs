@@ -307,7 +307,8 @@ impl Database for LongValues {
         self.engine.note_stubs()
     }
 
-    fn close_files(&mut self) {
+    fn release(&mut self) {
         self.files.close();
+        self.engine.release();
     }
 }
