@@ -210,7 +210,6 @@ impl Consensus {
         if leads {
             self.seek_fit_leader(applied.is_some(), cx);
         }
-        self.carry_out_plan(applied.is_some(), cx);
     }
 
     fn eagerness(&self, has_state: bool) -> Eagerness {

@@ -16,6 +16,9 @@
 //!
 //! Invariant: the voters never change unless a majority of the new ones answers and has all that was decided a tick ago.
 //! A replica that is silent or lags counts for nothing, but does not stop the others.
+//!
+//! Invariant: a group does not lose voters while the state of one that stays is in doubt. A voter that goes may be the only
+//! one that can settle which state is right.
 
 use std::collections::BTreeSet;
 
@@ -170,26 +173,32 @@ impl Consensus {
         }
     }
 
-    /// Each tick at the leader: the next step towards the plan, and orders to nodes that are to have a replica.
-    pub(crate) fn carry_out_plan<S: StateStore>(&mut self, has_state: bool, cx: &mut Context<'_, S>) {
+    /// Each tick at the leader: the next step towards the plan, and orders to nodes that are to have a replica. `doubts`
+    /// says whether the state of a voter may be wrong. Returns whether the step waits for that doubt to end.
+    pub(crate) fn carry_out_plan<S: StateStore>(
+        &mut self,
+        has_state: bool,
+        doubts: impl Fn(ReplicaId) -> bool,
+        cx: &mut Context<'_, S>,
+    ) -> bool {
         self.changes.ticks += 1;
         if !self.leads() {
             self.changes.commits = None;
         }
         if !self.leads() || !has_state || self.is_handing_over() || !self.has_committed_in_term() {
-            return;
+            return false;
         }
         let plan = cx.map.map().members.plans.get(&self.shard);
         if plan.is_none() && !self.configuration.is_joint() && self.is_voter(self.id) {
-            return;
+            return false;
         }
         if !self.changes.ticks.is_multiple_of(STEP_TICKS) {
-            return;
+            return false;
         }
         self.order_replicas(cx);
         #[cfg(kv_mutants)]
         if self.mishandles_joint_configuration() {
-            return;
+            return false;
         }
         let commit = self.commit();
         let [before, later] = *self.changes.commits.get_or_insert([commit; 2]);
@@ -201,6 +210,13 @@ impl Consensus {
         let is_ready =
             |replica: ReplicaId| replica == self.id || self.has_heard(replica) && self.matched(replica) >= Some(before);
         match next_step(&self.configuration, plan, self.id, is_ready) {
+            Next::Propose(ConfigurationStep::Vote { promote, demote })
+                if demote.len() > promote.len()
+                    && self.configuration.voters.iter().any(|voter| !demote.contains(voter) && doubts(*voter))
+                    && !mutant!("GX3") =>
+            {
+                return true;
+            }
             Next::Propose(step) if !self.raft.raft.has_pending_conf() => {
                 let number = plan.map_or(self.configuration.plan, |plan| plan.number);
                 self.propose_change(&ConfigurationChange { plan: number, step });
@@ -212,6 +228,7 @@ impl Consensus {
             }
             Next::Propose(_) | Next::Wait(_) | Next::Nothing => {}
         }
+        false
     }
 
     /// Proposes a change. raft puts an empty entry in its place if another is under way: then it is proposed again.

@@ -173,6 +173,10 @@ impl Replica {
         }
         self.expire_keys(cx);
         self.consensus.tick(self.snapshots.applied(), self.requests.has_proven_state(), cx);
+        let snapshots = &self.snapshots;
+        if self.consensus.carry_out_plan(snapshots.applied().is_some(), |voter| snapshots.doubts(voter), cx) {
+            self.snapshots.ask_for_reports(&self.consensus, cx);
+        }
         self.requests.tick(&self.consensus, &self.snapshots, cx);
         self.snapshots.tick_transfer(&self.consensus, cx);
     }

@@ -117,6 +117,18 @@ impl Snapshots {
         self.consistency.disputed.is_some() && self.state().is_some()
     }
 
+    /// Whether a voter's state may be wrong: there is a dispute, or its last report contradicts this replica.
+    pub(crate) fn doubts(&self, voter: ReplicaId) -> bool {
+        self.is_disputed() || self.consistency.is_contradicted_by(voter)
+    }
+
+    /// Asks the others for their reports now and then. The report that ends a doubt is sent once, and may be lost.
+    pub(crate) fn ask_for_reports<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        if self.consistency.since_told_ticks >= REPEAT_TICKS {
+            self.report_to_all(true, consensus, cx);
+        }
+    }
+
     /// A mark was applied: the state is frozen here, unless the last checkpoint is still being written.
     pub(crate) fn pass_mark<S: StateStore>(&mut self, index: LogIndex, consensus: &Consensus, cx: &mut Context<'_, S>) {
         self.consistency.outstanding_ticks = None;

@@ -110,6 +110,12 @@ impl Consistency {
         }
     }
 
+    /// Whether another replica has reported another digest for the newest checkpoint that both hold.
+    pub(super) fn is_contradicted_by(&self, other: ReplicaId) -> bool {
+        let Some(report) = self.reports.get(&other) else { return false };
+        self.own.iter().rev().find_map(|own| Some(report.digest_at(own.place.index)? != own.digest)) == Some(true)
+    }
+
     /// The voters that are known to hold a checkpoint at an index, with its digest.
     pub(super) fn held_at(
         &self,

@@ -44,6 +44,7 @@ const SCENARIOS: &[Scenario] = &[
     ("the power goes while a replica comes and goes", short_log, moves::crashes_at_both_ends),
     ("the log outruns a snapshot", short_log, moves::slow_installs),
     ("a third of the nodes is silent", short_minutes, moves::many_silent),
+    ("a voter is to go while the others disagree", frequent_marks, moves::witness_goes),
     ("a split stays undecided", busy, splits::undecided),
     ("all nodes crash before the new shard exists", usual, splits::all_crash),
     ("one node is slow to make the new shard", usual, splits::slow_node),
@@ -92,6 +93,11 @@ fn small_blocks(plan: &mut Plan) {
 
 fn short_log(plan: &mut Plan) {
     (plan.settings.kept_bytes_max, plan.settings.checkpoint_ticks) = (2 * 1024, 10);
+}
+
+/// With so many keys, an altered record is not overwritten before the next mark.
+fn frequent_marks(plan: &mut Plan) {
+    (plan.settings.checkpoint_ticks, plan.workload.keys) = (20, 200);
 }
 
 fn short_minutes(plan: &mut Plan) {

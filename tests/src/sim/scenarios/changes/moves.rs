@@ -233,3 +233,25 @@ pub(super) fn many_silent(stage: &mut Stage) -> Reached {
     stage.world.schedule_start(b, 0);
     stage.until("the other node is replaced", moves)
 }
+
+/// The state of `b` is altered while `c` is cut off, and then `c` is to go. Only `c` can tell whose state is right. It
+/// reaches the leader first, and `b` a while later.
+pub(super) fn witness_goes(stage: &mut Stage) -> Reached {
+    let [a, b, c, ..] = stage.nodes(SHARD);
+    stage.isolate(&[c], About::Shard(SHARD));
+    let is_disputed = |world: &World| world.machines[a].shard_status(SHARD).is_some_and(|status| status.disputed);
+    let mut random = stage.world.plan.stream("altered record");
+    // A write may put the record right before the next mark.
+    let differs = (0..10).any(|_| {
+        stage.world.atlas().admits_wrong_state(b, SHARD)
+            && stage.world.alter(b, SHARD, random.u64(..))
+            && stage.within(3 * SECOND, is_disputed)
+    });
+    differs.then_some(()).ok_or("the states are disputed")?;
+    stage.order_move(SHARD, &[a, b])?;
+    stage.pass(2 * SECOND);
+    stage.unmute();
+    stage.mute(&[b], &[c], About::Shard(SHARD));
+    stage.pass(4 * SECOND);
+    Ok(())
+}
