@@ -1,7 +1,7 @@
 //! The pieces of one tree's filter: Bloom filters of one size, each for a range of keys.
 //!
 //! A Bloom filter can neither grow nor forget, and the size of a tree is unknown until it has been read. With pieces,
-//! the filter grows and shrinks as the leaves of a B-tree do, and no step reads more than a few thousand keys.
+//! the filter grows and shrinks as the leaves of a B-tree do, and making a piece again reads only a few thousand keys.
 //!
 //! Invariant: the ranges of pieces do not overlap, and the [`FilterShare`] has counted each piece that is in place. A
 //! piece for which it has no room is dropped, and leaves a gap.

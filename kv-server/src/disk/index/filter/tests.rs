@@ -339,17 +339,24 @@ fn a_reader_beside_the_writer_finds_every_key_that_was_written() {
     let store = watched.open(root.path(), Engine::Sled);
     store.reset(TREE).unwrap();
     let (keys, written) = ((0..20_000).map(key).collect::<Vec<_>>(), AtomicUsize::new(0));
+    let lookups = AtomicUsize::new(0);
     thread::scope(|scope| {
-        let writer = scope.spawn(|| {
-            for slice in keys.chunks(SLICE) {
-                store.write(TREE, &slice.iter().map(|key| (&key[..], Some(&b"1"[..]))).collect::<Vec<_>>()).unwrap();
-                written.fetch_add(slice.len(), SeqCst);
+        let reader = scope.spawn(|| {
+            let mut random = Rng::with_seed(1);
+            while written.load(SeqCst) < keys.len() {
+                let Some(key) = random.choice(&keys[..written.load(SeqCst)]) else { continue };
+                assert!(store.get(TREE, key).unwrap().is_some(), "{key:?} is missing");
+                lookups.fetch_add(1, SeqCst);
             }
         });
-        let mut random = Rng::with_seed(1);
-        while !writer.is_finished() {
-            let Some(key) = random.choice(&keys[..written.load(SeqCst)]) else { continue };
-            assert!(store.get(TREE, key).unwrap().is_some(), "{key:?} is missing");
+        for slice in keys.chunks(SLICE) {
+            let result = store.write(TREE, &slice.iter().map(|key| (&key[..], Some(&b"1"[..]))).collect::<Vec<_>>());
+            // A failure also ends the reader.
+            written.fetch_add(if result.is_ok() { slice.len() } else { keys.len() - written.load(SeqCst) }, SeqCst);
+            result.unwrap();
+            while lookups.load(SeqCst) == 0 && !reader.is_finished() {
+                thread::yield_now();
+            }
         }
     });
     assert!(watched.bytes() > 3 * PIECE_BYTES);
