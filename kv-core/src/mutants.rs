@@ -13,9 +13,12 @@ use std::{
     collections::BTreeSet,
 };
 
+use crate::types::Revision;
+
 thread_local! {
     static ON: RefCell<BTreeSet<String>> = const { RefCell::new(BTreeSet::new()) };
     static NOW_MICROS: Cell<u64> = const { Cell::new(0) };
+    static WATCHED: Cell<Option<Revision>> = const { Cell::new(None) };
     static DRAWN: Cell<u32> = const { Cell::new(0) };
 }
 
@@ -37,6 +40,17 @@ pub fn draw() -> u32 {
     DRAWN.get()
 }
 
+/// A watch has asked for the changes behind a revision.
+pub fn set_watched(after: Option<Revision>) {
+    WATCHED.set(after);
+}
+
+/// The revision behind which a watch has asked last.
+#[must_use]
+pub fn watched() -> Option<Revision> {
+    WATCHED.get()
+}
+
 /// Whether a bug is switched on in this thread.
 #[must_use]
 pub fn on(bug: &str) -> bool {
@@ -52,6 +66,7 @@ pub fn switch_on(bug: &str) {
 pub fn switch_all_off() {
     ON.with_borrow_mut(BTreeSet::clear);
     DRAWN.set(0);
+    WATCHED.set(None);
 }
 
 /// Bugs of replicas that take more than a condition where they are planted.

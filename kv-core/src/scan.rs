@@ -30,6 +30,8 @@ pub const PAGE_ENTRIES_MAX: usize = 1_000;
 pub const PAGE_BYTES_MAX: usize = 1024 * 1024;
 /// A shard is asked for at least so many entries and bytes, however many shards there are.
 const SHARE_MIN: (usize, usize) = (16, 4 * 1024);
+/// Entries of the first page of a scan that may have many pages. Its first entry waits for all of them.
+const FIRST_PAGE_ENTRIES: usize = 128;
 
 /// The arguments of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -95,6 +97,8 @@ pub struct Merge {
     keys_only: bool,
     /// Entries that may still be given out.
     left: u64,
+    /// Entries that the shards are asked for together.
+    page_entries: usize,
     /// Ascending by arc.
     parts: Vec<Part>,
 }
@@ -116,7 +120,9 @@ impl Merge {
         let Scan { range, reverse, keys_only } = scan;
         let arcs = if range.is_empty() { Vec::new() } else { range.arcs(map) };
         let parts = arcs.into_iter().map(|arc| Part::new(arc, range.clone())).collect();
-        Self { reverse, keys_only, left: limit.unwrap_or(u64::MAX), parts }
+        let left = limit.unwrap_or(u64::MAX);
+        let page_entries = if left > 2 * PAGE_ENTRIES_MAX as u64 { FIRST_PAGE_ENTRIES } else { PAGE_ENTRIES_MAX };
+        Self { reverse, keys_only, left, page_entries, parts }
     }
 
     /// Whether all entries were given out.
@@ -131,7 +137,7 @@ impl Merge {
     pub fn requests(&self) -> Vec<PageRequest> {
         let open = self.parts.iter().filter(|part| part.rest.is_some()).count().max(1);
         let left = usize::try_from(self.left).unwrap_or(usize::MAX).max(1);
-        let count = (PAGE_ENTRIES_MAX.min(left) / open).max(SHARE_MIN.0).min(left);
+        let count = (self.page_entries.min(left) / open).max(SHARE_MIN.0).min(left);
         let bytes = (PAGE_BYTES_MAX / open).max(SHARE_MIN.1);
         let short = self.parts.iter().filter(|part| part.found.len() < count && part.bytes < bytes);
         short
@@ -162,7 +168,8 @@ impl Merge {
         if rest.as_ref() == Some(&asked) {
             return Err(misfit());
         }
-        part.rest = rest.filter(|rest| !rest.is_empty());
+        self.page_entries = PAGE_ENTRIES_MAX;
+        part.rest = rest.filter(|rest| !(rest.is_empty() || (mutant!("GF5") && page.entries.is_empty())));
         part.bytes += page.entries.iter().map(Found::bytes).sum::<usize>();
         part.found.extend(page.entries);
         if let Some(other) = std::mem::replace(&mut part.arc, page.arc).behind(page.arc).filter(|_| !mutant!("GF2")) {

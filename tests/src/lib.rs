@@ -7,6 +7,7 @@ pub mod fuzz;
 pub mod history;
 pub mod invariants;
 pub mod judges;
+mod planted;
 #[cfg(test)]
 mod protocol_model;
 pub mod report;

@@ -225,7 +225,7 @@ impl<S: StateStore> Node<S> {
     /// Past the node's bound, the shards with the longest histories forget their oldest changes.
     fn keep_histories_within_bound(&mut self) {
         let mut left = self.settings.watch_history_bytes;
-        if self.replicas.values().map(Replica::history_bytes).sum::<usize>() <= left {
+        if self.history_bytes() <= left {
             return;
         }
         let mut sizes: Vec<_> = self.replicas.values().map(Replica::history_bytes).collect();
@@ -265,6 +265,12 @@ impl<S: StateStore> Node<S> {
             log_stalled: self.log_stalled,
             has_undecided: self.has_undecided(),
         }
+    }
+
+    /// Bytes of the changes that its replicas keep for watches.
+    #[must_use]
+    pub fn history_bytes(&self) -> usize {
+        self.replicas.values().map(Replica::history_bytes).sum()
     }
 
     /// One replica as it stands.

@@ -82,6 +82,10 @@ impl Watches {
 impl Requests {
     /// Queues a request for the changes behind a revision. It needs no proof.
     pub(super) fn queue_changes<S: StateStore>(&mut self, read: Read, cx: &Context<'_, S>) {
+        #[cfg(kv_mutants)]
+        if let Target::Changes(request) = &read.target {
+            crate::mutants::set_watched(request.after);
+        }
         let micros = PROGRESS_MICROS.min(read.deadline.micros_since(cx.now) / 2);
         let ticks_max = (micros / cx.settings.tick_micros).max(1);
         self.watches.watched_ticks = WATCHED_TICKS;
@@ -99,7 +103,9 @@ impl Requests {
         if !consensus.hears_leader() && !mutant!("GD9") {
             return cx.reply(range.read.request, Err(cut_off()));
         }
-        if let Target::Changes(request) = &mut range.read.target {
+        if let Target::Changes(request) = &mut range.read.target
+            && !mutant!("GD5")
+        {
             request.after = request.after.max(Some(state.revision()));
         }
         self.watches.waiting.push(range);
@@ -129,7 +135,7 @@ impl Requests {
             let first = keys.get(keys.partition_point(|key| *key.as_bytes() < request.range.from));
             let is_touched = first.is_some_and(|key| request.range.contains(key.as_bytes()));
             let is_woken = is_touched || request.after != Some(before);
-            if !is_woken || mutant!("GD4") && range.ticks + 1 >= range.ticks_max / 2 {
+            if !is_woken && !mutant!("GD5") || mutant!("GD4") && range.ticks + 1 >= range.ticks_max / 2 {
                 request.after = Some(now);
             }
             is_woken

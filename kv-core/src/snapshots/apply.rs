@@ -67,10 +67,14 @@ impl Snapshots {
         let commands = decode_batch(&entry.data).map_err(|error| Fault::BadLog(error.0))?;
         let mut outcomes = Vec::with_capacity(commands.len());
         let before = state.revision();
+        if mutant!("GE6") && state.applied().1 < term {
+            self.clock.hear(state.time(), false, cx.steady);
+        }
         state.apply(&Tree::new(cx.store, self.replica), index, term, &commands, &mut outcomes)?;
         self.history.record(before, state, &entry.data, (&commands, &outcomes));
         if let Some(Command::Time(_)) = commands.first() {
-            self.clock.hear(state.time(), consensus.leads() && consensus.term() == term, cx.steady);
+            let is_own = (consensus.leads() && consensus.term() == term) || mutant!("GE4");
+            self.clock.hear(state.time(), is_own, cx.steady);
         }
         let read_bytes = state.take_read_bytes();
         self.checkpointing.applied_bytes(entry.data.len());

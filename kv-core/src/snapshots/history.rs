@@ -68,7 +68,7 @@ impl History {
         let is_one_each = last.0 - before.0 == commands.len() as u64 && commands.iter().all(is_plain);
         if !is_one_each {
             // Changes that the lost replicas have told may be gone.
-            if state.arc().is_none() || outcomes.contains(&CommandOutcome::Recovered) {
+            if state.arc().is_none() || (outcomes.contains(&CommandOutcome::Recovered) && !mutant!("GD11")) {
                 *self = Self::new(state);
                 return;
             }
@@ -96,6 +96,10 @@ impl History {
 
     /// Forgets the oldest changes, until it keeps at most so many bytes.
     pub(crate) fn cut_to(&mut self, bytes_max: usize) {
+        #[cfg(kv_mutants)]
+        if mutant!("GD12") && crate::mutants::watched().is_some_and(|after| after <= self.since) {
+            return;
+        }
         while self.bytes > bytes_max
             && let Some(oldest) = self.entries.pop_front()
         {

@@ -65,7 +65,8 @@ impl ShardState {
             && budget > 0
         {
             let to = &[SPACE_DEADLINES + 1];
-            let span = Span { from, to, reverse: false, count_max: EXPIRY_KEYS_MAX, bytes_max: usize::MAX };
+            let count_max = if mutant!("GE8") { usize::MAX } else { EXPIRY_KEYS_MAX };
+            let span = Span { from, to, reverse: false, count_max, bytes_max: usize::MAX };
             let walked = self.tables.walk(tree, &span)?;
             budget = budget.saturating_sub(walked.cost);
             let is_own = |name: &[u8]| self.header.arc.is_some_and(|arc| arc.contains(ring::position(name)));

@@ -60,8 +60,11 @@ impl ShardState {
             cost += walked.cost;
             let Some(last) = last else { break };
             let next = if reverse && !mutant!("GF13") { last } else { successor(&last) };
-            if is_full || cost >= PAGE_COST_MAX {
+            if is_full || (cost >= PAGE_COST_MAX && !mutant!("GF7")) {
                 point!(PageCut);
+                if mutant!("GF12") {
+                    std::mem::forget(self.tables.frozen.clone());
+                }
                 return Ok((Page { arc, entries, next: Some(next.slice(1..)) }, cost));
             }
             *(if reverse { &mut to } else { &mut from }) = next;

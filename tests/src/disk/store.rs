@@ -36,6 +36,7 @@ struct Inner {
     reads_until_failure: Option<u64>,
     reads: u64,
     records_written: u64,
+    scanned_bytes: usize,
 }
 
 /// The records that a write replaced.
@@ -138,6 +139,11 @@ impl MemoryStore {
         self.inner.borrow().trees.iter().map(|(replica, tree)| (*replica, tree.len())).collect()
     }
 
+    /// The bytes that scans have read since this was last called.
+    pub fn take_scanned_bytes(&self) -> usize {
+        std::mem::take(&mut self.inner.borrow_mut().scanned_bytes)
+    }
+
     /// The numbers of reads and of written records since this was last called.
     pub fn take_counters(&self) -> (u64, u64) {
         let mut inner = self.inner.borrow_mut();
@@ -227,6 +233,7 @@ impl StateStore for MemoryStore {
         let mut inner = self.inner.borrow_mut();
         let found = span.read(inner.read(tree)?);
         found.iter().try_for_each(|(key, _)| inner.readable(tree, key))?;
+        inner.scanned_bytes += found.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
         Ok(found)
     }
 

@@ -131,7 +131,7 @@ impl World {
         self.wait_for(limit, "in quiet, every operation ends", Self::still_open);
     }
 
-    pub(super) fn wait_for(&mut self, limit: u64, property: &'static str, lacking: fn(&Self) -> Option<String>) {
+    pub(super) fn wait_for(&mut self, limit: u64, property: &'static str, lacking: impl Fn(&Self) -> Option<String>) {
         while self.failure.is_none() {
             let Some(what) = lacking(self) else { return };
             if self.now >= limit {

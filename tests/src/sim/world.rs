@@ -153,6 +153,8 @@ pub struct World {
     pub(super) closing: bool,
     /// The number of requests that the simulator made itself, whose answers are not recorded.
     pub(super) own_requests: u64,
+    /// Those of them whose answer is kept, with that answer.
+    pub(super) awaited: BTreeMap<RequestId, Option<Result<Answer, Error>>>,
     /// The record of one machine's disk, if the run makes one.
     pub(super) tape: Option<Tape>,
     /// Draws how much longer a sync takes that contains an install.
@@ -227,6 +229,7 @@ impl World {
             quiet: false,
             closing: false,
             own_requests: 0,
+            awaited: BTreeMap::new(),
             tape: None,
             installs_rng: plan.stream("slow installs"),
             written_at: BTreeMap::new(),

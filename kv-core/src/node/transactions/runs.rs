@@ -338,6 +338,10 @@ impl<S: StateStore> Node<S> {
             }
             (Ruling::NotDone(NotDone::TooLarge), _) => Err(Transaction::too_large()),
             (Ruling::NotDone(NotDone::Aborted), Some(cause)) => Err(cause),
+            (Ruling::NotDone(NotDone::Aborted), None) if is_own && mutant!("GC12") => {
+                self.set_phase(number, Phase::Opening);
+                return self.begin_run(number, now, outputs);
+            }
             (Ruling::NotDone(NotDone::Aborted), None) if is_own => return self.pause_run(number, outputs),
             (Ruling::NotDone(NotDone::Aborted), None) => transacted(Transacted::Aborted),
             (Ruling::Forgotten, _) => {

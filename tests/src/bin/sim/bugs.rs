@@ -97,6 +97,7 @@ pub(crate) const IN_CHANGES: &[(&str, &str)] = &[
     ("GB6", "a split that is proposed again cuts anew"),
     ("GB9", "a write that waited while its shard was split still runs there (also B37)"),
     ("GX1", "a write behind a split is acknowledged early, though its key may be gone"),
+    ("GX3", "a group loses a voter while the states of the others differ"),
 ];
 
 /// Planted bugs of scans, expiry, transactions and watches.
@@ -105,14 +106,22 @@ pub(crate) const IN_DATA: &[(&str, &str)] = &[
     ("GF2", "a scan believes its map during a split"),
     ("GF3", "a shard's page has the records that are left of a split"),
     ("GF4", "a scan gives out keys before all shards have come that far"),
+    ("GF5", "a scan ends a shard's part at an empty page"),
     ("GF6", "a scan with nothing left of its limit goes on without one"),
+    ("GF7", "the bound of a page counts only its entries"),
+    ("GF8", "the judge demands one moment for all entries of a scan"),
     ("GF9", "a scan's merge compares lengths first"),
+    ("GF10", "the caller of a scan leaves out a shard that does not answer"),
+    ("GF12", "an open scan holds a frozen table"),
     ("GF13", "a backward page goes on at its last key, not below it"),
     ("GE1", "each replica adds a time to live to its own clock"),
     ("GE2", "a read hides a key that is due by the replica's estimate"),
     ("GE3", "an expiry names only the key"),
+    ("GE4", "a deposed leader keeps its estimate of the time, and expires keys by it later"),
     ("GE5", "a write with a time to live brings no time with it"),
+    ("GE6", "a new leader counts the shard's time anew from the last entry"),
     ("GE7", "the shard's time follows a clock that jumps"),
+    ("GE8", "all keys that are due go in one entry"),
     ("GE9", "a state that is loaded forgets that keys have deadlines"),
     ("GE10", "a put without a time to live keeps the old deadline"),
     ("GE11", "a checkpoint leaves out the keys that are about to be due"),
@@ -123,10 +132,13 @@ pub(crate) const IN_DATA: &[(&str, &str)] = &[
     ("GD2", "a watch that has lost its place goes on from now, and says nothing"),
     ("GD3", "the history claims one change more than it keeps"),
     ("GD4", "a watch's progress overtakes its events"),
+    ("GD5", "a watch makes no progress while its keys do not change"),
     ("GD6", "a watch that has lost its place does not list the entries"),
     ("GD7", "after a split a watch begins in the new shard with its present revision"),
     ("GD8", "a leader's progress counts the writes that it has only proposed"),
     ("GD9", "a replica that is cut off tells watches that nothing has changed"),
+    ("GD11", "a watch goes on over a recovery, by the number of its revision"),
+    ("GD12", "the history is kept for a watch that is not read"),
     ("W1", "a watch does not tell that its place has moved to a shard that was split off"),
     ("W2", "a watch does not tell that the listing of an arc has ended"),
 ];
@@ -143,6 +155,7 @@ pub(crate) const IN_TRANSACTIONS: &[(&str, &str)] = &[
     ("GC9", "nobody asks about a lock that its coordinator has left"),
     ("GC10", "a read of a locked key answers the old value at once"),
     ("GC11", "a shard rules for a home that it has given away"),
+    ("GC12", "an aborted transaction begins again at once"),
     ("GB8", "the list of a home stays behind at a split"),
     ("GD10", "a watch finds the write of a lock at the place of its `Prepare`"),
     ("GE12b", "an expiry takes a locked key"),
@@ -188,7 +201,10 @@ pub(crate) const HINTS: &[(&str, &str)] = &[
 pub(crate) const UNDER_LOAD: &[&str] = &["B42"];
 
 /// Bugs of the recovery from a lost majority.
-pub(crate) const IN_RECOVERIES: &[&str] = &["L1", "L2"];
+pub(crate) const IN_RECOVERIES: &[&str] = &["L1", "L2", "GD11"];
+
+/// Bugs that break only a limit on time or work, or need much data.
+pub(crate) const IN_LIMITS: &[&str] = &["GC12", "GD5", "GD12", "GE4", "GE6", "GE8", "GF5", "GF7"];
 
 /// Bugs of the catalogue that can't be planted yet, each with the reason.
 pub(crate) const LEFT_OUT: &[(&str, &str, &str)] = &[(

@@ -7,7 +7,6 @@
 
 mod bugs;
 mod campaign;
-mod changes;
 mod crash_points;
 mod failing;
 mod mutants;
@@ -16,6 +15,7 @@ mod out;
 mod overload;
 mod points;
 mod recoveries;
+mod scenarios;
 mod seeds;
 
 use std::{fs::File, io::BufWriter, path::PathBuf, process::ExitCode};
@@ -24,6 +24,7 @@ use clap::Parser;
 use kv_tests::sim::{
     plan::{Options, Plan},
     report::{Report, points_reached::Reach, trace::Trace},
+    scenarios::{changes, limits},
 };
 
 use self::{
@@ -116,6 +117,9 @@ struct Arguments {
     /// Aims faults at single steps of moves and splits; the seeds take the scenarios in turn.
     #[arg(long)]
     changes: bool,
+    /// Judges limits on time and work of scans, watches, expiry and transactions; the seeds take the scenarios in turn.
+    #[arg(long)]
+    limits: bool,
     /// With `--networks`: the first network.
     #[arg(long, default_value_t = 0)]
     from: usize,
@@ -156,7 +160,10 @@ fn main() -> ExitCode {
         return overload::overload(&arguments);
     }
     if arguments.changes {
-        return changes::play_all(&arguments);
+        return scenarios::play_all(&arguments, "--changes", changes::run);
+    }
+    if arguments.limits {
+        return scenarios::play_all(&arguments, "--limits", limits::run);
     }
     if arguments.recoveries {
         return recoveries::recover_all(&arguments);

@@ -14,10 +14,10 @@ use std::{
     process::{Command, ExitCode, Stdio},
 };
 
-use kv_tests::sim::scenarios::changes::SEEDS_FOR_ALL;
+use kv_tests::sim::scenarios::{changes, limits};
 
 use super::{
-    bugs::{BUGS, HINTS, IN_CHANGES, IN_DATA, IN_RECOVERIES, IN_TRANSACTIONS, LEFT_OUT, UNDER_LOAD},
+    bugs::{BUGS, HINTS, IN_CHANGES, IN_DATA, IN_LIMITS, IN_RECOVERIES, IN_TRANSACTIONS, LEFT_OUT, UNDER_LOAD},
     out::say,
 };
 
@@ -63,6 +63,7 @@ pub(crate) fn find_all(only: &[String]) -> ExitCode {
             ("no bug, faults aimed at moves and splits", How::Changes),
             ("no bug, runs of scans, watches, expiry and transactions", How::Data),
             ("no bug, runs of transactions over shards", How::Transactions),
+            ("no bug, the scenarios of limits", How::Limits),
         ] {
             let looked = search(&binary, None, how);
             let holds = looked.as_ref().is_some_and(|looked| looked.by.is_none());
@@ -78,6 +79,7 @@ pub(crate) fn find_all(only: &[String]) -> ExitCode {
         let how = match bug {
             bug if UNDER_LOAD.contains(bug) => How::Load,
             bug if IN_RECOVERIES.contains(bug) => How::Recoveries,
+            bug if IN_LIMITS.contains(bug) => How::Limits,
             bug if IN_CHANGES.iter().any(|(other, _)| other == bug) => How::Changes,
             bug if IN_DATA.iter().any(|(other, _)| other == bug) => How::Data,
             bug if IN_TRANSACTIONS.iter().any(|(other, _)| other == bug) => How::Transactions,
@@ -144,6 +146,8 @@ enum How {
     Data,
     /// Seeds that are aimed at transactions over shards.
     Transactions,
+    /// Judges limits on time and work.
+    Limits,
 }
 
 /// The result of a search.
@@ -199,6 +203,7 @@ fn runs(binary: &Path, how: How, bug: Option<&str>) -> Command {
         How::Changes => Some("--changes"),
         How::Data => Some("--data"),
         How::Transactions => Some("--transactions"),
+        How::Limits => Some("--limits"),
     });
     command.args(bug.map_or("", hint).split_whitespace().flat_map(|choice| ["--set", choice]));
     command
@@ -216,7 +221,8 @@ fn search(binary: &Path, bug: Option<&str>, how: How) -> Option<Looked> {
     match (how, bug) {
         (How::Load, _) => &mut command,
         (_, Some(_)) => command.args(["--runs", "1000000", "--cpu-secs", &CPU_SECS_MAX.to_string()]),
-        (How::Changes, None) => command.args(["--runs", &(CONTROL_RUNS * SEEDS_FOR_ALL).to_string()]),
+        (How::Changes, None) => command.args(["--runs", &(CONTROL_RUNS * changes::SEEDS_FOR_ALL).to_string()]),
+        (How::Limits, None) => command.args(["--runs", &(CONTROL_RUNS * limits::SEEDS_FOR_ALL).to_string()]),
         (_, None) => command.args(["--runs", &CONTROL_RUNS.to_string()]),
     };
     command.args(bug.into_iter().flat_map(|bug| ["--mutant", bug]));
@@ -225,8 +231,8 @@ fn search(binary: &Path, bug: Option<&str>, how: How) -> Option<Looked> {
     let last = text.lines().last()?;
     let seconds = last.split(" s of CPU").next()?.rsplit(' ').next()?.to_owned();
     let (by, seed) = match how {
-        How::Seeds | How::Data | How::Transactions | How::Recoveries | How::Changes => failed_seed(&text).unzip(),
         How::Load => (text.lines().find_map(|line| line.strip_prefix("FAILED: ")).map(str::to_owned), None),
+        _ => failed_seed(&text).unzip(),
     };
     // Status 3 means that the time was over before a seed failed.
     (by.is_some() || matches!(output.status.code(), Some(0 | 3))).then(|| Looked {

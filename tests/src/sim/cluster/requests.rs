@@ -34,6 +34,10 @@ impl World {
     }
 
     pub(crate) fn reply(&mut self, node: usize, request: RequestId, mut result: Result<Answer, Error>) {
+        if let Some(answer) = self.awaited.get_mut(&request) {
+            *answer = Some(result);
+            return;
+        }
         if request.0 >= OWN_REQUESTS {
             return self.order_answered(node, request, result);
         }
@@ -81,6 +85,21 @@ impl World {
     pub(crate) fn ask_for(&mut self, node: usize, shard: ShardId, operation: Operation) {
         let id = self.next_own_request();
         self.ask_as(id, node, shard, operation);
+    }
+
+    /// Sends such a request, and keeps its answer for [`Self::take_answer`].
+    pub(crate) fn ask_for_answer(&mut self, node: usize, shard: ShardId, operation: Operation) -> RequestId {
+        let id = self.next_own_request();
+        self.awaited.insert(id, None);
+        self.ask_as(id, node, shard, operation);
+        id
+    }
+
+    /// The answer to a request, if it has come.
+    pub(crate) fn take_answer(&mut self, id: RequestId) -> Option<Result<Answer, Error>> {
+        let answer = self.awaited.get_mut(&id)?.take()?;
+        self.awaited.remove(&id);
+        Some(answer)
     }
 
     /// The number of the simulator's next own request.

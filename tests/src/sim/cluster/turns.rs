@@ -1,6 +1,7 @@
 //! Turns of nodes, the outputs of a turn, and the messages between nodes.
 
 use kv_core::{
+    checkpoint::job::CheckpointJob,
     error::Error,
     identity::Admission,
     io::{Input, Notice, Operation, Output, Request},
@@ -110,6 +111,9 @@ impl World {
                     self.schedule_log(node);
                 }
                 Output::Checkpoint(job) => {
+                    if let CheckpointJob::Write { table, .. } = &*job {
+                        self.data.frozen(table);
+                    }
                     self.machines[node].process.as_mut().expect("it just took a turn").submit(*job);
                     self.schedule_step(node);
                 }

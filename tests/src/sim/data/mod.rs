@@ -4,16 +4,18 @@
 //! changes that the model has made: [`atomic`], [`Spread`], [`scan`](crate::invariants::scan), [`watch`] and [`expiry`]. Writes have keys of their own, in a few hash
 //! tags. Scans and watches also cover the keys of the history.
 //!
-//! *Never produced*: a transaction near its bounds, an overflow, more changes than one answer holds, a watch over a recovery.
+//! *Never produced*: a transaction near its bounds, an overflow, more changes than one answer holds, a watch that runs through a recovery.
 
 mod calls;
+pub(super) mod limits;
 mod scans;
 mod spread;
-#[cfg(test)]
-mod tests;
 mod watches;
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+};
 
 use fastrand::Rng;
 use kv_core::{
@@ -21,6 +23,7 @@ use kv_core::{
     error::{Error, Outcome},
     io::{Answer, Operation},
     range::KeyRange,
+    state::record::{FrozenTable, Table},
     types::{Key, RequestId},
     watch::{Ask, EventKind},
 };
@@ -78,6 +81,8 @@ pub(crate) struct DataClients {
     /// The number of transactions over shards that callers have heard to be committed.
     commits: u64,
     expiry: Expiry,
+    /// The tables that nodes have frozen, as long as something holds them.
+    tables: Vec<Weak<Table>>,
     /// Decided entries were lost, so only the model judges.
     is_after_loss: bool,
 }
@@ -96,6 +101,7 @@ impl DataClients {
             spread: Spread::default(),
             commits: 0,
             expiry: Expiry::default(),
+            tables: Vec::new(),
             is_after_loss: false,
         }
     }
@@ -103,6 +109,12 @@ impl DataClients {
     /// The cluster has lost decided entries.
     pub(crate) fn forget(&mut self) {
         self.is_after_loss = true;
+    }
+
+    /// A node has frozen a table for a checkpoint.
+    pub(crate) fn frozen(&mut self, table: &FrozenTable) {
+        self.tables.retain(|table| table.strong_count() > 0);
+        self.tables.push(Arc::downgrade(table));
     }
 
     /// A node's clock jumps forward.
@@ -137,7 +149,7 @@ impl World {
     pub(super) fn schedule_data(&mut self) {
         if self.plan.data.operations_per_second > 0 {
             self.schedule_data_work();
-            (0..self.plan.data.watches).for_each(|number| self.add_watch(number));
+            (0..self.plan.data.watches).for_each(|_| self.draw_watch());
         }
     }
 
@@ -176,7 +188,7 @@ impl World {
             .map_or_else(|error| if error.outcome() == Outcome::Unknown { "unknown" } else { "failed" }, |_| "ok");
         *self.counts.operations.entry((record::asked(operation), told)).or_default() += 1;
         match operation {
-            Operation::Page { .. } | Operation::GetTtl { .. } => self.scan_answered(number, result),
+            Operation::Page { .. } | Operation::GetTtl { .. } => self.scan_answered(number, operation, result),
             Operation::Transact(transaction) if transaction.is_spread() => self.spread_answered(transaction, &result),
             _ => self.call_answered(operation, &result),
         }
@@ -231,7 +243,7 @@ impl World {
         }
     }
 
-    /// In the quiet phase: all keys with deadlines go, and all watches hear of every change.
+    /// In the quiet phase: all keys with deadlines go, all watches hear of every change, and no scan has kept a table.
     pub(super) fn end_data(&mut self) {
         if self.plan.data.operations_per_second == 0 {
             return;
@@ -246,5 +258,11 @@ impl World {
             self.take_effects();
             self.wait_for(limit, watch::NAME, Self::untold);
         }
+        let (tables, limit) = (std::mem::take(&mut self.data.tables), self.now + self.plan.quiet_micros_max);
+        let held = |_: &Self| {
+            let count = tables.iter().filter(|table| table.strong_count() > 0).count();
+            (count > 0).then(|| format!("{count} frozen tables are still in memory"))
+        };
+        self.wait_for(limit, "in quiet, no table outlives its checkpoint", held);
     }
 }

@@ -5,13 +5,14 @@ use kv_core::{
     error::Error,
     io::{Answer, Consistency, Operation},
     range::KeyRange,
-    scan::{Found, Merge, PageRequest, Scan},
+    scan::{Found, Merge, Page, PageRequest, Scan},
     types::Key,
 };
 
 use super::KEYS;
 use crate::{
     invariants::scan::{self, Scanned},
+    planted::is_planted,
     sim::world::World,
 };
 
@@ -50,6 +51,18 @@ impl World {
             Some(key) => self.ask_for_scan(number, client, Operation::GetTtl { key, consistency }),
             None => self.go_on_scanning(number),
         }
+    }
+
+    /// Begins a linearizable scan of a whole range.
+    pub(super) fn scan_all(&mut self, range: KeyRange) {
+        let (scan, began) = (Scan { range, ..Scan::default() }, Some(self.observer.own_moment()));
+        let merge = Some(Merge::new(scan.clone(), None, &self.membership.map));
+        let scanned = Scanned { scan, limit: None, began, found: Vec::new(), is_complete: false };
+        let consistency = Consistency::Linearizable;
+        self.data.last += 1;
+        let scanning = Scanning { client: 0, consistency, merge, count_max: usize::MAX, unanswered: 0, scanned };
+        self.data.scans.insert(self.data.last, scanning);
+        self.go_on_scanning(self.data.last);
     }
 
     /// Begins a linearizable read of one key.
@@ -91,8 +104,14 @@ impl World {
         }
     }
 
-    pub(super) fn scan_answered(&mut self, number: u64, result: Result<Answer, Error>) {
+    pub(super) fn scan_answered(&mut self, number: u64, operation: &Operation, result: Result<Answer, Error>) {
         let Some(scanning) = self.data.scans.get_mut(&number) else { return };
+        let result = match operation {
+            Operation::Page { request, .. } if result.is_err() && is_planted("GF10") => {
+                Ok(Answer::Page(Box::new(Page { arc: request.arc, entries: Vec::new(), next: None })))
+            }
+            _ => result,
+        };
         match (result, &mut scanning.merge) {
             (Ok(Answer::Page(page)), Some(merge)) => {
                 scanning.unanswered -= 1;

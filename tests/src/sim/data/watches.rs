@@ -40,13 +40,21 @@ pub(super) struct Watching {
     paused_until: u64,
     /// The number of answers in a row that were behind, by the first position of their arc.
     behind: BTreeMap<u64, u32>,
+    /// The number of times that it has heard that its history is lost.
+    pub(super) losses: u32,
     pub(super) judge: Watched,
 }
 
 impl World {
-    pub(super) fn add_watch(&mut self, number: usize) {
+    pub(super) fn draw_watch(&mut self) {
+        let (range, is_initial) = (self.data.range(), self.data.rng.bool());
+        self.add_watch(range, is_initial, self.plan.faults_micros / 4);
+    }
+
+    /// Adds a watch that begins within so many microseconds.
+    pub(super) fn add_watch(&mut self, range: KeyRange, is_initial: bool, micros_max: u64) {
         let data = &mut self.data;
-        let (range, is_initial) = (data.range(), data.rng.bool());
+        let number = data.watches.len();
         data.watches.push(Watching {
             client: number % self.clients.len(),
             near: NodeId(data.rng.u64(1..=self.plan.nodes)),
@@ -55,14 +63,15 @@ impl World {
             watcher: None,
             paused_until: 0,
             behind: BTreeMap::new(),
+            losses: 0,
             judge: Watched::new(range.clone(), is_initial, self.observer.moment()),
             range,
         });
-        let after = data.rng.u64(..=self.plan.faults_micros / 4);
+        let after = data.rng.u64(..=micros_max);
         self.pause_watch(number, after);
     }
 
-    fn pause_watch(&mut self, number: usize, micros: u64) {
+    pub(super) fn pause_watch(&mut self, number: usize, micros: u64) {
         self.data.watches[number].paused_until = self.now + micros;
         self.queue.push(self.now + micros, Event::Data(DataEvent::Watch(number)));
     }
@@ -186,7 +195,10 @@ impl World {
         let (watching, versions) = (&mut self.data.watches[number], &self.data.versions);
         match news {
             News::Started => watching.judge.started(now),
-            News::HistoryLost => watching.judge.history_lost(now),
+            News::HistoryLost => {
+                watching.losses += 1;
+                watching.judge.history_lost(now);
+            }
             News::Synced => watching.judge.synced(versions)?,
             News::Events(events) => {
                 for event in events {

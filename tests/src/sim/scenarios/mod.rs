@@ -7,5 +7,6 @@ pub mod digraphs;
 mod disk_tests;
 pub mod every_network;
 pub mod founding_steps;
+pub mod limits;
 pub mod overload;
 pub mod recovery;

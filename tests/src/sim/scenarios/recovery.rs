@@ -7,10 +7,12 @@
 //! Each shard must go on from exactly the state that its kept log says: the model of the state is built anew from the
 //! decided entries up to where that log begins, and from the log itself. Every shard must get a leader, every operation of a
 //! client must end, and the cluster must make its replicas anew. If a majority of a shard is left, it must have all entries
-//! that were ever decided.
+//! that were ever decided. No shard may let a watch go on from a place of its earlier life.
 //!
 //! *Left out*: the other properties of [`crate::invariants`], which don't hold over a loss of decided entries; nodes that
 //! were left behind and come back (tests of the real server have them).
+
+use std::collections::BTreeMap;
 
 use fastrand::Rng;
 use kv_core::{
@@ -19,19 +21,22 @@ use kv_core::{
     configuration::ConfigurationChange,
     disk::FileDisk,
     identity::Life,
+    io::{Answer, Operation},
     level::Level,
     log::{
         Log, LogSettings,
         record::{EntryKind, LogEntry},
     },
+    range::KeyRange,
     recovery::{Disks, Left, Recovery, Remains, carry_out, read_remains},
     shard_map::ReplicaPlace,
-    types::{LogIndex, NodeId, ShardId, Term},
+    types::{LogIndex, NodeId, Revision, ShardId, Term},
+    watch::ChangesRequest,
 };
 
 use crate::{
     disk::{SimFileDisk, SimLogDisk},
-    invariants::{facts::Fact, model::Model},
+    invariants::{facts::Fact, model::Model, watch},
     sim::{
         cluster::machine::IDENTITY,
         plan::{Members, Options, Plan},
@@ -104,6 +109,7 @@ pub fn run(seed: u64, trace: Trace) -> Result<Told, String> {
         return Err(violation.to_string());
     }
     world.quieten();
+    let places = world.newest_revisions();
     let left = world.lose_nodes(&mut rng);
     if left.is_empty() {
         return Ok(Told::default());
@@ -114,6 +120,7 @@ pub fn run(seed: u64, trace: Trace) -> Result<Told, String> {
     world.data.forget();
     world.begin_life(&recovery, &remains, &mut told)?;
     world.settle();
+    places.into_iter().for_each(|(shard, revision)| world.resume_watch(shard, revision));
     match world.failure {
         Some(violation) => Err(format!("{violation}; nodes were left at {left:?}")),
         None => Ok(told),
@@ -121,6 +128,28 @@ pub fn run(seed: u64, trace: Trace) -> Result<Told, String> {
 }
 
 impl World {
+    /// The newest revision of each shard that a replica may have told a watch.
+    fn newest_revisions(&self) -> BTreeMap<ShardId, Revision> {
+        let newest = |shard| {
+            let statuses = self.machines.iter().filter_map(|machine| machine.shard_status(shard));
+            Some((shard, statuses.map(|status| status.revision).max()?))
+        };
+        self.shards().into_iter().filter_map(newest).collect()
+    }
+
+    /// Asks a shard for the changes behind a revision of its earlier life. The watch may have heard of changes that are lost.
+    fn resume_watch(&mut self, shard: ShardId, after: Revision) {
+        let Some(leader) = self.leader_of(shard).filter(|_| self.failure.is_none()) else { return };
+        let Some(arc) = self.machines[leader].shard_status(shard).and_then(|status| status.arc) else { return };
+        let request =
+            ChangesRequest { range: KeyRange::default(), arc, after: Some(after), unlisted: None, keys_only: false };
+        let id = self.ask_for_answer(leader, shard, Operation::Changes(Box::new(request)));
+        self.run_until(self.now + 1_000_000);
+        if let Some(Ok(Answer::Changes(Some(changes)))) = self.take_answer(id) {
+            self.fail(watch::NAME, format!("a watch at {after} of the earlier life goes on with {changes:?}"));
+        }
+    }
+
     /// Stops all nodes. A random part of those with a whole disk is left.
     fn lose_nodes(&mut self, rng: &mut Rng) -> Vec<usize> {
         let mut left: Vec<usize> = Vec::new();

@@ -1,13 +1,13 @@
-//! `sim --changes`: faults that are aimed at single steps of moves and splits.
+//! `sim --changes` and `sim --limits`: scenarios that the seeds take in turn.
 
 use std::process::ExitCode;
 
-use kv_tests::sim::scenarios::changes::{Played, run};
+use kv_tests::sim::{report::trace::Trace, scenarios::changes::Played};
 
 use super::{Arguments, cpu_seconds, out::say, trace};
 
 /// Runs the seeds one after the other, and ends at the first that fails unless told to go on.
-pub(super) fn play_all(arguments: &Arguments) -> ExitCode {
+pub(super) fn play_all(arguments: &Arguments, option: &str, run: fn(u64, Trace) -> Played) -> ExitCode {
     let (mut runs, mut failed, mut in_vain, began) = (0, 0, 0, cpu_seconds());
     for seed in arguments.seed..arguments.seed.saturating_add(arguments.runs) {
         let Played { name, failure, missed } = run(seed, trace(arguments));
@@ -15,7 +15,7 @@ pub(super) fn play_all(arguments: &Arguments) -> ExitCode {
         if let Some(violation) = failure {
             failed += 1;
             say(format_args!("seed {seed}: FAILED\n  {violation}\n  scenario: {name}"));
-            say(format_args!("  again: cargo run --release -p kv-tests --bin sim -- --changes --seed {seed} --trace"));
+            say(format_args!("  again: cargo run --release -p kv-tests --bin sim -- {option} --seed {seed} --trace"));
         } else if let Some(moment) = missed {
             in_vain += 1;
             say(format_args!("seed {seed}: holds, but waited in vain until {moment} ({name})"));
