@@ -220,6 +220,25 @@ async fn a_new_node_joins_takes_replicas_and_is_the_same_after_a_restart() {
 }
 
 #[tokio::test]
+async fn one_node_grows_to_three_and_shrinks_to_the_newest_one() {
+    let mut cluster = cluster(1, |_| {}).await;
+    write_all(&cluster.client().await.unwrap(), 0..20).await;
+    assert_eq!((join(&mut cluster).await, join(&mut cluster).await), (2, 3));
+    let has_replicas = async |cluster: &TestCluster, count: usize| {
+        let map = map(cluster, 3).await;
+        (map.plans.is_empty() && map.shards.iter().all(|row| row.replicas.len() == count)).then_some(())
+    };
+    until("each shard has three replicas", || has_replicas(&cluster, 3)).await;
+    for node in [1, 2] {
+        timeout(PATIENCE, cluster.remove(node)).await.expect("the node is removed in time").unwrap();
+    }
+    until("each shard has one replica", || has_replicas(&cluster, 1)).await;
+    let client = cluster.client().await.unwrap();
+    write_all(&client, 20..30).await;
+    read_all(&client, 0..30).await;
+}
+
+#[tokio::test]
 async fn a_person_moves_replicas_through_any_node() {
     let mut cluster = cluster(3, |_| {}).await;
     let client = cluster.client().await.unwrap();

@@ -53,7 +53,10 @@ async fn a_scan_fetches_a_page_when_it_is_needed_and_ends_with_its_error() {
         client.put(format!("{number:04}"), "v").await.unwrap();
     }
     let mut entries = client.scan(..).stream();
-    entries.next().await.unwrap().unwrap();
+    // The first page is short.
+    for _ in 0..=160 {
+        entries.next().await.unwrap().unwrap();
+    }
     kv.fail(Failure::new(ErrorKind::Unavailable).scans());
     for _ in 1..1_000 {
         entries.next().await.unwrap().unwrap();

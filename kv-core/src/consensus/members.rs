@@ -17,8 +17,9 @@
 //! Invariant: the voters never change unless a majority of the new ones answers and has all that was decided a tick ago.
 //! A replica that is silent or lags counts for nothing, but does not stop the others.
 //!
-//! Invariant: a group does not lose voters while the state of one that stays is in doubt. A voter that goes may be the only
-//! one that can settle which state is right.
+//! Invariant: a group does not shrink to two voters while its leader has a reason to doubt the state of either. Two voters
+//! can't outvote each other, and a new replica gets no state before a checkpoint is confirmed. A shrink to three goes
+//! on: it may be the step after which the right replicas are a majority.
 
 use std::collections::BTreeSet;
 
@@ -209,10 +210,12 @@ impl Consensus {
         let plan = plan.filter(|plan| plan.number >= self.configuration.plan || mutant!("B38"));
         let is_ready =
             |replica: ReplicaId| replica == self.id || self.has_heard(replica) && self.matched(replica) >= Some(before);
+        let voters = &self.configuration.voters;
         match next_step(&self.configuration, plan, self.id, is_ready) {
             Next::Propose(ConfigurationStep::Vote { promote, demote })
                 if demote.len() > promote.len()
-                    && self.configuration.voters.iter().any(|voter| !demote.contains(voter) && doubts(*voter))
+                    && voters.len() + promote.len() - demote.len() == 2
+                    && voters.iter().any(|voter| !demote.contains(voter) && doubts(*voter))
                     && !mutant!("GX3") =>
             {
                 return true;

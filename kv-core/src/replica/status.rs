@@ -66,6 +66,8 @@ pub struct ShardStatus {
     pub log_bytes: usize,
     /// Bytes of changes in memory that no checkpoint has taken over.
     pub table_bytes: usize,
+    /// How many revisions a watch may be behind, and still get its changes from this replica.
+    pub history_revisions: u64,
     /// Bytes of the users' entries in the newest checkpoint.
     pub data_bytes: u64,
     /// The newest durable checkpoint.
@@ -117,6 +119,7 @@ impl Replica {
             revision: state.map_or(Revision(0), |state| state.revision()),
             log_bytes: store.bytes(),
             table_bytes: self.table_bytes(),
+            history_revisions: state.map_or(0, |state| self.snapshots.history.reach(state.revision())),
             data_bytes: self.size.bytes,
             checkpoint: self.snapshots.checkpoint_index(),
             confirmed: self.confirmed_index(),

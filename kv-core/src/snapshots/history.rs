@@ -94,6 +94,11 @@ impl History {
         self.bytes
     }
 
+    /// The number of revisions that it reaches back from the present one.
+    pub(crate) fn reach(&self, revision: Revision) -> u64 {
+        revision.0.saturating_sub(self.since.0)
+    }
+
     /// Forgets the oldest changes, until it keeps at most so many bytes.
     pub(crate) fn cut_to(&mut self, bytes_max: usize) {
         #[cfg(kv_mutants)]

@@ -62,6 +62,9 @@ const OF_SHARD: [Row<ShardStatus>; 15] = [
     ("kv_shard_table_bytes", "Bytes of changes in memory that are in no checkpoint yet.", |shard| {
         shard.table_bytes as f64
     }),
+    ("kv_shard_watch_history_revisions", "Revisions that a watch may be behind and still go on here.", |shard| {
+        shard.history_revisions as f64
+    }),
     (
         "kv_shard_followers_lag",
         "At the leader: committed indexes that the furthest follower does not have on disk.",

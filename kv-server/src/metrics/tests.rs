@@ -37,6 +37,7 @@ fn leader() -> ShardStatus {
         revision: Revision(90),
         log_bytes: 1_000,
         table_bytes: 1_000,
+        history_revisions: 70,
         data_bytes: 1_000,
         checkpoint: None,
         confirmed: None,

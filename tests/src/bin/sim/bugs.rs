@@ -97,7 +97,7 @@ pub(crate) const IN_CHANGES: &[(&str, &str)] = &[
     ("GB6", "a split that is proposed again cuts anew"),
     ("GB9", "a write that waited while its shard was split still runs there (also B37)"),
     ("GX1", "a write behind a split is acknowledged early, though its key may be gone"),
-    ("GX3", "a group loses a voter while the states of the others differ"),
+    ("GX3", "a group shrinks to two voters whose states differ"),
 ];
 
 /// Planted bugs of scans, expiry, transactions and watches.

@@ -25,6 +25,8 @@ fn ttl(seconds: u64) -> Ttl {
 fn write_timed(stage: &mut Stage, number: usize, seconds: u64) -> Result<u64, &'static str> {
     stage.world.closing = true;
     write(stage, key(0, number), Action::PutWithTtl(stage.world.data.value(number), ttl(seconds)))?;
+    stage.world.take_effects();
+    stage.world.data.versions.of(&key(0, number)).last().ok_or("the key is written")?;
     Ok(stage.world.now + seconds * SECOND)
 }
 

@@ -7,7 +7,7 @@ use crate::{
     invariants::watch,
     sim::{
         plan::Plan,
-        scenarios::changes::stage::{Reached, SECOND, Stage},
+        scenarios::changes::stage::{Reached, SECOND, SHARD, Stage},
         world::World,
     },
 };
@@ -27,6 +27,10 @@ pub(crate) fn quiet_then_stopped(stage: &mut Stage) -> Reached {
     let losses = stage.world.data.watches[0].losses;
     if losses > 0 {
         stage.world.fail("a watch that is read keeps its place", format!("it has lost its history {losses} times"));
+    }
+    let status = stage.world.machines[0].shard_status(SHARD).ok_or("the node has a replica")?;
+    if !(1..status.revision.0 / 2).contains(&status.history_revisions) {
+        stage.world.fail(watch::NAME, format!("the history has about a second, and its node says {status:?}"));
     }
     stage.world.pause_watch(0, 12 * SECOND);
     pass(stage, 12);

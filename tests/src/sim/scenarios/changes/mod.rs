@@ -45,6 +45,7 @@ const SCENARIOS: &[Scenario] = &[
     ("the log outruns a snapshot", short_log, moves::slow_installs),
     ("a third of the nodes is silent", short_minutes, moves::many_silent),
     ("a voter is to go while the others disagree", frequent_marks, moves::witness_goes),
+    ("two of five voters are lost while the others disagree", frequent_marks, moves::dispute_among_five),
     ("a split stays undecided", busy, splits::undecided),
     ("all nodes crash before the new shard exists", usual, splits::all_crash),
     ("one node is slow to make the new shard", usual, splits::slow_node),

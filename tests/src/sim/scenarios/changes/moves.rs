@@ -239,6 +239,27 @@ pub(super) fn many_silent(stage: &mut Stage) -> Reached {
 pub(super) fn witness_goes(stage: &mut Stage) -> Reached {
     let [a, b, c, ..] = stage.nodes(SHARD);
     stage.isolate(&[c], About::Shard(SHARD));
+    dispute(stage, a, b)?;
+    stage.order_move(SHARD, &[a, b])?;
+    stage.pass(2 * SECOND);
+    stage.unmute();
+    stage.mute(&[b], &[c], About::Shard(SHARD));
+    stage.pass(4 * SECOND);
+    Ok(())
+}
+
+/// Two of five voters are lost, and the state of `b` is altered. The other two are no majority before the group has shrunk.
+pub(super) fn dispute_among_five(stage: &mut Stage) -> Reached {
+    let [a, b, c, d, e, _] = stage.nodes(SHARD);
+    stage.move_to(SHARD, &[a, b, c, d, e])?;
+    stage.isolate(&[d, e], About::Shard(SHARD));
+    dispute(stage, a, b)?;
+    stage.order_move(SHARD, &[a, b, c])?;
+    stage.until_group("the group has shrunk", |group| group.nodes.len() == 3)
+}
+
+/// Alters the state of `b`, and waits until `a` is in dispute with it.
+fn dispute(stage: &mut Stage, a: usize, b: usize) -> Reached {
     let is_disputed = |world: &World| world.machines[a].shard_status(SHARD).is_some_and(|status| status.disputed);
     let mut random = stage.world.plan.stream("altered record");
     // A write may put the record right before the next mark.
@@ -247,11 +268,5 @@ pub(super) fn witness_goes(stage: &mut Stage) -> Reached {
             && stage.world.alter(b, SHARD, random.u64(..))
             && stage.within(3 * SECOND, is_disputed)
     });
-    differs.then_some(()).ok_or("the states are disputed")?;
-    stage.order_move(SHARD, &[a, b])?;
-    stage.pass(2 * SECOND);
-    stage.unmute();
-    stage.mute(&[b], &[c], About::Shard(SHARD));
-    stage.pass(4 * SECOND);
-    Ok(())
+    differs.then_some(()).ok_or("the states are disputed")
 }
