@@ -27,6 +27,7 @@ mod consistency;
 mod cut;
 mod full_disk;
 mod hand_over;
+mod locks;
 mod lost_hard_state;
 mod offers;
 mod probes;

@@ -3,8 +3,11 @@
 use std::{cell::RefCell, collections::BTreeMap, ops::Bound, rc::Rc, sync::Arc};
 
 use super::*;
+use crate::level::Level;
 
 type Trees = BTreeMap<ReplicaId, BTreeMap<Bytes, Bytes>>;
+/// Picks messages by their receiver and their contents.
+type Filter = Box<dyn Fn(NodeId, &PeerMessage) -> bool>;
 
 #[derive(Clone, Default)]
 pub(super) struct Memory(Rc<RefCell<Trees>>);
@@ -61,6 +64,9 @@ pub(super) struct Cluster {
     pub(super) freed: usize,
     /// A node whose messages are lost, those to it as well.
     pub(super) silent: Option<NodeId>,
+    /// The messages that it picks wait in `delayed`, with their receivers.
+    delays: Option<Filter>,
+    pub(super) delayed: Vec<(NodeId, Input)>,
     /// A node that is never told to campaign, and when it should have been.
     pub(super) deaf: Option<NodeId>,
     pub(super) told_to_campaign: Vec<Time>,
@@ -90,6 +96,8 @@ impl Cluster {
             checkpoints: 0,
             freed: 0,
             silent,
+            delays: None,
+            delayed: Vec::new(),
             deaf: None,
             told_to_campaign: Vec::new(),
             next_told: 0,
@@ -119,6 +127,9 @@ impl Cluster {
                 Output::Send { to, message } if Some(to) == self.deaf && tells_to_campaign(&message) => {
                     self.told_to_campaign.push(self.now);
                 }
+                Output::Send { to, message } if self.delays.as_ref().is_some_and(|delays| delays(to, &message)) => {
+                    self.delayed.push((to, Input::Peer { from: node, message }));
+                }
                 Output::Send { to, message } => {
                     self.inputs.get_mut(&to).unwrap().push(Input::Peer { from: node, message });
                 }
@@ -135,6 +146,30 @@ impl Cluster {
                 Output::Notice(Notice::Refused { reason, .. }) => self.refused.push(reason),
                 Output::Notice(notice) => assert!(!matches!(notice, Notice::Quarantined { .. }), "{notice:?}"),
             }
+        }
+    }
+
+    /// Tells all nodes that their peers have this build, and lets the cluster and its shards reach the newest level.
+    pub(super) fn raise_level(&mut self) {
+        let level = Level::NEWEST;
+        for (node, inputs) in &mut self.inputs {
+            let peers = self.nodes.keys().filter(|peer| *peer != node);
+            inputs.extend(peers.map(|peer| Input::Contact { peer: *peer, level: Some(level) }));
+        }
+        self.run_ticks(40);
+        assert!(self.nodes.values().all(|node| node.map().members.level == level));
+    }
+
+    /// Keeps the messages back that `picks` picks, from now on.
+    pub(super) fn delay(&mut self, picks: impl Fn(NodeId, &PeerMessage) -> bool + 'static) {
+        self.delays = Some(Box::new(picks));
+    }
+
+    /// Keeps no more messages back. The next turns get those that have waited.
+    pub(super) fn end_delay(&mut self) {
+        self.delays = None;
+        for (to, input) in std::mem::take(&mut self.delayed) {
+            self.inputs.get_mut(&to).unwrap().push(input);
         }
     }
 

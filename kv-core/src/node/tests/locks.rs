@@ -1,0 +1,332 @@
+//! Keys that a transaction over shards has locked: the requests and expiries that meet them, and a coordinator that stops.
+//!
+//! The transactions are real. A lock stands because the network keeps back the steps that would free it.
+
+use super::*;
+use crate::{
+    command::{Mutation, Transacted, Transaction, steps::Step},
+    types::Ttl,
+};
+
+/// Two ticks.
+const BOUND_MICROS: u64 = 100_000;
+const BOUNDED: Consistency = Consistency::Bounded { age_micros_max: BOUND_MICROS };
+
+/// Three nodes, and two shards with different leaders.
+struct Scene {
+    cluster: Cluster,
+    /// The shard of the key "home", and its leader.
+    home: ShardId,
+    coordinator: NodeId,
+    /// The shard that gets the lock, its leader, and the node that leads neither shard.
+    shard: ShardId,
+    leader: NodeId,
+    follower: NodeId,
+    /// Two keys of that shard. Transactions lock the first, which begins with the value "old".
+    locked: String,
+    free: String,
+}
+
+impl Scene {
+    fn new(settings: &Settings) -> Self {
+        let mut cluster = Cluster::start(3, 2, settings);
+        cluster.raise_level();
+        let (home, coordinator) = cluster.place(&key("home"));
+        let names = (0..100).map(|number| format!("k{number}"));
+        let mut names = names.filter(|name| cluster.place(&key(name)).0 != home);
+        let (locked, free) = (names.next().unwrap(), names.next().unwrap());
+        let (shard, leader) = cluster.place(&key(&locked));
+        assert_ne!(leader, coordinator, "steps must cross the network");
+        let follower = *cluster.nodes.keys().find(|node| ![leader, coordinator].contains(node)).unwrap();
+        let mut scene = Self { cluster, home, coordinator, shard, leader, follower, locked, free };
+        scene.write(write(&scene.locked, "old"));
+        scene
+    }
+
+    /// Asks a replica of the lock's shard, and lets all happen that needs no tick.
+    fn ask(&mut self, node: NodeId, operation: Operation) -> RequestId {
+        let id = self.cluster.ask(node, self.shard, operation);
+        self.cluster.settle();
+        id
+    }
+
+    #[track_caller]
+    fn reply(&self, id: RequestId) -> &Result<Answer, Error> {
+        self.cluster.replies.get(&id).expect("answered")
+    }
+
+    #[track_caller]
+    fn assert_waits(&self, id: RequestId) {
+        assert_eq!(self.cluster.replies.get(&id), None, "it must wait");
+    }
+
+    #[track_caller]
+    fn assert_overloaded(&self, id: RequestId) {
+        let error = self.cluster.replies.get(&id).expect("refused at once").as_ref().unwrap_err();
+        assert_eq!((error.kind(), error.outcome()), (ErrorKind::Overloaded, Outcome::NotApplied));
+    }
+
+    /// A sync write that must not wait.
+    #[track_caller]
+    fn write(&mut self, write: Write) {
+        let id = self.ask(self.leader, put(write, Durability::Sync));
+        self.reply(id).as_ref().unwrap();
+    }
+
+    /// A linearizable get that must not wait.
+    #[track_caller]
+    fn read(&mut self, name: String) -> Option<String> {
+        let id = self.ask(self.leader, get(&name, Consistency::Linearizable));
+        value_of(self.reply(id))
+    }
+
+    fn status(&self) -> ShardStatus {
+        self.cluster.nodes[&self.leader].shard_status(self.shard).unwrap()
+    }
+
+    /// Begins a transaction that writes "home" and reads the key. It also gives the key this value, if there is one.
+    fn begin(&mut self, value: Option<&str>) -> RequestId {
+        let set = |name: &str, value: &str| Mutation {
+            key: key(name),
+            put: Some((Value::new(value.to_owned()).unwrap(), None)),
+        };
+        let mutations = [set("home", "new")].into_iter().chain(value.map(|value| set(&self.locked, value))).collect();
+        let transaction = Transaction { mutations, reads: vec![key(&self.locked)], ..Transaction::default() };
+        let id = self.cluster.ask(self.coordinator, self.home, Operation::Transact(Box::new(transaction)));
+        self.cluster.settle();
+        id
+    }
+
+    /// The revision of a committed transaction's last write, and the entry that it has read.
+    #[track_caller]
+    fn committed(&self, id: RequestId) -> (Revision, Option<Entry>) {
+        let Ok(Answer::Transacted(transacted)) = self.reply(id) else { panic!("{:?}", self.reply(id)) };
+        let Transacted::Committed { revisions, reads: Some(reads) } = &**transacted else { panic!("{transacted:?}") };
+        (*revisions.last().unwrap(), reads[0].clone())
+    }
+
+    /// Commits such a transaction. Its lock stands until [`Self::unlock`].
+    fn lock(&mut self, value: Option<&str>) -> Revision {
+        self.cluster.delay(frees_locks);
+        let id = self.begin(value);
+        self.committed(id).0
+    }
+
+    fn unlock(&mut self) {
+        self.cluster.end_delay();
+        self.cluster.settle();
+    }
+}
+
+fn is_step(_to: NodeId, message: &PeerMessage) -> bool {
+    matches!(message, PeerMessage::Step { .. })
+}
+
+fn frees_locks(_to: NodeId, message: &PeerMessage) -> bool {
+    matches!(message, PeerMessage::Step { step, .. } if matches!(**step, Step::Finish(_) | Step::Resolve(_)))
+}
+
+fn for_millis(name: &str, millis: u64) -> Write {
+    let action = Action::PutWithTtl(Value::new("mortal").unwrap(), Ttl::from_millis(millis).unwrap());
+    Write { action, ..write(name, "") }
+}
+
+#[test]
+fn a_leader_that_applies_its_log_again_acknowledges_no_write_early() {
+    // A turn applies about one of these writes, so the state stays behind the lock for many turns.
+    let mut scene = Scene::new(&Settings { apply_bytes_max: 1_000, ..Settings::default() });
+    let before = scene.status();
+    for _ in 0..40 {
+        scene.write(write(&scene.free, &"v".repeat(1_000)));
+    }
+    let before_lock = scene.status().applied;
+    scene.lock(Some("new"));
+    let reason = "a test says so".to_owned();
+    let failed = CheckpointEvent::TreeFailed { shard: scene.shard, replica: before.replica, reason };
+    scene.cluster.inputs.get_mut(&scene.leader).unwrap().push(Input::Checkpoint(Box::new(failed)));
+    scene.cluster.settle();
+
+    // The state has reached the leader's term, and neither it nor the accounts show the lock.
+    let is_amid = |status: ShardStatus| {
+        status.live && status.term == before.term && (before.applied..before_lock).contains(&status.applied)
+    };
+    assert!(is_amid(scene.status()), "{:?}", scene.status());
+    let asked = scene.ask(scene.leader, put(write(&scene.locked, "async"), Durability::Async));
+    assert!(is_amid(scene.status()), "{:?}", scene.status());
+    scene.assert_waits(asked);
+    scene.cluster.run_ticks(60);
+    assert_eq!(scene.status().applied, scene.status().last_index);
+    scene.assert_waits(asked);
+
+    scene.unlock();
+    assert!(matches!(scene.reply(asked), Ok(Answer::Written { .. })), "{:?}", scene.reply(asked));
+    assert_eq!(scene.read(scene.locked.clone()).as_deref(), Some("async"));
+    let later = scene.ask(scene.leader, put(write(&scene.locked, "later"), Durability::Async));
+    assert!(matches!(scene.reply(later), Ok(Answer::Accepted { .. })), "the state has caught up");
+}
+
+#[test]
+fn a_locked_key_that_is_due_holds_up_no_other_and_costs_no_entries() {
+    let mut scene = Scene::new(&Settings::default());
+    scene.write(for_millis(&scene.locked, 100));
+    scene.write(for_millis(&scene.free, 300));
+    scene.lock(None);
+    scene.cluster.run_ticks(10);
+    assert_eq!(scene.read(scene.free.clone()), None);
+    assert_eq!(scene.read(scene.locked.clone()).as_deref(), Some("mortal"));
+    let last_index = scene.status().last_index;
+    scene.cluster.run_ticks(10);
+    assert_eq!(scene.status().last_index, last_index, "an expiry would do nothing");
+    scene.unlock();
+    scene.cluster.run_ticks(1);
+    assert_eq!(scene.read(scene.locked.clone()), None);
+}
+
+#[test]
+fn a_key_that_fell_due_under_a_lock_expires_before_the_next_transaction_gets_it() {
+    let mut scene = Scene::new(&Settings::default());
+    scene.write(for_millis(&scene.locked, 100));
+    scene.lock(None);
+    scene.cluster.run_ticks(5);
+    scene.unlock();
+    // No tick finds the key free before the next transaction asks for it.
+    let next = scene.begin(None);
+    scene.cluster.run_ticks(10);
+    assert_eq!(scene.committed(next).1, None, "a row of transactions could keep the key for ever");
+}
+
+#[test]
+fn half_of_a_shards_requests_may_wait_for_locks_and_more_are_refused_at_once() {
+    let mut scene = Scene::new(&Settings { waiting_requests_max: 16, ..Settings::default() });
+    let (leader, name) = (scene.leader, scene.locked.clone());
+    // The second round needs all the room that the first has taken.
+    for _ in 0..2 {
+        scene.lock(Some("new"));
+        let mut waiting = Vec::new();
+        for _ in 0..4 {
+            waiting.push(scene.ask(leader, get(&name, Consistency::Linearizable)));
+            waiting.push(scene.ask(leader, put(write(&name, "waited"), Durability::Sync)));
+        }
+        waiting.iter().for_each(|id| scene.assert_waits(*id));
+        for operation in [
+            get(&name, Consistency::Linearizable),
+            put(write(&name, "refused"), Durability::Sync),
+            put(write(&name, "refused"), Durability::Async),
+        ] {
+            let id = scene.ask(leader, operation);
+            scene.assert_overloaded(id);
+        }
+        // Other keys find room, and so does the step that frees the lock.
+        scene.write(write(&scene.free, "served"));
+        scene.unlock();
+        assert!(waiting.iter().all(|id| scene.reply(*id).is_ok()));
+        assert_eq!(scene.read(name.clone()).as_deref(), Some("waited"));
+    }
+}
+
+#[test]
+fn the_writes_that_wait_for_locks_are_bounded_in_bytes() {
+    let mut scene = Scene::new(&Settings::default());
+    scene.lock(Some("new"));
+    let (leader, name) = (scene.leader, scene.locked.clone());
+    let large = |letter: &str| put(write(&name, &letter.repeat(1_000_000)), Durability::Sync);
+    let mut waiting: Vec<_> = (0..8).map(|_| scene.ask(leader, large("w"))).collect();
+    waiting.push(scene.ask(leader, put(write(&name, "small"), Durability::Sync)));
+    let refused = scene.ask(leader, large("r"));
+    scene.assert_overloaded(refused);
+    waiting.iter().for_each(|id| scene.assert_waits(*id));
+    scene.unlock();
+    scene.cluster.run_ticks(4);
+    assert!(waiting.iter().all(|id| scene.reply(*id).is_ok()));
+    assert!(scene.read(name).is_some_and(|value| value == "small"));
+}
+
+#[test]
+fn a_coordinator_that_stops_is_idle_only_when_it_leaves_no_lock_behind() {
+    // It is told to stop after the commit, and before the key is locked.
+    for picks in [frees_locks, is_step] {
+        let mut scene = Scene::new(&Settings::default());
+        let coordinator = scene.coordinator;
+        scene.cluster.delay(picks);
+        let id = scene.begin(Some("new"));
+        scene.cluster.inputs.get_mut(&coordinator).unwrap().push(Input::HandOver);
+        scene.cluster.run_ticks(8);
+        let node = &scene.cluster.nodes[&coordinator];
+        assert!(node.status().shards.iter().all(|shard| shard.role != Role::Leader), "it has handed all over");
+        assert!(!node.is_idle(), "a step is under way");
+        scene.unlock();
+        assert!(scene.cluster.nodes[&coordinator].is_idle());
+        scene.committed(id);
+        // No tick passes, so no recovery can have freed the key.
+        scene.cluster.silent = Some(coordinator);
+        assert_eq!(scene.read(scene.locked.clone()).as_deref(), Some("new"));
+    }
+}
+
+#[test]
+fn a_get_after_the_commit_waits_and_has_the_revision_that_the_commit_answered() {
+    let mut scene = Scene::new(&Settings::default());
+    let revision = scene.lock(Some("new"));
+    // The shard's revision goes on while the lock stands.
+    scene.write(write(&scene.free, "meanwhile"));
+    let gets = [(scene.leader, Consistency::Linearizable), (scene.leader, BOUNDED), (scene.follower, BOUNDED)];
+    let gets = gets.map(|(node, consistency)| scene.ask(node, get(&scene.locked, consistency)));
+    gets.iter().for_each(|id| scene.assert_waits(*id));
+    scene.unlock();
+    scene.cluster.run_ticks(4);
+    for id in gets {
+        let Ok(Answer::Got { entry, .. }) = scene.reply(id) else { panic!("{:?}", scene.reply(id)) };
+        assert_eq!(*entry, Some(Entry { revision, value: Value::new("new").unwrap() }));
+    }
+}
+
+#[test]
+fn a_stale_get_of_a_locked_key_claims_neither_an_age_nor_the_revision_of_the_commit() {
+    let mut scene = Scene::new(&Settings::default());
+    let committed = scene.lock(Some("new"));
+    // The follower learns the age of its state, which has the lock.
+    scene.ask(scene.follower, get(&scene.free, BOUNDED));
+    let [free, locked] = [scene.free.clone(), scene.locked.clone()]
+        .map(|name| scene.ask(scene.follower, get(&name, Consistency::Stale)));
+    let (free, locked) = (scene.reply(free), scene.reply(locked));
+    assert!(
+        matches!(free, Ok(Answer::Got { revision, age_micros: Some(_), .. }) if *revision == committed),
+        "{free:?}"
+    );
+    assert_eq!(value_of(locked).as_deref(), Some("old"));
+    assert!(
+        matches!(locked, Ok(Answer::Got { revision, age_micros: None, .. }) if *revision < committed),
+        "{locked:?}"
+    );
+}
+
+#[test]
+fn a_bounded_get_that_waited_longer_than_its_bound_needs_a_new_proof() {
+    let mut scene = Scene::new(&Settings::default());
+    let follower = scene.follower;
+    scene.lock(Some("new"));
+    let bounded = scene.ask(follower, get(&scene.locked, BOUNDED));
+    scene.assert_waits(bounded);
+
+    // The follower hears nothing while the lock goes and the key changes again.
+    scene.cluster.end_delay();
+    scene.cluster.delay(move |to, _| to == follower);
+    scene.cluster.settle();
+    scene.write(write(&scene.free, "its entry says that the lock is gone"));
+    let first = std::mem::take(&mut scene.cluster.delayed);
+    scene.write(write(&scene.locked, "newest"));
+    scene.cluster.run_ticks(4);
+
+    // It learns only that the lock is gone. Its value was overwritten twice the bound ago.
+    scene.cluster.inputs.get_mut(&follower).unwrap().extend(first.into_iter().map(|(_, input)| input));
+    scene.cluster.settle();
+    let stale = scene.ask(follower, get(&scene.locked, Consistency::Stale));
+    assert_eq!(value_of(scene.reply(stale)).as_deref(), Some("new"));
+    scene.assert_waits(bounded);
+
+    scene.cluster.end_delay();
+    scene.cluster.run_ticks(4);
+    let answer = scene.reply(bounded);
+    assert_eq!(value_of(answer).as_deref(), Some("newest"));
+    assert!(matches!(answer, Ok(Answer::Got { age_micros: Some(age), .. }) if *age <= BOUND_MICROS), "{answer:?}");
+}
