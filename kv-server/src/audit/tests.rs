@@ -1,11 +1,13 @@
 use std::{fs, path::Path};
 
+use kv_proto::v1::{self, result::Result as Answered, transact_response::Outcome as Transacted};
 use serde_json::Value;
 
 use super::{
     sink::{FILE_BYTES_MAX, OLDER_FILES},
     *,
 };
+use crate::connections::ticket::Ticket;
 
 fn audit(path: &Path) -> (Arc<Audit>, Sink) {
     let audit = Audit::new(Counter::noop());
@@ -34,6 +36,30 @@ fn floods_cost_no_act_and_each_lost_line_is_counted() {
     let [kept, lost, denied, acts] = ["ok", "lost", "denied", "unknown"].map(|outcome| lines(file.path(), outcome));
     assert_eq!(lost[0]["count"], 3_000 - kept.len());
     assert!(denied.len() == 1 && denied[0]["count"] == 3_000 && acts[0]["user"] == "admin");
+}
+
+#[test]
+fn only_a_transaction_that_commits_is_recorded_as_done() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let (audit, mut sink) = audit(file.path());
+    for (user, outcome) in [
+        ("committed", Transacted::Committed(v1::Committed::default())),
+        ("aborted", Transacted::Aborted(v1::Aborted {})),
+        ("unmet", Transacted::Unmet(v1::Unmet::default())),
+    ] {
+        let open = [b"a", b"b"].map(|key| audit.begin(Line { key: Some(key.into()), ..Line::new(user, None, "put") }));
+        let answer = Answered::Transact(v1::TransactResponse { outcome: Some(outcome) });
+        Ticket::new(None, open.into()).unwrap().answered(&Ok(answer));
+    }
+    audit.write(&mut sink, true);
+    let users = |outcome| {
+        let mut users: Vec<_> = lines(file.path(), outcome).iter().map(|line| line["user"].clone()).collect();
+        // The lines are in the order of a wall clock.
+        users.sort_by_key(Value::to_string);
+        users
+    };
+    assert_eq!(users("ok"), ["committed", "committed"]);
+    assert_eq!(users("failed"), ["aborted", "aborted", "unmet", "unmet"]);
 }
 
 #[test]
