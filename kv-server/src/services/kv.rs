@@ -44,6 +44,12 @@ impl KvService {
         Ok(if metadata.contains_key(HERE_ONLY) { self.data.clone().here_only() } else { self.data.clone() })
     }
 
+    /// Opens a stream of watches. The node's route for that is [`wire`](super::kv_watch::wire).
+    pub(super) fn open_watches(&self, request: Request<Streaming<v1::WatchRequest>>) -> Result<WatchStream, Status> {
+        let (metadata, extensions, requests) = request.into_parts();
+        Ok(WatchStream::open(self.data(&metadata, Method::Watch)?, Pass::of(&extensions), requests))
+    }
+
     async fn call(&self, request: Request<Operation>) -> Result<Answered, Status> {
         let (metadata, extensions, call) = request.into_parts();
         let data = self.data(&metadata, Method::of_wire(Some(&call)))?;
@@ -155,7 +161,6 @@ impl Kv for KvService {
     }
 
     async fn watch(&self, request: Request<Streaming<v1::WatchRequest>>) -> Result<Response<WatchStream>, Status> {
-        let (metadata, extensions, requests) = request.into_parts();
-        Ok(Response::new(WatchStream::open(self.data(&metadata, Method::Watch)?, Pass::of(&extensions), requests)))
+        self.open_watches(request).map(Response::new)
     }
 }

@@ -4,6 +4,8 @@
 //!
 //! A task reads the requests even while the client does not read its responses. They count as its unread responses then.
 
+pub(super) mod wire;
+
 use std::{
     collections::BTreeMap,
     pin::Pin,
@@ -35,12 +37,16 @@ use crate::{
 /// Memory of a waiting request beside its fields.
 const REQUEST_BYTES: usize = 256;
 
+/// A request, or the error that ends the requests. A channel allocates room for 32 items at once, so each has a box.
+type Received = Box<Result<(v1::WatchRequest, Unread), Status>>;
+
 /// The responses of all watches of a stream.
 pub(super) struct WatchStream {
     data: Data,
     pass: Pass,
     backlog: Arc<Backlog>,
-    requests: mpsc::UnboundedReceiver<Result<(v1::WatchRequest, Unread), Status>>,
+    /// `None` once the client has finished sending.
+    requests: Option<mpsc::UnboundedReceiver<Received>>,
     watches: SelectAll<Abortable<BoxStream<'static, v1::WatchResponse>>>,
     ids: BTreeMap<u64, AbortHandle>,
     closing: BoxFuture<'static, ()>,
@@ -73,7 +79,7 @@ impl WatchStream {
                 while let Some(request) = inbound.message().await.transpose() {
                     let bytes = request.as_ref().map_or(0, |request| REQUEST_BYTES + request.encoded_len());
                     let request = request.map(|request| (detached(request), Unread::new(connection.as_ref(), bytes)));
-                    if sender.send(request).is_err() || bytes == 0 {
+                    if sender.send(Box::new(request)).is_err() || bytes == 0 {
                         return;
                     }
                 }
@@ -86,7 +92,7 @@ impl WatchStream {
         let (closing, revoked) =
             (data.shared().closing.clone().cancelled_owned().boxed(), revoked(data.shared(), &pass));
         let (backlog, watches, ids) = (Backlog::new(pass.connection()), SelectAll::new(), BTreeMap::new());
-        Self { data, pass, backlog, requests, watches, ids, closing, revoked, state: State::Open }
+        Self { data, pass, backlog, requests: Some(requests), watches, ids, closing, revoked, state: State::Open }
     }
 
     /// Begins or cancels a watch.
@@ -119,19 +125,18 @@ impl WatchStream {
         {
             self.state = State::Revoked(error);
         }
-        let mut has_finished = false;
         while let State::Open = self.state
-            && !has_finished
-            && let Poll::Ready(request) = self.requests.poll_recv(context)
+            && let Some(requests) = &mut self.requests
+            && let Poll::Ready(request) = requests.poll_recv(context)
         {
-            match request.transpose()? {
+            match request.map(|boxed| *boxed).transpose()? {
                 Some((request, _unread)) => {
                     let id = request.id;
                     if let Err(error) = self.take(request) {
                         return Poll::Ready(Some(Ok(failure_to_wire(id, &error))));
                     }
                 }
-                None => has_finished = true,
+                None => self.requests = None,
             }
         }
         match (self.watches.poll_next_unpin(context), &self.state) {
@@ -142,7 +147,7 @@ impl WatchStream {
                 Poll::Ready(Some(Ok(response)))
             }
             (_, State::Revoked(error)) => Poll::Ready(Some(Err(error_to_status(error)))),
-            (Poll::Ready(None), _) if has_finished => Poll::Ready(None),
+            (Poll::Ready(None), _) if self.requests.is_none() => Poll::Ready(None),
             _ => Poll::Pending,
         }
     }

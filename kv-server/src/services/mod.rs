@@ -71,14 +71,16 @@ pub(crate) async fn serve_peers(listener: PortListener, shared: Arc<Shared>) {
 /// The services `Kv` and `Cluster`.
 fn store_routes(shared: &Arc<Shared>) -> Routes {
     // Responses are not compressed: it would cost more CPU than the saved bandwidth is worth.
-    let kv = KvServer::new(KvService::new(shared))
+    let service = Arc::new(KvService::new(shared));
+    let kv = KvServer::from_arc(Arc::clone(&service))
         .accept_compressed(CompressionEncoding::Gzip)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let cluster = ClusterServer::new(ClusterService { shared: Arc::clone(shared) })
         .accept_compressed(CompressionEncoding::Gzip)
         .max_decoding_message_size(MESSAGE_BYTES_MAX);
-    Routes::new(kv).add_service(cluster)
+    let watch = axum::routing::any(move |call| async move { kv_watch::wire::serve(&service, call).await });
+    Routes::new(kv).add_service(cluster).into_axum_router().route("/kv.v1.Kv/Watch", watch).into()
 }
 
 fn guarded(routes: Routes, port: Port, shared: &Arc<Shared>) -> Routes {
