@@ -147,13 +147,48 @@ pub(crate) struct Mailbox {
     slot: Slot,
     is_closed: AtomicBool,
     waiting: Mutex<(VecDeque<Mail>, Option<Waker>)>,
+    held_back: Mutex<HeldBack>,
+}
+
+/// The polls of a watch that this node holds back, and for how long it has held back any.
+#[derive(Default)]
+struct HeldBack {
+    polls: usize,
+    /// Since when there have been such polls without a break.
+    since: Time,
+    earlier_micros: u64,
 }
 
 impl Mailbox {
     /// Opens the mailbox of a watch. The watch must [close](Self::close) it.
     pub(crate) fn open(range: KeyRange, keys_only: bool, backlog: Arc<Backlog>, slot: Slot) -> Arc<Self> {
         slot.watches.open.increment(1);
-        Arc::new(Self { range, keys_only, backlog, slot, is_closed: AtomicBool::new(false), waiting: Mutex::default() })
+        let (is_closed, waiting, held_back) = Default::default();
+        Arc::new(Self { range, keys_only, backlog, slot, is_closed, waiting, held_back })
+    }
+
+    /// Notes that this node holds a poll back.
+    pub(crate) fn hold_back(&self, now: Time) {
+        let mut held = lock(&self.held_back);
+        if held.polls == 0 {
+            held.since = now;
+        }
+        held.polls += 1;
+    }
+
+    /// Notes that it sends such a poll.
+    pub(crate) fn let_go(&self, now: Time) {
+        let mut held = lock(&self.held_back);
+        held.polls -= 1;
+        if held.polls == 0 {
+            held.earlier_micros += now.micros_since(held.since);
+        }
+    }
+
+    /// The time on a clock that stands still while any poll is held back.
+    pub(crate) fn own_time(&self, now: Time) -> Time {
+        let held = lock(&self.held_back);
+        if held.polls == 0 { now } else { held.since }.minus_micros(held.earlier_micros)
     }
 
     /// Drops all answers, also those that are still to come.
@@ -186,17 +221,24 @@ pub(crate) struct Poll {
     id: u64,
     pub(crate) node: NodeId,
     pub(crate) shard: ShardId,
-    pub(crate) deadline_micros: u64,
+    pub(crate) deadline_micros: u32,
     arc: shard_map::Arc,
     after: Option<Revision>,
-    unlisted: Option<Bytes>,
+    /// Few polls have one, so it has a box of its own.
+    unlisted: Option<Box<Bytes>>,
 }
 
 impl Poll {
     /// The poll for an ask of the mailbox's watch.
     pub(crate) fn new(mailbox: &Arc<Mailbox>, ask: Ask) -> Box<Self> {
         let Ask { id, node, shard, deadline_micros, request: ChangesRequest { arc, after, unlisted, .. }, .. } = ask;
+        let (deadline_micros, unlisted) = (u32::try_from(deadline_micros).unwrap_or(u32::MAX), unlisted.map(Box::new));
         Box::new(Self { mailbox: Arc::clone(mailbox), id, node, shard, deadline_micros, arc, after, unlisted })
+    }
+
+    /// Whether a replica keeps it until there are changes. Otherwise it begins a watch or lists entries.
+    pub(crate) fn waits_for_changes(&self) -> bool {
+        self.after.is_some() && self.unlisted.is_none()
     }
 
     /// Whether its watch is still open.
@@ -207,13 +249,19 @@ impl Poll {
     /// Its question.
     pub(crate) fn changes(&self) -> ChangesRequest {
         let (range, keys_only) = (self.mailbox.range.clone(), self.mailbox.keys_only);
-        ChangesRequest { range, arc: self.arc, after: self.after, unlisted: self.unlisted.clone(), keys_only }
+        ChangesRequest {
+            range,
+            arc: self.arc,
+            after: self.after,
+            unlisted: self.unlisted.as_deref().cloned(),
+            keys_only,
+        }
     }
 
     /// Its request for a replica of this node.
     pub(crate) fn request(&self, now: Time) -> Request {
         let (deadline, operation) =
-            (now.plus_micros(self.deadline_micros), Operation::Changes(Box::new(self.changes())));
+            (now.plus_micros(self.deadline_micros.into()), Operation::Changes(Box::new(self.changes())));
         Request { id: RequestId(0), shard: self.shard, epoch: None, deadline, operation }
     }
 

@@ -4,8 +4,8 @@
 //! * `reader` keeps the rights and the limits of a caller for as long as its scan or watch is open.
 //! * `scan` merges the pages of shards. `watch` follows their changes, at other nodes through `lanes`.
 //!
-//! Invariant: nothing is asked for a scan or a watch while its stream is not polled. The answers that were under way count as
-//! unread responses of the caller's connection.
+//! Invariant: nothing but the start of a watch is asked for a scan or a watch while its stream is not polled. The answers that
+//! were under way count as unread responses of the caller's connection.
 
 mod lanes;
 mod reader;
@@ -22,7 +22,11 @@ use kv_core::error::Error;
 use kv_proto::v1;
 
 pub(crate) use self::reader::revoked;
-use self::{lanes::Lanes, route::Route};
+use self::{
+    lanes::Lanes,
+    route::Route,
+    watch::{Outbox, Starts},
+};
 use crate::{access::Pass, connections::mailbox::Backlog, metrics::Method, shared::Shared};
 
 /// The data of the cluster, as one node serves it. Clones share their connections to other nodes.
@@ -38,6 +42,8 @@ struct Node {
     /// Pages are long, and would delay the answers to calls.
     pages: Forwarder,
     polls: Lanes,
+    outbox: Outbox,
+    starts: Starts,
 }
 
 impl Data {
@@ -47,6 +53,8 @@ impl Data {
             calls: forwarder(shared),
             pages: forwarder(shared),
             polls: Lanes::default(),
+            outbox: Outbox::default(),
+            starts: Starts::default(),
         };
         Self { node: Arc::new(node), is_here_only: false }
     }

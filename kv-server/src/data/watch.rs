@@ -1,8 +1,14 @@
 //! Drives one watch: sends the asks of its [`Watcher`], and gives it the answers from its [`Mailbox`].
 //!
-//! New polls leave only when the reader has taken all news of the answers that have come.
+//! New polls leave only when the reader has taken all news of the answers that have come. Those for other nodes pass the [`Outbox`].
+//!
+//! Invariant: a task drives the start, and not the reader. So a reader that stalls keeps no turn of [`Starts`] from others.
+
+mod outbox;
+mod starts;
 
 use std::{
+    pin::pin,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -12,11 +18,13 @@ use kv_core::{
     error::{Error, ErrorKind},
     io::Answer,
     types::{Epoch, UserId},
-    watch::{News, Start, WatchToken, Watcher},
+    watch::{Changes, News, Start, WatchToken, Watcher},
 };
 use kv_proto::v1;
-use tokio::time::sleep;
+use tokio::{sync::oneshot, time::sleep};
 
+use self::outbox::{Line, Outgoing};
+pub(super) use self::{outbox::Outbox, starts::Starts};
 use super::{
     Data, forwarder,
     reader::{self, Reader, Source},
@@ -27,15 +35,18 @@ use crate::{
     connections::mailbox::{Backlog, Kept, Mail, Mailbox, Poll},
     convert::{changes_from_wire, changes_request_to_wire, misfit, news_to_wire, watch_from_wire},
     metrics::Method,
+    stop::stopping,
 };
 
 /// So many bytes of a token count as one followed shard. A token in the middle of a listing has a key for each arc.
 const FOLLOWED_BYTES: usize = 1024;
 
+type AllNews = Vec<(News, WatchToken)>;
+
 struct OpenWatch {
     reader: Reader,
     id: u64,
-    watcher: Watcher,
+    stage: Stage,
     mailbox: Arc<Mailbox>,
     /// News that the reader has not taken, and the account of the answer that has brought them.
     news: std::vec::IntoIter<(News, WatchToken)>,
@@ -45,6 +56,12 @@ struct OpenWatch {
     again: Vec<Box<Poll>>,
     /// The time of the request, until it has its first response.
     since: Option<Instant>,
+}
+
+enum Stage {
+    /// A task has the watcher until its first news. The task ends when this is dropped.
+    Starting(oneshot::Receiver<Result<(Watcher, AllNews), Error>>),
+    Running(Watcher),
 }
 
 pub(super) fn open(
@@ -58,7 +75,8 @@ pub(super) fn open(
     let (reader, revoked, line) = Reader::admit(data, pass, Method::Watch.name(), range.clone())?;
     // A watch has a request under way for each arc of its token, and a caller can make a token with any number of them.
     let in_token = if let Start::After(token) = &start { token.arcs() } else { 0 };
-    let followed = range.arcs(map.map()).len().max(in_token).max(token_bytes / FOLLOWED_BYTES);
+    let arcs = range.arcs(map.map());
+    let followed = arcs.len().max(in_token).max(token_bytes / FOLLOWED_BYTES);
     let begun = Watcher::new(range.clone(), start, keys_only, shared.cluster_id(), &map)
         .and_then(|watcher| Ok((watcher, shared.watches.slot(followed)?)));
     // A watch may stay open for days, so its line does not wait for its end.
@@ -69,9 +87,50 @@ pub(super) fn open(
     data.node.polls.retain(&map);
     shared.metrics.requests.came(1, false);
     let (mailbox, news) = (Mailbox::open(range, keys_only, backlog, slot), watcher.started().into_iter());
+    let stage = if news.len() > 0 {
+        Stage::Running(watcher)
+    } else {
+        let only = if let [arc] = arcs[..] { map.row_at(arc.first).map(|row| row.shard) } else { None };
+        let (data, user, mailbox, (mut sender, started)) =
+            (data.clone(), reader.user, Arc::clone(&mailbox), oneshot::channel());
+        tokio::spawn(async move {
+            let result = tokio::select! {
+                biased;
+                () = sender.closed() => return,
+                result = data.node.starts.in_turn(only, followed, first_news(&data, user, &mailbox, &mut watcher)) => result,
+            };
+            // The watch may have ended.
+            let _gone = sender.send(result.map(|news| (watcher, news)));
+        });
+        Stage::Starting(started)
+    };
     let watch =
-        OpenWatch { reader, id, watcher, mailbox, news, kept: None, again: Vec::new(), since: Some(Instant::now()) };
+        OpenWatch { reader, id, stage, mailbox, news, kept: None, again: Vec::new(), since: Some(Instant::now()) };
     Ok(reader::items(watch, revoked))
+}
+
+/// Drives a watcher until it has started. No answer has events until then.
+async fn first_news(
+    data: &Data,
+    user: UserId,
+    mailbox: &Arc<Mailbox>,
+    watcher: &mut Watcher,
+) -> Result<AllNews, Error> {
+    loop {
+        match mailbox.take() {
+            Some(Mail::Answer(id, result, _)) => {
+                let news = answered(data, mailbox, watcher, id, result)?;
+                if !news.is_empty() {
+                    return Ok(news);
+                }
+            }
+            Some(Mail::Again(poll)) => send(data, user, Duration::ZERO, poll),
+            None => {
+                ask(data, user, mailbox, watcher)?;
+                mailbox.filled().await;
+            }
+        }
+    }
 }
 
 impl Source for OpenWatch {
@@ -87,8 +146,20 @@ impl Source for OpenWatch {
             if let Some(response) = self.response()? {
                 return Ok(Some(response));
             }
-            self.ask()?;
-            self.mailbox.filled().await;
+            match &mut self.stage {
+                Stage::Starting(started) => {
+                    let (watcher, news) = started.await.map_err(|_| stopping())??;
+                    (self.stage, self.news) = (Stage::Running(watcher), news.into_iter());
+                }
+                Stage::Running(watcher) => {
+                    let (data, user) = (&self.reader.data, self.reader.user);
+                    ask(data, user, &self.mailbox, watcher)?;
+                    for poll in std::mem::take(&mut self.again) {
+                        send(data, user, Duration::ZERO, poll);
+                    }
+                    self.mailbox.filled().await;
+                }
+            }
         }
     }
 
@@ -111,29 +182,16 @@ impl OpenWatch {
                 return Ok(Some(response));
             }
             (self.news, self.kept) = Default::default();
+            let Stage::Running(watcher) = &mut self.stage else { return Ok(None) };
             match self.mailbox.take() {
                 Some(Mail::Answer(id, result, kept)) => {
-                    let (map, result) =
-                        (self.reader.data.shared().known_map()?, result.map(|found| found.map(|boxed| *boxed)));
-                    self.news = self.watcher.answered(id, result, &map, clock::now())?.into_iter();
+                    self.news = answered(&self.reader.data, &self.mailbox, watcher, id, result)?.into_iter();
                     self.kept = Some(kept);
                 }
                 Some(Mail::Again(poll)) => self.again.push(poll),
                 None => return Ok(None),
             }
         }
-    }
-
-    /// Sends a poll for each arc that has none.
-    fn ask(&mut self) -> Result<(), Error> {
-        let (data, user) = (&self.reader.data, self.reader.user);
-        for ask in self.watcher.asks(&*data.shared().known_map()?, data.shared().node()) {
-            send(data, user, Duration::from_micros(ask.pause_micros), Poll::new(&self.mailbox, ask));
-        }
-        for poll in std::mem::take(&mut self.again) {
-            send(data, user, Duration::ZERO, poll);
-        }
-        Ok(())
     }
 
     /// Counts the request as answered, once.
@@ -151,6 +209,27 @@ impl Drop for OpenWatch {
     }
 }
 
+/// Gives a watcher the result of its ask with this id.
+fn answered(
+    data: &Data,
+    mailbox: &Mailbox,
+    watcher: &mut Watcher,
+    id: u64,
+    result: Result<Option<Box<Changes>>, Error>,
+) -> Result<AllNews, Error> {
+    // A shard has not failed for the time in which this node has held polls back. Progress is due by the real time.
+    let now = if matches!(result, Ok(Some(_))) { clock::now() } else { mailbox.own_time(clock::now()) };
+    watcher.answered(id, result.map(|found| found.map(|boxed| *boxed)), &*data.shared().known_map()?, now)
+}
+
+/// Sends a poll for each arc that has none.
+fn ask(data: &Data, user: UserId, mailbox: &Arc<Mailbox>, watcher: &mut Watcher) -> Result<(), Error> {
+    for ask in watcher.asks(&*data.shared().known_map()?, data.shared().node()) {
+        send(data, user, Duration::from_micros(ask.pause_micros), Poll::new(mailbox, ask));
+    }
+    Ok(())
+}
+
 /// Sends a poll after a pause. Its answer comes to its mailbox, whether or not the reader reads.
 fn send(data: &Data, user: UserId, pause: Duration, poll: Box<Poll>) {
     if !pause.is_zero() {
@@ -164,12 +243,33 @@ fn send(data: &Data, user: UserId, pause: Duration, poll: Box<Poll>) {
     } else if poll.node == data.shared().node() {
         data.shared().inbox.poll(poll);
     } else {
-        let data = data.clone();
-        tokio::spawn(async move {
-            let result = ask_there(&data, user, &poll).await;
-            poll.answer(result);
-        });
+        let shards = data.shared().known_map().map_or(1, |map| map.map().shards.len());
+        if let Some(sent) = data.node.outbox.enter((user, poll), shards, clock::now()) {
+            send_there(data.clone(), sent);
+        }
     }
+}
+
+/// Sends a poll that has a place in its window, and passes the place on.
+fn send_there(data: Data, (user, poll): Outgoing) {
+    tokio::spawn(async move {
+        let result = {
+            let (line, mut asked) = (Line::of(&poll), pin!(ask_there(&data, user, &poll)));
+            let early = tokio::select! {
+                biased;
+                result = &mut asked => Some(result),
+                () = line.time_is_up() => None,
+            };
+            if let Some(next) = data.node.outbox.leave(line, clock::now()) {
+                send_there(data.clone(), next);
+            }
+            match early {
+                Some(result) => result,
+                None => asked.await,
+            }
+        };
+        poll.answer(result);
+    });
 }
 
 async fn ask_there(data: &Data, user: UserId, poll: &Poll) -> Result<Answer, Error> {
@@ -181,7 +281,7 @@ async fn ask_there(data: &Data, user: UserId, poll: &Poll) -> Result<Answer, Err
     let lane = data.node.polls.to(node, || forwarder(shared))?;
     let call = v1::op::Operation::Changes(changes_request_to_wire(poll.changes()));
     // The other node answers after half of this time at the latest.
-    let patience = Duration::from_micros(poll.deadline_micros);
+    let patience = Duration::from_micros(poll.deadline_micros.into());
     match lane.call_for(user, shared.cluster_id(), (node, &address), (poll.shard, Epoch(0)), call, patience).await? {
         v1::result::Result::Changes(changes) => changes_from_wire(changes, &poll.mailbox.range).map(Answer::Changes),
         _ => Err(misfit()),

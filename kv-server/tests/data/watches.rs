@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::{TryStreamExt, stream};
 use kv_client::ShardId;
 use kv_proto::v1::{self, EventKind, WatchNews, kv_client::KvClient};
 use tokio::time::timeout;
-use tonic::{Code, transport::Endpoint};
+use tonic::{Code, Request, codec::CompressionEncoding, transport::Endpoint};
 
 use crate::support::{PATIENCE, Watches, cluster, fill, metric, node, patient, sorted_keys, until, watch};
 
@@ -190,6 +191,45 @@ async fn a_watch_past_the_limit_of_the_node_is_refused_until_another_ends() {
         watches.next().await.news() == WatchNews::Started
     })
     .await;
+}
+
+#[tokio::test]
+async fn many_watches_start_at_once_and_miss_nothing_beside_many_that_are_not_read() {
+    // Each shard is at one node, so most polls of the first node go to another one.
+    let (cluster, client) = cluster(3, 12, |config| config.replication = 1).await;
+    let endpoint = Endpoint::try_from(format!("http://{}", cluster.addresses(1).unwrap().client)).unwrap();
+    let mut narrow = KvClient::new(endpoint.initial_stream_window_size(1).connect().await.unwrap());
+    let _stalled = narrow.watch(stream::iter((0..200).map(|id| watch(id, "k/")))).await.unwrap();
+    until(async || metric(&cluster, 1, "kv_watches").await > 0.0).await;
+    let mut watches = Watches::open(node(&cluster, 1).await).await;
+    let count = 200;
+    (0..count).for_each(|id| watches.send(watch(id, "k/")));
+    for _ in 0..count {
+        let response = watches.next().await;
+        assert_eq!(response.news(), WatchNews::Started, "{response:?}");
+    }
+    let all = fill(&client, "k/", 6, 1).await;
+    let mut seen: BTreeMap<u64, Vec<v1::Event>> = BTreeMap::new();
+    while seen.values().map(Vec::len).sum::<usize>() < count as usize * all.len() {
+        let response = watches.next().await;
+        assert_eq!(response.error, None);
+        seen.entry(response.id).or_default().extend(response.events);
+    }
+    assert!(seen.values().all(|events| sorted_keys(events) == all));
+}
+
+#[tokio::test]
+async fn a_stream_takes_compressed_requests_and_ends_well_when_no_watch_is_left() {
+    let (cluster, _) = cluster(1, 1, |_| {}).await;
+    let mut node = node(&cluster, 1).await.send_compressed(CompressionEncoding::Gzip);
+    let requests = [watch(1, &"k".repeat(500)), v1::WatchRequest { id: 1, cancel: true, ..Default::default() }];
+    let responses = node.watch(stream::iter(requests.into_iter().chain([watch(2, &"k".repeat(100_000))]))).await;
+    let all: Vec<_> = timeout(PATIENCE, responses.unwrap().into_inner().try_collect()).await.unwrap().unwrap();
+    assert_eq!(all.last().map(|response| (response.id, response.news())), Some((2, WatchNews::Failed)));
+
+    let mut foreign = Request::new(stream::iter([watch(1, "k/")]));
+    foreign.metadata_mut().insert(kv_proto::CLUSTER, "0".parse().unwrap());
+    assert!(node.watch(foreign).await.unwrap_err().message().contains("belongs to cluster"));
 }
 
 /// Prints the memory of idle watches: `cargo test --release -p kv-server --test data -- --ignored --nocapture`.
