@@ -41,7 +41,7 @@ const OF_NODE: [Row<Report>; 14] = [
     }),
 ];
 
-const OF_SHARD: [Row<ShardStatus>; 15] = [
+const OF_SHARD: [Row<ShardStatus>; 16] = [
     ("kv_shard_leads", "1 if the replica here leads its shard.", |shard| yes(shard.role == Role::Leader)),
     ("kv_shard_term", "The replica's term.", |shard| shard.term.0 as f64),
     ("kv_shard_commit", "The last index known to be committed.", |shard| shard.commit.0 as f64),

@@ -18,8 +18,8 @@ use crate::{
     systems::Kind,
 };
 
-/// Most watches of a stream that were asked for and have not begun. The next one waits. Thousands at once overload a slow node
-/// of kv, since each start asks the leaders of all its shards.
+/// Most watches of a stream that were asked for and have not begun. The next one waits, so that the memory that is
+/// measured is that of running watches.
 const STARTING_MAX: usize = 16;
 
 /// The keys of a watch.
