@@ -83,13 +83,13 @@ mod tests {
         let mut next = quick(None);
         assert!((&mut next).now_or_never().is_none());
         assert!(quick(Some(ShardId(1))).now_or_never().unwrap().is_ok(), "another queue");
-        running.pop().unwrap()(Err(Error::denied("no right"))).expect_err("it is denied");
+        running.remove(0)(Err(Error::denied("no right"))).expect_err("it is denied");
         assert!(next.now_or_never().unwrap().is_ok());
 
         running.push(slow());
         let mut next = quick(None);
         assert!((&mut next).now_or_never().is_none());
-        running.pop().unwrap()(Err(Error::not_applied(ErrorKind::NoQuorum, "no leader"))).expect_err("it has failed");
+        running.remove(0)(Err(Error::not_applied(ErrorKind::NoQuorum, "no leader"))).expect_err("it has failed");
         assert_eq!(next.now_or_never().unwrap().unwrap_err().kind(), ErrorKind::NoQuorum);
         assert!(quick(None).now_or_never().unwrap().is_ok(), "later watches try for themselves");
     }
