@@ -1,7 +1,9 @@
 //! `watch`: writes the changes of keys as they happen.
 //!
 //! Invariant: the token that is told at the end covers only events that were written whole. If a signal comes while the
-//! reader holds up the output, a watch after that token repeats the events of the unfinished write, and misses none.
+//! reader holds up the output for over a second, a watch after that token repeats the events of the unfinished write, and misses none.
+
+use std::{pin::pin, time::Duration};
 
 use futures_util::FutureExt;
 use kv_client::{
@@ -9,7 +11,10 @@ use kv_client::{
     console::{Told, options::Watch},
 };
 use serde_json::json;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    time::timeout,
+};
 
 use crate::{
     args::Format,
@@ -19,6 +24,8 @@ use crate::{
 
 /// Events that have come already are written together, up to about this many bytes.
 const PART_BYTES: usize = 64 * 1024;
+/// After a signal a write that is under way may take so long. Its reader may have all of it already.
+const LAST_WRITE_MAX: Duration = Duration::from_secs(1);
 
 /// Watches until a signal, an error or the end of the reader.
 pub(crate) async fn run(client: Client, watch: Watch, output: &Output) -> Result<(), Exit> {
@@ -26,11 +33,13 @@ pub(crate) async fn run(client: Client, watch: Watch, output: &Output) -> Result
     let listen = |kind| signal(kind).map_err(|error| Exit::Failure(format!("signals can't be received: {error}")));
     let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     let mut written = watching.token();
-    let ended = tokio::select! {
-        ended = follow(&mut watching, &mut written, watch.keys_only, output) => ended,
-        _ = interrupt.recv() => Ok(()),
-        _ = terminate.recv() => Ok(()),
+    let signalled = async {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
     };
+    let ended = follow(&mut watching, &mut written, watch.keys_only, output, signalled).await;
     let resume = format!("To go on from here, watch the same keys with --after {written}");
     match ended {
         Ok(()) => {
@@ -47,8 +56,9 @@ async fn follow(
     written: &mut WatchToken,
     keys_only: bool,
     output: &Output,
+    signalled: impl Future<Output = ()>,
 ) -> Result<(), Exit> {
-    let mut text = Vec::new();
+    let (mut text, mut signalled) = (Vec::new(), pin!(signalled));
     match output.format {
         Format::Json => json_line(&mut text, &json!({ "event": "started", "token": written.to_string() })),
         Format::Table => eprintln!("watching; Ctrl-C ends it"),
@@ -57,12 +67,24 @@ async fn follow(
     loop {
         let at_hand = if text.len() < PART_BYTES { watching.next().now_or_never() } else { None };
         if !matches!(at_hand, Some(Some(Ok(_)))) {
-            output.part(std::mem::take(&mut text)).await?;
+            let mut writing = pin!(output.part(std::mem::take(&mut text)));
+            tokio::select! {
+                result = &mut writing => result?,
+                () = &mut signalled => {
+                    if timeout(LAST_WRITE_MAX, writing).await.is_ok_and(|result| result.is_ok()) {
+                        *written = watching.token();
+                    }
+                    return Ok(());
+                }
+            }
             *written = watching.token();
         }
         let next = match at_hand {
             Some(next) => next,
-            None => watching.next().await,
+            None => tokio::select! {
+                next = watching.next() => next,
+                () = &mut signalled => return Ok(()),
+            },
         };
         let Some(event) = next.transpose()? else { return Ok(()) };
         let told = Told::of(&event, keys_only);
