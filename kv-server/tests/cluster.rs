@@ -94,7 +94,9 @@ async fn bad_requests_are_refused_with_a_message_and_nothing_is_lost() {
 
 #[tokio::test]
 async fn a_stream_answers_every_operation_and_requires_a_greeting() {
-    let cluster = cluster(1).await;
+    // Above the first level only the key decides, and no epoch is stale.
+    let first_level = |config: &mut kv_server::Config| config.settings.level = kv_core::level::Level::FIRST;
+    let cluster = TestCluster::start_with(1, None, first_level).await.unwrap();
     let mut unary = unary(&cluster, 1).await;
     let message = |message| v1::BatchRequestMessage { message: Some(message) };
     let batch = |ops| message(v1::batch_request_message::Message::Batch(v1::BatchRequest { ops }));

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use kv_client::{Client, ErrorKind, Outcome};
+use kv_core::level::Level;
 use kv_proto::v1::{self, Durability, Hello, Outcome as WireOutcome, op::Operation, put_request::Condition};
 use kv_server::testing::TestCluster;
 use tonic::Code;
@@ -14,7 +15,10 @@ use crate::{
 
 /// A cluster with a key that must still be there at the end.
 async fn with_a_witness() -> (TestCluster, Client) {
-    let cluster = cluster(3).await;
+    give_a_witness(cluster(3).await).await
+}
+
+async fn give_a_witness(cluster: TestCluster) -> (TestCluster, Client) {
     let client = client(&cluster).await;
     whole(&cluster, &client).await;
     client.put("witness", "unharmed").await.unwrap();
@@ -79,7 +83,9 @@ async fn keys_and_values_out_of_bounds() {
 
 #[tokio::test]
 async fn shards_epochs_and_options_that_can_not_be() {
-    let (cluster, client) = with_a_witness().await;
+    // Above the first level only the key decides, and no epoch is stale.
+    let cluster = TestCluster::start_with(3, None, |config| config.settings.level = Level::FIRST);
+    let (cluster, client) = give_a_witness(cluster.await.unwrap()).await;
     let (row, leader) = led(&cluster, &client, "witness").await;
     let mut stream = Stream::to(&leader).await;
     let overwrite = raw::put("witness", "overwritten");
