@@ -184,10 +184,12 @@ impl StageTask {
             let had = old.manifest.files.iter().zip(&old.received).find(|(had, bytes)| *had == file && **bytes > 0);
             if let Some((_, had)) = had {
                 point!(StagedFileTakenOver);
-                cx.files
-                    .rename(&format!("{from}/{}", file.name), &format!("{to}/{}", file.name))
-                    .map_err(stage_failure)?;
-                *received = *had;
+                match cx.files.rename(&format!("{from}/{}", file.name), &format!("{to}/{}", file.name)) {
+                    Ok(()) => *received = *had,
+                    // The file is fetched again. A failure would keep the old directory, and so recur with each stream.
+                    Err(error) if error.kind == DiskErrorKind::NotFound => {}
+                    Err(error) => return Err(stage_failure(error)),
+                }
             }
         }
         // A rename between directories is durable once both are synced. The old directory must be synced before it is
