@@ -44,7 +44,7 @@ pub(super) struct Transactions {
     /// The sessions for callers that have none.
     sessions: BTreeMap<ShardId, OwnSession>,
     errands: BTreeMap<u64, Errand>,
-    /// The node that answered last for each shard without a replica here.
+    /// The node to ask first for each shard without a replica here: the one that answered last, or the next behind a silent one.
     leaders: BTreeMap<ShardId, NodeId>,
     /// Finished locks that the next tick strikes off their lists.
     finished: Vec<(Position, LockId)>,

@@ -116,6 +116,9 @@ impl<S: StateStore> Node<S> {
             (Err(_), None) => return drop(self.transactions.errands.insert(number, errand)),
         };
         self.transactions.leaders.remove(&shard);
+        if failure.kind == ErrorKind::Timeout && self.replicas.get(shard).is_none() {
+            self.begin_behind(shard, from);
+        }
         if failure.kind == ErrorKind::StaleEpoch || self.replicas.get(shard).is_none() {
             point!(StepMetASplit if failure.kind == ErrorKind::StaleEpoch);
             self.keeper.ask_soon();
@@ -138,6 +141,15 @@ impl<S: StateStore> Node<S> {
                 self.transactions.errands.insert(number, errand);
             }
             Further::No => self.errand_ended(errand, Err(failure.kind), now, outputs),
+        }
+    }
+
+    /// Has the next errand for a shard begin with the node behind a silent one. A `Prepare` has time for only two silent nodes,
+    /// and would never get past them.
+    fn begin_behind(&mut self, shard: ShardId, silent: NodeId) {
+        let Some(row) = self.keeper.checked().row(shard) else { return };
+        if let Some(at) = row.replicas.iter().position(|place| place.node == silent) {
+            self.transactions.leaders.insert(shard, row.replicas[(at + 1) % row.replicas.len()].node);
         }
     }
 
