@@ -207,7 +207,8 @@ impl World {
             let mut others = (0..self.machines.len()).filter(|other| !self.divergence.is_altered(*other, shard));
             let right =
                 others.find_map(|other| self.machines[other].state_digest(shard).filter(|(at, _)| *at == index));
-            if right.is_none_or(|(_, right)| right != digest) {
+            // A leader may be ahead of all others at each look.
+            if right.map(|(_, right)| right).or_else(|| self.observer.digest_at(shard, index)) != Some(digest) {
                 return Some(format!("node {} holds a wrong state of shard {shard} at {index}", node + 1));
             }
             self.divergence.altered.remove(&(node, shard));
