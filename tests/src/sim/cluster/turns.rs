@@ -151,7 +151,7 @@ impl World {
                 self.note(node, || Note::StateLost(*shard));
             }
             Notice::Verified { shard, .. } => {
-                if !self.divergence.repaired.has_spoiled(node, *shard) {
+                if !self.divergence.repaired.has_spoiled(node, *shard) && !self.lacks_its_confirmation(node, *shard) {
                     self.injector.atlas.proven(node, *shard, self.machines[node].start);
                 }
                 self.note(node, || Note::Verified(*shard));

@@ -3,7 +3,8 @@
 //!
 //! A replica is whole if its node's log and its own files are undamaged. A node's log counts as damaged for good from
 //! the first damage on; it may then be damaged again and again. A replica's files count as damaged until a later start
-//! has proven its state, from other files or from a peer. Damage counts even if it turns out to be harmless.
+//! has proven its state, from other files or from a peer. If the damage took its note of confirmation, that start must
+//! also find a confirmed checkpoint. Damage counts even if it turns out to be harmless.
 //!
 //! A shard whose replicas move needs a majority in several sets of voters: those of its present configurations, and those
 //! of its plans ([`crate::sim::members::groups`] keeps these sets). Damage that was allowed once is allowed again only if

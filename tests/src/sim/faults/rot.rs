@@ -27,7 +27,7 @@
 use fastrand::Rng;
 use kv_core::{
     log::{Log, LogError, LogSettings, record::Recovered},
-    types::ReplicaId,
+    types::{ReplicaId, ShardId},
 };
 
 use super::injector::Kind;
@@ -133,6 +133,16 @@ impl World {
             return Some(format!("{path} is lost"));
         }
         disk.damage_any(&path, rng)
+    }
+
+    /// Whether a replica has no confirmed checkpoint after a fault took a note of confirmation. No start mends that: the
+    /// replica has nothing to give to a peer that lags until a majority confirms another checkpoint.
+    pub(crate) fn lacks_its_confirmation(&self, node: usize, shard: ShardId) -> bool {
+        self.machines[node].shard_status(shard).filter(|status| status.confirmed.is_none()).is_some_and(|status| {
+            let directory = format!("r{}/", status.replica.0);
+            let is_note = |path: &str| path.starts_with(&directory) && path.contains("/confirmed-");
+            self.damaged_paths.iter().any(|(other, path)| *other == node && is_note(path))
+        })
     }
 
     pub(crate) fn damage_store(&mut self, node: usize, kind: Kind) {
@@ -274,7 +284,7 @@ pub(crate) fn ends_in_the_hole(before: &SimDisk, after: &SimDisk) -> Vec<SimDisk
 }
 
 fn in_short(recovered: &Recovered) -> String {
-    let shard = |(shard, found): (&kv_core::types::ShardId, &kv_core::log::record::RecoveredShard)| {
+    let shard = |(shard, found): (&ShardId, &kv_core::log::record::RecoveredShard)| {
         let last = found.entries.last().map_or(found.boundary.index, |entry| entry.index);
         format!("shard {shard} {:?} {}..{last}", found.hard_state, found.boundary.index)
     };
