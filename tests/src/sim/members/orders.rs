@@ -219,7 +219,10 @@ impl World {
             Ok(other) => self.fail("each request is answered once", format!("an order was answered with {other:?}")),
             Err(error) => {
                 let leader = error.leader().map(|leader| leader.0 as usize - 1).filter(|leader| *leader != node);
-                if let Some(leader) = leader.filter(|_| !order.is_passed_on)
+                // As a server does: a refusal of the second attempt would hide that the first may have split the shard.
+                let may_be_split =
+                    matches!(order.command, ClusterCommand::Split { .. }) && error.outcome() == Outcome::Unknown;
+                if let Some(leader) = leader.filter(|_| !order.is_passed_on && !may_be_split)
                     && let Fate::Arrives(at, _) = self.network.send(self.now, node, leader, 0)
                 {
                     return self.push_order(at - self.now, leader, Order { is_passed_on: true, ..order });
