@@ -116,9 +116,9 @@ impl<S: StateStore> Node<S> {
             (Err(_), None) => return drop(self.transactions.errands.insert(number, errand)),
         };
         self.transactions.leaders.remove(&shard);
-        if failure.kind == ErrorKind::Timeout && self.replicas.get(shard).is_none() {
-            self.begin_behind(shard, from);
-        }
+        let is_silent = failure.kind == ErrorKind::Timeout && self.replicas.get(shard).is_none();
+        let next = if is_silent { self.node_behind(shard, from) } else { None };
+        self.transactions.leaders.extend(next.map(|next| (shard, next)));
         if failure.kind == ErrorKind::StaleEpoch || self.replicas.get(shard).is_none() {
             point!(StepMetASplit if failure.kind == ErrorKind::StaleEpoch);
             self.keeper.ask_soon();
@@ -129,12 +129,12 @@ impl<S: StateStore> Node<S> {
         let kind = if is_patient { ErrorKind::NoQuorum } else { failure.kind };
         let error = Error::unknown(kind, "a step has failed").with(|detail| detail.leader = leader);
         let gives_up = mutant!("GC1" | "GC5") && matches!(errand.step, Step::Decide(_));
-        match errand
-            .relay
-            .as_mut()
-            .filter(|_| !gives_up)
-            .map_or(Further::No, |relay| relay.failed(from, &error, self.steady))
-        {
+        let relay = errand.relay.as_mut().filter(|_| !gives_up);
+        let further = relay.map_or(Further::No, |relay| relay.failed(from, &error, self.steady));
+        if next.is_some() {
+            errand.relay = errand.relay.map(|relay| relay.toward(leader.or(next)));
+        }
+        match further {
             Further::AtOnce => self.send_errand(Some(number), errand, now, outputs),
             Further::AfterPause(micros) => {
                 (errand.asked, errand.due) = (None, self.steady.plus_micros(micros));
@@ -144,13 +144,12 @@ impl<S: StateStore> Node<S> {
         }
     }
 
-    /// Has the next errand for a shard begin with the node behind a silent one. A `Prepare` has time for only two silent nodes,
-    /// and would never get past them.
-    fn begin_behind(&mut self, shard: ShardId, silent: NodeId) {
-        let Some(row) = self.keeper.checked().row(shard) else { return };
-        if let Some(at) = row.replicas.iter().position(|place| place.node == silent) {
-            self.transactions.leaders.insert(shard, row.replicas[(at + 1) % row.replicas.len()].node);
-        }
+    /// The node behind a silent one in a shard's row. The next attempt goes there, and so does the next errand. A `Prepare` has
+    /// time for only two silent nodes, and would not get past them if it began anew.
+    fn node_behind(&self, shard: ShardId, silent: NodeId) -> Option<NodeId> {
+        let replicas = &self.keeper.checked().row(shard)?.replicas;
+        let at = replicas.iter().position(|place| place.node == silent)?;
+        Some(replicas[(at + 1) % replicas.len()].node)
     }
 
     /// Sends the errands again whose wait or pause is over.
