@@ -55,6 +55,11 @@ fn stage_failure(error: DiskError) -> Failure {
     }
 }
 
+/// A file that is lost before its sync ends only the stream. Any other failure of a sync ends the process.
+fn lost_or_fatal(error: DiskError) -> Failure {
+    if error.kind == DiskErrorKind::NotFound { stage_failure(error) } else { error.into() }
+}
+
 /// Removes a staging directory.
 pub(super) fn discard<F: FileDisk, S>(
     cx: &mut Context<F, S>,
@@ -193,8 +198,11 @@ impl StageTask {
             }
         }
         // A rename between directories is durable once both are synced. The old directory must be synced before it is
-        // removed.
-        cx.files.sync_directory(&from)?;
+        // removed, unless it is lost as a whole.
+        match cx.files.sync_directory(&from) {
+            Err(error) if error.kind == DiskErrorKind::NotFound => {}
+            synced => synced?,
+        }
         cx.files.sync_directory(&to)?;
         Ok(discard(cx, other.0, other.1)?)
     }
@@ -299,9 +307,9 @@ impl VerifyTask {
                 self.phase = Phase::Sync(names);
             }
             Phase::Sync(left) => match left.pop_front() {
-                Some(name) => cx.files.sync(&format!("{directory}/{name}"))?,
+                Some(name) => cx.files.sync(&format!("{directory}/{name}")).map_err(lost_or_fatal)?,
                 None => {
-                    cx.files.sync_directory(&directory)?;
+                    cx.files.sync_directory(&directory).map_err(lost_or_fatal)?;
                     self.phase = Phase::Prove(open_as_offered(&mut cx.files, &directory, &staging.manifest)?);
                 }
             },
