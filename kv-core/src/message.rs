@@ -68,6 +68,8 @@ pub enum PeerMessage {
         round: LeadershipRound,
         /// Shards whose replica on the sending node is still in the term of the question; at most [`LEADERSHIPS_MAX`].
         shards: Vec<ShardId>,
+        /// For so long these replicas help to elect no other leader; 0 without read leases.
+        promise_micros: u64,
     },
     /// Asks for a checkpoint, on behalf of a replica that has no readable one.
     StateAsk {

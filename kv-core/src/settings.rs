@@ -13,6 +13,9 @@ pub struct Settings {
     /// Election timeout. A follower that has heard from no leader campaigns after a random time between this and twice
     /// as long.
     pub election_ticks: u64,
+    /// Whether leaders answer reads without a round while a majority has promised not to elect another, and whether this
+    /// node makes such promises. Reads are then only right while no node's clock runs 1.5 times as fast as another's.
+    pub read_lease: bool,
     /// Time for which a shard's preferred leader must have been healthy and caught up before the leadership is handed
     /// over to it.
     pub hand_over_ticks: u64,
@@ -89,6 +92,27 @@ pub struct Settings {
 const SHRUNK_BYTES_LEAST: usize = 2 * 1024 * 1024;
 
 impl Settings {
+    /// The longest read lease of this node's leaders: half an election timeout, or 0 without leases.
+    #[must_use]
+    pub fn lease_micros(&self) -> u64 {
+        if self.read_lease { self.tick_micros.saturating_mul(self.election_ticks) / 2 } else { 0 }
+    }
+
+    /// The time for which a replica helps to elect nobody after it has recognised its leader: one and a half leases. That
+    /// is less than an election timeout, so that the election after a leader's death does not wait for it.
+    #[must_use]
+    pub fn promise_micros(&self) -> u64 {
+        self.lease_micros() / 2 * 3
+    }
+
+    /// The lease that a peer's promise of this length allows.
+    pub(crate) fn lease_micros_for(&self, promise_micros: u64) -> u64 {
+        if mutant!("R7") && self.read_lease {
+            return promise_micros;
+        }
+        self.lease_micros().min(promise_micros / 3 * 2)
+    }
+
     /// The longest time of a stream. A later stream resumes the files, but not their verification. So that may take ten
     /// times as long: otherwise each attempt for a large shard could end at the same point.
     #[must_use]
@@ -132,6 +156,7 @@ impl Default for Settings {
             tick_micros: 50_000,
             heartbeat_ticks: 2,
             election_ticks: 10,
+            read_lease: false,
             hand_over_ticks: 200,
             hand_over_pause_ticks: 1_200,
             checkpoint_ticks: 1_200,

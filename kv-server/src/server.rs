@@ -38,7 +38,7 @@ use crate::{
     clock,
     config::{Config, Listeners},
     connections::port::Port,
-    disk::{DATA_FORMAT, DataDirectory, DirectoryError, IndexStore, RealFiles, RealLog},
+    disk::{DATA_FORMAT, DataDirectory, DirectoryError, IndexStore, RealFiles, RealLog, keep_promises},
     http,
     node::{
         checkpoint_jobs, checkpoint_thread, contact_list, disk_space,
@@ -101,13 +101,14 @@ impl Server {
     ///
     /// # Errors
     /// If the configuration or the data directory is refused.
-    pub fn start_with(config: Config, listeners: Listeners) -> Result<Self, Failure> {
+    pub fn start_with(mut config: Config, listeners: Listeners) -> Result<Self, Failure> {
         config.check()?;
         let addresses = addresses(&listeners).map_err(|error| Failure::new(Trouble::Address, error.to_string()))?;
         let tls = config.tls.as_ref().map(|tls| NodeTls::open(tls, host_of(config.own_address().unwrap_or_default())));
         let tls = tls.transpose().map_err(|reason| Failure::new(Trouble::Configuration, reason))?;
         let directory = DataDirectory::open(&config.data, config.node)?;
         check_level(&config, &directory)?;
+        keep_promises(directory.path(), &mut config.settings)?;
         let known = directory.identity().map(|identity| identity.node).filter(|node| *node != NodeId(0));
         let node = known.or(Some(config.node).filter(|_| config.join.is_empty()));
         let shared = Shared::new(&config, node, tls);

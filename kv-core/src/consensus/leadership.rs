@@ -14,7 +14,7 @@ use crate::{
     message::{RaftMessage, RaftMessageKind},
     shard_map::ShardRow,
     turn::Context,
-    types::{LogIndex, LogTime, NodeId, ReplicaId, Term},
+    types::{LogIndex, LogTime, NodeId, ReplicaId, Term, Time},
 };
 
 /// For so many ticks the preferred leader of a new shard, or of one that it has just loaded, campaigns every other
@@ -120,9 +120,9 @@ impl Leadership {
 impl Consensus {
     /// The preferred leader of a shard campaigns at once when the cluster is founded, and again until the others have
     /// been founded too.
-    pub(crate) fn campaign_first(&mut self) {
+    pub(crate) fn campaign_first(&mut self, steady: Time) {
         self.leadership.eager_ticks = EAGER_TICKS;
-        if self.may_campaign_early() {
+        if self.may_campaign_early(steady) {
             let _ = self.raft.campaign();
         }
     }
@@ -134,12 +134,13 @@ impl Consensus {
         let is_preferred = cx.map.row(self.shard).and_then(ShardRow::preferred_leader) == Some(cx.node);
         if is_preferred && self.raft.raft.leader_id == 0 && !cx.is_unfit_to_lead() {
             point!(PreferredLeaderCampaigned);
-            self.campaign_first();
+            self.campaign_first(cx.steady);
         }
     }
 
     fn campaign_again<S: StateStore>(&mut self, cx: &Context<'_, S>) {
-        if self.leadership.eager_ticks == 0 {
+        // The promise of a start may last longer than all of these ticks.
+        if self.leadership.eager_ticks == 0 || (self.is_bound(cx.steady) && self.raft.raft.leader_id == 0) {
             return;
         }
         // A new shard's replica may lead before its state is proven; but not where it would have to hand the leadership
@@ -147,7 +148,7 @@ impl Consensus {
         let goes_on = self.raft.raft.leader_id == 0 && !cx.is_unfit_to_lead();
         let ticks = if goes_on { self.leadership.eager_ticks - 1 } else { 0 };
         self.leadership.eager_ticks = ticks;
-        if ticks % 2 == 1 && self.may_campaign_early() {
+        if ticks % 2 == 1 && self.may_campaign_early(cx.steady) {
             point!(FirstCampaignRepeated);
             let _ = self.raft.campaign();
         }
@@ -155,7 +156,7 @@ impl Consensus {
 
     /// A campaign that doesn't wait for an election timeout must not spoil a candidacy: the replica's own, which raft
     /// would give up for a new one with all votes that are under way, or one that it has just voted for.
-    fn may_campaign_early(&self) -> bool {
+    fn may_campaign_early(&self, steady: Time) -> bool {
         let raft = &self.raft.raft;
         let is_vote_fresh = ![0, raft.id].contains(&raft.vote) && raft.election_elapsed < VOTE_TICKS;
         point!(EarlyCampaignSpared if raft.state == StateRole::Candidate || is_vote_fresh);
@@ -166,6 +167,7 @@ impl Consensus {
             && !is_vote_fresh
             && !self.is_installing()
             && !self.leadership.is_stopping
+            && !self.is_bound(steady)
     }
 
     /// The replica's state is lost: it leaves the first campaign to replicas that have one, and offers its checkpoint
@@ -195,7 +197,7 @@ impl Consensus {
     /// `is_current` says that the state was once proven to be current.
     pub(crate) fn tick<S: StateStore>(&mut self, applied: Option<LogIndex>, is_current: bool, cx: &mut Context<'_, S>) {
         let (role, term) = (self.raft.raft.state, self.raft.raft.term);
-        let timeout = self.election.timeout(role, term, self.eagerness(applied.is_some()));
+        let timeout = self.election.timeout(role, term, self.eagerness(applied.is_some(), cx.steady));
         self.raft.raft.set_randomized_election_timeout(timeout);
         self.tick_followers();
         point!(TimeoutWhileInstalling if self.is_installing() && self.raft.raft.election_elapsed as u64 >= 2 * cx.settings.election_ticks);
@@ -212,8 +214,8 @@ impl Consensus {
         }
     }
 
-    fn eagerness(&self, has_state: bool) -> Eagerness {
-        if self.is_installing() || self.leadership.is_stopping {
+    fn eagerness(&self, has_state: bool, steady: Time) -> Eagerness {
+        if self.is_installing() || self.leadership.is_stopping || self.is_bound(steady) {
             Eagerness::Never
         } else if has_state {
             Eagerness::Ready
@@ -246,6 +248,10 @@ impl Consensus {
         point!(VoteRefused if message.reject && message.kind == RaftMessageKind::RequestVoteResponse);
         if message.kind == RaftMessageKind::TimeoutNow && self.leadership.is_stopping {
             point!(HandOverRefused);
+            return Ok(());
+        }
+        if self.would_break_promise(message, cx.steady) {
+            point!(ElectionHeldByAPromise);
             return Ok(());
         }
         if message.kind == RaftMessageKind::Append {
@@ -390,6 +396,7 @@ impl Consensus {
             // Without the entry keys go later, never earlier.
             let _ = self.propose(encode_batch(&[Command::Time(time)]));
         }
+        self.give_up_leases();
         self.raft.transfer_leader(to.0);
     }
 

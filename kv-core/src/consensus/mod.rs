@@ -10,6 +10,7 @@
 //! - [`Consensus::propose`] appends a leader's entry.
 //! - [`Consensus::carry_out_plan`] changes the group's replicas ([`members`]).
 //! - [`Consensus::take_ready`] and [`Consensus::release`] write and sync ([`ready`]).
+//! - [`promise`] holds elections back while the leader may have a read lease.
 //! - [`heartbeats`] stands in for raft while a replica has nothing to do but to keep its leadership, or to follow.
 
 mod catch_up;
@@ -22,6 +23,7 @@ mod log;
 mod members;
 #[cfg(kv_mutants)]
 mod planted;
+mod promise;
 mod ready;
 mod validate;
 
@@ -37,6 +39,7 @@ use self::{
     followers::Followers,
     leadership::Leadership,
     members::Changes,
+    promise::Promise,
     ready::Flight,
 };
 pub(crate) use self::{
@@ -78,6 +81,7 @@ pub(crate) struct Consensus {
     /// The snapshot that raft was given, until it has refused it or the block with its install is synced.
     snapshot: Option<SteppedSnapshot>,
     leadership: Leadership,
+    promise: Promise,
     followers: Followers,
     catch_up: CatchUp,
     changes: Changes,
@@ -180,6 +184,7 @@ impl Consensus {
             handed_out,
             snapshot: None,
             leadership: Leadership::default(),
+            promise: Promise::at_start(settings),
             followers: Followers::default(),
             catch_up: CatchUp::new(is_new),
             changes: Changes::default(),

@@ -137,8 +137,8 @@ impl<S: StateStore> Node<S> {
             PeerMessage::LeadershipAsk { round, leaderships } => {
                 return self.leadership_asked(from, round, &leaderships, outputs);
             }
-            PeerMessage::LeadershipAnswer { round, shards } => {
-                return self.leadership_answered(from, round, &shards, outputs);
+            PeerMessage::LeadershipAnswer { round, shards, promise_micros } => {
+                return self.leadership_answered(from, round, &shards, promise_micros, outputs);
             }
             _ => {}
         }

@@ -137,6 +137,8 @@ pub struct NodeStatus {
     pub log_stalled: bool,
     /// Whether acknowledged async writes are not decided yet.
     pub has_undecided: bool,
+    /// How many reads its leaders have answered on a lease since the start, with those for followers.
+    pub leased_reads: u64,
 }
 
 impl<S: StateStore> Node<S> {
@@ -161,6 +163,10 @@ impl<S: StateStore> Node<S> {
         }
         let step_max = if mutant!("GE7") { u64::MAX } else { STEADY_STEP_MICROS_MAX };
         self.steady = self.steady.plus_micros(now.micros_since(self.last_turn).min(step_max));
+        // The steady clock loses no time between two such pauses, so that leases can go by it.
+        if now.micros_since(self.last_turn) > (self.settings.lease_micros() / 2).min(STEADY_STEP_MICROS_MAX) {
+            self.rounds.note_pause(self.steady);
+        }
         self.last_turn = now;
         self.scan_bytes_left = self.settings.apply_bytes_max;
         self.apply_bytes_left = self.settings.apply_bytes_max;
@@ -264,6 +270,7 @@ impl<S: StateStore> Node<S> {
             room_bytes: self.room_bytes(),
             log_stalled: self.log_stalled,
             has_undecided: self.has_undecided(),
+            leased_reads: self.rounds.leased(),
         }
     }
 

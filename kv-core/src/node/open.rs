@@ -210,7 +210,7 @@ impl<S: StateStore> Node<S> {
             self.dirty(shard);
         }
         for shard in first {
-            self.with_replica(*shard, now, outputs, |replica, _| replica.campaign_first());
+            self.with_replica(*shard, now, outputs, |replica, cx| replica.campaign_first(cx.steady));
         }
     }
 }

@@ -6,6 +6,7 @@ use super::Node;
 use crate::{
     disk::StateStore,
     io::Output,
+    level::Level,
     message::{ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, PeerMessage},
     types::{NodeId, ShardId},
 };
@@ -16,7 +17,7 @@ pub(super) const NOT_HERE: &str = "it is about a shard that does not stand here"
 impl<S: StateStore> Node<S> {
     /// A peer asks for which of these shards it is still known here as the leader.
     pub(super) fn leadership_asked(
-        &self,
+        &mut self,
         from: NodeId,
         round: LeadershipRound,
         leaderships: &[ClaimedLeadership],
@@ -41,8 +42,25 @@ impl<S: StateStore> Node<S> {
             Self::refuse(from, Some(shard), reason, outputs);
         }
         if !shards.is_empty() {
-            outputs.push(Output::Send { to: from, message: PeerMessage::LeadershipAnswer { round, shards } });
+            let promise_micros = self.promise(&shards);
+            let message = PeerMessage::LeadershipAnswer { round, shards, promise_micros };
+            outputs.push(Output::Send { to: from, message });
         }
+    }
+
+    /// Binds the replicas of these shards to their leaders, and returns for how long. Nothing is promised while the node
+    /// could go back to release 0.1.0, which would vote at once after its start.
+    fn promise(&mut self, shards: &[ShardId]) -> u64 {
+        let micros = self.settings.promise_micros();
+        if micros == 0 || self.keeper.map().members.level < Level::MEMBERS {
+            return 0;
+        }
+        for shard in shards {
+            if let Some(slot) = self.replicas.slot(*shard) {
+                slot.replica.promise(self.steady.plus_micros(micros));
+            }
+        }
+        micros
     }
 
     /// A peer still knows this node as the leader of these shards.
@@ -51,6 +69,7 @@ impl<S: StateStore> Node<S> {
         from: NodeId,
         round: LeadershipRound,
         shards: &[ShardId],
+        promise_micros: u64,
         outputs: &mut Vec<Output>,
     ) {
         if shards.is_empty() || shards.len() > LEADERSHIPS_MAX {
@@ -63,9 +82,10 @@ impl<S: StateStore> Node<S> {
         if !self.rounds.was_sent(round) {
             return Self::refuse(from, None, "it answers a round that was never asked", outputs);
         }
+        let lease_micros = self.settings.lease_micros_for(promise_micros);
         let mut lie = None;
         for shard in shards {
-            match self.replicas.get_mut(*shard).map(|replica| replica.recognised(from, round.number)) {
+            match self.replicas.get_mut(*shard).map(|replica| replica.recognised(from, round.number, lease_micros)) {
                 Some(Ok(true)) => self.dirty(*shard),
                 Some(Ok(false)) => {}
                 Some(Err(reason)) => lie = lie.or(Some((*shard, reason))),

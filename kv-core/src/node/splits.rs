@@ -338,7 +338,7 @@ impl<S: StateStore> Node<S> {
                 self.with_replica(shard, now, outputs, |replica, cx| {
                     replica.load(cx);
                     if is_preferred {
-                        replica.campaign_first();
+                        replica.campaign_first(cx.steady);
                     }
                 });
                 self.dirty(shard);

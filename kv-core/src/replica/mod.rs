@@ -16,6 +16,7 @@
 mod events;
 mod expiry;
 pub(crate) mod quiescence;
+mod rounds;
 mod status;
 mod transactions;
 
@@ -30,7 +31,7 @@ use crate::{
     io::{Durability, Notice, Request},
     level::Level,
     log::record::{Boundary, RecoveredShard},
-    message::{ClaimedLeadership, RaftMessage},
+    message::RaftMessage,
     planner::ShardSize,
     requests::Requests,
     settings::Settings,
@@ -38,7 +39,7 @@ use crate::{
     snapshots::{Fault, Snapshots},
     state::{ShardState, record::StateHeader},
     turn::Context,
-    types::{BatchNumber, LogIndex, NodeId, ReplicaId, ShardId, Term},
+    types::{BatchNumber, LogIndex, NodeId, ReplicaId, ShardId, Term, Time},
 };
 
 /// Passes over a replica in one turn. Work that is left after them waits for the next turn.
@@ -371,8 +372,8 @@ impl Replica {
 /// Leadership.
 impl Replica {
     /// The preferred leader of a new shard campaigns at once.
-    pub(crate) fn campaign_first(&mut self) {
-        self.consensus.campaign_first();
+    pub(crate) fn campaign_first(&mut self, steady: Time) {
+        self.consensus.campaign_first(steady);
     }
 
     /// The node is about to stop: the replica hands its leadership over, and takes none.
@@ -419,31 +420,6 @@ impl Replica {
     /// The node's clock went back by so much.
     pub(crate) fn clock_went_back(&mut self, micros: u64) {
         self.requests.clock_went_back(micros);
-    }
-}
-
-/// Reads that must be proven.
-impl Replica {
-    /// Whether this replica still takes the asking one for its leader.
-    ///
-    /// # Errors
-    /// If no honest replica asks so.
-    pub(crate) fn recognises(
-        &self,
-        from: NodeId,
-        claimed: ClaimedLeadership,
-        map: &CheckedMap,
-    ) -> Result<bool, &'static str> {
-        self.consensus.recognises(from, claimed, map)
-    }
-
-    /// The replica on another node recognised this one in a round: true if that proves anything that was not proven
-    /// before.
-    ///
-    /// # Errors
-    /// If no honest node says so.
-    pub(crate) fn recognised(&mut self, from: NodeId, number: u64) -> Result<bool, &'static str> {
-        self.requests.recognised(from, number, &self.consensus)
     }
 }
 

@@ -3,7 +3,7 @@
 //!
 //! - [`admission`]: a request is refused at once with the reason, or queued.
 //! - [`proposals`]: queued commands become entries of the log, of the size that [`entry_size`] allows.
-//! - [`reads`]: rounds and probes prove how new the state must be.
+//! - [`reads`]: rounds and [`probes`] prove how new the state must be. A [`lease`] saves rounds.
 //! - [`answers`]: each request gets its answer, exactly once.
 //! - [`ranges`]: pages and changes are read, within a budget for each turn. [`watches`]: requests wait for changes.
 //! - [`blocked`]: reads and writes wait for the locks of transactions over shards.
@@ -13,6 +13,8 @@ mod admission;
 mod answers;
 mod blocked;
 mod entry_size;
+mod lease;
+mod probes;
 mod proposals;
 mod ranges;
 mod reads;

@@ -8,28 +8,21 @@
 //! Invariant: a read never joins a round that has begun. It waits for one that begins later.
 //!
 //! Invariant: raft's own lease (`LeaseBased`) is never used. It looks at no clock, and its reads are stale under
-//! partitions.
-//!
-//! At a replica that does not lead, a read of bounded age asks the leader for an index by a probe of our own. The state
-//! is then at most as old as the moment at which the probe was sent, on this node's clock. A heartbeat does not show
-//! how old a state is. At the leader such a read shares a round, and its age reaches back to when that began: a leader
-//! that stood still meanwhile may have been deposed, and does not know it. A read that wants a newer state than an
-//! answer can prove goes on asking once a tick, not as fast as the network brings answers.
-//!
-//! A peer's message about reads counts only if the peer holds the shard, and an answer to a probe only from the leader
-//! that was asked: a node that could answer for another could have old states taken for new ones. A peer waits with its
-//! newest probe only.
+//! partitions. Ours ([`super::lease`]) is off by default.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::Requests;
+use super::{
+    Requests,
+    lease::{Lease, Left},
+    probes::FollowerReads,
+};
 use crate::{
-    consensus::{Consensus, INDEX_MAX, NO_MEMBER, OUT_OF_RANGE},
+    consensus::{Consensus, NO_MEMBER},
     disk::StateStore,
-    io::{Consistency, Notice},
-    message::{ClaimedLeadership, PeerMessage},
+    io::Consistency,
+    message::ClaimedLeadership,
     scan::PageRequest,
-    snapshots::Snapshots,
     turn::Context,
     types::{Epoch, Key, LogIndex, NodeId, ReplicaId, RequestId, Term, Time},
     watch::ChangesRequest,
@@ -74,11 +67,12 @@ pub(super) struct Reads {
     /// Not yet in a round.
     pub(super) waiting: Vec<Waiter>,
     /// The newest probe of each node that is not yet in a round.
-    probes: BTreeMap<NodeId, u64>,
+    pub(super) probes: BTreeMap<NodeId, u64>,
     /// Under way, oldest first.
     rounds: VecDeque<Round>,
     /// The last round in which each other replica recognised this one.
     recognised: BTreeMap<ReplicaId, u64>,
+    lease: Lease,
     /// Ticks since the last round was asked.
     unanswered_ticks: u64,
     /// The rounds under way are to be asked again.
@@ -98,6 +92,8 @@ pub(super) struct Reads {
 struct Round {
     number: u64,
     began_at: Time,
+    /// The same moment on the node's steady clock.
+    began_steady: Time,
     /// The commit index when it began.
     index: LogIndex,
     waiters: Vec<Waiter>,
@@ -109,30 +105,6 @@ pub(super) struct Proven {
     pub(super) index: LogIndex,
     pub(super) as_of: Time,
     pub(super) waiter: Waiter,
-}
-
-/// Reads of bounded age at a replica that does not lead.
-#[derive(Debug, Default)]
-pub(super) struct FollowerReads {
-    /// Waiting for a state that is fresh enough.
-    pub(super) waiting: Vec<Read>,
-    /// The probe under way.
-    probe: Option<Probe>,
-    /// The state is at least as new as everything acknowledged before this time.
-    pub(super) fresh_as_of: Option<Time>,
-}
-
-#[derive(Debug)]
-struct Probe {
-    number: u64,
-    /// The leader that was asked.
-    of: NodeId,
-    asked_at: Time,
-    ticks: u64,
-    index: Option<LogIndex>,
-    /// The node that was asked knows no index: it does not lead any more, or too many wait there. It is asked again at
-    /// the next tick, or the two would go on asking and answering as fast as the network allows.
-    in_vain: bool,
 }
 
 impl Reads {
@@ -189,26 +161,12 @@ impl Reads {
         self.ask_again = !self.rounds.is_empty() && self.unanswered_ticks >= heartbeat_ticks && !mutant!("B4");
     }
 
-    /// The probe's index is applied: the state is as new as the moment at which the probe was sent.
-    pub(super) fn settle_probe(&mut self, applied: LogIndex) {
-        let follower = &mut self.follower;
-        if let Some(probe) = &follower.probe
-            && let Some(index) = probe.index
-        {
-            if index > applied && !crate::mutant!("B6") {
-                point!(ProbeWaitedForApply);
-                return;
-            }
-            follower.fresh_as_of = follower.fresh_as_of.max(Some(probe.asked_at));
-            follower.probe = None;
-        }
-    }
-
     /// Role or term changed: earlier rounds and indexes prove nothing any more.
     pub(super) fn start_again(&mut self) {
         point!(ReadAskedAgain if !self.rounds.is_empty());
         point!(ReadProvenAskedAgain if !self.proven.is_empty());
         self.recognised.clear();
+        self.lease.end();
         // The next leader is asked at once, and no read waits for an index that an earlier one has told.
         self.follower.probe = None;
         self.follower.waiting.iter_mut().for_each(|read| read.asked = false);
@@ -289,13 +247,24 @@ impl Requests {
             let probes = std::mem::take(&mut self.reads.probes);
             waiters.extend(probes.into_iter().map(|(from, probe)| Waiter::Probe { from, probe }));
         }
+        let left = self.reads.lease.left(cx.steady, cx.rounds.awake_since(), consensus);
+        if left != Left::Nothing && consensus.term() == self.reads.term {
+            point!(ReadByLease);
+            cx.rounds.count_leased(waiters.len());
+            self.prove(consensus.commit(), cx.now, std::mem::take(&mut waiters));
+            if left == Left::Much || !self.reads.rounds.is_empty() {
+                return;
+            }
+            point!(LeaseRenewed);
+        }
         if let Some(last) = self.reads.rounds.back_mut()
             && mutant!("R1")
         {
             last.waiters.extend(waiters);
             return;
         }
-        let round = Round { number: cx.rounds.next(), began_at: cx.now, index: consensus.commit(), waiters };
+        let (number, index) = (cx.rounds.next(), consensus.commit());
+        let round = Round { number, began_at: cx.now, began_steady: cx.steady, index, waiters };
         self.reads.term = consensus.term();
         self.reads.rounds.push_back(round);
         self.ask_peers(consensus, cx);
@@ -331,6 +300,7 @@ impl Requests {
         &mut self,
         from: NodeId,
         number: u64,
+        lease_micros: u64,
         consensus: &Consensus,
     ) -> Result<bool, &'static str> {
         let Some(replica) = consensus.replica_on(from) else {
@@ -339,6 +309,9 @@ impl Requests {
         if !consensus.leads() || consensus.term() != self.reads.term {
             point!(RoundOfThePastProven);
             return Ok(false);
+        }
+        if let Some(round) = self.reads.rounds.iter().rfind(|round| round.number <= number || mutant!("R8")) {
+            self.reads.lease.grant(replica, round.began_steady, lease_micros);
         }
         let last = self.reads.recognised.entry(replica).or_default();
         *last = number.max(*last);
@@ -362,98 +335,16 @@ impl Requests {
             }
             has_proven = true;
             let Some(Round { began_at: as_of, index, waiters, .. }) = self.reads.rounds.pop_front() else { break };
-            let acknowledged = self.proposals.acknowledged_up_to();
-            point!(ReadWaitedForAsync if acknowledged > index);
-            let index = index.max(acknowledged);
-            self.reads.proven.extend(waiters.into_iter().map(|waiter| Proven { index, as_of, waiter }));
+            self.prove(index, as_of, waiters);
         }
         has_proven
     }
 
-    /// Sends a probe for the reads of bounded age that wait, if none is under way, or none that may still be answered.
-    pub(crate) fn ask_probe<S: StateStore>(
-        &mut self,
-        is_tick: bool,
-        consensus: &Consensus,
-        snapshots: &Snapshots,
-        cx: &mut Context<'_, S>,
-    ) {
-        let election_ticks = cx.settings.election_ticks;
-        if let Some(probe) = &mut self.reads.follower.probe {
-            probe.ticks += u64::from(is_tick);
-            let is_lost = probe.index.is_none() && probe.ticks >= election_ticks;
-            if !(is_lost || (probe.in_vain && is_tick)) {
-                return;
-            }
-            point!(ProbeAskedAgain if !probe.in_vain);
-            self.reads.follower.probe = None;
-        }
-        let is_idle = self.reads.follower.waiting.is_empty()
-            && !(is_tick && consensus.needs_current_index() && snapshots.state().is_some())
-            && !self.watches.need_a_probe(self.reads.follower.fresh_as_of, cx.now);
-        if is_idle || consensus.leads() {
-            return;
-        }
-        let Some(leader) = consensus.leader() else { return };
-        self.reads.follower.waiting.iter_mut().for_each(|read| read.asked = true);
-        let number = cx.unique.next_number();
-        self.reads.follower.probe =
-            Some(Probe { number, of: leader, asked_at: cx.now, ticks: 0, index: None, in_vain: false });
-        cx.send(
-            leader,
-            PeerMessage::ReadProbe { shard: self.shard, probe: number, is_watched: !self.watches.is_idle() },
-        );
-    }
-
-    /// Another replica asks for a current index.
-    pub(crate) fn probed<S: StateStore>(
-        &mut self,
-        from: NodeId,
-        probe: u64,
-        is_watched: bool,
-        consensus: &Consensus,
-        cx: &mut Context<'_, S>,
-    ) {
-        if !consensus.leads() || self.reads.len() >= cx.settings.waiting_requests_max {
-            point!(ProbeRefused);
-            cx.send(from, PeerMessage::ReadProbeAnswer { shard: self.shard, probe, index: None });
-            return;
-        }
-        // A replica that asks anew no longer waits for the answer to its last probe.
-        self.reads.probes.insert(from, probe);
-        if is_watched {
-            self.watches.follower_is_watched();
-        }
-    }
-
-    /// The leader's answer to this replica's probe.
-    pub(crate) fn probe_answered<S: StateStore>(
-        &mut self,
-        from: NodeId,
-        number: u64,
-        index: Option<LogIndex>,
-        cx: &mut Context<'_, S>,
-    ) {
-        if index.is_some_and(|index| index.0 > INDEX_MAX) {
-            return self.refuse(from, OUT_OF_RANGE, cx);
-        }
-        let Some(probe) = self.reads.follower.probe.as_mut().filter(|probe| probe.number == number) else {
-            point!(ProbeAnsweredLate);
-            return;
-        };
-        if probe.of != from {
-            return self.refuse(from, "it answers what another was asked", cx);
-        }
-        match index {
-            Some(index) => probe.index = Some(index),
-            None => {
-                point!(ProbeInVain);
-                probe.in_vain = true;
-            }
-        }
-    }
-
-    fn refuse<S: StateStore>(&self, from: NodeId, reason: &'static str, cx: &mut Context<'_, S>) {
-        cx.notice(Notice::Refused { from, shard: Some(self.shard), reason });
+    /// This replica led at `as_of`, and had committed up to `index`.
+    fn prove(&mut self, index: LogIndex, as_of: Time, waiters: Vec<Waiter>) {
+        let acknowledged = self.proposals.acknowledged_up_to();
+        point!(ReadWaitedForAsync if acknowledged > index);
+        let index = index.max(acknowledged);
+        self.reads.proven.extend(waiters.into_iter().map(|waiter| Proven { index, as_of, waiter }));
     }
 }

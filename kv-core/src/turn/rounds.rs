@@ -20,14 +20,14 @@
 //! late, or twice, or after a crash proves nothing new.
 //!
 //! *Left out*: rounds keep no follower from campaigning, and depose no leader that hears from no majority. raft's own
-//! heartbeats do that.
+//! heartbeats do that. Only with read leases is an answer also a promise to elect no other leader for a while.
 
 use std::collections::BTreeMap;
 
 use crate::{
     io::Output,
     message::{ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, PeerMessage},
-    types::NodeId,
+    types::{NodeId, Time},
 };
 
 /// The questions of one turn to the peers.
@@ -38,11 +38,32 @@ pub(crate) struct LeadershipRounds {
     sent: u64,
     /// The questions of the next round, for each peer.
     asked: BTreeMap<NodeId, Vec<ClaimedLeadership>>,
+    /// The end of the node's last pause, on its steady clock. Rounds that began earlier give no lease.
+    awake_since: Time,
+    /// The number of reads and probes that needed no round.
+    leased: u64,
 }
 
 impl LeadershipRounds {
     pub(crate) fn new(run: u64) -> Self {
-        Self { run, sent: 0, asked: BTreeMap::new() }
+        Self { run, sent: 0, asked: BTreeMap::new(), awake_since: Time(0), leased: 0 }
+    }
+
+    /// Notes that the node has stood still until this time of its steady clock.
+    pub(crate) fn note_pause(&mut self, until: Time) {
+        self.awake_since = until;
+    }
+
+    pub(crate) fn awake_since(&self) -> Time {
+        self.awake_since
+    }
+
+    pub(crate) fn count_leased(&mut self, reads: usize) {
+        self.leased += reads as u64;
+    }
+
+    pub(crate) fn leased(&self) -> u64 {
+        self.leased
     }
 
     /// The number of the round that is sent at the end of this turn, if any replica asks for one.

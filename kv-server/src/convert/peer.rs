@@ -62,11 +62,14 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
             replicas: leaderships.iter().map(|claimed| claimed.replica.0).collect(),
             terms: leaderships.iter().map(|claimed| claimed.term.0).collect(),
         }),
-        PeerMessage::LeadershipAnswer { round, shards } => Body::LeadershipAnswer(v1::LeadershipAnswer {
-            run: round.run,
-            number: round.number,
-            shards: shards.iter().map(|shard| shard.0).collect(),
-        }),
+        PeerMessage::LeadershipAnswer { round, shards, promise_micros } => {
+            Body::LeadershipAnswer(v1::LeadershipAnswer {
+                run: round.run,
+                number: round.number,
+                shards: shards.iter().map(|shard| shard.0).collect(),
+                promise_micros,
+            })
+        }
         PeerMessage::StateAsk { at_least, at_most, .. } => {
             Body::StateAsk(v1::StateAsk { at_least: at_least.0, at_most: at_most.0 })
         }
@@ -160,7 +163,8 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
                 return Err(Error::invalid(format!("an answer about {} shards", answer.shards.len())));
             }
             let round = LeadershipRound { run: answer.run, number: answer.number };
-            PeerMessage::LeadershipAnswer { round, shards: answer.shards.into_iter().map(ShardId).collect() }
+            let shards = answer.shards.into_iter().map(ShardId).collect();
+            PeerMessage::LeadershipAnswer { round, shards, promise_micros: answer.promise_micros }
         }
         Body::StateAsk(ask) => {
             PeerMessage::StateAsk { shard, at_least: LogIndex(ask.at_least), at_most: LogIndex(ask.at_most) }

@@ -11,6 +11,7 @@ mod files;
 mod index;
 mod log;
 mod next_segment;
+mod promises;
 mod remains;
 
 use std::{
@@ -29,6 +30,7 @@ pub use kv_core::founding::DATA_FORMAT;
 pub(crate) use self::{
     directory::unusable_starts,
     index::{FilterShare, INDEX_CACHE_BYTES, INDEX_FILTER_BYTES, IndexMemory},
+    promises::keep_promises,
     remains::LeftDirectory,
 };
 

@@ -97,12 +97,13 @@ fn followers(shard: &ShardStatus, is_so: fn(&FollowerStatus) -> bool) -> f64 {
     shard.followers.iter().filter(|follower| is_so(follower)).count() as f64
 }
 
-/// The gauges, and one counter that the event loop keeps.
+/// The gauges, and the counters that the event loop and the core keep.
 pub(super) struct Gauges {
     of_node: [Gauge; OF_NODE.len()],
     of_shard: [GaugeVec; OF_SHARD.len()],
     follower_lag: GaugeVec,
     log_written_bytes: IntCounter,
+    leased_reads: IntCounter,
 }
 
 impl Gauges {
@@ -117,6 +118,7 @@ impl Gauges {
             ),
             log_written_bytes: registry
                 .counter("kv_log_written_bytes_total", "Bytes of the blocks written to the log."),
+            leased_reads: registry.counter("kv_leased_reads_total", "Reads that leaders answered on a lease."),
         }
     }
 
@@ -126,6 +128,7 @@ impl Gauges {
             gauge.set(read(report));
         }
         take_over(&self.log_written_bytes, report.log_written_bytes);
+        take_over(&self.leased_reads, report.node.as_ref().map_or(0, |node| node.leased_reads));
         self.of_shard.iter().chain([&self.follower_lag]).for_each(GaugeVec::reset);
         for shard in report.shards() {
             let id = label(shard.shard);

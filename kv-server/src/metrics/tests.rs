@@ -56,6 +56,7 @@ fn report(shards: Vec<ShardStatus>) -> Report {
         room_bytes: 0,
         log_stalled: false,
         has_undecided: false,
+        leased_reads: 0,
     };
     Report { node: Some(node), ..Report::default() }
 }

@@ -4905,6 +4905,9 @@ pub struct LeadershipAnswer {
     /// The shards whose replica on this node still has the term of the question.
     #[prost(uint64, repeated, tag = "3")]
     pub shards: ::prost::alloc::vec::Vec<u64>,
+    /// For so many microseconds these replicas help to elect no other leader; 0 without read leases.
+    #[prost(uint64, tag = "4")]
+    pub promise_micros: u64,
 }
 /// Asks the leader for the index that a read that begins now must wait for.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

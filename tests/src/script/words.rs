@@ -52,7 +52,7 @@ impl Words {
                 let claimed = leaderships.iter().find(|claimed| claimed.shard == self.shard)?;
                 (format!("@{}", claimed.term), format!("do I lead? round {}", self.round(*round)))
             }
-            PeerMessage::LeadershipAnswer { round, shards } => {
+            PeerMessage::LeadershipAnswer { round, shards, .. } => {
                 shards.contains(&self.shard).then_some(())?;
                 (String::new(), format!("you lead, round {}", self.round(*round)))
             }

@@ -311,7 +311,7 @@ fn each_of_the_plainest_lies_is_refused_and_counted() {
     let round = LeadershipRound { run: 1, number: 1 };
     let claimed = ClaimedLeadership { shard, replica: to, term: Term(u64::MAX) };
     let ask = |leaderships| PeerMessage::LeadershipAsk { round, leaderships };
-    let answer = PeerMessage::LeadershipAnswer { round, shards: Vec::new() };
+    let answer = PeerMessage::LeadershipAnswer { round, shards: Vec::new(), promise_micros: 0 };
     let all: u64 = cluster.refused.values().sum();
     let lies = [unknown, other, PeerMessage::MapTell(map), ask(Vec::new()), ask(vec![claimed; 5]), answer];
     let count = lies.len() as u64;

@@ -85,7 +85,13 @@ impl Cluster {
 
     /// A cluster that one of its nodes can't reach yet.
     pub(super) fn start_without(silent: Option<NodeId>, count: u64, shards: u32, settings: &Settings) -> Self {
-        let record = record(count, shards, 3);
+        Self::found(silent, (count, shards, 3), settings)
+    }
+
+    /// A cluster with so many nodes, shards, and replicas of each shard.
+    pub(super) fn found(silent: Option<NodeId>, size: (u64, u32, u32), settings: &Settings) -> Self {
+        let (count, shards, replication) = size;
+        let record = record(count, shards, replication);
         let mut cluster = Self {
             nodes: BTreeMap::new(),
             stores: BTreeMap::new(),

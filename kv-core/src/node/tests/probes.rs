@@ -139,7 +139,7 @@ fn a_read_that_wants_a_state_too_new_is_asked_for_once_a_tick() {
         _ => None,
     });
     let (round, shards) = (round.unwrap(), vec![shard]);
-    let outputs = place.hear(leader, other, PeerMessage::LeadershipAnswer { round, shards });
+    let outputs = place.hear(leader, other, PeerMessage::LeadershipAnswer { round, shards, promise_micros: 0 });
     assert!(!answers(&outputs, at_leader) && asks(&outputs) == 0, "{outputs:?}");
 
     for (node, asked) in [(follower, 1), (leader, 2)] {

@@ -84,7 +84,7 @@ fn one_message_to_each_peer_asks_for_all_shards_of_a_turn_and_nothing_is_written
     let (to, round, leaderships) = asked[0].clone();
     let outputs = hear(&mut cluster, to, leader, PeerMessage::LeadershipAsk { round, leaderships });
     let [Output::Send { to: back, message }] = outputs.as_slice() else { panic!("{outputs:?}") };
-    assert_eq!((*back, message), (leader, &PeerMessage::LeadershipAnswer { round, shards: led }));
+    assert_eq!((*back, message), (leader, &PeerMessage::LeadershipAnswer { round, shards: led, promise_micros: 0 }));
     let outputs = hear(&mut cluster, leader, to, message.clone());
     assert!(reads.iter().all(|read| answers(&outputs, *read)));
 }
@@ -97,7 +97,7 @@ fn an_answer_counts_for_its_round_and_those_before_it_and_for_no_later_one() {
     let later = asked(&turn(&mut cluster, leader))[0].1;
     assert_eq!((later.run, later.number), (round.run, round.number + 1));
 
-    let answer = |round| PeerMessage::LeadershipAnswer { round, shards: vec![shard] };
+    let answer = |round| PeerMessage::LeadershipAnswer { round, shards: vec![shard], promise_micros: 0 };
     let outputs = hear(&mut cluster, leader, peer, answer(round));
     assert!(answers(&outputs, first) && !answers(&outputs, second));
     // The same once more, as a network may bring it.
@@ -115,10 +115,10 @@ fn what_proves_nothing_is_ignored_or_refused() {
     let (peer, round, _) = asked[0].clone();
     let members: Vec<NodeId> = asked.iter().map(|(to, ..)| *to).chain([leader]).collect();
     let stranger = *cluster.nodes.keys().find(|node| !members.contains(node)).unwrap();
-    let answer = |round, shard| PeerMessage::LeadershipAnswer { round, shards: vec![shard] };
+    let answer = |round, shard| PeerMessage::LeadershipAnswer { round, shards: vec![shard], promise_micros: 0 };
     let earlier_start = LeadershipRound { run: round.run + 1, ..round };
     let never_asked = LeadershipRound { number: round.number + 1, ..round };
-    let too_many = PeerMessage::LeadershipAnswer { round, shards: vec![shard; LEADERSHIPS_MAX + 1] };
+    let too_many = PeerMessage::LeadershipAnswer { round, shards: vec![shard; LEADERSHIPS_MAX + 1], promise_micros: 0 };
     let cases = [
         (stranger, answer(round, shard), Some("its sender is not the group's replica on that node")),
         (peer, answer(earlier_start, shard), None),
@@ -127,12 +127,12 @@ fn what_proves_nothing_is_ignored_or_refused() {
         // Of a long list of lies one is told.
         (
             peer,
-            PeerMessage::LeadershipAnswer { round, shards: vec![ShardId(77); 100] },
+            PeerMessage::LeadershipAnswer { round, shards: vec![ShardId(77); 100], promise_micros: 0 },
             Some("it is about a shard that does not stand here"),
         ),
         (
             peer,
-            PeerMessage::LeadershipAnswer { round, shards: Vec::new() },
+            PeerMessage::LeadershipAnswer { round, shards: Vec::new(), promise_micros: 0 },
             Some("it answers for no shard, or for more than one message may"),
         ),
         (peer, too_many, Some("it answers for no shard, or for more than one message may")),
@@ -182,7 +182,7 @@ fn a_replica_recognises_the_leader_of_its_own_term_only() {
     let leaderships = vec![*claimed];
     let outputs = hear(&mut cluster, peer, leader, PeerMessage::LeadershipAsk { round, leaderships });
     let [Output::Send { message, .. }] = outputs.as_slice() else { panic!("{outputs:?}") };
-    assert_eq!(message, &PeerMessage::LeadershipAnswer { round, shards: vec![shard] });
+    assert_eq!(message, &PeerMessage::LeadershipAnswer { round, shards: vec![shard], promise_micros: 0 });
 }
 
 #[test]

@@ -226,6 +226,11 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_ELECTION_TICKS")]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     election_ticks: Option<u64>,
+    /// Answer linearizable reads without asking the followers each time. Reads are then only right while no node's clock
+    /// runs 1.5 times as fast as another's, or stands still with its virtual machine. Give it to all nodes.
+    #[arg(long, env = "KV_READ_LEASE", num_args = 0..=1, default_missing_value = "true")]
+    #[serde(default, deserialize_with = "file::optionally_quoted")]
+    read_lease: Option<bool>,
     /// Ticks after which written data goes into a checkpoint [default: 1200].
     #[arg(long, env = "KV_CHECKPOINT_TICKS")]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
@@ -295,7 +300,7 @@ impl Serve {
             node, cluster, join, peer, peer_listen, client, client_address, http, data, shards, replication, durability, zone, weight,
             tls_cert, tls_key, tls_ca, tls_mode, client_certificates, audit_log, audit,
             http_data, http_hosts, http_origins, watch_history_bytes,
-            insecure, log_level, tick_ms, heartbeat_ticks, election_ticks, checkpoint_ticks, disk_reserve_bytes,
+            insecure, log_level, tick_ms, heartbeat_ticks, election_ticks, read_lease, checkpoint_ticks, disk_reserve_bytes,
             move_bytes_per_second, split_bytes, shards_per_node, engine, memory_bytes, unread_bytes_max, connections_max))
     }
 }
@@ -370,6 +375,7 @@ impl Keys {
         settings.tick_micros = self.tick_ms.map_or(settings.tick_micros, |ms| ms.saturating_mul(1_000));
         settings.heartbeat_ticks = self.heartbeat_ticks.unwrap_or(settings.heartbeat_ticks);
         settings.election_ticks = self.election_ticks.unwrap_or(settings.election_ticks);
+        settings.read_lease = self.read_lease.unwrap_or(settings.read_lease);
         settings.checkpoint_ticks = self.checkpoint_ticks.unwrap_or(settings.checkpoint_ticks);
         settings.disk_reserve_bytes = self.disk_reserve_bytes.unwrap_or(settings.disk_reserve_bytes);
         settings.move_bytes_per_second = self.move_bytes_per_second.unwrap_or(settings.move_bytes_per_second);

@@ -163,7 +163,7 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
         }
         13 => {
             let shards = (0..random.usize(..4)).map(|_| ShardId(number_of(random))).collect();
-            PeerMessage::LeadershipAnswer { round: round(random), shards }
+            PeerMessage::LeadershipAnswer { round: round(random), shards, promise_micros: number_of(random) }
         }
         14 => {
             let configuration = configuration(random);

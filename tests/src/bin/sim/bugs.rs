@@ -64,6 +64,15 @@ pub(crate) const BUGS: &[(&str, &str)] = &[
     ("L1", "after a lost majority the longest log goes on, not the newest"),
 ];
 
+/// Planted bugs of read leases.
+pub(crate) const IN_LEASES: &[(&str, &str)] = &[
+    ("R4", "a voter votes and campaigns though it has promised not to"),
+    ("R5", "a voter forgets its promises in a restart"),
+    ("R6", "a leader trusts its lease again when it has given a hand-over up"),
+    ("R7", "a lease is as long as the promise, as if all clocks ran alike"),
+    ("R8", "a late answer gives a lease from the newest round on"),
+];
+
 /// Planted bugs in single steps of moves and splits.
 pub(crate) const IN_CHANGES: &[(&str, &str)] = &[
     ("B31", "the acknowledgement of a replica without a vote counts for a commit"),

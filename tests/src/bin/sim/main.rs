@@ -78,6 +78,9 @@ struct Arguments {
     /// Short runs that consist mostly of transactions over shards.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data"])]
     transactions: bool,
+    /// Short runs in which leaders with read leases are deposed again and again.
+    #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions"])]
+    leases: bool,
     /// Writes all events as text to this file (`-` is the standard output).
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     trace: Option<PathBuf>,
@@ -214,6 +217,9 @@ fn plan(arguments: &Arguments, seed: u64) -> Result<Plan, String> {
     }
     if arguments.transactions {
         plan.aim_at_transactions();
+    }
+    if arguments.leases {
+        plan.aim_at_leases();
     }
     arguments.set.iter().try_for_each(|setting| plan.set(setting))?;
     Ok(plan)

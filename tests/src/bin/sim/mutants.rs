@@ -17,7 +17,9 @@ use std::{
 use kv_tests::sim::scenarios::{changes, limits};
 
 use super::{
-    bugs::{BUGS, HINTS, IN_CHANGES, IN_DATA, IN_LIMITS, IN_RECOVERIES, IN_TRANSACTIONS, LEFT_OUT, UNDER_LOAD},
+    bugs::{
+        BUGS, HINTS, IN_CHANGES, IN_DATA, IN_LEASES, IN_LIMITS, IN_RECOVERIES, IN_TRANSACTIONS, LEFT_OUT, UNDER_LOAD,
+    },
     out::say,
 };
 
@@ -64,6 +66,7 @@ pub(crate) fn find_all(only: &[String]) -> ExitCode {
             ("no bug, runs of scans, watches, expiry and transactions", How::Data),
             ("no bug, runs of transactions over shards", How::Transactions),
             ("no bug, the scenarios of limits", How::Limits),
+            ("no bug, runs with read leases", How::Leases),
         ] {
             let looked = search(&binary, None, how);
             let holds = looked.as_ref().is_some_and(|looked| looked.by.is_none());
@@ -73,8 +76,8 @@ pub(crate) fn find_all(only: &[String]) -> ExitCode {
         }
     }
     let asked = |bug: &str| only.is_empty() || only.iter().any(|other| other == bug);
-    let bugs: Vec<_> =
-        BUGS.iter().chain(IN_CHANGES).chain(IN_DATA).chain(IN_TRANSACTIONS).filter(|(bug, _)| asked(bug)).collect();
+    let all = [BUGS, IN_LEASES, IN_CHANGES, IN_DATA, IN_TRANSACTIONS].into_iter().flatten();
+    let bugs: Vec<_> = all.filter(|(bug, _)| asked(bug)).collect();
     for (bug, what) in &bugs {
         let how = match bug {
             bug if UNDER_LOAD.contains(bug) => How::Load,
@@ -83,6 +86,7 @@ pub(crate) fn find_all(only: &[String]) -> ExitCode {
             bug if IN_CHANGES.iter().any(|(other, _)| other == bug) => How::Changes,
             bug if IN_DATA.iter().any(|(other, _)| other == bug) => How::Data,
             bug if IN_TRANSACTIONS.iter().any(|(other, _)| other == bug) => How::Transactions,
+            bug if IN_LEASES.iter().any(|(other, _)| other == bug) => How::Leases,
             _ => How::Seeds,
         };
         match search(&binary, Some(bug), how) {
@@ -148,6 +152,8 @@ enum How {
     Transactions,
     /// Judges limits on time and work.
     Limits,
+    /// Seeds that are aimed at read leases.
+    Leases,
 }
 
 /// The result of a search.
@@ -204,6 +210,7 @@ fn runs(binary: &Path, how: How, bug: Option<&str>) -> Command {
         How::Data => Some("--data"),
         How::Transactions => Some("--transactions"),
         How::Limits => Some("--limits"),
+        How::Leases => Some("--leases"),
     });
     command.args(bug.map_or("", hint).split_whitespace().flat_map(|choice| ["--set", choice]));
     command

@@ -8,6 +8,8 @@
 //! messages to its followers are lost, or it does not move at all. In some of these periods the messages that prove the
 //! leadership are also late or lost, each on its own.
 //!
+//! Runs with read leases have three further ways, in which the leader's lease or a voter's promise matters: see [`How`].
+//!
 //! Two direct callers ([`crate::sim::clients::direct_callers`]) use the shard all the while. One reads a key again and
 //! again at the old leader; the other writes it at the leader of the newest term.
 //!
@@ -21,7 +23,7 @@ use fastrand::Rng;
 use kv_core::{
     error::{ErrorKind, Outcome},
     io::Operation,
-    message::PeerMessage,
+    message::{PeerMessage, RaftMessageKind},
     node::Role,
     types::{Key, NodeId, ShardId, Term},
 };
@@ -50,6 +52,11 @@ pub(crate) enum Unaware {
         /// The number of the period.
         number: u64,
     },
+    /// The other replicas' nodes are killed, and started again at once.
+    Restarts {
+        /// The number of the period.
+        number: u64,
+    },
     /// The direct callers send their next requests.
     Goes {
         /// The number of the period.
@@ -66,10 +73,26 @@ enum How {
     FallsSilent,
     /// It is not deposed, but most of the answers that would prove its leadership are lost.
     Unanswered,
+    /// As [`How::FallsSilent`], and later its questions for a proof of leadership are lost too.
+    IsCutOff,
+    /// The other replicas forget their promises in a restart, and hear nothing of the leader from then on.
+    VotersRestart,
+    /// As [`How::HandsOver`], but its order to campaign arrives after it has given the hand-over up.
+    HandsOverLate,
 }
 
 /// One of these is drawn, with equal chances.
 const HOWS: [How; 5] = [How::HandsOver, How::HandsOver, How::FallsSilent, How::Unanswered, How::Unanswered];
+/// Those of runs with read leases.
+const HOWS_WITH_LEASES: [How; 7] = [
+    How::HandsOver,
+    How::FallsSilent,
+    How::Unanswered,
+    How::IsCutOff,
+    How::IsCutOff,
+    How::VotersRestart,
+    How::HandsOverLate,
+];
 
 /// A period in which one leader is unaware.
 #[derive(Debug)]
@@ -83,6 +106,10 @@ struct Spell {
     key: Key,
     how: How,
     until: u64,
+    /// From then on no message of the leader reaches the others.
+    cut_off_at: u64,
+    /// The delay of an order to campaign, in microseconds.
+    order_late_micros: u64,
     /// Whether the messages that the leader must not hear arrive when the period ends; otherwise they are lost.
     is_held: bool,
     /// The longest delay of the leader's questions for a proof of leadership, in microseconds.
@@ -137,14 +164,18 @@ impl Spell {
         match message {
             PeerMessage::Raft { shard, message } if *shard == self.shard => {
                 let is_news = to == self.node && heard.is_some_and(|heard| message.term > heard);
-                let is_silenced = from == self.node && self.how == How::FallsSilent;
+                let is_silent = matches!(self.how, How::FallsSilent | How::IsCutOff) || now >= self.cut_off_at;
+                let is_silenced = from == self.node && is_silent;
+                let is_order = from == self.node && message.kind == RaftMessageKind::TimeoutNow;
                 match () {
+                    () if is_order && self.order_late_micros > 0 => Turn::At(now + self.order_late_micros),
                     () if is_silenced && message.term <= self.term => Turn::Lost,
                     () if is_news && self.how != How::Unanswered && self.is_held => Turn::At(self.until),
                     () if is_news && self.how != How::Unanswered => Turn::Lost,
                     () => Turn::AsItWas,
                 }
             }
+            PeerMessage::LeadershipAsk { .. } if from == self.node && now >= self.cut_off_at => Turn::Lost,
             PeerMessage::LeadershipAsk { .. } if from == self.node => late(&mut self.rng, self.questions_late_micros),
             PeerMessage::LeadershipAnswer { .. } if to == self.node => {
                 if self.rng.u32(..100) < self.answers_lost_percent {
@@ -181,6 +212,7 @@ impl World {
                 self.schedule_unaware();
             }
             Unaware::HandsOver { number } => self.hand_over_unheard(*number),
+            Unaware::Restarts { number } => self.restart_voters(*number),
             Unaware::Goes { number } => self.go_on_with_spell(*number),
         }
     }
@@ -191,10 +223,18 @@ impl World {
         let keys = self.keys.in_shard(shard);
         let number = self.unaware.drawn;
         let election_micros = self.plan.election_micros();
-        let how = HOWS[rng.usize(..HOWS.len())];
+        let hows: &[How] = if self.plan.settings.read_lease { &HOWS_WITH_LEASES } else { &HOWS };
+        let how = hows[rng.usize(..hows.len())];
         let late = |rng: &mut Rng| [0, 5_000, 50_000, election_micros][rng.usize(..4)];
         let hands_over_after = if rng.bool() { rng.u64(..HAND_OVER_AFTER_MICROS_MAX) } else { 0 };
         let lost = if how == How::Unanswered { [80, 100, 100] } else { [0, 0, 30] };
+        let cut_off_at = match how {
+            How::IsCutOff => self.now + rng.u64(..election_micros * 3 / 2),
+            How::VotersRestart => self.now + HAND_OVER_AFTER_MICROS_MAX + rng.u64(..election_micros),
+            _ => u64::MAX,
+        };
+        let order_late_micros =
+            if how == How::HandsOverLate { rng.u64(election_micros..2 * election_micros) } else { 0 };
         let spell = Spell {
             number,
             shard,
@@ -203,6 +243,8 @@ impl World {
             key: keys[rng.usize(..keys.len())].clone(),
             how,
             until: self.now + rng.u64(election_micros..=5 * election_micros),
+            cut_off_at,
+            order_late_micros,
             is_held: rng.bool(),
             questions_late_micros: late(&mut rng),
             answers_late_micros: late(&mut rng),
@@ -218,8 +260,22 @@ impl World {
         self.trace.mark(self.now, Some(node), || format!("unaware {number}: {how:?}, the leader of s{shard}"));
         self.unaware.spells.push(spell);
         self.go_on_with_spell(number);
-        if how == How::HandsOver {
-            self.queue.push(self.now + hands_over_after, Event::Unaware(Unaware::HandsOver { number }));
+        match how {
+            How::HandsOver | How::HandsOverLate => {
+                self.queue.push(self.now + hands_over_after, Event::Unaware(Unaware::HandsOver { number }));
+            }
+            How::VotersRestart => self.queue.push(cut_off_at, Event::Unaware(Unaware::Restarts { number })),
+            _ => {}
+        }
+    }
+
+    fn restart_voters(&mut self, number: u64) {
+        let Some(&mut Spell { node, shard, .. }) = self.unaware.spell(number) else { return };
+        for other in (0..self.machines.len()).filter(|other| *other != node) {
+            if self.machines[other].shard_status(shard).is_some() {
+                self.stop(other, false, "is killed while it may have promised");
+                self.schedule_start(other, 0);
+            }
         }
     }
 
@@ -327,9 +383,12 @@ impl World {
 
 #[cfg(test)]
 mod tests {
+    use kv_core::points::Point;
+
     use crate::sim::{
+        faults::storms::Storm,
         plan::{Options, Plan},
-        report::trace::Trace,
+        report::{Report, trace::Trace},
         run,
     };
 
@@ -342,5 +401,30 @@ mod tests {
         let counts = &report.counts;
         assert!(counts.unaware >= 10 && counts.unaware_deposed >= 3, "{} {}", counts.unaware, counts.unaware_deposed);
         assert!(counts.operations[&("get", "ok")] > 0 && counts.operations[&("get", "failed")] > 0);
+    }
+
+    fn with_leases(seed: u64, clock_rate_storms: f64) -> Report {
+        let mut plan = Plan::draw(seed, Options::default());
+        plan.aim_at_leases();
+        plan.storms.often[Storm::ClockRate as usize] = clock_rate_storms;
+        plan.storms.lasts_micros = 8_000_000;
+        run(plan, Trace::new(None)).0
+    }
+
+    #[test]
+    fn leases_give_no_old_read_while_clocks_keep_their_bound() {
+        let reports: Vec<Report> = (1..=6).map(|seed| with_leases(seed, 0.0)).collect();
+        for report in &reports {
+            assert!(report.failure.is_none(), "seed {}: {:?}", report.plan.seed, report.failure);
+        }
+        for point in [Point::ReadByLease, Point::LeaseRenewed, Point::LeaseGivenUp, Point::ElectionHeldByAPromise] {
+            assert!(reports.iter().any(|report| report.points.of(point) > 0), "{point:?}");
+        }
+    }
+
+    #[test]
+    fn leases_give_old_reads_where_one_clock_runs_four_times_as_fast_as_another() {
+        let failure = (1..=40).find_map(|seed| with_leases(seed, 120.0).failure).expect("a judge finds it");
+        assert!(failure.to_string().contains("revisions does not hold"), "{failure}");
     }
 }

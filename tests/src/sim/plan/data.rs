@@ -86,6 +86,7 @@ impl Plan {
         if self.stream("clocks that jump").u32(..4) == 0 {
             self.storms.often[Storm::ClockForward as usize] = 30.0;
             self.storms.lasts_micros = 8_000_000;
+            self.settings.read_lease = false;
         }
         if rng.u32(..4) == 0 && self.nodes > 1 {
             self.faults_micros = 60_000_000;

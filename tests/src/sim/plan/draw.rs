@@ -90,6 +90,7 @@ impl Plan {
         plan.tighten();
         plan.draw_growth();
         plan.draw_data();
+        plan.draw_leases();
         // At 50 records a second a single checkpoint takes a minute, and a move needs several.
         if plan.costs.step_micros / plan.slice_records_max as u64 >= 20_000 {
             plan.quiet_micros_max *= 3;

@@ -113,7 +113,9 @@ impl Plan {
     /// The settings of a node with this build.
     #[must_use]
     pub fn node_settings(&self, level: Level) -> Settings {
-        Settings { level, shards_max: (self.shards + self.members.own_splits) as usize, ..self.settings.clone() }
+        let shards_max = (self.shards + self.members.own_splits) as usize;
+        let read_lease = self.settings.read_lease && level >= Level::MEMBERS;
+        Settings { level, shards_max, read_lease, ..self.settings.clone() }
     }
 
     /// Draws the size and the number of shards at which the cluster splits, and the rate of moves.

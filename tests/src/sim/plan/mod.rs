@@ -15,6 +15,7 @@ mod diverged_state;
 mod draw;
 mod fields;
 mod founding;
+mod leases;
 mod lost_leaders;
 mod members;
 mod operated;

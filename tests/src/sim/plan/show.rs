@@ -46,7 +46,7 @@ impl Plan {
         )?;
         writeln!(
             f,
-            "  network: {} us + {} us, {}, lost {} ppm ({} % reported), twice {} ppm, late {} ppm by up to {} ms; clocks within {} ppm",
+            "  network: {} us + {} us, {}, lost {} ppm ({} % reported), twice {} ppm, late {} ppm by up to {} ms; clocks within {} ppm{}",
             links.delay_micros_min,
             links.jitter_micros,
             if links.ordered { "in order" } else { "out of order" },
@@ -55,7 +55,8 @@ impl Plan {
             links.duplicate_ppm,
             links.late_ppm,
             links.late_micros_max / 1_000,
-            self.drift_ppm_max
+            self.drift_ppm_max,
+            if self.settings.read_lease { ", read leases" } else { "" }
         )
     }
 

@@ -80,7 +80,7 @@ pub(super) fn lies(at: &Node<MemoryStore>, map: &ShardMap, mut asked: Asked, inp
             PeerMessage::LeadershipAsk { leaderships, .. } => {
                 (lies_asking(map, at.id(), *from, leaderships), About::Several)
             }
-            PeerMessage::LeadershipAnswer { round, shards } => {
+            PeerMessage::LeadershipAnswer { round, shards, .. } => {
                 let lies =
                     asked.round.is_some_and(|asked| lies_answering(map, at.id(), *from, (asked, *round), shards));
                 (lies, About::Several)

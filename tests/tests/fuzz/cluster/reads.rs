@@ -52,7 +52,9 @@ impl Cluster {
 
     pub(super) fn leadership_answer(&self, node: NodeId, shard: ShardId, script: &mut Script) -> PeerMessage {
         let round = round(self.asked.get(&node).copied(), script);
-        PeerMessage::LeadershipAnswer { round, shards: list(count(script), script, |script| some_shard(shard, script)) }
+        let shards = list(count(script), script, |script| some_shard(shard, script));
+        // A node without leases must take no notice of a promise.
+        PeerMessage::LeadershipAnswer { round, shards, promise_micros: u64::MAX }
     }
 
     /// An answer to a question that a node has sent to the leader, or to one that it never sent.

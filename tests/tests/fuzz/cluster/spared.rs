@@ -77,9 +77,9 @@ impl Spared {
                 // A connection identifies its node, so that the liar can't send this in another node's name.
                 (!HONEST.contains(&from)).then_some(PeerMessage::LeadershipAsk { round, leaderships })
             }
-            PeerMessage::LeadershipAnswer { round, mut shards } => {
+            PeerMessage::LeadershipAnswer { round, mut shards, promise_micros } => {
                 shards.retain(|shard| self.why != Why::Silent || *shard != self.shard);
-                (!HONEST.contains(&from)).then_some(PeerMessage::LeadershipAnswer { round, shards })
+                (!HONEST.contains(&from)).then_some(PeerMessage::LeadershipAnswer { round, shards, promise_micros })
             }
             message if message.shard() != Some(self.shard) => Some(message),
             message => self.is_harmless(to, from, &message, at).then_some(message),

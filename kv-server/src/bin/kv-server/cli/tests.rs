@@ -33,6 +33,18 @@ fn a_flag_beats_the_file_and_the_file_the_default() {
 }
 
 #[test]
+fn read_leases_are_off_unless_a_flag_or_a_key_asks_for_them() {
+    let leases = |flags: &str| {
+        let flags = format!("--node 1 --cluster 1=a:1 {flags}");
+        serve(&flags.split_whitespace().collect::<Vec<_>>()).keys().unwrap().config().unwrap().settings.read_lease
+    };
+    assert_eq!(["", "--read-lease", "--read-lease false"].map(leases), [false, true, false]);
+    assert!(
+        parse_file("node = 1\ncluster = '1=a:1'\nread_lease = true").unwrap().config().unwrap().settings.read_lease
+    );
+}
+
+#[test]
 fn data_over_http_and_the_history_of_watches_are_set_by_flags_or_keys() {
     let one = "--node 1 --cluster 1=a:1 --http a:2";
     let config = |flags: String| serve(&flags.split(' ').collect::<Vec<_>>()).keys().unwrap().config().unwrap();

@@ -33,6 +33,9 @@ pub(super) fn start(kind: Kind, server: Option<PathBuf>, settings: &[&str], plac
         let mut command = Command::new(&server);
         command.args(["serve", "--node", &node, "--cluster", &members.join(","), "--client", address, "--data"]);
         command.arg(place.join(&node)).args(settings);
+        if kind == Kind::KvLease {
+            command.arg("--read-lease");
+        }
         if kind == Kind::KvRedb {
             command.args(["--engine", "redb"]);
         }

@@ -39,6 +39,8 @@ pub(crate) enum Kind {
     Kv,
     /// kv with redb for its key index.
     KvRedb,
+    /// kv with read leases.
+    KvLease,
     /// kv by single calls to any node, as gRPC clients in any language make them.
     KvUnary,
     /// kv with async writes.
@@ -55,14 +57,24 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// All of them, in the order of their turns.
-    pub(crate) const ALL: [Self; 8] =
-        [Self::Kv, Self::KvRedb, Self::KvUnary, Self::KvAsync, Self::Etcd, Self::RedisWait, Self::Redis, Self::Echo];
+    pub(crate) const ALL: [Self; 9] = [
+        Self::Kv,
+        Self::KvRedb,
+        Self::KvLease,
+        Self::KvUnary,
+        Self::KvAsync,
+        Self::Etcd,
+        Self::RedisWait,
+        Self::Redis,
+        Self::Echo,
+    ];
 
     /// Its name.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Kv => "kv",
             Self::KvRedb => "kv on redb",
+            Self::KvLease => "kv, read leases",
             Self::KvUnary => "kv, single calls",
             Self::KvAsync => "kv async",
             Self::Etcd => "etcd",
@@ -75,6 +87,7 @@ impl Kind {
     /// The promises under which it is compared.
     pub(crate) fn tiers(self) -> &'static [Tier] {
         match self {
+            Self::KvLease => &[Tier::Read],
             Self::Kv | Self::KvRedb | Self::KvUnary | Self::Etcd | Self::RedisWait => &[Tier::QuorumDisk, Tier::Read],
             Self::KvAsync => &[Tier::LeaderMemory],
             Self::Redis => &[Tier::LeaderMemory, Tier::Read],
@@ -119,7 +132,9 @@ impl System {
         let place = data.join(kind.name().replace([' ', ',', '+'], "-"));
         fs::create_dir_all(&place).map_err(|error| format!("{}: {error}", place.display()))?;
         let system = match kind {
-            Kind::Kv | Kind::KvRedb | Kind::KvUnary | Kind::KvAsync => kv::start(kind, server, settings, &place)?,
+            Kind::Kv | Kind::KvRedb | Kind::KvLease | Kind::KvUnary | Kind::KvAsync => {
+                kv::start(kind, server, settings, &place)?
+            }
             Kind::Etcd => etcd::start(kind, &place)?,
             Kind::Echo => echo::start(kind, &place)?,
             Kind::RedisWait | Kind::Redis => redis::start(kind, &place)?,
@@ -155,7 +170,7 @@ impl System {
     /// If it does not answer.
     pub(crate) async fn drivers(&self, workload: &Workload) -> Result<Vec<Driver>, String> {
         match self.kind {
-            Kind::Kv | Kind::KvRedb | Kind::KvAsync | Kind::Echo => kv::drivers(self).await,
+            Kind::Kv | Kind::KvRedb | Kind::KvLease | Kind::KvAsync | Kind::Echo => kv::drivers(self).await,
             Kind::KvUnary => kv::unary_drivers(self).await,
             Kind::Etcd => etcd::drivers(self).await,
             Kind::RedisWait => redis::drivers(self, workload.out as usize, 1).await,

@@ -1,0 +1,35 @@
+//! A coordinator finds the leader of a shard of which it has no replica.
+
+use super::*;
+use crate::command::{Mutation, Transacted, Transaction};
+
+/// Whether a transaction over the shards of these keys commits at the leader of the first.
+fn commits(cluster: &mut Cluster, (home, coordinator): (ShardId, NodeId), keys: &[Key]) -> bool {
+    let set = |key: &Key| Mutation { key: key.clone(), put: Some((Value::new("v").unwrap(), None)) };
+    let transaction = Transaction { mutations: keys.iter().map(set).collect(), ..Transaction::default() };
+    let id = cluster.ask(coordinator, home, Operation::Transact(Box::new(transaction)));
+    while !cluster.replies.contains_key(&id) {
+        cluster.run_ticks(1);
+    }
+    matches!(&cluster.replies[&id], Ok(Answer::Transacted(done)) if matches!(**done, Transacted::Committed { .. }))
+}
+
+#[test]
+fn steps_get_past_any_two_dead_nodes_of_five_whichever_led_last() {
+    for (led, dead) in (0..5).flat_map(|led| (0..5).map(move |other| (led, [led, other]))) {
+        let mut cluster = Cluster::found(None, (6, 6, 5), &Settings::default());
+        cluster.raise_level();
+        let keys: Vec<Key> = (0..40).map(|number| key(&format!("k{number}"))).collect();
+        let row = |key: &Key| cluster.nodes[&NodeId(1)].keeper.checked().row(cluster.place(key).0).unwrap().clone();
+        let mut pairs = keys.iter().flat_map(|home| keys.iter().map(move |other| [home.clone(), other.clone()]));
+        let keys = pairs.find(|[home, other]| row(other).replica_on(cluster.place(home).1).is_none()).unwrap();
+        let (home, (shard, leader), row) = (cluster.place(&keys[0]), cluster.place(&keys[1]), row(&keys[1]));
+        cluster.answer(leader, shard, Operation::TransferLeader { to: row.replicas[led].node }).unwrap();
+        assert!(commits(&mut cluster, home, &keys));
+
+        let nodes = dead.map(|place| row.replicas[place].node);
+        cluster.delay(move |to, _| nodes.contains(&to));
+        cluster.run_ticks(100);
+        assert!((0..3).any(|_| commits(&mut cluster, home, &keys)), "places {dead:?} are dead");
+    }
+}

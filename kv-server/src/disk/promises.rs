@@ -1,0 +1,67 @@
+//! Keeps the promises of read leases over a restart with other settings.
+//!
+//! The core holds its votes after a start for as long as it would promise itself. The last start may have promised for longer,
+//! if `--read-lease` was taken away or the election timeout was shortened. So an empty file names the length of the promises
+//! that a start makes, and a start with shorter ones first waits that long.
+
+use std::{fs::OpenOptions, path::Path, thread, time::Duration};
+
+use kv_core::{
+    disk::{DiskError, DiskErrorKind, FileDisk},
+    settings::Settings,
+};
+
+use super::{RealFiles, disk_error, open, sync_directory};
+
+/// The file's name is this and a number of microseconds.
+const PREFIX: &str = "promises-";
+
+/// Waits for the last start's promises if need be. A start on a disk without room for the file goes without leases.
+pub(crate) fn keep_promises(directory: &Path, settings: &mut Settings) -> Result<(), DiskError> {
+    let wait = |time| {
+        tracing::info!(?time, "the node waits until the read leases of its last start are over");
+        thread::sleep(time);
+    };
+    match outlast_promises(directory, settings.promise_micros(), wait) {
+        Err(error) if error.kind == DiskErrorKind::Full && settings.read_lease => {
+            tracing::warn!(%error, "the node runs without read leases until its next start");
+            settings.read_lease = false;
+            outlast_promises(directory, 0, wait)
+        }
+        kept => kept,
+    }
+}
+
+/// Calls `wait` if the last start has promised for longer than `promise_micros`, and then records the new length.
+fn outlast_promises(directory: &Path, promise_micros: u64, wait: impl FnOnce(Duration)) -> Result<(), DiskError> {
+    let mut files = RealFiles::at(directory);
+    let names = files.list("")?;
+    let earlier: Vec<(&String, u64)> =
+        names.iter().filter_map(|name| Some((name, name.strip_prefix(PREFIX)?.parse().ok()?))).collect();
+    if let Some(longest) = earlier.iter().map(|(_, micros)| *micros).max().filter(|micros| *micros > promise_micros) {
+        wait(Duration::from_micros(longest));
+    }
+    if promise_micros > 0 {
+        let path = directory.join(format!("{PREFIX}{promise_micros}"));
+        let made = open(OpenOptions::new().write(true).create(true).truncate(false), &path);
+        made.map_err(|error| disk_error("make", &path, &error))?;
+        sync_directory(directory)?;
+    }
+    earlier.into_iter().filter(|(_, micros)| *micros != promise_micros).try_for_each(|(name, _)| files.remove(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_start_waits_once_for_promises_that_are_longer_than_its_own() {
+        let directory = tempfile::tempdir().unwrap();
+        for (promise_micros, expected) in [(0, 0), (300, 0), (300, 0), (600, 0), (300, 600), (0, 300), (0, 0)] {
+            let mut waited = Duration::ZERO;
+            outlast_promises(directory.path(), promise_micros, |time| waited = time).unwrap();
+            assert_eq!(waited, Duration::from_micros(expected), "with {promise_micros}");
+        }
+        assert_eq!(directory.path().read_dir().unwrap().count(), 0);
+    }
+}
