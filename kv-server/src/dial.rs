@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::{
-    connections::http2,
+    connections::{http2, socket::Stream},
     shared::Shared,
     tls::{NODE_NAME, TlsMode},
 };
@@ -52,6 +52,18 @@ pub(crate) async fn connect(shared: &Shared, peer: &str, plain: &str, pings: Pin
         }
     }
     transport::connect_plain(endpoint(plain, pings)?).await
+}
+
+/// Connects to a port for peers without HTTP/2. A node with TLS opens no such connection without it. The caller limits the time.
+pub(crate) async fn connect_bare(shared: &Shared, peer: &str) -> Result<Box<dyn Stream>, NotConnected> {
+    let endpoint = transport::endpoint(peer)?.connect_timeout(CONNECT_WAIT);
+    Ok(match &shared.tls {
+        Some(tls) => {
+            let opening = transport::open_tls(&endpoint, Arc::clone(&tls.keys().to_peers), Some(NODE_NAME));
+            Box::new(Box::pin(opening).await?)
+        }
+        None => Box::new(transport::open_tcp(&endpoint).await?),
+    })
 }
 
 /// Connects to a member, to pass calls on. With TLS it tries the address on the map, then the configured one.

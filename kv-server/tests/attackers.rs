@@ -6,7 +6,7 @@
 
 mod frames;
 
-use std::{net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use frames::{DATA, HEADERS, WINDOW_UPDATE, frame, greeting, headers, read_frame};
 use kv_client::Client;
@@ -15,6 +15,7 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpStream, tcp::OwnedReadHalf},
     sync::Semaphore,
+    task::JoinSet,
     time::{sleep, timeout},
 };
 
@@ -137,6 +138,24 @@ async fn endless_messages_cost_their_connection() {
     until(&cluster, "kv_unread_closed_total{what=\"connection\"}", |closed| closed == 1).await;
     until(&cluster, "kv_asking_bytes", |bytes| bytes < 1024 * 1024).await;
     assert_eq!(client.get("witness").await.unwrap().unwrap().value, "unharmed");
+}
+
+#[tokio::test]
+async fn unfinished_frames_at_the_port_for_peers_are_slowed_down() {
+    let cluster = cluster().await;
+    let address = cluster.addresses(1).unwrap().peer;
+    let frame = Arc::new([&b"kv frames 1\n"[..], &(8 * MIB as u32).to_be_bytes(), &vec![1; 8 * MIB - 1]].concat());
+    // Together they are more than the port may hold. Each comes back when it was closed.
+    let mut speakers = JoinSet::new();
+    for frame in std::iter::repeat_n(frame, 40) {
+        speakers.spawn(async move {
+            while let Ok(mut stream) = TcpStream::connect(address).await {
+                let _closed = (stream.write_all(&frame).await, stream.read_to_end(&mut Vec::new()).await);
+            }
+        });
+    }
+    until(&cluster, "kv_connections_slowed_total{port=\"peers\"}", |waits| waits > 0).await;
+    cluster.client().await.unwrap().put("k", "v").await.unwrap();
 }
 
 #[tokio::test]

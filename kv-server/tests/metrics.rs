@@ -1,16 +1,24 @@
-//! Tests how requests change the metrics of a cluster.
+//! Tests how requests, leases and connections change the metrics of a cluster.
 #![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
 
 use std::time::Duration;
 
+use kv_client::NodeId;
 use kv_proto::v1::{self, kv_client::KvClient};
-use kv_server::testing::TestCluster;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use kv_server::{Config, testing::TestCluster};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    sync::watch,
+};
 use tonic::Code;
+
+/// Only a test that fails waits so long.
+const PATIENCE: Duration = Duration::from_secs(60);
 
 async fn scrape(cluster: &TestCluster, node: u64) -> String {
     let address = cluster.addresses(node).unwrap().http.unwrap();
-    let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
+    let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: kv\r\nconnection: close\r\n\r\n").await.unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await.unwrap();
@@ -62,6 +70,65 @@ async fn each_request_counts_once_whichever_node_is_asked() {
     let after = sums(&cluster, samples).await;
     let more: Vec<_> = after.iter().zip(before).map(|(after, before)| after - before).collect();
     assert_eq!(more, [12.0, 3.0, 6.0, 9.0, 3.0, 3.0, 3.0, 12.0], "of {samples:?}");
+}
+
+#[tokio::test]
+async fn leases_answer_reads_and_none_is_old_after_leaders_are_cut_off() {
+    let cluster = TestCluster::start_with(3, None, |config| config.settings.read_lease = true).await.unwrap();
+    let client = cluster.client().await.unwrap();
+    for node in cluster.nodes() {
+        let [before] = sums(&cluster, ["kv_leased_reads_total "]).await;
+        let leased = async {
+            while sums(&cluster, ["kv_leased_reads_total "]).await == [before] {
+                client.get("k").deadline(PATIENCE).await.unwrap();
+            }
+        };
+        tokio::time::timeout(PATIENCE, leased).await.unwrap();
+        let others: Vec<u64> = cluster.nodes().filter(|other| *other != node).collect();
+        cluster.partition(&[node], &others).unwrap();
+        client.put("k", node.to_string()).deadline(PATIENCE).await.unwrap();
+        let mut cut_off =
+            KvClient::connect(format!("http://{}", cluster.addresses(node).unwrap().client)).await.unwrap();
+        let mut get = tonic::Request::new(v1::GetRequest { key: "k".into(), ..Default::default() });
+        get.set_timeout(Duration::from_millis(500));
+        // The node may pass the call on, which the partition does not prevent.
+        if let Ok(got) = cut_off.get(get).await {
+            assert_eq!(got.into_inner().entry.unwrap().value, node.to_string());
+        }
+        cluster.heal();
+    }
+}
+
+/// Passes on only the connections that speak HTTP/2.
+async fn proxy_for_http2(port: TcpListener, to: watch::Receiver<String>) {
+    loop {
+        let (mut caller, to) = (port.accept().await.unwrap().0, to.borrow().clone());
+        tokio::spawn(async move {
+            let mut first = [0];
+            if caller.peek(&mut first).await? == 1 && first == *b"P" {
+                tokio::io::copy_bidirectional(&mut caller, &mut TcpStream::connect(to).await?).await?;
+            }
+            std::io::Result::Ok(())
+        });
+    }
+}
+
+#[tokio::test]
+async fn peers_send_frames_where_they_can_and_grpc_through_a_proxy_for_http2() {
+    let (port, (target, to)) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), watch::channel(String::new()));
+    let proxy = port.local_addr().unwrap().to_string();
+    tokio::spawn(proxy_for_http2(port, to));
+    let behind_proxy = |config: &mut Config| {
+        target.send_replace(config.members.insert(NodeId(3), proxy.clone()).unwrap());
+    };
+    let mut cluster = TestCluster::start_with(3, None, behind_proxy).await.unwrap();
+    let has_frames = async |node| !scrape(&cluster, node).await.contains("\nkv_peer_framed_connections_total 0\n");
+    assert_eq!([has_frames(1).await, has_frames(2).await, has_frames(3).await], [true, true, false]);
+    cluster.kill(1).unwrap();
+    let client = cluster.client().await.unwrap();
+    for bytes in [1, 1_000_000] {
+        client.put("k", vec![7; bytes]).deadline(PATIENCE).await.unwrap();
+    }
 }
 
 #[tokio::test]

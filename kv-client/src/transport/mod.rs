@@ -17,7 +17,8 @@ use rustls::{
     server::ParsedCertificate,
     sign::{CertifiedKey, SingleCertAndKey},
 };
-use tokio_rustls::TlsConnector;
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::{
     metadata::MetadataMap,
     transport::{Channel, Endpoint, Uri},
@@ -131,14 +132,28 @@ pub async fn connect_tls(
     config: Arc<ClientConfig>,
     further_name: Option<&str>,
 ) -> Result<Channel, NotConnected> {
-    let address = endpoint.uri().authority().map(ToString::to_string).unwrap_or_default();
-    let name = ServerName::try_from(host_of(&address).to_owned())
+    let stream = open_tls(&endpoint, config, further_name).await?;
+    let address = address_of(&endpoint);
+    let origin: Uri = format!("https://{address}").parse().map_err(|error| unreachable(&error))?;
+    let mut stream = Some(TokioIo::new(stream));
+    let once = service_fn(move |_: Uri| {
+        std::future::ready(stream.take().ok_or_else(|| io::Error::other("the connection was closed")))
+    });
+    endpoint.origin(origin).connect_with_connector(once).await.map_err(|error| unreachable(&error))
+}
+
+/// Opens the stream on which [`connect_tls`] speaks HTTP/2.
+///
+/// # Errors
+/// If the address does not answer, or the handshake fails.
+pub async fn open_tls(
+    endpoint: &Endpoint,
+    config: Arc<ClientConfig>,
+    further_name: Option<&str>,
+) -> Result<TlsStream<TcpStream>, NotConnected> {
+    let name = ServerName::try_from(host_of(&address_of(endpoint)).to_owned())
         .map_err(|_| NotConnected::Denied("no certificate can name this host".to_owned()))?;
-    // This connector tries all addresses of a name, as that of a plain channel does.
-    let mut connector = HttpConnector::new();
-    connector.set_nodelay(true);
-    connector.set_connect_timeout(endpoint.get_connect_timeout());
-    let socket = connector.oneshot(endpoint.uri().clone()).await.map_err(|error| unreachable(&error))?.into_inner();
+    let socket = open_tcp(endpoint).await?;
     let stream = TlsConnector::from(config).connect(name, socket).await.map_err(|error| match tls_error(&error) {
         Some(rustls::Error::InvalidMessage(_)) => NotConnected::Plain,
         Some(error) => NotConnected::Denied(explain("its certificate", error)),
@@ -148,12 +163,22 @@ pub async fn connect_tls(
     if let Some(name) = further_name.filter(|name| !shown.is_some_and(|shown| names(shown, name))) {
         return Err(NotConnected::Denied(format!("its certificate lacks the name {name}")));
     }
-    let origin: Uri = format!("https://{address}").parse().map_err(|error| unreachable(&error))?;
-    let mut stream = Some(TokioIo::new(stream));
-    let once = service_fn(move |_: Uri| {
-        std::future::ready(stream.take().ok_or_else(|| io::Error::other("the connection was closed")))
-    });
-    endpoint.origin(origin).connect_with_connector(once).await.map_err(|error| unreachable(&error))
+    Ok(stream)
+}
+
+/// Opens a socket to an endpoint. It tries all addresses of a name, as a plain channel does.
+///
+/// # Errors
+/// If the address does not answer.
+pub async fn open_tcp(endpoint: &Endpoint) -> Result<TcpStream, NotConnected> {
+    let mut connector = HttpConnector::new();
+    connector.set_nodelay(true);
+    connector.set_connect_timeout(endpoint.get_connect_timeout());
+    Ok(connector.oneshot(endpoint.uri().clone()).await.map_err(|error| unreachable(&error))?.into_inner())
+}
+
+fn address_of(endpoint: &Endpoint) -> String {
+    endpoint.uri().authority().map(ToString::to_string).unwrap_or_default()
 }
 
 /// The error of TLS within that of a stream; `None` if the socket failed.

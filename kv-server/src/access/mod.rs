@@ -39,7 +39,7 @@ use kv_proto::v1;
 use tonic::{Code, Extensions, Status};
 
 use self::peers::{PEER, allowed_to_node};
-pub(crate) use self::{operations::Admission, pass::Pass};
+pub(crate) use self::{operations::Admission, pass::Pass, peers::EXCHANGE};
 use crate::{
     audit::Line,
     connections::{connection_state::ConnectionState, listener::PortListener, port::Port},
@@ -106,6 +106,12 @@ impl Origin {
 
     fn credentials(&self) -> Option<&Credentials> {
         self.0.as_deref()?.credentials()
+    }
+}
+
+impl From<Arc<ConnectionState>> for Origin {
+    fn from(connection: Arc<ConnectionState>) -> Self {
+        Self(Some(connection))
     }
 }
 

@@ -15,8 +15,10 @@ use crate::{
     shared::Shared,
 };
 
+/// The call on which a peer sends its messages. A connection for frames needs the same right.
+pub(crate) const EXCHANGE: &str = "/kv.v1.Peer/Exchange";
 /// Their handlers ask again once they have decoded for which node the caller speaks.
-pub(super) const PEER: [&str; 2] = ["/kv.v1.Peer/Exchange", "/kv.v1.Peer/Join"];
+pub(super) const PEER: [&str; 2] = [EXCHANGE, "/kv.v1.Peer/Join"];
 const FORWARDED: [&str; 7] = [
     "/kv.v1.PeerAccess/Apply",
     "/kv.v1.PeerAccess/Confirm",

@@ -1,6 +1,7 @@
 //! An accepted connection. It applies the rate limits, and fails once the connection is aborted.
 
 use std::{
+    future::poll_fn,
     io,
     pin::Pin,
     sync::Arc,
@@ -23,6 +24,8 @@ pub(crate) struct Connection {
     rate_limiter: Option<RateLimiter>,
     /// Bytes read since other tasks last ran.
     turn_bytes: usize,
+    /// The first byte, if it was looked at and is not read yet.
+    peeked: Option<u8>,
 }
 
 impl Drop for Connection {
@@ -35,12 +38,32 @@ impl Drop for Connection {
 impl Connection {
     /// Wraps an accepted socket.
     pub(super) fn new(socket: Socket, state: Arc<ConnectionState>, rate_limiter: Option<RateLimiter>) -> Self {
-        Self { socket, state, rate_limiter, turn_bytes: 0 }
+        Self { socket, state, rate_limiter, turn_bytes: 0, peeked: None }
     }
 
     /// Its shared state.
     pub(crate) fn state(&self) -> &Arc<ConnectionState> {
         &self.state
+    }
+
+    /// Waits for the first byte, which stays to be read. `None` if the connection ends before.
+    pub(super) async fn first_byte(&mut self) -> Option<u8> {
+        let mut byte = [0];
+        let mut into = ReadBuf::new(&mut byte);
+        let read = poll_fn(|context| {
+            let read = self.socket.poll(context, |stream, context| stream.poll_read(context, &mut into));
+            self.unless_aborted(context, read)
+        });
+        read.await.ok()?;
+        self.peeked = into.filled().first().copied();
+        self.peeked
+    }
+
+    /// Notes that it does not speak HTTP/2: the rate limit takes all of its bytes for data.
+    pub(super) fn leave_http2(&mut self) {
+        if let Some(rate_limiter) = &mut self.rate_limiter {
+            rate_limiter.leave_http2();
+        }
     }
 
     /// Credits sent bytes to the rate limit for frames.
@@ -83,6 +106,9 @@ impl AsyncRead for Connection {
         let before = into.filled().len();
         let had_kept = connection.rate_limiter.as_mut().is_some_and(|rate_limiter| rate_limiter.take_buffered(into));
         let read = if had_kept {
+            Poll::Ready(Ok(()))
+        } else if let Some(byte) = connection.peeked.take_if(|_| into.remaining() > 0) {
+            into.put_slice(&[byte]);
             Poll::Ready(Ok(()))
         } else {
             connection.socket.poll(context, |stream, context| stream.poll_read(context, into))

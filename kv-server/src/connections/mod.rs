@@ -5,7 +5,7 @@
 //! * [`listener`] accepts it, within the limits of its [`port`]; [`eviction`] closes others if the port is full.
 //! * [`socket`] does the handshake of TLS.
 //! * [`connection`] reads and writes it, and [`rate_limit`] slows down reading if it sends frames or bytes in vain.
-//! * [`serve`] runs an HTTP/2 server for it, with the settings in [`http2`].
+//! * [`serve`] runs an HTTP/2 server for it, with the settings in [`http2`]. A peer may speak frames instead.
 //! * [`call_accounting`] counts the memory of its calls, and [`call_errors`] completes the errors of those that fail.
 //! * [`response_stream`] queues the results of a batch stream, and [`mailbox`] the answers for a watch.
 //! * [`connection_state`] is shared by all of these, and [`memory`] adds up what all connections of a port hold, and

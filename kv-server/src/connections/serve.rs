@@ -5,7 +5,7 @@
 
 use std::{convert::Infallible, io, sync::Arc};
 
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, future::BoxFuture, stream};
 use tokio::{sync::mpsc, time::sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::{service::Routes, transport::Server};
@@ -16,10 +16,20 @@ use super::{call_accounting::CountCalls, connection::Connection, eviction::CLOSE
 /// The server of one connection.
 pub(crate) type ConnectionServer = Server<Stack<CountCalls, Identity>>;
 
+/// A second protocol at a port.
+#[derive(Clone)]
+pub(crate) struct OtherProtocol {
+    /// Its connections begin with this byte.
+    pub(crate) first_byte: u8,
+    /// Serves one of them. The future is dropped when the connection is to close.
+    pub(crate) serve: Arc<dyn Fn(Connection) -> BoxFuture<'static, ()> + Send + Sync>,
+}
+
 /// Serves until `closing` is cancelled, then waits until all connections are closed.
 pub(crate) async fn serve(
     server: ConnectionServer,
     routes: Routes,
+    other: Option<OtherProtocol>,
     mut listener: PortListener,
     closing: CancellationToken,
 ) {
@@ -31,16 +41,42 @@ pub(crate) async fn serve(
             () = closing.cancelled() => break,
             (connection, _) = listener.accept_next() => connection,
         };
-        let one = serve_one(server.clone(), routes.clone(), connection, closing.clone());
-        let open = open.clone();
+        let (server, routes, other) = (server.clone(), routes.clone(), other.clone());
+        let (open, closing) = (open.clone(), closing.clone());
         tokio::spawn(async move {
-            one.await;
+            if let Some(connection) = offer(other, connection, &closing).await {
+                serve_one(server, routes, connection, closing).await;
+            }
             drop(open);
         });
     }
     // No new connections are accepted while the others close.
     drop((listener, open));
     let _gone = all_gone.recv().await;
+}
+
+/// Serves a connection if it speaks the other protocol, and otherwise gives it back.
+async fn offer(
+    other: Option<OtherProtocol>,
+    mut connection: Connection,
+    closing: &CancellationToken,
+) -> Option<Connection> {
+    let Some(other) = other else { return Some(connection) };
+    let state = Arc::clone(connection.state());
+    let served = async move {
+        if connection.first_byte().await? != other.first_byte {
+            return Some(connection);
+        }
+        connection.leave_http2();
+        (other.serve)(connection).await;
+        None
+    };
+    tokio::select! {
+        biased;
+        left = served => left,
+        () = closing.cancelled() => None,
+        () = state.told_to_close() => None,
+    }
 }
 
 async fn serve_one(server: ConnectionServer, routes: Routes, connection: Connection, closing: CancellationToken) {

@@ -49,7 +49,7 @@ const HANDSHAKE_REST_MAX: Duration = Duration::from_millis(50);
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(1);
 
 /// A stream of bytes in both directions.
-pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 

@@ -83,6 +83,7 @@ struct Work {
     log_batch_records: Histogram,
     log_bytes: prometheus::Gauge,
     disk_size_bytes: prometheus::Gauge,
+    framed: IntCounter,
 }
 
 impl Work {
@@ -98,6 +99,8 @@ impl Work {
             log_batch_records: counts("kv_log_batch_records", "Records in one batch of the log."),
             log_bytes: registry.gauge("kv_log_bytes", "Size of the log's segments."),
             disk_size_bytes: registry.gauge("kv_disk_size_bytes", "Size of the disk of the data directory."),
+            framed: registry
+                .counter("kv_peer_framed_connections_total", "Connections that peers opened without HTTP/2."),
         }
     }
 }
@@ -203,6 +206,11 @@ impl Metrics {
     /// Sets the size of the disk that holds the data directory.
     pub(crate) fn disk_size(&self, bytes: u64) {
         self.work.disk_size_bytes.set(bytes as f64);
+    }
+
+    /// Counts a connection on which a peer sends frames.
+    pub(crate) fn peer_framed(&self) {
+        self.work.framed.inc();
     }
 
     /// Counts a dropped message to a peer.

@@ -17,8 +17,10 @@ use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+use super::frames::Receiving;
 use crate::{
-    access::{self, Act, Origin},
+    access::{self, Act, EXCHANGE, Origin},
+    connections::{connection::Connection, port::Port},
     convert::{
         FromPeer, batch_from_wire, count_of, error_to_status, id_from_wire, id_to_wire, level_from_wire, level_to_wire,
         unknown_call,
@@ -73,34 +75,15 @@ impl Peer for PeerService {
         };
         let (answers, outgoing) = mpsc::channel(1);
         let shared = Arc::clone(&self.shared);
-        let content = match handshake(&shared, &origin, &hello).await {
-            Ok(caller) => {
-                shared.contacts.accept(caller.node);
-                tokio::spawn(read(Arc::clone(&shared), caller, inbound, answers.clone()));
-                let Introduction { start, earlier } = shared.starts.own();
-                Content::Welcome(v1::PeerWelcome {
-                    protocol: PROTOCOL,
-                    cluster: shared.cluster.get().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
-                    node: shared.node().0,
-                    incarnation: id_to_wire(shared.incarnation().0),
-                    start: start.number,
-                    run: start.run,
-                    earlier: starts::earlier_to_wire(earlier),
-                    level: level_to_wire(shared.level),
-                })
-            }
-            Err(mut refusal) => {
-                if shared.level >= Level::MEMBERS {
-                    refusal.map_version = shared.map_version().0;
-                }
-                // A link that was cut on request is not worth a log message.
-                if refusal.reason() != v1::RefusalReason::Unspecified {
-                    shared.metrics.peer_refused(refusal.reason().as_str_name());
-                    shared.contacts.refuse(hello.node, &refusal.message);
-                }
-                Content::Refusal(refusal)
-            }
-        };
+        let (content, caller) = answer(&shared, &origin, &hello).await;
+        if let Some(caller) = caller {
+            let open = answers.clone();
+            tokio::spawn(async move {
+                read(&shared, caller, Inbound::Grpc(Box::new(inbound))).await;
+                // It has kept the other direction open.
+                drop(open);
+            });
+        }
         let greeting = Ok(v1::Envelope { content: Some(content) });
         answers.try_send(greeting).map_err(|_| Status::internal("a fresh connection has room for a greeting"))?;
         Ok(Response::new(ReceiverStream::new(outgoing)))
@@ -118,6 +101,71 @@ impl Peer for PeerService {
         }
         let joined = orders::join(&self.shared, request.into_inner()).await;
         joined.map(Response::new).map_err(|error| error_to_status(&error))
+    }
+}
+
+/// Serves a connection that begins like one for frames, as `exchange` serves a call.
+pub(crate) async fn serve_frames(shared: Arc<Shared>, connection: Connection) {
+    let state = Arc::clone(connection.state());
+    let origin = Origin::from(Arc::clone(&state));
+    if !takes_frames(&shared) || access::check(&shared, &origin, Act::Call(Port::Peers, EXCHANGE)).is_err() {
+        return;
+    }
+    let greeted = timeout(HELLO_WAIT, async {
+        let mut receiving = Receiving::open(connection, Arc::clone(&state)).await?;
+        let first = receiving.next().await?.and_then(|first| first.content);
+        Ok::<_, Status>((receiving, first))
+    });
+    let (mut receiving, hello) = match greeted.await {
+        Ok(Ok((receiving, Some(Content::Hello(hello))))) => (receiving, hello),
+        Ok(Err(status)) if !is_refusal(&status) => return,
+        Ok(_) => return shared.metrics.peer_refused(v1::RefusalReason::Protocol.as_str_name()),
+        Err(_) => return,
+    };
+    // A full port does not close a connection with an open call.
+    let _call = state.call(0);
+    let (content, caller) = answer(&shared, &origin, &hello).await;
+    if let (Ok(()), Some(caller)) = (receiving.answer(&v1::Envelope { content: Some(content) }).await, caller) {
+        shared.metrics.peer_framed();
+        read(&shared, caller, Inbound::Frames(Box::new(receiving))).await;
+    }
+}
+
+/// A node that plays an older build knows no frames.
+fn takes_frames(shared: &Shared) -> bool {
+    shared.level >= Level::MEMBERS
+}
+
+/// The answer to a greeting, with the caller if it is accepted.
+async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Content, Option<Caller>) {
+    match handshake(shared, origin, hello).await {
+        Ok(caller) => {
+            shared.contacts.accept(caller.node);
+            let Introduction { start, earlier } = shared.starts.own();
+            let welcome = v1::PeerWelcome {
+                protocol: PROTOCOL,
+                cluster: shared.cluster.get().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
+                node: shared.node().0,
+                incarnation: id_to_wire(shared.incarnation().0),
+                start: start.number,
+                run: start.run,
+                earlier: starts::earlier_to_wire(earlier),
+                level: level_to_wire(shared.level),
+                takes_frames: takes_frames(shared),
+            };
+            (Content::Welcome(welcome), Some(caller))
+        }
+        Err(mut refusal) => {
+            if shared.level >= Level::MEMBERS {
+                refusal.map_version = shared.map_version().0;
+            }
+            // A link that was cut on request is not worth a log message.
+            if refusal.reason() != v1::RefusalReason::Unspecified {
+                shared.metrics.peer_refused(refusal.reason().as_str_name());
+                shared.contacts.refuse(hello.node, &refusal.message);
+            }
+            (Content::Refusal(refusal), None)
+        }
     }
 }
 
@@ -210,13 +258,23 @@ fn read_ids(hello: &v1::PeerHello) -> Result<(Option<ClusterId>, Incarnation), E
     Ok((cluster, Incarnation(id_from_wire(&hello.incarnation, "an incarnation")?)))
 }
 
-/// Reads messages until the connection ends or is no longer allowed. `_answers` keeps the other direction open.
-async fn read(
-    shared: Arc<Shared>,
-    caller: Caller,
-    mut inbound: Streaming<v1::Envelope>,
-    _answers: mpsc::Sender<Result<v1::Envelope, Status>>,
-) {
+/// The envelopes that a caller sends.
+enum Inbound {
+    Grpc(Box<Streaming<v1::Envelope>>),
+    Frames(Box<Receiving<Connection>>),
+}
+
+impl Inbound {
+    async fn message(&mut self) -> Result<Option<v1::Envelope>, Status> {
+        match self {
+            Self::Grpc(streaming) => streaming.message().await,
+            Self::Frames(receiving) => receiving.next().await,
+        }
+    }
+}
+
+/// Reads messages until the connection ends or is no longer allowed.
+async fn read(shared: &Arc<Shared>, caller: Caller, mut inbound: Inbound) {
     let refuse = |reason: &'static str, what: &dyn Display| {
         shared.refused_messages.refused(caller.node, reason, what, &shared.metrics);
     };
@@ -237,7 +295,7 @@ async fn read(
                 break;
             };
             if batch.start > 0 && caller.admission == Admission::Member {
-                counted(&shared, caller, batch.start);
+                counted(shared, caller, batch.start);
             }
             let mut messages = Vec::with_capacity(count_of(&batch));
             batch_from_wire(batch, |message| match message {

@@ -1,7 +1,11 @@
 //! Maintains one connection to a peer: connects, sends the queue, and reconnects when the connection breaks.
+//!
+//! Each attempt begins with gRPC. If the peer says that it takes frames, a connection for those replaces the first before any
+//! message is sent. If that one can't be opened, as behind a proxy for HTTP/2, the first stays.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
+use futures_util::stream;
 use kv_core::{
     identity::{Start, check_level},
     io::Input,
@@ -11,20 +15,18 @@ use kv_core::{
 };
 use kv_proto::{
     PROTOCOL,
-    limits::PEER_MESSAGE_BYTES_MAX,
-    v1::{self, envelope::Content, peer_client::PeerClient},
+    v1::{self, envelope::Content},
 };
-use tokio::{
-    sync::mpsc,
-    time::{sleep, timeout},
-};
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
+use tokio::time::{sleep, timeout};
 
-use super::{Refusals, queue::LaneQueue};
+use super::{
+    Refusals,
+    link::{Greeted, Link},
+    queue::LaneQueue,
+};
 use crate::{
     convert::{id_to_wire, level_from_wire, level_to_wire},
-    dial::{self, CONNECT_WAIT, Pings},
+    dial::{CONNECT_WAIT, Pings},
     inbox::Event,
     shared::{Shared, directory_starts as starts, peer_contacts::Contact as LinkState},
 };
@@ -33,8 +35,6 @@ use crate::{
 const PAUSE_MIN: Duration = Duration::from_millis(25);
 /// Longest pause between attempts.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Envelopes between the queue and the socket. Further messages wait in the queue.
-const ENVELOPES_MAX: usize = 2;
 
 /// Keeps one connection alive.
 pub(super) struct LaneTask {
@@ -47,7 +47,8 @@ pub(super) struct LaneTask {
 
 /// The answer of a peer to the greeting.
 struct Welcomed {
-    inbound: Streaming<v1::Envelope>,
+    link: Link,
+    takes_frames: bool,
     /// The start of its data directory; `None` if it is not founded.
     start: Option<Start>,
     /// The level of its build.
@@ -142,13 +143,25 @@ impl LaneTask {
         let Some(address) = addresses.get(attempt % addresses.len().max(1)) else {
             return Broken::NotMade("no address is known".to_owned());
         };
-        let (envelopes, outgoing) = mpsc::channel(ENVELOPES_MAX);
-        let welcomed = match timeout(2 * CONNECT_WAIT, self.handshake(address, &envelopes, outgoing)).await {
+        let pings = if self.lane == Lane::Main { Pings::Frequent } else { Pings::Rare };
+        let by_grpc = async { self.welcomed(Link::by_grpc(&self.shared, address, pings, || self.hello()).await).await };
+        let mut welcomed = match timeout(2 * CONNECT_WAIT, by_grpc).await {
             Ok(Ok(welcomed)) => welcomed,
             Ok(Err(reason)) => return Broken::NotMade(format!("{address}: {reason}")),
             Err(_) => return Broken::NotMade(format!("{address}: no answer in time")),
         };
         self.refusals.accepted(self.to);
+        if welcomed.takes_frames && welcomed.start.is_some() && self.shared.level >= Level::MEMBERS {
+            let by_frames =
+                async { self.welcomed(Link::by_frames(&self.shared, address, pings, || self.hello()).await).await };
+            match timeout(CONNECT_WAIT, by_frames).await.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
+                Ok(framed) => welcomed = framed,
+                Err(reason) if self.lane == Lane::Main => {
+                    tracing::info!(peer = %self.to, reason, "the peer is not reached by frames; gRPC stays");
+                }
+                Err(_) => {}
+            }
+        }
         if !self.queue.connected(welcomed.level) {
             return Broken::NotMade(self.too_old(welcomed.level));
         }
@@ -158,7 +171,7 @@ impl LaneTask {
         // Keepalive pings prove every second that this start of the peer is running.
         let _answers = start.map(|start| self.shared.starts.mark_answering(self.to, start));
         let _contact = start.map(|_| Contact::new(&self.shared, self.to, welcomed.level));
-        self.send_queue(envelopes, welcomed, founded).await
+        self.send_queue(welcomed, founded).await
     }
 
     /// Why a peer whose build has this level can't be talked to.
@@ -167,15 +180,8 @@ impl LaneTask {
         refusal.map_or_else(|| "the peer's version was too old".to_owned(), |refusal| refusal.to_string())
     }
 
-    /// Connects and completes the handshake.
-    async fn handshake(
-        &self,
-        address: &str,
-        envelopes: &mpsc::Sender<v1::Envelope>,
-        outgoing: mpsc::Receiver<v1::Envelope>,
-    ) -> Result<Welcomed, String> {
-        let pings = if self.lane == Lane::Main { Pings::Frequent } else { Pings::Rare };
-        let channel = dial::connect(&self.shared, address, address, pings).await.map_err(|error| error.to_string())?;
+    /// The greeting.
+    fn hello(&self) -> v1::Envelope {
         let (own, life) = (self.shared.starts.own(), self.shared.starts.life());
         let hello = v1::PeerHello {
             protocol: PROTOCOL,
@@ -196,18 +202,16 @@ impl LaneTask {
             life: life.number,
             life_run: life.run,
         };
-        let hello = v1::Envelope { content: Some(Content::Hello(hello)) };
-        envelopes.try_send(hello).map_err(|_| "the connection has no room for a greeting".to_owned())?;
-        let mut client = PeerClient::new(channel)
-            .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
-        let answer =
-            client.exchange(ReceiverStream::new(outgoing)).await.map_err(|error| error.message().to_owned())?;
-        let mut inbound = answer.into_inner();
-        match inbound.message().await.map_err(|error| error.message().to_owned())?.and_then(|first| first.content) {
+        v1::Envelope { content: Some(Content::Hello(hello)) }
+    }
+
+    /// Judges the answer to the greeting.
+    async fn welcomed(&self, greeted: Greeted) -> Result<Welcomed, String> {
+        let (link, first) = greeted?;
+        match first {
             Some(Content::Welcome(welcome)) if welcome.node == self.to.0 => {
                 let (start, level) = (self.check_start(&welcome).await?, level_from_wire(welcome.level));
-                Ok(Welcomed { inbound, start, level })
+                Ok(Welcomed { link, takes_frames: welcome.takes_frames, start, level })
             }
             Some(Content::Welcome(welcome)) => Err(format!("node {} answered instead", welcome.node)),
             Some(Content::Refusal(refusal)) => {
@@ -231,27 +235,20 @@ impl LaneTask {
     }
 
     /// Sends the queue until the connection ends. Messages that have left the queue by then may be lost.
-    async fn send_queue(&self, envelopes: mpsc::Sender<v1::Envelope>, welcomed: Welcomed, founded: bool) -> Broken {
-        let Welcomed { mut inbound, start, level } = welcomed;
+    async fn send_queue(&self, welcomed: Welcomed, founded: bool) -> Broken {
+        let Welcomed { link, start, level, .. } = welcomed;
         let starts = &self.shared.starts;
-        let send = async {
-            let mut counted = pin!(starts.has_counted(starts.own().start.number));
-            loop {
-                // Waits for room first, so that whatever is taken from the queue is sent at once.
-                let Ok(room) = envelopes.reserve().await else { break };
-                let batch = tokio::select! {
-                    batch = self.queue.next() => match batch {
-                        Some(batch) => batch,
-                        None => return,
-                    },
-                    number = &mut counted, if self.lane == Lane::Main && founded => {
-                        counted.set(starts.has_counted(number));
-                        v1::PeerBatch { start: number, messages: Vec::new() }
-                    }
-                };
-                room.send(v1::Envelope { content: Some(Content::Batch(batch)) });
-            }
-        };
+        let counted = pin!(starts.has_counted(starts.own().start.number));
+        let envelopes = pin!(stream::unfold(counted, |mut counted| async move {
+            let batch = tokio::select! {
+                batch = self.queue.next() => batch?,
+                number = &mut counted, if self.lane == Lane::Main && founded => {
+                    counted.set(starts.has_counted(number));
+                    v1::PeerBatch { start: number, messages: Vec::new() }
+                }
+            };
+            Some((v1::Envelope { content: Some(Content::Batch(batch)) }, counted))
+        }));
         let is_over = async {
             match start {
                 Some(start) => starts.replaced(self.to, start).await,
@@ -259,12 +256,7 @@ impl LaneTask {
             }
         };
         let reason = tokio::select! {
-            () = send => "the connection was closed".to_owned(),
-            end = inbound.message() => match end {
-                Ok(Some(_)) => "the peer sent a message on a connection that it only reads".to_owned(),
-                Ok(None) => "the peer closed the connection".to_owned(),
-                Err(error) => error.message().to_owned(),
-            },
+            reason = link.send(envelopes) => reason,
             () = self.shared.links.until(self.shared.node(), self.to, false) => "the link is cut".to_owned(),
             () = is_over => "the peer was started again".to_owned(),
             () = self.shared.until_too_old(level) => self.too_old(level),

@@ -10,6 +10,8 @@
 
 mod accept;
 mod connect;
+mod frames;
+mod link;
 mod queue;
 
 use std::{
@@ -29,10 +31,13 @@ use kv_core::{
 use kv_proto::v1;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-pub(crate) use self::accept::PeerService;
 #[cfg(test)]
 pub(crate) use self::accept::judge;
 use self::queue::LaneQueue;
+pub(crate) use self::{
+    accept::{PeerService, serve_frames},
+    frames::PREFACE,
+};
 use crate::{
     clock,
     convert::{HeartbeatRow, founding_to_wire, message_to_wire},

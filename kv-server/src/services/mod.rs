@@ -29,9 +29,9 @@ use crate::{
         http2::{self, PEER_PENDING_RESETS_MAX, PENDING_RESETS_MAX},
         listener::PortListener,
         port::Port,
-        serve::serve,
+        serve::{OtherProtocol, serve},
     },
-    peers::PeerService,
+    peers::{PREFACE, PeerService, serve_frames},
     shared::Shared,
 };
 
@@ -49,7 +49,7 @@ pub(crate) async fn serve_clients(listener: PortListener, shared: Arc<Shared>) {
     let routes = routes.add_service(descriptions().build_v1().expect(reflection));
     let routes = routes.add_service(descriptions().build_v1alpha().expect(reflection));
     let server = http2::server(PENDING_RESETS_MAX).layer(CountCalls { closing: Some(shared.closing.clone()) });
-    serve(server, guarded(routes, Port::Clients, &shared), listener, shared.closing.clone()).await;
+    serve(server, guarded(routes, Port::Clients, &shared), None, listener, shared.closing.clone()).await;
 }
 
 /// Serves peers until the node closes.
@@ -65,7 +65,12 @@ pub(crate) async fn serve_peers(listener: PortListener, shared: Arc<Shared>) {
     } else {
         Routes::new(peer)
     };
-    serve(server, guarded(routes, Port::Peers, &shared), listener, shared.closing_last.clone()).await;
+    let own = Arc::clone(&shared);
+    let frames = OtherProtocol {
+        first_byte: PREFACE[0],
+        serve: Arc::new(move |connection| Box::pin(serve_frames(Arc::clone(&own), connection))),
+    };
+    serve(server, guarded(routes, Port::Peers, &shared), Some(frames), listener, shared.closing_last.clone()).await;
 }
 
 /// The services `Kv` and `Cluster`.

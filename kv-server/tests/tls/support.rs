@@ -8,8 +8,9 @@ use kv_client::{
     admin::{Admin, Rights},
     transport::{self, pem::Pem},
 };
-use kv_proto::v1::kv_client::KvClient;
+use kv_proto::v1::{self, kv_client::KvClient};
 use kv_server::{testing::TestCluster, tls::Issued};
+use prost::Message;
 use rcgen::{CertificateParams, Issuer, KeyPair};
 use rustls::{ClientConfig, sign::CertifiedKey};
 use tokio::{
@@ -143,6 +144,17 @@ impl Caller {
         let request = self.1.iter().fold(request, |request, header| request.header("authorization", header));
         let (response, _) = sender.send_request(request.body(()).unwrap(), true).unwrap();
         Status::from_header_map(response.await.unwrap().headers())
+    }
+
+    /// All that comes back for a greeting in a frame.
+    pub(crate) async fn greet_by_frames(&self, address: SocketAddr, hello: v1::PeerHello) -> Vec<u8> {
+        let hello = v1::Envelope { content: Some(v1::envelope::Content::Hello(hello)) }.encode_to_vec();
+        let (mut stream, mut response) = (self.stream(address, "h2").await, Vec::new());
+        let sent = [&b"kv frames 1\n"[..], &(hello.len() as u32).to_be_bytes(), &hello].concat();
+        if stream.write_all(&sent).await.is_ok() {
+            let _may_break = stream.read_to_end(&mut response).await;
+        }
+        response
     }
 
     /// All that comes back for an HTTP request.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fs, path::Path, sync::Arc};
 
-use kv_client::{Client, ErrorKind, NodeId, Outcome, Tls, transport};
+use kv_client::{Client, ErrorKind, NodeId, Outcome, Tls, admin::Rights, transport};
 use kv_server::{
     Config, Server, Trouble,
     testing::TestCluster,
@@ -117,6 +117,19 @@ async fn a_node_refuses_a_wrong_peer_and_does_not_fall_back() {
         ["lacks the name kv-node", "without TLS"].iter().all(|cause| server.unready().unwrap().contains(cause))
     })
     .await;
+}
+
+#[tokio::test]
+async fn frames_are_for_the_certificates_of_nodes_alone() {
+    let cluster = TestCluster::start_secure(3).await.unwrap();
+    let (directory, peer) = (cluster.certificates().unwrap(), cluster.addresses(1).unwrap().peer);
+    let watcher = Caller::added(&cluster, "watcher", Rights::default().monitor()).await;
+    assert!(watcher.metric(&cluster, 1, "kv_peer_framed_connections_total").await > 0.0);
+    for stranger in [Caller::PLAIN, Caller::new(directory, None), Caller::named(directory, &["127.0.0.1"])] {
+        assert_eq!(stranger.greet_by_frames(peer, Default::default()).await, b"");
+    }
+    let refusal = Caller::named(directory, &[NODE_NAME, "127.0.0.1"]).greet_by_frames(peer, Default::default()).await;
+    assert!(String::from_utf8_lossy(&refusal).contains("protocol"), "{refusal:?}");
 }
 
 #[test]

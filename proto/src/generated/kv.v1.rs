@@ -4606,6 +4606,9 @@ pub struct PeerWelcome {
     /// The level of the callee's build; 0 = absent: 1.
     #[prost(uint32, tag = "8")]
     pub level: u32,
+    /// Whether the port also takes the same exchange as frames without HTTP/2, on a new connection.
+    #[prost(bool, tag = "9")]
+    pub takes_frames: bool,
 }
 /// Refuses a connection.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -55,6 +55,12 @@ fn garbage() -> Vec<Vec<u8>> {
         after_preface(&[frame(0, 4, 0, 0, &[]), frame(8, 0xee, 0xff, 1, &[1; 8])].concat()),
         after_preface(&[frame(0, 4, 0, 0, &[]), frame(16, 1, 4, 1, &[0xff; 16])].concat()),
         after_preface(&[frame(0, 4, 0, 0, &[]), frame(4, 0, 1, 77, &[1; 4])].concat()),
+        // The frames of peers: nothing, noise, empty frames, a frame without an end, and one that is no message.
+        raw::FRAMES_PREFACE.to_vec(),
+        [raw::FRAMES_PREFACE, &noise].concat(),
+        [raw::FRAMES_PREFACE, &[0; 1_000]].concat(),
+        [raw::FRAMES_PREFACE, &raw::peer_frame(&noise)[..100]].concat(),
+        [raw::FRAMES_PREFACE, &raw::peer_frame(&noise)].concat(),
         // Invalid settings.
         after_preface(&frame(6, 4, 0, 0, &[0, 5, 0, 0, 0, 1])),
     ]

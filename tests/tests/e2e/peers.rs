@@ -4,11 +4,17 @@ use kv_proto::v1::{
     self, ConnectionKind, Envelope, PeerBatch, PeerHello, PeerMessage, RaftMessage, RaftMessageType, RefusalReason,
     envelope::Content, peer_client::PeerClient, peer_message::Body,
 };
-use std::{collections::BTreeMap, fs, path::Path};
+use std::{collections::BTreeMap, fs, io, net::SocketAddr, path::Path};
 
 use kv_core::{identity::STARTS_PATH, types::NodeId};
 use kv_server::{Config, Ending, Failure, Server, Trouble, testing::TestCluster};
-use tokio::{sync::mpsc, time::timeout};
+use prost::Message;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    sync::mpsc,
+    time::timeout,
+};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
@@ -32,10 +38,39 @@ async fn hello(cluster: &TestCluster) -> PeerHello {
     }
 }
 
+/// The two ways in which peers send envelopes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum By {
+    Grpc,
+    Frames,
+}
+
+/// Sends envelopes as frames, and returns the first that comes back.
+async fn exchange_frames(address: SocketAddr, mut envelopes: mpsc::Receiver<Envelope>) -> Envelope {
+    let (mut read, mut write) = TcpStream::connect(address).await.unwrap().into_split();
+    tokio::spawn(async move {
+        write.write_all(raw::FRAMES_PREFACE).await?;
+        while let Some(envelope) = envelopes.recv().await {
+            write.write_all(&raw::peer_frame(&envelope.encode_to_vec())).await?;
+        }
+        io::Result::Ok(())
+    });
+    let mut answer = Vec::new();
+    while answer.is_empty() {
+        answer = vec![0; read.read_u32().await.unwrap() as usize];
+        read.read_exact(&mut answer).await.unwrap();
+    }
+    Envelope::decode(&answer[..]).unwrap()
+}
+
 /// Greets node 1 and returns its answer, with a sender for further messages.
-async fn greet(cluster: &TestCluster, hello: PeerHello) -> (Content, mpsc::Sender<Envelope>) {
+async fn greet(cluster: &TestCluster, by: By, hello: PeerHello) -> (Content, mpsc::Sender<Envelope>) {
     let (outgoing, requests) = mpsc::channel(16);
     outgoing.send(Envelope { content: Some(Content::Hello(hello)) }).await.unwrap();
+    if by == By::Frames {
+        let answer = timeout(PATIENCE, exchange_frames(cluster.addresses(1).unwrap().peer, requests)).await.unwrap();
+        return (answer.content.unwrap(), outgoing);
+    }
     let channel = raw::channel(&cluster.addresses(1).unwrap().peer.to_string()).await;
     let mut client = PeerClient::new(channel);
     let mut answers = client.exchange(ReceiverStream::new(requests)).await.unwrap().into_inner();
@@ -47,9 +82,13 @@ async fn greet(cluster: &TestCluster, hello: PeerHello) -> (Content, mpsc::Sende
 
 #[tokio::test]
 async fn callers_that_are_no_peers_are_told_why() {
+    tokio::join!(are_told_why(By::Grpc), are_told_why(By::Frames));
+}
+
+async fn are_told_why(by: By) {
     let cluster = cluster(3).await;
     let right = hello(&cluster).await;
-    let (welcome, _) = greet(&cluster, right.clone()).await;
+    let (welcome, _) = greet(&cluster, by, right.clone()).await;
     assert!(matches!(welcome, Content::Welcome(_)), "{welcome:?}");
     for (hello, expected) in [
         (PeerHello { protocol: 99, ..right.clone() }, RefusalReason::Protocol),
@@ -62,7 +101,7 @@ async fn callers_that_are_no_peers_are_told_why() {
         // Of a recovery that this node has not heard of: it is refused for the time being.
         (PeerHello { life: 1, life_run: 9, ..right.clone() }, RefusalReason::Protocol),
     ] {
-        let (answer, _) = greet(&cluster, hello.clone()).await;
+        let (answer, _) = greet(&cluster, by, hello.clone()).await;
         let Content::Refusal(refusal) = answer else { panic!("{hello:?} was answered {answer:?}") };
         assert_eq!(refusal.reason(), expected, "{}", refusal.message);
         assert!(!refusal.message.is_empty());
@@ -73,6 +112,10 @@ async fn callers_that_are_no_peers_are_told_why() {
 
 #[tokio::test]
 async fn what_no_peer_would_say_is_not_believed() {
+    tokio::join!(is_not_believed(By::Grpc), is_not_believed(By::Frames));
+}
+
+async fn is_not_believed(by: By) {
     let cluster = cluster(3).await;
     let client = client(&cluster).await;
     whole(&cluster, &client).await;
@@ -85,7 +128,7 @@ async fn what_no_peer_would_say_is_not_believed() {
         (is_raised && map.nodes.iter().all(|node| !node.client_address.is_empty())).then_some(map)
     })
     .await;
-    let (welcome, outgoing) = greet(&cluster, hello(&cluster).await).await;
+    let (welcome, outgoing) = greet(&cluster, by, hello(&cluster).await).await;
     assert!(matches!(welcome, Content::Welcome(_)), "{welcome:?}");
     for row in &map.shards {
         let replica_of = |node| row.replicas.iter().find(|place| place.node == node).unwrap().replica;

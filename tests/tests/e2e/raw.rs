@@ -178,3 +178,11 @@ impl Decoder for BytesCodec {
         Ok(Some(buffer.copy_to_bytes(length)))
     }
 }
+
+/// The first bytes of a connection on which a peer sends frames without HTTP/2.
+pub(crate) const FRAMES_PREFACE: &[u8] = b"kv frames 1\n";
+
+/// Such a frame.
+pub(crate) fn peer_frame(message: &[u8]) -> Vec<u8> {
+    [&(message.len() as u32).to_be_bytes(), message].concat()
+}

@@ -64,6 +64,7 @@ pub(crate) struct RateLimiter {
     excused: (Time, usize),
     /// Bytes read from the socket that wait for the next portion.
     buffered: Vec<u8>,
+    is_http2: bool,
 }
 
 impl RateLimiter {
@@ -81,7 +82,13 @@ impl RateLimiter {
             opened: clock::now(),
             excused: (Time(0), 0),
             buffered: Vec::new(),
+            is_http2: true,
         }
+    }
+
+    /// Limits only the bytes of a connection that speaks another protocol.
+    pub(crate) fn leave_http2(&mut self) {
+        self.is_http2 = false;
     }
 
     /// Whether the connection may be read. If not, wakes the task once it may be.
@@ -130,6 +137,10 @@ impl RateLimiter {
 
     /// Checks bytes that were read. Returns how many of them, at least one, may be passed on; the rest is buffered.
     pub(crate) fn read(&mut self, bytes: &[u8]) -> usize {
+        if !self.is_http2 {
+            self.byte_limit.add_data(bytes.len());
+            return bytes.len();
+        }
         let mut passed = self.scan(bytes);
         if self.frame_limit.is_at_last_reset() {
             if self.excuses_resets() {

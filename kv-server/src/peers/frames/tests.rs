@@ -1,0 +1,135 @@
+//! Both ends of a connection, over a pipe in memory and on a clock that only moves when all tasks wait.
+
+use futures_util::stream;
+use kv_proto::v1::envelope::Content;
+use tokio::{
+    io::{DuplexStream, duplex},
+    time::sleep,
+};
+use tonic::Code;
+
+use super::*;
+use crate::{
+    connections::memory::{PortMemory, UNREAD_BYTES_MAX},
+    metrics::UnreadCounters,
+};
+
+fn batch(messages: u64) -> v1::Envelope {
+    let messages = (0..messages).map(|shard| v1::PeerMessage { shard, body: None }).collect();
+    v1::Envelope { content: Some(Content::Batch(v1::PeerBatch { messages, start: 7 })) }
+}
+
+fn state() -> Arc<ConnectionState> {
+    PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::noop()).open_connection(None)
+}
+
+/// Two ends that have greeted each other over a pipe that holds so many bytes.
+async fn pair(pipe_bytes: usize, pings: Pings) -> (Sending<DuplexStream>, Receiving<DuplexStream>) {
+    let (one, other) = duplex(pipe_bytes);
+    let callee = async {
+        let mut receiving = Receiving::open(other, state()).await.unwrap();
+        assert_eq!(receiving.next().await.unwrap(), Some(batch(1)));
+        receiving.answer(&batch(2)).await.unwrap();
+        receiving
+    };
+    let hello = batch(1);
+    let (greeted, receiving) = tokio::join!(Sending::greet(one, pings, &hello), callee);
+    let (sending, answer) = greeted.unwrap();
+    assert_eq!(answer, Some(batch(2)));
+    (sending, receiving)
+}
+
+/// A callee that has got these bytes behind the preface, and the caller's end of the pipe.
+async fn after(bytes: &[u8]) -> (Receiving<DuplexStream>, DuplexStream) {
+    let (mut one, other) = duplex(1 << 20);
+    one.write_all(&[PREFACE, bytes].concat()).await.unwrap();
+    (Receiving::open(other, state()).await.unwrap(), one)
+}
+
+#[tokio::test(start_paused = true)]
+async fn envelopes_arrive_whole_and_in_order_however_the_bytes_are_cut() {
+    for pipe_bytes in [1, 3, 5, 4_096, 1 << 20] {
+        let (sending, mut receiving) = pair(pipe_bytes, Pings::Frequent).await;
+        let sent = [0, 1, 5_000, 2].map(batch);
+        let receive = async {
+            for envelope in &sent {
+                assert_eq!(receiving.next().await.unwrap().as_ref(), Some(envelope));
+            }
+            assert_eq!(receiving.next().await.unwrap(), None);
+        };
+        assert_eq!(tokio::join!(sending.send(stream::iter(sent.clone())), receive).0.unwrap(), None);
+        assert_eq!(receiving.state.partial_bytes(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_connection_stays() {
+    for pings in [Pings::Frequent, Pings::Rare] {
+        let (sending, mut receiving) = pair(64, pings).await;
+        tokio::select! {
+            ended = sending.send(stream::pending()) => panic!("{ended:?}"),
+            heard = receiving.next() => panic!("{heard:?}"),
+            () = sleep(Duration::from_secs(600)) => {}
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_caller_gives_up_when_nothing_gets_through_whether_or_not_it_can_write() {
+    for (pings, pipe_bytes, secs) in [(Pings::Frequent, 8, 3), (Pings::Frequent, 1 << 20, 3), (Pings::Rare, 8, 15)] {
+        let (sending, _deaf) = pair(pipe_bytes, pings).await;
+        let began = Instant::now();
+        let ended = sending.send(stream::iter([batch(100)]).chain(stream::pending())).await;
+        assert_eq!((ended.unwrap_err().code(), began.elapsed().as_secs()), (Code::Unavailable, secs));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stall_of_both_ends_is_no_silence() {
+    let (sending, mut receiving) = pair(64, Pings::Frequent).await;
+    let stall = async {
+        sleep(Duration::from_secs(1)).await;
+        tokio::time::advance(Duration::from_secs(60)).await;
+        sleep(Duration::from_secs(60)).await;
+    };
+    tokio::select! {
+        ended = sending.send(stream::pending()) => panic!("{ended:?}"),
+        heard = receiving.next() => panic!("{heard:?}"),
+        () = stall => {}
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unfinished_frame_counts_as_memory_until_the_callee_gives_up() {
+    let (mut receiving, _open) = after(&[&100_000_u32.to_be_bytes()[..], &[0; 60_000]].concat()).await;
+    let (state, began) = (Arc::clone(&receiving.state), Instant::now());
+    assert_eq!(receiving.next().await.unwrap_err().code(), Code::Unavailable);
+    assert_eq!((began.elapsed().as_secs(), state.partial_bytes()), (20, 60_000));
+    drop(receiving);
+    assert_eq!(state.partial_bytes(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn bytes_that_are_no_frame_are_refused() {
+    let too_long = (PEER_MESSAGE_BYTES_MAX as u32 + 1).to_be_bytes();
+    let framed = |envelope: v1::Envelope| {
+        [(envelope.encoded_len() as u32).to_be_bytes().into(), envelope.encode_to_vec()].concat()
+    };
+    for (bytes, code) in [
+        (&too_long[..], Code::OutOfRange),
+        (&[0, 0, 0, 1, 0xff], Code::InvalidArgument),
+        (&framed(batch(100_000)), Code::ResourceExhausted),
+        // An empty frame before the greeting.
+        (&[0; 4], Code::ResourceExhausted),
+    ] {
+        assert_eq!(after(bytes).await.0.next().await.unwrap_err().code(), code);
+    }
+    let zeros = |frames| vec![0; LENGTH_BYTES * frames];
+    let bytes = [framed(batch(1)), zeros(EMPTY_FRAMES_MAX), framed(batch(2)), zeros(EMPTY_FRAMES_MAX + 1)].concat();
+    let (mut receiving, _open) = after(&bytes).await;
+    assert_eq!([receiving.next().await.unwrap(), receiving.next().await.unwrap()], [Some(batch(1)), Some(batch(2))]);
+    assert_eq!(receiving.next().await.unwrap_err().code(), Code::ResourceExhausted);
+    let (mut one, other) = duplex(64);
+    one.write_all(b"kv frames 2\n").await.unwrap();
+    assert!(Receiving::open(other, state()).await.is_err_and(|status| status.code() == Code::InvalidArgument));
+}

@@ -1,0 +1,91 @@
+//! The sending end of a connection to a peer: a gRPC call, or [`frames`](super::frames).
+
+use futures_util::{Stream, StreamExt};
+use kv_proto::{
+    limits::PEER_MESSAGE_BYTES_MAX,
+    v1::{self, envelope::Content, peer_client::PeerClient},
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+use super::frames::Sending;
+use crate::{
+    connections::socket,
+    dial::{self, Pings},
+    shared::Shared,
+};
+
+/// Envelopes between the queue and the socket of a gRPC call. Further messages wait in the queue.
+const ENVELOPES_MAX: usize = 2;
+
+/// A connection on which the peer has answered the greeting.
+pub(super) enum Link {
+    Grpc { envelopes: mpsc::Sender<v1::Envelope>, inbound: Box<Streaming<v1::Envelope>> },
+    Frames(Box<Sending<Box<dyn socket::Stream>>>),
+}
+
+/// A link with the peer's first message, or the reason why there is none.
+pub(super) type Greeted = Result<(Link, Option<Content>), String>;
+
+impl Link {
+    /// Calls `Exchange`, which every version serves.
+    pub(super) async fn by_grpc(
+        shared: &Shared,
+        address: &str,
+        pings: Pings,
+        hello: impl Fn() -> v1::Envelope,
+    ) -> Greeted {
+        let channel = dial::connect(shared, address, address, pings).await.map_err(|error| error.to_string())?;
+        let (envelopes, outgoing) = mpsc::channel(ENVELOPES_MAX);
+        envelopes.try_send(hello()).map_err(|_| "the connection has no room for a greeting".to_owned())?;
+        let mut client = PeerClient::new(channel)
+            .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
+        let mut inbound = client.exchange(ReceiverStream::new(outgoing)).await.map_err(reason)?.into_inner();
+        let first = inbound.message().await.map_err(reason)?;
+        Ok((Self::Grpc { envelopes, inbound: Box::new(inbound) }, first.and_then(|first| first.content)))
+    }
+
+    /// Opens a connection for frames.
+    pub(super) async fn by_frames(
+        shared: &Shared,
+        address: &str,
+        pings: Pings,
+        hello: impl Fn() -> v1::Envelope,
+    ) -> Greeted {
+        let stream = dial::connect_bare(shared, address).await.map_err(|error| error.to_string())?;
+        let (sending, first) = Sending::greet(stream, pings, &hello()).await.map_err(reason)?;
+        Ok((Self::Frames(Box::new(sending)), first.and_then(|first| first.content)))
+    }
+
+    /// Sends envelopes until they or the connection end, and returns the reason.
+    pub(super) async fn send(self, mut outgoing: impl Stream<Item = v1::Envelope> + Unpin) -> String {
+        let heard = match self {
+            Self::Frames(sending) => sending.send(outgoing).await,
+            Self::Grpc { envelopes, mut inbound } => {
+                let send = async {
+                    // Waits for room first, so that whatever is taken from the queue is sent at once.
+                    while let Ok(room) = envelopes.reserve().await
+                        && let Some(envelope) = outgoing.next().await
+                    {
+                        room.send(envelope);
+                    }
+                };
+                tokio::select! {
+                    () = send => Ok(None),
+                    heard = inbound.message() => heard,
+                }
+            }
+        };
+        match heard {
+            Ok(Some(_)) => "the peer sent a message on a connection that it only reads".to_owned(),
+            Ok(None) => "the connection was closed".to_owned(),
+            Err(status) => reason(status),
+        }
+    }
+}
+
+fn reason(status: Status) -> String {
+    status.message().to_owned()
+}
