@@ -30,6 +30,9 @@ use crate::{
     },
 };
 
+/// Stands for the index of a change in a key index. Digests are updated incrementally, so only a scan of all records finds it.
+const UNTIL_LOADED: LogIndex = LogIndex(u64::MAX);
+
 /// The altered replicas, and the source of further changes.
 #[derive(Debug)]
 pub(crate) struct Divergence {
@@ -75,9 +78,12 @@ impl Divergence {
         self.repaired.forget(node, shard);
     }
 
-    /// Notes that a replica's state is wrong from this index on.
+    /// Notes that a replica's state is wrong from this index on. A key index that is wrong stays so.
     pub(crate) fn is_wrong_from(&mut self, node: usize, shard: ShardId, index: LogIndex) {
-        self.altered.insert((node, shard), index);
+        let since = self.altered.entry((node, shard)).or_insert(index);
+        if *since != UNTIL_LOADED {
+            *since = index;
+        }
     }
 
     /// Whether a checkpoint of a replica may be wrong.
@@ -126,7 +132,7 @@ impl World {
             return false;
         }
         self.counts.diverged += 1;
-        self.divergence.altered.insert((node, shard), status.applied);
+        self.divergence.is_wrong_from(node, shard, status.applied);
         self.trace
             .tell(self.now, || format!("ALTERED the state of shard {shard} on n{} at {}", node + 1, status.applied));
         true
@@ -139,8 +145,7 @@ impl World {
         let mut rng = self.divergence.trees.as_mut().map_or_else(|| Rng::with_seed(7), Rng::fork);
         let Some(key) = machine.store.flip_in(status.replica, &mut rng) else { return false };
         self.counts.diverged += 1;
-        // Digests are updated incrementally, so only a scan of all records finds the change.
-        self.divergence.altered.insert((node, shard), LogIndex(u64::MAX));
+        self.divergence.is_wrong_from(node, shard, UNTIL_LOADED);
         self.trace.tell(self.now, || format!("ALTERED {key:?} of the tree of shard {shard} on n{}", node + 1));
         true
     }
