@@ -72,8 +72,9 @@ async fn each_request_counts_once_whichever_node_is_asked() {
     assert_eq!(more, [12.0, 3.0, 6.0, 9.0, 3.0, 3.0, 3.0, 12.0], "of {samples:?}");
 }
 
+/// An election outlasts a lease here in any case. `sim --leases` makes the moments in which a lease could be too long.
 #[tokio::test]
-async fn leases_answer_reads_and_none_is_old_after_leaders_are_cut_off() {
+async fn leases_answer_reads_before_and_after_leaders_are_cut_off() {
     let cluster = TestCluster::start_with(3, None, |config| config.settings.read_lease = true).await.unwrap();
     let client = cluster.client().await.unwrap();
     for node in cluster.nodes() {
