@@ -26,7 +26,7 @@ use crate::{
         record::{Footer, FrozenTable, StateHeader},
     },
     turn::Context,
-    types::{Digest, LogIndex, ReplicaId},
+    types::{Digest, LogIndex, NodeId, ReplicaId},
 };
 
 /// A checkpoint for which there was no room is tried again after so many ticks.
@@ -86,6 +86,8 @@ pub(super) struct Checkpointing {
     is_pinned: bool,
     /// Ticks without a readable checkpoint, by which peers are asked for one.
     ask_ticks: u64,
+    /// Number of times that a peer was asked.
+    asks: usize,
     digest: Option<Digest>,
     /// The entries that are decided and not confirmed have too many bytes: the leader takes no writes until a mark is
     /// confirmed.
@@ -190,6 +192,12 @@ impl Checkpointing {
     pub(super) fn is_time_to_ask(&mut self, ticks: u64) -> bool {
         self.ask_ticks += 1;
         self.ask_ticks % ticks == 1
+    }
+
+    /// The next of these peers in turn. The count is the replica's own, so that other work can't make it skip a peer each time.
+    pub(super) fn next_to_ask(&mut self, peers: &[NodeId]) -> Option<NodeId> {
+        self.asks = self.asks.wrapping_add(1);
+        peers.get(self.asks % peers.len().max(1)).copied()
     }
 
     pub(super) fn is_unconfirmed_full(&self) -> bool {

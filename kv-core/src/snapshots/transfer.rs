@@ -404,12 +404,10 @@ impl Snapshots {
         if consensus.log().boundary().index == LogIndex(0) {
             return;
         }
-        let others = consensus.other_nodes();
-        // Another peer each time: the last one may be without state itself.
-        let turn = usize::try_from(cx.unique.next_number() % others.len().max(1) as u64).unwrap_or(0);
-        if let Some(to) = others.get(turn) {
+        // Another peer each time: the last one may be without state itself, or have given its replica up.
+        if let Some(to) = self.checkpointing.next_to_ask(&consensus.other_nodes()) {
             let (at_least, at_most) = (consensus.log().boundary().index, consensus.handed_out());
-            cx.send(*to, PeerMessage::StateAsk { shard: self.shard, at_least, at_most });
+            cx.send(to, PeerMessage::StateAsk { shard: self.shard, at_least, at_most });
         }
     }
 
