@@ -4,7 +4,7 @@
 //! input holds, because it checks each length against the remaining bytes first. Formats that use this codec begin with
 //! a version byte.
 
-use std::fmt;
+use std::{fmt, ops::Range};
 
 use bytes::{Buf, Bytes};
 
@@ -167,6 +167,17 @@ impl Reader {
             }
         }
         Err(CodecError("a varint of at most 10 bytes"))
+    }
+
+    /// Passes a varint length and that many bytes. Returns the position of those in the input.
+    ///
+    /// # Errors
+    /// If the length is damaged, or greater than the number of remaining bytes.
+    pub fn skip_bytes(&mut self) -> Result<Range<usize>, CodecError> {
+        let count = usize::try_from(self.varint()?).ok().filter(|count| *count <= self.remaining());
+        let from = self.read;
+        self.read += count.ok_or(CodecError("more bytes"))?;
+        Ok(from..self.read)
     }
 
     /// Reads a varint length and that many bytes.

@@ -2,8 +2,8 @@
 //!
 //! The shell implements these three traits on real files. The simulator implements them on a disk that loses, tears and
 //! corrupts data. Nothing is durable before the matching sync has returned `Ok`. All calls are synchronous, and made on
-//! the log thread and the checkpoint thread. The exceptions are [`StateStore::get`] and [`StateStore::scan`], which a
-//! turn may call at the same time.
+//! the log thread and the checkpoint thread. The exceptions are [`StateStore::get`] and
+//! [`StateStore::scan_with_tombstones`], which a turn may call at the same time.
 //!
 //! Invariant: a failed write or sync stops the process and is never retried, because the content of the disk is then
 //! unknown. The exception is a full disk, if nothing depends on the file yet, as with a checkpoint or a peer's files:
@@ -161,6 +161,15 @@ pub trait FileDisk {
         Ok(())
     }
 
+    /// Does the same for `bytes` bytes from `offset` on, and leaves the rest of the file in the cache.
+    ///
+    /// # Errors
+    /// If the file can't be opened.
+    fn forget_cached_part(&mut self, path: &str, offset: u64, bytes: u64) -> Result<(), DiskError> {
+        let _ = (path, offset, bytes);
+        Ok(())
+    }
+
     /// Makes a directory's names durable.
     ///
     /// # Errors
@@ -251,6 +260,12 @@ impl Span<'_> {
 /// [`StateStore::reset`]. If a tree was lost, for example because a fresh directory replaced a damaged one, calls on it
 /// return an error, never an empty result.
 pub trait StateStore: Clone {
+    /// The way to fill the trees, if they read the checkpoints' files themselves. [`StateStore::write`] is then never called.
+    #[cfg(feature = "node")]
+    fn file_trees(&self) -> Option<&dyn crate::file_tree::FileTrees> {
+        None
+    }
+
     /// Checks that there is an index, and tries to open one if not. That may be impossible for a while, if the disk is
     /// full or the process has too many open files; callers that need a tree try again later. Only for the checkpoint
     /// thread.
@@ -298,6 +313,19 @@ pub trait StateStore: Clone {
     /// # Errors
     /// If the tree does not exist or can't be read.
     fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
+
+    /// The same for a turn. A tree that must pass deleted keys returns them with `None`, and counts them for the span's
+    /// bounds.
+    ///
+    /// # Errors
+    /// If the tree does not exist or can't be read.
+    fn scan_with_tombstones(
+        &self,
+        tree: ReplicaId,
+        span: &Span<'_>,
+    ) -> Result<Vec<(Bytes, Option<Bytes>)>, StoreError> {
+        Ok(self.scan(tree, span)?.into_iter().map(|(key, value)| (key, Some(value))).collect())
+    }
 
     /// Inserts (`Some`) and removes (`None`) records in this order. Not atomic.
     ///

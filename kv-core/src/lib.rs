@@ -58,6 +58,8 @@ pub mod checkpoint;
 #[cfg(feature = "node")]
 mod consensus;
 #[cfg(feature = "node")]
+pub mod file_tree;
+#[cfg(feature = "node")]
 pub mod inbox;
 #[cfg(feature = "node")]
 pub mod io;

@@ -244,6 +244,8 @@ points! {
     TreeLied: "the key index did not hold what the checkpoint does, and was made anew",
     ScrubPassed: "the scrub came to the end of a replica's files and tree",
     ScrubFoundDamage: "the scrub found a file or a record that is not what was written",
+    FileTreeMerged: "a merged file took the place of its sources in a tree of files",
+    SectionRotten: "a read from a tree of files found that a file has changed",
     DeltasMerged: "many unconfirmed deltas became one",
     BaseMerged: "a base and its deltas were merged into a new base",
     MergeHadNoRoom: "a merge was given up because the disk was full",

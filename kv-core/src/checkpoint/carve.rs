@@ -129,6 +129,9 @@ impl CarveTask {
             }
             Phase::Close { closing, made } => {
                 if closing.step(&mut cx.files, step)?.is_some() {
+                    if !closing.attach(&cx.store, self.to)? {
+                        mark_tree(&cx.store, self.to, made.footer.header.index)?;
+                    }
                     let made = std::mem::take(&mut **made);
                     return self.complete(made, cx, step);
                 }
@@ -235,7 +238,6 @@ impl CarveTask {
         step: &mut Step,
     ) -> Result<Progress, Failure> {
         let (shard, replica, footer) = (self.shard(), self.to, made.footer.clone());
-        mark_tree(&cx.store, replica, footer.header.index)?;
         match &self.goal {
             Goal::Base(_) => {
                 cx.prepared.insert(replica, made);
@@ -297,8 +299,10 @@ impl Copy {
                 }
                 self.writer.push(key, value.as_deref());
             }
-            let changes: Vec<_> = some.iter().map(|(key, value)| (&key[..], value.as_deref())).collect();
-            cx.store.write(to, &changes)?;
+            if cx.store.file_trees().is_none() {
+                let changes: Vec<_> = some.iter().map(|(key, value)| (&key[..], value.as_deref())).collect();
+                cx.store.write(to, &changes)?;
+            }
         }
         self.writer.flush(&mut cx.files)?;
         if !is_end {
@@ -312,7 +316,7 @@ impl Copy {
         let footer = Footer { digest: self.sum.digest(&header), header };
         let description = self.writer.finish(&mut cx.files, footer.clone())?;
         let writer = std::mem::replace(&mut self.writer, FileWriter::new(String::new(), LogIndex(0), None));
-        let closing = ClosingFile::new(Box::new(writer), description);
+        let closing = ClosingFile::for_tree(Box::new(writer), description, &cx.store);
         let made = Carving { footer, source: (read.header.index, read.digest), ..std::mem::take(&mut self.made) };
         Ok(Some(Phase::Close { closing, made: Box::new(made) }))
     }

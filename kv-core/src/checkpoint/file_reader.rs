@@ -16,6 +16,7 @@ use crate::{
     },
     codec::{CodecError, Reader},
     disk::{DiskError, FileDisk},
+    file_tree::{FileIndex, IndexBuilder, IndexPlan},
 };
 
 /// The error for a file that can't be read or is damaged, with the place, for people.
@@ -70,12 +71,26 @@ pub(super) struct FileReader {
     head: Option<(Bytes, Option<Bytes>)>,
     records: u64,
     proven: bool,
+    index: Option<Box<IndexBuilder>>,
 }
 
 impl FileReader {
     /// Reads the end and the first record.
     pub(super) fn open<F: FileDisk>(files: &mut F, directory: &str, name: &str) -> Result<Self, Damaged> {
+        Self::open_to_index(files, directory, name, None)
+    }
+
+    /// The same. With a plan, the reader also makes the file's index.
+    pub(super) fn open_to_index<F: FileDisk>(
+        files: &mut F,
+        directory: &str,
+        name: &str,
+        plan: Option<IndexPlan>,
+    ) -> Result<Self, Damaged> {
         let end = read_end(files, directory, name)?;
+        let states = (end.footer.based_on.map(|(index, _)| index), end.footer.index());
+        let index =
+            plan.map(|plan| Box::new(IndexBuilder::new(plan, states, end.description.bytes, end.footer.records)));
         let mut reader = Self {
             path: format!("{directory}/{name}"),
             end,
@@ -86,6 +101,7 @@ impl FileReader {
             head: None,
             records: 0,
             proven: false,
+            index,
         };
         let head = reader.take(files, HEAD_BYTES)?;
         let kind = reader.end.footer.kind();
@@ -96,6 +112,11 @@ impl FileReader {
 
     pub(super) fn end(&self) -> &FileEnd {
         &self.end
+    }
+
+    /// Takes the file's index, if one was made and the file is verified.
+    pub(super) fn take_index(&mut self) -> Option<FileIndex> {
+        self.index.take_if(|_| self.proven).map(|index| index.finish())
     }
 
     /// The next record; `None` at the end, when the file is verified.
@@ -136,6 +157,9 @@ impl FileReader {
         let payload = self.take(files, length)?;
         if checksum(at, &payload) != crc {
             return Err(self.damaged(CodecError("the checksum of a block")));
+        }
+        if let Some(index) = &mut self.index {
+            index.block(at + BLOCK_HEAD_BYTES as u64, &payload).map_err(|what| self.damaged(what))?;
         }
         self.block = Reader::new(payload);
         Ok(())

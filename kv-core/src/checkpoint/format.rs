@@ -11,6 +11,8 @@
 //! A payload has records in ascending order of keys: the key (preceded by its length), and 0 for a tombstone or 1 and
 //! the value (preceded by its length). A base has no tombstones. A delta names the state that it is based on by index
 //! and digest, not by file, so that a merged file with the same state can replace its predecessor.
+//!
+//! `file_tree/section.rs` decodes records too.
 
 use bytes::Bytes;
 use crc32fast::Hasher;

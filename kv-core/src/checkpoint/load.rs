@@ -6,6 +6,8 @@
 //! that are not part of the loaded checkpoint are removed only after the load has succeeded: if no checkpoint is
 //! useful, all files stay.
 //!
+//! A [tree of files](crate::file_tree) gets the files with their indexes when they are verified, and is scanned like any other.
+//!
 //! All this takes time in proportion to the size of the state. Only a state that was just [carved](super::carve) is
 //! taken as it is.
 
@@ -194,7 +196,8 @@ impl LoadTask {
             }
             if let Some(carved) = cx.carved.remove(&self.wanted.replica)
                 && carved.footer == chain.footer
-                && read_mark(&cx.store, self.wanted.replica).is_ok_and(|mark| mark == Some(header.index))
+                && (cx.store.file_trees().is_some()
+                    || read_mark(&cx.store, self.wanted.replica).is_ok_and(|mark| mark == Some(header.index)))
             {
                 point!(OffshootServedAtOnce);
                 let mut scan = Scan::new();
@@ -203,7 +206,7 @@ impl LoadTask {
                 (self.chain, self.phase) = (chain, Phase::Clean(scan));
                 return Ok(());
             }
-            match MergedReader::open(&mut cx.files, &set_directory(self.wanted.replica, self.set), &chain.names()) {
+            match self.open_to_prove(cx, &chain) {
                 Ok(merge) => {
                     self.chain = chain;
                     self.phase = Phase::Prove(merge);
@@ -229,7 +232,17 @@ impl LoadTask {
         Err(Failure::Files(Damaged(format!("no checkpoint at or above index {at_least} can be read"))))
     }
 
-    fn prove<F: FileDisk, S>(&mut self, cx: &mut Context<F, S>, step: &mut Step) -> Result<(), Failure> {
+    fn open_to_prove<F: FileDisk, S: StateStore>(
+        &self,
+        cx: &mut Context<F, S>,
+        chain: &Chain,
+    ) -> Result<MergedReader, Damaged> {
+        let bytes = chain.files.iter().map(|file| file.description.bytes).sum();
+        let plan = cx.store.file_trees().map(|trees| trees.plan(bytes));
+        MergedReader::open_to_index(&mut cx.files, &set_directory(self.wanted.replica, self.set), &chain.names(), plan)
+    }
+
+    fn prove<F: FileDisk, S: StateStore>(&mut self, cx: &mut Context<F, S>, step: &mut Step) -> Result<(), Failure> {
         let Phase::Prove(merge) = &mut self.phase else { return Ok(()) };
         let mut slice = cx.slice();
         let is_end = merge.slice(&mut cx.files, &mut slice, &mut Vec::new())?;
@@ -239,7 +252,16 @@ impl LoadTask {
                 let index = self.chain.footer.header.index;
                 return Err(Damaged(format!("the files of checkpoint {index} do not add up to its digest")).into());
             }
-            self.phase = Phase::Tree;
+            let Some(trees) = cx.store.file_trees() else {
+                self.phase = Phase::Tree;
+                return Ok(());
+            };
+            let (replica, directory) = (self.wanted.replica, set_directory(self.wanted.replica, self.set));
+            cx.store.reset(replica)?;
+            for (name, index) in self.chain.names().iter().zip(merge.take_indexes()) {
+                trees.attach(replica, &format!("{directory}/{name}"), index)?;
+            }
+            self.phase = Phase::Scan(Scan::new());
         }
         Ok(())
     }
@@ -289,6 +311,10 @@ impl LoadTask {
     }
 
     fn rebuild<F: FileDisk, S: StateStore>(&mut self, cx: &mut Context<F, S>, step: &mut Step) -> Result<(), Failure> {
+        if cx.store.file_trees().is_some() {
+            self.phase = Phase::Prove(self.open_to_prove(cx, &self.chain)?);
+            return Ok(());
+        }
         let replica = self.wanted.replica;
         let Phase::Rebuild(merge) = &mut self.phase else { return Ok(()) };
         let Some(merge) = merge else {

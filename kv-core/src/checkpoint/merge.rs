@@ -28,7 +28,7 @@ use crate::{
         merged_reader::MergedReader,
         write::ClosingFile,
     },
-    disk::{DiskError, FileDisk},
+    disk::{DiskError, FileDisk, StateStore},
     state::record::Footer,
     types::{Digest, LogIndex, ReplicaId},
 };
@@ -124,7 +124,7 @@ impl MergeTask {
         matches!(self.phase, Phase::Open | Phase::Records(..))
     }
 
-    pub(super) fn step<F: FileDisk, S>(
+    pub(super) fn step<F: FileDisk, S: StateStore>(
         &mut self,
         cx: &mut Context<F, S>,
         step: &mut Step,
@@ -155,6 +155,7 @@ impl MergeTask {
                     let first = known.files.iter().position(|file| file.index == self.merged[0].index);
                     let first = first.expect("only a merge takes files away, and a replica has one at a time");
                     known.files.splice(first..first + self.merged.len(), [file]);
+                    closing.attach(&cx.store, self.replica)?;
                     self.phase = Phase::Remove;
                 }
             }
@@ -172,7 +173,7 @@ impl MergeTask {
         Ok(Progress::More)
     }
 
-    fn records<F: FileDisk, S>(&mut self, cx: &mut Context<F, S>, step: &mut Step) -> Result<(), Failure> {
+    fn records<F: FileDisk, S: StateStore>(&mut self, cx: &mut Context<F, S>, step: &mut Step) -> Result<(), Failure> {
         let Phase::Records(merge, writer) = &mut self.phase else { return Ok(()) };
         let mut slice = cx.slice();
         let mut records: Vec<(Bytes, Option<Bytes>)> = Vec::new();
@@ -194,7 +195,7 @@ impl MergeTask {
         }
         let description = writer.finish(&mut cx.files, self.footer.clone())?;
         if let Phase::Records(_, writer) = std::mem::replace(&mut self.phase, Phase::Remove) {
-            self.phase = Phase::Close(ClosingFile::new(writer, description));
+            self.phase = Phase::Close(ClosingFile::for_tree(writer, description, &cx.store));
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ use crate::{
         file_reader::{Damaged, FileReader},
     },
     disk::FileDisk,
+    file_tree::{FileIndex, IndexPlan},
     state::{digest::RecordSum, record::StateHeader},
     types::Digest,
 };
@@ -24,8 +25,23 @@ pub(super) struct MergedReader {
 impl MergedReader {
     /// Opens all files.
     pub(super) fn open<F: FileDisk>(files: &mut F, directory: &str, names: &[String]) -> Result<Self, Damaged> {
-        let readers = names.iter().map(|name| FileReader::open(files, directory, name)).collect::<Result<_, _>>()?;
-        Ok(Self { readers, sum: RecordSum::default() })
+        Self::open_to_index(files, directory, names, None)
+    }
+
+    /// The same. With a plan, the reader also makes the files' indexes.
+    pub(super) fn open_to_index<F: FileDisk>(
+        files: &mut F,
+        directory: &str,
+        names: &[String],
+        plan: Option<IndexPlan>,
+    ) -> Result<Self, Damaged> {
+        let readers = names.iter().map(|name| FileReader::open_to_index(files, directory, name, plan));
+        Ok(Self { readers: readers.collect::<Result<_, _>>()?, sum: RecordSum::default() })
+    }
+
+    /// Takes the indexes of the files that are verified, the oldest first.
+    pub(super) fn take_indexes(&mut self) -> Vec<FileIndex> {
+        self.readers.iter_mut().filter_map(FileReader::take_index).collect()
     }
 
     /// The files, the oldest first.

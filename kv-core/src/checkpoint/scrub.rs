@@ -6,6 +6,8 @@
 //! that were read already, the sum is updated, so that a pass never has to start over, however often a shard is
 //! written.
 //!
+//! A [tree of files](crate::file_tree) has nothing else on the disk, so its pass ends with the files.
+//!
 //! The scrub repairs nothing itself. After an error the replica is loaded again, which rebuilds the tree from the
 //! files, uses an older checkpoint, or asks a peer.
 //!
@@ -61,8 +63,11 @@ impl Scrub {
         step: &mut Step,
     ) -> Result<bool, Failure> {
         if !self.files.is_empty() {
-            self.read_files(files, replica, known, step)?;
+            self.read_files(files, replica, known, store.file_trees().is_some(), step)?;
             return Ok(false);
+        }
+        if store.file_trees().is_some() {
+            return Ok(true);
         }
         let mut slice = Slice::default();
         let is_end = self.tree.slice(store, replica, &mut slice)?;
@@ -77,6 +82,7 @@ impl Scrub {
         files: &mut F,
         replica: ReplicaId,
         known: &ReplicaFiles,
+        serves_reads: bool,
         step: &mut Step,
     ) -> Result<(), Damaged> {
         let directory = known.directory(replica);
@@ -84,7 +90,7 @@ impl Scrub {
         for _ in 0..SLICE_FILES_MAX {
             let Some(file) = self.files.front().filter(|_| left > 0) else { return Ok(()) };
             if known.files.iter().any(|have| have.description == *file) {
-                let read = self.part.read(files, &format!("{directory}/{}", file.name), file, left)?;
+                let read = self.part.read(files, &format!("{directory}/{}", file.name), file, left, serves_reads)?;
                 step.bytes += read;
                 left -= read.min(left);
                 if self.part.offset < file.bytes {
@@ -106,10 +112,15 @@ impl Part {
         path: &str,
         file: &FileDescription,
         bytes_max: usize,
+        serves_reads: bool,
     ) -> Result<usize, Damaged> {
         let unreadable = |error: DiskError| Damaged(format!("{path}: {error}"));
         // Otherwise the system would return pages from its cache, which say nothing about the disk.
-        files.forget_cached(path).map_err(unreadable)?;
+        if serves_reads {
+            files.forget_cached_part(path, self.offset, bytes_max as u64).map_err(unreadable)?;
+        } else {
+            files.forget_cached(path).map_err(unreadable)?;
+        }
         let bytes = files.read(path, self.offset, bytes_max).map_err(unreadable)?;
         let hashed = (file.bytes - HASH_BYTES as u64).saturating_sub(self.offset).min(bytes.len() as u64);
         let (hashed, tail) = bytes.split_at(usize::try_from(hashed).unwrap_or(bytes.len()));

@@ -417,9 +417,13 @@ impl<F, S> fmt::Debug for Worker<F, S> {
 
 /// Removes all sets of a replica's files. After a crash in between some sets are left, and the replica will find again
 /// that its state differs.
-fn forget<F: FileDisk, S>(cx: &mut Context<F, S>, replica: ReplicaId) -> Result<(), DiskError> {
+fn forget<F: FileDisk, S: StateStore>(cx: &mut Context<F, S>, replica: ReplicaId) -> Result<(), DiskError> {
     cx.offers.drop_replica(replica);
     cx.drop_scans(replica);
+    if cx.store.file_trees().is_some() {
+        // The tree would keep the files open, and so their room. Otherwise the next load replaces it.
+        let _left = cx.store.remove(replica);
+    }
     let root = directory(replica);
     let names = cx.files.list(&root)?;
     let numbers = sets(&names);

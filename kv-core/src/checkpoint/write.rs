@@ -4,6 +4,9 @@
 //! compute the new digest from the previous one. The file is written under a temporary name, synced, read back, and
 //! renamed, and the rename is synced: then the checkpoint is durable. Only after that are the records inserted into the
 //! tree, so that the tree never has a record that is in no file. The first checkpoint of a replica is a base.
+//!
+//! A [tree of files](crate::file_tree) gets the new file instead of its records. That happens in the step in which the
+//! checkpoint becomes durable, so that no merge can take the file away before.
 
 use std::collections::VecDeque;
 
@@ -17,7 +20,8 @@ use crate::{
         job::{CheckpointEvent, FileDescription},
         tree::mark_tree,
     },
-    disk::{DiskError, DiskErrorKind, FileDisk, StateStore},
+    disk::{DiskError, DiskErrorKind, FileDisk, StateStore, StoreError},
+    file_tree::IndexPlan,
     state::{
         digest::RecordSum,
         record::{Footer, FrozenTable, Place, StateHeader, data_bytes},
@@ -93,8 +97,12 @@ impl WriteTask {
             Phase::Records { .. } => self.records(cx, step)?,
             Phase::Close(closing, footer) => {
                 if let Some(description) = closing.step(&mut cx.files, step)? {
-                    let footer = std::mem::take(footer);
+                    let (footer, attached) = (std::mem::take(footer), closing.attach(&cx.store, self.replica));
                     self.durable(cx, step, description, *footer);
+                    if attached? {
+                        self.drop_finished_search(cx);
+                        return Ok(self.inserted(cx, step));
+                    }
                 }
             }
             Phase::Insert { .. } => return self.insert(cx, step),
@@ -183,7 +191,7 @@ impl WriteTask {
             let footer = Footer { digest: sum.digest(&self.header), header: self.header.clone() };
             let description = writer.finish(&mut cx.files, footer.clone())?;
             if let Phase::Records { writer, .. } = std::mem::replace(&mut self.phase, Phase::Begin) {
-                self.phase = Phase::Close(ClosingFile::new(writer, description), Box::new(footer));
+                self.phase = Phase::Close(ClosingFile::for_tree(writer, description, &cx.store), Box::new(footer));
             }
         }
         Ok(())
@@ -217,10 +225,7 @@ impl WriteTask {
         slice.report(step);
         if !changes.is_empty() {
             *done += changes.len();
-            if self.header.strays_since == LogIndex(0) {
-                // Another leader has finished the search.
-                cx.searches.remove(&self.replica);
-            }
+            self.drop_finished_search(cx);
             let scrub = cx.scrubs.get_mut(&self.replica).map(|scrub| &mut scrub.tree);
             for scan in scrub.into_iter().chain(cx.searches.get_mut(&self.replica)) {
                 scan.before_write(&cx.store, self.replica, &changes)?;
@@ -229,12 +234,24 @@ impl WriteTask {
             return Ok(Progress::More);
         }
         mark_tree(&cx.store, self.replica, self.header.index)?;
+        Ok(self.inserted(cx, step))
+    }
+
+    fn drop_finished_search<F, S>(&self, cx: &mut Context<F, S>) {
+        if self.header.strays_since == LogIndex(0) {
+            // Another leader has finished the search.
+            cx.searches.remove(&self.replica);
+        }
+    }
+
+    /// Reports that the tree has all records.
+    fn inserted<F, S>(&self, cx: &mut Context<F, S>, step: &mut Step) -> Progress {
         let index = self.header.index;
         if let Some(known) = cx.replicas.get_mut(&self.replica) {
             known.inserted = index;
         }
         step.events.push(CheckpointEvent::Inserted { shard: self.shard, replica: self.replica, index });
-        Ok(Progress::Done)
+        Progress::Done
     }
 }
 
@@ -244,6 +261,8 @@ pub(super) struct ClosingFile {
     description: FileDescription,
     steps: VecDeque<Close>,
     reader: Option<Box<FileReader>>,
+    /// Present if the file is indexed while it is read back.
+    plan: Option<IndexPlan>,
 }
 
 #[derive(Clone, Copy)]
@@ -257,7 +276,21 @@ enum Close {
 impl ClosingFile {
     pub(super) fn new(writer: Box<FileWriter>, description: FileDescription) -> Self {
         let steps = [Close::Sync, Close::ReadBack, Close::Name, Close::SyncName].into();
-        Self { writer, description, steps, reader: None }
+        Self { writer, description, steps, reader: None, plan: None }
+    }
+
+    /// The same for a file that a tree may have to read.
+    pub(super) fn for_tree(writer: Box<FileWriter>, description: FileDescription, store: &impl StateStore) -> Self {
+        let plan = store.file_trees().map(|trees| trees.plan(description.bytes));
+        Self { plan, ..Self::new(writer, description) }
+    }
+
+    /// Gives the durable file to its tree. Returns `false` if the tree is not one of files.
+    pub(super) fn attach(&mut self, store: &impl StateStore, tree: ReplicaId) -> Result<bool, StoreError> {
+        let Some(trees) = store.file_trees() else { return Ok(false) };
+        let index = self.reader.as_mut().and_then(|reader| reader.take_index());
+        trees.attach(tree, &self.writer.path(), index.expect("the file was read back, with a plan"))?;
+        Ok(true)
     }
 
     /// Runs one step. Returns the file's description once it is durable under its final name.
@@ -290,7 +323,7 @@ impl ClosingFile {
         if self.reader.is_none() {
             let path = self.writer.unfinished_path();
             let name = path.rsplit('/').next().unwrap_or_default();
-            let reader = FileReader::open(files, self.writer.directory(), name)?;
+            let reader = FileReader::open_to_index(files, self.writer.directory(), name, self.plan)?;
             let found = &reader.end().description;
             if (found.bytes, found.hash) != (self.description.bytes, self.description.hash) {
                 return Err(Damaged(format!("{path} is another file")));

@@ -103,8 +103,8 @@ impl Tables {
     ///
     /// The checkpoint thread may write the tree meanwhile. It writes only keys of the frozen table, which hides them here.
     pub(super) fn walk<S: StateStore>(&self, tree: &Tree<'_, S>, span: &Span<'_>) -> Result<Walked, StoreError> {
-        let stored = tree.store.scan(tree.replica, span)?;
-        let stored_bytes = stored.iter().map(|(key, value)| key.len() + value.len()).sum();
+        let stored = tree.store.scan_with_tombstones(tree.replica, span)?;
+        let stored_bytes = stored.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len)).sum();
         let has_more = span.is_full(stored.len(), stored_bytes);
         let mut cost = stored_bytes + RECORD_COST_BYTES * stored.len();
         let frozen = self.frozen.as_ref().map(|(_, table)| (&**table, &self.frozen_order));
@@ -115,7 +115,7 @@ impl Tables {
         loop {
             let next = stored.next_if(|(key, _)| changed.peek().is_none_or(|changed| !comes_first(changed, key)));
             let (key, mut value) = match (next, changed.peek()) {
-                (Some((key, value)), _) => (key, Some(value)),
+                (Some(record), _) => record,
                 (None, Some(key)) => (Bytes::copy_from_slice(key), None),
                 (None, None) => return Ok(Walked { records, last: None, cost }),
             };

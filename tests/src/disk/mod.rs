@@ -24,6 +24,7 @@
 
 pub mod expected_log;
 mod file;
+mod file_trees;
 mod files;
 pub mod image;
 mod log;

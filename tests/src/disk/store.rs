@@ -1,5 +1,5 @@
 //! A key index in memory, with the faults of the real one: it can be lost, be silently wrong, fail, and lose its latest
-//! writes.
+//! writes. It can also be an index of [files](super::file_trees), which can be lost and fail.
 
 use std::{
     cell::RefCell,
@@ -11,8 +11,14 @@ use std::{
 use bytes::Bytes;
 use kv_core::{
     disk::{Change, Span, StateStore, StoreError},
+    file_tree::{FileIndex, FileTree, FileTrees, IndexPlan},
     state::record::SPACE_ENTRIES,
     types::ReplicaId,
+};
+
+use super::{
+    SimDisk,
+    file_trees::{SimFileTrees, SimOpenFile},
 };
 
 /// The trees in memory, shared by all clones. They outlive a crash of the node unless a fault removes them.
@@ -29,6 +35,8 @@ type Records = BTreeMap<Bytes, Bytes>;
 #[derive(Debug, Default)]
 struct Inner {
     trees: BTreeMap<ReplicaId, Records>,
+    /// Present if the trees read files. `trees` is empty then.
+    files: Option<SimFileTrees>,
     /// Records whose value is lost, so that only the key remains.
     overwritten: BTreeSet<(ReplicaId, Bytes)>,
     /// The records that the last writes replaced, the newest write last, if a journal is kept.
@@ -47,10 +55,33 @@ enum Undo {
 }
 
 impl MemoryStore {
+    /// Begins a process. With a plan its trees read the files of this disk, and all other trees are removed.
+    pub fn begin(&self, disk: &SimDisk, plan: Option<IndexPlan>) {
+        if plan.is_some() {
+            self.lose();
+        }
+        self.inner.borrow_mut().files =
+            plan.map(|plan| SimFileTrees { disk: disk.clone(), plan, trees: BTreeMap::new() });
+    }
+
+    /// Runs a read on a tree of files; `None` if the trees are not of files.
+    fn read_files<T>(
+        &self,
+        tree: ReplicaId,
+        read: impl FnOnce(&FileTree<SimOpenFile>) -> Result<T, StoreError>,
+    ) -> Option<Result<T, StoreError>> {
+        let mut inner = self.inner.borrow_mut();
+        inner.files.as_ref()?;
+        let counted = inner.count_read();
+        let files = inner.files.as_ref()?.trees.get(&tree).ok_or_else(|| missing(tree));
+        Some(counted.and(files).and_then(read))
+    }
+
     /// Removes all trees, as when an empty directory replaces a damaged one.
     pub fn lose(&self) {
         let mut inner = self.inner.borrow_mut();
         inner.trees.clear();
+        inner.files.iter_mut().for_each(|files| files.trees.clear());
         inner.overwritten.clear();
         inner.journal.iter_mut().for_each(VecDeque::clear);
     }
@@ -133,12 +164,6 @@ impl MemoryStore {
         self.inner.borrow().reads_until_failure.is_some()
     }
 
-    /// The number of records in each tree.
-    #[must_use]
-    pub fn sizes(&self) -> BTreeMap<ReplicaId, usize> {
-        self.inner.borrow().trees.iter().map(|(replica, tree)| (*replica, tree.len())).collect()
-    }
-
     /// The bytes that scans have read since this was last called.
     pub fn take_scanned_bytes(&self) -> usize {
         std::mem::take(&mut self.inner.borrow_mut().scanned_bytes)
@@ -196,6 +221,12 @@ impl Inner {
     }
 
     fn read(&mut self, tree: ReplicaId) -> Result<&BTreeMap<Bytes, Bytes>, StoreError> {
+        self.count_read()?;
+        self.trees.get(&tree).ok_or_else(|| missing(tree))
+    }
+
+    /// Counts a read, and fails if this is the one to fail.
+    fn count_read(&mut self) -> Result<(), StoreError> {
         self.reads += 1;
         match &mut self.reads_until_failure {
             Some(0) => {
@@ -205,16 +236,52 @@ impl Inner {
             Some(left) => *left -= 1,
             None => {}
         }
-        self.trees.get(&tree).ok_or_else(|| missing(tree))
+        Ok(())
+    }
+}
+
+impl FileTrees for MemoryStore {
+    fn plan(&self, _file_bytes: u64) -> IndexPlan {
+        self.inner.borrow().files.as_ref().expect("the trees are of files").plan
+    }
+
+    fn attach(&self, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError> {
+        self.inner.borrow_mut().files.as_mut().expect("the trees are of files").attach(tree, path, index)
     }
 }
 
 impl StateStore for MemoryStore {
+    fn file_trees(&self) -> Option<&dyn FileTrees> {
+        self.inner.borrow().files.is_some().then_some(self)
+    }
+
     fn trees(&self) -> Vec<ReplicaId> {
-        self.inner.borrow().trees.keys().copied().collect()
+        let inner = self.inner.borrow();
+        inner.trees.keys().chain(inner.files.iter().flat_map(|files| files.trees.keys())).copied().collect()
+    }
+
+    fn get_many(&self, tree: ReplicaId, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        let found = self.read_files(tree, |files| files.get_many(keys));
+        found.unwrap_or_else(|| keys.iter().map(|key| self.get(tree, key)).collect())
+    }
+
+    fn scan_with_tombstones(
+        &self,
+        tree: ReplicaId,
+        span: &Span<'_>,
+    ) -> Result<Vec<(Bytes, Option<Bytes>)>, StoreError> {
+        let Some(found) = self.read_files(tree, |files| files.scan_with_tombstones(span)).transpose()? else {
+            return Ok(self.scan(tree, span)?.into_iter().map(|(key, value)| (key, Some(value))).collect());
+        };
+        let bytes = found.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len));
+        self.inner.borrow_mut().scanned_bytes += bytes.sum::<usize>();
+        Ok(found)
     }
 
     fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        if let Some(found) = self.read_files(tree, |files| files.get(key)) {
+            return found;
+        }
         let mut inner = self.inner.borrow_mut();
         let found = inner.read(tree)?.get(key).cloned();
         inner.readable(tree, key)?;
@@ -222,6 +289,9 @@ impl StateStore for MemoryStore {
     }
 
     fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        if let Some(found) = self.read_files(tree, |files| files.range(from, count_max)) {
+            return found;
+        }
         let mut inner = self.inner.borrow_mut();
         let records = inner.read(tree)?.range::<[u8], _>((Bound::Included(from), Bound::Unbounded));
         let found: Vec<_> = records.take(count_max).map(|(key, value)| (key.clone(), value.clone())).collect();
@@ -230,6 +300,9 @@ impl StateStore for MemoryStore {
     }
 
     fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        if let Some(found) = self.read_files(tree, |files| files.scan(span)) {
+            return found;
+        }
         let mut inner = self.inner.borrow_mut();
         let found = span.read(inner.read(tree)?);
         found.iter().try_for_each(|(key, _)| inner.readable(tree, key))?;
@@ -259,6 +332,10 @@ impl StateStore for MemoryStore {
 
     fn reset(&self, tree: ReplicaId) -> Result<(), StoreError> {
         let mut inner = self.inner.borrow_mut();
+        if let Some(files) = &mut inner.files {
+            files.trees.insert(tree, FileTree::default());
+            return Ok(());
+        }
         let old = inner.trees.insert(tree, BTreeMap::new());
         inner.overwritten.retain(|(of, _)| *of != tree);
         inner.note(|| Undo::Tree(tree, old));
@@ -267,6 +344,10 @@ impl StateStore for MemoryStore {
 
     fn remove(&self, tree: ReplicaId) -> Result<(), StoreError> {
         let mut inner = self.inner.borrow_mut();
+        if let Some(files) = &mut inner.files {
+            files.trees.remove(&tree);
+            return Ok(());
+        }
         let old = inner.trees.remove(&tree);
         inner.overwritten.retain(|(of, _)| *of != tree);
         inner.note(|| Undo::Tree(tree, old));
@@ -279,7 +360,7 @@ fn is_lost(key: &[u8]) -> bool {
     key.first() == Some(&SPACE_ENTRIES) && key.last().is_some_and(|last| last % 2 == 1)
 }
 
-fn missing(tree: ReplicaId) -> StoreError {
+pub(super) fn missing(tree: ReplicaId) -> StoreError {
     StoreError(format!("there is no tree of replica {tree}"))
 }
 

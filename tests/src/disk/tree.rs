@@ -52,7 +52,11 @@ impl Tree {
     }
 
     pub(crate) fn file(&self, path: &str) -> Option<&SimFile> {
-        match self.inodes.get(&self.find(path)?) {
+        self.file_of(self.find(path)?)
+    }
+
+    pub(crate) fn file_of(&self, inode: Inode) -> Option<&SimFile> {
+        match self.inodes.get(&inode) {
             Some(Object::File(file)) => Some(file),
             _ => None,
         }

@@ -39,7 +39,7 @@ enum Task {
 /// Looks through a replica's tree for records of shards that were split off.
 ///
 /// The search sums all records, and ends only if the sum is that of the checkpoint. A stray that a damaged tree lacks
-/// would else stay in the files for ever.
+/// would else stay in the files for ever. A tree of files needs no sum, since each of its reads is verified.
 struct StrayTask {
     shard: ShardId,
     replica: ReplicaId,
@@ -184,7 +184,7 @@ impl StrayTask {
             return Ok(Progress::More);
         }
         let (shard, replica, keys) = (self.shard, self.replica, std::mem::take(&mut self.keys));
-        let proof = if is_end { scan.prove(known) } else { Ok(false) };
+        let proof = if is_end && cx.store.file_trees().is_none() { scan.prove(known) } else { Ok(is_end) };
         let is_proven = proof.unwrap_or_else(|error| {
             known.is_loaded = false;
             step.events.push(CheckpointEvent::TreeFailed { shard, replica, reason: error.to_string() });

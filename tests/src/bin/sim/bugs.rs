@@ -1,6 +1,6 @@
 //! The planted bugs, sorted by the way in which [`crate::mutants`] searches for them.
 
-/// The planted bugs; `mutant!` marks their places in kv-core. Bugs with a B are from the catalogue. Those with an A, G,
+/// The planted bugs; `mutant!` marks their places in kv-core. Bugs with a B are from the catalogue. Those with an A, F, G,
 /// S, R, M, L, T, U or W break promises that only this store makes.
 pub(crate) const BUGS: &[(&str, &str)] = &[
     ("B1", "a leader reads its own state without proof that it still leads"),
@@ -53,6 +53,9 @@ pub(crate) const BUGS: &[(&str, &str)] = &[
     ("R1", "a read joins a round that began before it came"),
     ("R2", "a replica whose term is newer still recognises the leader of an older one"),
     ("R3", "an answer to an earlier round of reads counts for the one under way"),
+    ("F1", "a lookup in a tree of files passes a tombstone, and finds the deleted value"),
+    ("F2", "a merged file also takes the place of the newer files of its tree"),
+    ("F3", "a tree of files believes what it reads, without the checksum"),
     ("M1", "a checkpoint that no majority holds is given to others"),
     ("M2", "a replica throws its state away because one other differs"),
     ("M3", "a replica keeps a state that a majority contradicts"),

@@ -298,6 +298,7 @@ impl Machine {
             run: self.rng.u64(..),
             now: self.clock.at(now),
         };
+        self.store.begin(&self.disk, plan.file_trees(opening.seed));
         let mut node =
             Node::open(opening, self.store.clone(), outputs).map_err(|error| StartError::Corrupt(error.to_string()))?;
         node.watch_applied();

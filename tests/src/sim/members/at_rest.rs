@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use kv_core::{
-    disk::FileDisk,
+    disk::{FileDisk, StateStore},
     level::Level,
     types::{NodeId, ReplicaId},
 };
@@ -94,7 +94,7 @@ impl Machine {
         let mut holding = Holding {
             node: NodeId(self.id().0),
             replicas: status.shards.iter().map(|status| (status.shard, status.replica)).collect(),
-            trees: self.store.sizes().into_keys().collect(),
+            trees: self.store.trees().into_iter().collect(),
             ..Holding::default()
         };
         let directories: BTreeSet<String> = files.list("").unwrap_or_default().into_iter().collect();

@@ -14,6 +14,7 @@ mod directories;
 mod diverged_state;
 mod draw;
 mod fields;
+mod file_trees;
 mod founding;
 mod leases;
 mod lost_leaders;
@@ -83,6 +84,8 @@ pub struct Plan {
     pub slice_records_max: usize,
     /// The number of deltas that starts a merge into a base.
     pub merge_deltas: usize,
+    /// The percentage of starts after which a node's key index reads the checkpoints' files.
+    pub file_trees_percent: u32,
     /// The simulated time that work takes on a node.
     pub costs: Costs,
     /// The behaviour of the network.
