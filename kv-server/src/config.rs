@@ -30,6 +30,9 @@ use crate::{
 /// Longest election timeout in ticks. Raft itself accepts up to almost a million, which is too long to be useful.
 const ELECTION_TICKS_MAX: u64 = 10_000;
 
+/// Most event loops. One of them runs all turns, and can't keep more busy.
+const LOOPS_MAX: usize = 16;
+
 /// Least rate of moves, and least size for splits. At a lower rate a stream would be given up between two pieces.
 const MOVED_BYTES_MIN: u64 = 65_536;
 
@@ -91,6 +94,12 @@ pub struct Config {
     pub connections_max: usize,
     /// The storage engine of the key index.
     pub engine: Engine,
+    /// Whether the key index reads the checkpoints' files themselves, and has no engine with a second copy of the data.
+    /// `engine` is then unused.
+    pub index_on_files: bool,
+    /// Number of event loops, each on a thread of its own. The first runs the shards. The others, if there are any, serve the
+    /// connections of clients.
+    pub loops: usize,
     /// Timing and limits of the core.
     pub settings: Settings,
     /// Which links to peers are allowed.
@@ -128,6 +137,8 @@ impl Config {
             unread_bytes_max: 0,
             connections_max: CONNECTIONS_MAX,
             engine: Engine::default(),
+            index_on_files: false,
+            loops: 1,
             settings: Settings::default(),
             links: Links::default(),
             faults: Faults::default(),
@@ -192,6 +203,9 @@ impl Config {
         }
         if self.zone.len() > ADDRESS_BYTES_MAX {
             return mistake(format!("the zone's name is longer than {ADDRESS_BYTES_MAX} bytes"));
+        }
+        if !(1..=LOOPS_MAX).contains(&self.loops) {
+            return mistake(format!("{} loops can't work; it can be 1 to {LOOPS_MAX}", self.loops));
         }
         if self.connections_max == 0 {
             return mistake("0 connections can't work; it can be 1 at least".to_owned());

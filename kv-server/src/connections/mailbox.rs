@@ -281,8 +281,14 @@ impl Poll {
             None => Mail::Again(self),
         };
         let mut waiting = lock(&mailbox.waiting);
+        // Another loop may have closed the watch meanwhile. A poll in its mailbox would keep that alive for ever.
+        if mailbox.is_closed.load(Ordering::Relaxed) {
+            return;
+        }
         waiting.0.push_back(mail);
-        if let Some(waker) = waiting.1.take() {
+        let waker = waiting.1.take();
+        drop(waiting);
+        if let Some(waker) = waker {
             waker.wake();
         }
     }

@@ -39,6 +39,8 @@ pub(crate) struct PortMemory {
     /// Connections whose reading is slowed down at the moment.
     throttled: AtomicUsize,
     connections: Mutex<Vec<Weak<ConnectionState>>>,
+    /// Held while a consumer is chosen and closed, so that two loops don't close two where one is enough.
+    enforcing: Mutex<()>,
     closed: UnreadCounters,
     log_limit: LogRateLimit,
 }
@@ -52,6 +54,7 @@ impl PortMemory {
             bytes_max,
             throttled: AtomicUsize::new(0),
             connections: Mutex::default(),
+            enforcing: Mutex::default(),
             closed,
             log_limit: LogRateLimit::default(),
         })
@@ -115,6 +118,7 @@ impl PortMemory {
     /// Closes the largest consumers until the rest is within the limit. The caller must not hold the lock of a queue.
     pub(crate) fn enforce_limit(&self) {
         while self.bytes() + self.request_bytes() > self.bytes_max {
+            let _alone = lock(&self.enforcing);
             let connections: Vec<_> = lock(&self.connections).iter().filter_map(Weak::upgrade).collect();
             // The memory of an aborted connection is free in a moment.
             let connections = connections.iter().filter(|connection| !connection.is_aborted());

@@ -27,12 +27,15 @@ use crate::{connections::connection_state::ConnectionState, convert::answer_to_r
 /// `memory.rs` bounds all streams of a port together.
 const STREAM_UNREAD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
+/// Takes the result of a waiting call.
+pub(crate) type CallSender = oneshot::Sender<Result<Answer, Error>>;
+
 /// Where the result of a request goes.
 pub(crate) enum ReplyTo {
     /// To this operation of a batch stream.
     Stream(Arc<ResponseSender>, u64, Option<Box<Ticket>>),
     /// To a waiting call.
-    Call(oneshot::Sender<Result<Answer, Error>>),
+    Call(CallSender),
     /// To a watch of this node.
     Watch(Box<mailbox::Poll>),
 }
@@ -102,6 +105,8 @@ impl ResponseSender {
     pub(crate) fn flush(&self) {
         let mut waiting = self.queue.lock();
         let mut message = std::mem::take(&mut waiting.results);
+        // It is woken without the lock, which the connection's loop needs at once.
+        let waker = waiting.waker.take_if(|_| !message.is_empty());
         // Almost always all results fit into one message, and nothing is moved.
         while !message.is_empty() {
             let mut bytes = 0;
@@ -117,6 +122,7 @@ impl ResponseSender {
             message = rest;
         }
         drop(waiting);
+        waker.into_iter().for_each(Waker::wake);
         self.queue.connection.port_memory().enforce_limit();
     }
 

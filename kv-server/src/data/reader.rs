@@ -114,11 +114,16 @@ pub(super) fn items<S: Source>(source: S, revoked: Revoked) -> BoxStream<'static
 
 /// Waits until a caller that only reads has lost any of the rights that it has now.
 pub(crate) fn revoked(shared: &Arc<Shared>, pass: &Pass) -> BoxFuture<'static, Error> {
+    revoked_with(Outcome::NotApplied, shared, pass)
+}
+
+/// The same for any caller. The error has this outcome.
+pub(super) fn revoked_with(outcome: Outcome, shared: &Arc<Shared>, pass: &Pass) -> BoxFuture<'static, Error> {
     if shared.tls.is_none() {
         return std::future::pending().boxed();
     }
     let (shared, pass) = (Arc::clone(shared), pass.clone());
-    let mut waits = async move { pass.until_revoked(&shared).await.with_outcome(Outcome::NotApplied) }.boxed();
+    let mut waits = async move { pass.until_revoked(&shared).await.with_outcome(outcome) }.boxed();
     // The first poll notes the rights. A stream may be polled much later than it was opened.
     match (&mut waits).now_or_never() {
         Some(error) => std::future::ready(error).boxed(),

@@ -7,7 +7,7 @@ use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use kv_client::forward::Forwarder;
 use kv_core::{
-    error::{Error, ErrorKind},
+    error::{Error, ErrorKind, Outcome},
     io::{Answer, Consistency, Operation},
     ring::position,
     router::{Further, OperationKind, Relay},
@@ -17,7 +17,7 @@ use kv_core::{
 use kv_proto::{limits::DEADLINE_MAX, v1};
 use tokio::time::sleep;
 
-use super::{Data, session_token};
+use super::{Data, reader::revoked_with, session_token};
 use crate::{
     access::{Admission, Pass},
     clock,
@@ -56,6 +56,8 @@ impl<'a> Route<'a> {
         let shard = session_token::founding_shard(key, founded_shards);
         session_token::take_shard(&mut call, shard, founded_shards)?;
         let mut operation = operation_from_wire(Some(call.clone()))?;
+        // The rights are noted first, since another loop may change them at any time.
+        let revoked = revoked_with(Outcome::Unknown, self.shared, pass);
         let ticket = {
             let admission = Admission::new(self.shared, pass);
             self.user = admission.user();
@@ -63,7 +65,7 @@ impl<'a> Route<'a> {
         };
         let reply = tokio::select! {
             biased;
-            error = pass.until_revoked(self.shared), if self.shared.tls.is_some() => Err(error),
+            error = revoked => Err(error),
             reply = self.ask(key, &call, &operation) => reply,
         };
         let result = reply.and_then(|reply| match reply {

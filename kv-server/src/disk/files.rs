@@ -7,6 +7,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File, OpenOptions},
     io,
+    num::NonZeroU64,
     os::unix::fs::FileExt,
     path::{Component, Path, PathBuf},
 };
@@ -65,13 +66,13 @@ fn open_to_read(path: &Path) -> Result<File, DiskError> {
     open(OpenOptions::new().read(true), path).map_err(|error| disk_error("open", path, &error))
 }
 
-/// Asks the kernel to drop the synced pages of a file from its cache. If it keeps some, reading the file proves less,
-/// with no other effect.
-fn forget_cached(file: &File) {
+/// Asks the kernel to drop the synced pages of a file from its cache: so many bytes from `offset` on, or all. It keeps pages that
+/// reach beyond that range. If it keeps some, reading the file proves less, with no other effect.
+fn forget_cached(file: &File, offset: u64, bytes: Option<NonZeroU64>) {
     #[cfg(any(target_os = "linux", target_os = "android", target_os = "freebsd"))]
-    let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
+    let _ = rustix::fs::fadvise(file, offset, bytes, rustix::fs::Advice::DontNeed);
     #[cfg(not(any(target_os = "linux", target_os = "android", target_os = "freebsd")))]
-    let _ = file;
+    let _ = (file, offset, bytes);
 }
 
 impl FileDisk for RealFiles {
@@ -130,12 +131,17 @@ impl FileDisk for RealFiles {
             None => open_to_read(&path)?,
         };
         file.sync_all().map_err(|error| disk_error("sync", &path, &error))?;
-        forget_cached(&file);
+        forget_cached(&file, 0, None);
         Ok(())
     }
 
     fn forget_cached(&mut self, path: &str) -> Result<(), DiskError> {
-        forget_cached(&open_to_read(&self.path(path)?)?);
+        forget_cached(&open_to_read(&self.path(path)?)?, 0, None);
+        Ok(())
+    }
+
+    fn forget_cached_part(&mut self, path: &str, offset: u64, bytes: u64) -> Result<(), DiskError> {
+        forget_cached(&open_to_read(&self.path(path)?)?, offset, NonZeroU64::new(bytes));
         Ok(())
     }
 
@@ -235,6 +241,11 @@ mod tests {
             assert!(read >= bytes.len() as u64, "{read} bytes came from the device");
             files.forget_cached("a").unwrap();
         }
+        files.read("a", 0, bytes.len()).unwrap();
+        files.forget_cached_part("a", 2 << 20, 2 << 20).unwrap();
+        let before = bytes_from_devices().unwrap();
+        files.read("a", 2 << 20, 2 << 20).unwrap();
+        assert!(bytes_from_devices().unwrap() - before >= 2 << 20);
     }
 
     #[test]

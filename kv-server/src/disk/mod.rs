@@ -7,8 +7,10 @@
 //! it was written, and created later.
 
 mod directory;
+mod file_store;
 mod files;
 mod index;
+mod key_index;
 mod log;
 mod next_segment;
 mod promises;
@@ -30,6 +32,7 @@ pub use kv_core::founding::DATA_FORMAT;
 pub(crate) use self::{
     directory::unusable_starts,
     index::{FilterShare, INDEX_CACHE_BYTES, INDEX_FILTER_BYTES, IndexMemory},
+    key_index::KeyIndex,
     promises::keep_promises,
     remains::LeftDirectory,
 };

@@ -45,12 +45,14 @@ const AMPLE_BYTES: usize = 1_536 * MIB;
 const FILTER_DIVISOR: usize = 64;
 /// Highest limit of the filters: enough for about 600 million keys.
 const FILTER_BYTES_MAX: usize = 1_024 * MIB;
+/// The memory that an engine takes, in percent of its cache.
+const INDEX_CACHE_PERCENT: usize = 200;
 
 /// Default limits, and the memory that each byte of them costs, in percent.
 const PARTS: [(usize, usize); 10] = [
     (256 * MIB, 150), // tables
     (256 * MIB, 120), // log entries kept for followers
-    (INDEX_CACHE_BYTES, 200),
+    (INDEX_CACHE_BYTES, INDEX_CACHE_PERCENT),
     (UNREAD_BYTES_MAX, 100),
     (64 * MIB, 100), // values read in a turn
     (64 * MIB, 100), // requests that wait for a turn
@@ -111,6 +113,11 @@ impl MemoryBudget {
     pub(crate) fn index(&self, metrics: &Metrics) -> IndexMemory {
         let filters = Arc::new(FilterShare::new(self.index_filter_bytes).with_metrics(metrics));
         IndexMemory { cache_bytes: self.index_cache_bytes, filters }
+    }
+
+    /// The memory of the indexes of checkpoint files. It is all that an engine would take with its cache and its filters.
+    pub(crate) fn file_indexes_bytes(&self) -> usize {
+        self.index_cache_bytes * INDEX_CACHE_PERCENT / 100 + self.index_filter_bytes
     }
 
     /// Publishes the budget and its parts as metrics.

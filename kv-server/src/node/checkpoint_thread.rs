@@ -14,7 +14,7 @@ use kv_core::{
 };
 
 use crate::{
-    disk::{IndexStore, RealFiles},
+    disk::{KeyIndex, RealFiles},
     inbox::Event,
     node::checkpoint_jobs::JobReceiver,
     shared::Shared,
@@ -24,7 +24,7 @@ use crate::{
 /// Starts the thread. It ends when the sender of jobs is dropped, or after its current step if the node is killed.
 pub(crate) fn start(
     files: RealFiles,
-    store: IndexStore,
+    store: KeyIndex,
     jobs: JobReceiver,
     shared: Arc<Shared>,
 ) -> std::io::Result<JoinHandle<()>> {
@@ -37,7 +37,7 @@ pub(crate) fn start(
     })
 }
 
-fn run(worker: &mut Worker<RealFiles, IndexStore>, jobs: &JobReceiver, shared: &Shared) {
+fn run(worker: &mut Worker<RealFiles, KeyIndex>, jobs: &JobReceiver, shared: &Shared) {
     while !shared.stop.is_abrupt() {
         if worker.is_idle() {
             let Ok(job) = jobs.recv() else { return };

@@ -14,7 +14,8 @@ use std::{
 };
 
 use kv_core::{
-    io::{Input, Output, Request},
+    error::Error,
+    io::{Answer, Input, Output, Request},
     level::Level,
     log::record::LogBatch,
     node::{Node, ShardStatus},
@@ -25,9 +26,9 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::{
     clock,
-    connections::response_stream::{ReplyTo, ResponseSender},
+    connections::response_stream::{CallSender, ReplyTo, ResponseSender},
     convert::{FromPeer, answer_to_wire},
-    disk::IndexStore,
+    disk::KeyIndex,
     inbox::{Event, overloaded},
     metrics::Method,
     node::{
@@ -70,7 +71,7 @@ pub(crate) type OpenNode = Box<dyn FnOnce(Membership) -> Result<OpenedNode, Fail
 
 /// A node before its first turn.
 pub(crate) struct OpenedNode {
-    pub(crate) node: Node<IndexStore>,
+    pub(crate) node: Node<KeyIndex>,
     /// Its first outputs.
     pub(crate) outputs: Vec<Output>,
     pub(crate) id: NodeId,
@@ -82,7 +83,7 @@ pub(crate) struct EventLoop {
     shared: Arc<Shared>,
     peers: Peers,
     entry: Entry,
-    node: Option<Node<IndexStore>>,
+    node: Option<Node<KeyIndex>>,
     open: Option<OpenNode>,
     batches: mpsc::Sender<LogBatch>,
     jobs: JobSender,
@@ -105,6 +106,8 @@ pub(crate) struct EventLoop {
     outputs: Vec<Output>,
     /// Streams with results that are not flushed yet.
     answered: Vec<Arc<ResponseSender>>,
+    /// Results of single calls. They leave after all other outputs, so that a caller on another loop sees the turn's map.
+    called: Vec<(CallSender, Result<Answer, Error>)>,
 }
 
 impl EventLoop {
@@ -135,6 +138,7 @@ impl EventLoop {
             inputs: Vec::new(),
             outputs: Vec::new(),
             answered: Vec::new(),
+            called: Vec::new(),
         };
         match node {
             Some(node) => this.begin_node(node),
@@ -169,6 +173,7 @@ impl EventLoop {
                     is_closing = true;
                     // They would keep their streams open for seconds.
                     self.pending.take_polls().into_iter().for_each(|poll| self.answer(poll, Err(stopping())));
+                    self.send_answers();
                 }
                 _ = ticks.tick() => shared.inbox.push(Event::Input(Input::Tick)),
                 () = shared.inbox.filled() => {}
@@ -305,8 +310,9 @@ impl EventLoop {
         self.open = None;
         self.shared.set_node(id);
         tracing::info!(cluster = %cluster.id, "the node begins");
-        self.take_map(node.map().clone());
+        // A client's loop that sees the map needs the cluster's id.
         self.shared.set_cluster(cluster);
+        self.take_map(node.map().clone());
         self.shared.set_unready(Some("the replicas load their state".to_owned()));
         (self.node, self.began) = (Some(node), clock::now());
         self.outputs.extend(outputs);
@@ -360,12 +366,20 @@ impl EventLoop {
             }
         }
         self.outputs = outputs;
+        self.send_answers();
+    }
+
+    fn send_answers(&mut self) {
         for sender in self.answered.drain(..) {
             sender.flush();
         }
+        for (call, result) in self.called.drain(..) {
+            // The receiver may have stopped waiting.
+            let _gone = call.send(result);
+        }
     }
 
-    fn answer(&mut self, pending: Pending, result: Result<kv_core::io::Answer, kv_core::error::Error>) {
+    fn answer(&mut self, pending: Pending, result: Result<Answer, Error>) {
         if pending.is_counted_here() {
             let took = Duration::from_micros(self.now.micros_since(pending.since));
             self.shared.metrics.requests.answered(pending.method, took, result.as_ref().err());
@@ -380,10 +394,7 @@ impl EventLoop {
                     self.answered.push(sender);
                 }
             }
-            ReplyTo::Call(answer) => {
-                // The receiver may have stopped waiting.
-                let _gone = answer.send(result);
-            }
+            ReplyTo::Call(call) => self.called.push((call, result)),
             ReplyTo::Watch(poll) => poll.answer(result),
         }
     }
@@ -422,24 +433,24 @@ fn pending(reply_to: ReplyTo, request: &Request, since: Time) -> Pending {
 
 /// Whether this node has a voting replica of the shard, as far as the map says. The others are not awaited: they are
 /// being filled, or are about to go.
-fn votes(node: &Node<IndexStore>, shard: ShardId) -> bool {
+fn votes(node: &Node<KeyIndex>, shard: ShardId) -> bool {
     let rows = &node.map().shards;
     let index = rows.binary_search_by_key(&shard, |row| row.shard);
     index.is_ok_and(|index| rows[index].replica_on(node.id()).is_some())
 }
 
-fn voting_shards(node: &Node<IndexStore>) -> Vec<ShardStatus> {
+fn voting_shards(node: &Node<KeyIndex>) -> Vec<ShardStatus> {
     let mut shards = node.status().shards;
     shards.retain(|shard| votes(node, shard.shard));
     shards
 }
 
-fn lagging_shard(node: &Node<IndexStore>) -> Option<ShardId> {
+fn lagging_shard(node: &Node<KeyIndex>) -> Option<ShardId> {
     node.lagging_shard().filter(|shard| votes(node, *shard))
 }
 
 /// Whether clients find this node on the map, and all others if those are awaited.
-fn is_on_map(node: &Node<IndexStore>, awaits_others: bool) -> bool {
+fn is_on_map(node: &Node<KeyIndex>, awaits_others: bool) -> bool {
     let mut nodes = node.map().nodes.iter().filter(|known| awaits_others || known.node == node.id());
     nodes.all(|known| !known.client_address.is_empty())
 }

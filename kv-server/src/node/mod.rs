@@ -5,6 +5,7 @@
 //!
 //! * `loop-ID` runs the event loop with all connections, on a single-threaded runtime. It never waits for a disk: the
 //!   results of other threads arrive as events.
+//! * `clients-ID` are the `client_loops`, if the node has more than one loop. They take the connections of the port for clients.
 //! * `log-ID` writes and syncs the log.
 //! * `checkpoint-ID` writes the checkpoint files and the key index. It also frees tables whose records are in the
 //!   index, so that no turn has to.
@@ -28,14 +29,15 @@
 //! copies nothing. Together these are 12 to 17 copies for three replicas. The kernel adds eight, for sockets and page
 //! caches.
 //!
-//! A checkpoint copies the value to the block of its file and to the key index. A get copies it out of the table or the
+//! A checkpoint copies the value to the block of its file, and to the key index if that has an engine. A get copies it out of the table or the
 //! key index, and again to the message of the response. The first copy is not needed if the value is in the table and
 //! takes more than 4 KiB with its revision.
 
 pub(crate) mod checkpoint_jobs;
 pub(crate) mod checkpoint_thread;
-pub(crate) mod contact_list;
-pub(crate) mod disk_space;
+mod client_loops;
+mod contact_list;
+mod disk_space;
 pub(crate) mod entry;
 pub(crate) mod event_loop;
 mod founding;
@@ -43,4 +45,5 @@ mod joining;
 pub(crate) mod log_thread;
 pub(crate) mod notice_log;
 pub(crate) mod pending_requests;
+pub(crate) mod running;
 pub(crate) mod slow_operations;

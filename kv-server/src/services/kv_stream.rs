@@ -27,7 +27,7 @@ use crate::{
         connection_state::ConnectionState,
         response_stream::{ReplyTo, ResponseSender, ResponseStream},
     },
-    convert::{error_to_status, id_from_wire, id_to_wire, map_to_wire_since, operation_from_wire},
+    convert::{error_to_status, id_from_wire, id_to_wire, map_to_wire, map_to_wire_since, operation_from_wire},
     inbox::overloaded,
     metrics::Method,
     shared::Shared,
@@ -139,8 +139,6 @@ impl StreamReader {
         }
         self.sender.set_takes_map_changes(hello.takes_map_changes);
         let since = MapVersion(if hello.takes_map_changes { hello.map_version } else { 0 });
-        // The stream is registered before the map is read. A change in between is sent twice, but never missed.
-        self.shared.client_streams.add(&self.sender);
         self.sender.welcome(v1::Welcome {
             cluster: id_to_wire(cluster.0),
             node: self.shared.node().0,
@@ -151,6 +149,11 @@ impl StreamReader {
             map: (map.map().version.0 > hello.map_version || hello.map_version == 0)
                 .then(|| map_to_wire_since(&map, since)),
         });
+        // No map may overtake the welcome. A map that another loop has published meanwhile may come twice, but is never missed.
+        self.shared.client_streams.add(&self.sender);
+        if let Some(newer) = self.shared.known_map().ok().filter(|newer| newer.map().version > map.map().version) {
+            self.sender.push_map(map_to_wire(newer.map()));
+        }
         Ok(())
     }
 

@@ -28,6 +28,7 @@ use kv_core::{
     types::{ClusterId, Incarnation, MapVersion, NodeId, Time},
 };
 use metrics::Counter;
+use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -139,6 +140,8 @@ pub(crate) struct Shared {
     /// Cancelled when the cluster is founded. Connections from before are opened again.
     pub(crate) founded: CancellationToken,
     pub(crate) cluster: OnceLock<Cluster>,
+    /// The runtimes of the loops beside the first, once they run.
+    pub(crate) client_loops: OnceLock<Vec<Handle>>,
 }
 
 /// Lines of log and output that the process has lost. All nodes of a process publish the same number.
@@ -198,6 +201,7 @@ impl Shared {
             map: watch::Sender::new(None),
             founded: CancellationToken::new(),
             cluster: OnceLock::new(),
+            client_loops: OnceLock::new(),
         };
         if let Some(node) = node {
             shared.set_node(node);
@@ -229,6 +233,19 @@ impl Shared {
                 shared.stop.panicked(what, panic.as_ref());
             }
         });
+    }
+
+    /// The loops that serve the connections of clients; none if the first loop does.
+    pub(crate) fn client_loops(&self) -> &[Handle] {
+        self.client_loops.get().map_or(&[], Vec::as_slice)
+    }
+
+    /// Waits until these loops have run all tasks that are ready now.
+    pub(crate) async fn until_client_loops_ran(&self) {
+        for runtime in self.client_loops() {
+            // A task from another thread may overtake the loop's own. One that yields comes after them.
+            let _ended = runtime.spawn(tokio::task::yield_now()).await;
+        }
     }
 
     /// The incarnation of the data directory.

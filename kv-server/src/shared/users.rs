@@ -99,6 +99,8 @@ impl Shared {
         let version = users.version();
         let is_stored = self.starts.write(move |files| store_users(files, &users)).await?;
         if is_stored {
+            // The table has woken the open calls of users who lose rights. They must have ended before it is confirmed.
+            self.until_client_loops_ran().await;
             self.users.stored.send_replace(version);
         }
         Ok(is_stored)

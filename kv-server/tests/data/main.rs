@@ -2,6 +2,8 @@
 #![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
 
 mod calls;
+mod files;
+mod loops;
 mod scans;
 mod support;
 mod watches;

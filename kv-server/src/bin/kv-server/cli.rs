@@ -254,10 +254,15 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_SHARDS_PER_NODE")]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     shards_per_node: Option<usize>,
-    /// Storage engine of the key index: sled or redb [default: sled]. It may be changed at any start; the index is then
-    /// rebuilt.
+    /// Storage engine of the key index: sled, redb, or files, which reads the checkpoints and keeps no second copy of the
+    /// data [default: sled]. It may be changed at any start; the index is then rebuilt.
     #[arg(long, env = "KV_ENGINE")]
     engine: Option<String>,
+    /// Number of event loops, 1 to 16. The first runs the shards, and the others serve the connections of clients. More than
+    /// one helps where a loop keeps a core busy [default: 1].
+    #[arg(long, env = "KV_LOOPS")]
+    #[serde(default, deserialize_with = "file::optionally_quoted")]
+    loops: Option<usize>,
     /// Approximate memory that the node may use, in bytes. At its limits it refuses writes as overloaded. With less
     /// than 1.5 GiB its limits shrink, and it writes checkpoints more often [default: half of the memory limit of the
     /// control group or the machine].
@@ -301,7 +306,7 @@ impl Serve {
             tls_cert, tls_key, tls_ca, tls_mode, client_certificates, audit_log, audit,
             http_data, http_hosts, http_origins, watch_history_bytes,
             insecure, log_level, tick_ms, heartbeat_ticks, election_ticks, read_lease, checkpoint_ticks, disk_reserve_bytes,
-            move_bytes_per_second, split_bytes, shards_per_node, engine, memory_bytes, unread_bytes_max, connections_max))
+            move_bytes_per_second, split_bytes, shards_per_node, engine, loops, memory_bytes, unread_bytes_max, connections_max))
     }
 }
 
@@ -361,10 +366,15 @@ impl Keys {
             Some("async") => Durability::Async,
             Some(other) => return Err(mistake(format!("durability is `{other}`; it is sync or async"))),
         };
-        if let Some(name) = self.engine {
-            let unknown = || mistake(format!("the engine is `{name}`; it is sled or redb"));
-            config.engine = Engine::named(&name).ok_or_else(unknown)?;
+        match self.engine.as_deref() {
+            None => {}
+            Some("files") => config.index_on_files = true,
+            Some(name) => {
+                let unknown = || mistake(format!("the engine is `{name}`; it is files, sled or redb"));
+                config.engine = Engine::named(name).ok_or_else(unknown)?;
+            }
         }
+        config.loops = self.loops.unwrap_or(config.loops);
         config.zone = self.zone.unwrap_or_default();
         config.weight = self.weight.unwrap_or(config.weight);
         config.insecure = self.insecure.unwrap_or(false);

@@ -1,4 +1,4 @@
-//! The key index: one database for each node with one tree for each replica, on sled or redb.
+//! The key index on an engine: one database for each node with one tree for each replica, on sled or redb.
 //!
 //! Invariant: the index is a cache. Nothing durable depends on it: it can be rebuilt from the checkpoint files and the
 //! log.
@@ -44,9 +44,9 @@ use kv_core::{
 };
 
 pub(crate) use self::filter::{FilterShare, INDEX_FILTER_BYTES};
+pub(super) use self::opening::remove_all;
 use self::{filter::Filtered, opening::Place, redb_engine::RedbEngine, sled_engine::SledEngine, values::LongValues};
 use super::may_pass;
-use crate::faults::Faults;
 
 /// Pause before another attempt to open the index.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -183,7 +183,6 @@ fn system_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a 
 #[derive(Clone)]
 pub struct IndexStore {
     shared: Arc<Shared>,
-    faults: Faults,
 }
 
 struct Shared {
@@ -220,18 +219,10 @@ impl IndexStore {
     fn with_pause(root: PathBuf, engine: Engine, memory: IndexMemory, pause: Duration) -> Self {
         let place = Place::newest(&root, engine);
         let state = State { place, memory, database: None, usable: None, lack: None, refused: None };
-        let index = Self {
-            shared: Arc::new(Shared { root, engine, pause, state: RwLock::new(state) }),
-            faults: Faults::default(),
-        };
+        let index = Self { shared: Arc::new(Shared { root, engine, pause, state: RwLock::new(state) }) };
         // The reason for a failure was logged.
         let _ = index.ready();
         index
-    }
-
-    /// The same index with injected faults, for replicas but not for the checkpoint thread.
-    pub(crate) fn with_faults(self, faults: Faults) -> Self {
-        Self { faults, ..self }
     }
 
     fn read_state(&self) -> RwLockReadGuard<'_, State> {
@@ -357,7 +348,6 @@ impl StateStore for IndexStore {
     }
 
     fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.faults.in_lookup();
         self.on_tree(tree, |database| database.get(tree, key))
     }
 
@@ -370,7 +360,6 @@ impl StateStore for IndexStore {
     }
 
     fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        self.faults.in_lookup();
         self.on_tree(tree, |database| database.scan(tree, span))
     }
 

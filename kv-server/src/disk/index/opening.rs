@@ -95,7 +95,7 @@ fn is_ours(name: &str) -> bool {
 }
 
 /// Removes all databases in the root but one.
-fn remove_all(root: &Path, kept: Option<&Path>) {
+pub(in crate::disk) fn remove_all(root: &Path, kept: Option<&Path>) {
     for path in names(root).into_iter().filter(|name| is_ours(name)).map(|name| root.join(name)) {
         let is_directory = path.symlink_metadata().is_ok_and(|data| data.is_dir());
         if Some(&*path) != kept && is_directory {

@@ -7,7 +7,8 @@
 //! The tables also show two limits of the machine: an echo over the stream that kv's clients use, and a loop of
 //! fdatasyncs.
 //!
-//! With `--bounds` it measures scans, watches, transactions and expiry instead: see [`bounds`].
+//! With `--bounds` it measures scans, watches, transactions and expiry instead: see [`bounds`]. With `--loops` it
+//! measures one node by the number of its event loops: see [`loops`].
 //!
 //! *Caveats*: the load and the servers share the machine. Redis can lose acknowledged writes, as its manual says, and
 //! is linearizable in none of its settings. State that a system keeps between repetitions (page cache, compaction)
@@ -17,6 +18,7 @@ mod bounds;
 mod drivers;
 mod echo;
 mod etcd;
+mod loops;
 mod measure;
 mod page;
 mod ports;
@@ -83,6 +85,10 @@ struct Args {
     /// Writes the plots of throughput and CPU to this directory, as SVG
     #[arg(long)]
     plots: Option<PathBuf>,
+    /// Measures one node with each of these numbers of event loops, joined by commas. Prints a table in Markdown
+    #[arg(long, value_name = "COUNTS", value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds"])]
+    loops: Vec<u8>,
     #[command(flatten)]
     bounds: bounds::Options,
 }
@@ -99,6 +105,7 @@ fn main() -> ExitCode {
     let ran = runtime.map_err(|error| error.to_string()).and_then(|runtime| match args.echo {
         Some(node) => runtime.block_on(echo::serve(node, &args.echo_addresses)),
         None if args.bounds.are_wanted() => runtime.block_on(bounds::run(&args)),
+        None if !args.loops.is_empty() => runtime.block_on(loops::run(&args)),
         None => runtime.block_on(run(&args)),
     });
     match ran {

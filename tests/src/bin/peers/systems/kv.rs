@@ -15,15 +15,21 @@ use crate::{drivers::Driver, ports};
 
 const PACKAGE: &str = "this workspace: cargo build --release -p kv-server";
 
-/// Starts three nodes, with these further settings.
-pub(super) fn start(kind: Kind, server: Option<PathBuf>, settings: &[&str], place: &Path) -> Result<System, String> {
+/// Starts so many nodes, up to [`NODES`], with these further settings.
+pub(super) fn start(
+    kind: Kind,
+    nodes: usize,
+    server: Option<PathBuf>,
+    settings: &[&str],
+    place: &Path,
+) -> Result<System, String> {
     let server = match server {
         Some(server) => server,
         None => std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("kv-server"),
     };
     let server = server.to_string_lossy().into_owned();
     let ports = ports::free::<{ 2 * NODES }>()?;
-    let (peers, clients) = ports.split_at(NODES);
+    let (peers, clients) = ports[..2 * nodes].split_at(nodes);
     let members: Vec<_> =
         peers.iter().enumerate().map(|(node, port)| format!("{}=127.0.0.1:{port}", node + 1)).collect();
     let addresses: Vec<_> = clients.iter().map(|port| format!("127.0.0.1:{port}")).collect();
@@ -38,6 +44,9 @@ pub(super) fn start(kind: Kind, server: Option<PathBuf>, settings: &[&str], plac
         }
         if kind == Kind::KvRedb {
             command.args(["--engine", "redb"]);
+        }
+        if kind == Kind::KvFiles {
+            command.args(["--engine", "files"]);
         }
         processes.push(spawn(command, PACKAGE, &place.join(format!("{node}.out")))?);
     }

@@ -39,6 +39,8 @@ pub(crate) enum Kind {
     Kv,
     /// kv with redb for its key index.
     KvRedb,
+    /// kv with its checkpoints for its key index.
+    KvFiles,
     /// kv with read leases.
     KvLease,
     /// kv by single calls to any node, as gRPC clients in any language make them.
@@ -57,9 +59,10 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// All of them, in the order of their turns.
-    pub(crate) const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Kv,
         Self::KvRedb,
+        Self::KvFiles,
         Self::KvLease,
         Self::KvUnary,
         Self::KvAsync,
@@ -74,6 +77,7 @@ impl Kind {
         match self {
             Self::Kv => "kv",
             Self::KvRedb => "kv on redb",
+            Self::KvFiles => "kv on files",
             Self::KvLease => "kv, read leases",
             Self::KvUnary => "kv, single calls",
             Self::KvAsync => "kv async",
@@ -88,7 +92,9 @@ impl Kind {
     pub(crate) fn tiers(self) -> &'static [Tier] {
         match self {
             Self::KvLease => &[Tier::Read],
-            Self::Kv | Self::KvRedb | Self::KvUnary | Self::Etcd | Self::RedisWait => &[Tier::QuorumDisk, Tier::Read],
+            Self::Kv | Self::KvRedb | Self::KvFiles | Self::KvUnary | Self::Etcd | Self::RedisWait => {
+                &[Tier::QuorumDisk, Tier::Read]
+            }
             Self::KvAsync => &[Tier::LeaderMemory],
             Self::Redis => &[Tier::LeaderMemory, Tier::Read],
             // The echo promises nothing. It stands beside the others as the limit that they can't exceed.
@@ -132,23 +138,36 @@ impl System {
         let place = data.join(kind.name().replace([' ', ',', '+'], "-"));
         fs::create_dir_all(&place).map_err(|error| format!("{}: {error}", place.display()))?;
         let system = match kind {
-            Kind::Kv | Kind::KvRedb | Kind::KvLease | Kind::KvUnary | Kind::KvAsync => {
-                kv::start(kind, server, settings, &place)?
+            Kind::Kv | Kind::KvRedb | Kind::KvFiles | Kind::KvLease | Kind::KvUnary | Kind::KvAsync => {
+                kv::start(kind, NODES, server, settings, &place)?
             }
             Kind::Etcd => etcd::start(kind, &place)?,
             Kind::Echo => echo::start(kind, &place)?,
             Kind::RedisWait | Kind::Redis => redis::start(kind, &place)?,
         };
+        system.serving().await
+    }
+
+    /// Starts one node of kv with replication 1, and waits until a put succeeds.
+    ///
+    /// # Errors
+    /// If its program is missing, or it does not serve in time.
+    pub(crate) async fn start_alone(server: Option<PathBuf>, settings: &[&str], place: &Path) -> Result<Self, String> {
+        fs::create_dir_all(place).map_err(|error| format!("{}: {error}", place.display()))?;
+        kv::start(Kind::Kv, 1, server, &[&["--replication", "1"], settings].concat(), place)?.serving().await
+    }
+
+    async fn serving(self) -> Result<Self, String> {
         let (began, value) = (Instant::now(), bytes::Bytes::from_static(b"probe"));
         let probe = &crate::workload::ALL[0];
         loop {
-            let tried = match system.drivers(probe).await {
+            let tried = match self.drivers(probe).await {
                 Ok(drivers) => drivers[0].put("probe", &value).await,
                 Err(error) => Err(error),
             };
             match tried {
-                Ok(()) => return Ok(system),
-                Err(error) if began.elapsed() > SERVES_WAIT => return Err(format!("{}: {error}", kind.name())),
+                Ok(()) => return Ok(self),
+                Err(error) if began.elapsed() > SERVES_WAIT => return Err(format!("{}: {error}", self.kind.name())),
                 Err(_) => tokio::time::sleep(PAUSE).await,
             }
         }
@@ -170,7 +189,9 @@ impl System {
     /// If it does not answer.
     pub(crate) async fn drivers(&self, workload: &Workload) -> Result<Vec<Driver>, String> {
         match self.kind {
-            Kind::Kv | Kind::KvRedb | Kind::KvLease | Kind::KvAsync | Kind::Echo => kv::drivers(self).await,
+            Kind::Kv | Kind::KvRedb | Kind::KvFiles | Kind::KvLease | Kind::KvAsync | Kind::Echo => {
+                kv::drivers(self).await
+            }
             Kind::KvUnary => kv::unary_drivers(self).await,
             Kind::Etcd => etcd::drivers(self).await,
             Kind::RedisWait => redis::drivers(self, workload.out as usize, 1).await,

@@ -1,0 +1,129 @@
+use kv_core::{
+    checkpoint::{
+        Worker,
+        job::{CheckpointEvent, CheckpointJob},
+    },
+    state::record::{StateHeader, Table},
+    types::{LogIndex, ShardId, Term},
+};
+use tempfile::TempDir;
+
+use super::*;
+use crate::disk::RealFiles;
+
+const SHARD: ShardId = ShardId(1);
+
+/// A worker on real files.
+struct Bench {
+    directory: TempDir,
+    store: FileStore,
+    worker: Worker<RealFiles, FileStore>,
+}
+
+fn header(index: u64) -> StateHeader {
+    StateHeader { index: LogIndex(index), term: Term(1), ..StateHeader::default() }
+}
+
+fn key(number: u32) -> Vec<u8> {
+    format!("k{number:016}").into_bytes()
+}
+
+impl Bench {
+    fn new(memory_bytes_max: u64, open_max: u64) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let store = FileStore::new(directory.path().into(), FileLimits { memory_bytes_max, open_max }, Gauge::noop());
+        let worker = Worker::new(RealFiles::at(directory.path()), store.clone()).with_merges_of(4);
+        Self { directory, store, worker }
+    }
+
+    fn run(&mut self, job: CheckpointJob) -> Vec<CheckpointEvent> {
+        self.worker.submit(job);
+        let mut events = Vec::new();
+        while !self.worker.is_idle() {
+            events.extend(self.worker.step().events);
+        }
+        events
+    }
+
+    fn load(&mut self, replica: ReplicaId) {
+        let (at_least, initial) = (LogIndex(1), Some(header(1)));
+        let events = self.run(CheckpointJob::Load { shard: SHARD, replica, at_least, install: None, initial });
+        assert!(matches!(events[..], [CheckpointEvent::Loaded { .. }]), "{events:?}");
+    }
+
+    /// Writes and confirms a checkpoint that gives these keys a value made of its index.
+    fn write(&mut self, replica: ReplicaId, index: u8, keys: impl Iterator<Item = u32>) {
+        let mut table = Table::default();
+        keys.for_each(|number| table.set(&key(number), Some(&[index; 130])));
+        let (table, header) = (Arc::new(table), header(index.into()));
+        let events = self.run(CheckpointJob::Write { shard: SHARD, replica, table, header });
+        let [CheckpointEvent::Durable { footer, .. }, CheckpointEvent::Inserted { index, .. }] = &events[..] else {
+            panic!("{events:?}")
+        };
+        self.run(CheckpointJob::Confirmed { shard: SHARD, replica, index: *index, digest: footer.digest });
+    }
+
+    fn used(&self) -> Used {
+        *lock(&self.store.share.used)
+    }
+}
+
+#[test]
+fn trees_read_the_same_with_few_open_files_and_give_everything_back() {
+    for open_max in [0, 2, 100] {
+        let (mut bench, replica) = (Bench::new(1 << 20, open_max), ReplicaId(1));
+        bench.load(replica);
+        for index in 2..9 {
+            bench.write(replica, index, u32::from(index)..600);
+        }
+        for _ in 0..2 {
+            for number in 0..610 {
+                let value = (2..600).contains(&number).then(|| vec![number.min(8) as u8; 130].into());
+                assert_eq!(bench.store.get(replica, &key(number)).unwrap(), value);
+            }
+            assert!(bench.used().open <= open_max);
+            bench.load(replica);
+        }
+        assert_eq!(bench.used().open, open_max.min(3), "a base of five checkpoints, and two deltas");
+        bench.run(CheckpointJob::Forget { replica });
+        assert_eq!(bench.used(), Used::default());
+        assert!(bench.store.get(replica, &key(5)).is_err(), "no tree is not an empty tree");
+    }
+}
+
+#[test]
+fn a_reader_keeps_the_files_that_a_merge_removes() {
+    let (mut bench, replica) = (Bench::new(1 << 20, 100), ReplicaId(1));
+    bench.load(replica);
+    bench.write(replica, 2, 0..10);
+    let old = bench.store.tree(replica).unwrap();
+    (3..7).for_each(|index| bench.write(replica, index, 0..10));
+    assert!(!bench.directory.path().join("r1/set-1/base-2").exists());
+    assert_eq!(old.get(&key(1)).unwrap().unwrap(), [2; 130][..]);
+}
+
+#[test]
+fn a_damaged_or_shortened_file_is_an_error_that_names_it() {
+    let (mut bench, replica) = (Bench::new(1 << 20, 100), ReplicaId(1));
+    bench.load(replica);
+    bench.write(replica, 2, 0..10);
+    let file = File::options().write(true).open(bench.directory.path().join("r1/set-1/base-2")).unwrap();
+    file.write_all_at(b"x", 100).unwrap();
+    assert!(bench.store.get(replica, &key(0)).unwrap_err().0.contains("base-2 has changed"));
+    file.set_len(100).unwrap();
+    assert!(bench.store.get(replica, &key(0)).unwrap_err().0.contains("base-2"));
+}
+
+#[test]
+fn indexes_keep_to_a_limit_that_is_too_low_for_them() {
+    // They would like 130 KiB.
+    let (mut bench, limit) = (Bench::new(64 * 1024, 100), 64 * 1024);
+    for replica in (1..=8).map(ReplicaId) {
+        bench.load(replica);
+        for index in 2..5 {
+            bench.write(replica, index, 0..1_500);
+        }
+        assert_eq!(bench.store.get(replica, &key(1_499)).unwrap().unwrap(), [4; 130][..]);
+    }
+    assert!((limit / 2..limit + limit / 10).contains(&bench.used().memory_bytes), "{:?}", bench.used());
+}

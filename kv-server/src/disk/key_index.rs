@@ -1,0 +1,121 @@
+//! The key index that a node's configuration chooses: that of an engine, or the checkpoints' files themselves.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use kv_core::{
+    disk::{Change, Span, StateStore, StoreError},
+    file_tree::FileTrees,
+    types::ReplicaId,
+};
+
+use super::{
+    file_store::{FileLimits, FileStore},
+    index::{self, IndexStore},
+};
+use crate::{config::Config, faults::Faults, memory_budget::MemoryBudget, metrics::Metrics};
+
+/// Of so many files that the process may open, the index may keep one open. The ports take up to eleven sixteenths.
+const FILES_DIVISOR: u64 = 8;
+
+/// The key index of a node. Clones share it.
+#[derive(Clone)]
+pub(crate) struct KeyIndex {
+    store: Store,
+    faults: Faults,
+}
+
+#[derive(Clone)]
+enum Store {
+    Engine(IndexStore),
+    Files(FileStore),
+}
+
+impl KeyIndex {
+    /// Opens the index of a data directory. The data of an engine that is not chosen is removed.
+    pub(crate) fn open(directory: &Path, config: &Config, memory: &MemoryBudget, metrics: &Metrics) -> Self {
+        let (root, engine_memory) = (directory.join("index"), memory.index(metrics));
+        let gauge = metrics
+            .own_gauge("kv_index_files_bytes", "Memory of the indexes of checkpoint files, with `--engine files`.");
+        let store = if config.index_on_files {
+            index::remove_all(&root, None);
+            let open_max = rlimit::Resource::NOFILE.get_soft().unwrap_or(0) / FILES_DIVISOR;
+            let limits = FileLimits { memory_bytes_max: memory.file_indexes_bytes() as u64, open_max };
+            Store::Files(FileStore::new(directory.join("checkpoints"), limits, gauge))
+        } else {
+            Store::Engine(IndexStore::with_memory(root, config.engine, engine_memory))
+        };
+        Self { store, faults: Faults::default() }
+    }
+
+    /// The same index with injected faults, for replicas but not for the checkpoint thread.
+    pub(crate) fn with_faults(self, faults: Faults) -> Self {
+        Self { faults, ..self }
+    }
+}
+
+/// Makes the same call on either kind of store.
+macro_rules! either {
+    ($index:ident.$($call:tt)*) => {
+        match &$index.store {
+            Store::Engine(store) => store.$($call)*,
+            Store::Files(store) => store.$($call)*,
+        }
+    };
+}
+
+impl StateStore for KeyIndex {
+    fn file_trees(&self) -> Option<&dyn FileTrees> {
+        either!(self.file_trees())
+    }
+
+    fn ready(&self) -> Result<(), StoreError> {
+        either!(self.ready())
+    }
+
+    fn trees(&self) -> Vec<ReplicaId> {
+        either!(self.trees())
+    }
+
+    fn begin_proof(&self, tree: ReplicaId) {
+        either!(self.begin_proof(tree));
+    }
+
+    fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.faults.in_lookup();
+        either!(self.get(tree, key))
+    }
+
+    fn get_many(&self, tree: ReplicaId, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        either!(self.get_many(tree, keys))
+    }
+
+    fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        either!(self.range(tree, from, count_max))
+    }
+
+    fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        either!(self.scan(tree, span))
+    }
+
+    fn scan_with_tombstones(
+        &self,
+        tree: ReplicaId,
+        span: &Span<'_>,
+    ) -> Result<Vec<(Bytes, Option<Bytes>)>, StoreError> {
+        self.faults.in_lookup();
+        either!(self.scan_with_tombstones(tree, span))
+    }
+
+    fn write(&self, tree: ReplicaId, changes: &[Change<'_>]) -> Result<(), StoreError> {
+        either!(self.write(tree, changes))
+    }
+
+    fn reset(&self, tree: ReplicaId) -> Result<(), StoreError> {
+        either!(self.reset(tree))
+    }
+
+    fn remove(&self, tree: ReplicaId) -> Result<(), StoreError> {
+        either!(self.remove(tree))
+    }
+}

@@ -1,0 +1,225 @@
+//! `peers --loops`: the rate of one node with replication 1, for each number of event loops.
+//!
+//! kv-client takes more CPU for an operation than a node does, so it can't fill a loop on a small machine. This generator
+//! sends messages that it has encoded before, and of the answers it only counts the results and looks for errors. Its CPU time
+//! is shown apart.
+//!
+//! *Caveat*: its puts have no session, so they cost the node less than those of kv-client.
+
+use std::{
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use kv_core::ring;
+use kv_proto::{
+    PROTOCOL,
+    v1::{self, op::Operation},
+};
+use prost::Message;
+use tokio::{sync::mpsc, task::JoinSet, time::sleep};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Streaming, client::Grpc, transport::Endpoint};
+
+use crate::{
+    Args,
+    measure::Usage,
+    systems::{self, System},
+};
+
+/// Together they have more operations outstanding than one turn takes, so that no loop waits for another.
+const CONNECTIONS: usize = 8;
+/// Operations in a message, and most that a connection has outstanding.
+const BATCH_OPERATIONS: usize = 128;
+const OUTSTANDING: usize = 1_024;
+const VALUE_BYTES: usize = 128;
+/// As the windows of kv-client.
+const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
+const WARM_UP: Duration = Duration::from_millis(500);
+
+/// A `BatchRequestMessage` with one part, which is encoded already.
+#[derive(Message)]
+struct Prepared {
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    hello: Option<Bytes>,
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    batch: Option<Bytes>,
+}
+
+/// A `BatchResponseMessage` without the contents of its results.
+#[derive(Message)]
+struct Said {
+    #[prost(message, optional, tag = "1")]
+    welcome: Option<v1::Welcome>,
+    #[prost(message, optional, tag = "2")]
+    batch: Option<Results>,
+}
+
+#[derive(Message)]
+struct Results {
+    #[prost(message, repeated, tag = "1")]
+    results: Vec<Outcome>,
+}
+
+#[derive(Message)]
+struct Outcome {
+    #[prost(message, optional, boxed, tag = "2")]
+    error: Option<Box<v1::ErrorDetail>>,
+}
+
+/// One measured window.
+struct Turn {
+    per_second: f64,
+    /// The cores that the node and the generator kept busy.
+    cores: [f64; 2],
+}
+
+/// Runs gets and puts on a node for each number of loops, in turn, and prints a table in Markdown.
+///
+/// # Errors
+/// If a node does not start, or an operation fails.
+pub(crate) async fn run(args: &Args) -> Result<(), String> {
+    if args.repeat == 0 || args.secs == 0 || args.keys < BATCH_OPERATIONS as u64 {
+        return Err(format!("--repeat and --secs must be at least 1, and --keys {BATCH_OPERATIONS}"));
+    }
+    let data = systems::data(args.data.clone())?;
+    let mut nodes = Vec::new();
+    for (number, loops) in args.loops.iter().enumerate() {
+        nodes.push(start(args, *loops, &data.path().join(number.to_string())).await?);
+    }
+    println!(
+        "| operation | loops | per second | to the first row | CPU us an operation | cores of the node | of the generator |"
+    );
+    println!("|---|---|---|---|---|---|---|");
+    for (name, is_put) in [("get", false), ("put", true)] {
+        let mut turns: Vec<Vec<Turn>> = nodes.iter().map(|_| Vec::new()).collect();
+        for _ in 0..args.repeat {
+            for ((node, map), turns) in nodes.iter().zip(&mut turns) {
+                turns.push(measure(node, messages(map, args.keys, is_put), args.secs).await?);
+            }
+        }
+        for (loops, own) in args.loops.iter().zip(&turns) {
+            let of = |figure: &dyn Fn(&Turn) -> f64| median(own.iter().map(figure));
+            println!(
+                "| {name} | {loops} | {:.0} | {:.2} | {:.2} | {:.2} | {:.2} |",
+                of(&|turn| turn.per_second),
+                median(own.iter().zip(&turns[0]).map(|(own, first)| own.per_second / first.per_second)),
+                of(&|turn| 1e6 * turn.cores[0] / turn.per_second),
+                of(&|turn| turn.cores[0]),
+                of(&|turn| turn.cores[1]),
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Starts a node and writes all keys.
+async fn start(args: &Args, loops: u8, place: &Path) -> Result<(System, v1::ShardMap), String> {
+    let node = System::start_alone(args.server.clone(), &["--loops", &loops.to_string()], place).await?;
+    let (requests, mut answers, map) = connect(&node.addresses[0]).await?;
+    for batch in messages(&map, args.keys, true) {
+        send(&requests, batch)?;
+        let mut answered = 0;
+        while answered < BATCH_OPERATIONS {
+            answered += receive(&mut answers).await?;
+        }
+    }
+    Ok((node, map))
+}
+
+/// Full messages with one operation for each key, in a shuffled order.
+fn messages(map: &v1::ShardMap, keys: u64, is_put: bool) -> Vec<Bytes> {
+    let operation = |id: u64| {
+        let key = Bytes::from(format!("{id:016}"));
+        let position = ring::position(&key).0;
+        let row = map.shards.iter().find(|row| row.arc.is_some_and(|arc| (arc.first..=arc.last).contains(&position)));
+        let operation = if is_put {
+            Operation::Put(v1::PutRequest { key, value: vec![7; VALUE_BYTES].into(), ..Default::default() })
+        } else {
+            Operation::Get(v1::GetRequest { key, ..Default::default() })
+        };
+        v1::Op { id, shard: row.map_or(0, |row| row.shard), operation: Some(operation), ..Default::default() }
+    };
+    let mut all: Vec<_> = (0..keys - keys % BATCH_OPERATIONS as u64).map(operation).collect();
+    fastrand::Rng::with_seed(1).shuffle(&mut all);
+    all.chunks(BATCH_OPERATIONS).map(|ops| v1::BatchRequest { ops: ops.to_vec() }.encode_to_vec().into()).collect()
+}
+
+async fn measure(node: &System, messages: Vec<Bytes>, secs: u64) -> Result<Turn, String> {
+    let (messages, answered, mut load) = (Arc::new(messages), Arc::new(AtomicU64::new(0)), JoinSet::new());
+    for number in 0..CONNECTIONS {
+        let (requests, mut answers, _) = connect(&node.addresses[0]).await?;
+        let (messages, answered) = (Arc::clone(&messages), Arc::clone(&answered));
+        load.spawn(async move {
+            let mut outstanding = 0;
+            for batch in messages.iter().cycle().skip(number * messages.len() / CONNECTIONS) {
+                while outstanding + BATCH_OPERATIONS > OUTSTANDING {
+                    let count = receive(&mut answers).await?;
+                    answered.fetch_add(count as u64, Ordering::Relaxed);
+                    outstanding -= count;
+                }
+                send(&requests, batch.clone())?;
+                outstanding += BATCH_OPERATIONS;
+            }
+            Ok::<_, String>(())
+        });
+    }
+    let read = || {
+        let used = [Usage::of(&node.processes())?, Usage::of(&[std::process::id()])?];
+        Ok::<_, String>((Instant::now(), answered.load(Ordering::Relaxed), used))
+    };
+    sleep(WARM_UP).await;
+    let (began, count, used) = read()?;
+    sleep(Duration::from_secs(secs)).await;
+    let (ended, count_now, used_now) = read()?;
+    if let Some(failed) = load.try_join_next() {
+        failed.map_err(|error| error.to_string())??;
+    }
+    load.shutdown().await;
+    let seconds = (ended - began).as_secs_f64();
+    let cores = [0, 1].map(|of| used_now[of].since(&used[of]).cpu.as_secs_f64() / seconds);
+    Ok(Turn { per_second: (count_now - count) as f64 / seconds, cores })
+}
+
+/// Opens a stream on a connection of its own. Returns both its directions, and the node's map.
+async fn connect(address: &str) -> Result<(mpsc::UnboundedSender<Prepared>, Streaming<Said>, v1::ShardMap), String> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
+    let endpoint = endpoint.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
+    let mut grpc = Grpc::new(endpoint.connect().await.map_err(|error| error.to_string())?);
+    grpc.ready().await.map_err(|error| error.to_string())?;
+    let (requests, sent) = mpsc::unbounded_channel();
+    let hello = v1::Hello { protocol: PROTOCOL, ..Default::default() }.encode_to_vec().into();
+    requests.send(Prepared { hello: Some(hello), batch: None }).map_err(|error| error.to_string())?;
+    let path = tonic::codegen::http::uri::PathAndQuery::from_static("/kv.v1.Kv/Batch");
+    let call = tonic::Request::new(UnboundedReceiverStream::new(sent));
+    let opened = grpc.streaming(call, path, tonic_prost::ProstCodec::<Prepared, Said>::default()).await;
+    let mut answers = opened.map_err(|status| status.to_string())?.into_inner();
+    let first = answers.message().await.map_err(|status| status.to_string())?;
+    let map = first.and_then(|said| said.welcome?.map).ok_or("the node's welcome has no map")?;
+    Ok((requests, answers, map))
+}
+
+fn send(requests: &mpsc::UnboundedSender<Prepared>, batch: Bytes) -> Result<(), String> {
+    requests.send(Prepared { hello: None, batch: Some(batch) }).map_err(|_| "the stream has ended".to_owned())
+}
+
+/// Waits for a message, and returns the number of its results.
+async fn receive(answers: &mut Streaming<Said>) -> Result<usize, String> {
+    let said = answers.message().await.map_err(|status| status.to_string())?.ok_or("the stream has ended")?;
+    let results = said.batch.unwrap_or_default().results;
+    match results.iter().find_map(|result| result.error.as_ref()) {
+        Some(error) => Err(format!("an operation has failed: {}", error.message)),
+        None => Ok(results.len()),
+    }
+}
+
+fn median(figures: impl Iterator<Item = f64>) -> f64 {
+    let mut figures: Vec<f64> = figures.collect();
+    figures.sort_by(f64::total_cmp);
+    figures[figures.len() / 2]
+}
