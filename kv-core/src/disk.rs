@@ -3,7 +3,7 @@
 //! The shell implements these three traits on real files. The simulator implements them on a disk that loses, tears and
 //! corrupts data. Nothing is durable before the matching sync has returned `Ok`. All calls are synchronous, and made on
 //! the log thread and the checkpoint thread. The exceptions are [`StateStore::get`] and
-//! [`StateStore::scan_with_tombstones`], which a turn may call at the same time.
+//! [`StateStore::scan_in_turn`], which a turn may call at the same time.
 //!
 //! Invariant: a failed write or sync stops the process and is never retried, because the content of the disk is then
 //! unknown. The exception is a full disk, if nothing depends on the file yet, as with a checkpoint or a peer's files:
@@ -161,7 +161,8 @@ pub trait FileDisk {
         Ok(())
     }
 
-    /// Does the same for `bytes` bytes from `offset` on, and leaves the rest of the file in the cache.
+    /// Does the same for the next `bytes` bytes of a caller that reads a file from its start, and leaves most of the rest in the
+    /// cache.
     ///
     /// # Errors
     /// If the file can't be opened.
@@ -253,6 +254,27 @@ impl Span<'_> {
     }
 }
 
+/// The result of [`StateStore::scan_in_turn`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Scanned {
+    /// The first records of the span, with `None` for a deleted key. At least one if `has_more`.
+    pub records: Vec<(Bytes, Option<Bytes>)>,
+    /// Whether further records may follow.
+    pub has_more: bool,
+    /// The bytes that were read to find them.
+    pub read_bytes: usize,
+}
+
+impl Scanned {
+    /// The result for a tree that reads only the records that it returns.
+    #[must_use]
+    pub fn of(records: Vec<(Bytes, Bytes)>, span: &Span<'_>) -> Self {
+        let read_bytes = records.iter().map(|(key, value)| key.len() + value.len()).sum();
+        let has_more = span.is_full(records.len(), read_bytes);
+        Self { records: records.into_iter().map(|(key, value)| (key, Some(value))).collect(), has_more, read_bytes }
+    }
+}
+
 /// The key index: one ordered tree for each replica. It is a cache that can be rebuilt from files and log; nothing
 /// durable depends on it.
 ///
@@ -314,17 +336,12 @@ pub trait StateStore: Clone {
     /// If the tree does not exist or can't be read.
     fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
 
-    /// The same for a turn. A tree that must pass deleted keys returns them with `None`, and counts them for the span's
-    /// bounds.
+    /// The same for a turn, whose work is bounded. A tree that must pass deleted or hidden records may end early.
     ///
     /// # Errors
     /// If the tree does not exist or can't be read.
-    fn scan_with_tombstones(
-        &self,
-        tree: ReplicaId,
-        span: &Span<'_>,
-    ) -> Result<Vec<(Bytes, Option<Bytes>)>, StoreError> {
-        Ok(self.scan(tree, span)?.into_iter().map(|(key, value)| (key, Some(value))).collect())
+    fn scan_in_turn(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Scanned, StoreError> {
+        Ok(Scanned::of(self.scan(tree, span)?, span))
     }
 
     /// Inserts (`Some`) and removes (`None`) records in this order. Not atomic.

@@ -238,7 +238,11 @@ impl LoadTask {
         chain: &Chain,
     ) -> Result<MergedReader, Damaged> {
         let bytes = chain.files.iter().map(|file| file.description.bytes).sum();
-        let plan = cx.store.file_trees().map(|trees| trees.plan(bytes));
+        let plan = cx.store.file_trees().map(|trees| {
+            // The old tree gives its memory back first.
+            let _replaced_later = cx.store.remove(self.wanted.replica);
+            trees.plan(bytes)
+        });
         MergedReader::open_to_index(&mut cx.files, &set_directory(self.wanted.replica, self.set), &chain.names(), plan)
     }
 

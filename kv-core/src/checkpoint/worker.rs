@@ -5,7 +5,7 @@
 //! run one after the other, in the given order. So jobs of one replica never access its files at the same time, and a
 //! long merge delays neither a checkpoint nor a stream. A slice of the scrub runs when there is nothing else to do, or
 //! after [`SCRUB_WAITS_STEPS_MAX`] other steps. A step handles some hundred records, or syncs one file, so that a
-//! simulated crash can happen between any two steps.
+//! simulated crash can happen between any two steps. Only a scan over a tree of files passes any number of deleted keys.
 
 mod merges;
 mod offshoots;
@@ -420,6 +420,7 @@ impl<F, S> fmt::Debug for Worker<F, S> {
 fn forget<F: FileDisk, S: StateStore>(cx: &mut Context<F, S>, replica: ReplicaId) -> Result<(), DiskError> {
     cx.offers.drop_replica(replica);
     cx.drop_scans(replica);
+    cx.carved.remove(&replica);
     if cx.store.file_trees().is_some() {
         // The tree would keep the files open, and so their room. Otherwise the next load replaces it.
         let _left = cx.store.remove(replica);

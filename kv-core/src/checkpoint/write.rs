@@ -170,6 +170,8 @@ impl WriteTask {
             *done += keys.len();
             let old = cx.store.get_many(self.replica, &keys)?;
             for ((key, value), old) in keys.into_iter().zip(values).zip(old) {
+                // Only a tree of files has proven that there is no record to hide. An engine may have lost it.
+                let may_hide = !is_base && (old.is_some() || cx.store.file_trees().is_none());
                 if let Some(old) = old {
                     sum.subtract(key, &old);
                     self.old_bytes += (key.len() + old.len()) as u64;
@@ -180,7 +182,7 @@ impl WriteTask {
                     self.new_bytes += (key.len() + value.len()) as u64;
                     self.new_data_bytes += data_bytes(key, value);
                 }
-                if value.is_some() || !is_base {
+                if value.is_some() || may_hide {
                     writer.push(key, value);
                 }
             }

@@ -1,6 +1,6 @@
 //! A position in one file, which moves through a span in its direction.
 //!
-//! A long record is alone in its section, so the index knows its key. Such a section is only read if its record is returned.
+//! Where memory allows it, a long record is alone in its section, so the index knows its key. Such a section is only read if its record is returned.
 
 use std::ops::Range;
 
@@ -22,13 +22,16 @@ pub(super) struct Cursor<'a, F> {
     section: Section,
     /// The records of `section` that are left. The current one is the last.
     left: Vec<Record>,
+    /// The bytes that it has read from the file.
+    pub(super) read_bytes: usize,
 }
 
 impl<'a, F: OpenFile> Cursor<'a, F> {
     /// A cursor at the first record of the span.
     pub(super) fn new(file: &'a IndexedFile<F>, span: &'a Span<'a>) -> Result<Self, StoreError> {
         let ahead = file.index.sections_within(span.from, span.to);
-        let mut cursor = Self { file, span, ahead, unread: None, section: Section::default(), left: Vec::new() };
+        let mut cursor =
+            Self { file, span, ahead, unread: None, section: Section::default(), left: Vec::new(), read_bytes: 0 };
         cursor.advance()?;
         Ok(cursor)
     }
@@ -71,6 +74,7 @@ impl<'a, F: OpenFile> Cursor<'a, F> {
 
     fn read(&mut self, number: usize) -> Result<(), StoreError> {
         self.section = self.file.read(number)?;
+        self.read_bytes += self.file.index.place(number).bytes as usize;
         for record in self.section.records() {
             let record = record.map_err(undecodable)?;
             if self.is_within(self.section.key(&record)) {

@@ -68,6 +68,12 @@ impl FileIndex {
         self.file_bytes
     }
 
+    /// Whether the file is a base.
+    #[must_use]
+    pub fn is_of_base(&self) -> bool {
+        self.based_on.is_none()
+    }
+
     /// The memory that the index takes.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {

@@ -23,11 +23,14 @@ pub(crate) use self::index::IndexBuilder;
 pub use self::index::{FileIndex, IndexPlan, SECTION_BYTES};
 use self::{cursor::Cursor, section::Section};
 use crate::{
-    disk::{Span, StoreError},
+    disk::{Scanned, Span, StoreError},
     types::ReplicaId,
 };
 
-/// An open file. It stays readable when it is renamed, replaced or removed.
+/// Bytes of files after which a scan in a turn ends.
+pub const TURN_READ_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// An open file. It should stay readable when it is replaced or removed; otherwise a read beside a merge may fail.
 pub trait OpenFile {
     /// Reads exactly `count` bytes.
     ///
@@ -147,12 +150,12 @@ impl<F: OpenFile> FileTree<F> {
         Ok(None)
     }
 
-    /// The first records of a span, with `None` for a key that a file has deleted. Deleted keys count for the span's bounds, so
-    /// that their number does not prolong the call.
+    /// The first records of a span, for a turn. Deleted keys count for the span's bounds, and the call ends with the record after
+    /// which it has read [`TURN_READ_BYTES_MAX`].
     ///
     /// # Errors
     /// If a file can't be read or has changed.
-    pub fn scan_with_tombstones(&self, span: &Span<'_>) -> Result<Vec<(Bytes, Option<Bytes>)>, StoreError> {
+    pub fn scan_in_turn(&self, span: &Span<'_>) -> Result<Scanned, StoreError> {
         self.merge(span, true)
     }
 
@@ -161,7 +164,7 @@ impl<F: OpenFile> FileTree<F> {
     /// # Errors
     /// If a file can't be read or has changed.
     pub fn scan(&self, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        Ok(self.merge(span, false)?.into_iter().filter_map(|(key, value)| Some((key, value?))).collect())
+        Ok(self.merge(span, false)?.records.into_iter().filter_map(|(key, value)| Some((key, value?))).collect())
     }
 
     /// Up to `count_max` records with keys at or after `from`, as [`FileTree::scan`] reads them.
@@ -173,10 +176,16 @@ impl<F: OpenFile> FileTree<F> {
         self.scan(&Span { from, to: &[u8::MAX], reverse: false, count_max, bytes_max: usize::MAX })
     }
 
-    fn merge(&self, span: &Span<'_>, has_tombstones: bool) -> Result<Vec<(Bytes, Option<Bytes>)>, StoreError> {
+    fn merge(&self, span: &Span<'_>, is_in_turn: bool) -> Result<Scanned, StoreError> {
         let mut cursors: Vec<_> = self.files.iter().map(|file| Cursor::new(file, span)).collect::<Result<_, _>>()?;
-        let (mut found, mut bytes) = (Vec::new(), 0);
-        while !span.is_full(found.len(), bytes) {
+        let (mut found, mut bytes) = (Scanned::default(), 0);
+        loop {
+            found.read_bytes = cursors.iter().map(|cursor| cursor.read_bytes).sum();
+            let has_read_enough = is_in_turn && found.read_bytes >= TURN_READ_BYTES_MAX && !found.records.is_empty();
+            found.has_more = has_read_enough || span.is_full(found.records.len(), bytes);
+            if found.has_more {
+                break;
+            }
             let heads = cursors.iter().enumerate().filter_map(|(position, cursor)| Some((position, cursor.key()?)));
             // Of equal keys the later one wins, which is that of the newer file.
             let stays = |key: &[u8], later: &[u8]| if span.reverse { key > later } else { key < later };
@@ -189,12 +198,12 @@ impl<F: OpenFile> FileTree<F> {
                 }
             }
             // The scan after a load passes here, and so proves that a lookup finds each key.
-            if !has_tombstones && !self.files[newest].index.may_have(&key) {
+            if !is_in_turn && !self.files[newest].index.may_have(&key) {
                 return Err(StoreError(format!("the filter of {} lacks a key", self.files[newest].file.path())));
             }
-            if value.is_some() || has_tombstones {
+            if value.is_some() || is_in_turn {
                 bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
-                found.push((key, value));
+                found.records.push((key, value));
             }
         }
         Ok(found)

@@ -111,7 +111,7 @@ proptest! {
         // A tombstone counts as an empty value does.
         let all = newest.iter().map(|(key, value)| (key.clone(), value.clone().unwrap_or_default())).collect();
         let expected: Vec<_> = span.read(&all).into_iter().map(|(key, _)| (key.clone(), newest[&key].clone())).collect();
-        prop_assert_eq!(tree.scan_with_tombstones(&span).unwrap(), expected);
+        prop_assert_eq!(tree.scan_in_turn(&span).unwrap().records, expected);
     }
 }
 
@@ -178,7 +178,16 @@ fn a_lookup_reads_once_and_an_absent_key_hardly_ever() {
 fn a_turn_reads_neither_hidden_long_values_nor_all_deleted_keys() {
     let span = Span { from: b"k", to: b"l", reverse: false, count_max: 3, bytes_max: usize::MAX };
     let (tree, memories) = tree_of(&vec![numbered(5, Some(10_000)); 20], 5, AMPLE);
-    assert_eq!((tree.scan_with_tombstones(&span).unwrap().len(), reads(&memories)), (3, 3));
+    assert_eq!((tree.scan_in_turn(&span).unwrap().records.len(), reads(&memories)), (3, 3));
     let (tree, memories) = tree_of(&[numbered(9_000, Some(130)), numbered(9_000, None)], 440, AMPLE);
-    assert_eq!((tree.scan_with_tombstones(&span).unwrap().len(), reads(&memories)), (3, 2));
+    assert_eq!((tree.scan_in_turn(&span).unwrap().records.len(), reads(&memories)), (3, 2));
+}
+
+#[test]
+fn a_turn_counts_hidden_records_and_ends_at_its_bound() {
+    let span = Span { from: b"k", to: b"l", reverse: false, count_max: 1_000, bytes_max: usize::MAX };
+    let (tree, _) = tree_of(&vec![numbered(300, Some(1_000)); 20], 60, AMPLE);
+    let scanned = tree.scan_in_turn(&span).unwrap();
+    assert!(scanned.has_more && (90..110).contains(&scanned.records.len()), "{}", scanned.records.len());
+    assert!((TURN_READ_BYTES_MAX..TURN_READ_BYTES_MAX + 20 * SECTION_BYTES).contains(&scanned.read_bytes));
 }

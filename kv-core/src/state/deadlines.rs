@@ -59,14 +59,16 @@ impl ShardState {
         let mut budget = SEARCH_BYTES_MAX;
         // The first row may be gone long before its deadline. Then no time has to be noted for it.
         let is_doubted = self.is_note_due(now);
-        while let Some(from) = &self.first_row
+        let count_max = if mutant!("GE8") { usize::MAX } else { EXPIRY_KEYS_MAX };
+        let (mut next, mut due) = (self.first_row.clone(), Vec::new());
+        // A walk may find few rows, because deleted ones count for its bound.
+        while let Some(from) = &next
             && (is_doubted || deadline_of_key(from).is_none_or(|(deadline, _)| deadline <= now))
+            && due.len() < count_max
             && self.tables.order(&mut budget)
             && budget > 0
         {
-            let to = &[SPACE_DEADLINES + 1];
-            let count_max = if mutant!("GE8") { usize::MAX } else { EXPIRY_KEYS_MAX };
-            let span = Span { from, to, reverse: false, count_max, bytes_max: usize::MAX };
+            let span = Span { from, to: &[SPACE_DEADLINES + 1], reverse: false, count_max, bytes_max: usize::MAX };
             let walked = self.tables.walk(tree, &span)?;
             budget = budget.saturating_sub(walked.cost);
             let is_own = |name: &[u8]| self.header.arc.is_some_and(|arc| arc.contains(ring::position(name)));
@@ -74,15 +76,16 @@ impl ShardState {
                 let (deadline, name) = deadline_of_key(row).filter(|(_, name)| is_own(name))?;
                 Some((deadline, Key::new(row.slice_ref(name)).ok()?))
             });
-            let mut rows: Vec<_> = rows.collect();
-            if let Some((deadline, key)) = rows.first() {
-                self.first_row = Some(deadline_key(*deadline, key));
-                rows.retain(|(deadline, _)| *deadline <= now);
-                return Ok(rows);
+            let rows: Vec<_> = rows.collect();
+            next = walked.last.map(|last| successor(&last)[..].into());
+            if due.is_empty() {
+                self.first_row = rows.first().map(|(deadline, key)| deadline_key(*deadline, key)).or(next.clone());
             }
-            self.first_row = walked.last.map(|last| successor(&last)[..].into());
+            next = next.filter(|_| rows.last().is_none_or(|(deadline, _)| *deadline <= now));
+            due.extend(rows.into_iter().filter(|(deadline, _)| *deadline <= now));
         }
-        Ok(Vec::new())
+        due.truncate(count_max);
+        Ok(due)
     }
 
     /// Forgets where the first row is: the state was loaded, or its arc has grown.

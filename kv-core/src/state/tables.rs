@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::{
-    disk::{Span, StateStore, StoreError},
+    disk::{Scanned, Span, StateStore, StoreError},
     state::{
         order::{Keys, Order, RUN_RECORDS_MAX},
         record::{FrozenTable, Table},
@@ -103,10 +103,8 @@ impl Tables {
     ///
     /// The checkpoint thread may write the tree meanwhile. It writes only keys of the frozen table, which hides them here.
     pub(super) fn walk<S: StateStore>(&self, tree: &Tree<'_, S>, span: &Span<'_>) -> Result<Walked, StoreError> {
-        let stored = tree.store.scan_with_tombstones(tree.replica, span)?;
-        let stored_bytes = stored.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len)).sum();
-        let has_more = span.is_full(stored.len(), stored_bytes);
-        let mut cost = stored_bytes + RECORD_COST_BYTES * stored.len();
+        let Scanned { records: stored, has_more, read_bytes } = tree.store.scan_in_turn(tree.replica, span)?;
+        let mut cost = read_bytes + RECORD_COST_BYTES * stored.len();
         let frozen = self.frozen.as_ref().map(|(_, table)| (&**table, &self.frozen_order));
         let frozen = frozen.filter(|_| !mutant!("GF1"));
         let mut changed = Keys::new(frozen.into_iter().chain([(&self.active, &self.active_order)]), span);

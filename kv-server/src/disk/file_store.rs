@@ -4,28 +4,31 @@
 //! after a start.
 //!
 //! Each file stays open, up to an eighth of the files that the process may open. Any further file is opened for each read.
-//! Such a read fails if a merge has just replaced the file, and the replica is then loaded again.
+//! Such a read fails if a merge has just replaced the file or too many are open, and the replica is then loaded again.
 
 use std::{
     collections::BTreeMap,
-    fs::File,
+    fs::{self, DirEntry, File},
     hash::{BuildHasher, RandomState},
     io,
     os::unix::fs::FileExt,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use bytes::Bytes;
 use kv_core::{
-    disk::{Change, Span, StateStore, StoreError},
+    disk::{Change, Scanned, Span, StateStore, StoreError},
     file_tree::{FileIndex, FileTree, FileTrees, IndexPlan, OpenFile, SECTION_BYTES},
     types::ReplicaId,
 };
 use metrics::Gauge;
 
-use super::disk_error;
+use super::{disk_error, patiently};
 use crate::log_rate_limit::LogRateLimit;
+
+/// With less memory for each MiB of files, small records get poor filters or none.
+const SHORT_BYTES_PER_MIB: u64 = 10 * 1024;
 
 /// The trees of a node. Clones share them.
 #[derive(Clone)]
@@ -46,11 +49,14 @@ pub(crate) struct FileLimits {
 struct Share {
     root: PathBuf,
     limits: FileLimits,
+    /// The size of all files when the store was made.
+    file_bytes_at_start: u64,
     /// Drawn at each start, so that nobody can choose keys that are false positives.
     seed: u64,
     used: Mutex<Used>,
     memory: Gauge,
     too_many: LogRateLimit,
+    too_large: LogRateLimit,
 }
 
 /// The sums over all files that a tree or a reader holds.
@@ -71,6 +77,15 @@ struct TreeFile {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The size of all files below a directory, as far as it can be read.
+fn bytes_below(directory: &Path) -> u64 {
+    let bytes = |entry: DirEntry| match entry.metadata() {
+        Ok(data) if data.is_dir() => bytes_below(&entry.path()),
+        other => other.map_or(0, |data| data.len()),
+    };
+    fs::read_dir(directory).into_iter().flatten().flatten().map(bytes).sum()
 }
 
 impl Share {
@@ -115,8 +130,10 @@ impl OpenFile for TreeFile {
 impl FileStore {
     /// A store without trees, for the checkpoints below `root`. The gauge shows the memory of the indexes.
     pub(crate) fn new(root: PathBuf, limits: FileLimits, memory: Gauge) -> Self {
-        let (seed, used, too_many) = (RandomState::new().hash_one(0), Mutex::default(), LogRateLimit::default());
-        Self { trees: Arc::default(), share: Arc::new(Share { root, limits, seed, used, memory, too_many }) }
+        let (seed, file_bytes_at_start) = (RandomState::new().hash_one(0), bytes_below(&root));
+        let (used, too_many, too_large) = Default::default();
+        let share = Share { root, limits, file_bytes_at_start, seed, used, memory, too_many, too_large };
+        Self { trees: Arc::default(), share: Arc::new(share) }
     }
 
     fn tree(&self, tree: ReplicaId) -> Result<Arc<FileTree<TreeFile>>, StoreError> {
@@ -136,28 +153,44 @@ impl FileStore {
 }
 
 impl FileTrees for FileStore {
-    /// Where memory is short, each byte of a file gets the same part of it. The indexes then settle at four fifths of the limit,
-    /// and the rest is room for the files that replace them.
+    /// Where memory is short, the files of a start share four fifths of the limit evenly. Later files get a part of the rest,
+    /// by which the indexes settle at four fifths again. So there is room for the files that replace them.
     fn plan(&self, file_bytes: u64) -> IndexPlan {
-        let used = *lock(&self.share.used);
-        let free = self.share.limits.memory_bytes_max.saturating_sub(used.memory_bytes);
-        let shared_by = ((used.file_bytes + file_bytes) / 4).max(2 * file_bytes).max(1);
-        let bytes_per_mib = free.saturating_mul(1 << 20) / shared_by;
+        let (used, limits) = (*lock(&self.share.used), &self.share.limits);
+        let per_mib = |memory: u64, files: u64| memory.saturating_mul(1 << 20) / files.max(1);
+        let (free, all) = (limits.memory_bytes_max.saturating_sub(used.memory_bytes), used.file_bytes + file_bytes);
+        let share = if all <= self.share.file_bytes_at_start {
+            per_mib(limits.memory_bytes_max / 5 * 4, self.share.file_bytes_at_start)
+        } else {
+            per_mib(free, all / 4)
+        };
+        let bytes_per_mib = share.min(per_mib(free, 2 * file_bytes));
+        if bytes_per_mib < SHORT_BYTES_PER_MIB
+            && let Some(unsaid) = self.share.too_large.check()
+        {
+            tracing::warn!(
+                memory_bytes_max = limits.memory_bytes_max,
+                unsaid,
+                "the key index has too little memory for its files, which slows reads; raise --memory-bytes, or add nodes"
+            );
+        }
         IndexPlan { bytes_per_mib, section_bytes: SECTION_BYTES, seed: self.share.seed }
     }
 
     fn attach(&self, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError> {
         let (old, share) = (self.tree(tree)?, Arc::clone(&self.share));
-        let has_room = lock(&share.used).open < share.limits.open_max;
+        // The last quarter is for bases, which most reads go to.
+        let open_max = share.limits.open_max - if index.is_of_base() { 0 } else { share.limits.open_max / 4 };
+        let has_room = lock(&share.used).open < open_max;
         if !has_room && let Some(unsaid) = share.too_many.check() {
             tracing::warn!(
-                open_max = share.limits.open_max,
+                open_max,
                 unsaid,
                 "the key index can't keep all checkpoint files open, which slows reads; allow the process more (ulimit -n)"
             );
         }
         // If the file can't be opened now, each read tries again and reports the cause.
-        let open = has_room.then(|| share.open(path).ok()).flatten();
+        let open = has_room.then(|| patiently(|| share.open(path)).ok()).flatten();
         let used =
             Used { memory_bytes: index.memory_bytes(), file_bytes: index.file_bytes(), open: open.is_some().into() };
         share.count(used, u64::saturating_add);
@@ -187,12 +220,8 @@ impl StateStore for FileStore {
         self.tree(tree)?.scan(span)
     }
 
-    fn scan_with_tombstones(
-        &self,
-        tree: ReplicaId,
-        span: &Span<'_>,
-    ) -> Result<Vec<(Bytes, Option<Bytes>)>, StoreError> {
-        self.tree(tree)?.scan_with_tombstones(span)
+    fn scan_in_turn(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Scanned, StoreError> {
+        self.tree(tree)?.scan_in_turn(span)
     }
 
     fn write(&self, _tree: ReplicaId, _changes: &[Change<'_>]) -> Result<(), StoreError> {

@@ -17,6 +17,9 @@ use kv_core::disk::{DiskError, DiskErrorKind, FileDisk};
 
 use super::{disk_error, open, read_directory, sync_directory};
 
+/// The largest unit of the page cache on common machines. The kernel drops a unit only as a whole.
+const CACHE_WINDOW_BYTES: u64 = 2 * 1024 * 1024;
+
 /// Files below a root directory.
 #[derive(Debug)]
 pub struct RealFiles {
@@ -141,7 +144,11 @@ impl FileDisk for RealFiles {
     }
 
     fn forget_cached_part(&mut self, path: &str, offset: u64, bytes: u64) -> Result<(), DiskError> {
-        forget_cached(&open_to_read(&self.path(path)?)?, offset, NonZeroU64::new(bytes));
+        // The call before this one has dropped the window in which `offset` lies.
+        let [from, to] = [offset, offset + bytes].map(|at| at.next_multiple_of(CACHE_WINDOW_BYTES));
+        if let Some(bytes) = NonZeroU64::new(to - from) {
+            forget_cached(&open_to_read(&self.path(path)?)?, from, Some(bytes));
+        }
         Ok(())
     }
 
@@ -242,10 +249,12 @@ mod tests {
             files.forget_cached("a").unwrap();
         }
         files.read("a", 0, bytes.len()).unwrap();
-        files.forget_cached_part("a", 2 << 20, 2 << 20).unwrap();
         let before = bytes_from_devices().unwrap();
-        files.read("a", 2 << 20, 2 << 20).unwrap();
-        assert!(bytes_from_devices().unwrap() - before >= 2 << 20);
+        for offset in (0..bytes.len() as u64).step_by(700_000) {
+            files.forget_cached_part("a", offset, 700_000).unwrap();
+            files.read("a", offset, 700_000).unwrap();
+        }
+        assert!(bytes_from_devices().unwrap() - before >= bytes.len() as u64, "in parts, too");
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use kv_core::{
-    disk::{Change, Span, StateStore, StoreError},
+    disk::{Change, Scanned, Span, StateStore, StoreError},
     file_tree::FileTrees,
     types::ReplicaId,
 };
@@ -98,13 +98,9 @@ impl StateStore for KeyIndex {
         either!(self.scan(tree, span))
     }
 
-    fn scan_with_tombstones(
-        &self,
-        tree: ReplicaId,
-        span: &Span<'_>,
-    ) -> Result<Vec<(Bytes, Option<Bytes>)>, StoreError> {
+    fn scan_in_turn(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Scanned, StoreError> {
         self.faults.in_lookup();
-        either!(self.scan_with_tombstones(tree, span))
+        either!(self.scan_in_turn(tree, span))
     }
 
     fn write(&self, tree: ReplicaId, changes: &[Change<'_>]) -> Result<(), StoreError> {

@@ -14,7 +14,8 @@
 //! load of new keys.
 //!
 //! *Not included*: sessions, up to 256 MiB a node, and the locks of transactions, up to 16 MiB a replica, because their limits
-//! are part of the replicated state; writes that wait for locks, up to 8 MiB a shard; and
+//! are part of the replicated state; writes that wait for locks, up to 8 MiB a shard; the one key for each 64 KiB that
+//! the index of a checkpoint file keeps even above its limit; and
 //! incomplete messages of peers, which have a limit of their own so that clients can't cost a peer its connection. The
 //! limits of watches and of coordinated transactions shrink too, but have no part: a node without them would lose that memory.
 
@@ -117,7 +118,7 @@ impl MemoryBudget {
 
     /// The memory of the indexes of checkpoint files. It is all that an engine would take with its cache and its filters.
     pub(crate) fn file_indexes_bytes(&self) -> usize {
-        self.index_cache_bytes * INDEX_CACHE_PERCENT / 100 + self.index_filter_bytes
+        self.index_cache_bytes / 100 * INDEX_CACHE_PERCENT + self.index_filter_bytes
     }
 
     /// Publishes the budget and its parts as metrics.

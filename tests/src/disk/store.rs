@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use kv_core::{
-    disk::{Change, Span, StateStore, StoreError},
+    disk::{Change, Scanned, Span, StateStore, StoreError},
     file_tree::{FileIndex, FileTree, FileTrees, IndexPlan},
     state::record::SPACE_ENTRIES,
     types::ReplicaId,
@@ -265,16 +265,11 @@ impl StateStore for MemoryStore {
         found.unwrap_or_else(|| keys.iter().map(|key| self.get(tree, key)).collect())
     }
 
-    fn scan_with_tombstones(
-        &self,
-        tree: ReplicaId,
-        span: &Span<'_>,
-    ) -> Result<Vec<(Bytes, Option<Bytes>)>, StoreError> {
-        let Some(found) = self.read_files(tree, |files| files.scan_with_tombstones(span)).transpose()? else {
-            return Ok(self.scan(tree, span)?.into_iter().map(|(key, value)| (key, Some(value))).collect());
+    fn scan_in_turn(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Scanned, StoreError> {
+        let Some(found) = self.read_files(tree, |files| files.scan_in_turn(span)).transpose()? else {
+            return Ok(Scanned::of(self.scan(tree, span)?, span));
         };
-        let bytes = found.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len));
-        self.inner.borrow_mut().scanned_bytes += bytes.sum::<usize>();
+        self.inner.borrow_mut().scanned_bytes += found.read_bytes;
         Ok(found)
     }
 

@@ -169,12 +169,18 @@ impl StrayTask {
         }
         let mut is_end = false;
         while !slice.is_full() && !is_end && self.keys.len() < STRAYS_MAX && self.bytes < STRAYS_BYTES_MAX {
-            is_end = scan.read(&cx.store, self.replica, &mut slice, RANGE_RECORDS, |key| {
+            let read = scan.read(&cx.store, self.replica, &mut slice, RANGE_RECORDS, |key| {
                 if self.header.is_stray(key) {
                     self.bytes += key.len();
                     self.keys.push(Bytes::copy_from_slice(key));
                 }
-            })?;
+            });
+            if let (Err(error), Some(_)) = (&read, cx.store.file_trees()) {
+                known.is_loaded = false;
+                let (shard, replica, reason) = (self.shard, self.replica, error.to_string());
+                step.events.push(CheckpointEvent::TreeFailed { shard, replica, reason });
+            }
+            is_end = read?;
             scan.sessions.clear();
             scan.resident.clear();
             self.from = Bytes::copy_from_slice(scan.position());

@@ -106,6 +106,8 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
             }
             CheckpointJob::Load { shard, replica, at_least, install, initial } => {
                 self.abandon_merge(replica)?;
+                // No merge may begin before the load's first step either.
+                self.cx.replicas.entry(replica).and_modify(|known| known.is_loaded = false);
                 let had_failed = self.cx.replicas.get(&replica).is_some_and(|known| known.has_failed);
                 let loading = Loading { shard, replica, had_failed };
                 // Checked first, because a load would otherwise read all files for nothing.

@@ -85,6 +85,20 @@ fn many_due_keys_go_in_steps_and_the_oldest_first() {
 }
 
 #[test]
+fn deleted_keys_between_the_due_ones_do_not_slow_expiry() {
+    let mut replica = raised();
+    let mut commands = vec![Command::Time(LogTime(1))];
+    commands.extend((0..3_000).map(|number| timed(number, 1 + number as u64)));
+    replica.apply(Term(1), &commands);
+    replica.freeze();
+    replica.insert();
+    let deletes = (0..3_000).filter(|number| number % 10 > 0).map(|number| change(name(number), Action::Delete));
+    replica.apply(Term(1), &deletes.collect::<Vec<_>>());
+    let due = replica.state.due(&Tree::new(&replica.store, REPLICA), LogTime(4_000_000)).unwrap();
+    assert!(due.into_iter().map(|(_, key)| key).eq((0..2_560).step_by(10).map(name)));
+}
+
+#[test]
 fn a_transaction_that_would_read_too_much_does_nothing() {
     let mut replica = raised();
     let long = Value::new(vec![0; VALUE_BYTES_MAX]).unwrap();

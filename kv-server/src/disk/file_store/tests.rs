@@ -30,7 +30,10 @@ fn key(number: u32) -> Vec<u8> {
 
 impl Bench {
     fn new(memory_bytes_max: u64, open_max: u64) -> Self {
-        let directory = tempfile::tempdir().unwrap();
+        Self::on(tempfile::tempdir().unwrap(), memory_bytes_max, open_max)
+    }
+
+    fn on(directory: TempDir, memory_bytes_max: u64, open_max: u64) -> Self {
         let store = FileStore::new(directory.path().into(), FileLimits { memory_bytes_max, open_max }, Gauge::noop());
         let worker = Worker::new(RealFiles::at(directory.path()), store.clone()).with_merges_of(4);
         Self { directory, store, worker }
@@ -116,7 +119,7 @@ fn a_damaged_or_shortened_file_is_an_error_that_names_it() {
 
 #[test]
 fn indexes_keep_to_a_limit_that_is_too_low_for_them() {
-    // They would like 130 KiB.
+    // They would like 120 KiB.
     let (mut bench, limit) = (Bench::new(64 * 1024, 100), 64 * 1024);
     for replica in (1..=8).map(ReplicaId) {
         bench.load(replica);
@@ -126,4 +129,12 @@ fn indexes_keep_to_a_limit_that_is_too_low_for_them() {
         assert_eq!(bench.store.get(replica, &key(1_499)).unwrap().unwrap(), [4; 130][..]);
     }
     assert!((limit / 2..limit + limit / 10).contains(&bench.used().memory_bytes), "{:?}", bench.used());
+
+    let mut bench = Bench::on(bench.directory, limit, 100);
+    for replica in 1..=8 {
+        let before = bench.used().memory_bytes;
+        bench.load(ReplicaId(replica));
+        let taken = bench.used().memory_bytes - before;
+        assert!((limit / 12..limit / 7).contains(&taken), "after a start each gets its part, {replica} has {taken}");
+    }
 }

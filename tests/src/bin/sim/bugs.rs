@@ -180,6 +180,7 @@ pub(crate) const IN_TRANSACTIONS: &[(&str, &str)] = &[
 /// Bugs that need a chain of rare faults, each with the choices that make these faults frequent in every seed. Without
 /// them a search may take minutes.
 pub(crate) const HINTS: &[(&str, &str)] = &[
+    ("F3", "faults_micros=20000000 file_trees_percent=100 faults.rot_file=10"),
     ("B17", "faults_micros=10000000 faults.rot_log=60 faults.lasts_micros=300000"),
     (
         "B23",
