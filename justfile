@@ -36,7 +36,7 @@ sim-century:
     cargo run --profile dist -p kv-tests --bin sim -- --campaign tests/simulated.txt --days 36525 --jobs 2 --brief
 
 # The same load on kv, etcd and Redis (Debian packages etcd-server and redis-server), in turn: an hour for all workloads.
-# `just peers --bounds` measures scans, watches, transactions and expiry beside etcd instead.
+# `just peers --bounds` measures scans, watches, transactions and expiry beside etcd instead, and `--loops 1,2` one node by its loops.
 peers *args:
     cargo build --profile dist -p kv-server
     cargo run --profile dist -p kv-tests --features peers --bin peers -- {{args}}
