@@ -6,7 +6,7 @@
 //! that were read already, the sum is updated, so that a pass never has to start over, however often a shard is
 //! written.
 //!
-//! A [tree of files](crate::file_tree) has nothing else on the disk, so its pass ends with the files.
+//! A [tree of files](crate::file_tree) has nothing else on the disk. Its pass ends with the checksums of its indexes.
 //!
 //! The scrub repairs nothing itself. After an error the replica is loaded again, which rebuilds the tree from the
 //! files, uses an older checkpoint, or asks a peer.
@@ -66,7 +66,8 @@ impl Scrub {
             self.read_files(files, replica, known, store.file_trees().is_some(), step)?;
             return Ok(false);
         }
-        if store.file_trees().is_some() {
+        if let Some(trees) = store.file_trees() {
+            trees.check_indexes(replica)?;
             return Ok(true);
         }
         let mut slice = Slice::default();

@@ -46,6 +46,8 @@ pub struct FileIndex {
     /// The first keys of all sections, one after the other.
     keys: Vec<u8>,
     places: Vec<Place>,
+    /// Of the filter and the keys.
+    checksum: u64,
 }
 
 /// The place of a section in its file.
@@ -79,6 +81,16 @@ impl FileIndex {
     pub fn memory_bytes(&self) -> u64 {
         let filter = self.filter.as_ref().map_or(0, |filter| filter.num_bits() / 8);
         (size_of::<Self>() + filter) as u64 + self.sections_bytes()
+    }
+
+    /// Whether the filter and the keys are as they were made.
+    pub(super) fn is_intact(&self) -> bool {
+        self.sum() == self.checksum
+    }
+
+    fn sum(&self) -> u64 {
+        let words = self.filter.iter().flat_map(BloomFilter::as_slice);
+        words.fold(xxh3_64_with_seed(&self.keys, self.seed), |sum, word| sum.rotate_left(1).wrapping_add(*word))
     }
 
     fn sections_bytes(&self) -> u64 {
@@ -140,7 +152,7 @@ impl IndexBuilder {
         let filter = size.map(|bits| BloomFilter::with_num_bits(bits).seed(&0).hashes(hashes as u32));
         let sections_bytes_max = bytes_max - size.map_or(0, |_| bits / 8);
         let (keys, places) = (Vec::new(), Vec::new());
-        let index = FileIndex { based_on, state, file_bytes, seed: plan.seed, filter, keys, places };
+        let index = FileIndex { based_on, state, file_bytes, seed: plan.seed, filter, keys, places, checksum: 0 };
         Self { index, section_bytes: plan.section_bytes, sections_bytes_max }
     }
 
@@ -192,6 +204,7 @@ impl IndexBuilder {
     pub(crate) fn finish(mut self) -> FileIndex {
         self.index.keys.shrink_to_fit();
         self.index.places.shrink_to_fit();
+        self.index.checksum = self.index.sum();
         self.index
     }
 }
@@ -199,4 +212,23 @@ impl IndexBuilder {
 /// `whole * numerator / denominator`, without overflow.
 fn part(whole: u64, numerator: u64, denominator: u64) -> u64 {
     u64::try_from(u128::from(whole) * u128::from(numerator) / u128::from(denominator.max(1))).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_of_the_filter_or_of_a_key_is_noticed() {
+        let made = || {
+            let plan = IndexPlan { bytes_per_mib: 1 << 20, section_bytes: SECTION_BYTES, seed: 1 };
+            let mut builder = IndexBuilder::new(plan, (None, LogIndex(2)), 1_000, 1);
+            builder.block(16, &Bytes::from_static(b"\x02ka\x00")).unwrap();
+            builder.finish()
+        };
+        let (mut without_bits, mut other_key) = (made(), made());
+        without_bits.filter.as_mut().unwrap().clear();
+        other_key.keys[1] ^= 1;
+        assert!(made().is_intact() && !without_bits.is_intact() && !other_key.is_intact());
+    }
 }

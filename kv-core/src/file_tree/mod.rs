@@ -53,6 +53,12 @@ pub trait FileTrees {
     /// # Errors
     /// If the tree does not exist, the file can't be opened, or it does not fit the chain.
     fn attach(&self, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError>;
+
+    /// Calls [`FileTree::check_indexes`].
+    ///
+    /// # Errors
+    /// If the tree does not exist, or an index has changed.
+    fn check_indexes(&self, tree: ReplicaId) -> Result<(), StoreError>;
 }
 
 /// The files of a checkpoint, the oldest first. Clones share them.
@@ -110,6 +116,17 @@ impl<F: OpenFile> FileTree<F> {
         let mut files = self.files.clone();
         files.splice(first..end, [Arc::new(IndexedFile { file, index })]);
         Ok(Self { files })
+    }
+
+    /// Compares the filters and first keys with their checksums. A flipped bit there would send a lookup to an older file.
+    ///
+    /// # Errors
+    /// If an index has changed in memory.
+    pub fn check_indexes(&self) -> Result<(), StoreError> {
+        match self.files.iter().find(|file| !file.index.is_intact()) {
+            Some(file) => Err(StoreError(format!("the index of {} has changed in memory", file.file.path()))),
+            None => Ok(()),
+        }
     }
 
     /// The value of a key.

@@ -49,8 +49,8 @@ pub(crate) struct FileLimits {
 struct Share {
     root: PathBuf,
     limits: FileLimits,
-    /// The size of all files when the store was made.
-    file_bytes_at_start: u64,
+    /// The size of all files when the store was made, less those that trees have dropped since.
+    file_bytes_at_start: Mutex<u64>,
     /// Drawn at each start, so that nobody can choose keys that are false positives.
     seed: u64,
     used: Mutex<Used>,
@@ -108,6 +108,8 @@ impl Share {
 impl Drop for TreeFile {
     fn drop(&mut self) {
         self.share.count(self.used, u64::saturating_sub);
+        let mut at_start = lock(&self.share.file_bytes_at_start);
+        *at_start = at_start.saturating_sub(self.used.file_bytes);
     }
 }
 
@@ -130,7 +132,7 @@ impl OpenFile for TreeFile {
 impl FileStore {
     /// A store without trees, for the checkpoints below `root`. The gauge shows the memory of the indexes.
     pub(crate) fn new(root: PathBuf, limits: FileLimits, memory: Gauge) -> Self {
-        let (seed, file_bytes_at_start) = (RandomState::new().hash_one(0), bytes_below(&root));
+        let (seed, file_bytes_at_start) = (RandomState::new().hash_one(0), Mutex::new(bytes_below(&root)));
         let (used, too_many, too_large) = Default::default();
         let share = Share { root, limits, file_bytes_at_start, seed, used, memory, too_many, too_large };
         Self { trees: Arc::default(), share: Arc::new(share) }
@@ -159,11 +161,9 @@ impl FileTrees for FileStore {
         let (used, limits) = (*lock(&self.share.used), &self.share.limits);
         let per_mib = |memory: u64, files: u64| memory.saturating_mul(1 << 20) / files.max(1);
         let (free, all) = (limits.memory_bytes_max.saturating_sub(used.memory_bytes), used.file_bytes + file_bytes);
-        let share = if all <= self.share.file_bytes_at_start {
-            per_mib(limits.memory_bytes_max / 5 * 4, self.share.file_bytes_at_start)
-        } else {
-            per_mib(free, all / 4)
-        };
+        let at_start = *lock(&self.share.file_bytes_at_start);
+        let share =
+            if all <= at_start { per_mib(limits.memory_bytes_max / 5 * 4, at_start) } else { per_mib(free, all / 4) };
         let bytes_per_mib = share.min(per_mib(free, 2 * file_bytes));
         if bytes_per_mib < SHORT_BYTES_PER_MIB
             && let Some(unsaid) = self.share.too_large.check()
@@ -175,6 +175,10 @@ impl FileTrees for FileStore {
             );
         }
         IndexPlan { bytes_per_mib, section_bytes: SECTION_BYTES, seed: self.share.seed }
+    }
+
+    fn check_indexes(&self, tree: ReplicaId) -> Result<(), StoreError> {
+        self.tree(tree)?.check_indexes()
     }
 
     fn attach(&self, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError> {

@@ -2,7 +2,7 @@
 //! returned effects.
 //!
 //! The output of a turn is sent together: one envelope to a peer, one block to the log, one message to a client's
-//! stream. The event loop does no blocking IO; the log and the checkpoints have their own threads.
+//! stream. The event loop blocks only for reads of the key index; the log and the checkpoints have their own threads.
 //!
 //! A turn takes a limited part of the waiting events, and applies a limited part of the committed entries: after a long
 //! absence there may be hundreds of MiB of them. Between two turns the loop handles ticks and connections.

@@ -3,8 +3,8 @@
 //!
 //! # Threads
 //!
-//! * `loop-ID` runs the event loop with all connections, on a single-threaded runtime. It never waits for a disk: the
-//!   results of other threads arrive as events.
+//! * `loop-ID` runs the event loop with all connections, on a single-threaded runtime. It waits for a disk only where a
+//!   read of the key index misses the caches. The results of other threads arrive as events.
 //! * `clients-ID` are the `client_loops`, if the node has more than one loop. They take the connections of the port for clients.
 //! * `log-ID` writes and syncs the log.
 //! * `checkpoint-ID` writes the checkpoint files and the key index. It also frees tables whose records are in the

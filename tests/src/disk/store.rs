@@ -245,6 +245,12 @@ impl FileTrees for MemoryStore {
         self.inner.borrow().files.as_ref().expect("the trees are of files").plan
     }
 
+    fn check_indexes(&self, tree: ReplicaId) -> Result<(), StoreError> {
+        let inner = self.inner.borrow();
+        let files = inner.files.as_ref().expect("the trees are of files");
+        files.trees.get(&tree).ok_or_else(|| missing(tree))?.check_indexes()
+    }
+
     fn attach(&self, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError> {
         self.inner.borrow_mut().files.as_mut().expect("the trees are of files").attach(tree, path, index)
     }

@@ -137,4 +137,9 @@ fn indexes_keep_to_a_limit_that_is_too_low_for_them() {
         let taken = bench.used().memory_bytes - before;
         assert!((limit / 12..limit / 7).contains(&taken), "after a start each gets its part, {replica} has {taken}");
     }
+    let short = bench.store.plan(10_000).bytes_per_mib;
+    for replica in (2..=8).map(ReplicaId) {
+        bench.run(CheckpointJob::Destroy { replica });
+    }
+    assert!(bench.store.plan(10_000).bytes_per_mib > 5 * short, "the memory of replicas that left is free for others");
 }
