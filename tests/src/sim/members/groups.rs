@@ -17,7 +17,8 @@ use crate::sim::faults::atlas::{Atlas, Group};
 impl World {
     /// The atlas, with the groups as they are now.
     pub(crate) fn atlas(&mut self) -> &mut Atlas {
-        if self.plan.members.change() {
+        // A cluster also makes plans by itself, when a node has been silent for long.
+        if self.plan.members.change() || !self.membership.plans.is_empty() {
             let groups = self.shards().into_iter().filter_map(|shard| Some((shard, self.group(shard)?))).collect();
             // Until a majority of the new replicas exists, all replicas of the old shard may be needed.
             self.injector.atlas.take_groups(groups, !self.membership.map.members.splits.is_empty());
