@@ -181,6 +181,7 @@ pub(crate) const IN_TRANSACTIONS: &[(&str, &str)] = &[
 /// them a search may take minutes.
 pub(crate) const HINTS: &[(&str, &str)] = &[
     ("F3", "faults_micros=20000000 file_trees_percent=100 faults.rot_file=10"),
+    ("GB14", "members.own_splits=3"),
     ("B17", "faults_micros=10000000 faults.rot_log=60 faults.lasts_micros=300000"),
     (
         "B23",
