@@ -28,6 +28,7 @@ pub const RARE: &[Point] = &[
     Point::HandOverLogFull,
     Point::LogKeptLongEnough,
     Point::LogWrittenToShrink,
+    Point::MapConfirmedByTwo,
     Point::MergeAbandoned,
     Point::OfferWhileInstalling,
     Point::PieceElsewhere,
