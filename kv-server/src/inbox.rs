@@ -115,7 +115,7 @@ impl Inbox {
         if self.ask(vec![(ReplyTo::Call(answer), request)]).is_err() {
             return Err(overloaded());
         }
-        answered.await.unwrap_or_else(|_| {
+        answered.await.map(|(result, _taken)| result).unwrap_or_else(|_| {
             Err(Error::unknown(kv_core::error::ErrorKind::NoQuorum, "the node stopped before it answered"))
         })
     }

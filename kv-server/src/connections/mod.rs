@@ -12,6 +12,7 @@
 //!   closes the largest consumer above the limit.
 
 pub(crate) mod call_accounting;
+pub(crate) mod call_backlog;
 pub(crate) mod call_errors;
 pub(crate) mod connection;
 pub(crate) mod connection_state;

@@ -20,7 +20,7 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 use tonic::Status;
 
-use super::{mailbox, ticket::Ticket};
+use super::{call_backlog::Untaken, mailbox, ticket::Ticket};
 use crate::{connections::connection_state::ConnectionState, convert::answer_to_result};
 
 /// Unsent bytes of one stream. Above it the stream is closed and its queue dropped, since its client does not read.
@@ -28,7 +28,7 @@ use crate::{connections::connection_state::ConnectionState, convert::answer_to_r
 const STREAM_UNREAD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Takes the result of a waiting call.
-pub(crate) type CallSender = oneshot::Sender<Result<Answer, Error>>;
+pub(crate) type CallSender = oneshot::Sender<(Result<Answer, Error>, Option<Untaken>)>;
 
 /// Where the result of a request goes.
 pub(crate) enum ReplyTo {

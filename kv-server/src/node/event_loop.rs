@@ -26,7 +26,10 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::{
     clock,
-    connections::response_stream::{CallSender, ReplyTo, ResponseSender},
+    connections::{
+        call_backlog::CallBacklog,
+        response_stream::{CallSender, ReplyTo, ResponseSender},
+    },
     convert::{FromPeer, answer_to_wire},
     disk::KeyIndex,
     inbox::{Event, overloaded},
@@ -108,6 +111,8 @@ pub(crate) struct EventLoop {
     answered: Vec<Arc<ResponseSender>>,
     /// Results of single calls. They leave after all other outputs, so that a caller on another loop sees the turn's map.
     called: Vec<(CallSender, Result<Answer, Error>)>,
+    /// Present if other loops serve the clients.
+    call_backlog: Option<CallBacklog>,
 }
 
 impl EventLoop {
@@ -115,6 +120,8 @@ impl EventLoop {
     pub(crate) fn new(parts: EventLoopParts) -> Self {
         let EventLoopParts { shared, entry, node, open, batches, jobs, tick, description } = parts;
         let peers = Peers::start(&shared);
+        let has_client_loops = !shared.client_loops().is_empty();
+        let call_backlog = has_client_loops.then(|| CallBacklog::new(shared.memory.settings.answer_bytes_max));
         let mut this = Self {
             shared,
             peers,
@@ -139,6 +146,7 @@ impl EventLoop {
             outputs: Vec::new(),
             answered: Vec::new(),
             called: Vec::new(),
+            call_backlog,
         };
         match node {
             Some(node) => this.begin_node(node),
@@ -375,7 +383,10 @@ impl EventLoop {
         }
         for (call, result) in self.called.drain(..) {
             // The receiver may have stopped waiting.
-            let _gone = call.send(result);
+            let _gone = call.send(match &self.call_backlog {
+                Some(backlog) => backlog.admit(result),
+                None => (result, None),
+            });
         }
     }
 
