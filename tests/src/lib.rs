@@ -3,7 +3,6 @@
 
 pub mod books;
 pub mod disk;
-pub mod fuzz;
 pub mod history;
 pub mod invariants;
 pub mod judges;

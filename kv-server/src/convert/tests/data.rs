@@ -10,11 +10,11 @@ use kv_core::{
     types::{ClusterId, Entry, Key, Position, Revision, ShardId, Value},
     watch::{Changes, ChangesRequest, Event, EventKind, WatchToken},
 };
+use kv_fuzzer::Target;
 use kv_proto::{
     frame,
     v1::{self, op, result},
 };
-use kv_tests::fuzz::Target;
 use prost::Message;
 use tonic::Status;
 

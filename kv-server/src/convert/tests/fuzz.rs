@@ -14,11 +14,11 @@ use kv_core::{
     shard_map::NodeDescription,
     types::{Durability, Incarnation, NodeId},
 };
+use kv_fuzzer::Target;
 use kv_proto::{
     PROTOCOL, frame,
     v1::{self, batch_request_message::Message, envelope::Content, op},
 };
-use kv_tests::fuzz::Target;
 use prost::Message as _;
 use tonic::Status;
 

@@ -130,7 +130,7 @@ fn row(bug: &str, what: &str, found: &str, seconds: &str, seed: &str, by: &str) 
 /// Runs the tests of log and checkpoints that plant bugs of their own; returns whether all of these are found.
 fn canaries(root: &Path) -> bool {
     let mut cargo = cargo_with_bugs(root);
-    cargo.args(["test", "--quiet", "--release", "-p", "kv-tests", "--test", "log", "--test", "checkpoint", "canaries"]);
+    cargo.args(["test", "--quiet", "--release", "-p", "kv-tests", "--test", "suite", "canaries"]);
     let ended = cargo.stderr(Stdio::inherit()).output();
     ended.is_ok_and(|ended| ended.status.success())
 }

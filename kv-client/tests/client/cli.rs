@@ -1,0 +1,337 @@
+//! Tests of the command line against a cluster of fake nodes: output, exit codes and error messages.
+
+use crate::fake;
+
+use std::{
+    fs,
+    io::Write,
+    os::unix::fs::PermissionsExt,
+    process::{Command, Output, Stdio},
+};
+
+use fake::{Cluster, Plan, Stage};
+use serde_json::Value;
+
+/// Runs `kv` with these arguments and this standard input.
+fn kv_with(cluster: &Cluster, args: &[&str], input: &[u8]) -> Output {
+    run(&[("KV_ENDPOINTS", &cluster.url())], args, input)
+}
+
+/// Runs `kv` with only these variables.
+fn run(variables: &[(&str, &str)], args: &[&str], input: &[u8]) -> Output {
+    let mut child = Command::new(env!("CARGO_BIN_EXE_kv"))
+        .env_clear()
+        .envs(variables.iter().copied())
+        .args(args)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("the binary runs");
+    // The process may have ended without reading its input.
+    let _unread = child.stdin.take().expect("piped").write_all(input);
+    child.wait_with_output().expect("it ends")
+}
+
+fn kv(cluster: &Cluster, args: &[&str]) -> Output {
+    kv_with(cluster, args, b"")
+}
+
+fn code(output: &Output) -> i32 {
+    output.status.code().expect("no signal")
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+fn json(output: &Output) -> Value {
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("JSON: {output:?}"))
+}
+
+#[test]
+fn a_pipe_gets_the_exact_bytes() {
+    let cluster = Cluster::start(3);
+    let value = b"\x00line\nno newline at the end \xff";
+    let put = kv_with(&cluster, &["put", "hello", "-"], value);
+    assert_eq!((code(&put), put.stdout.as_slice()), (0, b"1\n".as_slice()), "{put:?}");
+    let get = kv(&cluster, &["get", "hello"]);
+    assert_eq!((code(&get), get.stdout.as_slice()), (0, value.as_slice()));
+    let get = json(&kv(&cluster, &["get", "hello", "-o", "json"]));
+    assert_eq!((&get["key"], &get["revision"]), (&"hello".into(), &1.into()));
+    assert!(get["value_hex"].as_str().unwrap().ends_with("ff"));
+}
+
+#[test]
+fn exit_codes_show_the_result() {
+    let cluster = Cluster::start(1);
+    let absent = kv(&cluster, &["get", "nothing"]);
+    assert_eq!((code(&absent), absent.stdout.len()), (3, 0));
+    assert_eq!(code(&kv(&cluster, &["put", "a", "1", "--if-absent"])), 0);
+    let conflict = kv(&cluster, &["put", "a", "2", "--if-absent"]);
+    assert_eq!(code(&conflict), 4);
+    assert!(text(&conflict.stderr).contains("Read the key"), "{conflict:?}");
+    assert_eq!(code(&kv(&cluster, &["put", "a", "2", "--if-revision", "1"])), 0);
+    assert_eq!(code(&kv(&cluster, &["put", "", "2"])), 2);
+    assert_eq!(code(&kv(&cluster, &["put", "a"])), 2);
+    assert_eq!(code(&kv(&cluster, &["--endpoints", "nowhere", "get", "a"])), 2);
+    let (_kept, refusing) = fake::refusing();
+    let twice = format!("{refusing},{refusing}");
+    let nobody = kv(&cluster, &["--endpoints", &twice, "--timeout", "100ms", "get", "a"]);
+    assert_eq!(code(&nobody), 5);
+    assert!(text(&nobody.stderr).contains("KV_ENDPOINTS"), "{nobody:?}");
+    assert_eq!(text(&nobody.stderr).matches("refused").count(), 1, "{nobody:?}");
+
+    cluster.store.lock().plans.push_back(Plan::Silence);
+    let unknown = kv(&cluster, &["--timeout", "300ms", "put", "a", "3"]);
+    assert_eq!(code(&unknown), 8, "{unknown:?}");
+    assert!(text(&unknown.stderr).contains("once or not at all"), "{unknown:?}");
+
+    assert_eq!(code(&kv(&cluster, &["del", "a"])), 0);
+    assert_eq!(kv(&cluster, &["del", "a", "-o", "table"]).stdout, b"OK  the key was absent, nothing changed\n");
+}
+
+#[test]
+fn a_time_that_was_too_short_is_told_as_such() {
+    let cluster = Cluster::start(1);
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = silent.local_addr().unwrap().to_string();
+    let short = kv(&cluster, &["--endpoints", &address, "--timeout", "1ms", "put", "a", "1"]);
+    assert_eq!(code(&short), 5, "{short:?}");
+    let told = text(&short.stderr);
+    assert!(told.contains("no node answered within 1ms") && told.contains("--timeout"), "{told}");
+}
+
+#[test]
+fn a_value_may_begin_with_a_dash() {
+    let cluster = Cluster::start(1);
+    for value in ["-5", "-h", "--help", "-----BEGIN CERTIFICATE-----"] {
+        let put = kv(&cluster, &["put", "a", value, "--timeout", "20s"]);
+        assert_eq!((code(&put), kv(&cluster, &["get", "a"]).stdout.as_slice()), (0, value.as_bytes()), "{put:?}");
+    }
+    let help = kv(&cluster, &["put", "-h"]);
+    assert!(code(&help) == 0 && text(&help.stdout).contains("kv put key -- --file"), "{help:?}");
+}
+
+#[test]
+fn status_shows_nodes_and_shards_and_can_wait() {
+    let cluster = Cluster::start(3);
+    let status = kv(&cluster, &["status", "--wait", "5s"]);
+    assert_eq!(code(&status), 0, "{status:?}");
+    let shown = text(&status.stdout);
+    assert!(shown.contains("3 nodes  3 shards") && shown.contains("1: 0  2: 1  3: 2"), "{shown}");
+    assert!(shown.contains("3 + meta") && shown.contains("\nmeta ") && shown.contains("1.2.3 (0123456789)"), "{shown}");
+    let status = json(&kv(&cluster, &["status", "-o", "json"]));
+    assert_eq!((&status["whole"], &status["shards"][3]["leader"]), (&true.into(), &1.into()));
+
+    cluster.store.lock().caught_up = Some(false);
+    let behind = kv(&cluster, &["status", "--wait", "300ms"]);
+    assert!(code(&behind) == 6 && text(&behind.stderr).contains("not every node had caught up"), "{behind:?}");
+
+    cluster.store.lock().leaders.insert(2, 0);
+    let waited = kv(&cluster, &["status", "--wait", "300ms"]);
+    assert_eq!(code(&waited), 6);
+    assert!(text(&waited.stderr).contains("no leader: shard 2"), "{waited:?}");
+}
+
+#[test]
+fn a_benchmark_reports_its_results_and_its_command() {
+    let cluster = Cluster::start(1);
+    let bench = kv(&cluster, &["bench", "--count", "2000", "--keys", "50", "--out", "20", "--fill", "-o", "json"]);
+    assert_eq!(code(&bench), 0, "{bench:?}");
+    let report = json(&bench);
+    let (puts, gets) = (report["put"]["count"].as_u64().unwrap(), report["get"]["count"].as_u64().unwrap());
+    assert_eq!((puts + gets, report["get"]["found"].as_u64()), (2_000, Some(gets)));
+    assert_eq!(report["errors"], serde_json::json!({}));
+    assert!(report["command"].as_str().unwrap().contains("--out 20"));
+    assert!(cluster.store.lock().keys() == 50);
+    let bench = kv(&cluster, &["bench", "--count", "200", "--keys", "50", "--distribution", "new", "--remove"]);
+    assert_eq!((code(&bench), cluster.store.lock().keys()), (0, 0), "{bench:?}");
+    let bench = kv(&cluster, &["bench", "--duration", "50ms", "--mix", "get"]);
+    assert!(text(&bench.stdout).contains("repeat with: kv --endpoints"), "{bench:?}");
+}
+
+#[test]
+fn a_shell_gets_its_completion_without_a_cluster() {
+    let output = Command::new(env!("CARGO_BIN_EXE_kv")).args(["completion", "bash"]).output().unwrap();
+    assert!(output.status.success() && text(&output.stdout).contains("_kv()"));
+}
+
+/// The output with an address like host1:7101 for each fake node, and with two spaces between columns.
+fn told(cluster: &Cluster, output: &[u8]) -> String {
+    let nodes = cluster.store.lock().map.nodes.clone();
+    let named = nodes
+        .iter()
+        .fold(text(output), |text, node| text.replace(&node.client_address, &format!("host{}:7101", node.node)));
+    narrow(&named)
+}
+
+/// The text with two spaces between columns, however wide they are.
+fn narrow(text: &str) -> String {
+    let lines =
+        text.lines().map(|line| line.split("  ").filter(|cell| !cell.is_empty()).map(str::trim).collect::<Vec<_>>());
+    lines.map(|cells| cells.join("  ") + "\n").collect()
+}
+
+/// Runs a command. The page on the command line must show it with this output.
+fn documented(cluster: &Cluster, args: &[&str]) -> Output {
+    let output = kv(cluster, args);
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/command-line.md");
+    let page = narrow(&fs::read_to_string(page).expect("the page is there"));
+    let expected = told(cluster, &[&output.stdout[..], &output.stderr].concat());
+    let expected = format!("$ kv {}\n{expected}", args.join(" "));
+    assert!(page.contains(&expected), "docs/command-line.md does not show this:\n{expected}");
+    output
+}
+
+/// Four nodes whose members can change, in three zones. Node 4 has just joined.
+fn four() -> Cluster {
+    let mut cluster = Cluster::start(3);
+    cluster.raise();
+    cluster.join(4);
+    for (node, zone) in cluster.store.lock().map.nodes.iter_mut().zip(["a", "b", "c", "b"]) {
+        node.zone = zone.into();
+    }
+    cluster
+}
+
+#[test]
+fn the_page_on_the_command_line_shows_real_output() {
+    let cluster = four();
+    cluster.store.lock().members.stage_max = Some(Stage::Entries);
+    assert_eq!(code(&documented(&cluster, &["node", "drain", "2"])), 0);
+    while !text(&kv(&cluster, &["node", "list"]).stdout).contains("62 %") {}
+    documented(&cluster, &["node", "list"]);
+    documented(&cluster, &["shard", "list"]);
+    let status = told(&cluster, &kv(&cluster, &["status"]).stdout);
+    assert!(status.contains("b  ready, draining") && status.contains("shards 1, 2, 3 and meta: 62 %"), "{status}");
+    let status = json(&kv(&cluster, &["status", "-o", "json"]));
+    assert_eq!(status["nodes"][1]["standing"], "draining");
+    assert_eq!(status["shards"][1]["under_way"], "shard 1: 62 % sent to node 4");
+    let nodes = json(&kv(&cluster, &["node", "list", "-o", "json"]));
+    assert_eq!((&nodes["level"], &nodes["nodes"][1]["standing"]), (&2.into(), &"draining".into()));
+    let shards = json(&kv(&cluster, &["shard", "list", "-o", "json"]));
+    assert_eq!(shards["shards"][1]["planned_nodes"], serde_json::json!([1, 4, 3]));
+    let vain = documented(&cluster, &["node", "drain", "2", "--wait", "2"]);
+    assert_eq!(code(&vain), 6);
+
+    let small = Cluster::start(3);
+    small.raise();
+    assert_eq!(code(&documented(&small, &["node", "remove", "3"])), 2);
+    assert!(small.store.lock().members.orders.is_empty(), "it would have had to ask");
+    assert_eq!(code(&kv(&small, &["node", "remove", "3", "--yes", "--wait", "60"])), 0);
+}
+
+#[test]
+fn members_are_changed_in_the_words_that_people_type() {
+    let mut cluster = four();
+    let moved = kv(&cluster, &["shard", "move", "shard", "2", "--from", "node", "3", "--to", "n4", "--wait", "1m"]);
+    assert_eq!(
+        (code(&moved), text(&moved.stdout)),
+        (0, "the replica of shard 2 is on node 4\n".to_owned()),
+        "{moved:?}"
+    );
+    assert!(text(&moved.stderr).contains("shard 2: 62 % sent to node 4\n"), "{moved:?}");
+    let again = kv(&cluster, &["shard", "move", "2", "--from", "3", "--to", "4"]);
+    let expected = "nothing to move: node 4 has a replica of shard 2, and node 3 has none\n";
+    assert_eq!((code(&again), text(&again.stdout).as_str()), (0, expected), "{again:?}");
+    let led = kv(&cluster, &["shard", "transfer", "meta", "--to", "3", "--wait", "60s", "-o", "json"]);
+    let expected = serde_json::json!({ "done": true, "message": "node 3 leads the meta shard" });
+    assert_eq!((code(&led), json(&led)), (0, expected), "{led:?}");
+    cluster.kill(2);
+    let removed = kv(&cluster, &["node", "remove", "node", "2", "--wait", "1m"]);
+    assert_eq!((code(&removed), text(&removed.stdout)), (0, "node 2 is removed\n".to_owned()), "{removed:?}");
+    assert_eq!(text(&kv(&cluster, &["node", "remove", "2"]).stdout), "removed already\n");
+}
+
+#[test]
+fn every_listing_says_what_the_cluster_lacks() {
+    let says = |cluster: &Cluster, note: &str| {
+        for args in [&["status"][..], &["node", "list"], &["shard", "list"]] {
+            let output = kv(cluster, args);
+            assert!(text(&output.stdout).contains(note), "{note}: {output:?}");
+        }
+    };
+    let mut cluster = Cluster::start(3);
+    cluster.store.lock().map.level = 1;
+    cluster.store.lock().members.released = [3].into();
+    says(&cluster, "members can't change until node 3 is upgraded");
+    cluster.store.lock().members.released.clear();
+    cluster.raise();
+    assert_eq!(json(&kv(&cluster, &["status", "-o", "json"]))["notes"], serde_json::json!([]));
+    cluster.kill(2);
+    says(&cluster, "add a node with `kv-server serve --join`, and run `kv node remove 2`");
+    let waited = kv(&cluster, &["status", "--wait", "300ms"]);
+    assert!(text(&waited.stderr).contains("node 2 does not answer"), "{waited:?}");
+    cluster.kill(3);
+    cluster.store.lock().leaders.insert(2, 0);
+    says(&cluster, "shard 2 has no majority while nodes 2 and 3 are silent");
+}
+
+#[test]
+fn status_waits_for_moves_only_if_it_is_asked_to() {
+    let cluster = four();
+    cluster.store.lock().members.stage_max = Some(Stage::Entries);
+    assert_eq!(code(&kv(&cluster, &["node", "drain", "2"])), 0);
+    assert_eq!(code(&kv(&cluster, &["status", "--wait", "1m"])), 0);
+    let vain = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
+    assert!(code(&vain) == 6 && text(&vain.stderr).contains("had not settled"), "{vain:?}");
+    cluster.store.lock().members.stage_max = None;
+    let settled = kv(&cluster, &["status", "--wait", "1m", "--settled"]);
+    assert!(code(&settled) == 0 && text(&settled.stdout).contains("node 2 is drained"), "{settled:?}");
+}
+
+#[test]
+fn mistakes_about_members_are_told_with_their_cause() {
+    let cluster = four();
+    for (args, cause) in [
+        (&["node", "drain", "two"][..], "this is no number; write its number"),
+        (&["node", "drain", "9"], "the cluster has nodes 1, 2, 3 and 4"),
+        (&["node", "remove", "host4:7201"], "this looks like an address"),
+        (&["shard", "move", "n2", "--from", "2", "--to", "4"], "this is a node, and a shard is wanted"),
+        (&["shard", "move", "2", "--from", "1", "--to", "3"], "it has replicas on nodes 1, 2 and 3"),
+        (&["node", "drain", "2", "--wait", "10M"], "M stands for months"),
+    ] {
+        let output = kv(&cluster, args);
+        assert!(code(&output) == 2 && text(&output.stderr).contains(cause), "{output:?}");
+    }
+    cluster.store.lock().map.level = 1;
+    cluster.store.lock().members.released = [3].into();
+    let old = kv(&cluster, &["node", "drain", "2"]);
+    assert!(code(&old) == 1 && text(&old.stderr).contains("node 3 runs an older version"), "{old:?}");
+}
+
+#[test]
+fn a_context_keeps_its_token_out_of_arguments_and_output() {
+    let (cluster, directory) = (Cluster::start(1), tempfile::tempdir().expect("a directory"));
+    let (path, url) = (directory.path().join(".config/kv/contexts.toml"), cluster.url());
+    let with_token = format!("app:kv_hidden@{}", url.trim_start_matches("kv://"));
+    let ran = |variable, line: &str| {
+        let output = run(&[variable], &line.split(' ').collect::<Vec<_>>(), b"\xef\xbb\xbfkv_hidden\r\n\r\n");
+        assert!(!format!("{output:?}").contains("hidden"), "{output:?}");
+        code(&output)
+    };
+    assert_eq!(["--help", "get a"].map(|line| ran(("KV_ENDPOINTS", &with_token), line)), [0, 3]);
+    let home = ("HOME", directory.path().to_str().expect("text"));
+    for (line, expected) in [
+        (&*format!("context add one {url} --token-stdin"), 0),
+        (&format!("context add two {with_token}"), 2),
+        (&format!("get a --endpoints {with_token}"), 2),
+        (&format!("--endpoints {with_token} get a"), 2),
+        (&format!("--endpoints {url} get a --context one"), 2),
+        ("put a 1 --context one", 0),
+        (&format!("context add one {url}"), 2),
+        (&format!("context list kv_{:064}hidden", 0), 2),
+        ("context use two", 2),
+        ("context list", 0),
+        ("get a", 0),
+    ] {
+        assert_eq!(ran(home, line), expected, "{line}");
+    }
+    for wrong in ["", "\u{fffd}kv_1"] {
+        assert_eq!(code(&run(&[home, ("KV_TOKEN", wrong)], &["get", "a"], b"")), 2);
+    }
+    assert_eq!(fs::metadata(&path).expect("the file").permissions().mode() & 0o777, 0o600);
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("its owner");
+    assert_eq!([ran(home, "get a"), ran(home, &format!("get a --endpoints {url}"))], [2, 0]);
+}

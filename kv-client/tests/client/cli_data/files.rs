@@ -1,0 +1,78 @@
+//! `export` and `import`.
+
+use std::{fs, io::Write, os::unix::ffi::OsStrExt};
+
+use nix::sys::signal::Signal;
+
+use crate::cli_data::{Cluster, json, until, words};
+
+fn line(key: &str, value: impl std::fmt::Display) -> String {
+    format!("{{\"key\":\"{key}\",\"value\":\"{value}\"}}\n")
+}
+
+#[test]
+fn an_export_is_imported_to_the_byte() {
+    let cluster = Cluster::start();
+    cluster.run(&[b"put", b"a\xff", b"-"], b"\0\xfe").ok();
+    cluster.run(&words("put large -"), &vec![1; kv_client::VALUE_BYTES_MAX]).ok();
+    cluster.run(&[b"put", "ü\n".as_bytes(), b""], b"").ok();
+    cluster.ok("put t soon --ttl 1h");
+    assert_eq!(cluster.ok("export a"), "{\"key64\":\"Yf8=\",\"value64\":\"AP4=\"}\n");
+    let before = cluster.kv("scan").bytes;
+    let exported = cluster.ok("export");
+    let windows = format!("\u{feff}{}", exported.trim_end().replace('\n', "\r\n\r\n"));
+    let wide: Vec<_> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for input in [exported.as_bytes(), &wide, cluster.ok("scan -o json").as_bytes()] {
+        assert_eq!(cluster.ok("del --all-keys --yes"), "4\n");
+        assert_eq!(cluster.run(&words("import -"), input).ok(), "4\n");
+        assert!(cluster.kv("scan").bytes == before);
+        assert!((3_000_000..=3_600_000).contains(&json(&cluster.ok("export t"))["ttl_ms"].as_u64().unwrap()));
+    }
+}
+
+#[test]
+fn the_last_line_of_a_key_wins() {
+    let cluster = Cluster::start();
+    let lines: String = (0..300).map(|number| line(&format!("k{}", number % 10), number)).collect();
+    assert_eq!(cluster.run(&words("import -"), lines.as_bytes()).ok(), "300\n");
+    assert_eq!(cluster.ok("export"), (0..10).map(|key| line(&format!("k{key}"), 290 + key)).collect::<String>());
+}
+
+#[test]
+fn a_file_with_a_mistake_writes_nothing_and_a_pipe_says_where_to_go_on() {
+    let cluster = Cluster::start();
+    let text = format!("{}\n{{\"key\":\"b\"}}\n{}", line("a", 1), line("c", 3));
+    let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+    fs::write(&path, &text).unwrap();
+    let path = path.as_os_str().as_bytes();
+    cluster.run(&[b"import", path], b"").fails(2, "line 3: the value is missing");
+    assert_eq!(cluster.ok("scan"), "");
+    cluster.run(&words("import -"), text.as_bytes()).fails(2, "--from-line 3");
+    assert_eq!(cluster.ok("scan"), "a\t1\n");
+    assert_eq!(cluster.run(&[b"import", path, b"--from-line=4"], b"").ok(), "1\n");
+    assert_eq!(cluster.ok("scan"), "a\t1\nc\t3\n");
+    assert!(cluster.kv("import -").err.contains("has no entry"));
+}
+
+#[test]
+fn an_import_that_is_stopped_names_its_next_line() {
+    let mut cluster = Cluster::start();
+    let begin = |cluster: &Cluster, key: &str| {
+        let mut import = cluster.spawn("import - --timeout 3s", None);
+        import.child.stdin.as_mut().unwrap().write_all(line(key, 1).repeat(2).as_bytes()).unwrap();
+        import.child.stdin.as_mut().unwrap().write_all(line(key, 2).as_bytes()).unwrap();
+        until(|| cluster.kv(&format!("get {key}")).out == "2");
+        import
+    };
+    let import = begin(&cluster, "a");
+    import.signal(Signal::SIGTERM);
+    let (code, err) = import.end();
+    assert!(code == 1 && err.ends_with("--from-line 4\n"), "{code} {err}");
+
+    let mut import = begin(&cluster, "b");
+    cluster.nodes.kill(1).unwrap();
+    import.child.stdin.as_mut().unwrap().write_all(line("c", 1).as_bytes()).unwrap();
+    // The answer to line 3 may have been lost with the node.
+    let (code, err) = import.end();
+    assert!([5, 6, 8].contains(&code) && ["line 3\n", "line 4\n"].iter().any(|end| err.ends_with(end)), "{code} {err}");
+}

@@ -1,0 +1,159 @@
+//! The commands on ranges, expiry, counters, transactions, watches and locks: the program `kv` against real nodes.
+//!
+//! No test sleeps for a fixed time. Each waits for a line or a state, with a limit that only a broken build reaches.
+
+mod files;
+mod keys;
+mod running;
+
+use std::{
+    ffi::OsStr,
+    io::{BufRead, BufReader, Write},
+    os::unix::ffi::OsStrExt,
+    process::{Child, Command, Stdio},
+    sync::mpsc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use kv_server::testing::TestCluster;
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// One node with three shards.
+struct Cluster {
+    nodes: TestCluster,
+    _runtime: tokio::runtime::Runtime,
+}
+
+/// A `kv` that has ended.
+#[derive(Debug)]
+struct Ran {
+    code: i32,
+    bytes: Vec<u8>,
+    out: String,
+    err: String,
+}
+
+/// A `kv` that runs. It is killed if the test fails.
+struct Running {
+    child: Child,
+    lines: mpsc::Receiver<String>,
+}
+
+impl Cluster {
+    fn start() -> Self {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let nodes = runtime.block_on(TestCluster::start_with(1, None, |config| config.shards = 3)).unwrap();
+        Self { nodes, _runtime: runtime }
+    }
+
+    /// `kv` with these arguments, and with pipes.
+    fn command(&self, arguments: &[&[u8]]) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_kv"));
+        command.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
+        command.env("KV_ENDPOINTS", self.nodes.url()).env("KV_TIMEOUT", "60s");
+        command.args(arguments.iter().map(|argument| OsStr::from_bytes(argument)));
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    }
+
+    fn run(&self, arguments: &[&[u8]], input: &[u8]) -> Ran {
+        let mut child = self.command(arguments).spawn().unwrap();
+        // The process may have ended without reading its input.
+        let _unread = child.stdin.take().unwrap().write_all(input);
+        let output = child.wait_with_output().unwrap();
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        Ran {
+            code: output.status.code().unwrap(),
+            out: text(&output.stdout),
+            err: text(&output.stderr),
+            bytes: output.stdout,
+        }
+    }
+
+    /// Runs a line whose arguments have no spaces.
+    fn kv(&self, line: &str) -> Ran {
+        self.run(&words(line), b"")
+    }
+
+    /// The output of a line that must succeed.
+    #[track_caller]
+    fn ok(&self, line: &str) -> String {
+        self.kv(line).ok()
+    }
+
+    /// Starts a line, with a shell script as its last argument if there is one.
+    fn spawn(&self, line: &str, script: Option<&str>) -> Running {
+        let mut child = self.command(&words(line)).args(script).spawn().unwrap();
+        let out = BufReader::new(child.stdout.take().unwrap());
+        let (sender, lines) = mpsc::channel();
+        thread::spawn(move || out.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
+        Running { child, lines }
+    }
+}
+
+impl Ran {
+    #[track_caller]
+    fn ok(self) -> String {
+        assert_eq!(self.code, 0, "{self:?}");
+        self.out
+    }
+
+    #[track_caller]
+    fn fails(&self, code: i32, cause: &str) {
+        assert!(self.code == code && self.err.contains(cause), "not {code} with {cause:?}: {self:?}");
+    }
+}
+
+impl Running {
+    #[track_caller]
+    fn line(&self) -> String {
+        self.lines.recv_timeout(PATIENCE).unwrap()
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill(Pid::from_raw(self.child.id().try_into().unwrap()), signal).unwrap();
+    }
+
+    /// The exit code and standard error, once all processes that share its output have ended.
+    #[track_caller]
+    fn end(mut self) -> (i32, String) {
+        loop {
+            match self.lines.recv_timeout(PATIENCE) {
+                Ok(_) => {}
+                Err(mpsc::RecvTimeoutError::Disconnected) => break,
+                Err(mpsc::RecvTimeoutError::Timeout) => panic!("a process is left"),
+            }
+        }
+        let err = std::io::read_to_string(self.child.stderr.take().unwrap()).unwrap();
+        (self.child.wait().unwrap().code().unwrap(), err)
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ended = self.child.kill().and_then(|()| self.child.wait());
+    }
+}
+
+fn words(line: &str) -> Vec<&[u8]> {
+    line.split(' ').map(str::as_bytes).collect()
+}
+
+fn json(line: &str) -> serde_json::Value {
+    serde_json::from_str(line).unwrap()
+}
+
+#[track_caller]
+fn until(mut holds: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < PATIENCE, "it never came to be");
+        thread::sleep(Duration::from_millis(20));
+    }
+}

@@ -1,0 +1,74 @@
+//! `watch` and `lock`, which run until something ends them.
+
+use nix::sys::signal::Signal;
+
+use crate::cli_data::{Cluster, json};
+
+#[test]
+fn a_watch_goes_on_after_its_token() {
+    let cluster = Cluster::start();
+    cluster.ok("put w/a 1");
+    let watch = cluster.spawn("watch w/ --initial", None);
+    assert_eq!([watch.line(), watch.line()], ["exists\tw/a\t1", "synced"]);
+    for line in ["put other 1", "put w/a 2", "del w/a", "put w/a 3 --ttl 1ms"] {
+        cluster.ok(line);
+    }
+    assert_eq!([(); 4].map(|()| watch.line()), ["put\tw/a\t2", "delete\tw/a", "put\tw/a\t3", "expired\tw/a"]);
+    watch.signal(Signal::SIGTERM);
+    let (code, err) = watch.end();
+    let token = err.trim().rsplit_once("--after ").unwrap().1;
+    assert_eq!(code, 0);
+
+    cluster.ok("put w/a 4");
+    cluster.ok("put w/a 5");
+    let first_put = |token: &str| {
+        let watch = cluster.spawn(&format!("watch w/ --after {token} -o json"), None);
+        assert_eq!(json(&watch.line())["event"], "started");
+        std::iter::repeat_with(|| json(&watch.line())).find(|event| event["event"] != "progress").unwrap()
+    };
+    let fourth = first_put(token);
+    assert_eq!((&fourth["event"], &fourth["value"]), (&"put".into(), &"4".into()));
+    assert_eq!(first_put(fourth["token"].as_str().unwrap())["value"], "5");
+    cluster.kv(&format!("watch other --after {token}")).fails(2, "other keys");
+    cluster.kv(&format!("watch w/ --after {}", &token[..20])).fails(2, "token");
+
+    cluster.ok("put w/ab 6");
+    let one = cluster.spawn("watch --key w/a --keys-only --initial", None);
+    assert_eq!([one.line(), one.line()], ["exists\tw/a", "synced"]);
+}
+
+#[test]
+fn a_lock_keeps_others_out_and_passes_on_signals_and_the_status() {
+    let cluster = Cluster::start();
+    let script = "trap 'exit 42' TERM; echo $KV_LOCK_TOKEN; for turn in $(seq 900); do sleep 0.1; done";
+    let holder = cluster.spawn("lock job -- sh -c", Some(script));
+    let first: u64 = holder.line().parse().unwrap();
+    assert!(cluster.ok("get job").starts_with(&format!("process {}", holder.child.id())));
+    let refused = cluster.kv("lock job --wait 0 -- echo ran");
+    refused.fails(4, "did not run");
+    assert_eq!(refused.out, "");
+
+    let next = cluster.spawn("lock job -- printenv KV_LOCK_TOKEN", None);
+    holder.signal(Signal::SIGTERM);
+    assert_eq!(holder.end(), (42, String::new()));
+    assert!(next.line().parse::<u64>().unwrap() > first);
+    assert_eq!(next.end().0, 0);
+
+    assert_eq!(cluster.spawn("lock job -- sh -c", Some("kill -KILL $$")).end().0, 128 + 9);
+    cluster.kv("lock job --wait 0 -- /no/such/program").fails(127, "/no/such/program");
+    assert_eq!(cluster.kv("get job").code, 3, "it is released");
+    cluster.kv(&format!("lock job -- {} del job", env!("CARGO_BIN_EXE_kv"))).fails(8, "was lost");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_lost_lock_ends_the_command_and_its_children() {
+    let cluster = Cluster::start();
+    // The child holds the output open, and ignores SIGTERM.
+    let holder = cluster.spawn("lock job --ttl 3s -- sh -c", Some("(trap '' TERM; echo held; sleep 100); echo late"));
+    assert_eq!(holder.line(), "held");
+    cluster.ok("put job another");
+    let (code, err) = holder.end();
+    assert!(code == 8 && err.contains("was lost"), "{code} {err}");
+    assert_eq!(cluster.ok("get job"), "another");
+}

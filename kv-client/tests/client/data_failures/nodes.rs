@@ -1,0 +1,92 @@
+//! On fake nodes: those of an older version, and those whose watches break.
+
+use bytes::Bytes;
+use kv_client::{ClusterId, ErrorKind, Event, Outcome, Revision, Transaction};
+use kv_core::{range::KeyRange, watch::WatchToken};
+use kv_proto::v1;
+
+use crate::data_failures::{HOUR, fake::Cluster, soon};
+
+fn token(after: u64) -> Bytes {
+    WatchToken::at(ClusterId(u128::from_be_bytes([7; 16])), &KeyRange::default(), Revision(after), None).encode()
+}
+
+fn started(after: u64) -> v1::WatchResponse {
+    v1::WatchResponse { id: 1, news: v1::WatchNews::Started.into(), token: token(after), ..Default::default() }
+}
+
+fn puts(first: u64, last: u64) -> v1::WatchResponse {
+    let put = |revision| v1::Event {
+        kind: v1::EventKind::Put.into(),
+        key: "a".into(),
+        revision,
+        place: 0,
+        value: "v".into(),
+    };
+    v1::WatchResponse { news: v1::WatchNews::Events.into(), events: (first..=last).map(put).collect(), ..started(last) }
+}
+
+fn failed(kind: v1::ErrorKind, denied: bool) -> v1::WatchResponse {
+    let error = Some(v1::ErrorDetail { kind: kind.into(), message: "planned".into(), ..Default::default() });
+    v1::WatchResponse { id: 1, news: v1::WatchNews::Failed.into(), error, denied, ..Default::default() }
+}
+
+#[tokio::test]
+async fn nodes_of_the_first_release_are_unsupported() {
+    let cluster = Cluster::start(2);
+    let client = cluster.client().await;
+    let errors = [
+        client.put("a", "1").ttl(HOUR).await.err(),
+        client.renew("a", HOUR).await.err(),
+        client.ttl("a").await.err(),
+        client.increment("a", 1).await.err(),
+        client.transact(Transaction::new().delete("a")).await.err(),
+        client.scan(..).await.err(),
+        soon(client.watch(..).deadline(HOUR)).await.err(),
+        soon(client.lock("a")).await.err(),
+    ];
+    for error in errors.map(Option::unwrap) {
+        assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unsupported, Outcome::NotApplied), "{error}");
+        assert!(error.to_string().contains("upgrade"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_watch_resumes_behind_its_last_response_until_it_is_denied() {
+    let cluster = Cluster::start(2);
+    let mut unreadable = puts(5, 6);
+    unreadable.events[1].kind = 77;
+    cluster.store.lock().watches.extend([
+        vec![failed(v1::ErrorKind::Overloaded, false)],
+        vec![started(0), puts(1, 3)],
+        vec![started(3), puts(4, 4), failed(v1::ErrorKind::NoQuorum, false)],
+        vec![started(4), unreadable],
+        vec![started(4), puts(5, 6), failed(v1::ErrorKind::Invalid, true)],
+        vec![failed(v1::ErrorKind::Invalid, true)],
+    ]);
+    let mut watching = cluster.client().await.watch(..).deadline(HOUR).await.unwrap();
+    for revision in 1..=6 {
+        let event = soon(watching.next()).await.unwrap().unwrap();
+        assert!(matches!(&event, Event::Put(entry) if entry.revision.0 == revision), "{event:?}");
+        assert_eq!(watching.token().as_bytes(), token(revision));
+    }
+    assert_eq!(soon(watching.next()).await.unwrap().unwrap_err().kind(), ErrorKind::Denied);
+    assert!(watching.next().await.is_none() && watching.next().await.is_none());
+    let store = cluster.store.lock();
+    let places: Vec<_> = store.watched.iter().map(|(_, request)| request.after.clone()).collect();
+    assert_eq!(places, [Bytes::new(), Bytes::new(), token(3), token(4), token(4), token(6)]);
+    assert_ne!(store.watched[0].0, store.watched[1].0, "another node is tried first");
+}
+
+#[tokio::test]
+#[ignore = "takes 45 seconds"]
+async fn a_watch_leaves_a_silent_node_and_reports_a_long_failure_without_ending() {
+    let cluster = Cluster::start(1);
+    cluster.store.lock().keeps_watches_open = true;
+    cluster.store.lock().watches.push_back(vec![started(0)]);
+    let mut watching = cluster.client().await.watch(..).await.unwrap();
+    let error = soon(watching.next()).await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("failed for 30 seconds"), "{error}");
+    cluster.store.lock().watches.push_back(vec![started(0), puts(1, 1)]);
+    assert!(matches!(soon(watching.next()).await, Some(Ok(Event::Put(_)))));
+}

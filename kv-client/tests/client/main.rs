@@ -1,0 +1,13 @@
+//! The tests of the client and of `kv` from outside. They are one program, because each program takes seconds to link.
+#![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
+
+mod admin;
+mod calls;
+#[cfg(feature = "cli")]
+mod cli;
+#[cfg(feature = "cli")]
+mod cli_data;
+mod data_failures;
+mod dependencies;
+mod fake;
+mod routing;

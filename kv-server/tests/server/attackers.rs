@@ -1,0 +1,173 @@
+//! Clients that hold resources without using them. Tests what the node closes, and that it serves other clients all the
+//! time.
+//!
+//! *Not included*: latencies and floods, which the program `attack` of kv-tests measures on real processes.
+
+use crate::frames;
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use frames::{DATA, HEADERS, WINDOW_UPDATE, frame, greeting, headers, read_frame};
+use kv_client::Client;
+use kv_server::testing::TestCluster;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpStream, tcp::OwnedReadHalf},
+    sync::Semaphore,
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+/// Much longer than any step takes, even on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(60);
+const CONNECTIONS_MAX: usize = 20;
+const UNREAD_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// The limit of the HTTP port.
+const HTTP_CONNECTIONS_MAX: usize = 256;
+
+async fn cluster() -> TestCluster {
+    let cluster = TestCluster::start_with(1, None, |config| {
+        config.shards = 1;
+        config.connections_max = CONNECTIONS_MAX;
+        config.unread_bytes_max = UNREAD_BYTES_MAX;
+    });
+    cluster.await.unwrap()
+}
+
+async fn get_page(cluster: &TestCluster, path: &str) -> String {
+    let mut stream = TcpStream::connect(cluster.addresses(1).unwrap().http.unwrap()).await.unwrap();
+    stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: kv\r\n\r\n").as_bytes()).await.unwrap();
+    let mut page = String::new();
+    timeout(PATIENCE, stream.read_to_string(&mut page)).await.expect("it is closed after its answer").unwrap();
+    page
+}
+
+/// Waits until a metric has such a value.
+async fn until(cluster: &TestCluster, what: &str, is_so: impl Fn(u64) -> bool) {
+    let looks = async {
+        loop {
+            let metrics = get_page(cluster, "/metrics").await;
+            let line = metrics.lines().find_map(|line| line.strip_prefix(what)).unwrap();
+            if is_so(line.trim().parse().unwrap()) {
+                return;
+            }
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(PATIENCE, looks).await.unwrap_or_else(|_| panic!("{what} never came to be right"));
+}
+
+async fn silent(address: SocketAddr, count: usize) -> Vec<TcpStream> {
+    let mut streams = Vec::new();
+    for _ in 0..count {
+        streams.push(TcpStream::connect(address).await.unwrap());
+    }
+    streams
+}
+
+#[tokio::test]
+async fn idle_connections_make_room_for_clients_that_call() {
+    let cluster = cluster().await;
+    let address = cluster.addresses(1).unwrap().client;
+    let early = cluster.client().await.unwrap();
+    early.put("early", "1").await.unwrap();
+    let _silent = silent(address, 2 * CONNECTIONS_MAX).await;
+    // A client that connects to the full port, and one that was connected before, are both served.
+    let late = Client::builder().endpoints([address.to_string()]).deadline(PATIENCE).connect().await.unwrap();
+    late.put("late", "2").await.unwrap();
+    assert_eq!(late.get("early").await.unwrap().unwrap().value, "1");
+    assert_eq!(early.get("late").await.unwrap().unwrap().value, "2");
+    until(&cluster, "kv_connections_left_total{port=\"clients\"}", |left| left > 0).await;
+}
+
+#[tokio::test]
+async fn nobody_keeps_the_http_port() {
+    let cluster = cluster().await;
+    let _silent = silent(cluster.addresses(1).unwrap().http.unwrap(), HTTP_CONNECTIONS_MAX + 20).await;
+    assert!(get_page(&cluster, "/health").await.contains("alive"));
+    until(&cluster, "kv_connections_left_total{port=\"http\"}", |left| left > 0).await;
+}
+
+const PIECE: usize = 16 * 1024;
+const MIB: usize = 1024 * 1024;
+
+/// Reads frames until the connection ends, and adds up the granted connection window.
+async fn read_grants(mut read: OwnedReadHalf, window: &Semaphore) -> std::io::Result<()> {
+    loop {
+        let frame = read_frame(&mut read).await?;
+        if (frame.kind, frame.stream) == (WINDOW_UPDATE, 0) {
+            window.add_permits(u32::from_be_bytes(frame.payload.try_into().unwrap()) as usize);
+        }
+    }
+}
+
+/// Connects and sends these messages, each on its own stream: the announced length, and how many bytes really follow.
+/// It obeys the rules of HTTP/2, since a violation would close the connection. Returns when nothing more can be sent.
+async fn say(address: SocketAddr, messages: &[(usize, usize)]) {
+    let (read, mut write) = TcpStream::connect(address).await.unwrap().into_split();
+    let window = Semaphore::new(65_535);
+    let sends = async {
+        write.write_all(&greeting()).await?;
+        for (number, (claimed, sent)) in (1..).step_by(2).zip(messages) {
+            write.write_all(&frame(HEADERS, 4, number, &headers("/kv.v1.Kv/Put"))).await?;
+            write.write_all(&frame(DATA, 0, number, &[&[0], &(*claimed as u32).to_be_bytes()[..]].concat())).await?;
+            for _ in 0..sent / PIECE {
+                window.acquire_many(PIECE as u32).await.unwrap().forget();
+                write.write_all(&frame(DATA, 0, number, &[7; PIECE])).await?;
+            }
+        }
+        std::future::pending::<std::io::Result<()>>().await
+    };
+    tokio::select! {
+        // Being unable to send is an end, like a reset.
+        _sent = sends => {}
+        _read = read_grants(read, &window) => {}
+    }
+}
+
+#[tokio::test]
+async fn endless_messages_cost_their_connection() {
+    let cluster = cluster().await;
+    let client = cluster.client().await.unwrap();
+    client.put("witness", "unharmed").await.unwrap();
+    // Complete messages without meaning first, then ones that never end. They exceed the limit from the third on.
+    let messages = [[(2 * MIB, 2 * MIB); 4].as_slice(), &[(4 * MIB, 3 * MIB); 5]].concat();
+    let address = cluster.addresses(1).unwrap().client;
+    timeout(PATIENCE, say(address, &messages)).await.expect("the connection is ended");
+    until(&cluster, "kv_unread_closed_total{what=\"connection\"}", |closed| closed == 1).await;
+    until(&cluster, "kv_asking_bytes", |bytes| bytes < 1024 * 1024).await;
+    assert_eq!(client.get("witness").await.unwrap().unwrap().value, "unharmed");
+}
+
+#[tokio::test]
+async fn unfinished_frames_at_the_port_for_peers_are_slowed_down() {
+    let cluster = cluster().await;
+    let address = cluster.addresses(1).unwrap().peer;
+    let frame = Arc::new([&b"kv frames 1\n"[..], &(8 * MIB as u32).to_be_bytes(), &vec![1; 8 * MIB - 1]].concat());
+    // Together they are more than the port may hold. Each comes back when it was closed.
+    let mut speakers = JoinSet::new();
+    for frame in std::iter::repeat_n(frame, 40) {
+        speakers.spawn(async move {
+            while let Ok(mut stream) = TcpStream::connect(address).await {
+                let _closed = (stream.write_all(&frame).await, stream.read_to_end(&mut Vec::new()).await);
+            }
+        });
+    }
+    until(&cluster, "kv_connections_slowed_total{port=\"peers\"}", |waits| waits > 0).await;
+    cluster.client().await.unwrap().put("k", "v").await.unwrap();
+}
+
+#[tokio::test]
+async fn only_connections_that_send_useless_bytes_are_slowed_down() {
+    let cluster = cluster().await;
+    let client = cluster.client().await.unwrap();
+    let address = cluster.addresses(1).unwrap().client;
+    // Each message is refused for its length at the beginning, so the rest of it belongs to no message.
+    let stray = vec![(5 * MIB, 5 * MIB); 20];
+    let speaker = tokio::spawn(async move { say(address, &stray).await });
+    until(&cluster, "kv_connections_slowed_total{port=\"clients\"}", |waits| waits > 0).await;
+    client.put("large", vec![7; MIB]).await.unwrap();
+    assert_eq!(client.get("large").await.unwrap().unwrap().value.len(), MIB);
+    assert!(!speaker.is_finished(), "it is slow, and not closed");
+    speaker.abort();
+}

@@ -1,0 +1,85 @@
+//! Scans, expiry, counters, transactions, watches and locks, as an application uses them through kv-client.
+//!
+//! The same [`scenarios`] run on the store in memory and on a real cluster. [`faults`], [`near`] and
+//! [`spread`] have what only a cluster can show.
+
+mod faults;
+mod near;
+mod scenarios;
+mod spread;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_client::{Client, Event, KeyEntry, Watching, testing::MemoryKv};
+use kv_server::testing::TestCluster;
+
+/// The limit of every call and every wait. Only a test that fails comes near it.
+const PATIENCE: Duration = Duration::from_secs(90);
+
+/// Three nodes with three shards. They differ in their key indexes and their numbers of loops.
+async fn cluster() -> (TestCluster, Client) {
+    let start = TestCluster::start_with(3, None, |config| {
+        config.shards = 3;
+        (config.settings.raise_ticks, config.settings.checkpoint_ticks) = (20, 20);
+        (config.index_on_files, config.loops) = (config.node.0 > 1, config.node.0 as usize);
+    });
+    let cluster = start.await.unwrap();
+    let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap();
+    (cluster, client)
+}
+
+async fn soon<T>(future: impl IntoFuture<Output = T>) -> T {
+    tokio::time::timeout(PATIENCE, future).await.expect("it happens in time")
+}
+
+/// The next event that is more than progress.
+async fn event(watching: &mut Watching) -> Event {
+    soon(async {
+        loop {
+            match watching.next().await.unwrap().unwrap() {
+                Event::Progress(_) => {}
+                event => return event,
+            }
+        }
+    })
+    .await
+}
+
+/// The next event, which must be a put.
+async fn put(watching: &mut Watching) -> KeyEntry {
+    match event(watching).await {
+        Event::Put(entry) => entry,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn text(bytes: &Bytes) -> String {
+    String::from_utf8(bytes.to_vec()).unwrap()
+}
+
+fn keys(entries: &[KeyEntry]) -> Vec<String> {
+    entries.iter().map(|entry| text(&entry.key)).collect()
+}
+
+async fn put_all(client: &Client, keys: &[String], value: impl Into<Bytes>) {
+    let value = value.into();
+    for keys in keys.chunks(200) {
+        let puts: Vec<_> = keys.iter().map(|key| tokio::spawn(client.put(key, value.clone()).into_future())).collect();
+        for put in puts {
+            put.await.unwrap().unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_store_in_memory_passes_the_scenarios() {
+    scenarios::all(&MemoryKv::new().client()).await;
+}
+
+#[tokio::test]
+async fn a_cluster_passes_the_scenarios_and_refuses_in_the_same_words() {
+    let (_cluster, client) = cluster().await;
+    assert_eq!(scenarios::refusals(&client).await, scenarios::refusals(&MemoryKv::new().client()).await);
+    scenarios::all(&client).await;
+}

@@ -1,0 +1,160 @@
+//! The near-cache of a client, on real nodes.
+//!
+//! No test expects a hit by a certain time. They wait for hits, and judge each answer by the time at which its get began.
+
+use std::time::{Duration, Instant};
+
+use kv_client::{Client, ClientBuilder, Consistency, ErrorKind, Read, Transaction, admin::Rights};
+use kv_server::testing::TestCluster;
+use tokio::time::sleep;
+
+use crate::client_data::{PATIENCE, cluster, soon, text};
+
+const BOUND: Duration = Duration::from_millis(800);
+const PAUSE: Duration = Duration::from_millis(10);
+
+fn cached(cluster: &TestCluster) -> ClientBuilder {
+    let builder = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE);
+    builder.consistency(Consistency::Bounded(BOUND)).near_cache("near/", 1 << 20)
+}
+
+/// Reads a key until the cache answers with this value.
+async fn hit(client: &Client, key: &str, value: Option<&str>) -> Read {
+    soon(async {
+        loop {
+            let hits = client.near_cache_statistics().hits;
+            let read = client.get(key).read().await.unwrap();
+            let is_hit = client.near_cache_statistics().hits > hits;
+            if is_hit && read.entry.as_ref().map(|entry| text(&entry.value)).as_deref() == value {
+                assert!(read.age.unwrap() <= BOUND);
+                return read;
+            }
+            sleep(PAUSE).await;
+        }
+    })
+    .await
+}
+
+/// Reads keys that were all changed before the call, until the bound has passed. Then they must have the value.
+async fn all_become(client: &Client, keys: &[String], value: Option<&str>) {
+    let changed = Instant::now();
+    while changed.elapsed() <= BOUND {
+        client.get_many(keys).await;
+        sleep(PAUSE).await;
+    }
+    for entry in client.get_many(keys).await {
+        assert_eq!(entry.unwrap().map(|entry| text(&entry.value)).as_deref(), value);
+    }
+}
+
+#[tokio::test]
+async fn only_bounded_gets_under_the_prefix_hit_and_they_do_so_while_other_keys_change() {
+    let (cluster, writer) = cluster().await;
+    let client = cached(&cluster).connect().await.unwrap();
+    writer.put("near/{a}", "1").await.unwrap();
+    let busy = tokio::spawn(async move {
+        loop {
+            writer.put("far/{a}", "v").await.unwrap();
+            sleep(PAUSE).await;
+        }
+    });
+    hit(&client, "near/absent", None).await;
+    // A hit needs a proof within the bound, so the second one has a newer proof for the same entry.
+    let first = hit(&client, "near/{a}", Some("1")).await;
+    sleep(2 * BOUND).await;
+    assert_eq!(hit(&client, "near/{a}", Some("1")).await.entry, first.entry);
+    busy.abort();
+    let before = client.near_cache_statistics();
+    assert_eq!((before.entries, before.bytes, before.invalidations), (2, 2 * 192 + 11 + 8 + 1, 0));
+    client.get("far/{a}").await.unwrap();
+    for consistency in [Consistency::Linearizable, Consistency::Stale, Consistency::Bounded(Duration::ZERO)] {
+        client.get("near/{a}").consistency(consistency).await.unwrap();
+    }
+    let after = client.near_cache_statistics();
+    assert_eq!((after.hits, after.misses, after.entries), (before.hits, before.misses, 2));
+    client.put("near/absent", "own").await.unwrap();
+    client.transact(Transaction::new().delete("near/{a}")).await.unwrap();
+    assert_eq!(client.near_cache_statistics().entries, 0);
+    assert_eq!(cached(&cluster).near_cache("near/", 64).connect_lazy().unwrap_err().kind(), ErrorKind::Invalid);
+}
+
+#[tokio::test]
+async fn changes_of_another_client_show_within_the_bound_also_after_a_split_and_an_expiry() {
+    let (cluster, writer) = cluster().await;
+    let client = cached(&cluster).connect().await.unwrap();
+    let keys: Vec<_> = (0..24).map(|number| format!("near/{number}")).collect();
+    let mut held = None;
+    for value in ["before the split", "after the split"] {
+        for key in &keys {
+            hit(&client, key, held).await;
+        }
+        if held.is_some() {
+            let shard = writer.admin().layout().await.unwrap().shards.last().unwrap().shard;
+            writer.admin().split(shard).wait(PATIENCE).await.unwrap();
+        }
+        crate::client_data::put_all(&writer, &keys, value).await;
+        held = Some(value);
+        all_become(&client, &keys, held).await;
+    }
+    for key in &keys {
+        hit(&client, key, held).await;
+    }
+    writer.renew(&keys[0], Duration::from_millis(1)).await.unwrap();
+    soon(async {
+        while writer.get(&keys[0]).await.unwrap().is_some() {
+            sleep(PAUSE).await;
+        }
+    })
+    .await;
+    all_become(&client, &keys[..1], None).await;
+    assert!(client.near_cache_statistics().invalidations > 0, "the shards have named the keys that changed");
+}
+
+#[tokio::test]
+async fn nodes_that_are_cut_off_or_killed_give_no_hit_past_the_bound() {
+    let (mut cluster, writer) = cluster().await;
+    let client = cached(&cluster).connect().await.unwrap();
+    let falls_silent = async || {
+        let (since, get) = (Instant::now(), || client.get("near/a").deadline(Duration::from_millis(100)));
+        // The second bound is for messages that were under way.
+        while since.elapsed() <= 2 * BOUND {
+            let _either_way = get().await;
+            sleep(PAUSE).await;
+        }
+        let hits = client.near_cache_statistics().hits;
+        assert!(get().await.is_err() && client.near_cache_statistics().hits == hits);
+    };
+    writer.put("near/a", "1").await.unwrap();
+    hit(&client, "near/a", Some("1")).await;
+    cluster.partition(&[1], &[2, 3]).unwrap();
+    cluster.partition(&[2], &[3]).unwrap();
+    falls_silent().await;
+    cluster.heal();
+    writer.put("near/a", "2").await.unwrap();
+    hit(&client, "near/a", Some("2")).await;
+    (1..=3).for_each(|node| cluster.kill(node).unwrap());
+    falls_silent().await;
+}
+
+#[tokio::test]
+async fn a_user_who_loses_the_right_loses_the_cache_and_one_with_a_part_of_the_prefix_reads_without_it() {
+    let cluster = TestCluster::start_secure_with(1, None, |config| config.shards = 1).await.unwrap();
+    let admin = cached(&cluster).connect().await.unwrap().admin();
+    let user = admin.add_user("app", Rights::default().write("near/")).await.unwrap();
+    let client = cached(&cluster).token(user.token.reveal()).connect().await.unwrap();
+    hit(&client, "near/a", None).await;
+    hit(&client, "near/b", None).await;
+    admin.set_rights("app", Rights::default().write("near/b")).await.unwrap();
+    let for_ever = Consistency::Bounded(Duration::MAX);
+    soon(async {
+        while client.near_cache_statistics().failures == 0 || client.get("near/a").consistency(for_ever).await.is_ok() {
+            client.get("near/b").await.unwrap();
+            sleep(PAUSE).await;
+        }
+    })
+    .await;
+    let hits = client.near_cache_statistics().hits;
+    assert!(client.get("near/a").consistency(for_ever).await.is_err());
+    assert_eq!(client.get("near/b").consistency(for_ever).await.unwrap(), None);
+    assert_eq!(client.near_cache_statistics().hits, hits);
+}

@@ -1,0 +1,494 @@
+//! Tests the program itself: errors and their messages, signals and exit codes, and that the manual shows its real
+//! output.
+
+use std::{
+    cell::RefCell,
+    fs,
+    io::{self, BufRead, BufReader, Read, Write},
+    net::{TcpListener, TcpStream},
+    path::{Path, PathBuf},
+    process::{Child, Command, Output, Stdio},
+    time::Duration,
+};
+
+use kv_server::Trouble;
+
+const SERVER: &str = env!("CARGO_BIN_EXE_kv-server");
+
+/// Runs the program with these arguments to its end.
+fn run(arguments: &[&str]) -> Output {
+    Command::new(SERVER).args(arguments).stdin(Stdio::null()).output().unwrap()
+}
+
+/// Checks that it ends with this exit code and this message on standard error.
+fn refused(arguments: &[&str], code: i32, says: &str) {
+    let ran = run(arguments);
+    let said = String::from_utf8_lossy(&ran.stderr);
+    assert_eq!(ran.status.code(), Some(code), "{arguments:?}: {said}");
+    assert!(said.contains(says), "{arguments:?}: {said}");
+}
+
+#[test]
+fn configuration_errors_are_reported() {
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
+    let data = data.to_str().unwrap();
+    let file = directory.path().join("kv.toml");
+    let file = file.to_str().unwrap();
+    let one = ["serve", "--node", "1", "--cluster", "1=127.0.0.1:1", "--data", data];
+    let with = |more: &[&'static str]| [&one[..], more].concat();
+
+    fs::write(file, "node = 1\nreplicaton = 3\n").unwrap();
+    refused(&["serve", "--config", file], 2, "did you mean `replication`?");
+    fs::write(file, "node = 1\nshards = \"many\"\n").unwrap();
+    refused(&["serve", "--config", file], 2, "line 2");
+    refused(&["serve", "--config", "/nowhere/kv.toml"], 2, "/nowhere/kv.toml");
+    refused(&["serve"], 2, "--node");
+    refused(&["serve", "--node", "1"], 2, "--cluster");
+    refused(&["serve", "--node", "4", "--cluster", "1=127.0.0.1:1", "--data", data], 2, "node 4 is not in the cluster");
+    refused(&["serve", "--node", "1", "--cluster", "1=localhost", "--data", data], 2, "ID=HOST:PORT");
+    refused(&with(&["--shards", "0"]), 2, "0 shards");
+    refused(&with(&["--durability", "perhaps"]), 2, "sync or async");
+    refused(&with(&["--peer-listen", "127.0.0.1:0", "--client", "0.0.0.0:0"]), 2, "--insecure");
+    refused(&with(&["--frobnicate"]), 2, "--frobnicate");
+    refused(&["serve", "--join", "1=127.0.0.1:1", "--data", data], 2, "HOST:PORT");
+    refused(&["serve", "--join", "127.0.0.1:1", "--peer", "127.0.0.1:2"], 2, "--data");
+    refused(&["serve", "--join", "127.0.0.1:1", "--data", data], 2, "--peer HOST:PORT");
+    refused(&with(&["--join", "127.0.0.1:2"]), 2, "only one of them");
+    for level in ["verbose", "nonsense=", "info,kv_server=much", ""] {
+        refused(&with(&["--log-level", level]), 2, "error, warn, info or debug");
+    }
+    assert!(!PathBuf::from(data).exists(), "nothing was touched");
+
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = taken.local_addr().unwrap().to_string();
+    let cluster = format!("1={address}");
+    refused(&["serve", "--node", "1", "--cluster", &cluster, "--data", data], 5, "stop the process that uses it");
+}
+
+#[test]
+fn no_error_shows_a_token() {
+    let directory = tempfile::tempdir().unwrap();
+    let digits = "0123456789abcdef".repeat(4);
+    let (token, file) = (format!("kv_{digits}"), directory.path().join("kv.toml"));
+    fs::write(&file, format!("node = {token}\n")).unwrap();
+    let from_variable = |argument| Command::new(SERVER).args(["serve", argument]).env("KV_NODE", &token).output();
+    for ran in [
+        run(&[&token]),
+        run(&["serve", &token]),
+        run(&["serve", &format!("--{token}")]),
+        run(&["serve", "--shards", &token]),
+        run(&["serve", "--node", "1", "--cluster", &token]),
+        run(&["serve", "--config", &token]),
+        run(&["serve", "--config", file.to_str().unwrap()]),
+        run(&["playground", "--log-level", &token]),
+        from_variable("--insecure").unwrap(),
+        from_variable("--help").unwrap(),
+    ] {
+        let said = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
+        assert!(
+            ran.status.code() == Some(2) && said.contains("kv_<hidden>") && !said.contains(&digits[..16]),
+            "{said}"
+        );
+    }
+}
+
+#[test]
+fn the_version_names_commit_and_data_format() {
+    let ran = run(&["--version"]);
+    let said = String::from_utf8(ran.stdout).unwrap();
+    assert!(ran.status.success());
+    assert!(said.starts_with(concat!("kv-server ", env!("CARGO_PKG_VERSION"))), "{said}");
+    // When built in a checkout, the program knows its commit.
+    let commit = option_env!("KV_COMMIT").unwrap_or("unknown");
+    assert!(said.contains(&format!("(commit {commit}, data format 2)")), "{said}");
+}
+
+#[test]
+fn a_script_ends_with_the_status_of_what_failed() {
+    let script = |script: &str| run(&["playground", "--nodes", "1", "--shards", "1", "--execute", script]);
+    let ran = script("get nothing; put a b");
+    assert_eq!(ran.status.code(), Some(3), "a key that is absent, as with `kv get`");
+    assert!(!String::from_utf8_lossy(&ran.stdout).contains("OK"), "what comes after a failure is not run");
+    assert_eq!(script("frobnicate").status.code(), Some(2));
+    assert_eq!(script("put a b; get a; del a; del a").status.code(), Some(0));
+    let ran = script("put a \"b; c\"; get a; \\partition 1 9");
+    assert!(String::from_utf8_lossy(&ran.stdout).contains("\nb; c\n"), "{ran:?}");
+    assert_eq!(ran.status.code(), Some(1), "there is no node 9");
+    assert!(String::from_utf8_lossy(&ran.stderr).contains("there is no node 9"), "{ran:?}");
+}
+
+#[test]
+fn the_playground_does_ranges_expiry_transactions_and_locks() {
+    let script = |script: &str| {
+        let ran = run(&["playground", "--nodes", "1", "--shards", "1", "--execute", script]);
+        (ran.status.code().unwrap(), String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap())
+    };
+    let (code, text) = script(
+        "put a/1 x; put a/2 y z; scan a/ --reverse; del --prefix a/ --yes; incr n -5; ttl n; put n 1 --ttl 1h; ttl n; \
+         txn; require-absent {t}a; put {t}a 1; get {t}b; commit; lock l; unlock l; lock l; lock l",
+    );
+    let parts = [
+        "y z\na/1",
+        "(2 keys)",
+        "OK 2 keys deleted\n-5\nnone\n",
+        "OK committed\nput  {t}a",
+        "{t}b  absent",
+        "released",
+    ];
+    assert!(code == 4 && parts.iter().all(|part| text.contains(part)) && text.matches("none").count() == 1, "{text}");
+    for (wrong, cause) in [("put a 1; del --prefix a", "would delete 1 key"), ("txn; put a 1", "lacks its `commit`")] {
+        let (code, text) = script(wrong);
+        assert!(code == 2 && text.contains(cause), "{text}");
+    }
+}
+
+#[test]
+fn the_prompt_shows_events_and_commits_no_transaction_with_a_wrong_line() {
+    let mut command = Command::new(SERVER);
+    command.args(["playground", "--nodes", "1", "--shards", "1"]);
+    let mut running =
+        Running(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
+    let typed = "watch\ntxn\nrequire a\nput a wrong\ncommit\nput a right --ttl 1ms\n";
+    running.0.stdin.as_mut().unwrap().write_all(typed.as_bytes()).unwrap();
+    let lines = BufReader::new(running.0.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let events: Vec<_> = lines.filter(|line| line.contains("watch: ")).take(2).collect();
+    assert!(events[0].ends_with("right") && events[1].contains("watch: expired  a"), "{events:?}");
+    running.terminate();
+    running.0.wait().unwrap();
+}
+
+#[test]
+fn the_help_lists_the_exit_codes() {
+    let help = String::from_utf8(run(&["--help"]).stdout).unwrap();
+    let words = help.split_whitespace().collect::<Vec<_>>().join(" ");
+    let ways = [
+        (Trouble::Internal, "a bug"),
+        (Trouble::Configuration, "a mistake in the configuration"),
+        (Trouble::DataDirectory, "the data directory"),
+        (Trouble::Damaged, "the data is damaged"),
+        (Trouble::Address, "an address"),
+        (Trouble::Disk, "the disk failed"),
+    ];
+    for (trouble, what) in ways {
+        assert!(words.contains(&format!("; {} {what}", trouble.exit_code())), "{what} is not in {help}");
+    }
+}
+
+/// A process that is killed at the end of its test.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        // It may have ended already.
+        let _ended = self.0.kill();
+        let _status = self.0.wait();
+    }
+}
+
+impl Running {
+    /// Starts a node and waits until it listens. Returns its address for clients, and the rest of its stderr.
+    fn serve(arguments: &[&str]) -> (Self, String, impl Iterator<Item = String> + use<>) {
+        let (mut running, addresses) = Self::serve_into(arguments, Stdio::piped());
+        let errors = BufReader::new(running.0.stderr.take().unwrap()).lines().map(Result::unwrap);
+        (running, addresses[0].clone(), errors)
+    }
+
+    /// The same, with the log in a pipe of the test. Returns the addresses for clients, peers and HTTP.
+    fn serve_into(arguments: &[&str], log: impl Into<Stdio>) -> (Self, Vec<String>) {
+        let mut command = Command::new(SERVER);
+        command.arg("serve").args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
+        let mut running = Self(command.spawn().unwrap());
+        // The command would keep the pipe open.
+        drop(command);
+        let mut lines = BufReader::new(running.0.stdout.take().unwrap()).lines().map(Result::unwrap);
+        let addresses = lines.find(|line| line.starts_with("clients ")).expect("it says where it listens");
+        // Stdout is closed here. Were the last line still to come, it would count as lost.
+        lines.next().expect("it says how it is protected");
+        (running, addresses.split_whitespace().skip(1).step_by(2).map(str::to_owned).collect())
+    }
+
+    fn terminate(&self) {
+        self.signal("-TERM");
+    }
+
+    fn signal(&self, signal: &str) {
+        let told = Command::new("kill").args([signal, &self.0.id().to_string()]).status().unwrap();
+        assert!(told.success());
+    }
+
+    /// Waits for its exit code, while other tasks go on.
+    async fn ended(&mut self) -> Option<i32> {
+        loop {
+            if let Some(status) = self.0.try_wait().unwrap() {
+                return status.code();
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+}
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+async fn connect(address: &str) -> kv_client::Client {
+    kv_client::Client::builder().endpoints([address.to_owned()]).deadline(PATIENCE).connect().await.unwrap()
+}
+
+#[tokio::test]
+async fn a_shutdown_under_load_answers_all_accepted_requests_and_loses_none() {
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
+    let arguments = |client: &str| {
+        let fixed = ["--node", "1", "--cluster", "1=127.0.0.1:1", "--peer-listen", "127.0.0.1:0", "--shards", "2"];
+        let rest = ["--client", client, "--data", data.to_str().unwrap()];
+        fixed.iter().chain(&rest).map(|&text| text.to_owned()).collect::<Vec<_>>()
+    };
+    let serve = |client: &str| Running::serve(&arguments(client).iter().map(String::as_str).collect::<Vec<_>>());
+    let (mut running, address, _errors) = serve("127.0.0.1:0");
+    let client = connect(&address).await;
+    // These writes are acknowledged before any disk has them, so some are undecided at any moment.
+    let acknowledged = RefCell::new(Vec::new());
+    let write = |task: u64| {
+        let (client, acknowledged) = (client.clone(), &acknowledged);
+        async move {
+            for number in 0.. {
+                let key = format!("{task}-{number}");
+                client.put(&key, "v").durability(kv_client::Durability::Async).await.unwrap();
+                acknowledged.borrow_mut().push(key);
+            }
+        }
+    };
+    let stop = async {
+        while acknowledged.borrow().len() < 500 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        running.terminate();
+        running.ended().await
+    };
+    let code = tokio::select! {
+        _ = futures_util::future::join_all((0..16).map(write)) => panic!("the load has no end"),
+        code = tokio::time::timeout(PATIENCE, stop) => code.unwrap(),
+    };
+    assert_eq!(code, Some(0));
+    let (_running, address, _errors) = serve("127.0.0.1:0");
+    let client = connect(&address).await;
+    for part in acknowledged.into_inner().chunks(256) {
+        for (key, entry) in part.iter().zip(client.get_many(part).await) {
+            assert!(entry.unwrap().is_some(), "{key} was acknowledged and is lost");
+        }
+    }
+}
+
+/// Arguments of a single node with its data in this directory.
+fn alone(data: &Path) -> Vec<&str> {
+    let words =
+        "--node 1 --cluster 1=127.0.0.1:1 --peer-listen 127.0.0.1:0 --client 127.0.0.1:0 --http 127.0.0.1:0 --shards 1";
+    words.split(' ').chain(["--log-level", "trace", "--data", data.to_str().unwrap()]).collect()
+}
+
+#[tokio::test]
+async fn a_node_runs_on_when_nobody_reads_its_log_any_more_and_when_its_terminal_is_closed() {
+    let directory = tempfile::tempdir().unwrap();
+    let (reader, writer) = io::pipe().unwrap();
+    let (mut running, addresses) = Running::serve_into(&alone(directory.path()), writer);
+    // The reader of stdout is gone.
+    drop(reader);
+    running.signal("-HUP");
+    let client = connect(&addresses[0]).await;
+    for number in 0..20 {
+        client.put("hello", number.to_string()).await.unwrap();
+    }
+    running.terminate();
+    assert_eq!(tokio::time::timeout(PATIENCE, running.ended()).await.unwrap(), Some(0));
+}
+
+#[tokio::test]
+async fn a_stalled_reader_of_the_log_delays_nobody_and_lost_lines_are_reported() {
+    let directory = tempfile::tempdir().unwrap();
+    let (reader, writer) = io::pipe().unwrap();
+    let (mut running, addresses) = Running::serve_into(&alone(directory.path()), writer);
+    let client = connect(&addresses[0]).await;
+    // Everything is logged, and nobody reads it.
+    while lines_lost(&addresses[2]) == 0 {
+        client.put("hello", "v".repeat(1_000)).await.unwrap();
+    }
+    let (read, mut lines) = tokio::sync::mpsc::unbounded_channel();
+    std::thread::spawn(move || BufReader::new(reader).lines().try_for_each(|line| read.send(line.unwrap())));
+    let mut until = async |text: &str| {
+        while let Some(line) = tokio::time::timeout(PATIENCE, lines.recv()).await.expect(text) {
+            assert!(line.starts_with('{') && line.ends_with('}'), "it is not whole: {line}");
+            if line.contains(text) {
+                return true;
+            }
+        }
+        false
+    };
+    assert!(until("lines were lost here").await);
+    client.put("hello", "world").await.unwrap();
+    running.terminate();
+    assert!(until("hands its leaderships over").await, "the last of it gets out");
+    assert_eq!(tokio::time::timeout(PATIENCE, running.ended()).await.unwrap(), Some(0));
+}
+
+/// Reads the metric from the HTTP port of a node.
+fn lines_lost(http: &str) -> u64 {
+    let mut stream = TcpStream::connect(http).unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: kv\r\nconnection: close\r\n\r\n").unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).unwrap();
+    let line = answer.lines().find_map(|line| line.strip_prefix("kv_log_lines_lost_total "));
+    line.expect("it is there from the start").parse().unwrap()
+}
+
+#[tokio::test]
+async fn a_node_without_a_founded_cluster_stops_at_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = "1=127.0.0.1:1,2=127.0.0.1:2";
+    let fixed = ["--node", "1", "--cluster", cluster, "--peer-listen", "127.0.0.1:0", "--client", "127.0.0.1:0"];
+    let data = directory.path().join("data");
+    let (mut running, _, errors) = Running::serve(&[&fixed[..], &["--data", data.to_str().unwrap()]].concat());
+    running.terminate();
+    assert_eq!(tokio::time::timeout(PATIENCE, running.ended()).await.unwrap(), Some(0));
+    let said: Vec<_> = errors.collect();
+    assert!(said.iter().any(|line| line.contains("its cluster is not founded yet")), "{said:?}");
+    assert!(!said.iter().any(|line| line.contains("in time")), "it has waited: {said:?}");
+}
+
+/// Two addresses that were free a moment ago.
+fn two_addresses() -> [String; 2] {
+    let ports = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    ports.map(|port| port.local_addr().unwrap().to_string())
+}
+
+#[tokio::test]
+async fn a_node_joins_and_the_same_command_starts_it_again() {
+    let directory = tempfile::tempdir().unwrap();
+    let [first, second] = two_addresses();
+    let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
+    let (one, lost) = (path("one"), path("lost"));
+    let cluster = format!("1={first}");
+    let founds = ["--node", "1", "--cluster", &cluster, "--client", "127.0.0.1:0", "--shards", "2", "--data", &one];
+    let (_first, _) = Running::serve_into(&founds, Stdio::null());
+    let joins = ["--join", &first, "--peer", &second, "--client", "127.0.0.1:0", "--data"];
+    let data = path("two");
+    for value in ["a", "b"] {
+        let (mut joined, addresses) = Running::serve_into(&[&joins[..], &[&data]].concat(), Stdio::null());
+        // Until it has joined, it refuses clients with the reason.
+        let client = connect(&addresses[0]).await;
+        client.put("key", value).await.unwrap();
+        let status = client.status().await.unwrap();
+        assert_eq!(status.nodes.iter().map(|node| node.node.0).collect::<Vec<_>>(), [1, 2]);
+        joined.terminate();
+        assert_eq!(tokio::time::timeout(PATIENCE, joined.ended()).await.unwrap(), Some(0));
+    }
+    // The same machine without its disk.
+    let (mut wiped, _, mut errors) = Running::serve(&[&joins[..], &[&lost]].concat());
+    assert_eq!(tokio::time::timeout(PATIENCE, wiped.ended()).await.unwrap(), Some(3));
+    assert!(errors.any(|line| line.contains("is its disk mounted?")), "it says why");
+}
+
+#[tokio::test]
+async fn a_second_signal_ends_it_at_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let addresses = two_addresses();
+    let cluster = format!("1={},2={}", addresses[0], addresses[1]);
+    let serve = |node: &str| {
+        let data = directory.path().join(node);
+        let fixed = ["--node", node, "--cluster", &cluster, "--client", "127.0.0.1:0", "--shards", "2"];
+        // A leader that loses its peer goes on leading for this long, and has nobody to transfer its leadership to.
+        let rest = ["--election-ticks", "10000", "--data", data.to_str().unwrap()];
+        Running::serve(&[&fixed[..], &rest].concat())
+    };
+    let ((one, address, errors), (two, _, other_errors)) = (serve("1"), serve("2"));
+    let client = connect(&address).await;
+    client.put("hello", "world").await.unwrap();
+    let leader = loop {
+        let status = client.status().await.unwrap();
+        if let Some(leader) = status.shards[0].leader {
+            break leader;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    };
+    let (mut leading, mut errors, other): (_, Box<dyn Iterator<Item = String>>, _) = match leader.0 {
+        1 => (one, Box::new(errors), two),
+        _ => (two, Box::new(other_errors), one),
+    };
+    drop(other);
+    leading.terminate();
+    assert!(errors.any(|line| line.contains("hands its leaderships over")), "it says what it does");
+    leading.terminate();
+    let code = tokio::time::timeout(PATIENCE, leading.ended()).await.unwrap();
+    assert_eq!(code, Some(1), "not in order");
+}
+
+#[test]
+fn a_signal_ends_the_playground_and_its_data_goes_with_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut command = Command::new(SERVER);
+    command.args(["playground", "--nodes", "1", "--shards", "1"]).env("TMPDIR", directory.path());
+    let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut running = Running(child);
+    // Keeps the input open, since its end would end the prompt.
+    let _input = running.0.stdin.take();
+    let mut lines = BufReader::new(running.0.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.starts_with("try ")), "it greets");
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+    running.terminate();
+    assert_eq!(running.0.wait().unwrap().code(), Some(128 + 15));
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+}
+
+#[test]
+fn the_playground_prints_what_the_manual_shows() {
+    let ran = run(&["playground", "--execute", "put hello world; get hello; status"]);
+    assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
+    let printed = shape(&String::from_utf8(ran.stdout).unwrap());
+    let shown = shape(&sample(1));
+    // The manual omits repeated lines.
+    let left_out = shown.iter().position(|line| line.trim() == "...").expect("the page shows some of the shards");
+    assert_eq!(printed[..left_out], shown[..left_out]);
+    assert_eq!(printed.last(), shown.last());
+    assert_eq!(printed.len(), 1 + 1 + 1 + 3 + 13);
+}
+
+#[test]
+fn the_prompt_greets_as_the_manual_shows() {
+    // Without input the prompt ends at once, after its greeting.
+    let ran = run(&["playground"]);
+    let greeting = String::from_utf8(ran.stdout).unwrap();
+    assert!(ran.status.success() && greeting.lines().count() > 3, "{greeting}");
+    let shown: Vec<_> = shape(&sample(0)).into_iter().take_while(|line| !line.starts_with("kv>")).collect();
+    assert_eq!(shape(greeting.trim_end_matches("kv> ").trim_end()), shown);
+}
+
+/// A block of output from the manual's page about running a cluster.
+fn sample(number: usize) -> String {
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/running.md")).unwrap();
+    let block = page.split("```text\n").nth(number + 1).expect("there is such a block");
+    block.split("```").next().unwrap().to_owned()
+}
+
+/// Lines without numbers, ids and paths, which differ between runs.
+fn shape(text: &str) -> Vec<String> {
+    // A commit may be unknown. Commits and clusters are hexadecimal.
+    let word = |word: &str| {
+        if word == "unknown,"
+            || word.len() >= 8 && word.trim_end_matches(',').bytes().all(|byte| byte.is_ascii_hexdigit())
+        {
+            return "ID".to_owned();
+        }
+        if word.starts_with('/') {
+            return "PATH".to_owned();
+        }
+        let mut shape = String::new();
+        for character in word.chars() {
+            if !character.is_ascii_digit() {
+                shape.push(character);
+            } else if !shape.ends_with('N') {
+                shape.push('N');
+            }
+        }
+        shape
+    };
+    text.lines().map(|line| line.split(' ').map(word).collect::<Vec<_>>().join(" ")).collect()
+}

@@ -1,0 +1,154 @@
+//! Tests which connections are closed, and how many calls a client may reset.
+
+use crate::frames;
+
+use std::{net::SocketAddr, time::Duration};
+
+use frames::{DATA, Frame, HEADERS, frame, greeting, headers, read_frame};
+use kv_client::Client;
+use kv_proto::v1;
+use kv_server::testing::TestCluster;
+use prost::Message;
+use tokio::{
+    io::AsyncWriteExt,
+    net::{
+        TcpStream,
+        tcp::{OwnedReadHalf, OwnedWriteHalf},
+    },
+    time::{sleep, timeout},
+};
+
+/// Much longer than any step takes, even on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(60);
+const CONNECTIONS_MAX: usize = 8;
+const RST_STREAM: u8 = 3;
+const PING: u8 = 6;
+const GOAWAY: u8 = 7;
+const END_STREAM: u8 = 1;
+const END_HEADERS: u8 = 4;
+const ACK: u8 = 1;
+
+async fn cluster() -> (TestCluster, SocketAddr) {
+    let cluster = TestCluster::start_with(1, None, |config| {
+        config.shards = 1;
+        config.connections_max = CONNECTIONS_MAX;
+    });
+    let cluster = cluster.await.unwrap();
+    let address = cluster.addresses(1).unwrap().client;
+    (cluster, address)
+}
+
+/// A get on this stream.
+fn get(stream: u32) -> Vec<u8> {
+    let message = v1::GetRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
+    let body = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+    [frame(HEADERS, END_HEADERS, stream, &headers("/kv.v1.Kv/Get")), frame(DATA, END_STREAM, stream, &body)].concat()
+}
+
+/// Calls that are reset at once, on `count` streams from `stream` on.
+fn given_up(stream: u32, count: u32) -> Vec<u8> {
+    let block = headers("/kv.v1.Kv/Get");
+    let each = (0..count).map(|number| stream + 2 * number).flat_map(|stream| {
+        [frame(HEADERS, END_HEADERS, stream, &block), frame(RST_STREAM, 0, stream, &8_u32.to_be_bytes())].concat()
+    });
+    each.collect()
+}
+
+/// A client that answers pings like any other.
+struct Honest {
+    read: OwnedReadHalf,
+    write: OwnedWriteHalf,
+}
+
+impl Honest {
+    async fn connect(address: SocketAddr) -> Self {
+        let (read, write) = TcpStream::connect(address).await.unwrap().into_split();
+        let mut this = Self { read, write };
+        this.say(&greeting()).await;
+        this
+    }
+
+    async fn say(&mut self, bytes: &[u8]) {
+        self.write.write_all(bytes).await.unwrap();
+    }
+
+    /// Reads up to the next such frame. Fails if the connection ends.
+    async fn next(&mut self, is_it: impl Fn(&Frame) -> bool) -> std::io::Result<Frame> {
+        let read = async {
+            loop {
+                let came = read_frame(&mut self.read).await?;
+                if (came.kind, came.flags) == (PING, 0) {
+                    self.write.write_all(&frame(PING, ACK, 0, &came.payload)).await?;
+                }
+                if is_it(&came) {
+                    return Ok(came);
+                }
+            }
+        };
+        timeout(PATIENCE, read).await.expect("something comes, or the connection ends")
+    }
+
+    /// Waits until the call on this stream has ended. Fails if the connection ends.
+    async fn answered(&mut self, stream: u32) -> Result<(), String> {
+        let last =
+            self.next(|came| came.kind == GOAWAY || (came.stream, came.flags & END_STREAM) == (stream, END_STREAM));
+        match last.await {
+            Ok(came) if came.kind == GOAWAY => Err(String::from_utf8_lossy(&came.payload[8..]).into_owned()),
+            Ok(_) => Ok(()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_idle_connection_gets_a_goaway_before_it_is_closed() {
+    let (_cluster, address) = cluster().await;
+    let mut idle = Vec::new();
+    for _ in 0..CONNECTIONS_MAX {
+        let mut honest = Honest::connect(address).await;
+        honest.say(&get(1)).await;
+        honest.answered(1).await.unwrap();
+        idle.push(honest);
+    }
+    let client = Client::builder().endpoints([address.to_string()]).deadline(PATIENCE).connect().await.unwrap();
+    client.put("k", "v").await.unwrap();
+    // This connection was idle for the longest time. It does not know yet that it is closing, and its call is answered.
+    let leaving = &mut idle[0];
+    leaving.say(&get(3)).await;
+    let goaway = leaving.next(|came| came.kind == GOAWAY).await.unwrap();
+    assert_eq!(goaway.payload[4..8], [0; 4], "it has done nothing wrong");
+    leaving.next(|came| (came.stream, came.flags & END_STREAM) == (3, END_STREAM)).await.unwrap();
+    let end = leaving.next(|_| false).await.err().unwrap();
+    assert_eq!(end.kind(), std::io::ErrorKind::UnexpectedEof);
+}
+
+#[tokio::test]
+async fn resets_during_a_stall_do_not_cost_the_connection() {
+    let (cluster, address) = cluster().await;
+    let mut honest = Honest::connect(address).await;
+    honest.say(&get(1)).await;
+    honest.answered(1).await.unwrap();
+    let faults = cluster.faults(1).unwrap();
+    faults.pause();
+    sleep(Duration::from_millis(200)).await;
+    honest.say(&[given_up(3, 150), get(303), given_up(305, 50)].concat()).await;
+    sleep(Duration::from_millis(200)).await;
+    faults.resume();
+    assert_eq!(honest.answered(303).await, Ok(()));
+}
+
+#[tokio::test]
+async fn rapid_resets_cost_the_connection() {
+    let (_cluster, address) = cluster().await;
+    // A busy machine may just have had a stall, so this must not happen right after one.
+    let closed = async {
+        loop {
+            let mut hasty = Honest::connect(address).await;
+            hasty.say(&[given_up(1, 200), get(401)].concat()).await;
+            if let Err(reason) = hasty.answered(401).await {
+                return reason;
+            }
+        }
+    };
+    assert_eq!(timeout(PATIENCE, closed).await.unwrap(), "too_many_resets");
+}

@@ -1,0 +1,71 @@
+//! Nodes whose key index reads the checkpoints' files.
+
+use std::{
+    fs::{self, File},
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+};
+
+use bytes::Bytes;
+use kv_client::Client;
+use kv_server::testing::TestCluster;
+
+use crate::data::support::{cluster, fill, metric, until};
+
+/// All files below a directory.
+fn files(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+}
+
+/// The complete checkpoint files of a node that have more than the cluster's own records.
+fn data_files(cluster: &TestCluster, node: u64) -> Vec<PathBuf> {
+    let mut all = files(&cluster.data(node).join("checkpoints"));
+    all.retain(|path| path.extension().is_none() && path.metadata().is_ok_and(|data| data.len() > 10_000));
+    all
+}
+
+async fn read_all(client: &Client, keys: &[Bytes], value_bytes: usize) {
+    for key in keys {
+        assert_eq!(client.get(key.clone()).await.unwrap().unwrap().value, vec![7; value_bytes]);
+    }
+}
+
+#[tokio::test]
+async fn a_node_changes_to_files_and_back_and_keeps_no_second_copy_meanwhile() {
+    let (mut cluster, client) = cluster(1, 1, |config| config.settings.checkpoint_ticks = 4).await;
+    let mut keys = Vec::new();
+    for (round, on_files) in [true, true, false].into_iter().enumerate() {
+        let before = data_files(&cluster, 1);
+        keys.extend(fill(&client, &format!("{round}/"), 20, 12_000).await);
+        client.delete(keys.remove(0)).await.unwrap();
+        until(async || data_files(&cluster, 1).iter().any(|path| !before.contains(path))).await;
+        cluster.kill(1).unwrap();
+        cluster.configure(1, |config| config.index_on_files = on_files).unwrap();
+        cluster.restart(1).unwrap();
+        cluster.ready().await.unwrap();
+        read_all(&client, &keys, 12_000).await;
+        assert_eq!(client.get("0/0000").await.unwrap(), None);
+        assert_eq!(files(&cluster.data(1).join("index")).is_empty(), on_files);
+        until(async || (metric(&cluster, 1, "kv_index_files_bytes").await > 0.0) == on_files).await;
+    }
+}
+
+#[tokio::test]
+async fn files_that_rot_under_a_running_node_give_no_wrong_answer() {
+    let (cluster, client) = cluster(3, 3, |config| {
+        (config.index_on_files, config.settings.checkpoint_ticks) = (true, 4);
+    })
+    .await;
+    let keys = fill(&client, "k", 30, 12_000).await;
+    let stored = || data_files(&cluster, 1).iter().flat_map(|path| path.metadata()).map(|data| data.len()).sum::<u64>();
+    until(async || stored() >= 30 * 12_000).await;
+    for file in data_files(&cluster, 1).iter().flat_map(|path| File::options().write(true).open(path)) {
+        // Within the first long value.
+        file.write_all_at(b"rot", 5_000).unwrap();
+    }
+    read_all(&client, &keys, 12_000).await;
+    let is_rotten = |path: &PathBuf| fs::read(path).is_ok_and(|bytes| bytes[5_000..].starts_with(b"rot"));
+    until(async || !data_files(&cluster, 1).iter().any(is_rotten)).await;
+    read_all(&client, &keys, 12_000).await;
+}

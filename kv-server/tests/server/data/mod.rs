@@ -1,0 +1,8 @@
+//! Scans, watches, times to live, counters and transactions, as a gRPC client of another language uses them.
+
+mod calls;
+mod files;
+mod loops;
+mod scans;
+mod support;
+mod watches;

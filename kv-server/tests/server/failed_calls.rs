@@ -1,0 +1,131 @@
+//! Tests the errors of calls without a client library that would change them. Each says whether the call may have taken
+//! effect.
+
+use std::{io::Write, time::Duration};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use kv_proto::v1::{self, ErrorDetail};
+use kv_server::testing::TestCluster;
+use prost::Message;
+use tokio::{net::TcpStream, time::timeout};
+use tonic::{
+    Code, Status,
+    codegen::http::{HeaderMap, Request},
+};
+
+/// Much longer than any step takes, even on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A message with gRPC's prefix.
+fn framed(message: &[u8]) -> Bytes {
+    let mut framed = BytesMut::with_capacity(5 + message.len());
+    framed.put_u8(0);
+    framed.put_u32(message.len() as u32);
+    framed.put_slice(message);
+    framed.freeze()
+}
+
+fn put(value_bytes: usize) -> Bytes {
+    framed(
+        &v1::PutRequest { key: "k".into(), value: vec![7; value_bytes].into(), ..Default::default() }.encode_to_vec(),
+    )
+}
+
+/// The same message, compressed with gzip.
+fn compressed(message: &[u8]) -> Bytes {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(&message[5..]).unwrap();
+    let mut compressed = framed(&encoder.finish().unwrap()).to_vec();
+    compressed[0] = 1;
+    compressed.into()
+}
+
+/// Calls a method with this header and body. Returns the status at the end.
+async fn call(cluster: &TestCluster, method: &str, header: (&str, &str), mut body: Bytes) -> Status {
+    let stream = TcpStream::connect(cluster.addresses(1).unwrap().client).await.unwrap();
+    let (client, connection) = h2::client::handshake(stream).await.unwrap();
+    let connection = tokio::spawn(connection);
+    let mut request = Request::post(format!("http://kv/{method}"));
+    for (name, value) in [("content-type", "application/grpc"), ("te", "trailers"), header] {
+        request = request.header(name, value);
+    }
+    let mut client = client.ready().await.unwrap();
+    let (answer, mut sender) = client.send_request(request.body(()).unwrap(), false).unwrap();
+    let ends = async {
+        while !body.is_empty() {
+            let piece = body.split_to(body.len().min(16 * 1024));
+            // The call was refused before everything was sent.
+            if sender.send_data(piece, body.is_empty()).is_err() {
+                break;
+            }
+        }
+        let answer = answer.await.unwrap();
+        if answer.headers().contains_key("grpc-status") {
+            return answer.headers().clone();
+        }
+        let mut body = answer.into_body();
+        while let Some(piece) = body.data().await {
+            let bytes = piece.unwrap().len();
+            body.flow_control().release_capacity(bytes).unwrap();
+        }
+        body.trailers().await.unwrap().unwrap()
+    };
+    let headers: HeaderMap = timeout(PATIENCE, ends).await.expect("the call ends");
+    connection.abort();
+    Status::from_header_map(&headers).unwrap()
+}
+
+fn detail(status: &Status) -> ErrorDetail {
+    let detail = kv_proto::status::from_details(status.details()).unwrap_or_else(|| panic!("no detail in {status:?}"));
+    assert_eq!(detail.message, status.message());
+    detail
+}
+
+#[tokio::test]
+async fn an_undecodable_request_is_reported_as_not_executed() {
+    let cluster = TestCluster::start(1).await.unwrap();
+    // Contains a shard's number in the place of a key.
+    let wrong = framed(&v1::TransferLeaderRequest { shard: 1, to: 2 }.encode_to_vec());
+    let cases = [
+        ("too long", put(4 * 1024 * 1024), "identity", Code::OutOfRange),
+        ("too long once decompressed", compressed(&put(4 * 1024 * 1024)), "gzip", Code::OutOfRange),
+        ("no message of this method", wrong, "identity", Code::InvalidArgument),
+        ("half a message", put(100).slice(..50), "identity", Code::Internal),
+        ("compressed in an unknown way", put(1), "br", Code::Unimplemented),
+    ];
+    for (what, body, encoding, code) in cases {
+        let status = call(&cluster, "kv.v1.Kv/Put", ("grpc-encoding", encoding), body).await;
+        let detail = detail(&status);
+        assert_eq!(
+            (status.code(), detail.kind(), detail.outcome()),
+            (code, v1::ErrorKind::Invalid, v1::Outcome::NotApplied),
+            "{what}: {status}"
+        );
+    }
+    assert_eq!(cluster.client().await.unwrap().get("k").await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn a_method_of_another_version_is_reported_as_not_executed() {
+    let cluster = TestCluster::start(1).await.unwrap();
+    let status = call(&cluster, "kv.v1.Kv/Explode", ("grpc-encoding", "identity"), put(1)).await;
+    assert_eq!((status.code(), detail(&status).outcome()), (Code::Unimplemented, v1::Outcome::NotApplied), "{status}");
+}
+
+#[tokio::test]
+async fn a_deadline_is_answered_by_the_node() {
+    let mut cluster = TestCluster::start(3).await.unwrap();
+    cluster.kill(2).unwrap();
+    cluster.kill(3).unwrap();
+    for method in ["Put", "Get"] {
+        for timeout in ["300m", "20m", "1n"] {
+            let status = call(&cluster, &format!("kv.v1.Kv/{method}"), ("grpc-timeout", timeout), put(1)).await;
+            let told = kv_proto::status::from_details(status.details());
+            let detail = told.unwrap_or_else(|| panic!("{method} within {timeout}: no detail in {status:?}"));
+            assert!(
+                method == "Put" || detail.outcome() == v1::Outcome::NotApplied,
+                "{method} within {timeout}: {status}"
+            );
+        }
+    }
+}

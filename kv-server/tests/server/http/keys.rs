@@ -1,0 +1,177 @@
+//! Single keys, their conditions, and listings.
+
+use kv_core::types::Durability;
+use serde_json::{Value, json};
+
+use crate::http::support::{Caller, MIB, start, start_with, until};
+
+#[tokio::test]
+async fn any_node_serves_any_key_and_value_and_grpc_sees_the_same() {
+    let (cluster, one) = start(3).await;
+    let (other, client) = (Caller::of(&cluster, 2), cluster.client().await.unwrap());
+    let value: Vec<u8> = (0..=255).cycle().take(MIB).collect();
+    let revision =
+        one.send("PUT /v1/keys/a%2F%FB%FF+%20?timeout=60", &value).await.expect(200).json()["revision"].clone();
+    assert_eq!(client.get(&b"a/\xfb\xff+ "[..]).await.unwrap().unwrap().value, value);
+    for target in ["/a%2f%fb%ff+%20", "?key=a/%FB%FF%2B+", "?key64=YS/7/ysg", "?key64=YS_7_ysg"] {
+        let reply = other.ask(&format!("GET /v1/keys{target}")).await.expect(200);
+        assert!(reply.body == value && reply.header("etag") == Some(&format!("\"{revision}\"")), "{target}");
+        assert_eq!(reply.header("content-type"), Some("application/octet-stream"));
+        assert_eq!(reply.header("kv-age-ms"), None);
+    }
+    let bounded = other.ask("GET /v1/keys/absent?consistency=bounded=1m&timeout=60").await.expect(404);
+    assert!(bounded.header("kv-age-ms").unwrap().parse::<u64>().unwrap() <= 60_000);
+    let mut head = other.with("connection: close").begin("HEAD /v1/keys?key64=YS_7_ysg", "").await;
+    assert_eq!(head.head().await.expect(200).header("content-length"), Some("1048576"));
+    assert!(head.rest().await.is_empty());
+    assert!(
+        other.ask("DELETE /v1/keys?key64=YS_7_ysg").await.expect(200).json()["revision"].as_u64() > revision.as_u64()
+    );
+    assert_eq!(other.ask("DELETE /v1/keys?key64=YS_7_ysg").await.expect(200).json(), json!({"revision": 0}));
+    assert_eq!(one.ask("GET /v1/keys?key64=YS_7_ysg").await.expect(404).json()["current"], 0);
+    let longest = "%00".repeat(4_096);
+    one.put(&longest, "").await;
+    assert!(other.ask(&format!("GET /v1/keys/{longest}")).await.expect(200).body.is_empty());
+}
+
+#[tokio::test]
+async fn a_write_happens_only_if_its_condition_holds() {
+    let (_cluster, caller) = start_with(1, |config| config.durability = Durability::Async).await;
+    let create = caller.with("if-none-match: *");
+    let first = create.send("PUT /v1/keys/k", "1").await.expect(200);
+    let (tag, revision) = (first.header("etag").unwrap(), first.json()["revision"].clone());
+    let conflict = create.send("PUT /v1/keys/k", "2").await.refused(412, "did not hold").json();
+    assert_eq!((&conflict["kind"], &conflict["current"]), (&json!("ERROR_KIND_CONFLICT"), &revision));
+    for known in ["*".to_owned(), tag.to_owned(), format!("\"99\", W/{tag}")] {
+        let reply = caller.with(&format!("if-none-match: {known}")).ask("GET /v1/keys/k").await.expect(304);
+        assert_eq!(reply.header("etag"), Some(tag));
+    }
+    let at_first = caller.with(&format!("if-match: {tag}"));
+    let second = at_first.send("PUT /v1/keys/k", "3").await.expect(200);
+    for request in ["PUT /v1/keys/k", "PUT /v1/keys/k?ttl=1h", "DELETE /v1/keys/k", "GET /v1/keys/k"] {
+        at_first.ask(request).await.refused(412, "did not hold");
+    }
+    let now = second.header("etag").unwrap();
+    let weak_or_many = [format!("W/{now}"), format!("{now}, {now}"), format!("{now}\r\nif-match: {now}")];
+    for wrong in weak_or_many.iter().map(String::as_str).chain(["*", "", "2", "\"+2\"", "\"ä\""]) {
+        caller.with(&format!("if-match: {wrong}")).ask("DELETE /v1/keys/k").await.refused(400, "one strong ETag");
+    }
+    caller.with("if-none-match: \"99\"").ask("PUT /v1/keys/k").await.refused(400, "only with *");
+    create.with(&format!("if-match: {now}")).ask("PUT /v1/keys/k").await.refused(400, "both");
+    assert_eq!(caller.with(&format!("if-none-match: {tag}")).ask("GET /v1/keys/k").await.expect(200).text(), "3");
+    caller.with(&format!("if-match: {now}")).ask("DELETE /v1/keys/k").await.expect(200);
+    caller.with("if-match: \"0\"").ask("PUT /v1/keys/k").await.expect(200);
+}
+
+#[tokio::test]
+async fn a_key_with_a_time_to_live_is_listed_with_it_and_goes() {
+    let (_cluster, caller) = start(1).await;
+    caller.put("long&ttl=1.5h", "v").await;
+    caller.put("short&ttl=100ms", "v").await;
+    until(async || caller.ask("GET /v1/keys/short").await.status == 404).await;
+    let entries = caller.ask("GET /v1/keys").await.expect(200).json()["entries"].clone();
+    assert_eq!(entries.as_array().unwrap().len(), 1);
+    assert!((3_600_000..=5_400_000).contains(&entries[0]["ttl_ms"].as_u64().unwrap()), "{entries}");
+}
+
+#[tokio::test]
+async fn a_near_miss_is_refused_with_its_cause_and_changes_nothing() {
+    let (_cluster, caller) = start(1).await;
+    caller.put("k", "before").await;
+    for (request, status, says) in [
+        ("PUT /v1/keys/k?ttls=1s", 400, "did you mean `ttl`?"),
+        ("PUT /v1/keys/k?ttl=soon", 400, "the parameter `ttl` is wrong"),
+        ("PUT /v1/keys/k?ttl", 400, "the parameter `ttl` is wrong"),
+        ("PUT /v1/keys/k?ttl=0", 400, "1 millisecond"),
+        ("PUT /v1/keys/k?ttl=1s&ttl=2s", 400, "twice"),
+        ("PUT /v1/keys/k?timeout=2m", 400, "at most 1m"),
+        ("PUT /v1/keys/k?key=other", 400, "both name a key"),
+        ("PUT /v1/keys?key=k&key64=aw", 400, "twice"),
+        ("PUT /v1/keys?key64=a", 400, "no base64"),
+        ("PUT /v1/keys?key=", 400, "key"),
+        ("PUT /v1/keys/k/1", 400, "%2F"),
+        ("PUT /v1/keys/100%", 400, "%25"),
+        ("PUT /v1/keys/", 400, "names no key"),
+        ("POST /v1/keys/k", 405, "PUT"),
+        ("DELETE /v1/keys?prefix=k", 405, "name it"),
+        ("DELETE /v1/keys/k?prefix", 400, "no parameter `prefix`"),
+        ("PUT /v1/watch", 405, "GET"),
+        ("GET /v1/key/k", 404, "/v1/keys/KEY"),
+        ("GET /v1/", 404, "/v1/keys/KEY"),
+        ("GET /v1/keys/k?consistency=fresh", 400, "linearizable, stale or bounded="),
+        ("GET /v1/keys/k?wait=1s", 400, "If-None-Match"),
+        ("GET /v1/keys/k?wait=1h", 400, "at most 10m"),
+        ("GET /v1/keys?limit=0", 400, "1 to 1000"),
+        ("GET /v1/keys?limit=1001", 400, "1 to 1000"),
+        ("GET /v1/keys?keys-only", 400, "did you mean `keys_only`?"),
+        ("GET /v1/keys?reverse=maybe", 400, "true or false"),
+        ("GET /v1/watch?after=", 400, "no token"),
+        ("GET /v1/watch?key=k&prefix=k", 400, "leave one out"),
+        ("GET /v1/watch?from=b&to=a", 400, "empty"),
+    ] {
+        assert_eq!(caller.ask(request).await.refused(status, says).json()["kind"], "ERROR_KIND_INVALID", "{request}");
+    }
+    caller.ask(&format!("PUT /v1/keys/{}", "k".repeat(4_097))).await.refused(400, "4096");
+    caller.send("DELETE /v1/keys/k", "if=1").await.refused(400, "no body");
+    caller.with("content-range: bytes 0-0/9").send("PUT /v1/keys/k", "a").await.refused(400, "whole");
+    caller.with("content-encoding: gzip").send("PUT /v1/keys/k", "a").await.refused(415, "Content-Encoding");
+    let listed = caller.ask("GET /v1/keys").await.json();
+    assert_eq!(listed, json!({"entries": [{"key": "k", "value": "before", "revision": 1}], "next": null}));
+}
+
+/// Follows `next` to the end, and returns the entries of each page.
+async fn pages(caller: &Caller, query: &str) -> Vec<Vec<Value>> {
+    let (mut pages, mut next) = (Vec::new(), Some(format!("/v1/keys?{query}")));
+    while let Some(target) = next {
+        let page = caller.ask(&format!("GET {target}")).await.expect(200).json();
+        pages.push(page["entries"].as_array().unwrap().clone());
+        next = page["next"].as_str().map(str::to_owned);
+    }
+    pages
+}
+
+#[tokio::test]
+async fn pages_list_each_key_once_and_in_order() {
+    let (_cluster, caller) = start(1).await;
+    for key in ["a", "a/1", "a/2%26+", "a/3", "a/%FE", "a/%FF", "a0"] {
+        caller.put(key, b"\xff").await;
+    }
+    let keys = async |query| {
+        let name = |entry: &Value| entry.get("key").or(entry.get("key64")).unwrap().as_str().unwrap().to_owned();
+        let pages = pages(&caller, query).await;
+        pages.iter().map(|page| page.iter().map(name).collect::<Vec<_>>().join(",")).collect::<Vec<_>>()
+    };
+    assert_eq!(keys("prefix=a/&limit=2").await, ["a/1,a/2& ", "a/3,YS/+", "YS//"]);
+    assert_eq!(keys("prefix=a/&limit=2&reverse&consistency=stale").await, ["YS//,YS/+", "a/3,a/2& ", "a/1"]);
+    assert_eq!(keys("from=a/1&to=a/3&limit=2").await, ["a/1,a/2& "]);
+    assert_eq!(keys("after64=YS/+").await, ["YS//,a0"]);
+    assert_eq!(keys("prefix=b").await, [""]);
+    assert_eq!(pages(&caller, "prefix=a0").await[0][0]["value64"], "/w==");
+    assert_eq!(pages(&caller, "prefix=a0&keys_only").await[0][0].as_object().unwrap().len(), 2);
+    for (key, bytes) in [("big/1", MIB), ("big/2", MIB / 3), ("big/3", MIB / 3), ("big/4", MIB / 2)] {
+        caller.put(key, "v".repeat(bytes)).await;
+    }
+    assert_eq!(keys("prefix=big/").await, ["big/1", "big/2,big/3", "big/4"]);
+}
+
+#[tokio::test]
+async fn a_write_with_an_unknown_outcome_has_a_status_that_nobody_retries() {
+    let (cluster, caller) = start(1).await;
+    caller.put("k", "before").await;
+    cluster.faults(1).unwrap().stall_log();
+    let reply = caller.send("PUT /v1/keys/k?timeout=1s", "perhaps").await.expect(424);
+    assert!(reply.json()["outcome"] == "OUTCOME_UNKNOWN" && reply.header("retry-after").is_none(), "{}", reply.text());
+}
+
+#[tokio::test]
+async fn without_a_majority_only_stale_reads_are_served() {
+    let (mut cluster, caller) = start(3).await;
+    caller.put("k", "v").await;
+    until(async || caller.ask("GET /v1/keys/k?consistency=stale").await.status == 200).await;
+    for node in [2, 3] {
+        cluster.kill(node).unwrap();
+    }
+    let reply = caller.ask("GET /v1/keys/k?timeout=300ms").await;
+    assert!([503, 504].contains(&reply.status) && reply.json()["outcome"] == "OUTCOME_NOT_APPLIED", "{}", reply.text());
+    assert_eq!(caller.ask("GET /v1/keys/k?consistency=stale").await.expect(200).text(), "v");
+}

@@ -1,0 +1,8 @@
+//! Keys over HTTP, on real nodes: what curl, scripts and browsers send, and what they get.
+
+mod browsers;
+mod keys;
+mod port;
+mod support;
+mod users;
+mod watches;

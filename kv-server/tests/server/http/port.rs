@@ -1,0 +1,122 @@
+//! The port: kept connections, long requests, limits, and a node that stops.
+
+use kv_server::Ending;
+use tokio::net::TcpStream;
+
+use crate::http::support::{MIB, start, start_with, until};
+
+#[tokio::test]
+async fn an_idle_connection_is_closed_and_long_requests_stay() {
+    let (_cluster, caller) = start(1).await;
+    let (mut watch, _) = caller.watch("key=k").await;
+    let mut wait = caller.with("if-none-match: \"0\"").begin("GET /v1/keys/k?wait=10m", "").await;
+    let mut kept = caller.connect().await;
+    for (request, status) in [("PUT /v1/keys/a", 200), ("GET /v1/keys?no", 400), ("GET /v1/keys/a", 200)] {
+        kept.send(request, b"").await;
+        kept.reply().await.expect(status);
+    }
+    // The others are older, so the port's time limit has passed for them too.
+    kept.write(b"GET /v1/keys/a HTTP/1.1\r\nhost: loc").await;
+    assert!(kept.rest().await.is_empty());
+    assert_eq!(watch.any_event().await.name, "progress");
+    caller.put("k", "late").await;
+    assert_eq!(watch.event().await.data["value"], "late");
+    assert_eq!(wait.reply().await.expect(200).text(), "late");
+}
+
+#[tokio::test]
+async fn data_leaves_room_for_probes_and_idle_connections_make_room_for_data() {
+    let (_cluster, caller) = start(1).await;
+    let mut idle = caller.begin("GET /v1/keys/k", "").await;
+    idle.reply().await.expect(404);
+    let mut watches = Vec::new();
+    let refusal = loop {
+        let mut watch = caller.begin("GET /v1/watch?key=k", "").await;
+        match watch.reply().await {
+            reply if reply.status == 200 => watches.push(watch),
+            reply => break reply.refused(429, "at a time"),
+        }
+    };
+    let (files_max, _) = rlimit::Resource::NOFILE.get().unwrap();
+    let port = (files_max as usize / 16).min(256);
+    assert_eq!((watches.len(), refusal.header("retry-after")), (port * 3 / 4, Some("1")));
+    assert!(idle.rest().await.is_empty());
+    let mut silent = Vec::new();
+    for _ in 0..port / 2 {
+        silent.push(TcpStream::connect(caller.address).await.unwrap());
+    }
+    for probe in ["GET /health", "GET /ready", "GET /metrics"] {
+        assert_eq!(caller.ask(probe).await.expect(200).header("connection"), Some("close"));
+    }
+    watches.pop();
+    until(async || caller.send("PUT /v1/keys/k", "v").await.status == 200).await;
+    for watch in &mut watches {
+        assert_eq!([watch.event().await.name, watch.event().await.name], ["started", "put"]);
+    }
+}
+
+#[tokio::test]
+async fn a_body_that_is_too_long_or_cut_short_writes_nothing() {
+    let (_cluster, caller) = start(1).await;
+    let (chunked, long) = (caller.with("transfer-encoding: chunked"), "v".repeat(MIB + 1));
+    caller.send("PUT /v1/keys/k", &long).await.refused(413, "1048576");
+    chunked.send("PUT /v1/keys/k", format!("100001\r\n{long}\r\n0\r\n\r\n")).await.refused(413, "1048576");
+    for announced in ["content-length: 1048577\r\nexpect: 100-continue", "content-length: 99999999999"] {
+        let reply = caller.with(announced).ask("PUT /v1/keys/k").await.refused(413, "1048576");
+        assert_eq!(reply.header("connection"), Some("close"));
+    }
+    chunked.send("PUT /v1/keys/k", "1\r\nv\r\nno number\r\n").await.refused(400, "cut short");
+    let half = caller.with("content-length: 900000").begin("PUT /v1/keys/k", &long[..500_000]).await;
+    until(async || caller.metric("kv_asking_bytes").await >= 500_000.0).await;
+    drop(half);
+    until(async || caller.metric("kv_asking_bytes").await == 0.0).await;
+    caller.ask("GET /v1/keys/k").await.expect(404);
+    chunked.send("PUT /v1/keys/k", "1\r\na\r\n1\r\nb\r\n0\r\n\r\n").await.expect(200);
+    assert_eq!(caller.ask("GET /v1/keys/k").await.text(), "ab");
+}
+
+#[tokio::test]
+async fn answers_that_nobody_reads_count_and_cost_their_connection() {
+    let (_cluster, caller) = start_with(1, |config| config.unread_bytes_max = 8 * MIB).await;
+    // In JSON each of these bytes takes six.
+    caller.put("k", vec![1; MIB]).await;
+    let mut unread = Vec::new();
+    until(async || {
+        unread.push(caller.begin("GET /v1/keys", "").await);
+        unread.last_mut().unwrap().head().await.expect(200);
+        caller.metric("kv_unread_closed_total").await > 0.0
+    })
+    .await;
+    assert_eq!(caller.ask("GET /v1/keys/k").await.expect(200).body.len(), MIB);
+    drop(unread);
+    until(async || caller.metric("kv_unread_bytes").await == 0.0).await;
+}
+
+#[tokio::test]
+async fn a_node_that_stops_answers_what_it_has_begun_and_ends_what_only_waits() {
+    let (cluster, caller) = start(1).await;
+    let mut wait = caller.with("if-none-match: \"0\"").begin("GET /v1/keys/other?wait=10m", "").await;
+    let (mut watch, _) = caller.watch("key=other").await;
+    let mut slow =
+        caller.with("content-length: 1\r\nexpect: 100-continue").begin("PUT /v1/keys/k?timeout=200ms", "").await;
+    slow.head().await.expect(100);
+    cluster.server(1).unwrap().shutdown();
+    assert_eq!(watch.event().await.data["kind"], "ERROR_KIND_NO_QUORUM");
+    wait.reply().await.refused(503, "stops");
+    caller.ask("PUT /v1/keys/late").await.refused(503, "stops");
+    slow.write(b"v").await;
+    // The only node takes no more writes, but its caller learns that nothing happened.
+    let reply = slow.reply().await;
+    assert!(reply.json()["outcome"] == "OUTCOME_NOT_APPLIED" && reply.header("connection") == Some("close"));
+    assert_eq!(cluster.server(1).unwrap().ended().await, Ending::Shutdown);
+}
+
+#[tokio::test]
+async fn http2_gets_no_data() {
+    let (_cluster, caller) = start(1).await;
+    let (mut sender, connection) =
+        h2::client::handshake(TcpStream::connect(caller.address).await.unwrap()).await.unwrap();
+    tokio::spawn(connection);
+    let request = tonic::codegen::http::Request::get("http://localhost/v1/keys/k").body(()).unwrap();
+    assert_eq!(sender.send_request(request, true).unwrap().0.await.unwrap().status(), 505);
+}

@@ -1,0 +1,22 @@
+//! The tests of the server from outside. They are one program, because each program takes seconds to link.
+#![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
+
+mod attackers;
+mod client_data;
+mod cluster;
+mod command_line;
+mod connections;
+mod data;
+mod durability;
+mod failed_calls;
+mod frames;
+mod growth;
+mod http;
+mod members;
+mod memory;
+mod metrics;
+mod recovery;
+mod services;
+mod stopping;
+mod tls;
+mod unread_responses;

@@ -1,0 +1,483 @@
+//! Members that change: nodes that join, that are restarted, removed or wiped, and builds of different ages in one
+//! cluster.
+
+use std::{fs, future::Future, time::Duration};
+
+use kv_client::{Client, ShardId};
+use kv_core::{
+    founding::{JoinerFile, StoredIdentity},
+    level::Level,
+    types::NodeId,
+};
+use kv_proto::v1::{self, cluster_client::ClusterClient};
+use kv_server::{Config, Ending, Failure, Trouble, disk::RealFiles, testing::TestCluster};
+use tokio::time::{sleep, timeout};
+use tonic::{Code, transport::Channel};
+
+/// Much longer than any step takes, even on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Starts a cluster in which a new build is trusted after a second.
+async fn cluster(nodes: u64, mut change: impl FnMut(&mut Config)) -> TestCluster {
+    let start = TestCluster::start_with(nodes, None, |config| {
+        (config.shards, config.settings.shards_per_node) = (4, 0);
+        config.settings.raise_ticks = 20;
+        change(config);
+    });
+    start.await.unwrap()
+}
+
+async fn admin(cluster: &TestCluster, node: u64) -> ClusterClient<Channel> {
+    let address = cluster.addresses(node).unwrap().client;
+    ClusterClient::connect(format!("http://{address}")).await.unwrap()
+}
+
+async fn map(cluster: &TestCluster, node: u64) -> v1::ShardMap {
+    admin(cluster, node).await.topology(v1::TopologyRequest::default()).await.unwrap().into_inner().map.unwrap()
+}
+
+/// Repeats `look` until it returns something.
+async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut look: impl FnMut() -> F) -> T {
+    let looks = async {
+        loop {
+            if let Some(found) = look().await {
+                return found;
+            }
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(PATIENCE, looks).await.unwrap_or_else(|_| panic!("it never came to be that {what}"))
+}
+
+async fn until_level(cluster: &TestCluster, node: u64, level: u32) {
+    until("the cluster has this level", || async { (map(cluster, node).await.level == level).then_some(()) }).await;
+}
+
+async fn write_all(client: &Client, keys: std::ops::Range<u32>) {
+    for key in keys {
+        client.put(format!("key-{key}"), format!("value-{key}")).await.unwrap();
+    }
+}
+
+async fn read_all(client: &Client, keys: std::ops::Range<u32>) {
+    for key in keys {
+        let entry = client.get(format!("key-{key}")).await.unwrap();
+        assert_eq!(entry.unwrap().value, format!("value-{key}"));
+    }
+}
+
+async fn ready(cluster: &TestCluster) {
+    if let Ok(ready) = timeout(PATIENCE, cluster.ready()).await {
+        return ready.unwrap();
+    }
+    let reasons = cluster.nodes().map(|node| (node, cluster.server(node).and_then(|server| server.unready())));
+    panic!("nodes are not ready: {:?}", reasons.collect::<Vec<_>>());
+}
+
+async fn join(cluster: &mut TestCluster) -> u64 {
+    timeout(PATIENCE, cluster.join()).await.expect("it joins in time").unwrap()
+}
+
+async fn failure(cluster: &TestCluster, node: u64) -> Failure {
+    match timeout(PATIENCE, cluster.server(node).unwrap().ended()).await.expect("it ends in time") {
+        Ending::Failed(failure) => failure,
+        other => panic!("node {node} ended with {other:?}"),
+    }
+}
+
+fn change(node: u64, standing: v1::Standing) -> v1::ChangeNodeRequest {
+    v1::ChangeNodeRequest { node, standing: standing.into(), forwarded: false }
+}
+
+/// Has a shard's replicas moved to these nodes, and waits until they are there.
+async fn move_to(cluster: &TestCluster, shard: u64, nodes: &[u64]) {
+    let row = |map: v1::ShardMap| map.shards.into_iter().find(|row| row.shard == shard).unwrap();
+    until("the plan is taken", || async {
+        // The cluster may be moving replicas of the shard by itself.
+        let epoch = row(map(cluster, nodes[0]).await).epoch;
+        let plan = v1::PlanReplicasRequest { shard, epoch, nodes: nodes.to_vec(), forwarded: false };
+        admin(cluster, nodes[0]).await.plan_replicas(plan).await.ok()
+    })
+    .await;
+    until("the replicas are where they belong", || async {
+        let map = map(cluster, nodes[0]).await;
+        let is_planned = map.plans.iter().any(|plan| plan.shard == shard);
+        let mut at: Vec<_> = row(map).replicas.iter().map(|place| place.node).collect();
+        at.sort_unstable();
+        (!is_planned && at == nodes).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_older_build_takes_part_until_all_are_upgraded_and_is_kept_out_afterwards() {
+    let older = |config: &mut Config| config.settings.level = Level::FIRST;
+    let mut cluster = cluster(3, |config| {
+        if config.node == NodeId(3) {
+            older(config);
+        }
+    })
+    .await;
+    let client = cluster.client().await.unwrap();
+    write_all(&client, 0..10).await;
+    let refused = admin(&cluster, 1).await.change_node(change(2, v1::Standing::Draining)).await.unwrap_err();
+    assert!(refused.message().contains("nodes 3 are silent, or run an older version"), "{refused}");
+    let unknown = admin(&cluster, 3).await.change_node(change(2, v1::Standing::Draining)).await.unwrap_err();
+    assert_eq!(unknown.code(), Code::Unimplemented, "{unknown}");
+    // The new node waits, and says for whom.
+    let (reason, mut reasons) = tokio::sync::mpsc::unbounded_channel();
+    tokio::select! {
+        joined = cluster.join_with(|_| {}, |waits| drop(reason.send(waits.to_owned()))) => panic!("{joined:?}"),
+        () = async {
+            while !reasons.recv().await.unwrap().contains("nodes 3 are silent, or run an older version") {}
+        } => {}
+    }
+    assert_eq!(map(&cluster, 1).await.level, Level::FIRST.0);
+
+    cluster.kill(3).unwrap();
+    cluster.configure(3, |config| config.settings.level = Level::NEWEST).unwrap();
+    cluster.restart(3).unwrap();
+    for node in 1..=3 {
+        until_level(&cluster, node, Level::MEMBERS.0).await;
+    }
+    ready(&cluster).await;
+    write_all(&client, 10..20).await;
+    // The older build can't read the directory any more, and leaves it as it is.
+    cluster.kill(3).unwrap();
+    cluster.configure(3, older).unwrap();
+    let refused = cluster.restart(3).unwrap_err();
+    assert_eq!(refused.trouble, Trouble::DataDirectory, "{refused}");
+    cluster.configure(3, |config| config.settings.level = Level::NEWEST).unwrap();
+    cluster.restart(3).unwrap();
+    ready(&cluster).await;
+    read_all(&client, 0..20).await;
+}
+
+#[tokio::test]
+async fn a_silent_older_node_may_be_left_out_and_is_told_to_upgrade_when_it_returns() {
+    let mut cluster = cluster(3, |config| {
+        if config.node == NodeId(3) {
+            config.settings.level = Level::FIRST;
+        }
+    })
+    .await;
+    let client = cluster.client().await.unwrap();
+    write_all(&client, 0..10).await;
+    cluster.kill(3).unwrap();
+    until("the others go on without it", || async {
+        let mut admin = admin(&cluster, 1).await;
+        admin.change_node(change(3, v1::Standing::Leaving)).await.ok()
+    })
+    .await;
+    until_level(&cluster, 1, Level::MEMBERS.0).await;
+    until_level(&cluster, 2, Level::MEMBERS.0).await;
+    cluster.restart(3).unwrap();
+    // It takes that for passing, and waits.
+    until("node 3 is refused", || async {
+        let page = metrics(&cluster, 1).await;
+        let mut refused = page.lines().filter(|line| line.starts_with("kv_peers_refused_total"));
+        refused.any(|line| line.contains("PROTOCOL") && !line.ends_with(" 0")).then_some(())
+    })
+    .await;
+    sleep(Duration::from_secs(1)).await;
+    let server = cluster.server(3).unwrap();
+    assert!(server.ending().is_none() && server.unready().is_some(), "{:?}", server.ending());
+    read_all(&client, 0..10).await;
+}
+
+async fn metrics(cluster: &TestCluster, node: u64) -> String {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    let address = cluster.addresses(node).unwrap().http.unwrap();
+    let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: kv\r\nconnection: close\r\n\r\n").await.unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.unwrap();
+    answer
+}
+
+#[tokio::test]
+async fn a_new_node_joins_takes_replicas_and_is_the_same_after_a_restart() {
+    let mut cluster = cluster(3, |_| {}).await;
+    let client = cluster.client().await.unwrap();
+    write_all(&client, 0..20).await;
+    assert_eq!(join(&mut cluster).await, 4);
+    let identity = fs::read(cluster.data(4).join("identity")).unwrap();
+    assert_eq!(identity[8..12], [2, 0, 0, 0], "release 0.1.0 refuses this format");
+    assert_eq!(fs::read(cluster.data(1).join("identity")).unwrap()[8..12], [1, 0, 0, 0]);
+    timeout(PATIENCE, cluster.drain(1)).await.expect("node 1 is drained in time").unwrap();
+    assert!(map(&cluster, 4).await.shards.iter().all(|row| row.replicas.iter().any(|place| place.node == 4)));
+    cluster.kill(1).unwrap();
+    write_all(&client, 20..40).await;
+    cluster.kill(4).unwrap();
+    cluster.restart(4).unwrap();
+    ready(&cluster).await;
+    assert_eq!(cluster.server(4).unwrap().node(), Some(NodeId(4)));
+    // The new node is needed for each majority now.
+    cluster.kill(2).unwrap();
+    write_all(&client, 40..50).await;
+    read_all(&client, 0..50).await;
+}
+
+#[tokio::test]
+async fn one_node_grows_to_three_and_shrinks_to_the_newest_one() {
+    let mut cluster = cluster(1, |_| {}).await;
+    write_all(&cluster.client().await.unwrap(), 0..20).await;
+    assert_eq!((join(&mut cluster).await, join(&mut cluster).await), (2, 3));
+    let has_replicas = async |cluster: &TestCluster, count: usize| {
+        let map = map(cluster, 3).await;
+        (map.plans.is_empty() && map.shards.iter().all(|row| row.replicas.len() == count)).then_some(())
+    };
+    until("each shard has three replicas", || has_replicas(&cluster, 3)).await;
+    for node in [1, 2] {
+        timeout(PATIENCE, cluster.remove(node)).await.expect("the node is removed in time").unwrap();
+    }
+    until("each shard has one replica", || has_replicas(&cluster, 1)).await;
+    let client = cluster.client().await.unwrap();
+    write_all(&client, 20..30).await;
+    read_all(&client, 0..30).await;
+}
+
+#[tokio::test]
+async fn a_person_moves_replicas_through_any_node() {
+    let mut cluster = cluster(3, |_| {}).await;
+    let client = cluster.client().await.unwrap();
+    write_all(&client, 0..20).await;
+    assert_eq!(join(&mut cluster).await, 4);
+    for (shard, nodes) in [(1, [2, 3, 4]), (2, [1, 3, 4]), (0, [1, 2, 4])] {
+        move_to(&cluster, shard, &nodes).await;
+    }
+    read_all(&client, 0..20).await;
+    let mut admin = admin(&cluster, 4).await;
+    let nowhere = v1::PlanReplicasRequest { shard: 1, epoch: 1, nodes: vec![1, 2, 9], forwarded: false };
+    assert_eq!(admin.plan_replicas(nowhere).await.unwrap_err().code(), Code::InvalidArgument);
+    let refused = admin.change_node(change(9, v1::Standing::Draining)).await.unwrap_err();
+    assert!(refused.message().contains("the cluster has no node 9"), "{refused}");
+    let refused = admin.change_node(change(1, v1::Standing::Removed)).await.unwrap_err();
+    assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
+}
+
+#[tokio::test]
+async fn a_removed_node_never_comes_back() {
+    let mut cluster = cluster(4, |_| {}).await;
+    let client = cluster.client().await.unwrap();
+    write_all(&client, 0..20).await;
+    let members = cluster.nodes().map(|id| (NodeId(id), cluster.addresses(id).unwrap().peer.to_string()));
+    let config = Config { shards: 4, ..Config::new(NodeId(2), members.collect(), cluster.data(2)) };
+    // A dead node can be removed too.
+    cluster.kill(2).unwrap();
+    timeout(PATIENCE, cluster.remove(2)).await.expect("node 2 is removed in time").unwrap();
+    read_all(&client, 0..20).await;
+    let removed = kv_server::Server::start(config.clone()).unwrap();
+    let Ending::Failed(refused) = timeout(PATIENCE, removed.ended()).await.unwrap() else { panic!("it is refused") };
+    assert_eq!(refused.trouble, Trouble::DataDirectory, "{refused}");
+    assert!(refused.message.contains("node 2 was removed from the cluster"), "{refused}");
+    drop(removed);
+    // Its address is free for a new node, which gets an id of its own.
+    fs::remove_dir_all(&config.data).unwrap();
+    let peers = vec![cluster.addresses(1).unwrap().peer.to_string()];
+    let anew =
+        kv_server::Server::start(Config::joining(peers, config.members[&NodeId(2)].clone(), &config.data)).unwrap();
+    timeout(PATIENCE, anew.ready()).await.unwrap();
+    assert_eq!((anew.node(), anew.ending()), (Some(NodeId(5)), None));
+    // One that runs ends by itself.
+    admin(&cluster, 1).await.change_node(change(3, v1::Standing::Leaving)).await.unwrap();
+    let refused = failure(&cluster, 3).await;
+    assert!(refused.message.contains("node 3 was removed from the cluster"), "{refused}");
+    read_all(&client, 0..20).await;
+}
+
+#[tokio::test]
+async fn nodes_begin_with_the_newest_map_and_can_do_without_it() {
+    let mut cluster = cluster(3, |_| {}).await;
+    let client = cluster.client().await.unwrap();
+    write_all(&client, 0..10).await;
+    assert_eq!(join(&mut cluster).await, 4);
+    // A founding member that is started alone knows the fourth node from its own disk.
+    until("each node has stored the map", || async {
+        let has_stored = |node: u64| {
+            let bytes = fs::read(cluster.data(node).join("map")).unwrap_or_default();
+            let address = cluster.addresses(4).unwrap().peer.to_string();
+            bytes.windows(address.len()).any(|part| part == address.as_bytes())
+        };
+        (1..=4).all(has_stored).then_some(())
+    })
+    .await;
+    (1..=4).for_each(|node| cluster.kill(node).unwrap());
+    cluster.restart(1).unwrap();
+    until("node 1 serves its map", || async {
+        let mut admin = admin(&cluster, 1).await;
+        let map = admin.topology(v1::TopologyRequest::default()).await.ok()?.into_inner().map?;
+        (map.nodes.len() == 4).then_some(())
+    })
+    .await;
+    cluster.kill(1).unwrap();
+    // Damaged and missing ones count as none.
+    fs::write(cluster.data(1).join("map"), "damaged").unwrap();
+    fs::remove_file(cluster.data(2).join("map")).unwrap();
+    fs::remove_file(cluster.data(4).join("map")).unwrap();
+    (1..=4).for_each(|node| cluster.restart(node).unwrap());
+    ready(&cluster).await;
+    read_all(&client, 0..10).await;
+    for node in 1..=4 {
+        until("it has the map again", || async { (map(&cluster, node).await.nodes.len() == 4).then_some(()) }).await;
+    }
+}
+
+#[tokio::test]
+async fn a_wiped_node_hears_what_to_do_and_does_not_come_back_as_another() {
+    let mut cluster = cluster(3, |_| {}).await;
+    let client = cluster.client().await.unwrap();
+    write_all(&client, 0..10).await;
+    assert_eq!(join(&mut cluster).await, 4);
+    cluster.kill(4).unwrap();
+    fs::remove_dir_all(cluster.data(4)).unwrap();
+    cluster.restart(4).unwrap();
+    let refused = failure(&cluster, 4).await;
+    assert_eq!(refused.trouble, Trouble::DataDirectory, "{refused}");
+    assert!(
+        refused.message.contains("is its disk mounted?") && refused.message.contains("kv node remove 4"),
+        "{refused}"
+    );
+    // A founding member that is started as before hears it too.
+    cluster.kill(3).unwrap();
+    fs::remove_dir_all(cluster.data(3)).unwrap();
+    cluster.restart(3).unwrap();
+    let refused = failure(&cluster, 3).await;
+    assert!(refused.message.contains("wiped") && refused.message.contains("kv node remove 3"), "{refused}");
+    assert!(refused.message.contains("--join"), "{refused}");
+    read_all(&client, 0..10).await;
+}
+
+#[tokio::test]
+async fn directories_and_ways_to_start_that_do_not_go_together_are_refused() {
+    let mut cluster = cluster(1, |_| {}).await;
+    let directory = tempfile::tempdir().unwrap();
+    let to = |address: String, data: &str| Config {
+        peer_listen: Some("127.0.0.1:0".to_owned()),
+        ..Config::joining(vec![address], "127.0.0.1:1", directory.path().join(data))
+    };
+    let refused = |config: Config| {
+        let failure = kv_server::Server::start(config).unwrap_err();
+        (failure.trouble.exit_code(), failure.message)
+    };
+    let peer = cluster.addresses(1).unwrap().peer.to_string();
+    let (code, message) = refused(Config { node: NodeId(7), ..to(peer.clone(), "numbered") });
+    assert!(code == 2 && message.contains("leave --node out"), "{message}");
+    // It asks at a port for clients, which does not know the call, and waits.
+    let waiting = kv_server::Server::start(to(cluster.addresses(1).unwrap().client.to_string(), "waiting")).unwrap();
+    let reason = until("it says why it waits", || async {
+        waiting.unready().filter(|reason| reason.contains("another of its ports"))
+    })
+    .await;
+    assert!(reason.contains("waiting to join the cluster"), "{reason}");
+    drop(waiting);
+    let members = [(NodeId(1), "127.0.0.1:1".to_owned())];
+    let founding = Config {
+        peer_listen: Some("127.0.0.1:0".to_owned()),
+        ..Config::new(NodeId(1), members.into(), directory.path().join("waiting"))
+    };
+    let (code, message) = refused(founding);
+    assert!(code == 3 && message.contains("has asked to join"), "{message}");
+    // A member that joined may be started in either way.
+    let node = join(&mut cluster).await;
+    cluster.kill(node).unwrap();
+    let peers = [1, node].map(|node| (NodeId(node), cluster.addresses(node).unwrap().peer.to_string()));
+    cluster
+        .configure(node, |config| {
+            (config.join, config.peer_address) = (Vec::new(), None);
+            (config.node, config.members) = (NodeId(node), peers.into());
+        })
+        .unwrap();
+    cluster.restart(node).unwrap();
+    ready(&cluster).await;
+}
+
+#[tokio::test]
+async fn a_node_that_missed_the_answer_asks_again_and_gets_the_same_id() {
+    let mut cluster = cluster(1, |_| {}).await;
+    assert_eq!(join(&mut cluster).await, 2);
+    cluster.kill(2).unwrap();
+    let mut files = RealFiles::open(cluster.data(2)).unwrap();
+    let Ok(Some(StoredIdentity::Joiner(joined))) = StoredIdentity::load(&mut files) else { panic!("it has joined") };
+    // As if it had been killed before it stored the answer.
+    JoinerFile { admittance: None, ..joined.clone() }.store(&mut files).unwrap();
+    cluster.restart(2).unwrap();
+    ready(&cluster).await;
+    assert_eq!(cluster.server(2).unwrap().node(), Some(NodeId(2)));
+    assert_eq!(map(&cluster, 1).await.nodes.len(), 2);
+}
+
+#[tokio::test]
+async fn a_node_finds_the_others_after_they_have_moved() {
+    let directory = tempfile::tempdir().unwrap();
+    let start = || {
+        let change = |config: &mut Config| config.shards = 4;
+        TestCluster::start_with(3, Some(directory.path().to_owned()), change)
+    };
+    let mut cluster = start().await.unwrap();
+    let client = cluster.client().await.unwrap();
+    write_all(&client, 0..10).await;
+    assert_eq!(join(&mut cluster).await, 4);
+    drop(cluster);
+    // All ports are new now. The node that joined is started too.
+    let mut cluster = timeout(PATIENCE, start()).await.unwrap().unwrap();
+    assert_eq!(cluster.nodes().collect::<Vec<_>>(), [1, 2, 3, 4]);
+    let client = cluster.client().await.unwrap();
+    read_all(&client, 0..10).await;
+    // Now it begins with the map that admitted it, and a person tells it a single address.
+    cluster.kill(4).unwrap();
+    fs::remove_file(cluster.data(4).join("map")).unwrap();
+    let (contact, own) = (cluster.addresses(1).unwrap().peer, cluster.addresses(4).unwrap().peer);
+    cluster
+        .configure(4, |config| {
+            (config.node, config.members) = (NodeId(0), Default::default());
+            (config.join, config.peer_address) = (vec![contact.to_string()], Some(own.to_string()));
+        })
+        .unwrap();
+    cluster.restart(4).unwrap();
+    ready(&cluster).await;
+    let own = cluster.addresses(2).unwrap().peer.to_string();
+    until("it knows the new addresses", || async {
+        map(&cluster, 4).await.nodes.iter().any(|node| node.peer_address == own).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn shards_are_split_while_clients_write() {
+    let mut cluster = cluster(3, |_| {}).await;
+    until_level(&cluster, 1, Level::MEMBERS.0).await;
+    let client = cluster.client().await.unwrap();
+    write_all(&client, 0..300).await;
+    let admin = client.admin();
+    let writes = async {
+        // Each write must succeed, and each read give the last write.
+        for round in 0..u32::MAX {
+            let (key, value) = (format!("key-{}", round % 300), format!("value-{}", round % 300));
+            client.put(key.clone(), value.clone()).await.unwrap();
+            assert_eq!(client.get(key).await.unwrap().unwrap().value, value);
+        }
+    };
+    let splits = async {
+        for shard in [1, 2, 5] {
+            let progress = admin.split(ShardId(shard)).wait(PATIENCE).await.unwrap();
+            assert!(progress.is_done(), "shard {shard}: {progress}");
+        }
+    };
+    tokio::select! {
+        () = writes => {}
+        () = splits => {}
+    }
+    let layout = admin.layout().await.unwrap();
+    let arcs: Vec<_> = layout.shards.iter().filter_map(|shard| shard.arc.clone()).collect();
+    assert_eq!(arcs.len(), 7, "four shards of the founding, and three new ones");
+    assert!(layout.shards.iter().all(|shard| shard.nodes().len() == 3));
+
+    for node in 1..=3 {
+        cluster.kill(node).unwrap();
+        cluster.restart(node).unwrap();
+    }
+    ready(&cluster).await;
+    read_all(&client, 0..300).await;
+    write_all(&client, 0..300).await;
+}

@@ -1,0 +1,180 @@
+//! Tests how requests, leases and connections change the metrics of a cluster.
+
+use std::time::Duration;
+
+use kv_client::NodeId;
+use kv_proto::v1::{self, kv_client::KvClient};
+use kv_server::{Config, testing::TestCluster};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    sync::watch,
+};
+use tonic::Code;
+
+/// Only a test that fails waits so long.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+async fn scrape(cluster: &TestCluster, node: u64) -> String {
+    let address = cluster.addresses(node).unwrap().http.unwrap();
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: kv\r\nconnection: close\r\n\r\n").await.unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.unwrap();
+    answer
+}
+
+/// The sum over all nodes of the samples with each prefix.
+async fn sums<const N: usize>(cluster: &TestCluster, samples: [&str; N]) -> [f64; N] {
+    let mut texts = Vec::new();
+    for node in cluster.nodes() {
+        texts.push(scrape(cluster, node).await);
+    }
+    samples.map(|sample| {
+        let lines = texts.iter().flat_map(|text| text.lines()).filter_map(|line| line.strip_prefix(sample));
+        let values: Vec<f64> = lines.map(|rest| rest.rsplit(' ').next().unwrap().parse().unwrap()).collect();
+        assert!(values.len() >= texts.len(), "{sample} is not in all of {texts:?}");
+        values.iter().sum()
+    })
+}
+
+#[tokio::test]
+async fn each_request_counts_once_whichever_node_is_asked() {
+    let cluster = TestCluster::start(3).await.unwrap();
+    cluster.ready().await.unwrap();
+    let samples = [
+        "kv_requests_total ",
+        "kv_requests_failed_total{kind=\"Conflict\"}",
+        "kv_requests_failed_total{kind=\"Invalid\"}",
+        "kv_requests_failed_total",
+        "kv_request_seconds_count{method=\"put\",outcome=\"conflict\"}",
+        "kv_request_seconds_count{method=\"put\",outcome=\"ok\"}",
+        "kv_request_seconds_count{method=\"open_session\",outcome=\"refused\"}",
+        "kv_request_seconds_count",
+    ];
+    let before = sums(&cluster, samples).await;
+    let put = |key: &str| v1::PutRequest { key: key.to_owned().into(), value: "v".into(), ..Default::default() };
+    for node in cluster.nodes() {
+        let address = cluster.addresses(node).unwrap().client;
+        let mut client = KvClient::connect(format!("http://{address}")).await.unwrap();
+        client.put(put("k")).await.unwrap();
+        let absent = v1::PutRequest { condition: Some(v1::put_request::Condition::IfAbsent(true)), ..put("k") };
+        assert_eq!(client.put(absent).await.unwrap_err().code(), Code::FailedPrecondition);
+        assert_eq!(client.put(put("")).await.unwrap_err().code(), Code::InvalidArgument);
+        assert_eq!(
+            client.open_session(v1::OpenSessionRequest::default()).await.unwrap_err().code(),
+            Code::InvalidArgument
+        );
+    }
+    let after = sums(&cluster, samples).await;
+    let more: Vec<_> = after.iter().zip(before).map(|(after, before)| after - before).collect();
+    assert_eq!(more, [12.0, 3.0, 6.0, 9.0, 3.0, 3.0, 3.0, 12.0], "of {samples:?}");
+}
+
+/// An election outlasts a lease here in any case. `sim --leases` makes the moments in which a lease could be too long.
+#[tokio::test]
+async fn leases_answer_reads_before_and_after_leaders_are_cut_off() {
+    let cluster = TestCluster::start_with(3, None, |config| config.settings.read_lease = true).await.unwrap();
+    let client = cluster.client().await.unwrap();
+    for node in cluster.nodes() {
+        let [before] = sums(&cluster, ["kv_leased_reads_total "]).await;
+        let leased = async {
+            while sums(&cluster, ["kv_leased_reads_total "]).await == [before] {
+                client.get("k").deadline(PATIENCE).await.unwrap();
+            }
+        };
+        tokio::time::timeout(PATIENCE, leased).await.unwrap();
+        let others: Vec<u64> = cluster.nodes().filter(|other| *other != node).collect();
+        cluster.partition(&[node], &others).unwrap();
+        client.put("k", node.to_string()).deadline(PATIENCE).await.unwrap();
+        let mut cut_off =
+            KvClient::connect(format!("http://{}", cluster.addresses(node).unwrap().client)).await.unwrap();
+        let mut get = tonic::Request::new(v1::GetRequest { key: "k".into(), ..Default::default() });
+        get.set_timeout(Duration::from_millis(500));
+        // The node may pass the call on, which the partition does not prevent.
+        if let Ok(got) = cut_off.get(get).await {
+            assert_eq!(got.into_inner().entry.unwrap().value, node.to_string());
+        }
+        cluster.heal();
+    }
+}
+
+/// Passes on only the connections that speak HTTP/2.
+async fn proxy_for_http2(port: TcpListener, to: watch::Receiver<String>) {
+    loop {
+        let (mut caller, to) = (port.accept().await.unwrap().0, to.borrow().clone());
+        tokio::spawn(async move {
+            let mut first = [0];
+            if caller.peek(&mut first).await? == 1 && first == *b"P" {
+                tokio::io::copy_bidirectional(&mut caller, &mut TcpStream::connect(to).await?).await?;
+            }
+            std::io::Result::Ok(())
+        });
+    }
+}
+
+#[tokio::test]
+async fn peers_send_frames_where_they_can_and_grpc_through_a_proxy_for_http2() {
+    let (port, (target, to)) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), watch::channel(String::new()));
+    let proxy = port.local_addr().unwrap().to_string();
+    tokio::spawn(proxy_for_http2(port, to));
+    let behind_proxy = |config: &mut Config| {
+        target.send_replace(config.members.insert(NodeId(3), proxy.clone()).unwrap());
+    };
+    let mut cluster = TestCluster::start_with(3, None, behind_proxy).await.unwrap();
+    let has_frames = async |node| !scrape(&cluster, node).await.contains("\nkv_peer_framed_connections_total 0\n");
+    assert_eq!([has_frames(1).await, has_frames(2).await, has_frames(3).await], [true, true, false]);
+    cluster.kill(1).unwrap();
+    let client = cluster.client().await.unwrap();
+    for bytes in [1, 1_000_000] {
+        client.put("k", vec![7; bytes]).deadline(PATIENCE).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn the_manual_has_every_metric() {
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md")).unwrap();
+    let cluster = TestCluster::start(3).await.unwrap();
+    let text = scrape(&cluster, 1).await;
+    let names: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
+    assert!(names.len() > 50, "{names:?}");
+    for name in names {
+        assert!(page.contains(&format!("| `{name}`")) || page.contains(&format!("| `{name}{{")), "{name}");
+    }
+}
+
+#[tokio::test]
+async fn filters_answer_for_absent_keys_and_for_no_others_also_after_a_restart() {
+    let mut cluster = TestCluster::start_with(1, None, |config| config.settings.checkpoint_ticks = 2).await.unwrap();
+    let client = cluster.client().await.unwrap();
+    for number in 0..20 {
+        client.put(format!("present/{number}"), "v").await.unwrap();
+    }
+    let in_the_index = async {
+        while sums(&cluster, ["kv_shard_table_bytes{"]).await != [0.0] {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), in_the_index).await.unwrap();
+    for restarts in [false, true] {
+        if restarts {
+            cluster.kill(1).unwrap();
+            cluster.restart(1).unwrap();
+            cluster.ready().await.unwrap();
+        }
+        for number in 0..20 {
+            assert!(client.get(format!("present/{number}")).await.unwrap().is_some());
+        }
+        let samples = ["kv_index_filter_skipped_total ", "kv_index_filter_bytes ", "kv_memory_index_filter_max_bytes "];
+        let [before, ..] = sums(&cluster, samples).await;
+        // The engine answers while a checkpoint changes the filter, and a scrape may repeat the one before it.
+        let skipping = async {
+            while sums(&cluster, samples).await[0] < before + 20.0 {
+                assert!(client.get("absent").await.unwrap().is_none());
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(120), skipping).await.unwrap();
+        let [_, bytes, bytes_max] = sums(&cluster, samples).await;
+        assert!((8_192.0..bytes_max).contains(&bytes), "{bytes} of {bytes_max}");
+    }
+}

@@ -1,0 +1,161 @@
+//! Stops nodes while they are in use: one after the other, as in a rolling restart, and all at once.
+
+use std::{
+    cell::{Cell, RefCell},
+    time::Duration,
+};
+
+use kv_client::Client;
+use kv_proto::v1::{self, cluster_client::ClusterClient, kv_client::KvClient};
+use kv_server::{Ending, testing::TestCluster};
+use tokio::time::{Instant, sleep};
+use tonic::transport::Channel;
+
+/// Much longer than any step takes.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+async fn status(cluster: &TestCluster, node: u64) -> Option<v1::StatusResponse> {
+    let address = cluster.addresses(node).unwrap().client;
+    let mut client = ClusterClient::connect(format!("http://{address}")).await.ok()?;
+    Some(client.status(v1::StatusRequest {}).await.ok()?.into_inner())
+}
+
+/// The condition that `kv status --wait` waits for.
+async fn all_have_caught_up(cluster: &TestCluster) {
+    for node in cluster.nodes() {
+        while !status(cluster, node).await.is_some_and(|status| status.ready && status.caught_up == Some(true)) {
+            sleep(Duration::from_millis(20)).await;
+        }
+    }
+}
+
+/// The sum of all shards' terms, which shows the number of elections.
+async fn elections(cluster: &TestCluster) -> u64 {
+    let mut terms = std::collections::BTreeMap::new();
+    for node in cluster.nodes() {
+        for shard in status(cluster, node).await.unwrap().shards {
+            let term = terms.entry(shard.shard).or_insert(0);
+            *term = shard.term.max(*term);
+        }
+    }
+    terms.values().sum()
+}
+
+#[tokio::test]
+async fn a_rolling_restart_causes_no_errors() {
+    let mut cluster = TestCluster::start_with(3, None, |config| config.shards = 4).await.unwrap();
+    let client = cluster.client().await.unwrap();
+    let (is_over, written, longest) = (Cell::new(false), RefCell::new(Vec::new()), Cell::new(Duration::ZERO));
+    let call = |task: u64| {
+        let (client, is_over, written, longest) = (&client, &is_over, &written, &longest);
+        async move {
+            for number in (0..).take_while(|_| !is_over.get()) {
+                let (key, began) = (format!("{task}-{number}"), Instant::now());
+                client.put(&key, "v").deadline(PATIENCE).await.unwrap_or_else(|error| panic!("{key}: {error}"));
+                let read = client.get(&key).deadline(PATIENCE).await;
+                assert!(read.unwrap_or_else(|error| panic!("{key}: {error}")).is_some(), "{key} is lost");
+                longest.set(longest.get().max(began.elapsed()));
+                written.borrow_mut().push(key);
+            }
+        }
+    };
+    let restart_all = async {
+        all_have_caught_up(&cluster).await;
+        for node in 1..=3 {
+            let (before, goal) = (elections(&cluster).await, written.borrow().len() + 200);
+            let server = cluster.server(node).unwrap();
+            server.shutdown();
+            assert_eq!(server.ended().await, Ending::Shutdown);
+            while written.borrow().len() < goal {
+                sleep(Duration::from_millis(1)).await;
+            }
+            cluster.kill(node).unwrap();
+            cluster.restart(node).unwrap();
+            all_have_caught_up(&cluster).await;
+            // All its leaderships were transferred, so nobody had to wait for an election timeout.
+            let more = elections(&cluster).await - before;
+            assert!(more <= 2 * 5, "{more} elections of 5 shards for one restart");
+        }
+        is_over.set(true);
+    };
+    tokio::join!(futures_util::future::join_all((0..8).map(call)), restart_all);
+    println!("{} writes and reads, the longest pair took {:?}", written.borrow().len(), longest.get());
+    let written = written.into_inner();
+    for part in written.chunks(256) {
+        for (key, entry) in part.iter().zip(client.get_many(part).await) {
+            assert!(entry.unwrap().is_some(), "{key} was acknowledged and is lost");
+        }
+    }
+}
+
+#[tokio::test]
+async fn all_nodes_stop_at_once_without_an_election_and_lose_nothing() {
+    let mut cluster = TestCluster::start_with(3, None, |config| config.shards = 4).await.unwrap();
+    let client = cluster.client().await.unwrap();
+    let before = elections(&cluster).await;
+    for number in 0..50 {
+        client.put(format!("key-{number}"), "v").durability(kv_client::Durability::Async).await.unwrap();
+    }
+    cluster.nodes().for_each(|node| cluster.server(node).unwrap().shutdown());
+    for node in 1..=3 {
+        let server = cluster.server(node).unwrap();
+        assert_eq!(server.unready().as_deref(), Some("the node stops"));
+        assert_eq!(server.ended().await, Ending::Shutdown);
+    }
+    for node in 1..=3 {
+        cluster.kill(node).unwrap();
+    }
+    for node in 1..=3 {
+        cluster.restart(node).unwrap();
+    }
+    all_have_caught_up(&cluster).await;
+    let more = elections(&cluster).await - before;
+    assert!(more <= 4 * 5, "{more} elections of 5 shards");
+    for number in 0..50 {
+        assert!(client.get(format!("key-{number}")).await.unwrap().is_some(), "key-{number} is lost");
+    }
+}
+
+#[tokio::test]
+async fn a_stopping_node_finishes_the_calls_that_it_has_forwarded() {
+    let cluster = TestCluster::start_with(3, None, |config| config.shards = 1).await.unwrap();
+    let client = cluster.client().await.unwrap();
+    client.put("key", "1").await.unwrap();
+    let leader = leader(&client).await;
+    let others: Vec<u64> = cluster.nodes().filter(|node| *node != leader).collect();
+    let address = cluster.addresses(others[0]).unwrap();
+    let mut caller: KvClient<Channel> = KvClient::connect(format!("http://{}", address.client)).await.unwrap();
+    // Nothing can be decided until the logs of a majority answer.
+    others.iter().for_each(|node| cluster.faults(*node).unwrap().stall_log());
+    let put = v1::PutRequest { key: "key".into(), value: "2".into(), ..Default::default() };
+    let stop = async {
+        while status(&cluster, leader).await.unwrap().requests_outstanding == 0 {
+            sleep(Duration::from_millis(1)).await;
+        }
+        let server = cluster.server(others[0]).unwrap();
+        server.shutdown();
+        // New connections are refused before the last call is answered.
+        while tokio::net::TcpStream::connect(address.client).await.is_ok() {
+            sleep(Duration::from_millis(1)).await;
+        }
+        assert_eq!(server.unready().as_deref(), Some("the node stops"));
+        // The open call is not aborted meanwhile.
+        sleep(Duration::from_millis(500)).await;
+        others.iter().for_each(|node| cluster.faults(*node).unwrap().resume_log());
+        server.ended().await
+    };
+    let (put, ended) = tokio::join!(caller.put(put), stop);
+    assert!(put.unwrap().into_inner().revision.is_some());
+    assert_eq!(ended, Ending::Shutdown);
+    assert_eq!(client.get("key").await.unwrap().unwrap().value, "2");
+}
+
+async fn leader(client: &Client) -> u64 {
+    loop {
+        let status = client.status().await.unwrap();
+        if let Some(leader) = status.shards.iter().find(|shard| shard.shard.0 == 1).and_then(|shard| shard.leader) {
+            return leader.0;
+        }
+        sleep(Duration::from_millis(20)).await;
+    }
+}

@@ -1,0 +1,10 @@
+//! Clusters with TLS and users: who is served, wrong certificates, and changes while the cluster serves.
+
+mod accounts;
+mod changes;
+mod command_line;
+mod readers;
+mod rights;
+mod support;
+mod users;
+mod wrong;

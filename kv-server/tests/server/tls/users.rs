@@ -1,0 +1,160 @@
+//! Users come and go while nodes run, stop and join.
+
+use std::{fs, os::unix::fs::PermissionsExt, time::Duration};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use kv_client::{Client, ErrorKind, NodeId, Outcome, admin::Rights};
+use kv_proto::v1::{self, batch_request_message::Message, cluster_client::ClusterClient};
+use kv_server::{
+    Trouble,
+    testing::TestCluster,
+    tls::{ClientCertificates, TlsMode},
+};
+use tokio::time::timeout;
+use tonic::Code;
+
+use crate::tls::support::{Caller, PATIENCE, admin, client, until};
+
+fn writes(prefix: &str) -> Rights {
+    Rights::default().write(prefix)
+}
+
+async fn start(nodes: u64) -> TestCluster {
+    TestCluster::start_secure_with(nodes, None, |config| (config.shards, config.loops) = (1, 2)).await.unwrap()
+}
+
+#[tokio::test]
+async fn the_switch_needs_tls_at_every_member() {
+    let plain = TestCluster::start(1).await.unwrap();
+    let mixed = TestCluster::start_encrypted_with(3, None, |config| {
+        config.shards = 1;
+        config.tls.as_mut().unwrap().mode = if config.node == NodeId(3) { TlsMode::Accept } else { TlsMode::Require };
+    });
+    for (cluster, node) in [(plain, "node 1"), (mixed.await.unwrap(), "node 3")] {
+        let error = admin(&cluster).enable_authentication("admin", &[]).await.unwrap_err().to_string();
+        assert!(error.contains("--tls-mode require") && error.contains(node), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_user_that_is_kept_goes_on_over_the_switch_and_no_other() {
+    let cluster = TestCluster::start_encrypted_with(1, None, |config| config.shards = 1).await.unwrap();
+    let (admin, mut clients) = (admin(&cluster), Vec::new());
+    for name in ["app", "intruder"] {
+        let client = client(&cluster, admin.add_user(name, writes("a/")).await.unwrap().token.reveal());
+        client.put("b/1", "before").await.unwrap();
+        clients.push(client);
+    }
+    assert_eq!(admin.add_user("all", writes("")).await.unwrap_err().kind(), ErrorKind::Invalid);
+    let first = admin.enable_authentication("admin", &["app"]).await.unwrap();
+    clients[0].put("a/1", "after").await.unwrap();
+    let errors = [
+        clients[0].put("b/1", "after").await.err(),
+        clients[0].status().await.err(),
+        clients[0].admin().users().await.err(),
+        clients[1].get("a/1").await.err(),
+    ];
+    assert_eq!(
+        errors.map(|error| error.map(|error| (error.kind(), error.outcome()))),
+        [Some((ErrorKind::Denied, Outcome::NotApplied)); 4]
+    );
+    let url = |user| cluster.url().replace("kv://", &format!("kv://{user}:{}@", first.token.reveal()));
+    assert_eq!(Client::connect(url("app")).await.unwrap_err().kind(), ErrorKind::Denied);
+    assert_eq!(Client::connect(url("admin")).await.unwrap().get("b/1").await.unwrap().unwrap().value, "before");
+}
+
+#[tokio::test]
+async fn rights_that_are_taken_away_end_open_streams() {
+    let cluster = start(2).await;
+    let app = Caller::added(&cluster, "app", writes("a/")).await;
+    for revokes in [false, true] {
+        let hello = Message::Hello(v1::Hello { protocol: kv_proto::PROTOCOL, ..Default::default() });
+        let sent = stream::iter([v1::BatchRequestMessage { message: Some(hello) }]).chain(stream::pending());
+        let batches = app.kv(&cluster, 1).await.batch(app.request(sent)).await.unwrap().into_inner();
+        let mut watcher = ClusterClient::new(app.channel(cluster.addresses(2).unwrap().client).await);
+        let maps = watcher.watch_topology(app.request(v1::WatchTopologyRequest::default())).await.unwrap().into_inner();
+        let admin = admin(&cluster);
+        let changed =
+            if revokes { admin.revoke_user("app").await } else { admin.set_rights("app", writes("a/1")).await };
+        assert_eq!(changed.unwrap().unconfirmed, []);
+        assert_eq!([app.is_known(&cluster, 1).await, app.is_known(&cluster, 2).await], [!revokes; 2]);
+        let ends = async {
+            [batches.try_collect::<Vec<_>>().await.unwrap_err(), maps.try_collect::<Vec<_>>().await.unwrap_err()]
+        };
+        assert_eq!(
+            timeout(PATIENCE, ends).await.unwrap().map(|end| end.code()),
+            [Code::Unknown, Code::PermissionDenied]
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_misses_a_revocation_is_named_and_goes_by_its_stored_users_until_it_hears_another() {
+    let mut cluster = start(3).await;
+    let (app, nobody) =
+        (Caller::added(&cluster, "app", writes("a/")).await, Caller::named(cluster.certificates().unwrap(), &[]));
+    cluster.kill(3).unwrap();
+    assert_eq!(admin(&cluster).revoke_user("app").await.unwrap().unconfirmed, [NodeId(3)]);
+    [1, 2].into_iter().for_each(|node| cluster.kill(node).unwrap());
+    cluster.restart(3).unwrap();
+    assert!(app.is_known(&cluster, 3).await && !nobody.is_known(&cluster, 3).await);
+    cluster.restart(1).unwrap();
+    assert!(!app.is_known(&cluster, 1).await);
+    until(async || !app.is_known(&cluster, 3).await).await;
+}
+
+#[tokio::test]
+async fn a_damaged_file_of_users_opens_nothing_and_a_new_administrator_comes_through_the_directory() {
+    let directory = tempfile::tempdir().unwrap();
+    // Too long for the address of a socket.
+    let data = directory.path().join("d".repeat(120));
+    let start = || TestCluster::start_secure_with(1, Some(data.clone()), |_| {});
+    let token = admin(&start().await.unwrap()).add_user("app", writes("a/")).await.unwrap().token;
+    fs::write(data.join("1/users"), "").unwrap();
+    let refused = TestCluster::start_with(1, Some(data.clone()), |_| {}).await.unwrap_err();
+    assert!(refused.trouble == Trouble::Configuration && refused.message.contains("must require TLS"), "{refused}");
+    let cluster = start().await.unwrap();
+    client(&cluster, token.reveal()).put("a/1", "1").await.unwrap();
+
+    let (token, unconfirmed) = kv_server::new_administrator(&data.join("1"), "rescuer").unwrap();
+    let last = client(&cluster, &token).admin().acts().await.unwrap().pop().unwrap();
+    assert_eq!((&*last.what, &*last.address, unconfirmed.len()), ("new administrator rescuer", "data directory", 0));
+    assert_eq!(fs::metadata(data.join("1/admin.sock")).unwrap().permissions().mode() & 0o777, 0o600);
+}
+
+#[tokio::test]
+async fn a_node_that_joins_has_the_users_and_a_session_stays_its_owners_through_it() {
+    let mut cluster = start(1).await;
+    let (owner, other) =
+        (Caller::added(&cluster, "a", writes("k")).await, Caller::added(&cluster, "b", writes("k")).await);
+    let node = cluster.join().await.unwrap();
+    assert!(!Caller::named(cluster.certificates().unwrap(), &[]).is_known(&cluster, node).await);
+    let mut kv = owner.kv(&cluster, node).await;
+    let session =
+        kv.open_session(owner.request(v1::OpenSessionRequest { key: "k".into() })).await.unwrap().into_inner().session;
+    let put = v1::PutRequest {
+        key: "k".into(),
+        session: Some(v1::SessionStamp { session, sequence: 1, floor: 1 }),
+        ..Default::default()
+    };
+    for mut kv in [kv, owner.kv(&cluster, 1).await] {
+        assert_eq!(kv.put(owner.request(put.clone())).await.unwrap().into_inner().revision, Some(1));
+        assert_eq!(kv.put(other.request(put.clone())).await.unwrap_err().code(), Code::FailedPrecondition);
+    }
+}
+
+#[tokio::test]
+async fn tokens_rotate_and_a_node_may_ask_for_a_certificate_beside_them() {
+    let required = |config: &mut kv_server::Config| {
+        config.tls.as_mut().unwrap().client_certificates = ClientCertificates::Required
+    };
+    let cluster = TestCluster::start_secure_with(1, None, required).await.unwrap();
+    let mut tokens = vec![admin(&cluster).add_user("app", writes("a")).await.unwrap().token];
+    assert!(!Caller::with_token(&cluster, tokens[0].reveal()).is_known(&cluster, 1).await);
+    for (overlap, valid) in [(86_400, &[true, true][..]), (0, &[false, false, true])] {
+        tokens.push(admin(&cluster).rotate_token("app", Duration::from_secs(overlap)).await.unwrap().token);
+        for (token, is_valid) in tokens.iter().zip(valid) {
+            assert_eq!(client(&cluster, token.reveal()).get("a").await.is_ok(), *is_valid);
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! The first checkpoint of a shard that is split off, at a node that copies early, late, or while checkpoints go on.
+
+use kv_core::{
+    checkpoint::job::{CheckpointEvent, CheckpointJob},
+    command::{Action, Command, Condition, Write},
+    disk::StateStore,
+    level::Level,
+    ring,
+    shard_map::{ReplicaPlace, Split},
+    state::{
+        ShardState, Tree,
+        record::{Offshoot, StateHeader},
+    },
+    types::{Epoch, Key, LogIndex, NodeId, Position, ReplicaId, ShardId, Term, Value},
+};
+
+use crate::checkpoint::bench::{Bench, REPLICA, SHARD};
+
+const NEW: ReplicaId = ReplicaId(8);
+
+/// A replica of a shard with the whole ring.
+struct Parent {
+    bench: Bench,
+    state: ShardState,
+    keys: Vec<Key>,
+}
+
+fn split(child: u64, cut: u64) -> Box<Split> {
+    let replicas = vec![ReplicaPlace { replica: NEW, node: NodeId(1) }];
+    Box::new(Split { child: ShardId(child), cut: Position(cut), epoch: Epoch(child), replicas, ready: Vec::new() })
+}
+
+impl Parent {
+    fn new(keys: usize) -> Self {
+        let (index, term, arc) = (LogIndex(1), Term(1), ring::arcs(1).pop());
+        let header = StateHeader {
+            index,
+            term,
+            arc,
+            level: Level::MEMBERS,
+            terms: vec![(term, index)],
+            ..StateHeader::default()
+        };
+        let mut bench = Bench::new();
+        bench.load(index, None, Some(header.clone()));
+        let state = ShardState::from_header(header, Vec::new(), Vec::new()).expect("there are no records");
+        let mut parent = Self { bench, state, keys: Vec::new() };
+        parent.put(keys);
+        parent
+    }
+
+    fn put(&mut self, count: usize) {
+        let keys: Vec<_> =
+            (self.keys.len()..).take(count).map(|number| Key::new(format!("key-{number}")).expect("a key")).collect();
+        let action = Action::Put(Value::new("value").expect("a value"));
+        let write = |key: &Key| Write {
+            key: key.clone(),
+            action: action.clone(),
+            condition: Condition::Always,
+            return_previous: false,
+            session: None,
+        };
+        self.checkpoint(&keys.iter().map(write).map(Command::Write).collect::<Vec<_>>());
+        self.keys.extend(keys);
+    }
+
+    /// Applies an entry and confirms a checkpoint of it, while other jobs go on.
+    fn checkpoint(&mut self, commands: &[Command]) {
+        let (tree, index) = (Tree::new(&self.bench.store, REPLICA), self.state.applied().0.next());
+        self.state.apply(&tree, index, Term(1), commands, &mut Vec::new()).expect("the tree works");
+        let (table, header) = self.state.freeze();
+        self.bench.worker.submit(CheckpointJob::Write { shard: SHARD, replica: REPLICA, table, header });
+        while !self.bench.worker.is_idle() {
+            for event in self.bench.step().events {
+                if let CheckpointEvent::Durable { footer, .. } = event {
+                    self.bench.confirm(&footer);
+                }
+            }
+        }
+        self.state.drop_frozen(index);
+    }
+
+    fn split(&mut self, split: Box<Split>) -> Offshoot {
+        self.checkpoint(&[Command::Split(split)]);
+        self.state.header().offshoots.last().expect("the shard is split").clone()
+    }
+
+    /// Makes the new replica, loads it and checks its keys. Gives the number of records that the worker has handled.
+    fn carve_and_load(&mut self, offshoot: &Offshoot) -> usize {
+        let carve = CheckpointJob::Carve { from: REPLICA, to: NEW, offshoot: Box::new(offshoot.clone()) };
+        let load = || CheckpointJob::Load {
+            shard: offshoot.shard(),
+            replica: NEW,
+            at_least: offshoot.index,
+            install: None,
+            initial: None,
+        };
+        let (mut records, mut events) = (0, Vec::new());
+        for job in [carve, load()] {
+            self.bench.worker.submit(job);
+            while !self.bench.worker.is_idle() {
+                let step = self.bench.step();
+                (records, events) = (records + step.records, step.events);
+            }
+        }
+        assert!(matches!(events[..], [CheckpointEvent::Loaded { .. }]), "{events:?}");
+        let own = self.keys.iter().filter(|key| offshoot.arc().contains(ring::position(key.as_bytes())));
+        assert_eq!(self.bench.store.range(NEW, b"k", usize::MAX).expect("the tree is there").len(), own.count());
+        self.bench.worker.submit(load());
+        assert_eq!(
+            format!("{:?}", self.bench.run()),
+            format!("{events:?}"),
+            "a load that reads everything finds the same"
+        );
+        records
+    }
+}
+
+#[test]
+fn after_the_cut_only_the_last_changes_are_handled() {
+    let mut parent = Parent::new(10_000);
+    parent.bench.worker.submit(CheckpointJob::Prepare { from: REPLICA, to: NEW, split: split(2, 1 << 63) });
+    parent.put(500);
+    parent.put(10);
+    let offshoot = parent.split(split(2, 1 << 63));
+    let records = parent.carve_and_load(&offshoot);
+    assert!((10..=20).contains(&records), "{records}");
+}
+
+#[test]
+fn a_copy_from_before_an_earlier_split_is_not_used() {
+    let mut parent = Parent::new(100);
+    parent.bench.worker.submit(CheckpointJob::Prepare { from: REPLICA, to: NEW, split: split(3, 1 << 62) });
+    parent.bench.run();
+    parent.split(split(2, 1 << 63));
+    let offshoot = parent.split(split(3, 1 << 62));
+    parent.carve_and_load(&offshoot);
+}
+
+#[test]
+fn nothing_is_copied_once_the_split_is_settled() {
+    let mut parent = Parent::new(100);
+    let offshoot = Box::new(parent.split(split(2, 1 << 63)));
+    parent.checkpoint(&[Command::Settle(offshoot.shard())]);
+    parent.bench.worker.submit(CheckpointJob::Carve { from: REPLICA, to: NEW, offshoot });
+    let events = parent.bench.run();
+    assert!(matches!(events[..], [CheckpointEvent::CarveFailed { .. }]), "{events:?}");
+}
+
+#[test]
+fn a_start_removes_the_tree_of_a_deleted_copy_that_a_crash_has_brought_back() {
+    let bench = Parent::new(10).bench;
+    bench.store.reset(NEW).unwrap();
+    let mut bench = bench.restart();
+    bench.step();
+    assert_eq!(bench.store.trees(), [REPLICA]);
+}
+
+#[test]
+fn a_search_for_strays_that_fails_reports_those_that_it_has_passed() {
+    let mut parent = Parent::new(100);
+    let child = parent.split(split(2, 1)).shard();
+    parent.checkpoint(&[Command::Settle(child)]);
+    parent.bench.store.fail_read_after(2);
+    let (mut found, mut from) = (Vec::new(), Some(bytes::Bytes::new()));
+    while let Some(key) = from {
+        let header = Box::new(parent.state.header().clone());
+        parent.bench.worker.submit(CheckpointJob::FindStrays { shard: SHARD, replica: REPLICA, header, from: key });
+        let Some(CheckpointEvent::Strays { keys, next, .. }) = parent.bench.run().pop() else { panic!("no report") };
+        found.push(keys.len());
+        from = next;
+    }
+    assert!(found.len() == 2 && found[0] > 0 && found[0] + found[1] == 100, "{found:?}");
+}
+
+#[test]
+fn a_search_for_strays_does_not_end_in_a_tree_that_lacks_one() {
+    let mut parent = Parent::new(100);
+    let child = parent.split(split(2, 1)).shard();
+    parent.checkpoint(&[Command::Settle(child)]);
+    parent.bench.store.write(REPLICA, &[(b"kkey-7", None)]).expect("the tree works");
+    let (header, from) = (Box::new(parent.state.header().clone()), bytes::Bytes::new());
+    parent.bench.worker.submit(CheckpointJob::FindStrays { shard: SHARD, replica: REPLICA, header, from });
+    let events = parent.bench.run();
+    assert!(
+        matches!(events[..], [CheckpointEvent::TreeFailed { .. }, CheckpointEvent::Strays { next: Some(_), .. }]),
+        "{events:?}"
+    );
+}

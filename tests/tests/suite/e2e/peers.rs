@@ -1,0 +1,293 @@
+//! A connection that is not from a peer is refused with the reason, and false messages of a peer do no harm.
+
+use kv_proto::v1::{
+    self, ConnectionKind, Envelope, PeerBatch, PeerHello, PeerMessage, RaftMessage, RaftMessageType, RefusalReason,
+    envelope::Content, peer_client::PeerClient, peer_message::Body,
+};
+use std::{collections::BTreeMap, fs, io, net::SocketAddr, path::Path};
+
+use kv_core::{identity::STARTS_PATH, types::NodeId};
+use kv_server::{Config, Ending, Failure, Server, Trouble, testing::TestCluster};
+use prost::Message;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    sync::mpsc,
+    time::timeout,
+};
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::e2e::{
+    raw,
+    support::{PATIENCE, address, client, cluster, keys, until, whole},
+};
+
+/// A greeting of node 2 to node 1, as the real node would send it.
+async fn hello(cluster: &TestCluster) -> PeerHello {
+    let topology = raw::topology(&address(cluster, 1)).await;
+    let nodes = topology.map.unwrap().nodes;
+    PeerHello {
+        protocol: kv_proto::PROTOCOL,
+        cluster: topology.cluster,
+        node: 2,
+        incarnation: nodes.iter().find(|node| node.node == 2).unwrap().incarnation.clone(),
+        kind: ConnectionKind::Main.into(),
+        to: 1,
+        level: kv_core::level::Level::NEWEST.0,
+        ..Default::default()
+    }
+}
+
+/// The two ways in which peers send envelopes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum By {
+    Grpc,
+    Frames,
+}
+
+/// Sends envelopes as frames, and returns the first that comes back.
+async fn exchange_frames(address: SocketAddr, mut envelopes: mpsc::Receiver<Envelope>) -> Envelope {
+    let (mut read, mut write) = TcpStream::connect(address).await.unwrap().into_split();
+    tokio::spawn(async move {
+        write.write_all(raw::FRAMES_PREFACE).await?;
+        while let Some(envelope) = envelopes.recv().await {
+            write.write_all(&raw::peer_frame(&envelope.encode_to_vec())).await?;
+        }
+        io::Result::Ok(())
+    });
+    let mut answer = Vec::new();
+    while answer.is_empty() {
+        answer = vec![0; read.read_u32().await.unwrap() as usize];
+        read.read_exact(&mut answer).await.unwrap();
+    }
+    Envelope::decode(&answer[..]).unwrap()
+}
+
+/// Greets node 1 and returns its answer, with a sender for further messages.
+async fn greet(cluster: &TestCluster, by: By, hello: PeerHello) -> (Content, mpsc::Sender<Envelope>) {
+    let (outgoing, requests) = mpsc::channel(16);
+    outgoing.send(Envelope { content: Some(Content::Hello(hello)) }).await.unwrap();
+    if by == By::Frames {
+        let answer = timeout(PATIENCE, exchange_frames(cluster.addresses(1).unwrap().peer, requests)).await.unwrap();
+        return (answer.content.unwrap(), outgoing);
+    }
+    let channel = raw::channel(&cluster.addresses(1).unwrap().peer.to_string()).await;
+    let mut client = PeerClient::new(channel);
+    let mut answers = client.exchange(ReceiverStream::new(requests)).await.unwrap().into_inner();
+    let answer = timeout(PATIENCE, answers.message()).await.unwrap().unwrap().unwrap();
+    // The connection lives as long as this task reads from it.
+    tokio::spawn(async move { while let Ok(Some(_)) = answers.message().await {} });
+    (answer.content.unwrap(), outgoing)
+}
+
+#[tokio::test]
+async fn callers_that_are_no_peers_are_told_why() {
+    tokio::join!(are_told_why(By::Grpc), are_told_why(By::Frames));
+}
+
+async fn are_told_why(by: By) {
+    let cluster = cluster(3).await;
+    let right = hello(&cluster).await;
+    let (welcome, _) = greet(&cluster, by, right.clone()).await;
+    assert!(matches!(welcome, Content::Welcome(_)), "{welcome:?}");
+    for (hello, expected) in [
+        (PeerHello { protocol: 99, ..right.clone() }, RefusalReason::Protocol),
+        (PeerHello { cluster: vec![9; 16].into(), ..right.clone() }, RefusalReason::WrongCluster),
+        (PeerHello { to: 3, ..right.clone() }, RefusalReason::WrongNode),
+        (PeerHello { incarnation: vec![9; 16].into(), ..right.clone() }, RefusalReason::Wiped),
+        (PeerHello { node: 77, ..right.clone() }, RefusalReason::NotAMember),
+        (PeerHello { incarnation: vec![9; 5].into(), ..right.clone() }, RefusalReason::Protocol),
+        (PeerHello { start: 1, run: 9, ..right.clone() }, RefusalReason::OlderCopy),
+        // Of a recovery that this node has not heard of: it is refused for the time being.
+        (PeerHello { life: 1, life_run: 9, ..right.clone() }, RefusalReason::Protocol),
+    ] {
+        let (answer, _) = greet(&cluster, by, hello.clone()).await;
+        let Content::Refusal(refusal) = answer else { panic!("{hello:?} was answered {answer:?}") };
+        assert_eq!(refusal.reason(), expected, "{}", refusal.message);
+        assert!(!refusal.message.is_empty());
+        let http = cluster.addresses(1).unwrap().http.unwrap();
+        assert!(raw::counted(http, "kv_peers_refused_total", expected.as_str_name()).await > 0, "{expected:?}");
+    }
+}
+
+#[tokio::test]
+async fn what_no_peer_would_say_is_not_believed() {
+    tokio::join!(is_not_believed(By::Grpc), is_not_believed(By::Frames));
+}
+
+async fn is_not_believed(by: By) {
+    let cluster = cluster(3).await;
+    let client = client(&cluster).await;
+    whole(&cluster, &client).await;
+    for key in keys(20) {
+        client.put(&key, "unharmed").await.unwrap();
+    }
+    let map = until("the map has every node's address, and the newest level", || async {
+        let map = raw::topology(&address(&cluster, 1)).await.map.unwrap();
+        let is_raised = map.level == kv_core::level::Level::NEWEST.0;
+        (is_raised && map.nodes.iter().all(|node| !node.client_address.is_empty())).then_some(map)
+    })
+    .await;
+    let (welcome, outgoing) = greet(&cluster, by, hello(&cluster).await).await;
+    assert!(matches!(welcome, Content::Welcome(_)), "{welcome:?}");
+    for row in &map.shards {
+        let replica_of = |node| row.replicas.iter().find(|place| place.node == node).unwrap().replica;
+        let from_two = |kind: RaftMessageType| RaftMessage {
+            message_type: kind.into(),
+            to: replica_of(1),
+            from: replica_of(2),
+            term: 1,
+            ..RaftMessage::default()
+        };
+        let entry =
+            |index, term| v1::RaftEntry { index, term, data: vec![0xff; 40].into(), ..v1::RaftEntry::default() };
+        let gap = vec![entry(9_000_001, 1), entry(9_000_003, 1)];
+        let nonsense = [
+            RaftMessage { message_type: 99, ..from_two(RaftMessageType::Append) },
+            RaftMessage { to: 12_345, ..from_two(RaftMessageType::Append) },
+            RaftMessage { from: 12_345, ..from_two(RaftMessageType::Append) },
+            RaftMessage { index: 9_000_000, log_term: 1, entries: gap, ..from_two(RaftMessageType::Append) },
+            RaftMessage { commit: u64::MAX, ..from_two(RaftMessageType::Heartbeat) },
+            RaftMessage { index: u64::MAX, log_term: u64::MAX, ..from_two(RaftMessageType::AppendResponse) },
+            RaftMessage { context: vec![0xff; 64].into(), ..from_two(RaftMessageType::HeartbeatResponse) },
+            from_two(RaftMessageType::Snapshot),
+            from_two(RaftMessageType::Unspecified),
+        ];
+        let mut messages: Vec<_> = nonsense.into_iter().map(|raft| said(row.shard, Body::Raft(raft))).collect();
+        messages.push(PeerMessage { shard: row.shard, body: None });
+        messages.push(said(row.shard, Body::SnapshotChunk(v1::SnapshotChunk { stream: 5, ..Default::default() })));
+        messages.push(said(row.shard, Body::SnapshotOffer(v1::SnapshotOffer::default())));
+        messages.push(said(row.shard, Body::MapTell(v1::ShardMap { version: u64::MAX, ..Default::default() })));
+        messages.push(said(999, Body::ReadProbe(v1::ReadProbe { number: 1, is_watched: false })));
+        messages.push(said(0, Body::Founding(vec![0xff; 50].into())));
+        let batch = Content::Batch(PeerBatch { messages, start: 0 });
+        outgoing.send(Envelope { content: Some(batch) }).await.unwrap();
+    }
+    // A second greeting ends the connection. Invalid bytes end the connection of their sender.
+    outgoing.send(Envelope { content: Some(Content::Hello(hello(&cluster).await)) }).await.unwrap();
+    let peer = cluster.addresses(1).unwrap().peer.to_string();
+    raw::call_with_bytes(&peer, "/kv.v1.Peer/Exchange", &[0xff; 50]).await;
+    let http = cluster.addresses(1).unwrap().http.unwrap();
+    for (reason, times) in [
+        ("it is none that this version knows", map.shards.len()),
+        ("it is for another replica", map.shards.len()),
+        ("its sender is not the group's replica on that node", map.shards.len()),
+        ("an index or a term that no log reaches", map.shards.len()),
+        ("its entries are not contiguous", map.shards.len()),
+        ("it is about a shard that does not stand here", map.shards.len()),
+        ("it is no batch, and those are all that follows a greeting", 1),
+    ] {
+        until(reason, || async {
+            let count = raw::counted(http, "kv_peer_messages_refused_total", reason).await;
+            (count >= times as u64).then_some(())
+        })
+        .await;
+    }
+    assert!(raw::counted(http, "kv_peers_refused_total", RefusalReason::Protocol.as_str_name()).await > 0);
+    for entry in client.get_many(keys(20)).await {
+        assert_eq!(entry.unwrap().unwrap().value, "unharmed");
+    }
+    for key in keys(20) {
+        client.put(&key, "written after").await.unwrap();
+    }
+    whole(&cluster, &client).await;
+    assert_eq!(cluster.server(1).unwrap().ending(), None);
+    assert_eq!(raw::topology(&address(&cluster, 1)).await.map.unwrap(), map);
+}
+
+fn said(shard: u64, body: Body) -> PeerMessage {
+    PeerMessage { shard, body: Some(body) }
+}
+
+/// Copies a directory with its contents to a new path.
+fn copy(from: &Path, to: &Path) {
+    fs::create_dir(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let to = to.join(entry.file_name());
+        if entry.file_type().unwrap().is_dir() {
+            copy(&entry.path(), &to);
+        } else {
+            fs::copy(entry.path(), to).unwrap();
+        }
+    }
+}
+
+/// Waits until a node ends by itself, and returns the reason.
+async fn failure(server: &Server) -> Failure {
+    match timeout(PATIENCE, server.ended()).await.expect("the node ends") {
+        Ending::Failed(failure) => failure,
+        other => panic!("it did not fail: {other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn an_older_copy_of_a_data_directory_loses_no_acknowledged_write() {
+    let mut cluster = cluster(3).await;
+    let client = client(&cluster).await;
+    whole(&cluster, &client).await;
+    client.put("key", "old").await.unwrap();
+    cluster.kill(3).unwrap();
+    let older = cluster.directory().join("older");
+    copy(&cluster.data(3), &older);
+    cluster.restart(3).unwrap();
+    whole(&cluster, &client).await;
+    cluster.kill(1).unwrap();
+    client.put("key", "new").await.unwrap();
+    cluster.kill(3).unwrap();
+    cluster.kill(2).unwrap();
+    fs::remove_dir_all(cluster.data(3)).unwrap();
+    fs::rename(&older, cluster.data(3)).unwrap();
+    cluster.restart(1).unwrap();
+    cluster.restart(3).unwrap();
+    let refused = tokio::select! {
+        refused = failure(cluster.server(3).unwrap()) => refused,
+        entry = client.get("key") => panic!("node 1 and an older copy of node 3 answer {entry:?}"),
+    };
+    assert_eq!(refused.trouble, Trouble::DataDirectory, "{refused}");
+    assert!(refused.message.contains("is an older copy"), "{refused}");
+    cluster.kill(3).unwrap();
+    let again = cluster.restart(3).unwrap_err();
+    assert!(
+        again.trouble == Trouble::DataDirectory && again.message.contains("is a copy that must not be used"),
+        "{again}"
+    );
+    cluster.restart(2).unwrap();
+    assert_eq!(client.get("key").await.unwrap().unwrap().value, "new");
+}
+
+#[tokio::test]
+async fn of_two_processes_with_one_directory_the_second_ends() {
+    let mut cluster = cluster(3).await;
+    let client = client(&cluster).await;
+    whole(&cluster, &client).await;
+    cluster.kill(3).unwrap();
+    let second = cluster.directory().join("second");
+    copy(&cluster.data(3), &second);
+    cluster.restart(3).unwrap();
+    whole(&cluster, &client).await;
+    // The directory now looks as if it had just been copied as a whole.
+    fs::copy(cluster.data(3).join(STARTS_PATH), second.join(STARTS_PATH)).unwrap();
+    let peers = |node| (NodeId(node), cluster.addresses(node).unwrap().peer.to_string());
+    let mut config = Config::new(NodeId(3), cluster.nodes().map(peers).collect(), &second);
+    config.peer_listen = Some("127.0.0.1:0".to_owned());
+    let refused = failure(&Server::start(config.clone()).unwrap()).await;
+    assert_eq!(refused.trouble, Trouble::DataDirectory, "{refused}");
+    assert!(refused.message.contains("another process runs as node 3"), "{refused}");
+    let again = Server::start(config).unwrap_err();
+    assert!(again.message.contains("is a copy that must not be used"), "{again}");
+    assert_eq!(cluster.server(3).unwrap().ending(), None);
+    whole(&cluster, &client).await;
+}
+
+#[tokio::test]
+async fn a_node_that_the_cluster_was_founded_without_hears_that_it_cannot_join() {
+    let cluster = cluster(3).await;
+    let peers = |node| (NodeId(node), cluster.addresses(node).unwrap().peer.to_string());
+    let mut members: BTreeMap<_, _> = cluster.nodes().map(peers).collect();
+    members.insert(NodeId(4), "127.0.0.1:1".to_owned());
+    let mut config = Config::new(NodeId(4), members, cluster.directory().join("4"));
+    config.peer_listen = Some("127.0.0.1:0".to_owned());
+    let refused = failure(&Server::start(config).unwrap()).await;
+    assert_eq!(refused.trouble, Trouble::Configuration, "{refused}");
+    assert!(refused.message.contains("was founded with 3 members (1, 2, 3), and node 4 can't join"), "{refused}");
+}

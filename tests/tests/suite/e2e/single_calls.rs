@@ -1,0 +1,204 @@
+//! Single calls under faults, as a client in any language sees them: which may be repeated, and with which effect.
+
+use futures_util::future::join_all;
+use kv_proto::{
+    status::PUSHBACK,
+    v1::{
+        Consistency, DeleteRequest, ErrorKind, GetRequest, OpenSessionRequest, Outcome, PutRequest, SessionStamp,
+        op::Operation, previous, put_request::Condition, result,
+    },
+};
+use tonic::{Code, Request, Status};
+
+use crate::e2e::{
+    raw::{self, Stream},
+    support::{PATIENCE, address, cluster, keys, until},
+};
+
+fn pushback(status: &Status) -> Option<i32> {
+    status.metadata().get(PUSHBACK).map(|value| value.to_str().unwrap().parse().unwrap())
+}
+
+fn patiently<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.set_timeout(PATIENCE);
+    request
+}
+
+/// A node that does not lead the key's shard, and the leader.
+async fn follower_and_leader(cluster: &kv_server::testing::TestCluster, key: &str) -> (u64, u64) {
+    let position = kv_core::ring::position(key.as_bytes()).0;
+    let topology = raw::topology(&address(cluster, 1)).await;
+    let row = topology.map.unwrap().shards.into_iter().find(|row| {
+        let arc = row.arc.unwrap_or_default();
+        row.arc.is_some() && (arc.first..=arc.last).contains(&position)
+    });
+    let client = cluster.client().await.unwrap();
+    let shard = row.unwrap().shard;
+    until("the shard has a leader", || async {
+        let status = client.status().await.unwrap();
+        let leader = status.shards.iter().find(|status| status.shard.0 == shard)?.leader?.0;
+        let follower = cluster.nodes().find(|node| *node != leader && cluster.server(*node).is_some())?;
+        Some((follower, leader))
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_write_that_may_have_happened_is_never_repeated_by_itself() {
+    let mut cluster = cluster(3).await;
+    let alone = raw::unary(&address(&cluster, 1)).await;
+    for key in keys(30) {
+        alone.clone().put(patiently(raw::put(key, "before"))).await.unwrap();
+    }
+    cluster.kill(2).unwrap();
+    cluster.kill(3).unwrap();
+    let puts = keys(30).map(|key| {
+        let mut alone = alone.clone();
+        async move {
+            let mut request = Request::new(raw::put(key, "after"));
+            request.metadata_mut().insert(kv_proto::HERE_ONLY, 1.into());
+            alone.put(request).await.unwrap_err()
+        }
+    });
+    let failed = join_all(puts).await;
+    for status in &failed {
+        let detail = raw::detail(status);
+        match detail.outcome() {
+            Outcome::NotApplied => assert_eq!(status.code(), Code::Unavailable, "{status:?}"),
+            _ => {
+                assert!(matches!(status.code(), Code::Unknown | Code::DeadlineExceeded), "{status:?}");
+                assert_eq!(pushback(status), Some(-1), "{status:?}");
+            }
+        }
+    }
+    let unknown = failed.iter().filter(|status| raw::detail(status).outcome() == Outcome::Unknown).count();
+    assert!(unknown > 0, "node 1 led none of the shards");
+}
+
+#[tokio::test]
+async fn a_write_in_a_session_runs_once_however_often_and_wherever_it_is_sent() {
+    let mut cluster = cluster(3).await;
+    for (number, opener) in (1..=3).enumerate() {
+        let key = format!("lock-{number}");
+        let mut opens_at = raw::unary(&address(&cluster, opener)).await;
+        let open = OpenSessionRequest { key: key.clone().into() };
+        let session = opens_at.open_session(patiently(open)).await.unwrap().into_inner().session;
+        let stamp = |sequence| Some(SessionStamp { session, sequence, floor: sequence });
+        let condition = Some(Condition::IfAbsent(true));
+        let put = PutRequest { condition, session: stamp(1), ..raw::put(key.clone(), "mine") };
+        let mut revisions = Vec::new();
+        for node in 1..=3 {
+            let mut client = raw::unary(&address(&cluster, node)).await;
+            revisions.push(client.put(patiently(put.clone())).await.unwrap().into_inner().revision);
+        }
+        let (follower, leader) = follower_and_leader(&cluster, &key).await;
+        cluster.kill(leader).unwrap();
+        let mut client = raw::unary(&address(&cluster, follower)).await;
+        revisions.push(client.put(patiently(put.clone())).await.unwrap().into_inner().revision);
+        assert!(revisions[0] > Some(0) && revisions.iter().all(|revision| *revision == revisions[0]), "{revisions:?}");
+        // With the next number it is another write.
+        let put = PutRequest { session: stamp(2), ..put };
+        let status = client.put(patiently(put.clone())).await.unwrap_err();
+        assert_eq!(raw::detail(&status).kind(), ErrorKind::Conflict);
+        // The first write is below the floor by now, and its answer is forgotten.
+        let old = PutRequest { session: stamp(1), ..put };
+        assert_eq!(client.put(patiently(old)).await.unwrap_err().code(), Code::InvalidArgument);
+        cluster.restart(leader).unwrap();
+        cluster.ready().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_session_is_opened_for_a_key() {
+    let cluster = cluster(1).await;
+    let mut client = raw::unary(&address(&cluster, 1)).await;
+    let status = client.open_session(OpenSessionRequest::default()).await.unwrap_err();
+    assert_eq!((status.code(), raw::detail(&status).kind()), (Code::InvalidArgument, ErrorKind::Invalid));
+}
+
+#[tokio::test]
+async fn a_conflict_brings_what_the_key_holds_to_who_asked_for_it() {
+    let cluster = cluster(3).await;
+    let long = "v".repeat(5_000);
+    for node in 1..=3 {
+        let mut client = raw::unary(&address(&cluster, node)).await;
+        for (key, value) in [(format!("short-{node}"), "held"), (format!("long-{node}"), long.as_str())] {
+            let revision = client.put(patiently(raw::put(key.clone(), value.to_owned()))).await.unwrap();
+            let revision = revision.into_inner().revision;
+            let condition = Some(Condition::IfAbsent(true));
+            let put = PutRequest { condition, return_previous: true, ..raw::put(key.clone(), "x") };
+            let told = raw::detail(&client.put(patiently(put.clone())).await.unwrap_err());
+            assert_eq!((told.kind(), told.current), (ErrorKind::Conflict, revision));
+            let entry = told.current_entry.map(|entry| (Some(entry.revision), entry.value));
+            let fits = value.len() < 4_096;
+            assert_eq!(entry, fits.then(|| (revision, value.to_owned().into())), "at node {node}");
+            let unasked = PutRequest { return_previous: false, ..put.clone() };
+            assert_eq!(raw::detail(&client.put(patiently(unasked)).await.unwrap_err()).current_entry, None);
+
+            // An answer on a stream has room for an entry of any size.
+            let (_, leader) = follower_and_leader(&cluster, &key).await;
+            let mut stream = Stream::to(&address(&cluster, leader)).await;
+            let shard = shard_of(&stream, &key);
+            let told = stream.refused(shard, 0, Operation::Put(put)).await;
+            assert_eq!(told.current_entry.unwrap().value, value);
+        }
+        // An absent key has no entry.
+        let condition = Some(kv_proto::v1::delete_request::Condition::IfRevision(7));
+        let delete = DeleteRequest { key: "nothing".into(), condition, return_previous: true, ..Default::default() };
+        let told = raw::detail(&client.delete(patiently(delete)).await.unwrap_err());
+        assert_eq!((told.kind(), told.current, told.current_entry), (ErrorKind::Conflict, Some(0), None));
+    }
+}
+
+fn shard_of(stream: &Stream, key: &str) -> u64 {
+    let position = kv_core::ring::position(key.as_bytes()).0;
+    let map = stream.welcome.map.as_ref().unwrap();
+    let row = map.shards.iter().find(|row| row.arc.is_some_and(|arc| (arc.first..=arc.last).contains(&position)));
+    row.unwrap().shard
+}
+
+#[tokio::test]
+async fn a_read_that_allows_no_age_is_answered_by_the_leader() {
+    let cluster = cluster(3).await;
+    let asks = GetRequest { consistency: Consistency::Bounded.into(), age_ms_max: 0, ..raw::get("hello") };
+    for node in 1..=3 {
+        let mut client = raw::unary(&address(&cluster, node)).await;
+        client.put(patiently(raw::put("hello", format!("by {node}")))).await.unwrap();
+        let read = client.get(patiently(asks.clone())).await.unwrap().into_inner();
+        assert_eq!((read.entry.unwrap().value, read.age_ms), (format!("by {node}").into(), Some(0)));
+    }
+    let (follower, leader) = follower_and_leader(&cluster, "hello").await;
+    let mut stream = Stream::to(&address(&cluster, follower)).await;
+    let shard = shard_of(&stream, "hello");
+    let refused = stream.refused(shard, 0, Operation::Get(asks.clone())).await;
+    assert_eq!((refused.kind(), refused.leader), (ErrorKind::NotOwner, leader));
+    let answer = Stream::to(&address(&cluster, leader)).await.ask(shard, 0, Operation::Get(asks)).await;
+    assert!(matches!(answer, result::Result::Get(read) if read.age_ms == Some(0)));
+}
+
+#[tokio::test]
+async fn what_was_handed_to_a_node_that_hangs_is_asked_of_the_next_leader() {
+    let cluster = cluster(3).await;
+    let (follower, leader) = follower_and_leader(&cluster, "hello").await;
+    let mut client = raw::unary(&address(&cluster, follower)).await;
+    let open = OpenSessionRequest { key: "hello".into() };
+    let session = client.open_session(patiently(open)).await.unwrap().into_inner().session;
+    client.put(patiently(raw::put("hello", "world"))).await.unwrap();
+    let faults = cluster.faults(leader).unwrap();
+    faults.pause();
+    // The old leader stays paused until the read is answered.
+    let read = client.get(patiently(raw::get("hello"))).await.unwrap().into_inner();
+    assert_eq!(read.entry.unwrap().value, "world");
+    faults.resume();
+    let (follower, leader) = follower_and_leader(&cluster, "hello").await;
+    let mut client = raw::unary(&address(&cluster, follower)).await;
+    let faults = cluster.faults(leader).unwrap();
+    faults.pause();
+    let stamp = SessionStamp { session, sequence: 1, floor: 1 };
+    let put = PutRequest { session: Some(stamp), return_previous: true, ..raw::put("hello", "you") };
+    let written = client.put(patiently(put)).await.unwrap().into_inner();
+    faults.resume();
+    let previous = written.previous.unwrap().state;
+    assert!(matches!(previous, Some(previous::State::Entry(entry)) if entry.value == "world"));
+}

@@ -1,0 +1,5 @@
+//! Everything made with a release still works: its data directories open completely, and a program that uses its whole
+//! client API compiles and runs.
+
+mod client_api;
+mod data;
