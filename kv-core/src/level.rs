@@ -34,6 +34,8 @@ impl Level {
     pub const FIRST: Self = Self(1);
     /// The level from which on members can change.
     pub const MEMBERS: Self = Self(2);
+    /// The level from which on a shard's state has generations.
+    pub const GENERATIONS: Self = Self(3);
     /// The level of this build.
     pub const NEWEST: Self = Self::MEMBERS;
 
