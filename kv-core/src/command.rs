@@ -20,9 +20,12 @@ pub use self::{
 };
 use crate::{
     counter::NotCounted,
+    leap::Leap,
     level::Level,
     shard_map::{NodeDescription, Split},
-    types::{Entry, Key, LogIndex, LogTime, Position, Revision, Sequence, SessionId, ShardId, Ttl, UserId, Value},
+    types::{
+        Entry, Generation, Key, LogIndex, LogTime, Position, Revision, Sequence, SessionId, ShardId, Ttl, UserId, Value,
+    },
 };
 
 /// One command of an entry.
@@ -46,13 +49,19 @@ pub enum Command {
     Mark,
     /// Raises the level of the shard's state. Not in the meta shard, whose level [`ClusterCommand::Raise`] raises.
     Raise(Level),
-    /// The first command after a recovery from the loss of a majority: raises the level, and lets revisions and sessions
-    /// count on from far above all that the lost replicas may have given. Not in the meta shard.
+    /// Begins a generation, and raises the state to the level that has them. Not in the meta shard.
+    BeginGeneration(Generation),
+    /// Drops the least recently used sessions until all take at most so many bytes of memory.
+    TrimSessions(u64),
+    /// The first command after a recovery from the loss of a majority: raises the level, and lets revisions count on from far
+    /// above all that the lost replicas may have given. Not in the meta shard.
     Recover {
         /// The level.
         level: Level,
         /// The last position of the shard's arc from now on. It differs from the present one only around a split.
         last: Position,
+        /// The leap, from level 3 on. Below, revisions and sessions leap by a constant.
+        leap: Option<Leap>,
     },
     /// Gives a part of the shard's arc to a new shard. Does nothing if that is done already. Not in the meta shard.
     Split(Box<Split>),
@@ -67,23 +76,26 @@ pub enum Command {
 }
 
 impl Command {
-    /// Whether a build needs [`Level::MEMBERS`] to read it.
-    fn needs_members(&self) -> bool {
+    /// The level that a build needs to read it.
+    #[inline]
+    #[must_use]
+    pub fn level(&self) -> Level {
         match self {
-            Self::Write(write) => write.owner().is_some() || write.action.is_extended(),
-            Self::OpenSession(user) => *user != UserId::NOBODY,
-            Self::DescribeNode(_) | Self::Mark => false,
-            Self::Transact(_)
+            Self::Write(write) if write.owner().is_some() => write.action.level().max(Level::MEMBERS),
+            Self::Write(write) => write.action.level(),
+            Self::OpenSession(UserId::NOBODY) | Self::DescribeNode(_) | Self::Mark => Level::FIRST,
+            Self::OpenSession(_)
+            | Self::Transact(_)
             | Self::Step(_)
             | Self::Time(_)
             | Self::Expire(_)
-            | Self::Raise(_)
-            | Self::Recover { .. }
             | Self::Split(_)
             | Self::Settle(_)
             | Self::Discard(_)
-            | Self::Swept(_)
-            | Self::Cluster(_) => true,
+            | Self::Swept(_) => Level::MEMBERS,
+            Self::Raise(level) | Self::Recover { level, .. } => (*level).max(Level::MEMBERS),
+            Self::BeginGeneration(_) | Self::TrimSessions(_) => Level::GENERATIONS,
+            Self::Cluster(command) => command.level(),
         }
     }
 
@@ -180,7 +192,13 @@ impl Action {
         matches!(self, Self::Renew(_) | Self::Increment(..))
     }
 
-    /// Whether it needs [`Level::MEMBERS`].
+    /// The level that a build needs to read it.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        if self.is_extended() { Level::MEMBERS } else { Level::FIRST }
+    }
+
+    /// Whether it is more than a plain put or delete.
     #[must_use]
     pub fn is_extended(&self) -> bool {
         !matches!(self, Self::Put(_) | Self::Delete)
@@ -256,6 +274,8 @@ pub enum CommandOutcome {
     Marked,
     /// The shard's state has the level, or had it already.
     Raised,
+    /// The sessions take no more memory than was asked for.
+    Trimmed,
     /// The shard goes on after a recovery.
     Recovered,
     /// The shard is split, or what it has left of a split is gone. That may have been so before.

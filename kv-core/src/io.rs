@@ -156,7 +156,8 @@ pub enum Operation {
     /// Runs a step of a transaction over shards. Only nodes ask for it.
     Step(Box<Step>),
     /// Opens a session with the shard, for this user.
-    OpenSession(UserId),
+    /// With a key, it is opened only if that key's writes can run in it.
+    OpenSession(UserId, Option<Key>),
     /// Waits until a write is durable, or says that it is lost.
     WaitDurable {
         /// The write.
@@ -183,17 +184,18 @@ impl Operation {
             Self::Changes(request) => Need::ReadRange(&request.range),
             Self::Transact(transaction) => Need::Transact(transaction),
             Self::Write { write, .. } => Need::Write(write.key.as_bytes()),
-            Self::OpenSession(_) | Self::WaitDurable { .. } => Need::Any,
+            Self::OpenSession(..) | Self::WaitDurable { .. } => Need::Any,
             Self::Step(_) | Self::ChangeCluster(_) | Self::TransferLeader { .. } => Need::Admin,
         }
     }
 
-    /// Whether it writes an entry that needs [`Level::MEMBERS`].
+    /// The level that the entry needs which it writes.
     #[must_use]
-    pub fn needs_members(&self) -> bool {
+    pub fn level(&self) -> Level {
         match self {
-            Self::Write { write, .. } => write.action.is_extended(),
-            operation => matches!(operation, Self::Transact(_) | Self::Step(_)),
+            Self::Write { write, .. } => write.action.level(),
+            Self::Transact(_) | Self::Step(_) => Level::MEMBERS,
+            _ => Level::FIRST,
         }
     }
 
@@ -215,7 +217,7 @@ impl Operation {
     /// Names the user whose session it opens or uses.
     pub fn set_user(&mut self, caller: UserId) {
         match self {
-            Self::OpenSession(user) => *user = caller,
+            Self::OpenSession(user, _) => *user = caller,
             Self::Write { write: Write { session: Some(stamp), .. }, .. } => stamp.user = caller,
             Self::Transact(transaction) => transaction.session.iter_mut().for_each(|stamp| stamp.user = caller),
             _ => {}

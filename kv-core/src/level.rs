@@ -8,6 +8,7 @@
 //! |---|---|
 //! | 1 | all that release 0.1.0 writes |
 //! | 2 | entries that change the members of a group, or the cluster; batches of commands and state headers of format 2; blocks of the log of version 2; nodes that joined after the founding; users, and sessions that belong to them |
+//! | 3 | batches of commands of format 3; generations in state headers; blocks of the log of version 3 |
 //!
 //! Invariant: nothing that needs a level is written or sent before the cluster has it. A build of a lower level is
 //! refused from then on: it could not read the entries that it would get.
@@ -19,7 +20,7 @@
 //! Invariant: from the first record on that needs a level, every block of a node's log has the version of that level. An
 //! older build that is started on such a directory ends, and changes nothing.
 //!
-//! *For the next level*: the cluster's level may only be raised again when all shards have the last one.
+//! A cluster or a shard may skip a level: it rises to the lowest level of the members' builds.
 
 use std::fmt;
 
@@ -37,7 +38,7 @@ impl Level {
     /// The level from which on a shard's state has generations.
     pub const GENERATIONS: Self = Self(3);
     /// The level of this build.
-    pub const NEWEST: Self = Self::MEMBERS;
+    pub const NEWEST: Self = Self::GENERATIONS;
 
     /// Reads a level that was written as a varint.
     ///

@@ -36,6 +36,7 @@ pub mod disk;
 pub mod error;
 pub mod founding;
 pub mod identity;
+pub mod leap;
 pub mod level;
 #[cfg(kv_mutants)]
 pub mod mutants;

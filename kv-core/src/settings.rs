@@ -92,6 +92,11 @@ pub struct Settings {
 const SHRUNK_BYTES_LEAST: usize = 2 * 1024 * 1024;
 
 impl Settings {
+    /// Most bytes of the sessions of all shards of a node: 256 MiB.
+    pub(crate) fn node_sessions_bytes_max(&self) -> usize {
+        self.session_bounds.bytes_max.saturating_mul(16)
+    }
+
     /// The longest read lease of this node's leaders: half an election timeout, or 0 without leases.
     #[must_use]
     pub fn lease_micros(&self) -> u64 {

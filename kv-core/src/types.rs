@@ -14,8 +14,33 @@ pub const KEY_BYTES_MAX: usize = 4 * 1024;
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 
 /// By how much numbers rise that a cluster gives, when it is recovered from the loss of a majority. The lost nodes may have
-/// given some that nobody knows any more: revisions, sessions, versions of maps and rows, and ids of replicas.
+/// given some that nobody knows any more: epochs of rows and ids of replicas. [`crate::leap`] has revisions and map versions.
 pub const RECOVERY_LEAP: u64 = 1 << 32;
+
+/// The random name of a stretch of a shard's history, which tells it from others that began with copies of the same disks.
+/// It has 40 bits, and is never 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Generation(pub u64);
+
+impl Generation {
+    /// A generation from a random number.
+    #[must_use]
+    pub fn draw(random: u64) -> Self {
+        Self((random >> 24).max(1))
+    }
+
+    /// The generation that a number stands for; 0 stands for none.
+    #[must_use]
+    pub fn of(number: u64) -> Option<Self> {
+        (number != 0).then_some(Self(number))
+    }
+
+    /// The number that stands for a generation, or for none.
+    #[must_use]
+    pub fn number(generation: Option<Self>) -> u64 {
+        generation.map_or(0, |generation| generation.0)
+    }
+}
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident) => {

@@ -216,7 +216,7 @@ mod tests {
             shard: ShardId(1),
             epoch: None,
             deadline: Time(0),
-            operation: Operation::OpenSession(UserId::NOBODY),
+            operation: Operation::OpenSession(UserId::NOBODY, None),
         };
         (ReplyTo::Call(sender), request)
     }

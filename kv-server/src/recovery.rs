@@ -8,6 +8,7 @@ use std::{
 
 use kv_core::{
     identity::Life,
+    leap::Leap,
     log::LogSettings,
     recovery::{Recovery, RecoveryError, Remains, carry_out, read_remains},
     shard_map::Standing,
@@ -85,7 +86,7 @@ impl LeftCluster {
             let message = format!("{path} is of node {node}, which the cluster had removed; leave it out");
             return Err(Failure::new(Trouble::DataDirectory, message));
         }
-        let recovery = Recovery::plan(&first.record, map, &remains);
+        let recovery = Recovery::plan(&first.record, map, &remains, leap()?);
         Ok(Self { cluster, directories, remains, recovery })
     }
 
@@ -123,9 +124,7 @@ impl LeftCluster {
     pub fn carry_out(self) -> Result<(), Failure> {
         let lives = self.remains.iter().map(|left| left.starts.life().number);
         let number = lives.max().unwrap_or_default() + 1;
-        let run = getrandom::u64().map_err(|error| {
-            Failure::new(Trouble::Internal, format!("the system provides no random numbers: {error}"))
-        })?;
+        let run = random()?;
         let (disks, _locks): (Vec<_>, Vec<_>) =
             self.directories.into_iter().map(|(_, directory)| directory.into_parts()).unzip();
         let (life, directories) = (Life { number, run }, self.remains.into_iter().zip(disks).collect());
@@ -140,6 +139,17 @@ impl LeftCluster {
             Failure { message, ..failure }
         })
     }
+}
+
+fn random() -> Result<u64, Failure> {
+    getrandom::u64()
+        .map_err(|error| Failure::new(Trouble::Internal, format!("the system provides no random numbers: {error}")))
+}
+
+/// The leap of a recovery at this moment.
+fn leap() -> Result<Leap, Failure> {
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    Ok(Leap::new(u64::try_from(since.as_micros()).unwrap_or(u64::MAX), random()?))
 }
 
 /// Checks that a directory is of the same cluster as the others, and of another node.

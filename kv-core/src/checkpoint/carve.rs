@@ -212,8 +212,7 @@ impl CarveTask {
                 let Some(arc) = header.arc.filter(|arc| arc.contains(split.cut)) else {
                     return Err(Damaged("the shard is split already".to_owned()).into());
                 };
-                let (index, term, revision, level) = (header.index, header.term, header.revision, header.level);
-                Offshoot { split: (**split).clone(), last: arc.last, index, term, revision, level, time: header.time }
+                Offshoot::of(split, arc.last, &header)
             }
         };
         let based_on = base.as_ref().map(|(footer, _)| (footer.header.index, footer.digest));

@@ -1,6 +1,6 @@
 //! Commands of the meta shard that change the members of the cluster and the plans for replicas, with their outcomes.
 //!
-//! All need [`Level::MEMBERS`]. Each but those for the ledger may be sent twice: the second time it changes nothing, or is refused.
+//! All need at least [`Level::MEMBERS`]. Each but those for the ledger may be sent twice: the second time it changes nothing, or is refused.
 
 use std::fmt;
 
@@ -225,6 +225,16 @@ const TAG_ACCEPT: u8 = 15;
 const TAG_LEDGER: u8 = 16;
 
 impl ClusterCommand {
+    /// The level that a build needs to read it.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        match self {
+            Self::Raise { level, .. } => (*level).max(Level::MEMBERS),
+            Self::Recover(map) => map.members.level.max(Level::MEMBERS),
+            _ => Level::MEMBERS,
+        }
+    }
+
     /// An estimate of its bytes in an entry, never too low, and at least 64.
     #[must_use]
     pub fn encoded_bytes_about(&self) -> usize {

@@ -8,18 +8,15 @@ use bytes::Bytes;
 use super::{Action, ClusterCommand, Command, Condition, SessionStamp, Transaction, Write, steps::Step};
 use crate::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_varint},
+    leap::Leap,
     level::Level,
     shard_map::{NodeDescription, Split},
-    types::{Key, LogIndex, LogTime, Position, Revision, Sequence, SessionId, ShardId, Ttl, UserId, Value},
+    types::{Generation, Key, LogIndex, LogTime, Position, Revision, Sequence, SessionId, ShardId, Ttl, UserId, Value},
 };
 
 /// Most commands in one batch. A batch with more does not decode, because the smallest command takes one byte in it and
 /// over a hundred in memory. A leader's batches are far smaller: see [`encoded_bytes_about`].
 pub const BATCH_COMMANDS_MAX: usize = 16_384;
-
-const FORMAT: u8 = 1;
-/// The format of a batch with a command that needs level 2.
-const FORMAT_MEMBERS: u8 = 2;
 
 const TAG_WRITE: u8 = 1;
 const TAG_OPEN_SESSION: u8 = 2;
@@ -37,6 +34,8 @@ const TAG_TRANSACT: u8 = 13;
 const TAG_TIME: u8 = 14;
 const TAG_EXPIRE: u8 = 15;
 const TAG_STEP: u8 = 16;
+const TAG_GENERATION: u8 = 17;
+const TAG_TRIM_SESSIONS: u8 = 18;
 
 const FLAG_DELETE: u8 = 1;
 const FLAG_ABSENT: u8 = 2;
@@ -60,13 +59,16 @@ pub fn encode_batch(commands: &[Command]) -> Bytes {
 /// The same, for commands that are not in one slice.
 pub(crate) fn encode_commands<'a>(commands: impl ExactSizeIterator<Item = &'a Command> + Clone) -> Bytes {
     let mut out = Vec::with_capacity(16 + commands.clone().map(encoded_bytes_about).sum::<usize>());
-    let needs_members = commands.clone().any(Command::needs_members);
-    put_u8(&mut out, if needs_members { FORMAT_MEMBERS } else { FORMAT });
+    put_u8(&mut out, u8::try_from(level_for(commands.clone()).0).unwrap_or(u8::MAX));
     put_varint(&mut out, commands.len() as u64);
     for command in commands {
         encode(command, &mut out);
     }
     out.into()
+}
+
+fn level_for<'a>(commands: impl Iterator<Item = &'a Command>) -> Level {
+    commands.map(Command::level).fold(Level::FIRST, Level::max)
 }
 
 /// The level that a build needs to read the data of a log entry.
@@ -84,8 +86,8 @@ pub fn decode_batch(data: &Bytes) -> Result<Vec<Command>, CodecError> {
         return Ok(Vec::new());
     }
     let mut reader = Reader::new(data.clone());
-    let format = reader.u8()?;
-    if !matches!(format, FORMAT | FORMAT_MEMBERS) {
+    let level = Level(reader.u8()?.into());
+    if !(Level::FIRST..=Level::NEWEST).contains(&level) {
         return Err(CodecError("a command batch of a known format"));
     }
     let count = reader.count(1)?;
@@ -99,8 +101,7 @@ pub fn decode_batch(data: &Bytes) -> Result<Vec<Command>, CodecError> {
         commands.push(decode(&mut reader)?);
     }
     reader.finish()?;
-    let needs_members = commands.iter().any(Command::needs_members);
-    if needs_members != (format == FORMAT_MEMBERS) {
+    if level_for(commands.iter()) != level {
         return Err(CodecError("the format that the commands of a batch need"));
     }
     Ok(commands)
@@ -122,6 +123,8 @@ pub fn encoded_bytes_about(command: &Command) -> usize {
         | Command::Mark
         | Command::Time(_)
         | Command::Raise(_)
+        | Command::BeginGeneration(_)
+        | Command::TrimSessions(_)
         | Command::Recover { .. }
         | Command::Settle(_)
         | Command::Swept(_) => 64,
@@ -168,10 +171,19 @@ fn encode(command: &Command, out: &mut Vec<u8>) {
             put_u8(out, TAG_RAISE);
             put_varint(out, u64::from(level.0));
         }
-        Command::Recover { level, last } => {
+        Command::BeginGeneration(generation) => {
+            put_u8(out, TAG_GENERATION);
+            put_varint(out, generation.0);
+        }
+        Command::TrimSessions(bytes) => {
+            put_u8(out, TAG_TRIM_SESSIONS);
+            put_varint(out, *bytes);
+        }
+        Command::Recover { level, last, leap } => {
             put_u8(out, TAG_RECOVER);
             put_varint(out, u64::from(level.0));
             put_varint(out, last.0);
+            leap.iter().flat_map(|leap| [leap.floor, leap.step]).for_each(|number| put_varint(out, number));
         }
         Command::Split(split) => {
             put_u8(out, TAG_SPLIT);
@@ -276,7 +288,16 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
         TAG_MARK => Ok(Command::Mark),
         TAG_DESCRIBE_NODE => Ok(Command::DescribeNode(NodeDescription::decode(reader)?)),
         TAG_RAISE => Ok(Command::Raise(Level::decode(reader)?)),
-        TAG_RECOVER => Ok(Command::Recover { level: Level::decode(reader)?, last: Position(reader.varint()?) }),
+        TAG_GENERATION => {
+            Generation::of(reader.varint()?).map(Command::BeginGeneration).ok_or(CodecError("a generation above 0"))
+        }
+        TAG_TRIM_SESSIONS => Ok(Command::TrimSessions(reader.varint()?)),
+        TAG_RECOVER => {
+            let (level, last) = (Level::decode(reader)?, Position(reader.varint()?));
+            let has_leap = level >= Level::GENERATIONS;
+            let leap = if has_leap { Some(Leap { floor: reader.varint()?, step: reader.varint()? }) } else { None };
+            Ok(Command::Recover { level, last, leap })
+        }
         TAG_SPLIT => Ok(Command::Split(Box::new(Split::decode(reader)?))),
         TAG_SETTLE => Ok(Command::Settle(ShardId(reader.varint()?))),
         TAG_DISCARD => {

@@ -18,10 +18,12 @@ use crate::{
 };
 
 /// The newest format of data directories that this version reads and writes. It grows when the stored data changes.
-pub const DATA_FORMAT: u32 = 2;
+pub const DATA_FORMAT: u32 = 3;
 /// The format of the identity of a node that takes part in the founding of its cluster. Those that join later have the
 /// next one, so that release 0.1.0, which could not work with them, refuses their directories and changes nothing.
 pub(super) const FORMAT_OF_FOUNDERS: u32 = 1;
+/// The format of the identity of a node that joins. Release 0.1.1 reads it, so the node can go back until the level rises.
+pub(super) const FORMAT_OF_JOINERS: u32 = 2;
 /// The path of the file in a data directory.
 pub const IDENTITY_PATH: &str = "identity";
 /// First bytes of the file.

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::{
-    DATA_FORMAT, FoundingRecord, IdentityError, IdentityFile,
-    identity_file::{self, FORMAT_OF_FOUNDERS},
+    FoundingRecord, IdentityError, IdentityFile,
+    identity_file::{self, FORMAT_OF_FOUNDERS, FORMAT_OF_JOINERS},
 };
 use crate::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_u128, put_varint},
@@ -106,7 +106,7 @@ impl JoinerFile {
     /// # Errors
     /// If it can't. Then the directory may have either of the two files, and the process must stop.
     pub fn store(&self, disk: &mut impl FileDisk) -> Result<(), DiskError> {
-        identity_file::write(disk, DATA_FORMAT, &self.encode())
+        identity_file::write(disk, FORMAT_OF_JOINERS, &self.encode())
     }
 }
 

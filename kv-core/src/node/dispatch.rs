@@ -215,7 +215,7 @@ impl<S: StateStore> Node<S> {
         {
             return outputs.push(Output::Reply { request: id, result: Err(error) });
         }
-        if self.keeper.map().members.level < Level::MEMBERS
+        if self.keeper.map().members.level < Level::NEWEST
             && let Err(error) = self.check_older_peers(&request.operation)
         {
             return outputs.push(Output::Reply { request: id, result: Err(error) });
@@ -253,10 +253,11 @@ impl<S: StateStore> Node<S> {
 
     /// Refuses an operation that needs a level for good, while peers are known to run an older build.
     fn check_older_peers(&self, operation: &Operation) -> Result<(), Error> {
-        if !operation.needs_members() {
+        let needed = operation.level();
+        if needed <= self.keeper.map().members.level {
             return Ok(());
         }
-        let is_older = |node: &NodeId| self.members.level_of(*node).is_some_and(|level| level < Level::MEMBERS);
+        let is_older = |node: &NodeId| self.members.level_of(*node).is_some_and(|level| level < needed);
         let older = self.keeper.map().nodes.iter().map(|node| node.node).filter(is_older);
         match older.map(|node| node.to_string()).collect::<Vec<_>>().join(", ") {
             names if names.is_empty() => Ok(()),

@@ -43,8 +43,8 @@ pub(super) struct MemberKeeper {
     is_first_start: bool,
     /// Silent nodes that a person has left out of the raise.
     left_out: BTreeSet<NodeId>,
-    /// This node leads the meta shard and has proposed to raise the cluster's level.
-    is_raising: bool,
+    /// This node leads the meta shard and has proposed to raise the cluster to this level.
+    raising: Option<Level>,
     /// The level that the shell was told to require.
     required: Level,
     /// The level of the log when it was opened.
@@ -76,7 +76,7 @@ impl MemberKeeper {
             has_met_older: false,
             is_first_start,
             left_out: BTreeSet::new(),
-            is_raising: false,
+            raising: None,
             required: Level::FIRST,
             log_level,
             tombstones,
@@ -125,6 +125,7 @@ impl<S: StateStore> Node<S> {
         }
         self.raise_cluster(outputs);
         self.raise_shards();
+        self.trim_sessions();
         if self.keeper.map().members.level >= Level::MEMBERS {
             self.tell_of_groups(outputs);
             self.tell_of_gone(outputs);
@@ -137,32 +138,31 @@ impl<S: StateStore> Node<S> {
         self.replicas.get(META_SHARD).is_some_and(|replica| replica.leads() && replica.state().is_some())
     }
 
-    /// The leader of the meta shard raises the cluster's level, once all members run a build of the next level.
+    /// The leader of the meta shard raises the cluster's level, once all members run a build of a higher one.
     fn raise_cluster(&mut self, outputs: &mut Vec<Output>) {
-        let newest = self.settings.level;
-        let is_due = self.leads_cluster() && self.keeper.map().members.level < newest;
-        self.members.is_raising &= is_due;
-        if !is_due || !(self.members.is_raising || self.may_raise(newest)) {
-            return;
-        }
-        point!(LevelRaised if !self.members.is_raising);
-        self.members.is_raising = true;
+        let present = self.keeper.map().members.level;
+        let is_due = self.leads_cluster() && present < self.settings.level;
+        let begun = self.members.raising.take().filter(|level| is_due && *level > present);
+        let agreed = || self.agreed_level().filter(|level| *level > present);
+        let Some(level) = begun.or_else(|| is_due.then(agreed)?) else { return };
+        point!(LevelRaised if begun.is_none());
+        self.members.raising = Some(level);
         self.require_level(outputs);
         let mut map = self.keeper.map().clone();
         // The operator of a cluster that an older build may have founded does not expect it to change by itself.
         map.members.awaits_acceptance = self.members.has_met_older || !self.members.is_first_start;
-        self.change_cluster(ClusterCommand::Raise { level: newest, map });
+        self.change_cluster(ClusterCommand::Raise { level, map });
     }
 
-    /// Whether all members run a build of this level, and have done so for a while if one of them was older.
-    fn may_raise(&self, level: Level) -> bool {
+    /// The lowest level of the members' builds, if all answer, and have run them for a while if one of them was older.
+    fn agreed_level(&self) -> Option<Level> {
         let (members, pause) = (&self.members, self.settings.raise_ticks);
-        let is_ready = |node: NodeId| {
-            let contact = members.contacts.get(&node);
-            contact.is_some_and(|contact| contact.level >= level && (!members.has_met_older || contact.ticks >= pause))
-        };
-        let others = self.keeper.map().nodes.iter().map(|node| node.node).filter(|node| *node != self.id);
-        others.into_iter().all(|node| is_ready(node) || members.left_out.contains(&node))
+        let nodes = self.keeper.map().nodes.iter().map(|node| node.node);
+        let mut others = nodes.filter(|node| *node != self.id && !members.left_out.contains(node));
+        others.try_fold(self.settings.level, |lowest, node| {
+            let contact = members.contacts.get(&node)?;
+            (!members.has_met_older || contact.ticks >= pause).then_some(lowest.min(contact.level))
+        })
     }
 
     /// Leaves a silent node out of the raise, by order of a person, if all shards can do without it.
@@ -170,8 +170,7 @@ impl<S: StateStore> Node<S> {
     /// # Errors
     /// The nodes that must be upgraded first.
     fn leave_out(&mut self, node: NodeId) -> Result<(), Vec<NodeId>> {
-        let newest = self.settings.level;
-        let is_upgraded = |node: NodeId| node == self.id || self.members.level_of(node) >= Some(newest);
+        let is_upgraded = |node: NodeId| node == self.id || self.members.level_of(node) >= Some(Level::MEMBERS);
         let map = self.keeper.map();
         let is_borne = map.shards.iter().all(|row| {
             let upgraded = row.replicas.iter().filter(|place| is_upgraded(place.node)).count();
@@ -209,7 +208,7 @@ impl<S: StateStore> Node<S> {
 
     /// Tells the shell if connections need a higher level than before, or no longer do.
     pub(super) fn require_level(&mut self, outputs: &mut Vec<Output>) {
-        let raising = if self.members.is_raising { self.settings.level } else { Level::FIRST };
+        let raising = self.members.raising.unwrap_or_default();
         let known = self.keeper.map().members.level.max(self.members.log_level).max(self.batcher.level());
         let required = known.max(raising);
         if required != self.members.required {
@@ -302,8 +301,7 @@ impl<S: StateStore> Node<S> {
         if !self.leads_cluster() || self.keeper.map().members.level >= Level::MEMBERS {
             return Ok(());
         }
-        let newest = self.settings.level;
-        let older = |node: &NodeId| *node != self.id && self.members.level_of(*node).is_none_or(|level| level < newest);
+        let older = |node: &NodeId| *node != self.id && self.members.level_of(*node) < Some(Level::MEMBERS);
         let nodes = self.keeper.map().nodes.iter().map(|node| node.node);
         let mut older: Vec<NodeId> = nodes.filter(older).collect();
         if let ClusterCommand::Stand { node, standing: Standing::Leaving } = command {

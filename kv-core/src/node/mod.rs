@@ -25,6 +25,7 @@ mod planted;
 mod repair;
 mod replicas;
 mod rounds;
+mod sessions;
 mod splits;
 mod streams;
 #[cfg(test)]

@@ -131,7 +131,7 @@ fn an_async_write_is_acknowledged_before_any_disk_and_read_once_it_is_decided() 
 fn another_user_neither_reads_nor_changes_a_session() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.place(&key("a"));
-    cluster.answer(leader, shard, Operation::OpenSession(UserId(7))).unwrap();
+    cluster.answer(leader, shard, Operation::OpenSession(UserId(7), None)).unwrap();
     let mut send = |user, number, durability| {
         let stamp = SessionStamp { session: SessionId(1), sequence: Sequence(number), floor: Sequence(number), user };
         cluster.answer(leader, shard, put(Write { session: Some(stamp), ..write("a", "1") }, durability))
@@ -149,7 +149,7 @@ fn another_user_neither_reads_nor_changes_a_session() {
 fn a_write_sent_twice_in_a_session_runs_once() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.place(&key("a"));
-    let opened = cluster.answer(leader, shard, Operation::OpenSession(UserId::NOBODY));
+    let opened = cluster.answer(leader, shard, Operation::OpenSession(UserId::NOBODY, None));
     assert_eq!(opened, Ok(Answer::SessionOpened(SessionId(1))));
     let stamp = SessionStamp { session: SessionId(1), sequence: Sequence(1), floor: Sequence(1), user: UserId::NOBODY };
     let once = Write { condition: Condition::Absent, session: Some(stamp), ..write("a", "1") };

@@ -28,20 +28,19 @@ use crate::{
     consensus::change_of,
     founding::FoundingRecord,
     identity::Starts,
+    leap::Leap,
     level::Level,
     log::record::{Boundary, EntryKind, HardState, LogEntry, Record, Recovered, RecoveredShard},
     shard_map::{Arc, CheckedMap, ReplicaPlace, ShardMap, ShardRow, Standing},
     state::record::{Footer, SESSION_BITS, StateHeader},
-    types::{
-        Epoch, LogIndex, META_SHARD, MapVersion, NodeId, RECOVERY_LEAP, ReplicaId, Revision, SessionId, ShardId, Term,
-    },
+    types::{Epoch, LogIndex, META_SHARD, MapVersion, NodeId, RECOVERY_LEAP, ReplicaId, SessionId, ShardId, Term},
 };
 
 /// By how much terms rise. Far more elections than the lost nodes can have held, and far fewer than a new replica accepts to
 /// be behind.
 const TERMS_LEAP: u64 = 1 << 24;
-/// The first revision of a shard that begins anew. Nobody knows how far the lost one had come.
-const REVISION_ANEW: Revision = Revision(1 << 48);
+/// Release 0.1.1 began a lost shard anew at so many revisions for each recovery. Nobody knows how far that one had come.
+const REVISIONS_OF_A_LIFE: u64 = 1 << 48;
 
 /// The shard in the tombstones of replicas whose shard nobody knows any more.
 const FORGOTTEN_SHARD: ShardId = ShardId(u32::MAX as u64);
@@ -74,6 +73,8 @@ pub struct Recovery {
     pub placed: BTreeMap<ReplicaPlace, ShardId>,
     /// The number of shards at the founding.
     pub founded_shards: u32,
+    /// The leap of revisions and of the map's version.
+    pub leap: Leap,
 }
 
 /// The future of one shard.
@@ -132,7 +133,7 @@ impl Recovery {
     /// Decides what becomes of each shard. `map` is the newest map that any of the directories has stored; without one it
     /// is that of the founding.
     #[must_use]
-    pub fn plan(record: &FoundingRecord, map: Option<&ShardMap>, remains: &[Remains]) -> Self {
+    pub fn plan(record: &FoundingRecord, map: Option<&ShardMap>, remains: &[Remains], leap: Leap) -> Self {
         let founding = record.layout();
         let newest = map.filter(|map| CheckedMap::new((*map).clone()).is_ok()).unwrap_or(&founding);
         let is_left = |node: NodeId| remains.iter().any(|left| left.node == node);
@@ -175,7 +176,7 @@ impl Recovery {
             *held.entry(place.node).or_default() += 1;
             shards.push(ShardRecovery { shard, place, left });
         }
-        let map = map_after(newest, &shards, &arcs, is_left);
+        let map = map_after(newest, &shards, &arcs, is_left, leap);
         let groups = founding.shards.iter().chain(&newest.shards).map(|row| (row.shard, &row.replicas));
         let plans =
             newest.members.plans.iter().flat_map(|(shard, plan)| [(*shard, &plan.replicas), (*shard, &plan.others)]);
@@ -184,7 +185,7 @@ impl Recovery {
             newest.members.removed.iter().map(|(&replica, &node)| (ReplicaPlace { replica, node }, FORGOTTEN_SHARD));
         let mut placed: BTreeMap<_, _> = removed.collect();
         placed.extend(groups.flat_map(|(shard, places)| places.iter().map(move |place| (*place, shard))));
-        Self { shards, lost, copies, map, placed, founded_shards: record.shards }
+        Self { shards, lost, copies, map, placed, founded_shards: record.shards, leap }
     }
 
     /// The states of shards that begin anew on this node. Their files must be durable before any record is.
@@ -194,7 +195,8 @@ impl Recovery {
         anew.map(|shard| (shard.place.replica, self.first_state(shard))).collect()
     }
 
-    /// The state of a shard that begins anew. Its terms, revisions and sessions are above those of all earlier lives.
+    /// The state of a shard that begins anew. Its terms are above those of all earlier lives. Its first command lets the
+    /// revisions leap.
     #[must_use]
     pub fn first_state(&self, &ShardRecovery { shard, place, .. }: &ShardRecovery) -> StateHeader {
         let first = first_boundary(place, self.lives());
@@ -205,9 +207,7 @@ impl Recovery {
             term: first.term,
             arc: self.arc(shard),
             epoch: Epoch(1),
-            // The revision of the meta shard is the version of the map, which has leapt already.
-            revision: Revision(if shard == META_SHARD { 0 } else { REVISION_ANEW.0.saturating_mul(self.lives()) }),
-            last_session: SessionId(sessions_from.saturating_add(self.lives() * RECOVERY_LEAP)),
+            last_session: SessionId(sessions_from),
             terms: vec![(first.term, first.index)],
             configurations: vec![(first.index, first.configuration)],
             level: Level::NEWEST,
@@ -217,7 +217,19 @@ impl Recovery {
 
     /// The number of recoveries, with this one.
     fn lives(&self) -> u64 {
-        self.map.version.0 / RECOVERY_LEAP
+        lives_of(&self.map)
+    }
+
+    /// The leap of a shard's revisions. `term` is the last one that its replica knew.
+    fn leap_of(&self, shard: ShardId, term: Term) -> Leap {
+        let Leap { floor, step } = self.leap;
+        if self.shards.iter().any(|kept| kept.shard == shard && kept.left == Left::Nothing) {
+            let lives = if floor == 0 { self.lives() } else { self.lives() - 1 };
+            return Leap { floor: REVISIONS_OF_A_LIFE.saturating_mul(lives).saturating_add(floor), step };
+        }
+        // Without a clock, an older copy of a directory makes up for the recoveries that it has missed.
+        let missed = self.lives().saturating_sub(term.0 / TERMS_LEAP + 1);
+        Leap { floor: if crate::mutant!("N4") { 0 } else { floor }, step: step + missed * RECOVERY_LEAP }
     }
 
     /// The arc of a shard; `None` for the meta shard.
@@ -271,14 +283,15 @@ impl Recovery {
     /// The entries after which a replica alone votes, and the hard state that commits them.
     fn go_on(&self, shard: ShardId, recovered: &RecoveredShard, node: NodeId) -> Vec<Record> {
         let last = last_of(recovered);
-        let term = recovered.hard_state.term.max(last.0).0;
-        // An older copy of a directory makes up for the recoveries that it has missed.
-        let leaps = self.lives().saturating_sub(term / TERMS_LEAP).max(1);
-        let term = Term(term + leaps * TERMS_LEAP);
+        let known = recovered.hard_state.term.max(last.0);
+        // The random part keeps two recoveries of one copy from giving the same tokens to writes.
+        let term = Term(self.lives().max(known.0 / TERMS_LEAP + 1) * TERMS_LEAP + self.leap.step % (TERMS_LEAP / 2));
         let mut index = last.1;
         let batch = match self.arc(shard) {
             None => vec![Command::Cluster(Box::new(ClusterCommand::Recover(self.map.clone())))],
-            Some(arc) => vec![Command::Recover { level: Level::NEWEST, last: arc.last }; leaps as usize],
+            Some(arc) => {
+                vec![Command::Recover { level: Level::NEWEST, last: arc.last, leap: Some(self.leap_of(shard, known)) }]
+            }
         };
         let commands = (EntryKind::Commands, bytes::Bytes::new(), encode_batch(&batch));
         let changes = changes(configuration_of(recovered), ReplicaPlace { replica: recovered.replica, node });
@@ -416,18 +429,25 @@ fn highest_replica(map: &ShardMap, remains: &[Remains]) -> ReplicaId {
     mapped.chain(logged).max().unwrap_or_default()
 }
 
+/// The number of recoveries that a map has behind it. Epochs count them, since the version leaps with the clock.
+fn lives_of(map: &ShardMap) -> u64 {
+    map.shards.iter().map(|row| row.epoch.0).max().unwrap_or(0) / RECOVERY_LEAP
+}
+
 /// The map from which the cluster goes on: the nodes that are left, with one replica of each shard.
 fn map_after(
     newest: &ShardMap,
     shards: &[ShardRecovery],
     arcs: &BTreeMap<ShardId, Arc>,
     is_left: impl Fn(NodeId) -> bool,
+    leap: Leap,
 ) -> ShardMap {
     let mut map = newest.clone();
-    map.version = MapVersion(map.version.0 + RECOVERY_LEAP);
+    map.version = MapVersion(leap.from(map.version.0));
     let lost: Vec<NodeId> = map.nodes.iter().map(|node| node.node).filter(|node| !is_left(*node)).collect();
     map.nodes.retain(|node| is_left(node.node));
-    let epoch = Epoch(newest.shards.iter().map(|row| row.epoch.0).max().unwrap_or(0) + RECOVERY_LEAP);
+    // The clock's seconds put the rows above those of an earlier recovery from the same copy.
+    let epoch = Epoch((lives_of(newest) + 1) * RECOVERY_LEAP + (leap.floor / 1_000_000).min(RECOVERY_LEAP / 2));
     let row = |&ShardRecovery { shard, place, .. }| ShardRow {
         shard,
         arc: arcs.get(&shard).copied(),

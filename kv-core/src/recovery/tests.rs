@@ -35,11 +35,11 @@ fn kept(recovery: &Recovery) -> &ShardRecovery {
 #[test]
 fn the_newest_log_goes_on_and_not_the_longest() {
     let record = record(3, 1, 3);
-    let recovery = Recovery::plan(&record, None, &[left(&record, 1, 2, 9), left(&record, 3, 3, 4)]);
+    let recovery = Recovery::plan(&record, None, &[left(&record, 1, 2, 9), left(&record, 3, 3, 4)], NO_CLOCK);
     assert_eq!(kept(&recovery).place.node, NodeId(3));
     assert_eq!(kept(&recovery).left, Left::Everything { undecided: 2 });
     assert_eq!(recovery.lost, [NodeId(2)]);
-    let alone = Recovery::plan(&record, None, &[left(&record, 1, 2, 9)]);
+    let alone = Recovery::plan(&record, None, &[left(&record, 1, 2, 9)], NO_CLOCK);
     let up_to = Left::UpTo { last: LogIndex(9), undecided: 7, voters_left: 1, voters: 3 };
     assert_eq!(kept(&alone).left, up_to);
     // No directory has the meta shard.
@@ -53,7 +53,7 @@ fn an_older_copy_does_not_count_for_the_majority() {
     let (one, mut other) = (left(&record, 1, 2, 9), left(&record, 3, 3, 4));
     let later = Introduction { start: Start { number: 7, run: 7 }, earlier: vec![Start { number: 5, run: 1 }] };
     assert_eq!(other.starts.meet(NodeId(1), &later, false), Ok(true));
-    let recovery = Recovery::plan(&record, None, &[one, other]);
+    let recovery = Recovery::plan(&record, None, &[one, other], NO_CLOCK);
     assert_eq!(recovery.copies, [NodeId(1)]);
     assert!(matches!(kept(&recovery).left, Left::UpTo { voters_left: 1, .. }), "{:?}", kept(&recovery));
 }
@@ -100,25 +100,46 @@ fn the_kept_replicas_divide_the_ring_whether_or_not_the_map_knows_a_split() {
     }
 }
 
-#[test]
-fn a_shard_that_begins_anew_twice_gives_no_number_twice() {
-    let record = record(3, 1, 3);
-    let empty = [Remains { recovered: Recovered::default(), ..left(&record, 1, 2, 2) }];
-    let first = Recovery::plan(&record, None, &empty);
-    let second = Recovery::plan(&record, Some(&first.map), &empty);
-    let (one, other) = (first.first_state(kept(&first)), second.first_state(kept(&second)));
-    assert!(one.term < other.term && one.revision < other.revision && one.last_session < other.last_session);
+const NO_CLOCK: Leap = Leap { floor: 0, step: 1 << 31 };
+
+/// The term and the revision at which the shard goes on, if its state had revision 7.
+fn goes_on_at(recovery: &Recovery, remains: &Remains) -> (Term, u64) {
+    let records = recovery.records(remains).concat().concat();
+    let found = records.iter().find_map(|record| {
+        let Record::Entry { entry, .. } = record else { return None };
+        match crate::command::decode_batch(&entry.data).ok()?[..] {
+            [Command::Recover { leap, .. }] => Some((entry.term, leap?.from(7))),
+            _ => None,
+        }
+    });
+    found.unwrap()
 }
 
 #[test]
-fn a_copy_from_before_an_earlier_recovery_leaps_over_that_one_too() {
+fn a_later_recovery_gives_higher_numbers_also_from_the_same_copy() {
     let record = record(3, 1, 3);
-    let copy = [left(&record, 1, 2, 2)];
-    let first = Recovery::plan(&record, None, &copy);
-    let second = Recovery::plan(&record, Some(&first.map), &copy);
-    for (recovery, leaps) in [(first, 1), (second, 2)] {
-        let Record::Entry { entry, .. } = &recovery.records(&copy[0])[0][0][0] else { panic!("no entry") };
-        assert_eq!(entry.term, Term(2 + leaps * TERMS_LEAP));
-        assert_eq!(crate::command::decode_batch(&entry.data).unwrap().len() as u64, leaps);
+    let (whole, hour) = (left(&record, 1, 2, 2), 3_600_000_000);
+    let empty = Remains { recovered: Recovered::default(), ..whole.clone() };
+    let at = |floor, step| Leap { floor, step };
+    for (one, other) in [(&whole, &whole), (&empty, &empty), (&empty, &whole), (&whole, &empty)] {
+        let first = Recovery::plan(&record, None, std::slice::from_ref(one), at(hour, (1 << 32) - 1));
+        let second = Recovery::plan(&record, None, std::slice::from_ref(other), at(hour + 3_000_000, 1 << 31));
+        let (before, after) = (goes_on_at(&first, one), goes_on_at(&second, other));
+        assert!(before.0 != after.0 && before.1 < after.1, "{before:?}, then {after:?}");
+        assert!(first.map.version < second.map.version && first.map.shards[1].epoch < second.map.shards[1].epoch);
+    }
+}
+
+#[test]
+fn without_a_clock_a_recovery_leaps_over_the_earlier_ones_that_its_map_knows() {
+    let record = record(3, 1, 3);
+    let whole = left(&record, 1, 2, 2);
+    for remains in [Remains { recovered: Recovered::default(), ..whole.clone() }, whole] {
+        let copy = std::slice::from_ref(&remains);
+        let first = Recovery::plan(&record, None, copy, Leap { step: (1 << 32) - 1, ..NO_CLOCK });
+        let second = Recovery::plan(&record, Some(&first.map), copy, NO_CLOCK);
+        let (before, after) = (goes_on_at(&first, &remains), goes_on_at(&second, &remains));
+        assert!(before.0 < after.0 && before.1 + (1 << 31) <= after.1, "{before:?}, then {after:?}");
+        assert_eq!((first.lives(), second.lives()), (1, 2));
     }
 }

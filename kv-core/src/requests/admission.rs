@@ -19,11 +19,9 @@ use crate::{
     snapshots::{Phase, Snapshots},
     state::ShardState,
     turn::Context,
-    types::{Epoch, META_SHARD, NodeId},
+    types::{Epoch, Key, META_SHARD, NodeId},
 };
 
-/// Bytes of the sessions of all shards of a node; past it no session is opened.
-const SESSIONS_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Commands that wait for a shard past which a node queues none of its own; it asks again later. While a leader reaches no
 /// majority, it gives such commands again and again, and all nodes tell the meta shard how they are reached.
 pub const OWN_COMMANDS_MAX: usize = 16;
@@ -81,7 +79,7 @@ impl Requests {
                 let durability = durability_of(&write, durability, default);
                 self.proposals.queue(Queued { waiting, command: Command::Write(write), durability });
             }
-            Operation::OpenSession(user) => {
+            Operation::OpenSession(user, _) => {
                 let command = Command::OpenSession(user);
                 self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
             }
@@ -153,7 +151,7 @@ impl Requests {
                 let durability = durability_of(write, *durability, default);
                 self.check_write(write, durability, request.epoch, consensus, snapshots, cx)
             }
-            Operation::OpenSession(_) => self.check_open_session(consensus, snapshots, cx),
+            Operation::OpenSession(_, key) => self.check_open_session(key.as_ref(), consensus, snapshots, cx),
             Operation::ChangeCluster(_) => {
                 check_leading(consensus, snapshots, cx)?;
                 self.check_room(true, consensus, snapshots, cx)
@@ -293,9 +291,11 @@ impl Requests {
         prepare.part.keys().any(|key| self.blocked.has_write_for(key, state))
     }
 
-    /// Sessions are held in memory whole: their number is bounded per shard by replicated state, and here for the node.
+    /// A shard that is split off inherits only the sessions that were opened before the split. So a session for a key
+    /// waits until the shard has applied a split that is under way.
     fn check_open_session<S: StateStore>(
         &self,
+        key: Option<&Key>,
         consensus: &Consensus,
         snapshots: &Snapshots,
         cx: &Context<'_, S>,
@@ -303,8 +303,18 @@ impl Requests {
         check_leading(consensus, snapshots, cx)?;
         // A delete may need one.
         self.check_room(true, consensus, snapshots, cx)?;
-        if cx.sessions_bytes >= SESSIONS_BYTES_MAX {
-            return Err(Error::overloaded("the node holds as many sessions as it may", 1_000));
+        let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
+        if state.level() < Level::GENERATIONS && cx.sessions_bytes >= cx.settings.node_sessions_bytes_max() {
+            let message = "the node holds as many sessions as it may; upgrade all nodes, so that they drop old ones";
+            return Err(Error::overloaded(message, 1_000));
+        }
+        let Some(key) = key else { return Ok(()) };
+        check_row(state, None, key, consensus, cx)?;
+        // A split that an earlier leader proposed is in the map's plans until the shard has applied it.
+        let is_planned = cx.map.map().members.splits.contains_key(&self.shard);
+        if self.proposals.has_split() || (is_planned && state.applied().1 != consensus.term()) {
+            return Err(Error::not_applied(ErrorKind::NoQuorum, "the shard is being split")
+                .with(|detail| detail.retry_after_ms = Some(10)));
         }
         Ok(())
     }
@@ -393,7 +403,7 @@ fn durability_of(write: &Write, asked: Option<Durability>, default: Durability) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Key, Revision, Sequence, SessionId, UserId};
+    use crate::types::{Revision, Sequence, SessionId, UserId};
 
     #[test]
     fn a_write_that_can_not_be_async_is_sync_unless_its_caller_asked_otherwise() {

@@ -1,7 +1,7 @@
 //! Answers: to writes whose entry is applied, to reads whose index is, and to questions whether a write became durable.
 
 use super::{
-    Requests,
+    OwnGeneration, Requests,
     proposals::Waiting,
     ranges::RangeRead,
     reads::{Proven, Read, Target, Waiter},
@@ -42,6 +42,9 @@ impl Requests {
                 cx.reply(request, Err(error.with(|detail| (detail.row, detail.leader) = (row, leader))));
             }
             return Ok(());
+        }
+        if let [Command::BeginGeneration(_)] = commands[..] {
+            self.generation = OwnGeneration::Applied;
         }
         let token = Token { shard: self.shard, term, index };
         let mut looked_up = Ok(());
@@ -296,6 +299,7 @@ fn answer_of<S: StateStore>(
         | CommandOutcome::Expired(_)
         | CommandOutcome::Marked
         | CommandOutcome::Raised
+        | CommandOutcome::Trimmed
         | CommandOutcome::Recovered
         | CommandOutcome::Divided => Ok(Answer::Durable),
         CommandOutcome::Cluster(ClusterOutcome::NotChanged(NotChanged::Users(reason @ Refused::NoAdministrator))) => {

@@ -39,7 +39,7 @@ use crate::{
     io::Consistency,
     snapshots::Snapshots,
     turn::Context,
-    types::{LogIndex, ReplicaId, RequestId, ShardId, Time, Token},
+    types::{LogIndex, META_SHARD, ReplicaId, RequestId, ShardId, Term, Time, Token},
 };
 
 /// The requests that wait for one replica.
@@ -56,6 +56,15 @@ pub(crate) struct Requests {
     blocked: Blocked,
     /// Requests that ask whether a write became durable.
     durable_waits: Vec<DurableWait>,
+    generation: OwnGeneration,
+}
+
+/// How far a replica is with the generation that it owes since it was opened; see [`crate::state::generations`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OwnGeneration {
+    Owed,
+    Proposed(Term),
+    Applied,
 }
 
 struct DurableWait {
@@ -77,6 +86,7 @@ impl Requests {
             watches: Watches::default(),
             blocked: Blocked::default(),
             durable_waits: Vec::new(),
+            generation: if shard == META_SHARD { OwnGeneration::Applied } else { OwnGeneration::Owed },
         }
     }
 

@@ -142,6 +142,11 @@ impl Proposals {
         self.marks > 0 || self.queued.iter().any(|queued| queued.command == Command::Mark)
     }
 
+    /// Whether a split waits.
+    pub(super) fn has_split(&self) -> bool {
+        self.splits > 0 || self.queued.iter().any(|queued| matches!(queued.command, Command::Split(_)))
+    }
+
     /// Whether an expiry waits.
     pub(super) fn has_expiry(&self) -> bool {
         self.expiries > 0 || self.queued.iter().any(|queued| matches!(queued.command, Command::Expire(_)))
@@ -322,7 +327,12 @@ impl Proposals {
 fn is_upkeep(command: &Command) -> bool {
     matches!(
         command,
-        Command::Raise(_) | Command::Split(_) | Command::Settle(_) | Command::Discard(_) | Command::Swept(_)
+        Command::Raise(_)
+            | Command::TrimSessions(_)
+            | Command::Split(_)
+            | Command::Settle(_)
+            | Command::Discard(_)
+            | Command::Swept(_)
     )
 }
 

@@ -11,9 +11,10 @@ use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
+    leap::LEAP_MIN,
     level::Level,
     shard_map::{NodeDescription, ShardMap, Standing},
-    types::{MapVersion, NodeId, RECOVERY_LEAP, ShardId},
+    types::{MapVersion, NodeId, ShardId},
 };
 
 /// The difference between a map and older ones.
@@ -72,7 +73,7 @@ impl MapHistory {
     /// The history with one more map.
     pub(super) fn after(&self, old: &ShardMap, new: &ShardMap) -> Self {
         // The versions that a recovery leaps over are those of the lost cluster, whose maps may have other rows.
-        if new.version.0.abs_diff(old.version.0) >= RECOVERY_LEAP / 2 {
+        if new.version.0.abs_diff(old.version.0) >= LEAP_MIN {
             return Self::new(new.version);
         }
         let mut history = self.clone();
@@ -156,7 +157,7 @@ mod tests {
     #[test]
     fn no_changes_lead_over_a_recovery() {
         let mut maps = maps();
-        maps[1].version.0 += RECOVERY_LEAP;
+        maps[1].version.0 += LEAP_MIN;
         assert_eq!(seen(&[&maps[0], &maps[1]]).changes_since(maps[3].version), None);
     }
 }

@@ -3,6 +3,7 @@
 use crate::{
     command::{ClusterCommand, ClusterOutcome, Command, CommandOutcome, NotChanged},
     disk::{StateStore, StoreError},
+    leap::Leap,
     level::Level,
     shard_map::NodeDescription,
     state::{ShardState, codec::node_key, sessions::LastApplied, tables::Tree},
@@ -40,7 +41,12 @@ impl ShardState {
                 Command::DescribeNode(node) => self.describe_node(node),
                 Command::Mark => CommandOutcome::Marked,
                 Command::Raise(level) => self.raise(*level),
-                Command::Recover { level, last } => self.recover(*level, *last),
+                Command::BeginGeneration(generation) => self.begin_generation(*generation),
+                Command::TrimSessions(bytes) => {
+                    self.sessions.trim(usize::try_from(*bytes).unwrap_or(usize::MAX));
+                    CommandOutcome::Trimmed
+                }
+                Command::Recover { level, last, leap } => self.recover(*level, *last, *leap),
                 Command::Split(split) => self.split(split),
                 Command::Settle(shard) => self.settle(*shard),
                 Command::Discard(keys) => self.discard(keys),
@@ -57,7 +63,7 @@ impl ShardState {
         if self.header.arc.is_none() {
             return CommandOutcome::Misplaced;
         }
-        self.header.last_session = self.header.last_session.next();
+        self.header.last_session = self.next_session();
         self.sessions.open(self.header.last_session, at, owner);
         CommandOutcome::SessionOpened(self.header.last_session)
     }
@@ -88,10 +94,11 @@ impl ShardState {
         CommandOutcome::Raised
     }
 
-    /// Goes on after a recovery. Revisions and sessions that the lost replicas have given are never given again.
+    /// Goes on after a recovery. Revisions that the lost replicas have given are never given again. The generation that
+    /// follows renumbers the sessions.
     ///
     /// All splits end here: the arc ends at `last`, and the records beyond it are strays.
-    fn recover(&mut self, level: Level, last: Position) -> CommandOutcome {
+    fn recover(&mut self, level: Level, last: Position, leap: Option<Leap>) -> CommandOutcome {
         let Some(arc) = &mut self.header.arc else { return CommandOutcome::Misplaced };
         if arc.last != last || !self.header.offshoots.is_empty() {
             arc.last = last.max(arc.first);
@@ -99,8 +106,12 @@ impl ShardState {
             self.header.strays_since = self.header.index;
         }
         self.header.level = self.header.level.max(level);
-        self.header.revision.0 += RECOVERY_LEAP;
-        self.header.last_session.0 += RECOVERY_LEAP;
+        if let Some(leap) = leap {
+            self.header.revision.0 = leap.from(self.header.revision.0);
+        } else {
+            self.header.revision.0 += RECOVERY_LEAP;
+            self.header.last_session.0 += RECOVERY_LEAP;
+        }
         self.search_rows_anew();
         CommandOutcome::Recovered
     }

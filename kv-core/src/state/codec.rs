@@ -10,11 +10,14 @@ use crate::{
     configuration::Configuration,
     level::Level,
     shard_map,
+    state::generations::GENERATIONS_MAX,
     state::record::{
         Footer, Offshoot, RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_NODES, SPACE_SESSIONS, StateHeader,
         TERMS_MAX,
     },
-    types::{Digest, Entry, Epoch, Key, LogIndex, LogTime, NodeId, Position, Revision, SessionId, Term, Value},
+    types::{
+        Digest, Entry, Epoch, Generation, Key, LogIndex, LogTime, NodeId, Position, Revision, SessionId, Term, Value,
+    },
 };
 
 const HEADER_FORMAT: u8 = 1;
@@ -199,6 +202,14 @@ fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuratio
             header.offshoots.iter().for_each(|offshoot| put_varint(out, offshoot.time.0));
         }
     }
+    if header.level >= Level::GENERATIONS {
+        put_varint(out, header.generations.len() as u64);
+        for (generation, begins_after) in &header.generations {
+            put_varint(out, generation.0);
+            put_varint(out, begins_after.0);
+        }
+        header.offshoots.iter().for_each(|offshoot| put_varint(out, Generation::number(offshoot.generation)));
+    }
 }
 
 fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
@@ -248,6 +259,8 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
         strays_since = LogIndex(reader.varint()?);
     }
     let time = if format == HEADER_FORMAT_WITH_TIME { decode_times(reader, &mut offshoots)? } else { LogTime(0) };
+    let generations =
+        if level >= Level::GENERATIONS { decode_generations(reader, &mut offshoots)? } else { Vec::new() };
     Ok(StateHeader {
         index,
         term,
@@ -261,7 +274,28 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
         offshoots,
         strays_since,
         time,
+        generations,
     })
+}
+
+/// Reads the shard's generations, and gives each split its own.
+fn decode_generations(
+    reader: &mut Reader,
+    offshoots: &mut [Offshoot],
+) -> Result<Vec<(Generation, Revision)>, CodecError> {
+    let count = reader.count(2)?;
+    if count > GENERATIONS_MAX {
+        return Err(CodecError("at most 64 generations"));
+    }
+    let mut generations = Vec::with_capacity(count);
+    for _ in 0..count {
+        let generation = Generation::of(reader.varint()?).ok_or(CodecError("a generation above 0"))?;
+        generations.push((generation, Revision(reader.varint()?)));
+    }
+    for offshoot in offshoots {
+        offshoot.generation = Generation::of(reader.varint()?);
+    }
+    Ok(generations)
 }
 
 /// Reads the shard's time, and gives each split its own.

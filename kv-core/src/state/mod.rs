@@ -17,6 +17,7 @@ pub mod codec;
 mod deadlines;
 pub mod digest;
 mod full_digest;
+pub mod generations;
 pub mod locks;
 mod offshoot;
 mod order;
@@ -121,7 +122,7 @@ impl ShardState {
         mut sessions: Sessions,
     ) -> Result<Self, CodecError> {
         for (id, encoded) in session_records {
-            if id > header.last_session {
+            if id > header.last_session && header.level < Level::GENERATIONS {
                 return Err(CodecError("sessions up to the last number given"));
             }
             sessions.restore(id, encoded)?;
@@ -269,6 +270,12 @@ impl ShardState {
     #[must_use]
     pub fn sessions_bytes(&self) -> usize {
         self.sessions.bytes()
+    }
+
+    /// Bytes of memory that all sessions take, about.
+    #[must_use]
+    pub fn sessions_memory(&self) -> usize {
+        self.sessions.memory()
     }
 
     /// Number of sessions.

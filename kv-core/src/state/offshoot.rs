@@ -28,7 +28,7 @@ use crate::{
     level::Level,
     ring,
     shard_map::{Arc, ShardRow, Split},
-    types::{LogIndex, LogTime, Position, Revision, SessionId, ShardId, Term},
+    types::{Generation, LogIndex, LogTime, Position, Revision, SessionId, ShardId, Term},
 };
 
 /// The numbers of sessions that a shard gives begin with its id, above so many bits. Shards of the founding count from 1.
@@ -51,9 +51,19 @@ pub struct Offshoot {
     pub level: Level,
     /// The shard's time at the split.
     pub time: LogTime,
+    /// The generation that drew that revision. Watches take it along to the new shard.
+    pub generation: Option<Generation>,
 }
 
 impl Offshoot {
+    /// The shard that a split makes of a state whose arc ends at `last`.
+    #[must_use]
+    pub fn of(split: &Split, last: Position, header: &StateHeader) -> Self {
+        let StateHeader { index, term, revision, level, time, .. } = *header;
+        let generation = header.generation_of(revision);
+        Self { split: split.clone(), last, index, term, revision, level, time, generation }
+    }
+
     /// The new shard.
     #[must_use]
     pub fn shard(&self) -> ShardId {
@@ -93,6 +103,7 @@ impl Offshoot {
             configurations: vec![(self.index, self.configuration())],
             level: self.level,
             time: self.time,
+            generations: self.generation.map(|generation| (generation, Revision(0))).into_iter().collect(),
             ..StateHeader::default()
         }
     }
@@ -118,7 +129,16 @@ impl Offshoot {
     pub(super) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         let (split, last) = (Split::decode(reader)?, Position(reader.u64()?));
         let (index, term, revision) = (LogIndex(reader.varint()?), Term(reader.varint()?), Revision(reader.varint()?));
-        Ok(Self { split, last, index, term, revision, level: Level::decode(reader)?, time: LogTime(0) })
+        Ok(Self {
+            split,
+            last,
+            index,
+            term,
+            revision,
+            level: Level::decode(reader)?,
+            time: LogTime(0),
+            generation: None,
+        })
     }
 }
 
@@ -172,16 +192,7 @@ impl ShardState {
         for (id, session) in self.sessions.iter().filter(|_| !mutant!("GB7")) {
             self.tables.active.set(&handed_key(split.child, id), Some(&encode_session(session)));
         }
-        let StateHeader { index, term, revision, level, time, .. } = self.header;
-        self.header.offshoots.push(Offshoot {
-            split: split.clone(),
-            last: arc.last,
-            index,
-            term,
-            revision,
-            level,
-            time,
-        });
+        self.header.offshoots.push(Offshoot::of(split, arc.last, &self.header));
         self.header.arc = Some(Arc { last: Position(split.cut.0 - 1), ..arc });
         self.header.epoch = split.epoch;
         CommandOutcome::Divided
@@ -237,6 +248,7 @@ mod tests {
             revision: Revision(3),
             level: Level::MEMBERS,
             time: LogTime(0),
+            generation: None,
         };
         let arc = Some(Arc { first: Position(0), last: Position(half.0 - 1) });
         let header = StateHeader { arc, offshoots: vec![offshoot.clone()], ..StateHeader::default() };

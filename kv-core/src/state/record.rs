@@ -28,7 +28,7 @@ use crate::{
     configuration::Configuration,
     level::Level,
     shard_map,
-    types::{Digest, Epoch, LogIndex, LogTime, Revision, SessionId, Term},
+    types::{Digest, Epoch, Generation, LogIndex, LogTime, Revision, SessionId, Term},
 };
 
 /// First byte of the record keys that order users' keys by their deadlines.
@@ -96,6 +96,8 @@ pub struct StateHeader {
     pub strays_since: LogIndex,
     /// The shard's time.
     pub time: LogTime,
+    /// The recent generations, the newest last, each with the last revision before it.
+    pub generations: Vec<(Generation, Revision)>,
 }
 
 /// Most terms whose first index is remembered.

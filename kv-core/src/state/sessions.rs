@@ -9,6 +9,8 @@
 //! previous entries in remembered outcomes are dropped first, beginning with the least recently used session. If that
 //! is not enough, and beyond the number of sessions in any case, whole sessions are dropped, the least recently used
 //! first. A client of a dropped session is told `SessionExpired`, so a write never runs a second time unnoticed.
+//!
+//! Many shards together can still fill a node. Then their leaders have them trimmed in the same order, by a command.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,6 +37,9 @@ pub const SESSIONS_MAX: usize = 65_536;
 pub const SESSION_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Most encoded bytes of one outcome. A larger one is remembered without its previous entry.
 pub const OUTCOME_BYTES_MAX: usize = 4 * 1024;
+/// Bytes of memory that a session takes beside its encoded ones, about. It decides what a trim drops, so it is part of the
+/// data format.
+pub const SESSION_OVERHEAD_BYTES: usize = 256;
 
 /// The bounds of a shard's sessions. They decide what is forgotten, so they must be the same for all replicas of a
 /// shard. Therefore no setting of a single node may change them.
@@ -67,6 +72,8 @@ pub fn session_bytes_added_max(command: &Command) -> usize {
     match command {
         Command::OpenSession(user) => empty_bytes(*user),
         Command::Write(Write { session: Some(_), action: Action::Increment(..), .. }) => OUTCOME_BYTES + 8,
+        // It adds nothing, but may drop any session, as if the bound were passed.
+        Command::TrimSessions(_) => SESSION_BYTES_MAX,
         Command::Transact(transaction) => transaction.session.map_or(0, |_| OUTCOME_BYTES_MAX),
         Command::Step(step) => step.stamp().map_or(0, |_| OUTCOME_BYTES_MAX),
         Command::Write(Write { session: Some(_), return_previous: false, .. }) => OUTCOME_BYTES,
@@ -77,6 +84,7 @@ pub fn session_bytes_added_max(command: &Command) -> usize {
         | Command::Time(_)
         | Command::Expire(_)
         | Command::Raise(_)
+        | Command::BeginGeneration(_)
         | Command::Recover { .. }
         | Command::Split(_)
         | Command::Settle(_)
@@ -287,6 +295,17 @@ impl Sessions {
         self.bytes
     }
 
+    pub(super) fn memory(&self) -> usize {
+        self.bytes + SESSION_OVERHEAD_BYTES * self.sessions.len()
+    }
+
+    /// Frees sessions until they take at most so much memory.
+    pub(super) fn trim(&mut self, memory_max: usize) {
+        while self.memory() > memory_max {
+            self.free_some();
+        }
+    }
+
     pub(super) fn open(&mut self, id: SessionId, at: LastApplied, owner: UserId) {
         self.put_in(id, Session::restore(owner, at, Sequence(0), SequenceMap::default()), true);
         self.keep_bounds();
@@ -386,18 +405,20 @@ impl Sessions {
             self.evict();
         }
         while self.bytes > self.bounds.bytes_max {
-            let Some(id) = self.least_used_with_entries() else {
-                self.evict();
-                continue;
-            };
-            point!(SessionShrunk);
-            let kept = self.sessions.get_mut(&id).expect("both maps have only known sessions");
-            self.bytes -= kept.session.bytes;
-            kept.session.drop_entries();
-            self.bytes += kept.session.bytes;
-            if !std::mem::replace(&mut kept.is_changed, true) {
-                self.changed.insert(id);
-            }
+            self.free_some();
+        }
+    }
+
+    /// Drops the previous entries of one session, or a whole session if none has any.
+    fn free_some(&mut self) {
+        let Some(id) = self.least_used_with_entries() else { return self.evict() };
+        point!(SessionShrunk);
+        let kept = self.sessions.get_mut(&id).expect("both maps have only known sessions");
+        self.bytes -= kept.session.bytes;
+        kept.session.drop_entries();
+        self.bytes += kept.session.bytes;
+        if !std::mem::replace(&mut kept.is_changed, true) {
+            self.changed.insert(id);
         }
     }
 

@@ -19,7 +19,7 @@ pub(crate) fn operation_from_wire(operation: Option<op::Operation>) -> Result<Op
         Some(op::Operation::Get(get)) => get_from_wire(get),
         Some(op::Operation::Put(put)) => put_from_wire(put),
         Some(op::Operation::Delete(delete)) => delete_from_wire(delete),
-        Some(op::Operation::OpenSession(_)) => Ok(Operation::OpenSession(UserId::NOBODY)),
+        Some(op::Operation::OpenSession(open)) => Ok(Operation::OpenSession(UserId::NOBODY, Key::new(open.key).ok())),
         Some(op::Operation::WaitDurable(wait)) => match wait.token {
             Some(token) => Ok(Operation::WaitDurable {
                 token: Token { shard: ShardId(token.shard), term: Term(token.term), index: LogIndex(token.index) },

@@ -114,7 +114,7 @@ impl Method {
             Operation::Transact(_) => Self::Transact,
             Operation::Page { .. } => Self::Page,
             Operation::Changes(_) => Self::Changes,
-            Operation::OpenSession(_) => Self::OpenSession,
+            Operation::OpenSession(..) => Self::OpenSession,
             Operation::WaitDurable { .. } => Self::WaitDurable,
             Operation::Step(_) | Operation::ChangeCluster(_) | Operation::TransferLeader { .. } => Self::Other,
         }

@@ -90,7 +90,7 @@ impl Cluster {
         let shards: Vec<ShardId> =
             self.map.shards.iter().filter(|row| row.arc.is_some()).map(|row| row.shard).collect();
         for shard in shards {
-            let request = self.ask(shard, Operation::OpenSession(UserId::NOBODY));
+            let request = self.ask(shard, Operation::OpenSession(UserId::NOBODY, None));
             self.settle();
             let opened = self.opened.pop().filter(|(answered, _)| *answered == request);
             let (_, id) = opened.expect("a shard with a leader opens a session");

@@ -200,7 +200,7 @@ fn request(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
             };
             Operation::Get { key: key(what)?, consistency }
         }
-        "open" => Operation::OpenSession(UserId::NOBODY),
+        "open" => Operation::OpenSession(UserId::NOBODY, None),
         "wait" => Operation::WaitDurable { token: token(what)? },
         _ => Operation::TransferLeader { to: NodeId(number(words, 2)?) },
     };
@@ -294,7 +294,7 @@ fn crowd(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     let (at, count, told) = (node(words, 1)?, number(words, 2)?, cluster.trace.len());
     cluster.number_from(Some(UNNUMBERED));
     for opened in 1..=count {
-        cluster.ask(at, SHARD, None, DEADLINE_MILLIS, Operation::OpenSession(UserId::NOBODY));
+        cluster.ask(at, SHARD, None, DEADLINE_MILLIS, Operation::OpenSession(UserId::NOBODY, None));
         if opened == count || opened.is_multiple_of(OPENED_AT_ONCE) {
             cluster.settle();
         }

@@ -30,7 +30,7 @@ fn a_conflict_brings_the_entry_to_who_asked_for_the_previous_one() {
 fn what_a_conflict_met_is_told_as_long_as_it_is_there_and_nothing_else_in_its_place() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.place(&key("a"));
-    cluster.answer(leader, shard, Operation::OpenSession(UserId::NOBODY)).unwrap();
+    cluster.answer(leader, shard, Operation::OpenSession(UserId::NOBODY, None)).unwrap();
     cluster.answer(leader, shard, put(write("a", "theirs"), Durability::Sync)).unwrap();
     let stamp = SessionStamp { session: SessionId(1), sequence: Sequence(1), floor: Sequence(1), user: UserId::NOBODY };
     for is_still_there in [true, true, false] {

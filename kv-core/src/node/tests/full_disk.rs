@@ -37,7 +37,7 @@ fn a_disk_that_is_nearly_full_can_be_emptied() {
 
     free(&mut cluster, reserve - 1);
     assert!(is_refused(ask(&mut cluster, &put)));
-    let Ok(Answer::SessionOpened(session)) = ask(&mut cluster, &Operation::OpenSession(UserId::NOBODY)) else {
+    let Ok(Answer::SessionOpened(session)) = ask(&mut cluster, &Operation::OpenSession(UserId::NOBODY, None)) else {
         panic!("a delete may need a session")
     };
     let stamp = SessionStamp { session, sequence: Sequence(1), floor: Sequence(1), user: UserId::NOBODY };
@@ -46,7 +46,7 @@ fn a_disk_that_is_nearly_full_can_be_emptied() {
 
     free(&mut cluster, reserve / 2 - 1);
     assert!(is_refused(ask(&mut cluster, &delete(None))));
-    assert!(is_refused(ask(&mut cluster, &Operation::OpenSession(UserId::NOBODY))));
+    assert!(is_refused(ask(&mut cluster, &Operation::OpenSession(UserId::NOBODY, None))));
 
     // The tables' content needs room as well.
     free(&mut cluster, reserve);

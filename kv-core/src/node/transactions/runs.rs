@@ -220,7 +220,7 @@ impl<S: StateStore> Node<S> {
             _ => {
                 self.set_phase(run, Phase::Opening);
                 self.transactions.sessions.insert(shard, None);
-                let open = (shard, Operation::OpenSession(UserId::NODE));
+                let open = (shard, Operation::OpenSession(UserId::NODE, None));
                 self.ask_replica(Asker::Session(shard), open, OPENING_MICROS, now, outputs);
             }
         }

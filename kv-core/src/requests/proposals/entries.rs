@@ -1,6 +1,8 @@
 //! Makes entries of the queued commands, acknowledges async writes early where the accounts allow it, and gives up entries whose
 //! outcome this replica will not learn.
 
+use xxhash_rust::xxh3::xxh3_64;
+
 use super::{Notes, Proposed, Queued, Waiting};
 use crate::{
     command::{Command, encode_commands, encoded_bytes_about},
@@ -8,15 +10,16 @@ use crate::{
     disk::StateStore,
     error::{Error, ErrorKind},
     io::{Answer, Durability},
+    level::Level,
     requests::{
-        Requests,
+        OwnGeneration, Requests,
         entry_size::entry_commands,
         refusals::{hint, not_leading},
     },
     snapshots::Snapshots,
-    state::sessions,
+    state::{ShardState, sessions},
     turn::Context,
-    types::{LogIndex, Token},
+    types::{Generation, LogIndex, Token},
 };
 
 impl Requests {
@@ -41,12 +44,47 @@ impl Requests {
             }
             return;
         }
+        if self.generation != OwnGeneration::Applied && !self.propose_generation(consensus, snapshots, cx) {
+            return self.refuse_group(queued, cx);
+        }
         while !queued.is_empty() {
             let later = queued.split_off(entry_commands(queued.iter().map(|queued| &queued.command)));
             point!(CommandsCut if !later.is_empty());
             self.propose_group(queued, consensus, snapshots, cx);
             queued = later;
         }
+    }
+
+    /// Proposes a generation before the first command of this term, once the cluster has them. False if raft has no room.
+    fn propose_generation<S: StateStore>(
+        &mut self,
+        consensus: &mut Consensus,
+        snapshots: &Snapshots,
+        cx: &mut Context<'_, S>,
+    ) -> bool {
+        let level = cx.map.map().members.level.max(snapshots.state().map_or(Level::FIRST, ShardState::level));
+        let proposed = OwnGeneration::Proposed(consensus.term());
+        if level < Level::GENERATIONS || self.generation == proposed {
+            return true;
+        }
+        let generation = Generation::draw(xxh3_64(&cx.unique.next_number().to_le_bytes()));
+        let last = consensus.last_index();
+        self.propose_group(vec![Queued::own(Command::BeginGeneration(generation))], consensus, snapshots, cx);
+        if consensus.last_index() > last {
+            self.generation = proposed;
+        }
+        self.generation == proposed
+    }
+
+    fn refuse_group<S: StateStore>(&mut self, group: Vec<Queued>, cx: &mut Context<'_, S>) {
+        point!(ProposedTooMuch);
+        for request in group.iter().filter_map(|queued| queued.waiting.unanswered()) {
+            let error = Error::overloaded("the shard has too much that is proposed but not yet committed", 20);
+            cx.reply(request, Err(error));
+        }
+        // A search for strays does not come back to these.
+        let is_of_sweep = |queued: &Queued| matches!(queued.command, Command::Discard(_) | Command::Swept(_));
+        group.into_iter().filter(is_of_sweep).for_each(|queued| self.proposals.queue(queued));
     }
 
     fn propose_group<S: StateStore>(
@@ -75,17 +113,7 @@ impl Requests {
             }
         }
         let data = encode_commands(group.iter().map(|queued| &queued.command));
-        let Ok(index) = consensus.propose(data) else {
-            point!(ProposedTooMuch);
-            for request in group.iter().filter_map(|queued| queued.waiting.unanswered()) {
-                let error = Error::overloaded("the shard has too much that is proposed but not yet committed", 20);
-                cx.reply(request, Err(error));
-            }
-            // A search for strays does not come back to these.
-            let is_of_sweep = |queued: &Queued| matches!(queued.command, Command::Discard(_) | Command::Swept(_));
-            group.into_iter().filter(is_of_sweep).for_each(|queued| self.proposals.queue(queued));
-            return;
-        };
+        let Ok(index) = consensus.propose(data) else { return self.refuse_group(group, cx) };
         let term = consensus.term();
         let mut notes = Notes::default();
         let mut kept = Vec::with_capacity(group.len());

@@ -22,7 +22,8 @@ impl Model {
                 return CommandOutcome::SessionOpened(SessionId(id));
             }
             Command::DescribeNode(_) | Command::Cluster(_) => return CommandOutcome::Misplaced,
-            Command::Raise(_) => return CommandOutcome::Raised,
+            Command::Raise(_) | Command::BeginGeneration(_) => return CommandOutcome::Raised,
+            Command::TrimSessions(_) => return CommandOutcome::Trimmed,
             Command::Recover { .. } => return CommandOutcome::Recovered,
             Command::Mark => return CommandOutcome::Marked,
             Command::Split(_) | Command::Settle(_) | Command::Discard(_) | Command::Swept(_) => {

@@ -14,6 +14,7 @@ use kv_core::{
     state::{
         codec::{Stored, deadline_of_key, entry_key},
         digest::RecordSum,
+        generations::GENERATIONS_MAX,
         locks::{Lock, listed_of_key},
         record::{Offshoot, StateHeader, TERMS_MAX},
         sessions::SessionBounds,
@@ -22,6 +23,9 @@ use kv_core::{
 };
 
 use super::{Effect, sessions::Sessions};
+
+/// The numbers that a shard has for its sessions.
+const SESSION_NUMBERS: u64 = 1 << 40;
 
 /// The right state of one shard.
 #[derive(Debug)]
@@ -147,15 +151,29 @@ impl Shard {
                 self.header.level = self.header.level.max(*level);
                 CommandOutcome::Raised
             }
-            Command::Recover { level, last } => {
+            Command::BeginGeneration(generation) => {
+                let header = &mut self.header;
+                header.level = header.level.max(Level::GENERATIONS);
+                header.generations.retain(|(_, begins_after)| *begins_after < header.revision);
+                header.generations.push((*generation, header.revision));
+                header.generations.drain(..header.generations.len().saturating_sub(GENERATIONS_MAX));
+                header.last_session.0 = header.last_session.0 / SESSION_NUMBERS * SESSION_NUMBERS + generation.0;
+                CommandOutcome::Raised
+            }
+            Command::TrimSessions(bytes) => {
+                self.sessions.trim(*bytes as usize);
+                CommandOutcome::Trimmed
+            }
+            Command::Recover { level, last, leap } => {
                 let arc = self.header.arc.map(|arc| Arc { last: *last, ..arc });
                 if arc != self.header.arc || !self.header.offshoots.is_empty() {
                     (self.header.arc, self.header.offshoots, self.header.strays_since) = (arc, Vec::new(), at.0);
                     self.stray_bytes = 0;
                 }
                 self.header.level = self.header.level.max(*level);
-                self.header.revision.0 += RECOVERY_LEAP;
-                self.header.last_session.0 += RECOVERY_LEAP;
+                let revision = self.header.revision.0;
+                self.header.revision.0 = leap.map_or(revision + RECOVERY_LEAP, |leap| leap.from(revision));
+                self.header.last_session.0 += if leap.is_none() { RECOVERY_LEAP } else { 0 };
                 CommandOutcome::Recovered
             }
             Command::Split(split) => self.split(split),
@@ -188,7 +206,15 @@ impl Shard {
                 CommandOutcome::Expired(due.iter().map(|(deadline, key)| self.expire(*deadline, key)).collect())
             }
             Command::OpenSession(user) => {
-                self.header.last_session = self.header.last_session.next();
+                let last = &mut self.header.last_session;
+                loop {
+                    last.0 += 1;
+                    if last.0.is_multiple_of(SESSION_NUMBERS) {
+                        last.0 -= SESSION_NUMBERS;
+                    } else if !self.sessions.has(*last) {
+                        break;
+                    }
+                }
                 self.sessions.open(self.header.last_session, at, *user);
                 CommandOutcome::SessionOpened(self.header.last_session)
             }
@@ -201,7 +227,10 @@ impl Shard {
             return CommandOutcome::Divided;
         }
         let StateHeader { index, term, revision, level, time, .. } = self.header;
-        let offshoot = Offshoot { split: split.clone(), last: arc.last, index, term, revision, level, time };
+        let drawn = self.header.generations.iter().rfind(|(_, begins_after)| *begins_after != revision);
+        let generation = drawn.map(|(generation, _)| *generation);
+        let offshoot =
+            Offshoot { split: split.clone(), last: arc.last, index, term, revision, level, time, generation };
         for (session, record) in self.sessions.records() {
             let key = [&b"t"[..], &split.child.0.to_be_bytes(), &session.0.to_be_bytes()].concat();
             self.sum.add(&key, &record);

@@ -379,7 +379,7 @@ impl World {
         let here = &mut self.clients[client];
         let open = here.close(number);
         match (open.shard, &open.operation) {
-            (Some(shard), Operation::OpenSession(_)) => self.session_not_opened(client, shard),
+            (Some(shard), Operation::OpenSession(..)) => self.session_not_opened(client, shard),
             (Some(shard), operation) if error.kind() == ErrorKind::SessionExpired => {
                 self.expired(client, shard, stamp_of(operation));
                 self.failed(client, &open, &error);

@@ -23,7 +23,7 @@ pub(super) fn routing(operation: &Operation) -> (OperationKind, Destination) {
         Operation::Transact(transaction) => {
             (OperationKind::SessionWrite, Destination::Position(transaction.position()))
         }
-        Operation::OpenSession(_) => (OperationKind::SessionWrite, Destination::Shard(ShardId(0))),
+        Operation::OpenSession(..) => (OperationKind::SessionWrite, Destination::Shard(ShardId(0))),
         Operation::WaitDurable { token } => (OperationKind::Read, Destination::Shard(token.shard)),
         Operation::Step(_) | Operation::TransferLeader { .. } | Operation::ChangeCluster(_) => {
             (OperationKind::Write, Destination::Shard(ShardId(0)))

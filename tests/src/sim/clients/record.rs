@@ -94,7 +94,7 @@ pub fn asked(operation: &Operation) -> &'static str {
         Operation::Write { durability: Some(Durability::Async), .. } => "write-async",
         Operation::Write { .. } => "write",
         Operation::WaitDurable { .. } => "wait-durable",
-        Operation::OpenSession(_) => "open-session",
+        Operation::OpenSession(..) => "open-session",
         Operation::TransferLeader { .. } => "transfer",
         Operation::ChangeCluster(_) => "change-cluster",
     }

@@ -62,7 +62,7 @@ impl World {
                 let deadline = now + OPENING_MICROS_MAX;
                 let attempt = Attempt::new(OperationKind::SessionWrite, Destination::Shard(shard), Time(deadline));
                 let open = Open {
-                    operation: Operation::OpenSession(user),
+                    operation: Operation::OpenSession(user, None),
                     recorded: None,
                     deadline,
                     attempt,

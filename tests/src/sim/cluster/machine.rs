@@ -201,7 +201,7 @@ impl Machine {
             crash_after_operations: None,
             member: (plan.founding.from_empty && id.0 <= plan.nodes)
                 .then(|| Member::new(id, plan, plan.founding.cut_percent)),
-            build: if id.0 <= plan.members.older { Level::FIRST } else { plan.members.newest() },
+            build: if id.0 <= plan.members.older { plan.members.older_build(id.0) } else { plan.members.newest() },
             required: Level::FIRST,
             newcomer: None,
             founding: founding_record(plan),

@@ -188,7 +188,7 @@ impl World {
         let shards: BTreeSet<ShardId> = self.divergence.altered.keys().map(|(_, shard)| *shard).collect();
         for shard in shards {
             if let Some(leader) = self.leader_of(shard) {
-                self.ask_for(leader, shard, Operation::OpenSession(UserId::NOBODY));
+                self.ask_for(leader, shard, Operation::OpenSession(UserId::NOBODY, None));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Clusters of several builds: some nodes begin with release 0.1.0, and get the newest build one by one, in any order.
+//! Clusters of several builds: some nodes begin with release 0.1.0 or 0.1.1, and get the newest build one by one, in any order.
 //!
 //! Some of them go back to the older build. That works until the cluster's level is raised. A node that goes back later
 //! finds that its directory was written by a newer build, or that no peer lets it in. It changes nothing, and works again
@@ -34,7 +34,7 @@ impl World {
         let goes_back = rng.u32(..100) < self.plan.members.back_percent;
         let node = rng.usize(..self.plan.nodes as usize);
         let down_micros = rng.u64(..=DOWN_MICROS_MAX);
-        let build = if goes_back { Level::FIRST } else { self.plan.members.newest() };
+        let build = if goes_back { self.plan.members.older_build(node as u64 + 1) } else { self.plan.members.newest() };
         if self.machines[node].build != build {
             *(if goes_back { &mut self.counts.went_back } else { &mut self.counts.upgraded }) += 1;
             self.begin_build(node, build, down_micros);

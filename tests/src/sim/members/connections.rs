@@ -6,7 +6,7 @@
 //!
 //! A node is also refused by each peer whose map lists it as removed, and then ends for good.
 //!
-//! One property is judged here: a build of release 0.1.0 gets no message that it can't read.
+//! One property is judged here: an older build gets no message that it can't read.
 //!
 //! *Never produced*: a peer that tells another level than it has.
 
@@ -147,9 +147,9 @@ impl World {
         }
     }
 
-    /// Checks that a build of release 0.1.0 can read a message that has come to it.
+    /// Checks that an older build can read a message that has come to it.
     pub(crate) fn check_readable(&mut self, from: usize, to: usize, message: &PeerMessage) {
-        if self.machines[to].build < Level::MEMBERS && level_needed(message) > self.machines[to].build {
+        if self.machines[to].build < Level::NEWEST && level_needed(message) > self.machines[to].build {
             let message = crate::sim::report::short(message);
             let what = format!("node {} sends node {}, whose build is older: {message}", from + 1, to + 1);
             self.fail("an older build is sent nothing that it can't read", what);
@@ -163,12 +163,12 @@ fn level_needed(message: &PeerMessage) -> Level {
         PeerMessage::Raft { message, .. } => level_of_raft(message),
         PeerMessage::SnapshotOffer { message: Some(message), .. } => level_of_raft(message),
         PeerMessage::MapTell(map) if map.members != Members::default() => Level::MEMBERS,
+        PeerMessage::ClusterTell(command) => command.level(),
         PeerMessage::MapChanges(_)
         | PeerMessage::DiskUsage(_)
         | PeerMessage::UsersVersion(_)
         | PeerMessage::UsersTell { .. }
         | PeerMessage::CreateReplica { .. }
-        | PeerMessage::ClusterTell(_)
         | PeerMessage::Step { .. }
         | PeerMessage::StepAnswer { .. }
         | PeerMessage::Unheard { .. } => Level::MEMBERS,

@@ -86,7 +86,7 @@ impl Plan {
             losses: often cut_micros_max kept;
             unaware: often kept;
             operated: async_by_default stops away away_cut_off;
-            members: level older upgrades back_percent joins moves stands splits own_splits users kept;
+            members: level older second upgrades back_percent joins moves stands splits own_splits users kept;
             clients: one_endpoint old_map pushes answer_micros_max held_micros_max prompt_percent churn_percent;
             data: operations_per_second watches ttl_millis_max interrupted_percent pause_micros_max spread_percent;
             names: often trees_go_back;
@@ -119,6 +119,7 @@ impl Plan {
         let mut plan = Self::draw(0, Options { light: true, ..Options::default() });
         // A text that names no level is older than levels: its run was one of release 0.1.0.
         plan.members.level = Level::FIRST.0;
+        plan.members.second = 0;
         plan.data.spread_percent = 0;
         for line in text.lines().filter(|line| !line.starts_with('#') && !line.trim().is_empty()) {
             plan.set(line)?;

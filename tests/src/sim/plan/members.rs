@@ -13,8 +13,10 @@ const SPLITS_GIVEN_UP_MAX: u64 = 64;
 pub struct Members {
     /// The level of the newest build. At level 1, that of release 0.1.0, members never change.
     pub level: u32,
-    /// How many founding nodes begin with the build of release 0.1.0.
+    /// How many founding nodes begin with an older build.
     pub older: u64,
+    /// How many of those, and of the nodes that go back, have release 0.1.1. The others have 0.1.0.
+    pub second: u64,
     /// How many nodes get another build in a simulated minute, on average.
     pub upgrades: f64,
     /// Percentage of them that go back to the older build, among those that could.
@@ -41,6 +43,7 @@ impl Default for Members {
         Self {
             level: Level::NEWEST.0,
             older: 0,
+            second: 0,
             upgrades: 0.0,
             back_percent: 0,
             joins: 0,
@@ -70,6 +73,7 @@ impl Members {
         let own_splits = Rng::with_seed(mix(seed, "own splits")).u64(..9);
         Self {
             older: if is_mixed { older } else { 0 },
+            second: if is_mixed { [0, 1, nodes, nodes][Rng::with_seed(mix(seed, "second")).usize(..4)] } else { 0 },
             upgrades: if is_mixed { upgrades } else { 0.0 },
             back_percent: if is_mixed { back_percent } else { 0 },
             joins,
@@ -86,6 +90,12 @@ impl Members {
     #[must_use]
     pub fn change(&self) -> bool {
         self.joins > 0 || self.moves > 0.0 || self.stands > 0.0 || self.splits > 0 || self.own_splits > 0
+    }
+
+    /// The older build of the founder with this number.
+    #[must_use]
+    pub fn older_build(&self, node: u64) -> Level {
+        if node <= self.second { Level::MEMBERS.min(self.newest()) } else { Level::FIRST }
     }
 
     /// The newest build.

@@ -22,6 +22,7 @@ use kv_core::{
     disk::FileDisk,
     identity::Life,
     io::{Answer, Operation},
+    leap::Leap,
     level::Level,
     log::{
         Log, LogSettings,
@@ -47,6 +48,9 @@ use crate::{
 
 /// Interruptions of one recovery, at most.
 const INTERRUPTIONS_MAX: u32 = 3;
+
+/// The wall clock at the start of a run: a day in 2027.
+const START_UNIX_MICROS: u64 = 1_800_000_000_000_000;
 
 /// The findings of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -189,12 +193,13 @@ impl World {
         let settings = LogSettings { level_max: Level::NEWEST, ..self.plan.log_settings() };
         let first = self.read_all_remains(left, &settings)?;
         let mut first_recovery = None;
+        let leap = Leap::new(START_UNIX_MICROS + self.now, rng.u64(..));
         for attempt in 1.. {
             let remains = self.read_all_remains(left, &settings)?;
             let maps = left.iter().filter_map(|node| self.machines[*node].stored_map().ok()?);
             let map = maps.max_by_key(|map| map.version);
             let record = self.machines[left[0]].record().clone();
-            let recovery = Recovery::plan(&record, map.as_ref(), &remains);
+            let recovery = Recovery::plan(&record, map.as_ref(), &remains, leap);
             let is_interrupted = told.interrupted < INTERRUPTIONS_MAX && rng.bool();
             if is_interrupted {
                 let victim = left[rng.usize(..left.len())];

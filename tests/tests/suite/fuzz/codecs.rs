@@ -129,7 +129,13 @@ fn cluster_commands() -> Vec<Command> {
         Command::Discard(vec![Bytes::from_static(b"kkey"), Bytes::from_static(b"kother")]),
         Command::Swept(LogIndex(7)),
     ];
-    let levels = [Command::Raise(Level::MEMBERS), Command::Recover { level: Level::MEMBERS, last: Position(9) }];
+    let levels = [
+        Command::Raise(Level::MEMBERS),
+        Command::Recover { level: Level::MEMBERS, last: Position(9), leap: None },
+        Command::BeginGeneration(kv_core::types::Generation(7)),
+        Command::TrimSessions(9),
+        Command::Recover { level: Level::GENERATIONS, last: Position(9), leap: Some(kv_core::leap::Leap::new(0, 7)) },
+    ];
     levels.into_iter().chain(splits).chain(cluster).chain(data_commands()).collect()
 }
 
@@ -361,8 +367,10 @@ fn state() {
         revision: Revision(7),
         level: Level::MEMBERS,
         time: LogTime(5),
+        generation: None,
     };
     let header = StateHeader {
+        generations: Vec::new(),
         index: LogIndex(40),
         term: Term(3),
         arc: Some(Arc { first: Position(0), last: Position(u64::MAX) }),
