@@ -5,109 +5,102 @@
 
 use std::{
     collections::BTreeMap,
-    num::NonZeroU32,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
-    time::Duration,
 };
 
-use governor::{
-    Quota, RateLimiter,
-    clock::{Clock, Reference},
-    middleware::NoOpMiddleware,
-    state::{InMemoryState, NotKeyed},
-};
-use kv_core::{error::Error, users::Limits};
+use kv_core::{error::Error, types::Time, users::Limits};
 
 use super::connection_state::ConnectionState;
 use crate::clock;
 
-/// The node's clock, for governor.
-#[derive(Clone)]
+/// Allowances count in millionths, so that each microsecond adds a whole number at any rate.
+const MILLION: i128 = 1_000_000;
+/// Longest wait that is advised at once, in milliseconds. The limit may be lifted meanwhile.
+const WAIT_MILLIS_MAX: i128 = 1_000;
+
+/// The node's clock, which tests replace.
+pub(crate) trait Clock {
+    fn now(&self) -> Time;
+}
+
+/// The real one.
 pub(crate) struct NodeClock;
 
 impl Clock for NodeClock {
-    type Instant = Duration;
-
-    fn now(&self) -> Duration {
-        Duration::from_micros(clock::now().0)
+    fn now(&self) -> Time {
+        clock::now()
     }
 }
 
 /// An allowance that fills in a second.
-struct Rate<C: Clock> {
-    limiter: RateLimiter<NotKeyed, InMemoryState, C, NoOpMiddleware<C::Instant>>,
-    limit: u32,
+struct Rate {
+    limit: i128,
+    /// The allowance that is left, which is negative while the user owes, and the time of that.
+    left: Mutex<(i128, Time)>,
 }
 
-impl<C: Clock> Rate<C> {
-    fn new(limit: u32, clock: C) -> Option<Self> {
-        Some(Self { limiter: RateLimiter::direct_with_clock(Quota::per_second(NonZeroU32::new(limit)?), clock), limit })
+impl Rate {
+    fn new(limit: u32, now: Time) -> Option<Self> {
+        let limit = i128::from(limit);
+        (limit > 0).then(|| Self { limit, left: Mutex::new((limit * MILLION, now)) })
     }
 
-    /// Takes so much, or the full allowance if that is less. Returns the rest, or the milliseconds to wait.
-    fn take(&self, wanted: u64) -> Result<u64, u64> {
-        let part = u32::try_from(wanted).unwrap_or(u32::MAX).min(self.limit);
-        match NonZeroU32::new(part).and_then(|part| self.limiter.check_n(part).ok()?.err()) {
-            Some(not_yet) => Err(not_yet.wait_time_from(self.limiter.clock().now()).as_millis() as u64 + 1),
-            None => Ok(wanted - u64::from(part)),
+    fn left(&self, now: Time) -> MutexGuard<'_, (i128, Time)> {
+        let mut left = lock(&self.left);
+        let filled = left.0 + i128::from(now.micros_since(left.1)) * self.limit;
+        *left = (filled.min(self.limit * MILLION), now.max(left.1));
+        left
+    }
+
+    /// Takes so much if that is left, or the allowance is full. Otherwise returns the milliseconds to wait.
+    fn take(&self, wanted: usize, now: Time) -> Result<(), u64> {
+        let (mut left, wanted) = (self.left(now), wanted as i128);
+        let lacking = wanted.min(self.limit) * MILLION - left.0;
+        if lacking > 0 {
+            return Err((lacking / self.limit / 1_000 + 1).min(WAIT_MILLIS_MAX) as u64);
         }
+        left.0 -= wanted * MILLION;
+        Ok(())
     }
 }
 
 /// Counts for one user.
 pub(crate) struct Meter<C: Clock = NodeClock> {
     pub(crate) limits: Limits,
-    operations: Option<Rate<C>>,
-    bytes: Option<Rate<C>>,
-    /// Bytes that are not paid yet, and the time of the last payment.
-    owed: Mutex<(u64, C::Instant)>,
+    clock: C,
+    operations: Option<Rate>,
+    bytes: Option<Rate>,
     /// By their addresses in memory, which the weak pointers keep from being used again.
     connections: Mutex<BTreeMap<usize, Weak<ConnectionState>>>,
 }
 
-impl<C: Clock + Clone> Meter<C> {
+impl<C: Clock> Meter<C> {
     pub(crate) fn new(limits: Limits, clock: C) -> Self {
-        let owed = Mutex::new((0, clock.now()));
-        let (operations, bytes) = (Rate::new(limits.operations, clock.clone()), Rate::new(limits.bytes, clock));
-        Self { limits, operations, bytes, owed, connections: Mutex::default() }
+        let (operations, bytes) = (Rate::new(limits.operations, clock.now()), Rate::new(limits.bytes, clock.now()));
+        Self { limits, clock, operations, bytes, connections: Mutex::default() }
     }
 
     /// Counts an operation with so many bytes.
     pub(crate) fn take(&self, bytes: usize) -> Result<(), Error> {
+        let now = self.clock.now();
         if let Some(rate) = &self.operations {
-            rate.take(1).map_err(|ms| Error::overloaded("the user is at its limit of operations a second", ms))?;
+            rate.take(1, now).map_err(|ms| Error::overloaded("the user is at its limit of operations a second", ms))?;
         }
         if let Some(rate) = &self.bytes {
-            let refusal = |ms| Error::overloaded("the user is at its limit of bytes a second", ms);
-            self.pay().map_err(refusal)?;
-            let owed = rate.take(bytes as u64).map_err(refusal)?;
-            lock(&self.owed).0 += owed;
+            rate.take(bytes, now).map_err(|ms| Error::overloaded("the user is at its limit of bytes a second", ms))?;
         }
         Ok(())
     }
 
-    /// Pays the bytes that the user owes, or returns the milliseconds to wait before the next payment.
+    /// Succeeds if the user owes no bytes, or returns the milliseconds to wait.
     pub(crate) fn pay(&self) -> Result<(), u64> {
-        let Some(rate) = &self.bytes else { return Ok(()) };
-        let mut debt = self.debt(rate);
-        while debt.0 > 0 {
-            debt.0 = rate.take(debt.0)?;
-        }
-        Ok(())
-    }
-
-    /// The allowance holds one second. The time for which the user was idle beyond that pays its debt.
-    fn debt(&self, rate: &Rate<C>) -> MutexGuard<'_, (u64, C::Instant)> {
-        let (mut debt, now) = (lock(&self.owed), rate.limiter.clock().now());
-        let idle = Duration::from(now.duration_since(debt.1)).saturating_sub(Duration::from_secs(1));
-        *debt = (debt.0.saturating_sub((idle.as_secs_f64() * f64::from(rate.limit)) as u64), now);
-        debt
+        self.bytes.as_ref().map_or(Ok(()), |rate| rate.take(0, self.clock.now()))
     }
 
     /// Counts the bytes of an answer.
     pub(crate) fn owe(&self, bytes: usize) {
         if let Some(rate) = self.bytes.as_ref().filter(|_| bytes > 0) {
-            self.debt(rate).0 += rate.take(bytes as u64).unwrap_or(bytes as u64);
+            rate.left(self.clock.now()).0 -= bytes as i128 * MILLION;
         }
     }
 
@@ -132,14 +125,20 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    use governor::clock::FakeRelativeClock;
+    use std::cell::Cell;
 
     use super::*;
 
+    impl Clock for &Cell<Time> {
+        fn now(&self) -> Time {
+            self.get()
+        }
+    }
+
     /// The operations that a caller gets through in 100 seconds, if it waits as it is told.
     fn served(limits: Limits, request_bytes: usize, answer_bytes: usize) -> u32 {
-        let clock = FakeRelativeClock::default();
-        let (meter, mut served, mut waited) = (Meter::new(limits, clock.clone()), 0, 0);
+        let clock = &Cell::new(Time(0));
+        let (meter, mut served, mut waited) = (Meter::new(limits, clock), 0, 0);
         while waited < 100_000 {
             match meter.take(request_bytes).map_err(|error| error.retry_after_ms().unwrap()) {
                 Ok(()) => {
@@ -147,7 +146,7 @@ mod tests {
                     served += 1;
                 }
                 Err(ms) => {
-                    clock.advance(Duration::from_millis(ms));
+                    clock.set(clock.get().plus_micros(ms * 1_000));
                     waited += ms;
                 }
             }
@@ -158,10 +157,10 @@ mod tests {
     #[test]
     fn an_idle_user_pays_its_debt() {
         for (seconds, is_served) in [(90, false), (101, true)] {
-            let clock = FakeRelativeClock::default();
-            let meter = Meter::new(Limits { bytes: 1_000, ..Limits::default() }, clock.clone());
+            let clock = &Cell::new(Time(0));
+            let meter = Meter::new(Limits { bytes: 1_000, ..Limits::default() }, clock);
             meter.owe(100_000);
-            clock.advance(Duration::from_secs(seconds));
+            clock.set(Time(seconds * 1_000_000));
             assert_eq!(meter.take(1).is_ok(), is_served);
         }
     }
@@ -175,6 +174,8 @@ mod tests {
             (bytes, 10, 90, 1_000..=1_011),
             (bytes, 5_000, 0, 20..=21),
             (bytes, 10, 4_990, 20..=21),
+            (Limits { bytes: 600_000_000, ..bytes }, 60_000_000, 0, 1_000..=1_010),
+            (Limits { bytes: 4_000_000_000, ..bytes }, 0, 400_000_000, 1_000..=1_011),
         ] {
             let served = served(limits, request, answer);
             assert!(expected.contains(&served), "{served} of {request} and {answer} bytes");
