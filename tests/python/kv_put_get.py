@@ -20,6 +20,16 @@ from grpc_tools import protoc
 
 PROTOS = pathlib.Path(__file__).resolve().parents[2] / "proto"
 DEADLINE_SECONDS = 5
+# For a channel to several nodes. By default grpcio sends the list of addresses as the authority, which HTTP/2 refuses;
+# every node's certificate has this name. Without pings the channel never leaves a node that hangs.
+OPTIONS = [
+    ("grpc.default_authority", "kv-node"),
+    ("grpc.keepalive_time_ms", 2_000),
+    ("grpc.keepalive_timeout_ms", 3_000),
+    ("grpc.http2.ping_timeout_ms", 3_000),
+    ("grpc.keepalive_permit_without_calls", 1),
+    ("grpc.http2.max_pings_without_data", 0),
+]
 
 
 def stubs() -> tuple[ModuleType, ModuleType]:
@@ -96,9 +106,8 @@ def main(addresses: list[str]) -> int:
             good = told is not None and (told.kind, told.outcome) == conflict
             wrong += not good
             print(f"put if absent at {address}  {error.code().name}: {error.details()}  {'ok' if good else 'WRONG'}")
-    # One channel to all nodes works as long as one of them answers. By default grpcio sends the list of addresses as
-    # the authority, and HTTP/2 refuses that.
-    everywhere = grpc.insecure_channel("ipv4:" + ",".join(addresses), options=[("grpc.default_authority", "kv")])
+    # One channel to all nodes works as long as one of them answers.
+    everywhere = grpc.insecure_channel("ipv4:" + ",".join(addresses), options=OPTIONS)
     entry = kv_grpc.KvStub(everywhere).Get(kv.GetRequest(key=key), timeout=DEADLINE_SECONDS).entry
     wrong += entry.value != value
     print(f"get  at any of them  {entry.value.decode()}  {'ok' if entry.value == value else 'WRONG'}")
