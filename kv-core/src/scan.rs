@@ -3,6 +3,9 @@
 //! Keys are hashed, so every shard has a part of a range. A [`Merge`] asks each for its share of a page and a quarter more,
 //! and keeps the rest for the next page. It does no IO: kv-client, the server and the simulator drive it.
 //!
+//! An entry above a shard's share is left out of its page, which tells its key and its size. Such entries are fetched in the
+//! order of their keys, a few at a time. So the memory of a scan does not grow with the shards times the size of a value.
+//!
 //! Invariant: the arcs in the answers decide which positions are covered, never the map. If an answer covers less than was
 //! asked for, the shard was split, and the rest of the arc is asked for from the same key on.
 //!
@@ -33,6 +36,9 @@ const SHARE_MIN: (usize, usize) = (16, 4 * 1024);
 /// Entries of the first page of a scan that may have many pages. Its first entry waits for all of them.
 const FIRST_PAGE_ENTRIES: usize = 128;
 
+/// Most bytes of entries above their shard's share that a scan fetches before it needs them.
+const AHEAD_BYTES_MAX: usize = 2 * PAGE_BYTES_MAX;
+
 /// The arguments of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scan {
@@ -55,6 +61,8 @@ pub struct PageRequest {
     pub count_max: usize,
     /// The page ends with the entry that reaches so many bytes: 1 to [`PAGE_BYTES_MAX`].
     pub bytes_max: usize,
+    /// The page ends before an entry of more bytes. An older node gives that entry all the same.
+    pub entry_bytes_max: Option<usize>,
 }
 
 /// The first keys of a range in one shard. It may have no entries although more follow.
@@ -66,6 +74,8 @@ pub struct Page {
     pub entries: Vec<Found>,
     /// If more may follow: the next `from` of the range, or its next `to` in reverse.
     pub next: Option<Bytes>,
+    /// The bytes of the next entry, if the page ends because that is too long.
+    pub left_out: Option<usize>,
 }
 
 /// An entry that a scan has found.
@@ -90,7 +100,7 @@ impl Found {
 /// A scan over all shards. Until it [is done](Self::is_done), the caller sends all [requests](Self::requests), gives each
 /// answer to [`Self::take`], and gets the [next page](Self::next_page). A request that fails ends the scan.
 ///
-/// It holds at most 2.25 pages, plus 32 entries and 8 KiB and two entries of any size for each shard.
+/// It holds at most 3.5 pages or 14 KiB for each shard, plus the long entries: the next one, and 2 MiB that are fetched ahead.
 #[derive(Debug)]
 pub struct Merge {
     reverse: bool,
@@ -99,6 +109,7 @@ pub struct Merge {
     left: u64,
     /// Entries that the shards are asked for together.
     page_entries: usize,
+    ahead_bytes: usize,
     /// Ascending by arc.
     parts: Vec<Part>,
 }
@@ -111,6 +122,8 @@ struct Part {
     rest: Option<KeyRange>,
     found: VecDeque<Found>,
     bytes: usize,
+    /// The bytes of the first entry of `rest`, if a page has left it out; else 0.
+    left_out: usize,
 }
 
 impl Merge {
@@ -122,7 +135,13 @@ impl Merge {
         let parts = arcs.into_iter().map(|arc| Part::new(arc, range.clone())).collect();
         let left = limit.unwrap_or(u64::MAX);
         let page_entries = if left > 2 * PAGE_ENTRIES_MAX as u64 { FIRST_PAGE_ENTRIES } else { PAGE_ENTRIES_MAX };
-        Self { reverse, keys_only, left, page_entries, parts }
+        Self { reverse, keys_only, left, page_entries, ahead_bytes: AHEAD_BYTES_MAX, parts }
+    }
+
+    /// Fetches at most so many bytes of long entries before it needs them.
+    #[must_use]
+    pub fn fetching_ahead(self, bytes: usize) -> Self {
+        Self { ahead_bytes: bytes.min(AHEAD_BYTES_MAX), ..self }
     }
 
     /// Whether all entries were given out.
@@ -139,17 +158,38 @@ impl Merge {
         let left = usize::try_from(self.left).unwrap_or(usize::MAX).max(1);
         let count = (self.page_entries.min(left) / open).max(SHARE_MIN.0).min(left);
         let bytes = (PAGE_BYTES_MAX / open).max(SHARE_MIN.1);
+        let (count_max, bytes_max) = ((count + count / 4).min(PAGE_ENTRIES_MAX).min(left), bytes + bytes / 4);
         let short = self.parts.iter().filter(|part| part.found.len() < count && part.bytes < bytes);
-        short
-            .filter_map(|part| {
-                Some(PageRequest {
-                    scan: Scan { range: part.rest.clone()?, reverse: self.reverse, keys_only: self.keys_only },
-                    arc: part.arc,
-                    count_max: (count + count / 4).min(PAGE_ENTRIES_MAX).min(left),
-                    bytes_max: (bytes + bytes / 4).min(PAGE_BYTES_MAX),
-                })
-            })
-            .collect()
+        let rests = short.filter_map(|part| Some((part, part.rest.as_ref()?)));
+        let (long, usual): (Vec<_>, Vec<_>) = rests.partition(|(part, _)| part.left_out > bytes_max);
+        let request = |(part, rest): (&Part, &KeyRange)| PageRequest {
+            scan: Scan { range: rest.clone(), reverse: self.reverse, keys_only: self.keys_only },
+            arc: part.arc,
+            count_max,
+            bytes_max: bytes_max.min(PAGE_BYTES_MAX),
+            entry_bytes_max: Some(bytes_max.max(part.left_out)),
+        };
+        usual.into_iter().chain(self.due(long, bytes_max).into_iter().take(left)).map(request).collect()
+    }
+
+    /// Those of the parts with a long next entry that are asked now: the first ones in the order of the scan.
+    fn due<'a>(&self, mut long: Vec<(&'a Part, &'a KeyRange)>, share_bytes: usize) -> Vec<(&'a Part, &'a KeyRange)> {
+        long.sort_by(|(_, a), (_, b)| if self.reverse { b.to.cmp(&a.to) } else { a.from.cmp(&b.from) });
+        let Some((_, first)) = long.first() else { return long };
+        let (complete, held) = (self.complete(), || self.parts.iter().flat_map(|part| &part.found));
+        let is_next = if self.reverse {
+            first.to.as_ref() == Some(&complete.from)
+        } else {
+            complete.to.as_ref() == Some(&first.from)
+        };
+        let is_needed = is_next && !held().any(|found| complete.contains(found.key.as_bytes()));
+        let mut bytes: usize = held().map(Found::bytes).filter(|bytes| *bytes > share_bytes).sum();
+        let fitting = long.iter().take_while(|(part, _)| {
+            bytes += part.left_out;
+            bytes <= self.ahead_bytes
+        });
+        long.truncate(fitting.count().max(usize::from(is_needed)));
+        long
     }
 
     /// Takes the answer to one of the requests.
@@ -165,9 +205,12 @@ impl Merge {
             false => asked.clone().and(KeyRange { from: next, to: None }),
             true => asked.clone().and(KeyRange { from: Bytes::new(), to: Some(next) }),
         });
-        if rest.as_ref() == Some(&asked) {
+        // A page brings the scan forward, or finds its next entry longer than was known.
+        let left_out = page.left_out.unwrap_or(0);
+        if rest.as_ref() == Some(&asked) && left_out <= part.left_out {
             return Err(misfit());
         }
+        part.left_out = left_out;
         self.page_entries = PAGE_ENTRIES_MAX;
         part.rest = rest.filter(|rest| !(rest.is_empty() || (mutant!("GF5") && page.entries.is_empty())));
         part.bytes += page.entries.iter().map(Found::bytes).sum::<usize>();
@@ -179,16 +222,21 @@ impl Merge {
         Ok(())
     }
 
-    /// The next entries. There may be none although the scan is not done.
-    #[must_use]
-    pub fn next_page(&mut self) -> Vec<Found> {
+    /// The keys among which no shard can have one left.
+    fn complete(&self) -> KeyRange {
         let reverse = self.reverse;
         let rests = self.parts.iter().filter_map(|part| part.rest.as_ref()).filter(|_| !mutant!("GF4"));
-        let complete = rests.fold(KeyRange::default(), |complete, rest| match (reverse, &rest.to) {
+        rests.fold(KeyRange::default(), |complete, rest| match (reverse, &rest.to) {
             (false, _) => complete.and(KeyRange { from: Bytes::new(), to: Some(rest.from.clone()) }),
             (true, Some(to)) => complete.and(KeyRange { from: to.clone(), to: None }),
             (true, None) => KeyRange { from: Bytes::new(), to: Some(Bytes::new()) },
-        });
+        })
+    }
+
+    /// The next entries. There may be none although the scan is not done.
+    #[must_use]
+    pub fn next_page(&mut self) -> Vec<Found> {
+        let (reverse, complete) = (self.reverse, self.complete());
         let head_of = |at: usize, part: &mut Part| {
             part.found.front().filter(|found| complete.contains(found.key.as_bytes()))?;
             Some(Head { found: part.found.pop_front()?, at, reverse })
@@ -216,7 +264,7 @@ impl Merge {
 
 impl Part {
     fn new(arc: Arc, rest: KeyRange) -> Self {
-        Self { arc, rest: Some(rest), found: VecDeque::new(), bytes: 0 }
+        Self { arc, rest: Some(rest), found: VecDeque::new(), bytes: 0, left_out: 0 }
     }
 }
 
@@ -239,5 +287,67 @@ impl Ord for Head {
 impl PartialOrd for Head {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::{
+        founding::tests::record,
+        range::successor,
+        ring::position,
+        types::{Revision, VALUE_BYTES_MAX, Value},
+    };
+
+    /// The page that a shard makes of these entries, which are in the order of the scan.
+    fn page(all: &[Found], request: &PageRequest) -> Page {
+        let is_asked = |key: &[u8]| request.scan.range.contains(key) && request.arc.contains(position(key));
+        let mut page = Page { arc: request.arc, entries: Vec::new(), next: None, left_out: None };
+        for found in all.iter().filter(|found| is_asked(found.key.as_bytes())) {
+            let (key, is_long) = (found.key.as_bytes(), Some(found.bytes()) > request.entry_bytes_max);
+            page.left_out = is_long.then(|| found.bytes());
+            page.entries.extend((!is_long).then(|| found.clone()));
+            let bytes: usize = page.entries.iter().map(Found::bytes).sum();
+            if is_long || page.entries.len() >= request.count_max || bytes >= request.bytes_max {
+                page.next = Some(if is_long == request.scan.reverse { successor(key) } else { key.clone() });
+                break;
+            }
+        }
+        page
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+        #[test]
+        fn long_values_in_many_shards_come_in_order_and_in_little_memory(
+            sizes in proptest::collection::vec(proptest::sample::select(&[9, 30_000, 300_000, VALUE_BYTES_MAX][..]), 0..150),
+            reverse: bool,
+            ahead in 0..=AHEAD_BYTES_MAX,
+        ) {
+            let zeros = Bytes::from(vec![0; VALUE_BYTES_MAX]);
+            let found = |(number, bytes)| {
+                let entry = Entry { revision: Revision(1), value: Value::new(zeros.slice(..bytes)).unwrap() };
+                Found { key: Key::new(format!("{number:03}")).unwrap(), entry, ttl_millis: None }
+            };
+            let mut all: Vec<_> = sizes.into_iter().enumerate().map(found).collect();
+            if reverse {
+                all.reverse();
+            }
+            let scan = Scan { reverse, ..Scan::default() };
+            let (mut merge, mut keys) = (Merge::new(scan, None, &record(3, 40, 3).layout()).fetching_ahead(ahead), Vec::new());
+            while !merge.is_done() {
+                let requests = merge.requests();
+                requests.iter().for_each(|request| merge.take(page(&all, request)).unwrap());
+                let held: usize = merge.parts.iter().map(|part| part.bytes).sum();
+                prop_assert!(held <= ahead + 4 * PAGE_BYTES_MAX, "{held} bytes");
+                let entries = merge.next_page();
+                prop_assert!(!entries.is_empty() || !requests.is_empty());
+                keys.extend(entries.into_iter().map(|found| found.key));
+            }
+            prop_assert!(keys.iter().eq(all.iter().map(|found| &found.key)));
+        }
     }
 }

@@ -6,7 +6,8 @@
 //! watcher but its request. So a watcher that does not read costs nothing, and may lose its place.
 //!
 //! A watch that begins with the entries that exist lists them arc by arc. Its place then also has the first key that is not
-//! listed yet. Changes of the keys from there on are left out, because the listing will show their result.
+//! listed yet. Changes of the keys from there on are left out, because the listing will show their result. Only a few arcs
+//! are listed at a time, so that a token has only a few keys.
 //!
 //! Invariant: a place always means "everything up to here is told".
 

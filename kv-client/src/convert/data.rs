@@ -29,6 +29,7 @@ pub(super) fn page_request(request: &PageRequest, consistency: Consistency) -> v
         keys_only: request.scan.keys_only,
         count_max: u32::try_from(request.count_max).unwrap_or(u32::MAX),
         bytes_max: u32::try_from(request.bytes_max).unwrap_or(u32::MAX),
+        entry_bytes_max: u32::try_from(request.entry_bytes_max.unwrap_or(0)).unwrap_or(u32::MAX),
         consistency,
         age_ms_max,
     }
@@ -42,7 +43,9 @@ pub(super) fn page(asked: &PageRequest, response: v1::PageResponse) -> Option<Pa
         let entry = entry(v1::Entry { revision: told.revision, value: told.value })?;
         Some(Found { key: Key::new(told.key).ok()?, entry, ttl_millis: told.ttl_ms })
     };
-    Some(Page { arc, entries: response.entries.into_iter().map(found).collect::<Option<_>>()?, next: response.next })
+    let entries = response.entries.into_iter().map(found).collect::<Option<_>>()?;
+    let left_out = Some(response.left_out_bytes as usize).filter(|bytes| *bytes > 0);
+    Some(Page { arc, entries, next: response.next, left_out })
 }
 
 /// The outer `None` says that the response can't be right.

@@ -103,7 +103,8 @@ impl Store {
     }
 
     pub(super) fn page(&self, request: &PageRequest) -> Page {
-        let (scan, mut page) = (&request.scan, Page { arc: request.arc, entries: Vec::new(), next: None });
+        let (scan, mut page) =
+            (&request.scan, Page { arc: request.arc, entries: Vec::new(), next: None, left_out: None });
         if scan.range.is_empty() {
             return page;
         }

@@ -96,8 +96,13 @@ impl Watcher {
 
     fn list(&mut self, store: &Store, from: Bytes) -> News {
         let scan = Scan { range: KeyRange { from, ..self.range.clone() }, reverse: false, keys_only: self.keys_only };
-        let request =
-            PageRequest { scan, arc: self.range.arc(), count_max: PAGE_ENTRIES_MAX, bytes_max: PAGE_BYTES_MAX };
+        let request = PageRequest {
+            scan,
+            arc: self.range.arc(),
+            count_max: PAGE_ENTRIES_MAX,
+            bytes_max: PAGE_BYTES_MAX,
+            entry_bytes_max: None,
+        };
         let entries = store.page(&request).entries;
         self.unlisted = entries.last().map(|last| successor(last.key.as_bytes()));
         if entries.is_empty() {

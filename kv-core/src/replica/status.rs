@@ -167,7 +167,7 @@ impl Replica {
 
     /// Forgets the oldest of these changes, down to so many bytes.
     pub(crate) fn cut_history_to(&mut self, bytes_max: usize) {
-        self.snapshots.history.cut_to(bytes_max);
+        self.snapshots.history.cut_to(bytes_max, self.requests.was_watched());
     }
 
     /// Whether acknowledged async writes are not decided yet.

@@ -128,7 +128,7 @@ impl Requests {
         self.expire(cx);
         self.reads.tick(cx.settings.heartbeat_ticks, consensus.leads());
         self.starved_ticks = if self.ranges.is_empty() { 0 } else { self.starved_ticks + 1 };
-        self.tick_watches(consensus, cx);
+        self.tick_watches(consensus, snapshots, cx);
         self.ask_probe(true, consensus, snapshots, cx);
     }
 

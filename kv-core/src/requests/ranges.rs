@@ -31,7 +31,7 @@ use crate::{
 const STARVED_TICKS: u64 = 2;
 /// An answer ends when it has looked at so many changes.
 const CHANGES_LOOKED_AT_MAX: usize = 16_384;
-/// Most entries and bytes that one answer lists. A watch has an answer of every shard under way.
+/// Most entries and bytes that one answer lists. A watch has answers of several shards under way.
 const LISTED_MAX: (usize, usize) = (256, 128 * 1024);
 
 /// A read of a range that needs no further proof.
@@ -72,6 +72,9 @@ impl Requests {
                 break;
             }
             let (Some(state), Some(range)) = (snapshots.state(), self.ranges.pop_front()) else { break };
+            if matches!(range.read.target, Target::Changes(_)) {
+                self.watches.expect_more();
+            }
             match self.read_range(&range, state, (consensus, snapshots), cx) {
                 Ok(Some(result)) => cx.reply(range.read.request, result),
                 Ok(None) => self.wait_for_changes(range, state, consensus, cx),
@@ -157,7 +160,8 @@ impl Requests {
     ) -> Result<(), StoreError> {
         let range = request.range.clone().and(KeyRange { from: told.unlisted.take().unwrap_or_default(), to: None });
         let scan = Scan { range, reverse: false, keys_only: request.keys_only };
-        let request = PageRequest { scan, arc: told.arc, count_max: LISTED_MAX.0, bytes_max: LISTED_MAX.1 };
+        let (count_max, bytes_max) = LISTED_MAX;
+        let request = PageRequest { scan, arc: told.arc, count_max, bytes_max, entry_bytes_max: None };
         let (page, cost) = state.page(&Tree::new(cx.store, self.replica), &request, told.arc, state.time())?;
         *cx.scan_bytes_left = cx.scan_bytes_left.saturating_sub(cost);
         let event = |Found { key, entry, .. }| Event {
@@ -184,7 +188,7 @@ fn add_changes(
     if known.is_empty() {
         return true;
     }
-    let Some(events) = history.after(after) else { return false };
+    let Some(events) = history.after(after, &known) else { return false };
     let (end, mut bytes, mut cost) = (told.revision, 0, RECORD_COST_BYTES);
     for (looked_at, mut event) in events.take_while(|event| event.place <= end).enumerate() {
         let is_told = known.contains(event.key.as_bytes()) && told.arc.contains(ring::position(event.key.as_bytes()));

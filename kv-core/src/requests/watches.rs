@@ -1,7 +1,8 @@
 //! Requests of watches that wait for changes.
 //!
 //! When the state changes, the changed keys are sorted once, and each request looks its range up in them. Requests without a
-//! match stay, and move on to the new revision, so that a quiet watch never falls behind the history.
+//! match stay, and move on to the new revision, so that a quiet watch never falls behind the history. Their callers hear of the
+//! new revision before it is a quarter of the history ahead, so that their tokens are still good after a broken connection.
 //!
 //! A follower with watches probes its leader twice a second. The probe proves that its state is recent, and has the leader tell
 //! each commit at once.
@@ -18,8 +19,9 @@ use crate::{
     consensus::Consensus,
     disk::StateStore,
     error::{Error, ErrorKind},
+    range::KeyRange,
     shard_map::Arc,
-    snapshots::Snapshots,
+    snapshots::{History, Snapshots},
     state::ShardState,
     turn::Context,
     types::{Key, LogIndex, Revision, Time},
@@ -32,6 +34,10 @@ const PROBE_MICROS: u64 = 500_000;
 const CUT_OFF_MICROS: u64 = 2_000_000;
 /// A replica counts as watched for so many ticks after the last request, or the last probe of a watched follower.
 const WATCHED_TICKS: u64 = 40;
+/// For so many ticks, ten minutes by default, it expects the watches to come back.
+const EXPECTED_TICKS: u64 = 12_000;
+/// Most waits of a replica that one tick ends because the history moves on. The others follow at the next ticks.
+const RENEWED_MAX: usize = 64;
 
 /// The requests of one replica that wait for changes.
 #[derive(Debug, Default)]
@@ -43,6 +49,12 @@ pub(super) struct Watches {
     /// At the leader: ticks for which followers hear of each commit at once, and how much they have heard.
     eager_ticks: u64,
     told_commit: u64,
+    expected_ticks: u64,
+    /// The revision at the last tick, and that at which the places of all requests were last renewed.
+    ticked: Revision,
+    renewed: Revision,
+    /// So many of the oldest requests are still to be answered for that.
+    renewals_left: usize,
 }
 
 impl Watches {
@@ -58,6 +70,23 @@ impl Watches {
     /// Counts ticks that passed while it was idle.
     pub(super) fn pass(&mut self, ticks: u64) {
         self.eager_ticks = self.eager_ticks.saturating_sub(ticks);
+        self.expected_ticks = self.expected_ticks.saturating_sub(ticks);
+    }
+
+    /// Ends the oldest waits if the history is about to leave the tokens of their callers behind.
+    fn renew_places(&mut self, history: &History, revision: Revision) {
+        let (reach, last_tick) = (history.reach(revision), std::mem::replace(&mut self.ticked, revision));
+        // A request that waits keeps its place. One that is answered would lose it to a history that lasts less than a tick.
+        let lasts = revision.0.saturating_sub(last_tick.0) <= reach / 2;
+        if !history.is_cut() || !lasts || mutant!("GD5") {
+            return;
+        }
+        if self.renewals_left == 0 && revision.0.abs_diff(self.renewed.0) > reach / 4 {
+            (self.renewed, self.renewals_left) = (revision, self.waiting.len());
+        }
+        let count = self.renewals_left.min(RENEWED_MAX);
+        self.renewals_left -= count;
+        self.waiting.iter_mut().take(count).for_each(|range| range.ticks_max = range.ticks);
     }
 
     /// Whether a follower whose state was proven at this time has to probe.
@@ -67,6 +96,12 @@ impl Watches {
 
     pub(super) fn follower_is_watched(&mut self) {
         self.eager_ticks = WATCHED_TICKS;
+        self.expect_more();
+    }
+
+    /// A watch has got a place in this shard, and may come back with it.
+    pub(super) fn expect_more(&mut self) {
+        self.expected_ticks = EXPECTED_TICKS;
     }
 
     /// The leader tells watched followers of new commits, which they would otherwise hear with the next heartbeat.
@@ -80,6 +115,11 @@ impl Watches {
 }
 
 impl Requests {
+    /// Whether this replica, or a follower while it led, was watched in the last minutes.
+    pub(crate) fn was_watched(&self) -> bool {
+        self.watches.expected_ticks > 0
+    }
+
     /// Queues a request for the changes behind a revision. It needs no proof.
     pub(super) fn queue_changes<S: StateStore>(&mut self, read: Read, cx: &Context<'_, S>) {
         #[cfg(kv_mutants)]
@@ -118,7 +158,7 @@ impl Requests {
         let now = (state.revision(), state.arc());
         let before = std::mem::replace(&mut self.watches.seen, now);
         if before != now && !self.watches.waiting.is_empty() {
-            let events = snapshots.history.after(before.0).filter(|_| before.1 == now.1);
+            let events = snapshots.history.after(before.0, &KeyRange::default()).filter(|_| before.1 == now.1);
             let keys = events.map(|events| events.map(|event| event.key).collect());
             self.wake_for(keys, before.0, now.0);
         }
@@ -144,7 +184,12 @@ impl Requests {
     }
 
     /// Each tick: ends the waits that have lasted long enough, and all if the replica is cut off.
-    pub(super) fn tick_watches<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    pub(super) fn tick_watches<S: StateStore>(
+        &mut self,
+        consensus: &Consensus,
+        snapshots: &Snapshots,
+        cx: &mut Context<'_, S>,
+    ) {
         let watches = &mut self.watches;
         watches.pass(1);
         watches.watched_ticks = watches.watched_ticks.saturating_sub(1);
@@ -155,6 +200,9 @@ impl Requests {
         let is_recent = (consensus.leads() && consensus.has_caught_up())
             || fresh_as_of.is_some_and(|since| cx.now.micros_since(since) < CUT_OFF_MICROS);
         let is_recent = is_recent || mutant!("GD9");
+        if let Some(state) = snapshots.state().filter(|_| is_recent) {
+            watches.renew_places(&snapshots.history, state.revision());
+        }
         let unproven_ticks_max = if is_recent { u64::MAX } else { CUT_OFF_MICROS / cx.settings.tick_micros };
         let ended = watches.waiting.extract_if(.., |range| {
             range.ticks += 1;

@@ -4,19 +4,29 @@
 //! of the log. Of an entry in which every command changed its key, it keeps only the data, and decodes it when a watch asks.
 //! So writes pay for it once an entry.
 //!
+//! Of the changes that it forgets, it keeps a [summary](forgotten). So a watch does not lose its place to changes of other keys.
+//!
 //! Invariant: the history has every change above its beginning, deletes included, and nothing that was not applied.
+
+mod forgotten;
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use self::forgotten::Forgotten;
 use crate::{
     command::{Action, Command, CommandOutcome, Transacted, decode_batch, steps::Change},
     counter,
+    range::KeyRange,
     state::{ShardState, record::Offshoot},
     types::{Key, Revision, Value},
     watch::{Event, EventKind},
 };
+
+/// Changes of so many bytes each are summed up even if nobody watches. That costs little beside their writing, and they are the
+/// ones that make a history short.
+const LONG_CHANGE_BYTES: u64 = 1_024;
 
 /// The recent changes of one replica.
 #[derive(Debug, Default)]
@@ -27,6 +37,8 @@ pub(crate) struct History {
     bytes: usize,
     /// The splits from the history's beginning on.
     splits: Vec<Offshoot>,
+    forgotten: Forgotten,
+    is_cut: bool,
 }
 
 /// The changes of one entry.
@@ -51,7 +63,8 @@ impl Kept {
 impl History {
     /// The history of a state that was just loaded.
     pub(super) fn new(state: &ShardState) -> Self {
-        Self { since: state.revision(), splits: state.header().offshoots.clone(), ..Self::default() }
+        let (since, splits) = (state.revision(), state.header().offshoots.clone());
+        Self { since, splits, forgotten: Forgotten::up_to(since), ..Self::default() }
     }
 
     /// Records an entry that was applied to a state of the revision `before`.
@@ -99,8 +112,14 @@ impl History {
         revision.0.saturating_sub(self.since.0)
     }
 
-    /// Forgets the oldest changes, until it keeps at most so many bytes.
-    pub(crate) fn cut_to(&mut self, bytes_max: usize) {
+    /// Whether it has met its bound, so that new changes push old ones out.
+    pub(crate) fn is_cut(&self) -> bool {
+        self.is_cut
+    }
+
+    /// Forgets the oldest changes, until it keeps at most so many bytes. Their summary costs a second decoding, which short
+    /// changes get only in a replica that is watched.
+    pub(crate) fn cut_to(&mut self, bytes_max: usize, is_watched: bool) {
         #[cfg(kv_mutants)]
         if mutant!("GD12") && crate::mutants::watched().is_some_and(|after| after <= self.since) {
             return;
@@ -108,7 +127,13 @@ impl History {
         while self.bytes > bytes_max
             && let Some(oldest) = self.entries.pop_front()
         {
-            self.bytes -= oldest.bytes();
+            (self.bytes, self.is_cut) = (self.bytes - oldest.bytes(), true);
+            let is_long = oldest.bytes() as u64 >= LONG_CHANGE_BYTES.saturating_mul(oldest.last.0 - self.since.0);
+            if (is_watched || is_long) && !mutant!("GD3" | "GD5") {
+                events_of(&oldest).iter().for_each(|event| self.forgotten.note(event.key.as_bytes(), event.place));
+            } else {
+                self.forgotten = Forgotten::up_to(oldest.last);
+            }
             self.since = if mutant!("GD3") { Revision(oldest.last.0 - 1) } else { oldest.last };
         }
         self.splits.retain(|split| split.revision >= self.since);
@@ -122,10 +147,11 @@ impl History {
         &self.splits
     }
 
-    /// The changes above a revision, ascending; `None` if some are forgotten.
-    pub(crate) fn after(&self, revision: Revision) -> Option<impl Iterator<Item = Event>> {
+    /// The kept changes of all keys above a revision, ascending; `None` if some of this range may be forgotten.
+    pub(crate) fn after(&self, revision: Revision, range: &KeyRange) -> Option<impl Iterator<Item = Event> + use<'_>> {
         let entries = self.entries.range(self.entries.partition_point(|kept| kept.last <= revision)..);
-        (revision >= self.since).then(|| entries.flat_map(events_of).filter(move |event| event.place > revision))
+        let is_whole = revision >= self.since || !self.forgotten.may_have(range, revision);
+        is_whole.then(|| entries.flat_map(events_of).filter(move |event| event.place > revision))
     }
 }
 

@@ -49,6 +49,12 @@ impl ShardState {
                     continue;
                 }
                 let found = found(key.slice(1..), record, request.scan.keys_only, now)?;
+                if request.entry_bytes_max.is_some_and(|bytes_max| found.bytes() > bytes_max) {
+                    // The copy frees the record, which the key may be a part of.
+                    let next = if reverse { successor(&key[1..]) } else { Bytes::copy_from_slice(&key[1..]) };
+                    let page = Page { arc, entries, next: Some(next), left_out: Some(found.bytes()) };
+                    return Ok((page, cost + walked.cost));
+                }
                 bytes += found.bytes();
                 entries.push(found);
                 is_full = entries.len() >= count_max || bytes >= bytes_max;
@@ -65,13 +71,13 @@ impl ShardState {
                 if mutant!("GF12") {
                     std::mem::forget(self.tables.frozen.clone());
                 }
-                return Ok((Page { arc, entries, next: Some(next.slice(1..)) }, cost));
+                return Ok((Page { arc, entries, next: Some(next.slice(1..)), left_out: None }, cost));
             }
             *(if reverse { &mut to } else { &mut from }) = next;
             // Much of what was read did not count. Larger reads get past it sooner.
             count = (count * 2).min(PAGE_ENTRIES_MAX);
         }
-        Ok((Page { arc, entries, next: None }, cost))
+        Ok((Page { arc, entries, next: None, left_out: None }, cost))
     }
 }
 

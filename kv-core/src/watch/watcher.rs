@@ -1,7 +1,8 @@
 //! Follows a range of keys through all shards: which replica to ask, and what to tell the caller.
 //!
 //! Each arc has one request under way at most. A replica that lacks the history behind a place says so, and the other
-//! replicas are asked. The history counts as lost when all have said so, or none has given it in four seconds and a round.
+//! replicas are asked. The history counts as lost when all have said so, or the others have been out of reach for 30 seconds and
+//! a round. The caller gets progress meanwhile, or it would take the watch for broken and begin the wait anew.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +26,9 @@ const FAILING_ROUNDS: u32 = 2;
 /// The pause after all replicas of a shard were asked in vain, in microseconds. It doubles up to eightfold.
 const PAUSE_MICROS: u64 = 50_000;
 /// Once a replica lacks the history, the others have so many microseconds to show that they have it.
-const LOST_MICROS: u64 = 4_000_000;
+const LOST_MICROS: u64 = 30_000_000;
+/// Most arcs whose listing has begun and not ended. The others ask nothing until their turn: they have no changes to miss.
+const LISTING_MAX: usize = 4;
 /// Rounds for which a watch waits until the map has a shard. Then it asks the one that the map names.
 const UNKNOWN_ROUNDS: u32 = 8;
 
@@ -82,6 +85,8 @@ pub struct Watcher {
     last_id: u64,
     is_started: bool,
     told_at: Time,
+    /// Whether the caller should get the token although no key has changed.
+    owes_progress: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -98,6 +103,7 @@ struct Tries {
     lacking_since: Option<(Time, u32)>,
     rounds: u32,
     failing_since: Option<Time>,
+    answered_at: Option<Time>,
 }
 
 impl Watcher {
@@ -125,16 +131,31 @@ impl Watcher {
             }
         };
         let tries = vec![Tries::default(); token.places.len()];
-        Ok(Self { range, keys_only, token, tries, last_id: 0, is_started: false, told_at: Time(0) })
+        Ok(Self {
+            range,
+            keys_only,
+            token,
+            tries,
+            last_id: 0,
+            is_started: false,
+            told_at: Time(0),
+            owes_progress: false,
+        })
     }
 
     /// The requests to send now. Each goes to the replica that answered last, and at first to one on the node `near`.
     #[must_use]
     pub fn asks(&mut self, map: &CheckedMap, near: NodeId) -> Vec<Ask> {
-        let mut asks = Vec::new();
+        let (mut asks, mut listing) = (Vec::new(), self.arcs_being_listed());
         for (place, tries) in self.token.places.iter().zip(&mut self.tries) {
             if tries.asked.is_some() || (!self.is_started && place.after.is_some()) {
                 continue;
+            }
+            if place.awaits_listing() {
+                if listing >= LISTING_MAX {
+                    continue;
+                }
+                listing += 1;
             }
             let row = row_of(place, map, tries.rounds);
             let shard = row.map_or(place.shard, |row| row.shard);
@@ -144,12 +165,29 @@ impl Watcher {
             let Place { arc, after, unlisted, .. } = place.clone();
             // The answer comes at once unless it waits for changes. After a failure it comes soon, so that the watch
             // finds a replica that works before its time is up.
-            let is_patient = after.is_some() && unlisted.is_none() && tries.failing_since.is_none();
+            let is_patient =
+                after.is_some() && unlisted.is_none() && tries.failing_since.is_none() && tries.lacking.is_empty();
             let deadline_micros = if is_patient { 2 * PROGRESS_MICROS } else { 2_000_000 };
             let request = ChangesRequest { range: self.range.clone(), arc, after, unlisted, keys_only: self.keys_only };
             asks.push(Ask { id: self.last_id, pause_micros, node, shard, deadline_micros, request });
         }
         asks
+    }
+
+    fn arcs_being_listed(&self) -> usize {
+        let places = self.token.places.iter().zip(&self.tries).filter(|(place, _)| place.unlisted.is_some());
+        places.filter(|(place, tries)| !place.awaits_listing() || tries.asked.is_some()).count()
+    }
+
+    /// The token, if it is news by itself. Call it when all answers that have come are taken, so that they share one.
+    #[must_use]
+    pub fn progress(&mut self) -> Vec<(News, WatchToken)> {
+        let is_owed = std::mem::take(&mut self.owes_progress) && self.is_started;
+        is_owed.then(|| (News::Events(Vec::new()), self.token.clone())).into_iter().collect()
+    }
+
+    fn is_progress_due(&self, now: Time) -> bool {
+        now < self.told_at || now.micros_since(self.told_at) >= PROGRESS_MICROS / 2
     }
 
     /// [`News::Started`], once, as soon as every arc has a place. Call it before the first [`Self::asks`].
@@ -185,8 +223,11 @@ impl Watcher {
         let (first, tries) = (self.token.places[at].arc.first, &mut self.tries[at]);
         match result {
             Ok(Some(changes)) => {
-                *tries =
-                    Tries { node: Some(node).filter(|_| self.token.places[at].after.is_some()), ..Tries::default() };
+                let after = self.token.places[at].after;
+                // A replica answers early without changes if its history is about to leave the place behind.
+                let is_early = tries.answered_at.is_none_or(|last| now.micros_since(last) < PROGRESS_MICROS / 10 * 9);
+                self.owes_progress |= is_early && after.is_some_and(|after| after < changes.revision);
+                *tries = Tries { node: after.map(|_| node), answered_at: Some(now), ..Tries::default() };
                 return self.take(at, changes, now);
             }
             Ok(None) => {
@@ -198,16 +239,19 @@ impl Watcher {
         }
         tries.tried.insert(node);
         let lacks = |row: &ShardRow| row.replicas.iter().all(|place| tries.lacking.contains(&place.node));
-        let has_waited = tries
-            .lacking_since
-            .is_some_and(|(since, round)| now.micros_since(since) >= LOST_MICROS && tries.rounds > round);
+        let waiting_since = tries.lacking_since.filter(|_| !tries.lacking.is_empty());
+        let has_waited =
+            waiting_since.is_some_and(|(since, round)| now.micros_since(since) >= LOST_MICROS && tries.rounds > round);
         if !(map.row(shard).is_some_and(lacks) || has_waited) {
+            if waiting_since.is_some() && self.is_progress_due(now) {
+                (self.owes_progress, self.told_at) = (true, now);
+            }
             return Ok(Vec::new());
         }
         // The shard may have forgotten that it gave the arc away. Its present owner may have the place.
         if let Some(owner) = map.row_at(first).filter(|row| row.shard != shard) {
             self.token.places[at].shard = owner.shard;
-            *tries = Tries::default();
+            self.tries[at] = Tries::default();
             return Ok(Vec::new());
         }
         Ok(self.begin_again(map))
@@ -231,11 +275,10 @@ impl Watcher {
             tell(Vec::new(), &self.token);
         }
         (self.token.places[at].shard, self.token.places[at].after) = (shard, Some(revision));
-        let is_due = now < self.told_at || now.micros_since(self.told_at) >= PROGRESS_MICROS / 2;
         let has_moved = shard != place.shard && !mutant!("W1");
-        if !changes.is_empty() || !listed.is_empty() || is_due || has_moved {
+        if !changes.is_empty() || !listed.is_empty() || self.is_progress_due(now) || has_moved {
             tell(changes, &self.token);
-            self.told_at = now;
+            (self.told_at, self.owes_progress) = (now, false);
         }
         let has_listed = !listed.is_empty() || (unlisted != place.unlisted && !mutant!("W2"));
         self.token.places[at].unlisted = unlisted;
@@ -280,12 +323,20 @@ impl Tries {
         if error.is_denial() || matches!(error.kind(), ErrorKind::WrongCluster | ErrorKind::Internal) {
             return Err(error);
         }
-        if now.micros_since(since) >= FAILING_MICROS_MAX && self.rounds >= FAILING_ROUNDS {
+        // A replica that says that it lacks the history does serve, and the wait for the others has an end of its own.
+        self.lacking.remove(&node);
+        if now.micros_since(since) >= FAILING_MICROS_MAX && self.rounds >= FAILING_ROUNDS && self.lacking.is_empty() {
             let message = format!("a shard has not served the watch for 10 seconds; last: {}", error.message());
             return Err(Error::not_applied(ErrorKind::NoQuorum, message));
         }
         self.node = error.leader().filter(|leader| *leader != node);
         Ok(())
+    }
+}
+
+impl Place {
+    fn awaits_listing(&self) -> bool {
+        self.after.is_some() && self.unlisted.as_ref().is_some_and(Bytes::is_empty)
     }
 }
 
@@ -303,42 +354,4 @@ fn row_of<'a>(place: &Place, map: &'a CheckedMap, rounds: u32) -> Option<&'a Sha
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{founding::tests::record, types::Revision};
-
-    /// A watch that has started, in a cluster of one shard on three nodes.
-    fn started() -> (Watcher, CheckedMap) {
-        let map = CheckedMap::new(record(3, 1, 3).layout()).unwrap();
-        let mut watcher = Watcher::new(KeyRange::default(), Start::Now, false, ClusterId(1), &map).unwrap();
-        let ask = watcher.asks(&map, NodeId(1)).remove(0);
-        let (arc, shard, revision) = (ask.request.arc, ask.shard, Revision(7));
-        let changes = Changes { arc, shard, revision, changes: Vec::new(), listed: Vec::new(), unlisted: None };
-        assert_eq!(watcher.answered(ask.id, Ok(Some(changes)), &map, Time(0)).unwrap()[0].0, News::Started);
-        (watcher, map)
-    }
-
-    /// Answers one request after the other, a minute apart. Returns how many it took until the watch said something, and that.
-    fn with_slow_reader(answer: fn(NodeId) -> Result<Option<Changes>, Error>) -> (u64, Result<News, Error>) {
-        let (mut watcher, map) = started();
-        let said = (1..100).find_map(|count| {
-            let ask = watcher.asks(&map, NodeId(1)).remove(0);
-            let news = watcher.answered(ask.id, answer(ask.node), &map, Time(count * 60_000_000));
-            Some((count, news.map(|news| news.into_iter().next().map(|(news, _)| news)).transpose()?))
-        });
-        said.unwrap()
-    }
-
-    fn silent(_: NodeId) -> Result<Option<Changes>, Error> {
-        Err(Error::not_applied(ErrorKind::Timeout, "no answer"))
-    }
-
-    #[test]
-    fn a_slow_reader_gives_up_nothing_before_all_replicas_were_asked() {
-        assert_eq!(with_slow_reader(|_| Ok(None)), (3, Ok(News::HistoryLost)));
-        let one_lacks = |node| if node == NodeId(1) { Ok(None) } else { silent(node) };
-        assert_eq!(with_slow_reader(one_lacks), (4, Ok(News::HistoryLost)));
-        let (count, failed) = with_slow_reader(silent);
-        assert_eq!((count, failed.unwrap_err().kind()), (7, ErrorKind::NoQuorum));
-    }
-}
+mod tests;

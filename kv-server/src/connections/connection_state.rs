@@ -190,6 +190,11 @@ impl ConnectionState {
         held
     }
 
+    /// Response bytes that it was given and has not sent yet.
+    pub(super) fn held_bytes(&self) -> usize {
+        self.held_bytes.load(Ordering::Relaxed)
+    }
+
     /// Notes that HTTP/2 frames have arrived.
     pub(crate) fn set_speaks_http2(&self) {
         self.speaks_http2.store(true, Ordering::Relaxed);

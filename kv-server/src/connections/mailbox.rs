@@ -4,7 +4,8 @@
 //! of its own, because a node has hundreds of thousands of them.
 //!
 //! Invariant: the answers that wait for one reader are bounded by [`BACKLOG_BYTES_MAX`], and count as unread responses of
-//! its connection. A further answer is dropped. Its poll is sent again when the reader has come that far.
+//! its connection. A further answer is dropped. Its poll is sent again when the reader has come that far. So is a long
+//! answer while the memory of the port is tight, but only [`PUT_OFF_MAX`] times: clients that do not read may be the cause.
 //!
 //! Invariant: a watch keeps its [`Slot`] until its last poll has ended. So the limits also bound the polls of watches
 //! that are opened and closed in quick succession.
@@ -16,6 +17,7 @@ use std::{
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::{self, Waker},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -39,6 +41,11 @@ const WATCHES_MAX: usize = 20_000;
 const FOLLOWED_MAX: usize = 240_000;
 /// Bytes of waiting answers of one stream above which further ones are dropped, unless they have no events.
 const BACKLOG_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// They are also dropped above one part in so many of the port's memory.
+const BACKLOG_DIVISOR: usize = 8;
+/// Most times that the answer to a poll is dropped because memory is tight, and the pause before it is sent again.
+const PUT_OFF_MAX: u8 = 20;
+const PUT_OFF_PAUSE: Duration = Duration::from_millis(50);
 
 /// The watches of a node: their limits and their metrics.
 pub(crate) struct Watches {
@@ -110,8 +117,15 @@ impl Backlog {
         Arc::new(Self { connection: connection.cloned(), bytes: AtomicUsize::new(0) })
     }
 
-    fn add(self: &Arc<Self>, bytes: usize) -> Option<Kept> {
-        if bytes > 0 && self.bytes.load(Ordering::Relaxed) >= BACKLOG_BYTES_MAX {
+    /// Counts an answer that was put off so many times, unless it finds no room.
+    fn add(self: &Arc<Self>, bytes: usize, put_off: &mut u8) -> Option<Kept> {
+        let port = self.connection.as_ref().map(|connection| connection.port_memory());
+        let bytes_max = port.map_or(usize::MAX, |port| port.bytes_max() / BACKLOG_DIVISOR).min(BACKLOG_BYTES_MAX);
+        if bytes > 0 && self.bytes.load(Ordering::Relaxed) >= bytes_max {
+            return None;
+        }
+        if *put_off < PUT_OFF_MAX && port.is_some_and(|port| port.is_tight_for(bytes)) {
+            *put_off += 1;
             return None;
         }
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -222,6 +236,7 @@ pub(crate) struct Poll {
     pub(crate) node: NodeId,
     pub(crate) shard: ShardId,
     pub(crate) deadline_micros: u32,
+    put_off: u8,
     arc: shard_map::Arc,
     after: Option<Revision>,
     /// Few polls have one, so it has a box of its own.
@@ -233,12 +248,27 @@ impl Poll {
     pub(crate) fn new(mailbox: &Arc<Mailbox>, ask: Ask) -> Box<Self> {
         let Ask { id, node, shard, deadline_micros, request: ChangesRequest { arc, after, unlisted, .. }, .. } = ask;
         let (deadline_micros, unlisted) = (u32::try_from(deadline_micros).unwrap_or(u32::MAX), unlisted.map(Box::new));
-        Box::new(Self { mailbox: Arc::clone(mailbox), id, node, shard, deadline_micros, arc, after, unlisted })
+        Box::new(Self {
+            mailbox: Arc::clone(mailbox),
+            id,
+            node,
+            shard,
+            deadline_micros,
+            put_off: 0,
+            arc,
+            after,
+            unlisted,
+        })
     }
 
     /// Whether a replica keeps it until there are changes. Otherwise it begins a watch or lists entries.
     pub(crate) fn waits_for_changes(&self) -> bool {
         self.after.is_some() && self.unlisted.is_none()
+    }
+
+    /// The pause before it is sent again, after its answer found no room.
+    pub(crate) fn pause(&self) -> Duration {
+        if self.put_off > 0 { PUT_OFF_PAUSE } else { Duration::ZERO }
     }
 
     /// Whether its watch is still open.
@@ -266,7 +296,7 @@ impl Poll {
     }
 
     /// Gives its result to the watch.
-    pub(crate) fn answer(self: Box<Self>, result: Result<Answer, Error>) {
+    pub(crate) fn answer(mut self: Box<Self>, result: Result<Answer, Error>) {
         if !self.is_wanted() {
             return;
         }
@@ -276,7 +306,10 @@ impl Poll {
         });
         let events = result.iter().flatten().flat_map(|changes| changes.changes.iter().chain(&changes.listed));
         let mailbox = Arc::clone(&self.mailbox);
-        let mail = match mailbox.backlog.add(events.map(|event| size_of::<Event>() + event.bytes()).sum()) {
+        let mail = match mailbox
+            .backlog
+            .add(events.map(|event| size_of::<Event>() + event.bytes()).sum(), &mut self.put_off)
+        {
             Some(kept) => Mail::Answer(self.id, result, kept),
             None => Mail::Again(self),
         };
@@ -322,17 +355,39 @@ mod tests {
         )
     }
 
+    fn long_change() -> Box<Changes> {
+        let (key, value, revision) = (Key::new("k").unwrap(), Value::new(vec![7; MIB]).unwrap(), Revision(1));
+        let (changes, arc) =
+            (vec![Event { kind: EventKind::Put, key, revision, place: revision, value }], shard_map::Arc::RING);
+        Box::new(Changes { arc, shard: ShardId(1), revision, changes, listed: Vec::new(), unlisted: None })
+    }
+
+    #[test]
+    fn a_long_change_for_many_watchers_is_put_off_for_a_while_and_closes_none() {
+        let (memory, watches) =
+            (PortMemory::new(8 * MIB, UnreadCounters::noop()), Watches::new(1_000, &Metrics::new()));
+        let connections: Vec<_> = (0..20).map(|_| memory.open_connection(None)).collect();
+        let open = |connection| {
+            Mailbox::open(KeyRange::default(), false, Backlog::new(Some(connection)), watches.slot(1).unwrap())
+        };
+        let mailboxes: Vec<_> = connections.iter().map(open).collect();
+        mailboxes.iter().for_each(|mailbox| poll(mailbox).answer(Ok(Answer::Changes(Some(long_change())))));
+        assert!(memory.bytes() <= 4 * MIB && !connections.iter().any(|connection| connection.is_aborted()));
+        let mut times = 0;
+        while let Some(Mail::Again(poll)) = mailboxes[19].take() {
+            times += 1;
+            poll.answer(Ok(Answer::Changes(Some(long_change()))));
+        }
+        assert_eq!(times, PUT_OFF_MAX);
+    }
+
     #[test]
     fn a_full_backlog_drops_answers_and_a_closed_mailbox_frees_them() {
         let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::noop());
         let (backlog, watches) =
             (Backlog::new(Some(&memory.open_connection(None))), Watches::new(1_000, &Metrics::new()));
         let mailbox = Mailbox::open(KeyRange::default(), false, backlog, watches.slot(12).unwrap());
-        let (key, value, revision) = (Key::new("k").unwrap(), Value::new(vec![7; MIB]).unwrap(), Revision(1));
-        let (changes, arc) =
-            (vec![Event { kind: EventKind::Put, key, revision, place: revision, value }], shard_map::Arc::RING);
-        let changes =
-            Box::new(Changes { arc, shard: ShardId(1), revision, changes, listed: Vec::new(), unlisted: None });
+        let changes = long_change();
         for _ in 0..12 {
             poll(&mailbox).answer(Ok(Answer::Changes(Some(changes.clone()))));
         }

@@ -9,6 +9,9 @@
 //! Invariant: a client that does not read harms only itself. The ports for clients and for HTTP share one limit. The
 //! port for peers has its own, so that no client costs a peer its connection.
 //!
+//! A caller can't know how long a page or the changes of a shard will be. So from half of the limit on, long ones are
+//! put off before anybody is closed for them: see `response_stream.rs` and `mailbox.rs`.
+//!
 //! Requests count as well: each open call with its headers, and the received part of each incomplete message. They can
 //! only be freed by closing the connection.
 //!
@@ -30,6 +33,8 @@ use crate::{log_rate_limit::LogRateLimit, metrics::UnreadCounters};
 pub(crate) const UNREAD_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Lowest limit that can be configured: a message for each of a few clients.
 pub(crate) const UNREAD_BYTES_LEAST: usize = 8 * 1024 * 1024;
+/// Shorter answers never wait for memory.
+const LONG_BYTES: usize = 64 * 1024;
 
 /// Memory that the connections of a port hold.
 pub(crate) struct PortMemory {
@@ -73,6 +78,11 @@ impl PortMemory {
     /// Limit of the sum of both.
     pub(crate) fn bytes_max(&self) -> usize {
         self.bytes_max
+    }
+
+    /// Whether an answer of so many bytes should wait, if it can, because half of the limit would be in use.
+    pub(crate) fn is_tight_for(&self, bytes: usize) -> bool {
+        bytes >= LONG_BYTES && self.bytes() + bytes > self.bytes_max / 2
     }
 
     /// Connections whose reading is slowed down at the moment.

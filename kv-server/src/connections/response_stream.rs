@@ -20,7 +20,11 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 use tonic::Status;
 
-use super::{call_backlog::Untaken, mailbox, ticket::Ticket};
+use super::{
+    call_backlog::{Untaken, too_many_long_answers},
+    mailbox,
+    ticket::Ticket,
+};
 use crate::{connections::connection_state::ConnectionState, convert::answer_to_result};
 
 /// Unsent bytes of one stream. Above it the stream is closed and its queue dropped, since its client does not read.
@@ -94,9 +98,21 @@ impl ResponseSender {
     }
 
     /// Keeps a result until the next [`ResponseSender::flush`]. True if it is the first since the last flush.
+    ///
+    /// While memory is tight, a stream gets long pages and changes one at a time. Further ones are refused as overloaded.
     pub(crate) fn answer(&self, operation: u64, result: Result<Answer, Error>) -> bool {
-        let result = answer_to_result(operation, result);
+        let is_of_a_range = matches!(result, Ok(Answer::Page(_) | Answer::Changes(_)));
+        let mut result = answer_to_result(operation, result);
         let mut waiting = self.queue.lock();
+        if is_of_a_range {
+            let (bytes, connection) = (result.encoded_len(), &self.queue.connection);
+            let unsent = waiting.range_bytes + waiting.bytes + connection.held_bytes();
+            if unsent >= BATCH_BYTES_MAX / 2 && connection.port_memory().is_tight_for(waiting.range_bytes + bytes) {
+                result = answer_to_result(operation, Err(too_many_long_answers()));
+            } else {
+                waiting.range_bytes += bytes;
+            }
+        }
         waiting.results.push(result);
         waiting.results.len() == 1
     }
@@ -105,6 +121,7 @@ impl ResponseSender {
     pub(crate) fn flush(&self) {
         let mut waiting = self.queue.lock();
         let mut message = std::mem::take(&mut waiting.results);
+        waiting.range_bytes = 0;
         // It is woken without the lock, which the connection's loop needs at once.
         let waker = waiting.waker.take_if(|_| !message.is_empty());
         // Almost always all results fit into one message, and nothing is moved.
@@ -167,6 +184,8 @@ pub(crate) struct ResponseQueue {
 struct Waiting {
     /// Results that are not flushed yet.
     results: Vec<v1::Result>,
+    /// Bytes of the pages and changes among them.
+    range_bytes: usize,
     messages: VecDeque<Outgoing>,
     /// Bytes of `messages`.
     bytes: usize,
@@ -305,7 +324,10 @@ pub(crate) mod tests {
     use super::*;
     use crate::connections::memory::{PortMemory, UNREAD_BYTES_MAX};
     use crate::metrics::UnreadCounters;
-    use kv_core::types::{Revision, Value};
+    use kv_core::{
+        scan::{Found, Page},
+        types::{Key, Revision, Value},
+    };
 
     /// A result with a value of this length.
     pub(crate) fn got(bytes: usize) -> Result<Answer, Error> {
@@ -383,6 +405,29 @@ pub(crate) mod tests {
         let only = messages.try_next().unwrap();
         assert_eq!(only.unwrap_err().code(), tonic::Code::ResourceExhausted);
         assert!(messages.try_next().is_none());
+    }
+
+    /// A page with a value of this length.
+    pub(crate) fn page(bytes: usize) -> Result<Answer, Error> {
+        let entry = kv_core::types::Entry { revision: Revision(1), value: Value::new(vec![0; bytes]).unwrap() };
+        let (arc, entries) =
+            (kv_core::shard_map::Arc::RING, vec![Found { key: Key::new("k").unwrap(), entry, ttl_millis: None }]);
+        Ok(Answer::Page(Box::new(Page { arc, entries, next: None, left_out: None })))
+    }
+
+    #[test]
+    fn long_pages_of_many_shards_are_refused_before_their_stream_is_closed() {
+        let memory = PortMemory::new(8 << 20, UnreadCounters::noop());
+        let (sender, mut messages) = ResponseSender::new(&memory.open_connection(None));
+        for _round in 0..2 {
+            (0..64).for_each(|operation| _ = sender.answer(operation, page(1_000_000)));
+            sender.flush();
+            assert_eq!((sender.is_closed(), memory.bytes() / 1_000_000), (false, 4));
+            assert_eq!(
+                std::iter::from_fn(|| messages.try_next()).map(|message| results(Some(message))).sum::<usize>(),
+                64
+            );
+        }
     }
 
     #[test]

@@ -57,8 +57,15 @@ pub(super) fn page_request_from_wire(page: v1::PageRequest) -> Result<Operation,
         )));
     }
     let scan = Scan { range: range_from_wire(page.range)?, reverse: page.reverse, keys_only: page.keys_only };
+    let entry_bytes_max = Some(page.entry_bytes_max as usize).filter(|bytes| *bytes > 0);
     Ok(Operation::Page {
-        request: Box::new(PageRequest { scan, arc: positions_from_wire(page.arc)?, count_max, bytes_max }),
+        request: Box::new(PageRequest {
+            scan,
+            arc: positions_from_wire(page.arc)?,
+            count_max,
+            bytes_max,
+            entry_bytes_max,
+        }),
         consistency: consistency_from_wire(page.consistency, page.age_ms_max)?,
     })
 }
@@ -77,6 +84,7 @@ pub(crate) fn page_request_to_wire(request: &PageRequest, consistency: Consisten
         keys_only: request.scan.keys_only,
         count_max: request.count_max as u32,
         bytes_max: request.bytes_max as u32,
+        entry_bytes_max: request.entry_bytes_max.unwrap_or(0) as u32,
         consistency: consistency.into(),
         age_ms_max,
     }
@@ -84,7 +92,12 @@ pub(crate) fn page_request_to_wire(request: &PageRequest, consistency: Consisten
 
 /// Encodes the page of one shard.
 pub(super) fn page_to_wire(page: Page) -> v1::PageResponse {
-    v1::PageResponse { arc: Some(arc_to_wire(page.arc)), entries: found_to_wire(page.entries), next: page.next }
+    v1::PageResponse {
+        arc: Some(arc_to_wire(page.arc)),
+        entries: found_to_wire(page.entries),
+        next: page.next,
+        left_out_bytes: page.left_out.unwrap_or(0) as u32,
+    }
 }
 
 /// Encodes the entries of a page.
@@ -106,7 +119,13 @@ pub(crate) fn page_from_wire(page: v1::PageResponse, asked: &PageRequest) -> Res
     };
     let decode = || {
         let entries = page.entries.into_iter().map(one).collect::<Result<_, Error>>()?;
-        Ok(Page { arc: positions_from_wire(page.arc)?, entries, next: page.next.map(bound_from_wire).transpose()? })
+        let left_out = Some(page.left_out_bytes as usize).filter(|bytes| *bytes > 0);
+        Ok(Page {
+            arc: positions_from_wire(page.arc)?,
+            entries,
+            next: page.next.map(bound_from_wire).transpose()?,
+            left_out,
+        })
     };
     let fits = |page: &Page| {
         let keys = || page.entries.iter().map(|found| found.key.as_bytes());

@@ -21,10 +21,11 @@ use kv_client::forward::Forwarder;
 use kv_core::error::Error;
 use kv_proto::v1;
 
-pub(crate) use self::reader::revoked;
+pub(crate) use self::reader::{charge, revoked};
 use self::{
     lanes::Lanes,
     route::Route,
+    scan::Turns,
     watch::{Outbox, Starts},
 };
 use crate::{access::Pass, connections::mailbox::Backlog, metrics::Method, shared::Shared};
@@ -44,6 +45,7 @@ struct Node {
     polls: Lanes,
     outbox: Outbox,
     starts: Starts,
+    scans: Turns,
 }
 
 impl Data {
@@ -55,6 +57,7 @@ impl Data {
             polls: Lanes::default(),
             outbox: Outbox::default(),
             starts: Starts::default(),
+            scans: Turns::new(shared.client_memory.bytes_max()),
         };
         Self { node: Arc::new(node), is_here_only: false }
     }

@@ -74,15 +74,27 @@ impl Reader {
 
     /// Waits until the caller's limit of bytes allows it to read on.
     pub(super) async fn until_paid(&self) {
-        while let Some(Err(millis)) = self.data.shared().users.meter(self.user).map(|meter| meter.pay()) {
-            Box::pin(sleep(Duration::from_millis(millis))).await;
-        }
+        until_paid(self.data.shared(), self.user).await;
     }
 
     /// The denial if the right that the caller has lost is the one to this range. With `other` the caller begins again.
     fn lost(&self, other: Error) -> Error {
         Admission::new(self.data.shared(), &self.pass).read_on(self.what, &self.range, 0).err().unwrap_or(other)
     }
+}
+
+async fn until_paid(shared: &Shared, user: UserId) {
+    while let Some(Err(millis)) = shared.users.meter(user).map(|meter| meter.pay()) {
+        Box::pin(sleep(Duration::from_millis(millis))).await;
+    }
+}
+
+/// Counts bytes that a caller gets beside the items of its scan or watch. Waits first until its limit allows it to read on,
+/// or the node closes.
+pub(crate) async fn charge(shared: &Shared, pass: &Pass, bytes: usize) {
+    let user = Admission::new(shared, pass).user();
+    shared.closing.run_until_cancelled(until_paid(shared, user)).await;
+    shared.users.meter(user).iter().for_each(|meter| meter.owe(bytes));
 }
 
 /// The items of a source, until the node closes or the caller loses a right.

@@ -1,4 +1,8 @@
 //! Drives a scan over all shards. Each page of a shard is routed like a get.
+//!
+//! A scan fetches only in its [turn](turns), so that the node does not fetch more for its callers than it lets them hold.
+
+mod turns;
 
 use std::time::Duration;
 
@@ -15,6 +19,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
+use self::turns::Turn;
+pub(super) use self::turns::Turns;
 use super::{
     Data,
     reader::{self, Reader, Source},
@@ -32,6 +38,8 @@ use crate::{
 const SHARDS_AT_ONCE: usize = 64;
 /// Pause before an overloaded node is asked again, if it names none.
 const OVERLOAD_PAUSE_MILLIS: u64 = 50;
+/// A scan fetches long entries ahead up to one part in so many of the memory for unread answers.
+const AHEAD_DIVISOR: usize = 32;
 
 struct OpenScan {
     reader: Reader,
@@ -40,6 +48,8 @@ struct OpenScan {
     /// The entries in `merge`.
     unread: Unread,
     line: Option<OpenLine>,
+    /// It is kept between pages, while the connection sends them.
+    turn: Option<Turn>,
 }
 
 pub(super) fn open(
@@ -50,8 +60,10 @@ pub(super) fn open(
     let limit = request.limit;
     let ((scan, consistency), map) = (scan_from_wire(request)?, data.shared().known_map()?);
     let (reader, revoked, line) = Reader::admit(data, pass, Method::Scan.name(), scan.range.clone())?;
-    let (merge, unread) = (Merge::new(scan, limit, map.map()), Unread::new(reader.pass.connection(), 0));
-    Ok(reader::items(OpenScan { reader, merge, consistency, unread, line }, revoked))
+    let ahead_bytes = data.shared().client_memory.bytes_max() / AHEAD_DIVISOR;
+    let merge = Merge::new(scan, limit, map.map()).fetching_ahead(ahead_bytes);
+    let unread = Unread::new(reader.pass.connection(), 0);
+    Ok(reader::items(OpenScan { reader, merge, consistency, unread, line, turn: None }, revoked))
 }
 
 impl Source for OpenScan {
@@ -66,6 +78,9 @@ impl Source for OpenScan {
         while !self.merge.is_done() {
             self.reader.until_paid().await;
             let counted = data.shared().metrics.requests.call(Method::Scan);
+            if self.turn.as_ref().is_none_or(Turn::is_over) {
+                self.turn = Some(data.node.scans.next().await);
+            }
             let entries = counted.answered(self.round().await)?;
             if !entries.is_empty() {
                 return Ok(Some(v1::ScanResponse { entries: found_to_wire(entries) }));

@@ -38,7 +38,7 @@ use crate::{
     stop::stopping,
 };
 
-/// So many bytes of a token count as one followed shard. A token in the middle of a listing has a key for each arc.
+/// So many bytes of a token count as one followed shard. A caller can make a token with a key for each arc.
 const FOLLOWED_BYTES: usize = 1024;
 
 type AllNews = Vec<(News, WatchToken)>;
@@ -155,7 +155,7 @@ impl Source for OpenWatch {
                     let (data, user) = (&self.reader.data, self.reader.user);
                     ask(data, user, &self.mailbox, watcher)?;
                     for poll in std::mem::take(&mut self.again) {
-                        send(data, user, Duration::ZERO, poll);
+                        send(data, user, poll.pause(), poll);
                     }
                     self.mailbox.filled().await;
                 }
@@ -177,7 +177,8 @@ impl OpenWatch {
                     self.reader.data.shared().watches.histories_lost.increment(1);
                 }
                 let response = news_to_wire(self.id, news, &token);
-                self.reader.give(response.events.iter().map(|event| event.key.len() + event.value.len()).sum())?;
+                let event_bytes: usize = response.events.iter().map(|event| event.key.len() + event.value.len()).sum();
+                self.reader.give(event_bytes + response.token.len())?;
                 self.count(None);
                 return Ok(Some(response));
             }
@@ -189,7 +190,10 @@ impl OpenWatch {
                     self.kept = Some(kept);
                 }
                 Some(Mail::Again(poll)) => self.again.push(poll),
-                None => return Ok(None),
+                None => match watcher.progress() {
+                    news if news.is_empty() => return Ok(None),
+                    news => self.news = news.into_iter(),
+                },
             }
         }
     }

@@ -1,6 +1,8 @@
 //! Revisions as entity tags, and the headers `If-Match` and `If-None-Match`.
 //!
-//! The tag of revision 17 is `"17"`. An absent key matches `"0"`, as it has revision 0 in gRPC.
+//! The tag of revision 17 is `"17"`. An absent key matches `"0"`, as it has revision 0 in gRPC. A proxy that compresses an answer
+//! makes its tag weak: `W/"17"`. That still names exactly one revision, so it counts in both headers, which RFC 9110 allows only
+//! for the second.
 //!
 //! Invariant: a condition that the store can't check is refused, so a write never runs without its condition.
 
@@ -36,15 +38,15 @@ impl Condition {
             ([], []) => Ok(Self::Always),
             ([], ["*"]) => Ok(Self::Absent),
             ([], tags) => {
-                // Proxies that compress make a tag weak.
-                let revisions = tags.iter().map(|tag| revision(tag.strip_prefix("W/").unwrap_or(tag)));
+                let revisions = tags.iter().map(|tag| revision(tag));
                 revisions.collect::<Option<_>>().map(Self::NotAt).ok_or_else(|| {
                     Error::invalid("If-None-Match takes * or ETags: revisions in double quotes, such as \"17\"")
                 })
             }
-            (tags, []) => revision(tags[0]).filter(|_| tags.len() == 1).map(Self::At).ok_or_else(|| {
-                Error::invalid("If-Match takes one strong ETag: a revision in double quotes, such as \"17\"")
-            }),
+            (tags, []) => revision(tags[0])
+                .filter(|_| tags.len() == 1)
+                .map(Self::At)
+                .ok_or_else(|| Error::invalid("If-Match takes one ETag: a revision in double quotes, such as \"17\"")),
             _ => Err(Error::invalid("the request has both If-Match and If-None-Match; leave one out")),
         }
     }
@@ -73,6 +75,6 @@ impl Condition {
 }
 
 fn revision(tag: &str) -> Option<u64> {
-    let digits = tag.strip_prefix('"')?.strip_suffix('"')?;
+    let digits = tag.strip_prefix("W/").unwrap_or(tag).strip_prefix('"')?.strip_suffix('"')?;
     digits.parse().ok().filter(|revision: &u64| revision.to_string() == digits)
 }

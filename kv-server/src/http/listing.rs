@@ -1,7 +1,14 @@
 //! Lists a range of keys, one page for each request. The node keeps nothing between pages: the address of the next one
 //! has the last key.
+//!
+//! A proxy may serve the node below a path that the node can't know, so a request that has passed one gets `next` as a reference
+//! relative to its own address: `?after=...`. Other callers get the whole path, which they may use as a request's target.
 
-use axum::response::Response;
+use axum::{
+    extract::Request,
+    http::{Version, request::Parts},
+    response::Response,
+};
 use futures_util::StreamExt;
 use kv_core::error::{Error, ErrorKind};
 use kv_proto::{limits::DEADLINE_MAX, v1};
@@ -14,11 +21,14 @@ use super::{Call, json, problem::Problem, query::quoted};
 const ENTRIES_MAX: usize = 1_000;
 /// Bytes of keys and values in a page, unless it has a single entry. Further entries go into the next page.
 const PAGE_BYTES_MAX: usize = 1024 * 1024;
+/// Headers that proxies add. A plain nginx adds none, and speaks HTTP/1.0.
+const PROXY_HEADERS: [&str; 7] =
+    ["forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-prefix", "x-forwarded-proto", "x-real-ip"];
 
 #[derive(Serialize)]
 struct Page<'a> {
     entries: Vec<json::Entry<'a>>,
-    /// The path and parameters of the next page; `None` on the last one.
+    /// The address of the next page; `None` on the last one.
     next: Option<String>,
 }
 
@@ -47,7 +57,8 @@ pub(super) async fn page(call: Call<'_>) -> Result<Response, Problem> {
     let late = |_| Err(Error::not_applied(ErrorKind::Timeout, "the page was not complete in time; lower `limit`"));
     let collected = timeout(DEADLINE_MAX, collect(&call, request, limit)).await.unwrap_or_else(late);
     let (entries, has_more) = collected.map_err(Problem::of_read)?;
-    let next = entries.last().filter(|_| has_more).map(|last| format!("/v1/keys?{}", query.with_after(&last.key)));
+    let path = if has_passed_a_proxy(call.head) { "" } else { "/v1/keys" };
+    let next = entries.last().filter(|_| has_more).map(|last| format!("{path}?{}", query.with_after(&last.key)));
     let entries = entries.iter().map(|v1::KeyEntry { key, revision, value, ttl_ms }| json::Entry {
         key,
         value: (!keys_only).then_some(value),
@@ -55,6 +66,22 @@ pub(super) async fn page(call: Call<'_>) -> Result<Response, Problem> {
         ttl_ms: *ttl_ms,
     });
     Ok(json::response(&Page { entries: entries.collect(), next }))
+}
+
+fn has_passed_a_proxy(head: &Parts) -> bool {
+    head.version == Version::HTTP_10 || PROXY_HEADERS.iter().any(|name| head.headers.contains_key(*name))
+}
+
+/// Takes `/?after=...` for the next page of a listing. Callers that append `next` to the node's address ask for that.
+pub(super) async fn from_root(mut request: Request) -> Request {
+    let is_next =
+        |query: &&str| query.split('&').any(|pair| pair.starts_with("after=") || pair.starts_with("after64="));
+    let query = request.uri().query().filter(|_| request.uri().path() == "/").filter(is_next);
+    let whole = query.map(|_| request.uri().to_string().replacen("/?", "/v1/keys?", 1));
+    if let Some(uri) = whole.and_then(|whole| whole.parse().ok()) {
+        *request.uri_mut() = uri;
+    }
+    request
 }
 
 /// The entries of a page, and whether another one follows them.

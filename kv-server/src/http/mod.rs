@@ -29,7 +29,7 @@ use axum::{
     body::Body,
     extract::{Request, State},
     http::{HeaderValue, Method, StatusCode, Version, header, request::Parts},
-    middleware::{from_fn_with_state, map_response},
+    middleware::{from_fn, from_fn_with_state, map_request, map_response},
     response::{IntoResponse, Response},
     routing::any,
 };
@@ -61,7 +61,10 @@ pub(crate) async fn serve(listener: PortListener, shared: Arc<Shared>, serves_da
     let router = probes::routes(&shared).merge(data.with_state(Arc::clone(&api)));
     let router = access::guard(router, Port::Http, &shared)
         .layer(from_fn_with_state(Arc::clone(&shared), browsers::screen))
+        .layer(from_fn(events::keep_browsers_trying))
         .layer(map_response(close_unless_kept));
+    // A layer runs behind the choice of a route, so a path is changed in a router of its own.
+    let router = Router::new().fallback_service(router).layer(map_request(listing::from_root));
     let router = router.into_make_service_with_connect_info::<Origin>();
     let serves = axum::serve(listener, router).with_graceful_shutdown(shared.closing_last.clone().cancelled_owned());
     let drains = async {
@@ -133,7 +136,7 @@ impl Api {
         let call = Call { api: self, pass: Pass::of(&head.extensions), head, query };
         let (path, method) = (head.uri.path(), &head.method);
         let key = match path.strip_prefix("/v1/keys/") {
-            Some(segment) => Some(call.query.key_of_path(segment)?),
+            Some(rest) => Some(call.query.key_of_path(rest)?),
             None if path == "/v1/keys" => call.query.key()?,
             None if path == "/v1/watch" => None,
             None => {

@@ -7,7 +7,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
-use kv_core::{error::Error, types::Key};
+use kv_core::{
+    error::Error,
+    types::{KEY_BYTES_MAX, Key},
+};
 use kv_proto::v1;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
@@ -108,21 +111,22 @@ impl Query {
         self.bytes("key").map(Key::new).transpose()
     }
 
-    /// The key that the last segment of a path names.
-    pub(super) fn key_of_path(&self, segment: &str) -> Result<Key, Error> {
+    /// The key that the rest of a path names.
+    pub(super) fn key_of_path(&self, path: &str) -> Result<Key, Error> {
         if self.0.contains_key("key") {
             return Err(Error::invalid("the path and a parameter both name a key; leave one out"));
         }
-        if segment.is_empty() {
+        if path.is_empty() {
             return Err(Error::invalid("the path names no key; to list keys, leave the last slash out"));
         }
-        // Proxies and libraries merge slashes and resolve dots, which would lead to another key.
-        if segment.contains('/') {
+        // Proxies and libraries merge slashes and resolve dots, so such a path would name different keys for different callers.
+        let has_dots = path.contains('/') && path.split('/').any(|part| matches!(part, "." | ".."));
+        if path.starts_with('/') || path.contains("//") || has_dots {
             return Err(Error::invalid(
-                "a key is one segment of the path; write its slashes as %2F, or use /v1/keys?key=KEY",
+                "the path has `//`, `/.` or `/..` in it, which proxies change; for such a key use /v1/keys?key=KEY",
             ));
         }
-        Key::new(unescaped(segment).map_err(|cause| Error::invalid(format!("the key {cause}")))?)
+        Key::new(unescaped(path).map_err(|cause| Error::invalid(format!("the key {cause}")))?)
     }
 
     /// The parameters `prefix`, `from` and `to`.
@@ -135,9 +139,14 @@ impl Query {
     pub(super) fn with_after(&self, key: &[u8]) -> String {
         let others =
             self.0.iter().filter(|(name, _)| *name != "after").map(|(name, value)| (name.as_str(), &value[..]));
-        let pairs =
-            others.chain([("after", key)]).map(|(name, value)| format!("{name}={}", percent_encode(value, ESCAPED)));
-        pairs.collect::<Vec<_>>().join("&")
+        let pair = |(name, value): (&str, &[u8])| match percent_encode(value, ESCAPED).to_string() {
+            text if text.len() > KEY_BYTES_MAX && BYTES.contains(&name) => {
+                // nginx refuses addresses of 8 KiB, and escapes can triple a key.
+                format!("{name}64={}", URL_SAFE_NO_PAD.encode(value))
+            }
+            text => format!("{name}={text}"),
+        };
+        others.chain([("after", key)]).map(pair).collect::<Vec<_>>().join("&")
     }
 }
 
@@ -177,6 +186,10 @@ mod tests {
             v1::KeyRange { prefix: vec![0xfb, 0xff].into(), from: Bytes::new(), to: "b +".into() }
         );
         assert_eq!((next.bytes("after"), next.switch("reverse")), (Some(all.into()), Ok(true)));
+        let longest = first.with_after(&[0; KEY_BYTES_MAX]);
+        assert!(
+            longest.len() < 6_000 && Query::parse(&longest).unwrap().bytes("after").unwrap() == [0; KEY_BYTES_MAX][..]
+        );
     }
 
     #[test]

@@ -272,6 +272,11 @@ impl EventLoop {
         if pending.method == Method::Changes && self.shared.closing.is_cancelled() {
             return self.answer(pending, Err(stopping()));
         }
+        if let (ReplyTo::Call(_), Some(backlog)) = (&pending.reply_to, &self.call_backlog)
+            && let Some(refusal) = backlog.refusal(&request.operation)
+        {
+            return self.answer(pending, Err(refusal));
+        }
         request.id = self.pending.add(pending);
         self.inputs.push(Input::Request(request));
     }

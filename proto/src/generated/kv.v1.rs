@@ -2643,6 +2643,9 @@ pub struct PageRequest {
     /// As in GetRequest.
     #[prost(uint64, tag = "8")]
     pub age_ms_max: u64,
+    /// The page ends before an entry whose key and value have more bytes; 0 = absent: any entry comes. An older node ignores it.
+    #[prost(uint32, tag = "9")]
+    pub entry_bytes_max: u32,
 }
 /// The first keys of a range in one shard. It may have no entries although more follow.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2656,6 +2659,9 @@ pub struct PageResponse {
     /// Set if more may follow: the range's next `from`, or its next `to` in reverse.
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub next: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The bytes of the next entry, if the page ends because they are above `entry_bytes_max`; else 0.
+    #[prost(uint32, tag = "4")]
+    pub left_out_bytes: u32,
 }
 /// Writes a key that is deleted after a time: never early, and within 2 seconds while its shard has a leader. A later
 /// write without a time to live makes the key permanent again.

@@ -27,7 +27,7 @@ const ARC: Arc = Arc { first: Position(5), last: Position(90) };
 
 fn page_request() -> PageRequest {
     let scan = Scan { range: KeyRange::prefix(b"a/"), reverse: true, keys_only: false };
-    PageRequest { scan, arc: ARC, count_max: 3, bytes_max: 100 }
+    PageRequest { scan, arc: ARC, count_max: 3, bytes_max: 100, entry_bytes_max: Some(200) }
 }
 
 fn changes_request() -> ChangesRequest {
@@ -38,7 +38,12 @@ fn changes_request() -> ChangesRequest {
 fn page() -> Page {
     let entry = Entry { revision: Revision(4), value: Value::new("v").unwrap() };
     let found = |key, ttl_millis| Found { key: Key::new(key).unwrap(), entry: entry.clone(), ttl_millis };
-    Page { arc: ARC, entries: vec![found("a/2", Some(0)), found("a/1", None)], next: Some("a/1".into()) }
+    Page {
+        arc: ARC,
+        entries: vec![found("a/2", Some(0)), found("a/1", None)],
+        next: Some("a/1".into()),
+        left_out: Some(300),
+    }
 }
 
 fn changes() -> Box<Changes> {

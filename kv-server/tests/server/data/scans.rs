@@ -83,3 +83,16 @@ async fn a_scan_that_is_not_read_holds_a_few_pages_until_it_is_dropped() {
     drop(stalled);
     until(async || metric(&cluster, 1, "kv_unread_bytes").await == 0.0).await;
 }
+
+#[tokio::test]
+async fn many_scans_of_long_values_fit_into_the_least_memory() {
+    let (cluster, client) = cluster(1, 24, |config| config.unread_bytes_max = 8 << 20).await;
+    let all = fill(&client, "k/", 24, 1_000_000).await;
+    let by_node = async |reverse| {
+        let request = v1::ScanRequest { reverse, limit: Some(3), ..Default::default() };
+        let found = keys(scan(&mut node(&cluster, 1).await, request).await);
+        assert!(if reverse { found.iter().eq(all.iter().rev().take(3)) } else { found == all[..3] });
+    };
+    futures_util::future::join_all([false, true, false, true].map(by_node)).await;
+    assert!(client.scan(..).await.unwrap().iter().map(|entry| &entry.key).eq(&all));
+}

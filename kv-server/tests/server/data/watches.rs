@@ -232,7 +232,7 @@ async fn a_stream_takes_compressed_requests_and_ends_well_when_no_watch_is_left(
     assert!(node.watch(foreign).await.unwrap_err().message().contains("belongs to cluster"));
 }
 
-/// Prints the memory of idle watches: `cargo test --release -p kv-server --test data -- --ignored --nocapture`.
+/// Prints the memory of idle watches: `cargo test --release -p kv-server --test server data::watches -- --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "a measurement"]
 async fn the_memory_of_ten_thousand_watches() {
@@ -248,4 +248,19 @@ async fn the_memory_of_ten_thousand_watches() {
     }
     let grown = metric(&cluster, 1, "process_resident_memory_bytes").await - before;
     println!("10,000 watches of 12 shards: {:.0} MiB more resident memory", grown / f64::from(1 << 20));
+}
+
+#[tokio::test]
+async fn changes_of_other_keys_do_not_cost_a_token_its_history() {
+    let (cluster, client) = cluster(1, 1, |config| config.settings.watch_history_bytes = 10_000).await;
+    let token = Watches::open(node(&cluster, 1).await).await.start(watch(1, "k/")).await;
+    for busy in ["a/", "z/"] {
+        fill(&client, busy, 200, 500).await;
+    }
+    let reach = r#"kv_shard_watch_history_revisions{shard="1"}"#;
+    until(async || metric(&cluster, 1, reach).await < 100.0).await;
+    let changed = fill(&client, "k/", 1, 1).await;
+    let mut watches = Watches::open(node(&cluster, 1).await).await;
+    watches.start(v1::WatchRequest { after: token, ..watch(1, "k/") }).await;
+    assert_eq!(sorted_keys(&watches.events(1).await.0), changed);
 }

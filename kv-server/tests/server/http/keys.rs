@@ -13,7 +13,7 @@ async fn any_node_serves_any_key_and_value_and_grpc_sees_the_same() {
     let revision =
         one.send("PUT /v1/keys/a%2F%FB%FF+%20?timeout=60", &value).await.expect(200).json()["revision"].clone();
     assert_eq!(client.get(&b"a/\xfb\xff+ "[..]).await.unwrap().unwrap().value, value);
-    for target in ["/a%2f%fb%ff+%20", "?key=a/%FB%FF%2B+", "?key64=YS/7/ysg", "?key64=YS_7_ysg"] {
+    for target in ["/a%2f%fb%ff+%20", "/a/%fb%ff+%20", "?key=a/%FB%FF%2B+", "?key64=YS/7/ysg", "?key64=YS_7_ysg"] {
         let reply = other.ask(&format!("GET /v1/keys{target}")).await.expect(200);
         assert!(reply.body == value && reply.header("etag") == Some(&format!("\"{revision}\"")), "{target}");
         assert_eq!(reply.header("content-type"), Some("application/octet-stream"));
@@ -52,14 +52,15 @@ async fn a_write_happens_only_if_its_condition_holds() {
         at_first.ask(request).await.refused(412, "did not hold");
     }
     let now = second.header("etag").unwrap();
-    let weak_or_many = [format!("W/{now}"), format!("{now}, {now}"), format!("{now}\r\nif-match: {now}")];
-    for wrong in weak_or_many.iter().map(String::as_str).chain(["*", "", "2", "\"+2\"", "\"ä\""]) {
-        caller.with(&format!("if-match: {wrong}")).ask("DELETE /v1/keys/k").await.refused(400, "one strong ETag");
+    caller.with(&format!("if-match: W/{tag}")).ask("DELETE /v1/keys/k").await.refused(412, "did not hold");
+    let many = [format!("{now}, {now}"), format!("{now}\r\nif-match: {now}")];
+    for wrong in many.iter().map(String::as_str).chain(["*", "", "2", "\"+2\"", "\"ä\""]) {
+        caller.with(&format!("if-match: {wrong}")).ask("DELETE /v1/keys/k").await.refused(400, "one ETag");
     }
     caller.with("if-none-match: \"99\"").ask("PUT /v1/keys/k").await.refused(400, "only with *");
     create.with(&format!("if-match: {now}")).ask("PUT /v1/keys/k").await.refused(400, "both");
     assert_eq!(caller.with(&format!("if-none-match: {tag}")).ask("GET /v1/keys/k").await.expect(200).text(), "3");
-    caller.with(&format!("if-match: {now}")).ask("DELETE /v1/keys/k").await.expect(200);
+    caller.with(&format!("if-match: W/{now}")).ask("DELETE /v1/keys/k").await.expect(200);
     caller.with("if-match: \"0\"").ask("PUT /v1/keys/k").await.expect(200);
 }
 
@@ -89,7 +90,10 @@ async fn a_near_miss_is_refused_with_its_cause_and_changes_nothing() {
         ("PUT /v1/keys?key=k&key64=aw", 400, "twice"),
         ("PUT /v1/keys?key64=a", 400, "no base64"),
         ("PUT /v1/keys?key=", 400, "key"),
-        ("PUT /v1/keys/k/1", 400, "%2F"),
+        ("PUT /v1/keys/k//1", 400, "?key=KEY"),
+        ("PUT /v1/keys//k", 400, "?key=KEY"),
+        ("PUT /v1/keys/a/../k", 400, "?key=KEY"),
+        ("GET /v1/watch?ids=short", 400, "only be full"),
         ("PUT /v1/keys/100%", 400, "%25"),
         ("PUT /v1/keys/", 400, "names no key"),
         ("POST /v1/keys/k", 405, "PUT"),
@@ -152,6 +156,31 @@ async fn pages_list_each_key_once_and_in_order() {
         caller.put(key, "v".repeat(bytes)).await;
     }
     assert_eq!(keys("prefix=big/").await, ["big/1", "big/2,big/3", "big/4"]);
+}
+
+#[tokio::test]
+async fn behind_a_proxy_the_next_page_is_relative_and_can_still_be_appended_to_the_address() {
+    let (_cluster, caller) = start(1).await;
+    for key in ["a", "b"] {
+        caller.put(key, "v").await;
+    }
+    let mut plain = caller.connect().await;
+    plain.write(b"GET /v1/keys?limit=1 HTTP/1.0\r\nhost: localhost\r\n\r\n").await;
+    for reply in [plain.reply().await, caller.with("x-forwarded-for: ::1").ask("GET /v1/keys?limit=1").await] {
+        assert_eq!(reply.json()["next"], "?limit=1&after=a");
+    }
+    assert_eq!(caller.ask("GET /?limit=1&after=a").await.expect(200).json()["entries"][0]["key"], "b");
+    caller.with("origin: https://other.example").ask("GET /?after=a").await.refused(403, "--http-origins");
+}
+
+#[tokio::test]
+async fn long_values_are_listed_in_the_least_memory() {
+    let (_cluster, caller) = start_with(1, |config| (config.shards, config.unread_bytes_max) = (24, 8 * MIB)).await;
+    for number in 10..34 {
+        caller.put(&number.to_string(), "v".repeat(1_000_000)).await;
+    }
+    let page = caller.ask("GET /v1/keys?limit=1").await.expect(200).json();
+    assert!(page["entries"][0]["key"] == "10" && page["next"] == "/v1/keys?limit=1&after=10");
 }
 
 #[tokio::test]

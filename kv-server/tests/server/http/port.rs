@@ -40,6 +40,10 @@ async fn data_leaves_room_for_probes_and_idle_connections_make_room_for_data() {
     let (files_max, _) = rlimit::Resource::NOFILE.get().unwrap();
     let port = (files_max as usize / 16).min(256);
     assert_eq!((watches.len(), refusal.header("retry-after")), (port * 3 / 4, Some("1")));
+    // A browser gives up for good at any other status.
+    let mut page = caller.with("accept: text/event-stream").begin("GET /v1/watch?key=k", "").await;
+    assert_eq!(page.reply().await.expect(200).header("content-type"), Some("text/event-stream"));
+    assert_eq!(page.event().await.data["kind"], "ERROR_KIND_OVERLOADED");
     assert!(idle.rest().await.is_empty());
     let mut silent = Vec::new();
     for _ in 0..port / 2 {
@@ -103,6 +107,9 @@ async fn a_node_that_stops_answers_what_it_has_begun_and_ends_what_only_waits() 
     cluster.server(1).unwrap().shutdown();
     assert_eq!(watch.event().await.data["kind"], "ERROR_KIND_NO_QUORUM");
     wait.reply().await.refused(503, "stops");
+    let mut page = caller.with("accept: text/event-stream").begin("GET /v1/watch", "").await;
+    page.reply().await.expect(200);
+    assert_eq!(page.event().await.name, "failed");
     caller.ask("PUT /v1/keys/late").await.refused(503, "stops");
     slow.write(b"v").await;
     // The only node takes no more writes, but its caller learns that nothing happened.

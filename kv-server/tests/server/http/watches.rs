@@ -124,3 +124,26 @@ async fn a_watch_behind_the_history_is_told_so_and_gets_what_exists() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn an_id_that_proxies_would_refuse_is_short_and_leads_to_a_new_listing() {
+    let (_cluster, caller) = start(1).await;
+    // During a listing a token has the last keys of several shards.
+    for number in 0..30 {
+        caller.put(&format!("{number:02}{}", "k".repeat(4_000)), "v".repeat(50_000)).await;
+    }
+    let mut longest = Vec::new();
+    for query in ["initial", "initial&ids=full"] {
+        let ((mut watch, _), mut ids) = (caller.watch(query).await, Vec::new());
+        for _ in 0..30 {
+            ids.push(watch.event().await.id.unwrap());
+        }
+        longest.push((ids.iter().any(|id| id.len() > 8_000), ids.iter().any(|id| id == "relist")));
+    }
+    assert_eq!(longest, [(false, true), (true, false)]);
+    let (mut watch, id) = caller.with("last-event-id: relist").watch("prefix=00").await;
+    assert_eq!(id, "relist");
+    for name in ["history_lost", "exists", "synced"] {
+        assert_eq!(watch.event().await.name, name);
+    }
+}

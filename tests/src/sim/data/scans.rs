@@ -108,7 +108,7 @@ impl World {
         let Some(scanning) = self.data.scans.get_mut(&number) else { return };
         let result = match operation {
             Operation::Page { request, .. } if result.is_err() && is_planted("GF10") => {
-                Ok(Answer::Page(Box::new(Page { arc: request.arc, entries: Vec::new(), next: None })))
+                Ok(Answer::Page(Box::new(Page { arc: request.arc, entries: Vec::new(), next: None, left_out: None })))
             }
             _ => result,
         };

@@ -8,7 +8,7 @@ use kv_core::{
     range::KeyRange,
     ring,
     shard_map::CheckedMap,
-    types::{ClusterId, Key, NodeId, RequestId, Time},
+    types::{ClusterId, Key, NodeId, RequestId, Revision, Time},
     watch::{Ask, Changes, News, Start, WatchToken, Watcher},
 };
 
@@ -43,6 +43,13 @@ pub(super) struct Watching {
     /// The number of times that it has heard that its history is lost.
     pub(super) losses: u32,
     pub(super) judge: Watched,
+}
+
+impl Watching {
+    /// The revision in its last token, if it follows one shard.
+    pub(super) fn place(&self) -> Option<Revision> {
+        if let Start::After(token) = &self.start { token.first_place().0 } else { None }
+    }
 }
 
 impl World {
@@ -134,7 +141,10 @@ impl World {
         let watching = &mut self.data.watches[number];
         let (Some(watcher), Some(map)) = (&mut watching.watcher, &watching.map) else { return };
         match watcher.answered(id, result, map, Time(self.now)) {
-            Ok(news) => self.tell_watch(number, news),
+            Ok(mut news) => {
+                news.extend(watcher.progress());
+                self.tell_watch(number, news);
+            }
             Err(error) if error.kind() != ErrorKind::NoQuorum => self.fail(watch::NAME, error.to_string()),
             Err(_) => self.restart_watch(number),
         }
@@ -218,7 +228,7 @@ impl World {
     }
 
     /// Begins a watch again from its last token, as after the restart of its client.
-    fn restart_watch(&mut self, number: usize) {
+    pub(super) fn restart_watch(&mut self, number: usize) {
         self.data.watches[number].watcher = None;
         self.data.asked.retain(|_, (watch, _)| *watch != number);
         let micros = self.data.rng.u64(1_000..500_000);

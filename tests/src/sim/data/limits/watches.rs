@@ -19,11 +19,20 @@ pub(crate) fn short_history(plan: &mut Plan) {
     (plan.settings.watch_history_bytes, plan.workload.operations_per_second) = (HISTORY_BYTES, 100);
 }
 
-/// Other keys change for much longer than the history lasts, and the watch keeps its place. Then its reader stops. That costs
-/// the watch its place, and the nodes nothing.
+/// Other keys change for much longer than the history lasts, and the watch keeps its place. So it does when it begins
+/// again from its token. Then its reader stops while its key changes. That costs the watch its place, and the nodes nothing.
 pub(crate) fn quiet_then_stopped(stage: &mut Stage) -> Reached {
     stage.world.add_watch(KeyRange::key(&key(0, 0)), false, 0);
     pass(stage, 12);
+    for _ in 0..3 {
+        stage.world.restart_watch(0);
+        pass(stage, 4);
+        let status = stage.world.machines[0].shard_status(SHARD).ok_or("the node has a replica")?;
+        let place = stage.world.data.watches[0].place().ok_or("the watch has started")?;
+        if place.0 + status.history_revisions < status.revision.0 {
+            stage.world.fail("a watch that is read keeps its place", format!("its token is at {place}: {status:?}"));
+        }
+    }
     let losses = stage.world.data.watches[0].losses;
     if losses > 0 {
         stage.world.fail("a watch that is read keeps its place", format!("it has lost its history {losses} times"));
@@ -33,7 +42,9 @@ pub(crate) fn quiet_then_stopped(stage: &mut Stage) -> Reached {
         stage.world.fail(watch::NAME, format!("the history has about a second, and its node says {status:?}"));
     }
     stage.world.pause_watch(0, 12 * SECOND);
-    pass(stage, 12);
+    pass(stage, 6);
+    write(stage, key(0, 0), Action::Put(stage.world.data.value(0)))?;
+    pass(stage, 6);
     stage.until("the stopped watch has lost its place", |world| world.data.watches[0].losses > 0)?;
     write(stage, key(0, 0), Action::Put(stage.world.data.value(0)))?;
     stage.world.wait_for(stage.world.now + SECOND, watch::NAME, World::untold);
