@@ -4,11 +4,15 @@
 
 mod explain;
 pub mod pem;
+mod resolver;
 
 use std::{error::Error, fmt, io, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
+use hyper_util::{
+    client::legacy::connect::{HttpConnector, dns::Name},
+    rt::TokioIo,
+};
 use kv_core::types::NodeId;
 use rustls::{
     ClientConfig, RootCertStore,
@@ -25,7 +29,7 @@ use tonic::{
 };
 use tower::{ServiceExt, service_fn};
 
-pub use self::explain::explain;
+pub use self::{explain::explain, resolver::resolve};
 
 /// Connects to nodes.
 pub trait Dial: Send + Sync + 'static {
@@ -119,7 +123,12 @@ pub fn endpoint(address: &str) -> Result<Endpoint, NotConnected> {
 /// # Errors
 /// If the address does not answer.
 pub async fn connect_plain(endpoint: Endpoint) -> Result<Channel, NotConnected> {
-    endpoint.connect().await.map_err(|error| unreachable(&error))
+    let own = endpoint.clone();
+    let connector = service_fn(move |_: Uri| {
+        let endpoint = own.clone();
+        async move { open_tcp(&endpoint).await.map(TokioIo::new).map_err(|reason| io::Error::other(reason.to_string())) }
+    });
+    endpoint.connect_with_connector(connector).await.map_err(|error| unreachable(&error))
 }
 
 /// Connects with TLS. The other end's certificate must name the endpoint's host, and `further_name` if there is one.
@@ -166,12 +175,13 @@ pub async fn open_tls(
     Ok(stream)
 }
 
-/// Opens a socket to an endpoint. It tries all addresses of a name, as a plain channel does.
+/// Opens a socket to an endpoint. It tries all addresses of a name.
 ///
 /// # Errors
 /// If the address does not answer.
 pub async fn open_tcp(endpoint: &Endpoint) -> Result<TcpStream, NotConnected> {
-    let mut connector = HttpConnector::new();
+    let resolver = service_fn(|name: Name| async move { resolver::addresses(name.as_str()).await.map(Vec::into_iter) });
+    let mut connector = HttpConnector::new_with_resolver(resolver);
     connector.set_nodelay(true);
     connector.set_connect_timeout(endpoint.get_connect_timeout());
     Ok(connector.oneshot(endpoint.uri().clone()).await.map_err(|error| unreachable(&error))?.into_inner())

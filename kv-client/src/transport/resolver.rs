@@ -1,0 +1,172 @@
+//! Resolves names so that a slow resolver delays only the first connection to a host.
+//!
+//! The system's resolver may take longer than a connection is given: glibc waits 5 s for each dead name server. So a lookup
+//! runs on a thread of its own and goes on when its caller gives up, and the last answer serves while the next one is late.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{IpAddr, SocketAddr, ToSocketAddrs},
+    sync::{Arc, LazyLock, Mutex, PoisonError},
+    thread,
+    time::{Duration, Instant},
+};
+
+use tokio::{sync::watch, time::timeout};
+
+use super::{NotConnected, host_of};
+
+/// Names whose answers are kept. For a further one, the name that was used least recently is forgotten.
+const NAMES_MAX: usize = 1_024;
+/// An answer is used for so long without a new lookup.
+const FRESH: Duration = Duration::from_secs(1);
+/// How long a connection waits for a new answer before it uses the last one.
+const NEWER_WAIT: Duration = Duration::from_millis(200);
+/// How long it waits for the first answer.
+const FIRST_WAIT: Duration = Duration::from_secs(30);
+
+/// The names of this process.
+static NAMES: LazyLock<Resolver> = LazyLock::new(|| Resolver::new(|host| Ok((host, 0).to_socket_addrs()?.collect())));
+
+type Answer = Result<Vec<SocketAddr>, String>;
+type Lookup = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
+
+#[derive(Default)]
+struct Name {
+    /// The last answer, and when it came.
+    last: Option<(Answer, Instant)>,
+    /// At most one lookup runs for a name.
+    is_looked_up: bool,
+}
+
+struct Resolver {
+    lookup: Arc<Lookup>,
+    /// Each with the time of its last use.
+    names: Mutex<BTreeMap<String, (watch::Sender<Name>, Instant)>>,
+}
+
+/// Waits until the host of `host:port` has addresses. Call it before a time limit for connecting begins.
+///
+/// # Errors
+/// If the resolver does not know the name, or does not answer within 30 s.
+pub async fn resolve(address: &str) -> Result<(), NotConnected> {
+    let host = host_of(address);
+    // An IPv6 address may have a scope, which no resolver is asked for.
+    if host.parse::<IpAddr>().is_ok() || host.contains(':') {
+        return Ok(());
+    }
+    NAMES.addresses(host, Duration::ZERO).await.map(drop).map_err(NotConnected::Unreachable)
+}
+
+/// The addresses of a host, with port 0.
+pub(super) async fn addresses(host: &str) -> io::Result<Vec<SocketAddr>> {
+    NAMES.addresses(host, NEWER_WAIT).await.map_err(io::Error::other)
+}
+
+impl Resolver {
+    fn new(lookup: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static) -> Self {
+        Self { lookup: Arc::new(lookup), names: Mutex::default() }
+    }
+
+    /// The newest answer. Addresses from before are used if the lookup takes longer than `newer_wait`.
+    async fn addresses(&self, host: &str, newer_wait: Duration) -> Answer {
+        let mut name = self.look_up(host);
+        let wait = match name.borrow().last {
+            Some((Ok(_), _)) => newer_wait,
+            Some((Err(_), _)) => NEWER_WAIT,
+            None => FIRST_WAIT,
+        };
+        // A lookup that is late leaves the last answer.
+        let _is_late = timeout(wait, name.wait_for(|name| !name.is_looked_up)).await.is_err();
+        let last = name.borrow().last.clone();
+        last.map_or_else(
+            || Err(format!("the name {host} is not resolved after {FIRST_WAIT:?}; check this machine's name servers")),
+            |(answer, _)| answer,
+        )
+    }
+
+    /// Begins a lookup, unless one runs or has just found addresses.
+    fn look_up(&self, host: &str) -> watch::Receiver<Name> {
+        let name = self.name(host);
+        let is_due = name.send_if_modified(|name| {
+            let is_fresh = matches!(name.last, Some((Ok(_), at)) if at.elapsed() < FRESH);
+            !is_fresh && !std::mem::replace(&mut name.is_looked_up, true)
+        });
+        let answered = {
+            let (name, host) = (name.clone(), host.to_owned());
+            move |answer: io::Result<Vec<SocketAddr>>| {
+                let answer = answer.map_err(|error| format!("the name {host} can't be resolved: {error}"));
+                name.send_replace(Name { last: Some((answer, Instant::now())), is_looked_up: false });
+            }
+        };
+        if is_due {
+            let (lookup, host, tell) = (Arc::clone(&self.lookup), host.to_owned(), answered.clone());
+            // A runtime would wait for a blocking task of its own when it ends.
+            if let Err(error) = thread::Builder::new().name("resolver".to_owned()).spawn(move || tell(lookup(&host))) {
+                answered(Err(error));
+            }
+        }
+        name.subscribe()
+    }
+
+    fn name(&self, host: &str) -> watch::Sender<Name> {
+        let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
+        if names.len() >= NAMES_MAX && !names.contains_key(host) {
+            let oldest = names.iter().min_by_key(|(_, (_, used))| *used).map(|(host, _)| host.clone());
+            names.remove(&oldest.unwrap_or_default());
+        }
+        let now = Instant::now();
+        let (name, used) = names.entry(host.to_owned()).or_insert_with(|| (watch::Sender::new(Name::default()), now));
+        *used = now;
+        name.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    /// A resolver whose lookups end when the test sends their answers.
+    fn resolver() -> (Resolver, mpsc::Sender<io::Result<Vec<SocketAddr>>>) {
+        let (answers, answered) = mpsc::channel();
+        let answered = Mutex::new(answered);
+        (Resolver::new(move |_| answered.lock().unwrap().recv().unwrap_or(Ok(Vec::new()))), answers)
+    }
+
+    fn at(last: u8) -> Vec<SocketAddr> {
+        vec![([127, 0, 0, last], 0).into()]
+    }
+
+    fn age(resolver: &Resolver) {
+        resolver.name("a").send_modify(|name| name.last.as_mut().unwrap().1 -= FRESH);
+    }
+
+    #[tokio::test]
+    async fn a_lookup_outlives_its_caller_and_its_answer_serves_while_the_next_is_late() {
+        let (resolver, answers) = resolver();
+        for _ in 0..3 {
+            assert_eq!(resolver.addresses("a", NEWER_WAIT).now_or_never(), None);
+        }
+        answers.send(Ok(at(1))).unwrap();
+        assert_eq!(resolver.addresses("a", Duration::ZERO).await, Ok(at(1)));
+        age(&resolver);
+        assert_eq!(resolver.addresses("a", Duration::ZERO).await, Ok(at(1)));
+        answers.send(Ok(at(2))).unwrap();
+        assert_eq!(resolver.addresses("a", FIRST_WAIT).await, Ok(at(2)), "only one lookup ran at a time");
+        age(&resolver);
+        answers.send(Err(io::Error::other("it is gone"))).unwrap();
+        let gone = resolver.addresses("a", FIRST_WAIT).await;
+        assert_eq!(gone, Err("the name a can't be resolved: it is gone".to_owned()));
+    }
+
+    #[test]
+    fn the_names_are_bounded() {
+        let (resolver, _) = resolver();
+        (0..2 * NAMES_MAX).for_each(|number| drop(resolver.name(&number.to_string())));
+        assert_eq!(resolver.names.lock().unwrap().len(), NAMES_MAX);
+    }
+}
