@@ -67,6 +67,9 @@ pub enum Input {
     Describe(NodeDescription),
     /// The node is about to stop. It must hand over all leaderships, and accept no new requests.
     HandOver,
+    /// Whether no client can connect to this node, as after its certificate has expired. Meanwhile it votes and serves its
+    /// open connections, but leads only where no other node will.
+    StandAside(bool),
 }
 
 /// An output of `Node::turn`. Outputs are carried out in order.

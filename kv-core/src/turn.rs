@@ -102,6 +102,8 @@ pub(crate) struct Context<'a, S> {
     pub(crate) kept_full: bool,
     /// The node is about to stop, or its log is stalled: it gives leaderships away.
     pub(crate) leaving: bool,
+    /// No client can connect to the node: it gives leaderships away, but takes writes while it has them.
+    pub(crate) stands_aside: bool,
     /// Bytes of the sessions of all shards, as of the start of the turn.
     pub(crate) sessions_bytes: usize,
     /// Bytes of the tables of all shards, as of the start of the turn.
@@ -115,9 +117,9 @@ pub(crate) struct Context<'a, S> {
 }
 
 impl<S: StateStore> Context<'_, S> {
-    /// Whether no replica of the node should lead, if another can: the node takes no writes.
+    /// Whether no replica of the node should lead, if another can: the node takes no writes, or no new clients.
     pub(crate) fn is_unfit_to_lead(&self) -> bool {
-        self.leaving || self.disk_full || self.log_full
+        self.leaving || self.stands_aside || self.disk_full || self.log_full
     }
 
     pub(crate) fn send(&mut self, to: NodeId, message: PeerMessage) {

@@ -37,6 +37,10 @@ const UNFIT_FORGOTTEN_TIMES: u64 = 16;
 /// An offer of the leadership counts as failed this many ticks after an election timeout.
 const OFFER_TICKS: u64 = 2;
 
+/// A leader that stands aside and finds no successor pauses for so many election timeouts. Each offer holds writes up, and
+/// the certificates of all nodes often expire together.
+const ASIDE_PAUSE_TIMEOUTS: u64 = 20;
+
 /// The role that was last told, and the counters of a leader.
 #[derive(Debug, Default)]
 pub(super) struct Leadership {
@@ -197,7 +201,8 @@ impl Consensus {
     /// `is_current` says that the state was once proven to be current.
     pub(crate) fn tick<S: StateStore>(&mut self, applied: Option<LogIndex>, is_current: bool, cx: &mut Context<'_, S>) {
         let (role, term) = (self.raft.raft.state, self.raft.raft.term);
-        let timeout = self.election.timeout(role, term, self.eagerness(applied.is_some(), cx.steady));
+        let timeout =
+            self.election.timeout(role, term, self.eagerness(applied.is_some() && !cx.stands_aside, cx.steady));
         self.raft.raft.set_randomized_election_timeout(timeout);
         self.tick_followers();
         point!(TimeoutWhileInstalling if self.is_installing() && self.raft.raft.election_elapsed as u64 >= 2 * cx.settings.election_ticks);
@@ -214,10 +219,10 @@ impl Consensus {
         }
     }
 
-    fn eagerness(&self, has_state: bool, steady: Time) -> Eagerness {
+    fn eagerness(&self, can_serve: bool, steady: Time) -> Eagerness {
         if self.is_installing() || self.leadership.is_stopping || self.is_bound(steady) {
             Eagerness::Never
-        } else if has_state {
+        } else if can_serve {
             Eagerness::Ready
         } else {
             Eagerness::Unverified
@@ -246,7 +251,7 @@ impl Consensus {
         }
         point!(PreVoteRefused if message.reject && message.kind == RaftMessageKind::RequestPreVoteResponse);
         point!(VoteRefused if message.reject && message.kind == RaftMessageKind::RequestVoteResponse);
-        if message.kind == RaftMessageKind::TimeoutNow && self.leadership.is_stopping {
+        if message.kind == RaftMessageKind::TimeoutNow && (self.leadership.is_stopping || cx.stands_aside) {
             point!(HandOverRefused);
             return Ok(());
         }
@@ -365,7 +370,14 @@ impl Consensus {
     /// it does not do so as soon as it leads, waits longer each time that the leadership comes back, and chooses
     /// another replica in each term: the leadership comes to rest at one that is fit.
     fn hand_to_any<S: StateStore>(&mut self, has_state: bool, cx: &Context<'_, S>) {
-        if !cx.leaving && self.leadership.leading_ticks < self.leadership.unfit_ticks_max(cx.settings.election_ticks) {
+        let waits = match (cx.leaving, cx.stands_aside) {
+            (true, _) => false,
+            (false, true) => self.pauses_aside(cx.settings.election_ticks),
+            (false, false) => {
+                self.leadership.leading_ticks < self.leadership.unfit_ticks_max(cx.settings.election_ticks)
+            }
+        };
+        if waits {
             return;
         }
         let Some(other) = self.other_in_turn() else {
@@ -381,6 +393,22 @@ impl Consensus {
         self.leadership.unfit_hand_overs = self.leadership.unfit_hand_overs.saturating_add(1);
         self.leadership.offers += 1;
         self.transfer_leadership(other);
+    }
+
+    /// Whether a leader that stands aside waits with its next offer, because all others have just declined one.
+    fn pauses_aside(&mut self, election_ticks: u64) -> bool {
+        let others = self.other_voters().max(1);
+        let leadership = &mut self.leadership;
+        let has_asked_all = leadership.offers > 0 && leadership.offers.is_multiple_of(others);
+        if has_asked_all && leadership.since_hand_over_ticks < ASIDE_PAUSE_TIMEOUTS * election_ticks {
+            return true;
+        }
+        leadership.since_hand_over_ticks = 0;
+        false
+    }
+
+    fn other_voters(&self) -> u64 {
+        self.configuration.voters.iter().filter(|replica| **replica != self.id).count() as u64
     }
 
     /// Sets the shard's time that a hand-over notes in the log, if keys have deadlines. The next leader may have just started,
@@ -408,7 +436,7 @@ impl Consensus {
     /// Whether each other voter was offered the leadership since the node was asked to stop, or would have been if it
     /// were fit.
     fn has_offered_to_all(&self, election_ticks: u64) -> bool {
-        let others = self.configuration.voters.iter().filter(|replica| **replica != self.id).count() as u64;
+        let others = self.other_voters();
         self.leadership.offers >= others || self.leadership.stopping_ticks > others * (election_ticks + OFFER_TICKS)
     }
 

@@ -46,7 +46,7 @@ pub(crate) use self::{
     leadership::RoleChange,
     log::LogStore,
     members::change_of,
-    validate::{INDEX_MAX, NO_MEMBER, OUT_OF_RANGE, Verdict},
+    validate::{INDEX_MAX, NO_MEMBER, OTHER_REPLICA, OUT_OF_RANGE, Verdict},
 };
 use crate::{
     configuration::Configuration,
@@ -411,7 +411,7 @@ impl Consensus {
         map: &CheckedMap,
     ) -> Result<bool, &'static str> {
         if claimed.replica != self.id {
-            return Err("it is for another replica");
+            return Err(OTHER_REPLICA);
         }
         if !self.may_be_on(from, map) {
             return Err(NO_MEMBER);

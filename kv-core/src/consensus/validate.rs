@@ -25,6 +25,8 @@ use crate::{
 
 /// The reason for refusing a message whose sender has no replica of the shard.
 pub(crate) const NO_MEMBER: &str = "its sender is not the group's replica on that node";
+/// The reason for refusing a message for a replica that this node had before, or will have.
+pub(crate) const OTHER_REPLICA: &str = "it is for another replica";
 /// The reason for refusing a message with numbers that could make others overflow.
 pub(crate) const OUT_OF_RANGE: &str = "an index or a term that no log reaches";
 /// The largest index of a message that is taken. Far above what any log reaches, and far below what a u64 holds: an
@@ -52,7 +54,7 @@ impl Consensus {
     /// Judges a message that came from this node.
     pub(crate) fn judge(&self, from: NodeId, message: &RaftMessage, map: &CheckedMap) -> Verdict {
         if message.to != self.id {
-            return Verdict::Refuse("it is for another replica");
+            return Verdict::Refuse(OTHER_REPLICA);
         }
         if self.place_of(message.from, map) != Some(from) {
             return Verdict::Refuse(NO_MEMBER);

@@ -57,6 +57,7 @@ impl<S: StateStore> Node<S> {
                 self.disk_spent = is_disk_spent(bytes, &self.settings);
             }
             Input::Describe(own) => self.keeper.describe(own),
+            Input::StandAside(stands_aside) => self.stands_aside = stands_aside,
             Input::HandOver => {
                 self.stopping = true;
                 self.replicas.slots().for_each(|slot| slot.awake().prepare_to_stop());

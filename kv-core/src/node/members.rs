@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Node, passes::replica_seed};
+use super::{Node, passes::replica_seed, rounds::NOT_ITS_OWN};
 use crate::{
     checkpoint::job::CheckpointJob,
     command::{ClusterCommand, Command},
@@ -289,7 +289,7 @@ impl<S: StateStore> Node<S> {
             _ => false,
         };
         if !is_honest {
-            return Self::refuse(from, None, "it tells what is not its own to tell", outputs);
+            return Self::refuse(from, None, NOT_ITS_OWN, outputs);
         }
         if self.leads_cluster() && self.keeper.map().members.level >= Level::MEMBERS {
             self.change_cluster(command);

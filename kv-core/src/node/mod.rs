@@ -98,6 +98,8 @@ pub struct Node<S> {
     kept_full: bool,
     log_stalled: bool,
     stopping: bool,
+    /// No client can connect to this node.
+    stands_aside: bool,
     /// The time of the last turn.
     last_turn: Time,
     /// The clock by which the times of shards go on: see [`STEADY_STEP_MICROS_MAX`].

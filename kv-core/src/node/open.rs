@@ -183,6 +183,7 @@ impl<S: StateStore> Node<S> {
             kept_full: false,
             log_stalled: false,
             stopping: false,
+            stands_aside: false,
             last_turn: now,
             tables_bytes: 0,
             tables_bytes_now: 0,

@@ -181,7 +181,7 @@ impl<S: StateStore> Node<S> {
     /// Whether quiescent replicas may stay so. They are woken if the node is not fit to lead, or its tables need
     /// checkpoints.
     fn may_rest(&self) -> bool {
-        let is_unfit = self.stopping || self.log_stalled || self.disk_full || self.log_full;
+        let is_unfit = self.stopping || self.stands_aside || self.log_stalled || self.disk_full || self.log_full;
         !is_unfit && self.tables_bytes < self.settings.tables_bytes_max / 2
     }
 
@@ -204,6 +204,7 @@ impl<S: StateStore> Node<S> {
             log_full: self.log_full,
             kept_full: self.kept_full,
             leaving: self.stopping || self.log_stalled,
+            stands_aside: self.stands_aside,
             sessions_bytes: self.sessions_bytes,
             tables_bytes: self.tables_bytes,
             apply_bytes_left: &mut self.apply_bytes_left,

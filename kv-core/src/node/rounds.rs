@@ -4,8 +4,9 @@
 
 use super::Node;
 use crate::{
+    consensus::{NO_MEMBER, OTHER_REPLICA},
     disk::StateStore,
-    io::Output,
+    io::{Notice, Output},
     level::Level,
     message::{ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, PeerMessage},
     types::{NodeId, ShardId},
@@ -13,6 +14,17 @@ use crate::{
 
 /// The reason for refusing a message about a shard that has no replica on this node.
 pub(super) const NOT_HERE: &str = "it is about a shard that does not stand here";
+/// The reason for refusing a fact about a shard that its sender does not hold.
+pub(super) const NOT_ITS_OWN: &str = "it tells what is not its own to tell";
+
+impl Notice {
+    /// Whether this is the refusal of a message that an honest peer sends, too, while only one of the two nodes knows
+    /// of a move or a split.
+    #[must_use]
+    pub fn may_follow_a_change(&self) -> bool {
+        matches!(self, Self::Refused { reason: NOT_HERE | NOT_ITS_OWN | NO_MEMBER | OTHER_REPLICA, .. })
+    }
+}
 
 impl<S: StateStore> Node<S> {
     /// A peer asks for which of these shards it is still known here as the leader.

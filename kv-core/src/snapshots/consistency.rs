@@ -61,7 +61,7 @@ use self::reports::{OwnCheckpoint, Report, Verdict};
 use super::{Fault, Snapshots, checkpoints::place_of, load::LoadedCheckpoints};
 use crate::{
     checkpoint::job::CheckpointJob,
-    consensus::Consensus,
+    consensus::{Consensus, NO_MEMBER},
     disk::StateStore,
     io::{Notice, Output},
     message::{MARKS_TOLD_MAX, MarkReport, PeerMessage},
@@ -199,7 +199,11 @@ impl Snapshots {
         let MarkReport { number, checkpoints, skipped, wants_mark, wants_answer } = report;
         let rises = checkpoints.is_sorted_by(|one, next| one.index < next.index);
         let Some(sender) = consensus.replica_on(from).filter(|_| rises && checkpoints.len() <= MARKS_TOLD_MAX) else {
-            let reason = "an account of marks that no replica gives";
+            let reason = if consensus.replica_on(from).is_some() {
+                "an account of marks that no replica gives"
+            } else {
+                NO_MEMBER
+            };
             cx.notice(Notice::Refused { from, shard: Some(self.shard), reason });
             return Ok(());
         };

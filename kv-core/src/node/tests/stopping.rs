@@ -67,3 +67,44 @@ fn a_follower_that_stops_does_not_campaign_when_its_leader_is_gone() {
     let status = cluster.nodes[&other].shard_status(shard).unwrap();
     assert_eq!(status.role, Role::Leader, "the one that stays is elected, with the vote of the one that stops");
 }
+
+fn stand_aside(cluster: &mut Cluster, nodes: &[NodeId], stands_aside: bool) {
+    for node in nodes {
+        cluster.inputs.get_mut(node).unwrap().push(Input::StandAside(stands_aside));
+    }
+    cluster.settle();
+}
+
+#[test]
+fn a_node_that_stands_aside_gives_its_shards_away_and_takes_them_back_afterwards() {
+    let settings = Settings { hand_over_ticks: 20, hand_over_pause_ticks: 40, ..Settings::default() };
+    let (mut cluster, shard) = (Cluster::start(3, 1, &settings), ShardId(1));
+    cluster.run_ticks(100);
+    let preferred = cluster.leader(shard);
+    stand_aside(&mut cluster, &[preferred], true);
+    for _ in 0..100 {
+        cluster.run_ticks(2);
+        assert_ne!(cluster.leader(shard), preferred);
+    }
+    stand_aside(&mut cluster, &[preferred], false);
+    cluster.run_ticks(100);
+    assert_eq!(cluster.leader(shard), preferred);
+}
+
+#[test]
+fn where_all_stand_aside_shards_serve_on_and_go_to_the_first_node_that_is_back() {
+    let (mut cluster, shard) = (Cluster::start(3, 1, &Settings::default()), ShardId(1));
+    let (leader, nodes) = (cluster.leader(shard), Vec::from_iter(cluster.nodes.keys().copied()));
+    stand_aside(&mut cluster, &nodes, true);
+    cluster.run_ticks(50);
+    assert!(cluster.answer(leader, shard, put(write("k", "v"), Durability::Sync)).is_ok());
+    let back = *nodes.iter().find(|node| **node != leader).unwrap();
+    stand_aside(&mut cluster, &[back], false);
+    cluster.run_ticks(250);
+    assert_eq!(cluster.leader(shard), back);
+    // Without that one the others still elect a leader.
+    cluster.silent = Some(back);
+    cluster.run_ticks(150);
+    let leads = |node: &NodeId| cluster.nodes[node].shard_status(shard).unwrap().role == Role::Leader;
+    assert!(nodes.iter().filter(|node| **node != back).any(leads));
+}
