@@ -12,13 +12,13 @@ use std::{
 use kv_client::transport::pem::Pem;
 use kv_core::users::{NAME_BYTES_MAX, is_name};
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     KeyUsagePurpose, PublicKeyData,
 };
 use rustls::pki_types::{CertificateDer, ServerName};
 use tempfile::NamedTempFile;
 
-use super::{DAY, NODE_NAME, keys::expiry};
+use super::{DAY, NODE_NAME, issuer::Issuer, keys::expiry};
 use crate::stop::{Failure, Trouble};
 
 const AUTHORITY_DAYS: u32 = 3_650;
@@ -29,7 +29,7 @@ const OWN_MACHINE: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// An authority with its private key.
 pub struct Authority {
     directory: PathBuf,
-    issuer: Issuer<'static, KeyPair>,
+    issuer: Issuer,
     expires: SystemTime,
     is_new: bool,
 }
@@ -79,11 +79,13 @@ impl Authority {
             x509_parser::parse_x509_certificate(certificate)
                 .is_ok_and(|(_, parsed)| parsed.public_key().raw == pair.subject_public_key_info())
         };
-        let own = certificates.certificates().map_err(mistake)?.into_iter().find(is_own);
-        let own = own.ok_or_else(|| mistake(format!("{key:?} is not the key of {certificates:?}")))?;
+        let own = certificates.certificates().map_err(mistake)?.into_iter().filter(is_own).max_by_key(expiry);
+        let own = own.ok_or_else(|| {
+            mistake(format!("{key:?} is not the key of {certificates:?}; a new authority needs both of its files here"))
+        })?;
         let expires = expiry(&own).filter(|expires| *expires > SystemTime::now());
         let expires = expires.ok_or_else(|| mistake(format!("{certificates:?} has expired; use a new directory")))?;
-        Ok(Self { issuer: Issuer::from_ca_cert_der(&own, pair).map_err(mistake)?, directory, expires, is_new })
+        Ok(Self { issuer: Issuer::new(&own, pair).map_err(mistake)?, directory, expires, is_new })
     }
 
     /// Whether [`Authority::open`] has made it.
@@ -156,8 +158,8 @@ impl Authority {
         // OpenSSL's strict checks need it, which Python makes from 3.13 on.
         params.use_authority_key_identifier_extension = true;
         let key = new_key().map_err(mistake)?;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(mistake)?;
-        store(&self.directory, stem, &params, &certificate.pem(), &key)
+        let certificate = self.issuer.sign(&params, &key).map_err(mistake)?;
+        store(&self.directory, stem, &params, &certificate, &key)
     }
 }
 

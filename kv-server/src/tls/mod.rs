@@ -4,6 +4,7 @@
 //! A change of files concerns new connections only.
 
 mod authority;
+mod issuer;
 mod keys;
 mod settings;
 
