@@ -4,10 +4,11 @@ mod sites;
 
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, TcpListener},
+    net::{IpAddr, SocketAddr, TcpListener},
     path::PathBuf,
 };
 
+use kv_client::transport::host_of;
 use kv_core::{
     founding::{FoundingSettings, REPLICATION_DEFAULT, SHARDS_DEFAULT, WEIGHT_MAX},
     settings::Settings,
@@ -46,7 +47,7 @@ pub struct Config {
     /// joins. Once the cluster is founded, this only says where nodes may be found.
     pub members: BTreeMap<NodeId, String>,
     /// For a node that joins a cluster: addresses for peers of some members. They are asked in turn. Once the node has
-    /// joined, it asks there only if no node that it knows answers.
+    /// joined, it asks there only while it misses peers.
     pub join: Vec<String>,
     /// The address at which peers reach this node. Defaults to that in `members`; a node that joins must have one.
     pub peer_address: Option<String>,
@@ -73,10 +74,13 @@ pub struct Config {
     pub replication: u32,
     /// Default durability of writes in a new cluster.
     pub durability: Durability,
-    /// Failure domain of the node. An empty one means that the node has a domain of its own.
+    /// Failure domain of the node. With an empty one a member keeps the zone that the cluster has recorded, and a new
+    /// node has a domain of its own.
     pub zone: String,
     /// Share of the load, relative to the other nodes.
     pub weight: u32,
+    /// Whether a `weight` of 1, the default, replaces another that the cluster has recorded. Other weights always do.
+    pub sets_weight: bool,
     /// Allows listening on addresses that other machines can reach, although connections are not encrypted.
     pub insecure: bool,
     /// The certificates for all three ports. If `None`, no connection is encrypted.
@@ -130,6 +134,7 @@ impl Config {
             durability: Durability::Sync,
             zone: String::new(),
             weight: 1,
+            sets_weight: false,
             insecure: false,
             tls: None,
             audit_log: None,
@@ -312,15 +317,30 @@ impl Listeners {
     pub fn bind(config: &Config) -> Result<Self, Failure> {
         let peer = config.peer_listen.as_deref().or_else(|| config.own_address()).unwrap_or_default();
         let may_be_public = config.insecure || config.tls.as_ref().is_some_and(|tls| tls.mode == TlsMode::Require);
+        let bind = |port: &str, address: &str| {
+            let listener = listener::bind(port, address, may_be_public)?;
+            if let Some(local) = listener.local_addr().ok().filter(|local| is_loopback_by_surprise(address, *local)) {
+                tracing::warn!(
+                    port, address, %local,
+                    "this name resolves to a loopback address here, so other machines can't connect; correct /etc/hosts, \
+                     or listen on 0.0.0.0 with --peer-listen, --client and --http"
+                );
+            }
+            Ok::<_, Failure>(listener)
+        };
         Ok(Self {
-            peer: listener::bind("peers", peer, may_be_public)?,
-            client: listener::bind("clients", &config.client_listen, may_be_public)?,
-            http: match &config.http_listen {
-                Some(address) => Some(listener::bind("HTTP", address, may_be_public)?),
-                None => None,
-            },
+            peer: bind("peers", peer)?,
+            client: bind("clients", &config.client_listen)?,
+            http: config.http_listen.as_deref().map(|address| bind("HTTP", address)).transpose()?,
         })
     }
+}
+
+/// Whether a name that others may know has led to loopback. Debian maps a machine's own name to 127.0.1.1.
+fn is_loopback_by_surprise(address: &str, local: SocketAddr) -> bool {
+    let host = host_of(address).to_ascii_lowercase();
+    let says_so = host.parse::<IpAddr>().is_ok() || host.contains("localhost") || host.contains("loopback");
+    local.ip().is_loopback() && !says_so
 }
 
 #[cfg(test)]
@@ -330,6 +350,16 @@ mod tests {
     fn config() -> Config {
         let members = (1..=3).map(|id| (NodeId(id), format!("127.0.0.1:720{id}"))).collect();
         Config::new(NodeId(1), members, "data")
+    }
+
+    #[test]
+    fn only_a_name_that_hides_a_loopback_address_is_a_surprise() {
+        let is_surprise = |address, local: &str| is_loopback_by_surprise(address, local.parse().unwrap());
+        assert!(is_surprise("host1:1", "127.0.1.1:1") && is_surprise("host1.example.com:1", "[::1]:1"));
+        assert!(!is_surprise("host1:1", "10.0.0.1:1"));
+        for meant in ["127.0.1.1:1", "[::1]:1", "LocalHost:1", "a.localhost:1"] {
+            assert!(!is_surprise(meant, "127.0.1.1:1"), "{meant}");
+        }
     }
 
     #[test]

@@ -18,7 +18,7 @@ use crate::{
     tls::{NODE_NAME, TlsMode},
 };
 
-/// Time limit to connect.
+/// Time limit to connect, once the name is resolved.
 pub(crate) const CONNECT_WAIT: Duration = Duration::from_secs(2);
 
 /// How often a connection is probed.
@@ -33,6 +33,7 @@ pub(crate) enum Pings {
 /// Connects to a node: at `peer` with TLS, or at `plain` without it.
 pub(crate) async fn connect(shared: &Shared, peer: &str, plain: &str, pings: Pings) -> Result<Channel, NotConnected> {
     if let Some(tls) = &shared.tls {
+        transport::resolve(peer).await?;
         let connecting =
             transport::connect_tls(endpoint(peer, pings)?, Arc::clone(&tls.keys().to_peers), Some(NODE_NAME));
         let late = |_| Err(NotConnected::Unreachable("no answer in time".to_owned()));
@@ -51,6 +52,7 @@ pub(crate) async fn connect(shared: &Shared, peer: &str, plain: &str, pings: Pin
             (connected, _) => return connected,
         }
     }
+    transport::resolve(plain).await?;
     transport::connect_plain(endpoint(plain, pings)?).await
 }
 

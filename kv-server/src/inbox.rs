@@ -9,11 +9,14 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use kv_core::{
-    error::Error,
+    error::{Error, ErrorKind},
     founding::Admittance,
     inbox,
     io::{Answer, Input, Request},
@@ -26,6 +29,7 @@ use crate::{
     connections::{mailbox::Poll, response_stream::ReplyTo},
     convert::FromPeer,
     status::Report,
+    stop::stopping,
 };
 
 /// Most polls of watches that one turn takes. The others wait for the next.
@@ -72,6 +76,7 @@ pub(crate) struct Inbox {
     filled: Notify,
     /// Notified when messages of peers were taken out.
     room: Notify,
+    is_stopping: AtomicBool,
 }
 
 impl Inbox {
@@ -113,11 +118,12 @@ impl Inbox {
     pub(crate) async fn call(&self, request: Request) -> Result<Answer, Error> {
         let (answer, answered) = oneshot::channel();
         if self.ask(vec![(ReplyTo::Call(answer), request)]).is_err() {
-            return Err(overloaded());
+            return Err(self.overloaded());
         }
-        answered.await.map(|(result, _taken)| result).unwrap_or_else(|_| {
-            Err(Error::unknown(kv_core::error::ErrorKind::NoQuorum, "the node stopped before it answered"))
-        })
+        answered
+            .await
+            .map(|(result, _taken)| result)
+            .unwrap_or_else(|_| Err(Error::unknown(ErrorKind::NoQuorum, "the node stopped before it answered")))
     }
 
     /// Adds the poll of a watch. It is never refused.
@@ -189,14 +195,30 @@ impl Inbox {
         self.polls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Has the core hand its leaderships over, because the node stops.
+    pub(crate) fn hand_over(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+        self.push(Event::Input(Input::HandOver));
+    }
+
+    /// The error for a request that finds the queue full, or has waited in it for too long.
+    pub(crate) fn overloaded(&self) -> Error {
+        self.for_caller(Error::overloaded("the node has too many requests waiting; ask again a little later", 50))
+    }
+
+    /// An error as its caller is to get it. "Overloaded" would make it wait for a node that stops, and ask there again.
+    pub(crate) fn for_caller(&self, error: Error) -> Error {
+        match error.kind() {
+            ErrorKind::Overloaded if self.is_stopping.load(Ordering::Relaxed) => {
+                stopping().with_outcome(error.outcome())
+            }
+            _ => error,
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, inbox::Inbox<Event>> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// The error for a request that finds the queue full.
-pub(crate) fn overloaded() -> Error {
-    Error::overloaded("the node has too many requests waiting; ask again a little later", 50)
 }
 
 #[cfg(test)]
@@ -250,5 +272,15 @@ mod tests {
         inbox.take(Time(0), &mut Vec::new());
         pushing.await.unwrap();
         assert_eq!(inbox.len(), 1);
+    }
+
+    #[test]
+    fn a_node_that_stops_sends_callers_elsewhere_instead_of_making_them_wait() {
+        let inbox = Inbox::default();
+        assert_eq!(inbox.overloaded().kind(), ErrorKind::Overloaded);
+        inbox.hand_over();
+        assert_eq!(inbox.overloaded(), stopping());
+        assert_eq!(inbox.for_caller(Error::overloaded("too much is proposed", 20)), stopping());
+        assert_eq!(inbox.for_caller(Error::invalid("wrong")), Error::invalid("wrong"));
     }
 }

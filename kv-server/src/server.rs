@@ -90,7 +90,7 @@ impl Server {
         let addresses = addresses(&listeners).map_err(|error| Failure::new(Trouble::Address, error.to_string()))?;
         let tls = config.tls.as_ref().map(|tls| NodeTls::open(tls, host_of(config.own_address().unwrap_or_default())));
         let tls = tls.transpose().map_err(|reason| Failure::new(Trouble::Configuration, reason))?;
-        let directory = DataDirectory::open(&config.data, config.node)?;
+        let directory = DataDirectory::open_to_serve(&config.data, config.node, !config.join.is_empty())?;
         check_level(&config, &directory)?;
         keep_promises(directory.path(), &mut config.settings)?;
         let known = directory.identity().map(|identity| identity.node).filter(|node| *node != NodeId(0));
@@ -126,6 +126,7 @@ impl Server {
             jobs,
             tick: Duration::from_micros(config.settings.tick_micros),
             description,
+            keeps_weight: config.weight == 1 && !config.sets_weight,
         };
         let workers = [
             log_thread::start(log, batches_in, Arc::clone(&shared)).map_err(no_thread)?,

@@ -132,7 +132,7 @@ impl From<DiskError> for Failure {
     }
 }
 
-/// The error with which a node that stops ends scans, watches, and requests that wait for changes.
+/// The error with which a node that stops ends scans and watches, and refuses requests for which it has no room.
 pub(crate) fn stopping() -> Error {
     Error::not_applied(ErrorKind::NoQuorum, "the node stops; go on at another")
 }
@@ -183,6 +183,14 @@ impl Stop {
     pub(crate) fn failed(&self, failure: Failure) {
         if !self.is_abrupt() {
             tracing::error!(error = %failure, "the node stops");
+        }
+        self.request(Ending::Failed(failure));
+    }
+
+    /// Ends a node that was removed from its cluster. A person has ordered that, so the log has no error.
+    pub(crate) fn retire(&self, failure: Failure) {
+        if !self.is_abrupt() {
+            tracing::info!("this node was removed from the cluster, and stops");
         }
         self.request(Ending::Failed(failure));
     }

@@ -298,6 +298,10 @@ fn allowed(shared: &Shared, credentials: &Credentials, act: Act<'_>) -> Result<(
         (Credentials::Client(_), _) => Err(denied(&format!(
             "this is the port for peers, and the caller's certificate lacks the name {NODE_NAME}; clients have another port"
         ))),
+        (Credentials::Node(_), Act::Call(Port::Clients, path)) if PEER.contains(&path) => Err(denied(&format!(
+            "this is the port for clients; --join and --cluster need the address for peers, which is {}",
+            shared.addresses.own
+        ))),
         (Credentials::Node(_), _) if is_for_clients => {
             Err(denied("a node's certificate has no rights at this port; use that of a user"))
         }

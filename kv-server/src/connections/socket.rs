@@ -63,6 +63,7 @@ pub(crate) struct Opener {
     spent_micros: AtomicU64,
     counts: SocketCounters,
     failures: LogRateLimit,
+    hang_ups: LogRateLimit,
 }
 
 /// The socket of a connection.
@@ -102,6 +103,7 @@ impl Opener {
             spent_micros: AtomicU64::new(0),
             counts,
             failures: LogRateLimit::default(),
+            hang_ups: LogRateLimit::default(),
         })
     }
 
@@ -147,7 +149,7 @@ impl Opener {
         let accepted = poll_fn(|context| self.timed(|| accepting.as_mut().poll(context))).await;
         let stream = accepted.inspect_err(|error| match tls_error(error) {
             Some(error) => self.failed(state, &explain("the caller's certificate", error)),
-            None => self.failed(state, "the caller hung up; it may not trust this node's certificate"),
+            None => self.hung_up(state),
         })?;
         state.set_credentials(
             self.timed(|| tls.keys().judge(stream.get_ref().1.peer_certificates().unwrap_or_default())),
@@ -168,6 +170,15 @@ impl Opener {
         let (before, result) = (clock::cpu(), step());
         self.spent_micros.fetch_add(clock::cpu().saturating_sub(before).as_micros() as u64, Ordering::Relaxed);
         result
+    }
+
+    /// No warning: a client that has its answer from another node also hangs up.
+    fn hung_up(&self, state: &ConnectionState) {
+        self.counts.handshakes_failed.increment(1);
+        if let Some(unsaid) = self.hang_ups.check() {
+            let (port, from) = (self.port.name(), state.address().map(tracing::field::display));
+            tracing::info!(port, from, unsaid, "a caller hung up during the TLS handshake; it may not trust this node");
+        }
     }
 
     fn failed(&self, state: &ConnectionState, reason: &str) {

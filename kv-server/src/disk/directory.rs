@@ -90,9 +90,20 @@ impl DataDirectory {
     /// # Errors
     /// If it is in use, belongs to another node, is damaged, has an unknown format, or can't be read.
     pub fn open(path: &Path, node: NodeId) -> Result<Self, DirectoryError> {
+        Self::open_as(path, node, |_| false)
+    }
+
+    /// The same for a node that is to run, and that `joins` a cluster or founds one. A node that was refused on an empty
+    /// disk has left an identity. If that does not fit how it is started now, the directory counts as empty.
+    pub(crate) fn open_to_serve(path: &Path, node: NodeId, joins: bool) -> Result<Self, DirectoryError> {
+        Self::open_as(path, node, |file| (joins || file.node != node) && has_promised_nothing(file))
+    }
+
+    fn open_as(path: &Path, node: NodeId, is_void: impl Fn(&IdentityFile) -> bool) -> Result<Self, DirectoryError> {
         make(path)?;
         let lock = lock(path)?;
         let stored = StoredIdentity::load(&mut RealFiles::at(path)).map_err(|error| unusable(path, error))?;
+        let stored = stored.filter(|stored| !matches!(stored, StoredIdentity::Founder(file) if is_void(file)));
         let owner = stored.as_ref().and_then(StoredIdentity::node);
         if let Some(owner) = owner.filter(|owner| node != NodeId(0) && *owner != node) {
             return Err(unusable(path, IdentityError::OtherNode { owner }));
@@ -173,6 +184,12 @@ impl DataDirectory {
         (self.identity, self.joiner) = (Some(identity_of(&joiner)), Some(joiner));
         Ok(())
     }
+}
+
+/// Whether no founding record can name this directory. A record names only members that are bound to the lowest one, and
+/// that one stores the record before it tells anybody.
+fn has_promised_nothing(file: &IdentityFile) -> bool {
+    file.record.is_none() && file.lowest.is_none_or(|lowest| lowest == file.incarnation)
 }
 
 /// The part of a joiner's identity that founding members have too.

@@ -32,12 +32,12 @@ use crate::{
     },
     convert::{FromPeer, answer_to_wire},
     disk::KeyIndex,
-    inbox::{Event, overloaded},
+    inbox::Event,
     metrics::Method,
     node::{
         checkpoint_jobs::JobSender,
         entry::{Entry, Membership, removed},
-        notice_log,
+        map_log, notice_log,
         pending_requests::{Pending, PendingRequests},
         slow_operations::{SlowRequests, SlowSteps},
     },
@@ -58,7 +58,10 @@ pub(crate) struct EventLoopParts {
     pub(crate) batches: mpsc::Sender<LogBatch>,
     pub(crate) jobs: JobSender,
     pub(crate) tick: Duration,
+    /// The node as it is configured. With an empty zone it keeps the one that the map has.
     pub(crate) description: NodeDescription,
+    /// Whether it also keeps the weight that the map has.
+    pub(crate) keeps_weight: bool,
 }
 
 /// A longer turn is logged, since it delays everything else, heartbeats included.
@@ -92,7 +95,12 @@ pub(crate) struct EventLoop {
     jobs: JobSender,
     tick: Duration,
     description: NodeDescription,
+    keeps_weight: bool,
+    /// The description that the core has got last.
+    described: Option<NodeDescription>,
     readiness: Readiness,
+    /// Whether the core was told that no client can connect.
+    stands_aside: bool,
     /// When the node began as a member.
     began: Time,
     /// Ticks for which the node has been ready.
@@ -118,7 +126,7 @@ pub(crate) struct EventLoop {
 impl EventLoop {
     /// Creates the event loop. Must be called inside its runtime.
     pub(crate) fn new(parts: EventLoopParts) -> Self {
-        let EventLoopParts { shared, entry, node, open, batches, jobs, tick, description } = parts;
+        let EventLoopParts { shared, entry, node, open, batches, jobs, tick, description, keeps_weight } = parts;
         let peers = Peers::start(&shared);
         let has_client_loops = !shared.client_loops().is_empty();
         let call_backlog = has_client_loops.then(|| CallBacklog::new(shared.memory.settings.answer_bytes_max));
@@ -132,7 +140,10 @@ impl EventLoop {
             jobs,
             tick,
             description,
+            keeps_weight,
+            described: None,
             readiness: Readiness::default(),
+            stands_aside: false,
             began: clock::now(),
             ticks_ready: 0,
             pending: PendingRequests::default(),
@@ -175,7 +186,7 @@ impl EventLoop {
                 () = &mut abrupt => return,
                 () = &mut asked, if !is_leaving => {
                     is_leaving = true;
-                    shared.inbox.push(Event::Input(Input::HandOver));
+                    shared.inbox.hand_over();
                 }
                 () = &mut closing, if !is_closing => {
                     is_closing = true;
@@ -242,7 +253,7 @@ impl EventLoop {
             Event::Ask(reply_to, request, since) => self.ask(reply_to, request, since),
             Event::Late(reply_to, request, since) => {
                 let pending = pending(reply_to, &request, since);
-                self.answer(pending, Err(overloaded()));
+                self.answer(pending, Err(self.shared.inbox.overloaded()));
             }
             Event::Peer(from, FromPeer::Node(message)) => {
                 if self.node.is_some() {
@@ -297,8 +308,14 @@ impl EventLoop {
                 if self.ticks_ready.is_multiple_of(LOOK_TICKS) {
                     let awaits_others = self.now.micros_since(self.began) < ADDRESSES_MICROS;
                     let is_on_map = is_on_map(node, awaits_others);
-                    let unready = self.readiness.check(&voting_shards(node), lagging_shard(node), is_on_map);
-                    self.shared.set_unready(unready);
+                    let shards = voting_shards(node);
+                    let unready = self.readiness.check(&shards, lagging_shard(node), is_on_map);
+                    let uncalled = why_uncalled(&self.shared, node, &shards, unready.is_some());
+                    let uncertified = self.shared.tls.as_ref().and_then(|tls| tls.why_refused());
+                    if std::mem::replace(&mut self.stands_aside, uncertified.is_some()) != self.stands_aside {
+                        self.inputs.push(Input::StandAside(self.stands_aside));
+                    }
+                    self.shared.set_unready(uncertified.or(uncalled).or(unready));
                 }
                 self.shared.is_idle.send_replace(is_idle);
             }
@@ -323,15 +340,16 @@ impl EventLoop {
         self.open = None;
         self.shared.set_node(id);
         tracing::info!(cluster = %cluster.id, "the node begins");
+        let life = self.shared.starts.life();
+        if life.number > 0 {
+            tracing::info!(%life, "the cluster was recovered by `kv-server recover`, and this node goes on from that");
+        }
         // A client's loop that sees the map needs the cluster's id.
         self.shared.set_cluster(cluster);
         self.take_map(node.map().clone());
         self.shared.set_unready(Some("the replicas load their state".to_owned()));
         (self.node, self.began) = (Some(node), clock::now());
         self.outputs.extend(outputs);
-        let incarnation = self.shared.incarnation();
-        let description = NodeDescription { node: id, incarnation, ..self.description.clone() };
-        self.inputs.push(Input::Describe(description));
         // The free space was reported before the node existed.
         if let bytes @ 1.. = self.shared.disk_free() {
             self.inputs.push(Input::DiskFree { bytes });
@@ -342,10 +360,31 @@ impl EventLoop {
     /// Follows a new map: connects to its nodes, and tells it to clients.
     fn take_map(&mut self, map: ShardMap) {
         self.peers.follow(&map);
-        if map.members.standing(self.shared.node()) == Standing::Removed {
-            self.shared.stop.failed(removed(self.shared.node()));
+        let own = self.shared.node();
+        map_log::log_changes(own, self.shared.map.borrow().as_deref(), &map);
+        if map.members.standing(own) == Standing::Removed {
+            self.shared.stop.retire(removed(own));
+        }
+        if let Some(recorded) = map.nodes.iter().find(|known| known.node == own) {
+            self.describe(recorded);
         }
         self.shared.publish_map(map);
+    }
+
+    /// Tells the core how the map should describe this node. Settings that are left out follow the map, which may have
+    /// been an old one at the start.
+    fn describe(&mut self, recorded: &NodeDescription) {
+        let configured = &self.description;
+        let own = NodeDescription {
+            node: recorded.node,
+            incarnation: self.shared.incarnation(),
+            zone: if configured.zone.is_empty() { &recorded.zone } else { &configured.zone }.clone(),
+            weight: if self.keeps_weight { recorded.weight } else { configured.weight },
+            ..configured.clone()
+        };
+        if self.described.as_ref() != Some(&own) {
+            self.inputs.push(Input::Describe(self.described.insert(own).clone()));
+        }
     }
 
     /// Carries out the outputs of a turn, in their order.
@@ -396,6 +435,7 @@ impl EventLoop {
     }
 
     fn answer(&mut self, pending: Pending, result: Result<Answer, Error>) {
+        let result = result.map_err(|error| self.shared.inbox.for_caller(error));
         if pending.is_counted_here() {
             let took = Duration::from_micros(self.now.micros_since(pending.since));
             self.shared.metrics.requests.answered(pending.method, took, result.as_ref().err());
@@ -463,6 +503,14 @@ fn voting_shards(node: &Node<KeyIndex>) -> Vec<ShardStatus> {
 
 fn lagging_shard(node: &Node<KeyIndex>) -> Option<ShardId> {
     node.lagging_shard().filter(|shard| votes(node, *shard))
+}
+
+/// Why a node to which no peer has connected is not ready. Without replicas nothing else would show it. With them, it is the
+/// cause of what else is missing if the peers are up.
+fn why_uncalled(shared: &Shared, node: &Node<KeyIndex>, shards: &[ShardStatus], is_unready: bool) -> Option<String> {
+    let matters =
+        if shards.is_empty() { node.map().nodes.len() > 1 } else { is_unready && shared.starts.is_any_answering() };
+    (matters && !shared.contacts.was_called()).then(|| shared.not_called())
 }
 
 /// Whether clients find this node on the map, and all others if those are awaited.

@@ -23,7 +23,7 @@ use tokio::time::sleep;
 
 use crate::{
     config::Config,
-    convert::id_to_wire,
+    convert::{UNKNOWN_CALL, id_to_wire},
     disk::DataDirectory,
     inbox::Event,
     node::entry::Membership,
@@ -127,6 +127,10 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
             Err(error) if error.kind() == ErrorKind::Invalid => {
                 let sentence = format!("the cluster does not take this node: {}", error.message());
                 return shared.stop.fail(Trouble::DataDirectory, sentence);
+            }
+            Err(error) if error.message() == UNKNOWN_CALL => {
+                let advice = "--join needs the address for peers, which `kv node list` shows under PEERS";
+                reasons.insert(address, format!("{UNKNOWN_CALL} ({advice})"));
             }
             Err(error) => drop(reasons.insert(address, error.message().to_owned())),
         }

@@ -43,6 +43,7 @@ pub(crate) mod event_loop;
 mod founding;
 mod joining;
 pub(crate) mod log_thread;
+mod map_log;
 pub(crate) mod notice_log;
 pub(crate) mod pending_requests;
 pub(crate) mod running;

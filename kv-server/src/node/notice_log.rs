@@ -68,7 +68,11 @@ pub(crate) fn log_notice(notice: &Notice, shared: &Shared) {
         }
         Notice::Refused { from, shard, reason } => {
             let what = shard.map_or_else(|| "the map, or several shards".to_owned(), |shard| format!("shard {shard}"));
-            shared.refused_messages.refused(*from, reason, &what, &shared.metrics);
+            if notice.may_follow_a_change() {
+                shared.refused_messages.misfit(*from, reason, &what, shared.map_version(), &shared.metrics);
+            } else {
+                shared.refused_messages.refused(*from, reason, &what, &shared.metrics);
+            }
         }
         Notice::LogStalled => {
             tracing::error!("the log's disk does not answer; leaderships are handed over");

@@ -17,20 +17,24 @@ use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::frames::Receiving;
+use super::{frames::Receiving, search};
 use crate::{
     access::{self, Act, EXCHANGE, Origin},
+    clock,
     connections::{connection::Connection, port::Port},
     convert::{
         FromPeer, batch_from_wire, count_of, error_to_status, id_from_wire, id_to_wire, level_from_wire, level_to_wire,
         unknown_call,
     },
     orders,
-    shared::{Shared, directory_starts as starts},
+    shared::{Shared, directory_starts as starts, peer_contacts::ABSENCE_MICROS},
 };
 
 /// Time for a caller to send its greeting. After that the connection is closed.
 const HELLO_WAIT: Duration = Duration::from_secs(5);
+
+/// A node's last process stops answering within 3 s. A second one that really runs ends after 10 s of refusals.
+const STILL_RUNS_PATIENCE_MICROS: u64 = 6_000_000;
 
 /// The gRPC service that peers call.
 pub(crate) struct PeerService {
@@ -138,9 +142,16 @@ fn takes_frames(shared: &Shared) -> bool {
 
 /// The answer to a greeting, with the caller if it is accepted.
 async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Content, Option<Caller>) {
-    match handshake(shared, origin, hello).await {
+    let to = if hello.searches { shared.node().0 } else { hello.to };
+    match handshake(shared, origin, &v1::PeerHello { to, ..hello.clone() }).await {
         Ok(caller) => {
-            shared.contacts.accept(caller.node);
+            let is_member = caller.admission == Admission::Member;
+            if is_member {
+                shared.addresses.note(caller.node, &hello.address);
+            }
+            if !hello.searches {
+                shared.contacts.accept(caller.node);
+            }
             let Introduction { start, earlier } = shared.starts.own();
             let welcome = v1::PeerWelcome {
                 protocol: PROTOCOL,
@@ -152,6 +163,7 @@ async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Con
                 earlier: starts::earlier_to_wire(earlier),
                 level: level_to_wire(shared.level),
                 takes_frames: takes_frames(shared),
+                addresses: if is_member && hello.searches { search::known_addresses(shared) } else { Vec::new() },
             };
             (Content::Welcome(welcome), Some(caller))
         }
@@ -162,10 +174,27 @@ async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Con
             // A link that was cut on request is not worth a log message.
             if refusal.reason() != v1::RefusalReason::Unspecified {
                 shared.metrics.peer_refused(refusal.reason().as_str_name());
-                shared.contacts.refuse(hello.node, &refusal.message);
+                let patience = patience_micros(shared, hello, refusal.reason());
+                shared.contacts.refuse(hello.node, &refusal.message, patience, clock::now());
             }
             (Content::Refusal(refusal), None)
         }
+    }
+}
+
+/// How long a refusal may last in ordinary work, and so without a warning.
+fn patience_micros(shared: &Shared, hello: &v1::PeerHello, reason: v1::RefusalReason) -> u64 {
+    let is_of_this_life = !hello.cluster.is_empty() && hello.life == shared.starts.life().number;
+    let is_replaced =
+        shared.cluster.get().is_some() && hello.to != shared.node().0 && shared.may_be_off(NodeId(hello.to));
+    match reason {
+        v1::RefusalReason::StillRuns => STILL_RUNS_PATIENCE_MICROS,
+        // The caller has just joined and the map here lacks it, or it has just been removed.
+        v1::RefusalReason::NotAMember if is_of_this_life => ABSENCE_MICROS,
+        // This node has the address of one that it replaces.
+        v1::RefusalReason::WrongNode if is_replaced => u64::MAX,
+        v1::RefusalReason::WrongNode if hello.node != shared.node().0 => ABSENCE_MICROS,
+        _ => 0,
     }
 }
 

@@ -6,6 +6,7 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::stream;
+use kv_client::transport;
 use kv_core::{
     identity::{Start, check_level},
     io::Input,
@@ -25,10 +26,11 @@ use super::{
     queue::LaneQueue,
 };
 use crate::{
+    clock,
     convert::{id_to_wire, level_from_wire, level_to_wire},
     dial::{CONNECT_WAIT, Pings},
     inbox::Event,
-    shared::{Shared, directory_starts as starts, peer_contacts::Contact as LinkState},
+    shared::{Shared, directory_starts as starts, peer_contacts::Unreached},
 };
 
 /// Pause after the first failed attempt. It doubles up to [`PAUSE_MAX`].
@@ -101,13 +103,14 @@ impl LaneTask {
         }
         let mut pause = PAUSE_MIN;
         for attempt in 0.. {
+            let addresses = self.shared.addresses_to_dial(self.to);
+            let address = addresses.get(attempt % addresses.len().max(1)).map_or("", String::as_str);
             if !self.shared.links.allows(self.shared.node(), self.to) {
-                self.log_contact(LinkState::Cut);
+                self.miss(address, &addresses, "the link is cut by request".to_owned());
                 self.shared.links.until(self.shared.node(), self.to, true).await;
-                self.log_contact(LinkState::Allowed);
             }
             self.queue.begin();
-            let broken = self.connect(attempt).await;
+            let broken = self.connect(address).await;
             let lost = self.queue.fail();
             let (was_up, reason) = match broken {
                 Broken::NotMade(reason) => (false, reason),
@@ -117,10 +120,10 @@ impl LaneTask {
                 self.shared.metrics.undelivered();
                 self.shared.inbox.push(Event::Input(Input::Undelivered { to: self.to, shard: None }));
             }
-            tracing::debug!(peer = %self.to, lane = ?self.lane, %reason, "no connection");
+            tracing::debug!(peer = %self.to, lane = ?self.lane, address, %reason, "no connection");
             // A connection that breaks and is restored at once is not logged.
             if !was_up && self.shared.links.allows(self.shared.node(), self.to) {
-                self.log_contact(LinkState::Lost(reason));
+                self.miss(address, &addresses, reason);
             }
             pause = if was_up { PAUSE_MIN } else { (pause * 2).min(PAUSE_MAX) };
             // The jitter keeps nodes from reconnecting all at the same moment.
@@ -128,32 +131,34 @@ impl LaneTask {
         }
     }
 
-    /// Logs a change. The main connection stands for all. Before the founding, the founding protocol logs which nodes
-    /// are missing.
-    fn log_contact(&self, contact: LinkState) {
-        if self.lane == Lane::Main && self.shared.cluster.get().is_some() {
-            self.shared.contacts.set(self.to, contact);
+    /// Notes why the peer is not reached at one of its addresses. The main connection stands for all.
+    fn miss(&self, address: &str, addresses: &[String], reason: String) {
+        if self.lane == Lane::Main {
+            let missed = Unreached { node: self.to, address: address.to_owned(), reason };
+            self.shared.contacts.miss(&missed, addresses, self.shared.may_be_off(self.to), clock::now());
         }
     }
 
     /// Connects, and uses the connection until it breaks.
-    async fn connect(&self, attempt: usize) -> Broken {
+    async fn connect(&self, address: &str) -> Broken {
         let founded = self.shared.cluster.get().is_some();
-        let addresses = self.shared.peer_addresses(self.to);
-        let Some(address) = addresses.get(attempt % addresses.len().max(1)) else {
+        if address.is_empty() {
             return Broken::NotMade("no address is known".to_owned());
-        };
+        }
+        if let Err(reason) = transport::resolve(address).await {
+            return Broken::NotMade(reason.to_string());
+        }
+        let hello = || hello(&self.shared, self.to, self.lane);
         let pings = if self.lane == Lane::Main { Pings::Frequent } else { Pings::Rare };
-        let by_grpc = async { self.welcomed(Link::by_grpc(&self.shared, address, pings, || self.hello()).await).await };
+        let by_grpc = async { self.welcomed(Link::by_grpc(&self.shared, address, pings, hello).await).await };
         let mut welcomed = match timeout(2 * CONNECT_WAIT, by_grpc).await {
             Ok(Ok(welcomed)) => welcomed,
-            Ok(Err(reason)) => return Broken::NotMade(format!("{address}: {reason}")),
-            Err(_) => return Broken::NotMade(format!("{address}: no answer in time")),
+            Ok(Err(reason)) => return Broken::NotMade(reason),
+            Err(_) => return Broken::NotMade("no answer in time".to_owned()),
         };
         self.refusals.accepted(self.to);
         if welcomed.takes_frames && welcomed.start.is_some() && self.shared.level >= Level::MEMBERS {
-            let by_frames =
-                async { self.welcomed(Link::by_frames(&self.shared, address, pings, || self.hello()).await).await };
+            let by_frames = async { self.welcomed(Link::by_frames(&self.shared, address, pings, hello).await).await };
             match timeout(CONNECT_WAIT, by_frames).await.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
                 Ok(framed) => welcomed = framed,
                 Err(reason) if self.lane == Lane::Main => {
@@ -166,7 +171,9 @@ impl LaneTask {
             return Broken::NotMade(self.too_old(welcomed.level));
         }
         tracing::debug!(peer = %self.to, lane = ?self.lane, %address, "connected");
-        self.log_contact(LinkState::Reached);
+        if self.lane == Lane::Main {
+            self.shared.contacts.reach(self.to, address);
+        }
         let start = welcomed.start.filter(|_| self.lane == Lane::Main);
         // Keepalive pings prove every second that this start of the peer is running.
         let _answers = start.map(|start| self.shared.starts.mark_answering(self.to, start));
@@ -180,31 +187,6 @@ impl LaneTask {
         refusal.map_or_else(|| "the peer's version was too old".to_owned(), |refusal| refusal.to_string())
     }
 
-    /// The greeting.
-    fn hello(&self) -> v1::Envelope {
-        let (own, life) = (self.shared.starts.own(), self.shared.starts.life());
-        let hello = v1::PeerHello {
-            protocol: PROTOCOL,
-            cluster: self.shared.cluster.get().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
-            node: self.shared.node().0,
-            incarnation: id_to_wire(self.shared.incarnation().0),
-            kind: match self.lane {
-                Lane::Main => v1::ConnectionKind::Main,
-                Lane::Bulk => v1::ConnectionKind::Bulk,
-                Lane::Snapshot => v1::ConnectionKind::Snapshot,
-            }
-            .into(),
-            to: self.to.0,
-            start: own.start.number,
-            run: own.start.run,
-            earlier: starts::earlier_to_wire(own.earlier),
-            level: level_to_wire(self.shared.level),
-            life: life.number,
-            life_run: life.run,
-        };
-        v1::Envelope { content: Some(Content::Hello(hello)) }
-    }
-
     /// Judges the answer to the greeting.
     async fn welcomed(&self, greeted: Greeted) -> Result<Welcomed, String> {
         let (link, first) = greeted?;
@@ -214,10 +196,7 @@ impl LaneTask {
                 Ok(Welcomed { link, takes_frames: welcome.takes_frames, start, level })
             }
             Some(Content::Welcome(welcome)) => Err(format!("node {} answered instead", welcome.node)),
-            Some(Content::Refusal(refusal)) => {
-                self.refusals.refused(&self.shared, self.to, &refusal);
-                Err(refusal.message)
-            }
+            Some(Content::Refusal(refusal)) => Err(self.refusals.refused(&self.shared, self.to, refusal)),
             _ => Err("the peer sent no greeting".to_owned()),
         }
     }
@@ -264,5 +243,31 @@ impl LaneTask {
             () = self.shared.founded.cancelled(), if !founded => "the cluster is founded".to_owned(),
         };
         Broken::Lost(reason)
+    }
+}
+
+/// This node's greeting.
+pub(super) fn hello(shared: &Shared, to: NodeId, lane: Lane) -> v1::PeerHello {
+    let (own, life) = (shared.starts.own(), shared.starts.life());
+    v1::PeerHello {
+        protocol: PROTOCOL,
+        cluster: shared.cluster.get().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
+        node: shared.node().0,
+        incarnation: id_to_wire(shared.incarnation().0),
+        kind: match lane {
+            Lane::Main => v1::ConnectionKind::Main,
+            Lane::Bulk => v1::ConnectionKind::Bulk,
+            Lane::Snapshot => v1::ConnectionKind::Snapshot,
+        }
+        .into(),
+        to: to.0,
+        start: own.start.number,
+        run: own.start.run,
+        earlier: starts::earlier_to_wire(own.earlier),
+        level: level_to_wire(shared.level),
+        life: life.number,
+        life_run: life.run,
+        address: shared.addresses.own.clone(),
+        searches: false,
     }
 }

@@ -7,7 +7,7 @@ use kv_proto::{
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::frames::Sending;
 use crate::{
@@ -34,11 +34,11 @@ impl Link {
         shared: &Shared,
         address: &str,
         pings: Pings,
-        hello: impl Fn() -> v1::Envelope,
+        hello: impl Fn() -> v1::PeerHello,
     ) -> Greeted {
         let channel = dial::connect(shared, address, address, pings).await.map_err(|error| error.to_string())?;
         let (envelopes, outgoing) = mpsc::channel(ENVELOPES_MAX);
-        envelopes.try_send(hello()).map_err(|_| "the connection has no room for a greeting".to_owned())?;
+        envelopes.try_send(greeting(hello())).map_err(|_| "the connection has no room for a greeting".to_owned())?;
         let mut client = PeerClient::new(channel)
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
@@ -52,10 +52,10 @@ impl Link {
         shared: &Shared,
         address: &str,
         pings: Pings,
-        hello: impl Fn() -> v1::Envelope,
+        hello: impl Fn() -> v1::PeerHello,
     ) -> Greeted {
         let stream = dial::connect_bare(shared, address).await.map_err(|error| error.to_string())?;
-        let (sending, first) = Sending::greet(stream, pings, &hello()).await.map_err(reason)?;
+        let (sending, first) = Sending::greet(stream, pings, &greeting(hello())).await.map_err(reason)?;
         Ok((Self::Frames(Box::new(sending)), first.and_then(|first| first.content)))
     }
 
@@ -86,6 +86,14 @@ impl Link {
     }
 }
 
+fn greeting(hello: v1::PeerHello) -> v1::Envelope {
+    v1::Envelope { content: Some(Content::Hello(hello)) }
+}
+
 fn reason(status: Status) -> String {
-    status.message().to_owned()
+    match status.code() {
+        // Every version serves the call, at its port for peers.
+        Code::Unimplemented => "this is no node's port for peers; is it the one for clients or HTTP?".to_owned(),
+        _ => status.message().to_owned(),
+    }
 }

@@ -13,6 +13,7 @@ mod connect;
 mod frames;
 mod link;
 mod queue;
+mod search;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +22,7 @@ use std::{
 
 use kv_core::{
     founding::FoundingMessage,
-    identity::{self, RefusalKind},
+    identity::{self, Refusal, RefusalKind},
     io::Input,
     level::Level,
     message::{Lane, PeerMessage},
@@ -42,8 +43,8 @@ use crate::{
     clock,
     convert::{HeartbeatRow, founding_to_wire, message_to_wire},
     inbox::Event,
-    shared::{Shared, directory_starts, peer_contacts::Contact},
-    stop::Trouble,
+    shared::{Shared, directory_starts},
+    stop::{Failure, Trouble},
 };
 
 /// The connections to all peers.
@@ -63,6 +64,8 @@ impl Peers {
     /// Starts to connect to all other configured members. Must be called inside the event loop's runtime.
     pub(crate) fn start(shared: &Arc<Shared>) -> Self {
         shared.spawn("the count of its starts", directory_starts::keep_counting(Arc::clone(shared)));
+        shared.spawn("the search for moved peers", search::find_moved_peers(Arc::clone(shared)));
+        shared.spawn("the wait for a peer's call", search::warn_if_not_called(Arc::clone(shared)));
         let mut peers = Self { shared: Arc::clone(shared), refusals: Arc::default(), lanes: BTreeMap::new() };
         peers.connect_to(&shared.members.keys().copied().collect());
         peers
@@ -82,6 +85,8 @@ impl Peers {
     fn connect_to(&mut self, nodes: &BTreeSet<NodeId>) {
         let shared = &self.shared;
         self.lanes.retain(|(node, _), _| nodes.contains(node));
+        shared.contacts.retain(nodes);
+        shared.addresses.retain(nodes);
         for node in nodes.iter().filter(|node| **node != shared.node()) {
             for lane in [Lane::Main, Lane::Bulk, Lane::Snapshot] {
                 self.lanes.entry((*node, lane)).or_insert_with(|| {
@@ -151,8 +156,8 @@ struct Refusals {
 }
 
 impl Refusals {
-    /// Handles a refused handshake.
-    fn refused(&self, shared: &Shared, by: NodeId, refusal: &v1::PeerRefusal) {
+    /// Handles a refused handshake, and returns why the peer is not reached.
+    fn refused(&self, shared: &Shared, by: NodeId, refusal: v1::PeerRefusal) -> String {
         let kind = match refusal.reason() {
             v1::RefusalReason::Wiped | v1::RefusalReason::NotAMember => RefusalKind::Banned,
             v1::RefusalReason::OlderCopy => RefusalKind::OlderCopy,
@@ -160,14 +165,13 @@ impl Refusals {
             v1::RefusalReason::WrongCluster => RefusalKind::OtherCluster,
             v1::RefusalReason::WrongNode | v1::RefusalReason::Protocol => RefusalKind::Passing,
             // This version does not know the reason. The peer counts as not reached.
-            v1::RefusalReason::Unspecified => return,
+            v1::RefusalReason::Unspecified => return refusal.message,
         };
         let admitted = shared.cluster.get().and_then(|cluster| cluster.admitted);
         let told_kind = kind;
         let kind = admitted.map_or(kind, |admitted| kind.of_a_newcomer(admitted, MapVersion(refusal.map_version)));
         if kind != told_kind {
-            // The peer has not heard of this node yet. That counts as not reached.
-            return;
+            return "it has not heard of this node yet".to_owned();
         }
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
         match told.refused(clock::now(), by, kind, &refusal.message, shared.nodes_known()) {
@@ -178,10 +182,23 @@ impl Refusals {
                 // The directory of a node that is not founded can't be wrong, so its configuration is.
                 let is_founded = shared.cluster.get().is_some();
                 let trouble = if is_founded { Trouble::DataDirectory } else { Trouble::Configuration };
-                shared.stop.fail(trouble, expelled.sentence);
+                let failure = Failure::new(trouble, expelled.sentence);
+                // Refusals have no reason of their own for a removal, and older builds must be understood.
+                if is_founded && refusal.message == (Refusal::Removed { node: shared.node() }).to_string() {
+                    shared.stop.retire(failure);
+                } else {
+                    shared.stop.failed(failure);
+                }
             }
-            None => shared.contacts.set(by, Contact::Refused(refusal.message.clone())),
+            // After a restart a peer needs seconds to notice that the last process is gone, if no packet told it.
+            None if kind == RefusalKind::StillRuns => {
+                return "it waits until this node's last process no longer answers".to_owned();
+            }
+            // Another member may have the address now. That counts as not reached.
+            None if refusal.reason() == v1::RefusalReason::WrongNode => {}
+            None => shared.contacts.refused_by(by, &refusal.message),
         }
+        refusal.message
     }
 
     /// Handles an accepted handshake.

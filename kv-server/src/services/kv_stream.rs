@@ -28,7 +28,6 @@ use crate::{
         response_stream::{ReplyTo, ResponseSender, ResponseStream},
     },
     convert::{error_to_status, id_from_wire, id_to_wire, map_to_wire, map_to_wire_since, operation_from_wire},
-    inbox::overloaded,
     metrics::Method,
     shared::Shared,
 };
@@ -199,9 +198,9 @@ impl StreamReader {
             for (reply_to, request) in asked {
                 if let ReplyTo::Stream(_, id, ticket) = reply_to {
                     if let Some(ticket) = ticket {
-                        ticket.answered(&Err(overloaded()));
+                        ticket.answered(&Err(self.shared.inbox.overloaded()));
                     }
-                    self.refuse(id, Method::of(&request.operation), overloaded());
+                    self.refuse(id, Method::of(&request.operation), self.shared.inbox.overloaded());
                 }
             }
         }

@@ -101,6 +101,11 @@ impl DirectoryStarts {
         Answering { starts: self, peer }
     }
 
+    /// Whether this peer answers on its main connection.
+    pub(crate) fn is_answering(&self, peer: NodeId) -> bool {
+        self.answering.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&peer)
+    }
+
     /// Whether any peer answers on its main connection.
     pub(crate) fn is_any_answering(&self) -> bool {
         !self.answering.lock().unwrap_or_else(PoisonError::into_inner).is_empty()

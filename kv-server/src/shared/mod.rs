@@ -4,6 +4,7 @@ pub(crate) mod directory_starts;
 mod invitations;
 mod leaders;
 pub(crate) mod newest_map;
+mod peer_addresses;
 pub(crate) mod peer_contacts;
 mod refused_messages;
 pub(crate) mod users;
@@ -33,8 +34,8 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    directory_starts::DirectoryStarts, invitations::Invitations, leaders::KnownLeaders, peer_contacts::PeerContacts,
-    refused_messages::RefusedMessages, users::KnownUsers,
+    directory_starts::DirectoryStarts, invitations::Invitations, leaders::KnownLeaders, peer_addresses::PeerAddresses,
+    peer_contacts::PeerContacts, refused_messages::RefusedMessages, users::KnownUsers,
 };
 use crate::{
     audit::Audit,
@@ -49,7 +50,7 @@ use crate::{
     memory_budget::MemoryBudget,
     metrics::Metrics,
     status::Report,
-    stop::Stop,
+    stop::{Stop, stopping},
     tls::NodeTls,
 };
 
@@ -78,6 +79,8 @@ pub(crate) struct Shared {
     pub(crate) incarnation: Mutex<Incarnation>,
     /// Members with their configured peer addresses. The map may have others.
     pub(crate) members: BTreeMap<NodeId, String>,
+    /// Addresses for peers that the map may lack.
+    pub(crate) addresses: PeerAddresses,
     /// Events that wait for the next turn.
     pub(crate) inbox: Inbox,
     /// Decides when and why the node ends.
@@ -102,7 +105,7 @@ pub(crate) struct Shared {
     pub(crate) client_streams: OpenStreams,
     /// The watches that this node serves.
     pub(crate) watches: Arc<Watches>,
-    /// State of the connections to and from peers, as last logged.
+    /// State of the connections to and from peers.
     pub(crate) contacts: PeerContacts,
     /// Starts of this node's and its peers' data directories.
     pub(crate) starts: DirectoryStarts,
@@ -165,6 +168,7 @@ impl Shared {
             level_needed: watch::Sender::new(Level::FIRST),
             incarnation: Mutex::default(),
             members: config.members.clone(),
+            addresses: PeerAddresses::new(config),
             inbox: Inbox::new(memory.inbox),
             watches: Watches::new(memory.thousandths, &metrics),
             memory,
@@ -291,6 +295,28 @@ impl Shared {
         addresses
     }
 
+    /// These addresses, and the one that the node has announced itself.
+    pub(crate) fn addresses_to_dial(&self, peer: NodeId) -> Vec<String> {
+        let mut addresses = self.peer_addresses(peer);
+        addresses.extend(self.addresses.of(peer).filter(|announced| !addresses.contains(announced)));
+        addresses
+    }
+
+    /// Whether a node may be off without a fault: it is drained, on its way out or known to be dead, or the founding
+    /// still waits for it.
+    pub(crate) fn may_be_off(&self, node: NodeId) -> bool {
+        self.map.borrow().as_ref().is_none_or(|map| !map.map().members.standing(node).takes_replicas())
+    }
+
+    /// Says that no peer has connected to this node, and what to do.
+    pub(crate) fn not_called(&self) -> String {
+        format!(
+            "no peer has connected to this node at {}; check that address (--peer or --cluster) and firewalls. `kv node \
+             list` shows the peers' reasons",
+            self.addresses.own
+        )
+    }
+
     /// The version of the map; 0 if there is none yet.
     pub(crate) fn map_version(&self) -> MapVersion {
         self.map.borrow().as_ref().map_or(MapVersion(0), |map| map.map().version)
@@ -359,6 +385,7 @@ impl Shared {
         self.inbox.push(Event::Status(asked));
         match tokio::time::timeout(REPORT_WAIT, answered).await {
             Ok(Ok(report)) => Ok(report),
+            _ if self.stop.ending().is_some() => Err(stopping()),
             _ => Err(Error::not_applied(ErrorKind::Timeout, "the node is too busy to report its status")),
         }
     }

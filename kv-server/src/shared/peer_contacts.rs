@@ -1,127 +1,251 @@
-//! Logs changes of the connections to and from peers: each change once, however often a connection is tried.
+//! The state of the connections to and from peers, for the status and the log.
+//!
+//! Each change is logged once, however often a connection is tried. Restarts, joins and removals break connections and
+//! cause refusals for a moment, so these become warnings only when they last.
 
 use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
-use kv_core::types::NodeId;
+use kv_core::types::{NodeId, Time};
 
 /// Refused callers that are remembered. A full list is cleared, so that strangers can't make it grow.
 const REFUSED_MAX: usize = 64;
+/// Different reasons that are logged until a peer is reached again.
+const REASONS_MAX: usize = 8;
+/// Time for which a peer may be away without a warning. A restart takes less.
+pub(crate) const ABSENCE_MICROS: u64 = 30_000_000;
+/// Refusals that are further apart than this belong to different spells.
+const APART_MICROS_MAX: u64 = 5_000_000;
 
-/// State of the connection to a peer.
+/// A peer that this node does not reach at one of its addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Contact {
-    /// The handshake was completed.
-    Reached,
-    /// The peer is not reached, for this reason.
-    Lost(String),
-    /// The link was cut on request, by a playground or a test.
-    Cut,
-    /// The link is allowed again. Whether the peer is reached is not known yet.
-    Allowed,
-    /// The peer was reached and refused this node, for this reason.
-    Refused(String),
+pub(crate) struct Unreached {
+    pub(crate) node: NodeId,
+    pub(crate) address: String,
+    pub(crate) reason: String,
 }
 
-/// The states of all peers as last logged.
+/// A time in which the same trouble comes again and again.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Spell {
+    since: Time,
+    last: Time,
+}
+
+impl Spell {
+    pub(super) fn new(now: Time) -> Self {
+        Self { since: now, last: now }
+    }
+
+    /// Notes the trouble once more, and returns for how many microseconds it has lasted.
+    pub(super) fn again(&mut self, now: Time) -> u64 {
+        if now.micros_since(std::mem::replace(&mut self.last, now)) > APART_MICROS_MAX {
+            self.since = now;
+        }
+        now.micros_since(self.since)
+    }
+}
+
+/// All that is known of a peer since its main connection was last up.
+#[derive(Debug)]
+struct Absence {
+    since: Time,
+    /// The last reason at each address.
+    reasons: BTreeMap<String, String>,
+    logged: BTreeSet<String>,
+    has_warned: bool,
+}
+
+#[derive(Debug)]
+struct RefusedCaller {
+    reason: String,
+    spell: Spell,
+    has_warned: bool,
+}
+
+/// How loudly a failed connection is logged.
+#[derive(Debug, PartialEq, Eq)]
+enum Loudness {
+    Silent,
+    News,
+    Warning,
+}
+
+/// The connections of all peers.
 #[derive(Debug, Default)]
 pub(crate) struct PeerContacts {
-    to: Mutex<BTreeMap<NodeId, Contact>>,
-    /// The last reason for refusing each caller, by the node id that it claims.
-    refused: Mutex<BTreeMap<u64, String>>,
+    absent: Mutex<BTreeMap<NodeId, Absence>>,
+    reached: Mutex<BTreeSet<NodeId>>,
+    /// The last refusal of this node by each peer that was logged as an error.
+    refused_by: Mutex<BTreeMap<NodeId, String>>,
+    /// Refused callers, by the node id that they claim.
+    refused: Mutex<BTreeMap<u64, RefusedCaller>>,
+    was_called: AtomicBool,
 }
 
 impl PeerContacts {
-    /// Sets the state of the connection to a peer, and logs it if it has changed.
-    pub(crate) fn set(&self, peer: NodeId, contact: Contact) {
-        if !self.changes(peer, &contact) {
-            return;
+    /// Notes that the main connection to a peer is up.
+    pub(crate) fn reach(&self, peer: NodeId, address: &str) {
+        lock(&self.refused_by).remove(&peer);
+        let was_absent = lock(&self.absent).remove(&peer).is_some();
+        if lock(&self.reached).insert(peer) || was_absent {
+            tracing::info!(%peer, address, "a peer is reached");
         }
-        match contact {
-            Contact::Reached => tracing::info!(%peer, "a peer is reached"),
-            Contact::Lost(reason) => {
-                tracing::warn!(%peer, %reason, "a peer can't be reached; the node keeps trying");
+    }
+
+    /// Notes that the main connection to a peer could not be opened. An absence that `is_expected` never warns.
+    pub(crate) fn miss(&self, missed: &Unreached, addresses: &[String], is_expected: bool, now: Time) {
+        let Unreached { node: peer, address, reason } = missed;
+        match self.note_miss(missed, addresses, is_expected, now) {
+            Loudness::Silent => {}
+            Loudness::News => tracing::info!(%peer, address, reason, "a peer is not reached; the node keeps trying"),
+            Loudness::Warning => {
+                tracing::warn!(%peer, address, reason, "a peer can't be reached; the node keeps trying");
             }
-            Contact::Cut => tracing::info!(%peer, "the link to a peer is cut by request"),
-            Contact::Allowed => tracing::debug!(%peer, "the link to a peer is allowed again"),
-            Contact::Refused(reason) => tracing::error!(%peer, %reason, "a peer refuses this node"),
         }
     }
 
-    /// Whether to log a state. Another reason for a lost connection is not a change, but another reason for a refusal
-    /// is.
-    fn changes(&self, peer: NodeId, contact: &Contact) -> bool {
-        let mut to = self.to.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = to.insert(peer, contact.clone());
-        match (&before, contact) {
-            (Some(Contact::Lost(_)), Contact::Lost(_)) => false,
-            // A peer that refuses this node also closes the connection.
-            (Some(Contact::Refused(_)), Contact::Lost(_)) => {
-                to.extend(before.map(|before| (peer, before)));
-                false
-            }
-            (before, contact) => before.as_ref() != Some(contact),
+    fn note_miss(&self, missed: &Unreached, addresses: &[String], is_expected: bool, now: Time) -> Loudness {
+        let mut absent = lock(&self.absent);
+        let absence = absent.entry(missed.node).or_insert_with(|| Absence {
+            since: now,
+            reasons: BTreeMap::new(),
+            logged: BTreeSet::new(),
+            has_warned: false,
+        });
+        absence.reasons.retain(|address, _| addresses.contains(address));
+        absence.reasons.insert(missed.address.clone(), missed.reason.clone());
+        if is_expected {
+            absence.since = now;
+        }
+        if now.micros_since(absence.since) >= ABSENCE_MICROS && !std::mem::replace(&mut absence.has_warned, true) {
+            return Loudness::Warning;
+        }
+        let is_news = absence.logged.len() < REASONS_MAX
+            && absence.logged.insert(format!("{} {}", missed.address, missed.reason));
+        if is_news { Loudness::News } else { Loudness::Silent }
+    }
+
+    /// The peers to which this node has no connection, once for each address that it has tried.
+    #[cfg_attr(not(test), expect(dead_code, reason = "the status does not have it yet"))]
+    pub(crate) fn unreached(&self) -> Vec<Unreached> {
+        let absent = lock(&self.absent);
+        let all = absent.iter().flat_map(|(node, absence)| absence.reasons.iter().map(move |reason| (*node, reason)));
+        all.map(|(node, (address, reason))| Unreached { node, address: address.clone(), reason: reason.clone() })
+            .collect()
+    }
+
+    /// Forgets the nodes that are no peers any more.
+    pub(crate) fn retain(&self, peers: &BTreeSet<NodeId>) {
+        lock(&self.absent).retain(|node, _| peers.contains(node));
+        lock(&self.reached).retain(|node| peers.contains(node));
+        lock(&self.refused_by).retain(|node, _| peers.contains(node));
+    }
+
+    /// Logs a peer's refusal that will not pass by itself, once for each reason.
+    pub(crate) fn refused_by(&self, peer: NodeId, reason: &str) {
+        if lock(&self.refused_by).insert(peer, reason.to_owned()).is_none_or(|before| before != reason) {
+            tracing::error!(%peer, reason, "a peer refuses this node");
         }
     }
 
-    /// Logs a refused caller, once for each reason.
-    pub(crate) fn refuse(&self, from: u64, reason: &str) {
-        if self.is_new_refusal(from, reason) {
-            tracing::warn!(from, %reason, "a node is refused");
+    /// Logs a refused caller once for each reason, as soon as that has lasted for `patience_micros`.
+    pub(crate) fn refuse(&self, from: u64, reason: &str, patience_micros: u64, now: Time) {
+        if self.is_refusal_due(from, reason, patience_micros, now) {
+            tracing::warn!(from, reason, "a node is refused");
+        } else {
+            tracing::debug!(from, reason, "a greeting is not accepted");
         }
     }
 
-    fn is_new_refusal(&self, from: u64, reason: &str) -> bool {
-        let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
-        if refused.get(&from).is_some_and(|before| before == reason) {
-            return false;
-        }
-        if refused.len() >= REFUSED_MAX {
+    fn is_refusal_due(&self, from: u64, reason: &str, patience_micros: u64, now: Time) -> bool {
+        let mut refused = lock(&self.refused);
+        if refused.len() >= REFUSED_MAX && !refused.contains_key(&from) {
             refused.clear();
         }
-        refused.insert(from, reason.to_owned());
-        true
+        let first = || RefusedCaller { reason: reason.to_owned(), spell: Spell::new(now), has_warned: false };
+        let caller = refused.entry(from).or_insert_with(first);
+        if caller.reason != reason {
+            *caller = first();
+        }
+        caller.spell.again(now) >= patience_micros && !std::mem::replace(&mut caller.has_warned, true)
     }
 
     /// Notes that a caller was accepted.
     pub(crate) fn accept(&self, from: NodeId) {
-        self.refused.lock().unwrap_or_else(PoisonError::into_inner).remove(&from.0);
+        lock(&self.refused).remove(&from.0);
+        self.was_called.store(true, Ordering::Relaxed);
     }
+
+    /// Whether any peer has connected to this node since its start.
+    pub(crate) fn was_called(&self) -> bool {
+        self.was_called.load(Ordering::Relaxed)
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn second(number: u64) -> Time {
+        Time(number * 1_000_000)
+    }
+
+    fn missed(address: &str, reason: &str) -> Unreached {
+        Unreached { node: NodeId(2), address: address.to_owned(), reason: reason.to_owned() }
+    }
+
     #[test]
-    fn each_change_is_logged_once() {
-        let contacts = PeerContacts::default();
-        let lost = |reason: &str| Contact::Lost(reason.to_owned());
-        let refused = |reason: &str| Contact::Refused(reason.to_owned());
-        let said = |contact: Contact| contacts.changes(NodeId(2), &contact);
-        assert!(said(lost("connection refused")));
-        assert!(!said(lost("no answer in time")));
-        assert!(said(Contact::Reached));
-        assert!(!said(Contact::Reached));
-        assert!(said(Contact::Cut));
-        assert!(said(Contact::Allowed) && said(lost("connection refused")), "it ended meanwhile");
-        assert!(said(Contact::Reached));
-        assert!(said(refused("another cluster")));
-        assert!(!said(lost("refused")) && !said(refused("another cluster")));
-        assert!(said(refused("another node")));
-        assert!(contacts.changes(NodeId(3), &Contact::Reached), "each peer by itself");
+    fn an_absence_is_news_once_for_each_reason_and_a_warning_once_it_lasts() {
+        let (contacts, addresses) = (PeerContacts::default(), ["a:1".to_owned()]);
+        let said = |reason, at| contacts.note_miss(&missed("a:1", reason), &addresses, false, second(at));
+        assert_eq!([said("refused", 0), said("refused", 1)], [Loudness::News, Loudness::Silent]);
+        assert_eq!([said("no answer", 2), said("refused", 29)], [Loudness::News, Loudness::Silent]);
+        assert_eq!([said("refused", 30), said("refused", 90)], [Loudness::Warning, Loudness::Silent]);
+        contacts.reach(NodeId(2), "a:1");
+        assert_eq!(said("refused", 91), Loudness::News);
+        let expected = contacts.note_miss(&missed("a:1", "refused"), &addresses, true, second(900));
+        assert_eq!(expected, Loudness::Silent, "a drained node may be off");
+    }
+
+    #[test]
+    fn the_status_has_the_last_reason_at_each_address_that_is_still_tried() {
+        let (contacts, addresses) = (PeerContacts::default(), ["a:1", "b:1"].map(str::to_owned));
+        for (address, reason) in [("a:1", "one"), ("b:1", "two"), ("a:1", "three")] {
+            contacts.miss(&missed(address, reason), &addresses, false, second(0));
+        }
+        assert_eq!(contacts.unreached(), [missed("a:1", "three"), missed("b:1", "two")]);
+        contacts.miss(&missed("b:1", "two"), &addresses[1..], false, second(0));
+        assert_eq!(contacts.unreached(), [missed("b:1", "two")]);
+        contacts.retain(&BTreeSet::new());
+        assert_eq!(contacts.unreached(), []);
     }
 
     #[test]
     fn a_refused_stranger_is_logged_once_for_each_reason() {
         let contacts = PeerContacts::default();
-        assert!(contacts.is_new_refusal(7, "one reason") && !contacts.is_new_refusal(7, "one reason"));
-        assert!(contacts.is_new_refusal(7, "another"));
+        let is_due = |from, reason| contacts.is_refusal_due(from, reason, 0, second(0));
+        assert!(is_due(7, "one reason") && !is_due(7, "one reason"));
+        assert!(is_due(7, "another"));
         contacts.accept(NodeId(7));
-        assert!(contacts.is_new_refusal(7, "another"));
-        (0..1_000).for_each(|from| assert!(contacts.is_new_refusal(100 + from, "x")));
+        assert!(is_due(7, "another"));
+        (0..1_000).for_each(|from| assert!(is_due(100 + from, "x")));
         assert!(contacts.refused.lock().unwrap().len() <= REFUSED_MAX);
+    }
+
+    #[test]
+    fn a_refusal_that_may_pass_is_logged_once_it_has_lasted() {
+        let contacts = PeerContacts::default();
+        let due = [0, 3, 20, 23, 26, 27].map(|at| contacts.is_refusal_due(7, "still runs", 6_000_000, second(at)));
+        assert_eq!(due, [false, false, false, false, true, false]);
     }
 }

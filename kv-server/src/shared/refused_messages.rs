@@ -1,15 +1,22 @@
 //! Logs and counts messages of peers that the node refuses.
 
-use std::fmt::Display;
+use std::{
+    collections::BTreeMap,
+    fmt::Display,
+    sync::{Mutex, PoisonError},
+};
 
-use kv_core::types::NodeId;
+use kv_core::types::{MapVersion, NodeId, Time};
 
-use crate::{log_rate_limit::LogRateLimit, metrics::Metrics};
+use super::peer_contacts::{ABSENCE_MICROS, Spell};
+use crate::{clock, log_rate_limit::LogRateLimit, metrics::Metrics};
 
 /// Logs and counts refused messages. A peer that sends one may send thousands, so the log is rate-limited.
 #[derive(Default)]
 pub(crate) struct RefusedMessages {
     log_limit: LogRateLimit,
+    /// The members whose messages don't fit this version of the map. A new version forgets them.
+    misfits: Mutex<(MapVersion, BTreeMap<NodeId, Spell>)>,
 }
 
 impl RefusedMessages {
@@ -19,5 +26,43 @@ impl RefusedMessages {
         if let Some(unnamed) = self.log_limit.check() {
             tracing::warn!(%from, reason, %what, unnamed, "a message of a peer was refused");
         }
+    }
+
+    /// Handles a message that does not fit this node's map. Nodes learn of a move or a split one after the other, so
+    /// it is a fault only if it goes on while the map stays the same.
+    pub(crate) fn misfit(
+        &self,
+        from: NodeId,
+        reason: &'static str,
+        what: &dyn Display,
+        map: MapVersion,
+        metrics: &Metrics,
+    ) {
+        if self.has_lasted(from, map, clock::now()) {
+            return self.refused(from, reason, what, metrics);
+        }
+        metrics.peer_message_refused(reason);
+        tracing::debug!(%from, reason, %what, "a message of a peer does not fit this node's map");
+    }
+
+    fn has_lasted(&self, from: NodeId, map: MapVersion, now: Time) -> bool {
+        let mut misfits = self.misfits.lock().unwrap_or_else(PoisonError::into_inner);
+        if misfits.0 != map {
+            *misfits = (map, BTreeMap::new());
+        }
+        misfits.1.entry(from).or_insert(Spell::new(now)).again(now) >= ABSENCE_MICROS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn misfits_warn_only_if_they_go_on_under_one_map() {
+        let refused = RefusedMessages::default();
+        let lasted = |map, second: u64| refused.has_lasted(NodeId(2), MapVersion(map), Time(second * 1_000_000));
+        assert!((0..100).all(|second| !lasted(second / 20, second)));
+        assert_eq!((100..200).find(|second| lasted(9, *second)), Some(130));
     }
 }

@@ -1,6 +1,8 @@
 //! One version of a node's certificate files: checked, and ready for handshakes.
 
 use std::{
+    collections::BTreeMap,
+    ops::RangeInclusive,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -17,6 +19,7 @@ use rustls::{
     },
     sign::{CertifiedKey, SingleCertAndKey},
 };
+use x509_parser::{certificate::X509Certificate, error::X509Error, time::ASN1Time};
 
 use super::{ClientCertificates, Credentials, NODE_NAME, TlsConfig};
 
@@ -43,10 +46,20 @@ pub(crate) struct Keys {
     pub(crate) to_peers: Arc<ClientConfig>,
     /// The node's own certificate.
     pub(crate) own: CertificateDer<'static>,
-    /// When the first certificate of its chain expires.
-    pub(super) expires: SystemTime,
+    /// The time in which all certificates of its chain are valid.
+    pub(super) valid: RangeInclusive<SystemTime>,
+    /// The authorities in `--tls-ca`. rustls ignores their ends, but OpenSSL and Go don't.
+    pub(super) authorities: Vec<AuthorityEnd>,
     pub(super) files: Files,
     verifier: Arc<dyn ClientCertVerifier>,
+}
+
+/// The end of an authority.
+pub(super) struct AuthorityEnd {
+    pub(super) name: String,
+    pub(super) expires: SystemTime,
+    /// Whether it has signed the node's own chain.
+    pub(super) is_own: bool,
 }
 
 impl Keys {
@@ -69,6 +82,9 @@ impl Keys {
                  --host {host}`"
             ));
         }
+        let begins = certified.cert.iter().filter_map(beginning).max().unwrap_or(SystemTime::UNIX_EPOCH);
+        let expires = certified.cert.iter().filter_map(expiry).min().ok_or_else(|| format!("{name} has no expiry"))?;
+        let ends = authority_ends(&files.authorities.certificates()?, &certified.cert);
         let asks: Arc<dyn ClientCertVerifier> = Arc::new(ProofOfKey(Arc::clone(&verifier)));
         let of_clients = if clients == ClientCertificates::Off { Arc::new(NoClientAuth) } else { Arc::clone(&asks) };
         Ok(Self {
@@ -76,7 +92,8 @@ impl Keys {
             for_peers: server_config(&certified, &asks, &["h2"]),
             for_http: server_config(&certified, &of_clients, &["http/1.1", "http/1.0"]),
             own: own.clone(),
-            expires: certified.cert.iter().filter_map(expiry).min().ok_or_else(|| format!("{name} has no expiry"))?,
+            valid: begins..=expires,
+            authorities: ends,
             to_peers: transport::client_config(authorities, Some(certified)),
             files,
             verifier,
@@ -96,7 +113,7 @@ impl Keys {
 
 /// The common name of a certificate, if it has exactly one, and a user could have it.
 fn user_name(certificate: &CertificateDer<'_>) -> Option<String> {
-    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    let parsed = parsed(certificate)?;
     let mut names = parsed.subject().iter_common_name();
     let name = names.next()?.as_str().ok()?;
     (names.next().is_none() && is_name(name)).then(|| name.to_owned())
@@ -104,8 +121,38 @@ fn user_name(certificate: &CertificateDer<'_>) -> Option<String> {
 
 /// The end of a certificate's validity.
 pub(super) fn expiry(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
-    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
-    SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(parsed.validity().not_after.timestamp().try_into().ok()?))
+    time_of(parsed(certificate)?.validity().not_after)
+}
+
+fn beginning(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
+    time_of(parsed(certificate)?.validity().not_before)
+}
+
+fn time_of(time: ASN1Time) -> Option<SystemTime> {
+    SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(time.timestamp().try_into().ok()?))
+}
+
+fn parsed<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
+    x509_parser::parse_x509_certificate(certificate).ok().map(|(_, parsed)| parsed)
+}
+
+/// The ends of these authorities. One that was renewed with its name and key counts once, with its later end.
+fn authority_ends(authorities: &[CertificateDer<'_>], chain: &[CertificateDer<'_>]) -> Vec<AuthorityEnd> {
+    let chain: Vec<_> = chain.iter().filter_map(parsed).collect();
+    let mut ends = BTreeMap::new();
+    for authority in authorities.iter().filter_map(parsed) {
+        let Some(expires) = time_of(authority.validity().not_after) else { continue };
+        let (name, key) = (authority.subject(), authority.public_key());
+        let has_signed = |link: &X509Certificate<'_>| {
+            // x509-parser knows fewer algorithms than rustls, so only a signature that is surely another's rules it out.
+            link.issuer().as_raw() == name.as_raw()
+                && link.verify_signature(Some(key)) != Err(X509Error::SignatureVerificationError)
+        };
+        let end = AuthorityEnd { name: name.to_string(), expires, is_own: chain.iter().any(has_signed) };
+        let known = ends.entry((name.as_raw().to_vec(), key.raw.to_vec())).or_insert(end);
+        known.expires = known.expires.max(expires);
+    }
+    ends.into_values().collect()
 }
 
 fn server_config(

@@ -14,6 +14,7 @@ use std::{
 };
 
 use kv_client::transport::names;
+use metrics::Gauge;
 use rustls::pki_types::CertificateDer;
 use tokio::{task::spawn_blocking, time::sleep};
 
@@ -87,6 +88,41 @@ impl NodeTls {
         }
     }
 
+    /// Why callers refuse the node's certificate now; `None` if it is valid.
+    pub(crate) fn why_refused(&self) -> Option<String> {
+        let (valid, now) = (self.keys().valid.clone(), SystemTime::now());
+        let (what, time, advice) = match now {
+            _ if valid.contains(&now) => return None,
+            _ if now < *valid.start() => ("is not valid before", valid.start(), "check this machine's clock"),
+            _ => ("has expired at", valid.end(), "renew it, which needs no restart"),
+        };
+        let time = humantime::format_rfc3339_seconds(*time);
+        Some(format!("the node's certificate {what} {time}, so nobody can connect; {advice}"))
+    }
+
+    /// Publishes the days that the certificate and the authorities have left. Returns whether any has few, and warns of
+    /// those if `warns`.
+    fn check_ends(&self, [own_days, authority_days]: &[Gauge; 2], warns: bool) -> bool {
+        let keys = self.keys();
+        let own = days_until(*keys.valid.end());
+        let authorities = || keys.authorities.iter().map(|authority| (authority, days_until(authority.expires)));
+        let first = authorities().map(|(_, days)| days).fold(f64::INFINITY, f64::min);
+        own_days.set(authorities().filter(|(authority, _)| authority.is_own).map(|(_, days)| days).fold(own, f64::min));
+        authority_days.set(first);
+        if warns && own < WARNING_DAYS {
+            let file = self.config.certificate.display();
+            tracing::warn!(days_left = own.floor(), %file, "the node's certificate expires; renew it");
+        }
+        for (authority, days) in authorities().filter(|(_, days)| warns && *days < WARNING_DAYS) {
+            let (authority, file) = (&authority.name, self.config.authorities.display());
+            tracing::warn!(
+                days_left = days.floor(), ?authority, %file,
+                "an authority's certificate expires; replace the authority, or drop it if it is no longer used"
+            );
+        }
+        own.min(first) < WARNING_DAYS
+    }
+
     /// Reads the files again, and returns whether they have changed. It waits for the disk.
     pub(crate) fn reload(&self) -> Result<bool, String> {
         let _alone = self.reloading.lock().unwrap_or_else(PoisonError::into_inner);
@@ -105,23 +141,27 @@ impl NodeTls {
         Ok(true)
     }
 
-    /// Follows the files, and publishes the days that the certificate has left. It compares contents, so it also sees a
+    /// Follows the files, and watches the ends of the certificates. It compares contents, so it also sees a
     /// link that is pointed elsewhere.
     pub(crate) async fn follow_files(self: Arc<Self>, metrics: &Metrics) {
-        let days = metrics.own_gauge("kv_certificate_days_left", "Days until the node's certificate expires.");
+        let days = [
+            metrics.own_gauge(
+                "kv_certificate_days_left",
+                "Days until the node's certificate, or an authority that has signed it, expires.",
+            ),
+            metrics.own_gauge("kv_authority_days_left", "Days until the first of the authorities in --tls-ca expires."),
+        ];
         let unusable =
             metrics.own_gauge("kv_certificate_files_unusable", "1 while the certificate files can't be used.");
-        let (mut warned, mut failures) = (None::<Instant>, 0_u64);
+        let (mut warned, mut was_refused, mut failures) = (None::<Instant>, false, 0_u64);
         loop {
-            let left = match self.keys().expires.duration_since(SystemTime::now()) {
-                Ok(left) => left.div_duration_f64(DAY),
-                Err(past) => -past.duration().div_duration_f64(DAY),
-            };
-            days.set(left);
-            if left < WARNING_DAYS && warned.is_none_or(|warned| warned.elapsed() >= DAY) {
+            let warns = warned.is_none_or(|warned| warned.elapsed() >= DAY);
+            if self.check_ends(&days, warns) && warns {
                 warned = Some(Instant::now());
-                let file = self.config.certificate.display();
-                tracing::warn!(days_left = left.floor(), %file, "the node's certificate expires; renew it");
+            }
+            let refused = self.why_refused();
+            if let (false, Some(reason)) = (std::mem::replace(&mut was_refused, refused.is_some()), refused) {
+                tracing::error!(reason, "the node is not ready, and hands its leaderships over");
             }
             sleep(LOOK_PAUSE).await;
             let tls = Arc::clone(&self);
@@ -130,12 +170,23 @@ impl NodeTls {
             // One failure is no news: a certificate and its key are replaced one after the other.
             unusable.set(u8::from(failures > 1));
             match reloaded {
-                Ok(true) => tracing::info!("the node uses its new certificate files"),
+                Ok(true) => {
+                    warned = None;
+                    tracing::info!("the node uses its new certificate files");
+                }
                 Err(reason) if failures % 60 == 2 => {
                     tracing::warn!(%reason, "the certificate files can't be used; the node keeps those from before");
                 }
                 _ => {}
             }
         }
+    }
+}
+
+/// Negative for the past.
+fn days_until(time: SystemTime) -> f64 {
+    match time.duration_since(SystemTime::now()) {
+        Ok(left) => left.div_duration_f64(DAY),
+        Err(past) => -past.duration().div_duration_f64(DAY),
     }
 }

@@ -15,6 +15,7 @@ mod http;
 mod members;
 mod memory;
 mod metrics;
+mod nodes;
 mod recovery;
 mod services;
 mod stopping;

@@ -4574,6 +4574,12 @@ pub struct PeerHello {
     /// The random number of this life; 0 in the first one.
     #[prost(fixed64, tag = "12")]
     pub life_run: u64,
+    /// The caller's address for peers; empty = absent: its build does not tell.
+    #[prost(string, tag = "13")]
+    pub address: ::prost::alloc::string::String,
+    /// The caller misses peers, and wants only the answer. Any node of the cluster gives it, whatever `to` says.
+    #[prost(bool, tag = "14")]
+    pub searches: bool,
 }
 /// One start of a data directory.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4615,6 +4621,19 @@ pub struct PeerWelcome {
     /// Whether the port also takes the same exchange as frames without HTTP/2, on a new connection.
     #[prost(bool, tag = "9")]
     pub takes_frames: bool,
+    /// For a caller that searches: the addresses of the callee and of the peers that it reaches.
+    #[prost(message, repeated, tag = "10")]
+    pub addresses: ::prost::alloc::vec::Vec<PeerAddress>,
+}
+/// The address for peers that a node has announced.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PeerAddress {
+    /// The node.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// Its address: host:port.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
 }
 /// Refuses a connection.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

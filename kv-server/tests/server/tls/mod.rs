@@ -3,6 +3,7 @@
 mod accounts;
 mod changes;
 mod command_line;
+mod ends;
 mod readers;
 mod rights;
 mod support;

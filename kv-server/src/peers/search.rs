@@ -1,0 +1,106 @@
+//! Finds peers that have moved while the map can't say so, as when all nodes get new addresses at once.
+//!
+//! While it misses a peer, a node greets the addresses in `--cluster` and `--join`, and the peers that it reaches. Each
+//! greeting announces its address, and each answer lists those that the other node has heard. So the members find each
+//! other if their configured addresses connect them, in either direction and over any number of steps.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use kv_client::transport;
+use kv_core::{level::Level, message::Lane, types::NodeId};
+use kv_proto::v1::{self, envelope::Content};
+use tokio::time::{sleep, timeout};
+
+use super::{connect::hello, link::Link};
+use crate::{
+    convert::id_to_wire,
+    dial::{CONNECT_WAIT, Pings},
+    shared::Shared,
+};
+
+/// Pause before the first round. It doubles up to [`PAUSE_MAX`] while peers are missing.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Addresses that are greeted in one round, so that a dead node costs a large cluster little.
+const ROUND_ADDRESSES_MAX: usize = 4;
+/// For at least so long peers may answer without calling back before the node warns.
+const CALL_WAIT: Duration = Duration::from_secs(10);
+
+/// Searches for as long as the node runs.
+pub(super) async fn find_moved_peers(shared: Arc<Shared>) {
+    if shared.level < Level::MEMBERS {
+        return;
+    }
+    shared.founded.cancelled().await;
+    let mut pause = PAUSE_MIN;
+    loop {
+        sleep(pause).await;
+        let mut addresses = Vec::from_iter(addresses_to_greet(&shared));
+        pause = if addresses.is_empty() { PAUSE_MIN } else { (pause * 2).min(PAUSE_MAX) };
+        fastrand::shuffle(&mut addresses);
+        let greetings = addresses.iter().take(ROUND_ADDRESSES_MAX).map(|(address, to)| greet(&shared, address, *to));
+        join_all(greetings).await;
+    }
+}
+
+/// Each address with the node that was there last, or node 0. Empty unless a peer is missing.
+fn addresses_to_greet(shared: &Shared) -> BTreeMap<String, NodeId> {
+    let Ok(map) = shared.known_map() else { return BTreeMap::new() };
+    let peers = || map.map().nodes.iter().map(|known| known.node).filter(|node| *node != shared.node());
+    // A link that was cut on request is no reason to search.
+    if peers().all(|peer| shared.starts.is_answering(peer) || !shared.links.allows(shared.node(), peer)) {
+        return BTreeMap::new();
+    }
+    let mut addresses: BTreeMap<_, _> =
+        shared.addresses.configured.iter().map(|address| (address.clone(), NodeId(0))).collect();
+    for peer in peers() {
+        for address in shared.addresses_to_dial(peer) {
+            if shared.starts.is_answering(peer) || addresses.contains_key(&address) {
+                addresses.insert(address, peer);
+            }
+        }
+    }
+    addresses
+}
+
+/// Greets whichever node has this address, and notes where it knows the missing peers. Older builds accept the greeting
+/// only if they are node `to`.
+async fn greet(shared: &Shared, address: &str, to: NodeId) {
+    if transport::resolve(address).await.is_err() {
+        return;
+    }
+    let greeting = || v1::PeerHello { searches: true, ..hello(shared, to, Lane::Main) };
+    let answer = timeout(2 * CONNECT_WAIT, Link::by_grpc(shared, address, Pings::Rare, greeting)).await;
+    let (Ok(Ok((_, Some(Content::Welcome(welcome))))), Ok(map)) = (answer, shared.known_map()) else { return };
+    if welcome.cluster != id_to_wire(shared.cluster_id().0) {
+        return;
+    }
+    for known in welcome.addresses {
+        let node = NodeId(known.node);
+        if map.node(node).is_some() && !shared.starts.is_answering(node) {
+            shared.addresses.note(node, &known.address);
+        }
+    }
+}
+
+/// The answer to a node that searches: this node's address, and those that the peers that it reaches have announced.
+pub(super) fn known_addresses(shared: &Shared) -> Vec<v1::PeerAddress> {
+    let Ok(map) = shared.known_map() else { return Vec::new() };
+    let reached = map.map().nodes.iter().map(|known| known.node).filter(|node| shared.starts.is_answering(*node));
+    let announced = reached.filter_map(|node| Some((node, shared.addresses.of(node)?)));
+    let all = announced.chain([(shared.node(), shared.addresses.own.clone())]);
+    all.map(|(node, address)| v1::PeerAddress { node: node.0, address }).collect()
+}
+
+/// Warns once if peers answer this node, and none connects to it.
+pub(super) async fn warn_if_not_called(shared: Arc<Shared>) {
+    shared.founded.cancelled().await;
+    let mut were_answering = false;
+    while !shared.contacts.was_called() {
+        if std::mem::replace(&mut were_answering, shared.starts.is_any_answering()) && were_answering {
+            return tracing::warn!(reason = shared.not_called(), "peers can't reach this node");
+        }
+        sleep(CALL_WAIT).await;
+    }
+}

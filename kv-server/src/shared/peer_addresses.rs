@@ -1,0 +1,52 @@
+//! The addresses that members have announced in their greetings.
+//!
+//! The map records a new address only while the meta shard has a leader, and that needs connections. These addresses lead
+//! to the peers until then. They are only dialled: no right follows from them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use kv_core::{shard_map::ADDRESS_BYTES_MAX, types::NodeId};
+
+use crate::config::Config;
+
+/// This node's address for peers, and those that it has heard of others.
+#[derive(Debug)]
+pub(crate) struct PeerAddresses {
+    /// The address that this node announces.
+    pub(crate) own: String,
+    /// The addresses in `--cluster` and `--join`.
+    pub(crate) configured: Vec<String>,
+    /// At most one for each member.
+    announced: Mutex<BTreeMap<NodeId, String>>,
+}
+
+impl PeerAddresses {
+    pub(super) fn new(config: &Config) -> Self {
+        let own = config.own_address().unwrap_or_default().to_owned();
+        Self { own, configured: config.contacts(), announced: Mutex::default() }
+    }
+
+    /// Notes the address of a member. Builds before 0.1.2 announce none.
+    pub(crate) fn note(&self, member: NodeId, address: &str) {
+        if (1..=ADDRESS_BYTES_MAX).contains(&address.len()) {
+            self.lock().insert(member, address.to_owned());
+        }
+    }
+
+    /// The address that a member has announced last.
+    pub(crate) fn of(&self, member: NodeId) -> Option<String> {
+        self.lock().get(&member).cloned()
+    }
+
+    /// Forgets the nodes that are no members any more.
+    pub(crate) fn retain(&self, members: &BTreeSet<NodeId>) {
+        self.lock().retain(|node, _| members.contains(node));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
+        self.announced.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,95 @@
+//! Nodes that move, and nodes that are given a wrong address.
+
+use std::net::TcpListener;
+
+use kv_core::types::NodeId;
+use kv_server::{Ending, Listeners, Server, tls::TlsConfig};
+
+use super::*;
+
+fn listeners() -> (String, Listeners) {
+    let bind = || TcpListener::bind("127.0.0.1:0").unwrap();
+    let listeners = Listeners { peer: bind(), client: bind(), http: None };
+    (listeners.peer.local_addr().unwrap().to_string(), listeners)
+}
+
+async fn waits_with(server: &Server, words: &str) {
+    until(words, async || server.unready().is_some_and(|reason| reason.contains(words))).await;
+}
+
+#[tokio::test]
+async fn a_founder_and_nodes_that_joined_find_each_other_after_all_have_moved() {
+    let mut cluster = start(1, |_| {}).await;
+    for _ in 0..2 {
+        cluster.join().await.unwrap();
+    }
+    let before = client(&cluster).await;
+    before.put("key", "value").await.unwrap();
+    until("each node has all replicas", async || member(&before, 3).await.is_some_and(|node| node.replicas >= 2)).await;
+    // The ports of the first run stay taken, so that no node gets one of them again.
+    let moved = [listeners(), listeners(), listeners()];
+    (1..=3).for_each(|node| cluster.kill(node).unwrap());
+    // The founder names nobody else, and each other node only the one before it.
+    let addresses = moved.each_ref().map(|(address, _)| address.clone());
+    let servers = (1..).zip(moved).map(|(node, (own, listeners))| {
+        let config = match node {
+            1 => Config { shards: 2, ..Config::new(NodeId(1), [(NodeId(1), own)].into(), cluster.data(1)) },
+            _ => Config::joining(vec![addresses[node as usize - 2].clone()], own, cluster.data(node)),
+        };
+        Server::start_with(config, listeners).unwrap()
+    });
+    let servers: Vec<_> = servers.collect();
+    let endpoint = servers[2].addresses().client.to_string();
+    let after = Client::builder().endpoints([endpoint]).deadline(PATIENCE).connect().await.unwrap();
+    for (node, address) in (1..).zip(&addresses) {
+        let is_there = |known: Node| known.peer_address == *address && known.report.is_ok_and(|report| report.ready);
+        until("the map has the new address", async || member(&after, node).await.is_some_and(is_there)).await;
+    }
+    assert_eq!(after.get("key").await.unwrap().unwrap().value, "value");
+}
+
+#[tokio::test]
+async fn a_new_node_that_no_peer_reaches_is_not_ready_and_names_its_address() {
+    let cluster = start(1, |_| {}).await;
+    let join = vec![cluster.addresses(1).unwrap().peer.to_string()];
+    // This port takes connections and never answers.
+    let (wrong, _silent) = listeners();
+    let config = Config::joining(join.clone(), &wrong, cluster.data(2));
+    let unreached = Server::start_with(config, listeners().1).unwrap();
+    waits_with(&unreached, &format!("no peer has connected to this node at {wrong}")).await;
+    drop(unreached);
+    let (right, listeners) = listeners();
+    let reached = Server::start_with(Config::joining(join, right, cluster.data(2)), listeners).unwrap();
+    until("it is ready", async || reached.unready().is_none()).await;
+}
+
+#[tokio::test]
+async fn a_node_that_joins_at_the_port_for_clients_is_told_the_one_for_peers() {
+    let cluster = TestCluster::start_encrypted_with(1, None, |config| config.shards = 1).await.unwrap();
+    let (ports, files, (own, listeners)) =
+        (cluster.addresses(1).unwrap(), cluster.certificates().unwrap(), listeners());
+    let tls = TlsConfig::new(files.join("node-localhost.pem"), files.join("node-localhost.key"), files.join("ca.pem"));
+    let config = Config { tls: Some(tls), ..Config::joining(vec![ports.client.to_string()], own, cluster.data(2)) };
+    let waiting = Server::start_with(config, listeners).unwrap();
+    waits_with(&waiting, &format!("need the address for peers, which is {}", ports.peer)).await;
+}
+
+#[tokio::test]
+async fn a_node_that_was_refused_on_an_empty_disk_can_join_as_it_is_advised() {
+    let cluster = start(1, |_| {}).await;
+    let (founder, data) = (cluster.addresses(1).unwrap().peer.to_string(), cluster.data(2));
+    // Nor does the first id hinder a second attempt under another.
+    for node in [NodeId(7), NodeId(8)] {
+        let (own, listeners) = listeners();
+        let config = Config::new(node, [(NodeId(1), founder.clone()), (node, own)].into(), &data);
+        let refused = Server::start_with(config, listeners).unwrap();
+        let Ending::Failed(failure) = timeout(PATIENCE, refused.ended()).await.unwrap() else {
+            panic!("it is refused")
+        };
+        assert!(failure.message.contains("with --join"), "{failure}");
+    }
+    let (own, listeners) = listeners();
+    let joined = Server::start_with(Config::joining(vec![founder], own, &data), listeners).unwrap();
+    until("it is ready", async || joined.unready().is_none()).await;
+    assert_eq!(joined.node(), Some(NodeId(2)));
+}

@@ -1,0 +1,54 @@
+//! The life of a node as its operator sees it: addresses, settings at a restart, and the log.
+
+mod addresses;
+mod log;
+mod settings;
+
+use std::time::Duration;
+
+use kv_client::{Client, admin::Node};
+use kv_server::{Config, testing::TestCluster};
+use tokio::time::{sleep, timeout};
+
+/// Only a test that fails waits so long.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+async fn start(nodes: u64, mut change: impl FnMut(&mut Config)) -> TestCluster {
+    let start = TestCluster::start_with(nodes, None, |config| {
+        (config.shards, config.settings.shards_per_node, config.settings.hand_over_ticks) = (2, 0, 20);
+        change(config);
+    });
+    timeout(PATIENCE, start).await.unwrap().unwrap()
+}
+
+async fn client(cluster: &TestCluster) -> Client {
+    Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap()
+}
+
+async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let looks = async {
+        while !holds().await {
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(PATIENCE, looks).await.unwrap_or_else(|_| panic!("it never came to be that {what}"));
+}
+
+/// A member as the cluster has recorded it.
+async fn member(client: &Client, node: u64) -> Option<Node> {
+    client.admin().layout().await.ok()?.nodes.into_iter().find(|known| known.node.0 == node)
+}
+
+/// Stops a node in order.
+async fn stop(cluster: &mut TestCluster, node: u64) {
+    let server = cluster.server(node).unwrap();
+    server.shutdown();
+    server.ended().await;
+    cluster.kill(node).unwrap();
+}
+
+async fn restart(cluster: &mut TestCluster, node: u64) {
+    stop(cluster, node).await;
+    cluster.restart(node).unwrap();
+    timeout(PATIENCE, cluster.ready()).await.unwrap().unwrap();
+}

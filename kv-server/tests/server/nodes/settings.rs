@@ -1,0 +1,25 @@
+//! Zone and weight at a restart.
+
+use super::*;
+
+#[tokio::test]
+async fn a_restart_changes_the_zone_and_the_weight_only_if_they_are_given() {
+    let mut cluster = start(1, |config| (config.zone, config.weight) = ("a".to_owned(), 3)).await;
+    let client = client(&cluster).await;
+    let steps = [(("", 1, false), ("a", 3)), (("b", 1, false), ("b", 3)), (("", 1, true), ("b", 1))];
+    for (step, ((zone, weight, sets_weight), expected)) in steps.into_iter().enumerate() {
+        // The new address shows when the node's description is recorded.
+        let port = cluster.addresses(1).unwrap().client.port();
+        let address = format!("{}:{port}", ["localhost", "127.0.0.1"][step % 2]);
+        let change = |config: &mut Config| {
+            (config.zone, config.weight, config.sets_weight) = (zone.to_owned(), weight, sets_weight);
+            config.client_address = Some(address.clone());
+        };
+        cluster.configure(1, change).unwrap();
+        restart(&mut cluster, 1).await;
+        until("it is recorded", async || member(&client, 1).await.is_some_and(|node| node.client_address == address))
+            .await;
+        let node = member(&client, 1).await.unwrap();
+        assert_eq!((node.zone.as_str(), node.weight), expected);
+    }
+}
