@@ -3,6 +3,7 @@
 
 mod file;
 mod tls;
+mod typed;
 
 use std::{collections::BTreeMap, path::PathBuf};
 
@@ -121,16 +122,18 @@ pub(crate) struct Serve {
 #[derive(Clone, Debug, Default, Args, Deserialize)]
 pub(crate) struct Keys {
     /// This node's id, one of those in `cluster`.
-    #[arg(long, env = "KV_NODE")]
+    #[arg(long, env = "KV_NODE", value_parser = typed::number::<u64>)]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     node: Option<u64>,
     /// All members with the addresses at which their peers reach them: 1=host:port,2=host:port.
     #[arg(long, env = "KV_CLUSTER")]
+    #[serde(default, deserialize_with = "file::text_or_list")]
     cluster: Option<String>,
     /// Join a cluster that exists, through any of its members: HOST:PORT,HOST:PORT, which are their addresses for
-    /// peers. The cluster gives the id, so leave out --node and --cluster. Once the node has joined, it asks there only if
-    /// no node that it knows answers.
+    /// peers. The cluster gives the id, so leave out --node and --cluster. Once the node has joined, it asks there only
+    /// while it misses peers.
     #[arg(long, env = "KV_JOIN")]
+    #[serde(default, deserialize_with = "file::text_or_list")]
     join: Option<String>,
     /// The address at which peers reach this node: HOST:PORT. Needed with --join; otherwise it is the one in `cluster`.
     #[arg(long, env = "KV_PEER")]
@@ -148,8 +151,8 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_HTTP")]
     http: Option<String>,
     /// Also serve keys at the HTTP port, under /v1/. Needs --http.
-    #[arg(long, env = "KV_HTTP_DATA", num_args = 0..=1, default_missing_value = "true")]
-    #[serde(default, deserialize_with = "file::optionally_quoted")]
+    #[arg(long, env = "KV_HTTP_DATA", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[serde(default, deserialize_with = "file::switch")]
     http_data: Option<bool>,
     /// Further names under which callers reach /v1/: NAME,NAME. IP addresses, localhost and the hosts of this node's
     /// addresses need no entry.
@@ -164,29 +167,30 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_DATA")]
     data: Option<PathBuf>,
     /// Number of shards of a new cluster [default: 12]. Must be the same on all nodes and stay so, even after splits.
-    #[arg(long, env = "KV_SHARDS")]
+    #[arg(long, env = "KV_SHARDS", value_parser = typed::number::<u32>)]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     shards: Option<u32>,
     /// Number of replicas of each shard [default: 3]. Must be the same on all nodes and can't be changed later.
-    #[arg(long, env = "KV_REPLICATION")]
+    #[arg(long, env = "KV_REPLICATION", value_parser = typed::number::<u32>)]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     replication: Option<u32>,
     /// When writes are acknowledged by default: sync or async [default: sync]. Must be the same on all nodes and can't
     /// be changed later.
     #[arg(long, env = "KV_DURABILITY")]
     durability: Option<String>,
-    /// Failure domain of the node. Nodes without one are a domain of their own. Counts when replicas are placed: at the
-    /// founding, and when nodes come or go.
+    /// Failure domain of the node. Nodes without one are a domain of their own. Counts when replicas are placed. At a restart
+    /// another zone changes the node's, and none keeps it.
     #[arg(long, env = "KV_ZONE")]
+    #[serde(default, deserialize_with = "file::text_or_number")]
     zone: Option<String>,
-    /// Share of the load, relative to the other nodes [default: 1]. Counts when replicas are placed: at the founding,
-    /// and when nodes come or go.
-    #[arg(long, env = "KV_WEIGHT")]
+    /// Share of the load, relative to the other nodes [default: 1]. Counts when replicas are placed. At a restart
+    /// another weight changes the node's, and none keeps it.
+    #[arg(long, env = "KV_WEIGHT", value_parser = typed::number::<u32>)]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     weight: Option<u32>,
     /// Allow addresses that other machines can reach, although connections are not encrypted.
-    #[arg(long, env = "KV_INSECURE", num_args = 0..=1, default_missing_value = "true")]
-    #[serde(default, deserialize_with = "file::optionally_quoted")]
+    #[arg(long, env = "KV_INSECURE", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[serde(default, deserialize_with = "file::switch")]
     insecure: Option<bool>,
     /// This node's certificate, which switches TLS on for all ports. The node reads its three files again when they change.
     #[arg(long, env = "KV_TLS_CERT", value_name = "FILE")]
@@ -214,44 +218,44 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_LOG_LEVEL")]
     log_level: Option<String>,
     /// Length of a tick in milliseconds [default: 50]. Should be the same on all nodes.
-    #[arg(long, env = "KV_TICK_MS")]
+    #[arg(long, env = "KV_TICK_MS", value_parser = typed::number::<u64>)]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     tick_ms: Option<u64>,
     /// Ticks between a leader's heartbeats [default: 2]. Should be the same on all nodes.
-    #[arg(long, env = "KV_HEARTBEAT_TICKS")]
+    #[arg(long, env = "KV_HEARTBEAT_TICKS", value_parser = typed::number::<u64>)]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     heartbeat_ticks: Option<u64>,
     /// Ticks without a heartbeat after which a follower starts an election; it waits at random for up to twice as long
     /// [default: 10]. Should be the same on all nodes.
-    #[arg(long, env = "KV_ELECTION_TICKS")]
+    #[arg(long, env = "KV_ELECTION_TICKS", value_parser = typed::number::<u64>)]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     election_ticks: Option<u64>,
     /// Answer linearizable reads without asking the followers each time. Reads are then only right while no node's clock
     /// runs 1.5 times as fast as another's, or stands still with its virtual machine. Give it to all nodes.
-    #[arg(long, env = "KV_READ_LEASE", num_args = 0..=1, default_missing_value = "true")]
-    #[serde(default, deserialize_with = "file::optionally_quoted")]
+    #[arg(long, env = "KV_READ_LEASE", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[serde(default, deserialize_with = "file::switch")]
     read_lease: Option<bool>,
     /// Ticks after which written data goes into a checkpoint [default: 1200].
-    #[arg(long, env = "KV_CHECKPOINT_TICKS")]
+    #[arg(long, env = "KV_CHECKPOINT_TICKS", value_parser = typed::number::<u64>)]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     checkpoint_ticks: Option<u64>,
     /// Free disk space in bytes below which puts are refused; deletes are refused below half of it [default:
     /// 268435456].
-    #[arg(long, env = "KV_DISK_RESERVE_BYTES")]
+    #[arg(long, env = "KV_DISK_RESERVE_BYTES", value_parser = typed::number::<u64>)]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     disk_reserve_bytes: Option<u64>,
     /// Bytes that this node sends to new replicas in a second; 0 for no limit [default: 33554432].
-    #[arg(long, env = "KV_MOVE_BYTES_PER_SECOND")]
+    #[arg(long, env = "KV_MOVE_BYTES_PER_SECOND", value_parser = typed::number::<u64>)]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     move_bytes_per_second: Option<u64>,
     /// A shard with more bytes of keys and values is split; 0 for never [default: 4294967296]. Should be the same on all
     /// nodes.
-    #[arg(long, env = "KV_SPLIT_BYTES")]
+    #[arg(long, env = "KV_SPLIT_BYTES", value_parser = typed::number::<u64>)]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     split_bytes: Option<u64>,
     /// A cluster with more nodes than at its founding splits shards until it has so many for each node; 0 for never
     /// [default: 4]. Should be the same on all nodes.
-    #[arg(long, env = "KV_SHARDS_PER_NODE")]
+    #[arg(long, env = "KV_SHARDS_PER_NODE", value_parser = typed::number::<usize>)]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     shards_per_node: Option<usize>,
     /// Storage engine of the key index: sled, redb, or files, which reads the checkpoints and keeps no second copy of the
@@ -260,28 +264,28 @@ pub(crate) struct Keys {
     engine: Option<String>,
     /// Number of event loops, 1 to 16. The first runs the shards, and the others serve the connections of clients. More than
     /// one helps where a loop keeps a core busy [default: 1].
-    #[arg(long, env = "KV_LOOPS")]
+    #[arg(long, env = "KV_LOOPS", value_parser = typed::number::<usize>)]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     loops: Option<usize>,
     /// Approximate memory that the node may use, in bytes. At its limits it refuses writes as overloaded. With less
     /// than 1.5 GiB its limits shrink, and it writes checkpoints more often [default: half of the memory limit of the
     /// control group or the machine].
-    #[arg(long, env = "KV_MEMORY_BYTES")]
+    #[arg(long, env = "KV_MEMORY_BYTES", value_parser = typed::number::<usize>)]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     memory_bytes: Option<usize>,
     /// Memory for responses that clients have not read, in bytes. Above it the client with the most unread bytes loses
     /// its stream and has to open a new one [default: 268435456, or less with little memory].
-    #[arg(long, env = "KV_UNREAD_BYTES_MAX")]
+    #[arg(long, env = "KV_UNREAD_BYTES_MAX", value_parser = typed::number::<usize>)]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     unread_bytes_max: Option<usize>,
     /// Memory for recent changes, in bytes. A watch that falls further behind reads all its keys again [default:
     /// 67108864, or less with little memory].
-    #[arg(long, env = "KV_WATCH_HISTORY_BYTES")]
+    #[arg(long, env = "KV_WATCH_HISTORY_BYTES", value_parser = typed::number::<usize>)]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     watch_history_bytes: Option<usize>,
     /// Limit of client connections, at most half of the files that the process may open. At the limit, connections
     /// without an open call are closed to make room; if there are none, new ones are refused [default: 10000].
-    #[arg(long, env = "KV_CONNECTIONS_MAX")]
+    #[arg(long, env = "KV_CONNECTIONS_MAX", value_parser = typed::number::<usize>)]
     #[serde(default, deserialize_with = "file::optionally_quoted")]
     connections_max: Option<usize>,
 }
@@ -297,10 +301,10 @@ impl Serve {
     /// Merges all sources.
     pub(crate) fn keys(self) -> Result<Keys, Failure> {
         let file = match &self.config {
-            Some(path) => file::read(path)?,
+            Some(path) => file::read(&typed::path(path.clone()))?.tidied(),
             None => Keys::default(),
         };
-        let flags = self.keys;
+        let flags = self.keys.tidied();
         Ok(first_of!(flags, file;
             node, cluster, join, peer, peer_listen, client, client_address, http, data, shards, replication, durability, zone, weight,
             tls_cert, tls_key, tls_ca, tls_mode, client_certificates, audit_log, audit,
@@ -376,7 +380,7 @@ impl Keys {
         }
         config.loops = self.loops.unwrap_or(config.loops);
         config.zone = self.zone.unwrap_or_default();
-        config.weight = self.weight.unwrap_or(config.weight);
+        (config.weight, config.sets_weight) = (self.weight.unwrap_or(config.weight), self.weight.is_some());
         config.insecure = self.insecure.unwrap_or(false);
         config.connections_max = self.connections_max.unwrap_or(config.connections_max);
         config.memory_bytes = self.memory_bytes;

@@ -155,3 +155,44 @@ fn a_part_of_the_tls_settings_is_a_mistake() {
         assert!(tls(&format!("{files}{wrong}")).is_err(), "{wrong}");
     }
 }
+
+#[test]
+fn values_mean_the_same_however_they_were_typed_or_pasted() {
+    let config = |flags: &[[&str; 2]]| format!("{:?}", serve(flags.as_flattened()).keys().unwrap().config().unwrap());
+    let values = [
+        ("--node", ["1", "1\r", "\"1\""]),
+        ("--cluster", ["1=a-1:1,2=b:2", "1 = a\u{2011}1:1,\u{a0}2=b:2\r", "'1=a-1:1,2=b\u{200b}:2'"]),
+        ("--client", ["a:3", "a:3\r", "\u{feff}a:3"]),
+        ("--data", ["no/such dir", "no/such dir\r", "\"no/such dir\""]),
+        ("--zone", ["eu west-1", "eu\u{a0}west\u{2013}1\u{a0}", "“eu  west-1”"]),
+        ("--durability", ["async", "ASYNC", " Async "]),
+        ("--engine", ["redb", "Redb", "REDB\r"]),
+        ("--tls-mode", ["off", "OFF", "Off"]),
+        ("--insecure", ["true", "TRUE\r", "1"]),
+        ("--read-lease", ["false", "No", "off"]),
+        ("--split-bytes", ["1000000", "1_000_000", " 1000000\u{a0}"]),
+    ];
+    let [clean, one, other] = [0, 1, 2].map(|form| config(&values.map(|(flag, forms)| [flag, forms[form]])));
+    assert_eq!([&one, &other], [&clean; 2]);
+
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("kv.toml");
+    let text = "node = 1\ncluster = ['1=a-1:1', '2=b:2']\nclient = 'a:3 '\ndata = 'no/such dir'\nzone = 'eu\u{a0}west-1'\n\
+                durability = 'ASYNC'\nengine = 'Redb'\ninsecure = 'yes'\nread_lease = 0\nsplit_bytes = 1_000_000";
+    std::fs::write(&file, text).unwrap();
+    assert_eq!(config(&[["--config", file.to_str().unwrap()], ["--zone", ""]]), clean);
+
+    for doubtful in ["1,000", "1.000", "1 000", "1k"] {
+        assert!(Cli::try_parse_from(["kv-server", "serve", "--shards", doubtful]).is_err(), "{doubtful}");
+    }
+    let odd = directory.path().join("data ");
+    std::fs::create_dir(&odd).unwrap();
+    assert_eq!(typed::path(odd.clone()), odd, "a node may have its data there");
+}
+
+#[test]
+fn a_weight_of_one_is_set_only_if_it_is_given() {
+    let sets =
+        |text: &str| parse_file(&format!("node = 1\ncluster = '1=a:1'\n{text}")).unwrap().config().unwrap().sets_weight;
+    assert_eq!(["", "weight = 1"].map(sets), [false, true]);
+}
