@@ -9,6 +9,9 @@
 //! listed yet. Changes of the keys from there on are left out, because the listing will show their result. Only a few arcs
 //! are listed at a time, so that a token has only a few keys.
 //!
+//! After a restore a shard gives its revisions again. So a place also names the generation that drew its revision, and a replica
+//! whose generations don't fit it lacks the history.
+//!
 //! Invariant: a place always means "everything up to here is told".
 
 mod token;
@@ -23,7 +26,7 @@ pub use self::{
 use crate::{
     range::KeyRange,
     shard_map::Arc,
-    types::{Key, Revision, ShardId, Value},
+    types::{Generation, Key, Revision, ShardId, Value},
 };
 
 /// A replica answers after this many microseconds even if nothing has changed, or after half the time of the request.
@@ -38,6 +41,8 @@ pub struct ChangesRequest {
     pub arc: Arc,
     /// The revision up to which the caller knows all changes. Without one, the leader answers with the present revision.
     pub after: Option<Revision>,
+    /// The generation that drew that revision, or a later one.
+    pub generation: Option<Generation>,
     /// The caller does not know the keys from this one on. They are listed.
     pub unlisted: Option<Bytes>,
     /// Whether values are left out.
@@ -53,6 +58,8 @@ pub struct Changes {
     pub shard: ShardId,
     /// The revision up to which all changes are told.
     pub revision: Revision,
+    /// The generation that drew it.
+    pub generation: Option<Generation>,
     /// The changes, ascending by place.
     pub changes: Vec<Event>,
     /// Entries at that revision, ascending by key.

@@ -7,7 +7,7 @@ use kv_core::{
     range::KeyRange,
     scan::{Found, Page, PageRequest},
     shard_map::Arc,
-    types::{Entry, Key, Position, Revision, ShardId, Ttl, Value},
+    types::{Entry, Generation, Key, Position, Revision, ShardId, Ttl, Value},
     watch::{Changes, ChangesRequest, Event, EventKind, News, Start, WatchToken},
 };
 use kv_proto::v1;
@@ -101,6 +101,7 @@ pub(super) fn transacted(asked: &Transaction, response: v1::TransactResponse) ->
 /// The only request of a `Watch` call.
 pub(crate) fn watch_request(subscription: &Subscription) -> v1::WatchRequest {
     v1::WatchRequest {
+        generations: true,
         id: 1,
         cancel: false,
         range: Some(range_to_wire(&subscription.range)),
@@ -140,6 +141,7 @@ pub(crate) fn news(response: v1::WatchResponse) -> Result<(News, WatchToken), Co
 /// The operation that asks one shard for changes.
 pub(crate) fn changes_request(request: &ChangesRequest) -> v1::op::Operation {
     v1::op::Operation::Changes(v1::ChangesRequest {
+        generation: Generation::number(request.generation),
         range: Some(range_to_wire(&request.range)),
         arc: Some(v1::Arc { first: request.arc.first.0, last: request.arc.last.0 }),
         after: request.after.map(|after| after.0),
@@ -167,7 +169,15 @@ pub(crate) fn changes(
     let arc = arc.filter(|arc| asked.arc.begins_with(*arc) && Some(revision) >= asked.after).ok_or_else(mismatch)?;
     let events = |events: Vec<v1::Event>| events.into_iter().map(event).collect::<Option<_>>().ok_or_else(mismatch);
     let (changes, listed) = (events(response.changes)?, events(response.listed)?);
-    Ok(Some(Changes { arc, shard, revision, changes, listed, unlisted: response.unlisted }))
+    Ok(Some(Changes {
+        arc,
+        shard,
+        revision,
+        generation: Generation::of(response.generation),
+        changes,
+        listed,
+        unlisted: response.unlisted,
+    }))
 }
 
 fn event(event: v1::Event) -> Option<Event> {

@@ -159,7 +159,8 @@ impl NearCache {
     }
 
     async fn ask(&self, cluster: &Cluster, Question { arc, after, .. }: Question) -> Reply {
-        let request = ChangesRequest { range: self.range.clone(), arc, after, unlisted: None, keys_only: true };
+        let request =
+            ChangesRequest { range: self.range.clone(), arc, after, generation: None, unlisted: None, keys_only: true };
         match cluster.changes(&request, Instant::now() + DEADLINE_DEFAULT).await {
             Ok(Some(changes)) => Reply::Changes(changes),
             Ok(None) => Reply::HistoryLost,

@@ -171,7 +171,7 @@ impl<S: StateStore> Node<S> {
         }
         match message {
             PeerMessage::StateAsk { at_least, at_most, .. } => {
-                return self.state_asked(from, shard, (at_least, at_most), now, outputs);
+                self.state_asked(from, shard, (at_least, at_most), now, outputs);
             }
             PeerMessage::SnapshotWant { stream, file, offset, .. } => {
                 return self.piece_wanted(from, stream, file, offset, outputs);

@@ -35,6 +35,7 @@ mod offers;
 mod probes;
 mod quiescence;
 mod rounds;
+mod sessions;
 mod stopping;
 mod users;
 

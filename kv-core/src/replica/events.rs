@@ -19,6 +19,7 @@ impl Replica {
         let Self { consensus, snapshots, requests, .. } = self;
         let taken = match message {
             PeerMessage::Marks { report, .. } => snapshots.reported(from, report, consensus, cx),
+            PeerMessage::StateAsk { .. } => snapshots.state_asked(from, consensus, cx),
             PeerMessage::SnapshotOffer { stream, manifest, message, .. } => {
                 snapshots.offered((from, stream), manifest, message, consensus, cx)
             }

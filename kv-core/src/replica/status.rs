@@ -52,6 +52,8 @@ pub struct ShardStatus {
     pub last_term: Term,
     /// Whether the state is proven, so that it applies and serves.
     pub live: bool,
+    /// Whether it had a state and has lost it, so that it waits for that of a peer.
+    pub has_lost_state: bool,
     /// Whether it was taken out of service.
     pub quarantined: bool,
     /// Why it was; empty if it was not.
@@ -109,6 +111,7 @@ impl Replica {
             last_index: self.consensus.last_index(),
             last_term: consensus.last_term(),
             live: state.is_some(),
+            has_lost_state: matches!(self.snapshots.phase(), Phase::Stateless) && store.boundary().index > LogIndex(0),
             quarantined: self.snapshots.is_quarantined(),
             quarantine_reason: match self.snapshots.phase() {
                 Phase::Quarantined(reason) => reason.clone(),

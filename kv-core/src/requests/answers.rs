@@ -3,7 +3,7 @@
 use super::{
     OwnGeneration, Requests,
     proposals::Waiting,
-    ranges::RangeRead,
+    ranges::{Proof, RangeRead},
     reads::{Proven, Read, Target, Waiter},
     refusals::{check_row, hint, not_serving},
 };
@@ -225,7 +225,13 @@ impl Requests {
         cx: &mut Context<'_, S>,
     ) -> Result<(), StoreError> {
         let (Target::Entry(key) | Target::Ttl(key)) = &read.target else {
-            self.ranges.push_back(RangeRead { read: read.clone(), index: state.applied().0, ticks: 0, ticks_max: 0 });
+            self.ranges.push_back(RangeRead {
+                read: read.clone(),
+                index: state.applied().0,
+                ticks: 0,
+                ticks_max: 0,
+                proof: Proof::Given,
+            });
             return Ok(());
         };
         let result = match check_row(state, read.epoch, key, consensus, cx) {

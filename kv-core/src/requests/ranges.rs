@@ -21,9 +21,9 @@ use crate::{
     scan::{Found, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageRequest, Scan},
     shard_map::Arc,
     snapshots::{History, Snapshots},
-    state::{ShardState, Tree, tables::RECORD_COST_BYTES},
+    state::{ShardState, Tree, generations::Fit, tables::RECORD_COST_BYTES},
     turn::Context,
-    types::{LogIndex, Revision, Value},
+    types::{LogIndex, Revision, Time, Value},
     watch::{Changes, ChangesRequest, Event, EventKind},
 };
 
@@ -44,6 +44,17 @@ pub(super) struct RangeRead {
     pub(super) ticks: u64,
     /// It is answered after so many even without changes.
     pub(super) ticks_max: u64,
+    /// The proof that the state is as new as the request.
+    pub(super) proof: Proof,
+}
+
+/// A watch needs a proof only if its place is ahead of the state. Either the replica lags, or a restore has lost the place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Proof {
+    NotNeeded,
+    /// A follower waits for a probe that it has sent after this time.
+    Awaited(Time),
+    Given,
 }
 
 impl Requests {
@@ -126,12 +137,14 @@ impl Requests {
             (None, ..) => return refusal(request.arc, cx),
         };
         let unlisted = request.unlisted.clone();
-        let mut told = Changes { arc, shard, revision, changes: Vec::new(), listed: Vec::new(), unlisted };
+        let mut told =
+            Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted };
         if let Some(after) = request.after {
-            if after > revision {
+            let fit = state.header().fit(request.generation, after);
+            if fit == Fit::NotYet && range.proof != Proof::Given {
                 return Ok(None);
             }
-            if !add_changes(&mut told, request, &snapshots.history, after, cx.scan_bytes_left) {
+            if fit != Fit::Yes || !add_changes(&mut told, request, &snapshots.history, after, cx.scan_bytes_left) {
                 return Ok(Some(Ok(Answer::Changes(None))));
             }
             let is_at_end = told.revision == revision;
@@ -145,6 +158,7 @@ impl Requests {
                 return Ok(None);
             }
         }
+        told.generation = state.header().generation_of(told.revision);
         if mutant!("GD8") && told.revision == state.revision() && told.listed.is_empty() {
             told.revision.0 += self.proposals.len() as u64;
         }

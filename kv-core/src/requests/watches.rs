@@ -11,18 +11,19 @@
 
 use super::{
     Requests,
-    ranges::RangeRead,
-    reads::{Read, Target},
+    ranges::{Proof, RangeRead},
+    reads::{Read, Target, Waiter},
     refusals::NO_LEADER_RETRY_MS,
 };
 use crate::{
     consensus::Consensus,
     disk::StateStore,
     error::{Error, ErrorKind},
+    io::Consistency,
     range::KeyRange,
     shard_map::Arc,
     snapshots::{History, Snapshots},
-    state::ShardState,
+    state::{ShardState, generations::Fit},
     turn::Context,
     types::{Key, LogIndex, Revision, Time},
     watch::PROGRESS_MICROS,
@@ -129,7 +130,7 @@ impl Requests {
         let micros = PROGRESS_MICROS.min(read.deadline.micros_since(cx.now) / 2);
         let ticks_max = (micros / cx.settings.tick_micros).max(1);
         self.watches.watched_ticks = WATCHED_TICKS;
-        self.ranges.push_back(RangeRead { read, index: LogIndex(0), ticks: 0, ticks_max });
+        self.ranges.push_back(RangeRead { read, index: LogIndex(0), ticks: 0, ticks_max, proof: Proof::NotNeeded });
     }
 
     /// Lets a request wait that has found no change in this state.
@@ -143,10 +144,18 @@ impl Requests {
         if !consensus.hears_leader() && !mutant!("GD9") {
             return cx.reply(range.read.request, Err(cut_off()));
         }
-        if let Target::Changes(request) = &mut range.read.target
-            && !mutant!("GD5")
-        {
-            request.after = request.after.max(Some(state.revision()));
+        let Target::Changes(request) = &mut range.read.target else { unreachable!("only a watch waits for changes") };
+        if state.header().fit(request.generation, request.after.unwrap_or_default()) == Fit::Yes {
+            // The place fits for as long as this process runs, wherever the request moves.
+            (request.generation, range.proof) = (None, Proof::NotNeeded);
+            if !mutant!("GD5") {
+                request.after = Some(state.revision());
+            }
+        } else if consensus.leads() {
+            let read = Read { consistency: Consistency::Linearizable, ..range.read };
+            return self.reads.waiting.push(Waiter::Read(read));
+        } else if range.proof == Proof::NotNeeded {
+            range.proof = Proof::Awaited(cx.now);
         }
         self.watches.waiting.push(range);
     }
@@ -171,6 +180,9 @@ impl Requests {
             let (Target::Changes(request), Some(keys)) = (&mut range.read.target, &keys) else { return true };
             if request.after > Some(now) {
                 return false;
+            }
+            if range.proof != Proof::NotNeeded {
+                return true;
             }
             let first = keys.get(keys.partition_point(|key| *key.as_bytes() < request.range.from));
             let is_touched = first.is_some_and(|key| request.range.contains(key.as_bytes()));
@@ -206,7 +218,11 @@ impl Requests {
         let unproven_ticks_max = if is_recent { u64::MAX } else { CUT_OFF_MICROS / cx.settings.tick_micros };
         let ended = watches.waiting.extract_if(.., |range| {
             range.ticks += 1;
-            range.ticks >= range.ticks_max.min(unproven_ticks_max)
+            if matches!(range.proof, Proof::Awaited(since) if fresh_as_of > Some(since)) {
+                range.proof = Proof::Given;
+            }
+            let can_prove = range.proof == Proof::Given || (range.proof != Proof::NotNeeded && consensus.leads());
+            can_prove || range.ticks >= range.ticks_max.min(unproven_ticks_max)
         });
         for range in ended {
             if is_recent {

@@ -17,6 +17,9 @@
 //!   right, and this one answers no client until a mark at or above that one is confirmed. A replica that was too busy
 //!   to hold a checkpoint there does the same when others contradict each other.
 //!
+//! Voters that have lost their state can't agree, and get none before a checkpoint is confirmed. If they leave no majority,
+//! the agreement of all other voters confirms it: no better witness will ever come.
+//!
 //! Invariant: a replica gives its state up only if a majority of the voters, itself not counted, holds another one. One
 //! replica that differs shows that a state is wrong, not which.
 //!
@@ -57,7 +60,7 @@
 mod reports;
 
 pub(super) use self::reports::Consistency;
-use self::reports::{OwnCheckpoint, Report, Verdict};
+use self::reports::{Asking, OwnCheckpoint, Report, Verdict};
 use super::{Fault, Snapshots, checkpoints::place_of, load::LoadedCheckpoints};
 use crate::{
     checkpoint::job::CheckpointJob,
@@ -86,6 +89,8 @@ const OVERDUE_TICKS: u64 = 4;
 /// mark would say nothing new unless a voter that answers has not reported yet.
 const DISPUTE_TICKS: u64 = 40;
 const DISPUTE_DOUBLINGS_MAX: u32 = 8;
+/// A replica that has not asked for a state for so many microseconds may have got one. It asks one peer a second.
+const ASKING_MICROS_MAX: u64 = 20_000_000;
 /// Entries that are decided and not confirmed may take so many times the bytes that are kept for followers; past it the
 /// leader takes no writes.
 const UNCONFIRMED_TIMES_MAX: usize = 4;
@@ -214,6 +219,9 @@ impl Snapshots {
             return Ok(());
         }
         let newest = self.consistency.newest();
+        if !checkpoints.is_empty() {
+            self.consistency.asking.remove(&sender);
+        }
         let before = self.consistency.reports.insert(sender, Report { number, checkpoints, skipped });
         let reach = |report: &Report| (report.skipped, report.checkpoints.last().map(|mark| mark.index));
         let report = &self.consistency.reports[&sender];
@@ -235,6 +243,22 @@ impl Snapshots {
         if wants_answer && !self.consistency.own.is_empty() {
             self.report_to(from, false, false, cx);
         }
+        self.compare(consensus, cx)
+    }
+
+    /// Takes note that another replica asks for a state.
+    ///
+    /// # Errors
+    /// If a majority holds another state than this replica.
+    pub(crate) fn state_asked<S: StateStore>(
+        &mut self,
+        from: NodeId,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), Fault> {
+        let Some(asker) = consensus.replica_on(from) else { return Ok(()) };
+        let (now, asking) = (cx.steady, &mut self.consistency.asking);
+        asking.entry(asker).or_insert(Asking { first: now, last: now }).last = now;
         self.compare(consensus, cx)
     }
 
@@ -364,6 +388,7 @@ impl Snapshots {
     /// Whether a tick would only count.
     pub(super) fn consistency_is_quiescent(&self, consensus: &Consensus) -> bool {
         self.consistency.disputed.is_none()
+            && self.consistency.asking.is_empty()
             && self.consistency.outstanding_ticks.is_none()
             && !self.is_newest_open(consensus)
     }
@@ -371,6 +396,7 @@ impl Snapshots {
     /// Each tick: reports again where no answer came, and asks for a further mark if it may end a dispute.
     pub(super) fn tick_consistency<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
         self.consistency.pass(1);
+        self.consistency.asking.retain(|_, asking| cx.steady.micros_since(asking.last) < ASKING_MICROS_MAX);
         let outstanding_ticks = self.consistency.outstanding_ticks.map(|ticks| ticks + 1);
         self.consistency.outstanding_ticks = outstanding_ticks.filter(|ticks| *ticks < LOST_TICKS);
         if self.consistency.since_told_ticks >= REPEAT_TICKS && self.is_newest_open(consensus) {

@@ -11,10 +11,12 @@ use crate::{
     range::{KeyRange, successor},
     ring,
     shard_map::Arc,
-    types::{ClusterId, KEY_BYTES_MAX, Position, Revision, ShardId},
+    types::{ClusterId, Generation, KEY_BYTES_MAX, Position, Revision, ShardId},
 };
 
 const FORMAT: u8 = 1;
+/// The format of a token that names a generation. Release 0.1.1 can't read it.
+const FORMAT_WITH_GENERATIONS: u8 = 2;
 /// Most places of a token: one for each shard, and as many again for arcs that a recovery has joined.
 const PLACES_MAX: usize = 2 * SHARDS_MAX as usize;
 
@@ -38,6 +40,7 @@ pub(super) struct Place {
     /// The shard that has the next changes; 0 if the map must say it.
     pub(super) shard: ShardId,
     pub(super) after: Option<Revision>,
+    pub(super) generation: Option<Generation>,
     pub(super) unlisted: Option<Bytes>,
 }
 
@@ -46,7 +49,7 @@ impl WatchToken {
     #[must_use]
     pub fn at(cluster: ClusterId, range: &KeyRange, after: Revision, unlisted: Option<Bytes>) -> Self {
         let is_listing = unlisted.is_some();
-        let place = Place { arc: range.arc(), shard: ShardId(0), after: Some(after), unlisted };
+        let place = Place { arc: range.arc(), shard: ShardId(0), after: Some(after), generation: None, unlisted };
         Self { cluster: cluster_hash(cluster), range: range_hash(range), is_listing, places: vec![place] }
     }
 
@@ -91,21 +94,36 @@ impl WatchToken {
         }
     }
 
+    /// The same place for a client that can't read generations.
+    #[must_use]
+    pub fn without_generations(mut self) -> Self {
+        self.places.iter_mut().for_each(|place| place.generation = None);
+        self
+    }
+
+    fn format(&self) -> u8 {
+        if self.places.iter().any(|place| place.generation.is_some()) { FORMAT_WITH_GENERATIONS } else { FORMAT }
+    }
+
     /// Its encoding.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(32 + 16 * self.places.len());
-        put_u8(&mut out, FORMAT);
+        let mut out = Vec::with_capacity(32 + 24 * self.places.len());
+        put_u8(&mut out, self.format());
         put_u32(&mut out, self.cluster);
         put_u32(&mut out, self.range);
         put_u8(&mut out, u8::from(self.is_listing));
         put_varint(&mut out, self.places[0].arc.first.0);
         put_varint(&mut out, self.places.len() as u64);
-        for Place { arc, shard, after, unlisted } in &self.places {
+        for Place { arc, shard, after, generation, unlisted } in &self.places {
             put_u64(&mut out, arc.last.0);
             put_varint(&mut out, shard.0);
-            put_u8(&mut out, u8::from(after.is_some()) | u8::from(unlisted.is_some()) << 1);
+            put_u8(
+                &mut out,
+                u8::from(after.is_some()) | u8::from(unlisted.is_some()) << 1 | u8::from(generation.is_some()) << 2,
+            );
             after.iter().for_each(|after| put_varint(&mut out, after.0));
+            generation.iter().for_each(|generation| put_varint(&mut out, generation.0));
             unlisted.iter().for_each(|unlisted| put_bytes(&mut out, unlisted));
         }
         let checksum = hash(&out);
@@ -125,9 +143,7 @@ impl WatchToken {
 
     fn read(mut reader: Reader) -> Result<Self, CodecError> {
         const NO_TOKEN: CodecError = CodecError("the token of a watch");
-        if reader.u8()? != FORMAT {
-            return Err(NO_TOKEN);
-        }
+        let format = reader.u8()?;
         let (cluster, range, is_listing) = (reader.u32()?, reader.u32()?, reader.bool()?);
         let (mut first, count) = (Some(reader.varint()?), reader.count(10)?);
         if !(1..=PLACES_MAX).contains(&count) {
@@ -138,15 +154,17 @@ impl WatchToken {
             let arc = Arc { first: Position(first.ok_or(NO_TOKEN)?), last: Position(reader.u64()?) };
             let (shard, flags) = (ShardId(reader.varint()?), reader.u8()?);
             let after = if flags & 1 == 0 { None } else { Some(Revision(reader.varint()?)) };
+            let generation =
+                if flags & 4 == 0 { None } else { Some(Generation::of(reader.varint()?).ok_or(NO_TOKEN)?) };
             let unlisted = if flags & 2 == 0 { None } else { Some(reader.bytes()?) };
-            if flags > 3 || arc.last < arc.first || unlisted.as_ref().is_some_and(|key| key.len() > KEY_BYTES_MAX + 1) {
+            if flags > 7 || arc.last < arc.first || unlisted.as_ref().is_some_and(|key| key.len() > KEY_BYTES_MAX + 1) {
                 return Err(NO_TOKEN);
             }
             first = arc.last.0.checked_add(1);
-            places.push(Place { arc, shard, after, unlisted });
+            places.push(Place { arc, shard, after, generation, unlisted });
         }
         reader.finish()?;
-        Ok(Self { cluster, range, is_listing, places })
+        Some(Self { cluster, range, is_listing, places }).filter(|token| token.format() == format).ok_or(NO_TOKEN)
     }
 }
 
@@ -172,7 +190,11 @@ mod tests {
     #[test]
     fn a_token_is_taken_only_whole_and_for_its_own_watch() {
         let (cluster, range) = (ClusterId(7), KeyRange::prefix(b"a/"));
-        let token = WatchToken::at(cluster, &range, Revision(300), Some("a/5".into()));
+        let released = WatchToken::at(cluster, &range, Revision(300), Some("a/5".into()));
+        let mut token = released.clone();
+        token.places[0].generation = Some(Generation(9));
+        assert_eq!(token.clone().without_generations().encode()[0], FORMAT);
+        assert_eq!(WatchToken::decode(&released.encode()), Ok(released));
         let bytes = token.encode();
         assert_eq!(WatchToken::decode(&bytes), Ok(token.clone()));
         for at in 0..bytes.len() {

@@ -162,13 +162,20 @@ impl Watcher {
             let (node, pause_micros) = tries.next_node(row, near);
             self.last_id += 1;
             tries.asked = Some((self.last_id, node, shard));
-            let Place { arc, after, unlisted, .. } = place.clone();
+            let Place { arc, after, generation, unlisted, .. } = place.clone();
             // The answer comes at once unless it waits for changes. After a failure it comes soon, so that the watch
             // finds a replica that works before its time is up.
             let is_patient =
                 after.is_some() && unlisted.is_none() && tries.failing_since.is_none() && tries.lacking.is_empty();
             let deadline_micros = if is_patient { 2 * PROGRESS_MICROS } else { 2_000_000 };
-            let request = ChangesRequest { range: self.range.clone(), arc, after, unlisted, keys_only: self.keys_only };
+            let request = ChangesRequest {
+                range: self.range.clone(),
+                arc,
+                after,
+                generation,
+                unlisted,
+                keys_only: self.keys_only,
+            };
             asks.push(Ask { id: self.last_id, pause_micros, node, shard, deadline_micros, request });
         }
         asks
@@ -258,7 +265,7 @@ impl Watcher {
     }
 
     fn take(&mut self, at: usize, changes: Changes, now: Time) -> Result<Vec<(News, WatchToken)>, Error> {
-        let Changes { arc, shard, revision, changes, listed, unlisted } = changes;
+        let Changes { arc, shard, revision, generation, changes, listed, unlisted } = changes;
         let place = self.token.places[at].clone();
         if !place.arc.begins_with(arc) || Some(revision) < place.after {
             return Err(Error::not_applied(ErrorKind::Internal, "a shard's changes do not fit the watch"));
@@ -272,6 +279,9 @@ impl Watcher {
             let after = if mutant!("GD7") { None } else { place.after };
             self.token.places.insert(at + 1, Place { arc: rest, after, ..place.clone() });
             self.tries.insert(at + 1, Tries::default());
+            tell(Vec::new(), &self.token);
+        }
+        if std::mem::replace(&mut self.token.places[at].generation, generation) != generation {
             tell(Vec::new(), &self.token);
         }
         (self.token.places[at].shard, self.token.places[at].after) = (shard, Some(revision));
@@ -341,7 +351,8 @@ impl Place {
 }
 
 fn first_places(range: &KeyRange, is_listing: bool, map: &CheckedMap) -> Vec<Place> {
-    let place = |arc| Place { arc, shard: META_SHARD, after: None, unlisted: is_listing.then(Bytes::new) };
+    let place =
+        |arc| Place { arc, shard: META_SHARD, after: None, generation: None, unlisted: is_listing.then(Bytes::new) };
     range.arcs(map.map()).into_iter().map(place).collect()
 }
 

@@ -27,7 +27,7 @@ use kv_core::{
     range::KeyRange,
     settings::shrunk_bytes,
     shard_map,
-    types::{NodeId, RequestId, Revision, ShardId, Time},
+    types::{Generation, NodeId, RequestId, Revision, ShardId, Time},
     watch::{Ask, Changes, ChangesRequest, Event},
 };
 use metrics::{Counter, Gauge};
@@ -239,6 +239,8 @@ pub(crate) struct Poll {
     put_off: u8,
     arc: shard_map::Arc,
     after: Option<Revision>,
+    /// The number of the generation, which is smaller than an option.
+    generation: u64,
     /// Few polls have one, so it has a box of its own.
     unlisted: Option<Box<Bytes>>,
 }
@@ -246,7 +248,14 @@ pub(crate) struct Poll {
 impl Poll {
     /// The poll for an ask of the mailbox's watch.
     pub(crate) fn new(mailbox: &Arc<Mailbox>, ask: Ask) -> Box<Self> {
-        let Ask { id, node, shard, deadline_micros, request: ChangesRequest { arc, after, unlisted, .. }, .. } = ask;
+        let Ask {
+            id,
+            node,
+            shard,
+            deadline_micros,
+            request: ChangesRequest { arc, after, generation, unlisted, .. },
+            ..
+        } = ask;
         let (deadline_micros, unlisted) = (u32::try_from(deadline_micros).unwrap_or(u32::MAX), unlisted.map(Box::new));
         Box::new(Self {
             mailbox: Arc::clone(mailbox),
@@ -257,6 +266,7 @@ impl Poll {
             put_off: 0,
             arc,
             after,
+            generation: Generation::number(generation),
             unlisted,
         })
     }
@@ -283,6 +293,7 @@ impl Poll {
             range,
             arc: self.arc,
             after: self.after,
+            generation: Generation::of(self.generation),
             unlisted: self.unlisted.as_deref().cloned(),
             keys_only,
         }
@@ -348,7 +359,7 @@ mod tests {
 
     fn poll(mailbox: &Arc<Mailbox>) -> Box<Poll> {
         let (range, arc) = (KeyRange::default(), shard_map::Arc::RING);
-        let request = ChangesRequest { range, arc, after: None, unlisted: None, keys_only: false };
+        let request = ChangesRequest { range, arc, after: None, generation: None, unlisted: None, keys_only: false };
         Poll::new(
             mailbox,
             Ask { id: 1, pause_micros: 0, node: NodeId(1), shard: ShardId(1), deadline_micros: 1, request },
@@ -359,7 +370,15 @@ mod tests {
         let (key, value, revision) = (Key::new("k").unwrap(), Value::new(vec![7; MIB]).unwrap(), Revision(1));
         let (changes, arc) =
             (vec![Event { kind: EventKind::Put, key, revision, place: revision, value }], shard_map::Arc::RING);
-        Box::new(Changes { arc, shard: ShardId(1), revision, changes, listed: Vec::new(), unlisted: None })
+        Box::new(Changes {
+            arc,
+            shard: ShardId(1),
+            revision,
+            generation: None,
+            changes,
+            listed: Vec::new(),
+            unlisted: None,
+        })
     }
 
     #[test]

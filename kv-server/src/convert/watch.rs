@@ -3,7 +3,7 @@
 use kv_core::{
     error::Error,
     range::KeyRange,
-    types::{Key, Revision, ShardId, Value},
+    types::{Generation, Key, Revision, ShardId, Value},
     watch::{Changes, ChangesRequest, Event, EventKind, News, Start, WatchToken},
 };
 use kv_proto::v1;
@@ -48,6 +48,7 @@ pub(super) fn changes_request_from_wire(request: v1::ChangesRequest) -> Result<C
         range: range_from_wire(request.range)?,
         arc: positions_from_wire(request.arc)?,
         after: request.after.map(Revision),
+        generation: Generation::of(request.generation),
         unlisted: request.unlisted.map(bound_from_wire).transpose()?,
         keys_only: request.keys_only,
     })
@@ -59,6 +60,7 @@ pub(crate) fn changes_request_to_wire(request: ChangesRequest) -> v1::ChangesReq
         range: Some(range_to_wire(&request.range)),
         arc: Some(arc_to_wire(request.arc)),
         after: request.after.map(|after| after.0),
+        generation: Generation::number(request.generation),
         unlisted: request.unlisted,
         keys_only: request.keys_only,
     }
@@ -72,6 +74,7 @@ pub(super) fn changes_to_wire(changes: Option<Box<Changes>>) -> v1::ChangesRespo
         arc: Some(arc_to_wire(changes.arc)),
         shard: changes.shard.0,
         revision: changes.revision.0,
+        generation: Generation::number(changes.generation),
         changes: events_to_wire(changes.changes),
         listed: events_to_wire(changes.listed),
         unlisted: changes.unlisted,
@@ -98,6 +101,7 @@ pub(crate) fn changes_from_wire(
         arc: positions_from_wire(response.arc).map_err(|_| misfit())?,
         shard: ShardId(response.shard),
         revision: Revision(response.revision),
+        generation: Generation::of(response.generation),
         changes: events(response.changes, false)?,
         listed: events(response.listed, true)?,
         unlisted: response.unlisted.map(bound_from_wire).transpose().map_err(|_| misfit())?,

@@ -46,6 +46,8 @@ type AllNews = Vec<(News, WatchToken)>;
 struct OpenWatch {
     reader: Reader,
     id: u64,
+    /// Whether the caller reads tokens with generations.
+    has_generations: bool,
     stage: Stage,
     mailbox: Arc<Mailbox>,
     /// News that the reader has not taken, and the account of the answer that has brought them.
@@ -71,6 +73,7 @@ pub(super) fn open(
     request: v1::WatchRequest,
 ) -> Result<BoxStream<'static, Result<v1::WatchResponse, Error>>, Error> {
     let (shared, id, keys_only, token_bytes) = (data.shared(), request.id, request.keys_only, request.after.len());
+    let has_generations = request.generations;
     let ((range, start), map) = (watch_from_wire(request)?, shared.known_map()?);
     let (reader, revoked, line) = Reader::admit(data, pass, Method::Watch.name(), range.clone())?;
     // A watch has a request under way for each arc of its token, and a caller can make a token with any number of them.
@@ -104,8 +107,17 @@ pub(super) fn open(
         });
         Stage::Starting(started)
     };
-    let watch =
-        OpenWatch { reader, id, stage, mailbox, news, kept: None, again: Vec::new(), since: Some(Instant::now()) };
+    let watch = OpenWatch {
+        reader,
+        id,
+        has_generations,
+        stage,
+        mailbox,
+        news,
+        kept: None,
+        again: Vec::new(),
+        since: Some(Instant::now()),
+    };
     Ok(reader::items(watch, revoked))
 }
 
@@ -176,6 +188,7 @@ impl OpenWatch {
                 if news == News::HistoryLost {
                     self.reader.data.shared().watches.histories_lost.increment(1);
                 }
+                let token = if self.has_generations { token } else { token.without_generations() };
                 let response = news_to_wire(self.id, news, &token);
                 let event_bytes: usize = response.events.iter().map(|event| event.key.len() + event.value.len()).sum();
                 self.reader.give(event_bytes + response.token.len())?;

@@ -104,6 +104,7 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
         .map(|text| WatchToken::decode(&from_base64(&text).unwrap_or_default()))
         .transpose()?;
     let request = v1::WatchRequest {
+        generations: true,
         range: Some(range),
         after: after.map(|token| token.encode()).unwrap_or_default(),
         initial: query.switch("initial")? || is_lost,

@@ -30,6 +30,7 @@ fn leader() -> ShardStatus {
         last_index: LogIndex(100),
         last_term: Term(2),
         live: true,
+        has_lost_state: false,
         quarantined: false,
         quarantine_reason: String::new(),
         arc: None,

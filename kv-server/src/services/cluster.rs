@@ -231,6 +231,10 @@ fn outlook(outlook: &Outlook) -> v1::Outlook {
 fn trouble(shard: &ShardStatus) -> String {
     if shard.quarantined {
         format!("out of service: {}", shard.quarantine_reason)
+    } else if shard.has_lost_state {
+        "its state is lost, and it waits for that of another replica; if none has one, stop all nodes and restore a copy \
+         with `kv-server recover`, which without a copy begins this shard empty"
+            .to_owned()
     } else if shard.disputed {
         "replicas hold different states and no majority agrees on one; it answers nobody until one does".to_owned()
     } else {

@@ -2237,6 +2237,7 @@ pub struct Op {
     #[prost(uint64, tag = "2")]
     pub shard: u64,
     /// The epoch of the row by which the client chose the shard and the node; 0 = absent: the epoch is not compared.
+    /// Between nodes, 2^63 plus the id of a node asks to pass the operation on to that node.
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
     /// Milliseconds that were left for the operation when it was sent; 0 = absent: the node's maximum, 60,000.
@@ -2528,7 +2529,8 @@ pub struct Token {
 /// Opens a session with the shard of the operation, or of a key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OpenSessionRequest {
-    /// In a unary call: a key of the shard. Ignored on a stream, where the operation names the shard.
+    /// In a unary call: a key of the shard. Optional on a stream, where the operation names the shard. With a key, the
+    /// session is good for that key even if the shard is being split.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
 }
@@ -2849,6 +2851,10 @@ pub struct WatchRequest {
     /// Whether to leave the values out.
     #[prost(bool, tag = "6")]
     pub keys_only: bool,
+    /// Asks for tokens that name generations, so that the watch notices if the cluster is restored from copies of its
+    /// directories. Set it unless the tokens go to kv-client 0.1.1, which decodes them.
+    #[prost(bool, tag = "7")]
+    pub generations: bool,
 }
 /// News of a watch. Every change of a key comes once and in order. Changes of different shards are not ordered.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2910,6 +2916,9 @@ pub struct ChangesRequest {
     /// Whether to leave the values out.
     #[prost(bool, tag = "5")]
     pub keys_only: bool,
+    /// The generation of the answer that brought `after`; 0 = absent: it is not compared.
+    #[prost(uint64, tag = "6")]
+    pub generation: u64,
 }
 /// Changes in one shard.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2935,6 +2944,9 @@ pub struct ChangesResponse {
     /// The next `unlisted`.
     #[prost(bytes = "bytes", optional, tag = "7")]
     pub unlisted: ::core::option::Option<::prost::bytes::Bytes>,
+    /// The generation that drew `revision`: a random name that differs after a restore. 0 = absent: the shard has none.
+    #[prost(uint64, tag = "8")]
+    pub generation: u64,
 }
 /// Why an operation failed, and how to continue.
 #[derive(Clone, PartialEq, ::prost::Message)]

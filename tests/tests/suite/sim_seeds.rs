@@ -18,7 +18,10 @@ use kv_tests::sim::{
     plan::{Options, Plan},
     report::trace::Trace,
     run,
-    scenarios::recovery::{self, Told},
+    scenarios::{
+        recovery::{self, Told},
+        restores::{self, Restore},
+    },
 };
 
 /// Ordinary seeds.
@@ -59,6 +62,19 @@ fn clusters_that_lost_a_majority_go_on() {
     });
     let told = told.reduce(Told::and).unwrap();
     assert!(told.whole > 0 && told.shortened > 0 && told.anew > 0 && told.interrupted > 0, "{told:?}");
+}
+
+#[test]
+fn a_restore_does_no_harm_to_clients_that_live_on() {
+    let restored = (1..=18).filter_map(|seed| {
+        restores::run(seed, || Trace::new(None)).unwrap_or_else(|what| {
+            panic!("{what}\nagain: cargo run --release -p kv-tests --bin sim -- --recoveries --seed {seed} --trace")
+        })
+    });
+    let restored: Vec<_> = restored.collect();
+    for how in [Restore::OfStopped, Restore::OfRunning, Restore::Recovered] {
+        assert!(restored.iter().filter(|done| **done == how).count() >= 3, "{restored:?}");
+    }
 }
 
 /// A buffer that the test still holds after the trace is gone.

@@ -158,7 +158,7 @@ impl World {
 
 fn quiet(arc: Arc, revision: u64) -> Changes {
     let (shard, revision) = (ShardId(1), Revision(revision));
-    Changes { arc, shard, revision, changes: Vec::new(), listed: Vec::new(), unlisted: None }
+    Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted: None }
 }
 
 #[test]

@@ -160,3 +160,25 @@ fn however_often_marks_are_asked_for_they_come_no_more_often() {
     let made = cluster.checkpoints - before;
     assert!((3..=3 * 11).contains(&made), "{made} checkpoints of three replicas in 100 ticks");
 }
+
+#[test]
+fn the_only_voter_with_a_state_confirms_it_once_the_other_keeps_asking_for_one() {
+    let settings = Settings { checkpoint_ticks: 10, ..Settings::default() };
+    let mut cluster = Cluster::found(None, (2, 1, 2), &settings);
+    let (shard, leader) = cluster.place(&key("a"));
+    let other = NodeId(3 - leader.0);
+    // A replica without state takes entries, and reports no checkpoint.
+    cluster.delay(move |to, message| to == leader && matches!(message, PeerMessage::Marks { .. }));
+    cluster.answer(leader, shard, put(write("a", "1"), Durability::Sync)).unwrap();
+    cluster.run_ticks(30);
+    let newest = cluster.nodes[&leader].shard_status(shard).unwrap().checkpoint;
+    let mut ask_and_wait = |ticks: u64| {
+        let message = PeerMessage::StateAsk { shard, at_least: newest.unwrap(), at_most: newest.unwrap() };
+        cluster.inputs.get_mut(&leader).unwrap().push(Input::Peer { from: other, message });
+        cluster.run_ticks(ticks);
+        cluster.nodes[&leader].shard_status(shard).unwrap().confirmed >= newest
+    };
+    assert!(!ask_and_wait(500), "one question may be a late one");
+    assert!(!(0..5).any(|_| ask_and_wait(19)), "it is not patient");
+    assert!((0..3).any(|_| ask_and_wait(20)));
+}

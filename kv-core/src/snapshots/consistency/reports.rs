@@ -9,8 +9,11 @@ use crate::{
     configuration::Configuration,
     log::record::Boundary,
     message::{MARKS_TOLD_MAX, MarkDigest, MarkReport},
-    types::{Digest, LogIndex, ReplicaId},
+    types::{Digest, LogIndex, ReplicaId, Time},
 };
+
+/// A voter that asks for a state for so many microseconds has none. One late question proves nothing.
+const STATELESS_MICROS: u64 = 5_000_000;
 
 /// The checkpoints of this replica, the reports of the others, and the counters by which marks are asked for.
 #[derive(Debug, Default)]
@@ -19,6 +22,8 @@ pub(in crate::snapshots) struct Consistency {
     pub(super) own: VecDeque<OwnCheckpoint>,
     /// The last report of each other replica.
     pub(super) reports: BTreeMap<ReplicaId, Report>,
+    /// Replicas that have asked for a state, and reported no checkpoint since.
+    pub(super) asking: BTreeMap<ReplicaId, Asking>,
     /// The last mark that this replica was too busy for.
     pub(super) skipped: LogIndex,
     /// The newest checkpoint that is being noted on the disk as confirmed.
@@ -45,6 +50,13 @@ pub(in crate::snapshots) struct Consistency {
 pub(super) struct OwnCheckpoint {
     pub(super) place: Boundary,
     pub(super) digest: Digest,
+}
+
+/// When a replica asked for a state first, and when last.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Asking {
+    pub(super) first: Time,
+    pub(super) last: Time,
 }
 
 #[derive(Debug)]
@@ -101,13 +113,21 @@ impl Consistency {
         if let Some(digest) = others.iter().find(|digest| is_against(digest) || mutant!("M2")) {
             return Verdict::Against(*digest);
         }
-        if configuration.is_majority(|voter| voter == me || said(voter) == Some(own.digest)) {
+        let agrees = |voter: ReplicaId| voter == me || said(voter) == Some(own.digest);
+        let is_undisputed =
+            others.is_empty() && configuration.all_voters().all(|voter| agrees(voter) || self.has_no_state(voter));
+        if configuration.is_majority(agrees) || is_undisputed {
             Verdict::Confirmed
         } else if others.is_empty() {
             Verdict::Open
         } else {
             Verdict::Split
         }
+    }
+
+    /// Whether a replica has asked for a state for so long that it has none.
+    fn has_no_state(&self, other: ReplicaId) -> bool {
+        self.asking.get(&other).is_some_and(|asking| asking.last.micros_since(asking.first) >= STATELESS_MICROS)
     }
 
     /// Whether another replica has reported another digest for the newest checkpoint that both hold.

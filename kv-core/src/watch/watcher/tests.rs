@@ -9,7 +9,8 @@ fn started() -> (Watcher, CheckedMap) {
     let mut watcher = Watcher::new(KeyRange::default(), Start::Now, false, ClusterId(1), &map).unwrap();
     let ask = watcher.asks(&map, NodeId(1)).remove(0);
     let (arc, shard, revision) = (ask.request.arc, ask.shard, Revision(7));
-    let changes = Changes { arc, shard, revision, changes: Vec::new(), listed: Vec::new(), unlisted: None };
+    let changes =
+        Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted: None };
     assert_eq!(watcher.answered(ask.id, Ok(Some(changes)), &map, Time(0)).unwrap()[0].0, News::Started);
     (watcher, map)
 }
@@ -40,7 +41,7 @@ fn a_slow_reader_gives_up_nothing_before_all_replicas_were_asked() {
 
 fn nothing_up_to(revision: u64, ask: &Ask, unlisted: Option<Bytes>) -> Result<Option<Changes>, Error> {
     let (arc, shard, revision) = (ask.request.arc, ask.shard, Revision(revision));
-    Ok(Some(Changes { arc, shard, revision, changes: Vec::new(), listed: Vec::new(), unlisted }))
+    Ok(Some(Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted }))
 }
 
 #[test]

@@ -32,7 +32,14 @@ fn page_request() -> PageRequest {
 
 fn changes_request() -> ChangesRequest {
     let (range, unlisted) = (KeyRange::prefix(b"a/"), Some("a/5".into()));
-    ChangesRequest { range, arc: ARC, after: Some(Revision(0)), unlisted, keys_only: true }
+    ChangesRequest {
+        range,
+        arc: ARC,
+        after: Some(Revision(0)),
+        generation: kv_core::types::Generation::of(5),
+        unlisted,
+        keys_only: true,
+    }
 }
 
 fn page() -> Page {
@@ -57,6 +64,7 @@ fn changes() -> Box<Changes> {
     let (changes, listed) =
         ([EventKind::Put, EventKind::Delete, EventKind::Expired].map(event).to_vec(), vec![event(EventKind::Exists)]);
     Box::new(Changes {
+        generation: kv_core::types::Generation::of(6),
         arc: ARC,
         shard: ShardId(2),
         revision: Revision(3),

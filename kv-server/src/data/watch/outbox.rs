@@ -121,7 +121,7 @@ mod tests {
 
     fn poll(mailbox: &Arc<Mailbox>, node: u64, shard: u64, after: Option<Revision>) -> Outgoing {
         let (range, arc) = (KeyRange::default(), shard_map::Arc::RING);
-        let request = ChangesRequest { range, arc, after, unlisted: None, keys_only: false };
+        let request = ChangesRequest { range, arc, after, generation: None, unlisted: None, keys_only: false };
         let (node, shard) = (NodeId(node), ShardId(shard));
         (UserId::NOBODY, Poll::new(mailbox, Ask { id: 1, pause_micros: 0, node, shard, deadline_micros: 1, request }))
     }

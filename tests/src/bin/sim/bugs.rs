@@ -1,7 +1,7 @@
 //! The planted bugs, sorted by the way in which [`crate::mutants`] searches for them.
 
 /// The planted bugs; `mutant!` marks their places in kv-core. Bugs with a B are from the catalogue. Those with an A, F, G,
-/// S, R, M, L, T, U or W break promises that only this store makes.
+/// S, R, M, L, N, T, U or W break promises that only this store makes.
 pub(crate) const BUGS: &[(&str, &str)] = &[
     ("B1", "a leader reads its own state without proof that it still leads"),
     ("B2", "the number of a round of reads is used twice"),
@@ -56,6 +56,10 @@ pub(crate) const BUGS: &[(&str, &str)] = &[
     ("F1", "a lookup in a tree of files passes a tombstone, and finds the deleted value"),
     ("F2", "a merged file also takes the place of the newer files of its tree"),
     ("F3", "a tree of files believes what it reads, without the checksum"),
+    ("N1", "a new generation goes on with the numbers of sessions"),
+    ("N2", "a watch goes on from a generation that the shard does not know"),
+    ("N3", "a watch goes on from behind the end of its generation"),
+    ("N4", "a recovery leaps without the clock"),
     ("M1", "a checkpoint that no majority holds is given to others"),
     ("M2", "a replica throws its state away because one other differs"),
     ("M3", "a replica keeps a state that a majority contradicts"),
@@ -214,8 +218,8 @@ pub(crate) const HINTS: &[(&str, &str)] = &[
 /// Bugs that only load reveals.
 pub(crate) const UNDER_LOAD: &[&str] = &["B42"];
 
-/// Bugs of the recovery from a lost majority.
-pub(crate) const IN_RECOVERIES: &[&str] = &["L1", "L2", "GD11"];
+/// Bugs of the recovery from a lost majority, and of restores.
+pub(crate) const IN_RECOVERIES: &[&str] = &["L1", "L2", "GD11", "N1", "N2", "N3", "N4"];
 
 /// Bugs that break only a limit on time or work, or need much data.
 pub(crate) const IN_LIMITS: &[&str] = &["GC12", "GD5", "GD12", "GE4", "GE6", "GE8", "GF5", "GF7"];

@@ -10,3 +10,4 @@ pub mod founding_steps;
 pub mod limits;
 pub mod overload;
 pub mod recovery;
+pub mod restores;

@@ -83,6 +83,12 @@ impl Told {
 /// # Errors
 /// The property that does not hold.
 pub fn run(seed: u64, trace: Trace) -> Result<Told, String> {
+    recovered(seed, 0, trace).map(|(_, told)| told)
+}
+
+/// The same, with the cluster if any node was left. Each `future` recovers the same disks, an hour later than the one before
+/// and with other random numbers.
+pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<World>, Told), String> {
     let mut plan = Plan::draw(seed, Options::default());
     let mut rng = plan.stream("recovery");
     plan.faults_micros = rng.u64(2_000_000..=30_000_000);
@@ -116,18 +122,21 @@ pub fn run(seed: u64, trace: Trace) -> Result<Told, String> {
     let places = world.newest_revisions();
     let left = world.lose_nodes(&mut rng);
     if left.is_empty() {
-        return Ok(Told::default());
+        return Ok((None, Told::default()));
     }
     let mut told = Told::default();
-    let (recovery, remains) = world.recover(&left, &mut rng, &mut told)?;
+    let mut drawn = Rng::with_seed(rng.u64(..).wrapping_add(future));
+    let leap = Leap::new(START_UNIX_MICROS + future * 3_600_000_000 + world.now, drawn.u64(..));
+    world.machines.iter_mut().for_each(|machine| machine.rng = drawn.fork());
+    let (recovery, remains) = world.recover(&left, leap, &mut rng, &mut told)?;
     world.membership.users.recovered(&left);
     world.data.forget();
     world.begin_life(&recovery, &remains, &mut told)?;
     world.settle();
     places.into_iter().for_each(|(shard, revision)| world.resume_watch(shard, revision));
-    match world.failure {
+    match &world.failure {
         Some(violation) => Err(format!("{violation}; nodes were left at {left:?}")),
-        None => Ok(told),
+        None => Ok((Some(world), told)),
     }
 }
 
@@ -145,8 +154,14 @@ impl World {
     fn resume_watch(&mut self, shard: ShardId, after: Revision) {
         let Some(leader) = self.leader_of(shard).filter(|_| self.failure.is_none()) else { return };
         let Some(arc) = self.machines[leader].shard_status(shard).and_then(|status| status.arc) else { return };
-        let request =
-            ChangesRequest { range: KeyRange::default(), arc, after: Some(after), unlisted: None, keys_only: false };
+        let request = ChangesRequest {
+            range: KeyRange::default(),
+            arc,
+            after: Some(after),
+            generation: None,
+            unlisted: None,
+            keys_only: false,
+        };
         let id = self.ask_for_answer(leader, shard, Operation::Changes(Box::new(request)));
         self.run_until(self.now + 1_000_000);
         if let Some(Ok(Answer::Changes(Some(changes)))) = self.take_answer(id) {
@@ -189,11 +204,16 @@ impl World {
     }
 
     /// Recovers the cluster, with interruptions. Gives what was decided at first, and what was there then.
-    fn recover(&mut self, left: &[usize], rng: &mut Rng, told: &mut Told) -> Result<(Recovery, Vec<Remains>), String> {
+    fn recover(
+        &mut self,
+        left: &[usize],
+        leap: Leap,
+        rng: &mut Rng,
+        told: &mut Told,
+    ) -> Result<(Recovery, Vec<Remains>), String> {
         let settings = LogSettings { level_max: Level::NEWEST, ..self.plan.log_settings() };
         let first = self.read_all_remains(left, &settings)?;
         let mut first_recovery = None;
-        let leap = Leap::new(START_UNIX_MICROS + self.now, rng.u64(..));
         for attempt in 1.. {
             let remains = self.read_all_remains(left, &settings)?;
             let maps = left.iter().filter_map(|node| self.machines[*node].stored_map().ok()?);

@@ -31,6 +31,7 @@ pub(crate) struct Bench {
 
 /// The result of a load.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a test has one at a time")]
 pub(crate) enum Load {
     Loaded(Footer, Vec<(SessionId, Bytes)>),
     Failed(String),

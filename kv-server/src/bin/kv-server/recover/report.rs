@@ -82,8 +82,9 @@ fn sentences(recovery: &Recovery) -> Vec<String> {
     }
     if is_whole && recovery.copies.is_empty() {
         lines.push(
-            "A majority is left of everything, so the cluster needs no recovery: start these nodes, and replace the others \
-             with `kv node remove` and `kv-server serve --join`."
+            "A majority is left of everything. If these are the directories that the nodes used last, the cluster needs no \
+             recovery: start these nodes, and replace the others with `kv node remove` and `kv-server serve --join`. If they \
+             are restored copies, recover them: all writes since the copy are lost, and clients must notice."
                 .to_owned(),
         );
     }
@@ -104,6 +105,13 @@ pub(super) fn after(cluster: &LeftCluster) -> String {
     let members: Vec<NodeId> = left.iter().map(|left| left.node).collect();
     let address = left.first().map_or("", |left| left.peer_address);
     let them = if left.len() == 1 { "it" } else { "them" };
+    if cluster.recovery().lost.is_empty() {
+        return format!(
+            "The cluster goes on with {}. Start {them} as before. The cluster makes its other replicas anew by itself; `kv node \
+             list` shows how far it is.",
+            nodes(&members)
+        );
+    }
     format!(
         "The cluster goes on with {}. Start {them} as before. Then start new machines with empty directories:\n    \
          kv-server serve --join {address} --peer HOST:PORT --data DIR\nThe cluster makes its replicas there by itself; `kv node \

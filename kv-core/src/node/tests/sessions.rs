@@ -1,0 +1,54 @@
+//! Sessions at the bound of a node, and across a split.
+
+use super::*;
+use crate::{command::ClusterCommand, state::sessions::SessionBounds};
+
+#[test]
+fn sessions_of_ended_clients_make_room_for_new_ones() {
+    let session_bounds = SessionBounds { bytes_max: 2_048, ..SessionBounds::default() };
+    let settings = Settings { session_bounds, ..Settings::default() };
+    let mut cluster = Cluster::start(3, 20, &settings);
+    cluster.raise_level();
+    let (shard, _) = cluster.place(&key("a"));
+    let open = Operation::OpenSession(UserId::NOBODY, None);
+    let Ok(Answer::SessionOpened(session)) = cluster.answer(cluster.leader(shard), shard, open.clone()) else {
+        panic!("no session")
+    };
+    // Without trims each shard would keep 2 KiB, and 16 of them fill a node.
+    for sequence in (1..=70).map(Sequence) {
+        let asked: Vec<_> = (1..=20).map(ShardId).map(|at| cluster.ask(cluster.leader(at), at, open.clone())).collect();
+        let stamp = SessionStamp { session, sequence, floor: sequence, user: UserId::NOBODY };
+        let own = put(Write { session: Some(stamp), ..write("a", "1") }, Durability::Sync);
+        cluster.answer(cluster.leader(shard), shard, own).expect("a session that is in use stays");
+        cluster.run_ticks(6);
+        assert!(asked.iter().all(|id| cluster.replies[id].is_ok()));
+    }
+    cluster.run_ticks(10);
+    for node in cluster.nodes.values() {
+        let memory: usize = node.replicas.values().filter_map(|own| Some(own.state()?.sessions_memory())).sum();
+        assert!((1..=settings.node_sessions_bytes_max() / 4 * 3).contains(&memory), "{memory}");
+    }
+}
+
+#[test]
+fn a_session_for_a_key_is_not_opened_behind_the_split_that_takes_the_key() {
+    let mut cluster = Cluster::start(3, 1, &Settings::default());
+    cluster.raise_level();
+    let shard = ShardId(1);
+    let order = Operation::ChangeCluster(Box::new(ClusterCommand::Split { shard, epoch: crate::types::Epoch(1) }));
+    cluster.answer(cluster.leader(META_SHARD), META_SHARD, order).unwrap();
+    let leader = cluster.leader(shard);
+    let split = cluster.nodes[&leader].map().members.splits[&shard].clone();
+    let is_taken = |key: &Key| crate::ring::position(key.as_bytes()) >= split.cut;
+    let keys = || (0..).map(|number| key(&format!("k{number}")));
+    let open = |key: Option<Key>| Operation::OpenSession(UserId::NOBODY, key);
+    let (taken, kept) = (open(keys().find(is_taken)), open(keys().find(|key| !is_taken(key))));
+    let node = cluster.nodes.get_mut(&leader).unwrap();
+    node.replicas.get_mut(shard).unwrap().queue_own(crate::command::Command::Split(Box::new(split.clone())));
+    node.dirty(shard);
+    let meanwhile = cluster.answer(leader, shard, taken.clone()).unwrap_err();
+    assert_eq!((meanwhile.kind(), meanwhile.outcome()), (ErrorKind::NoQuorum, Outcome::NotApplied));
+    let later = cluster.answer(leader, shard, taken).unwrap_err();
+    assert_eq!((later.kind(), later.row().map(|row| row.shard)), (ErrorKind::NotLeader, Some(split.child)));
+    assert!(cluster.answer(leader, shard, kept).is_ok());
+}
