@@ -117,6 +117,16 @@ impl ResponseSender {
         waiting.results.len() == 1
     }
 
+    /// Keeps the result that another node has given, until [`Self::flush`].
+    pub(crate) fn pass(&self, operation: u64, result: Result<v1::result::Result, Error>) {
+        match result {
+            Ok(result) => {
+                self.queue.lock().results.push(v1::Result { id: operation, result: Some(result), denied: false })
+            }
+            Err(error) => drop(self.answer(operation, Err(error))),
+        }
+    }
+
     /// Sends all kept results, in as few messages as possible.
     pub(crate) fn flush(&self) {
         let mut waiting = self.queue.lock();

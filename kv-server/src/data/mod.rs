@@ -1,12 +1,13 @@
 //! Calls, scans and watches for callers that have no map. gRPC and HTTP both serve them from here.
 //!
-//! * `route` finds the replica for a call or a page. `session_token` has the numbers of sessions.
+//! * `route` finds the replica for a call or a page. `detour` reaches it through a third node. `session_token` has the numbers of sessions.
 //! * `reader` keeps the rights and the limits of a caller for as long as its scan or watch is open.
 //! * `scan` merges the pages of shards. `watch` follows their changes, at other nodes through `lanes`.
 //!
 //! Invariant: nothing but the start of a watch is asked for a scan or a watch while its stream is not polled. The answers that
 //! were under way count as unread responses of the caller's connection.
 
+mod detour;
 mod lanes;
 mod reader;
 mod route;
@@ -21,6 +22,7 @@ use kv_client::forward::Forwarder;
 use kv_core::error::Error;
 use kv_proto::v1;
 
+pub(crate) use self::detour::{Parcel, passed_on_to};
 pub(crate) use self::reader::{charge, revoked};
 use self::{
     lanes::Lanes,

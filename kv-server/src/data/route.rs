@@ -11,13 +11,13 @@ use kv_core::{
     io::{Answer, Consistency, Operation},
     ring::position,
     router::{Further, OperationKind, Relay},
-    shard_map::{CheckedMap, ShardRow},
+    shard_map::ShardRow,
     types::{Durability, Key, NodeId, Position, RequestId, Time, UserId},
 };
 use kv_proto::{limits::DEADLINE_MAX, v1};
 use tokio::time::sleep;
 
-use super::{Data, reader::revoked_with, session_token};
+use super::{Data, Parcel, reader::revoked_with, session_token};
 use crate::{
     access::{Admission, Pass},
     clock,
@@ -104,7 +104,9 @@ impl<'a> Route<'a> {
                 self.ask_here(row, operation.as_ref().clone()).await.map(Reply::Here)
             } else {
                 let patience = Duration::from_micros(answer_micros_max);
-                self.forward(&map, row, node, call.as_ref().clone(), patience).await.map(Reply::There)
+                let (shard, user, call) = (row.shard, self.user, call.as_ref().clone());
+                let parcel = Parcel { to: node, shard, user, call, patience };
+                parcel.send(row.epoch, self.shared, self.forwarder).await.map(Reply::There)
             };
             let error = match tried {
                 Ok(reply) => {
@@ -151,23 +153,6 @@ impl<'a> Route<'a> {
             operation,
         };
         self.shared.inbox.call(request).await
-    }
-
-    async fn forward(
-        &self,
-        map: &CheckedMap,
-        row: &ShardRow,
-        node: NodeId,
-        call: v1::op::Operation,
-        patience: Duration,
-    ) -> Result<v1::result::Result, Error> {
-        let address = map.node(node).map(|node| node.client_address.as_str()).unwrap_or_default();
-        if address.is_empty() {
-            let message = "the leader has not published its address yet";
-            return Err(Error::not_applied(ErrorKind::NoQuorum, message));
-        }
-        let cluster = self.shared.cluster_id();
-        self.forwarder.call_for(self.user, cluster, (node, address), (row.shard, row.epoch), call, patience).await
     }
 }
 

@@ -26,7 +26,7 @@ use tokio::{sync::oneshot, time::sleep};
 use self::outbox::{Line, Outgoing};
 pub(super) use self::{outbox::Outbox, starts::Starts};
 use super::{
-    Data, forwarder,
+    Data, Parcel, forwarder,
     reader::{self, Reader, Source},
 };
 use crate::{
@@ -291,15 +291,18 @@ fn send_there(data: Data, (user, poll): Outgoing) {
 
 async fn ask_there(data: &Data, user: UserId, poll: &Poll) -> Result<Answer, Error> {
     let (shared, node) = (data.shared(), poll.node);
-    let address = shared.known_map()?.node(node).map(|node| node.client_address.clone()).unwrap_or_default();
-    if address.is_empty() {
-        return Err(Error::not_applied(ErrorKind::NoQuorum, "the map has no address of a replica yet"));
-    }
     let lane = data.node.polls.to(node, || forwarder(shared))?;
     let call = v1::op::Operation::Changes(changes_request_to_wire(poll.changes()));
     // The other node answers after half of this time at the latest.
     let patience = Duration::from_micros(poll.deadline_micros.into());
-    match lane.call_for(user, shared.cluster_id(), (node, &address), (poll.shard, Epoch(0)), call, patience).await? {
+    let parcel = Parcel { to: node, shard: poll.shard, user, call, patience };
+    // Any replica has the changes, and only the leader the beginning. A detour shares its stream with calls, so no poll waits there.
+    let sent = if poll.changes().after.is_none() {
+        parcel.send(Epoch(0), shared, &lane).await
+    } else {
+        parcel.send_to(node, Epoch(0), (shared, &*shared.known_map()?), &lane).await
+    };
+    match sent? {
         v1::result::Result::Changes(changes) => changes_from_wire(changes, &poll.mailbox.range).map(Answer::Changes),
         _ => Err(misfit()),
     }

@@ -88,8 +88,7 @@ impl Kv for KvService {
         let connection = request.extensions().get::<Arc<ConnectionState>>().cloned();
         // The listener creates this state for every connection.
         let connection = connection.ok_or_else(|| Status::internal("the connection has no state"))?;
-        let answers =
-            kv_stream::open(self.data.shared(), &connection, Pass::of(request.extensions()), request.into_inner());
+        let answers = kv_stream::open(&self.data, &connection, Pass::of(request.extensions()), request.into_inner());
         Ok(Response::new(Box::pin(answers)))
     }
 

@@ -26,8 +26,10 @@ use crate::{
     connections::{
         connection_state::ConnectionState,
         response_stream::{ReplyTo, ResponseSender, ResponseStream},
+        ticket::Ticket,
     },
     convert::{error_to_status, id_from_wire, id_to_wire, map_to_wire, map_to_wire_since, operation_from_wire},
+    data::{Data, Parcel, passed_on_to},
     metrics::Method,
     shared::Shared,
 };
@@ -41,17 +43,18 @@ const LIMITED_PAUSE: Duration = Duration::from_millis(2);
 
 /// Starts a stream and the task that reads it.
 pub(crate) fn open(
-    shared: &Arc<Shared>,
+    data: &Data,
     connection: &Arc<ConnectionState>,
     pass: Pass,
     inbound: Streaming<v1::BatchRequestMessage>,
 ) -> ResponseStream {
     let (sender, messages) = ResponseSender::new(connection);
-    tokio::spawn(StreamReader { shared: Arc::clone(shared), pass, sender }.run(inbound));
+    tokio::spawn(StreamReader { shared: Arc::clone(data.shared()), data: data.clone(), pass, sender }.run(inbound));
     messages
 }
 
 struct StreamReader {
+    data: Data,
     shared: Arc<Shared>,
     sender: Arc<ResponseSender>,
     pass: Pass,
@@ -166,6 +169,9 @@ impl StreamReader {
         for op in batch.ops {
             let id = op.id;
             let method = Method::of_wire(op.operation.as_ref());
+            let detour = passed_on_to(op.epoch)
+                .filter(|_| self.pass.is_forwarded() || self.shared.tls.is_none())
+                .and_then(|to| Some((to, op.operation.clone()?)));
             let admitted = if self.sender.begin_operation() {
                 operation_from_wire(op.operation)
                     .and_then(|mut operation| Ok((admission.admit(&mut operation, UserId(op.user))?, operation)))
@@ -178,6 +184,15 @@ impl StreamReader {
                         0 => DEADLINE_MAX,
                         ms => Duration::from_millis(u64::from(ms)).min(DEADLINE_MAX),
                     };
+                    if let Some((to, call)) = detour {
+                        let user = if self.pass.is_forwarded() { UserId(op.user) } else { UserId::NOBODY };
+                        self.pass_on(
+                            id,
+                            Parcel { to, shard: ShardId(op.shard), user, call, patience: deadline },
+                            ticket,
+                        );
+                        continue;
+                    }
                     let request = Request {
                         id: RequestId(0),
                         shard: ShardId(op.shard),
@@ -208,6 +223,19 @@ impl StreamReader {
             self.sender.flush();
         }
         refused && admission.is_limited()
+    }
+
+    /// Passes an operation on to a node that the caller can't reach.
+    fn pass_on(&self, id: u64, parcel: Parcel, ticket: Option<Box<Ticket>>) {
+        let (data, sender) = (self.data.clone(), Arc::clone(&self.sender));
+        tokio::spawn(async move {
+            let result = data.pass_on(parcel).await;
+            if let Some(ticket) = ticket {
+                ticket.answered(&result);
+            }
+            sender.pass(id, result);
+            sender.flush();
+        });
     }
 
     fn refuse(&self, id: u64, method: Method, error: Error) {

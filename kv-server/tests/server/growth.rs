@@ -88,7 +88,7 @@ async fn a_new_node_gets_files_at_the_rate_and_the_cluster_splits_for_it() {
 #[tokio::test]
 async fn only_a_caller_that_asks_for_changes_gets_them() {
     let (cluster, client) = cluster(|_| {}).await;
-    let before = until(&client, |layout| layout.level == 2).await.map_version.0;
+    let before = until(&client, |layout| layout.level == Level::NEWEST.0).await.map_version.0;
     assert!(client.admin().split(kv_client::ShardId(2)).wait(Duration::from_secs(120)).await.unwrap().is_done());
     let leader = until(&client, |layout| layout.outlook.is_some()).await.shards[0].leader.unwrap();
     let mut node =

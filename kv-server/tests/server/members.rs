@@ -138,7 +138,7 @@ async fn an_older_build_takes_part_until_all_are_upgraded_and_is_kept_out_afterw
     cluster.configure(3, |config| config.settings.level = Level::NEWEST).unwrap();
     cluster.restart(3).unwrap();
     for node in 1..=3 {
-        until_level(&cluster, node, Level::MEMBERS.0).await;
+        until_level(&cluster, node, Level::NEWEST.0).await;
     }
     ready(&cluster).await;
     write_all(&client, 10..20).await;
@@ -169,8 +169,8 @@ async fn a_silent_older_node_may_be_left_out_and_is_told_to_upgrade_when_it_retu
         admin.change_node(change(3, v1::Standing::Leaving)).await.ok()
     })
     .await;
-    until_level(&cluster, 1, Level::MEMBERS.0).await;
-    until_level(&cluster, 2, Level::MEMBERS.0).await;
+    until_level(&cluster, 1, Level::NEWEST.0).await;
+    until_level(&cluster, 2, Level::NEWEST.0).await;
     cluster.restart(3).unwrap();
     // It takes that for passing, and waits.
     until("node 3 is refused", || async {
@@ -446,7 +446,7 @@ async fn a_node_finds_the_others_after_they_have_moved() {
 #[tokio::test]
 async fn shards_are_split_while_clients_write() {
     let mut cluster = cluster(3, |_| {}).await;
-    until_level(&cluster, 1, Level::MEMBERS.0).await;
+    until_level(&cluster, 1, Level::NEWEST.0).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..300).await;
     let admin = client.admin();

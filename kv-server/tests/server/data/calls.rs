@@ -75,3 +75,19 @@ async fn a_write_in_a_session_takes_effect_once_through_any_node() {
     let refusal = node(&cluster, 2).await.increment(patient(add)).await.unwrap_err();
     assert!(refusal.code() == Code::InvalidArgument && refusal.message().contains("no counter"), "{refusal}");
 }
+
+#[tokio::test]
+async fn a_node_that_is_cut_off_from_the_leader_passes_calls_on_through_a_third() {
+    let (cluster, _) = cluster(3, 1, |_| {}).await;
+    // Whichever node leads, it is cut off from another one in one of these.
+    for (one, other) in [(1, 2), (2, 3)] {
+        cluster.partition(&[one], &[other]).unwrap();
+        for id in cluster.nodes() {
+            let (mut kv, key) = (node(&cluster, id).await, Bytes::from(format!("{one}-{id}")));
+            let put = v1::PutRequest { key: key.clone(), value: "v".into(), ..Default::default() };
+            until(async || kv.put(patient(put.clone())).await.is_ok()).await;
+            assert_eq!(kv.get(get(&key)).await.unwrap().into_inner().entry.unwrap().value, "v");
+        }
+        cluster.heal();
+    }
+}

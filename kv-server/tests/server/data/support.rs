@@ -36,7 +36,7 @@ pub(crate) async fn cluster(nodes: u64, shards: u32, mut change: impl FnMut(&mut
     });
     let cluster = start.await.unwrap();
     let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap();
-    until(async || client.admin().layout().await.unwrap().level == 2).await;
+    until(async || client.admin().layout().await.unwrap().level == kv_core::level::Level::NEWEST.0).await;
     (cluster, client)
 }
 

@@ -72,7 +72,7 @@ async fn a_watch_from_before_authentication_needs_its_right_afterwards() {
     let directory = cluster.certificates().unwrap();
     let app = Caller::new(directory, Some(certified(&made(Some(directory), &["app"], name))));
     let mut news = watch(&app, &cluster, 1, &["b/"]).await;
-    until(async || admin(&cluster).layout().await.unwrap().level == 2).await;
+    until(async || admin(&cluster).layout().await.unwrap().level == kv_core::level::Level::NEWEST.0).await;
     admin(&cluster).add_user("app", Rights::default().read("a/")).await.unwrap();
     admin(&cluster).enable_authentication("admin", &["app"]).await.unwrap();
     client(&cluster, "").put("b/1", "secret").await.unwrap();

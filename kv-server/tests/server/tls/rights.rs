@@ -304,7 +304,7 @@ async fn every_operation_needs_its_right_in_a_batch_and_alone_through_any_node()
     let cluster =
         TestCluster::start_secure_with(2, Some(data.path().into()), |config| config.shards = 1).await.unwrap();
     let (users, [.., member], ports) = (users(&cluster).await, callers(&cluster), cluster.addresses(1).unwrap());
-    until(async || admin(&cluster).layout().await.unwrap().level == 2).await;
+    until(async || admin(&cluster).layout().await.unwrap().level == kv_core::level::Level::NEWEST.0).await;
     let file = std::fs::read(data.path().join("1/users")).unwrap();
     let table = kv_core::users::Users::decode(file[..file.len() - 8].to_vec().into()).unwrap();
     let id = |name: &str| table.iter().find(|user| user.name == name).unwrap().id.0;

@@ -116,7 +116,13 @@ impl World {
             // The checkers want each value to be put once.
             let put = |now: u64| {
                 let action = Action::Put(Value::new(format!("{KEY}-{now}")).expect("the value is short"));
-                let write = Write { key: key.clone(), action, condition: Condition::Always, return_previous: false, session: None };
+                let write = Write {
+                    key: key.clone(),
+                    action,
+                    condition: Condition::Always,
+                    return_previous: false,
+                    session: None,
+                };
                 Operation::Write { write, durability: Some(Durability::Sync) }
             };
             let Answer::Written { revision, .. } = self.ask_leader(put)? else { return None };

@@ -1,0 +1,113 @@
+//! The way to a node that this one can't reach, through a third node.
+//!
+//! Raft goes on while a leader reaches a majority, so a node may be cut off from a leader for hours. It then sends its calls to
+//! another node with the id of the leader in place of the epoch. That node passes them on as they are.
+//!
+//! Invariant: a call takes at most one detour, and only if it has not been sent directly.
+
+use std::time::Duration;
+
+use kv_client::forward::Forwarder;
+use kv_core::{
+    error::{Error, ErrorKind, Outcome},
+    level::Level,
+    shard_map::CheckedMap,
+    types::{Epoch, NodeId, ShardId, UserId},
+};
+use kv_proto::v1;
+
+use super::Data;
+use crate::shared::Shared;
+
+/// Marks an epoch that is the id of a node. No row has such an epoch.
+const THROUGH: u64 = 1 << 63;
+
+/// The node to which an operation with this epoch is to be passed on.
+pub(crate) fn passed_on_to(epoch: u64) -> Option<NodeId> {
+    epoch.checked_sub(THROUGH).map(NodeId)
+}
+
+/// An operation for a replica at another node.
+#[derive(Clone)]
+pub(crate) struct Parcel {
+    pub(crate) to: NodeId,
+    pub(crate) shard: ShardId,
+    pub(crate) user: UserId,
+    pub(crate) call: v1::op::Operation,
+    /// The time to wait for the answer.
+    pub(crate) patience: Duration,
+}
+
+impl Parcel {
+    /// Sends it to its node, or through another one if that can't be reached.
+    pub(super) async fn send(
+        self,
+        epoch: Epoch,
+        shared: &Shared,
+        forwarder: &Forwarder,
+    ) -> Result<v1::result::Result, Error> {
+        let (map, to) = (shared.known_map()?, self.to);
+        let is_third = |node: &NodeId| ![to, shared.node()].contains(node) && shared.starts.is_answering(*node);
+        // Older builds pass nothing on.
+        let nodes = map.map().nodes.iter().filter(|_| map.map().members.level >= Level::GENERATIONS);
+        let third = || fastrand::choice(nodes.clone().map(|node| node.node).filter(is_third).collect::<Vec<_>>());
+        let mut parcel = self;
+        let through = match (!shared.starts.is_answering(to)).then(third).flatten() {
+            Some(through) => through,
+            None => {
+                let began = tokio::time::Instant::now();
+                let result = parcel.clone().send_to(to, epoch, (shared, &map), forwarder).await;
+                match result.as_ref().is_err_and(was_not_sent).then(third).flatten() {
+                    Some(through) if began.elapsed() < parcel.patience => {
+                        parcel.patience = parcel.patience.saturating_sub(began.elapsed());
+                        through
+                    }
+                    _ => return result,
+                }
+            }
+        };
+        parcel.send_to(through, Epoch(THROUGH + to.0), (shared, &map), forwarder).await
+    }
+
+    /// Sends it on the stream to one node.
+    pub(super) async fn send_to(
+        self,
+        node: NodeId,
+        epoch: Epoch,
+        (shared, map): (&Shared, &CheckedMap),
+        forwarder: &Forwarder,
+    ) -> Result<v1::result::Result, Error> {
+        let address = map.node(node).map(|node| node.client_address.as_str()).unwrap_or_default();
+        if address.is_empty() {
+            return Err(Error::not_applied(
+                ErrorKind::NoQuorum,
+                format!("node {node} has not published its address yet"),
+            ));
+        }
+        if !shared.links.allows(shared.node(), node) {
+            return Err(Error::not_applied(ErrorKind::NoQuorum, format!("a test has cut the link to node {node}")));
+        }
+        forwarder
+            .call_for(self.user, shared.cluster_id(), (node, address), (self.shard, epoch), self.call, self.patience)
+            .await
+    }
+}
+
+/// Whether the error is that of the connection. A node that answers without a leader also says when to ask again.
+fn was_not_sent(error: &Error) -> bool {
+    (error.kind(), error.outcome()) == (ErrorKind::NoQuorum, Outcome::NotApplied) && error.retry_after_ms().is_none()
+}
+
+impl Data {
+    /// Passes an operation of another node on.
+    pub(crate) async fn pass_on(&self, parcel: Parcel) -> Result<v1::result::Result, Error> {
+        let (shared, to) = (self.shared(), parcel.to);
+        if !shared.starts.is_answering(to) {
+            let message = format!("node {to} can't be reached, also not through node {}", shared.node());
+            return Err(Error::not_applied(ErrorKind::NoQuorum, message));
+        }
+        let is_long = matches!(parcel.call, v1::op::Operation::Page(_));
+        let forwarder = if is_long { &self.node.pages } else { &self.node.calls };
+        parcel.send_to(to, Epoch(0), (shared, &*shared.known_map()?), forwarder).await
+    }
+}
