@@ -7,7 +7,7 @@
 //! to route calls of clients without a map.
 //!
 //! Time and randomness are arguments of each call. The caller provides the connections, the timer of the deadline, and
-//! the refresh of the map ([`Router::map_wanted`]).
+//! the refresh of the map ([`Router::map_wanted`], [`Router::doubts_map`]).
 
 use std::collections::BTreeMap;
 
@@ -20,6 +20,7 @@ use crate::{
 mod attempt;
 mod relay;
 mod remedy;
+mod restore;
 mod throttle;
 mod window;
 
@@ -28,6 +29,7 @@ pub use attempt::{
 };
 pub use relay::{Further, RELAY_PAUSE_MICROS, Relay};
 pub use remedy::Remedy;
+pub use restore::DISSENT_MICROS_MIN;
 pub use window::{WINDOW_MAX, Window};
 
 /// First time for which a failed node is skipped, in microseconds. It doubles with each further failure.
@@ -74,6 +76,10 @@ pub struct Router {
     health: BTreeMap<NodeId, Health>,
     /// At most one entry for a node of the map.
     throttles: BTreeMap<NodeId, throttle::Throttle>,
+    witnesses: restore::Witnesses,
+    restores: u64,
+    /// The fingerprint of the map that the last restore has replaced.
+    dropped: Option<u64>,
 }
 
 /// The recent behaviour of a node.
@@ -126,6 +132,9 @@ impl Router {
             }
         };
         self.map_wanted = false;
+        if taken {
+            self.witnesses = restore::Witnesses::of(map);
+        }
         if let (true, Some(map)) = (taken, &self.map) {
             self.health.retain(|node, _| map.node(*node).is_some());
             self.throttles.retain(|node, _| map.node(*node).is_some());

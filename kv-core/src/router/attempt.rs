@@ -183,6 +183,19 @@ impl Attempt {
         }
     }
 
+    /// Replaces a [`Decision::Send`] that the caller must not carry out, because the write's session is from before a
+    /// [restore](Router::restores). An answer in that session might be the one to another client's write.
+    #[must_use]
+    pub fn session_dropped(&mut self) -> Decision {
+        self.sent = None;
+        self.tried.clear();
+        if self.unknown {
+            let message = "the cluster was restored from a copy while the write was under way";
+            return Decision::GiveUp(Error::unknown(ErrorKind::SessionExpired, message));
+        }
+        Decision::Renew
+    }
+
     /// Whether an earlier attempt of this write may have taken effect. The current attempt is not counted.
     #[must_use]
     pub fn is_uncertain(&self) -> bool {
