@@ -33,9 +33,13 @@ async fn observe(mut leaders: Leaders) -> Result<(), Failed> {
     while seen < 3
         && let Some(leader) = leaders.next().await
     {
-        if let Some(leader) = leader? {
-            println!("{} leads with token {}", String::from_utf8_lossy(&leader.value), leader.revision);
-            seen += 1;
+        match leader {
+            Ok(Some(leader)) => {
+                println!("{} leads with token {}", String::from_utf8_lossy(&leader.value), leader.revision);
+                seen += 1;
+            }
+            Ok(None) => {}
+            Err(error) => eprintln!("the leader is not known: {error}"),
         }
     }
     Ok(())

@@ -33,8 +33,10 @@ async fn main() -> Result<(), Failed> {
         println!("in use: {:?}", visit(&client, session).await?);
     }
     while let Some(event) = sessions.next().await {
-        if matches!(event?, Event::Expired { key, .. } if key == session) {
-            break;
+        match event {
+            Ok(Event::Expired { key, .. }) if key == session => break,
+            Ok(_) => {}
+            Err(error) => eprintln!("{error}"),
         }
     }
     println!("expired: {:?}", visit(&client, session).await?);

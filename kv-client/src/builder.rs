@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kv_core::{range::KeyRange, users::is_name};
+use kv_core::{range::KeyRange, types::ClusterId, users::is_name};
 use kv_proto::limits;
 use percent_encoding::percent_decode_str;
 use tokio::time::Instant;
@@ -47,6 +47,7 @@ const CREDENTIAL: &str = "this is not an address; write kv://host:port or kv://u
 #[must_use]
 pub struct ClientBuilder {
     pub(crate) endpoints: Vec<String>,
+    pub(crate) cluster: Option<ClusterId>,
     pub(crate) deadline: Duration,
     pub(crate) connect_timeout: Duration,
     connect_deadline: Option<Duration>,
@@ -63,6 +64,7 @@ impl ClientBuilder {
     pub(crate) fn new() -> Self {
         Self {
             endpoints: Vec::new(),
+            cluster: None,
             deadline: DEADLINE_DEFAULT,
             connect_timeout: CONNECT_TIMEOUT_DEFAULT,
             connect_deadline: None,
@@ -85,6 +87,7 @@ impl ClientBuilder {
     ///
     /// `?tls=ca.pem` at the end switches [`Tls`] on, and `&cert=app.pem&key=app.key` adds the client's certificate. In the
     /// names of these files, write `%26` for `&` and `%25` for `%`. `kv://user:token@host:port` gives a [token](Self::token).
+    /// `?cluster=ID` names the [cluster](Self::cluster).
     ///
     /// # Errors
     /// `Invalid` if the text is not such a list.
@@ -98,8 +101,16 @@ impl ClientBuilder {
                 credential.split_once(':').filter(fits).ok_or_else(|| invalid(CREDENTIAL.to_owned()))?;
             (self.user, self.token, list) = (Some(user.to_owned()), Some(Secret(token.to_owned())), rest);
         }
-        self.tls = query.map(parse_query).transpose()?.or(self.tls);
+        let (tls, cluster) = query.map(parse_query).transpose()?.unwrap_or_default();
+        (self.tls, self.cluster) = (tls.or(self.tls), cluster.or(self.cluster));
         Ok(self.endpoints(parse(list)?))
+    }
+
+    /// The cluster's id, as `kv status` and [`Client::cluster_id`] show it. Nodes of other clusters are then ignored. Without
+    /// it, the client refuses addresses of several clusters, but takes any cluster if that one alone answers in time.
+    pub fn cluster(mut self, cluster: ClusterId) -> Self {
+        self.cluster = Some(cluster);
+        self
     }
 
     /// The token of a user; an empty text for none. It counts before a certificate, and is sent only over TLS or to a loopback
@@ -191,7 +202,7 @@ impl ClientBuilder {
     /// * `Invalid` if there is no address, one is malformed, a file of [`Tls`] can't be used, or a near-cache could hold nothing.
     /// * `Denied` if the nodes don't accept this client, or it does not accept them.
     /// * `Unavailable` if no node can be reached within the deadline.
-    /// * `WrongCluster` if the nodes belong to more than one cluster.
+    /// * `WrongCluster` if the nodes belong to more than one cluster, or all to others than the one that is named.
     pub async fn connect(self) -> Result<Client> {
         self.check()?;
         let deadline = Instant::now() + self.connect_deadline.unwrap_or(self.deadline).min(TIMEOUT_MAX);
@@ -248,16 +259,24 @@ fn parse(url: &str) -> Result<Vec<String>> {
         .collect()
 }
 
-/// The files in `tls=FILE&cert=FILE&key=FILE`. The certificate's file may hold the key too.
-fn parse_query(query: &str) -> Result<Tls> {
+/// The parts of `tls=FILE&cert=FILE&key=FILE&cluster=ID`. The certificate's file may hold the key too.
+fn parse_query(query: &str) -> Result<(Option<Tls>, Option<ClusterId>)> {
     let mistake = |cause: &str| invalid(format!("{cause}; write kv://host:port?tls=ca.pem&cert=app.pem&key=app.key"));
-    let (mut authorities, mut certificate, mut key) = (None, None, None);
+    let (mut authorities, mut certificate, mut key, mut cluster) = (None, None, None, None);
     for part in query.split('&').map(str::trim).filter(|part| !part.is_empty()) {
         let (name, file) = part.split_once('=').unwrap_or((part, ""));
         let place = match name {
             "tls" => &mut authorities,
             "cert" => &mut certificate,
             "key" => &mut key,
+            "cluster" => {
+                let is_id = file.len() == 32 && file.bytes().all(|digit| digit.is_ascii_hexdigit());
+                let id = u128::from_str_radix(file, 16).ok().filter(|_| is_id && cluster.is_none());
+                let advice =
+                    "`cluster` in the address must be one id: the 32 hexadecimal digits that `kv status` shows";
+                cluster = Some(ClusterId(id.ok_or_else(|| invalid(advice.to_owned()))?));
+                continue;
+            }
             _ => return Err(mistake(&format!("an address has no parameter {name:?}"))),
         };
         let file = percent_decode_str(file).decode_utf8_lossy().into_owned();
@@ -265,11 +284,16 @@ fn parse_query(query: &str) -> Result<Tls> {
             return Err(mistake(&format!("`{name}` in the address must name one file")));
         }
     }
+    if cluster.is_some() && (&authorities, &certificate, &key) == (&None, &None, &None) {
+        return Ok((None, cluster));
+    }
     let tls = Tls::new(authorities.ok_or_else(|| mistake("the address names no authority"))?);
     match (certificate, key) {
-        (Some(certificate), key) => Ok(tls.certificate(certificate.clone(), key.unwrap_or(certificate))),
+        (Some(certificate), key) => {
+            Ok((Some(tls.certificate(certificate.clone(), key.unwrap_or(certificate))), cluster))
+        }
         (None, Some(_)) => Err(mistake("the address has a key and no certificate")),
-        (None, None) => Ok(tls),
+        (None, None) => Ok((Some(tls), cluster)),
     }
 }
 
@@ -307,6 +331,19 @@ mod tests {
         assert_eq!(tls("a:1?tls=t&cert=c\r\n").unwrap(), Some(Tls::new("t").certificate("c", "c")));
         for wrong in ["a:1?", "a:1?tls", "a:1?tls=", "a:1?tsl=t", "a:1?cert=c", "a:1?tls=t&key=k", "a:1?tls=t&tls=u"] {
             assert_eq!(tls(wrong).unwrap_err().kind(), ErrorKind::Invalid, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn an_address_may_name_its_cluster() {
+        let parsed =
+            |query: &str| ClientBuilder::new().url(&format!("a:1?{query}")).map(|built| (built.tls, built.cluster));
+        let id = ClusterId(0xabc);
+        assert_eq!(parsed(&format!("cluster={id}")).unwrap(), (None, Some(id)));
+        assert_eq!(parsed(&format!("cluster={id}&tls=t")).unwrap(), (Some(Tls::new("t")), Some(id)));
+        for wrong in ["cluster", "cluster=abc", &format!("cluster={id}&cluster={id}"), &format!("cluster={id}&cert=c")]
+        {
+            assert_eq!(parsed(wrong).unwrap_err().kind(), ErrorKind::Invalid, "{wrong}");
         }
     }
 

@@ -6,6 +6,7 @@
 //! again as a sync write, and whether a write whose session has expired may go on in a new one.
 
 mod changes;
+mod claims;
 mod order;
 
 pub(crate) use order::ClusterOrder;
@@ -24,18 +25,25 @@ use crate::{
     cluster::Cluster,
     convert,
     error::{Error, ErrorKind, Outcome, Result},
-    link::{CONGESTED_RETRY_MS, LinkError},
+    link::{CONGESTED_RETRY_MS, LinkError, Ordinal},
+    lock::Claim,
     operation::{Answer, Operation, Write},
     sessions::{LastError, Opening, Stamp, Window},
     types::{Consistency, Durability, Entry},
 };
 
 impl Cluster {
-    /// Runs one operation until it has an answer, an error that retries can't resolve, or the deadline has passed.
+    /// Runs one operation until it has an answer, an error that retries can't resolve, or the deadline has passed. It
+    /// relies on the tokens of `claims`.
     ///
     /// # Errors
     /// The error of the last attempt, with the outcome of the whole operation.
-    pub(crate) async fn run(self: &Arc<Self>, operation: &Operation, deadline: Instant) -> Result<Answer> {
+    pub(crate) async fn run(
+        self: &Arc<Self>,
+        operation: &Operation,
+        claims: &[Arc<Claim>],
+        deadline: Instant,
+    ) -> Result<Answer> {
         let (kind, destination) = route(operation);
         let mut execution = Execution::new(self, kind, destination, deadline);
         let mut stamped: Option<(ShardId, Stamp)> = None;
@@ -47,7 +55,11 @@ impl Cluster {
                     stamped = Some((shard, self.take_stamp(shard, &execution).await?));
                 }
             }
-            let sending = match execution.next().await? {
+            let mut next = execution.next().await?;
+            if stamped.as_ref().is_some_and(|(_, stamp)| stamp.is_before(self.routing.restores())) {
+                next = execution.leave_session()?;
+            }
+            let sending = match next {
                 Next::Send(sending) => sending,
                 Next::Renew => {
                     if let Some((shard, stamp)) = stamped.take() {
@@ -69,7 +81,11 @@ impl Cluster {
                 _ => None,
             };
             let operation = safe.as_ref().unwrap_or(operation);
-            let Some(result) = execution.send(&sending, convert::operation(operation, stamp)).await else { continue };
+            let sent = match claims {
+                [] => execution.send(&sending, convert::operation(operation, stamp)).await,
+                _ => self.send_relying(&mut execution, &sending, convert::operation(operation, stamp), claims).await?,
+            };
+            let Some(result) = sent else { continue };
             execution.current_entry = convert::current_entry(result.as_ref());
             match convert::answer(operation, result) {
                 Ok(answer) => {
@@ -89,7 +105,7 @@ impl Cluster {
     /// Takes a stamp from the shard's session. Opens a session if there is none, and waits if too many writes are under
     /// way.
     async fn take_stamp(self: &Arc<Self>, shard: ShardId, execution: &Execution<'_>) -> Result<Stamp> {
-        let window = match self.sessions.of(shard).current() {
+        let window = match self.sessions.of(shard).current(self.routing.restores()) {
             Some(window) => window,
             None => self.session(shard, execution).await?,
         };
@@ -109,7 +125,7 @@ impl Cluster {
     async fn session(self: &Arc<Self>, shard: ShardId, execution: &Execution<'_>) -> Result<Arc<Window>> {
         let session = self.sessions.of(shard);
         loop {
-            if let Some(window) = session.current() {
+            if let Some(window) = session.current(self.routing.restores()) {
                 return Ok(window);
             }
             let opening = session.opening(|| {
@@ -147,7 +163,7 @@ impl Cluster {
             match convert::session(result) {
                 Ok(session) => {
                     execution.succeeded();
-                    return Ok(self.sessions.of(shard).opened(session));
+                    return Ok(self.sessions.of(shard).opened(session, self.routing.restores()));
                 }
                 Err(error) => execution.refused(error),
             }
@@ -198,6 +214,8 @@ enum Failure {
     NotSent,
     ConnectionLost,
     NoAnswer,
+    /// It was not sent, because the stream is newer than `streams_max`.
+    NewStream,
 }
 
 /// The state of an operation between its attempts.
@@ -214,6 +232,8 @@ struct Execution<'a> {
     /// The key's current entry, if the last answer was a conflict that included it.
     current_entry: Option<Entry>,
     was_turned_away: bool,
+    /// The newest stream on which the operation may be sent.
+    streams_max: Ordinal,
 }
 
 impl<'a> Execution<'a> {
@@ -229,6 +249,7 @@ impl<'a> Execution<'a> {
             leaderless: None,
             current_entry: None,
             was_turned_away: false,
+            streams_max: Ordinal::ANY,
         }
     }
 
@@ -244,12 +265,14 @@ impl<'a> Execution<'a> {
                     Some(Failure::Refused(error)) => Last::Refused(error),
                     Some(Failure::HeldHere(error)) => Last::HeldHere(error),
                     Some(Failure::NodeDown) => Last::NodeDown,
-                    Some(Failure::NotSent) => Last::NotSent,
+                    Some(Failure::NotSent | Failure::NewStream) => Last::NotSent,
                     Some(Failure::ConnectionLost) => Last::ConnectionLost,
                     Some(Failure::NoAnswer) => Last::NoAnswer,
                 };
                 let decision = self.attempt.next(&mut router, last, routing.time(Instant::now()), fastrand::u64(..));
-                if router.map_wanted() {
+                // No node may lead the shard because the cluster was restored, and has it elsewhere or not at all.
+                let is_astray = self.leaderless.is_some() && !matches!(decision, Decision::Send { .. });
+                if router.map_wanted() || is_astray {
                     routing.map_wanted.notify_one();
                 }
                 decision
@@ -275,6 +298,14 @@ impl<'a> Execution<'a> {
         }
     }
 
+    /// The next step of a write whose session the client has dropped.
+    fn leave_session(&mut self) -> Result<Next> {
+        match self.attempt.session_dropped() {
+            Decision::GiveUp(error) => Err(error.into()),
+            _ => Ok(Next::Renew),
+        }
+    }
+
     /// Sends the operation once. `None` if there is no result; then [`next`](Self::next) decides how to go on.
     fn send(
         &mut self,
@@ -292,9 +323,10 @@ impl<'a> Execution<'a> {
         told: Instant,
     ) -> Option<Option<v1::result::Result>> {
         let until = (Instant::now() + sending.answer_max).min(self.deadline);
+        let row = (sending.shard, sending.epoch);
         let (address, failure) = match self.cluster.link(sending.node) {
             None => (None, LinkError::NotSent("it has not announced an address for clients yet".into())),
-            Some(link) => match link.call(UserId::NOBODY, sending.shard, sending.epoch, operation, told, until).await {
+            Some(link) => match link.call(UserId::NOBODY, row, operation, self.streams_max, told, until).await {
                 Ok(result) => return Some(result),
                 Err(failure) => (Some(link.address().to_owned()), failure),
             },
@@ -327,6 +359,7 @@ impl<'a> Execution<'a> {
                 Failure::Refused(CoreError::denied(reason.to_string()))
             }
             LinkError::TimedOut => Failure::NoAnswer,
+            LinkError::NewStream => Failure::NewStream,
             LinkError::Full => Failure::HeldHere(congested("too many operations wait for one node")),
             LinkError::Congested => Failure::HeldHere(congested("the operation waited in the queue for too long")),
         });

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kv_core::{shard_map::ShardMap, watch::WatchToken};
+use kv_core::{shard_map::ShardMap, types::ClusterId, watch::WatchToken};
 use tokio::{sync::OnceCell, time::Instant};
 
 use crate::{
@@ -15,6 +15,7 @@ use crate::{
     admin::Admin,
     cluster::Cluster,
     error::{Error, ErrorKind, Result},
+    lock::Claim,
     near::{NearCache, NearCacheStatistics},
     operation::{Answer, Operation},
     requests::{Delete, Get, GetMany, Put, WaitDurable},
@@ -38,6 +39,8 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct Client {
     inner: Arc<Inner>,
+    /// The locks on whose tokens the operations of this handle rely. Handles of the application have none.
+    claims: Vec<Arc<Claim>>,
 }
 
 // A caller that panics leaves nothing half done: no code of a caller runs while the client changes its own state. The
@@ -281,6 +284,14 @@ impl Client {
         status::ask_all(self.cluster(deadline).await?).await
     }
 
+    /// The id of the cluster, for [`ClientBuilder::cluster`].
+    ///
+    /// # Errors
+    /// As [`Client::status`].
+    pub async fn cluster_id(&self) -> Result<ClusterId> {
+        Ok(self.cluster(self.instant(None)).await?.routing.cluster())
+    }
+
     /// A handle to look at the members of the cluster and to change them: to drain and remove nodes, and to move
     /// replicas and leaderships. See [`admin`](crate::admin).
     #[must_use]
@@ -298,11 +309,17 @@ impl Client {
     /// A client of a cluster. If the cluster is not found yet, the first call looks for it.
     pub(crate) fn of_cluster(settings: ClientBuilder, found: Option<Cluster>) -> Self {
         let backend = Backend::Cluster(OnceCell::new_with(found.map(Arc::new)));
-        Self { inner: Arc::new(Inner { backend, settings }) }
+        Self { inner: Arc::new(Inner { backend, settings }), claims: Vec::new() }
     }
 
     pub(crate) fn memory(memory: MemoryKv) -> Self {
-        Self { inner: Arc::new(Inner { backend: Backend::Memory(memory), settings: ClientBuilder::new() }) }
+        let inner = Arc::new(Inner { backend: Backend::Memory(memory), settings: ClientBuilder::new() });
+        Self { inner, claims: Vec::new() }
+    }
+
+    /// A handle whose operations fail if a restore has made the token of one of these locks void.
+    pub(crate) fn relying_on(&self, claims: &[Arc<Claim>]) -> Self {
+        Self { inner: self.inner.clone(), claims: claims.to_vec() }
     }
 
     pub(crate) fn consistency(&self) -> Consistency {
@@ -323,8 +340,8 @@ impl Client {
                 let deadline = self.instant(deadline);
                 let cluster = self.found(found, deadline).await?;
                 match &cluster.near {
-                    Some(near) => near.run(cluster, &operation, deadline).await,
-                    None => cluster.run(&operation, deadline).await,
+                    Some(near) => near.run(cluster, &operation, &self.claims, deadline).await,
+                    None => cluster.run(&operation, &self.claims, deadline).await,
                 }
             }
             Backend::Memory(memory) => memory.run(operation),

@@ -9,15 +9,8 @@ use kv_core::{shard_map::ShardMap, types::NodeId};
 use tokio::{runtime::Handle, task::AbortHandle, time::Instant};
 
 use crate::{
-    builder::ClientBuilder,
-    dialer::Dialer,
-    error::Result,
-    link::Link,
-    near::NearCache,
-    routing::Routing,
-    sessions::Sessions,
-    topology::{discover, keep_fresh},
-    watch::Connections,
+    builder::ClientBuilder, dialer::Dialer, discovery::discover, error::Result, link::Link, near::NearCache,
+    routing::Routing, sessions::Sessions, topology::keep_fresh, watch::Connections,
 };
 
 /// A cluster, as its client sees it.
@@ -45,8 +38,9 @@ impl Cluster {
     /// # Errors
     /// Those of [`discover`].
     pub(crate) async fn connect(settings: &ClientBuilder, deadline: Instant) -> Result<Self> {
-        let dialer = Arc::new(Dialer::new(settings)?);
-        let routing = Arc::new(discover(&settings.endpoints, &dialer, deadline).await?);
+        let dialer = Dialer::new(settings)?;
+        let routing = Arc::new(discover(&settings.endpoints, settings.cluster, &dialer, deadline).await?);
+        let dialer = Arc::new(dialer.only_to(routing.cluster()));
         let runtime = Handle::current();
         let refresh = keep_fresh(routing.clone(), settings.endpoints.clone(), dialer.clone());
         let refresh = runtime.spawn(refresh).abort_handle();

@@ -6,13 +6,17 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use kv_core::types::NodeId;
+use kv_core::types::{ClusterId, NodeId};
+use kv_proto::{
+    limits::MESSAGE_BYTES_MAX,
+    v1::{TopologyRequest, cluster_client::ClusterClient},
+};
 use rustls::ClientConfig;
 use tokio::{task::spawn_blocking, time::timeout};
 use tonic::{Extensions, Request, metadata::MetadataMap, transport::Channel};
 
 use crate::{
-    ClientBuilder, Error, ErrorKind, Tls,
+    ClientBuilder, Error, ErrorKind, Tls, convert,
     credential::{self, NEEDS_TLS, is_loopback},
     transport::{self, Dial, NotConnected},
 };
@@ -45,6 +49,8 @@ pub(crate) struct Dialer {
     tls: Option<(Tls, Mutex<Arc<ClientConfig>>)>,
     /// The token, if there is one.
     metadata: MetadataMap,
+    /// The cluster, once it is found.
+    cluster: Option<ClusterId>,
 }
 
 impl Dialer {
@@ -60,12 +66,18 @@ impl Dialer {
             keepalive: Keepalive::default(),
             tls,
             metadata: credential::metadata(settings)?,
+            cluster: None,
         })
     }
 
     /// A dialer without TLS.
     pub(crate) fn plain(timeout: Duration, keepalive: Keepalive) -> Self {
-        Self { timeout, keepalive, tls: None, metadata: MetadataMap::new() }
+        Self { timeout, keepalive, tls: None, metadata: MetadataMap::new(), cluster: None }
+    }
+
+    /// From now on [`channel`](Self::channel) refuses the nodes of other clusters.
+    pub(crate) fn only_to(self, cluster: ClusterId) -> Self {
+        Self { cluster: Some(cluster), ..self }
     }
 
     /// A request with the client's token, for a channel of this dialer.
@@ -73,13 +85,37 @@ impl Dialer {
         Request::from_parts(self.metadata(), Extensions::new(), message)
     }
 
-    /// Connects to an address.
+    /// Connects to an address, unless a node of another cluster has it now. Orders and watches don't name their cluster.
     pub(crate) async fn channel(&self, address: &str) -> Result<Channel, NotConnected> {
         self.channel_with(address, WINDOW_BYTES, WINDOW_BYTES).await
     }
 
-    /// Connects to an address, with these windows for each stream and for all together.
+    /// The same, with these windows for each stream and for all together.
     pub(crate) async fn channel_with(
+        &self,
+        address: &str,
+        stream_window_bytes: u32,
+        connection_window_bytes: u32,
+    ) -> Result<Channel, NotConnected> {
+        let channel = self.connect(address, stream_window_bytes, connection_window_bytes).await?;
+        let Some(expected) = self.cluster else { return Ok(channel) };
+        let mut client = ClusterClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        // No map has changed since this version, so the answer is short.
+        let asked = client.topology(self.request(TopologyRequest { changes_since: u64::MAX }));
+        let answer = timeout(self.timeout, asked).await.map_err(|_| self.silent())?;
+        // A node that refuses this question has no cluster yet, or will refuse the caller's own with a better reason.
+        match answer.ok().and_then(|answer| convert::cluster(&answer.get_ref().cluster)) {
+            Some(found) if found != expected => Err(foreign(found, expected)),
+            _ => Ok(channel),
+        }
+    }
+
+    /// Connects to an address, for a call that finds out the node's cluster by itself.
+    pub(crate) async fn unchecked(&self, address: &str) -> Result<Channel, NotConnected> {
+        self.connect(address, WINDOW_BYTES, WINDOW_BYTES).await
+    }
+
+    async fn connect(
         &self,
         address: &str,
         stream_window_bytes: u32,
@@ -108,6 +144,11 @@ impl Dialer {
     }
 }
 
+/// The error for a node of another cluster.
+pub(crate) fn foreign(found: ClusterId, expected: ClusterId) -> NotConnected {
+    NotConnected::Unreachable(format!("it belongs to another cluster ({found}, not {expected})"))
+}
+
 /// Reads the certificates again. Their files may be in the middle of being replaced.
 async fn newest(tls: Tls, last: &Mutex<Arc<ClientConfig>>) -> Arc<ClientConfig> {
     let loaded = spawn_blocking(move || tls.load()).await.unwrap_or_else(|error| Err(error.to_string()));
@@ -125,6 +166,6 @@ impl Dial for Dialer {
     }
 
     fn dial<'a>(&'a self, _: NodeId, address: &'a str) -> BoxFuture<'a, Result<Channel, NotConnected>> {
-        Box::pin(self.channel(address))
+        Box::pin(self.unchecked(address))
     }
 }

@@ -25,7 +25,7 @@ use tokio::{runtime::Handle, time::Instant};
 use crate::{
     CONNECT_TIMEOUT_DEFAULT, convert,
     dialer::{Dialer, Keepalive},
-    link::{CONGESTED_RETRY_MS, Host, Link, LinkError},
+    link::{CONGESTED_RETRY_MS, Host, Link, LinkError, Ordinal},
     transport::Dial,
 };
 
@@ -87,7 +87,7 @@ impl Forwarder {
     ) -> Result<v1::result::Result, Error> {
         let link = self.link(cluster, node, address);
         let deadline = Instant::now() + timeout;
-        match link.call(user, shard, epoch, operation, deadline, deadline).await {
+        match link.call(user, (shard, epoch), operation, Ordinal::ANY, deadline, deadline).await {
             Ok(Some(v1::result::Result::Error(mut detail))) => {
                 let entry = detail.current_entry.take().and_then(entry);
                 let error = convert::error(detail);
@@ -151,7 +151,7 @@ fn error(node: NodeId, failure: LinkError) -> Error {
         }
         LinkError::Denied(reason) => Error::denied(reason.to_string()),
         LinkError::TimedOut => Error::unknown(ErrorKind::Timeout, format!("node {node} did not answer in time")),
-        LinkError::Full | LinkError::Congested => {
+        LinkError::Full | LinkError::Congested | LinkError::NewStream => {
             Error::overloaded(format!("too many operations wait for node {node}, which leads"), CONGESTED_RETRY_MS)
         }
     }

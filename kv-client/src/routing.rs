@@ -17,7 +17,11 @@ use kv_core::{
 use kv_proto::v1;
 use tokio::{sync::Notify, time::Instant};
 
-use crate::{addresses::NodeAddresses, convert, link::Host};
+use crate::{
+    addresses::NodeAddresses,
+    convert,
+    link::{Host, Ordinal, Streams},
+};
 
 /// The router of a client, shared by its calls and its links.
 #[derive(Debug)]
@@ -27,8 +31,14 @@ pub(crate) struct Routing {
     addresses: Mutex<NodeAddresses>,
     /// Grows whenever a node's address may have changed.
     addresses_version: AtomicU64,
-    /// Changes did not apply to the known map.
+    /// Changes did not apply to the known map, or it may be one of before a restore.
     needs_whole_map: AtomicBool,
+    /// The streams of the client's links.
+    pub(crate) streams: Streams,
+    /// [`Router::restores`], for callers that don't hold the router.
+    restores: AtomicU64,
+    /// How often the cluster may have been restored.
+    gaps: AtomicU64,
     epoch: Instant,
     /// Notified when a newer map was taken.
     pub(crate) map_changed: Notify,
@@ -45,6 +55,9 @@ impl Routing {
             addresses: Mutex::default(),
             addresses_version: AtomicU64::new(0),
             needs_whole_map: AtomicBool::new(false),
+            streams: Streams::default(),
+            restores: AtomicU64::new(0),
+            gaps: AtomicU64::new(0),
             epoch: Instant::now(),
             map_changed: Notify::new(),
             map_wanted: Notify::new(),
@@ -119,9 +132,60 @@ impl Routing {
         self.router().address(node).unwrap_or_default().to_owned()
     }
 
-    /// The version since which the changes of the map are enough; 0 if the whole map is needed.
-    pub(crate) fn changes_since(&self) -> u64 {
-        if self.needs_whole_map.load(Ordering::Relaxed) { 0 } else { self.router().map_version().0 }
+    /// How often the map was dropped for that of a restored cluster. Sessions from before must not be used.
+    pub(crate) fn restores(&self) -> u64 {
+        self.restores.load(Ordering::Acquire)
+    }
+
+    /// Grows whenever the cluster may have been restored: the client has connected again after it had lost all its streams.
+    pub(crate) fn gaps(&self) -> u64 {
+        self.gaps.load(Ordering::Acquire) + self.restores()
+    }
+
+    fn bridged_gap(&self) {
+        self.gaps.fetch_add(1, Ordering::AcqRel);
+        self.want_whole_map();
+    }
+
+    /// Has all nodes asked for their whole maps, because changes can't show that the known one is wrong.
+    pub(crate) fn want_whole_map(&self) {
+        self.needs_whole_map.store(true, Ordering::Relaxed);
+        self.map_wanted.notify_one();
+    }
+
+    /// Whether some node contradicts the map.
+    pub(crate) fn doubts_map(&self) -> bool {
+        self.router().doubts_map(self.time(Instant::now()))
+    }
+
+    /// The version since which the changes of the map are enough for the next fetch; 0 if it needs whole maps.
+    pub(crate) fn take_changes_since(&self) -> u64 {
+        let is_whole = self.needs_whole_map.swap(false, Ordering::Relaxed) || self.doubts_map();
+        if is_whole { 0 } else { self.router().map_version().0 }
+    }
+
+    /// Takes the answer of a node that was asked for its map. An older map counts too, since it may show a restore.
+    ///
+    /// # Errors
+    /// As [`take`](Self::take).
+    pub(crate) fn hear(&self, node: NodeId, map: v1::ShardMap) -> Result<(), String> {
+        if let Some(base) = &map.base {
+            if map.version < base.since {
+                self.want_whole_map();
+            }
+            return self.take(map);
+        }
+        let mut router = self.router();
+        let taken = router.hear_map(node, &convert::map(map), self.time(Instant::now()));
+        let restores = router.restores();
+        if self.restores.swap(restores, Ordering::AcqRel) != restores {
+            tracing::warn!(
+                "most nodes have an older map, as after a restore; the client drops its map and its sessions"
+            );
+        }
+        drop(router);
+        self.tell_if(taken.map_err(|error| error.to_string())?);
+        Ok(())
     }
 
     /// Takes a map or its changes, if they are newer. If changes don't apply, the whole map is fetched.
@@ -133,21 +197,21 @@ impl Routing {
             (Some(v1::MapBase { since, nodes_hash }), changed) => {
                 let changes = MapChanges { since: MapVersion(since), changed, nodes_hash };
                 self.router().take_changes(&changes).unwrap_or_else(|_| {
-                    self.needs_whole_map.store(true, Ordering::Relaxed);
-                    self.map_wanted.notify_one();
+                    self.want_whole_map();
                     false
                 })
             }
-            (None, map) => {
-                self.needs_whole_map.store(false, Ordering::Relaxed);
-                self.router().take_map(&map).map_err(|error| error.to_string())?
-            }
+            (None, map) => self.router().take_map(&map).map_err(|error| error.to_string())?,
         };
-        if taken {
+        self.tell_if(taken);
+        Ok(())
+    }
+
+    fn tell_if(&self, is_map_new: bool) {
+        if is_map_new {
             self.addresses_version.fetch_add(1, Ordering::AcqRel);
             self.map_changed.notify_waiters();
         }
-        Ok(())
     }
 
     fn addresses(&self) -> MutexGuard<'_, NodeAddresses> {
@@ -169,5 +233,17 @@ impl Host for Routing {
     fn heard(&self, node: NodeId) {
         let now = self.time(Instant::now());
         self.router().node_answered(node, now);
+    }
+
+    fn stream_opened(&self, stream: Ordinal) {
+        if self.streams.opened(stream) {
+            self.bridged_gap();
+        }
+    }
+
+    fn stream_ended(&self, stream: Ordinal, alive_at: Ordinal) {
+        if self.streams.ended(stream, alive_at) {
+            self.bridged_gap();
+        }
     }
 }

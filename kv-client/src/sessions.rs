@@ -95,9 +95,9 @@ impl Opening {
 }
 
 impl ShardSession {
-    /// The session in use.
-    pub(crate) fn current(&self) -> Option<Arc<Window>> {
-        lock(&self.current).clone()
+    /// The session in use, unless the client has noticed more restores than when it was opened.
+    pub(crate) fn current(&self, restores: u64) -> Option<Arc<Window>> {
+        lock(&self.current).clone().filter(|window| window.restores >= restores)
     }
 
     /// The opening under way. Begins one if there is none.
@@ -110,8 +110,8 @@ impl ShardSession {
     }
 
     /// Makes a newly opened session the current one.
-    pub(crate) fn opened(&self, session: u64) -> Arc<Window> {
-        let window = Arc::new(Window { session, sequences: Mutex::default(), room: Notify::new() });
+    pub(crate) fn opened(&self, session: u64, restores: u64) -> Arc<Window> {
+        let window = Arc::new(Window { session, restores, sequences: Mutex::default(), room: Notify::new() });
         *lock(&self.current) = Some(window.clone());
         window
     }
@@ -129,6 +129,8 @@ impl ShardSession {
 #[derive(Debug)]
 pub(crate) struct Window {
     session: u64,
+    /// The restores that the client had noticed at its opening.
+    restores: u64,
     sequences: Mutex<Sequences>,
     room: Notify,
 }
@@ -177,6 +179,11 @@ impl Stamp {
         self.window.session
     }
 
+    /// Whether the session is from before the last of these restores.
+    pub(crate) fn is_before(&self, restores: u64) -> bool {
+        self.window.restores < restores
+    }
+
     /// The stamp as a message. The floor is the current one, which may have risen since the last attempt.
     pub(crate) fn to_wire(&self) -> v1::SessionStamp {
         let floor = lock(&self.window.sequences).floor();
@@ -203,7 +210,7 @@ mod tests {
 
     #[test]
     fn a_place_that_is_dropped_is_closed() {
-        let window = ShardSession::default().opened(7);
+        let window = ShardSession::default().opened(7, 0);
         let stamps: Vec<_> = (0..4).map(|_| window.take().unwrap()).collect();
         let [first, second, third, fourth] = <[Stamp; 4]>::try_from(stamps).unwrap();
         assert_eq!(fourth.to_wire(), v1::SessionStamp { session: 7, sequence: 4, floor: 1 });
@@ -218,7 +225,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_full_window_waits_for_its_floor() {
-        let window = ShardSession::default().opened(1);
+        let window = ShardSession::default().opened(1, 0);
         let first = window.take().unwrap();
         let rest: Vec<_> = (1..WINDOW_MAX).map(|_| window.take().unwrap()).collect();
         assert!(window.take().is_none());
@@ -234,11 +241,11 @@ mod tests {
     #[test]
     fn only_the_session_that_expired_is_given_up() {
         let shard = ShardSession::default();
-        shard.opened(1);
+        shard.opened(1, 0);
         shard.expired(1);
-        assert!(shard.current().is_none());
-        shard.opened(2);
+        assert!(shard.current(0).is_none());
+        shard.opened(2, 0);
         shard.expired(1);
-        assert!(shard.current().is_some());
+        assert!(shard.current(0).is_some() && shard.current(1).is_none());
     }
 }

@@ -19,6 +19,7 @@ use crate::{
     Client,
     error::{Error, ErrorKind, Outcome},
     requests::Change,
+    rounds::Rounds,
     types::{Consistency, Durability, Entry, Receipt, Revision},
 };
 
@@ -74,7 +75,7 @@ impl<'a, E: From<Error>> Update<'a, E> {
         // write.
         let read = || client.get(&key).consistency(Consistency::Linearizable).deadline(left()).into_future();
         let mut held = read().await?;
-        let mut conflicts = 0;
+        let (mut rounds, mut conflicts) = (Rounds::within(left()), 0);
         loop {
             let next = decide(held.as_ref())?;
             let conflict = match write(&client, &key, next, held, conflicts > 0, left()).await {
@@ -84,7 +85,7 @@ impl<'a, E: From<Error>> Update<'a, E> {
             };
             let pause = pause(conflicts);
             conflicts += 1;
-            if pause >= left() {
+            if !rounds.has_time_after(pause) {
                 let message = format!("other writers changed the key {conflicts} times before the deadline");
                 return Err(Error::not_applied(ErrorKind::Timeout, message).into());
             }

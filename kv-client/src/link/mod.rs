@@ -11,6 +11,7 @@
 mod outgoing;
 mod pacing;
 mod shared;
+mod streams;
 mod task;
 
 use std::{sync::Arc, time::Duration};
@@ -21,6 +22,7 @@ use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle, time::Instant};
 
 use crate::transport::Dial;
 use shared::{Pending, Shared};
+pub(crate) use streams::{Ordinal, Streams};
 
 /// Most operations in the queue of one link, not counting those already sent. The next one is refused as overloaded.
 pub(crate) const QUEUE_OPERATIONS_MAX: usize = 65_536;
@@ -36,6 +38,10 @@ pub(crate) trait Host: Send + Sync + 'static {
     fn take_map(&self, map: v1::ShardMap);
     /// Called when any message has come from the node, even if no caller waits for it any more.
     fn heard(&self, _node: NodeId) {}
+    /// Called before the first operation is sent on a stream.
+    fn stream_opened(&self, _stream: Ordinal) {}
+    /// Called at the end of a stream, whose last message came when `alive_at` was the newest.
+    fn stream_ended(&self, _stream: Ordinal, _alive_at: Ordinal) {}
 }
 
 /// Why a call on a link has no result.
@@ -55,6 +61,8 @@ pub(crate) enum LinkError {
     TimedOut,
     /// The time was up while the operation was still in the queue. It was not sent.
     Congested,
+    /// The stream is newer than the caller allows. The operation was not sent.
+    NewStream,
 }
 
 /// One connection to one node.
@@ -89,6 +97,7 @@ impl Link {
     }
 
     /// Sends one operation and waits for its result until `until`. The node is told `deadline`. Only a member names a `user`.
+    /// It is sent on no stream that is newer than `streams_max`.
     ///
     /// Dropping the future takes the operation out of the queue, if it is still there.
     ///
@@ -97,15 +106,16 @@ impl Link {
     pub(crate) async fn call(
         &self,
         user: UserId,
-        shard: ShardId,
-        epoch: Epoch,
+        (shard, epoch): (ShardId, Epoch),
         operation: v1::op::Operation,
+        streams_max: Ordinal,
         deadline: Instant,
         until: Instant,
     ) -> Result<Option<v1::result::Result>, LinkError> {
         let (reply, mut result) = oneshot::channel();
         let (bytes, is_urgent) = (bytes_about(&operation), !is_sync_write(&operation));
-        let number = self.shared.push(Pending { user, shard, epoch, operation, deadline, bytes, is_urgent, reply })?;
+        let pending = Pending { user, shard, epoch, operation, deadline, streams_max, bytes, is_urgent, reply };
+        let number = self.shared.push(pending)?;
         if let Ok(received) = tokio::time::timeout_at(until, &mut result).await {
             return received.unwrap_or_else(|_| Err(LinkError::Broken("the client was closed".into())));
         }

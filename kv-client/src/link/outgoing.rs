@@ -70,7 +70,7 @@ mod tests {
     use tokio::{runtime::RuntimeFlavor, sync::oneshot};
 
     use super::{
-        super::{pacing::OUTSTANDING_HELD_MIN, shared::Pending},
+        super::{Ordinal, pacing::OUTSTANDING_HELD_MIN, shared::Pending},
         *,
     };
 
@@ -80,7 +80,7 @@ mod tests {
         shared.begin(1);
         let mut outgoing = Outgoing::new(v1::Hello::default(), 1, Arc::clone(&shared));
         assert!(matches!(outgoing.next().await.unwrap().message, Some(Message::Hello(_))));
-        shared.opened(100);
+        shared.opened(Ordinal::draw(), 100);
         (shared, outgoing)
     }
 
@@ -106,6 +106,7 @@ mod tests {
             epoch: Epoch(1),
             operation,
             deadline,
+            streams_max: Ordinal::ANY,
             bytes: 100,
             is_urgent,
             reply,

@@ -19,7 +19,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{LinkError, QUEUE_OPERATIONS_MAX, pacing::Pacing};
+use super::{LinkError, Ordinal, QUEUE_OPERATIONS_MAX, pacing::Pacing};
 
 /// The channel that completes a caller.
 pub(super) type Reply = oneshot::Sender<Result<Option<v1::result::Result>, LinkError>>;
@@ -32,6 +32,7 @@ pub(super) struct Pending {
     pub(super) epoch: Epoch,
     pub(super) operation: v1::op::Operation,
     pub(super) deadline: Instant,
+    pub(super) streams_max: Ordinal,
     pub(super) bytes: usize,
     /// Whether the operation is neither held back nor lets others be held back.
     pub(super) is_urgent: bool,
@@ -63,6 +64,8 @@ pub(super) struct Shared {
 struct State {
     /// The number of the newest stream. Older ones must take no operations.
     stream: u64,
+    /// Its place among all streams, from Welcome on.
+    ordinal: Ordinal,
     /// Most operations that may be outstanding on it; `None` before Welcome.
     outstanding_max: Option<usize>,
     queue: VecDeque<Pending>,
@@ -83,6 +86,7 @@ impl Shared {
     pub(super) fn new(flavor: RuntimeFlavor) -> Self {
         let state = State {
             stream: 0,
+            ordinal: Ordinal::ANY,
             outstanding_max: None,
             queue: VecDeque::new(),
             entered: 0,
@@ -140,9 +144,9 @@ impl Shared {
     }
 
     /// Records that the node has welcomed the newest stream: operations may be sent on it.
-    pub(super) fn opened(&self, outstanding_max: usize) {
+    pub(super) fn opened(&self, ordinal: Ordinal, outstanding_max: usize) {
         let mut state = self.lock();
-        state.outstanding_max = Some(outstanding_max);
+        (state.ordinal, state.outstanding_max) = (ordinal, Some(outstanding_max));
         wake(state);
     }
 
@@ -171,6 +175,10 @@ impl Shared {
             let Some(next) = state.queue.pop_front() else { break };
             // The caller has stopped waiting, and relies on the operation not being sent any more.
             if next.reply.is_closed() {
+                continue;
+            }
+            if next.streams_max < state.ordinal {
+                let _gone = next.reply.send(Err(LinkError::NewStream));
                 continue;
             }
             bytes += next.bytes;

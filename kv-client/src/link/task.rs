@@ -12,7 +12,7 @@ use kv_proto::{
 use tokio::time::timeout;
 use tonic::{Extensions, Request, Streaming};
 
-use super::{Host, outgoing::Outgoing, shared::Shared};
+use super::{Host, Ordinal, outgoing::Outgoing, shared::Shared};
 use crate::{convert, transport::Dial};
 
 /// The data of a link's task.
@@ -25,6 +25,20 @@ pub(super) struct Task {
     pub(super) host: Arc<dyn Host>,
 }
 
+/// A stream that the node has welcomed. The host hears of its end, also if the task is aborted.
+struct Open<'a> {
+    incoming: Streaming<v1::BatchResponseMessage>,
+    host: &'a dyn Host,
+    ordinal: Ordinal,
+    alive_at: Ordinal,
+}
+
+impl Drop for Open<'_> {
+    fn drop(&mut self) {
+        self.host.stream_ended(self.ordinal, self.alive_at);
+    }
+}
+
 impl Task {
     /// Runs until the link is dropped. There is no delay between attempts: the router sends no operations to a node
     /// that has just failed, and without operations the task does not connect.
@@ -35,7 +49,7 @@ impl Task {
                 .await
                 .unwrap_or_else(|_| Err(format!("no answer within {:?}", self.connect_timeout)));
             let reason = match opened {
-                Ok(incoming) => self.read(incoming).await,
+                Ok(open) => self.read(open).await,
                 Err(reason) => reason,
             };
             tracing::debug!(node = %self.node, address = self.address, reason, "no stream");
@@ -44,7 +58,7 @@ impl Task {
     }
 
     /// Connects, opens the stream and waits for Welcome.
-    async fn open(&self, stream: u64) -> Result<Streaming<v1::BatchResponseMessage>, String> {
+    async fn open(&self, stream: u64) -> Result<Open<'_>, String> {
         let channel = self.dialer.dial(self.node, &self.address).await.map_err(|reason| reason.to_string())?;
         let (cluster, map_version) = self.host.known();
         let cluster = cluster.0.to_be_bytes().to_vec().into();
@@ -69,15 +83,18 @@ impl Task {
             self.host.take_map(map);
         }
         let allowed = welcome.limits.map_or(OUTSTANDING_MAX, |limits| limits.outstanding_max as usize);
-        self.shared.opened(allowed.clamp(1, OUTSTANDING_MAX));
-        Ok(incoming)
+        let ordinal = Ordinal::draw();
+        self.host.stream_opened(ordinal);
+        self.shared.opened(ordinal, allowed.clamp(1, OUTSTANDING_MAX));
+        Ok(Open { incoming, host: &*self.host, ordinal, alive_at: ordinal })
     }
 
     /// Reads results until the stream ends, and returns the reason.
-    async fn read(&self, mut incoming: Streaming<v1::BatchResponseMessage>) -> String {
+    async fn read(&self, mut open: Open<'_>) -> String {
         loop {
-            match incoming.message().await {
+            match open.incoming.message().await {
                 Ok(Some(v1::BatchResponseMessage { message: Some(Message::Batch(batch)) })) => {
+                    open.alive_at = Ordinal::newest();
                     self.host.heard(self.node);
                     // The map first, so that callers that are redirected already find the newer one.
                     if let Some(map) = batch.map {

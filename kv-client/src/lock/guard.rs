@@ -1,20 +1,10 @@
 //! A lock that is held: its renewals, its loss and its release.
-//!
-//! Invariant: the holder counts the time to live from when it sent a write, and the store from when it took it. So the
-//! holder knows of the loss before the store gives the lock to another.
-//!
-//! Invariant: a lock that was lost stays lost, even if a late renewal succeeds.
 
-use std::{future::Future, time::Duration};
+use std::{future::Future, slice, sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use tokio::{
-    runtime::Handle,
-    sync::watch,
-    task::AbortHandle,
-    time::{Instant, sleep, sleep_until},
-};
+use tokio::{runtime::Handle, task::AbortHandle, time::sleep};
 
+use super::claim::{Claim, Moment};
 use crate::{
     Client,
     error::{Error, ErrorKind, Result, shown},
@@ -30,54 +20,50 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {
-    held: Held,
+    /// It relies on the claim.
+    client: Client,
+    claim: Arc<Claim>,
     runtime: Handle,
     renewals: AbortHandle,
     is_released: bool,
 }
 
-#[derive(Clone, Debug)]
-struct Held {
-    client: Client,
-    name: Bytes,
-    token: Revision,
-    ttl: Duration,
-    /// The time until which the lock is certain; `None` once it is lost or released.
-    until: watch::Sender<Option<Instant>>,
-}
-
 impl LockGuard {
     /// The guard of a lock whose time to live was set by a write that left at `sent`.
-    pub(super) fn new(client: Client, name: Bytes, token: Revision, ttl: Duration, sent: Instant) -> Self {
-        let held = Held { client, name, token, ttl, until: watch::Sender::new(Some(certain_until(sent, ttl))) };
-        let runtime = Handle::current();
-        let renewals = runtime.spawn(held.clone().keep(sent)).abort_handle();
-        Self { held, runtime, renewals, is_released: false }
+    pub(super) fn new(client: &Client, claim: Arc<Claim>, sent: Moment) -> Self {
+        let (client, runtime) = (client.relying_on(slice::from_ref(&claim)), Handle::current());
+        let renewals = runtime.spawn(keep(client.clone(), claim.clone(), sent)).abort_handle();
+        Self { client, claim, runtime, renewals, is_released: false }
+    }
+
+    pub(crate) fn claim(&self) -> Arc<Claim> {
+        self.claim.clone()
     }
 
     /// The lock's name, which is its key.
     #[must_use]
     pub fn name(&self) -> &[u8] {
-        &self.held.name
+        &self.claim.name
     }
 
     /// The fencing token: the revision of the put that took the lock. Each later holder of this lock has a greater one.
     #[must_use]
     pub fn token(&self) -> Revision {
-        self.held.token
+        self.claim.token
     }
 
     /// Whether the lock is lost: see [`LockGuard::lost`].
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        self.held.left().is_none()
+        self.claim.left().is_none()
     }
 
     /// Completes when the lock is lost or released. The future does not borrow the guard.
     ///
-    /// The lock is lost when no renewal has succeeded for its time to live; that is before the store lets it expire. It is
-    /// also lost if another client deletes or overwrites its key. The next renewal notices that, within a third of the time
-    /// to live.
+    /// The lock is lost when no renewal has succeeded for its time to live; that is before the store lets it expire. A
+    /// suspend of the machine counts, and so does a step forward of its clock. The lock is also lost if another client
+    /// deletes or overwrites its key, or the cluster is restored from a copy that lacks it. The next renewal notices that,
+    /// within a third of the time to live.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
@@ -91,15 +77,7 @@ impl LockGuard {
     /// # Ok(()) }
     /// ```
     pub fn lost(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut changes = self.held.until.subscribe();
-        async move {
-            loop {
-                let Some(until) = changes.borrow_and_update().filter(|until| Instant::now() < *until) else { return };
-                if let Ok(Err(_closed)) = tokio::time::timeout_at(until, changes.changed()).await {
-                    return;
-                }
-            }
-        }
+        self.claim().ended()
     }
 
     /// Releases the lock, and waits until the store has done so. It never touches the lock of a later holder.
@@ -122,8 +100,8 @@ impl LockGuard {
     /// Ends the renewals, and returns the delete that frees the lock.
     fn give_up(&self) -> Delete {
         self.renewals.abort();
-        self.held.until.send_replace(None);
-        self.held.client.delete(&self.held.name).if_revision(self.held.token).durability(Durability::Sync)
+        self.claim.end();
+        self.client.delete(self.name()).if_revision(self.token()).durability(Durability::Sync)
     }
 }
 
@@ -135,40 +113,23 @@ impl Drop for LockGuard {
     }
 }
 
-impl Held {
-    /// The time for which the lock is still certain.
-    fn left(&self) -> Option<Duration> {
-        // The clock is read while the value is borrowed, so no renewal comes between.
-        self.until
-            .borrow()
-            .and_then(|until| until.checked_duration_since(Instant::now()))
-            .filter(|left| !left.is_zero())
-    }
-
-    /// Renews the lock until it is lost.
-    async fn keep(self, mut sent: Instant) {
-        loop {
-            sleep_until(sent + self.ttl / 3).await;
-            let Some(left) = self.left() else { break };
-            let now = Instant::now();
-            match self.client.renew(&self.name, self.ttl).if_revision(self.token).deadline(left).await {
-                Ok(_) => {
-                    sent = now;
-                    let renewed = certain_until(sent, self.ttl);
-                    self.until.send_modify(|until| *until = until.filter(|old| Instant::now() < *old).map(|_| renewed));
-                }
-                Err(error) if error.kind() == ErrorKind::Conflict => break,
-                Err(error) => {
-                    tracing::warn!(lock = shown(&self.name), %error, "a lock could not be renewed");
-                    sleep((self.ttl / 20).min(PAUSE_MAX)).await;
-                }
+/// Renews the lock until it is lost.
+async fn keep(client: Client, claim: Arc<Claim>, mut sent: Moment) {
+    loop {
+        sent.until(claim.ttl / 3).await;
+        let Some(left) = claim.left() else { break };
+        let now = Moment::now();
+        match client.renew(&claim.name, claim.ttl).if_revision(claim.token).deadline(left).await {
+            Ok(_) => {
+                sent = now;
+                claim.renew(sent);
+            }
+            Err(error) if error.kind() == ErrorKind::Conflict => break,
+            Err(error) => {
+                tracing::warn!(lock = shown(&claim.name), %error, "a lock could not be renewed");
+                sleep((claim.ttl / 20).min(PAUSE_MAX)).await;
             }
         }
-        self.until.send_replace(None);
     }
-}
-
-/// The end of a time to live that began at `sent` or later. A hundredth is left for clocks that run at different rates.
-fn certain_until(sent: Instant, ttl: Duration) -> Instant {
-    sent + (ttl - ttl / 100)
+    claim.end();
 }

@@ -6,14 +6,18 @@
 //! A put with an unknown outcome may have taken the lock. If the value is unique, a read shows that, and the contender goes
 //! on as the holder. Otherwise it waits like all others until the time to live has ended.
 
+mod claim;
 mod election;
 mod guard;
 
-use std::{future::IntoFuture, time::Duration};
+use std::{future::IntoFuture, pin::pin, slice, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, timeout};
 
+pub(crate) use self::claim::Claim;
+use self::claim::Moment;
 pub use self::{
     election::{Election, Leaders},
     guard::LockGuard,
@@ -111,18 +115,35 @@ impl Lock {
         self
     }
 
-    async fn acquire(self) -> Result<LockGuard> {
+    /// Waits for the lock unless `stop` completes first; then the result is `None`. An attempt that is under way is
+    /// completed, and a lock that it has won is released before this returns. Dropping the future does the same in the
+    /// background, which is too late for a process that ends.
+    ///
+    /// # Errors
+    /// As [`Client::lock`] and [`LockGuard::release`].
+    pub async fn unless(self, stop: impl Future<Output = ()>) -> Result<Option<LockGuard>> {
+        let stop = stop.shared();
+        let acquired = self.acquire(stop.clone()).await;
+        match (acquired, stop.now_or_never()) {
+            (acquired, None) => acquired.map(Some),
+            (Ok(guard), Some(())) => guard.release().await.map(|()| None),
+            (Err(error), Some(())) if error.outcome() == Outcome::Unknown => Err(error),
+            (Err(_), Some(())) => Ok(None),
+        }
+    }
+
+    async fn acquire(self, stop: impl Future<Output = ()>) -> Result<LockGuard> {
         let mut unknown_at = None;
         let ttl = self.ttl;
-        let acquired = self.contend(&mut unknown_at).await;
+        let acquired = self.contend(&mut unknown_at, stop).await;
         // A put of unknown outcome may hold the lock for its time to live, whatever later attempts were told.
         let may_hold = unknown_at.is_some_and(|at| at.elapsed() < ttl);
         acquired.map_err(|error| if may_hold { error.with_outcome(Outcome::Unknown) } else { error })
     }
 
-    /// Tries until the wait is over. Notes when an attempt last ended with an unknown outcome.
-    async fn contend(self, unknown_at: &mut Option<Instant>) -> Result<LockGuard> {
-        let (began, lock) = (Instant::now(), std::sync::Arc::new(self));
+    /// Tries until the wait is over or `stop` completes. Notes when an attempt last ended with an unknown outcome.
+    async fn contend(self, unknown_at: &mut Option<Instant>, stop: impl Future<Output = ()>) -> Result<LockGuard> {
+        let (began, lock, mut stop) = (Instant::now(), Arc::new(self), pin!(stop));
         let left = || lock.wait.saturating_sub(began.elapsed());
         let (mut watching, mut is_uncertain) = (None, false);
         loop {
@@ -146,20 +167,24 @@ impl Lock {
             if left().is_zero() {
                 return Err(error);
             }
-            match timeout(left(), lock.until_worth_trying(&error, &mut watching)).await {
-                Ok(waited) => waited?,
-                Err(_) => return Err(error),
-            }
+            let waited = tokio::select! {
+                biased;
+                () = &mut stop => None,
+                waited = timeout(left(), lock.until_worth_trying(&error, &mut watching)) => waited.ok(),
+            };
+            waited.ok_or(error)??;
         }
     }
 
     /// Tries once. `is_uncertain` says whether an earlier attempt may have taken the lock.
     async fn attempt(&self, is_uncertain: bool) -> Result<LockGuard> {
-        let sent = Instant::now();
+        let sent = Moment::now();
         let put =
             self.client.put(&self.name, self.value.clone()).if_absent().ttl(self.ttl).durability(Durability::Sync);
         let error = match put.await.map(|receipt| receipt.revision) {
-            Ok(Some(token)) if sent.elapsed() < self.ttl / 3 => return Ok(self.guard(token, sent)),
+            Ok(Some(token)) if sent.elapsed() < self.ttl / 3 => {
+                return Ok(LockGuard::new(&self.client, self.claim(token, sent), sent));
+            }
             Ok(Some(token)) => return self.confirm(token).await,
             Ok(None) => Error::not_applied(ErrorKind::Internal, "a sync write was answered before it was decided")
                 .with_outcome(Outcome::Unknown),
@@ -178,13 +203,15 @@ impl Lock {
 
     /// Renews a lock that this contender took some time ago, so that the guard begins with a whole time to live.
     async fn confirm(&self, token: Revision) -> Result<LockGuard> {
-        let sent = Instant::now();
-        let renewed = self.client.renew(&self.name, self.ttl).if_revision(token).await;
+        let sent = Moment::now();
+        let claim = self.claim(token, sent);
+        let renewed =
+            self.client.relying_on(slice::from_ref(&claim)).renew(&self.name, self.ttl).if_revision(token).await;
         // Whatever the renewal did, the put has happened.
         renewed.map_err(|error| {
             if error.kind() == ErrorKind::Conflict { error } else { error.with_outcome(Outcome::Unknown) }
         })?;
-        let guard = self.guard(token, sent);
+        let guard = LockGuard::new(&self.client, claim, sent);
         if guard.is_lost() {
             let message = "the cluster answers more slowly than the lock's time to live; set a longer one";
             return Err(Error::not_applied(ErrorKind::Timeout, message).with_outcome(Outcome::Unknown));
@@ -192,8 +219,8 @@ impl Lock {
         Ok(guard)
     }
 
-    fn guard(&self, token: Revision, sent: Instant) -> LockGuard {
-        LockGuard::new(self.client.clone(), self.name.clone(), token, self.ttl, sent)
+    fn claim(&self, token: Revision, sent: Moment) -> Arc<Claim> {
+        Arc::new(Claim::new(self.name.clone(), self.value.clone(), self.ttl, token, sent))
     }
 
     fn held(&self, conflict: &Error) -> Error {
@@ -242,6 +269,21 @@ impl IntoFuture for Lock {
     type IntoFuture = Call<Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.acquire())
+        Box::pin(self.acquire(std::future::pending()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::MemoryKv;
+
+    #[tokio::test]
+    async fn a_contender_that_is_stopped_leaves_no_lock_and_takes_none_away() {
+        let client = MemoryKv::new().client();
+        assert!(client.lock("a").unless(async {}).await.unwrap().is_none());
+        assert_eq!(client.get("a").await.unwrap(), None, "it had won");
+        let guard = client.lock("a").unless(std::future::pending()).await.unwrap().unwrap();
+        assert!(client.lock("a").unless(tokio::task::yield_now()).await.unwrap().is_none());
+        guard.release().await.unwrap();
     }
 }

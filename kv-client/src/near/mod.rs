@@ -4,6 +4,9 @@
 //!
 //! The tasks ask the shards for their changes directly, as a node does for a watch. A `Watch` call can't prove an age: it does
 //! not say when its news was current, and its token moves only every 5 seconds while other keys change.
+//!
+//! A restored cluster gives revisions again, so they can't show what it has lost. The cache is emptied whenever the client
+//! has been without any connection.
 
 mod clock;
 mod state;
@@ -33,6 +36,7 @@ use crate::{
     DEADLINE_DEFAULT,
     cluster::Cluster,
     error::{Error, ErrorKind, Result},
+    lock::Claim,
     operation::{Answer, Operation},
     types::{Consistency, Read},
 };
@@ -56,7 +60,7 @@ pub struct NearCacheStatistics {
     pub evictions: u64,
     /// Entries that were dropped because their key was written, deleted or has expired.
     pub invalidations: u64,
-    /// Times that it could not get the changes of a shard, as after some splits, and gave up entries. These count as
+    /// Times that it could not get the changes of a shard, as after some splits or the loss of all connections, and gave up entries. These count as
     /// `entries` until they are read again or evicted.
     pub resets: u64,
     /// Questions for a proof that have failed. The client logs each reason with `tracing`.
@@ -97,12 +101,14 @@ struct Guarded {
     clock: Clock,
     /// At most one for each arc.
     tasks: JoinSet<()>,
+    /// The [gaps](crate::routing::Routing::gaps) that `state` is from.
+    gaps: u64,
 }
 
 impl NearCache {
     pub(crate) fn new(settings: &Settings, map: &ShardMap) -> Self {
         let state = State::new(&settings.range.arcs(map), settings.bytes_max);
-        let guarded = Mutex::new(Guarded { state, clock: Clock::new(), tasks: JoinSet::new() });
+        let guarded = Mutex::new(Guarded { state, clock: Clock::new(), tasks: JoinSet::new(), gaps: 0 });
         Self { range: settings.range.clone(), guarded }
     }
 
@@ -116,7 +122,13 @@ impl NearCache {
     }
 
     /// Runs an operation: from memory if it can, and otherwise at the cluster.
-    pub(crate) async fn run(&self, cluster: &Arc<Cluster>, operation: &Operation, deadline: Instant) -> Result<Answer> {
+    pub(crate) async fn run(
+        &self,
+        cluster: &Arc<Cluster>,
+        operation: &Operation,
+        claims: &[Arc<Claim>],
+        deadline: Instant,
+    ) -> Result<Answer> {
         let cached = match operation {
             Operation::Get { key, consistency: Consistency::Bounded(bound) } if *bound >= BOUND_MIN => {
                 Some((key, *bound)).filter(|_| self.range.contains(key.as_bytes()))
@@ -130,9 +142,15 @@ impl NearCache {
                 return Ok(Answer::Read(read));
             }
         }
-        let answer = cluster.run(operation, deadline).await;
+        let gaps = cluster.routing.gaps();
+        let answer = cluster.run(operation, claims, deadline).await;
         match (operation, cached, &answer) {
-            (_, Some((key, _)), Ok(Answer::Read(read))) => self.lock().state.fill(key.as_bytes(), read),
+            (_, Some((key, _)), Ok(Answer::Read(read))) => {
+                let mut guarded = self.current(cluster);
+                if guarded.gaps == gaps {
+                    guarded.state.fill(key.as_bytes(), read);
+                }
+            }
             (Operation::Write(write), ..) => self.wrote(&write.key),
             (Operation::Transact(transaction), ..) => transaction.mutations.iter().for_each(|one| self.wrote(&one.key)),
             _ => {}
@@ -142,7 +160,7 @@ impl NearCache {
 
     fn read(&self, cluster: &Arc<Cluster>, key: &Key, bound: Duration) -> Option<Read> {
         let (key, bound_micros) = (key.as_bytes(), u64::try_from(bound.as_micros()).unwrap_or(u64::MAX));
-        let Guarded { state, clock, tasks } = &mut *self.lock();
+        let Guarded { state, clock, tasks, .. } = &mut *self.current(cluster);
         let now = clock.now();
         if let Some(first) = state.want(key, bound_micros, now) {
             while tasks.try_join_next().is_some() {}
@@ -175,6 +193,16 @@ impl NearCache {
         }
     }
 
+    /// Locks the cache, and empties it if the cluster may have been restored.
+    fn current(&self, cluster: &Cluster) -> MutexGuard<'_, Guarded> {
+        let mut guarded = self.lock();
+        let gaps = cluster.routing.gaps();
+        if std::mem::replace(&mut guarded.gaps, gaps) != gaps {
+            guarded.state.start_over();
+        }
+        guarded
+    }
+
     fn lock(&self) -> MutexGuard<'_, Guarded> {
         // No code of a caller runs under the lock.
         self.guarded.lock().unwrap_or_else(PoisonError::into_inner)
@@ -191,15 +219,17 @@ impl fmt::Debug for NearCache {
 async fn follow(cluster: Arc<Cluster>, first: Position) {
     let Some(near) = &cluster.near else { return };
     loop {
-        let step = {
-            let Guarded { state, clock, .. } = &mut *near.lock();
-            state.next(first, clock.now())
+        let (step, gaps_before) = {
+            let Guarded { state, clock, gaps, .. } = &mut *near.current(&cluster);
+            (state.next(first, clock.now()), *gaps)
         };
         match step {
             Step::Ask(question) => {
                 let reply = near.ask(&cluster, question).await;
-                let Guarded { state, clock, .. } = &mut *near.lock();
-                state.answered(question, reply, clock.now());
+                let Guarded { state, clock, gaps, .. } = &mut *near.current(&cluster);
+                if *gaps == gaps_before {
+                    state.answered(question, reply, clock.now());
+                }
             }
             Step::Wait(micros) => sleep(Duration::from_micros(micros)).await,
             Step::End => return,

@@ -179,6 +179,17 @@ impl State {
         self.statistics.invalidations += u64::from(self.forget(key));
     }
 
+    /// Forgets all entries and all revisions. The answers to questions under way must not be taken.
+    pub(super) fn start_over(&mut self) {
+        self.entries.clear();
+        self.statistics.bytes = 0;
+        for arc in self.arcs.values_mut() {
+            self.statistics.resets += u64::from(arc.place.is_some());
+            let Followed { last, pace_micros, wanted_until, has_task, .. } = *arc;
+            *arc = Followed { last, pace_micros, wanted_until, has_task, ..Followed::default() };
+        }
+    }
+
     fn forget(&mut self, key: &[u8]) -> bool {
         let Some(cached) = self.entries.pop(key) else { return false };
         self.statistics.bytes -= bytes_of(key, cached.entry.as_ref());

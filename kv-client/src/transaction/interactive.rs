@@ -24,6 +24,7 @@ use crate::{
     client::TIMEOUT_MAX,
     error::{Error, ErrorKind, Outcome},
     requests::key_of,
+    rounds::Rounds,
     types::{Consistency, Entry, Revision},
     update::pause,
 };
@@ -107,6 +108,9 @@ type Body<'a, T, E> = Box<dyn FnMut(Txn) -> BoxFuture<'a, Result<T, E>> + Send +
 
 impl<T, E: From<Error>> Interactive<'_, T, E> {
     /// Sets the deadline of all reads and commits, over all rounds. It does not interrupt the closure's other work.
+    ///
+    /// No commit begins in the last half second (the last eighth of a short deadline), or earlier if rounds have been slow:
+    /// it might end with an unknown outcome. The transaction fails with `Timeout` then, and nothing is written.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
@@ -114,13 +118,17 @@ impl<T, E: From<Error>> Interactive<'_, T, E> {
 
     async fn run(self) -> Result<T, E> {
         let Self { client, mut body, deadline } = self;
-        let deadline = Instant::now() + deadline.unwrap_or(client.deadline()).min(TIMEOUT_MAX);
-        let mut conflicts = 0;
+        let whole = deadline.unwrap_or(client.deadline()).min(TIMEOUT_MAX);
+        let (deadline, mut rounds, mut conflicts) = (Instant::now() + whole, Rounds::within(whole), 0);
         loop {
             let notes = Arc::new(Mutex::new(Notes::default()));
             let result = body(Txn { client: client.clone(), deadline, notes: notes.clone() }).await;
             let commit = std::mem::take(&mut *lock(&notes)).into_commit(result.is_ok());
             let Some(commit) = commit else { return result };
+            if !commit.steps.mutations.is_empty() && !rounds.has_time_to_write() {
+                let message = "too little time was left to commit the transaction; set a longer deadline";
+                return Err(Error::not_applied(ErrorKind::Timeout, message).into());
+            }
             match commit.run(&client, Some(left(deadline))).await {
                 Ok(_) => return result,
                 Err(error) if is_race(&error, &commit) => {}
@@ -130,7 +138,7 @@ impl<T, E: From<Error>> Interactive<'_, T, E> {
             // The first retry waits too: a round is long, and all who lost it would meet again.
             conflicts += 1;
             let pause = pause(conflicts);
-            if pause >= left(deadline) {
+            if !rounds.has_time_after(pause) {
                 let message =
                     format!("other writers changed the transaction's keys {conflicts} times before the deadline");
                 return Err(Error::not_applied(ErrorKind::Timeout, message).into());

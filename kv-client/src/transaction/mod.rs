@@ -6,7 +6,7 @@
 
 mod interactive;
 
-use std::{future::IntoFuture, time::Duration};
+use std::{future::IntoFuture, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kv_core::{
@@ -21,8 +21,10 @@ use crate::{
     client::TIMEOUT_MAX,
     error::{Error, ErrorKind, Outcome, Result, shown},
     expiry::ttl_of,
+    lock::Claim,
     operation::{Answer, Operation},
     requests::{Call, key_of, misfit},
+    rounds::Rounds,
     types::{Entry, Revision},
 };
 
@@ -64,6 +66,7 @@ pub struct Transaction {
     steps: command::Transaction,
     /// The positions of the requirements that stand for locks.
     fences: Vec<usize>,
+    claims: Vec<Arc<Claim>>,
     /// The first argument that was out of bounds.
     invalid: Option<Error>,
 }
@@ -90,6 +93,7 @@ impl Transaction {
     /// `{jobs}.lock` has for `{jobs}/17`.
     pub fn fence(mut self, guard: &LockGuard) -> Self {
         self.fences.push(self.steps.requirements.len());
+        self.claims.push(guard.claim());
         self.require(guard.name(), guard.token())
     }
 
@@ -156,7 +160,8 @@ impl Transaction {
 
     async fn run(&self, client: &Client, deadline: Option<Duration>) -> Result<Committed> {
         self.check()?;
-        let deadline = Instant::now() + deadline.unwrap_or(client.deadline()).min(TIMEOUT_MAX);
+        let whole = deadline.unwrap_or(client.deadline()).min(TIMEOUT_MAX);
+        let (deadline, mut rounds) = (Instant::now() + whole, Rounds::within(whole));
         let (is_read_only, mut aborts) = (self.steps.mutations.is_empty(), 0);
         loop {
             let began = Instant::now();
@@ -167,7 +172,7 @@ impl Transaction {
                 Ok(None) => {
                     aborts += 1;
                     let pause = pause_after_abort(began.elapsed(), aborts);
-                    if Instant::now() + pause >= deadline {
+                    if !rounds.has_time_after(pause) {
                         let message = format!(
                             "the transaction was aborted {aborts} times before the deadline: other transactions held its \
                              keys, or one of its shards did not answer"
@@ -184,6 +189,7 @@ impl Transaction {
 
     /// `None` if the cluster has aborted it.
     async fn send(&self, client: &Client, deadline: Duration) -> Result<Option<Committed>> {
+        let client = client.relying_on(&self.claims);
         match client.run(Operation::Transact(Box::new(self.steps.clone())), Some(deadline)).await? {
             Answer::Transacted(Transacted::Committed { revisions, reads }) => {
                 let entry = |read: Option<kv_core::types::Entry>| {

@@ -61,9 +61,11 @@ impl Client {
     /// let mut watching = client.watch_prefix("config/").await?;
     /// client.put("config/colour", "green").await?;
     /// while let Some(event) = watching.next().await {
-    ///     if let Event::Put(entry) = event? {
-    ///         assert_eq!(entry.value, "green");
-    ///         break;
+    ///     match event {
+    ///         Ok(Event::Put(entry)) if entry.value == "green" => break,
+    ///         Ok(_) => {}
+    ///         // Not `?`: the watch goes on after an outage, and the loop ends if it can't.
+    ///         Err(error) => eprintln!("{error}"),
     ///     }
     /// }
     /// // Store the token to go on later, also in another process.

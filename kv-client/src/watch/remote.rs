@@ -102,6 +102,8 @@ struct Trouble {
     tried: BTreeSet<NodeId>,
     rounds: u32,
     denials: u32,
+    /// The nodes with which a handshake has failed. One node's certificate may have expired, and the others serve.
+    distrusted: BTreeSet<NodeId>,
     /// Whether a node that knows watches has failed, or may have.
     is_supported: bool,
     /// Whether a node has given up the watch. News of a young call does not prove then that all shards serve it.
@@ -150,10 +152,7 @@ impl Follower {
         let last = trouble.last.insert(error);
         if self.has_started && trouble.since.get_or_insert_with(Instant::now).elapsed() >= FAILING_MAX {
             trouble.since = Some(Instant::now());
-            return Err(told(
-                "the watch has failed for 30 seconds; read on to keep trying, and no event is lost",
-                last,
-            ));
+            return Err(told("the watch has failed for 30 seconds; it tries on, and no event is lost", last));
         }
         Ok(())
     }
@@ -207,9 +206,12 @@ impl Follower {
         Ok((news, token))
     }
 
-    fn not_connected(&self, connection: &Connection, reason: &NotConnected) -> Error {
+    fn not_connected(&mut self, connection: &Connection, reason: &NotConnected) -> Error {
         connection.broke();
-        let kind = if matches!(reason, NotConnected::Denied(_)) { ErrorKind::Denied } else { ErrorKind::Unavailable };
+        let distrusted = &mut self.trouble.distrusted;
+        distrusted.extend(matches!(reason, NotConnected::Denied(_)).then_some(connection.node));
+        let is_denied = distrusted.is_superset(&self.cluster.routing.members());
+        let kind = if is_denied { ErrorKind::Denied } else { ErrorKind::Unavailable };
         let reason = format!("{}: {reason}", connection.address).into();
         Error::not_applied(kind, self.cluster.could_not_reach(connection.node, &connection.address, reason).to_string())
     }

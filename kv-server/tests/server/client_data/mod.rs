@@ -1,10 +1,12 @@
 //! Scans, expiry, counters, transactions, watches and locks, as an application uses them through kv-client.
 //!
-//! The same [`scenarios`] run on the store in memory and on a real cluster. [`faults`], [`near`] and
-//! [`spread`] have what only a cluster can show.
+//! The same [`scenarios`] run on the store in memory and on a real cluster. The other modules have
+//! what only a cluster can show.
 
 mod faults;
+mod long_lived;
 mod near;
+mod restores;
 mod scenarios;
 mod spread;
 
@@ -25,8 +27,20 @@ async fn cluster() -> (TestCluster, Client) {
         (config.index_on_files, config.loops) = (config.node.0 > 1, config.node.0 as usize);
     });
     let cluster = start.await.unwrap();
-    let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap();
+    let client = connect(&cluster).await;
     (cluster, client)
+}
+
+/// One node with one shard.
+async fn one_node() -> (TestCluster, Client) {
+    let start = TestCluster::start_with(1, None, |config| (config.shards, config.settings.raise_ticks) = (1, 20));
+    let cluster = start.await.unwrap();
+    let client = connect(&cluster).await;
+    (cluster, client)
+}
+
+async fn connect(cluster: &TestCluster) -> Client {
+    Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap()
 }
 
 async fn soon<T>(future: impl IntoFuture<Output = T>) -> T {

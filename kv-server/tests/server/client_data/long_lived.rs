@@ -1,0 +1,23 @@
+//! Clients that live longer than the nodes that they began with.
+
+use kv_client::Client;
+
+use crate::client_data::{PATIENCE, connect, one_node, put};
+
+#[tokio::test]
+async fn clients_that_only_watch_or_are_idle_outlive_all_their_nodes() {
+    let (mut cluster, _) = one_node().await;
+    let (watcher, idle) = (connect(&cluster).await, connect(&cluster).await);
+    let mut watching = watcher.watch_prefix("config/").await.unwrap();
+    let new = cluster.join().await.unwrap();
+    // A client shows its nodes when it prints itself, and asks nobody for that.
+    let address = cluster.addresses(new).unwrap().client.to_string();
+    let began = std::time::Instant::now();
+    while ![&watcher, &idle].iter().all(|client: &&Client| format!("{client:?}").contains(&address)) {
+        assert!(began.elapsed() < PATIENCE, "they never heard of the new node");
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    }
+    cluster.remove(1).await.unwrap();
+    idle.put("config/a", "v").await.unwrap();
+    assert_eq!(put(&mut watching).await.key, "config/a");
+}
