@@ -76,3 +76,11 @@ fn an_import_that_is_stopped_names_its_next_line() {
     let (code, err) = import.end();
     assert!([5, 6, 8].contains(&code) && ["line 3\n", "line 4\n"].iter().any(|end| err.ends_with(end)), "{code} {err}");
 }
+
+#[test]
+fn an_array_over_several_lines_is_imported_with_its_json_values() {
+    let cluster = Cluster::start();
+    let text = "[\n  {\n    \"key\": \"a\",\n    \"value\": {\"z\": 1.50, \"b\": [true]}\n  }, {\"key\": \"b\", \"value\": 7}\n]";
+    assert_eq!(cluster.run(&words("import -"), text.as_bytes()).ok(), "2\n");
+    assert_eq!(cluster.ok("scan"), "a\t{\"z\":1.50,\"b\":[true]}\nb\t7\n");
+}

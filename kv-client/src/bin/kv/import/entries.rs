@@ -1,67 +1,83 @@
 //! The entries of an input, each with the number of its line.
 
-use std::{io::Read, time::Duration};
+use std::{io::Read, ops::Range, time::Duration};
 
 use bytes::Bytes;
 use kv_core::types::{Key, Value};
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Deserializer;
 
-use super::lines::Lines;
+use super::objects::{Mistake, Object, Objects, Quotes};
 use crate::record::{self, NO_VALUE, Record};
 
-/// One line of the input.
+/// One object of the input.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Entry {
+    /// The line in which it begins.
     pub(super) line: u64,
+    /// The lowest line in which a later entry may begin.
+    pub(super) next_line: u64,
     pub(super) key: Bytes,
     pub(super) value: Bytes,
     pub(super) ttl: Option<Duration>,
 }
 
-/// A line that can't be read.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Mistake {
-    pub(super) line: u64,
-    pub(super) cause: String,
-}
-
-/// Hands the entries from a line on to `take`, until that returns false. Blank lines count, and have no entry.
+/// Hands the entries from a line on to `take`, until that returns false.
 pub(super) fn read(input: impl Read, from_line: u64, mut take: impl FnMut(Entry) -> bool) -> Result<(), Mistake> {
-    let mut lines = Lines::new(input).map_err(|cause| Mistake { line: 1, cause })?;
-    for line in 1.. {
-        let mistake = |cause| Mistake { line, cause };
-        if !lines.advance().map_err(mistake)? {
-            // An import that was interrupted behind its last line goes on at the line after it.
-            if line < from_line {
-                return Err(mistake(format!("the input ends here, before --from-line {from_line}")));
-            }
-            break;
-        }
-        if line >= from_line
-            && let Some(entry) = lines.text().and_then(|text| parse(line, &text)).map_err(mistake)?
-            && !take(entry)
-        {
+    let mut objects = Objects::new(input, from_line)?;
+    while let Some(object) = objects.next()? {
+        if !take(parse(&object).map_err(|cause| Mistake { line: object.line, cause })?) {
             break;
         }
     }
     Ok(())
 }
 
-fn parse(line: u64, text: &str) -> Result<Option<Entry>, String> {
-    match text.trim_start().chars().next() {
-        None => return Ok(None),
-        Some('{') if text.trim() != "{" => {}
-        Some('{') => return Err("the object spans lines; write one a line, as `jq -c .` does".to_owned()),
-        Some('[') => return Err("this is an array; write one object a line, as `jq -c '.[]'` does".to_owned()),
-        Some(_) => return Err(r#"this is no JSON object; write lines such as {"key":"a","value":"1"}"#.to_owned()),
-    }
-    let mut record: Record = serde_json::from_str(text).map_err(|error| record::cause(&error))?;
+fn parse(object: &Object) -> Result<Entry, String> {
+    let mut record: Record = serde_json::from_str(&object.text).map_err(|error| cause(object, &error))?;
     if record.op.is_some() {
         return Err("\"op\" belongs to a transaction; run the file with `kv txn`".to_owned());
     }
     let refused = |error: kv_core::error::Error| error.message().to_owned();
     let key = Key::new(record.key()?).map_err(refused)?.as_bytes().clone();
-    let value = Value::new(record.value()?.ok_or(NO_VALUE)?).map_err(refused)?.as_bytes().clone();
-    Ok(Some(Entry { line, key, value, ttl: record.ttl()? }))
+    let value = record.value().or_else(|cause| json_value(&object.text).map(Some).ok_or(cause))?;
+    let value = Value::new(value.ok_or(NO_VALUE)?).map_err(refused)?.as_bytes().clone();
+    Ok(Entry { line: object.line, next_line: object.next_line, key, value, ttl: record.ttl()? })
+}
+
+/// The cause of an error of the parser, with its place in the input.
+fn cause(object: &Object, error: &serde_json::Error) -> String {
+    let cause = record::cause(error);
+    match (error.line().saturating_sub(1) as u64, cause.split_once(": ")) {
+        (0, Some((_, what))) => format!("column {}: {what}", object.offset + error.column()),
+        (below, _) => format!("in line {}, {cause}", object.line + below),
+    }
+}
+
+/// The JSON text of an object's `value`, if that is its only value and no string. It is taken as it is written, without the
+/// white space between its parts: a parser would round numbers and sort fields.
+fn json_value(object: &str) -> Option<Vec<u8>> {
+    let (mut at, mut found) = (0, None);
+    while let Some((name, place)) = next_part::<String>(object, at) {
+        let (IgnoredAny, place) = next_part(object, place.end)?;
+        at = place.end;
+        match (name.as_str(), &object[place]) {
+            (_, "null") => {}
+            ("value64" | "value_hex", _) => return None,
+            ("value", text) => found = Some(text),
+            _ => {}
+        }
+    }
+    let mut quotes = Quotes::default();
+    Some(found?.bytes().filter(|byte| quotes.cover(*byte) || !byte.is_ascii_whitespace()).collect())
+}
+
+/// The name or value behind the next `{`, `:` or `,` of a valid object.
+fn next_part<T: DeserializeOwned>(object: &str, at: usize) -> Option<(T, Range<usize>)> {
+    let rest = object[at..].trim_start().strip_prefix(['{', ':', ','])?.trim_start();
+    let mut parts = Deserializer::from_str(rest).into_iter();
+    let (part, begin) = (parts.next()?.ok()?, object.len() - rest.len());
+    Some((part, begin..begin + parts.byte_offset()))
 }
 
 #[cfg(test)]
@@ -88,17 +104,70 @@ mod tests {
     }
 
     #[test]
+    fn a_skipped_line_that_was_cut_short_hides_no_entry() {
+        for cut in 1..GOOD.len() {
+            let read = lines(&format!("{}\n{GOOD}\n{GOOD}", &GOOD[..cut]), 2);
+            let is_open_for_a_value = GOOD[..cut].ends_with(':');
+            assert!(if is_open_for_a_value { read.is_err() } else { read == Ok(vec![2, 3]) }, "{cut}: {read:?}");
+        }
+    }
+
+    #[test]
+    fn objects_may_stand_in_arrays_and_over_lines_and_an_import_can_go_on_behind_each() {
+        let spread = "{\n \"key\": \"}\\\"\",\n \"value\": [{},\n{}]\n}";
+        for (text, begins, goes_on) in [
+            (format!("\u{feff}[{GOOD},{GOOD}]"), [1, 1], [1, 2]),
+            (format!("[\n{GOOD},\n{GOOD}\n]\n"), [2, 3], [3, 4]),
+            (format!("[{spread}, {spread}]"), [1, 5], [5, 10]),
+            (format!("{spread}\n\u{a0}\n\u{feff}{spread}"), [1, 7], [6, 12]),
+        ] {
+            let mut entries = Vec::new();
+            let take = |entry: Entry| {
+                entries.push((entry.line, entry.next_line));
+                true
+            };
+            read(text.as_bytes(), 1, take).unwrap();
+            assert_eq!(entries, [(begins[0], goes_on[0]), (begins[1], goes_on[1])], "{text}");
+            assert_eq!(lines(&text, goes_on[0]).unwrap().last(), Some(&begins[1]), "{text}");
+            assert_eq!(lines(&text, goes_on[1]), Ok(vec![]), "{text}");
+        }
+        assert!(lines(&format!("[{GOOD},\n{GOOD}"), 1).unwrap_err().cause.contains("cut short"));
+        let endless = b"{\"key\":\"".chain(std::io::repeat(b'a'));
+        assert!(read(endless, 1, |_| true).unwrap_err().cause.contains("longer than 16 MiB"));
+    }
+
+    #[test]
+    fn a_value_that_is_no_string_is_stored_as_it_is_written() {
+        for (written, stored) in [
+            ("1.10", "1.10"),
+            ("123456789012345678901234567890", "123456789012345678901234567890"),
+            ("false", "false"),
+            ("{ \"z\": [1e3, null],\n \"value\": \"a \\\" b\" }", r#"{"z":[1e3,null],"value":"a \" b"}"#),
+        ] {
+            for text in
+                [format!(r#"{{"key":"value","value":{written}}}"#), format!(r#"{{ "value" : {written} , "key":"a"}}"#)]
+            {
+                let object = Object { line: 1, offset: 0, next_line: 2, text };
+                assert_eq!(parse(&object).unwrap().value, stored);
+            }
+        }
+    }
+
+    #[test]
     fn a_mistake_gets_its_line_and_its_cause() {
         for (wrong, cause) in [
             ("a,1", "no JSON object"),
-            ("[", "an array"),
-            ("{", "spans lines"),
+            ("[1]", "no JSON object"),
+            ("{", "ends too early"),
             (r#"{"key":"a","val"#, "ends too early"),
-            (r#"{"key":"a","value":"1"},"#, "column 24: trailing characters"),
+            (r#"{"key":"a","value":"1"}x"#, "column 24: trailing characters"),
             (r#"{"key":"a","value":"1","ttl":5}"#, "unknown field `ttl`"),
             (r#"{"key":"a","value":"1","\u001b":5}"#, "unknown field `\\x1b`"),
             (r#"{"key":"a","key":"b","value":"1"}"#, "duplicate field `key`"),
-            (r#"{"key":"a","value":1}"#, "put it in quotes"),
+            (r#"{"key":1,"value":1}"#, "put it in quotes"),
+            (r#"{"key":"a","value":1,"value64":""}"#, "both"),
+            (r#"  {"key":"a","value":01}"#, "column 23: invalid number"),
+            ("{\n\"key\": a}", "in line 4, column 8"),
             (r#"{"key":"a","value":null}"#, "the value is missing"),
             (r#"{"value":"1"}"#, "the key is missing"),
             (r#"{"key":"","value":"1"}"#, "key"),

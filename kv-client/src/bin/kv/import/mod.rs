@@ -1,4 +1,4 @@
-//! `import`: writes the entries of JSON lines, many at once.
+//! `import`: writes the entries of a JSON text, many at once.
 //!
 //! * A key has at most one write under way, so its last line wins.
 //! * Answers are taken in the order of the lines. So all lines before the first failure are written, and an import from
@@ -7,7 +7,8 @@
 //! * A file is checked whole before its first write. A pipe can be read only once: it is written up to its first mistake.
 
 mod entries;
-mod lines;
+mod objects;
+mod text;
 
 use std::{
     collections::HashSet,
@@ -24,7 +25,7 @@ use kv_client::{Client, Durability, Error, console::counted};
 use serde_json::json;
 use tokio::sync::mpsc;
 
-use self::entries::{Entry, Mistake};
+use self::{entries::Entry, objects::Mistake};
 use crate::{args::Format, exit::Exit, input, output::Output, waiting};
 
 /// No further write begins while the keys and values under way have this many bytes.
@@ -46,9 +47,11 @@ pub(crate) struct Import {
     parallel: u16,
 }
 
-const LINES: &str = r#"Each line is a JSON object, as `kv export` writes it. key64 and value64 hold base64:
+const LINES: &str = r#"The entries are JSON objects, as `kv export` writes them, or an array of such. key64 and value64 hold
+base64. A value that is no string is stored as its JSON text:
   {"key":"a","value":"1"}
-  {"key":"b","ttl_ms":30000,"value64":"/wA="}"#;
+  {"key":"b","ttl_ms":30000,"value64":"/wA="}
+  {"key":"c","value":{"price":1.50}}"#;
 
 /// An input that is open, and checked if it is a file.
 #[derive(Debug)]
@@ -171,7 +174,7 @@ async fn write(
                     writes.count().await;
                     return Err(Stop::Failed(error));
                 }
-                *next_line = entry.line + 1;
+                *next_line = entry.next_line;
                 bar.inc(1);
             }
             next = read.recv(), if end.is_none() && waiting.is_none() => match next {
@@ -196,7 +199,15 @@ mod tests {
     async fn import(client: &Client, keys: &[&'static str], from_line: u64) -> (u64, Result<(), Stop>) {
         let (sender, read) = mpsc::channel(keys.len());
         for (line, key) in (1..).step_by(2).zip(keys).filter(|(line, _)| *line >= from_line) {
-            sender.try_send(Ok(Entry { line, key: (*key).into(), value: line.to_string().into(), ttl: None })).unwrap();
+            sender
+                .try_send(Ok(Entry {
+                    line,
+                    next_line: line + 1,
+                    key: (*key).into(),
+                    value: line.to_string().into(),
+                    ttl: None,
+                }))
+                .unwrap();
         }
         drop(sender);
         let mut next_line = from_line;

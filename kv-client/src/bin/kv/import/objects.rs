@@ -1,0 +1,195 @@
+//! Divides a text into its JSON objects, which stand one after the other or in arrays, on any lines. It holds one object at a
+//! time, and looks only at quotes and brackets; the parser judges the rest.
+//!
+//! An object belongs to the line in which it begins. Mistakes in lines that are skipped don't count, and a line that was
+//! cut short does not swallow the next one.
+
+use std::io::Read;
+
+use super::text::Text;
+
+/// Most bytes of an object: room for the largest key and value, with every byte escaped. More are refused.
+const OBJECT_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Files that were joined have one in the middle.
+const BYTE_ORDER_MARK: char = '\u{feff}';
+const ENDS_EARLY: &str = "the JSON ends too early";
+
+/// The text of one object.
+#[derive(Debug)]
+pub(super) struct Object {
+    pub(super) line: u64,
+    /// The bytes before it in its line.
+    pub(super) offset: usize,
+    /// The lowest line in which a later object may begin.
+    pub(super) next_line: u64,
+    pub(super) text: String,
+}
+
+/// A line that can't be read. All objects of earlier lines have been given out.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Mistake {
+    pub(super) line: u64,
+    pub(super) cause: String,
+}
+
+/// The objects of an input, from a line on.
+#[derive(Debug)]
+pub(super) struct Objects<R> {
+    text: Text<R>,
+    from_line: u64,
+    /// The next byte, if it was read already, and its place.
+    ahead: Option<Option<u8>>,
+    line: u64,
+    offset: usize,
+    is_in_array: bool,
+}
+
+impl<R: Read> Objects<R> {
+    pub(super) fn new(input: R, from_line: u64) -> Result<Self, Mistake> {
+        let text = Text::new(input).map_err(|cause| Mistake { line: 1, cause })?;
+        Ok(Self { text, from_line, ahead: None, line: 1, offset: 0, is_in_array: false })
+    }
+
+    /// The next object. It is given out at the end of its line or the beginning of the next object, so a pipe may stall
+    /// behind a line.
+    pub(super) fn next(&mut self) -> Result<Option<Object>, Mistake> {
+        loop {
+            self.skip_gap(None)?;
+            match self.peek()? {
+                None => return self.end().map(|()| None),
+                Some(b'\n') => self.pass(),
+                Some(_) if self.line < self.from_line => {
+                    // It may be no object at all, and hide the beginning of one in a line that counts.
+                    let (line, mut skipped) = (self.line, Vec::new());
+                    if let Err(cause) = self.read_object(&mut skipped)?
+                        && skipped.split(|byte| *byte == b'\n').skip((self.from_line - line) as usize).any(has_text)
+                    {
+                        let cause = format!("{cause}, and reaches into --from-line {}", self.from_line);
+                        return Err(Mistake { line, cause });
+                    }
+                }
+                Some(_) => return self.object().map(Some),
+            }
+        }
+    }
+
+    fn object(&mut self) -> Result<Object, Mistake> {
+        let (line, offset, mut bytes) = (self.line, self.offset, Vec::new());
+        let read = self.read_object(&mut bytes)?;
+        let text = read.map_err(str::to_owned).and_then(|()| self.text.checked(&bytes));
+        let text = text.map_err(|cause| Mistake { line, cause })?.to_owned();
+        self.skip_gap(Some(line))?;
+        let next_line = self.line + u64::from(self.peek()? != Some(b'{'));
+        Ok(Object { line, offset, next_line, text })
+    }
+
+    /// Reads from an opening brace to its closing one. The inner error says why there is none.
+    fn read_object(&mut self, bytes: &mut Vec<u8>) -> Result<Result<(), &'static str>, Mistake> {
+        let (mut open, mut quotes, mut last) = (Vec::new(), Quotes::default(), b':');
+        while let Some(byte) = self.peek()? {
+            if bytes.len() >= OBJECT_BYTES_MAX {
+                return Ok(Err("the entry is longer than 16 MiB; a value has at most 1 MiB"));
+            }
+            match (quotes.cover(byte), byte) {
+                (true, b'\n') => return Ok(Err("the JSON ends too early, within quotes; write a line break as \\n")),
+                // No value can stand here, so the next object begins.
+                (false, b'{') if last != b':' && open.last() != Some(&b'[') => return Ok(Err(ENDS_EARLY)),
+                (false, b'{' | b'[') => open.push(byte),
+                (false, b'}' | b']') => drop(open.pop()),
+                _ => {}
+            }
+            if !byte.is_ascii_whitespace() {
+                last = byte;
+            }
+            bytes.push(byte);
+            self.pass();
+            if open.is_empty() {
+                return Ok(Ok(()));
+            }
+        }
+        Ok(Err(ENDS_EARLY))
+    }
+
+    /// Passes all that may stand between objects, up to an object or the end of the line. Anything else is a mistake of the
+    /// object that began in the line `behind`, or of this line.
+    fn skip_gap(&mut self, behind: Option<u64>) -> Result<(), Mistake> {
+        let (mut strange, mut column) = (Vec::new(), 0);
+        while let Some(byte) = self.peek()?.filter(|byte| *byte != b'\n') {
+            match (byte, self.is_in_array) {
+                _ if !strange.is_empty() => strange.extend((strange.len() < 4).then_some(byte)),
+                (b'{', _) => break,
+                (b'[', false) | (b']', true) => self.is_in_array = byte == b'[',
+                (b',' | b' ' | b'\t' | 0x0b | 0x0c, _) => {}
+                _ => (strange, column) = (vec![byte], self.offset + 1),
+            }
+            self.pass();
+            match std::str::from_utf8(&strange).map(|text| text.chars().next()) {
+                Ok(Some(blank)) if blank == BYTE_ORDER_MARK || blank.is_whitespace() => strange.clear(),
+                // A file without line ends is not read to its end.
+                _ if strange.len() == 4 && self.line >= self.from_line => break,
+                _ => {}
+            }
+        }
+        if strange.is_empty() || self.line < self.from_line {
+            return Ok(());
+        }
+        let first = strange.utf8_chunks().next().filter(|chunk| chunk.valid().is_empty());
+        let cause = match (self.text.checked(first.map_or(&[][..], |chunk| chunk.invalid())), behind) {
+            (Err(cause), _) => cause,
+            (Ok(_), Some(line)) if line < self.line => format!("trailing characters in line {}", self.line),
+            (Ok(_), Some(_)) => format!("column {column}: trailing characters"),
+            (Ok(_), None) => r#"this is no JSON object; write entries such as {"key":"a","value":"1"}"#.to_owned(),
+        };
+        Err(Mistake { line: behind.unwrap_or(self.line), cause })
+    }
+
+    fn end(&self) -> Result<(), Mistake> {
+        // An import that was interrupted behind its last line goes on at the line after it.
+        let line = self.line + u64::from(self.offset > 0);
+        if line < self.from_line {
+            return Err(Mistake { line, cause: format!("the input ends here, before --from-line {}", self.from_line) });
+        }
+        if self.is_in_array {
+            return Err(Mistake {
+                line: self.line,
+                cause: "the array has no end; the input may be cut short".to_owned(),
+            });
+        }
+        Ok(())
+    }
+
+    fn peek(&mut self) -> Result<Option<u8>, Mistake> {
+        match self.ahead {
+            Some(byte) => Ok(byte),
+            None => Ok(*self.ahead.insert(self.text.next().map_err(|cause| Mistake { line: self.line, cause })?)),
+        }
+    }
+
+    fn pass(&mut self) {
+        match self.ahead.take() {
+            Some(Some(b'\n')) => (self.line, self.offset) = (self.line + 1, 0),
+            _ => self.offset += 1,
+        }
+    }
+}
+
+fn has_text(line: &[u8]) -> bool {
+    !line.trim_ascii().is_empty()
+}
+
+/// Follows the strings of a JSON text.
+#[derive(Debug, Default)]
+pub(super) struct Quotes {
+    is_open: bool,
+    is_escaped: bool,
+}
+
+impl Quotes {
+    /// Takes the next byte. Returns whether it belongs to a string.
+    pub(super) fn cover(&mut self, byte: u8) -> bool {
+        let was_open = self.is_open;
+        self.is_open ^= byte == b'"' && !self.is_escaped;
+        self.is_escaped = was_open && byte == b'\\' && !self.is_escaped;
+        was_open || self.is_open
+    }
+}
