@@ -1,11 +1,12 @@
-//! Tests of the client while the members of the cluster change: replicas move, nodes join and leave.
+//! Tests of the client while the members of the cluster change: replicas move, nodes join and leave, addresses go to
+//! other clusters.
 
 use crate::fake;
 
 use std::time::Duration;
 
 use fake::Cluster;
-use kv_client::{Client, ClientBuilder};
+use kv_client::{Client, ClientBuilder, ErrorKind};
 use kv_proto::v1;
 
 /// A client that knows only the first node's address.
@@ -96,5 +97,88 @@ async fn a_node_that_is_silent_does_not_delay_news_of_others() {
         move_to(&cluster, &[id, 1]);
         client.put("a", id.to_string()).await.unwrap();
         assert_eq!(cluster.store.lock().seen.last().unwrap().node, id);
+    }
+}
+
+/// An address that passes connections on to this one, each after a while.
+async fn slow_way_to(address: String) -> String {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let slow = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        while let Ok((mut near, _)) = listener.accept().await {
+            let mut far = tokio::net::TcpStream::connect(&address).await.unwrap();
+            tokio::spawn(async move {
+                tokio::time::sleep(Duration::from_millis(700)).await;
+                tokio::io::copy_bidirectional(&mut near, &mut far).await
+            });
+        }
+    });
+    slow
+}
+
+#[tokio::test]
+async fn a_node_of_another_cluster_that_answers_first_gets_no_write() {
+    let (ours, other) = (Cluster::start(1), Cluster::with_id(1, 9));
+    let addresses = format!("{},{}", other.url(), slow_way_to(ours.nodes[0].address.clone()).await);
+    let connect = |url: String| {
+        let patience = Duration::from_secs(60);
+        Client::builder().url(&url).unwrap().deadline(patience).connect_timeout(patience).connect()
+    };
+    assert_eq!(connect(addresses.clone()).await.unwrap_err().kind(), ErrorKind::WrongCluster);
+    let id = ours.client().await.cluster_id().await.unwrap();
+    assert_eq!(connect(format!("{}?cluster={id}", other.url())).await.unwrap_err().kind(), ErrorKind::WrongCluster);
+    connect(format!("{addresses}?cluster={id}")).await.unwrap().put("a", "1").await.unwrap();
+    assert_eq!((ours.store.lock().revision(), other.store.lock().seen.len()), (1, 0));
+}
+
+#[tokio::test]
+async fn a_node_of_another_cluster_at_a_members_address_gets_no_order_and_no_watch() {
+    let (ours, other) = (Cluster::start(1), Cluster::with_id(1, 9));
+    ours.raise();
+    let node = v1::Node { node: 2, client_address: other.nodes[0].address.clone(), weight: 1, ..Default::default() };
+    ours.store.lock().map.nodes.push(node);
+    let client = of_first(&ours).connect().await.unwrap();
+    // Orders connect as the status does.
+    let report = client.status().await.unwrap().nodes.remove(1).report;
+    assert!(report.unwrap_err().contains("another cluster"));
+    client.watch(..).deadline(Duration::from_millis(300)).await.unwrap_err();
+    assert!(other.store.lock().watched.is_empty());
+}
+
+#[tokio::test]
+async fn a_client_opens_new_sessions_when_most_nodes_keep_telling_an_older_map() {
+    let mut cluster = Cluster::start(3);
+    let restored = cluster.store.lock().map.clone();
+    cluster.join(4);
+    move_to(&cluster, &[4]);
+    let client = of_first(&cluster).connect().await.unwrap();
+    client.put("a", "1").await.unwrap();
+    cluster.kill(4);
+    cluster.store.lock().leaders.clear();
+    cluster.store.lock().map = restored;
+    client.get("a").await.unwrap();
+    client.put("a", "2").await.unwrap();
+    let stamps = cluster.store.lock().stamps();
+    assert_ne!(stamps[0].0, stamps[1].0);
+}
+
+#[test]
+#[cfg(feature = "cli")]
+fn a_context_remembers_its_cluster() {
+    let (cluster, home) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let ran = |line: &str| {
+        let mut kv = std::process::Command::new(env!("CARGO_BIN_EXE_kv"));
+        let output =
+            kv.env_clear().env("HOME", home.path()).env("KV_CONNECT_TIMEOUT", "60s").args(line.split(' ')).output();
+        output.map(|output| (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())).unwrap()
+    };
+    let (url, id) = (cluster.url(), "07".repeat(16));
+    assert_eq!(ran(&format!("context add found {url}")).0, 0);
+    assert_eq!(ran(&format!("context add named {url}?cluster={id}")).0, 0);
+    assert_eq!(ran("put a 1").0, 0);
+    cluster.store.lock().id = 9;
+    for name in ["found", "named"] {
+        let (code, err) = ran(&format!("put a 2 --context {name}"));
+        assert!(code == 1 && err.contains(&id), "{err}");
     }
 }

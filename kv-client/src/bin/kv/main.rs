@@ -94,7 +94,7 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
         Command::Auth(command) => users::auth(&args.common, command, &output).await,
         Command::User(command) => users::run(&args.common, command, &output).await,
         Command::Audit => users::audit(&args.common, &output).await,
-        Command::Context(command) => context::run(command, &output),
+        Command::Context(command) => context::run(command, &args.common, &output).await,
         Command::Bench(bench) => bench::run(&args.common, *bench, &output).await,
         Command::Completion { shell } => {
             let mut script = Vec::new();

@@ -7,7 +7,7 @@ use std::{pin::pin, time::Duration};
 
 use futures_util::FutureExt;
 use kv_client::{
-    Client, WatchToken, Watching,
+    Client, ErrorKind, WatchToken, Watching,
     console::{Told, options::Watch},
 };
 use serde_json::json;
@@ -27,7 +27,7 @@ const PART_BYTES: usize = 64 * 1024;
 /// After a signal a write that is under way may take so long. Its reader may have all of it already.
 const LAST_WRITE_MAX: Duration = Duration::from_secs(1);
 
-/// Watches until a signal, an error or the end of the reader.
+/// Watches until a signal, a refusal or the end of the reader. It outlasts any outage.
 pub(crate) async fn run(client: Client, watch: Watch, output: &Output) -> Result<(), Exit> {
     let mut watching = watch.start(&client).await?;
     let listen = |kind| signal(kind).map_err(|error| Exit::Failure(format!("signals can't be received: {error}")));
@@ -86,7 +86,14 @@ async fn follow(
                 () = &mut signalled => return Ok(()),
             },
         };
-        let Some(event) = next.transpose()? else { return Ok(()) };
+        let event = match next {
+            Some(Err(error)) if !matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Denied) => {
+                eprintln!("kv: {error}");
+                continue;
+            }
+            Some(event) => event?,
+            None => return Ok(()),
+        };
         let told = Told::of(&event, keys_only);
         match (output.format, told.key) {
             (Format::Json, _) => json_line(&mut text, &as_json(&told, &watching.token())),

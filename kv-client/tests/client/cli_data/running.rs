@@ -72,3 +72,18 @@ fn a_lost_lock_ends_the_command_and_its_children() {
     assert!(code == 8 && err.contains("was lost"), "{code} {err}");
     assert_eq!(cluster.ok("get job"), "another");
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_command_that_is_stopped_keeps_the_lock_until_its_children_have_ended() {
+    let cluster = Cluster::start();
+    // The child's parent ends at once. When the child is told to stop, it looks at the lock.
+    let child = format!("trap 'sleep 0.5; {} get job; echo; exit' TERM; echo begun", env!("CARGO_BIN_EXE_kv"));
+    let script = format!("( ({child}; for turn in $(seq 900); do sleep 0.1; done) & ); sleep 90; echo late");
+    let holder = cluster.spawn("lock job -- sh -c", Some(&script));
+    assert_eq!(holder.line(), "begun");
+    holder.signal(Signal::SIGTERM);
+    assert!(holder.line().starts_with(&format!("process {}", holder.child.id())));
+    assert_eq!(holder.end().0, 128 + 15);
+    assert_eq!(cluster.kv("get job").code, 3, "it is released");
+}

@@ -1,13 +1,16 @@
 //! `context`: clusters and tokens under names, so that nobody types a token on a command line.
 //!
 //! Invariant: the token of a context goes only to the endpoints of that context.
+//!
+//! A context remembers the id of its cluster in its address. Only `context add` and `context use` look it up, so that no other
+//! command writes the file.
 
 mod file;
 
 use std::io::{self, BufRead, IsTerminal, Read};
 
 use clap::{ArgMatches, Subcommand, parser::ValueSource};
-use kv_client::{Client, TOKEN_VARIABLE, text};
+use kv_client::{Client, ClientBuilder, TOKEN_VARIABLE, text};
 use percent_encoding::percent_decode_str;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use serde_json::json;
@@ -50,7 +53,7 @@ pub(crate) enum ContextCommand {
 }
 
 /// Runs a subcommand.
-pub(crate) fn run(command: ContextCommand, output: &Output) -> Result<(), Exit> {
+pub(crate) async fn run(command: ContextCommand, common: &Common, output: &Output) -> Result<(), Exit> {
     match command {
         ContextCommand::List => list(&Contexts::read()?, output),
         ContextCommand::Add { name, address, token_stdin } => {
@@ -60,14 +63,18 @@ pub(crate) fn run(command: ContextCommand, output: &Output) -> Result<(), Exit> 
                 if token_stdin {
                     eprintln!("kv: the token is not saved. {LOST_TOKEN}");
                 }
-            })
+            })?;
+            remember_cluster(&name, common).await
         }
-        ContextCommand::Use { name } => Contexts::change(|all| {
-            let context = all.take(&name)?;
-            all.contexts.insert(name.clone(), context);
-            all.current = Some(name);
-            Ok(())
-        }),
+        ContextCommand::Use { name } => {
+            Contexts::change(|all| {
+                let context = all.take(&name)?;
+                all.contexts.insert(name.clone(), context);
+                all.current = Some(name.clone());
+                Ok(())
+            })?;
+            remember_cluster(&name, common).await
+        }
         ContextCommand::Remove { name } => Contexts::change(|all| {
             all.current.take_if(|current| *current == name);
             all.take(&name).map(drop)
@@ -96,6 +103,36 @@ fn add(name: &str, address: &str, token: Option<String>) -> Result<(), Exit> {
     Ok(())
 }
 
+/// Adds the cluster's id to the address of a context that lacks it, if the cluster answers.
+async fn remember_cluster(name: &str, common: &Common) -> Result<(), Exit> {
+    let Context { endpoints, token } = Contexts::read()?.take(name)?;
+    if has_parameter(&endpoints, "cluster") {
+        return Ok(());
+    }
+    let builder = Client::builder().url(&endpoints)?.connect_timeout(common.connect_timeout);
+    let builder = token.into_iter().fold(builder, ClientBuilder::token).connect_deadline(common.connect_timeout);
+    match async { builder.connect().await?.cluster_id().await }.await {
+        Ok(cluster) => Contexts::change(|all| {
+            if let Some(context) = all.contexts.get_mut(name).filter(|context| context.endpoints == endpoints) {
+                let joint = if endpoints.contains('?') { '&' } else { '?' };
+                context.endpoints = format!("{}{joint}cluster={cluster}", endpoints.trim_end());
+            }
+            Ok(())
+        }),
+        Err(error) => {
+            eprintln!(
+                "kv: {error}\n    The context takes any cluster at its addresses, until `kv context use` finds one."
+            );
+            Ok(())
+        }
+    }
+}
+
+fn has_parameter(address: &str, name: &str) -> bool {
+    let query = address.split_once('?').map_or("", |(_, query)| query);
+    query.split('&').any(|part| part.trim().split('=').next() == Some(name))
+}
+
 /// Settles the cluster and the token of a command. An option counts before a variable, and a variable before the current
 /// context. Afterwards `common.endpoints` has no token, and may be shown.
 pub(crate) fn settle(common: &mut Common, matches: &ArgMatches) -> Result<(), Exit> {
@@ -122,7 +159,7 @@ pub(crate) fn settle(common: &mut Common, matches: &ArgMatches) -> Result<(), Ex
     common.cluster = Some(match (token, variable) {
         (Some(saved), given) if given.is_none() || named == Some(ValueSource::CommandLine) => builder.token(saved),
         // The command would run as the user of the context or of the certificate, who often has more rights.
-        (saved, Some(given)) if is_blank(&given) && (saved.is_some() || common.endpoints.contains('?')) => {
+        (saved, Some(given)) if is_blank(&given) && (saved.is_some() || has_parameter(&common.endpoints, "tls")) => {
             return Err(Exit::Usage("KV_TOKEN is empty; set it to a token, or unset it".to_owned()));
         }
         (Some(_), Some(given)) => builder.token(given),
@@ -162,8 +199,10 @@ fn absolute(address: &str) -> String {
     let Some((list, query)) = address.split_once('?') else { return address.to_owned() };
     let parts = query.split('&').filter_map(|part| part.trim().split_once('=')).map(|(name, file)| {
         match std::path::absolute(&*percent_decode_str(file).decode_utf8_lossy()) {
-            Ok(path) => format!("{name}={}", path.display().to_string().replace('%', "%25").replace('&', "%26")),
-            Err(_) => format!("{name}={file}"),
+            Ok(path) if name != "cluster" => {
+                format!("{name}={}", path.display().to_string().replace('%', "%25").replace('&', "%26"))
+            }
+            _ => format!("{name}={file}"),
         }
     });
     format!("{list}?{}", parts.collect::<Vec<_>>().join("&"))

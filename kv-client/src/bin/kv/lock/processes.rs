@@ -1,54 +1,118 @@
-//! The processes of a command, as /proc shows them. On a system without /proc, only the command itself is known.
+//! The processes of a command.
+//!
+//! On Linux `kv` adopts those whose parent ends, and /proc shows all. Elsewhere `ps` shows them, and a process is known only
+//! if its parent lived when `kv` last looked.
 
-use std::{collections::BTreeMap, fs};
+use std::{collections::BTreeMap, fs, io, process::Command};
 
 use nix::{
-    sys::signal::{Signal, kill},
+    sys::{
+        signal::{Signal, kill},
+        wait::{WaitPidFlag, WaitStatus, waitpid},
+    },
     unistd::{Pid, getpgrp},
 };
 
 /// A command with all its descendants.
 #[derive(Debug)]
 pub(super) struct Family {
-    /// The command, until it has had a signal. Its id is not given to another process before `kv` has waited for it.
-    unsignalled: Option<u32>,
+    /// Its id is not given to another process while it has no fate.
+    command: u32,
+    fate: Option<Fate>,
     /// Ids with the start time of their process, which tells it from a later one with the same id.
-    members: BTreeMap<u32, u64>,
+    members: BTreeMap<u32, String>,
+    /// The children that `kv` had before, as after `exec` in a shell. `None` if it adopts no processes.
+    strangers: Option<BTreeMap<u32, Process>>,
+}
+
+/// The end of a process.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Fate {
+    Exited(i32),
+    Killed(Signal),
+}
+
+impl Fate {
+    /// The status that a shell shows.
+    pub(super) fn code(self) -> u8 {
+        match self {
+            Self::Exited(code) => u8::try_from(code).unwrap_or(1),
+            Self::Killed(signal) => 128 + signal as u8,
+        }
+    }
+
+    pub(super) fn is_by_signal(self) -> bool {
+        matches!(self, Self::Killed(_))
+    }
 }
 
 /// A process that has not ended.
 #[derive(Debug)]
 struct Process {
     parent: u32,
-    started: u64,
+    started: String,
 }
 
 impl Family {
-    pub(super) fn of(command: u32) -> Self {
-        Self {
-            unsignalled: Some(command),
-            members: process(command).map(|is| (command, is.started)).into_iter().collect(),
+    pub(super) fn start(command: &mut Command) -> io::Result<Self> {
+        let strangers = adopt_orphans().then(|| {
+            let has_none = waitpid(None, Some(WaitPidFlag::WNOHANG)).is_err();
+            if has_none { BTreeMap::new() } else { all() }
+        });
+        Ok(Self { command: command.spawn()?.id(), fate: None, members: BTreeMap::new(), strangers })
+    }
+
+    /// How the command has ended, if it has. Adopted processes that have ended are cleared away.
+    pub(super) fn fate(&mut self) -> Option<Fate> {
+        loop {
+            let (id, fate) = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
+                Ok(WaitStatus::Exited(id, code)) => (id, Fate::Exited(code)),
+                Ok(WaitStatus::Signaled(id, signal, _)) => (id, Fate::Killed(signal)),
+                Ok(_) => return self.fate,
+                // A child has ended by a signal that has no name. It was the command if that is gone.
+                Err(nix::Error::EINVAL) if kill(Pid::from_raw(self.command.cast_signed()), None).is_ok() => continue,
+                Err(_) => return Some(*self.fate.get_or_insert(Fate::Exited(1))),
+            };
+            if id.as_raw().cast_unsigned() == self.command {
+                self.fate.get_or_insert(fate);
+            }
         }
     }
 
-    /// Sends a signal to all members.
-    pub(super) fn send(&mut self, signal: Signal) {
-        self.lives();
-        let command = self.unsignalled.take().filter(|command| !self.members.contains_key(command));
-        self.members.keys().copied().chain(command).for_each(|id| send(id, signal));
+    /// Sends a signal to the command. Its descendants are noted first, because the signal may make them orphans.
+    pub(super) fn send_to_command(&mut self, signal: Signal) {
+        self.look();
+        if self.fate.is_none() {
+            send(self.command, signal);
+        }
     }
 
-    /// Whether a member lives. New children become members, and stay so when their parent ends.
+    pub(super) fn send_to_all(&mut self, signal: Signal) {
+        self.send_to_command(signal);
+        self.members.keys().filter(|id| **id != self.command).for_each(|id| send(*id, signal));
+    }
+
+    /// Whether a member lives. One look may miss a process that starts another and ends meanwhile.
     pub(super) fn lives(&mut self) -> bool {
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        let all: BTreeMap<_, _> = ids.filter_map(|id| Some((id, process(id)?))).collect();
+        self.fate().is_none() || self.look() || self.look()
+    }
+
+    /// Returns whether it has seen a member. New children become members, and stay so when their parent ends.
+    fn look(&mut self) -> bool {
+        let all = all();
         self.members.retain(|id, started| all.get(id).is_some_and(|process| process.started == *started));
         loop {
             let known = self.members.len();
             for (id, process) in &all {
-                if self.members.contains_key(&process.parent) {
-                    self.members.insert(*id, process.started);
+                let is_new = |strangers: &BTreeMap<u32, Process>| {
+                    strangers.get(id).is_none_or(|old| old.started != process.started)
+                };
+                let is_child = process.parent == std::process::id() && self.strangers.as_ref().is_some_and(is_new);
+                if is_child
+                    || (*id == self.command && self.fate.is_none())
+                    || self.members.contains_key(&process.parent)
+                {
+                    self.members.insert(*id, process.started.clone());
                 }
             }
             if self.members.len() == known {
@@ -58,17 +122,47 @@ impl Family {
     }
 }
 
-fn process(id: u32) -> Option<Process> {
+/// Returns whether this process is from now on the parent of descendants whose own parent ends.
+fn adopt_orphans() -> bool {
+    #[cfg(target_os = "linux")]
+    return fs::exists("/proc/self/stat").unwrap_or(false) && nix::sys::prctl::set_child_subreaper(true).is_ok();
+    #[cfg(not(target_os = "linux"))]
+    false
+}
+
+/// All processes; none if neither /proc nor `ps` tells them.
+fn all() -> BTreeMap<u32, Process> {
+    if in_proc(std::process::id()).is_none() {
+        return by_ps();
+    }
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    ids.filter_map(|id| Some((id, in_proc(id)?))).collect()
+}
+
+fn in_proc(id: u32) -> Option<Process> {
     let stat = fs::read(format!("/proc/{id}/stat")).ok()?;
     let stat = String::from_utf8_lossy(&stat);
     // The fields from the third on follow the name, which may hold anything.
     let fields: Vec<_> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    let process = Process { parent: fields.get(1)?.parse().ok()?, started: fields.get(19)?.parse().ok()? };
+    let process = Process { parent: fields.get(1)?.parse().ok()?, started: (*fields.get(19)?).to_owned() };
     (fields[0] != "Z").then_some(process)
 }
 
+fn by_ps() -> BTreeMap<u32, Process> {
+    let listed = Command::new("ps").args(["-A", "-o", "pid=", "-o", "ppid=", "-o", "stat=", "-o", "lstart="]).output();
+    let listed = listed.map(|output| output.stdout).unwrap_or_default();
+    let parse = |line: &str| {
+        let mut fields = line.split_whitespace();
+        let (id, parent) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+        fields.next().filter(|state| !state.starts_with('Z'))?;
+        Some((id, Process { parent, started: fields.collect() }))
+    };
+    String::from_utf8_lossy(&listed).lines().filter_map(parse).collect()
+}
+
 /// Sends a signal to one process.
-pub(super) fn send(id: u32, signal: Signal) {
+fn send(id: u32, signal: Signal) {
     if let Ok(id) = i32::try_from(id) {
         // It fails if the process has ended, or is another user's by now. Nothing can be done about either.
         let _sent = kill(Pid::from_raw(id), signal);
