@@ -5,9 +5,16 @@ use std::time::{Duration, UNIX_EPOCH};
 use kv_core::types::Time;
 use rustix::time::{ClockId, clock_gettime};
 
+/// The monotonic clock of Linux stands still during a suspend.
+#[cfg(any(target_os = "linux", target_os = "android"))]
+const CLOCK: ClockId = ClockId::Boottime;
+/// That of macOS goes on, unlike the one behind `std::time::Instant`. Other systems are not tested.
+#[cfg(not(any(target_os = "linux", target_os = "android")))]
+const CLOCK: ClockId = ClockId::Monotonic;
+
 /// The current time, in microseconds since an arbitrary moment before the process started.
 pub(crate) fn now() -> Time {
-    let now = clock_gettime(ClockId::Boottime);
+    let now = clock_gettime(CLOCK);
     let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
     let nanos = u64::try_from(now.tv_nsec).unwrap_or(0);
     Time(seconds * 1_000_000 + nanos / 1_000)

@@ -7,10 +7,8 @@
 
 use std::{
     collections::BTreeMap,
-    fs::File,
     io,
     net::{SocketAddr, TcpListener, TcpStream as StdStream},
-    os::fd::AsFd,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -117,11 +115,17 @@ impl Links {
 }
 
 /// Moves this thread into a network namespace. Sockets that it makes belong there, whichever thread uses them.
+#[cfg(target_os = "linux")]
 fn enter(namespace: Option<&str>) -> io::Result<()> {
     let Some(namespace) = namespace else { return Ok(()) };
-    let file = File::open(namespace)?;
+    let file = std::fs::File::open(namespace)?;
     let kind = rustix::thread::LinkNameSpaceType::Network;
-    rustix::thread::move_into_link_name_space(file.as_fd(), Some(kind)).map_err(io::Error::from)
+    rustix::thread::move_into_link_name_space(std::os::fd::AsFd::as_fd(&file), Some(kind)).map_err(io::Error::from)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn enter(namespace: Option<&str>) -> io::Result<()> {
+    namespace.map_or(Ok(()), |_| Err(io::Error::other("only Linux has network namespaces")))
 }
 
 fn accept_all(listener: &TcpListener, target: SocketAddr, accepted: &mpsc::Sender<(StdStream, StdStream)>) {
