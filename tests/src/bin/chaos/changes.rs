@@ -50,7 +50,7 @@ pub(crate) struct Change<'a> {
     refused: Option<String>,
 }
 
-/// The layout, if members and shards can change: all nodes are upgraded and have agreed on it, and none stays out.
+/// The layout, if members and shards can change: the cluster has the level for that, and no node stays out.
 pub(crate) async fn possible(world: &World) -> Option<Layout> {
     let layout = world.layout().await.ok()?;
     let has_level = layout.level >= kv_core::level::Level::MEMBERS.0;

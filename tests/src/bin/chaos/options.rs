@@ -43,9 +43,9 @@ pub(crate) struct Options {
     pub(crate) workload: String,
     /// Also run four workloads with judges of their own: transfers and counters, watches with a final scan, locks with
     /// fencing, and keys with deadlines. They check invariants, not linearizability. Their calls are not in the history
-    /// or its page, and --tasks, --pause-ms, --keys and the judge of --patient do not apply to them. Not with --older,
-    /// since release 0.1.0 lacks these operations.
-    #[arg(long, conflicts_with = "older")]
+    /// or its page, and --tasks, --pause-ms, --keys and the judge of --patient do not apply to them. Not with release
+    /// 0.1.0 as --older, which lacks these operations.
+    #[arg(long)]
     pub(crate) data: bool,
     /// Number of concurrent tasks of the clients.
     #[arg(long, default_value_t = 12)]

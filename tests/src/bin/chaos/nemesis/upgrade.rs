@@ -1,13 +1,14 @@
 //! Upgrades the nodes one by one, as an operator does, and now and then puts one back while an older one is left.
 //!
 //! All nodes begin as the server of `--older`. *Can't produce* the way back once the last node is upgraded: a node of the
-//! older version then refuses to start.
+//! older version then refuses to start. From then on the cluster must rise to the level of this build.
 
 use std::time::{Duration, Instant};
 
+use kv_core::level::Level;
 use tokio::time::sleep;
 
-use crate::world::World;
+use crate::{changes::Change, world::World};
 
 /// A node that is told to end must have ended within this time.
 const END_WAIT: Duration = Duration::from_secs(30);
@@ -23,7 +24,9 @@ pub(super) async fn exchange(world: &World, random: &mut fastrand::Rng) -> Resul
     if older.is_empty() {
         return Ok(false);
     }
-    let goes_back = !newer.is_empty() && random.u8(..4) == 0;
+    // If the last older node left meanwhile, the level could rise and shut out the one that goes back.
+    let nobody_leaves = world.changes.leaving.try_lock().ok().filter(|_| !newer.is_empty() && random.u8(..4) == 0);
+    let goes_back = nobody_leaves.is_some();
     let nodes = if goes_back { newer } else { older };
     let Some(taken) = world.take(nodes[random.usize(..nodes.len())]) else { return Ok(false) };
     let node = taken.node;
@@ -41,7 +44,24 @@ pub(super) async fn exchange(world: &World, random: &mut fastrand::Rng) -> Resul
     }
     let detail = if goes_back { "back to the older version" } else { "to the newer version" };
     world.record("upgrade", from, &[node], detail.to_owned());
+    let is_done = !world.nodes().into_iter().any(|node| world.cluster.borrow().is_older(node));
+    drop(taken);
+    if is_done
+        && let Err(why) = until_raised(world).await
+        // A node that stays out can hold the rise up for ever.
+        && world.out.borrow().is_empty()
+    {
+        world.violated(format!("upgrade: {why}"));
+    }
     Ok(true)
+}
+
+/// Waits until the cluster has the level of this build.
+async fn until_raised(world: &World) -> Result<(), String> {
+    let (mut change, aim) = (Change::new(world), format!("the cluster has level {}", Level::NEWEST));
+    while change.look(&aim).await?.level < Level::NEWEST.0 {}
+    println!("upgraded    {aim} after {} s of the run", world.recorder.micros() / 1_000_000);
+    Ok(())
 }
 
 /// Tells a node to end, and waits until it has.
