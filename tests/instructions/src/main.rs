@@ -1,7 +1,7 @@
 //! `instructions`: a fixed load on three nodes of the core in one thread, for callgrind.
 //!
 //! Instructions are counted, not time, since their number hardly depends on how busy the machine is. `.ci/instructions`
-//! runs this program under valgrind and compares the counts with the committed ones.
+//! runs this program under valgrind and compares the counts with those of the last release.
 //!
 //! *Left out*: network, disks and threads (`kv bench` includes them). The number of operations per turn is fixed here.
 
