@@ -1,15 +1,20 @@
-# For people. A change must pass .ci/run, which calls cargo directly.
+# For people. A change must pass .ci/run, which calls cargo directly. Recipes that measure build the server with `-p kv-server`:
+# a build of the whole workspace has features for tests.
 
 # Formatting, lints and docs, without writing anything.
 check:
     cargo fmt --all -- --check
-    cargo clippy --locked --workspace --all-targets --features kv-tests/peers -- -D warnings
-    RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
+    cargo clippy --locked --workspace --all-targets --features kv-tests/peers,kv-tests/micro -- -D warnings
+    RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --features kv-tests/peers,kv-tests/micro
 
-# The same, mending what can be mended.
+# The same, fixing what can be fixed.
 fix:
     cargo fmt --all
     cargo clippy --fix --allow-dirty --workspace --all-targets
+
+# The checks that take hours, with their records: `just long --list`, `just long seeds fuzz`.
+long *steps:
+    .ci/long {{steps}}
 
 # All tests.
 test:
@@ -17,7 +22,7 @@ test:
 
 # A cluster of three in one process, with a prompt.
 playground:
-    cargo run --release -p kv-server -- playground
+    cargo run --bin kv-server -- playground
 
 # Simulated clusters under faults: `just sim 1 500` runs 500 seeds from 1 on.
 sim seed="1" runs="100":
@@ -41,9 +46,8 @@ peers *args:
     cargo build --profile dist -p kv-server
     cargo run --profile dist -p kv-tests --features peers --bin peers -- {{args}}
 
-# Instructions an operation of fixed loads on the core, counted by callgrind, beside those that are committed. `just instructions --write` commits to new ones.
+# Instructions an operation of fixed loads on the core, counted by callgrind, beside those of the releases.
 instructions *args:
-    CARGO_INCREMENTAL=0 cargo build --locked --release -p kv-tests --bin instructions
     .ci/instructions {{args}}
 
 # What three nodes cost while nobody asks, with so many shards each: `just idle 30 12 100 1000` measures 30 s of each.
@@ -62,7 +66,7 @@ flame mix out *svg:
 
 # Time of what each operation passes (codec, log, apply, ring) and of the checker, beside the last run's: `just micro apply` for one group.
 micro *args:
-    cargo bench -p kv-tests --bench micro -- {{args}}
+    cargo bench -p kv-tests --features micro --bench micro -- {{args}}
 
 # The key index on sled, redb and fjall, under the load of checkpoints.
 engines records="1000000":
@@ -95,16 +99,14 @@ attack *args:
     cargo build --release -p kv-server
     cargo run --release -p kv-tests --bin attack -- {{args}}
 
-# Upgrades a cluster of an older commit node by node, under load: `just upgrade fb7aaa8`. No call may fail.
-upgrade from="fb7aaa8" secs="120":
-    test -d target/older/{{from}} || git clone --quiet --shared . target/older/{{from}}
-    git -C target/older/{{from}} checkout --quiet {{from}}
-    cargo build --release --manifest-path target/older/{{from}}/Cargo.toml --target-dir target/older/build -p kv-server
-    cargo run --release -p kv-tests --bin chaos -- --older target/older/build/release/kv-server --nemesis upgrade --patient --secs {{secs}}
+# Upgrades a cluster of each release node by node, under load; `just upgrade 2077a78` one of that commit. No call may fail.
+upgrade from="" secs="120":
+    RELEASES="{{from}}" SECS={{secs}} BOOKS=target/books .ci/long upgrade
 
 # Every nemesis for two minutes, one after the other, added up in tests/chaos.jsonl; needs root and its tools.
 chaos-each secs="120" seed="1":
-    cargo build --release -p kv-server -p kv-tests --bins
+    cargo build --release -p kv-server
+    cargo build --release -p kv-tests --bin chaos
     for nemesis in $(target/release/chaos --list | sed -n 's/^\([a-z-]*\)  *[^ ].*/\1/p' | grep -v -x -e each -e nodes -e upgrade); do \
         target/release/chaos --nemesis $nemesis --secs {{secs}} --seed {{seed}} --campaign tests/chaos.jsonl || exit 1; \
     done
@@ -115,7 +117,7 @@ mutants:
 
 # Writes the tables of docs/reliability.md anew, from the books in tests/: simulated.txt, chaos.jsonl, mutants.md (`just mutants > tests/mutants.md`), proofs.jsonl.
 reliability:
-    KV_REGENERATE=1 cargo test -p kv-tests --test reliability
+    KV_REGENERATE=1 cargo test --workspace --test suite reliability::
 
 # Fuzzing for long: so many made-up inputs for each target (the three nodes take a tenth), a line for each; some 15 minutes of
 # CPU for 10,000,000. `just fuzz 100000 7 log` takes other inputs, for the targets whose names have `log` in them.
@@ -124,7 +126,7 @@ fuzz runs="10000000" seed="1" only="":
 
 # What a target makes of one input, such as one that failed and was written to target/fuzz: `just fuzz-one log FILE`.
 # Those of the server are in `"kv-server --lib"`.
-fuzz-one target input package="kv-tests --test fuzz":
+fuzz-one target input package="kv-tests --test suite":
     KV_FUZZ_INPUT={{absolute_path(input)}} cargo test -p {{package}} -- --nocapture {{target}}
 
 # The same with libFuzzer, which is guided by coverage: one target of kv-tests, its corpus, and how many inputs.
@@ -132,19 +134,19 @@ fuzz-guided target corpus runs="10000000":
     mkdir -p target/fuzz/{{corpus}}
     RUSTFLAGS="--cfg fuzzing --cfg fuzzing_libfuzzer -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=3 -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares" \
     BOLERO_LIBFUZZER_ARGS="../target/fuzz/{{corpus}} corpus/{{corpus}} -runs={{runs}} -max_len=16384" \
-    cargo test --release --target x86_64-unknown-linux-gnu -p kv-tests --test fuzz -- --nocapture --test-threads 1 {{target}}
+    cargo test --release --target x86_64-unknown-linux-gnu -p kv-tests --test suite -- --nocapture --test-threads 1 fuzz::{{target}}
 
 # The generated gRPC code and its descriptor set, from the protos.
 regenerate:
-    KV_REGENERATE=1 cargo test -p kv-proto
+    KV_REGENERATE=1 cargo test --workspace --test generated
 
 # The traces of the golden scripts in tests/scripts. Their expectations are checked all the same.
 regenerate-scripts:
-    KV_REGENERATE=1 cargo test -p kv-tests --test scripts
+    KV_REGENERATE=1 cargo test --workspace --test suite scripts::
 
-# The public API of the client and the server beside that of release 0.1.0; needs `cargo install cargo-semver-checks`.
+# The public API of the client and the server beside that of each release. Builds cargo-semver-checks if it is missing.
 compatible:
-    cargo semver-checks --release-type minor --baseline-rev fb7aaa8 -p kv-client -p kv-server
+    BOOKS=target/books .ci/long compatible
 
 # The alert rules, with their tests; needs promtool, which Debian's package `prometheus` has.
 alerts:

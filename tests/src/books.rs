@@ -5,7 +5,7 @@
 //! | `tests/simulated.txt` | `sim --campaign` | a campaign of seeds |
 //! | `tests/chaos.jsonl` | `chaos --campaign` | a run of real processes |
 //! | `tests/mutants.md` | `sim --mutants` | a planted bug |
-//! | `tests/proofs.jsonl` | the person who runs one of the long commands | a command, and its last output |
+//! | `tests/proofs.jsonl` | `.ci/long` | a command, its commit, and its last output |
 //!
 //! Lines are added and never changed, except for the mutants, which are always run as a whole. A test checks that
 //! docs/reliability.md agrees with the books, and writes its tables with `KV_REGENERATE=1`.

@@ -67,15 +67,15 @@ pub fn find_server(given: Option<PathBuf>) -> Result<PathBuf, String> {
 /// Builds the server into the directory of this program, so that the tests never run an old one.
 fn build(cargo: &Path, directory: &Path) -> Result<(), String> {
     let mut command = Command::new(cargo);
-    command.args(["build", "--quiet", "--package", "kv-server", "--bin", "kv-server"]);
+    command.args(["build", "--quiet", "--bin", "kv-server"]);
     command.arg("--manifest-path").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.toml"));
     match directory.file_name().and_then(|name| name.to_str()) {
-        Some("debug") => {}
-        Some(profile) => {
-            command.args(["--profile", profile]);
-        }
+        // With the features of the whole workspace, so that no dependency of the tests is built again.
+        Some("debug") => command.arg("--workspace"),
+        // As it is shipped, without the features that tests add.
+        Some(profile) => command.args(["--package", "kv-server", "--profile", profile]),
         None => return Err("this program's directory has no name".to_owned()),
-    }
+    };
     let status = command.status().map_err(|error| format!("cargo can't be run: {error}"))?;
     if status.success() { Ok(()) } else { Err("the server can't be built".to_owned()) }
 }

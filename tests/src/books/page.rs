@@ -138,9 +138,10 @@ fn mutants(printed: &str) -> Result<String, String> {
 
 fn proofs(proofs: &[proofs::Proof]) -> String {
     let mut table = "| what | run with | it said | on |\n|---|---|---|---|\n".to_owned();
-    for proof in proofs {
+    for proof in proofs::latest(proofs) {
         let said = proof.said.replace('|', "\\|");
-        let _ = writeln!(table, "| {} | `{}` | {said} | {} |", proof.what, proof.command, proof.date);
+        let on: Vec<_> = [&proof.date].into_iter().chain(&proof.commit).chain(&proof.profile).cloned().collect();
+        let _ = writeln!(table, "| {} | `{}` | {said} | {} |", proof.what, proof.command, on.join(", "));
     }
     table
 }
@@ -177,6 +178,15 @@ mod tests {
         assert!(page("chaos").contains("| 2 kinds together, 5 nodes | 1 | 1.0 | 0 | 0 | 0 |\n"));
         assert!(page("mutants").contains("0 left out.\n\n| bug | found |\n| --- | --- |\n| B1 | yes |\n"));
         assert!(page("proofs").contains("| networks | `sim --networks` | none unsafe | 2026-11-22 |\n"));
+    }
+
+    #[test]
+    fn a_later_run_for_the_same_claim_takes_the_row_even_if_it_failed() {
+        let later =
+            r#"{"date":"2026-12-01","command":"sim","what":"networks","said":"FAILED","commit":"abc","profile":"dev"}"#;
+        let books = Books { proofs: &format!("{}{later}\n", BOOKS.proofs), ..BOOKS };
+        let table = table("proofs", &books).unwrap();
+        assert!(table.ends_with("|---|\n| networks | `sim` | FAILED | 2026-12-01, abc, dev |\n"), "{table}");
     }
 
     #[test]

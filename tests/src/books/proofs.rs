@@ -1,4 +1,5 @@
-//! Runs of the long commands that have no book of their own: the command, the day, and its last output.
+//! Runs of the long commands that have no book of their own: the command, the day, and its last output. `.ci/long`
+//! writes them.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +14,16 @@ pub struct Proof {
     pub what: String,
     /// The summary that it printed.
     pub said: String,
+    /// The commit that was run. The first lines of the book, which were typed, have none.
+    pub commit: Option<String>,
+    /// Cargo's profile, if the line has a commit.
+    pub profile: Option<String>,
+}
+
+/// The last run for each claim, in the order of the book.
+pub fn latest(proofs: &[Proof]) -> impl Iterator<Item = &Proof> {
+    let is_last = move |(at, proof): &(usize, &Proof)| proofs[at + 1..].iter().all(|later| later.what != proof.what);
+    proofs.iter().enumerate().filter(is_last).map(|(_, proof)| proof)
 }
 
 /// Reads a file.

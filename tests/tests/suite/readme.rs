@@ -107,6 +107,10 @@ fn the_first_screen_runs_and_tests_it() {
     assert_eq!(commands, 2, "{screen:?}");
 }
 
+fn is_variable(word: &str) -> bool {
+    word.split_once('=').is_some_and(|(name, _)| name.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_'))
+}
+
 #[test]
 fn every_command_is_one_that_exists() {
     let ci = page(".ci/run").replace(" --locked", "").replace(" -q ", " ");
@@ -124,16 +128,16 @@ fn every_command_is_one_that_exists() {
     let mut checked = 0;
     for line in pages().iter().filter(|page| !page.path.ends_with("benchmarks.md")).flat_map(|page| page.blocks("sh")) {
         // A variable before the command is not part of it.
-        let words: Vec<_> = line.split_whitespace().skip_while(|word| word.starts_with("KV_")).collect();
+        let words: Vec<_> = line.split_whitespace().skip_while(|word| is_variable(word)).collect();
         let after = |flag: &str| words.iter().position(|word| *word == flag).map(|at| words[at + 1]);
         match words.as_slice() {
             ["cargo", "test" | "bench", ..] if after("--test").or(after("--bench")).is_some_and(is_target) => {}
             // CI has to run the commands with which the README begins.
             ["cargo", "test", ..] => assert!(ci.contains(&line), "{line}"),
-            ["cargo", "build", ..] if words.contains(&"--workspace") => assert!(ci.contains(&line), "{line}"),
             ["cargo", "run", .., "--execute", "\"put", "hello", "world;", "get", "hello;", "status\""] => {
                 assert!(ci.contains(&line), "{line}");
             }
+            ["cargo", "run", "--bin", "kv-server", ..] => {}
             ["cargo", "run" | "build", ..] => {
                 let has = binaries(after("-p").unwrap());
                 assert!(after("--bin").is_none_or(|name| has.iter().any(|binary| binary == name)), "{line}");
@@ -143,10 +147,9 @@ fn every_command_is_one_that_exists() {
                 let package = if name == "kv" { "kv-client" } else { name };
                 assert!(binaries(package).iter().any(|binary| binary == name), "{line}");
             }
-            [script] if script.starts_with(".ci/") => assert!(root().join(script).is_file(), "{line}"),
+            [script, ..] if script.starts_with(".ci/") => assert!(root().join(script).is_file(), "{line}"),
             ["venv/bin/python", script, ..] => assert!(root().join(script).is_file(), "{line}"),
             ["export", ..] | ["python3", "-m", "venv", ..] => {}
-            [assignment] if assignment.starts_with("C=1=") => {}
             [] => {}
             _ => panic!("nobody checks this command: {line}"),
         }
@@ -171,6 +174,16 @@ fn programs_take_the_arguments_that_are_written() {
             let ran = Command::new(binary).args(arguments.split_whitespace()).arg("--help").output().unwrap();
             assert!(ran.status.success(), "{program} {arguments}: {}", String::from_utf8_lossy(&ran.stderr));
         }
+    }
+}
+
+/// Each takes seconds to link, for every contributor and in every run of CI.
+#[test]
+fn integration_tests_are_one_program_for_each_crate() {
+    let metadata = cargo_metadata::MetadataCommand::new().manifest_path(root().join("Cargo.toml")).no_deps().exec();
+    for package in metadata.unwrap().packages {
+        let programs: Vec<_> = package.targets.iter().filter(|target| target.is_test()).map(|it| &it.name).collect();
+        assert!(programs.len() <= 1, "{}: make these modules of one program: {programs:?}", package.name);
     }
 }
 

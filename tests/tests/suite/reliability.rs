@@ -1,5 +1,4 @@
-//! docs/reliability.md agrees with the books. `KV_REGENERATE=1 cargo test -p kv-tests --test reliability` writes its
-//! tables anew.
+//! docs/reliability.md agrees with the books. `just reliability` writes its tables anew.
 
 use std::{fs, path::Path};
 

@@ -1,4 +1,4 @@
-//! Runs every golden script. `KV_REGENERATE=1 cargo test -p kv-tests --test scripts` writes the traces anew; the
+//! Runs every golden script. `just regenerate-scripts` writes the traces anew; the
 //! expectations of a script must hold in any case.
 
 use std::{fs, path::Path};

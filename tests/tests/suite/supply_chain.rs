@@ -213,21 +213,35 @@ fn an_application_that_embeds_the_client_compiles_nothing_of_the_command_line() 
     }
 }
 
-/// Otherwise the README's first command would build many crates again that a build of the workspace has just made.
+/// The packages that a build compiles, each with its features. One that is compiled in two ways is there twice.
+fn compiled(arguments: &[&str]) -> BTreeSet<String> {
+    let format = ["--prefix", "none", "--format", "{p} {f}"];
+    let output = cargo().args(["tree", "--locked", "--offline"]).args(arguments).args(format).output();
+    let output = output.expect("cargo runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let tree = String::from_utf8(output.stdout).expect("cargo speaks UTF-8");
+    let packages: BTreeSet<_> = tree.lines().map(|line| line.trim_end_matches("(*)").trim().to_owned()).collect();
+    assert!(packages.len() > 100, "the tree was not understood: {tree}");
+    packages
+}
+
+/// Otherwise the README's second command would compile again what its first has just compiled.
 #[test]
-fn the_server_alone_is_built_with_the_features_that_it_has_in_the_workspace() {
-    let built = |packages: &[&str]| {
-        let kinds = ["-e", "normal,build", "--prefix", "none", "--no-dedupe", "--format", "{p} {f}"];
-        let output = cargo().args(["tree", "--locked", "--offline"]).args(packages).args(kinds).output();
-        let output = output.expect("cargo runs");
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        let tree = String::from_utf8(output.stdout).expect("cargo speaks UTF-8");
-        tree.lines().map(str::to_owned).collect::<BTreeSet<_>>()
+fn tests_turn_no_feature_on_that_the_programs_of_the_workspace_lack() {
+    let programs = compiled(&["--workspace", "-e", "normal,build"]);
+    let tests = compiled(&["--workspace", "-e", "normal,build,dev"]);
+    let again: Vec<_> = programs.difference(&tests).collect();
+    assert!(again.is_empty(), "tests give these more features; name them in tests/Cargo.toml: {again:#?}");
+}
+
+#[test]
+fn the_shipped_programs_have_no_clock_that_tests_can_pause() {
+    let can_pause = |packages: &[&str]| {
+        let compiled = compiled(&[packages, &["-e", "normal,build"]].concat());
+        compiled.iter().any(|package| package.starts_with("tokio v") && package.contains("test-util"))
     };
-    let (server, workspace) = (built(&["-p", "kv-server"]), built(&["--workspace"]));
-    assert!(server.len() > 100, "the tree was not understood");
-    let differ: Vec<_> = server.difference(&workspace).collect();
-    assert!(differ.is_empty(), "{differ:#?}");
+    assert!(can_pause(&["--workspace"]));
+    assert!(!can_pause(&["-p", "kv-server", "-p", "kv-client"]));
 }
 
 #[test]

@@ -4,7 +4,7 @@
 //! simulator runs seeds from 1 on until one fails, for at most a minute of CPU time for each bug. Most bugs get plain seeds;
 //! [`crate::bugs`] names those that get another kind of run, or a hint. The seed that has failed must hold without the bug,
 //! and so must some control runs. The result is a Markdown table, ready to be pasted; the standard output has nothing else.
-//! Every run of `.ci/run` also plants one of the bugs, and fails if the simulator misses it.
+//! `.ci/long mutants` puts the table into the books; `.ci/long canary` plants only one bug, and builds less.
 //!
 //! The bugs exist only in builds with `--cfg kv_mutants`. This is a cfg and not a Cargo feature, because a build of the
 //! whole workspace would unify a feature into the server. kv-server does not compile with the cfg.

@@ -1,5 +1,5 @@
 //! The examples for Python, run against a cluster, as `.ci/run` does after `.ci/python` has made the environment:
-//! `KV_PYTHON=$PWD/target/python/bin/python cargo test --workspace --test e2e python -- --ignored`.
+//! `KV_PYTHON=$PWD/target/python/bin/python cargo test --workspace --test suite e2e::python -- --ignored`.
 
 use std::{path::Path, process::Command};
 
