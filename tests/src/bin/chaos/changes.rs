@@ -44,6 +44,8 @@ pub(crate) struct Change<'a> {
     node: Option<usize>,
     /// The number of faults of the run, and when it last grew.
     calm: (u64, Instant),
+    /// The time that it may take without a further fault.
+    wait: Duration,
     /// The number of orders so far. Each goes to another node than the one before.
     orders: usize,
     /// The reason why the last order was not taken.
@@ -93,7 +95,13 @@ pub(crate) async fn settle(world: &World) -> Result<(), String> {
 impl<'a> Change<'a> {
     /// A change that reserves no node.
     pub(crate) fn new(world: &'a World) -> Self {
-        Self { world, node: None, calm: (0, Instant::now()), orders: 0, refused: None }
+        Self { world, node: None, calm: (0, Instant::now()), wait: CALM_WAIT, orders: 0, refused: None }
+    }
+
+    /// Allows time for a pause that the cluster makes on purpose.
+    pub(crate) fn after(mut self, pause: Duration) -> Self {
+        self.wait += pause;
+        self
     }
 
     /// A change of a node; `None` if another one is under way.
@@ -114,10 +122,10 @@ impl<'a> Change<'a> {
         if faults != self.calm.0 {
             self.calm = (faults, Instant::now());
         }
-        if self.calm.1.elapsed() > CALM_WAIT {
+        if self.calm.1.elapsed() > self.wait {
             let nodes = layout.nodes.iter().map(|node| format!("node {} is {}", node.node, node.standing.name()));
             let seen: Vec<_> = nodes.chain(layout.sentences()).chain(self.refused.take()).collect();
-            return Err(format!("waited {CALM_WAIT:?} without a fault until {aim}: {}", seen.join("; ")));
+            return Err(format!("waited {:?} without a fault until {aim}: {}", self.wait, seen.join("; ")));
         }
         // An order to drain that lay at a stopped node can take effect after it was cancelled.
         for node in layout.nodes.iter().filter(|node| node.standing == Standing::Draining) {

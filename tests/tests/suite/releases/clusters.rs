@@ -79,7 +79,7 @@ async fn check_users(cluster: &TestCluster, client: &Client, folder: &Path) {
     let users = client.admin().users().await.unwrap().users;
     assert_eq!(users.iter().map(|user| user.name.as_str()).collect::<Vec<_>>(), ["admin", "app"]);
     assert_eq!(users[1].rights, Rights::default().write("app/").read("key-"));
-    assert_eq!(users[1].limits, Limits { operations: Some(5_000), ..Limits::default() });
+    assert_eq!(users[1].limits, Limits { operations: Some(5_000), bytes: Some(0), connections: Some(0) });
     let acts = client.admin().acts().await.unwrap();
     assert!(acts.iter().any(|act| act.user == "admin" && act.what.contains("gone")), "{acts:?}");
     let app = builder(cluster, &text(folder, "app.token")).connect().await.unwrap();

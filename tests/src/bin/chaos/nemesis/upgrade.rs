@@ -14,6 +14,8 @@ use crate::{changes::Change, world::World};
 const END_WAIT: Duration = Duration::from_secs(30);
 /// The cluster must be whole this long after a node was exchanged.
 const WHOLE_WAIT: Duration = Duration::from_secs(60);
+/// The cluster leaves this time to go back before it raises its level.
+const RAISE_PAUSE: Duration = Duration::from_secs(60);
 /// Pause between two looks.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
 
@@ -58,7 +60,7 @@ pub(super) async fn exchange(world: &World, random: &mut fastrand::Rng) -> Resul
 
 /// Waits until the cluster has the level of this build.
 async fn until_raised(world: &World) -> Result<(), String> {
-    let (mut change, aim) = (Change::new(world), format!("the cluster has level {}", Level::NEWEST));
+    let (mut change, aim) = (Change::new(world).after(RAISE_PAUSE), format!("the cluster has level {}", Level::NEWEST));
     while change.look(&aim).await?.level < Level::NEWEST.0 {}
     println!("upgraded    {aim} after {} s of the run", world.recorder.micros() / 1_000_000);
     Ok(())
