@@ -12,10 +12,6 @@ use std::time::Duration;
 
 use kv_client::load::{self, Kv, Load, Plan, Window};
 use kv_tests::usage;
-use rustix::{
-    io::Errno,
-    thread::{CpuSet, sched_setaffinity},
-};
 
 use crate::{
     cluster::{Cluster, Layout, NODES},
@@ -123,11 +119,21 @@ fn resident(cluster: &Cluster<'_>) -> Result<u64, String> {
 
 /// Binds this thread, and all that it starts from now on, to one core. On a machine with a single core this has no
 /// effect.
+#[cfg(target_os = "linux")]
 fn on_core(core: usize) -> Result<(), String> {
+    use rustix::{
+        io::Errno,
+        thread::{CpuSet, sched_setaffinity},
+    };
     let mut cores = CpuSet::new();
     cores.set(core);
     match sched_setaffinity(None, &cores) {
         Err(Errno::INVAL) if core > 0 => Ok(()),
         set => set.map_err(|error| format!("core {core}: {error}")),
     }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn on_core(_core: usize) -> Result<(), String> {
+    Err("the overload needs Linux, to give the servers a core of their own".to_owned())
 }
