@@ -124,7 +124,7 @@ reliability:
 fuzz runs="10000000" seed="1" only="":
     .ci/fuzz {{runs}} {{seed}} {{only}}
 
-# What a target makes of one input, such as one that failed and was written to target/fuzz: `just fuzz-one log FILE`.
+# What a target makes of one input, such as one that failed and was written to target/fuzz: `just fuzz-one fuzz::log FILE`.
 # Those of the server are in `"kv-server --lib"`.
 fuzz-one target input package="kv-tests --test suite":
     KV_FUZZ_INPUT={{absolute_path(input)}} cargo test -p {{package}} -- --nocapture {{target}}
