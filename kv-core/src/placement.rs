@@ -1,5 +1,8 @@
 //! The placement of shards on nodes, as a pure function of the nodes and the shards.
 //!
+//! A cluster that is founded with zones is placed by [`place_by_zones`]. This page is about [`place`], which places all
+//! others, and those that releases 0.1.0 and 0.1.1 have founded.
+//!
 //! A shard is placed at the first position of its arc. From there the algorithm walks the ring clockwise. The first
 //! nodes that it meets get the replicas. Nodes of other zones are preferred to a second node of the same zone, and
 //! nodes that have reached their bound are skipped. The *preferred leader* is the first of the replicas whose node
@@ -42,8 +45,15 @@
 //!
 //! [`place`] returns the target, and [`next_step`] the next step from the current placement towards it.
 
+mod by_zones;
+mod zones;
+
 use std::collections::BTreeMap;
 
+pub use self::{
+    by_zones::place_by_zones,
+    zones::{Tolerance, Zones},
+};
 use crate::{
     ring,
     shard_map::{NodeDescription, ShardRow},

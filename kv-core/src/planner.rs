@@ -10,6 +10,8 @@
 //! - A node that joined, or was emptied and takes replicas again, gets its share of the replicas and of the preferred
 //!   leaders, by weight. Nothing moves between other nodes. So the replicas stay where a person moves them.
 //!   A shard with a single replica that should have more waits for those: to move its only copy would gain nothing.
+//! - Zones come before balance ([`zones`]). A successor keeps its shard's crowding as low as it can, balance never raises
+//!   it, and a shard that could be less crowded is moved, also if a person has placed it.
 //! - A shard is split if it is too large, or if there are too few for the nodes ([`splits`]).
 //! - A replica goes only to a node that has room for it. The meta shard is small, and goes to any.
 //! - A leaving node that holds nothing any more is removed.
@@ -18,6 +20,8 @@
 //!
 //! Invariant: by itself nothing lowers the number of a shard's replicas that answer. Only the removal of a node does, if
 //! there is no other node for its replicas: then four become three. Two stay two, since a single copy would be worse.
+//! The meta shard alone gives way: to three replicas where only three survive the loss of a zone, and for a node that
+//! drains, as long as it bears as many failures as the other shards.
 //!
 //! Invariant: the orders come to an end. A replica is moved for balance only if the node that gets it has at least two
 //! fewer, by weight, than the one that gives it.
@@ -25,13 +29,14 @@
 mod balance;
 mod splits;
 mod survey;
+mod zones;
 
 use std::collections::BTreeMap;
 
 pub use self::survey::{DiskUsage, ShardSize, Survey};
 use crate::{
     command::ClusterCommand,
-    placement::META_REPLICAS_MAX,
+    placement::{META_REPLICAS_MAX, Zones},
     shard_map::{NodeDescription, ShardMap, ShardRow, Standing},
     types::{META_SHARD, NodeId, ShardId},
 };
@@ -69,6 +74,7 @@ struct Planner<'a, F> {
     loads: BTreeMap<NodeId, Load>,
     /// Nodes that take replicas.
     active: Vec<NodeId>,
+    zones: Zones,
     orders: Vec<ClusterCommand>,
     /// Plans that may still be begun.
     plans_left: usize,
@@ -80,12 +86,14 @@ pub fn next_orders<F: Fn(NodeId) -> bool>(situation: &Situation<'_, F>) -> Vec<C
     let takes = |node: &NodeId| map.members.standing(*node).takes_replicas();
     let active = map.nodes.iter().map(|node| node.node).filter(takes).collect();
     let orders = removals(map, &situation.is_reached);
-    let mut planner = Planner { situation, loads: loads(map, situation.survey), active, orders, plans_left: 0 };
+    let (loads, zones) = (loads(map, situation.survey), Zones::of(&map.nodes));
+    let mut planner = Planner { situation, loads, active, zones, orders, plans_left: 0 };
     // A shard without a majority carries out nothing, perhaps for ever: its plan must not hold up the others.
     let planned = map.members.plans.keys().filter_map(|shard| map.row(*shard));
     let going_on = planned.filter(|row| 2 * planner.reached(row) > row.replicas.len()).count();
     planner.plans_left = PLANS_MAX.saturating_sub(going_on);
     planner.repair();
+    planner.spread();
     for stage in [Planner::balance_replicas, Planner::split, Planner::balance_leaders, Planner::note_filled] {
         if planner.orders.is_empty() {
             stage(&mut planner);
@@ -178,7 +186,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     fn nodes_for(&self, row: &ShardRow) -> Option<Vec<NodeId>> {
         let members = &self.situation.map.members;
         let plan = members.plans.get(&row.shard);
-        let present: Vec<NodeId> = row.replicas.iter().map(|place| place.node).collect();
+        let present = row.nodes();
         let planned: Vec<NodeId> =
             plan.map_or_else(|| present.clone(), |plan| plan.replicas.iter().map(|place| place.node).collect());
         // Without a majority the group can't change its replicas.
@@ -197,8 +205,9 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         let known: Vec<NodeId> = planned.iter().chain(further).copied().collect();
         let (mut nodes, going): (Vec<NodeId>, Vec<NodeId>) =
             known.into_iter().partition(|node| is_good(node) || (is_back(node) && present.contains(node)));
-        let wanted = self.wanted(row.shard, present.len().max(planned.len()));
-        nodes.truncate(wanted);
+        let before = present.len().max(planned.len());
+        let (wanted, to_bear) = self.aim(row.shard, before, &going);
+        self.shrink(&mut nodes, wanted);
         while nodes.len() < wanted
             && let Some(node) = self.successor(row, &nodes)
         {
@@ -207,9 +216,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         // Without a place for its replica, a node that drains keeps it, if the shard would bear fewer failures without it.
         // One that is dead or leaves does not.
         let mut kept = going.iter().filter(|node| members.standing(**node) == Standing::Draining);
-        let borne = |replicas: usize| replicas.saturating_sub(1) / 2;
-        let before = present.len().max(planned.len());
-        while (nodes.len() < before.min(2) || borne(nodes.len()) < borne(before))
+        while (nodes.len() < before.min(2) || borne(nodes.len()) < to_bear)
             && let Some(node) = kept.next()
         {
             nodes.push(*node);
@@ -223,14 +230,31 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             return None;
         }
         let is_removal = going.iter().any(|node| members.standing(*node) == Standing::Leaving);
-        if borne(nodes.len()) < borne(before) && !is_removal {
+        if borne(nodes.len()) < to_bear && !is_removal {
             return None;
         }
         if nodes.len() > 2 && nodes.len().is_multiple_of(2) && nodes.len() != present.len() && nodes.len() != wanted {
-            let silent = nodes.iter().rposition(|node| !(self.situation.is_reached)(*node));
-            nodes.remove(silent.unwrap_or(nodes.len() - 1));
+            let odd = nodes.len() - 1;
+            self.shrink(&mut nodes, odd);
+        }
+        // The meta shard does not grow into one zone while the nodes of another are silent.
+        let loses_a_zone = self.zones.survive_a_zone(&present) && !self.zones.survive_a_zone(&nodes);
+        if row.shard == META_SHARD && going.is_empty() && loses_a_zone {
+            return None;
         }
         (!nodes.is_empty() && nodes != planned).then_some(nodes)
+    }
+
+    /// The number of replicas that a shard should have without the nodes that are `going`, and the number of failures that
+    /// it must still bear, unless a person removes them.
+    fn aim(&self, shard: ShardId, before: usize, going: &[NodeId]) -> (usize, usize) {
+        if shard != META_SHARD || going.is_empty() {
+            return (self.wanted(shard, before), borne(before));
+        }
+        let wanted = self.wanted(shard, before).min(self.zones.meta_replicas_max(&self.active));
+        let drains = going.iter().any(|node| self.situation.map.members.standing(*node) == Standing::Draining);
+        let enough = if drains { wanted.min(self.situation.replication) } else { wanted };
+        (wanted, borne(before.min(enough)))
     }
 
     /// Whether a shard has a single replica, and should have more once there are nodes for them.
@@ -246,16 +270,20 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
 
     /// The number of replicas that a shard should have, which has so many now.
     fn wanted(&self, shard: ShardId, present: usize) -> usize {
-        let most = if shard == META_SHARD { META_REPLICAS_MAX } else { self.situation.replication };
+        let most = if shard == META_SHARD {
+            // It gives up replicas for the sake of zones only while all of them answer.
+            self.zones.meta_replicas_max(&self.active).max(present).min(META_REPLICAS_MAX)
+        } else {
+            self.situation.replication
+        };
         let possible = most.min(self.active.len());
         let is_even_between = possible.is_multiple_of(2) && possible != most;
         (possible - usize::from(is_even_between && possible > 0)).max(present.min(most))
     }
 
-    /// The node for a further replica: one of another zone first, then the one with the least load.
+    /// The node for a further replica: one that keeps the crowding lowest, then the one with the least load.
     fn successor(&self, row: &ShardRow, nodes: &[NodeId]) -> Option<NodeId> {
         let map = self.situation.map;
-        let zone = |node: NodeId| map.node(node).map(|known| known.zone.as_str());
         let leftovers = self.leftovers(row.shard);
         let is_candidate = |node: &&NodeDescription| {
             map.members.standing(node.node).takes_replicas()
@@ -265,13 +293,27 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
                 && (self.situation.is_reached)(node.node)
         };
         let is_busy = |node: &NodeDescription| self.loads[&node.node].incoming >= INCOMING_MAX;
-        let shares_zone = |node: &NodeDescription| {
-            !node.zone.is_empty() && nodes.iter().any(|other| zone(*other) == Some(&node.zone))
+        let rank = |node: &&NodeDescription| {
+            (self.zones.crowding_with(node.node, nodes), is_busy(node), self.load(node.node), node.node)
         };
-        let load = |node: &NodeDescription| self.loads[&node.node].replicas * 1_000 / node.weight.max(1) as usize;
-        let candidates = map.nodes.iter().filter(is_candidate);
-        let best = candidates.min_by_key(|node| (shares_zone(node), is_busy(node), load(node), node.node));
+        let best = map.nodes.iter().filter(is_candidate).min_by_key(rank);
         best.filter(|node| !is_busy(node)).map(|node| node.node)
+    }
+
+    /// A node's replicas by its weight, in thousandths.
+    fn load(&self, node: NodeId) -> usize {
+        let weight = self.situation.map.node(node).map_or(1, |known| known.weight.max(1));
+        self.loads[&node].replicas * 1_000 / weight as usize
+    }
+
+    /// Whether no change of a shard is under way or was just ordered.
+    fn is_at_rest(&self, row: &ShardRow) -> bool {
+        let members = &self.situation.map.members;
+        let is_ordered =
+            |order: &ClusterCommand| matches!(order, ClusterCommand::Plan { shard, .. } if *shard == row.shard);
+        !members.plans.contains_key(&row.shard)
+            && !members.is_splitting(row.shard)
+            && !self.orders.iter().any(is_ordered)
     }
 
     /// Orders a plan, and counts it.
@@ -296,6 +338,11 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         }
         self.orders.push(ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
     }
+}
+
+/// The number of failures that so many replicas bear.
+fn borne(replicas: usize) -> usize {
+    replicas.saturating_sub(1) / 2
 }
 
 /// Whether these are the nodes that the shard has, so that only its preferred leader changes.

@@ -151,6 +151,12 @@ impl ShardRow {
         self.preferred_leader()
     }
 
+    /// The nodes of its replicas, the preferred leader first.
+    #[must_use]
+    pub fn nodes(&self) -> Vec<NodeId> {
+        self.replicas.iter().map(|place| place.node).collect()
+    }
+
     /// The replica on this node, if there is one.
     #[must_use]
     pub fn replica_on(&self, node: NodeId) -> Option<ReplicaId> {
@@ -292,7 +298,14 @@ mod tests {
             weight: 1,
         };
         let members = vec![member(1), member(300)];
-        let map = FoundingRecord { members, shards: 5, replication: 2, durability: Default::default() }.layout();
+        let map = FoundingRecord {
+            placement: Default::default(),
+            members,
+            shards: 5,
+            replication: 2,
+            durability: Default::default(),
+        }
+        .layout();
         let bytes = map.encode();
         assert_eq!(ShardMap::decode(bytes.clone()), Ok(map));
         for length in 0..bytes.len() {

@@ -231,6 +231,7 @@ impl ClusterCommand {
         match self {
             Self::Raise { level, .. } => (*level).max(Level::MEMBERS),
             Self::Recover(map) => map.members.level.max(Level::MEMBERS),
+            Self::Ledger(command) if matches!(**command, LedgerCommand::Event(_)) => Level::GENERATIONS,
             _ => Level::MEMBERS,
         }
     }

@@ -26,11 +26,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::{
-    FoundingMessage, FoundingRecord, FoundingRefusal, FoundingSettings, IdentityFile, Member, Unfounded, WEIGHT_MAX,
+    FoundingMessage, FoundingRecord, FoundingRefusal, FoundingSettings, IdentityFile, Member, Placement, Unfounded,
+    WEIGHT_MAX,
 };
 use crate::{
     error::Error,
     identity::if_lost,
+    level::Level,
     shard_map::ADDRESS_BYTES_MAX,
     types::{Incarnation, NodeId},
 };
@@ -66,6 +68,8 @@ pub struct FounderStart {
     pub zone: String,
     /// Its share of the load relative to the other nodes; at least 1.
     pub weight: u32,
+    /// The level of its build.
+    pub level: Level,
     /// The identity file in the data directory; `None` if the directory is empty.
     pub on_disk: Option<IdentityFile>,
     /// 128 random bits, drawn at this start. Incarnations are derived from them.
@@ -315,8 +319,12 @@ impl Founder {
             let weight = weight.clamp(1, WEIGHT_MAX);
             Member { node: *node, incarnation, peer_address: address.clone(), zone: zone.clone(), weight }
         };
+        let members: Vec<Member> = settings.members.iter().map(member).collect();
+        let all_can = self.can_place_by_zones() && self.heard.values().all(|other| other.bind);
+        let has_zones = members.iter().any(|member| !member.zone.is_empty());
         let record = FoundingRecord {
-            members: settings.members.iter().map(member).collect(),
+            members,
+            placement: if all_can && has_zones { Placement::ByZones } else { Placement::ByLoad },
             shards: settings.shards,
             replication: settings.replication,
             durability: settings.durability,
@@ -344,7 +352,7 @@ impl Founder {
             incarnation: self.file.incarnation,
             digest: self.start.settings.digest(),
             lowest: self.file.lowest,
-            bind: self.is_lowest() && self.all_are_unfounded(),
+            bind: if self.is_lowest() { self.all_are_unfounded() } else { self.can_place_by_zones() },
             zone: self.start.zone.clone(),
             weight: self.start.weight,
         })
@@ -386,6 +394,10 @@ impl Founder {
 
     fn lowest(&self) -> Option<NodeId> {
         self.start.settings.members.keys().next().copied()
+    }
+
+    fn can_place_by_zones(&self) -> bool {
+        self.start.level >= Level::GENERATIONS
     }
 
     fn is_lowest(&self) -> bool {

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_u128, put_varint},
     disk::{DiskError, FileDisk},
-    founding::FoundingRecord,
+    founding::{FoundingRecord, Placement},
     types::{Incarnation, NodeId},
 };
 
@@ -24,6 +24,9 @@ pub const DATA_FORMAT: u32 = 3;
 pub(super) const FORMAT_OF_FOUNDERS: u32 = 1;
 /// The format of the identity of a node that joins. Release 0.1.1 reads it, so the node can go back until the level rises.
 pub(super) const FORMAT_OF_JOINERS: u32 = 2;
+/// The format of either identity if its founding record places by zones; a byte before the content says which it is.
+/// Release 0.1.1 refuses the directory by this number, where it would take the record for damage.
+const FORMAT_BY_ZONES: u32 = 3;
 /// The path of the file in a data directory.
 pub const IDENTITY_PATH: &str = "identity";
 /// First bytes of the file.
@@ -117,7 +120,7 @@ impl IdentityFile {
     /// # Errors
     /// If it can't. Then the directory may have either of the two files, and the process must stop.
     pub fn store(&self, disk: &mut impl FileDisk) -> Result<(), DiskError> {
-        write(disk, FORMAT_OF_FOUNDERS, &self.encode())
+        write(disk, FORMAT_OF_FOUNDERS, self.record.as_ref(), &self.encode())
     }
 }
 
@@ -139,7 +142,11 @@ pub(super) fn read(disk: &mut impl FileDisk) -> Result<Option<(u32, Bytes)>, Ide
     if stored != xxh3_64(&bytes[..bytes.len() - HASH_BYTES]) || reader.finish().is_err() {
         return Err(IdentityError::Damaged);
     }
-    Ok(Some((format, content)))
+    match content.first().copied().map(u32::from) {
+        _ if format != FORMAT_BY_ZONES => Ok(Some((format, content))),
+        Some(format @ (FORMAT_OF_FOUNDERS | FORMAT_OF_JOINERS)) => Ok(Some((format, content.slice(1..)))),
+        _ => Err(IdentityError::Damaged),
+    }
 }
 
 /// Syncs the file that was read, with its name.
@@ -148,12 +155,23 @@ pub(super) fn settle(disk: &mut impl FileDisk) -> Result<(), DiskError> {
     disk.sync_directory("")
 }
 
-/// Writes and syncs the file with a content of this format, replacing the previous one.
-pub(super) fn write(disk: &mut impl FileDisk, format: u32, content: &[u8]) -> Result<(), DiskError> {
+/// Writes and syncs the file with a content of this format, replacing the previous one. `record` is the founding record
+/// in the content.
+pub(super) fn write(
+    disk: &mut impl FileDisk,
+    format: u32,
+    record: Option<&FoundingRecord>,
+    content: &[u8],
+) -> Result<(), DiskError> {
     let mut bytes = Vec::new();
     put_u64(&mut bytes, MAGIC);
-    put_u32(&mut bytes, format);
-    put_bytes(&mut bytes, content);
+    if record.is_some_and(|record| record.placement == Placement::ByZones) {
+        put_u32(&mut bytes, FORMAT_BY_ZONES);
+        put_bytes(&mut bytes, &[&[format as u8], content].concat());
+    } else {
+        put_u32(&mut bytes, format);
+        put_bytes(&mut bytes, content);
+    }
     let hash = xxh3_64(&bytes);
     put_u64(&mut bytes, hash);
     disk.remove(UNFINISHED_PATH)?;

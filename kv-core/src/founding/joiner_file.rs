@@ -106,7 +106,8 @@ impl JoinerFile {
     /// # Errors
     /// If it can't. Then the directory may have either of the two files, and the process must stop.
     pub fn store(&self, disk: &mut impl FileDisk) -> Result<(), DiskError> {
-        identity_file::write(disk, FORMAT_OF_JOINERS, &self.encode())
+        let record = self.admittance.as_ref().map(|admittance| &admittance.record);
+        identity_file::write(disk, FORMAT_OF_JOINERS, record, &self.encode())
     }
 }
 

@@ -22,8 +22,8 @@ pub use identity_file::{DATA_FORMAT, IDENTITY_PATH, IdentityError, IdentityFile}
 pub use joiner_file::{Admittance, JoinerFile, StoredIdentity};
 pub use message::{FoundingMessage, FoundingRefusal, Unfounded};
 pub use record::{
-    ConfigurationDigest, FoundingRecord, FoundingSettings, MEMBERS_MAX, Member, REPLICATION_DEFAULT, REPLICATION_MAX,
-    SHARDS_DEFAULT, SHARDS_MAX, WEIGHT_MAX, configuration,
+    ConfigurationDigest, FoundingRecord, FoundingSettings, MEMBERS_MAX, Member, Placement, REPLICATION_DEFAULT,
+    REPLICATION_MAX, SHARDS_DEFAULT, SHARDS_MAX, WEIGHT_MAX, configuration,
 };
 
 #[cfg(test)]

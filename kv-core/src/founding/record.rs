@@ -12,7 +12,7 @@ use crate::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_u128, put_varint},
     configuration::Configuration,
     error::Error,
-    placement::{place, place_meta},
+    placement::{place, place_by_zones, place_meta},
     ring::{RING_VERSION, arcs},
     shard_map::{ADDRESS_BYTES_MAX, NodeDescription, ReplicaPlace, ShardMap, ShardRow},
     types::{ClusterId, Durability, Epoch, Incarnation, META_SHARD, MapVersion, NodeId, ReplicaId, ShardId},
@@ -126,6 +126,16 @@ pub struct Member {
     pub weight: u32,
 }
 
+/// The way in which a founding record places the shards. It is the record's format.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Placement {
+    /// By [`place`]: no node gets more than its share, even if a shard then has a majority in one zone.
+    #[default]
+    ByLoad,
+    /// By [`place_by_zones`]. All founders must have [`Level::GENERATIONS`](crate::level::Level::GENERATIONS).
+    ByZones,
+}
+
 /// The record that founds a cluster. A decoded record is within all bounds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundingRecord {
@@ -137,6 +147,8 @@ pub struct FoundingRecord {
     pub replication: u32,
     /// The durability of writes that set none.
     pub durability: Durability,
+    /// The way in which the shards are placed.
+    pub placement: Placement,
 }
 
 impl FoundingRecord {
@@ -170,8 +182,14 @@ impl FoundingRecord {
         let nodes: Vec<_> = self.members.iter().map(description).collect();
         let arcs: BTreeMap<_, _> = (1..).map(ShardId).zip(arcs(self.shards)).collect();
         let positions = arcs.iter().map(|(shard, arc)| (*shard, arc.first)).collect();
-        let mut placed = place(&nodes, &positions, self.replication);
-        placed.insert(META_SHARD, place_meta(&nodes));
+        let placed = match self.placement {
+            Placement::ByLoad => {
+                let mut placed = place(&nodes, &positions, self.replication);
+                placed.insert(META_SHARD, place_meta(&nodes));
+                placed
+            }
+            Placement::ByZones => place_by_zones(&nodes, &positions, self.replication),
+        };
 
         let mut last = ReplicaId(0);
         let mut replica = |node| {
@@ -194,7 +212,7 @@ impl FoundingRecord {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
-        put_u8(&mut out, FORMAT);
+        put_u8(&mut out, if self.placement == Placement::ByZones { FORMAT_BY_ZONES } else { FORMAT });
         put_varint(&mut out, u64::from(RING_VERSION));
         put_varint(&mut out, u64::from(self.shards));
         put_varint(&mut out, u64::from(self.replication));
@@ -222,9 +240,11 @@ impl FoundingRecord {
             return Err(CodecError("a founding record whose hash is right"));
         }
         let mut reader = Reader::new(bytes.slice(..length));
-        if reader.u8()? != FORMAT {
-            return Err(CodecError("a founding record of format 1"));
-        }
+        let placement = match reader.u8()? {
+            FORMAT => Placement::ByLoad,
+            FORMAT_BY_ZONES => Placement::ByZones,
+            _ => return Err(CodecError("a founding record of format 1 or 2")),
+        };
         if reader.varint()? != u64::from(RING_VERSION) {
             return Err(CodecError("a founding record of ring version 1"));
         }
@@ -249,7 +269,7 @@ impl FoundingRecord {
         if !ascending || !weighted || settings.check().is_err() {
             return Err(CodecError("a founding record within its bounds"));
         }
-        Ok(Self { members, shards, replication, durability })
+        Ok(Self { members, shards, replication, durability, placement })
     }
 }
 
@@ -261,6 +281,7 @@ pub fn configuration(row: &ShardRow) -> Configuration {
 }
 
 const FORMAT: u8 = 1;
+const FORMAT_BY_ZONES: u8 = 2;
 const HASH_BYTES: usize = 8;
 
 fn durability_byte(durability: Durability) -> u8 {
@@ -315,7 +336,36 @@ pub(crate) mod tests {
                 weight: 1,
             })
             .collect();
-        FoundingRecord { members, shards, replication, durability: Durability::Sync }
+        FoundingRecord { members, shards, replication, durability: Durability::Sync, placement: Placement::ByLoad }
+    }
+
+    /// A record that places by zones, with a member for each letter, which names its zone.
+    pub(crate) fn zoned(zones: &str, shards: u32, replication: u32) -> FoundingRecord {
+        let mut record = record(zones.len() as u64, shards, replication);
+        record.members.iter_mut().zip(zones.chars()).for_each(|(member, zone)| member.zone = zone.into());
+        FoundingRecord { placement: Placement::ByZones, ..record }
+    }
+
+    /// Each start computes the layout again, so that of neither format may ever change.
+    #[test]
+    fn golden_layouts_with_zones() {
+        let layout = |record: FoundingRecord| {
+            assert_eq!(FoundingRecord::decode(&record.encode()).as_ref(), Ok(&record));
+            let row = |row: &ShardRow| row.nodes().iter().map(ToString::to_string).collect::<String>();
+            (record.encode()[0], record.layout().shards.iter().map(row).collect::<Vec<_>>().join(" "))
+        };
+        let by_load = FoundingRecord { placement: Placement::ByLoad, ..zoned("aabbc", 12, 3) };
+        assert_eq!(layout(by_load), (1, "12345 425 245 452 352 451 254 523 523 315 321 314 234".to_owned()));
+        assert_eq!(
+            layout(zoned("aabbc", 12, 3)),
+            (2, "12345 425 531 452 351 451 253 523 514 315 254 531 254".to_owned())
+        );
+        let mut uneven = zoned("aaabbcd", 12, 5);
+        uneven.members[1].weight = 3;
+        assert_eq!(
+            layout(uneven),
+            (2, "12456 47326 24571 24653 52617 27461 76253 25714 52634 35472 25671 52634 42176".to_owned())
+        );
     }
 
     /// The cluster's id is a hash of this encoding, so it must never change.

@@ -14,6 +14,7 @@ use crate::{
     io::Output,
     level::Level,
     message::PeerMessage,
+    placement::Tolerance,
     planner::{DiskUsage, ShardSize, Situation, Survey, next_orders},
     types::{NodeId, ShardId},
 };
@@ -138,6 +139,12 @@ impl<S: StateStore> Node<S> {
         let nodes = map.nodes.iter().map(|node| node.node).filter(serves).count();
         let wanted = nodes.saturating_mul(self.settings.shards_per_node).min(self.settings.shards_max);
         if nodes > self.planning.founders { wanted } else { 0 }
+    }
+
+    /// The failures that the cluster can bear, with the nodes that this one hears.
+    #[must_use]
+    pub fn tolerance(&self) -> Tolerance {
+        Tolerance::new(self.keeper.map(), self.replication, |_, node| self.hears(node))
     }
 
     /// The changes that the cluster is about to make by itself; `None` unless this node leads a cluster that can change.

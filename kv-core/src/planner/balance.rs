@@ -53,13 +53,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
 
     /// Whether a shard has keys, and no change of it is under way or was just ordered.
     pub(super) fn is_free(&self, row: &ShardRow) -> bool {
-        let members = &self.situation.map.members;
-        let is_ordered =
-            |order: &ClusterCommand| matches!(order, ClusterCommand::Plan { shard, .. } if *shard == row.shard);
-        row.shard != META_SHARD
-            && !members.plans.contains_key(&row.shard)
-            && !members.is_splitting(row.shard)
-            && !self.orders.iter().any(is_ordered)
+        row.shard != META_SHARD && self.is_at_rest(row)
     }
 
     /// The nodes that are being filled and answer.
@@ -94,12 +88,18 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
                 is_worth_it.then_some((giver.node, replicas * 1_000 / weight))
             })
             .collect();
-        let zone = |node: NodeId| map.node(node).map_or("", |known| &known.zone);
-        // The receiver shares its zone with no other replica, unless the giver does.
-        let keeps_apart = |row: &ShardRow, giver: NodeId| {
-            let others = || row.replicas.iter().map(|place| place.node).filter(move |node| *node != giver);
-            let shares = |own: &str| !own.is_empty() && others().any(|other| zone(other) == own);
-            !shares(&receiver.zone) || shares(zone(giver))
+        // A giver that leads no more than the receiver keeps its leaderships: it may be the only other node of the zone.
+        let takes_lead = |giver: NodeId| {
+            let weight = map.node(giver).map_or(1, |known| known.weight as usize);
+            wants_to_lead && self.loads[&giver].preferred * receiver.weight as usize > own.preferred * weight
+        };
+        let moved = |row: &ShardRow, at: usize| {
+            let mut nodes = row.nodes();
+            nodes[at] = receiver.node;
+            nodes
+        };
+        let keeps_apart = |row: &ShardRow, at: usize| {
+            receiver.zone.is_empty() || self.zones.crowding(&moved(row, at)) <= self.zones.crowding(&row.nodes())
         };
         let can_move = |row: &&ShardRow| {
             self.is_free(row)
@@ -112,15 +112,13 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             map.shards.iter().filter(can_move).flat_map(|row| (0..row.replicas.len()).map(move |at| (row, at)));
         let moves = places.filter_map(|(row, at)| {
             let giver = row.replicas[at].node;
-            let rank = (*givers.get(&giver)?, (at == 0) == wants_to_lead, Reverse(row.shard));
+            let rank = (*givers.get(&giver)?, (at == 0) == takes_lead(giver), Reverse(row.shard));
             // A silent replica goes first, or it would have to be replaced by a further move.
             let is_in_turn = !(self.situation.is_reached)(giver) || self.reached(row) == row.replicas.len();
-            (is_in_turn && keeps_apart(row, giver)).then_some((rank, row, at))
+            (is_in_turn && keeps_apart(row, at)).then_some((rank, row, at))
         });
         let (_, row, at) = moves.max_by_key(|(rank, ..)| *rank)?;
-        let mut nodes: Vec<NodeId> = row.replicas.iter().map(|place| place.node).collect();
-        nodes[at] = receiver.node;
-        Some((row, nodes))
+        Some((row, moved(row, at)))
     }
 
     /// A shard that a node which is being filled is to lead from now on.

@@ -1,13 +1,14 @@
 //! The orders are carried out by the meta shard's own state, as if every group followed at once.
 
 mod surveys;
+mod zones;
 
 use std::collections::BTreeSet;
 
 use super::*;
 use crate::{
     command::{ClusterOutcome, Newcomer},
-    founding::tests::record,
+    founding::{FoundingRecord, tests::record},
     state::cluster::testing::Ledger,
     types::Incarnation,
 };
@@ -23,8 +24,11 @@ struct Cluster {
 
 impl Cluster {
     fn new(nodes: u64, shards: u32, replication: u32) -> Self {
-        let map = record(nodes, shards, replication).layout();
-        let (ledger, replication) = (Ledger::new(&map), replication as usize);
+        Self::founded(&record(nodes, shards, replication))
+    }
+
+    fn founded(record: &FoundingRecord) -> Self {
+        let (ledger, replication) = (Ledger::new(&record.layout()), record.replication as usize);
         Self { ledger, replication, silent: BTreeSet::new(), moved: 0, survey: Survey::default() }
     }
 
@@ -33,12 +37,16 @@ impl Cluster {
     }
 
     fn join(&mut self, weight: u32) -> NodeId {
-        let number = self.map().nodes.len() as u128 + 1_000;
+        self.join_in("", weight)
+    }
+
+    fn join_in(&mut self, zone: &str, weight: u32) -> NodeId {
+        let number = u128::from(self.map().version.0) + 10_000;
         let newcomer = Newcomer {
             incarnation: Incarnation(number),
             peer_address: format!("new-{number}:1"),
             client_address: String::new(),
-            zone: String::new(),
+            zone: zone.to_owned(),
             weight,
         };
         match self.ledger.apply(&ClusterCommand::Join(newcomer)) {
@@ -67,6 +75,7 @@ impl Cluster {
                 self.check();
                 return;
             }
+            orders.iter().for_each(|order| zones::check_order(&map, order));
             orders.iter().for_each(|order| self.order(order));
             self.moved += self.ledger.carry_out_plans();
         }
@@ -157,6 +166,23 @@ fn a_node_that_drains_keeps_what_has_no_other_place() {
 }
 
 #[test]
+fn the_meta_shard_gives_way_to_a_drain_as_long_as_it_bears_as_much_as_the_others() {
+    for (nodes, replication, drained, meta) in [(5, 3, 1, 3), (5, 3, 2, 3), (6, 3, 1, 5), (6, 3, 2, 3), (5, 5, 1, 5)] {
+        let mut cluster = Cluster::new(nodes, 12, replication);
+        for node in 1..=drained {
+            cluster.stand(node, Standing::Draining);
+            cluster.settle();
+        }
+        let map = cluster.map();
+        let holds = map.shards.iter().any(|row| row.nodes().iter().any(|node| node.0 <= drained));
+        assert_eq!((map.shards[0].replicas.len(), holds), (meta, replication == 5), "{drained} of {nodes}");
+        (1..=drained).for_each(|node| cluster.stand(node, Standing::Active));
+        cluster.settle();
+        assert_eq!(cluster.map().shards[0].replicas.len(), 5);
+    }
+}
+
+#[test]
 fn what_a_person_moves_stays_there() {
     let mut cluster = Cluster::new(4, 12, 3);
     let new = cluster.join(1);
@@ -201,22 +227,7 @@ fn zoned(nodes: u64, shards: u32, replication: u32, zones: u64) -> Cluster {
     for (at, member) in record.members.iter_mut().enumerate() {
         member.zone = format!("z{}", at as u64 % zones);
     }
-    let ledger = Ledger::new(&record.layout());
-    Cluster { ledger, replication: replication as usize, silent: BTreeSet::new(), moved: 0, survey: Survey::default() }
-}
-
-fn join_zone(cluster: &mut Cluster, zone: &str) -> NodeId {
-    let newcomer = Newcomer {
-        incarnation: Incarnation(5_000),
-        peer_address: "x:1".into(),
-        client_address: "x:2".into(),
-        zone: zone.into(),
-        weight: 1,
-    };
-    match cluster.ledger.apply(&ClusterCommand::Join(newcomer)) {
-        ClusterOutcome::Joined(node) => node,
-        other => panic!("{other:?}"),
-    }
+    Cluster::founded(&record)
 }
 
 /// Shards with two replicas in a zone.
@@ -250,7 +261,7 @@ fn one_never_becomes_two() {
 fn a_new_node_keeps_zones_apart() {
     let mut cluster = zoned(3, 48, 3, 3);
     assert_eq!(doubled(&cluster), 0);
-    join_zone(&mut cluster, "z0");
+    cluster.join_in("z0", 1);
     cluster.settle();
     assert_eq!(doubled(&cluster), 0);
 }
@@ -328,14 +339,7 @@ fn a_removed_node_is_replaced_before_it_goes() {
 fn a_node_more_in_each_zone_keeps_zones_apart() {
     let mut cluster = zoned(3, 48, 3, 3);
     for zone in 0..3 {
-        let newcomer = Newcomer {
-            incarnation: Incarnation(6_000 + zone),
-            peer_address: format!("y{zone}:1"),
-            client_address: "x:2".into(),
-            zone: format!("z{zone}"),
-            weight: 1,
-        };
-        cluster.ledger.apply(&ClusterCommand::Join(newcomer));
+        cluster.join_in(&format!("z{zone}"), 1);
     }
     cluster.settle();
     let loads: Vec<_> = (1..=6).map(|node| cluster.replicas(NodeId(node))).collect();

@@ -269,7 +269,14 @@ mod tests {
                 weight: 1,
             })
             .collect();
-        FoundingRecord { members, shards: 4, replication: 3, durability: Durability::Sync }.layout()
+        FoundingRecord {
+            placement: Default::default(),
+            members,
+            shards: 4,
+            replication: 3,
+            durability: Durability::Sync,
+        }
+        .layout()
     }
 
     #[test]

@@ -140,7 +140,7 @@ impl ShardState {
             return CommandOutcome::Cluster(ClusterOutcome::NotChanged(NotChanged::Level));
         }
         let version = MapVersion(self.header.revision.next().0);
-        let (outcome, newcomer) = self.cluster.apply(command, version, &self.nodes, &mut changes);
+        let (outcome, newcomer) = self.cluster.apply(command, (self.header.level, version), &self.nodes, &mut changes);
         let newcomer = newcomer.filter(|node| self.nodes.get(&node.node) != Some(node));
         // The revision is the map's version.
         let is_in_map = !matches!(

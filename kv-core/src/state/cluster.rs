@@ -237,12 +237,12 @@ impl ClusterState {
         map.nodes.iter().filter(is_new).cloned().collect()
     }
 
-    /// Applies a command. `version` is that of the map if the command changes it. A new node is described in the
-    /// outcome's second part.
+    /// Applies a command in a state of this level. `version` is that of the map if the command changes it. A new node is
+    /// described in the outcome's second part.
     pub(super) fn apply(
         &mut self,
         command: &ClusterCommand,
-        version: MapVersion,
+        (level, version): (Level, MapVersion),
         nodes: &BTreeMap<NodeId, NodeDescription>,
         changes: &mut Changes,
     ) -> (ClusterOutcome, Option<NodeDescription>) {
@@ -253,7 +253,14 @@ impl ClusterState {
                 Ok(node) => return (ClusterOutcome::Joined(node.node), Some(node)),
                 Err(refused) => Err(refused),
             },
-            ClusterCommand::Stand { node, standing } => self.stand(*node, *standing, nodes, changes),
+            ClusterCommand::Stand { node, standing } => {
+                let before = self.standing(*node);
+                let stood = self.stand(*node, *standing, nodes, changes);
+                if level >= Level::GENERATIONS && is_taken_back(before, self.standing(*node)) {
+                    self.withdraw_plans(*node, version, nodes, changes);
+                }
+                stood
+            }
             ClusterCommand::Minute { silent } => {
                 self.note_minute(silent, nodes, changes);
                 Ok(())
@@ -442,6 +449,12 @@ impl ClusterState {
         put_varint(&mut record, self.last_shard.0);
         (key(KIND_COUNTERS, 0), Some(record))
     }
+}
+
+/// Whether a change of a node's standing takes a removal or a drain back.
+fn is_taken_back(before: Standing, after: Standing) -> bool {
+    use Standing::{Draining, Filling, Leaving};
+    matches!((before, after), (Leaving, Draining | Filling) | (Draining, Filling))
 }
 
 impl ClusterRow {

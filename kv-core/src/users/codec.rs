@@ -93,6 +93,10 @@ impl LedgerCommand {
                 put_u8(&mut out, 3);
                 put_bytes(&mut out, &users.encode());
             }
+            Self::Event(act) => {
+                put_u8(&mut out, 4);
+                out.extend(act.encode());
+            }
         }
         out
     }
@@ -106,6 +110,7 @@ impl LedgerCommand {
             1 => Self::Read(proof(reader)?, reader.varint()?),
             2 => Self::Record(proof(reader)?, Act::decode(reader)?, option(reader, change)?),
             3 => Self::Restore(Arc::new(Users::decode(reader.bytes()?)?)),
+            4 => Self::Event(Act::decode(reader)?),
             _ => return Err(CodecError("a known command for the ledger")),
         })
     }

@@ -47,6 +47,9 @@ pub enum LedgerCommand {
     Record(Proof, Act, Option<UserChange>),
     /// Takes the table that the nodes have, if it is newer. That happens only after a recovery.
     Restore(Arc<Users>),
+    /// Records an event that no user has ordered, unless the ledger has it already. It needs
+    /// [`Level::GENERATIONS`](crate::level::Level::GENERATIONS).
+    Event(Act),
 }
 
 /// Users and acts.
@@ -80,13 +83,26 @@ impl Ledger {
                 if change.is_none() && self.acts.last_key_value().is_some_and(|(_, last)| act.repeats(last)) {
                     return Ok(Vec::new());
                 }
-                let number = self.acts.last_key_value().map_or(1, |(last, _)| last.saturating_add(1));
-                self.acts.insert(number, act.clone());
-                let gone = if self.acts.len() > ACTS_MAX { self.acts.pop_first() } else { None };
-                return Ok(gone.map(|(oldest, _)| oldest).into_iter().chain([number]).collect());
+                return Ok(self.push(act));
             }
+            LedgerCommand::Event(act) if !self.has(&act.what) => return Ok(self.push(act)),
+            LedgerCommand::Event(_) => {}
         }
         Ok(Vec::new())
+    }
+
+    /// Whether it has an act with this description.
+    #[must_use]
+    pub fn has(&self, what: &str) -> bool {
+        self.acts.values().any(|act| act.what == what)
+    }
+
+    /// Adds an act. Returns the numbers of the acts that came or went.
+    fn push(&mut self, act: &Act) -> Vec<u64> {
+        let number = self.acts.last_key_value().map_or(1, |(last, _)| last.saturating_add(1));
+        self.acts.insert(number, act.clone());
+        let gone = if self.acts.len() > ACTS_MAX { self.acts.pop_first() } else { None };
+        gone.map(|(oldest, _)| oldest).into_iter().chain([number]).collect()
     }
 
     fn judge(&self, proof: &Proof, seconds: u64) -> Result<(), Refused> {

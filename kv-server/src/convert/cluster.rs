@@ -258,8 +258,13 @@ mod tests {
             zone: "z".to_owned(),
             weight: 2,
         });
-        let record =
-            FoundingRecord { members: members.into(), shards: 4, replication: 2, durability: Durability::Sync };
+        let record = FoundingRecord {
+            placement: Default::default(),
+            members: members.into(),
+            shards: 4,
+            replication: 2,
+            durability: Durability::Sync,
+        };
         let map = record.layout();
         assert_eq!(map_from_wire(map_to_wire(&map)).unwrap(), map);
         let wire = || map_to_wire(&map);

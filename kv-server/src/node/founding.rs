@@ -43,6 +43,7 @@ impl Founding {
             settings: record.map_or_else(|| config.founding(), |record| settings(config, record)),
             zone: config.zone.clone(),
             weight: config.weight,
+            level: config.settings.level,
             on_disk: directory.identity().cloned(),
             entropy,
         };

@@ -60,7 +60,13 @@ impl Cluster {
             weight: 1,
         };
         let members = (1..=nodes).map(member).collect();
-        let record = FoundingRecord { members, shards, replication: 3, durability: Durability::Sync };
+        let record = FoundingRecord {
+            placement: Default::default(),
+            members,
+            shards,
+            replication: 3,
+            durability: Durability::Sync,
+        };
         let mut hosts = BTreeMap::new();
         let now = Time(1);
         for node in (1..=nodes).map(NodeId) {

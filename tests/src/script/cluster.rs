@@ -394,5 +394,11 @@ pub fn record(count: u64, shards: u32) -> FoundingRecord {
         // A node of great weight has many places on the ring, and becomes the preferred leader of the first shard.
         weight: if node == 1 { WEIGHT_MAX } else { 1 },
     };
-    FoundingRecord { members: (1..=count).map(member).collect(), shards, replication: 3, durability: Durability::Sync }
+    FoundingRecord {
+        placement: Default::default(),
+        members: (1..=count).map(member).collect(),
+        shards,
+        replication: 3,
+        durability: Durability::Sync,
+    }
 }

@@ -106,6 +106,7 @@ impl Founders {
             settings: FoundingSettings::new(members),
             zone: String::new(),
             weight: 1,
+            level: kv_core::level::Level::NEWEST,
             on_disk: self.member(node)?.disk.clone(),
             entropy: self.starts,
         };

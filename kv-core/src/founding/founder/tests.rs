@@ -10,7 +10,15 @@ fn settings(count: u64) -> FoundingSettings {
 }
 
 fn start(node: NodeId, count: u64, on_disk: Option<IdentityFile>, entropy: u128) -> FounderStart {
-    FounderStart { node, settings: settings(count), zone: String::new(), weight: 1, on_disk, entropy }
+    FounderStart {
+        node,
+        settings: settings(count),
+        zone: String::new(),
+        weight: 1,
+        level: Level::NEWEST,
+        on_disk,
+        entropy,
+    }
 }
 
 /// A small random generator of our own, so that the meaning of a seed never changes.
@@ -429,4 +437,31 @@ fn a_record_of_a_wiped_lowest_member_names_no_existing_member() {
     world.calm();
     assert_eq!(world.founded(), 2);
     assert!(world.machines[&NodeId(1)].stopped.as_ref().unwrap().contains("wiped"));
+}
+
+#[test]
+fn a_record_places_by_zones_only_if_all_founders_can_and_one_has_a_zone() {
+    let placement = |older: u64, zone: &str| {
+        let (mut founders, mut outputs) = (BTreeMap::new(), VecDeque::new());
+        for node in (1..=3).map(NodeId) {
+            let level = if node.0 == older { Level::MEMBERS } else { Level::GENERATIONS };
+            let start = FounderStart { zone: zone.to_owned(), level, ..start(node, 3, None, node.0.into()) };
+            let (founder, first) = Founder::new(start).unwrap();
+            founders.insert(node, founder);
+            outputs.extend(first.into_iter().map(|output| (node, output)));
+        }
+        loop {
+            let (node, next) = match outputs.pop_front().expect("the cluster is founded") {
+                (node, FounderOutput::Persist(_)) => (node, founders.get_mut(&node).unwrap().persisted()),
+                (from, FounderOutput::Send { to, message }) => {
+                    (to, founders.get_mut(&to).unwrap().message(from, message))
+                }
+                (_, FounderOutput::Founded(record)) => return record.placement,
+                _ => continue,
+            };
+            outputs.extend(next.into_iter().map(|output| (node, output)));
+        }
+    };
+    assert_eq!(placement(0, "a"), Placement::ByZones);
+    assert_eq!([placement(0, ""), placement(1, "a"), placement(3, "a")], [Placement::ByLoad; 3]);
 }

@@ -27,7 +27,14 @@ fn map() -> ShardMap {
             weight: 1,
         })
         .collect();
-    let mut map = FoundingRecord { members, shards: 4, replication: 3, durability: Default::default() }.layout();
+    let mut map = FoundingRecord {
+        placement: Default::default(),
+        members,
+        shards: 4,
+        replication: 3,
+        durability: Default::default(),
+    }
+    .layout();
     for node in &mut map.nodes {
         node.client_address = format!("c{}", node.node);
     }

@@ -72,6 +72,24 @@ impl ClusterState {
         Ok(())
     }
 
+    /// Plans the present replicas again for each shard that was to give up the one on this node. If other nodes are still
+    /// to go, the planner orders that anew.
+    pub(super) fn withdraw_plans(
+        &mut self,
+        node: NodeId,
+        number: MapVersion,
+        nodes: &BTreeMap<NodeId, NodeDescription>,
+        changes: &mut Changes,
+    ) {
+        let drops = |plan: &Plan| plan.replicas.iter().all(|place| place.node != node);
+        let planned = self.rows.values().filter(|row| row.plan.as_ref().is_some_and(drops)).map(|row| &row.row);
+        let rows: Vec<_> = planned.filter(|row| row.replica_on(node).is_some()).cloned().collect();
+        for row in rows {
+            let withdrawn = self.plan(row.shard, row.epoch, &row.nodes(), number, nodes, changes);
+            debug_assert_eq!(withdrawn, Ok(()), "a shard can always be planned as it is");
+        }
+    }
+
     pub(super) fn follow(
         &mut self,
         shard: ShardId,

@@ -7,6 +7,7 @@ pub(crate) struct Ledger {
     nodes: BTreeMap<NodeId, NodeDescription>,
     version: MapVersion,
     index: LogIndex,
+    pub(crate) level: Level,
 }
 
 impl Ledger {
@@ -14,17 +15,17 @@ impl Ledger {
         let mut state = ClusterState::default();
         let nodes = state.found(map, &BTreeMap::new(), &mut Vec::new());
         let nodes = nodes.into_iter().map(|node| (node.node, node)).collect();
-        Self { state, nodes, version: MapVersion(1), index: LogIndex(1) }
+        Self { state, nodes, version: MapVersion(1), index: LogIndex(1), level: Level::GENERATIONS }
     }
 
     pub(crate) fn map(&self) -> ShardMap {
-        self.state.map(Level::MEMBERS, self.version, &self.nodes)
+        self.state.map(self.level, self.version, &self.nodes)
     }
 
     pub(crate) fn apply(&mut self, command: &ClusterCommand) -> ClusterOutcome {
         self.version = self.version.next();
         let mut changes = Vec::new();
-        let (outcome, new) = self.state.apply(command, self.version, &self.nodes, &mut changes);
+        let (outcome, new) = self.state.apply(command, (self.level, self.version), &self.nodes, &mut changes);
         self.nodes.extend(new.map(|node| (node.node, node)));
         outcome
     }

@@ -34,7 +34,7 @@ fn the_account_is_read_back_from_its_records() {
         },
         ClusterCommand::Stand { node: NodeId(3), standing: Standing::Draining },
     ] {
-        let (_, new) = state.apply(&command, MapVersion(300), &nodes, &mut changes);
+        let (_, new) = state.apply(&command, (Level::MEMBERS, MapVersion(300)), &nodes, &mut changes);
         nodes.extend(new.map(|node| (node.node, node)));
     }
     assert!(!state.removed.is_empty() && !state.standings.is_empty(), "{state:?}");
@@ -161,4 +161,27 @@ fn a_plan_ends_a_split_that_is_not_prepared_and_its_ids_are_not_given_again() {
     assert_eq!(members.removed, split.replicas.iter().map(|place| (place.replica, place.node)).collect());
     ledger.apply(&ClusterCommand::Split { shard: other, epoch });
     assert!(ledger.map().members.splits[&other].child > split.child);
+}
+
+#[test]
+fn an_order_that_is_taken_back_withdraws_its_plans_from_level_3_on() {
+    for (level, standing, kept) in [
+        (Level::GENERATIONS, Standing::Leaving, true),
+        (Level::GENERATIONS, Standing::Draining, true),
+        (Level::MEMBERS, Standing::Leaving, false),
+    ] {
+        let mut ledger = testing::Ledger::new(&record(3, 2, 3).layout());
+        ledger.level = level;
+        let node = NodeId(2);
+        ledger.apply(&ClusterCommand::Stand { node, standing });
+        for (shard, nodes) in [(1, [1, 3]), (2, [1, 2])] {
+            let nodes = nodes.map(NodeId).to_vec();
+            ledger.apply(&ClusterCommand::Plan { shard: ShardId(shard), epoch: Epoch(1), nodes });
+        }
+        ledger.apply(&ClusterCommand::Stand { node, standing: Standing::Active });
+        ledger.carry_out_plans();
+        let rows = ledger.map().shards;
+        assert_eq!(rows[1].replica_on(node).is_some(), kept, "{level:?} {standing:?}");
+        assert_eq!(rows[2].nodes(), [1, 2].map(NodeId), "a plan that keeps the node goes on");
+    }
 }

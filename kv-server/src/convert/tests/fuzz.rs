@@ -144,7 +144,13 @@ static FOUNDED: LazyLock<(Identity, FoundingRecord)> = LazyLock::new(|| {
     };
     let members: Vec<_> = (1..=2).map(member).collect();
     let incarnation = members[0].incarnation;
-    let record = FoundingRecord { members, shards: 1, replication: 2, durability: Durability::Sync };
+    let record = FoundingRecord {
+        placement: Default::default(),
+        members,
+        shards: 1,
+        replication: 2,
+        durability: Durability::Sync,
+    };
     let life = Life::default();
     (Identity { cluster: record.cluster_id(), node: NodeId(1), incarnation, life }, record)
 });

@@ -228,7 +228,13 @@ fn record(random: &mut Rng) -> FoundingRecord {
         weight: 1,
     };
     let members = (1..=random.u64(1..5)).map(member).collect();
-    FoundingRecord { members, shards: random.u32(1..6), replication: 3, durability: Durability::Async }
+    FoundingRecord {
+        placement: Default::default(),
+        members,
+        shards: random.u32(1..6),
+        replication: 3,
+        durability: Durability::Async,
+    }
 }
 
 fn manifest(random: &mut Rng) -> Manifest {

@@ -73,8 +73,13 @@ fn layout(addresses: &[String]) -> (Bytes, v1::ShardMap) {
         weight: 1,
     });
     let replication = addresses.len().min(3) as u32;
-    let record =
-        FoundingRecord { members: members.collect(), shards: SHARDS, replication, durability: Durability::Sync };
+    let record = FoundingRecord {
+        placement: Default::default(),
+        members: members.collect(),
+        shards: SHARDS,
+        replication,
+        durability: Durability::Sync,
+    };
     let map = record.layout();
     let node = |node: &kv_core::shard_map::NodeDescription| v1::Node {
         node: node.node.0,

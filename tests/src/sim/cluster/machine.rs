@@ -170,6 +170,7 @@ pub fn founding_record(plan: &Plan) -> FoundingRecord {
         })
         .collect();
     FoundingRecord {
+        placement: Default::default(),
         members,
         shards: plan.shards as u32,
         replication: plan.replication as u32,

@@ -247,6 +247,7 @@ impl Machine {
             settings: member.otherwise.as_ref().unwrap_or(&member.settings).clone(),
             zone: String::new(),
             weight: 1,
+            level: self.build,
             on_disk,
             entropy: member.rng.u128(..),
         };

@@ -61,6 +61,7 @@ fn record(members: u64, shards: u32) -> FoundingRecord {
         weight: 1,
     };
     FoundingRecord {
+        placement: Default::default(),
         members: (1..=members).map(member).collect(),
         shards,
         replication: 3,

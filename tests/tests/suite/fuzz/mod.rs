@@ -59,7 +59,13 @@ fn founding(shards: u32, replication: u32) -> FoundingRecord {
         zone: String::new(),
         weight: 1,
     };
-    FoundingRecord { members: (1..=3).map(member).collect(), shards, replication, durability: Durability::Sync }
+    FoundingRecord {
+        placement: Default::default(),
+        members: (1..=3).map(member).collect(),
+        shards,
+        replication,
+        durability: Durability::Sync,
+    }
 }
 
 #[test]
