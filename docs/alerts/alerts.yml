@@ -23,6 +23,29 @@ groups:
         annotations:
           summary: "Nobody leads shard {{ $labels.shard }}"
           action: "Bring back the nodes that are down, and check the network between the others: a majority of the shard's replicas must reach each other."
+      - alert: KvNoFailureTolerated
+        expr: max by (job) (kv_cluster_node_failures_tolerated) == 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The failure of one more node would stop a shard"
+          action: "Run `kv status`. Bring silent nodes back or replace them, or add nodes until there are three."
+      - alert: KvZoneLossNotTolerated
+        expr: >-
+          max by (job) (kv_cluster_zone_failures_tolerated) == 0
+          and max by (job) (kv_cluster_zones) > 1
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "The loss of one zone would stop a shard"
+          action: "Run `kv status`. The cluster needs running nodes with room in three zones, and then spreads its replicas by itself."
+      - alert: KvReplicasMissing
+        expr: min by (job) (kv_cluster_shards_missing_replicas and kv_ready == 1) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} shards have fewer live replicas than they should"
+          action: "Run `kv node list`: it says what the repair waits for. Often that is a further node."
       - alert: KvShardDisputed
         expr: kv_shard_disputed == 1
         labels: { severity: critical }
@@ -77,16 +100,20 @@ groups:
           summary: "One of 100 syncs on {{ $labels.instance }} takes more than {{ $value | humanizeDuration }}"
           action: "Find what else writes to that disk, or take a faster one: each write waits for such a sync."
       - alert: KvWritesSlow
-        expr: histogram_quantile(0.99, sum by (job, le) (rate(kv_request_seconds_bucket{method=~"put|delete",outcome="ok"}[5m]))) > 0.5
+        expr: histogram_quantile(0.99, sum by (job, le) (rate(kv_request_seconds_bucket{method=~"put|delete|put_with_ttl|renew|increment|transact",outcome="ok"}[5m]))) > 0.5
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "One of 100 writes takes more than {{ $value | humanizeDuration }}"
           action: "Compare kv_log_sync_seconds (disks), kv_turn_seconds (CPU) and kv_inbox_events (load) of the nodes: the one that stands out is the cause."
+      # Requests past their user's limit count on neither side. Each `or` is for nodes of releases that do not count them.
       - alert: KvRequestsFail
         expr: >-
-          sum by (job, kind) (rate(kv_requests_failed_total{kind!~"Conflict|Invalid|NotOwner|StaleEpoch"}[5m]))
-          / on (job) group_left sum by (job) (rate(kv_requests_total[5m])) > 0.01
+          sum by (job, kind) (
+            rate(kv_requests_failed_total{kind="Overloaded"}[5m]) - ignoring (kind) group_left rate(kv_requests_limited_total[5m])
+            or rate(kv_requests_failed_total{kind!~"Conflict|Invalid|NotOwner|StaleEpoch"}[5m]))
+          / on (job) group_left sum by (job) (
+            rate(kv_requests_total[5m]) - rate(kv_requests_limited_total[5m]) or rate(kv_requests_total[5m])) > 0.01
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -112,6 +139,12 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} has less than 14 days left"
           action: "Run `kv-server certificates` again, and copy the files. If you did, the node's log says why it can't use them."
+      - alert: KvAuthorityExpires
+        expr: kv_authority_days_left < 14
+        labels: { severity: warning }
+        annotations:
+          summary: "An authority that {{ $labels.instance }} trusts has less than 14 days left"
+          action: "Replace the authority as docs/security.md says, or take it out of --tls-ca if it is no longer used."
       - alert: KvAuditLinesLost
         expr: increase(kv_audit_lines_lost_total[10m]) > 0
         labels: { severity: warning }

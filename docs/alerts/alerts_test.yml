@@ -36,3 +36,60 @@ tests:
           - { labels: '{alertname="KvWritesSlow"}', value: 1 }
           - { labels: '{alertname="KvCertificateExpires"}', value: 1 }
           - { labels: '{alertname="KvAuditLinesLost"}', value: 1 }
+  # A user at its limit, and one node that is cut off from a healthy cluster.
+  - interval: 1m
+    input_series:
+      - { series: 'kv_requests_total{job="kv",instance="a:7301"}', values: '0+600x40' }
+      - { series: 'kv_requests_failed_total{job="kv",instance="a:7301",kind="Overloaded"}', values: '0+300x40' }
+      - { series: 'kv_requests_limited_total{job="kv",instance="a:7301"}', values: '0+300x40' }
+      - { series: 'kv_ready{job="kv",instance="a:7301"}', values: '1x40' }
+      - { series: 'kv_cluster_node_failures_tolerated{job="kv",instance="a:7301"}', values: '1x40' }
+      - { series: 'kv_cluster_zone_failures_tolerated{job="kv",instance="a:7301"}', values: '1x40' }
+      - { series: 'kv_cluster_zones{job="kv",instance="a:7301"}', values: '3x40' }
+      - { series: 'kv_cluster_shards_missing_replicas{job="kv",instance="a:7301"}', values: '0x40' }
+      - { series: 'kv_ready{job="kv",instance="b:7301"}', values: '1x40' }
+      - { series: 'kv_cluster_node_failures_tolerated{job="kv",instance="b:7301"}', values: '0x40' }
+      - { series: 'kv_cluster_zone_failures_tolerated{job="kv",instance="b:7301"}', values: '0x40' }
+      - { series: 'kv_cluster_zones{job="kv",instance="b:7301"}', values: '3x40' }
+      - { series: 'kv_cluster_shards_missing_replicas{job="kv",instance="b:7301"}', values: '13x40' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing"}) by (alertname)
+        eval_time: 35m
+        exp_samples: []
+  # A flood past a user's limit hides no overload. Two zones.
+  - interval: 1m
+    input_series:
+      - { series: 'kv_requests_total{job="kv",instance="a:7301"}', values: '0+60000x40' }
+      - { series: 'kv_requests_failed_total{job="kv",instance="a:7301",kind="Overloaded"}', values: '0+59460x40' }
+      - { series: 'kv_requests_limited_total{job="kv",instance="a:7301"}', values: '0+59400x40' }
+      - { series: 'kv_ready{job="kv",instance="a:7301"}', values: '1x40' }
+      - { series: 'kv_cluster_node_failures_tolerated{job="kv",instance="a:7301"}', values: '1x40' }
+      - { series: 'kv_cluster_zone_failures_tolerated{job="kv",instance="a:7301"}', values: '0x40' }
+      - { series: 'kv_cluster_zones{job="kv",instance="a:7301"}', values: '2x40' }
+      - { series: 'kv_cluster_shards_missing_replicas{job="kv",instance="a:7301"}', values: '0x40' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing"}) by (alertname)
+        eval_time: 35m
+        exp_samples:
+          - { labels: '{alertname="KvRequestsFail"}', value: 1 }
+          - { labels: '{alertname="KvZoneLossNotTolerated"}', value: 1 }
+  # A single node, with slow transactions.
+  - interval: 1m
+    input_series:
+      - { series: 'kv_request_seconds_bucket{job="kv",instance="a:7301",method="transact",outcome="ok",le="0.5"}', values: '0x40' }
+      - { series: 'kv_request_seconds_bucket{job="kv",instance="a:7301",method="transact",outcome="ok",le="1"}', values: '0+600x40' }
+      - { series: 'kv_request_seconds_bucket{job="kv",instance="a:7301",method="transact",outcome="ok",le="+Inf"}', values: '0+600x40' }
+      - { series: 'kv_ready{job="kv",instance="a:7301"}', values: '1x40' }
+      - { series: 'kv_cluster_node_failures_tolerated{job="kv",instance="a:7301"}', values: '0x40' }
+      - { series: 'kv_cluster_zone_failures_tolerated{job="kv",instance="a:7301"}', values: '0x40' }
+      - { series: 'kv_cluster_zones{job="kv",instance="a:7301"}', values: '1x40' }
+      - { series: 'kv_cluster_shards_missing_replicas{job="kv",instance="a:7301"}', values: '13x40' }
+      - { series: 'kv_authority_days_left{job="kv",instance="a:7301"}', values: '13x40' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing"}) by (alertname)
+        eval_time: 35m
+        exp_samples:
+          - { labels: '{alertname="KvWritesSlow"}', value: 1 }
+          - { labels: '{alertname="KvNoFailureTolerated"}', value: 1 }
+          - { labels: '{alertname="KvReplicasMissing"}', value: 1 }
+          - { labels: '{alertname="KvAuthorityExpires"}', value: 1 }

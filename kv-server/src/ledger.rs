@@ -61,16 +61,23 @@ pub(crate) async fn change(
     Ok(v1::ChangeUserResponse { token: String::new(), unconfirmed, enabled: ledger.enabled })
 }
 
-/// Records an order, and then carries it out.
+/// Records an order, and then carries it out. One without a description is part of an order that was recorded: the ledger
+/// only judges its caller.
 pub(crate) async fn recorded(
     shared: &Arc<Shared>,
     pass: &Pass,
-    what: &str,
+    what: Option<&str>,
     order: impl Future<Output = Result<(), Error>>,
 ) -> Result<(), Error> {
     if pass.is_forwarded() {
         return order.await;
     }
+    let Some(what) = what else {
+        if shared.users.are_on() {
+            read(shared, pass, false).await?;
+        }
+        return order.await;
+    };
     let line = pass.line(shared, what);
     let (act, line) = (act_of(shared, &line), shared.audit.begin(line));
     let doing = async {

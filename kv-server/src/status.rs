@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use kv_core::{
     node::{NodeStatus, Outlook, ShardStatus},
+    placement::Tolerance,
     shard_map::Members,
     types::ShardId,
     users::Ledger,
@@ -16,6 +17,8 @@ pub(crate) struct Report {
     pub(crate) node: Option<NodeStatus>,
     /// At the leader of the meta shard: the changes that the cluster is about to make by itself.
     pub(crate) outlook: Option<Outlook>,
+    /// The failures that the cluster can bear, as this node sees it.
+    pub(crate) tolerance: Tolerance,
     /// Users and acts, if the node has a replica of the meta shard.
     pub(crate) ledger: Option<Arc<Ledger>>,
     /// The changes of members that the node's map shows.

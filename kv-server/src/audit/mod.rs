@@ -5,6 +5,7 @@
 //!
 //! Invariant: acts, refusals and operations each have a queue of their own, so a flood of one kind costs no line of another.
 
+pub(crate) mod events;
 mod sink;
 #[cfg(test)]
 mod tests;

@@ -12,7 +12,7 @@ use crate::status::Report;
 
 type Row<T> = (&'static str, &'static str, fn(&T) -> f64);
 
-const OF_NODE: [Row<Report>; 14] = [
+const OF_NODE: [Row<Report>; 18] = [
     ("kv_ready", "1 if the node takes traffic.", |report| f64::from(u8::from(report.ready))),
     ("kv_inbox_events", "Events that wait for a turn.", |report| report.inbox_events as f64),
     ("kv_requests_outstanding", "Requests taken and not yet answered.", |report| report.requests_outstanding as f64),
@@ -30,6 +30,20 @@ const OF_NODE: [Row<Report>; 14] = [
     ("kv_disk_free_bytes", "Free bytes on the disk of the data directory.", |report| report.disk_free_bytes as f64),
     ("kv_disk_room_bytes", "Bytes of data for which the disk has room.", |report| {
         report.node.as_ref().map_or(0.0, |node| node.room_bytes as f64)
+    }),
+    (
+        "kv_cluster_node_failures_tolerated",
+        "Further nodes that may fail before a shard loses its majority.",
+        |report| report.tolerance.node_failures as f64,
+    ),
+    (
+        "kv_cluster_zone_failures_tolerated",
+        "Further zones that may fail before a shard loses its majority.",
+        |report| report.tolerance.zone_failures as f64,
+    ),
+    ("kv_cluster_zones", "Zones that the nodes name.", |report| report.tolerance.zones as f64),
+    ("kv_cluster_shards_missing_replicas", "Shards with fewer live replicas than they should have.", |report| {
+        report.tolerance.shards_missing_replicas as f64
     }),
     ("kv_cluster_moves", "Shards whose replicas are being moved.", |report| report.members.plans.len() as f64),
     ("kv_cluster_splits", "Shards that are being split.", |report| report.members.splits.len() as f64),

@@ -24,6 +24,9 @@ const BUCKETS: [f64; 17] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
 ];
 
+/// The beginning of each refusal by the limits of a user. Their kind is `Overloaded`, which every client knows.
+const AT_LIMIT: &str = "the user is at its limit";
+
 /// The kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Method {
@@ -184,6 +187,7 @@ impl End {
 pub(crate) struct Requests {
     taken: IntCounter,
     from_nodes: IntCounter,
+    limited: IntCounter,
     /// In the order of [`ErrorKind::ALL`]. Each kind has a counter from the start.
     failed: [IntCounter; ErrorKind::ALL.len()],
     /// In the order of [`Method::ALL`] and [`End::ALL`].
@@ -202,6 +206,10 @@ impl Requests {
             from_nodes: registry.counter(
                 "kv_requests_from_nodes_total",
                 "Requests that other nodes passed on. They count in kv_requests_total of the node that their clients asked.",
+            ),
+            limited: registry.counter(
+                "kv_requests_limited_total",
+                "Requests refused because their user was at its limit. They also count as failed, with the kind Overloaded.",
             ),
             failed: ErrorKind::ALL.map(|kind| failed.with_label_values(&[kind.name()])),
             seconds: Method::ALL
@@ -222,6 +230,9 @@ impl Requests {
             let kind = ErrorKind::ALL.iter().position(|kind| *kind == error.kind());
             let kind = kind.unwrap_or(ErrorKind::ALL.len() - 1);
             self.failed[kind].inc();
+            if error.kind() == ErrorKind::Overloaded && error.message().starts_with(AT_LIMIT) {
+                self.limited.inc();
+            }
         }
     }
 

@@ -464,6 +464,7 @@ impl EventLoop {
         self.shared.log_lines_lost.absolute(LOG_LINES_LOST.load(Ordering::Relaxed));
         Report {
             node: self.node.as_ref().map(Node::status),
+            tolerance: self.node.as_ref().map(Node::tolerance).unwrap_or_default(),
             ledger: self.node.as_ref().and_then(Node::ledger).cloned(),
             outlook: self.node.as_ref().and_then(Node::outlook),
             members: self.node.as_ref().map(|node| node.map().members.clone()).unwrap_or_default(),

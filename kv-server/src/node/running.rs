@@ -20,6 +20,7 @@ use super::{
     event_loop::{EventLoop, EventLoopParts},
 };
 use crate::{
+    audit,
     config::Listeners,
     connections::port::Port,
     http, rescue, services,
@@ -80,6 +81,7 @@ pub(crate) fn run_loops(
             let own = Arc::clone(shared);
             shared.spawn("the monitor of certificates", async move { tls.follow_files(&own.metrics).await });
         }
+        shared.spawn("the audit of events", audit::events::record(Arc::clone(shared)));
         shared.spawn("the copy of the users on the disk", users::keep_stored(Arc::clone(shared)));
         shared.spawn("the socket for a new administrator", rescue::serve(data.clone(), Arc::clone(shared)));
         shared.spawn("the monitor of disk space", disk_space::watch_disk(data, Arc::clone(shared)));

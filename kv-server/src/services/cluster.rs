@@ -8,7 +8,7 @@ use kv_core::{
     error::Error,
     io::{Operation, Request as CoreRequest},
     node::{Outlook, RepairHold, Role, ShardStatus},
-    shard_map::CheckedMap,
+    shard_map::{CheckedMap, ShardMap, Standing},
     types::{MapVersion, NodeId, RequestId, ShardId},
 };
 use kv_proto::v1::{self, cluster_server::Cluster};
@@ -67,6 +67,10 @@ impl Cluster for ClusterService {
         let shared = &self.shared;
         let report = shared.report().await.map_err(|error| error_to_status(&error))?;
         let map_version = shared.map.borrow().as_ref().map_or(0, |map| map.map().version.0);
+        let unreached = shared.contacts.unreached().into_iter();
+        let unreached =
+            unreached.map(|peer| v1::UnreachedPeer { node: peer.node.0, address: peer.address, reason: peer.reason });
+        let record = shared.cluster.get().map(|cluster| &cluster.record);
         Ok(Response::new(v1::StatusResponse {
             cluster: shared.cluster.get().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
             node: shared.node().0,
@@ -94,6 +98,10 @@ impl Cluster for ClusterService {
             caught_up: Some(report.caught_up),
             room_bytes: report.node.as_ref().map(|node| node.room_bytes),
             outlook: report.outlook.as_ref().map(outlook),
+            replication: record.map_or(0, |record| record.replication),
+            founded_shards: record.map_or(0, |record| record.shards),
+            unreached: unreached.collect(),
+            unready_reason: shared.unready.borrow().clone().unwrap_or_default(),
         }))
     }
 
@@ -110,7 +118,7 @@ impl Cluster for ClusterService {
             operation: Operation::TransferLeader { to: NodeId(request.to) },
         };
         let what = format!("hand the leadership of shard {} to node {}", request.shard, request.to);
-        self.act(&pass, &what, false, async { self.shared.inbox.call(asked).await.map(drop) }).await?;
+        self.act(&pass, Some(&what), false, async { self.shared.inbox.call(asked).await.map(drop) }).await?;
         Ok(Response::new(v1::TransferLeaderResponse {}))
     }
 
@@ -122,7 +130,7 @@ impl Cluster for ClusterService {
         let is_forwarded = request.forwarded;
         let standing = request.standing().as_str_name().trim_start_matches("STANDING_").to_lowercase();
         let what = format!("make node {} {standing}", request.node);
-        self.order(&pass, &what, Order::ChangeNode(request), is_forwarded).await?;
+        self.order(&pass, Some(&what), Order::ChangeNode(request), is_forwarded).await?;
         Ok(Response::new(v1::ChangeNodeResponse {}))
     }
 
@@ -133,7 +141,8 @@ impl Cluster for ClusterService {
         let (pass, request) = (Pass::of(request.extensions()), request.into_inner());
         let is_forwarded = request.forwarded;
         let what = format!("place shard {} on nodes {:?}", request.shard, request.nodes);
-        self.order(&pass, &what, Order::PlanReplicas(request), is_forwarded).await?;
+        let is_audited = !self.shared.known_map().is_ok_and(|map| follows_removal(map.map(), &request));
+        self.order(&pass, is_audited.then_some(&what), Order::PlanReplicas(request), is_forwarded).await?;
         Ok(Response::new(v1::PlanReplicasResponse {}))
     }
 
@@ -142,7 +151,7 @@ impl Cluster for ClusterService {
         request: Request<v1::AcceptPlanRequest>,
     ) -> Result<Response<v1::AcceptPlanResponse>, Status> {
         let (pass, request) = (Pass::of(request.extensions()), request.into_inner());
-        self.order(&pass, "accept the plan", Order::AcceptPlan(request), request.forwarded).await?;
+        self.order(&pass, Some("accept the plan"), Order::AcceptPlan(request), request.forwarded).await?;
         Ok(Response::new(v1::AcceptPlanResponse {}))
     }
 
@@ -156,7 +165,7 @@ impl Cluster for ClusterService {
                 }
             }
         };
-        self.act(&pass, &format!("invite {host:?}"), false, invited).await?;
+        self.act(&pass, Some(&format!("invite {host:?}")), false, invited).await?;
         tracing::info!(host, "new nodes on this host may join for an hour");
         Ok(Response::new(v1::InviteResponse {}))
     }
@@ -167,25 +176,27 @@ impl Cluster for ClusterService {
     ) -> Result<Response<v1::SplitShardResponse>, Status> {
         let (pass, request) = (Pass::of(request.extensions()), request.into_inner());
         let is_forwarded = request.forwarded;
-        self.order(&pass, &format!("split shard {}", request.shard), Order::SplitShard(request), is_forwarded).await?;
+        self.order(&pass, Some(&format!("split shard {}", request.shard)), Order::SplitShard(request), is_forwarded)
+            .await?;
         Ok(Response::new(v1::SplitShardResponse {}))
     }
 }
 
 impl ClusterService {
     /// Has an order carried out.
-    async fn order(&self, pass: &Pass, what: &str, order: Order, is_forwarded: bool) -> Result<(), Status> {
+    async fn order(&self, pass: &Pass, what: Option<&str>, order: Order, is_forwarded: bool) -> Result<(), Status> {
         if !orders::are_known(&self.shared) {
             return Err(unknown_call());
         }
         self.act(pass, what, is_forwarded, orders::change(&self.shared, order)).await
     }
 
-    /// Records an act and does it. It counts as a request at the node that its client asked.
+    /// Records an act and does it. Without a description it is part of an act that was recorded. It counts as a request at
+    /// the node that its client asked.
     async fn act(
         &self,
         pass: &Pass,
-        what: &str,
+        what: Option<&str>,
         is_forwarded: bool,
         act: impl Future<Output = Result<(), Error>>,
     ) -> Result<(), Status> {
@@ -200,6 +211,19 @@ impl ClusterService {
         };
         changed.map_err(|error| error_to_status(&error))
     }
+}
+
+/// Whether a plan only takes a shard off nodes that are being removed. The client that has ordered a removal gives one for
+/// each shard that has to shrink.
+fn follows_removal(map: &ShardMap, plan: &v1::PlanReplicasRequest) -> bool {
+    let Some(row) = map.row(ShardId(plan.shard)) else { return false };
+    let is_leaving = |node: &NodeId| map.members.standing(*node) == Standing::Leaving;
+    let (leaving, staying): (Vec<_>, Vec<_>) = row.nodes().into_iter().partition(is_leaving);
+    let is_planned = |node: &NodeId| plan.nodes.contains(&node.0);
+    // The cluster was faster than the client, and will refuse the plan.
+    let is_late = plan.epoch < row.epoch.0 && map.members.standings.keys().any(is_leaving);
+    let shrinks = plan.nodes.len() < row.replicas.len();
+    is_late || (shrinks && !leaving.iter().any(is_planned) && staying.iter().all(is_planned))
 }
 
 fn topology(shared: &Shared, map: &CheckedMap, since: MapVersion) -> v1::TopologyResponse {

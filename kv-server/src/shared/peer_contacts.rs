@@ -132,7 +132,6 @@ impl PeerContacts {
     }
 
     /// The peers to which this node has no connection, once for each address that it has tried.
-    #[cfg_attr(not(test), expect(dead_code, reason = "the status does not have it yet"))]
     pub(crate) fn unreached(&self) -> Vec<Unreached> {
         let absent = lock(&self.absent);
         let all = absent.iter().flat_map(|(node, absence)| absence.reasons.iter().map(move |reason| (*node, reason)));

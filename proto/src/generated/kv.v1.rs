@@ -843,6 +843,31 @@ pub struct StatusResponse {
     /// Set by the leader of the meta shard, once members can change.
     #[prost(message, optional, tag = "16")]
     pub outlook: ::core::option::Option<Outlook>,
+    /// The number of replicas that a shard should have; 0 = absent: the cluster is not founded, or the build is older.
+    #[prost(uint32, tag = "17")]
+    pub replication: u32,
+    /// The number of shards at the founding, without the meta shard; 0 = absent, likewise.
+    #[prost(uint32, tag = "18")]
+    pub founded_shards: u32,
+    /// The peers to which it has no connection, with each address that it tries. Not set by older builds.
+    #[prost(message, repeated, tag = "19")]
+    pub unreached: ::prost::alloc::vec::Vec<UnreachedPeer>,
+    /// Why it is not ready; empty if it is. Not set by older builds.
+    #[prost(string, tag = "20")]
+    pub unready_reason: ::prost::alloc::string::String,
+}
+/// A peer that a node can't reach.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnreachedPeer {
+    /// The peer.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// The address that was tried.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    /// Why that failed.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
 }
 /// The changes that the cluster is about to make by itself.
 #[derive(Clone, PartialEq, ::prost::Message)]

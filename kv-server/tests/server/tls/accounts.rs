@@ -77,6 +77,11 @@ async fn a_user_past_its_limit_is_told_to_wait_and_others_are_not() {
         "{refusal}"
     );
     other.get("k").await.unwrap();
+    let monitor = Caller::added(&cluster, "monitor", Rights::default().monitor()).await;
+    let metrics = monitor.get(cluster.addresses(1).unwrap().http.unwrap(), "/metrics").await;
+    for line in ["kv_requests_limited_total 1", "kv_requests_failed_total{kind=\"Overloaded\"} 1"] {
+        assert!(metrics.lines().any(|found| found == line), "{line} is not in {metrics}");
+    }
 
     admin.limit_user("app", Limits { bytes: Some(0), connections: Some(1), operations: None }).await.unwrap();
     first.get(get()).await.unwrap();
