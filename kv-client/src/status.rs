@@ -54,10 +54,16 @@ pub struct ClusterDetail {
 
 impl ClusterDetail {
     /// Whether the cluster is whole ([`ClusterStatus::is_whole`]) and every node has applied all committed entries. A
-    /// node that does not report this only has to be ready.
+    /// node that does not report this only has to be ready. Nodes that the cluster can spare ([`Layout::can_spare`]) may
+    /// be off.
     #[must_use]
     pub fn is_caught_up(&self) -> bool {
-        self.status.is_whole() && self.nodes.values().all(|node| node.caught_up != Some(false))
+        let has_caught_up = |node: &NodeStatus| {
+            node.report.as_ref().is_ok_and(|report| report.ready)
+                && self.nodes.get(&node.node).is_none_or(|node| node.caught_up != Some(false))
+        };
+        self.status.nodes.iter().all(|node| has_caught_up(node) || self.layout.can_spare(node.node))
+            && self.status.shards.iter().all(|shard| shard.leader.is_some())
     }
 }
 

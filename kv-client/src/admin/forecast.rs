@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use kv_core::types::{NodeId, ShardId};
+use kv_core::{
+    placement::Zones,
+    types::{NodeId, ShardId},
+};
 
 use super::{
     layout::{Layout, Node, invalid},
@@ -25,6 +28,12 @@ pub struct Forecast {
     pub gains: Vec<Gain>,
     /// Shards that will have fewer replicas, because no other node can take one.
     pub losses: Vec<Loss>,
+    /// Nodes that stay, have replicas of the same shards, and are silent or dead.
+    pub silent: Vec<NodeId>,
+    /// Shards in which the nodes that stay and answer are no majority. Their removal waits for the silent ones.
+    pub stalled: Vec<ShardId>,
+    /// Shards that survive the loss of any zone now, and will not.
+    pub crowded: Vec<ShardId>,
 }
 
 /// A node that gets replicas.
@@ -72,13 +81,14 @@ impl Forecast {
     pub(super) fn new(layout: &Layout, removed: &[NodeId]) -> Result<Self> {
         let mut forecast = Self { removed: removed.to_vec(), ..Self::default() };
         let mut added: BTreeMap<NodeId, usize> = BTreeMap::new();
+        let zones = layout.zones();
         for shard in &layout.shards {
             let (gone, mut planned): (Vec<_>, Vec<_>) =
                 shard.planned_nodes().into_iter().partition(|node| removed.contains(node));
             forecast.replicas += gone.len();
             let (replicas, mut missing) = (gone.len() + planned.len(), gone.len());
             while missing > 0 {
-                let Some(node) = next_node(layout, removed, &planned, &added) else { break };
+                let Some(node) = next_node(layout, &zones, removed, &planned, &added) else { break };
                 *added.entry(node).or_default() += 1;
                 planned.push(node);
                 missing -= 1;
@@ -89,10 +99,21 @@ impl Forecast {
                     shard_names(&[shard.shard])
                 )));
             }
+            let is_silent = |node: &&NodeId| !gone.is_empty() && layout.node(**node).is_some_and(Node::is_silent);
+            let silent: Vec<_> = planned.iter().filter(is_silent).collect();
+            forecast.stalled.extend((2 * silent.len() >= planned.len()).then_some(shard.shard));
+            forecast.silent.extend(silent);
+            // Four replicas become three, which can lie better.
+            let is_crowded = zones.survive_a_zone(&shard.planned_nodes())
+                && zones.crowding_min(&planned, 3) > 1
+                && !zones.survive_a_zone(&planned);
+            forecast.crowded.extend(is_crowded.then_some(shard.shard));
             if missing > 0 {
                 forecast.losses.push(Loss { shard: shard.shard, replicas, left: planned });
             }
         }
+        forecast.silent.sort_unstable();
+        forecast.silent.dedup();
         let gain = |(node, added): (&NodeId, &usize)| {
             let known = layout.node(*node)?;
             let disk_free_bytes = known.report.as_ref().ok().map(|report| report.disk_free_bytes);
@@ -140,22 +161,35 @@ impl fmt::Display for Forecast {
                 write!(f, "; then {it_survives} {then} {failures} instead of {now}")?;
             }
         }
+        if !self.crowded.is_empty() {
+            write!(f, "\n{} will no longer survive the loss of any one zone", shard_names(&self.crowded))?;
+        }
+        if !self.silent.is_empty() {
+            let is = if self.silent.len() == 1 { "is" } else { "are" };
+            write!(f, "\n{} {is} silent or dead, and not being removed", node_names(&self.silent))?;
+        }
+        if !self.stalled.is_empty() {
+            write!(f, ": the removal waits, because {} would have no majority", shard_names(&self.stalled))?;
+        }
         Ok(())
     }
 }
 
-/// The node that should take the next replica: one of a zone that has none yet, and of those the one with the least load.
+/// The node that should take the next replica: one that keeps the crowding lowest, and of those the one with the least load.
 fn next_node(
     layout: &Layout,
+    zones: &Zones,
     removed: &[NodeId],
     planned: &[NodeId],
     added: &BTreeMap<NodeId, usize>,
 ) -> Option<NodeId> {
-    let zones: Vec<_> = planned.iter().filter_map(|node| layout.node(*node)).map(|node| &node.zone).collect();
     let rank = |node: &&Node| {
-        let is_same_zone = !node.zone.is_empty() && zones.contains(&&node.zone);
         let replicas = node.replicas + added.get(&node.node).copied().unwrap_or(0) + 1;
-        (is_same_zone, replicas as u64 * 1_000_000 / u64::from(node.weight.max(1)), node.node)
+        (
+            zones.crowding_with(node.node, planned),
+            replicas as u64 * 1_000_000 / u64::from(node.weight.max(1)),
+            node.node,
+        )
     };
     let free = layout.nodes.iter().filter(|node| !removed.contains(&node.node) && layout.has_room(node, planned));
     free.min_by_key(rank).map(|node| node.node)

@@ -6,6 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use kv_core::{
+    level::Level,
     shard_map::Standing as Wanted,
     types::{NodeId, ShardId},
 };
@@ -84,11 +85,7 @@ impl Giving<'_> {
                 self.stand(*node, Wanted::Draining).await?;
                 Ok(Aim::Drained(*node))
             }
-            What::CancelDrain(node) => {
-                layout.member(*node)?;
-                self.stand(*node, Wanted::Active).await?;
-                Ok(Aim::Active(*node))
-            }
+            What::CancelDrain(node) => self.take_back(layout, *node).await,
             What::Remove { nodes, allows_fewer } => self.remove(layout, nodes, *allows_fewer).await,
             What::Move { shard, from, to } => {
                 takes_replica(layout, *shard, *to)?;
@@ -114,6 +111,21 @@ impl Giving<'_> {
 
     async fn stand(&self, node: NodeId, standing: Wanted) -> Result<()> {
         self.order(&ClusterOrder::Stand { node, standing }).await
+    }
+
+    async fn take_back(&self, layout: &Layout, node: NodeId) -> Result<Aim> {
+        let was_to_go = matches!(layout.member(node)?.standing, Standing::Draining | Standing::Leaving);
+        self.stand(node, Wanted::Active).await?;
+        // From level 3 on the cluster withdraws these plans by itself, in the same entry.
+        if was_to_go && layout.level < Level::GENERATIONS.0 {
+            let layout = ask_all(self.cluster).await?.layout;
+            let drops = |shard: &Shard| shard.nodes().contains(&node) && !shard.planned_nodes().contains(&node);
+            for shard in layout.shards.iter().filter(|shard| drops(shard)) {
+                let nodes_of = |shard: &Shard| Ok(if drops(shard) { shard.nodes() } else { shard.planned_nodes() });
+                self.place(&layout, shard.shard, nodes_of).await?;
+            }
+        }
+        Ok(Aim::Active(node))
     }
 
     async fn remove(&self, layout: &Layout, nodes: &[NodeId], allows_fewer: bool) -> Result<Aim> {

@@ -6,19 +6,22 @@ use std::{
 };
 
 use kv_core::{
+    placement::Tolerance,
     shard_map::{self, ReplicaPlace, ShardMap, ShardRow},
     types::{Epoch, META_SHARD, MapVersion, NodeId, ShardId},
 };
 use kv_proto::v1;
 
 use super::{
+    links::{BrokenLink, is_unreachable},
     outlook::Outlook,
     reason::{Group, Reason, Step, sentences},
     wording::node_names,
 };
 use crate::{
+    console::shown,
     error::{Error, ErrorKind, Result},
-    status::{self, NodeReport, Told},
+    status::{self, NodeAnswer, NodeReport, Told},
 };
 
 /// The level from which on the members of a cluster can change.
@@ -42,6 +45,14 @@ pub struct Layout {
     pub awaits_acceptance: bool,
     /// The changes that the cluster is about to make by itself; `None` if no leader of the meta shard tells them.
     pub outlook: Option<Outlook>,
+    /// The number of replicas that a shard should have; `None` if no node tells it.
+    pub replication: Option<usize>,
+    /// The number of shards at the founding; `None` if no node tells it.
+    pub founded_shards: Option<u32>,
+    /// The failures that the cluster can bear now.
+    pub tolerance: Tolerance,
+    /// Nodes that answer, and that peers can't reach.
+    pub broken_links: Vec<BrokenLink>,
 }
 
 /// The standing of a node in its cluster.
@@ -108,6 +119,10 @@ pub struct Node {
     pub commit: Option<String>,
     /// Whether other nodes hear it; `None` if none can tell.
     pub is_heard: Option<bool>,
+    /// Whether it answers this client, while most other nodes can't reach it.
+    pub is_unreachable: bool,
+    /// Why it is not ready; `None` if it is, or does not tell.
+    pub unready_reason: Option<String>,
     /// Whether its version is too old for members that change; `None` if it does not answer.
     pub is_too_old: Option<bool>,
     /// Bytes of keys and values in the newest checkpoints of its replicas; `None` if it does not tell.
@@ -117,6 +132,12 @@ pub struct Node {
 }
 
 impl Node {
+    /// Whether neither this client nor any leader hears it.
+    #[must_use]
+    pub fn is_silent(&self) -> bool {
+        self.report.is_err() && self.is_heard != Some(true)
+    }
+
     /// Whether its disk has room for a replica of the shard, as far as that is known. The meta shard goes to any node.
     pub(super) fn has_room_for(&self, shard: &Shard) -> bool {
         shard.shard == META_SHARD || self.room_bytes.is_none_or(|room| room > shard.data_bytes.unwrap_or(0))
@@ -223,6 +244,10 @@ impl Layout {
                 report,
                 commit: answer.map(|answer| answer.status.commit.clone()).filter(|commit| !commit.is_empty()),
                 is_heard: is_heard(node.node, groups.values()),
+                is_unreachable: is_unreachable(node.node, &answers),
+                unready_reason: answer
+                    .map(|answer| shown(answer.status.unready_reason.as_bytes()))
+                    .filter(|reason| !reason.is_empty()),
                 data_bytes: answer.and_then(|answer| {
                     answer
                         .status
@@ -237,7 +262,12 @@ impl Layout {
         });
         let removed = map.members.standings.iter().filter(|(_, standing)| **standing == shard_map::Standing::Removed);
         let leader = groups.get(&META_SHARD).and_then(|group| answers.get(&group.leader?));
+        let founding = answers.values().map(|answer| &answer.status).find(|status| status.replication > 0);
         let mut layout = Self {
+            replication: founding.map(|status| status.replication as usize),
+            founded_shards: founding.map(|status| status.founded_shards),
+            tolerance: Tolerance::default(),
+            broken_links: BrokenLink::all(&answers),
             awaits_acceptance: map.members.awaits_acceptance,
             outlook: leader.and_then(|leader| leader.status.outlook.as_ref()).map(Outlook::new),
             map_version: map.version,
@@ -246,12 +276,26 @@ impl Layout {
             removed: removed.map(|(node, _)| *node).collect(),
             shards: map.shards.iter().map(|row| shard(row, map, groups.get(&row.shard))).collect(),
         };
+        layout.tolerance = layout.tolerance_by(map, &answers);
         let reasons: Vec<_> =
             layout.shards.iter().map(|shard| groups.get(&shard.shard)?.reason(shard, &layout)).collect();
         for (shard, reason) in layout.shards.iter_mut().zip(reasons) {
             shard.reason = reason;
         }
         layout
+    }
+
+    /// A replica is live if its node takes part in the cluster, and tells of no trouble with it.
+    fn tolerance_by(&self, map: &ShardMap, answers: &BTreeMap<NodeId, &NodeAnswer>) -> Tolerance {
+        let troubled = answers.iter().flat_map(|(node, answer)| {
+            let shards = answer.status.shards.iter().filter(|shard| !shard.trouble.is_empty());
+            shards.map(|shard| (ShardId(shard.shard), *node))
+        });
+        let troubled: BTreeSet<_> = troubled.collect();
+        Tolerance::new(map, self.replication.unwrap_or(0), |shard, node| {
+            self.node(node).is_some_and(|node| !node.is_silent() && !node.is_unreachable)
+                && !troubled.contains(&(shard, node))
+        })
     }
 
     /// The reasons of all shards that are being changed: one sentence for all shards with the same reason, such
@@ -276,8 +320,7 @@ impl Layout {
 
     /// Whether a node can take a replica of a shard that is to stand on these nodes.
     pub(super) fn has_room(&self, node: &Node, planned: &[NodeId]) -> bool {
-        let answers = node.report.is_ok() || node.is_heard == Some(true);
-        node.standing.takes_replicas() && answers && !planned.contains(&node.node)
+        node.standing.takes_replicas() && !node.is_silent() && !planned.contains(&node.node)
     }
 
     /// Whether the members of the cluster can change.

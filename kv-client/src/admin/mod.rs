@@ -30,9 +30,11 @@ mod forecast;
 mod giving;
 mod invitation;
 mod layout;
+mod links;
 mod order;
 mod outlook;
 mod progress;
+mod readiness;
 mod reason;
 mod rights;
 #[cfg(test)]
@@ -48,7 +50,9 @@ use giving::What;
 
 pub use forecast::{Forecast, Gain, Loss};
 pub use invitation::Invitation;
+pub use kv_core::placement::Tolerance;
 pub use layout::{Layout, Node, Plan, Replica, Shard, Standing};
+pub use links::BrokenLink;
 pub use order::{Order, Removal, Wait};
 pub use outlook::{Outlook, RepairHold};
 pub use progress::Progress;
@@ -113,7 +117,7 @@ impl Admin {
         Order::new(self, What::Drain(node))
     }
 
-    /// Ends the draining of a node, or its removal: it takes replicas again.
+    /// Ends the draining of a node, or its removal: it keeps the replicas that it still has, and takes others again.
     pub fn cancel_drain(&self, node: NodeId) -> Order {
         Order::new(self, What::CancelDrain(node))
     }

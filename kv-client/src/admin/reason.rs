@@ -8,11 +8,12 @@ use std::{
     fmt,
 };
 
-use kv_core::types::{NodeId, ShardId};
+use kv_core::types::{META_SHARD, NodeId, ShardId};
 use kv_proto::v1;
 
 use super::{
-    layout::{Layout, Plan, Replica, Shard},
+    layout::{Layout, Node, Plan, Replica, Shard, Standing},
+    links::BrokenLink,
     wording::{node_names, shard_names, size},
 };
 use crate::status::NodeAnswer;
@@ -44,6 +45,11 @@ pub enum Reason {
     Silent {
         /// The nodes.
         nodes: Vec<NodeId>,
+    },
+    /// The nodes that are needed run, and others can't reach them.
+    Unreachable {
+        /// The links that are down.
+        links: Vec<BrokenLink>,
     },
     /// A node creates its replica.
     Creating {
@@ -103,7 +109,12 @@ impl Reason {
     pub fn is_waiting(&self) -> bool {
         matches!(
             self,
-            Self::Queued | Self::NoRoom | Self::DisksFull { .. } | Self::NoLeader { .. } | Self::Silent { .. }
+            Self::Queued
+                | Self::NoRoom
+                | Self::DisksFull { .. }
+                | Self::NoLeader { .. }
+                | Self::Silent { .. }
+                | Self::Unreachable { .. }
         )
     }
 
@@ -119,6 +130,7 @@ impl Reason {
                 format!("there is no leader, and {} {} silent", node_names(silent), are(silent))
             }
             Self::Silent { nodes } => format!("{} {} silent", node_names(nodes), are(nodes)),
+            Self::Unreachable { links } => links.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "),
             Self::DisksFull { nodes } => format!("too little disk is free on {}", node_names(nodes)),
             Self::SendingFiles { node, sent_bytes, bytes } => {
                 format!("{} % of {} sent to node {node}", percent(*sent_bytes, *bytes), size(*bytes))
@@ -221,7 +233,7 @@ impl<'a> Group<'a> {
         let planned = shard.planned_nodes();
         let has_to_go = |node: &NodeId| layout.node(*node).is_some_and(|node| !node.standing.takes_replicas());
         if shard.plan.is_none() && shard.splits_into.is_none() && !planned.iter().any(has_to_go) {
-            return None;
+            return layout.is_spread_due(shard).then(|| unplanned(shard, layout));
         }
         if self.leader.is_none() {
             let is_silent = |node: &NodeId| layout.node(*node).is_some_and(|node| node.report.is_err());
@@ -236,21 +248,50 @@ impl<'a> Group<'a> {
             }
             return Some(Reason::Splitting { into, copying: shard.copying.clone() });
         }
-        let Some(plan) = &shard.plan else {
-            let takers: Vec<_> = layout.nodes.iter().filter(|node| layout.has_room(node, &planned)).collect();
-            return Some(if takers.is_empty() {
-                Reason::NoRoom
-            } else if takers.iter().any(|node| node.has_room_for(shard)) {
-                Reason::Queued
-            } else {
-                Reason::DisksFull { nodes: takers.iter().map(|node| node.node).collect() }
-            });
-        };
+        let Some(plan) = &shard.plan else { return Some(unplanned(shard, layout)) };
         Some(match (self.leading, self.leader) {
             (Some(leading), _) => under_way(shard, plan, leading, layout),
             (None, leader) => Reason::Silent { nodes: leader.into_iter().collect() },
         })
     }
+}
+
+/// The reason why the cluster has not planned a change that is due.
+fn unplanned(shard: &Shard, layout: &Layout) -> Reason {
+    let nodes = shard.nodes();
+    let others = layout.nodes.iter().filter(|node| node.standing.takes_replicas() && !nodes.contains(&node.node));
+    let (silent, takers): (Vec<&Node>, Vec<&Node>) = others.partition(|node| node.is_silent());
+    let ids = |nodes: &[&Node]| nodes.iter().map(|node| node.node).collect::<Vec<_>>();
+    // The leader of the meta shard plans replicas only on nodes that it reaches.
+    let planner = layout.shard(META_SHARD).and_then(|meta| meta.leader);
+    let reached: Vec<_> =
+        takers.iter().copied().filter(|node| unreachable(layout, planner, &[node.node]).is_none()).collect();
+    let is_dead = |node: &NodeId| layout.node(*node).is_some_and(|node| node.standing == Standing::Dead);
+    let can_shrink = shard.shard == META_SHARD && nodes.len() > 3 && layout.replication.is_some_and(|most| most <= 3);
+    if reached.iter().any(|node| node.has_room_for(shard)) {
+        Reason::Queued
+    } else if let Some(reason) = unreachable(layout, planner, &ids(&takers)) {
+        reason
+    } else if !takers.is_empty() {
+        Reason::DisksFull { nodes: ids(&takers) }
+    } else if !silent.is_empty() {
+        Reason::Silent { nodes: ids(&silent) }
+    } else if can_shrink && !nodes.iter().any(is_dead) {
+        Reason::Queued
+    } else {
+        Reason::NoRoom
+    }
+}
+
+/// The broken links between a leader and these nodes, if there are any.
+fn unreachable(layout: &Layout, leader: Option<NodeId>, nodes: &[NodeId]) -> Option<Reason> {
+    let leader = leader?;
+    let is_between = |link: &&BrokenLink| {
+        (nodes.contains(&link.to) && link.from.contains(&leader))
+            || (link.to == leader && link.from.iter().any(|from| nodes.contains(from)))
+    };
+    let links: Vec<_> = layout.broken_links.iter().filter(is_between).cloned().collect();
+    (!links.is_empty()).then_some(Reason::Unreachable { links })
 }
 
 /// The next step of a plan, by what the shard's leader says.
@@ -272,7 +313,8 @@ fn under_way(shard: &Shard, plan: &Plan, leading: &v1::ShardStatus, layout: &Lay
             Some(follower) if !follower.active => {
                 // A replica answers its leader for the first time once it has been created.
                 let is_new = follower.matched == 0 && layout.node(node).is_some_and(|node| node.report.is_ok());
-                return if is_new { Reason::Creating { node } } else { Reason::Silent { nodes: vec![node] } };
+                let reason = if is_new { Reason::Creating { node } } else { Reason::Silent { nodes: vec![node] } };
+                return unreachable(layout, shard.leader, &[node]).unwrap_or(reason);
             }
             Some(follower) if follower.matched == 0 => return Reason::Sending { node, percent: None },
             Some(follower) if leading.commit.saturating_sub(follower.matched) > ENTRIES_BEHIND_MAX => {
@@ -288,7 +330,7 @@ fn under_way(shard: &Shard, plan: &Plan, leading: &v1::ShardStatus, layout: &Lay
     let answering_now = shard.replicas.len() - shard.replicas.iter().filter(is_silent).count();
     let is_smaller = plan.replicas.len() < shard.replicas.len();
     if answering <= silent.len() || (!is_smaller && answering < answering_now) {
-        return Reason::Silent { nodes: silent };
+        return unreachable(layout, shard.leader, &silent).unwrap_or(Reason::Silent { nodes: silent });
     }
     let joining = nodes(&mut new());
     if !joining.is_empty() {

@@ -24,6 +24,8 @@ fn node(id: u64, zone: &str, replicas: usize) -> Node {
         report: Err("no answer".to_owned()),
         commit: None,
         is_heard: Some(true),
+        is_unreachable: false,
+        unready_reason: None,
         is_too_old: None,
         data_bytes: None,
         room_bytes: None,
@@ -174,4 +176,15 @@ fn a_silent_node_says_for_how_long_and_what_holds_its_repair() {
     let seen = Layout { outlook: Some(super::Outlook::new(&told)), ..layout(vec![node(2, "", 1)], Vec::new()) };
     let expected = "node 2 has been silent for 12 of the last 60 minutes; many nodes are silent, so only `kv node remove` replaces it";
     assert_eq!(seen.sentences(), [expected]);
+}
+
+#[test]
+fn a_repair_says_which_node_its_planner_can_not_reach() {
+    let mut nodes: Vec<_> = (1..=4).map(|id| node(id, "", 1)).collect();
+    nodes[2].standing = Standing::Leaving;
+    let (from, to) = (vec![NodeId(1), NodeId(2)], NodeId(4));
+    let link = super::BrokenLink { from, to, address: "d:1".into(), reason: "refused".into() };
+    let seen = Layout { broken_links: vec![link], ..layout(nodes, vec![shard(0, &[1, 2, 3])]) };
+    let reason = Group { leader: Some(NodeId(1)), leading: None }.reason(&seen.shards[0], &seen).unwrap();
+    assert_eq!(reason.to_string(), "waits: nodes 1 and 2 can't reach node 4 at d:1: refused");
 }

@@ -282,6 +282,74 @@ fn status_waits_for_moves_only_if_it_is_asked_to() {
 }
 
 #[test]
+fn status_says_what_the_cluster_can_lose() {
+    let status = |cluster: &Cluster| text(&kv(cluster, &["status"]).stdout);
+    let alone = status(&Cluster::start(1));
+    assert!(alone.contains("can lose now: 0 nodes; 4 shards with missing replicas"), "{alone}");
+    assert!(alone.contains("3 shards and the meta shard have only one replica"), "{alone}");
+    let mut cluster = four();
+    assert!(status(&cluster).ends_with("can lose now: 1 node, 1 zone\n"), "{}", status(&cluster));
+    cluster.store.lock().map.nodes[0].zone = "b".into();
+    let crowded = status(&cluster);
+    assert!(
+        crowded.contains("1 node, 0 zones") && crowded.contains("half of the replicas or more in one zone"),
+        "{crowded}"
+    );
+    cluster.kill(3);
+    let told = json(&kv(&cluster, &["status", "-o", "json"]));
+    assert_eq!((&told["node_failures_tolerated"], &told["shards_missing_replicas"]), (&0.into(), &4.into()));
+}
+
+#[test]
+fn status_waits_for_a_node_that_is_off_only_while_it_is_needed_and_settles_with_the_preferred_leaders() {
+    let mut cluster = four();
+    cluster.store.lock().members.stage_max = Some(Stage::Entries);
+    assert_eq!(code(&kv(&cluster, &["node", "drain", "2"])), 0);
+    cluster.kill(2);
+    let vain = kv(&cluster, &["status", "--wait", "300ms"]);
+    assert!(code(&vain) == 6 && text(&vain.stderr).contains("node 2 still has replicas"), "{vain:?}");
+    cluster.store.lock().members.stage_max = None;
+    assert_eq!(code(&kv(&cluster, &["status", "--wait", "1m", "--settled"])), 0);
+    cluster.store.lock().leaders.insert(1, 3);
+    let vain = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
+    assert!(code(&vain) == 6 && text(&vain.stderr).contains("shard 1 has another leader"), "{vain:?}");
+}
+
+#[test]
+fn a_removal_is_taken_back_with_its_plans() {
+    let cluster = Cluster::start(3);
+    cluster.raise();
+    cluster.store.lock().members.stage_max = Some(Stage::Planned);
+    assert_eq!(code(&kv(&cluster, &["node", "remove", "2", "--yes"])), 0);
+    for said in ["node 2 stays, and takes replicas again\n", "nothing to cancel: node 2 is not being removed\n"] {
+        assert_eq!(text(&kv(&cluster, &["node", "remove", "2", "--cancel"]).stdout), said);
+    }
+    assert_eq!(code(&kv(&cluster, &["node", "remove", "9", "--cancel"])), 2);
+    assert_eq!(cluster.store.lock().map.plans, []);
+}
+
+#[test]
+fn a_split_that_is_ordered_twice_is_done_once() {
+    let cluster = four();
+    for (line, shards) in
+        [("2", 4), ("2", 4), ("3 --once", 5), ("3", 5), ("2 --once", 5), ("2", 6), ("2 --again", 7), ("4 --once", 8)]
+    {
+        let args: Vec<_> = ["shard", "split", "--wait", "1m"].into_iter().chain(line.split(' ')).collect();
+        assert_eq!((code(&kv(&cluster, &args)), cluster.store.lock().map.shards.len() - 1), (0, shards), "{line}");
+    }
+}
+
+#[test]
+fn a_node_that_its_peers_can_not_reach_is_named_with_address_and_reason() {
+    let cluster = four();
+    let peer = kv_proto::v1::UnreachedPeer { node: 4, address: "wrong:1".into(), reason: "refused\u{1b}[2J".into() };
+    cluster.store.lock().members.unreached.push(peer);
+    let sentence = "nodes 1, 2 and 3 can't reach node 4 at wrong:1: refused\\x1b[2J";
+    let listed = text(&kv(&cluster, &["node", "list"]).stdout);
+    assert!(listed.contains(sentence) && listed.matches("unreachable").count() == 1, "{listed}");
+}
+
+#[test]
 fn mistakes_about_members_are_told_with_their_cause() {
     let cluster = four();
     for (args, cause) in [

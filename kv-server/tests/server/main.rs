@@ -21,3 +21,4 @@ mod services;
 mod stopping;
 mod tls;
 mod unread_responses;
+mod zones;

@@ -229,10 +229,10 @@ pub(crate) struct Del {
 /// Shows the cluster.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Status {
-    /// Wait at most this long for every shard to have a leader and every node to be ready and to have caught up
+    /// Wait at most this long for every shard to have a leader and every node that is needed to be ready and to have caught up
     #[arg(long, value_name = "DURATION", value_parser = typed::duration)]
     pub(crate) wait: Option<Duration>,
-    /// Also wait until new nodes have their replicas, and no replica is moved and no shard is split any more
+    /// Also wait until no replica is moved and no shard is split any more, and the preferred leaders lead
     #[arg(long, requires = "wait")]
     pub(crate) settled: bool,
 }

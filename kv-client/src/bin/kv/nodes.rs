@@ -60,6 +60,9 @@ pub(crate) enum NodeCommand {
         /// Do not ask before shards get fewer replicas
         #[arg(short, long)]
         yes: bool,
+        /// Take the removal back: the nodes keep the replicas that they still have, and take others again
+        #[arg(long)]
+        cancel: bool,
         /// Wait until they are removed, at most this long, as in 1h30m
         #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
         wait: Option<Duration>,
@@ -88,7 +91,33 @@ pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) 
             let done = format!("node {node} takes replicas again");
             give(admin.cancel_drain(node), wait, Told { begun: done.clone(), done, look: "kv node list" }, output).await
         }
-        NodeCommand::Remove { nodes, yes, wait } => remove(&admin, nodes.concat(), yes, wait, output).await,
+        NodeCommand::Remove { nodes, wait, cancel: true, .. } => keep(&admin, &nodes.concat(), wait, output).await,
+        NodeCommand::Remove { nodes, yes, wait, .. } => remove(&admin, nodes.concat(), yes, wait, output).await,
+    }
+}
+
+/// Takes removals back. A node that is drained or dead, and not being removed, stays as it is.
+async fn keep(admin: &Admin, nodes: &[NodeId], wait: Option<Duration>, output: &Output) -> Result<(), Exit> {
+    let layout = admin.layout().await?;
+    let (members, strangers): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().partition(|node| layout.node(**node).is_some());
+    let is_leaving = |node: &NodeId| layout.node(*node).is_some_and(|node| node.standing == Standing::Leaving);
+    let leaving: Vec<_> = members.iter().copied().filter(is_leaving).collect();
+    // All are taken back before any is waited for, and before the order for a stranger fails with its reason.
+    for node in leaving.iter().chain(&strangers) {
+        admin.cancel_drain(*node).await.map_err(Exit::Order)?;
+    }
+    let Some(nodes_stay) = nodes_that(leaving.iter().copied(), "stays, and takes", "stay, and take") else {
+        let nodes_are = nodes_that(members.into_iter(), "is", "are").unwrap_or_default();
+        return report(&format!("nothing to cancel: {nodes_are} not being removed"), true, output);
+    };
+    let done = format!("{nodes_stay} replicas again");
+    match leaving.last().filter(|_| wait.is_some()) {
+        // The cluster notes that nodes have their share only when no replica is moved any more.
+        Some(last) => {
+            give(admin.cancel_drain(*last), wait, Told { begun: done.clone(), done, look: "kv node list" }, output)
+                .await
+        }
+        None => report(&done, true, output),
     }
 }
 
@@ -161,7 +190,9 @@ fn ask(forecast: &Forecast) -> Result<(), Exit> {
         ));
     }
     let them = if forecast.removed.len() == 1 { "it" } else { "them" };
-    match input::agrees(&format!("Remove {them} all the same?")) {
+    let silent = nodes_that(forecast.silent.iter().copied(), "is", "are");
+    let although = silent.map_or_else(|| " all the same".to_owned(), |silent| format!(" although {silent} silent"));
+    match input::agrees(&format!("Remove {them}{although}?")) {
         true => Ok(()),
         false => Err(Exit::Failure("nothing was changed".to_owned())),
     }
@@ -210,6 +241,7 @@ fn row(node: &Node) -> [String; 12] {
     let standing = (node.standing != Standing::Active).then(|| node.standing.name());
     let contact = match &node.report {
         Err(_) => "silent",
+        Ok(_) if node.is_unreachable => "unreachable",
         Ok(report) if report.ready => "ready",
         Ok(_) => "not ready",
     };
@@ -248,6 +280,8 @@ fn as_json(layout: &Layout) -> Value {
             "room_bytes": node.room_bytes,
             "silent_minutes": layout.outlook.as_ref().and_then(|outlook| outlook.silent.get(&node.node)),
             "heard_by_others": node.is_heard,
+            "unreachable": node.is_unreachable,
+            "unready_reason": node.unready_reason,
         });
         match &node.report {
             Err(reason) => object["error"] = json!(reason),
@@ -261,7 +295,12 @@ fn as_json(layout: &Layout) -> Value {
         }
         object
     });
+    let links = layout.broken_links.iter().map(|link| {
+        let from: Vec<_> = link.from.iter().map(|node| node.0).collect();
+        json!({ "from": from, "to": link.to.0, "address": link.address, "reason": link.reason })
+    });
     json!({
+        "broken_links": links.collect::<Vec<_>>(),
         "map_version": layout.map_version.0,
         "level": layout.level,
         "awaits_acceptance": layout.awaits_acceptance,

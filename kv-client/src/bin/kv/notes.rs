@@ -3,7 +3,7 @@
 
 use kv_client::{
     NodeId,
-    admin::{Layout, Node, Shard, Standing},
+    admin::{Layout, Node, Shard, Standing, Tolerance},
 };
 use kv_core::level::Level;
 
@@ -11,11 +11,30 @@ use crate::status::META;
 
 /// All notes, the gravest first. A healthy cluster at rest has none.
 pub(crate) fn notes(layout: &Layout) -> Vec<String> {
+    let links = layout
+        .broken_links
+        .iter()
+        .map(|link| format!("{link}\n    Check the address for peers of node {}, and firewalls.", link.to));
     if let Some(lost) = lost_majorities(layout) {
-        return vec![lost];
+        return std::iter::once(lost).chain(links).collect();
     }
     let of_nodes = layout.nodes.iter().filter_map(|node| of_node(layout, node));
-    upgrade(layout).into_iter().chain(pairs(layout)).chain(of_nodes).collect()
+    let of_shards = [single_copies(layout), pairs(layout), crowded(layout)].into_iter().flatten();
+    links.chain(upgrade(layout)).chain(of_shards).chain(of_nodes).collect()
+}
+
+/// "can lose now: 1 node, or 1 zone", with the number of shards that miss replicas.
+pub(crate) fn tolerance(layout: &Layout) -> String {
+    let Tolerance { node_failures, zone_failures, zones, shards_missing_replicas: missing, .. } = layout.tolerance;
+    let count = |number, what| format!("{number} {what}{}", if number == 1 { "" } else { "s" });
+    let mut text = format!("can lose now: {}", count(node_failures, "node"));
+    if zones > 0 {
+        text += &format!(", {}", count(zone_failures, "zone"));
+    }
+    if missing > 0 {
+        text += &format!("; {} with missing replicas", count(missing, "shard"));
+    }
+    text
 }
 
 /// "node 1 is", or "nodes 1, 2 and 3 are"; `None` if there are no nodes.
@@ -40,19 +59,14 @@ pub(crate) fn shards_have(layout: &Layout, is_such: impl Fn(&Shard) -> bool) -> 
     })
 }
 
-/// Whether neither this client nor any leader hears the node.
-fn is_silent(node: &Node) -> bool {
-    node.report.is_err() && node.is_heard != Some(true)
-}
-
 /// The note about shards that have lost their majority, if there are any.
 pub(crate) fn lost_majorities(layout: &Layout) -> Option<String> {
     let is_lost = |shard: &Shard| {
-        let silent = shard.replicas.iter().filter(|replica| layout.node(replica.node).is_some_and(is_silent));
+        let silent = shard.replicas.iter().filter(|replica| layout.node(replica.node).is_some_and(Node::is_silent));
         shard.leader.is_none() && 2 * silent.count() >= shard.replicas.len()
     };
     let shards = shards_have(layout, is_lost)?;
-    let silent = nodes_that(layout.nodes.iter().filter(|node| is_silent(node)).map(|node| node.node), "is", "are")?;
+    let silent = nodes_that(layout.nodes.iter().filter(|node| node.is_silent()).map(|node| node.node), "is", "are")?;
     Some(format!(
         "{shards} no majority while {silent} silent\n    Bring silent nodes back. If they are lost for good, stop the \
          others and run `kv-server recover` on their data directories."
@@ -74,6 +88,32 @@ fn upgrade(layout: &Layout) -> Option<String> {
     })
 }
 
+fn single_copies(layout: &Layout) -> Option<String> {
+    let shards = shards_have(layout, |shard| shard.replicas.len() == 1)?;
+    let advice = match layout.replication {
+        Some(1) => "; the cluster was founded with `--replication 1`",
+        _ if layout.nodes.len() < 3 => "; `kv-server serve --join` adds a node",
+        _ => "",
+    };
+    Some(format!("{shards} only one replica: a single copy, which is lost with its disk{advice}"))
+}
+
+/// Nodes that all name one zone are not meant to survive it.
+fn crowded(layout: &Layout) -> Option<String> {
+    let is_crowded = |shard: &Shard| {
+        let crowding = layout.crowding(&shard.nodes());
+        crowding > 1 && 2 * crowding >= shard.replicas.len()
+    };
+    let nodes: Vec<_> = layout.nodes.iter().map(|node| node.node).collect();
+    let shards = shards_have(layout, is_crowded).filter(|_| layout.crowding(&nodes) < nodes.len())?;
+    let advice = if layout.level < Level::GENERATIONS.0 {
+        "Once all nodes are upgraded, the cluster spreads them as far as its zones allow."
+    } else {
+        "The cluster spreads them as far as its zones allow. Three replicas need three zones, and five need five nodes with at most two in a zone."
+    };
+    Some(format!("{shards} half of the replicas or more in one zone, and can't survive its loss\n    {advice}"))
+}
+
 fn pairs(layout: &Layout) -> Option<String> {
     let shards = shards_have(layout, |shard| shard.planned_nodes().len() == 2)?;
     let advice = if layout.nodes.len() < 3 { "; `kv-server serve --join` adds a node" } else { "" };
@@ -85,7 +125,7 @@ fn of_node(layout: &Layout, node: &Node) -> Option<String> {
     let takers = layout.nodes.iter().filter(|node| node.standing.takes_replicas()).count();
     let is_planned = layout.shards.iter().any(|shard| shard.planned_nodes().contains(&id));
     Some(match node.standing {
-        Standing::Dead if is_silent(node) => {
+        Standing::Dead if node.is_silent() => {
             format!(
                 "node {id} was silent for so long that it counts as dead; `kv node remove {id}` removes it for good"
             )
@@ -96,14 +136,16 @@ fn of_node(layout: &Layout, node: &Node) -> Option<String> {
         Standing::Leaving if node.replicas == 0 => {
             format!("node {id} holds no replica any more, and leaves the cluster")
         }
+        Standing::Leaving => format!("node {id} is being removed; `kv node remove {id} --cancel` takes that back"),
         Standing::Draining if node.replicas == 0 => {
             format!("node {id} is drained; `kv node drain {id} --cancel` gives it its share back")
         }
-        Standing::Active | Standing::Filling if is_silent(node) => {
+        Standing::Active | Standing::Filling if node.is_silent() => {
             let has_room = layout.shards.iter().all(|shard| shard.shard == META || shard.replicas.len() < takers);
             let first = if has_room { "" } else { "add a node with `kv-server serve --join`, and " };
             format!("node {id} is silent. If it is lost for good, {first}run `kv node remove {id}`")
         }
+        Standing::Filling if node.is_unreachable => format!("node {id} gets no replicas until its peers reach it"),
         Standing::Filling if takers == 2 && !is_planned => {
             format!("node {id} waits for a third node: two replicas bear no more failures than one")
         }

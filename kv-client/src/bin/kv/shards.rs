@@ -46,6 +46,12 @@ pub(crate) enum ShardCommand {
         /// The shard, as in 7
         #[arg(value_parser = typed::shard)]
         shard: ShardId,
+        /// Split it even if the cluster's last split was of this shard; without it such an order counts as repeated
+        #[arg(long)]
+        again: bool,
+        /// Split it only if it has never been split, so that a script may run any number of times
+        #[arg(long, conflicts_with = "again")]
+        once: bool,
         /// Wait until it is split, at most this long, as in 10m
         #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
         wait: Option<Duration>,
@@ -77,7 +83,8 @@ pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output)
             })
         }
         ShardCommand::Move { shard, from, to, wait } => {
-            if let Some(known) = admin.layout().await?.shard(shard).filter(|known| known.plan.is_none())
+            let layout = admin.layout().await?;
+            if let Some(known) = layout.shard(shard).filter(|known| known.plan.is_none())
                 && !known.nodes().contains(&from)
                 && known.nodes().contains(&to)
             {
@@ -85,13 +92,26 @@ pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output)
                 let message = format!("nothing to move: node {to} has a replica of {name}, and node {from} has none");
                 return report(&message, true, output);
             }
+            let before = layout.shard(shard).map(Shard::planned_nodes).unwrap_or_default();
+            let after: Vec<_> = before.iter().map(|node| if *node == from { to } else { *node }).collect();
+            if !before.contains(&to) && layout.crowding(&after) > layout.crowding(&before) {
+                eprintln!("this puts more replicas into one zone; the cluster will spread them again");
+            }
             let replica = format!("the replica of {}", sentence_name(shard));
             let begun = format!("{replica} moves from node {from} to node {to}");
             let done = format!("{replica} is on node {to}");
             give(admin.move_replica(shard, from, to), wait, Told { begun, done, look }, output).await
         }
-        ShardCommand::Split { shard, wait } => {
-            let name = sentence_name(shard);
+        ShardCommand::Split { shard, again, once, wait } => {
+            let (name, layout) = (sentence_name(shard), admin.layout().await?);
+            let is_over = layout.shard(shard).is_some_and(|known| known.splits_into.is_none());
+            let is_last = |half: &ShardId| layout.shards.last().is_some_and(|last| last.shard == *half);
+            if let Some(half) = layout.split_off(shard).filter(|half| is_over && !again && (once || is_last(half))) {
+                let message = format!(
+                    "{name} is split already, and shard {half} has its upper half; --again splits it once more"
+                );
+                return report(&message, true, output);
+            }
             let (begun, done) = (format!("{name} is being split"), format!("{name} is split in two"));
             give(admin.split(shard), wait, Told { begun, done, look }, output).await
         }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use kv_client::{
     ClusterDetail, NodeDetail, NodeId, NodeStatus, ReplicaStatus, Role, ShardId, ShardStatus,
-    admin::{Layout, Standing},
+    admin::{Layout, Node, Reason, Shard, Standing},
 };
 use serde_json::{Value, json};
 
@@ -13,7 +13,7 @@ use crate::{
     builder,
     exit::Exit,
     nodes::under_way,
-    notes::{nodes_that, notes, shards_have},
+    notes::{nodes_that, notes, shards_have, tolerance},
     output::{Output, bytes, table},
     waiting::Display,
 };
@@ -45,9 +45,9 @@ pub(crate) async fn run(common: &Common, wanted: Status, output: &Output) -> Res
         && let Some(awaited) = awaited(&detail, wanted.settled)
     {
         let lacks = match (status.is_whole(), detail.is_caught_up()) {
-            (false, _) => "not every node was ready",
+            (_, true) => "the cluster had not settled",
+            (false, false) => "not every node was ready",
             (true, false) => "not every node had caught up",
-            (true, true) => "the cluster had not settled",
         };
         let message = format!("{lacks} after {}: {awaited}", humantime::format_duration(wait));
         return Err(Exit::NotReady { message, waited: true });
@@ -87,26 +87,47 @@ async fn look(common: &Common, wanted: &Status, mut display: Option<&mut Display
 fn awaited(detail: &ClusterDetail, settled: bool) -> Option<String> {
     let layout = &detail.layout;
     if detail.is_caught_up() {
-        // A single node has its share, whatever its standing.
-        let is_changing =
-            |standing| standing == Standing::Leaving || (standing == Standing::Filling && layout.nodes.len() > 1);
-        let changes = layout.shards.iter().any(|shard| shard.reason.is_some())
-            || layout.nodes.iter().any(|node| is_changing(node.standing));
-        return (settled && changes).then(|| [layout.sentences(), notes(layout)].concat().join("; "));
+        return unsettled(layout).filter(|_| settled);
     }
     let nodes = |ready: Option<bool>| {
         let such =
             layout.nodes.iter().filter(move |node| node.report.as_ref().ok().map(|report| report.ready) == ready);
-        such.map(|node| node.node)
+        such.map(|node| node.node).filter(|node| !layout.can_spare(*node))
     };
     let is_behind = |node: &NodeId| detail.nodes.get(node).is_some_and(|node| node.caught_up == Some(false));
+    let has_to_go = |node: &NodeId| standing(layout, *node).is_some_and(|standing| !standing.takes_replicas());
     let parts = [
         nodes_that(nodes(None), "does not answer", "do not answer"),
+        nodes_that(nodes(None).filter(has_to_go), "still has", "still have")
+            .map(|nodes| format!("{nodes} replicas of shards that would stop with a further node")),
         nodes_that(nodes(Some(false)), "is not ready", "are not ready"),
         nodes_that(nodes(Some(true)).filter(is_behind), "is catching up", "are catching up"),
         shards_have(layout, |shard| shard.leader.is_none()).map(|shards| format!("{shards} no leader")),
     ];
-    Some(parts.into_iter().flatten().chain(layout.sentences()).collect::<Vec<_>>().join("; "))
+    let links = layout.broken_links.iter().map(ToString::to_string);
+    Some(parts.into_iter().flatten().chain(links).chain(layout.sentences()).collect::<Vec<_>>().join("; "))
+}
+
+/// The changes that `--settled` still waits for; `None` if there are none.
+fn unsettled(layout: &Layout) -> Option<String> {
+    // A single node has its share, whatever its standing.
+    let is_changing =
+        |standing| standing == Standing::Leaving || (standing == Standing::Filling && layout.nodes.len() > 1);
+    // Without another node for it the replica of a dead node stays where it is. A person has ordered all others.
+    let is_at_rest = |shard: &Shard| {
+        let drains = shard.nodes().into_iter().any(|node| standing(layout, node) == Some(Standing::Draining));
+        shard.reason.as_ref().is_none_or(|reason| *reason == Reason::NoRoom && !drains)
+    };
+    if !layout.shards.iter().all(is_at_rest) || layout.nodes.iter().any(|node| is_changing(node.standing)) {
+        return Some([layout.sentences(), notes(layout)].concat().join("; "));
+    }
+    // A node whose disk is full gives its leaderships away.
+    let can_lead = |node: &Node| node.standing.takes_replicas() && node.room_bytes != Some(0);
+    let awaits_leader = |shard: &Shard| {
+        let preferred = shard.replicas.first().map(|replica| replica.node);
+        shard.leader != preferred && preferred.and_then(|node| layout.node(node)).is_some_and(can_lead)
+    };
+    shards_have(layout, awaits_leader).map(|shards| format!("{shards} another leader than the preferred one"))
 }
 
 /// An estimate of the work that is left, for the bar: elections, and replicas that are to be loaded or moved.
@@ -131,13 +152,14 @@ fn as_table(detail: &ClusterDetail) -> String {
     let (meta, shards): (Vec<_>, Vec<_>) = status.shards.iter().partition(|shard| shard.shard == META);
     let rows = shards.iter().chain(&meta).map(|shard| shard_row(shard)).collect();
     format!(
-        "cluster {}  map {}  {} nodes  {} shards\n\n{}\n\n{}{}",
+        "cluster {}  map {}  {} nodes  {} shards\n\n{}\n\n{}\n\n{}{}",
         status.cluster,
         status.map_version,
         status.nodes.len(),
         shards.len(),
         table(["NODE", "ADDRESS", "ZONE", "STATE", "LEADS", "UPTIME", "LOG", "DISK FREE", "VERSION"], nodes),
         table(["SHARD", "PREFERRED", "LEADER", "TERM", "COMMIT", "REPLICAS (node: entries behind)"], rows),
+        tolerance(&detail.layout),
         under_way(&detail.layout),
     )
 }
@@ -166,6 +188,7 @@ fn node_row(cluster: &ClusterDetail, node: &NodeStatus) -> [String; 9] {
         Ok(report) => {
             let detail = cluster.nodes.get(&node.node);
             let ready = match detail.and_then(|detail| detail.caught_up) {
+                _ if cluster.layout.node(node.node).is_some_and(|node| node.is_unreachable) => "unreachable",
                 _ if !report.ready => "not ready",
                 Some(false) => "catching up",
                 _ => "ready",
@@ -245,6 +268,9 @@ fn as_json(detail: &ClusterDetail) -> Value {
         "map_version": status.map_version.0,
         "whole": status.is_whole(),
         "caught_up": detail.is_caught_up(),
+        "node_failures_tolerated": detail.layout.tolerance.node_failures,
+        "zone_failures_tolerated": detail.layout.tolerance.zone_failures,
+        "shards_missing_replicas": detail.layout.tolerance.shards_missing_replicas,
         "nodes": nodes.collect::<Vec<_>>(),
         "shards": shards,
         "notes": notes(&detail.layout),

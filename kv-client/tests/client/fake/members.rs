@@ -38,6 +38,8 @@ pub struct Members {
     pub released: BTreeSet<u64>,
     /// Nodes that were killed.
     pub silent: BTreeSet<u64>,
+    /// Nodes that answer clients, and that no other node reaches.
+    pub unreached: Vec<v1::UnreachedPeer>,
     /// The last stage to which plans get.
     pub stage_max: Option<Stage>,
     stages: BTreeMap<u64, Stage>,
@@ -122,6 +124,7 @@ impl Store {
         let replicas: Vec<_> = nodes.iter().map(&mut place).collect();
         if replicas.len() == row.replicas.len() && replicas.iter().all(|place| row.replicas.contains(place)) {
             (row.replicas, row.epoch) = (replicas, row.epoch + 1);
+            self.map.plans.retain(|plan| plan.shard != shard);
             return;
         }
         let others = row.replicas.iter().filter(|place| !replicas.contains(place)).copied().collect();

@@ -1,0 +1,150 @@
+//! Clusters in several zones, and orders that wait or are taken back, as an operator and the audit see them.
+
+use std::{fs, path::Path, time::Duration};
+
+use kv_client::{
+    NodeId,
+    admin::{Admin, Layout, Standing},
+};
+use kv_core::level::Level;
+use kv_server::{AuditLog, Audited, Config, testing::TestCluster};
+use serde_json::Value;
+use tokio::time::{sleep, timeout};
+
+/// Much longer than any step takes, even on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+fn small(config: &mut Config) {
+    (config.shards, config.settings.shards_per_node, config.settings.raise_ticks) = (4, 0, 20);
+}
+
+fn in_zone(zones: &str, config: &mut Config) {
+    small(config);
+    config.zone = zones[config.node.0 as usize - 1..][..1].to_owned();
+}
+
+async fn until(admin: &Admin, what: &str, is_so: impl Fn(&Layout) -> bool) -> Layout {
+    let looks = async {
+        loop {
+            match admin.layout().await {
+                Ok(layout) if is_so(&layout) => return layout,
+                _ => sleep(Duration::from_millis(100)).await,
+            }
+        }
+    };
+    match timeout(PATIENCE, looks).await {
+        Ok(layout) => layout,
+        Err(_) => panic!("it never came to be that {what}: {:?}", admin.layout().await),
+    }
+}
+
+async fn admin_at_level_3(cluster: &TestCluster) -> Admin {
+    let admin = cluster.client().await.unwrap().admin();
+    until(&admin, "the level is 3", |layout| layout.level >= Level::GENERATIONS.0).await;
+    admin
+}
+
+fn is_at_rest(layout: &Layout) -> bool {
+    layout.shards.iter().all(|shard| shard.reason.is_none())
+}
+
+fn audited(path: &Path) -> Vec<String> {
+    let what = |line| serde_json::from_str::<Value>(line).ok()?["what"].as_str().map(str::to_owned);
+    fs::read_to_string(path).unwrap().lines().filter_map(what).collect()
+}
+
+#[tokio::test]
+async fn three_zones_survive_the_loss_of_one_and_a_drained_node_may_be_off() {
+    let mut cluster = TestCluster::start_with(5, None, |config| in_zone("aabbc", config)).await.unwrap();
+    let (client, admin) = (cluster.client().await.unwrap(), admin_at_level_3(&cluster).await);
+    assert_eq!(fs::read(cluster.data(1).join("identity")).unwrap()[8], 3, "release 0.1.1 refuses this format");
+    let layout = until(&admin, "all nodes answer", |layout| layout.tolerance.shards_missing_replicas == 0).await;
+    assert_eq!((layout.tolerance.node_failures, layout.tolerance.zone_failures), (1, 1));
+
+    assert!(admin.drain(NodeId(5)).wait(PATIENCE).await.unwrap().is_done());
+    assert_eq!(admin.layout().await.unwrap().tolerance.zone_failures, 0);
+    cluster.kill(5).unwrap();
+    let gate = async { while !client.detailed_status().await.unwrap().is_caught_up() {} };
+    timeout(PATIENCE, gate).await.expect("a rolling restart can go on");
+    cluster.restart(5).unwrap();
+    assert!(admin.cancel_drain(NodeId(5)).wait(PATIENCE).await.unwrap().is_done());
+    until(&admin, "a zone may fail again", |layout| is_at_rest(layout) && layout.tolerance.zone_failures == 1).await;
+
+    [1, 2].into_iter().for_each(|node| cluster.kill(node).unwrap());
+    for key in 0..20 {
+        client.put(format!("key-{key}"), "v").deadline(PATIENCE).await.unwrap();
+    }
+    until(&admin, "all shards miss a replica", |layout| layout.tolerance.shards_missing_replicas == 5).await;
+    assert!(!client.detailed_status().await.unwrap().is_caught_up());
+}
+
+#[tokio::test]
+async fn a_removal_is_audited_once_and_taken_back_whole() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |node: u64| directory.path().join(node.to_string());
+    let with_audit = |config: &mut Config| {
+        small(config);
+        config.audit_log = Some(AuditLog::new(Some(path(config.node.0)), Audited::Acts));
+    };
+    let mut cluster = TestCluster::start_with(3, None, with_audit).await.unwrap();
+    let admin = admin_at_level_3(&cluster).await;
+    cluster.kill(3).unwrap();
+    let before = until(&admin, "node 3 is silent", |layout| layout.nodes[2].is_silent()).await;
+    let removal = admin.remove([NodeId(2)]).allow_fewer_replicas().deadline(PATIENCE);
+    let forecast = removal.forecast().await.unwrap().to_string();
+    assert!(forecast.contains("node 3 is silent or dead, and not being removed: the removal waits"), "{forecast}");
+    removal.await.unwrap();
+    admin.cancel_drain(NodeId(2)).deadline(PATIENCE).await.unwrap();
+    cluster.restart(3).unwrap();
+    let after = until(&admin, "node 2 is active", |layout| layout.nodes[1].standing == Standing::Active).await;
+    for (shard, before) in after.shards.iter().zip(&before.shards) {
+        assert!(before.replicas.iter().all(|replica| shard.replicas.contains(replica)), "{before:?} is {shard:?}");
+    }
+    drop(cluster);
+    let mut acts: Vec<_> = (1..=3).flat_map(|node| audited(&path(node))).collect();
+    // An order that meets an election is given again.
+    acts.sort();
+    acts.dedup();
+    assert_eq!(acts, ["make node 2 active", "make node 2 leaving"]);
+}
+
+#[tokio::test]
+async fn joins_deaths_and_recoveries_are_audited() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("audit");
+    let with_audit = |config: &mut Config| {
+        in_zone("a", config);
+        config.audit_log = Some(AuditLog::new(Some(path.clone()), Audited::Acts));
+        // A minute of silence passes in a second.
+        config.settings.silence_ticks = 20;
+    };
+    let mut cluster = TestCluster::start_secure_with(1, None, with_audit).await.unwrap();
+    let admin = admin_at_level_3(&cluster).await;
+    let until_audited = async |count: usize| {
+        let events = async {
+            loop {
+                let acts = admin.acts().await.unwrap_or_default().into_iter().filter(|act| act.address == "cluster");
+                match acts.map(|act| act.what).collect::<Vec<_>>() {
+                    events if events.len() >= count => return events,
+                    _ => sleep(Duration::from_millis(100)).await,
+                }
+            }
+        };
+        timeout(PATIENCE, events).await.expect("the event is audited")
+    };
+    let joined = cluster.join_with(|config| config.audit_log = None, |_| {}).await.unwrap();
+    assert_eq!(fs::read(cluster.data(joined).join("identity")).unwrap()[8], 3);
+    cluster.kill(joined).unwrap();
+    until_audited(2).await;
+    cluster.kill(1).unwrap();
+    let mut recover = std::process::Command::new(env!("CARGO_BIN_EXE_kv-server"));
+    let recovered =
+        recover.arg("recover").arg(cluster.data(1)).args(["--apply", "--lost-nodes", "2"]).output().unwrap();
+    assert!(recovered.status.success(), "{recovered:?}");
+    cluster.restart(1).unwrap();
+    let events = until_audited(3).await;
+    let expected = ["node 2 joins at", "node 2 is declared dead", "the cluster goes on after recovery 1"];
+    assert!(events.len() == 3 && events.iter().zip(expected).all(|(is, start)| is.starts_with(start)), "{events:?}");
+    drop(cluster);
+    assert!(events.iter().all(|event| audited(&path).contains(event)), "{:?}", audited(&path));
+}
