@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use futures_util::future::{join_all, select_ok};
 use kv_core::{range::KeyRange, types::ClusterId, users::is_name};
 use kv_proto::limits;
 use percent_encoding::percent_decode_str;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::{
     Client, Secret, Tls,
@@ -14,6 +15,7 @@ use crate::{
     dialer::Dialer,
     error::{Error, ErrorKind, Result},
     near,
+    transport::resolve,
     types::{Consistency, Durability},
 };
 
@@ -25,6 +27,10 @@ pub const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
 
 /// The greatest number of addresses that a client accepts. A longer list is refused as `Invalid`.
 pub const ENDPOINTS_MAX: usize = 100;
+
+/// Time for the first lookup of a name, unless a deadline is set. glibc waits 5 s for each dead name server, which would use up
+/// the default deadline.
+const RESOLVER_WAIT_MAX: Duration = Duration::from_secs(12);
 
 /// The message for an address that may hold a token, and so is not shown.
 const CREDENTIAL: &str = "this is not an address; write kv://host:port or kv://user:token@host:port,host:port";
@@ -196,7 +202,8 @@ impl ClientBuilder {
     }
 
     /// Asks the given nodes for the cluster's map until one answers, and makes the client. Must be called within a
-    /// Tokio runtime, which then runs the client's connections.
+    /// Tokio runtime, which then runs the client's connections. With the default deadline, a slow resolver gets up to 12 s
+    /// more for the given names, and as much for those of the other nodes.
     ///
     /// # Errors
     /// * `Invalid` if there is no address, one is malformed, a file of [`Tls`] can't be used, or a near-cache could hold nothing.
@@ -205,8 +212,22 @@ impl ClientBuilder {
     /// * `WrongCluster` if the nodes belong to more than one cluster, or all to others than the one that is named.
     pub async fn connect(self) -> Result<Client> {
         self.check()?;
+        let (began, is_patient) =
+            (Instant::now(), self.connect_deadline.is_none() && self.deadline == DEADLINE_DEFAULT);
+        if is_patient {
+            let lookups = self.endpoints.iter().map(|endpoint| Box::pin(resolve(endpoint)));
+            let _a_failure_comes_again = timeout(RESOLVER_WAIT_MAX, select_ok(lookups)).await;
+        }
         let deadline = Instant::now() + self.connect_deadline.unwrap_or(self.deadline).min(TIMEOUT_MAX);
         let found = Cluster::connect(&self, deadline).await?;
+        if began.elapsed() > self.connect_timeout {
+            // The resolver may be slow, and the first calls would spend their time on it.
+            let addresses: Vec<_> =
+                found.routing.members().into_iter().filter_map(|node| found.routing.address(node)).collect();
+            let until = if is_patient { Instant::now() + RESOLVER_WAIT_MAX } else { deadline };
+            let _a_failure_comes_again =
+                timeout_at(until, join_all(addresses.iter().map(|address| resolve(address)))).await;
+        }
         Ok(Client::of_cluster(self, Some(found)))
     }
 

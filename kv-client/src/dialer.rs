@@ -24,6 +24,9 @@ use crate::{
 /// Bytes that a node may send before the client has read them. Then it must wait.
 const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 
+/// A name that has been resolved before is resolved again within this time.
+const RESOLVED_WAIT: Duration = Duration::from_millis(10);
+
 /// The keepalive of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Keepalive {
@@ -142,6 +145,17 @@ impl Dialer {
     pub(crate) fn silent(&self) -> NotConnected {
         NotConnected::Unreachable(format!("no answer within {:?}", self.timeout))
     }
+}
+
+/// Why an address gave no answer within this time.
+pub(crate) async fn why_silent(address: &str, waited: Duration) -> String {
+    unresolved(address).await.unwrap_or_else(|| format!("no answer within {waited:?}"))
+}
+
+/// A reason for people, if the resolver is still busy with the address. Its lookup goes on, and serves the next attempt.
+pub(crate) async fn unresolved(address: &str) -> Option<String> {
+    let is_busy = timeout(RESOLVED_WAIT, transport::resolve(address)).await.is_err();
+    is_busy.then(|| "its name is not resolved yet; check this machine's name servers".to_owned())
 }
 
 /// The error for a node of another cluster.

@@ -9,12 +9,12 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{Stream, StreamExt, stream::FuturesUnordered};
+use futures_util::{Stream, StreamExt, future::join_all, stream::FuturesUnordered};
 use kv_core::types::{ClusterId, NodeId};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    dialer::{Dialer, foreign},
+    dialer::{Dialer, foreign, unresolved},
     error::{Error, ErrorKind, Result},
     routing::Routing,
     topology::{Found, ask},
@@ -76,6 +76,9 @@ pub(crate) async fn discover(
         }
         let is_denied = |endpoint: &String| reasons.get(endpoint.as_str()).is_some_and(is_denial);
         if Instant::now() + PAUSE >= deadline || endpoints.iter().all(is_denied) {
+            let lookups = join_all(awaited.iter().map(|endpoint| unresolved(endpoint))).await;
+            let late = awaited.into_iter().zip(lookups);
+            reasons.extend(late.filter_map(|(endpoint, reason)| Some((endpoint, NotConnected::Unreachable(reason?)))));
             return Err(not_found(endpoints, &reasons, deadline.saturating_duration_since(began)));
         }
         tokio::time::sleep(PAUSE).await;

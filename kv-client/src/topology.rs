@@ -11,7 +11,12 @@ use kv_proto::{
 };
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::{convert, dialer::Dialer, routing::Routing, transport::NotConnected};
+use crate::{
+    convert,
+    dialer::{Dialer, why_silent},
+    routing::Routing,
+    transport::NotConnected,
+};
 
 /// Shortest time between two fetches of a newer map.
 const REFRESH_PAUSE: Duration = Duration::from_millis(500);
@@ -158,5 +163,8 @@ pub(crate) async fn ask(address: &str, changes_since: u64, dialer: &Dialer) -> R
             )),
         }
     };
-    timeout(dialer.timeout, question).await.unwrap_or_else(|_| Err(dialer.silent()))
+    match timeout(dialer.timeout, question).await {
+        Ok(answer) => answer,
+        Err(_) => Err(NotConnected::Unreachable(why_silent(address, dialer.timeout).await)),
+    }
 }

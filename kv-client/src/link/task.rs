@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tonic::{Extensions, Request, Streaming};
 
 use super::{Host, Ordinal, outgoing::Outgoing, shared::Shared};
-use crate::{convert, transport::Dial};
+use crate::{convert, dialer::why_silent, transport::Dial};
 
 /// The data of a link's task.
 pub(super) struct Task {
@@ -45,12 +45,10 @@ impl Task {
     pub(super) async fn run(self) {
         for stream in 1.. {
             self.shared.demanded().await;
-            let opened = timeout(self.connect_timeout, self.open(stream))
-                .await
-                .unwrap_or_else(|_| Err(format!("no answer within {:?}", self.connect_timeout)));
-            let reason = match opened {
-                Ok(open) => self.read(open).await,
-                Err(reason) => reason,
+            let reason = match timeout(self.connect_timeout, self.open(stream)).await {
+                Ok(Ok(open)) => self.read(open).await,
+                Ok(Err(reason)) => reason,
+                Err(_) => why_silent(&self.address, self.connect_timeout).await,
             };
             tracing::debug!(node = %self.node, address = self.address, reason, "no stream");
             self.shared.broken(&format!("{}: {reason}", self.address));
