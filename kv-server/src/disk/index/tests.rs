@@ -1,6 +1,6 @@
 //! Tests that all engines behave alike.
 
-use std::{fs, os::unix::fs::symlink};
+use std::fs;
 
 use super::{
     opening::{names, prefix},
@@ -162,6 +162,7 @@ fn a_panic_inside_costs_the_index_and_not_the_node() {
 }
 
 /// A device that is always full.
+#[cfg(target_os = "linux")]
 const FULL: &str = "/dev/full";
 
 #[test]
@@ -176,7 +177,7 @@ fn an_index_that_finds_no_room_is_opened_again_as_it_was() {
         filled(model.path(), engine).write(TREE, &long).unwrap();
         let values = |root: &Path| root.join(&directories(engine, 1)[0]).join("values");
         let full = values(directory.path()).join(&names(&values(model.path()))[0]);
-        symlink(FULL, &full).unwrap();
+        std::os::unix::fs::symlink(FULL, &full).unwrap();
 
         assert!(store.write(TREE, &long).unwrap_err().0.contains("No space left"));
         assert!(store.get(TREE, b"a").unwrap_err().0.contains("no key index now"));

@@ -12,7 +12,6 @@
 
 use std::{
     fs,
-    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     process::Command,
     thread,
@@ -109,7 +108,7 @@ impl Disk {
 
     /// The number of writes that the device has finished, and of requests in progress.
     fn writes(&self) -> Result<(u64, u64), String> {
-        let device = fs::metadata(&self.mounted_at).map_err(|error| error.to_string())?.dev();
+        let device = rustix::fs::stat(&self.mounted_at).map_err(|error| error.to_string())?.st_dev;
         let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
         let path = format!("/sys/dev/block/{major}:{minor}/stat");
         let text = fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))?;
