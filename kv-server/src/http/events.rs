@@ -4,7 +4,8 @@
 //! `Last-Event-ID` gets each change once, wherever its connection broke. A token that proxies would refuse as a header is
 //! replaced by [`RELIST`], behind which a watch says that its history is lost.
 //!
-//! The next piece is made when the connection has room for it, so a client that does not read holds little memory.
+//! The next piece is made when the connection has room for it, so a client that does not read holds little memory. A long
+//! text takes several pieces, because JSON can make six bytes of each of its own.
 
 use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration};
 
@@ -118,7 +119,17 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
     let (keys_only, id_chars_max) = (request.keys_only, id_chars_max.unwrap_or(ID_CHARS_MAX));
     let (feed, started) = Feed::start(&call, request, DEADLINE_MAX).await.map_err(Problem::of_read)?;
     let (shared, token, events) = (Arc::clone(&call.api.shared), started.token, VecDeque::new());
-    let writer = Writer { shared, pass: call.pass, keys_only, id_chars_max, id_bytes: 0, token, events, passed: None };
+    let writer = Writer {
+        shared,
+        pass: call.pass,
+        keys_only,
+        id_chars_max,
+        id_bytes: 0,
+        token,
+        events,
+        passed: None,
+        rest: None,
+    };
     let first = writer.beginning(is_lost);
     let pieces = stream::unfold(Some((feed, writer)), |state| async {
         let (mut feed, mut writer) = state?;
@@ -145,6 +156,8 @@ struct Writer {
     events: VecDeque<v1::Event>,
     /// The token of the response before, moved behind the events that are written; `None` if no event needs it.
     passed: Option<WatchToken>,
+    /// The rest of a long value that is being written, and the end of its event.
+    rest: Option<(Bytes, String)>,
 }
 
 impl Writer {
@@ -163,6 +176,14 @@ impl Writer {
     async fn next(&mut self, feed: &mut Feed) -> Result<String, Error> {
         if self.id_bytes > 0 {
             charge(&self.shared, &self.pass, std::mem::take(&mut self.id_bytes)).await;
+        }
+        if let Some((mut text, end)) = self.rest.take() {
+            let piece = json::take_escaped(&mut text, PIECE_BYTES);
+            if text.is_empty() {
+                return Ok(piece + &end);
+            }
+            self.rest = Some((text, end));
+            return Ok(piece);
         }
         if self.events.is_empty() { self.take(feed.next().await?) } else { self.piece() }
     }
@@ -202,11 +223,9 @@ impl Writer {
                 v1::EventKind::Expired => ("expired", EventKind::Expired, false),
                 v1::EventKind::Unspecified => return Err(unexpected()),
             };
-            let value = (exists && !self.keys_only).then_some(&event.value[..]);
-            let data = json::line(&json::Entry { key: &event.key, value, revision: event.revision, ttl_ms: None });
             let token = match &mut self.passed {
                 Some(passed) if !self.events.is_empty() => {
-                    let (key, value) = (Key::new(event.key)?, Value::new(event.value)?);
+                    let (key, value) = (Key::new(event.key.clone())?, Value::default());
                     passed.pass(&Event {
                         kind,
                         key,
@@ -220,7 +239,14 @@ impl Writer {
             };
             let id = self.id(&token);
             self.id_bytes += if self.events.is_empty() { id.len().saturating_sub(token.len()) } else { id.len() };
-            piece += &block(name, &id, &data);
+            let value = (exists && !self.keys_only).then_some(&event.value[..]);
+            let entry = json::Entry { key: &event.key, value, revision: event.revision, ttl_ms: None };
+            if value.is_some_and(|value| value.len() > PIECE_BYTES && str::from_utf8(value).is_ok()) {
+                let (before, behind) = json::around_value(entry);
+                self.rest = Some((event.value, format!("{behind}id: {id}\n\n")));
+                return Ok(format!("{piece}event: {name}\ndata: {before}"));
+            }
+            piece += &block(name, &id, &json::line(&entry));
         }
         Ok(piece)
     }

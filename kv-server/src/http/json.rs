@@ -5,6 +5,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use base64::{Engine, engine::general_purpose::STANDARD};
+use bytes::Bytes;
 use serde::{Serialize, Serializer, ser::SerializeMap};
 
 /// An entry of a listing, or the subject of an event.
@@ -37,6 +38,22 @@ impl Serialize for Entry<'_> {
 /// One line of JSON, with its end.
 pub(super) fn line(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("all names are strings, and a string takes all that is written") + "\n"
+}
+
+/// The line of an entry with an empty value, cut where the text of the value belongs.
+pub(super) fn around_value(entry: Entry<'_>) -> (String, String) {
+    const NAME: &str = "\"value\":\"";
+    let mut before = line(&Entry { value: Some(&[]), ..entry });
+    let behind = before.split_off(before.rfind(NAME).expect("an empty value is text") + NAME.len());
+    (before, behind)
+}
+
+/// Takes the whole characters among the first bytes of a text, and escapes them. A control character grows sixfold by that.
+pub(super) fn take_escaped(text: &mut Bytes, bytes_max: usize) -> String {
+    let first = text[..text.len().min(bytes_max)].utf8_chunks().next().map_or("", |chunk| chunk.valid());
+    let (quoted, bytes) = (line(&first), first.len());
+    *text = text.slice(bytes..);
+    quoted[1..quoted.len() - 2].to_owned()
 }
 
 /// A response with status 200.

@@ -1,9 +1,9 @@
 //! A node with TLS and users: the same rights hold as for gRPC.
 
-use kv_client::admin::Rights;
+use kv_client::admin::{Limits, Rights};
 use kv_server::testing::TestCluster;
 
-use crate::http::support::{Caller, with_data};
+use crate::http::support::{Caller, until, with_data};
 
 async fn added(cluster: &TestCluster, name: &str, rights: Rights) -> Caller {
     let made = cluster.client().await.unwrap().admin().add_user(name, rights).await.unwrap();
@@ -74,4 +74,17 @@ async fn a_revoked_user_loses_its_watch_its_wait_and_its_open_connection() {
     client.put("a/k", "secret").await.unwrap();
     assert_eq!(watch.event().await.name, "failed");
     assert_eq!(wait.reply().await.json()["outcome"], "OUTCOME_NOT_APPLIED");
+}
+
+#[tokio::test]
+async fn the_ids_of_events_count_for_a_users_bytes() {
+    let cluster = TestCluster::start_secure_with(1, None, with_data).await.unwrap();
+    let (reader, client) =
+        (added(&cluster, "reader", Rights::default().read("a")).await, cluster.client().await.unwrap());
+    let (_, begin) = reader.watch("key=a").await;
+    futures_util::future::try_join_all((0..900).map(|_| client.put("a", "").into_future())).await.unwrap();
+    // The keys and values fit into the allowance, and their ids take most of a minute.
+    client.admin().limit_user("reader", Limits { bytes: Some(1_100), ..Limits::default() }).await.unwrap();
+    let _watch = reader.watch(&format!("key=a&after={begin}")).await;
+    until(async || reader.ask("GET /v1/keys/a").await.status == 429).await;
 }

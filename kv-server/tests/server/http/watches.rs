@@ -147,3 +147,18 @@ async fn an_id_that_proxies_would_refuse_is_short_and_leads_to_a_new_listing() {
         assert_eq!(watch.event().await.name, name);
     }
 }
+
+#[tokio::test]
+async fn long_values_that_grow_in_json_reach_a_watch_in_the_least_memory() {
+    let (_cluster, caller) = start_with(1, |config| config.unread_bytes_max = 8 << 20).await;
+    // Pieces end in the middle of the character of three bytes too.
+    let value = "\0\0\0\0\0\0\0€\"".repeat(95_000);
+    for key in ["a", "b", "c", "%22value%22:%22"] {
+        caller.put(key, &value).await;
+    }
+    let (mut watch, _) = caller.watch("initial").await;
+    for _ in 0..4 {
+        assert!(watch.event().await.data["value"] == value.as_str());
+    }
+    assert_eq!(watch.event().await.name, "synced");
+}
