@@ -3,10 +3,14 @@
 //! The lost nodes have given numbers that nobody knows any more, and so has each earlier recovery from the same copy. Only
 //! the wall clock has seen all of them: no shard draws a revision each microsecond for long.
 
+use xxhash_rust::xxh3::xxh3_64;
+
 /// The start of 2026, in microseconds since 1970.
 const EPOCH_MICROS: u64 = 1_767_225_600_000_000;
 /// A clock that gives a floor from here on is wrong. JSON numbers are exact up to twice as much.
 const FLOOR_MAX: u64 = 1 << 52;
+/// A floor below this one, which is in January 2026, is none: steps of earlier recoveries add up to less.
+const FLOOR_MIN: u64 = 1 << 40;
 /// The least leap: a minute.
 pub const LEAP_MIN: u64 = 60_000_000;
 
@@ -23,8 +27,18 @@ impl Leap {
     /// The leap at a time of the wall clock, in microseconds since 1970. The step is 2^31 to 2^32.
     #[must_use]
     pub fn new(unix_micros: u64, random: u64) -> Self {
-        let floor = unix_micros.saturating_sub(EPOCH_MICROS);
-        Self { floor: if floor < FLOOR_MAX { floor } else { 0 }, step: (1 << 31) + random % (1 << 31) }
+        Self::to(unix_micros.saturating_sub(EPOCH_MICROS), random)
+    }
+
+    /// The leap that follows a number which has leapt already. That number holds the clock, or else the randomness.
+    #[must_use]
+    pub fn behind(leapt: u64) -> Self {
+        Self::to(leapt, xxh3_64(&leapt.to_le_bytes()))
+    }
+
+    fn to(floor: u64, random: u64) -> Self {
+        let floor = if (FLOOR_MIN..FLOOR_MAX).contains(&floor) { floor } else { 0 };
+        Self { floor, step: (1 << 31) + random % (1 << 31) }
     }
 
     /// The number behind the leap.
@@ -40,10 +54,10 @@ mod tests {
 
     #[test]
     fn a_number_leaps_to_the_clock_or_else_by_a_random_step() {
-        let hour = 3_600_000_000;
-        let leap = Leap::new(EPOCH_MICROS + hour, 5);
-        assert_eq!((leap.from(7), leap.from(hour - LEAP_MIN)), (hour, hour));
-        assert_eq!(leap.from(hour - 1), hour - 1 + (1 << 31) + 5);
+        let year = 365 * 86_400_000_000;
+        let leap = Leap::new(EPOCH_MICROS + year, 5);
+        assert_eq!((leap.from(7), leap.from(year - LEAP_MIN)), (year, year));
+        assert_eq!(leap.from(year - 1), year - 1 + (1 << 31) + 5);
         for wrong in [0, EPOCH_MICROS - 1, EPOCH_MICROS + FLOOR_MAX] {
             assert_eq!(Leap::new(wrong, u64::MAX).from(7), 7 + (1 << 32) - 1);
         }

@@ -80,6 +80,11 @@ enum Done {
 /// `Invalid` if the node can't join as it is; any other error may pass.
 pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Result<v1::JoinResponse, Error> {
     let is_forwarded = request.forwarded;
+    let (own, needed) = (Level(request.level).max(Level::MEMBERS), *shared.level_needed.borrow());
+    if own < needed {
+        let message = format!("the cluster works at level {needed}, and this node's version only at {own}; upgrade it");
+        return Err(Error::invalid(message));
+    }
     let node = match carry_out(shared, Order::Join(request)).await {
         Ok(Done::Joined(response)) => return Ok(*response),
         Ok(Done::Here(ClusterOutcome::Joined(node))) => node,
@@ -310,7 +315,7 @@ async fn send(channel: Channel, order: Order) -> Result<Done, Status> {
     Ok(Done::Elsewhere)
 }
 
-/// The request of a node to join, without the incarnation of its data directory.
+/// The request of a node to join, without the incarnation of its data directory and the level of its build.
 pub(crate) fn join_request(own: &NodeDescription) -> v1::JoinRequest {
     v1::JoinRequest {
         incarnation: Bytes::new(),
@@ -319,6 +324,7 @@ pub(crate) fn join_request(own: &NodeDescription) -> v1::JoinRequest {
         zone: own.zone.clone(),
         weight: own.weight,
         forwarded: false,
+        level: 0,
     }
 }
 

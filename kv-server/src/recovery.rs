@@ -86,7 +86,7 @@ impl LeftCluster {
             let message = format!("{path} is of node {node}, which the cluster had removed; leave it out");
             return Err(Failure::new(Trouble::DataDirectory, message));
         }
-        let recovery = Recovery::plan(&first.record, map, &remains, leap()?);
+        let recovery = Recovery::plan(&first.record, map, &remains).at(leap()?);
         Ok(Self { cluster, directories, remains, recovery })
     }
 

@@ -1,7 +1,7 @@
 //! Transactions over shards: the node sends their [steps](crate::command::steps), and runs those of other nodes.
 //!
 //! - [`runs`]: the leader of the home coordinates a client's transaction, and answers it.
-//! - [`errands`]: a step finds the leader of its shard, here or at a peer.
+//! - [`errands`]: a step finds the leader of its shard, here or at a peer. [`detours`] lead to one that is cut off.
 //! - [`recovery`]: each leader ends what has stood in its state for too long.
 //!
 //! A step reaches a replica of this node as a request with a number of the node's own. The turn takes the replies to such
@@ -9,6 +9,7 @@
 //!
 //! Invariant: nothing here has to outlive the process. The locks and lists in the shards say all that is left to do.
 
+mod detours;
 mod errands;
 mod recovery;
 mod runs;
@@ -16,6 +17,7 @@ mod runs;
 use std::collections::BTreeMap;
 
 use self::{
+    detours::Detours,
     errands::Errand,
     recovery::Standing,
     runs::{OwnSession, Run},
@@ -44,6 +46,7 @@ pub(super) struct Transactions {
     /// The sessions for callers that have none.
     sessions: BTreeMap<ShardId, OwnSession>,
     errands: BTreeMap<u64, Errand>,
+    detours: Detours,
     /// The node to ask first for each shard without a replica here: the one that answered last, or the next behind a silent one.
     leaders: BTreeMap<ShardId, NodeId>,
     /// Finished locks that the next tick strikes off their lists.
@@ -138,6 +141,7 @@ impl<S: StateStore> Node<S> {
         now: Time,
         outputs: &mut Vec<Output>,
     ) {
+        let Some((shard, step)) = self.pass_on((from, number), shard, step, outputs) else { return };
         self.ask_replica(Asker::Peer(from, number), (shard, Operation::Step(step)), SERVED_MICROS, now, outputs);
     }
 
@@ -157,6 +161,7 @@ impl<S: StateStore> Node<S> {
     }
 
     pub(super) fn tick_transactions(&mut self, now: Time, outputs: &mut Vec<Output>) {
+        self.transactions.detours.tick(self.steady);
         self.tick_errands(now, outputs);
         self.tick_runs(now, outputs);
         self.tick_recovery(now, outputs);

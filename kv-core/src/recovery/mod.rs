@@ -39,7 +39,7 @@ use crate::{
 /// By how much terms rise. Far more elections than the lost nodes can have held, and far fewer than a new replica accepts to
 /// be behind.
 const TERMS_LEAP: u64 = 1 << 24;
-/// Release 0.1.1 began a lost shard anew at so many revisions for each recovery. Nobody knows how far that one had come.
+/// Without a clock, a lost shard begins anew at so many revisions for each recovery. Nobody knows how far that one had come.
 const REVISIONS_OF_A_LIFE: u64 = 1 << 48;
 
 /// The shard in the tombstones of replicas whose shard nobody knows any more.
@@ -73,8 +73,6 @@ pub struct Recovery {
     pub placed: BTreeMap<ReplicaPlace, ShardId>,
     /// The number of shards at the founding.
     pub founded_shards: u32,
-    /// The leap of revisions and of the map's version.
-    pub leap: Leap,
 }
 
 /// The future of one shard.
@@ -133,7 +131,7 @@ impl Recovery {
     /// Decides what becomes of each shard. `map` is the newest map that any of the directories has stored; without one it
     /// is that of the founding.
     #[must_use]
-    pub fn plan(record: &FoundingRecord, map: Option<&ShardMap>, remains: &[Remains], leap: Leap) -> Self {
+    pub fn plan(record: &FoundingRecord, map: Option<&ShardMap>, remains: &[Remains]) -> Self {
         let founding = record.layout();
         let newest = map.filter(|map| CheckedMap::new((*map).clone()).is_ok()).unwrap_or(&founding);
         let is_left = |node: NodeId| remains.iter().any(|left| left.node == node);
@@ -176,7 +174,7 @@ impl Recovery {
             *held.entry(place.node).or_default() += 1;
             shards.push(ShardRecovery { shard, place, left });
         }
-        let map = map_after(newest, &shards, &arcs, is_left, leap);
+        let map = map_after(newest, &shards, &arcs, is_left);
         let groups = founding.shards.iter().chain(&newest.shards).map(|row| (row.shard, &row.replicas));
         let plans =
             newest.members.plans.iter().flat_map(|(shard, plan)| [(*shard, &plan.replicas), (*shard, &plan.others)]);
@@ -185,7 +183,17 @@ impl Recovery {
             newest.members.removed.iter().map(|(&replica, &node)| (ReplicaPlace { replica, node }, FORGOTTEN_SHARD));
         let mut placed: BTreeMap<_, _> = removed.collect();
         placed.extend(groups.flat_map(|(shard, places)| places.iter().map(move |place| (*place, shard))));
-        Self { shards, lost, copies, map, placed, founded_shards: record.shards, leap }
+        Self { shards, lost, copies, map, placed, founded_shards: record.shards }
+    }
+
+    /// Lets the map's version leap by the clock, and not by a constant. The revisions of all shards follow it.
+    #[must_use]
+    pub fn at(mut self, leap: Leap) -> Self {
+        self.map.version.0 = leap.from(self.map.version.0 - RECOVERY_LEAP);
+        // The clock's seconds put the rows above those of an earlier recovery from the same copy.
+        let seconds = (leap.floor / 1_000_000).min(RECOVERY_LEAP / 2);
+        self.map.shards.iter_mut().for_each(|row| row.epoch.0 += seconds);
+        self
     }
 
     /// The states of shards that begin anew on this node. Their files must be durable before any record is.
@@ -222,10 +230,9 @@ impl Recovery {
 
     /// The leap of a shard's revisions. `term` is the last one that its replica knew.
     fn leap_of(&self, shard: ShardId, term: Term) -> Leap {
-        let Leap { floor, step } = self.leap;
-        if self.shards.iter().any(|kept| kept.shard == shard && kept.left == Left::Nothing) {
-            let lives = if floor == 0 { self.lives() } else { self.lives() - 1 };
-            return Leap { floor: REVISIONS_OF_A_LIFE.saturating_mul(lives).saturating_add(floor), step };
+        let Leap { floor, step } = Leap::behind(self.map.version.0);
+        if floor == 0 && self.shards.iter().any(|kept| kept.shard == shard && kept.left == Left::Nothing) {
+            return Leap { floor: REVISIONS_OF_A_LIFE.saturating_mul(self.lives()), step };
         }
         // Without a clock, an older copy of a directory makes up for the recoveries that it has missed.
         let missed = self.lives().saturating_sub(term.0 / TERMS_LEAP + 1);
@@ -285,7 +292,10 @@ impl Recovery {
         let last = last_of(recovered);
         let known = recovered.hard_state.term.max(last.0);
         // The random part keeps two recoveries of one copy from giving the same tokens to writes.
-        let term = Term(self.lives().max(known.0 / TERMS_LEAP + 1) * TERMS_LEAP + self.leap.step % (TERMS_LEAP / 2));
+        let term = Term(
+            self.lives().max(known.0 / TERMS_LEAP + 1) * TERMS_LEAP
+                + Leap::behind(self.map.version.0).step % (TERMS_LEAP / 2),
+        );
         let mut index = last.1;
         let batch = match self.arc(shard) {
             None => vec![Command::Cluster(Box::new(ClusterCommand::Recover(self.map.clone())))],
@@ -440,14 +450,12 @@ fn map_after(
     shards: &[ShardRecovery],
     arcs: &BTreeMap<ShardId, Arc>,
     is_left: impl Fn(NodeId) -> bool,
-    leap: Leap,
 ) -> ShardMap {
     let mut map = newest.clone();
-    map.version = MapVersion(leap.from(map.version.0));
+    map.version = MapVersion(map.version.0 + RECOVERY_LEAP);
     let lost: Vec<NodeId> = map.nodes.iter().map(|node| node.node).filter(|node| !is_left(*node)).collect();
     map.nodes.retain(|node| is_left(node.node));
-    // The clock's seconds put the rows above those of an earlier recovery from the same copy.
-    let epoch = Epoch((lives_of(newest) + 1) * RECOVERY_LEAP + (leap.floor / 1_000_000).min(RECOVERY_LEAP / 2));
+    let epoch = Epoch((lives_of(newest) + 1) * RECOVERY_LEAP);
     let row = |&ShardRecovery { shard, place, .. }| ShardRow {
         shard,
         arc: arcs.get(&shard).copied(),

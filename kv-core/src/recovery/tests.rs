@@ -35,11 +35,11 @@ fn kept(recovery: &Recovery) -> &ShardRecovery {
 #[test]
 fn the_newest_log_goes_on_and_not_the_longest() {
     let record = record(3, 1, 3);
-    let recovery = Recovery::plan(&record, None, &[left(&record, 1, 2, 9), left(&record, 3, 3, 4)], NO_CLOCK);
+    let recovery = Recovery::plan(&record, None, &[left(&record, 1, 2, 9), left(&record, 3, 3, 4)]).at(NO_CLOCK);
     assert_eq!(kept(&recovery).place.node, NodeId(3));
     assert_eq!(kept(&recovery).left, Left::Everything { undecided: 2 });
     assert_eq!(recovery.lost, [NodeId(2)]);
-    let alone = Recovery::plan(&record, None, &[left(&record, 1, 2, 9)], NO_CLOCK);
+    let alone = Recovery::plan(&record, None, &[left(&record, 1, 2, 9)]).at(NO_CLOCK);
     let up_to = Left::UpTo { last: LogIndex(9), undecided: 7, voters_left: 1, voters: 3 };
     assert_eq!(kept(&alone).left, up_to);
     // No directory has the meta shard.
@@ -53,7 +53,7 @@ fn an_older_copy_does_not_count_for_the_majority() {
     let (one, mut other) = (left(&record, 1, 2, 9), left(&record, 3, 3, 4));
     let later = Introduction { start: Start { number: 7, run: 7 }, earlier: vec![Start { number: 5, run: 1 }] };
     assert_eq!(other.starts.meet(NodeId(1), &later, false), Ok(true));
-    let recovery = Recovery::plan(&record, None, &[one, other], NO_CLOCK);
+    let recovery = Recovery::plan(&record, None, &[one, other]).at(NO_CLOCK);
     assert_eq!(recovery.copies, [NodeId(1)]);
     assert!(matches!(kept(&recovery).left, Left::UpTo { voters_left: 1, .. }), "{:?}", kept(&recovery));
 }
@@ -118,12 +118,12 @@ fn goes_on_at(recovery: &Recovery, remains: &Remains) -> (Term, u64) {
 #[test]
 fn a_later_recovery_gives_higher_numbers_also_from_the_same_copy() {
     let record = record(3, 1, 3);
-    let (whole, hour) = (left(&record, 1, 2, 2), 3_600_000_000);
+    let (whole, now) = (left(&record, 1, 2, 2), 1 << 45);
     let empty = Remains { recovered: Recovered::default(), ..whole.clone() };
     let at = |floor, step| Leap { floor, step };
     for (one, other) in [(&whole, &whole), (&empty, &empty), (&empty, &whole), (&whole, &empty)] {
-        let first = Recovery::plan(&record, None, std::slice::from_ref(one), at(hour, (1 << 32) - 1));
-        let second = Recovery::plan(&record, None, std::slice::from_ref(other), at(hour + 3_000_000, 1 << 31));
+        let first = Recovery::plan(&record, None, std::slice::from_ref(one)).at(at(now, (1 << 32) - 1));
+        let second = Recovery::plan(&record, None, std::slice::from_ref(other)).at(at(now + 3_000_000, 1 << 31));
         let (before, after) = (goes_on_at(&first, one), goes_on_at(&second, other));
         assert!(before.0 != after.0 && before.1 < after.1, "{before:?}, then {after:?}");
         assert!(first.map.version < second.map.version && first.map.shards[1].epoch < second.map.shards[1].epoch);
@@ -136,8 +136,8 @@ fn without_a_clock_a_recovery_leaps_over_the_earlier_ones_that_its_map_knows() {
     let whole = left(&record, 1, 2, 2);
     for remains in [Remains { recovered: Recovered::default(), ..whole.clone() }, whole] {
         let copy = std::slice::from_ref(&remains);
-        let first = Recovery::plan(&record, None, copy, Leap { step: (1 << 32) - 1, ..NO_CLOCK });
-        let second = Recovery::plan(&record, Some(&first.map), copy, NO_CLOCK);
+        let first = Recovery::plan(&record, None, copy).at(Leap { step: (1 << 32) - 1, ..NO_CLOCK });
+        let second = Recovery::plan(&record, Some(&first.map), copy).at(NO_CLOCK);
         let (before, after) = (goes_on_at(&first, &remains), goes_on_at(&second, &remains));
         assert!(before.0 < after.0 && before.1 + (1 << 31) <= after.1, "{before:?}, then {after:?}");
         assert_eq!((first.lives(), second.lives()), (1, 2));

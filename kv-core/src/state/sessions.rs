@@ -10,7 +10,7 @@
 //! is not enough, and beyond the number of sessions in any case, whole sessions are dropped, the least recently used
 //! first. A client of a dropped session is told `SessionExpired`, so a write never runs a second time unnoticed.
 //!
-//! Many shards together can still fill a node. Then their leaders have them trimmed in the same order, by a command.
+//! Many shards together can still fill a node. Then their leaders have the least recently used sessions dropped, by a command.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -299,10 +299,10 @@ impl Sessions {
         self.bytes + SESSION_OVERHEAD_BYTES * self.sessions.len()
     }
 
-    /// Frees sessions until they take at most so much memory.
+    /// Drops the least recently used sessions until all take at most so much memory.
     pub(super) fn trim(&mut self, memory_max: usize) {
         while self.memory() > memory_max {
-            self.free_some();
+            self.evict();
         }
     }
 

@@ -74,7 +74,7 @@ impl Joining {
             shared.set_unready(Some("the node asks the cluster to take it in".to_owned()));
         }
         let incarnation = id_to_wire(file.incarnation.0);
-        let request = v1::JoinRequest { incarnation, ..orders::join_request(own) };
+        let request = v1::JoinRequest { incarnation, level: shared.level.0, ..orders::join_request(own) };
         Ok(Self { directory, shared: Arc::clone(shared), file, ask: config.join.clone(), request })
     }
 

@@ -142,6 +142,8 @@ async fn an_older_build_takes_part_until_all_are_upgraded_and_is_kept_out_afterw
     }
     ready(&cluster).await;
     write_all(&client, 10..20).await;
+    let joined = cluster.join_with(|config| config.settings.level = Level::MEMBERS, |_| {}).await;
+    assert!(joined.unwrap_err().message.contains("upgrade it"));
     // The older build can't read the directory any more, and leaves it as it is.
     cluster.kill(3).unwrap();
     cluster.configure(3, older).unwrap();

@@ -4523,6 +4523,9 @@ pub struct JoinRequest {
     /// Set by a node that passes the request on, which happens once.
     #[prost(bool, tag = "6")]
     pub forwarded: bool,
+    /// The level of the node's build; 0 = absent: 2.
+    #[prost(uint32, tag = "7")]
+    pub level: u32,
 }
 /// The node is a member now.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -74,8 +74,17 @@ pub(crate) fn lost_majorities(layout: &Layout) -> Option<String> {
 }
 
 fn upgrade(layout: &Layout) -> Option<String> {
-    if layout.level >= Level::MEMBERS.0 {
+    if layout.level >= Level::NEWEST.0 {
         return None;
+    }
+    if layout.level >= Level::MEMBERS.0 {
+        let silent = layout.nodes.iter().filter(|node| node.report.is_err()).map(|node| node.node);
+        let silent = nodes_that(silent, "does not", "do not").map_or_else(String::new, |silent| format!(" ({silent})"));
+        return Some(format!(
+            "the cluster works at level {}; it rises to {} a minute after all nodes are upgraded and answer{silent}",
+            layout.level,
+            Level::NEWEST
+        ));
     }
     let nodes =
         |is_too_old| layout.nodes.iter().filter(move |node| node.is_too_old == is_too_old).map(|node| node.node);

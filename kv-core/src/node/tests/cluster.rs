@@ -64,6 +64,8 @@ pub(super) struct Cluster {
     pub(super) freed: usize,
     /// A node whose messages are lost, those to it as well.
     pub(super) silent: Option<NodeId>,
+    /// Two nodes whose messages to each other are lost.
+    pub(super) cut: Option<[NodeId; 2]>,
     /// The messages that it picks wait in `delayed`, with their receivers.
     delays: Option<Filter>,
     pub(super) delayed: Vec<(NodeId, Input)>,
@@ -102,6 +104,7 @@ impl Cluster {
             checkpoints: 0,
             freed: 0,
             silent,
+            cut: None,
             delays: None,
             delayed: Vec::new(),
             deaf: None,
@@ -130,6 +133,7 @@ impl Cluster {
         for output in outputs {
             match output {
                 Output::Send { to, .. } if [node, to].map(Some).contains(&self.silent) => {}
+                Output::Send { to, .. } if [[node, to], [to, node]].map(Some).contains(&self.cut) => {}
                 Output::Send { to, message } if Some(to) == self.deaf && tells_to_campaign(&message) => {
                     self.told_to_campaign.push(self.now);
                 }

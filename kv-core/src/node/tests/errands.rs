@@ -33,3 +33,20 @@ fn steps_get_past_any_two_dead_nodes_of_five_whichever_led_last() {
         assert!((0..3).any(|_| commits(&mut cluster, home, &keys)), "places {dead:?} are dead");
     }
 }
+
+#[test]
+fn steps_reach_a_leader_that_is_cut_off_from_the_coordinator_through_a_third_node() {
+    let mut cluster = Cluster::start(3, 3, &Settings::default());
+    cluster.raise_level();
+    let led_by = |node| (0..).map(|number| key(&format!("k{number}"))).find(|key| cluster.place(key).1 == node);
+    let (one, other) = (NodeId(1), NodeId(2));
+    let keys = [led_by(one).unwrap(), led_by(other).unwrap()];
+    let home = cluster.place(&keys[0]);
+    cluster.cut = Some([one, other]);
+    for (node, peer) in [(one, other), (other, one)] {
+        cluster.inputs.get_mut(&node).unwrap().push(Input::Contact { peer, level: None });
+    }
+    cluster.run_ticks(100);
+    assert_eq!((cluster.place(&keys[0]), cluster.place(&keys[1]).1), (home, other));
+    assert!((0..3).all(|_| commits(&mut cluster, home, &keys)));
+}

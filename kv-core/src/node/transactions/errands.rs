@@ -31,6 +31,8 @@ pub(super) struct Errand {
     asked: Option<(NodeId, ShardId)>,
     /// The end of that wait or pause.
     due: Time,
+    /// The node that it waits for was asked to pass it on.
+    is_on_detour: bool,
 }
 
 /// The reason for an errand.
@@ -49,7 +51,7 @@ impl<S: StateStore> Node<S> {
     pub(super) fn send_step(&mut self, step: Step, purpose: Purpose, now: Time, outputs: &mut Vec<Output>) {
         let micros = if matches!(step, Step::Prepare(_)) { PREPARE_MICROS } else { STEP_MICROS };
         let deadline = self.steady.plus_micros(micros);
-        let errand = Errand { step, purpose, deadline, relay: None, asked: None, due: deadline };
+        let errand = Errand { step, purpose, deadline, relay: None, asked: None, due: deadline, is_on_detour: false };
         self.send_errand(None, errand, now, outputs);
     }
 
@@ -60,7 +62,15 @@ impl<S: StateStore> Node<S> {
         let (number, relay) = if parts.len() == 1 { (number, relay) } else { (None, None) };
         for (shard, step) in parts {
             let number = number.unwrap_or_else(|| self.unique.next_number());
-            let mut errand = Errand { step, purpose, deadline, relay: relay.clone(), asked: None, due: self.steady };
+            let mut errand = Errand {
+                step,
+                purpose,
+                deadline,
+                relay: relay.clone(),
+                asked: None,
+                due: self.steady,
+                is_on_detour: false,
+            };
             let asked = shard.and_then(|shard| self.aim(&mut errand, shard));
             let step = Box::new(errand.step.clone());
             self.transactions.errands.insert(number, errand);
@@ -103,7 +113,9 @@ impl<S: StateStore> Node<S> {
         now: Time,
         outputs: &mut Vec<Output>,
     ) {
-        let Some(mut errand) = self.transactions.errands.remove(&number) else { return };
+        let Some(mut errand) = self.transactions.errands.remove(&number) else {
+            return self.transactions.detours.answered(number, result, outputs);
+        };
         let asked = errand.asked.filter(|(node, _)| *node == from);
         let (failure, shard) = match (result, asked) {
             (Ok(answer), _) => {
@@ -115,6 +127,12 @@ impl<S: StateStore> Node<S> {
             (Err(failure), Some((_, shard))) => (failure, shard),
             (Err(_), None) => return drop(self.transactions.errands.insert(number, errand)),
         };
+        if let Some(shard) = self.detour(from, shard, failure.leader).filter(|_| !errand.is_on_detour) {
+            let step = Box::new(errand.step.clone());
+            outputs.push(Output::Send { to: from, message: PeerMessage::Step { shard, number, step } });
+            errand.is_on_detour = true;
+            return drop(self.transactions.errands.insert(number, errand));
+        }
         self.transactions.leaders.remove(&shard);
         let is_silent = failure.kind == ErrorKind::Timeout && self.replicas.get(shard).is_none();
         let next = if is_silent { self.node_behind(shard, from) } else { None };

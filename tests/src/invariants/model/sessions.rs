@@ -135,20 +135,7 @@ impl Sessions {
         while self.sessions.len() > self.bounds.sessions_max {
             self.evict();
         }
-        self.free_while(|sessions| sessions.bytes > sessions.bounds.bytes_max);
-    }
-
-    /// Frees sessions until they take at most so much memory.
-    pub(super) fn trim(&mut self, bytes_max: usize) {
-        self.free_while(|sessions| sessions.bytes + 256 * sessions.count() > bytes_max);
-    }
-
-    pub(super) fn has(&self, id: SessionId) -> bool {
-        self.sessions.contains_key(&id)
-    }
-
-    fn free_while(&mut self, is_over: impl Fn(&Self) -> bool) {
-        while is_over(self) {
+        while self.bytes > self.bounds.bytes_max {
             let holds_entries = |session: &Session| session.outcomes.values().any(|outcome| entry_bytes(outcome) > 0);
             let with_entries = self.sessions.iter_mut().filter(|(_, session)| holds_entries(session));
             let Some((id, session)) = with_entries.min_by_key(|(_, session)| session.used) else {
@@ -159,6 +146,17 @@ impl Sessions {
             session.outcomes.values_mut().for_each(drop_entry);
             self.changed.insert(*id);
         }
+    }
+
+    /// Forgets sessions until all take at most so much memory.
+    pub(super) fn trim(&mut self, bytes_max: usize) {
+        while self.bytes + 256 * self.count() > bytes_max {
+            self.evict();
+        }
+    }
+
+    pub(super) fn has(&self, id: SessionId) -> bool {
+        self.sessions.contains_key(&id)
     }
 
     /// Forgets the session that was not used for the longest time.

@@ -219,7 +219,7 @@ impl World {
             let maps = left.iter().filter_map(|node| self.machines[*node].stored_map().ok()?);
             let map = maps.max_by_key(|map| map.version);
             let record = self.machines[left[0]].record().clone();
-            let recovery = Recovery::plan(&record, map.as_ref(), &remains, leap);
+            let recovery = Recovery::plan(&record, map.as_ref(), &remains).at(leap);
             let is_interrupted = told.interrupted < INTERRUPTIONS_MAX && rng.bool();
             if is_interrupted {
                 let victim = left[rng.usize(..left.len())];

@@ -195,7 +195,6 @@ mod tests {
             |(shard, left): (usize, &Left)| ShardRecovery { shard: ShardId(shard as u64), place, left: left.clone() };
         let shards = left.iter().enumerate().map(shard).collect();
         Recovery {
-            leap: kv_core::leap::Leap::new(0, 0),
             shards,
             lost: vec![NodeId(1), NodeId(3)],
             copies: Vec::new(),
