@@ -392,19 +392,18 @@ impl Consensus {
         self.leadership.is_handing_over = true;
         self.leadership.unfit_hand_overs = self.leadership.unfit_hand_overs.saturating_add(1);
         self.leadership.offers += 1;
+        if cx.stands_aside {
+            self.leadership.since_hand_over_ticks = 0;
+        }
         self.transfer_leadership(other);
     }
 
     /// Whether a leader that stands aside waits with its next offer, because all others have just declined one.
-    fn pauses_aside(&mut self, election_ticks: u64) -> bool {
+    fn pauses_aside(&self, election_ticks: u64) -> bool {
         let others = self.other_voters().max(1);
-        let leadership = &mut self.leadership;
+        let leadership = &self.leadership;
         let has_asked_all = leadership.offers > 0 && leadership.offers.is_multiple_of(others);
-        if has_asked_all && leadership.since_hand_over_ticks < ASIDE_PAUSE_TIMEOUTS * election_ticks {
-            return true;
-        }
-        leadership.since_hand_over_ticks = 0;
-        false
+        has_asked_all && leadership.since_hand_over_ticks < ASIDE_PAUSE_TIMEOUTS * election_ticks
     }
 
     fn other_voters(&self) -> u64 {
