@@ -79,6 +79,9 @@ impl Statement {
         if words.len() > wanted {
             return Err(format!("there are too many words; write `{form}`, and put text with spaces in quotes"));
         }
+        if !form.ends_with("REVISION") {
+            words.last().map_or(Ok(()), Word::check_end)?;
+        }
         let mut words = words.into_iter().skip(1).map(|word| word.bytes);
         let (key, last) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
         let verb = match form.split(' ').next() {
@@ -219,6 +222,10 @@ mod tests {
             ("Require_Absent 'k'", Verb::Require(Revision(0))),
             ("\tGET k # why", Verb::Get),
             ("delete k", Verb::Delete),
+            ("put k v ## why", put(b"v", None)),
+            ("put k 'Issue #12' #why", put(b"Issue #12", None)),
+            ("put k v --ttl 5 #why", put(b"v", Some(5))),
+            ("require k 7 #why", Verb::Require(Revision(7))),
             ("put k -5", put(b"-5", None)),
             ("put k '--ttl'", put(b"--ttl", None)),
             ("put k \"a \\xff;\" --ttl 1m30s", put(b"a \xff;", Some(90))),
@@ -238,6 +245,9 @@ mod tests {
             ("put k", "a word is missing"),
             ("put color #fff", "begins with # needs quotes"),
             ("put k two words", "in quotes"),
+            ("put title Issue #12", "the # behind `Issue` may be text"),
+            ("put --ttl 5 sign press #", "the # behind `press`"),
+            ("del issue #12", "the # behind `issue`"),
             ("put k v;", "ends with ;"),
             ("put k v --tll 5", "--tll is no option"),
             ("put k --ttl 5", "a word is missing"),

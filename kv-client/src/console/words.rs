@@ -4,6 +4,9 @@
 //! a word, so `it's` and `{"a":1}` are taken as they are. Between single quotes every character stands for itself.
 //! Between double quotes a backslash begins an escape: `\n`, `\r`, `\t`, `\0`, `\\`, `\"`, `\'`, `\xff`, `\u{20ac}`.
 //! These include the escapes with which [`shown`](super::shown) writes bytes.
+//!
+//! Invariant: no text is cut off in silence. In `put title Issue #12` the `#12` may be a comment or the rest of the value. So
+//! behind a key or a value without quotes, a comment needs a space after its `#`.
 
 use std::str::Chars;
 
@@ -18,6 +21,8 @@ pub struct Word {
     pub bytes: Vec<u8>,
     /// Whether it stood in quotes. Then it is never an option.
     pub is_quoted: bool,
+    /// Whether it has no quotes, and the comment behind it looks like more of its text.
+    may_go_on: bool,
 }
 
 impl Word {
@@ -25,6 +30,20 @@ impl Word {
     #[must_use]
     pub fn bare(&self) -> Option<&str> {
         std::str::from_utf8(&self.bytes).ok().filter(|_| !self.is_quoted)
+    }
+
+    /// Checks that a word which is a key or a value surely ends here.
+    ///
+    /// # Errors
+    /// If the comment behind it may be meant as a part of it.
+    pub fn check_end(&self) -> Result<(), String> {
+        if !self.may_go_on {
+            return Ok(());
+        }
+        let word = shown(&self.bytes[..self.bytes.len().min(32)]);
+        Err(format!(
+            "the # behind `{word}` may be text or a comment; put text with spaces in quotes, or write a space after the #"
+        ))
     }
 }
 
@@ -41,8 +60,9 @@ pub fn split(line: &str) -> Result<Vec<Word>, String> {
         if !behind.is_empty() && !behind.starts_with(SPACES) {
             return Err("a space must follow a closing quote; between double quotes write a quote as \\\"".to_owned());
         }
-        words.push(Word { bytes, is_quoted });
         rest = behind.trim_start_matches(SPACES);
+        let may_go_on = !is_quoted && rest.starts_with('#') && !rest.trim_start_matches('#').starts_with(SPACES);
+        words.push(Word { bytes, is_quoted, may_go_on });
     }
     Ok(words)
 }

@@ -138,7 +138,7 @@ const STATEMENTS: &str = r#"One statement a line. Each get sees the state before
   get KEY
   put KEY VALUE [--ttl DURATION]
   del KEY
-The keys may lie in any shards. # begins a comment.
+The keys may lie in any shards. # and a space begin a comment.
 'Single quotes' keep text as it is; "double quotes" know \n \r \t \0 \\ \" \xff \u{20ac}.
 The same in JSON, one object after the other or in an array:
   {"op":"require","key":"a","revision":7} {"op":"put","key":"a","value":"1","ttl_ms":30000}"#;

@@ -104,21 +104,18 @@ impl Command {
     }
 }
 
-/// Splits a script at each `;` outside quotes.
+/// Splits a script at each `;` outside quotes. The apostrophe in `it's` opens no quote.
 pub(super) fn split_script(script: &str) -> impl Iterator<Item = &str> {
-    let mut quote = None;
-    let parts = script.split(move |character| match (quote, character) {
-        (None, '"' | '\'') => {
-            quote = Some(character);
-            false
+    let (mut quote, mut before) = (None, ' ');
+    let parts = script.split(move |character| {
+        let is_in_word = std::mem::replace(&mut before, character).is_alphanumeric();
+        match (quote, character) {
+            (None, '\'') if is_in_word => {}
+            (None, '"' | '\'') => quote = Some(character),
+            (Some(open), _) if open == character => quote = None,
+            _ => {}
         }
-        (Some(open), _) => {
-            if open == character {
-                quote = None;
-            }
-            false
-        }
-        (None, _) => character == ';',
+        quote.is_none() && character == ';'
     });
     parts.map(str::trim).filter(|line| !line.is_empty())
 }
@@ -180,6 +177,16 @@ mod tests {
         assert_eq!(Command::parse("get 'a b'"), Ok(Command::Get("a b".into())));
         let script = "put a \"x; y\"; get a ;; del 'b;'";
         assert_eq!(split_script(script).collect::<Vec<_>>(), ["put a \"x; y\"", "get a", "del 'b;'"]);
+        assert_eq!(split_script("put a it's; get a").collect::<Vec<_>>(), ["put a it's", "get a"]);
+    }
+
+    #[test]
+    fn text_behind_a_hash_sign_is_kept_or_refused() {
+        assert_eq!(Command::parse("put title Issue #12"), Ok(Command::Put("title".into(), "Issue #12".into(), None)));
+        for line in ["incr issue #12", "del --yes --prefix issue #12", "lock job #1"] {
+            assert!(Command::parse(line).unwrap_err().contains("may be text or a comment"), "{line}");
+        }
+        assert!(matches!(Command::parse("incr issue # a comment"), Ok(Command::Data(_))));
     }
 
     #[test]

@@ -82,7 +82,9 @@ pub(super) enum Data {
 impl Data {
     /// Parses a line. The error is a mistake with its cause, or the help that was asked for.
     pub(super) fn of_line(line: &str) -> Result<Self, String> {
-        let words = words::split(line)?.into_iter().map(|word| OsString::from_vec(word.bytes));
+        let words = words::split(line)?;
+        words[1.min(words.len())..].iter().try_for_each(words::Word::check_end)?;
+        let words = words.into_iter().map(|word| OsString::from_vec(word.bytes));
         Self::try_parse_from(words).map_err(|error| match (error.kind(), error.to_string()) {
             (ErrorKind::DisplayHelp, help) => help.trim_end().to_owned(),
             (_, text) => {
