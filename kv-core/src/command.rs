@@ -12,7 +12,10 @@ use bytes::Bytes;
 
 #[cfg(feature = "node")]
 pub(crate) use self::encoding::encode_commands;
-use self::steps::{Step, Stepped};
+use self::{
+    steps::{Step, StepAnswer, Stepped},
+    transaction::TRANSACTION_BYTES_MAX,
+};
 pub use self::{
     cluster::{ClusterCommand, ClusterOutcome, Newcomer, NotChanged},
     encoding::{BATCH_COMMANDS_MAX, decode_batch, encode_batch, encoded_bytes_about, level_of},
@@ -24,7 +27,7 @@ use crate::{
     level::Level,
     shard_map::{NodeDescription, Split},
     types::{
-        Entry, Generation, Key, LogIndex, LogTime, Position, Revision, Sequence, SessionId, ShardId, Ttl, UserId, Value,
+        Entry, Generation, Key, LogIndex, LogTime, Position, Revision, Sequence, SessionId, ShardId, Ttl, UserId, VALUE_BYTES_MAX, Value,
     },
 };
 
@@ -119,6 +122,19 @@ impl Command {
             Self::Step(step) => step.needs_time(),
             Self::Expire(_) => true,
             _ => false,
+        }
+    }
+
+    /// Most bytes of stored values that it returns or writes again. A command of a few bytes may hold that much memory.
+    #[must_use]
+    #[inline]
+    pub fn held_bytes_max(&self) -> usize {
+        let of_reads = |transaction: &Transaction| (transaction.reads.len() * VALUE_BYTES_MAX).min(TRANSACTION_BYTES_MAX);
+        match self {
+            Self::Write(Write { return_previous: true, .. } | Write { action: Action::Renew(_), .. }) => VALUE_BYTES_MAX,
+            Self::Transact(transaction) => of_reads(transaction),
+            Self::Step(step) => step.transaction().map_or(0, of_reads),
+            _ => 0,
         }
     }
 
@@ -292,6 +308,22 @@ pub enum CommandOutcome {
     NotInArc,
     /// Not done: this kind of shard does not accept the command.
     Misplaced,
+}
+
+impl CommandOutcome {
+    /// Drops the values that only an answer needs. The changes stay, for watches.
+    pub fn drop_values(&mut self) {
+        match self {
+            Self::Written { previous: previous @ Previous::Entry(_), .. } => *previous = Previous::Unavailable,
+            Self::Transacted(transacted) => {
+                if let Transacted::Committed { reads, .. } = &mut **transacted {
+                    *reads = None;
+                }
+            }
+            Self::Stepped(stepped) => stepped.answer = StepAnswer::Done,
+            _ => {}
+        }
+    }
 }
 
 /// The state of a key before a write.

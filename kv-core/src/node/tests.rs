@@ -32,6 +32,7 @@ mod leases;
 mod locks;
 mod lost_hard_state;
 mod offers;
+mod previous;
 mod probes;
 mod quiescence;
 mod rounds;

@@ -282,8 +282,8 @@ impl Replica {
     }
 
     fn apply<S: StateStore>(&mut self, cx: &mut Context<'_, S>) -> Result<(), Fault> {
-        let mut is_first = true;
-        while let Some(applied) = self.snapshots.apply_next(is_first, &self.consensus, cx)? {
+        let (mut is_first, awaited) = (true, self.requests.first_awaited());
+        while let Some(applied) = self.snapshots.apply_next(is_first, awaited, &self.consensus, cx)? {
             is_first = false;
             #[cfg(kv_mutants)]
             self.consensus.change_with_the_state(applied.index);

@@ -2,6 +2,7 @@
 
 use super::{
     DurableWait, Requests,
+    answers::too_many_answers,
     proposals::{Queued, Waiting, check_async},
     reads::{Read, Target, Waiter},
     refusals::{NO_LEADER_RETRY_MS, check_row, not_leading, not_serving},
@@ -10,6 +11,7 @@ use crate::{
     command::{
         Action, Command, Condition, Transaction, Write,
         steps::{NotDone, Step, StepAnswer},
+        transaction::TRANSACTION_BYTES_MAX,
     },
     consensus::Consensus,
     disk::{StateStore, StoreError},
@@ -17,7 +19,7 @@ use crate::{
     io::{Answer, Consistency, Durability, Operation, Request},
     level::Level,
     snapshots::{Phase, Snapshots},
-    state::ShardState,
+    state::{ShardState, Tree},
     turn::Context,
     types::{Epoch, Key, META_SHARD, NodeId},
 };
@@ -41,6 +43,9 @@ impl Requests {
     ) -> Result<(), StoreError> {
         if let Err(error) = self.check(&request, default, consensus, snapshots, cx) {
             cx.reply(request.id, Err(error));
+            return Ok(());
+        }
+        if returns_values(&request.operation) && !self.reserve_answer(&request, snapshots, cx)? {
             return Ok(());
         }
         let Request { id, epoch, deadline, operation, .. } = request;
@@ -157,6 +162,39 @@ impl Requests {
                 self.check_room(true, consensus, snapshots, cx)
             }
         }
+    }
+
+    /// Counts the values that a write or a transaction would return now against the turn's bound for answers. If that is reached,
+    /// it refuses the request and returns false. A write that is done must be answered, however much its client has to read.
+    ///
+    /// # Errors
+    /// If the key index fails. The request is answered.
+    #[inline(never)]
+    fn reserve_answer<S: StateStore>(
+        &self,
+        request: &Request,
+        snapshots: &Snapshots,
+        cx: &mut Context<'_, S>,
+    ) -> Result<bool, StoreError> {
+        let (keys, state) = match (&request.operation, snapshots.state()) {
+            _ if *cx.answer_bytes_left == 0 => {
+                cx.reply(request.id, Err(too_many_answers()));
+                return Ok(false);
+            }
+            (Operation::Write { write, .. }, Some(state)) => (std::slice::from_ref(&write.key), state),
+            (Operation::Transact(transaction), Some(state)) => (&transaction.reads[..], state),
+            _ => return Ok(true),
+        };
+        let (tree, mut bytes) = (Tree::new(cx.store, self.replica), 0);
+        for key in keys {
+            let entry = state.get(&tree, key).inspect_err(|_| cx.reply(request.id, Err(not_serving(snapshots))))?;
+            bytes += entry.map_or(0, |entry| entry.value.as_bytes().len());
+            if bytes > TRANSACTION_BYTES_MAX {
+                break;
+            }
+        }
+        *cx.answer_bytes_left = cx.answer_bytes_left.saturating_sub(bytes);
+        Ok(true)
     }
 
     /// Queues a command of the node's own, unless too many wait. No request waits for it.
@@ -361,6 +399,15 @@ impl Requests {
                 .with(|detail| detail.retry_after_ms = Some(NO_LEADER_RETRY_MS)));
         }
         Ok(())
+    }
+}
+
+#[inline]
+fn returns_values(operation: &Operation) -> bool {
+    match operation {
+        Operation::Write { write, .. } => write.return_previous,
+        Operation::Transact(transaction) => !transaction.reads.is_empty(),
+        _ => false,
     }
 }
 

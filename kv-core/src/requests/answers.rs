@@ -236,10 +236,7 @@ impl Requests {
         };
         let result = match check_row(state, read.epoch, key, consensus, cx) {
             Err(error) => Err(error),
-            Ok(()) if *cx.answer_bytes_left == 0 => Err(Error::overloaded(
-                "more was asked for at once than the node may hold; ask again a little later",
-                20,
-            )),
+            Ok(()) if *cx.answer_bytes_left == 0 => Err(too_many_answers()),
             Ok(()) => {
                 let stored = state.stored(&Tree::new(cx.store, self.replica), key)?;
                 let ttl_millis = stored
@@ -280,6 +277,11 @@ impl Requests {
             false
         });
     }
+}
+
+/// The refusal once a turn has read as many bytes of values as it may.
+pub(super) fn too_many_answers() -> Error {
+    Error::overloaded("more was asked for at once than the node may hold; ask again a little later", 20)
 }
 
 fn answer_of<S: StateStore>(

@@ -1,4 +1,7 @@
 //! Applying decided entries to the state, in the order of the log.
+//!
+//! Invariant: the values that an entry returns are kept only where requests wait for them. There the leader has bounded the entry
+//! by what it may return. Older builds have logged entries that return 256 MiB, and nobody waits for those.
 
 use super::{Fault, Phase, Snapshots};
 use crate::{
@@ -25,12 +28,14 @@ pub(crate) struct Applied {
 impl Snapshots {
     /// Applies the next decided entry; `None` if there is none, or if the turn may apply no more. With `is_first` an
     /// entry is applied however little the turn has left, so that a shard does not wait until others are through.
+    /// Requests wait for the entries from `awaited` on.
     ///
     /// # Errors
     /// If the key index fails, or the entry can't be applied.
     pub(crate) fn apply_next<S: StateStore>(
         &mut self,
         is_first: bool,
+        awaited: Option<LogIndex>,
         consensus: &Consensus,
         cx: &mut Context<'_, S>,
     ) -> Result<Option<Applied>, Fault> {
@@ -65,18 +70,28 @@ impl Snapshots {
             return Err(Fault::BadLog("an entry needs a newer version of this program"));
         }
         let commands = decode_batch(&entry.data).map_err(|error| Fault::BadLog(error.0))?;
+        let holds_values = || commands.iter().any(|command| command.held_bytes_max() > 0);
+        // Otherwise the first entries of many shards would add up.
+        if *cx.apply_bytes_left == 0 && *cx.answer_bytes_left == 0 && holds_values() {
+            return Ok(None);
+        }
+        let is_awaited = awaited.is_some_and(|awaited| awaited <= index) || cx.watched.is_some();
         let mut outcomes = Vec::with_capacity(commands.len());
         let before = state.revision();
         if mutant!("GE6") && state.applied().1 < term {
             self.clock.hear(state.time(), false, cx.steady);
         }
-        state.apply(&Tree::new(cx.store, self.replica), index, term, &commands, &mut outcomes)?;
+        let (tree, kept_bytes_max) = (Tree::new(cx.store, self.replica), if is_awaited { usize::MAX } else { 0 });
+        state.apply_keeping(&tree, (index, term), &commands, kept_bytes_max, &mut outcomes)?;
         self.history.record(before, state, &entry.data, (&commands, &outcomes));
         if let Some(Command::Time(_)) = commands.first() {
             let is_own = (consensus.leads() && consensus.term() == term) || mutant!("GE4");
             self.clock.hear(state.time(), is_own, cx.steady);
         }
         let read_bytes = state.take_read_bytes();
+        if read_bytes > 0 && holds_values() {
+            *cx.answer_bytes_left = cx.answer_bytes_left.saturating_sub(read_bytes);
+        }
         self.checkpointing.applied_bytes(entry.data.len());
         *cx.apply_bytes_left = cx.apply_bytes_left.saturating_sub(ENTRY_BYTES + entry.data.len() + read_bytes);
         if let Some(watched) = cx.watched {

@@ -28,6 +28,26 @@ impl ShardState {
         commands: &[Command],
         outcomes: &mut Vec<CommandOutcome>,
     ) -> Result<(), StoreError> {
+        self.apply_keeping(tree, (index, term), commands, usize::MAX, outcomes)
+    }
+
+    /// As [`ShardState::apply`], but once so many bytes of values are read, outcomes come [without their
+    /// values](CommandOutcome::drop_values). The state is the same either way.
+    ///
+    /// # Errors
+    /// As [`ShardState::apply`].
+    ///
+    /// # Panics
+    /// As [`ShardState::apply`].
+    #[inline]
+    pub fn apply_keeping<S: StateStore>(
+        &mut self,
+        tree: &Tree<'_, S>,
+        (index, term): (LogIndex, Term),
+        commands: &[Command],
+        kept_bytes_max: usize,
+        outcomes: &mut Vec<CommandOutcome>,
+    ) -> Result<(), StoreError> {
         self.advance(index, term);
         for (position, command) in commands.iter().enumerate() {
             let at = (index, u32::try_from(position).expect("an entry has at most 1 MiB or one command"));
@@ -54,6 +74,9 @@ impl ShardState {
                 Command::Cluster(command) => self.change_cluster(command),
             };
             outcomes.push(outcome);
+            if self.read_bytes > kept_bytes_max {
+                outcomes.last_mut().into_iter().for_each(CommandOutcome::drop_values);
+            }
         }
         Ok(())
     }

@@ -23,6 +23,12 @@ use crate::{
 };
 
 impl Requests {
+    /// The first entry that this leader has proposed and not applied.
+    #[inline]
+    pub(crate) fn first_awaited(&self) -> Option<LogIndex> {
+        self.proposals.proposed.first_key_value().map(|(index, _)| *index)
+    }
+
     /// Proposes the commands that were queued, unless a hand-over of the leadership is under way.
     pub(crate) fn propose<S: StateStore>(
         &mut self,
@@ -48,7 +54,8 @@ impl Requests {
             return self.refuse_group(queued, cx);
         }
         while !queued.is_empty() {
-            let later = queued.split_off(entry_commands(queued.iter().map(|queued| &queued.command)));
+            let commands = queued.iter().map(|queued| &queued.command);
+            let later = queued.split_off(entry_commands(commands, cx.settings.answer_bytes_max / 2));
             point!(CommandsCut if !later.is_empty());
             self.propose_group(queued, consensus, snapshots, cx);
             queued = later;

@@ -1,0 +1,75 @@
+//! Small commands that return large values: the memory that they take, at admission, in an entry, and where nobody waits.
+
+use super::*;
+use crate::{
+    command::{CommandOutcome, Previous, Transaction},
+    state::Tree,
+    types::VALUE_BYTES_MAX,
+};
+
+const KEYS: usize = 12;
+
+/// One node with room for four large answers in a turn.
+fn tight() -> (Cluster, ShardId, NodeId) {
+    let mut cluster = Cluster::start(1, 1, &Settings { answer_bytes_max: 4 * VALUE_BYTES_MAX, ..Settings::default() });
+    cluster.raise_level();
+    let (shard, node) = cluster.place(&key("0"));
+    (cluster, shard, node)
+}
+
+fn large(number: usize) -> Operation {
+    put(write(&number.to_string(), &"v".repeat(VALUE_BYTES_MAX)), Durability::Sync)
+}
+
+fn take(number: usize) -> Write {
+    Write { action: Action::Delete, return_previous: true, ..write(&number.to_string(), "") }
+}
+
+#[test]
+fn writes_whose_answers_have_no_room_are_refused_and_not_done() {
+    let (mut cluster, shard, node) = tight();
+    (0..KEYS).for_each(|number| drop(cluster.answer(node, shard, large(number)).unwrap()));
+    let asked: Vec<_> = (0..KEYS).map(|number| cluster.ask(node, shard, put(take(number), Durability::Sync))).collect();
+    cluster.run_ticks(4);
+    for (number, id) in asked.into_iter().enumerate() {
+        let left = value_of(&cluster.answer(node, shard, get(&number.to_string(), Consistency::Linearizable)));
+        match &cluster.replies[&id] {
+            Ok(Answer::Written { previous: Previous::Entry(_), .. }) if number < 4 => assert!(left.is_none()),
+            Err(error) if number >= 4 => assert!(error.kind() == ErrorKind::Overloaded && left.is_some()),
+            other => panic!("delete {number} has the wrong answer; failed: {}", other.is_err()),
+        }
+    }
+}
+
+#[test]
+fn an_entry_is_bounded_by_what_it_may_return_also_if_the_values_are_not_written_yet() {
+    let read = |_| Operation::Transact(Box::new(Transaction { reads: vec![key("0")], ..Transaction::default() }));
+    let kinds: [&dyn Fn(usize) -> Operation; 2] = [&|number| put(take(number), Durability::Sync), &read];
+    for kind in kinds {
+        let (mut cluster, shard, node) = tight();
+        let last_index = |cluster: &Cluster| cluster.nodes[&node].shard_status(shard).unwrap().last_index.0;
+        let before = last_index(&cluster);
+        let asked: Vec<_> = (0..KEYS).map(|number| cluster.ask(node, shard, kind(number))).collect();
+        cluster.run_ticks(1);
+        assert!(asked.iter().all(|id| cluster.replies[id].is_ok()));
+        assert_eq!(last_index(&cluster) - before, KEYS as u64 / 2);
+    }
+}
+
+#[test]
+fn an_entry_for_which_nobody_waits_keeps_no_values_and_makes_the_same_state() {
+    let (mut cluster, shard, node) = tight();
+    (0..KEYS).for_each(|number| drop(cluster.answer(node, shard, large(number)).unwrap()));
+    let replica = cluster.nodes[&node].replicas.get(shard).unwrap();
+    let (state, tree) = (replica.state().unwrap(), Tree::new(&cluster.stores[&node], replica.id()));
+    let commands: Vec<_> = (0..KEYS).map(|number| crate::command::Command::Write(take(number))).collect();
+    let [kept, dropped] = [usize::MAX, 0].map(|kept_bytes_max| {
+        let (mut state, mut outcomes) = (state.clone(), Vec::new());
+        let at = (state.applied().0.next(), state.applied().1);
+        state.apply_keeping(&tree, at, &commands, kept_bytes_max, &mut outcomes).unwrap();
+        let has_value = |outcome: &&_| matches!(outcome, CommandOutcome::Written { previous: Previous::Entry(_), .. });
+        (outcomes.iter().filter(has_value).count(), state.header().clone())
+    });
+    assert_eq!((kept.0, dropped.0), (KEYS, 0));
+    assert_eq!(kept.1, dropped.1);
+}
