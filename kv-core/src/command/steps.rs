@@ -74,6 +74,8 @@ pub struct Prepare {
     pub part: Transaction,
     /// Most bytes of values that it may read.
     pub read_bytes_max: usize,
+    /// Whether the whole transaction writes nothing, so that it gives way to writers. It needs level 3. The state ignores it.
+    pub is_read_only: bool,
 }
 
 /// The arguments of [`Step::Decide`].
@@ -154,6 +156,8 @@ pub enum StepAnswer {
     Granted(Vec<Granted>),
     /// To `Prepare`: it has locked nothing. An unmet requirement has its position in the part.
     NotGranted(NotDone),
+    /// To a read-only `Prepare`, from the leader and without an entry: writers have this key for so many microseconds.
+    GivesWay(Key, u64),
     /// To `Decide` and `Resolve`, with those of their locks that are on the list.
     Ruled(Ruling, Vec<LockId>),
     /// To `Finish` and `Strike`.
@@ -251,6 +255,7 @@ impl StepAnswer {
                 10 * revisions.len() + reads.iter().flatten().map(read).sum::<usize>() + 18 * listed.len()
             }
             Self::Ruled(_, listed) => 18 * listed.len(),
+            Self::GivesWay(key, _) => 16 + key.as_bytes().len(),
             Self::NotGranted(_) | Self::Done => 0,
         }
     }

@@ -1,6 +1,7 @@
 //! Transactions over shards: the node sends their [steps](crate::command::steps), and runs those of other nodes.
 //!
 //! - [`runs`]: the leader of the home coordinates a client's transaction, and answers it.
+//! - [`readers`]: transactions that only read take turns, and give way to writers.
 //! - [`errands`]: a step finds the leader of its shard, here or at a peer. [`detours`] lead to one that is cut off.
 //! - [`recovery`]: each leader ends what has stood in its state for too long.
 //!
@@ -11,6 +12,7 @@
 
 mod detours;
 mod errands;
+mod readers;
 mod recovery;
 mod runs;
 
@@ -19,6 +21,7 @@ use std::collections::BTreeMap;
 use self::{
     detours::Detours,
     errands::Errand,
+    readers::Readers,
     recovery::Standing,
     runs::{OwnSession, Run},
 };
@@ -45,6 +48,7 @@ pub(super) struct Transactions {
     bytes: usize,
     /// The sessions for callers that have none.
     sessions: BTreeMap<ShardId, OwnSession>,
+    readers: Readers,
     errands: BTreeMap<u64, Errand>,
     detours: Detours,
     /// The node to ask first for each shard without a replica here: the one that answered last, or the next behind a silent one.

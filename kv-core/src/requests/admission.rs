@@ -10,7 +10,7 @@ use super::{
 use crate::{
     command::{
         Action, Command, Condition, Transaction, Write,
-        steps::{NotDone, Step, StepAnswer},
+        steps::Step,
         transaction::TRANSACTION_BYTES_MAX,
     },
     consensus::Consensus,
@@ -74,12 +74,7 @@ impl Requests {
                 let command = Command::Transact(transaction);
                 self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
             }
-            Operation::Step(step) if self.gives_way(&step, snapshots) => {
-                cx.reply(id, Ok(Answer::Stepped(Box::new(StepAnswer::NotGranted(NotDone::Aborted)))));
-            }
-            Operation::Step(step) => {
-                self.proposals.queue(Queued { waiting, command: Command::Step(step), durability: Durability::Sync });
-            }
+            Operation::Step(step) => self.queue_step(waiting, step, snapshots, cx),
             Operation::Write { write, durability } => {
                 let durability = durability_of(&write, durability, default);
                 self.proposals.queue(Queued { waiting, command: Command::Write(write), durability });
@@ -323,10 +318,14 @@ impl Requests {
         check_extended(state, step.needs_time(), consensus)
     }
 
-    /// Whether a step would lock a key for which a write has waited longer.
-    fn gives_way(&self, step: &Step, snapshots: &Snapshots) -> bool {
-        let (Step::Prepare(prepare), Some(state)) = (step, snapshots.state()) else { return false };
-        prepare.part.keys().any(|key| self.blocked.has_write_for(key, state))
+    /// Queues a step, unless it would lock a key that it must leave to others.
+    fn queue_step<S: StateStore>(&mut self, waiting: Waiting, step: Box<Step>, snapshots: &Snapshots, cx: &mut Context<'_, S>) {
+        if let (Step::Prepare(prepare), Some(state)) = (&*step, snapshots.state())
+            && let Some(refusal) = self.blocked.refusal(prepare, state, cx.steady)
+        {
+            return cx.reply(waiting.request, Ok(Answer::Stepped(Box::new(refusal))));
+        }
+        self.proposals.queue(Queued { waiting, command: Command::Step(step), durability: Durability::Sync });
     }
 
     /// A shard that is split off inherits only the sessions that were opened before the split. So a session for a key

@@ -51,7 +51,12 @@ impl Requests {
         for ((waiting, outcome), command) in proposed.waiting.into_iter().zip(outcomes).zip(&commands) {
             let Some(request) = waiting.unanswered() else { continue };
             let met = match outcome {
+                CommandOutcome::Stepped(_) => {
+                    snapshots.state().inspect(|state| self.blocked.note_held_up(command, &outcome, state, cx.steady));
+                    Ok(None)
+                }
                 CommandOutcome::Locked => {
+                    snapshots.state().inspect(|state| self.blocked.note_held_up(command, &outcome, state, cx.steady));
                     let state = snapshots.state().ok_or_else(|| not_serving(snapshots));
                     if let Err(error) =
                         state.and_then(|state| self.blocked.hold_write(waiting, command, state, cx.settings))

@@ -5,19 +5,23 @@
 //! the entry was current until then. So no stream of transactions keeps a read waiting.
 //!
 //! A write that meets a lock when it is applied does nothing, and is proposed again when the lock is gone. Until then the leader
-//! gives that key to no other transaction. Nor does it give one that is due to expire.
+//! gives that key to no other transaction. Nor does it give one that is due to expire. Transactions that only read give way to
+//! writers on [`contested`] keys.
 //!
 //! Invariant: at most half of a shard's requests wait here, so that the steps that free the locks find room.
 
+mod contested;
+
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::contested::Contested;
 use super::{
     Requests,
     proposals::{Queued, Waiting},
     reads::{Read, Target},
 };
 use crate::{
-    command::{Command, encoded_bytes_about, steps::LockId},
+    command::{Command, CommandOutcome, Transaction, encoded_bytes_about, steps::{LockId, NotDone, Prepare, Ruling, Step, StepAnswer}},
     consensus::Consensus,
     disk::{StateStore, StoreError},
     error::Error,
@@ -44,6 +48,7 @@ pub(super) struct Blocked {
     bytes: usize,
     /// Keys that are due, and whose expiry has met a lock.
     overdue: BTreeSet<Key>,
+    contested: Contested,
 }
 
 /// The requests that wait for one lock.
@@ -122,10 +127,50 @@ impl Blocked {
         Ok(())
     }
 
-    /// Whether a write or an expiry waits for this key.
-    pub(super) fn has_write_for(&self, key: &Key, state: &ShardState) -> bool {
-        let waiters = state.lock_of(key).and_then(|lock| self.waiting.get(&lock.id()));
-        waiters.is_some_and(|waiters| !waiters.writes.is_empty()) || self.overdue.contains(key)
+    /// The refusal of a `Prepare` that must leave a key to others: to writers if it only reads, or to a command or an expiry that
+    /// has waited longer.
+    pub(super) fn refusal(&mut self, prepare: &Prepare, state: &ShardState, steady: Time) -> Option<StepAnswer> {
+        let reserved = |key: &Key| Some((self.contested.reserved_micros(key, steady)?, key.clone()));
+        if prepare.is_read_only && let Some((micros, key)) = prepare.part.keys().filter_map(reserved).max() {
+            return Some(StepAnswer::GivesWay(key, micros));
+        }
+        let is_wanted = |key: &Key| {
+            let waiters = state.lock_of(key).and_then(|lock| self.waiting.get(&lock.id()));
+            let waiting = waiters.map_or(&[][..], |waiters| &waiters.writes);
+            if self.overdue.contains(key) || waiting.iter().any(|queued| writes(&queued.command)) {
+                return true;
+            }
+            let is_read = !waiting.is_empty() && self.contested.reserved_micros(key, steady).is_none();
+            if is_read && !prepare.is_read_only {
+                self.contested.held_up(key, steady);
+            }
+            is_read
+        };
+        prepare.part.keys().any(is_wanted).then_some(StepAnswer::NotGranted(NotDone::Aborted))
+    }
+
+    /// Notes the keys on which a command that writes has met the lock of a reader.
+    pub(super) fn note_held_up(&mut self, command: &Command, outcome: &CommandOutcome, state: &ShardState, steady: Time) {
+        let is_held_up = match outcome {
+            CommandOutcome::Stepped(stepped) => matches!(
+                stepped.answer,
+                StepAnswer::NotGranted(NotDone::Aborted) | StepAnswer::Ruled(Ruling::NotDone(NotDone::Aborted), _)
+            ),
+            outcome => *outcome == CommandOutcome::Locked,
+        };
+        if !is_held_up || !writes(command) {
+            return;
+        }
+        let (key, transaction) = match command {
+            Command::Write(write) => (Some(&write.key), None),
+            Command::Transact(transaction) => (None, Some(&**transaction)),
+            Command::Step(step) => (None, step.transaction()),
+            _ => return,
+        };
+        let keys = key.into_iter().chain(transaction.into_iter().flat_map(Transaction::keys));
+        for key in keys.filter(|key| state.lock_of(key).is_some_and(|lock| lock.intent == Intent::Keep)) {
+            self.contested.held_up(key, steady);
+        }
     }
 
     /// Keeps only the reads for which `keep` says so.
@@ -171,6 +216,20 @@ impl Blocked {
             state.is_some_and(|state| state.applied().0 >= waiters.index && !state.holds(**lock))
         };
         self.waiting.iter().filter(is_gone).map(|(lock, _)| *lock)
+    }
+}
+
+/// Whether a command is a write, or belongs to a transaction that has one.
+fn writes(command: &Command) -> bool {
+    match command {
+        Command::Write(_) => true,
+        Command::Transact(transaction) => !transaction.mutations.is_empty(),
+        Command::Step(step) => match &**step {
+            Step::Prepare(prepare) => !prepare.is_read_only,
+            Step::Decide(decide) => !decide.transaction.mutations.is_empty(),
+            _ => false,
+        },
+        _ => false,
     }
 }
 

@@ -68,7 +68,7 @@ impl ShardState {
 
     /// Locks all keys or none. A key that the same transaction has locked keeps its lock.
     fn prepare<S: StateStore>(&mut self, tree: &Tree<'_, S>, prepare: &Prepare) -> Result<StepAnswer, StoreError> {
-        let Prepare { owner, part, read_bytes_max } = prepare;
+        let Prepare { owner, part, read_bytes_max, .. } = prepare;
         let keys: BTreeSet<&Key> = part.keys().collect();
         let is_taken = keys.iter().any(|key| self.lock_of(key).is_some_and(|lock| lock.owner != *owner));
         if is_taken || self.locks.bytes + LOCK_BYTES * keys.len() + part.bytes() > LOCK_BYTES_MAX {

@@ -1,5 +1,5 @@
 //! The rules model how a shard applies each entry and serves a read. They hand every commit and every answer to the judge. They
-//! leave out refusals for load or size, which act like a lost message or a Resolve.
+//! leave out refusals for load or size, and those by which readers give way to writers: they act like a lost message or a Resolve.
 //!
 //! Each `self.has(Fault::…)` is a planted fault. Take it as `false` to read the protocol.
 

@@ -20,8 +20,8 @@ impl Step {
     /// Appends its encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Prepare(Prepare { owner, part, read_bytes_max }) => {
-                put_u8(out, 1);
+            Self::Prepare(Prepare { owner, part, read_bytes_max, is_read_only }) => {
+                put_u8(out, if *is_read_only { 6 } else { 1 });
                 owner.encode(out);
                 part.encode_steps(out);
                 put_varint(out, *read_bytes_max as u64);
@@ -64,7 +64,8 @@ impl Step {
     /// If the bytes are no step.
     pub fn decode(reader: &mut Reader) -> Decoded<Self> {
         Ok(match reader.u8()? {
-            1 => Self::Prepare(Prepare {
+            tag @ (1 | 6) => Self::Prepare(Prepare {
+                is_read_only: tag == 6,
                 owner: Owner::decode(reader)?,
                 part: Transaction::decode_steps(reader)?,
                 read_bytes_max: size(reader)?,
@@ -131,6 +132,11 @@ pub fn encode_step_result(result: &Result<StepAnswer, StepFailure>) -> Bytes {
             put_list(out, listed, put_lock);
         }
         Ok(StepAnswer::Done) => put_u8(out, 4),
+        Ok(StepAnswer::GivesWay(key, micros)) => {
+            put_u8(out, 5);
+            put_bytes(out, key.as_bytes());
+            put_varint(out, *micros);
+        }
     }
     bytes.into()
 }
@@ -152,6 +158,7 @@ pub fn decode_step_result(bytes: Bytes) -> Decoded<Result<StepAnswer, StepFailur
         2 => Ok(StepAnswer::NotGranted(not_done(&mut reader)?)),
         3 => Ok(StepAnswer::Ruled(ruling(&mut reader)?, decode_list(&mut reader, lock)?)),
         4 => Ok(StepAnswer::Done),
+        5 => Ok(StepAnswer::GivesWay(decode_key(&mut reader)?, reader.varint()?)),
         _ => return Err(CodecError("a known answer to a step")),
     };
     reader.finish().map(|()| result)

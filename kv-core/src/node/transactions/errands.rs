@@ -196,7 +196,10 @@ impl<S: StateStore> Node<S> {
     ) {
         match (purpose, step, result) {
             (Purpose::Run(run), Step::Prepare(prepare), result) => self.prepared(run, &prepare, result, now, outputs),
-            (Purpose::Run(run), step, result) => self.ruled(run, &step, result, now, outputs),
+            (Purpose::Run(run), step, result) => {
+                self.ruled(run, &step, result, now, outputs);
+                self.begin_readers(now, outputs);
+            }
             (Purpose::Free(home), Step::Resolve(resolve), Ok(StepAnswer::Ruled(ruling, listed))) => {
                 point!(LockRecoveredAsCommitted if !listed.is_empty());
                 if !(mutant!("GC8") && ruling == Ruling::Forgotten) {

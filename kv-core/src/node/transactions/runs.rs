@@ -26,11 +26,13 @@ use crate::{
     disk::StateStore,
     error::{Error, ErrorKind, Outcome},
     io::{Answer, Operation, Output},
+    level::Level,
     node::Node,
     replica::Replica,
+    ring,
     router::Window,
     settings::Settings,
-    types::{RequestId, SessionId, ShardId, Time, UserId, Value},
+    types::{Key, RequestId, SessionId, ShardId, Time, UserId, Value},
 };
 
 /// Most transactions that a node coordinates. Further ones are refused as overloaded.
@@ -60,6 +62,8 @@ enum Phase {
     Opening,
     /// It begins after so many ticks.
     Pausing(u64),
+    /// It only reads, and waits for its [turn](super::readers).
+    Yielding,
     Trying(Box<Try>),
 }
 
@@ -76,6 +80,8 @@ struct Try {
     cause: Option<Error>,
     /// Whether a `Decide` was sent.
     may_commit: bool,
+    /// If it only reads: the keys for which it has its turn.
+    turns: BTreeSet<Key>,
 }
 
 /// The node's session in a shard; `None` while it is being opened.
@@ -178,11 +184,18 @@ impl<S: StateStore> Node<S> {
         if let Err(error) = if is_late { Err(timed_out(Outcome::NotApplied)) } else { checked.unwrap_or_else(gone) } {
             return self.end_run(number, Err(error), outputs);
         }
+        let turns = self.turns_of(&transaction, shard);
+        if !self.transactions.readers.admit(number, &turns) {
+            return self.set_phase(number, Phase::Yielding);
+        }
         let Some(stamp) = transaction.session.or_else(|| self.own_stamp(number, shard, now, outputs)) else { return };
         let (owner, state) = (Owner::of(&transaction, stamp), self.replicas.get(shard).and_then(Replica::state));
         let arc = state.filter(|state| state.is_undecided(&owner)).and_then(|state| state.arc());
         let part = transaction.part(|position| arc.is_some_and(|arc| !arc.contains(position)));
+        let is_read_only = !turns.is_empty();
+        self.transactions.readers.take(&turns);
         let mut trying = Try {
+            turns,
             stamp,
             owner,
             granted: Vec::new(),
@@ -194,10 +207,27 @@ impl<S: StateStore> Node<S> {
         let read_bytes_max = TRANSACTION_BYTES_MAX.saturating_sub(transaction.bytes());
         let step = match trying.unanswered {
             0 => trying.next_step(&transaction),
-            _ => Step::Prepare(Prepare { owner, part, read_bytes_max }),
+            _ => Step::Prepare(Prepare { owner, part, read_bytes_max, is_read_only }),
         };
         self.set_phase(number, Phase::Trying(Box::new(trying)));
         self.send_step(step, Purpose::Run(number), now, outputs);
+    }
+
+    /// The keys that a transaction which only reads must lock. Below level 3 no leader would tell it to give way, and readers that
+    /// take turns would hold a key all the time.
+    fn turns_of(&self, transaction: &Transaction, shard: ShardId) -> BTreeSet<Key> {
+        let state = self.replicas.get(shard).and_then(Replica::state).filter(|_| transaction.mutations.is_empty());
+        let Some(arc) = state.filter(|state| state.level() >= Level::GENERATIONS).and_then(|state| state.arc()) else {
+            return BTreeSet::new();
+        };
+        transaction.keys().filter(|key| !arc.contains(ring::position(key.as_bytes()))).cloned().collect()
+    }
+
+    /// Begins the read-only runs whose turn has come. Their `Prepare`s follow the `Finish` of the run before them.
+    pub(super) fn begin_readers(&mut self, now: Time, outputs: &mut Vec<Output>) {
+        while let Some(number) = self.transactions.readers.next() {
+            self.begin_run(number, now, outputs);
+        }
     }
 
     /// A place in the node's own session. `None` if the run has to wait for it.
@@ -283,6 +313,10 @@ impl<S: StateStore> Node<S> {
                 );
             }
             Ok(StepAnswer::NotGranted(reason)) => trying.give_up(reason),
+            Ok(StepAnswer::GivesWay(key, micros)) => {
+                trying.give_up(NotDone::Aborted);
+                all.readers.close(&key, micros, self.steady);
+            }
             Ok(_) => trying.failed(ErrorKind::Internal),
             Err(kind) => trying.failed(kind),
         }
@@ -369,6 +403,7 @@ impl<S: StateStore> Node<S> {
         let Some(run) = all.runs.get_mut(&number) else { return };
         let Phase::Trying(ended) = std::mem::replace(&mut run.phase, phase) else { return };
         all.bytes -= std::mem::take(&mut run.read_bytes);
+        all.readers.give_back(ended.turns);
         if let Some(Some((session, window))) = all.sessions.get_mut(&run.shard)
             && (run.transaction.session, *session) == (None, ended.stamp.session)
         {
@@ -397,11 +432,14 @@ impl<S: StateStore> Node<S> {
                 }
                 Phase::Pausing(ticks) if *ticks > 1 && !is_late => *ticks -= 1,
                 Phase::Pausing(_) => beginning.push(*number),
-                Phase::Opening if is_late => beginning.push(*number),
-                Phase::Trying(_) | Phase::Opening => {}
+                Phase::Opening | Phase::Yielding if is_late => beginning.push(*number),
+                Phase::Trying(_) | Phase::Opening | Phase::Yielding => {}
             }
         }
         beginning.into_iter().for_each(|number| self.begin_run(number, now, outputs));
+        let all = &mut self.transactions;
+        all.readers.tick(self.steady, |number| all.runs.contains_key(&number));
+        self.begin_readers(now, outputs);
     }
 }
 

@@ -45,7 +45,7 @@ fn run(replica: &mut Replica, step: Step) -> StepAnswer {
 fn locks_have_a_bound_of_bytes_and_give_them_back() {
     let mut replica = shard();
     let prepare = |number| {
-        Step::Prepare(Prepare { owner: owner(number), part: putting(number, VALUE_BYTES_MAX), read_bytes_max: 0 })
+        Step::Prepare(Prepare { owner: owner(number), part: putting(number, VALUE_BYTES_MAX), read_bytes_max: 0, is_read_only: false })
     };
     let granted = (1..100).map_while(|number| match run(&mut replica, prepare(number)) {
         StepAnswer::Granted(granted) => Some(granted[0].id()),
@@ -57,7 +57,7 @@ fn locks_have_a_bound_of_bytes_and_give_them_back() {
     assert!(matches!(run(&mut replica, prepare(100)), StepAnswer::Granted(_)));
 
     let part = Transaction { reads: vec![name(1)], ..Transaction::default() };
-    let reading = Step::Prepare(Prepare { owner: owner(101), part, read_bytes_max: VALUE_BYTES_MAX - 1 });
+    let reading = Step::Prepare(Prepare { owner: owner(101), part, read_bytes_max: VALUE_BYTES_MAX - 1, is_read_only: false });
     assert_eq!(run(&mut replica, reading), StepAnswer::NotGranted(NotDone::TooLarge));
     assert_eq!(replica.state.lock_of(&name(1)), None);
 }
@@ -120,7 +120,7 @@ fn the_stored_bytes() {
     let (part, locked) = ("000001013701017600", "020000000000000003");
     let steps = [
         (
-            Step::Prepare(Prepare { owner: owner(3), part: putting(7, 1), read_bytes_max: 9 }),
+            Step::Prepare(Prepare { owner: owner(3), part: putting(7, 1), read_bytes_max: 9, is_read_only: false }),
             format!("01{owned}{part}09"),
         ),
         (

@@ -25,7 +25,7 @@ pub(super) fn step(random: &mut Rng) -> Step {
     };
     let bytes = random.usize(..1 << 21);
     match random.u32(..5) {
-        0 => Step::Prepare(Prepare { owner, part: transaction, read_bytes_max: bytes }),
+        0 => Step::Prepare(Prepare { owner, part: transaction, read_bytes_max: bytes, is_read_only: random.bool() }),
         1 => Step::Decide(Decide { stamp: owner.stamp(), transaction, bytes, granted: some(random, granted) }),
         2 => Step::Resolve(Resolve {
             owner,
@@ -39,7 +39,8 @@ pub(super) fn step(random: &mut Rng) -> Step {
 }
 
 pub(super) fn result(random: &mut Rng) -> Result<StepAnswer, StepFailure> {
-    let ruling = match random.u32(..7) {
+    let ruling = match random.u32(..8) {
+        7 => return Ok(StepAnswer::GivesWay(key(random), random.u64(..))),
         0 => return Ok(StepAnswer::Granted(some(random, granted))),
         1 => return Ok(StepAnswer::NotGranted(not_done(random))),
         2 => return Ok(StepAnswer::Done),

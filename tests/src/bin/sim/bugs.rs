@@ -172,6 +172,7 @@ pub(crate) const IN_TRANSACTIONS: &[(&str, &str)] = &[
     ("GC10", "a read of a locked key answers the old value at once"),
     ("GC11", "a shard rules for a home that it has given away"),
     ("GC12", "an aborted transaction begins again at once"),
+    ("T6", "transactions that only read do not give way to writers"),
     ("GB8", "the list of a home stays behind at a split"),
     ("GD10", "a watch finds the write of a lock at the place of its `Prepare`"),
     ("GE12b", "an expiry takes a locked key"),
@@ -222,7 +223,7 @@ pub(crate) const UNDER_LOAD: &[&str] = &["B42"];
 pub(crate) const IN_RECOVERIES: &[&str] = &["L1", "L2", "GD11", "N1", "N2", "N3", "N4"];
 
 /// Bugs that break only a limit on time or work, or need much data.
-pub(crate) const IN_LIMITS: &[&str] = &["GC12", "GD5", "GD12", "GE4", "GE6", "GE8", "GF5", "GF7"];
+pub(crate) const IN_LIMITS: &[&str] = &["GC12", "GD5", "GD12", "GE4", "GE6", "GE8", "GF5", "GF7", "T6"];
 
 /// Bugs of the catalogue that can't be planted yet, each with the reason.
 pub(crate) const LEFT_OUT: &[(&str, &str, &str)] = &[(
