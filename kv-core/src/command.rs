@@ -11,7 +11,7 @@ pub mod transaction;
 use bytes::Bytes;
 
 #[cfg(feature = "node")]
-pub(crate) use self::encoding::encode_commands;
+pub(crate) use self::encoding::{begins_with_time, encode_commands};
 use self::{
     steps::{Step, StepAnswer, Stepped},
     transaction::TRANSACTION_BYTES_MAX,

@@ -23,7 +23,7 @@ use crate::{
     log::record::LogEntry,
     planner::DiskUsage,
     shard_map::{MapChanges, NodeDescription, ShardMap},
-    types::{Digest, LogIndex, MapVersion, NodeId, ReplicaId, ShardId, Term},
+    types::{Digest, LogIndex, LogTime, MapVersion, NodeId, ReplicaId, ShardId, Term},
     users::Users,
 };
 
@@ -132,6 +132,13 @@ pub enum PeerMessage {
         /// The digests.
         report: MarkReport,
     },
+    /// A replica's estimate of its shard's time. It needs level 3.
+    Time {
+        /// The shard.
+        shard: ShardId,
+        /// The estimate.
+        report: TimeReport,
+    },
     /// Asks for the map, if the receiver has a newer one.
     MapAsk {
         /// The version of the sender's map.
@@ -229,6 +236,17 @@ pub struct MarkReport {
     pub wants_answer: bool,
 }
 
+/// A replica's estimate of its shard's time. One that comes late is only lower than it could be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TimeReport {
+    /// The time when it was sent.
+    pub time: LogTime,
+    /// The last index that the replica had applied.
+    pub applied: LogIndex,
+    /// Whether it asks for the receiver's estimate.
+    pub wants_answer: bool,
+}
+
 /// The digest of a replica's state at an index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MarkDigest {
@@ -290,6 +308,7 @@ impl PeerMessage {
             | Self::SnapshotChunk { shard, .. }
             | Self::SnapshotEnd { shard, .. }
             | Self::Step { shard, .. }
+            | Self::Time { shard, .. }
             | Self::Marks { shard, .. } => Some(*shard),
             Self::LeadershipAsk { .. }
             | Self::LeadershipAnswer { .. }

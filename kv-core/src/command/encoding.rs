@@ -77,6 +77,13 @@ pub fn level_of(data: &[u8]) -> Level {
     data.first().map_or(Level::FIRST, |format| Level(u32::from(*format)))
 }
 
+/// Whether the data of a log entry sets the shard's clock. A leader puts that command first.
+#[cfg(feature = "node")]
+pub(crate) fn begins_with_time(data: &Bytes) -> bool {
+    let mut reader = Reader::new(data.clone());
+    reader.u8().and_then(|_format| reader.varint()).and_then(|_count| reader.u8()).is_ok_and(|tag| tag == TAG_TIME)
+}
+
 /// Decodes the data of one log entry. An entry without data (a leader's first) has no commands.
 ///
 /// # Errors

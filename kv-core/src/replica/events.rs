@@ -27,6 +27,10 @@ impl Replica {
                 snapshots.piece_received((from, stream), file, offset, bytes, cx);
                 Ok(())
             }
+            PeerMessage::Time { report, .. } => {
+                snapshots.time_reported(from, report, consensus, cx);
+                Ok(())
+            }
             PeerMessage::ReadProbe { probe, is_watched, .. } => {
                 requests.probed(from, probe, is_watched, consensus, cx);
                 Ok(())

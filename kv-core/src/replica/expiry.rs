@@ -7,6 +7,7 @@ use crate::{command::Command, disk::StateStore, state::ShardState, turn::Context
 
 impl Replica {
     pub(super) fn expire_keys<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+        self.snapshots.tick_clock(&self.consensus, cx);
         if !self.requests.is_expiring() {
             let due = if self.keeps_time() { self.snapshots.due(cx) } else { Ok(Vec::new()) };
             match (due, self.snapshots.state()) {
@@ -23,9 +24,25 @@ impl Replica {
         self.consensus.note_before_hand_over(self.keeps_time().then(|| self.snapshots.time(cx)));
     }
 
-    /// Whether it leads a shard whose keys have deadlines, and has applied all entries of earlier terms.
+    /// The node is about to stop. An only voter hands nothing over, so it notes the time for its own next start.
+    pub(super) fn note_before_stop(&mut self) {
+        if self.keeps_time() && self.is_only_voter() {
+            self.requests.queue_expiry(Command::Expire(Vec::new()));
+        }
+    }
+
+    /// Whether a stop would lose that note.
+    pub(super) fn is_noting(&self) -> bool {
+        self.requests.is_expiring() && self.keeps_time() && self.is_only_voter()
+    }
+
+    fn is_only_voter(&self) -> bool {
+        self.consensus.configuration().all_voters().count() == 1
+    }
+
+    /// Whether it leads a shard whose keys have deadlines, and knows all that it can about the shard's time.
     fn keeps_time(&self) -> bool {
         let is_current = |state: &ShardState| state.has_deadlines() && state.applied().1 == self.term();
-        self.state().is_some_and(is_current) && self.leads() && !self.snapshots.is_disputed()
+        self.state().is_some_and(is_current) && self.leads() && !self.snapshots.is_disputed() && !self.snapshots.asks_for_time()
     }
 }

@@ -378,6 +378,7 @@ impl Replica {
 
     /// The node is about to stop: the replica hands its leadership over, and takes none.
     pub(crate) fn prepare_to_stop(&mut self) {
+        self.note_before_stop();
         self.consensus.prepare_to_stop();
     }
 
@@ -397,9 +398,9 @@ impl Replica {
             && nodes(&mut configuration.voter_places()) == nodes(&mut split.replicas.iter().copied())
     }
 
-    /// Whether this replica leads and may still find another that takes the leadership.
+    /// Whether this replica leads and may still find another that takes the leadership, or has to note the shard's time.
     pub(crate) fn has_to_hand_over(&self) -> bool {
-        self.consensus.has_to_hand_over()
+        self.consensus.has_to_hand_over() || self.is_noting()
     }
 
     /// Whether it has applied all that was decided when it came back, and all that was decided an election timeout ago.

@@ -19,7 +19,7 @@ use crate::{
     io::{Answer, Consistency, Durability, Operation, Request},
     level::Level,
     snapshots::{Phase, Snapshots},
-    state::{ShardState, Tree},
+    state::Tree,
     turn::Context,
     types::{Epoch, Key, META_SHARD, NodeId},
 };
@@ -275,7 +275,7 @@ impl Requests {
         self.check_room(matches!(write.action, Action::Delete | Action::Renew(_)), consensus, snapshots, cx)?;
         let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
         if write.action.is_extended() {
-            check_extended(state, write.action.ttl().is_some(), consensus)?;
+            check_extended(snapshots, write.action.ttl().is_some(), consensus)?;
         }
         check_row(state, epoch, &write.key, consensus, cx)
     }
@@ -291,7 +291,7 @@ impl Requests {
         check_leading(consensus, snapshots, cx)?;
         self.check_room(only_frees(transaction), consensus, snapshots, cx)?;
         let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
-        check_extended(state, transaction.has_ttl(), consensus)?;
+        check_extended(snapshots, transaction.has_ttl(), consensus)?;
         transaction.keys().take(1).try_for_each(|key| check_row(state, epoch, key, consensus, cx))
     }
 
@@ -315,7 +315,7 @@ impl Requests {
             None if self.proposals.has_room() => {}
             None => return Err(Error::overloaded("the shard's leadership is being handed over", 50)),
         }
-        check_extended(state, step.needs_time(), consensus)
+        check_extended(snapshots, step.needs_time(), consensus)
     }
 
     /// Queues a step, unless it would lock a key that it must leave to others.
@@ -429,10 +429,11 @@ fn check_leading<S: StateStore>(
 }
 
 /// Whether the shard takes commands of level 2, and its leader knows the time if they need it.
-fn check_extended(state: &ShardState, needs_time: bool, consensus: &Consensus) -> Result<(), Error> {
+fn check_extended(snapshots: &Snapshots, needs_time: bool, consensus: &Consensus) -> Result<(), Error> {
+    let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
     let (message, retry_ms) = if state.level() < Level::MEMBERS {
         ("the nodes have not agreed yet that they all can do this; all must run, with a version that can", 200)
-    } else if needs_time && state.applied().1 != consensus.term() {
+    } else if needs_time && (state.applied().1 != consensus.term() || snapshots.asks_for_time()) {
         ("the shard's new leader is catching up", 10)
     } else {
         return Ok(());

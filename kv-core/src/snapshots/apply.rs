@@ -79,14 +79,14 @@ impl Snapshots {
         let mut outcomes = Vec::with_capacity(commands.len());
         let before = state.revision();
         if mutant!("GE6") && state.applied().1 < term {
-            self.clock.hear(state.time(), false, cx.steady);
+            self.clock.hear(state, false, cx.steady);
         }
         let (tree, kept_bytes_max) = (Tree::new(cx.store, self.replica), if is_awaited { usize::MAX } else { 0 });
         state.apply_keeping(&tree, (index, term), &commands, kept_bytes_max, &mut outcomes)?;
         self.history.record(before, state, &entry.data, (&commands, &outcomes));
         if let Some(Command::Time(_)) = commands.first() {
             let is_own = (consensus.leads() && consensus.term() == term) || mutant!("GE4");
-            self.clock.hear(state.time(), is_own, cx.steady);
+            self.clock.hear(state, is_own, cx.steady);
         }
         let read_bytes = state.take_read_bytes();
         if read_bytes > 0 && holds_values() {

@@ -133,7 +133,7 @@ impl Snapshots {
         self.note_checkpoint(&footer);
         self.checkpointing.begin_replay();
         let state = state.with_session_bounds(cx.settings.session_bounds).with_table_seed(self.table_seed);
-        (self.clock, self.history) = (ShardClock::new(state.time(), cx.steady), History::new(&state));
+        (self.clock, self.history) = (ShardClock::new(&state, cx.steady), History::new(&state));
         self.phase = Phase::Live(Box::new(state));
         cx.notice(Notice::Verified { shard: self.shard, index });
         Ok(Some(LoadedCheckpoints { checkpoints, confirmed, header: footer.header }))

@@ -204,6 +204,7 @@ impl Snapshots {
     pub(crate) fn quiesce<S: StateStore>(&self, consensus: &Consensus, cx: &Context<'_, S>) -> Option<u64> {
         let state = self.state()?;
         let is_quiescent = !(state.has_deadlines() && consensus.leads())
+            && self.is_clock_quiescent()
             && self.partial.is_none()
             && self.retained.is_empty()
             && self.checkpointing.is_quiescent()

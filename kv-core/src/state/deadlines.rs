@@ -23,9 +23,13 @@ use crate::{
     types::{Key, LogTime, Revision, Ttl},
 };
 
-/// A leader of keys with deadlines notes the time in the log after so many microseconds without. A replica that has just
-/// started may be behind by as much.
+/// A leader of keys with deadlines notes the time in the log after at most so many microseconds without. A crash of all replicas
+/// loses the time since the last note.
 pub const NOTE_MICROS: u64 = 60_000_000;
+/// The same for a key that is nearly due.
+const NOTE_MICROS_LEAST: u64 = 1_000_000;
+/// Between the two, such a crash costs the first key one part in so many of the time that it has left.
+const NOTE_PARTS: u64 = 30;
 /// Most keys of one expiry. A leader proposes one a tick, so a shard deletes up to 5,120 keys a second.
 const EXPIRY_KEYS_MAX: usize = 256;
 /// Bytes of work that one search for due keys may take.
@@ -47,7 +51,9 @@ impl ShardState {
     /// Whether the leader has to note the time in the log.
     #[must_use]
     pub fn is_note_due(&self, now: LogTime) -> bool {
-        self.has_deadlines() && now.0.saturating_sub(self.header.time.0) >= NOTE_MICROS
+        let Some(first) = &self.first_row else { return false };
+        let left = deadline_of_key(first).map_or(u64::MAX, |(deadline, _)| deadline.0.saturating_sub(now.0));
+        now.0.saturating_sub(self.header.time.0) >= (left / NOTE_PARTS).clamp(NOTE_MICROS_LEAST, NOTE_MICROS)
     }
 
     /// The first keys that are due at this time, with their deadlines. The work is bounded, so it may find none although some

@@ -11,11 +11,11 @@ use kv_core::{
     error::Error,
     founding::FoundingMessage,
     message::{
-        CHUNK_BYTES_MAX, ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, MARKS_TOLD_MAX, MarkDigest, MarkReport,
+ TimeReport,        CHUNK_BYTES_MAX, ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, MARKS_TOLD_MAX, MarkDigest, MarkReport,
         PeerMessage,
     },
     shard_map::MapChanges,
-    types::{Digest, LogIndex, MapVersion, NodeId, ReplicaId, ShardId, Term},
+    types::{Digest, LogIndex, LogTime, MapVersion, NodeId, ReplicaId, ShardId, Term},
     users::Users,
 };
 use kv_proto::{
@@ -94,6 +94,9 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
             replica: replica.0,
             configuration: Some(configuration_to_wire(&configuration)),
         }),
+        PeerMessage::Time { report: TimeReport { time, applied, wants_answer }, .. } => {
+            Body::Time(v1::TimeReport { micros: time.0, applied: applied.0, wants_answer })
+        }
         PeerMessage::UsersVersion(version) => Body::UsersVersion(version),
         PeerMessage::UsersTell { users, is_current } => {
             Body::UsersTell(v1::UsersTell { users: users.encode().into(), is_current })
@@ -207,6 +210,9 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
                 order.configuration.ok_or_else(|| Error::invalid("an order without a configuration"))?;
             let (replica, configuration) = (ReplicaId(order.replica), configuration_from_wire(configuration));
             PeerMessage::CreateReplica { shard, replica, configuration }
+        }
+        Body::Time(v1::TimeReport { micros, applied, wants_answer }) => {
+            PeerMessage::Time { shard, report: TimeReport { time: LogTime(micros), applied: LogIndex(applied), wants_answer } }
         }
         Body::UsersVersion(version) => PeerMessage::UsersVersion(version),
         Body::UsersTell(v1::UsersTell { users, is_current }) => {

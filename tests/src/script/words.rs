@@ -120,6 +120,9 @@ impl Words {
                 let wants = if report.wants_mark { ", I need a mark" } else { "" };
                 format!("my state has digests at [{}]{asks}{wants}", held.join(" "))
             }
+            PeerMessage::Time { report, .. } => {
+                format!("my time at {}{}", report.applied, if report.wants_answer { ", and yours?" } else { "" })
+            }
             PeerMessage::SnapshotEnd { stream, complete, .. } => {
                 format!("{}: {}", self.stream(*stream), if *complete { "done" } else { "given up" })
             }

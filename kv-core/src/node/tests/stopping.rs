@@ -108,3 +108,21 @@ fn where_all_stand_aside_shards_serve_on_and_go_to_the_first_node_that_is_back()
     let leads = |node: &NodeId| cluster.nodes[node].shard_status(shard).unwrap().role == Role::Leader;
     assert!(nodes.iter().filter(|node| **node != back).any(leads));
 }
+
+#[test]
+fn an_only_voter_notes_the_shards_time_before_it_stops() {
+    let mut cluster = Cluster::start(1, 1, &Settings::default());
+    cluster.raise_level();
+    let (shard, node) = cluster.place(&key("a"));
+    let action = Action::PutWithTtl(Value::default(), crate::types::Ttl::from_millis(3_600_000).unwrap());
+    cluster.answer(node, shard, put(Write { action, ..write("a", "") }, Durability::Sync)).unwrap();
+    let noted = |cluster: &Cluster| cluster.nodes[&node].replicas.get(shard).unwrap().state().unwrap().time().0;
+    let before = noted(&cluster);
+    cluster.run_ticks(400);
+    assert_eq!(noted(&cluster), before, "a key with an hour left needs a note only once a minute");
+    stop(&mut cluster, &[node]);
+    while !cluster.nodes[&node].is_idle() {
+        cluster.run_ticks(1);
+    }
+    assert!(noted(&cluster) >= before + 20_000_000);
+}

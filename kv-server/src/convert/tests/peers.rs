@@ -15,13 +15,13 @@ use kv_core::{
     level::Level,
     log::record::{EntryKind, LogEntry},
     message::{
-        ClaimedLeadership, Heartbeat, LeadershipRound, MARKS_TOLD_MAX, MarkDigest, MarkReport, PeerMessage,
+        ClaimedLeadership, Heartbeat, LeadershipRound, MARKS_TOLD_MAX, MarkDigest, MarkReport, PeerMessage, TimeReport,
         RaftMessage, RaftMessageKind, SnapshotMark,
     },
     planner::{DiskUsage, ShardSize},
     shard_map::{MapChanges, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, Split, Standing},
     types::{
-        Digest, Durability, Epoch, Incarnation, LogIndex, MapVersion, NodeId, Position, ReplicaId, ShardId, Term,
+        Digest, Durability, Epoch, Incarnation, LogIndex, LogTime, MapVersion, NodeId, Position, ReplicaId, ShardId, Term,
         UserId,
     },
     users::{Rights, TokenHash, User, UserChange, Users},
@@ -36,7 +36,7 @@ use super::{
 };
 
 /// Number of kinds of [`PeerMessage`].
-pub(super) const KINDS: usize = 23;
+pub(super) const KINDS: usize = 24;
 
 /// Number of a message's kind, below [`KINDS`]. A new kind does not compile here until it is added, and it must be
 /// added to [`message`] too.
@@ -65,6 +65,7 @@ fn number(message: &PeerMessage) -> usize {
         PeerMessage::UsersTell { .. } => 20,
         PeerMessage::Step { .. } => 21,
         PeerMessage::StepAnswer { .. } => 22,
+        PeerMessage::Time { .. } => 23,
     }
 }
 
@@ -189,6 +190,10 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
         }
         21 => PeerMessage::Step { shard, number: number_of(random), step: Box::new(steps::step(random)) },
         22 => PeerMessage::StepAnswer { number: number_of(random), result: Box::new(steps::result(random)) },
+        23 => {
+            let (time, applied) = (LogTime(number_of(random)), LogIndex(number_of(random)));
+            PeerMessage::Time { shard, report: TimeReport { time, applied, wants_answer: random.bool() } }
+        }
         _ => PeerMessage::Unheard { nodes: (0..random.usize(..4)).map(|_| NodeId(number_of(random))).collect() },
     }
 }

@@ -136,6 +136,8 @@ pub(crate) const IN_DATA: &[(&str, &str)] = &[
     ("GE4", "a deposed leader keeps its estimate of the time, and expires keys by it later"),
     ("GE5", "a write with a time to live brings no time with it"),
     ("GE6", "a new leader counts the shard's time anew from the last entry"),
+    ("GE13", "a replica that has just started does not ask the others for the shard's time"),
+    ("GE14", "a replica takes an estimate of the shard's time that counts from another entry"),
     ("GE7", "the shard's time follows a clock that jumps"),
     ("GE8", "all keys that are due go in one entry"),
     ("GE9", "a state that is loaded forgets that keys have deadlines"),
@@ -223,7 +225,7 @@ pub(crate) const UNDER_LOAD: &[&str] = &["B42"];
 pub(crate) const IN_RECOVERIES: &[&str] = &["L1", "L2", "GD11", "N1", "N2", "N3", "N4"];
 
 /// Bugs that break only a limit on time or work, or need much data.
-pub(crate) const IN_LIMITS: &[&str] = &["GC12", "GD5", "GD12", "GE4", "GE6", "GE8", "GF5", "GF7", "T6"];
+pub(crate) const IN_LIMITS: &[&str] = &["GC12", "GD5", "GD12", "GE4", "GE6", "GE8", "GE13", "GE14", "GF5", "GF7", "T6"];
 
 /// Bugs of the catalogue that can't be planted yet, each with the reason.
 pub(crate) const LEFT_OUT: &[(&str, &str, &str)] = &[(

@@ -164,6 +164,7 @@ fn level_needed(message: &PeerMessage) -> Level {
         PeerMessage::SnapshotOffer { message: Some(message), .. } => level_of_raft(message),
         PeerMessage::MapTell(map) if map.members != Members::default() => Level::MEMBERS,
         PeerMessage::ClusterTell(command) => command.level(),
+        PeerMessage::Time { .. } => Level::GENERATIONS,
         PeerMessage::MapChanges(_)
         | PeerMessage::DiskUsage(_)
         | PeerMessage::UsersVersion(_)

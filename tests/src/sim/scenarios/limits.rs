@@ -26,6 +26,8 @@ const SCENARIOS: &[Scenario] = &[
     ("a deposed leader is ahead of the shard's time", usual, expiry::deposed_leader),
     ("many keys are due at once", usual, expiry::many_at_once),
     ("transactions lock two keys in opposite orders", transactions::two_shards, transactions::opposite_orders),
+    ("one node after the other crashes while a key has a deadline", usual, expiry::restarts_in_turn),
+    ("transactions that only read meet a writer", transactions::two_shards, transactions::readers_give_way),
 ];
 
 /// So many seeds in a row play each scenario once.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use kv_core::{
     command::{Action, Mutation, Transaction},
     io::Operation,
+    level::Level,
     range::KeyRange,
-    state::NOTE_MICROS,
     types::{NodeId, Ttl, Value},
     watch::EventKind,
 };
@@ -50,10 +50,16 @@ fn transfer(stage: &mut Stage, to: usize) -> Reached {
     stage.until("the leadership has moved", |world| world.leader_of(SHARD) == Some(to))
 }
 
+/// Writes a key for whose sake the time is noted only every 8 s, and returns when it is due.
+fn write_lasting(stage: &mut Stage) -> Result<u64, &'static str> {
+    stage.until("the shard has level 3", |world| world.observer.level(SHARD) >= Some(Level::GENERATIONS))?;
+    write_timed(stage, 0, 250)
+}
+
 /// An election does not give a key its time again.
 pub(crate) fn election(stage: &mut Stage) -> Reached {
-    let due = write_timed(stage, 0, 30)?;
-    stage.pass(20 * SECOND);
+    let due = write_lasting(stage)?;
+    stage.pass(6 * SECOND);
     let leader = leader(stage)?;
     stage.world.stop(leader, true, "loses power");
     judge_gone_at(stage, due + 2 * SECOND);
@@ -72,27 +78,47 @@ pub(crate) fn hand_over(stage: &mut Stage) -> Reached {
     Ok(())
 }
 
-/// A restart of all nodes costs less than the time between two notes.
+/// Both followers restart in turn, and then the leader does, again and again. So each new leader has just started. A majority is up
+/// throughout, and no time is lost. Every second leader is back before the others miss it.
+pub(crate) fn restarts_in_turn(stage: &mut Stage) -> Reached {
+    let due = write_lasting(stage)?;
+    for round in 0..6 {
+        stage.pass(2 * SECOND);
+        stage.until("the shard has a leader", |world| world.leader_of(SHARD).is_some())?;
+        let leader = leader(stage)?;
+        for step in 1..=3 {
+            let node = (leader + step) % 3;
+            stage.world.stop(node, true, "loses power");
+            stage.world.schedule_start(node, if step == 3 && round % 2 == 0 { SECOND } else { SECOND / 100 });
+            stage.pass(3 * SECOND / 2);
+        }
+    }
+    judge_gone_at(stage, due + SECOND);
+    Ok(())
+}
+
+/// A crash of all nodes costs a key the time for which they are down, and a thirtieth of what it has left.
 pub(crate) fn restart_of_all(stage: &mut Stage) -> Reached {
-    let due = write_timed(stage, 0, 200)?;
-    stage.pass(170 * SECOND);
+    let due = write_timed(stage, 0, 60)?;
+    stage.pass(29 * SECOND);
     (0..3).for_each(|node| restart(stage, node));
-    judge_gone_at(stage, due + NOTE_MICROS);
+    judge_gone_at(stage, due + 4 * SECOND);
     Ok(())
 }
 
 /// The followers restart while the leader is paused, so the shard's time falls behind the leader's estimate. Then a key gets
 /// a deadline, and the old leader leads again. Its old estimate must not make that key go early.
 pub(crate) fn deposed_leader(stage: &mut Stage) -> Reached {
-    write_timed(stage, 0, 40)?;
-    stage.pass(30 * SECOND);
+    let first_due = write_lasting(stage)?;
+    stage.pass(6 * SECOND);
     let old = leader(stage)?;
     stage.world.machines[old].paused_until = stage.world.now + 4 * SECOND;
     (0..3).filter(|node| *node != old).for_each(|node| restart(stage, node));
-    stage.pass(5 * SECOND);
+    stage.pass(3 * SECOND);
     let due = write_timed(stage, 1, 45)?;
+    stage.pass(2 * SECOND);
     transfer(stage, old)?;
-    judge_gone_at(stage, due + 2 * SECOND);
+    judge_gone_at(stage, due.max(first_due + 8 * SECOND) + 2 * SECOND);
     Ok(())
 }
 
