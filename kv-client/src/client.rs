@@ -165,6 +165,9 @@ impl Client {
     /// The closure returns any value that [`Client::put`] takes, or a [`Next`], which can also delete the key or keep
     /// it as it is. For a closure that can fail, use [`Client::try_update`]. If the closure panics, nothing is written.
     ///
+    /// The new value makes a key with a deadline permanent, as a put does. [`Update::keep_ttl`] keeps the deadline, and
+    /// [`Update::ttl`] sets a new one.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
     /// # let client = kv_client::testing::MemoryKv::new().client();

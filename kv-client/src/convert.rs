@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kv_core::{
-    command::{Action, Condition},
+    command::{Action, Condition, explain_older_refusal},
     error::{Error as CoreError, ErrorKind as CoreKind},
     level::Level,
     shard_map::{Arc, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, ShardRow, Split, Standing},
@@ -73,21 +73,23 @@ fn write_operation(write: &Write, session: Option<v1::SessionStamp>) -> v1::op::
         };
         v1::PutRequest { key, value: value.as_bytes().clone(), return_previous, durability, session, condition }
     };
+    let ttl_ms = write.action.ttl().map_or(0, Ttl::millis);
     match &write.action {
         Action::Put(value) => v1::op::Operation::Put(put(key, value)),
-        Action::PutWithTtl(value, ttl) => {
-            v1::op::Operation::PutWithTtl(v1::PutWithTtlRequest { put: Some(put(key, value)), ttl_ms: ttl.millis() })
+        Action::PutWithTtl(value, _) | Action::PutKeepingTtl(value) => {
+            v1::op::Operation::PutWithTtl(v1::PutWithTtlRequest {
+                put: Some(put(key, value)),
+                ttl_ms,
+                keep_ttl: ttl_ms == 0,
+            })
         }
-        Action::Renew(ttl) => {
+        Action::Renew(_) | Action::Persist => {
             let if_revision = if let Condition::RevisionIs(revision) = write.condition { revision.0 } else { 0 };
-            v1::op::Operation::Renew(v1::RenewRequest { key, ttl_ms: ttl.millis(), if_revision, session })
+            v1::op::Operation::Renew(v1::RenewRequest { key, ttl_ms, if_revision, session, remove_ttl: ttl_ms == 0 })
         }
-        Action::Increment(by, ttl) => v1::op::Operation::Increment(v1::IncrementRequest {
-            key,
-            by: *by,
-            ttl_ms: ttl.map_or(0, Ttl::millis),
-            session,
-        }),
+        Action::Increment(by, _) => {
+            v1::op::Operation::Increment(v1::IncrementRequest { key, by: *by, ttl_ms, session })
+        }
         Action::Delete => {
             use v1::delete_request::Condition as Wire;
             let condition = match write.condition {
@@ -107,7 +109,8 @@ fn write_operation(write: &Write, session: Option<v1::SessionStamp>) -> v1::op::
 pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> Result<Answer, CoreError> {
     use v1::result::Result as Wire;
     match (asked, result) {
-        (_, Some(Wire::Error(detail))) => Err(error(detail)),
+        // The client has checked keys and times itself.
+        (_, Some(Wire::Error(detail))) => Err(explain_older_refusal(error(detail))),
         (Operation::Get { .. }, Some(Wire::Get(response))) => Ok(Answer::Read(Read {
             entry: response.entry.map(entry),
             revision: Revision(response.revision),

@@ -42,7 +42,16 @@ impl Client {
     /// # Errors
     /// `Conflict` if the key is absent; otherwise as [`Client::put`].
     pub fn renew(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Renew {
-        Renew { client: self.clone(), key: key_of(key.as_ref()), ttl, revision: None, deadline: None }
+        Renew { client: self.clone(), key: key_of(key.as_ref()), ttl: Some(ttl), revision: None, deadline: None }
+    }
+
+    /// Removes a key's deadline, so that it lives for ever. Its value and its revision stay, so watches are not told. The write
+    /// is always sync. The cluster must have level 3.
+    ///
+    /// # Errors
+    /// As [`Client::renew`].
+    pub fn remove_ttl(&self, key: impl AsRef<[u8]>) -> Renew {
+        Renew { client: self.clone(), key: key_of(key.as_ref()), ttl: None, revision: None, deadline: None }
     }
 
     /// Adds to the number that a key holds, and returns the sum. A number is the shortest decimal text of an `i64`, and an
@@ -104,13 +113,13 @@ impl IntoFuture for GetTtl {
     }
 }
 
-/// A new time to live for one key; made by [`Client::renew`].
+/// A new time to live for one key, or none; made by [`Client::renew`] and [`Client::remove_ttl`].
 #[derive(Debug)]
 #[must_use = "nothing is written until it is awaited"]
 pub struct Renew {
     client: Client,
     key: Result<Key>,
-    ttl: Duration,
+    ttl: Option<Duration>,
     revision: Option<Revision>,
     deadline: Option<Duration>,
 }
@@ -141,7 +150,8 @@ impl IntoFuture for Renew {
                 return Err(Error::not_applied(ErrorKind::Invalid, message));
             }
             let condition = self.revision.map_or(Condition::Always, Condition::RevisionIs);
-            let operation = sync_write(self.key?, Action::Renew(ttl_of(self.ttl)?), condition);
+            let action = self.ttl.map(ttl_of).transpose()?.map_or(Action::Persist, Action::Renew);
+            let operation = sync_write(self.key?, action, condition);
             match self.client.run(operation, self.deadline).await? {
                 Answer::Receipt(receipt) => Ok(receipt),
                 other => Err(misfit(&other)),

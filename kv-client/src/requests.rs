@@ -152,13 +152,20 @@ impl Put {
 
     /// Lets the key expire after this time: 1 millisecond to 100 years, rounded up to milliseconds. The key is never gone
     /// early, and is gone within 2 seconds of its time while its shard has a leader. A later put without a time to live makes
-    /// it permanent again.
+    /// it permanent again, unless it has [`keep_ttl`](Self::keep_ttl).
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.write = self.write.and_then(|write| {
             let value = write.action.value().cloned().unwrap_or_default();
             Ok(Write { action: Action::PutWithTtl(value, ttl_of(ttl)?), ..write })
         });
         self
+    }
+
+    /// Keeps the key's deadline. A key that has none lives for ever, and so does one that is absent or has just expired:
+    /// [`if_revision`](Self::if_revision) rules that out. Of this and [`ttl`](Self::ttl), the last one counts. The cluster must
+    /// have level 3; otherwise the put fails and writes nothing.
+    pub fn keep_ttl(self) -> Self {
+        self.with(|write| write.action = Action::PutKeepingTtl(write.action.value().cloned().unwrap_or_default()))
     }
 }
 

@@ -43,12 +43,22 @@ impl<T: Into<Bytes>> From<T> for Next {
 
 /// A change that depends on the key's current entry; made by [`Client::update`] and [`Client::try_update`]. `E` is the
 /// type of its error.
+///
+/// The new value is written like a put: the key becomes permanent, unless [`ttl`](Self::ttl) or [`keep_ttl`](Self::keep_ttl) is set.
 #[must_use = "nothing is read or written until it is awaited"]
 pub struct Update<'a, E = Error> {
     client: Client,
     key: Bytes,
     decide: Decide<'a, E>,
     deadline: Option<Duration>,
+    expiry: Expiry,
+}
+
+/// The deadline that a new value gets.
+#[derive(Clone, Copy, Default)]
+struct Expiry {
+    ttl: Option<Duration>,
+    keeps: bool,
 }
 
 type Result<T, E = Error> = std::result::Result<T, E>;
@@ -57,7 +67,21 @@ type Decide<'a, E> = Box<dyn FnMut(Option<&Entry>) -> Result<Next, E> + Send + '
 
 impl<'a, E: From<Error>> Update<'a, E> {
     pub(crate) fn new(client: Client, key: &[u8], decide: Decide<'a, E>) -> Self {
-        Self { client, key: Bytes::copy_from_slice(key), decide, deadline: None }
+        Self { client, key: Bytes::copy_from_slice(key), decide, deadline: None, expiry: Expiry::default() }
+    }
+
+    /// Gives a new value this time to live, as [`Put::ttl`](crate::Put::ttl) does. Together with [`keep_ttl`](Self::keep_ttl)
+    /// it is only for a key that is new.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.expiry.ttl = Some(ttl);
+        self
+    }
+
+    /// Lets a key that exists keep its deadline, as [`Put::keep_ttl`](crate::Put::keep_ttl) does. If the key expires meanwhile,
+    /// the closure runs again and sees it absent.
+    pub fn keep_ttl(mut self) -> Self {
+        self.expiry.keeps = true;
+        self
     }
 
     /// Sets the deadline of the whole update, with all its rounds.
@@ -67,7 +91,7 @@ impl<'a, E: From<Error>> Update<'a, E> {
     }
 
     async fn run(self) -> Result<Option<Entry>, E> {
-        let Self { client, key, mut decide, deadline } = self;
+        let Self { client, key, mut decide, deadline, expiry } = self;
         let deadline = deadline.unwrap_or(client.deadline());
         let began = Instant::now();
         let left = || deadline.saturating_sub(began.elapsed());
@@ -78,7 +102,7 @@ impl<'a, E: From<Error>> Update<'a, E> {
         let (mut rounds, mut conflicts) = (Rounds::within(left()), 0);
         loop {
             let next = decide(held.as_ref())?;
-            let conflict = match write(&client, &key, next, held, conflicts > 0, left()).await {
+            let conflict = match write(&client, &key, (next, expiry), held, conflicts > 0, left()).await {
                 Ok(holds) => return Ok(holds),
                 Err(error) if error.kind() == ErrorKind::Conflict => error,
                 Err(error) => return Err(error.into()),
@@ -102,7 +126,7 @@ impl<'a, E: From<Error>> Update<'a, E> {
 async fn write(
     client: &Client,
     key: &[u8],
-    next: Next,
+    (next, expiry): (Next, Expiry),
     held: Option<Entry>,
     is_contended: bool,
     deadline: Duration,
@@ -113,7 +137,12 @@ async fn write(
         Next::Delete if held.is_none() => Ok(None),
         Next::Delete => settle(client.delete(key), revision, is_contended, deadline).await.map(|_receipt| None),
         Next::Put(value) => {
-            let receipt = settle(client.put(key, value.clone()), revision, is_contended, deadline).await?;
+            let put = match (client.put(key, value.clone()), expiry.ttl) {
+                (put, _) if expiry.keeps && held.is_some() => put.keep_ttl(),
+                (put, Some(ttl)) => put.ttl(ttl),
+                (put, None) => put,
+            };
+            let receipt = settle(put, revision, is_contended, deadline).await?;
             let revision = receipt.revision.ok_or_else(|| {
                 Error::not_applied(ErrorKind::Internal, "a sync write was answered before it was decided")
                     .with_outcome(Outcome::Unknown)

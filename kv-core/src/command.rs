@@ -12,22 +12,24 @@ use bytes::Bytes;
 
 #[cfg(feature = "node")]
 pub(crate) use self::encoding::{begins_with_time, encode_commands};
+pub use self::{
+    cluster::{ClusterCommand, ClusterOutcome, Newcomer, NotChanged},
+    encoding::{BATCH_COMMANDS_MAX, decode_batch, encode_batch, encoded_bytes_about, level_of},
+    transaction::{Lifetime, Mutation, Transacted, Transaction},
+};
 use self::{
     steps::{Step, StepAnswer, Stepped},
     transaction::TRANSACTION_BYTES_MAX,
 };
-pub use self::{
-    cluster::{ClusterCommand, ClusterOutcome, Newcomer, NotChanged},
-    encoding::{BATCH_COMMANDS_MAX, decode_batch, encode_batch, encoded_bytes_about, level_of},
-    transaction::{Mutation, Transacted, Transaction},
-};
 use crate::{
     counter::NotCounted,
+    error::{Error, ErrorKind},
     leap::Leap,
     level::Level,
     shard_map::{NodeDescription, Split},
     types::{
-        Entry, Generation, Key, LogIndex, LogTime, Position, Revision, Sequence, SessionId, ShardId, Ttl, UserId, VALUE_BYTES_MAX, Value,
+        Entry, Generation, Key, LogIndex, LogTime, Position, Revision, Sequence, SessionId, ShardId, Ttl, UserId,
+        VALUE_BYTES_MAX, Value,
     },
 };
 
@@ -87,9 +89,9 @@ impl Command {
             Self::Write(write) if write.owner().is_some() => write.action.level().max(Level::MEMBERS),
             Self::Write(write) => write.action.level(),
             Self::OpenSession(UserId::NOBODY) | Self::DescribeNode(_) | Self::Mark => Level::FIRST,
+            Self::Transact(transaction) => transaction.level(),
+            Self::Step(step) => step.level(),
             Self::OpenSession(_)
-            | Self::Transact(_)
-            | Self::Step(_)
             | Self::Time(_)
             | Self::Expire(_)
             | Self::Split(_)
@@ -129,9 +131,12 @@ impl Command {
     #[must_use]
     #[inline]
     pub fn held_bytes_max(&self) -> usize {
-        let of_reads = |transaction: &Transaction| (transaction.reads.len() * VALUE_BYTES_MAX).min(TRANSACTION_BYTES_MAX);
+        let of_reads =
+            |transaction: &Transaction| (transaction.reads.len() * VALUE_BYTES_MAX).min(TRANSACTION_BYTES_MAX);
         match self {
-            Self::Write(Write { return_previous: true, .. } | Write { action: Action::Renew(_), .. }) => VALUE_BYTES_MAX,
+            Self::Write(
+                Write { return_previous: true, .. } | Write { action: Action::Renew(_) | Action::Persist, .. },
+            ) => VALUE_BYTES_MAX,
             Self::Transact(transaction) => of_reads(transaction),
             Self::Step(step) => step.transaction().map_or(0, of_reads),
             _ => 0,
@@ -178,6 +183,10 @@ pub enum Action {
     PutWithTtl(Value, Ttl),
     /// Gives the key a new deadline. Its value and its revision stay. An absent key is a conflict.
     Renew(Ttl),
+    /// Sets the value, and keeps the key's deadline. A key that has none, or is new, lives for ever.
+    PutKeepingTtl(Value),
+    /// Removes the key's deadline. Its value and its revision stay. An absent key is a conflict.
+    Persist,
     /// Adds to the key's number. The key keeps its deadline; a new key gets this time to live.
     Increment(i64, Option<Ttl>),
 }
@@ -187,8 +196,8 @@ impl Action {
     #[must_use]
     pub fn value(&self) -> Option<&Value> {
         match self {
-            Self::Put(value) | Self::PutWithTtl(value, _) => Some(value),
-            Self::Delete | Self::Renew(_) | Self::Increment(..) => None,
+            Self::Put(value) | Self::PutWithTtl(value, _) | Self::PutKeepingTtl(value) => Some(value),
+            Self::Delete | Self::Renew(_) | Self::Persist | Self::Increment(..) => None,
         }
     }
 
@@ -198,20 +207,25 @@ impl Action {
         match self {
             Self::PutWithTtl(_, ttl) | Self::Renew(ttl) => Some(*ttl),
             Self::Increment(_, ttl) => *ttl,
-            Self::Put(_) | Self::Delete => None,
+            Self::Put(_) | Self::Delete | Self::PutKeepingTtl(_) | Self::Persist => None,
         }
     }
 
     /// Whether its outcome depends on the key's entry, so that it can't be async.
     #[must_use]
     pub fn has_result(&self) -> bool {
-        matches!(self, Self::Renew(_) | Self::Increment(..))
+        matches!(self, Self::Renew(_) | Self::Persist | Self::Increment(..))
     }
 
     /// The level that a build needs to read it.
     #[must_use]
+    #[inline]
     pub fn level(&self) -> Level {
-        if self.is_extended() { Level::MEMBERS } else { Level::FIRST }
+        match self {
+            Self::Put(_) | Self::Delete => Level::FIRST,
+            Self::PutWithTtl(..) | Self::Renew(_) | Self::Increment(..) => Level::MEMBERS,
+            Self::PutKeepingTtl(_) | Self::Persist => Level::GENERATIONS,
+        }
     }
 
     /// Whether it is more than a plain put or delete.
@@ -219,6 +233,19 @@ impl Action {
     pub fn is_extended(&self) -> bool {
         !matches!(self, Self::Put(_) | Self::Delete)
     }
+}
+
+/// Rewords the refusal by which a node of release 0.1.1 answers a correct request that keeps or removes a deadline. Such a
+/// request is encoded so that it looks wrong to that node, which would otherwise ignore the new field.
+#[must_use]
+pub fn explain_older_refusal(error: Error) -> Error {
+    let is_older =
+        ["a time to live is between", "the key is empty"].iter().any(|text| error.message().starts_with(text));
+    if error.kind() != ErrorKind::Invalid || !is_older {
+        return error;
+    }
+    Error::invalid("a node runs an older version that can't keep or remove a deadline; upgrade all nodes first")
+        .with_outcome(error.outcome())
 }
 
 /// The condition of a write, which is checked when it is applied.

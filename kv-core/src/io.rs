@@ -197,7 +197,8 @@ impl Operation {
     pub fn level(&self) -> Level {
         match self {
             Self::Write { write, .. } => write.action.level(),
-            Self::Transact(_) | Self::Step(_) => Level::MEMBERS,
+            Self::Transact(transaction) => transaction.level(),
+            Self::Step(step) => step.level(),
             _ => Level::FIRST,
         }
     }

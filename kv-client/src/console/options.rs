@@ -79,16 +79,19 @@ impl Scan {
     }
 }
 
-/// Shows or sets the time to live of a key.
+/// Shows, sets or removes the time to live of a key.
 #[derive(Clone, Debug, PartialEq, Eq, clap::Args)]
 pub struct Ttl {
     /// The key
     pub key: OsString,
     /// Give the key this time to live, counted from now; its value and its revision stay
-    #[arg(long, value_name = "DURATION", value_parser = super::ttl)]
+    #[arg(long, value_name = "DURATION", value_parser = super::ttl, group = "change")]
     pub set: Option<Duration>,
-    /// Set it only if the key is at this revision
-    #[arg(long, value_name = "REVISION", requires = "set", value_parser = clap::value_parser!(u64).range(1..))]
+    /// Remove the key's deadline, so that it stays; its value and its revision stay too
+    #[arg(long, group = "change")]
+    pub remove: bool,
+    /// Change it only if the key is at this revision
+    #[arg(long, value_name = "REVISION", requires = "change", value_parser = clap::value_parser!(u64).range(1..))]
     pub if_revision: Option<u64>,
 }
 
@@ -96,16 +99,19 @@ impl Ttl {
     /// The key's revision and the time that it has left afterwards; `None` if it is absent.
     ///
     /// # Errors
-    /// Those of [`Client::ttl`] or [`Client::renew`].
+    /// Those of [`Client::ttl`], [`Client::renew`] or [`Client::remove_ttl`].
     pub async fn run(&self, client: &Client) -> Result<Option<(Revision, Option<Duration>)>> {
         let key = self.key.as_encoded_bytes();
-        let Some(time) = self.set else { return Ok(client.ttl(key).await?.map(|entry| (entry.revision, entry.ttl))) };
-        let mut renew = client.renew(key, time);
+        let mut renew = match self.set {
+            Some(time) => client.renew(key, time),
+            None if self.remove => client.remove_ttl(key),
+            None => return Ok(client.ttl(key).await?.map(|entry| (entry.revision, entry.ttl))),
+        };
         if let Some(revision) = self.if_revision {
             renew = renew.if_revision(Revision(revision));
         }
         match renew.await {
-            Ok(receipt) => Ok(Some((receipt.revision.unwrap_or_default(), Some(time)))),
+            Ok(receipt) => Ok(Some((receipt.revision.unwrap_or_default(), self.set))),
             Err(error) if error.kind() == crate::ErrorKind::Conflict && error.current().is_none() => Ok(None),
             Err(error) => Err(error),
         }

@@ -4,7 +4,7 @@
 //! require KEY REVISION
 //! require-absent KEY
 //! get KEY
-//! put KEY VALUE [--ttl DURATION]
+//! put KEY VALUE [--ttl DURATION | --keep-ttl]
 //! del KEY
 //! ```
 
@@ -20,7 +20,7 @@ use crate::{Committed, Entry, Revision, Transaction};
 
 /// The forms of all statements.
 pub const FORMS: [&str; 5] =
-    ["require KEY REVISION", "require-absent KEY", "get KEY", "put KEY VALUE [--ttl DURATION]", "del KEY"];
+    ["require KEY REVISION", "require-absent KEY", "get KEY", "put KEY VALUE [--ttl DURATION | --keep-ttl]", "del KEY"];
 
 /// One part of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +38,8 @@ pub enum Verb {
     Get,
     /// Writes a value, with a time to live.
     Put(Vec<u8>, Option<Duration>),
+    /// Writes a value, and keeps the key's deadline.
+    PutKeepingTtl(Vec<u8>),
     /// Deletes the key.
     Delete,
 }
@@ -49,7 +51,7 @@ impl Statement {
     /// If the key or the value is out of bounds.
     pub fn new(key: Vec<u8>, verb: Verb) -> Result<Self, String> {
         let refused = |error: kv_core::error::Error| error.message().to_owned();
-        if let Verb::Put(value, _) = &verb {
+        if let Verb::Put(value, _) | Verb::PutKeepingTtl(value) = &verb {
             Value::new(value.clone()).map_err(refused)?;
         }
         Ok(Self { key: Key::new(key).map_err(refused)?, verb })
@@ -68,6 +70,11 @@ impl Statement {
         let name = shown(&first.bytes[..first.bytes.len().min(32)]);
         let form = form(&name)?;
         let ttl = if form.starts_with("put") { take_ttl(&mut words)? } else { None };
+        let is_keep = |word: &mut Word| form.starts_with("put") && word.bare() == Some("--keep-ttl");
+        let keeps = words.extract_if(.., is_keep).count() > 0;
+        if keeps && ttl.is_some() {
+            return Err("there are both --ttl and --keep-ttl; remove one".to_owned());
+        }
         let wanted = form.split(' ').take_while(|word| !word.starts_with('[')).count();
         if let Some(option) = words.iter().filter_map(Word::bare).find(|word| word.starts_with("--")) {
             return Err(format!("{option} is no option here; write `{form}`, or put the word in quotes"));
@@ -88,6 +95,7 @@ impl Statement {
             Some("require") => Verb::Require(revision(&last)?),
             Some("require-absent") => Verb::Require(Revision(0)),
             Some("get") => Verb::Get,
+            Some("put") if keeps => Verb::PutKeepingTtl(last),
             Some("put") => Verb::Put(last, ttl),
             _ => Verb::Delete,
         };
@@ -158,6 +166,7 @@ pub fn transaction(statements: &[Statement]) -> Transaction {
             Verb::Get => transaction.get(key),
             Verb::Put(value, None) => transaction.put(key, value.clone()),
             Verb::Put(value, Some(ttl)) => transaction.put_with_ttl(key, value.clone(), *ttl),
+            Verb::PutKeepingTtl(value) => transaction.put_keeping_ttl(key, value.clone()),
             Verb::Delete => transaction.delete(key),
         }
     })
@@ -197,7 +206,7 @@ pub fn results<'a>(statements: &'a [Statement], committed: &'a Committed) -> Vec
     let done = |statement: &'a Statement| {
         let (name, revision, value) = match statement.verb {
             Verb::Require(_) => return None,
-            Verb::Put(..) => ("put", revisions.next(), None),
+            Verb::Put(..) | Verb::PutKeepingTtl(_) => ("put", revisions.next(), None),
             Verb::Delete => ("del", revisions.next(), None),
             Verb::Get => match reads.next() {
                 Some(Some(Entry { revision, value })) => ("get", Some(*revision), Some(&value[..])),
@@ -226,6 +235,8 @@ mod tests {
             ("put k 'Issue #12' #why", put(b"Issue #12", None)),
             ("put k v --ttl 5 #why", put(b"v", Some(5))),
             ("require k 7 #why", Verb::Require(Revision(7))),
+            ("put k v --keep-ttl", Verb::PutKeepingTtl(b"v".to_vec())),
+            ("put k '--keep-ttl'", put(b"--keep-ttl", None)),
             ("put k -5", put(b"-5", None)),
             ("put k '--ttl'", put(b"--ttl", None)),
             ("put k \"a \\xff;\" --ttl 1m30s", put(b"a \xff;", Some(90))),
@@ -254,6 +265,8 @@ mod tests {
             ("put k v --ttl", "a time must follow"),
             ("put k v --ttl 0", "--ttl 0: "),
             ("put k v --ttl 1 --ttl 2", "twice"),
+            ("put k v --ttl 1 --keep-ttl", "both"),
+            ("del k --keep-ttl", "--keep-ttl is no option"),
             ("del k --ttl 5", "--ttl is no option"),
             ("require k paid", "not its value"),
             ("require k -1", "no revision"),

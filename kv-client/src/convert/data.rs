@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use kv_core::{
-    command::{Mutation, Transacted, Transaction},
+    command::{Lifetime, Mutation, Transacted, Transaction},
     error::{Error as CoreError, Outcome},
     range::KeyRange,
     scan::{Found, Page, PageRequest},
@@ -65,11 +65,15 @@ fn optional_entry(told: Option<v1::Entry>) -> Option<Option<Entry>> {
 pub(super) fn transact_request(transaction: &Transaction, session: Option<v1::SessionStamp>) -> v1::TransactRequest {
     let requirement =
         |(key, revision): &(Key, Revision)| v1::Requirement { key: key.as_bytes().clone(), revision: revision.0 };
-    let mutation = |Mutation { key, put }: &Mutation| v1::Mutation {
-        key: key.as_bytes().clone(),
-        value: put.as_ref().map(|(value, _)| value.as_bytes().clone()).unwrap_or_default(),
-        delete: put.is_none(),
-        ttl_ms: put.as_ref().and_then(|(_, ttl)| *ttl).map_or(0, Ttl::millis),
+    let mutation = |Mutation { key, put }: &Mutation| {
+        let (key, rest) = (key.as_bytes().clone(), v1::Mutation::default());
+        match put.as_ref().map(|(value, lifetime)| (value.as_bytes().clone(), *lifetime)) {
+            None => v1::Mutation { key, delete: true, ..rest },
+            Some((value, Lifetime::Kept)) => v1::Mutation { key_keeping_ttl: key, value, ..rest },
+            Some((value, lifetime)) => {
+                v1::Mutation { key, value, ttl_ms: lifetime.ttl().map_or(0, Ttl::millis), ..rest }
+            }
+        }
     };
     v1::TransactRequest {
         requirements: transaction.requirements.iter().map(requirement).collect(),

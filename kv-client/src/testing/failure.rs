@@ -70,9 +70,9 @@ impl Target<'_> {
         match self {
             Self::Operation(Operation::Get { .. } | Operation::GetTtl { .. }) => Which::Gets,
             Self::Operation(Operation::Write(Write { action, .. })) => match action {
-                Action::Put(_) | Action::PutWithTtl(..) => Which::Puts,
+                Action::Put(_) | Action::PutWithTtl(..) | Action::PutKeepingTtl(_) => Which::Puts,
                 Action::Delete => Which::Deletes,
-                Action::Renew(_) => Which::Renewals,
+                Action::Renew(_) | Action::Persist => Which::Renewals,
                 Action::Increment(..) => Which::Increments,
             },
             Self::Operation(Operation::Transact(_)) => Which::Transactions,

@@ -10,7 +10,7 @@ use std::{
 };
 
 use kv_core::{
-    command::{Action, Condition, Transacted, Transaction, transaction::TRANSACTION_BYTES_MAX},
+    command::{Action, Condition, Lifetime, Transacted, Transaction, transaction::TRANSACTION_BYTES_MAX},
     counter,
     error::Error as CoreError,
     range::{KeyRange, successor},
@@ -133,14 +133,15 @@ impl Store {
             Condition::Absent => held.is_none(),
             Condition::RevisionIs(revision) => current == revision,
         };
-        if !holds || (held.is_none() && matches!(action, Action::Renew(_))) {
+        if !holds || (held.is_none() && matches!(action, Action::Renew(_) | Action::Persist)) {
             return Err(Error::from(CoreError::conflict(current)).with_current_entry(held.filter(|_| return_previous)));
         }
         let deadline = self.deadline(action.ttl());
         let revision = match action {
             Action::Put(value) | Action::PutWithTtl(value, _) => self.put(key, value, deadline),
             Action::Delete => self.remove(key, EventKind::Delete),
-            Action::Renew(_) => {
+            Action::PutKeepingTtl(value) => self.put_keeping_ttl(key, value),
+            Action::Renew(_) | Action::Persist => {
                 if let Some(held) = self.take(&key) {
                     self.hold(Held { deadline, ..held });
                 }
@@ -175,7 +176,8 @@ impl Store {
             return Err(Transaction::too_large().into());
         }
         let revisions = transaction.mutations.into_iter().map(|mutation| match mutation.put {
-            Some((value, ttl)) => self.put(mutation.key, value, self.deadline(ttl)),
+            Some((value, Lifetime::Kept)) => self.put_keeping_ttl(mutation.key, value),
+            Some((value, lifetime)) => self.put(mutation.key, value, self.deadline(lifetime.ttl())),
             None => self.remove(mutation.key, EventKind::Delete),
         });
         Ok(Transacted::Committed { revisions: revisions.collect(), reads: Some(reads) })
@@ -186,6 +188,11 @@ impl Store {
         let revision = self.record(EventKind::Put, key.clone(), value.clone());
         self.hold(Held { key, entry: types::Entry { revision, value }, deadline });
         revision
+    }
+
+    fn put_keeping_ttl(&mut self, key: Key, value: Value) -> Revision {
+        let deadline = self.held(&key).and_then(|held| held.deadline);
+        self.put(key, value, deadline)
     }
 
     fn remove(&mut self, key: Key, kind: EventKind) -> Revision {

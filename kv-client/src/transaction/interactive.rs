@@ -15,7 +15,10 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future::BoxFuture};
-use kv_core::{command::transaction::TRANSACTION_KEYS_MAX, types::Key};
+use kv_core::{
+    command::{Lifetime, transaction::TRANSACTION_KEYS_MAX},
+    types::Key,
+};
 use tokio::time::Instant;
 
 use super::{Transaction, mutation};
@@ -23,6 +26,7 @@ use crate::{
     Client, LockGuard,
     client::TIMEOUT_MAX,
     error::{Error, ErrorKind, Outcome},
+    expiry::ttl_of,
     requests::key_of,
     rounds::Rounds,
     types::{Consistency, Entry, Revision},
@@ -213,14 +217,23 @@ impl Txn {
         Ok(notes.reads.entry(key).or_insert(entry).clone())
     }
 
-    /// Writes a key, without a time to live.
+    /// Writes a key, without a time to live: it becomes permanent.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) {
-        self.write(key.as_ref(), Some((value.into(), None)));
+        self.write(key.as_ref(), Some((value.into(), Ok(Lifetime::Forever))));
     }
 
     /// Writes a key with a time to live, which counts from the commit or a little later.
     pub fn put_with_ttl(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>, ttl: Duration) {
-        self.write(key.as_ref(), Some((value.into(), Some(ttl))));
+        self.write(key.as_ref(), Some((value.into(), ttl_of(ttl).map(Lifetime::For))));
+    }
+
+    /// Writes a key and keeps its deadline, as [`Put::keep_ttl`](crate::Put::keep_ttl) does. After an earlier write of the key in
+    /// this run, it keeps the deadline which that one gave.
+    pub fn put_keeping_ttl(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) {
+        let earlier =
+            lock(&self.notes).commit.steps.mutations.iter().find(|one| one.key.as_bytes() == key.as_ref()).cloned();
+        let lifetime = earlier.map_or(Lifetime::Kept, |earlier| earlier.put.unwrap_or_default().1);
+        self.write(key.as_ref(), Some((value.into(), Ok(lifetime))));
     }
 
     /// Deletes a key.
@@ -233,7 +246,7 @@ impl Txn {
         self.change(|commit| commit.fence(guard));
     }
 
-    fn write(&self, key: &[u8], put: Option<(Bytes, Option<Duration>)>) {
+    fn write(&self, key: &[u8], put: Option<(Bytes, Result<Lifetime>)>) {
         self.change(|mut commit| {
             // One write too many is enough for the commit to be refused.
             commit.steps.mutations.retain(|earlier| earlier.key.as_bytes() != key);

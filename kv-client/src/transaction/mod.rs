@@ -10,7 +10,7 @@ use std::{future::IntoFuture, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kv_core::{
-    command::{self, Mutation, Transacted},
+    command::{self, Lifetime, Mutation, Transacted},
     types::{Key, Value},
 };
 use tokio::time::Instant;
@@ -102,14 +102,19 @@ impl Transaction {
         self.with(key_of(key.as_ref()), |steps, key| steps.reads.push(key))
     }
 
-    /// Writes the key, without a time to live.
+    /// Writes the key, without a time to live: it becomes permanent.
     pub fn put(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
-        self.write(mutation(key.as_ref(), Some((value.into(), None))))
+        self.write(mutation(key.as_ref(), Some((value.into(), Ok(Lifetime::Forever)))))
     }
 
     /// Writes the key with a time to live, as [`Put::ttl`](crate::Put::ttl) does.
     pub fn put_with_ttl(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>, ttl: Duration) -> Self {
-        self.write(mutation(key.as_ref(), Some((value.into(), Some(ttl)))))
+        self.write(mutation(key.as_ref(), Some((value.into(), ttl_of(ttl).map(Lifetime::For)))))
+    }
+
+    /// Writes the key and keeps its deadline, as [`Put::keep_ttl`](crate::Put::keep_ttl) does.
+    pub fn put_keeping_ttl(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+        self.write(mutation(key.as_ref(), Some((value.into(), Ok(Lifetime::Kept)))))
     }
 
     /// Deletes the key.
@@ -213,10 +218,10 @@ fn pause_after_abort(try_took: Duration, aborts: u32) -> Duration {
     (try_took / 2 * (1 << (aborts - 1).min(4))).min(ABORT_PAUSE_MAX).mul_f64(fastrand::f64())
 }
 
-fn mutation(key: &[u8], put: Option<(Bytes, Option<Duration>)>) -> Result<Mutation> {
+fn mutation(key: &[u8], put: Option<(Bytes, Result<Lifetime>)>) -> Result<Mutation> {
     let key = key_of(key)?;
-    let Some((value, ttl)) = put else { return Ok(Mutation { key, put: None }) };
-    Ok(Mutation { key, put: Some((Value::new(value)?, ttl.map(ttl_of).transpose()?)) })
+    let Some((value, lifetime)) = put else { return Ok(Mutation { key, put: None }) };
+    Ok(Mutation { key, put: Some((Value::new(value)?, lifetime?)) })
 }
 
 /// The result of a transaction that was done.

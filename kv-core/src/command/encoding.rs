@@ -49,6 +49,8 @@ const FLAG_EXTENDED: u8 = 64;
 const ACTION_PUT_WITH_TTL: u8 = 1;
 const ACTION_RENEW: u8 = 2;
 const ACTION_INCREMENT: u8 = 3;
+const ACTION_PUT_KEEPING_TTL: u8 = 4;
+const ACTION_PERSIST: u8 = 5;
 
 /// Encodes commands as the data of one log entry.
 #[must_use]
@@ -249,7 +251,12 @@ fn encode_write(write: &Write, out: &mut Vec<u8>) {
             put_u8(out, ACTION_PUT_WITH_TTL);
             put_bytes(out, value.as_bytes());
         }
+        Action::PutKeepingTtl(value) => {
+            put_u8(out, ACTION_PUT_KEEPING_TTL);
+            put_bytes(out, value.as_bytes());
+        }
         Action::Renew(_) => put_u8(out, ACTION_RENEW),
+        Action::Persist => put_u8(out, ACTION_PERSIST),
         Action::Increment(by, _) => {
             put_u8(out, ACTION_INCREMENT);
             put_u64(out, by.cast_unsigned());
@@ -350,7 +357,13 @@ fn decode_write(reader: &mut Reader) -> Result<Write, CodecError> {
 
 fn decode_extended(reader: &mut Reader) -> Result<Action, CodecError> {
     let ttl = |reader: &mut Reader| decode_ttl(reader)?.ok_or(CodecError("a time to live"));
+    let no_ttl = |reader: &mut Reader, action| match decode_ttl(reader)? {
+        None => Ok(action),
+        Some(_) => Err(CodecError("no time to live")),
+    };
     match reader.u8()? {
+        ACTION_PUT_KEEPING_TTL => decode_value(reader).and_then(|value| no_ttl(reader, Action::PutKeepingTtl(value))),
+        ACTION_PERSIST => no_ttl(reader, Action::Persist),
         ACTION_PUT_WITH_TTL => Ok(Action::PutWithTtl(decode_value(reader)?, ttl(reader)?)),
         ACTION_RENEW => Ok(Action::Renew(ttl(reader)?)),
         ACTION_INCREMENT => Ok(Action::Increment(reader.u64()?.cast_signed(), decode_ttl(reader)?)),

@@ -22,6 +22,7 @@ pub use self::encoding::{decode_step_result, encode_step_result};
 use super::{SessionStamp, Transacted, Transaction};
 use crate::{
     error::ErrorKind,
+    level::Level,
     ring,
     types::{Entry, Key, NodeId, Position, Revision, Sequence, SessionId, UserId, Value},
 };
@@ -311,6 +312,15 @@ impl Step {
             Self::Decide(decide) => Some(decide.stamp),
             Self::Resolve(resolve) => Some(resolve.stamp()),
             Self::Prepare(_) | Self::Finish(_) | Self::Strike(_) => None,
+        }
+    }
+
+    /// The level that it needs.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        match self {
+            Self::Prepare(Prepare { is_read_only: true, .. }) => Level::GENERATIONS,
+            step => step.transaction().map_or(Level::MEMBERS, Transaction::level),
         }
     }
 

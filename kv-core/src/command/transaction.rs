@@ -12,6 +12,7 @@ use super::{
 use crate::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_varint},
     error::Error,
+    level::Level,
     ring,
     types::{Entry, Key, Position, Revision, Ttl, UserId, Value},
 };
@@ -40,7 +41,33 @@ pub struct Mutation {
     /// The key.
     pub key: Key,
     /// The new value with its time to live; `None` deletes the key.
-    pub put: Option<(Value, Option<Ttl>)>,
+    pub put: Option<(Value, Lifetime)>,
+}
+
+/// The time for which a key lives after a put.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Lifetime {
+    /// It has no deadline.
+    #[default]
+    Forever,
+    /// It expires after this time.
+    For(Ttl),
+    /// It keeps its deadline, if it has one. This needs level 3.
+    Kept,
+}
+
+impl Lifetime {
+    /// The time to live that it names.
+    #[must_use]
+    pub fn ttl(self) -> Option<Ttl> {
+        if let Self::For(ttl) = self { Some(ttl) } else { None }
+    }
+}
+
+impl From<Option<Ttl>> for Lifetime {
+    fn from(ttl: Option<Ttl>) -> Self {
+        ttl.map_or(Self::Forever, Self::For)
+    }
 }
 
 /// The outcome of a transaction.
@@ -142,7 +169,14 @@ impl Transaction {
     /// Whether it gives a key a time to live.
     #[must_use]
     pub fn has_ttl(&self) -> bool {
-        self.mutations.iter().any(|mutation| matches!(mutation.put, Some((_, Some(_)))))
+        self.mutations.iter().any(|mutation| matches!(mutation.put, Some((_, Lifetime::For(_)))))
+    }
+
+    /// The level that it needs.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        let keeps = self.mutations.iter().any(|mutation| matches!(mutation.put, Some((_, Lifetime::Kept))));
+        if keeps { Level::GENERATIONS } else { Level::MEMBERS }
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
@@ -166,10 +200,17 @@ impl Transaction {
         put_varint(out, self.mutations.len() as u64);
         for Mutation { key, put } in &self.mutations {
             put_bytes(out, key.as_bytes());
-            put_u8(out, u8::from(put.is_some()));
-            if let Some((value, ttl)) = put {
-                put_bytes(out, value.as_bytes());
-                put_varint(out, ttl.map_or(0, Ttl::millis));
+            match put {
+                None => put_u8(out, 0),
+                Some((value, Lifetime::Kept)) => {
+                    put_u8(out, 2);
+                    put_bytes(out, value.as_bytes());
+                }
+                Some((value, lifetime)) => {
+                    put_u8(out, 1);
+                    put_bytes(out, value.as_bytes());
+                    put_varint(out, lifetime.ttl().map_or(0, Ttl::millis));
+                }
             }
         }
     }
@@ -188,7 +229,12 @@ impl Transaction {
         let reads = decode_list(reader, decode_key)?;
         let mutations = decode_list(reader, |reader| {
             let key = decode_key(reader)?;
-            let put = if reader.bool()? { Some((decode_value(reader)?, decode_ttl(reader)?)) } else { None };
+            let put = match reader.u8()? {
+                0 => None,
+                1 => Some((decode_value(reader)?, decode_ttl(reader)?.into())),
+                2 => Some((decode_value(reader)?, Lifetime::Kept)),
+                _ => return Err(CodecError("a known mutation")),
+            };
             Ok(Mutation { key, put })
         })?;
         Ok(Self { requirements, reads, mutations, session: None })

@@ -43,6 +43,9 @@ impl Replica {
     /// Whether it leads a shard whose keys have deadlines, and knows all that it can about the shard's time.
     fn keeps_time(&self) -> bool {
         let is_current = |state: &ShardState| state.has_deadlines() && state.applied().1 == self.term();
-        self.state().is_some_and(is_current) && self.leads() && !self.snapshots.is_disputed() && !self.snapshots.asks_for_time()
+        self.state().is_some_and(is_current)
+            && self.leads()
+            && !self.snapshots.is_disputed()
+            && !self.snapshots.asks_for_time()
     }
 }

@@ -8,11 +8,7 @@ use super::{
     refusals::{NO_LEADER_RETRY_MS, check_row, not_leading, not_serving},
 };
 use crate::{
-    command::{
-        Action, Command, Condition, Transaction, Write,
-        steps::Step,
-        transaction::TRANSACTION_BYTES_MAX,
-    },
+    command::{Action, Command, Condition, Transaction, Write, steps::Step, transaction::TRANSACTION_BYTES_MAX},
     consensus::Consensus,
     disk::{StateStore, StoreError},
     error::{Error, ErrorKind},
@@ -272,10 +268,15 @@ impl Requests {
             return Err(not_serving(snapshots));
         }
         // A lock must not be lost because the disk is nearly full.
-        self.check_room(matches!(write.action, Action::Delete | Action::Renew(_)), consensus, snapshots, cx)?;
+        self.check_room(
+            matches!(write.action, Action::Delete | Action::Renew(_) | Action::Persist),
+            consensus,
+            snapshots,
+            cx,
+        )?;
         let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
         if write.action.is_extended() {
-            check_extended(snapshots, write.action.ttl().is_some(), consensus)?;
+            check_extended(snapshots, write.action.level(), write.action.ttl().is_some(), consensus)?;
         }
         check_row(state, epoch, &write.key, consensus, cx)
     }
@@ -291,7 +292,7 @@ impl Requests {
         check_leading(consensus, snapshots, cx)?;
         self.check_room(only_frees(transaction), consensus, snapshots, cx)?;
         let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
-        check_extended(snapshots, transaction.has_ttl(), consensus)?;
+        check_extended(snapshots, transaction.level(), transaction.has_ttl(), consensus)?;
         transaction.keys().take(1).try_for_each(|key| check_row(state, epoch, key, consensus, cx))
     }
 
@@ -315,11 +316,17 @@ impl Requests {
             None if self.proposals.has_room() => {}
             None => return Err(Error::overloaded("the shard's leadership is being handed over", 50)),
         }
-        check_extended(snapshots, step.needs_time(), consensus)
+        check_extended(snapshots, step.level(), step.needs_time(), consensus)
     }
 
     /// Queues a step, unless it would lock a key that it must leave to others.
-    fn queue_step<S: StateStore>(&mut self, waiting: Waiting, step: Box<Step>, snapshots: &Snapshots, cx: &mut Context<'_, S>) {
+    fn queue_step<S: StateStore>(
+        &mut self,
+        waiting: Waiting,
+        step: Box<Step>,
+        snapshots: &Snapshots,
+        cx: &mut Context<'_, S>,
+    ) {
         if let (Step::Prepare(prepare), Some(state)) = (&*step, snapshots.state())
             && let Some(refusal) = self.blocked.refusal(prepare, state, cx.steady)
         {
@@ -428,10 +435,10 @@ fn check_leading<S: StateStore>(
     if leads { Ok(()) } else { Err(not_leading(consensus, cx)) }
 }
 
-/// Whether the shard takes commands of level 2, and its leader knows the time if they need it.
-fn check_extended(snapshots: &Snapshots, needs_time: bool, consensus: &Consensus) -> Result<(), Error> {
+/// Whether the shard takes commands of a level, and its leader knows the time if they need it.
+fn check_extended(snapshots: &Snapshots, level: Level, needs_time: bool, consensus: &Consensus) -> Result<(), Error> {
     let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
-    let (message, retry_ms) = if state.level() < Level::MEMBERS {
+    let (message, retry_ms) = if state.level() < level {
         ("the nodes have not agreed yet that they all can do this; all must run, with a version that can", 200)
     } else if needs_time && (state.applied().1 != consensus.term() || snapshots.asks_for_time()) {
         ("the shard's new leader is catching up", 10)

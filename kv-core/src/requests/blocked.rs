@@ -21,7 +21,10 @@ use super::{
     reads::{Read, Target},
 };
 use crate::{
-    command::{Command, CommandOutcome, Transaction, encoded_bytes_about, steps::{LockId, NotDone, Prepare, Ruling, Step, StepAnswer}},
+    command::{
+        Command, CommandOutcome, Transaction, encoded_bytes_about,
+        steps::{LockId, NotDone, Prepare, Ruling, Step, StepAnswer},
+    },
     consensus::Consensus,
     disk::{StateStore, StoreError},
     error::Error,
@@ -131,7 +134,9 @@ impl Blocked {
     /// has waited longer.
     pub(super) fn refusal(&mut self, prepare: &Prepare, state: &ShardState, steady: Time) -> Option<StepAnswer> {
         let reserved = |key: &Key| Some((self.contested.reserved_micros(key, steady)?, key.clone()));
-        if prepare.is_read_only && let Some((micros, key)) = prepare.part.keys().filter_map(reserved).max() {
+        if prepare.is_read_only
+            && let Some((micros, key)) = prepare.part.keys().filter_map(reserved).max()
+        {
             return Some(StepAnswer::GivesWay(key, micros));
         }
         let is_wanted = |key: &Key| {
@@ -150,7 +155,13 @@ impl Blocked {
     }
 
     /// Notes the keys on which a command that writes has met the lock of a reader.
-    pub(super) fn note_held_up(&mut self, command: &Command, outcome: &CommandOutcome, state: &ShardState, steady: Time) {
+    pub(super) fn note_held_up(
+        &mut self,
+        command: &Command,
+        outcome: &CommandOutcome,
+        state: &ShardState,
+        steady: Time,
+    ) {
         let is_held_up = match outcome {
             CommandOutcome::Stepped(stepped) => matches!(
                 stepped.answer,

@@ -4,7 +4,7 @@
 //! their bytes, and an entry is bounded by the values that it may return or write again.
 
 use crate::{
-    command::{Action, Command, Condition, Transaction, Write, encoded_bytes_about, steps::Step},
+    command::{Action, Command, Condition, Lifetime, Transaction, Write, encoded_bytes_about, steps::Step},
     types::LogTime,
 };
 
@@ -47,7 +47,7 @@ fn added_bytes(command: &Command) -> usize {
 }
 
 fn added_for_keys(transaction: &Transaction) -> usize {
-    let blind = transaction.mutations.iter().filter(|mutation| matches!(mutation.put, Some((_, None))));
+    let blind = transaction.mutations.iter().filter(|mutation| matches!(mutation.put, Some((_, Lifetime::Forever))));
     LOOKUP_BYTES * (transaction.keys().count() - blind.count())
 }
 

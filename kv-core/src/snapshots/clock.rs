@@ -71,7 +71,8 @@ impl ShardClock {
     /// An entry has brought a time. Its own leader keeps counting, or it would lose the time that each entry takes.
     pub(super) fn hear(&mut self, state: &ShardState, is_own: bool, steady: Time) {
         let told = Estimate::of(state, steady);
-        self.own = if is_own && self.own.now(steady) >= told.time { Estimate { index: told.index, ..self.own } } else { told };
+        self.own =
+            if is_own && self.own.now(steady) >= told.time { Estimate { index: told.index, ..self.own } } else { told };
         if is_own {
             (self.asking_ticks, self.asked_in) = (None, state.applied().1);
         }
@@ -102,7 +103,8 @@ impl Snapshots {
     }
 
     fn shares_time(&self) -> bool {
-        self.state().is_some_and(|state| state.has_deadlines() && state.level() >= Level::GENERATIONS) && !mutant!("GE6" | "GE13")
+        self.state().is_some_and(|state| state.has_deadlines() && state.level() >= Level::GENERATIONS)
+            && !mutant!("GE6" | "GE13")
     }
 
     /// Each tick: asks the others if it must, and takes their answers.

@@ -15,7 +15,7 @@ use super::{
     record::{RecordKey, SPACE_DEADLINES},
 };
 use crate::{
-    command::CommandOutcome,
+    command::{CommandOutcome, Lifetime},
     disk::{Span, StateStore, StoreError},
     level::Level,
     range::successor,
@@ -107,6 +107,15 @@ impl ShardState {
             return LogTime(crate::mutants::clock_micros() + ttl.millis() * 1_000);
         }
         LogTime(self.header.time.0.saturating_add(ttl.millis() * 1_000))
+    }
+
+    /// The deadline after a put, of a key that had the deadline `held`.
+    pub(super) fn deadline_of(&self, lifetime: Lifetime, held: Option<LogTime>) -> Option<LogTime> {
+        match lifetime {
+            Lifetime::Forever => None,
+            Lifetime::For(ttl) => Some(self.deadline_after(ttl)),
+            Lifetime::Kept => held.filter(|_| !mutant!("GE15")),
+        }
     }
 
     /// Replaces the row of a key.

@@ -16,7 +16,10 @@ use super::{
 };
 use crate::{
     codec::{CodecError, Reader, put_u8, put_varint},
-    command::steps::{LockId, Owner},
+    command::{
+        Lifetime,
+        steps::{LockId, Owner},
+    },
     range::KeyRange,
     ring,
     shard_map::Arc,
@@ -51,7 +54,7 @@ pub enum Intent {
     /// The key is deleted.
     Delete,
     /// The key gets this value. A time to live counts from the entry that frees the lock.
-    Put(Value, Option<Ttl>),
+    Put(Value, Lifetime),
 }
 
 impl Lock {
@@ -70,9 +73,13 @@ impl Lock {
         match &self.intent {
             Intent::Keep => put_u8(&mut out, 0),
             Intent::Delete => put_u8(&mut out, 1),
-            Intent::Put(value, ttl) => {
+            Intent::Put(value, Lifetime::Kept) => {
+                put_u8(&mut out, 3);
+                out.extend_from_slice(value.as_bytes());
+            }
+            Intent::Put(value, lifetime) => {
                 put_u8(&mut out, 2);
-                put_varint(&mut out, ttl.map_or(0, Ttl::millis));
+                put_varint(&mut out, lifetime.ttl().map_or(0, Ttl::millis));
                 out.extend_from_slice(value.as_bytes());
             }
         }
@@ -88,8 +95,12 @@ impl Lock {
             1 => reader.finish().map(|()| Intent::Delete)?,
             2 => {
                 let ttl = Some(reader.varint()?).filter(|millis| *millis > 0).map(Ttl::from_millis);
-                Intent::Put(Value::new(reader.rest()).map_err(|_| NO_LOCK)?, ttl.transpose().map_err(|_| NO_LOCK)?)
+                Intent::Put(
+                    Value::new(reader.rest()).map_err(|_| NO_LOCK)?,
+                    ttl.transpose().map_err(|_| NO_LOCK)?.into(),
+                )
             }
+            3 => Intent::Put(Value::new(reader.rest()).map_err(|_| NO_LOCK)?, Lifetime::Kept),
             _ => return Err(NO_LOCK),
         };
         Ok(Self { key: Key::new(name).map_err(|_| NO_LOCK)?, owner, revision, intent })

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     command::{
-        CommandOutcome, Transacted,
+        CommandOutcome, Lifetime, Transacted,
         steps::{Change, Decide, Granted, LockId, NotDone, Owner, Prepare, Resolve, Ruling, Step, StepAnswer, Stepped},
     },
     disk::{StateStore, StoreError},
@@ -84,7 +84,7 @@ impl ShardState {
             let is_read = part.reads.contains(key);
             let old = if is_read || put == Some(&None) { self.read(tree, key)? } else { None };
             let intent = match put {
-                Some(Some((value, ttl))) => Intent::Put(value.clone(), *ttl),
+                Some(Some((value, lifetime))) => Intent::Put(value.clone(), *lifetime),
                 Some(None) if old.is_some() => Intent::Delete,
                 _ => Intent::Keep,
             };
@@ -177,16 +177,17 @@ impl ShardState {
         let Lock { key, revision, intent, .. } = lock;
         let old = match intent {
             Intent::Keep => return Ok(None),
-            Intent::Put(_, None) => None,
+            Intent::Put(_, Lifetime::Forever) => None,
             Intent::Put(..) | Intent::Delete => self.read(tree, &key)?,
         };
-        let Intent::Put(value, ttl) = intent else {
+        let Intent::Put(value, lifetime) = intent else {
             let place = self.delete(&key, old.as_ref());
             return Ok(old.map(|_| Change { key, value: None, revision, place }));
         };
-        let deadline = ttl.map(|ttl| self.deadline_after(ttl));
+        let held = old.and_then(|old| old.deadline);
+        let deadline = self.deadline_of(lifetime, held);
         self.hold(&key, revision, &value, deadline);
-        self.move_row(&key, old.and_then(|old| old.deadline), deadline);
+        self.move_row(&key, held, deadline);
         self.read_bytes += value.as_bytes().len();
         Ok(Some(Change { key, value: Some(value), revision, place: self.next_revision() }))
     }

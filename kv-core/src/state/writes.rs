@@ -7,8 +7,8 @@ use super::{
 };
 use crate::{
     command::{
-        Action, CommandOutcome, Condition, Previous, SessionStamp, Transacted, Transaction, Write, steps::Granted,
-        transaction::TRANSACTION_BYTES_MAX,
+        Action, CommandOutcome, Condition, Lifetime, Previous, SessionStamp, Transacted, Transaction, Write,
+        steps::Granted, transaction::TRANSACTION_BYTES_MAX,
     },
     counter,
     disk::{StateStore, StoreError},
@@ -97,9 +97,10 @@ impl ShardState {
         let revision = match (&write.action, &old) {
             (Action::Put(value), _) => self.put(key, held, value, held.filter(|_| mutant!("GE10"))),
             (Action::PutWithTtl(value, _), _) => self.put(key, held, value, deadline),
+            (Action::PutKeepingTtl(value), _) => self.put(key, held, value, self.deadline_of(Lifetime::Kept, held)),
             (Action::Delete, _) => self.delete(key, old.as_ref()),
-            (Action::Renew(_), None) => return Ok(Remembered::Conflict { current }),
-            (Action::Renew(_), Some(old)) => {
+            (Action::Renew(_) | Action::Persist, None) => return Ok(Remembered::Conflict { current }),
+            (Action::Renew(_) | Action::Persist, Some(old)) => {
                 self.hold(key, current, &old.entry.value, deadline);
                 self.move_row(key, held, deadline);
                 current
@@ -172,12 +173,12 @@ impl ShardState {
                 revisions.push(if lock.is_written { lock.revision } else { Revision(0) });
                 continue;
             }
-            let is_blind = matches!(mutation.put, Some((_, None)));
+            let is_blind = matches!(mutation.put, Some((_, Lifetime::Forever)));
             let old = if is_blind { None } else { self.read(tree, &mutation.key)? };
             revisions.push(match &mutation.put {
-                Some((value, ttl)) => {
-                    let deadline = ttl.map(|ttl| self.deadline_after(ttl));
-                    self.put(&mutation.key, old.and_then(|old| old.deadline), value, deadline)
+                Some((value, lifetime)) => {
+                    let held = old.and_then(|old| old.deadline);
+                    self.put(&mutation.key, held, value, self.deadline_of(*lifetime, held))
                 }
                 None => self.delete(&mutation.key, old.as_ref()),
             });

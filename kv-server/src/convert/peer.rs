@@ -11,8 +11,8 @@ use kv_core::{
     error::Error,
     founding::FoundingMessage,
     message::{
- TimeReport,        CHUNK_BYTES_MAX, ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, MARKS_TOLD_MAX, MarkDigest, MarkReport,
-        PeerMessage,
+        CHUNK_BYTES_MAX, ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, MARKS_TOLD_MAX, MarkDigest, MarkReport,
+        PeerMessage, TimeReport,
     },
     shard_map::MapChanges,
     types::{Digest, LogIndex, LogTime, MapVersion, NodeId, ReplicaId, ShardId, Term},
@@ -211,9 +211,10 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
             let (replica, configuration) = (ReplicaId(order.replica), configuration_from_wire(configuration));
             PeerMessage::CreateReplica { shard, replica, configuration }
         }
-        Body::Time(v1::TimeReport { micros, applied, wants_answer }) => {
-            PeerMessage::Time { shard, report: TimeReport { time: LogTime(micros), applied: LogIndex(applied), wants_answer } }
-        }
+        Body::Time(v1::TimeReport { micros, applied, wants_answer }) => PeerMessage::Time {
+            shard,
+            report: TimeReport { time: LogTime(micros), applied: LogIndex(applied), wants_answer },
+        },
         Body::UsersVersion(version) => PeerMessage::UsersVersion(version),
         Body::UsersTell(v1::UsersTell { users, is_current }) => {
             let users = Users::decode(users).map_err(|error| Error::invalid(error.to_string()))?;

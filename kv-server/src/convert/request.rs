@@ -30,7 +30,9 @@ pub(crate) fn operation_from_wire(operation: Option<op::Operation>) -> Result<Op
         Some(op::Operation::PutWithTtl(put)) => put_with_ttl_from_wire(put),
         Some(op::Operation::Renew(renew)) => {
             let condition = if renew.if_revision == 0 { Condition::Always } else { condition_on(renew.if_revision) };
-            sync_write(Key::new(renew.key)?, Action::Renew(Ttl::from_millis(renew.ttl_ms)?), condition, renew.session)
+            let action =
+                ttl_unless(("remove_ttl", renew.remove_ttl), renew.ttl_ms)?.map_or(Action::Persist, Action::Renew);
+            sync_write(Key::new(renew.key)?, action, condition, renew.session)
         }
         Some(op::Operation::GetTtl(get)) => {
             let consistency = consistency_from_wire(get.consistency, get.age_ms_max)?;
@@ -77,8 +79,19 @@ pub(crate) fn put_from_wire(put: v1::PutRequest) -> Result<Operation, Error> {
 fn put_with_ttl_from_wire(request: v1::PutWithTtlRequest) -> Result<Operation, Error> {
     let put =
         request.put.ok_or_else(|| Error::invalid("put_with_ttl without a put; give the key and the value in `put`"))?;
-    let ttl = Ttl::from_millis(request.ttl_ms)?;
-    put_as(put, |value| Action::PutWithTtl(value, ttl))
+    match ttl_unless(("keep_ttl", request.keep_ttl), request.ttl_ms)? {
+        Some(ttl) => put_as(put, |value| Action::PutWithTtl(value, ttl)),
+        None => put_as(put, Action::PutKeepingTtl),
+    }
+}
+
+/// Decodes a time to live that must be given, unless a flag takes its place.
+fn ttl_unless((flag, is_set): (&str, bool), millis: u64) -> Result<Option<Ttl>, Error> {
+    match (is_set, millis) {
+        (false, _) => Ttl::from_millis(millis).map(Some),
+        (true, 0) => Ok(None),
+        (true, _) => Err(Error::invalid(format!("the request has both ttl_ms and {flag}; leave one out"))),
+    }
 }
 
 fn put_as(put: v1::PutRequest, action: impl FnOnce(Value) -> Action) -> Result<Operation, Error> {
@@ -179,6 +192,26 @@ mod tests {
         assert!(refused(get_from_wire(get)).contains("consistency 9"));
         let wait = op::Operation::WaitDurable(v1::WaitDurableRequest { token: None });
         assert!(refused(operation_from_wire(Some(wait))).contains("token"));
+    }
+
+    #[test]
+    fn a_node_that_ignores_the_fields_for_kept_deadlines_refuses_their_requests() {
+        let requests = |is_known: bool| {
+            let key_keeping_ttl = if is_known { "k".into() } else { Default::default() };
+            let mutations = vec![v1::Mutation { key_keeping_ttl, ..Default::default() }];
+            [
+                op::Operation::PutWithTtl(v1::PutWithTtlRequest { put: Some(put("k")), ttl_ms: 0, keep_ttl: is_known }),
+                op::Operation::Renew(v1::RenewRequest { key: "k".into(), remove_ttl: is_known, ..Default::default() }),
+                op::Operation::Transact(v1::TransactRequest { mutations, ..Default::default() }),
+            ]
+            .map(|request| operation_from_wire(Some(request)))
+        };
+        for (known, ignored) in requests(true).into_iter().zip(requests(false)) {
+            assert_eq!(known.unwrap().level(), kv_core::level::Level::GENERATIONS);
+            assert!(refused(ignored.map_err(kv_core::command::explain_older_refusal)).contains("older version"));
+        }
+        let both = v1::PutWithTtlRequest { put: Some(put("k")), ttl_ms: 1, keep_ttl: true };
+        assert!(refused(put_with_ttl_from_wire(both)).contains("both"));
     }
 
     #[test]

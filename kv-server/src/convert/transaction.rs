@@ -1,7 +1,7 @@
 //! Converts transactions and their outcomes.
 
 use kv_core::{
-    command::{Mutation, Transacted, Transaction},
+    command::{Lifetime, Mutation, Transacted, Transaction},
     error::Error,
     types::{Key, Revision, Value},
 };
@@ -25,8 +25,17 @@ pub(super) fn transaction_from_wire(request: v1::TransactRequest) -> Result<Tran
 }
 
 fn mutation_from_wire(mutation: v1::Mutation) -> Result<Mutation, Error> {
+    if !mutation.key_keeping_ttl.is_empty() {
+        if !mutation.key.is_empty() || mutation.delete || mutation.ttl_ms != 0 {
+            return Err(Error::invalid(
+                "a mutation with key_keeping_ttl has only a value; leave key, delete and ttl_ms out",
+            ));
+        }
+        let put = Some((Value::new(mutation.value)?, Lifetime::Kept));
+        return Ok(Mutation { key: Key::new(mutation.key_keeping_ttl)?, put });
+    }
     let put = match mutation.delete {
-        false => Some((Value::new(mutation.value)?, ttl_if_set(mutation.ttl_ms)?)),
+        false => Some((Value::new(mutation.value)?, ttl_if_set(mutation.ttl_ms)?.into())),
         true if mutation.value.is_empty() && mutation.ttl_ms == 0 => None,
         true => return Err(Error::invalid("a mutation that deletes has a value or a time to live; leave both out")),
     };

@@ -7,6 +7,7 @@ use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use kv_client::forward::Forwarder;
 use kv_core::{
+    command::explain_older_refusal,
     error::{Error, ErrorKind, Outcome},
     io::{Answer, Consistency, Operation},
     ring::position,
@@ -66,7 +67,7 @@ impl<'a> Route<'a> {
         let reply = tokio::select! {
             biased;
             error = revoked => Err(error),
-            reply = self.ask(key, &call, &operation) => reply,
+            reply = self.ask(key, &call, &operation) => reply.map_err(explain_older_refusal),
         };
         let result = reply.and_then(|reply| match reply {
             Reply::Here(answer) => answer_to_wire(answer),
@@ -168,7 +169,9 @@ fn position_of(call: &v1::op::Operation) -> Result<Position, Error> {
         Call::Increment(increment) => Some(&increment.key),
         Call::Transact(request) => {
             let required = request.requirements.first().map(|requirement| &requirement.key);
-            request.mutations.first().map(|mutation| &mutation.key).or(required).or(request.reads.first())
+            let written =
+                request.mutations.first().map(|one| if one.key.is_empty() { &one.key_keeping_ttl } else { &one.key });
+            written.or(required).or(request.reads.first())
         }
         Call::OpenSession(open) => Key::new(open.key.clone()).map(|_| Some(&open.key))?,
         Call::WaitDurable(_) | Call::Page(_) | Call::Changes(_) => {

@@ -41,7 +41,7 @@ const SHARING: [(&str, &str); 2] =
     [("access-control-allow-credentials", "true"), ("access-control-expose-headers", "etag, retry-after, kv-age-ms")];
 /// The answer to a preflight of a configured origin.
 const PREFLIGHT: [(&str, &str); 3] = [
-    ("access-control-allow-methods", "GET, HEAD, PUT, DELETE"),
+    ("access-control-allow-methods", "GET, HEAD, PUT, PATCH, DELETE"),
     (
         "access-control-allow-headers",
         "authorization, cache-control, content-type, if-match, if-none-match, last-event-id",

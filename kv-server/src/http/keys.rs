@@ -1,4 +1,4 @@
-//! Reads, writes and deletes one key, and waits for its next change.
+//! Reads, writes and deletes one key, changes its deadline, and waits for its next change.
 //!
 //! Writes are sync whatever the cluster's default is, because only then does the answer have a revision. They have no
 //! session, so the node repeats none whose outcome is unknown.
@@ -101,7 +101,7 @@ async fn read_once_it_holds(
 
 /// Answers a PUT.
 pub(super) async fn put(call: Call<'_>, key: Key, value: Bytes) -> Result<Response, Problem> {
-    call.query.allow("a write of a key", &["key", "ttl", "timeout"])?;
+    call.query.allow("a write of a key", &["key", "ttl", "keep_ttl", "timeout"])?;
     let headers = &call.head.headers;
     if headers.contains_key(header::CONTENT_RANGE) {
         return Err(Problem::invalid("a value is written whole; leave Content-Range out"));
@@ -110,10 +110,7 @@ pub(super) async fn put(call: Call<'_>, key: Key, value: Bytes) -> Result<Respon
         let message = "the node stores the body as it is and keeps no headers; leave Content-Encoding out";
         return Err(Problem::refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
     }
-    let ttl = call.query.read("ttl", |text| {
-        let millis = kv_client::text::duration(text)?.as_nanos().div_ceil(1_000_000);
-        Ttl::from_millis(u64::try_from(millis).unwrap_or(u64::MAX)).map_err(|error| error.message().to_owned())
-    })?;
+    let (ttl_ms, keep_ttl) = (call.query.read("ttl", ttl_millis)?, call.query.switch("keep_ttl")?);
     let put = v1::PutRequest {
         key: key.as_bytes().clone(),
         value,
@@ -121,12 +118,38 @@ pub(super) async fn put(call: Call<'_>, key: Key, value: Bytes) -> Result<Respon
         durability: v1::Durability::Sync.into(),
         ..Default::default()
     };
-    let operation = match ttl {
-        Some(ttl) => Operation::PutWithTtl(v1::PutWithTtlRequest { put: Some(put), ttl_ms: ttl.millis() }),
-        None => Operation::Put(put),
+    let operation = match (ttl_ms, keep_ttl) {
+        (None, false) => Operation::Put(put),
+        (Some(_), true) => return Err(Problem::invalid("the request has both `ttl` and `keep_ttl`; leave one out")),
+        _ => Operation::PutWithTtl(v1::PutWithTtlRequest { put: Some(put), ttl_ms: ttl_ms.unwrap_or(0), keep_ttl }),
     };
     let written = write(&call, operation).await?;
     Ok((etag(written.revision), json::response(&written)).into_response())
+}
+
+/// Answers a PATCH, which sets or removes the deadline of a key. Its value and its revision stay.
+pub(super) async fn patch(call: Call<'_>, key: Key) -> Result<Response, Problem> {
+    call.query.allow("a change of a deadline", &["key", "ttl", "timeout"])?;
+    let ttl_ms = call.query.read("ttl", |text| if text == "none" { Ok(0) } else { ttl_millis(text) })?;
+    let ttl_ms = ttl_ms.ok_or_else(|| Error::invalid("PATCH changes only the deadline; give ?ttl=30s or ?ttl=none"))?;
+    let if_revision = match Condition::of(&call.head.headers)?.for_write()? {
+        Some(0) => return Err(Problem::invalid("an absent key has no deadline; give If-Match with the key's ETag")),
+        revision => revision.unwrap_or(0),
+    };
+    let renew =
+        v1::RenewRequest { key: key.as_bytes().clone(), ttl_ms, if_revision, session: None, remove_ttl: ttl_ms == 0 };
+    match write(&call, Operation::Renew(renew)).await {
+        Err(error) if error.kind() == ErrorKind::Conflict && if_revision == 0 => Ok(problem::absent().into_response()),
+        written => Ok(written.map(|written| (etag(written.revision), json::response(&written)))?.into_response()),
+    }
+}
+
+/// Reads a time to live, rounded up to milliseconds.
+fn ttl_millis(text: &str) -> Result<u64, String> {
+    let millis = kv_client::text::duration(text)?.as_nanos().div_ceil(1_000_000);
+    Ttl::from_millis(u64::try_from(millis).unwrap_or(u64::MAX))
+        .map(Ttl::millis)
+        .map_err(|error| error.message().to_owned())
 }
 
 /// Answers a DELETE.

@@ -146,12 +146,13 @@ impl Api {
         };
         match (key, method) {
             (Some(key), &Method::PUT) => keys::put(call, key, body).await,
-            (_, &Method::GET | &Method::DELETE) if !body.is_empty() => {
+            (_, &Method::GET | &Method::DELETE | &Method::PATCH) if !body.is_empty() => {
                 Err(Problem::invalid(format!("{method} takes no body; parameters go behind a `?` in the address")))
             }
             (Some(key), &Method::GET | &Method::HEAD) => keys::get(call, key).await,
             (Some(key), &Method::DELETE) => keys::delete(call, key).await,
-            (Some(_), _) => Err(Problem::method("GET, HEAD, PUT, DELETE", "write a key with PUT")),
+            (Some(key), &Method::PATCH) => keys::patch(call, key).await,
+            (Some(_), _) => Err(Problem::method("GET, HEAD, PUT, PATCH, DELETE", "write a key with PUT")),
             (None, &Method::GET) if path == "/v1/watch" => events::watch(call).await,
             (None, _) if path == "/v1/watch" => Err(Problem::method("GET", "a watch only reads")),
             (None, &Method::GET | &Method::HEAD) => listing::page(call).await,

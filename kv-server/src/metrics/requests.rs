@@ -109,8 +109,8 @@ impl Method {
             Operation::Write { write, .. } => match write.action {
                 Action::Put(_) => Self::Put,
                 Action::Delete => Self::Delete,
-                Action::PutWithTtl(..) => Self::PutWithTtl,
-                Action::Renew(_) => Self::Renew,
+                Action::PutWithTtl(..) | Action::PutKeepingTtl(_) => Self::PutWithTtl,
+                Action::Renew(_) | Action::Persist => Self::Renew,
                 Action::Increment(..) => Self::Increment,
             },
             Operation::GetTtl { .. } => Self::GetTtl,

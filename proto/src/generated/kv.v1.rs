@@ -2697,9 +2697,13 @@ pub struct PutWithTtlRequest {
     /// The write.
     #[prost(message, optional, tag = "1")]
     pub put: ::core::option::Option<PutRequest>,
-    /// The time to live in milliseconds: 1 to 3,155,760,000,000, which is 100 years.
+    /// The time to live in milliseconds: 1 to 3,155,760,000,000, which is 100 years. With `keep_ttl` it must be 0.
     #[prost(uint64, tag = "2")]
     pub ttl_ms: u64,
+    /// The key keeps its deadline. One that has none, or is absent, lives for ever. It needs level 3; release 0.1.1 refuses
+    /// the request for its `ttl_ms` of 0.
+    #[prost(bool, tag = "3")]
+    pub keep_ttl: bool,
 }
 /// Gives a key a new time to live, counted from now. It fails with ERROR_KIND_CONFLICT if the key is absent.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2707,7 +2711,7 @@ pub struct RenewRequest {
     /// The key.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// As in PutWithTtlRequest.
+    /// As in PutWithTtlRequest. With `remove_ttl` it must be 0.
     #[prost(uint64, tag = "2")]
     pub ttl_ms: u64,
     /// It is done only if the key's revision is this one; 0 = absent: at any revision.
@@ -2716,6 +2720,9 @@ pub struct RenewRequest {
     /// As in PutRequest.
     #[prost(message, optional, tag = "4")]
     pub session: ::core::option::Option<SessionStamp>,
+    /// The key lives for ever from now on. It needs level 3; release 0.1.1 refuses the request for its `ttl_ms` of 0.
+    #[prost(bool, tag = "5")]
+    pub remove_ttl: bool,
 }
 /// An entry with the time that it has left.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2797,6 +2804,10 @@ pub struct Mutation {
     /// As in PutWithTtlRequest; 0 = absent: for ever.
     #[prost(uint64, tag = "4")]
     pub ttl_ms: u64,
+    /// In place of `key`, for a put that keeps the key's deadline as `keep_ttl` of PutWithTtlRequest does. Only `value` may be
+    /// set beside it. It is no flag, since release 0.1.1 would ignore that and make the key permanent. It refuses the empty `key`.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub key_keeping_ttl: ::prost::bytes::Bytes,
 }
 /// The outcome of a transaction. A requirement that does not hold is an outcome, not an error: look at which is set.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3537,7 +3548,7 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kv.v1.Kv", "Scan"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Writes one key that is deleted after a time. It is a call of its own, so that an older node refuses it.
+        /// Writes one key that is deleted after a time, or that keeps its deadline. It is a call of its own, so that an older node refuses it.
         pub async fn put_with_ttl(
             &mut self,
             request: impl tonic::IntoRequest<super::PutWithTtlRequest>,
@@ -3556,7 +3567,7 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kv.v1.Kv", "PutWithTtl"));
             self.inner.unary(req, path, codec).await
         }
-        /// Gives a key a new time to live. Its value and its revision stay.
+        /// Gives a key a new time to live, or removes its deadline. Its value and its revision stay.
         pub async fn renew(
             &mut self,
             request: impl tonic::IntoRequest<super::RenewRequest>,
@@ -3726,12 +3737,12 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::ScanRequest>,
         ) -> std::result::Result<tonic::Response<Self::ScanStream>, tonic::Status>;
-        /// Writes one key that is deleted after a time. It is a call of its own, so that an older node refuses it.
+        /// Writes one key that is deleted after a time, or that keeps its deadline. It is a call of its own, so that an older node refuses it.
         async fn put_with_ttl(
             &self,
             request: tonic::Request<super::PutWithTtlRequest>,
         ) -> std::result::Result<tonic::Response<super::WriteResponse>, tonic::Status>;
-        /// Gives a key a new time to live. Its value and its revision stay.
+        /// Gives a key a new time to live, or removes its deadline. Its value and its revision stay.
         async fn renew(
             &self,
             request: tonic::Request<super::RenewRequest>,
@@ -4709,7 +4720,7 @@ pub struct PeerMessage {
     /// The content.
     #[prost(
         oneof = "peer_message::Body",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26"
     )]
     pub body: ::core::option::Option<peer_message::Body>,
 }
@@ -4790,6 +4801,9 @@ pub mod peer_message {
         /// Answers a step.
         #[prost(message, tag = "25")]
         StepAnswer(super::Step),
+        /// A replica's estimate of its shard's time, from level 3 on.
+        #[prost(message, tag = "26")]
+        Time(super::TimeReport),
     }
 }
 /// A step of a transaction over shards, or its answer.
@@ -5105,6 +5119,19 @@ pub struct MarkReport {
     pub wants_mark: bool,
     /// Whether it asks for the receiver's report.
     #[prost(bool, tag = "5")]
+    pub wants_answer: bool,
+}
+/// A replica's estimate of the time by which the keys of its shard expire.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TimeReport {
+    /// The estimate, in microseconds.
+    #[prost(uint64, tag = "1")]
+    pub micros: u64,
+    /// The last index that the replica has applied.
+    #[prost(uint64, tag = "2")]
+    pub applied: u64,
+    /// Whether it asks for the receiver's estimate.
+    #[prost(bool, tag = "3")]
     pub wants_answer: bool,
 }
 /// The digest of a replica's state at an index.

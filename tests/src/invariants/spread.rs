@@ -13,7 +13,7 @@ use kv_core::{
     },
     error::{Error, Outcome},
     io::Answer,
-    types::{Entry, Key, Revision, Value},
+    types::{Entry, Key, Revision},
     watch::{Event, EventKind},
 };
 
@@ -40,7 +40,7 @@ struct Call {
 /// A transaction without its place in a session, and without the values that its home may not see.
 fn name_of(transaction: &Transaction) -> Vec<u8> {
     let mut bare = Transaction { session: None, ..transaction.clone() };
-    bare.mutations.iter_mut().flat_map(|mutation| &mut mutation.put).for_each(|put| *put = (Value::default(), None));
+    bare.mutations.iter_mut().flat_map(|mutation| &mut mutation.put).for_each(|put| *put = Default::default());
     encode_batch(&[Command::Transact(Box::new(bare))]).to_vec()
 }
 
@@ -177,7 +177,7 @@ mod tests {
         let put = event(EventKind::Put, "b", 2);
         let transaction = Transaction {
             requirements: vec![(put.key.clone(), Revision(1))],
-            mutations: vec![Mutation { key: put.key.clone(), put: Some((put.value, None)) }],
+            mutations: vec![Mutation { key: put.key.clone(), put: Some((put.value, Default::default())) }],
             ..Transaction::default()
         };
         let mut judge = Spread::default();

@@ -86,7 +86,7 @@ pub(crate) enum Command {
     Del(Del),
     /// List keys and their values in byte order
     Scan(Scan),
-    /// Show or set the time that a key has left
+    /// Show, set or remove the time that a key has left
     Ttl(options::Ttl),
     /// Add to a counter
     Incr(options::Incr),
@@ -136,7 +136,7 @@ const STATEMENTS: &str = r#"One statement a line. Each get sees the state before
   require KEY REVISION
   require-absent KEY
   get KEY
-  put KEY VALUE [--ttl DURATION]
+  put KEY VALUE [--ttl DURATION | --keep-ttl]
   del KEY
 The keys may lie in any shards. # and a space begin a comment.
 'Single quotes' keep text as it is; "double quotes" know \n \r \t \0 \\ \" \xff \u{20ac}.
@@ -176,9 +176,12 @@ pub(crate) struct Put {
     /// Read the value from a file
     #[arg(long, value_name = "PATH")]
     pub(crate) file: Option<PathBuf>,
-    /// Delete the key after this time, as in 30s, 1h30m or 7d; without it the key stays
+    /// Delete the key after this time, as in 30s, 1h30m or 7d; without this or --keep-ttl the key becomes permanent
     #[arg(long, value_name = "DURATION", value_parser = console::ttl)]
     pub(crate) ttl: Option<Duration>,
+    /// Keep the deadline that the key has; a new key gets none
+    #[arg(long, conflicts_with = "ttl")]
+    pub(crate) keep_ttl: bool,
     /// Only if the key is absent
     #[arg(long, conflicts_with = "if_revision")]
     pub(crate) if_absent: bool,

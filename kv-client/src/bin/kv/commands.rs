@@ -44,6 +44,9 @@ pub(crate) async fn put(client: Client, put: Put, value: Vec<u8>, output: &Outpu
     if let Some(ttl) = put.ttl {
         call = call.ttl(ttl);
     }
+    if put.keep_ttl {
+        call = call.keep_ttl();
+    }
     if put.if_absent {
         call = call.if_absent();
     }
@@ -74,7 +77,7 @@ pub(crate) async fn del(client: Client, key: &[u8], del: &Del, output: &Output) 
     report(&call.await?, output)
 }
 
-/// Shows or sets the time that a key has left. In a pipe it is whole seconds, rounded up, or `none`.
+/// Shows, sets or removes the time that a key has left. In a pipe it is whole seconds, rounded up, or `none`.
 pub(crate) async fn ttl(client: Client, ttl: Ttl, output: &Output) -> Result<(), Exit> {
     let (revision, left) = ttl.run(&client).await?.ok_or(Exit::NotFound)?;
     let key = ttl.key.as_bytes();

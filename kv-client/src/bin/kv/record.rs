@@ -19,6 +19,8 @@ use crate::output::shown;
 pub(crate) struct Record {
     /// Only in a transaction.
     pub(crate) op: Option<String>,
+    /// Only in a transaction, which takes it out.
+    pub(crate) keep_ttl: Option<bool>,
     key: Option<Value>,
     key64: Option<Value>,
     key_hex: Option<Value>,
@@ -46,6 +48,9 @@ impl Record {
 
     /// The time to live, if there is one.
     pub(crate) fn ttl(&self) -> Result<Option<Duration>, String> {
+        if self.keep_ttl == Some(true) {
+            return Err("\"keep_ttl\" belongs to a put of `kv txn`".to_owned());
+        }
         let Some(millis) = number("ttl_ms", self.ttl_ms.as_ref())? else { return Ok(None) };
         Ttl::from_millis(millis)
             .map(|_| Some(Duration::from_millis(millis)))

@@ -97,9 +97,14 @@ fn parse(bytes: &[u8]) -> Result<Script, String> {
 fn of_record(mut record: Record) -> Result<Statement, String> {
     let op = record.op.take().ok_or("\"op\" is missing; write require, require-absent, get, put or del")?;
     let name = statement::form(&shown(op.as_bytes()))?.split(' ').next().unwrap_or_default();
+    let keeps = record.keep_ttl.take() == Some(true);
     let verb = match (name, record.value()?, record.ttl()?, record.revision()?) {
-        ("put", Some(value), ttl, None) => Verb::Put(value, ttl),
+        ("put", Some(value), None, None) if keeps => Verb::PutKeepingTtl(value),
         ("put", None, ..) => return Err(NO_VALUE.to_owned()),
+        _ if keeps => {
+            return Err("\"keep_ttl\" is only for a put without ttl_ms and revision".to_owned());
+        }
+        ("put", Some(value), ttl, None) => Verb::Put(value, ttl),
         ("require", None, None, Some(revision)) => Verb::Require(Revision(revision)),
         ("require", .., None) => return Err("\"revision\" is missing; require compares the key's revision".to_owned()),
         ("require-absent", None, None, None) => Verb::Require(Revision(0)),
@@ -207,6 +212,10 @@ mod tests {
             (second(r#"{"key":"a"}"#), "line 3: \"op\" is missing"),
             (second(r#"{"op":"put","key":"a","value":"b","revision":1}"#), "line 3: put has a field too many"),
             (second(r#"{"op":"put","key":"a","value":"b","ttl":1}"#), "line 3: column 39: unknown field `ttl`"),
+            (
+                second(r#"{"op":"put","key":"a","value":"b","ttl_ms":1,"keep_ttl":true}"#),
+                "line 3: \"keep_ttl\" is only",
+            ),
             (second(r#"{"op":"require","key":"a","value":"b"}"#), "line 3: \"revision\" is missing"),
             (br#"[{"op":"get","key":"a"},{"op":"put","key":"a"}]"#.to_vec(), "element 2: the value is missing"),
         ] {

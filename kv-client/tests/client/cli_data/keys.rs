@@ -59,6 +59,13 @@ fn keys_expire_and_counters_count() {
     let renewed = json(&cluster.ok("ttl k --set 7d -o json"));
     assert!(seconds("k") > 600_000 && renewed["revision"] == json(&revision), "{renewed}");
     assert_eq!(cluster.kv("ttl k --set 1s --if-revision 999").code, 4);
+    cluster.ok("put k kept --keep-ttl");
+    cluster.run(&words("txn"), b"put k kept --keep-ttl").ok();
+    cluster.run(&words("txn"), br#"{"op":"put","key":"k","value":"kept","keep_ttl":true}"#).ok();
+    assert!(seconds("k") > 600_000);
+    cluster.kv("put k v --keep-ttl --ttl 1h").fails(2, "--keep-ttl");
+    assert_eq!([cluster.ok("ttl k --remove"), cluster.ok("ttl k")], ["none\n"; 2]);
+    cluster.ok("ttl k --set 1h");
     cluster.ok("put k v");
     assert_eq!(cluster.ok("ttl k"), "none\n");
     cluster.ok("ttl k --set 1ms");

@@ -5,7 +5,10 @@ use crate::command::{Mutation, Transacted, Transaction};
 
 /// Whether a transaction over the shards of these keys commits at the leader of the first.
 fn commits(cluster: &mut Cluster, (home, coordinator): (ShardId, NodeId), keys: &[Key]) -> bool {
-    let set = |key: &Key| Mutation { key: key.clone(), put: Some((Value::new("v").unwrap(), None)) };
+    let set = |key: &Key| Mutation {
+        key: key.clone(),
+        put: Some((Value::new("v").unwrap(), crate::command::Lifetime::Forever)),
+    };
     let transaction = Transaction { mutations: keys.iter().map(set).collect(), ..Transaction::default() };
     let id = cluster.ask(coordinator, home, Operation::Transact(Box::new(transaction)));
     while !cluster.replies.contains_key(&id) {

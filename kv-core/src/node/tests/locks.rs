@@ -4,7 +4,7 @@
 
 use super::*;
 use crate::{
-    command::{Mutation, Transacted, Transaction, steps::Step},
+    command::{Lifetime, Mutation, Transacted, Transaction, steps::Step},
     types::Ttl,
 };
 
@@ -88,7 +88,7 @@ impl Scene {
     fn begin(&mut self, value: Option<&str>) -> RequestId {
         let set = |name: &str, value: &str| Mutation {
             key: key(name),
-            put: Some((Value::new(value.to_owned()).unwrap(), None)),
+            put: Some((Value::new(value.to_owned()).unwrap(), Lifetime::Forever)),
         };
         let mutations = [set("home", "new")].into_iter().chain(value.map(|value| set(&self.locked, value))).collect();
         let transaction = Transaction { mutations, reads: vec![key(&self.locked)], ..Transaction::default() };

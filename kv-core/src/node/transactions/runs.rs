@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{Asker, errands::Purpose};
 use crate::{
     command::{
-        SessionStamp, Transacted, Transaction,
+        Lifetime, SessionStamp, Transacted, Transaction,
         steps::{Decide, Granted, NotDone, Owner, Prepare, Resolve, Ruling, Step, StepAnswer},
         transaction::TRANSACTION_BYTES_MAX,
     },
@@ -139,7 +139,7 @@ impl Try {
         let mut transaction = Transaction { session: None, ..whole.clone() };
         for mutation in &mut transaction.mutations {
             if self.granted.binary_search_by(|granted| granted.key.cmp(&mutation.key)).is_ok() {
-                mutation.put = mutation.put.take().map(|_| (Value::default(), None));
+                mutation.put = mutation.put.take().map(|_| (Value::default(), Lifetime::Forever));
             }
         }
         Step::Decide(Decide { stamp: self.stamp, transaction, bytes: whole.bytes(), granted: self.granted.clone() })

@@ -30,7 +30,7 @@ fn name(number: usize) -> Key {
 }
 
 fn putting(number: usize, bytes: usize) -> Transaction {
-    let put = Some((Value::new(vec![b'v'; bytes]).unwrap(), None));
+    let put = Some((Value::new(vec![b'v'; bytes]).unwrap(), crate::command::Lifetime::Forever));
     Transaction { mutations: vec![Mutation { key: name(number), put }], ..Transaction::default() }
 }
 
@@ -45,7 +45,12 @@ fn run(replica: &mut Replica, step: Step) -> StepAnswer {
 fn locks_have_a_bound_of_bytes_and_give_them_back() {
     let mut replica = shard();
     let prepare = |number| {
-        Step::Prepare(Prepare { owner: owner(number), part: putting(number, VALUE_BYTES_MAX), read_bytes_max: 0, is_read_only: false })
+        Step::Prepare(Prepare {
+            owner: owner(number),
+            part: putting(number, VALUE_BYTES_MAX),
+            read_bytes_max: 0,
+            is_read_only: false,
+        })
     };
     let granted = (1..100).map_while(|number| match run(&mut replica, prepare(number)) {
         StepAnswer::Granted(granted) => Some(granted[0].id()),
@@ -57,7 +62,8 @@ fn locks_have_a_bound_of_bytes_and_give_them_back() {
     assert!(matches!(run(&mut replica, prepare(100)), StepAnswer::Granted(_)));
 
     let part = Transaction { reads: vec![name(1)], ..Transaction::default() };
-    let reading = Step::Prepare(Prepare { owner: owner(101), part, read_bytes_max: VALUE_BYTES_MAX - 1, is_read_only: false });
+    let reading =
+        Step::Prepare(Prepare { owner: owner(101), part, read_bytes_max: VALUE_BYTES_MAX - 1, is_read_only: false });
     assert_eq!(run(&mut replica, reading), StepAnswer::NotGranted(NotDone::TooLarge));
     assert_eq!(replica.state.lock_of(&name(1)), None);
 }
@@ -110,7 +116,7 @@ fn an_abort_raises_the_floor_up_to_its_own_sequence() {
 fn the_stored_bytes() {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let owned = "0100000000000000000000000000000002000000000000000103";
-    let intent = Intent::Put(Value::new("v").unwrap(), Ttl::from_millis(5).ok());
+    let intent = Intent::Put(Value::new("v").unwrap(), Ttl::from_millis(5).ok().into());
     let (key, record) = Lock { key: name(7), owner: owner(3), revision: Revision(4), intent }.record();
     assert_eq!((&key[..], hex(&record)), (&b"l7"[..], format!("{owned}04020576")));
     let lock = LockId { position: Position(2), revision: Revision(3) };

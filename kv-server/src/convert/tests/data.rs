@@ -78,7 +78,7 @@ fn transaction() -> v1::TransactRequest {
     v1::TransactRequest {
         requirements: vec![v1::Requirement { key: "{t}1".into(), revision: 3 }],
         reads: vec!["{t}2".into()],
-        mutations: vec![v1::Mutation { key: "{t}3".into(), value: "v".into(), delete: false, ttl_ms: 9 }],
+        mutations: vec![v1::Mutation { key: "{t}3".into(), value: "v".into(), ttl_ms: 9, ..Default::default() }],
         session: Some(v1::SessionStamp { session: 1, sequence: 2, floor: 1 }),
     }
 }
@@ -88,8 +88,8 @@ pub(super) fn operations() -> [op::Operation; 7] {
     let put = Some(v1::PutRequest { key: "k".into(), ..Default::default() });
     [
         op::Operation::Page(page_request_to_wire(&page_request(), Consistency::Stale)),
-        op::Operation::PutWithTtl(v1::PutWithTtlRequest { put, ttl_ms: 5 }),
-        op::Operation::Renew(v1::RenewRequest { key: "k".into(), ttl_ms: 5, if_revision: 2, session: None }),
+        op::Operation::PutWithTtl(v1::PutWithTtlRequest { put, ttl_ms: 5, keep_ttl: false }),
+        op::Operation::Renew(v1::RenewRequest { key: "k".into(), ttl_ms: 5, if_revision: 2, ..Default::default() }),
         op::Operation::GetTtl(v1::GetRequest { key: "k".into(), ..Default::default() }),
         op::Operation::Increment(v1::IncrementRequest { key: "k".into(), by: -1, ttl_ms: 5, session: None }),
         op::Operation::Transact(transaction()),
@@ -155,7 +155,7 @@ fn requests_out_of_bounds_are_refused_with_their_cause() {
             "4098",
         ),
         (PutWithTtl(v1::PutWithTtlRequest { ttl_ms: 0, ..put }), "time to live"),
-        (PutWithTtl(v1::PutWithTtlRequest { put: None, ttl_ms: 1 }), "without a put"),
+        (PutWithTtl(v1::PutWithTtlRequest { put: None, ttl_ms: 1, keep_ttl: false }), "without a put"),
         (Renew(v1::RenewRequest { ttl_ms: 0, ..renew }), "time to live"),
         (Increment(v1::IncrementRequest { ttl_ms: u64::MAX, ..add }), "time to live"),
         (Transact(v1::TransactRequest::default()), "empty"),

@@ -15,14 +15,14 @@ use kv_core::{
     level::Level,
     log::record::{EntryKind, LogEntry},
     message::{
-        ClaimedLeadership, Heartbeat, LeadershipRound, MARKS_TOLD_MAX, MarkDigest, MarkReport, PeerMessage, TimeReport,
-        RaftMessage, RaftMessageKind, SnapshotMark,
+        ClaimedLeadership, Heartbeat, LeadershipRound, MARKS_TOLD_MAX, MarkDigest, MarkReport, PeerMessage,
+        RaftMessage, RaftMessageKind, SnapshotMark, TimeReport,
     },
     planner::{DiskUsage, ShardSize},
     shard_map::{MapChanges, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, Split, Standing},
     types::{
-        Digest, Durability, Epoch, Incarnation, LogIndex, LogTime, MapVersion, NodeId, Position, ReplicaId, ShardId, Term,
-        UserId,
+        Digest, Durability, Epoch, Incarnation, LogIndex, LogTime, MapVersion, NodeId, Position, ReplicaId, ShardId,
+        Term, UserId,
     },
     users::{Rights, TokenHash, User, UserChange, Users},
 };

@@ -3,7 +3,7 @@
 use fastrand::Rng;
 use kv_core::{
     command::{
-        Mutation, Transaction,
+        Lifetime, Mutation, Transaction,
         steps::{Decide, Granted, LockId, NotDone, Owner, Prepare, Resolve, Ruling, Step, StepAnswer, StepFailure},
     },
     error::ErrorKind,
@@ -14,7 +14,8 @@ pub(super) fn step(random: &mut Rng) -> Step {
     let (session, sequence, user) = (SessionId(random.u64(..)), Sequence(random.u64(..)), UserId(random.u64(..2)));
     let owner = Owner { home: Position(random.u64(..)), session, sequence, user, digest: random.u64(..) };
     let mutation = |random: &mut Rng| {
-        let put = random.bool().then(|| (Value::new("v").unwrap(), Ttl::from_millis(random.u64(..3)).ok()));
+        let lifetime = if random.bool() { Lifetime::Kept } else { Ttl::from_millis(random.u64(..3)).ok().into() };
+        let put = random.bool().then(|| (Value::new("v").unwrap(), lifetime));
         Mutation { key: key(random), put }
     };
     let transaction = Transaction {

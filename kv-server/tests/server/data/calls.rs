@@ -15,11 +15,13 @@ async fn a_key_is_put_for_a_time_and_renewed_through_every_node() {
     let (cluster, _) = cluster(3, 2, |_| {}).await;
     for id in cluster.nodes() {
         let (mut kv, key) = (node(&cluster, id).await, Bytes::from(format!("ttl-{id}")));
-        let renew =
-            |ttl_ms, if_revision| patient(v1::RenewRequest { key: key.clone(), ttl_ms, if_revision, session: None });
+        let renew = |ttl_ms, if_revision| {
+            patient(v1::RenewRequest { key: key.clone(), ttl_ms, if_revision, ..Default::default() })
+        };
         assert_eq!(kv.renew(renew(1, 0)).await.unwrap_err().code(), Code::FailedPrecondition);
         let put = Some(v1::PutRequest { key: key.clone(), value: "v".into(), ..Default::default() });
-        let written = kv.put_with_ttl(patient(v1::PutWithTtlRequest { put, ttl_ms: 3_600_000 })).await.unwrap();
+        let written =
+            kv.put_with_ttl(patient(v1::PutWithTtlRequest { put, ttl_ms: 3_600_000, keep_ttl: false })).await.unwrap();
         let revision = written.into_inner().revision.unwrap();
         assert_eq!(kv.renew(renew(1, revision + 1)).await.unwrap_err().code(), Code::FailedPrecondition);
         kv.renew(renew(7_200_000, revision)).await.unwrap();
@@ -57,8 +59,9 @@ async fn a_write_in_a_session_takes_effect_once_through_any_node() {
             panic!("it is committed")
         };
         let put = Some(v1::PutRequest { key: "{a}3".into(), session: stamp(3), ..Default::default() });
-        let written = kv.put_with_ttl(patient(v1::PutWithTtlRequest { put, ttl_ms: 3_600_000 })).await.unwrap();
-        let renew = v1::RenewRequest { key: "{a}3".into(), ttl_ms: 3_600_000, if_revision: 0, session: stamp(4) };
+        let written =
+            kv.put_with_ttl(patient(v1::PutWithTtlRequest { put, ttl_ms: 3_600_000, keep_ttl: false })).await.unwrap();
+        let renew = v1::RenewRequest { key: "{a}3".into(), ttl_ms: 3_600_000, session: stamp(4), ..Default::default() };
         kv.renew(patient(renew)).await.unwrap();
         let unmet = Outcome::Unmet(v1::Unmet { requirement: 0, current: committed.revisions[0] });
         assert_eq!(kv.transact(patient(transaction(None))).await.unwrap().into_inner().outcome, Some(unmet));

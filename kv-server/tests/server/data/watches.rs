@@ -34,7 +34,11 @@ async fn every_node_lists_and_follows_all_shards_and_takes_the_tokens_of_others(
     let put = Some(v1::PutRequest { key: "k/1".into(), value: "v".into(), ..Default::default() });
     client.put("k/1", "v").await.unwrap();
     client.delete("k/1").await.unwrap();
-    node(&cluster, 1).await.put_with_ttl(patient(v1::PutWithTtlRequest { put, ttl_ms: 1 })).await.unwrap();
+    node(&cluster, 1)
+        .await
+        .put_with_ttl(patient(v1::PutWithTtlRequest { put, ttl_ms: 1, keep_ttl: false }))
+        .await
+        .unwrap();
     for id in cluster.nodes() {
         let mut watches = Watches::open(node(&cluster, id).await).await;
         watches.start(v1::WatchRequest { after: token.clone(), keys_only: true, ..watch(0, "k/") }).await;

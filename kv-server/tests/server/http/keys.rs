@@ -35,6 +35,25 @@ async fn any_node_serves_any_key_and_value_and_grpc_sees_the_same() {
 }
 
 #[tokio::test]
+async fn a_deadline_is_kept_set_and_removed() {
+    let (_cluster, caller) = start(1).await;
+    let left = async || caller.ask("GET /v1/keys?prefix=k").await.expect(200).json()["entries"][0]["ttl_ms"].as_u64();
+    caller.send("PUT /v1/keys/k?ttl=1h&timeout=60", "1").await.expect(200);
+    let kept = caller.send("PUT /v1/keys/k?keep_ttl&timeout=60", "2").await.expect(200);
+    assert!(left().await.is_some_and(|left| left <= 3_600_000));
+    let at_kept = caller.with(&format!("if-match: {}", kept.header("etag").unwrap()));
+    assert_eq!(at_kept.ask("PATCH /v1/keys/k?ttl=7d").await.expect(200).json(), kept.json());
+    assert!(left().await > Some(3_600_000));
+    caller.with("if-match: \"999\"").ask("PATCH /v1/keys/k?ttl=none").await.refused(412, "did not hold");
+    caller.ask("PATCH /v1/keys/k?ttl=none").await.expect(200);
+    assert_eq!(left().await, None);
+    caller.ask("PATCH /v1/keys/absent?ttl=none").await.expect(404);
+    caller.ask("PATCH /v1/keys/k").await.refused(400, "only the deadline");
+    caller.send("PATCH /v1/keys/k?ttl=1h", "3").await.refused(400, "takes no body");
+    caller.ask("PUT /v1/keys/k?ttl=1h&keep_ttl").await.refused(400, "both");
+}
+
+#[tokio::test]
 async fn a_write_happens_only_if_its_condition_holds() {
     let (_cluster, caller) = start_with(1, |config| config.durability = Durability::Async).await;
     let create = caller.with("if-none-match: *");

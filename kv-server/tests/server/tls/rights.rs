@@ -253,7 +253,11 @@ fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
         ("page", page(range("a/", "a0")), "++dd"),
         ("page", page(range("a/", "a0\0")), "dddd"),
         ("page", page(None), "dddd"),
-        ("put_with_ttl", Operation::PutWithTtl(v1::PutWithTtlRequest { put, ttl_ms: 1_000_000 }), "d+dd"),
+        (
+            "put_with_ttl",
+            Operation::PutWithTtl(v1::PutWithTtlRequest { put, ttl_ms: 1_000_000, keep_ttl: false }),
+            "d+dd",
+        ),
         ("renew", Operation::Renew(v1::RenewRequest { key: key(), ttl_ms: 1_000_000, ..Default::default() }), "d+dd"),
         ("get_ttl", Operation::GetTtl(v1::GetRequest { key: key(), ..Default::default() }), "++dd"),
         ("increment", Operation::Increment(v1::IncrementRequest { key: "a/2".into(), ..Default::default() }), "d+dd"),

@@ -138,6 +138,7 @@ pub(crate) const IN_DATA: &[(&str, &str)] = &[
     ("GE6", "a new leader counts the shard's time anew from the last entry"),
     ("GE13", "a replica that has just started does not ask the others for the shard's time"),
     ("GE14", "a replica takes an estimate of the shard's time that counts from another entry"),
+    ("GE15", "a put that is to keep the deadline makes the key permanent"),
     ("GE7", "the shard's time follows a clock that jumps"),
     ("GE8", "all keys that are due go in one entry"),
     ("GE9", "a state that is loaded forgets that keys have deadlines"),

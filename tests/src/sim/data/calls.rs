@@ -1,7 +1,7 @@
 //! Transactions, increments and writes with a time to live. No two calls of a run are the same.
 
 use kv_core::{
-    command::{Action, Command, Condition, Mutation, Transaction, Write},
+    command::{Action, Command, Condition, Lifetime, Mutation, Transaction, Write},
     error::{Error, ErrorKind},
     io::{Answer, Operation},
     types::{Durability, Key, Revision, Ttl, Value},
@@ -24,6 +24,8 @@ impl DataClients {
                     self.rng.bool().then_some(ttl),
                 )
             }
+            6 if self.keeps_deadlines && self.rng.bool() => Action::Persist,
+            7 if self.keeps_deadlines && self.rng.bool() => Action::PutKeepingTtl(self.value(0)),
             5 | 6 => Action::Renew(ttl),
             7 => Action::Put(self.value(0)),
             _ => Action::PutWithTtl(self.value(0), ttl),
@@ -50,12 +52,20 @@ impl DataClients {
                 transaction.reads.push(key.clone());
             }
             if self.rng.bool() || (number + 1 == KEYS.1 && transaction.mutations.is_empty()) {
-                let put =
-                    (number > 0 && self.rng.u32(..4) > 0).then(|| (self.value(number), self.rng.bool().then_some(ttl)));
+                let put = (number > 0 && self.rng.u32(..4) > 0).then(|| (self.value(number), self.lifetime(ttl, 2)));
                 transaction.mutations.push(Mutation { key, put });
             }
         }
         transaction
+    }
+
+    /// One in so many puts of transactions has this time to live. A third of the others keep the deadline.
+    pub(super) fn lifetime(&mut self, ttl: Ttl, one_in: u32) -> Lifetime {
+        match self.rng.u32(..3 * one_in) {
+            0..3 => Lifetime::For(ttl),
+            drawn if drawn.is_multiple_of(3) && self.keeps_deadlines => Lifetime::Kept,
+            _ => Lifetime::Forever,
+        }
     }
 
     pub(super) fn value(&self, number: usize) -> Value {

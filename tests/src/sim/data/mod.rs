@@ -85,6 +85,8 @@ pub(crate) struct DataClients {
     tables: Vec<Weak<Table>>,
     /// Decided entries were lost, so only the model judges.
     is_after_loss: bool,
+    /// Whether calls may keep or remove deadlines. In a cluster with older builds they would only be refused.
+    keeps_deadlines: bool,
 }
 
 impl DataClients {
@@ -103,6 +105,7 @@ impl DataClients {
             expiry: Expiry::default(),
             tables: Vec::new(),
             is_after_loss: false,
+            keeps_deadlines: plan.members.older == 0,
         }
     }
 
@@ -216,7 +219,7 @@ impl World {
                 Effect::Committed(decide, outcome) => match self.data.spread.committed(at, &decide, &outcome) {
                     Ok((called, transaction)) => {
                         for Mutation { key, put } in &transaction.mutations {
-                            let ttl = put.as_ref().and_then(|(_, ttl)| *ttl);
+                            let ttl = put.as_ref().and_then(|(_, lifetime)| lifetime.ttl());
                             ttl.into_iter().for_each(|ttl| self.data.expiry.timed(key.clone(), ttl, called.micros));
                         }
                     }

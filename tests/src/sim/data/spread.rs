@@ -1,7 +1,7 @@
 //! Transactions over several hash tags. They meet each other, and all other calls, on the same few keys.
 
 use kv_core::{
-    command::{Mutation, Transacted, Transaction},
+    command::{Lifetime, Mutation, Transacted, Transaction},
     error::{Error, ErrorKind},
     io::{Answer, Operation},
     level::Level,
@@ -32,8 +32,7 @@ impl DataClients {
                 transaction.reads.push(key.clone());
             }
             if writes {
-                let put =
-                    (self.rng.u32(..5) > 0).then(|| (self.value(number), (self.rng.u32(..3) == 0).then_some(ttl)));
+                let put = (self.rng.u32(..5) > 0).then(|| (self.value(number), self.lifetime(ttl, 3)));
                 transaction.mutations.push(Mutation { key, put });
             }
         }
@@ -90,7 +89,7 @@ impl World {
                 return self.fail(atomic::NAME, "in quiet, no transaction over shards commits".to_owned());
             }
             self.data.last += 1;
-            let put = |tag| Mutation { key: key(tag, 1), put: Some((self.data.value(tag), None)) };
+            let put = |tag| Mutation { key: key(tag, 1), put: Some((self.data.value(tag), Lifetime::Forever)) };
             // The read of a key that is never written makes each try differ.
             let (reads, mutations) = (vec![key(0, KEYS.1 + self.data.last as usize)], (0..KEYS.0).map(put).collect());
             self.call_spread(0, Transaction { reads, mutations, ..Transaction::default() }, self.now + 5_000_000);

@@ -164,13 +164,13 @@ fn level_needed(message: &PeerMessage) -> Level {
         PeerMessage::SnapshotOffer { message: Some(message), .. } => level_of_raft(message),
         PeerMessage::MapTell(map) if map.members != Members::default() => Level::MEMBERS,
         PeerMessage::ClusterTell(command) => command.level(),
+        PeerMessage::Step { step, .. } => step.level(),
         PeerMessage::Time { .. } => Level::GENERATIONS,
         PeerMessage::MapChanges(_)
         | PeerMessage::DiskUsage(_)
         | PeerMessage::UsersVersion(_)
         | PeerMessage::UsersTell { .. }
         | PeerMessage::CreateReplica { .. }
-        | PeerMessage::Step { .. }
         | PeerMessage::StepAnswer { .. }
         | PeerMessage::Unheard { .. } => Level::MEMBERS,
         _ => Level::FIRST,

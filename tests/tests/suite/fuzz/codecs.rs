@@ -149,11 +149,18 @@ fn data_commands() -> Vec<Command> {
         reads: vec![key()],
         mutations: vec![
             Mutation { key: key(), put: None },
-            Mutation { key: key(), put: Some((Value::default(), Some(ttl))) },
+            Mutation { key: key(), put: Some((Value::default(), Some(ttl).into())) },
+            Mutation { key: key(), put: Some((Value::default(), kv_core::command::Lifetime::Kept)) },
         ],
         session: Some(stamp),
     };
-    let actions = [Action::PutWithTtl(Value::default(), ttl), Action::Renew(ttl), Action::Increment(-2, None)];
+    let actions = [
+        Action::PutWithTtl(Value::default(), ttl),
+        Action::Renew(ttl),
+        Action::Increment(-2, None),
+        Action::PutKeepingTtl(Value::default()),
+        Action::Persist,
+    ];
     let writes = actions.map(|action| Write {
         key: key(),
         action,

@@ -10,6 +10,7 @@ use super::data::Data;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Command {
     Put(String, String, Option<Duration>),
+    PutKeepingTtl(String, String),
     Get(String),
     Delete(String),
     Data(Box<Data>),
@@ -28,11 +29,11 @@ pub(super) enum Command {
 /// Description of all commands.
 pub(super) const HELP: &str = "\
 put KEY VALUE          write a key; the value is the rest of the line, without quotes around it
-put KEY VALUE --ttl 5s the same, and the key is deleted after that time
+put KEY VALUE --ttl 5s the same, and the key is deleted after that time; --keep-ttl keeps its deadline
 get KEY                read a key
 del KEY                delete a key; `del --prefix P --yes` deletes all that begin with P
 scan [PREFIX]          list keys; with --from A, --to B, --reverse, --limit N, --keys-only
-ttl KEY                the time that a key has left; --set 1m gives it a new one
+ttl KEY                the time that a key has left; --set 1m gives it a new one, --remove none
 incr KEY [BY]          add to a counter; --ttl 1m is for a new one
 txn                    begin a transaction: lines of require KEY REVISION, require-absent KEY, get, put
                        and del; then `commit` or `abort`
@@ -70,7 +71,13 @@ impl Command {
             "put" => match first(rest)? {
                 (key, value) if !value.is_empty() => {
                     let (value, ttl) = without_ttl(value)?;
-                    Ok(Self::Put(key.to_owned(), whole(value)?, ttl))
+                    match option_in(value, "--keep-ttl")? {
+                        None => Ok(Self::Put(key.to_owned(), whole(value)?, ttl)),
+                        Some((value, "")) if ttl.is_none() => Ok(Self::PutKeepingTtl(key.to_owned(), whole(value)?)),
+                        Some(_) => {
+                            Err("--keep-ttl ends the line, and excludes --ttl: put hello world --keep-ttl".to_owned())
+                        }
+                    }
                 }
                 _ => Err("put what? Give a key and a value: put hello world".to_owned()),
             },
@@ -120,20 +127,26 @@ pub(super) fn split_script(script: &str) -> impl Iterator<Item = &str> {
     parts.map(str::trim).filter(|line| !line.is_empty())
 }
 
-/// Takes `--ttl DURATION` off the end of a value. In quotes it is a part of the value.
+/// Takes `--ttl DURATION` off the end of a value.
 fn without_ttl(text: &str) -> Result<(&str, Option<Duration>), String> {
+    let Some((value, time)) = option_in(text, "--ttl")? else { return Ok((text, None)) };
+    let time = time.trim_start_matches('=').trim();
+    Ok((value, Some(console::ttl(time).map_err(|why| format!("--ttl: {why}"))?)))
+}
+
+/// The value before an option, and the text behind that. In quotes an option is a part of the value.
+fn option_in<'a>(text: &'a str, option: &str) -> Result<Option<(&'a str, &'a str)>, String> {
     let quoted = if text.starts_with(['"', '\'']) { text.len() - first(text)?.1.len() } else { 0 };
     let is_option = |at: &usize| {
         *at >= quoted
             && text[..*at].chars().next_back().is_none_or(char::is_whitespace)
-            && text[at + "--ttl".len()..].chars().next().is_none_or(|next| next == '=' || next.is_whitespace())
+            && text[at + option.len()..].chars().next().is_none_or(|next| next == '=' || next.is_whitespace())
     };
-    let Some(at) = text.match_indices("--ttl").map(|(at, _)| at).find(is_option) else { return Ok((text, None)) };
+    let Some(at) = text.match_indices(option).map(|(at, _)| at).find(is_option) else { return Ok(None) };
     if at == 0 {
         return Err("the value comes first: put hello world --ttl 30s".to_owned());
     }
-    let time = text[at + "--ttl".len()..].trim_start_matches('=').trim();
-    Ok((text[..at].trim_end(), Some(console::ttl(time).map_err(|why| format!("--ttl: {why}"))?)))
+    Ok(Some((text[..at].trim_end(), &text[at + option.len()..])))
 }
 
 /// Splits off the first word, or the quoted text at the beginning.
@@ -198,7 +211,17 @@ mod tests {
         assert_eq!(Command::parse("put k 'a --ttl 5' --ttl=7"), put("a --ttl 5", Some(7)));
         assert_eq!(Command::parse("put k \"a --ttl 5\""), put("a --ttl 5", None));
         assert_eq!(Command::parse("put k a--ttl --ttls"), put("a--ttl --ttls", None));
-        for bad in ["put k --ttl 5", "put k v --ttl", "put k v --ttl soon", "put k v --ttl 0"] {
+        assert_eq!(Command::parse("put k a b --keep-ttl"), Ok(Command::PutKeepingTtl("k".into(), "a b".into())));
+        assert_eq!(Command::parse("put k 'a --keep-ttl'"), put("a --keep-ttl", None));
+        for bad in [
+            "put k --keep-ttl",
+            "put k v --keep-ttl --ttl 5",
+            "put k v --ttl 5 --keep-ttl",
+            "put k --ttl 5",
+            "put k v --ttl",
+            "put k v --ttl soon",
+            "put k v --ttl 0",
+        ] {
             assert!(Command::parse(bad).is_err(), "{bad}");
         }
     }

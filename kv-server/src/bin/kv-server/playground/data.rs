@@ -38,7 +38,7 @@ const EVENTS_TIME_MAX: Duration = Duration::from_secs(1);
 pub(super) enum Data {
     /// List keys and their values in byte order
     Scan(options::Scan),
-    /// Show or set the time that a key has left
+    /// Show, set or remove the time that a key has left
     Ttl(options::Ttl),
     /// Add to a counter
     Incr(options::Incr),

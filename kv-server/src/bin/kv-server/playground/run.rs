@@ -62,12 +62,15 @@ impl Session {
             print_line(format_args!("{what}  {:.1} ms", began.elapsed().as_secs_f64() * 1_000.0));
             Ok(0)
         };
+        let written =
+            |receipt: kv_client::Receipt| done(format!("OK revision {}", receipt.revision.unwrap_or_default()));
         let result = match command {
             Command::Put(key, value, ttl) => {
                 let put = self.client.put(key, value);
                 let put = if let Some(ttl) = ttl { put.ttl(ttl) } else { put };
-                put.await.and_then(|receipt| done(format!("OK revision {}", receipt.revision.unwrap_or_default())))
+                put.await.and_then(written)
             }
+            Command::PutKeepingTtl(key, value) => self.client.put(key, value).keep_ttl().await.and_then(written),
             Command::Data(command) => self.open.run(&self.client, *command).await,
             Command::Delete(key) => match self.client.delete(key).await {
                 Ok(receipt) => match receipt.revision.unwrap_or_default().0 {

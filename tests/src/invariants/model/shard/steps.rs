@@ -75,7 +75,7 @@ impl Shard {
         let granted = part.keys().collect::<BTreeSet<_>>().into_iter().map(|key| {
             if !self.locks.contains_key(key) {
                 let intent = match part.mutations.iter().find(|mutation| mutation.key == *key).map(|one| &one.put) {
-                    Some(Some((value, ttl))) => Intent::Put(value.clone(), *ttl),
+                    Some(Some((value, lifetime))) => Intent::Put(value.clone(), *lifetime),
                     Some(None) if self.entries.contains_key(key) => Intent::Delete,
                     _ => Intent::Keep,
                 };
@@ -157,8 +157,8 @@ impl Shard {
         };
         self.hold_lock(&key, None);
         let (kind, value) = match intent {
-            Intent::Put(value, ttl) if commits => {
-                let deadline = ttl.and_then(|_| self.replace_deadline(&key, ttl));
+            Intent::Put(value, lifetime) if commits => {
+                let deadline = self.deadline_after_put(&key, lifetime);
                 self.hold(&key, Some(Stored { entry: Entry { revision, value: value.clone() }, deadline }));
                 (EventKind::Put, value)
             }

@@ -2,7 +2,7 @@
 
 use kv_core::{
     command::{
-        Action, Command, CommandOutcome, Condition, Previous, Transacted, Transaction, Write,
+        Action, Command, CommandOutcome, Condition, Lifetime, Previous, Transacted, Transaction, Write,
         transaction::TRANSACTION_BYTES_MAX,
     },
     counter,
@@ -54,7 +54,7 @@ impl Shard {
         };
         let revision = match (&write.action, &old) {
             _ if !holds => return CommandOutcome::Conflict { current },
-            (Action::Renew(_), None) => return CommandOutcome::Conflict { current },
+            (Action::Renew(_) | Action::Persist, None) => return CommandOutcome::Conflict { current },
             (Action::Delete, _) => self.remove(key, EventKind::Delete),
             (Action::Put(value), _) if write.condition == Condition::Always && !write.return_previous => {
                 self.put(key, value, None)
@@ -63,8 +63,9 @@ impl Shard {
                 let deadline = self.replace_deadline(key, write.action.ttl());
                 self.put(key, value, deadline)
             }
-            (Action::Renew(ttl), Some(old)) => {
-                let deadline = self.replace_deadline(key, Some(*ttl));
+            (Action::PutKeepingTtl(value), _) => self.put(key, value, old.as_ref().and_then(|old| old.deadline)),
+            (Action::Renew(_) | Action::Persist, Some(old)) => {
+                let deadline = self.replace_deadline(key, write.action.ttl());
                 self.hold(key, Some(Stored { deadline, entry: old.entry.clone() }));
                 current
             }
@@ -103,9 +104,8 @@ impl Shard {
         }
         let revisions = transaction.mutations.iter().map(|mutation| match &mutation.put {
             None => self.remove(&mutation.key, EventKind::Delete),
-            Some((value, None)) => self.put(&mutation.key, value, None),
-            Some((value, ttl)) => {
-                let deadline = self.replace_deadline(&mutation.key, *ttl);
+            Some((value, lifetime)) => {
+                let deadline = self.deadline_after_put(&mutation.key, *lifetime);
                 self.put(&mutation.key, value, deadline)
             }
         });
@@ -137,6 +137,15 @@ impl Shard {
         self.hold_row(deadline, key, true);
         self.effects.push(Effect::Timed(key.clone(), ttl?));
         Some(deadline)
+    }
+
+    /// The deadline of a key that a transaction writes.
+    pub(super) fn deadline_after_put(&mut self, key: &Key, lifetime: Lifetime) -> Option<LogTime> {
+        match lifetime {
+            Lifetime::Forever => None,
+            Lifetime::For(ttl) => self.replace_deadline(key, Some(ttl)),
+            Lifetime::Kept => self.entries.get(key)?.deadline,
+        }
     }
 
     fn put(&mut self, key: &Key, value: &Value, deadline: Option<LogTime>) -> Revision {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use kv_core::{
-    command::{Action, Mutation, Transaction},
+    command::{Action, Lifetime, Mutation, Transaction},
     io::Operation,
     level::Level,
     range::KeyRange,
@@ -125,7 +125,7 @@ pub(crate) fn deposed_leader(stage: &mut Stage) -> Reached {
 /// 1,536 keys are due at once. They go in small entries, at the stated rate.
 pub(crate) fn many_at_once(stage: &mut Stage) -> Reached {
     for tag in 0..12 {
-        let put = |number| Mutation { key: key(tag, number), put: Some((Value::default(), Some(ttl(2)))) };
+        let put = |number| Mutation { key: key(tag, number), put: Some((Value::default(), Lifetime::For(ttl(2)))) };
         let transaction = Transaction { mutations: (0..128).map(put).collect(), ..Transaction::default() };
         stage.world.call(0, Operation::Transact(Box::new(transaction)));
     }

@@ -1,7 +1,7 @@
 //! Progress of transactions that meet each other's locks.
 
 use kv_core::{
-    command::{Mutation, Transaction},
+    command::{Lifetime, Mutation, Transaction},
     io::Operation,
     level::Level,
     ring,
@@ -60,9 +60,11 @@ pub(crate) fn opposite_orders(stage: &mut Stage) -> Reached {
 /// Sends a transaction that writes or reads a key in each of two shards. The read of a key that is never written makes it unique.
 fn send(world: &mut World, node: usize, order: [(ShardId, usize); 2], writes: bool) -> (RequestId, Transaction) {
     world.data.last += 1;
-    let mutations = order.map(|(_, tag)| Mutation { key: key(tag, 1), put: Some((world.data.value(tag), None)) });
+    let mutations =
+        order.map(|(_, tag)| Mutation { key: key(tag, 1), put: Some((world.data.value(tag), Lifetime::Forever)) });
     let [(home, tag), _] = order;
-    let mut transaction = Transaction { reads: vec![key(tag, KEYS.1 + world.data.last as usize)], ..Transaction::default() };
+    let mut transaction =
+        Transaction { reads: vec![key(tag, KEYS.1 + world.data.last as usize)], ..Transaction::default() };
     match writes {
         true => transaction.mutations = mutations.into(),
         false => transaction.reads.extend(mutations.map(|mutation| mutation.key)),
