@@ -1,4 +1,6 @@
 //! The file of contexts, in TOML. It holds tokens, so only its owner may read it, and no message quotes it.
+//!
+//! The ids of clusters are in a second file beside it, because release 0.1.1 refuses contexts with anything new.
 
 use std::{
     collections::BTreeMap,
@@ -10,7 +12,7 @@ use std::{
 };
 
 use kv_client::text;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tempfile::NamedTempFile;
 
 use crate::exit::Exit;
@@ -25,6 +27,22 @@ pub(super) struct Contexts {
     /// The one that holds if no cluster is named.
     pub(super) current: Option<String>,
     pub(super) contexts: BTreeMap<String, Context>,
+    /// By the names of contexts.
+    #[serde(skip)]
+    pub(super) clusters: BTreeMap<String, Remembered>,
+}
+
+/// The cluster that has answered for a context. It counts while the context has these endpoints.
+#[derive(Deserialize, Serialize)]
+pub(super) struct Remembered {
+    pub(super) endpoints: String,
+    pub(super) cluster: String,
+}
+
+fn clusters_path(contexts: &Path) -> PathBuf {
+    let mut path = fs::canonicalize(contexts).unwrap_or_else(|_| contexts.to_owned()).into_os_string();
+    path.push(".clusters");
+    path.into()
 }
 
 /// A cluster, and a user of it.
@@ -53,16 +71,23 @@ impl Contexts {
             return Err(refused("this is no file of at most 1 MiB"));
         }
         let bytes = fs::read(&path).map_err(|error| refused(&error.to_string()))?;
-        let contexts = Self::parse(&bytes).map_err(|cause| refused(&cause))?;
+        let mut contexts: Self = Self::parse(&bytes).map_err(|cause| refused(&cause))?;
         let has_token =
             contexts.contexts.values().any(|context| context.token.is_some() || super::has_token(&context.endpoints));
         if has_token && found.permissions().mode() & 0o077 != 0 {
             return Err(refused("it holds tokens, and is open to other users; run chmod 600 on it"));
         }
+        let beside = clusters_path(&path);
+        let clusters = match fs::read(&beside) {
+            Ok(bytes) => Self::parse(&bytes),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeMap::new()),
+            Err(error) => Err(error.to_string()),
+        };
+        contexts.clusters = clusters.map_err(|cause| Exit::Usage(format!("{}: {cause}", beside.display())))?;
         Ok(contexts)
     }
 
-    fn parse(bytes: &[u8]) -> Result<Self, String> {
+    fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
         let text = text::decode(bytes).map_err(|error| error.to_string())?;
         toml::from_str(&text).map_err(|error| {
             let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
@@ -85,15 +110,26 @@ impl Contexts {
         let _not_on_every_file_system = lock.lock();
         let mut contexts = Self::read()?;
         change(&mut contexts)?;
-        contexts.write(directory, &real).and_then(|()| lock.sync_all()).map_err(failed)
+        contexts.clusters.retain(|name, _| contexts.contexts.contains_key(name));
+        Self::write(&contexts.clusters, directory, &clusters_path(&real)).map_err(failed)?;
+        Self::write(&contexts, directory, &real).and_then(|()| lock.sync_all()).map_err(failed)
     }
 
-    fn write(&self, directory: &Path, path: &Path) -> io::Result<()> {
+    fn write(contents: &impl Serialize, directory: &Path, path: &Path) -> io::Result<()> {
         // It has mode 0600.
         let mut file = NamedTempFile::new_in(directory)?;
-        file.write_all(toml::to_string(self).map_err(io::Error::other)?.as_bytes())?;
+        file.write_all(toml::to_string(contents).map_err(io::Error::other)?.as_bytes())?;
         file.as_file().sync_all()?;
         Ok(file.persist(path).map(drop)?)
+    }
+
+    /// The address of a context, with the id of its cluster if that is remembered.
+    pub(super) fn address(&self, name: &str, endpoints: &str) -> String {
+        let joint = if endpoints.contains('?') { '&' } else { '?' };
+        match self.clusters.get(name).filter(|known| known.endpoints == endpoints) {
+            Some(known) => format!("{}{joint}cluster={}", endpoints.trim_end(), known.cluster),
+            None => endpoints.to_owned(),
+        }
     }
 
     /// Takes a context out.
@@ -115,10 +151,10 @@ mod tests {
     fn the_file_reads_as_people_save_it_and_no_mistake_shows_a_token() {
         let text = "\u{feff}# mine\r\n\r\n[contexts.a]\r\nendpoints = 'h:1'\r\ntoken = 'kv_1'";
         for bytes in [text.into(), text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()] {
-            assert_eq!(Contexts::parse(&bytes).unwrap().contexts["a"].token.as_deref(), Some("kv_1"));
+            assert_eq!(Contexts::parse::<Contexts>(&bytes).unwrap().contexts["a"].token.as_deref(), Some("kv_1"));
         }
         for wrong in ["[contexts.a]\ntoken = kv_1", "[contexts]\na = 'kv_1'", "\nkv_1 = 1"] {
-            let cause = Contexts::parse(wrong.as_bytes()).err().unwrap();
+            let cause = Contexts::parse::<Contexts>(wrong.as_bytes()).err().unwrap();
             assert!(cause.starts_with("line 2: ") && !cause.contains("kv_1"), "{cause}");
         }
     }

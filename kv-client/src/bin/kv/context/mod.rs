@@ -2,7 +2,7 @@
 //!
 //! Invariant: the token of a context goes only to the endpoints of that context.
 //!
-//! A context remembers the id of its cluster in its address. Only `context add` and `context use` look it up, so that no other
+//! A context remembers the id of its cluster. Only `context add` and `context use` look it up, so that no other
 //! command writes the file.
 
 mod file;
@@ -15,7 +15,7 @@ use percent_encoding::percent_decode_str;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use serde_json::json;
 
-use self::file::{Context, Contexts};
+use self::file::{Context, Contexts, Remembered};
 use crate::{
     args::{Common, Format},
     exit::{Exit, LOST_TOKEN},
@@ -96,6 +96,7 @@ fn add(name: &str, address: &str, token: Option<String>) -> Result<(), Exit> {
         if all.contexts.is_empty() {
             all.current = Some(name.to_owned());
         }
+        all.clusters.remove(name);
         all.contexts.insert(name.to_owned(), Context { endpoints: absolute(address), token });
         Ok(())
     })?;
@@ -103,20 +104,18 @@ fn add(name: &str, address: &str, token: Option<String>) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Adds the cluster's id to the address of a context that lacks it, if the cluster answers.
+/// Remembers the cluster's id for a context that lacks it, if the cluster answers.
 async fn remember_cluster(name: &str, common: &Common) -> Result<(), Exit> {
-    let Context { endpoints, token } = Contexts::read()?.take(name)?;
-    if has_parameter(&endpoints, "cluster") {
+    let mut all = Contexts::read()?;
+    let Context { endpoints, token } = all.take(name)?;
+    if has_parameter(&all.address(name, &endpoints), "cluster") {
         return Ok(());
     }
     let builder = Client::builder().url(&endpoints)?.connect_timeout(common.connect_timeout);
     let builder = token.into_iter().fold(builder, ClientBuilder::token).connect_deadline(common.connect_timeout);
     match async { builder.connect().await?.cluster_id().await }.await {
         Ok(cluster) => Contexts::change(|all| {
-            if let Some(context) = all.contexts.get_mut(name).filter(|context| context.endpoints == endpoints) {
-                let joint = if endpoints.contains('?') { '&' } else { '?' };
-                context.endpoints = format!("{}{joint}cluster={cluster}", endpoints.trim_end());
-            }
+            all.clusters.insert(name.to_owned(), Remembered { endpoints, cluster: cluster.to_string() });
             Ok(())
         }),
         Err(error) => {
@@ -151,6 +150,7 @@ pub(crate) fn settle(common: &mut Common, matches: &ArgMatches) -> Result<(), Ex
         common.context = name.or(all.current.take());
         if let Some(name) = &common.context {
             Context { endpoints: common.endpoints, token } = all.take(name)?;
+            common.endpoints = all.address(name, &common.endpoints);
         }
     }
     let builder = Client::builder().url(&common.endpoints)?;
