@@ -55,6 +55,9 @@ fn a_lock_keeps_others_out_and_passes_on_signals_and_the_status() {
     assert_eq!(next.end().0, 0);
 
     assert_eq!(cluster.spawn("lock job -- sh -c", Some("kill -KILL $$")).end().0, 128 + 9);
+    if cfg!(target_os = "linux") {
+        assert_eq!(cluster.spawn("lock job -- sh -c", Some("kill -40 $$")).end().0, 128 + 40, "a real-time signal");
+    }
     cluster.kv("lock job --wait 0 -- /no/such/program").fails(127, "/no/such/program");
     assert_eq!(cluster.kv("get job").code, 3, "it is released");
     cluster.kv(&format!("lock job -- {} del job", env!("CARGO_BIN_EXE_kv"))).fails(8, "was lost");

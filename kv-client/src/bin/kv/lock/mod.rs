@@ -100,7 +100,7 @@ async fn take(
     loop {
         tokio::select! {
             biased;
-            Some(kind) = signals.next() => match code.replace(Fate::Killed(kind).code()) {
+            Some(kind) = signals.next() => match code.replace(Fate::Killed(kind as i32).code()) {
                 None => stop.notify_one(),
                 Some(code) => return Err(Exit::Status(code, None)),
             },

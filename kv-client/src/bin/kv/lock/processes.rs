@@ -6,12 +6,10 @@
 use std::{collections::BTreeMap, fs, io, process::Command};
 
 use nix::{
-    sys::{
-        signal::{Signal, kill},
-        wait::{WaitPidFlag, WaitStatus, waitpid},
-    },
+    sys::signal::{Signal, kill},
     unistd::{Pid, getpgrp},
 };
+use rustix::process::{WaitOptions, wait};
 
 /// A command with all its descendants.
 #[derive(Debug)]
@@ -29,7 +27,8 @@ pub(super) struct Family {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Fate {
     Exited(i32),
-    Killed(Signal),
+    /// By the signal with this number. Real-time signals have no name.
+    Killed(i32),
 }
 
 impl Fate {
@@ -37,7 +36,7 @@ impl Fate {
     pub(super) fn code(self) -> u8 {
         match self {
             Self::Exited(code) => u8::try_from(code).unwrap_or(1),
-            Self::Killed(signal) => 128 + signal as u8,
+            Self::Killed(signal) => u8::try_from(128 + signal).unwrap_or(1),
         }
     }
 
@@ -56,7 +55,7 @@ struct Process {
 impl Family {
     pub(super) fn start(command: &mut Command) -> io::Result<Self> {
         let strangers = adopt_orphans().then(|| {
-            let has_none = waitpid(None, Some(WaitPidFlag::WNOHANG)).is_err();
+            let has_none = wait(WaitOptions::NOHANG).is_err();
             if has_none { BTreeMap::new() } else { all() }
         });
         Ok(Self { command: command.spawn()?.id(), fate: None, members: BTreeMap::new(), strangers })
@@ -65,16 +64,15 @@ impl Family {
     /// How the command has ended, if it has. Adopted processes that have ended are cleared away.
     pub(super) fn fate(&mut self) -> Option<Fate> {
         loop {
-            let (id, fate) = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-                Ok(WaitStatus::Exited(id, code)) => (id, Fate::Exited(code)),
-                Ok(WaitStatus::Signaled(id, signal, _)) => (id, Fate::Killed(signal)),
-                Ok(_) => return self.fate,
-                // A child has ended by a signal that has no name. It was the command if that is gone.
-                Err(nix::Error::EINVAL) if kill(Pid::from_raw(self.command.cast_signed()), None).is_ok() => continue,
+            match wait(WaitOptions::NOHANG) {
+                Ok(Some((id, status))) if id.as_raw_nonzero().get().cast_unsigned() == self.command => {
+                    let fate = status.exit_status().map(Fate::Exited).or(status.terminating_signal().map(Fate::Killed));
+                    self.fate = self.fate.or(fate);
+                }
+                Ok(Some(_)) => {}
+                Ok(None) => return self.fate,
+                // No child is left.
                 Err(_) => return Some(*self.fate.get_or_insert(Fate::Exited(1))),
-            };
-            if id.as_raw().cast_unsigned() == self.command {
-                self.fate.get_or_insert(fate);
             }
         }
     }
