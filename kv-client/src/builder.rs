@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use futures_util::future::{join_all, select_ok};
+use futures_util::future::join_all;
 use kv_core::{range::KeyRange, types::ClusterId, users::is_name};
 use kv_proto::limits;
 use percent_encoding::percent_decode_str;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::{
     Client, Secret, Tls,
@@ -212,21 +212,28 @@ impl ClientBuilder {
     /// * `WrongCluster` if the nodes belong to more than one cluster, or all to others than the one that is named.
     pub async fn connect(self) -> Result<Client> {
         self.check()?;
-        let (began, is_patient) =
-            (Instant::now(), self.connect_deadline.is_none() && self.deadline == DEADLINE_DEFAULT);
-        if is_patient {
-            let lookups = self.endpoints.iter().map(|endpoint| Box::pin(resolve(endpoint)));
-            let _a_failure_comes_again = timeout(RESOLVER_WAIT_MAX, select_ok(lookups)).await;
-        }
-        let deadline = Instant::now() + self.connect_deadline.unwrap_or(self.deadline).min(TIMEOUT_MAX);
-        let found = Cluster::connect(&self, deadline).await?;
-        if began.elapsed() > self.connect_timeout {
-            // The resolver may be slow, and the first calls would spend their time on it.
+        let is_patient = self.connect_deadline.is_none() && self.deadline == DEADLINE_DEFAULT;
+        let (began, patience) = (Instant::now(), self.connect_deadline.unwrap_or(self.deadline).min(TIMEOUT_MAX));
+        let mut is_resolver_slow = false;
+        let found = tokio::select! {
+            found = Cluster::connect(&self, began + patience) => found,
+            never = async {
+                is_resolver_slow = is_patient && !resolved(&self.endpoints, began + patience / 2).await;
+                std::future::pending().await
+            } => never,
+        };
+        let found = match found {
+            Err(error) if is_resolver_slow && error.kind() == ErrorKind::Unavailable => {
+                resolved(&self.endpoints, began + RESOLVER_WAIT_MAX).await;
+                Cluster::connect(&self, Instant::now() + patience).await?
+            }
+            found => found?,
+        };
+        if is_patient || began.elapsed() > self.connect_timeout {
+            // The first calls would spend their time on a slow resolver.
             let addresses: Vec<_> =
                 found.routing.members().into_iter().filter_map(|node| found.routing.address(node)).collect();
-            let until = if is_patient { Instant::now() + RESOLVER_WAIT_MAX } else { deadline };
-            let _a_failure_comes_again =
-                timeout_at(until, join_all(addresses.iter().map(|address| resolve(address)))).await;
+            resolved(&addresses, if is_patient { Instant::now() + RESOLVER_WAIT_MAX } else { began + patience }).await;
         }
         Ok(Client::of_cluster(self, Some(found)))
     }
@@ -265,6 +272,11 @@ impl ClientBuilder {
         self.near.iter().try_for_each(near::Settings::check)?;
         self.endpoints.iter().try_for_each(|endpoint| check(endpoint))
     }
+}
+
+/// Waits for the resolver. Returns whether it has answered for all addresses in time, even if with an error.
+async fn resolved(addresses: &[String], until: Instant) -> bool {
+    timeout_at(until, join_all(addresses.iter().map(|address| resolve(address)))).await.is_ok()
 }
 
 /// The addresses in `kv://host:port,host:port`.
