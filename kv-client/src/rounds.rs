@@ -7,30 +7,32 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The reserve is a quarter of the call's time but at most this, unless rounds have been slow.
+/// The reserve is a quarter of the call's time but at most this, unless writes have been slow.
 const RESERVE_PLAIN_MAX: Duration = Duration::from_secs(1);
 
-/// The deadline of a call, and the duration of its rounds.
+/// The deadline of a call, and the duration of its writes. The time that the application takes does not count for these.
 #[derive(Debug)]
 pub(crate) struct Rounds {
-    deadline: Instant,
+    pub(crate) deadline: Instant,
     whole: Duration,
-    round_began: Instant,
     slowest: Duration,
 }
 
 impl Rounds {
-    /// A call whose first round begins now.
+    /// A call that begins now.
     pub(crate) fn within(whole: Duration) -> Self {
-        let (now, whole) = (Instant::now(), whole.min(crate::client::TIMEOUT_MAX));
-        Self { deadline: now + whole, whole, round_began: now, slowest: Duration::ZERO }
+        let whole = whole.min(crate::client::TIMEOUT_MAX);
+        Self { deadline: Instant::now() + whole, whole, slowest: Duration::ZERO }
     }
 
-    /// Ends a round. Returns whether another may begin after this pause.
-    pub(crate) fn has_time_after(&mut self, pause: Duration) -> bool {
-        self.slowest = self.slowest.max(self.round_began.elapsed());
-        self.round_began = Instant::now() + pause;
-        self.round_began + self.reserve() < self.deadline
+    /// Notes the answer to a write that began then.
+    pub(crate) fn wrote(&mut self, began: Instant) {
+        self.slowest = self.slowest.max(began.elapsed());
+    }
+
+    /// Whether another round may begin after this pause.
+    pub(crate) fn has_time_after(&self, pause: Duration) -> bool {
+        Instant::now() + pause + self.reserve() < self.deadline
     }
 
     /// Whether the write of this round may still begin, after reads and work of the application that took their time.
@@ -51,7 +53,7 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3_600);
 
     #[test]
-    fn the_reserve_grows_with_the_slowest_round_up_to_half_of_the_time() {
+    fn the_reserve_grows_with_the_slowest_write_up_to_half_of_the_time() {
         let reserve = |whole, slowest| {
             let rounds = Rounds::within(Duration::from_millis(whole));
             Rounds { slowest: Duration::from_millis(slowest), ..rounds }.reserve().as_millis()

@@ -102,11 +102,13 @@ impl<'a, E: From<Error>> Update<'a, E> {
         let (mut rounds, mut conflicts) = (Rounds::within(left()), 0);
         loop {
             let next = decide(held.as_ref())?;
+            let sent = Instant::now();
             let conflict = match write(&client, &key, (next, expiry), held, conflicts > 0, left()).await {
                 Ok(holds) => return Ok(holds),
                 Err(error) if error.kind() == ErrorKind::Conflict => error,
                 Err(error) => return Err(error.into()),
             };
+            rounds.wrote(sent);
             let pause = pause(conflicts);
             conflicts += 1;
             if !rounds.has_time_after(pause) {

@@ -10,6 +10,7 @@
 //! Invariant: a lock that was lost stays lost, even if a late renewal succeeds.
 
 use std::{
+    panic::{RefUnwindSafe, UnwindSafe},
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, SystemTime},
 };
@@ -66,6 +67,10 @@ pub(crate) struct Claim {
     /// The newest stream on which the token is known to stand for no other holder; `None` once it may.
     checked: Mutex<Option<Ordinal>>,
 }
+
+// No code of a caller runs while a claim changes. With tokio's feature `parking_lot` the sender would hide that.
+impl UnwindSafe for Claim {}
+impl RefUnwindSafe for Claim {}
 
 impl Claim {
     /// A lock whose time to live was set by a write that left at `sent`, and whose token has just come.

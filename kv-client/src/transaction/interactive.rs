@@ -24,7 +24,6 @@ use tokio::time::Instant;
 use super::{Transaction, mutation};
 use crate::{
     Client, LockGuard,
-    client::TIMEOUT_MAX,
     error::{Error, ErrorKind, Outcome},
     expiry::ttl_of,
     requests::key_of,
@@ -113,7 +112,7 @@ type Body<'a, T, E> = Box<dyn FnMut(Txn) -> BoxFuture<'a, Result<T, E>> + Send +
 impl<T, E: From<Error>> Interactive<'_, T, E> {
     /// Sets the deadline of all reads and commits, over all rounds. It does not interrupt the closure's other work.
     ///
-    /// No commit begins in the last half second (the last eighth of a short deadline), or earlier if rounds have been slow:
+    /// No commit begins in the last half second (the last eighth of a short deadline), or earlier if commits have been slow:
     /// it might end with an unknown outcome. The transaction fails with `Timeout` then, and nothing is written.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
@@ -122,8 +121,8 @@ impl<T, E: From<Error>> Interactive<'_, T, E> {
 
     async fn run(self) -> Result<T, E> {
         let Self { client, mut body, deadline } = self;
-        let whole = deadline.unwrap_or(client.deadline()).min(TIMEOUT_MAX);
-        let (deadline, mut rounds, mut conflicts) = (Instant::now() + whole, Rounds::within(whole), 0);
+        let mut rounds = Rounds::within(deadline.unwrap_or(client.deadline()));
+        let (deadline, mut conflicts) = (rounds.deadline, 0);
         loop {
             let notes = Arc::new(Mutex::new(Notes::default()));
             let result = body(Txn { client: client.clone(), deadline, notes: notes.clone() }).await;
@@ -133,7 +132,7 @@ impl<T, E: From<Error>> Interactive<'_, T, E> {
                 let message = "too little time was left to commit the transaction; set a longer deadline";
                 return Err(Error::not_applied(ErrorKind::Timeout, message).into());
             }
-            match commit.run(&client, Some(left(deadline))).await {
+            match commit.run(&client, &mut rounds).await {
                 Ok(_) => return result,
                 Err(error) if is_race(&error, &commit) => {}
                 // The closure's own error is not given out either: its reads may have been of different moments.

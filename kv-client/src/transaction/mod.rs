@@ -18,7 +18,6 @@ use tokio::time::Instant;
 pub use self::interactive::{Interactive, Txn};
 use crate::{
     Client, LockGuard,
-    client::TIMEOUT_MAX,
     error::{Error, ErrorKind, Outcome, Result, shown},
     expiry::ttl_of,
     lock::Claim,
@@ -163,14 +162,14 @@ impl Transaction {
         Error::not_applied(ErrorKind::Conflict, message).with_current(Some(current)).with_key(key.as_bytes())
     }
 
-    async fn run(&self, client: &Client, deadline: Option<Duration>) -> Result<Committed> {
+    async fn run(&self, client: &Client, rounds: &mut Rounds) -> Result<Committed> {
         self.check()?;
-        let whole = deadline.unwrap_or(client.deadline()).min(TIMEOUT_MAX);
-        let (deadline, mut rounds) = (Instant::now() + whole, Rounds::within(whole));
         let (is_read_only, mut aborts) = (self.steps.mutations.is_empty(), 0);
         loop {
             let began = Instant::now();
-            match self.send(client, deadline.saturating_duration_since(began)).await {
+            let sent = self.send(client, rounds.deadline.saturating_duration_since(began)).await;
+            rounds.wrote(began);
+            match sent {
                 // Without writes it has no effect, so it can run anew if the shard has forgotten its reads.
                 Ok(Some(Committed { reads: None, .. })) if is_read_only => {}
                 Ok(Some(committed)) => return Ok(committed),
@@ -257,6 +256,9 @@ impl IntoFuture for Transact {
     type IntoFuture = Call<Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { self.transaction.run(&self.client, self.deadline).await })
+        Box::pin(async move {
+            let mut rounds = Rounds::within(self.deadline.unwrap_or(self.client.deadline()));
+            self.transaction.run(&self.client, &mut rounds).await
+        })
     }
 }
