@@ -57,6 +57,8 @@ pub(crate) struct ConnectionState {
     speaks_http2: AtomicBool,
     /// Its permit of the port's limit.
     permit: Mutex<Option<OwnedSemaphorePermit>>,
+    /// Its place in the node's queue of scans. It has one, however many scans it opens.
+    pub(crate) scan_place: Arc<tokio::sync::Mutex<()>>,
     closing: CancellationToken,
     is_aborted: AtomicBool,
     waker: AtomicWaker,
@@ -80,6 +82,7 @@ impl ConnectionState {
             queues: Mutex::default(),
             speaks_http2: AtomicBool::new(false),
             permit: Mutex::default(),
+            scan_place: Arc::default(),
             closing: CancellationToken::new(),
             is_aborted: AtomicBool::new(false),
             waker: AtomicWaker::new(),

@@ -4,7 +4,7 @@
 
 mod turns;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::stream::BoxStream;
 use kv_core::{
@@ -79,7 +79,8 @@ impl Source for OpenScan {
             self.reader.until_paid().await;
             let counted = data.shared().metrics.requests.call(Method::Scan);
             if self.turn.as_ref().is_none_or(Turn::is_over) {
-                self.turn = Some(data.node.scans.next().await);
+                let place = self.reader.pass.connection().map(|connection| Arc::clone(&connection.scan_place));
+                self.turn = Some(data.node.scans.next(place.unwrap_or_default()).await);
             }
             let entries = counted.answered(self.round().await)?;
             if !entries.is_empty() {

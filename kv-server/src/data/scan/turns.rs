@@ -1,5 +1,5 @@
 //! Lets only so many scans of a node fetch at a time that their pages fit into the memory for unread answers. The others
-//! wait in order, and the limits of calls and connections bound their number.
+//! wait, connection by connection, and the limits of calls and connections bound their number.
 //!
 //! Invariant: a turn ends after [`TURN_MAX`], whether or not its scan is polled. So neither a client that does not read nor
 //! a shard that does not answer stops other scans.
@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tokio::{
-    sync::{Semaphore, oneshot},
+    sync::{Mutex, Semaphore, oneshot},
     time::timeout,
 };
 
@@ -28,13 +28,13 @@ impl Turns {
         Self(Arc::new(Semaphore::new((unread_bytes_max / TURN_BYTES).max(1))))
     }
 
-    /// Waits for a turn.
-    pub(super) async fn next(&self) -> Turn {
+    /// Waits for a turn. Only one of the scans that share a `place` is in the queue, so many of them delay no others.
+    pub(super) async fn next(&self, place: Arc<Mutex<()>>) -> Turn {
         let (turns, (turn, mut dropped), (begin, begun)) =
             (Arc::clone(&self.0), oneshot::channel(), oneshot::channel());
         tokio::spawn(async move {
             let _permit = tokio::select! {
-                permit = turns.acquire() => permit,
+                permit = async { let _place = place.lock().await; turns.acquire().await } => permit,
                 _ = &mut dropped => return,
             };
             if begin.send(()).is_ok() {
@@ -62,10 +62,26 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_turn_ends_when_it_is_dropped_or_its_time_is_up() {
         let (turns, began) = (Turns::new(TURN_BYTES), Instant::now());
-        drop(turns.next().await);
-        let kept = turns.next().await;
+        drop(turns.next(Arc::default()).await);
+        let kept = turns.next(Arc::default()).await;
         assert!(began.elapsed().is_zero() && !kept.is_over());
-        let _next = turns.next().await;
+        let _next = turns.next(Arc::default()).await;
         assert!(began.elapsed() >= TURN_MAX && kept.is_over());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_idle_scans_of_one_connection_delay_another_by_two_turns() {
+        let (turns, place) = (Arc::new(Turns::new(TURN_BYTES)), Arc::<Mutex<()>>::default());
+        for _ in 0..50 {
+            let (turns, place) = (Arc::clone(&turns), Arc::clone(&place));
+            tokio::spawn(async move {
+                let _kept = turns.next(place).await;
+                std::future::pending::<()>().await;
+            });
+        }
+        tokio::time::sleep(TURN_MAX / 2).await;
+        let began = Instant::now();
+        turns.next(Arc::default()).await;
+        assert!(began.elapsed() <= 2 * TURN_MAX, "{:?}", began.elapsed());
     }
 }
