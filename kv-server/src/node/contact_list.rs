@@ -36,7 +36,7 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
         return;
     }
     shared.founded.cancelled().await;
-    let request = v1::JoinRequest { incarnation: id_to_wire(shared.incarnation().0), ..own };
+    let request = v1::JoinRequest { incarnation: id_to_wire(shared.incarnation().0), level: shared.level.0, ..own };
     let mut was_lost = false;
     for contact in contacts.iter().cycle() {
         sleep(LOOK_PAUSE).await;

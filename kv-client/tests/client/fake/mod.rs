@@ -68,10 +68,10 @@ impl Cluster {
         self.nodes.retain(|node| node.id != id);
     }
 
-    /// Raises the cluster to the level at which members can change.
+    /// Raises the cluster to the newest level.
     pub fn raise(&self) {
         let mut store = self.store.lock();
-        store.map.level = 2;
+        store.map.level = 3;
         store.map.version += 1;
     }
 

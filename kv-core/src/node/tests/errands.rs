@@ -39,9 +39,9 @@ fn steps_get_past_any_two_dead_nodes_of_five_whichever_led_last() {
 
 #[test]
 fn steps_reach_a_leader_that_is_cut_off_from_the_coordinator_through_a_third_node() {
-    let mut cluster = Cluster::start(3, 3, &Settings::default());
+    let mut cluster = Cluster::start(3, 12, &Settings::default());
     cluster.raise_level();
-    let led_by = |node| (0..).map(|number| key(&format!("k{number}"))).find(|key| cluster.place(key).1 == node);
+    let led_by = |node| (0..200).map(|number| key(&format!("k{number}"))).find(|key| cluster.place(key).1 == node);
     let (one, other) = (NodeId(1), NodeId(2));
     let keys = [led_by(one).unwrap(), led_by(other).unwrap()];
     let home = cluster.place(&keys[0]);

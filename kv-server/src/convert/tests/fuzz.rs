@@ -118,7 +118,9 @@ fn greeted(hello: &v1::PeerHello) -> String {
     let (own, record) = &*FOUNDED;
     match judge(Standing::Founded { own: *own, record }, hello) {
         Ok(Admission::Member) => {
-            let same = v1::PeerHello { kind: hello.kind, ..greeting() };
+            // The other fields describe the caller's start and build. They are judged once it is known to be a member.
+            let v1::PeerHello { protocol, cluster, node, incarnation, to, .. } = greeting();
+            let same = v1::PeerHello { protocol, cluster, node, incarnation, to, ..hello.clone() };
             assert_eq!(*hello, same, "a stranger is taken for node 2");
             "a member".to_owned()
         }

@@ -105,7 +105,7 @@ impl DataClients {
             expiry: Expiry::default(),
             tables: Vec::new(),
             is_after_loss: false,
-            keeps_deadlines: plan.members.older == 0,
+            keeps_deadlines: plan.members.older == 0 && plan.members.newest() >= kv_core::level::Level::GENERATIONS,
         }
     }
 
