@@ -80,6 +80,7 @@ impl Reader {
     ///
     /// # Errors
     /// If fewer are left.
+    #[inline]
     pub fn take(&mut self, count: usize) -> Result<Bytes, CodecError> {
         if count > self.remaining() {
             return Err(CodecError("more bytes"));

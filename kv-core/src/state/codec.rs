@@ -29,10 +29,14 @@ const HEADER_FORMAT_WITH_TIME: u8 = 3;
 /// The record key of a user's key.
 #[must_use]
 pub fn entry_key(key: &Key) -> RecordKey {
-    let mut out = RecordKey::with_capacity(1 + key.as_bytes().len());
-    out.push(SPACE_ENTRIES);
-    out.extend_from_slice(key.as_bytes());
-    out
+    let (name, mut short) = (key.as_bytes(), [SPACE_ENTRIES; 24]);
+    match short.get_mut(1..=name.len()) {
+        Some(rest) => {
+            rest.copy_from_slice(name);
+            RecordKey::from_buf_and_len(short, 1 + name.len())
+        }
+        None => RecordKey::from_vec([&[SPACE_ENTRIES], &name[..]].concat()),
+    }
 }
 
 /// The record key of a session.
@@ -109,13 +113,24 @@ pub fn encode_entry(revision: Revision, value: &Value) -> Bytes {
 /// The bytes of a record before its value. No revision begins with the byte 0.
 #[inline]
 pub(super) fn record_head(revision: Revision, deadline: Option<LogTime>) -> SmallVec<[u8; 24]> {
-    let mut head = SmallVec::new();
+    /// Each write passes here, and a `SmallVec` takes single bytes slowly.
+    struct Head([u8; 24], usize);
+    impl Extend<u8> for Head {
+        #[inline]
+        fn extend<I: IntoIterator<Item = u8>>(&mut self, bytes: I) {
+            for byte in bytes {
+                self.0[self.1] = byte;
+                self.1 += 1;
+            }
+        }
+    }
+    let mut head = Head([0; 24], 0);
     if let Some(deadline) = deadline {
-        head.push(0);
+        head.extend([0]);
         put_varint(&mut head, deadline.0);
     }
     put_varint(&mut head, revision.0);
-    head
+    SmallVec::from_buf_and_len(head.0, head.1)
 }
 
 /// Decodes what [`Stored::encode`] wrote. The value is a slice of the input.
