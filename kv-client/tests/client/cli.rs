@@ -320,7 +320,8 @@ fn status_waits_for_a_node_that_is_off_only_while_it_is_needed_and_settles_with_
 #[test]
 fn a_removal_is_taken_back_with_its_plans() {
     let cluster = Cluster::start(3);
-    cluster.raise();
+    // From level 3 on the cluster withdraws the plans itself.
+    cluster.store.lock().map.level = 2;
     cluster.store.lock().members.stage_max = Some(Stage::Planned);
     assert_eq!(code(&kv(&cluster, &["node", "remove", "2", "--yes"])), 0);
     for said in ["node 2 stays, and takes replicas again\n", "nothing to cancel: node 2 is not being removed\n"] {

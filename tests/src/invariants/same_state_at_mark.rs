@@ -1,4 +1,5 @@
-//! The same state at a mark (ours): a checkpoint that leaves a node is held by a majority of its shard. A replica
+//! The same state at a mark (ours): a checkpoint that leaves a node is held by a majority of its shard, or by all
+//! voters that have a state. A replica
 //! discards its state only if a majority of other replicas holds another one at the same index.
 //!
 //! The model checks that replicas which were not altered hold the right state.
@@ -21,6 +22,8 @@ pub struct SameStateAtMark {
     /// The last digest that a replica held there. It may have held another state before: the right one, whose files then
     /// rotted.
     last: BTreeMap<(LogIndex, ReplicaId), Digest>,
+    /// Replicas that have lost their state, and have held no checkpoint since.
+    stateless: BTreeSet<ReplicaId>,
 }
 
 impl SameStateAtMark {
@@ -43,11 +46,19 @@ impl SameStateAtMark {
                 let held = self.held.entry((place.shard, *index)).or_default();
                 held.entry(*digest).or_default().insert(place.replica);
                 self.last.insert((*index, place.replica), *digest);
+                self.stateless.remove(&place.replica);
+                Ok(())
+            }
+            Fact::StateLost { place } => {
+                self.stateless.insert(place.replica);
                 Ok(())
             }
             Fact::Offered { place, index, digest } => {
                 let holders = self.holders(*place, *index).remove(digest).unwrap_or_default();
-                if self.is_majority(*place, *index, |replica| holders.contains(&replica)) {
+                let agrees = |voter: ReplicaId| holders.contains(&voter) || self.stateless.contains(&voter);
+                let is_undisputed = holders.contains(&place.replica)
+                    && self.groups.since(place.shard, *index).iter().any(|(_, group)| group.all_voters().all(agrees));
+                if is_undisputed || self.is_majority(*place, *index, |replica| holders.contains(&replica)) {
                     return Ok(());
                 }
                 violation(format!("{place} offers its checkpoint at {index}, which only {holders:?} hold"))
@@ -112,6 +123,14 @@ mod tests {
     #[test]
     fn one_holder_alone_may_not_offer() {
         verdict(&[held(1, 5), held(2, 6), offered(1, 5)]).unwrap_err();
+    }
+
+    #[test]
+    fn one_holder_may_offer_only_if_no_other_voter_has_a_state() {
+        let lost = |node| Fact::StateLost { place: place(node) };
+        verdict(&[held(1, 5), lost(2), lost(3), offered(1, 5)]).unwrap();
+        verdict(&[held(1, 5), lost(2), offered(1, 5)]).unwrap_err();
+        verdict(&[held(1, 5), lost(2), lost(3), held(3, 6), offered(1, 5)]).unwrap_err();
     }
 
     #[test]

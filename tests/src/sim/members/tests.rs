@@ -64,12 +64,12 @@ fn nodes_get_a_new_build_one_by_one_and_some_go_back() {
 fn a_node_that_goes_back_too_late_is_refused_by_its_directory() {
     let mut world = World::new(plan(Members::default()), Trace::new(None));
     world.run_until(10_000_000);
-    assert_eq!(world.membership.map.members.level, Level::MEMBERS);
+    assert_eq!(world.membership.map.members.level, Level::NEWEST);
     world.stop(0, false, "goes back");
-    world.machines[0].build = Level::FIRST;
+    world.machines[0].build = Level::MEMBERS;
     world.schedule_start(0, 0);
     world.run_until(20_000_000);
-    assert_eq!((world.counts.builds_refused, world.machines[0].build), (1, Level::MEMBERS));
+    assert_eq!((world.counts.builds_refused, world.machines[0].build), (1, Level::NEWEST));
     let (report, _) = world.end();
     assert!(report.failure.is_none(), "{:?}", report.failure);
 }
