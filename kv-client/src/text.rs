@@ -10,6 +10,15 @@ use std::fmt;
 
 pub use self::duration::duration;
 
+/// Bytes for people: escaped if they contain anything unprintable.
+#[must_use]
+pub fn shown(bytes: &[u8]) -> String {
+    match std::str::from_utf8(bytes) {
+        Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
+        _ => bytes.escape_ascii().to_string(),
+    }
+}
+
 /// The error for bytes that are neither UTF-8 nor UTF-16.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotText {

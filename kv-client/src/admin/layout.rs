@@ -19,9 +19,9 @@ use super::{
     wording::node_names,
 };
 use crate::{
-    console::shown,
     error::{Error, ErrorKind, Result},
     status::{self, NodeAnswer, NodeReport, Told},
+    text::shown,
 };
 
 /// The level from which on the members of a cluster can change.

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt};
 use kv_core::types::NodeId;
 
 use super::wording::node_names;
-use crate::{console::shown, status::NodeAnswer};
+use crate::{status::NodeAnswer, text::shown};
 
 /// A node that answers this client, and that some of its peers can't reach. Its text is a sentence.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,21 +10,13 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt};
 use kv_core::types::Ttl;
 
+pub use crate::text::shown;
 use crate::{Client, Durability, Event, KeyEntry, Result, Revision, text};
 
 /// Most deletes of [`delete_prefix`] that run at once. The next one begins when one is answered.
 const DELETES_AT_ONCE: usize = 256;
 /// The column of keys grows up to this many characters. A longer key shifts the rest of its own row only.
 const KEY_COLUMN_MAX: usize = 48;
-
-/// Bytes for people: escaped if they contain anything unprintable.
-#[must_use]
-pub fn shown(bytes: &[u8]) -> String {
-    match std::str::from_utf8(bytes) {
-        Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
-        _ => bytes.escape_ascii().to_string(),
-    }
-}
 
 /// A number of keys, in words.
 #[must_use]
