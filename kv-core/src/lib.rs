@@ -28,59 +28,49 @@ macro_rules! mutant {
 #[macro_use]
 pub mod points;
 
-pub mod codec;
-pub mod command;
-pub mod configuration;
-pub mod counter;
-pub mod disk;
-pub mod error;
-pub mod founding;
-pub mod identity;
-pub mod leap;
-pub mod level;
 #[cfg(kv_mutants)]
 pub mod mutants;
-pub mod placement;
+
+// The layers. Each imports only those above it in this list, by their full paths.
+mod model;
+
+mod storage;
+
+mod membership;
+
+mod routing;
+
 #[cfg(feature = "node")]
-pub mod planner;
-pub mod range;
-pub mod ring;
-pub mod router;
-pub mod scan;
-#[cfg(feature = "node")]
-pub mod settings;
-pub mod shard_map;
-pub mod types;
-pub mod users;
-pub mod watch;
+pub mod state;
 
 #[cfg(feature = "node")]
 pub mod checkpoint;
-#[cfg(feature = "node")]
-mod consensus;
-#[cfg(feature = "node")]
-pub mod file_tree;
-#[cfg(feature = "node")]
-pub mod inbox;
-#[cfg(feature = "node")]
-pub mod io;
-#[cfg(feature = "node")]
-pub mod log;
-#[cfg(feature = "node")]
-pub mod message;
-#[cfg(feature = "node")]
-pub mod node;
-#[cfg(feature = "node")]
-pub mod recovery;
-#[cfg(feature = "node")]
-mod replica;
-#[cfg(feature = "node")]
-mod requests;
-#[cfg(feature = "node")]
-mod sequences;
-#[cfg(feature = "node")]
-mod snapshots;
-#[cfg(feature = "node")]
-pub mod state;
+
 #[cfg(feature = "node")]
 mod turn;
+
+#[cfg(feature = "node")]
+mod replica;
+
+#[cfg(feature = "node")]
+pub mod node;
+
+// Other crates name the modules without their layer, as kv-client and kv-server show them in their public types.
+#[cfg(feature = "node")]
+pub use self::{
+    membership::planner,
+    node::recovery,
+    storage::{file_tree, log},
+    turn::{inbox, io, message, settings},
+};
+pub use self::{
+    membership::{founding, identity, placement},
+    model::{codec, command, configuration, counter, error, leap, level, range, ring, shard_map, types},
+    routing::{router, scan, watch},
+    storage::disk,
+};
+
+/// Users, their rights, and the file in which a node keeps them.
+pub mod users {
+    pub use crate::{model::users::*, storage::users_file::*};
+}

@@ -13,7 +13,7 @@ use std::{
     collections::BTreeSet,
 };
 
-use crate::types::Revision;
+use crate::model::types::Revision;
 
 thread_local! {
     static ON: RefCell<BTreeSet<String>> = const { RefCell::new(BTreeSet::new()) };
@@ -73,11 +73,13 @@ pub fn switch_all_off() {
 #[cfg(feature = "node")]
 pub(crate) mod replica {
     use crate::{
-        command::{Condition, Write},
-        consensus::Consensus,
-        disk::StateStore,
+        model::{
+            command::{Condition, Write},
+            types::LogIndex,
+        },
+        replica::consensus::Consensus,
         state::{ShardState, Tree, record::Footer},
-        types::LogIndex,
+        storage::disk::StateStore,
     };
 
     /// B9 and B12: the state is ahead of a log that has lost its end, and is taken for one that fits.

@@ -8,15 +8,19 @@ use std::collections::BTreeMap;
 
 use crate::{
     checkpoint::{
-        file_reader::{Damaged, FileEnd, read_end},
-        file_writer::{UNFINISHED, parse_file_name},
-        format::{FileFooter, Kind},
+        format::{
+            FileFooter, Kind,
+            file_reader::{Damaged, FileEnd, read_end},
+            file_writer::{UNFINISHED, parse_file_name},
+        },
         job::FileDescription,
     },
-    disk::{DiskError, FileDisk},
-    log::record::StagingId,
+    model::types::{Digest, LogIndex, ReplicaId},
     state::record::Footer,
-    types::{Digest, LogIndex, ReplicaId},
+    storage::{
+        disk::{DiskError, FileDisk},
+        log::record::StagingId,
+    },
 };
 
 /// One file of a chain.

@@ -9,8 +9,8 @@
 //! start, the replica loads an older checkpoint, and that one must still be known as confirmed to be given to peers.
 
 use crate::{
-    disk::{DiskError, FileDisk},
-    types::{Digest, LogIndex},
+    model::types::{Digest, LogIndex},
+    storage::disk::{DiskError, FileDisk},
 };
 
 /// Prefix of the notes' names.

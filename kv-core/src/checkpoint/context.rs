@@ -5,20 +5,19 @@ use std::collections::BTreeMap;
 
 use crate::{
     checkpoint::{
-        carve::Carving,
         chain::{ChainFile, set_directory},
-        file_reader::Damaged,
+        format::file_reader::Damaged,
         job::CheckpointEvent,
-        merge::MergeBounds,
-        offers::Offers,
-        scrub::Scrub,
-        staging::Staging,
+        tasks::{merge::MergeBounds, scrub::Scrub, split_copy::Carving},
+        transfer::{offers::Offers, staging::Staging},
         tree::Scan,
     },
-    disk::{DiskError, StoreError},
-    log::record::StagingId,
+    model::types::{LogIndex, ReplicaId},
     state::record::Footer,
-    types::{LogIndex, ReplicaId},
+    storage::{
+        disk::{DiskError, StoreError},
+        log::record::StagingId,
+    },
 };
 
 /// Most records that one step handles.

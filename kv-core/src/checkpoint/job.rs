@@ -6,11 +6,13 @@
 use bytes::Bytes;
 
 use crate::{
-    codec::put_u128,
-    log::record::{Install, StagingId},
-    shard_map::Split,
+    model::{
+        codec::put_u128,
+        shard_map::Split,
+        types::{Digest, LogIndex, ReplicaId, SessionId, ShardId, Term},
+    },
     state::record::{Footer, FrozenTable, Offshoot, StateHeader},
-    types::{Digest, LogIndex, ReplicaId, SessionId, ShardId, Term},
+    storage::log::record::{Install, StagingId},
 };
 
 /// A file of a checkpoint.

@@ -2,7 +2,7 @@
 //!
 //! A checkpoint is a *base* (a whole state) and *deltas* (changes since then), each of which names the state that it is
 //! based on. The [`worker::Worker`] runs on the checkpoint thread and in the simulator, on any
-//! [`crate::disk::FileDisk`] and [`crate::disk::StateStore`]. It guarantees:
+//! [`crate::storage::disk::FileDisk`] and [`crate::storage::disk::StateStore`]. It guarantees:
 //!
 //! - `Durable` means that the checkpoint is synced, was read back from the device, and has its final name. The log up
 //!   to it may be given up once it is also confirmed ([`confirmed`]).
@@ -22,30 +22,24 @@
 //! a full disk, checkpoints, merges and files from peers are given up and can be tried again. Any other failed write or
 //! sync stops the process.
 
-mod carve;
 mod chain;
 mod confirmed;
 mod context;
-mod file_reader;
-mod file_writer;
 mod format;
 pub mod job;
-mod load;
-mod merge;
-mod merged_reader;
-mod offers;
 mod offline;
-mod scrub;
-mod staging;
+pub(crate) mod tasks;
+pub(crate) mod transfer;
 mod tree;
 mod worker;
-mod write;
 
 pub use self::{
     chain::newest_footers,
     context::{SLICE_BYTES_MAX, SLICE_RECORDS_MAX, Step},
-    merge::{FILES_MAX, MERGE_BYTES_MIN, MERGE_FILES},
-    offers::OFFERS_MAX,
     offline::{begin_anew, newest_whole},
     worker::Worker,
+};
+pub use crate::checkpoint::{
+    tasks::merge::{FILES_MAX, MERGE_BYTES_MIN, MERGE_FILES},
+    transfer::offers::OFFERS_MAX,
 };

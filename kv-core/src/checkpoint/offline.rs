@@ -1,22 +1,22 @@
-//! Reads and writes checkpoints of a node that does not run, for [`crate::recovery`].
+//! Reads and writes checkpoints of a node that does not run, for [`crate::node::recovery`].
 
 use crate::{
     checkpoint::{
         chain::{chains, directory, set_directory, sets, staging_directory, sync_names},
         confirmed::{note_confirmed, read_confirmed},
         context::{Slice, Step},
-        file_reader::Damaged,
-        file_writer::FileWriter,
-        merged_reader::MergedReader,
-        write::ClosingFile,
+        format::{file_reader::Damaged, file_writer::FileWriter, merged_reader::MergedReader},
+        tasks::write::ClosingFile,
     },
-    disk::{DiskError, FileDisk},
-    log::record::RecoveredShard,
+    model::types::ReplicaId,
     state::{
         digest::RecordSum,
         record::{Footer, StateHeader},
     },
-    types::ReplicaId,
+    storage::{
+        disk::{DiskError, FileDisk},
+        log::record::RecoveredShard,
+    },
 };
 
 /// The newest checkpoint of which all files are whole, and from which the replica's log goes on; `None` if there is none.

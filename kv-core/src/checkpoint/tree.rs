@@ -4,14 +4,16 @@ use bytes::Bytes;
 
 use crate::{
     checkpoint::context::{ReplicaFiles, SLICE_BYTES_MAX, SLICE_RECORDS_MAX, Slice},
-    codec::{Reader, put_varint},
-    disk::{Change, StateStore, StoreError},
+    model::{
+        codec::{Reader, put_varint},
+        types::{Digest, LogIndex, ReplicaId, SessionId},
+    },
     state::{
         codec::session_of_key,
         digest::RecordSum,
         record::{StateHeader, TREE_MARK, data_bytes, is_resident},
     },
-    types::{Digest, LogIndex, ReplicaId, SessionId},
+    storage::disk::{Change, StateStore, StoreError},
 };
 
 /// Marks that the tree has all records up to this index.

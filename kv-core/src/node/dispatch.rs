@@ -7,22 +7,26 @@
 //!
 //! Invariant: everything that a peer can ask for has a bound. The node reads one piece of a file at a time for each
 //! stream, and stages one offer at a time for each replica. Other bounds are
-//! [`BATCH_COMMANDS_MAX`](crate::command::BATCH_COMMANDS_MAX), [`REPLICAS_MAX`](crate::configuration::REPLICAS_MAX) and
-//! [`LEADERSHIPS_MAX`](crate::message::LEADERSHIPS_MAX).
+//! [`BATCH_COMMANDS_MAX`](crate::model::command::BATCH_COMMANDS_MAX), [`REPLICAS_MAX`](crate::model::configuration::REPLICAS_MAX) and
+//! [`LEADERSHIPS_MAX`](crate::turn::message::LEADERSHIPS_MAX).
 
 use super::{Node, rounds::NOT_HERE};
 use crate::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
-    consensus::NO_MEMBER,
-    disk::StateStore,
-    error::{Error, ErrorKind},
-    io::{Input, LogReport, Notice, Operation, Output, Request},
-    level::Level,
-    message::PeerMessage,
-    replica::Replica,
-    shard_map::Standing,
-    turn::{Context, is_disk_full, is_disk_spent},
-    types::{Epoch, NodeId, ShardId, Time},
+    model::{
+        error::{Error, ErrorKind},
+        level::Level,
+        shard_map::Standing,
+        types::{Epoch, NodeId, ShardId, Time},
+    },
+    replica::{Replica, consensus::NO_MEMBER},
+    storage::disk::StateStore,
+    turn::{
+        Context,
+        io::{Input, LogReport, Notice, Operation, Output, Request},
+        is_disk_full, is_disk_spent,
+        message::PeerMessage,
+    },
 };
 
 /// An empty block is written so many ticks after the last one, while the log is past its bound.

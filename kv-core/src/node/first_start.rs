@@ -9,7 +9,7 @@
 
 use std::fmt;
 
-use crate::{
+use crate::storage::{
     disk::{DiskError, LogDisk},
     log::{Log, LogError, LogSettings, record::Recovered},
 };

@@ -13,13 +13,14 @@
 
 use super::Node;
 use crate::{
-    command::Command,
-    disk::StateStore,
-    io::Output,
-    level::Level,
-    message::PeerMessage,
-    shard_map::{ADDRESS_BYTES_MAX, CheckedMap, MapChanges, NodeDescription, ShardMap},
-    types::{META_SHARD, MapVersion, NodeId},
+    model::{
+        command::Command,
+        level::Level,
+        shard_map::{ADDRESS_BYTES_MAX, CheckedMap, MapChanges, NodeDescription, ShardMap},
+        types::{META_SHARD, MapVersion, NodeId},
+    },
+    storage::disk::StateStore,
+    turn::{io::Output, message::PeerMessage},
 };
 
 /// Ticks between two looks at whether map and description are up to date.

@@ -12,20 +12,26 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Node, passes::replica_seed, rounds::NOT_ITS_OWN};
+use super::{Node, replica_loops::replica_seed, rounds::NOT_ITS_OWN};
 use crate::{
     checkpoint::job::CheckpointJob,
-    command::{ClusterCommand, Command},
-    configuration::Configuration,
-    disk::StateStore,
-    error::{Error, ErrorKind},
-    io::{Notice, Output},
-    level::Level,
-    log::record::{Boundary, HardState, Record, RecoveredShard},
-    message::PeerMessage,
+    model::{
+        command::{ClusterCommand, Command},
+        configuration::Configuration,
+        error::{Error, ErrorKind},
+        level::Level,
+        shard_map::{ReplicaPlace, Standing},
+        types::{BatchNumber, META_SHARD, NodeId, ReplicaId, ShardId, Time},
+    },
     replica::{Replica, ReplicaOpening},
-    shard_map::{ReplicaPlace, Standing},
-    types::{BatchNumber, META_SHARD, NodeId, ReplicaId, ShardId, Time},
+    storage::{
+        disk::StateStore,
+        log::record::{Boundary, HardState, Record, RecoveredShard},
+    },
+    turn::{
+        io::{Notice, Output},
+        message::PeerMessage,
+    },
 };
 
 /// Ticks between two looks at whether the meta shard must hear of something.

@@ -13,24 +13,25 @@
 //! Invariant: a panic in the work of one replica takes that replica out of service, and never the node. So does a log
 //! that turns out not to be the group's. Any other panic in a turn stops the node: the server ends the process.
 
+mod coordinator;
 mod dispatch;
 mod first_start;
 mod map;
 mod members;
 mod open;
-mod passes;
 mod planning;
 #[cfg(kv_mutants)]
 mod planted;
+pub mod recovery;
 mod repair;
+mod replica_loops;
 mod replicas;
 mod rounds;
 mod sessions;
+mod snapshot_sender;
 mod splits;
-mod streams;
 #[cfg(test)]
 mod tests;
-mod transactions;
 mod users;
 
 pub use self::{
@@ -41,24 +42,31 @@ pub use self::{
 };
 use self::{
     map::MapKeeper, members::MemberKeeper, planning::PlanKeeper, repair::RepairKeeper, replicas::Replicas,
-    splits::SplitKeeper, streams::Streams, transactions::Transactions, users::UserKeeper,
-};
-pub use crate::{
-    consensus::FollowerStatus,
-    replica::{Role, ShardStatus},
-    requests::OWN_COMMANDS_MAX,
-    turn::AppliedEntry,
+    splits::SplitKeeper, users::UserKeeper,
 };
 use crate::{
-    disk::{StateStore, StoreError},
-    io::{Input, Notice, Output},
-    log::record::LogEntry,
+    model::{
+        shard_map::ShardMap,
+        types::{Digest, Durability, LogIndex, NodeId, ShardId, Time},
+    },
+    node::{coordinator::Transactions, snapshot_sender::Streams},
     replica::Replica,
-    settings::Settings,
-    shard_map::ShardMap,
     state::Tree,
-    turn::{Unique, batcher::Batcher, rounds::LeadershipRounds},
-    types::{Digest, Durability, LogIndex, NodeId, ShardId, Time},
+    storage::{
+        disk::{StateStore, StoreError},
+        log::record::LogEntry,
+    },
+    turn::{
+        Unique,
+        batcher::Batcher,
+        io::{Input, Notice, Output},
+        rounds::LeadershipRounds,
+        settings::Settings,
+    },
+};
+pub use crate::{
+    replica::{Role, ShardStatus, consensus::FollowerStatus, requests::OWN_COMMANDS_MAX},
+    turn::AppliedEntry,
 };
 
 /// The steady clock moves by at most this between two turns. So a clock that jumps, or a machine that was suspended, makes

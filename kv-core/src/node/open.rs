@@ -3,24 +3,26 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
-    Node, map::MapKeeper, members::MemberKeeper, passes::replica_seed, planning::PlanKeeper, repair::RepairKeeper,
-    replicas::Replicas, splits::SplitKeeper, streams::Streams, users::UserKeeper,
+    Node, map::MapKeeper, members::MemberKeeper, planning::PlanKeeper, repair::RepairKeeper,
+    replica_loops::replica_seed, replicas::Replicas, snapshot_sender::Streams, splits::SplitKeeper, users::UserKeeper,
 };
 use crate::{
     checkpoint::job::CheckpointJob,
-    configuration::Configuration,
-    disk::StateStore,
-    founding::{FoundingRecord, configuration},
-    io::Output,
-    level::Level,
-    log::record::{Boundary, HardState, Record, Recovered, RecoveredShard},
+    membership::founding::{FoundingRecord, configuration},
+    model::{
+        configuration::Configuration,
+        level::Level,
+        shard_map::{ShardMap, ShardRow},
+        types::{LogIndex, NodeId, ReplicaId, ShardId, Term, Time},
+        users::Users,
+    },
     replica::{Replica, ReplicaOpening},
-    settings::Settings,
-    shard_map::{ShardMap, ShardRow},
     state::record::{Footer, StateHeader},
-    turn::{Unique, batcher::Batcher, rounds::LeadershipRounds},
-    types::{LogIndex, NodeId, ReplicaId, ShardId, Term, Time},
-    users::Users,
+    storage::{
+        disk::StateStore,
+        log::record::{Boundary, HardState, Record, Recovered, RecoveredShard},
+    },
+    turn::{Unique, batcher::Batcher, io::Output, rounds::LeadershipRounds, settings::Settings},
 };
 
 /// All that a node needs to start.
@@ -205,7 +207,7 @@ impl<S: StateStore> Node<S> {
         let map = self.keeper.checked();
         let is_other = |shard: ShardId| map.row(shard).and_then(ShardRow::preferred_leader) != Some(self.id);
         let mut order: Vec<_> = self.replicas.shards().iter().map(|shard| (is_other(*shard), *shard)).collect();
-        order.sort_unstable_by_key(|(other, shard)| (*other && *shard != crate::types::META_SHARD, *shard));
+        order.sort_unstable_by_key(|(other, shard)| (*other && *shard != crate::model::types::META_SHARD, *shard));
         for (_, shard) in order {
             self.with_replica(shard, now, outputs, |replica, cx| replica.load(cx));
             self.dirty(shard);

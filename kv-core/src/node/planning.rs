@@ -1,4 +1,4 @@
-//! Gathers the facts for the [planner](crate::planner) at the leader of the meta shard, and proposes its orders.
+//! Gathers the facts for the [planner](crate::membership::planner) at the leader of the meta shard, and proposes its orders.
 //!
 //! Each second every node tells how much room it has, and the sizes of the shards that it leads. No log has these facts: a
 //! new leader has heard them all a second later. Until then it plans no data on a node that has not told its room.
@@ -10,13 +10,16 @@ use std::collections::BTreeMap;
 
 use super::{Node, repair::RepairHold};
 use crate::{
-    disk::StateStore,
-    io::Output,
-    level::Level,
-    message::PeerMessage,
-    placement::Tolerance,
-    planner::{DiskUsage, ShardSize, Situation, Survey, next_orders},
-    types::{NodeId, ShardId},
+    membership::{
+        placement::Tolerance,
+        planner::{DiskUsage, ShardSize, Situation, Survey, next_orders},
+    },
+    model::{
+        level::Level,
+        types::{NodeId, ShardId},
+    },
+    storage::disk::StateStore,
+    turn::{io::Output, message::PeerMessage},
 };
 
 /// Ticks between two reports of a node, and between two looks of the planner.

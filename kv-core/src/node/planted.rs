@@ -3,11 +3,15 @@
 use super::Node;
 use crate::{
     checkpoint::job::CheckpointEvent,
-    configuration::Configuration,
-    disk::StateStore,
-    io::Output,
-    message::{PeerMessage, RaftMessageKind},
-    types::{NodeId, Time},
+    model::{
+        configuration::Configuration,
+        types::{NodeId, Time},
+    },
+    storage::disk::StateStore,
+    turn::{
+        io::Output,
+        message::{PeerMessage, RaftMessageKind},
+    },
 };
 
 impl<S: StateStore> Node<S> {

@@ -11,14 +11,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Node;
 use crate::{
-    command::ClusterCommand,
-    disk::StateStore,
-    io::Output,
-    level::Level,
-    message::PeerMessage,
-    shard_map::{NodeDescription, ShardMap, ShardRow, Standing},
-    state::silence::Silence,
-    types::NodeId,
+    model::{
+        command::ClusterCommand,
+        level::Level,
+        shard_map::{NodeDescription, ShardMap, ShardRow, Standing},
+        types::NodeId,
+    },
+    state::meta::silence::Silence,
+    storage::disk::StateStore,
+    turn::{io::Output, message::PeerMessage},
 };
 
 /// Ticks between two looks at who is silent.
@@ -111,7 +112,7 @@ impl<S: StateStore> Node<S> {
     }
 
     pub(super) fn silences(&self) -> BTreeMap<NodeId, Silence> {
-        let meta = self.replicas.get(crate::types::META_SHARD);
+        let meta = self.replicas.get(crate::model::types::META_SHARD);
         meta.and_then(|replica| replica.state()).map(|state| state.silences().clone()).unwrap_or_default()
     }
 
@@ -170,7 +171,7 @@ fn hold(map: &ShardMap, silent: &BTreeSet<NodeId>) -> Option<RepairHold> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::founding::tests::record;
+    use crate::membership::founding::tests::record;
 
     fn silent(nodes: &[u64]) -> BTreeSet<NodeId> {
         nodes.iter().copied().map(NodeId).collect()

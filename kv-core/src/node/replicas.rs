@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use crate::{
+    model::types::ShardId,
     replica::{Replica, quiescence::Quiescence},
-    types::ShardId,
 };
 
 /// All of them, ascending by shard.

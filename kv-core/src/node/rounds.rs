@@ -4,12 +4,16 @@
 
 use super::Node;
 use crate::{
-    consensus::{NO_MEMBER, OTHER_REPLICA},
-    disk::StateStore,
-    io::{Notice, Output},
-    level::Level,
-    message::{ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, PeerMessage},
-    types::{NodeId, ShardId},
+    model::{
+        level::Level,
+        types::{NodeId, ShardId},
+    },
+    replica::consensus::{NO_MEMBER, OTHER_REPLICA},
+    storage::disk::StateStore,
+    turn::{
+        io::{Notice, Output},
+        message::{ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, PeerMessage},
+    },
 };
 
 /// The reason for refusing a message about a shard that has no replica on this node.

@@ -9,7 +9,11 @@
 use std::collections::BTreeMap;
 
 use super::Node;
-use crate::{command::Command, disk::StateStore, level::Level, replica::Replica, types::ShardId};
+use crate::{
+    model::{command::Command, level::Level, types::ShardId},
+    replica::Replica,
+    storage::disk::StateStore,
+};
 
 /// Most memory that one look has leaders free, unless one shard has more to give. It bounds the work of a turn.
 const TRIMMED_BYTES_MAX: usize = 8 * 1024 * 1024;

@@ -15,18 +15,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Node, passes::replica_seed};
+use super::{Node, replica_loops::replica_seed};
 use crate::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
-    command::{ClusterCommand, Command},
-    disk::StateStore,
-    founding::configuration,
-    io::{Notice, Output},
-    log::record::{Boundary, HardState, Record, RecoveredShard},
+    membership::founding::configuration,
+    model::{
+        command::{ClusterCommand, Command},
+        shard_map::Split,
+        types::{LogIndex, MapVersion, ReplicaId, ShardId, Term, Time},
+    },
     replica::{Replica, ReplicaOpening},
-    shard_map::Split,
     state::record::{Footer, Offshoot, StateHeader},
-    types::{LogIndex, MapVersion, ReplicaId, ShardId, Term, Time},
+    storage::{
+        disk::StateStore,
+        log::record::{Boundary, HardState, Record, RecoveredShard},
+    },
+    turn::io::{Notice, Output},
 };
 
 /// Ticks between two looks at the splits on the map.

@@ -14,14 +14,15 @@ use std::sync::Arc;
 
 use super::Node;
 use crate::{
-    command::ClusterCommand,
-    disk::StateStore,
-    error::{Error, ErrorKind},
-    io::Output,
-    level::Level,
-    message::PeerMessage,
-    types::{BatchNumber, META_SHARD, NodeId},
-    users::{Ledger, LedgerCommand, Users},
+    model::{
+        command::ClusterCommand,
+        error::{Error, ErrorKind},
+        level::Level,
+        types::{BatchNumber, META_SHARD, NodeId},
+        users::{Ledger, LedgerCommand, Users},
+    },
+    storage::disk::StateStore,
+    turn::{io::Output, message::PeerMessage},
 };
 
 /// Ticks between two messages with the version, each to another member.

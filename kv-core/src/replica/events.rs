@@ -3,13 +3,12 @@
 use super::Replica;
 use crate::{
     checkpoint::job::CheckpointEvent,
-    disk::StateStore,
-    message::PeerMessage,
-    planner::ShardSize,
-    snapshots::{Fault, LoadedState},
+    membership::planner::ShardSize,
+    model::types::{LogIndex, NodeId},
+    replica::machine::{Fault, LoadedState},
     state::record::Footer,
-    turn::Context,
-    types::{LogIndex, NodeId},
+    storage::disk::StateStore,
+    turn::{Context, message::PeerMessage},
 };
 
 impl Replica {

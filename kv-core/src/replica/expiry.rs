@@ -3,7 +3,7 @@
 //! One expiry is under way at a time, and nothing that clients send holds it up. Past its size keys go late, the oldest first.
 
 use super::Replica;
-use crate::{command::Command, disk::StateStore, state::ShardState, turn::Context};
+use crate::{model::command::Command, state::ShardState, storage::disk::StateStore, turn::Context};
 
 impl Replica {
     pub(super) fn expire_keys<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {

@@ -13,9 +13,15 @@
 //!
 //! A [`Fault`] of the state concerns all three: [`Replica::handle`] is the one place that deals with it.
 
+#[cfg(feature = "node")]
+pub(crate) mod consensus;
 mod events;
 mod expiry;
+#[cfg(feature = "node")]
+pub(crate) mod machine;
 pub(crate) mod quiescence;
+#[cfg(feature = "node")]
+pub(crate) mod requests;
 mod rounds;
 mod status;
 mod transactions;
@@ -24,22 +30,30 @@ use std::collections::BTreeSet;
 
 pub use self::status::{Role, ShardStatus};
 use crate::{
-    command::Command,
-    configuration::Configuration,
-    consensus::{BadLog, Consensus},
-    disk::StateStore,
-    io::{Durability, Notice, Request},
-    level::Level,
-    log::record::{Boundary, RecoveredShard},
-    message::RaftMessage,
-    planner::ShardSize,
-    requests::Requests,
-    settings::Settings,
-    shard_map::{CheckedMap, ReplicaPlace, Split},
-    snapshots::{Fault, Snapshots},
+    membership::planner::ShardSize,
+    model::{
+        command::Command,
+        configuration::Configuration,
+        level::Level,
+        shard_map::{CheckedMap, ReplicaPlace, Split},
+        types::{BatchNumber, LogIndex, NodeId, ReplicaId, ShardId, Term, Time},
+    },
+    replica::{
+        consensus::{BadLog, Consensus},
+        machine::{Fault, Snapshots},
+        requests::Requests,
+    },
     state::{ShardState, record::StateHeader},
-    turn::Context,
-    types::{BatchNumber, LogIndex, NodeId, ReplicaId, ShardId, Term, Time},
+    storage::{
+        disk::StateStore,
+        log::record::{Boundary, RecoveredShard},
+    },
+    turn::{
+        Context,
+        io::{Durability, Notice, Request},
+        message::RaftMessage,
+        settings::Settings,
+    },
 };
 
 /// Passes over a replica in one turn. Work that is left after them waits for the next turn.

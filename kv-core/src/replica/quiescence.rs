@@ -3,14 +3,14 @@
 //! A replica is *idle* when no request waits, all that is decided is applied, no checkpoint is due, and role, term and
 //! leader are those that were last told: a pass over it would do nothing. It is *quiescent* when ticks, too, would only
 //! count. Then it leaves a [`Quiescence`] in its place, which takes its ticks and heartbeats
-//! ([`crate::consensus::heartbeats`]). An ordinary tick of the node reads nothing else of it.
+//! ([`crate::replica::consensus::heartbeats`]). An ordinary tick of the node reads nothing else of it.
 //!
 //! Invariant: the outputs of a turn, and their order, are the same as if no replica were quiescent. raft is given every
 //! tick and every message. `node::tests::quiescence` runs the same cluster with all replicas woken before each turn,
 //! and compares every turn.
 
 use super::Replica;
-use crate::{consensus::heartbeats::Heartbeats, disk::StateStore, state::ShardState, turn::Context};
+use crate::{replica::consensus::heartbeats::Heartbeats, state::ShardState, storage::disk::StateStore, turn::Context};
 
 /// Stands in for a quiescent replica: the little that a node needs of it.
 #[derive(Clone, Debug)]

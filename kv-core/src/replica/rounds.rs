@@ -2,9 +2,11 @@
 
 use super::Replica;
 use crate::{
-    message::ClaimedLeadership,
-    shard_map::CheckedMap,
-    types::{NodeId, Time},
+    model::{
+        shard_map::CheckedMap,
+        types::{NodeId, Time},
+    },
+    turn::message::ClaimedLeadership,
 };
 
 impl Replica {

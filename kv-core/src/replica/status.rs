@@ -4,10 +4,11 @@ use raft::StateRole;
 
 use super::Replica;
 use crate::{
-    consensus::FollowerStatus,
-    shard_map::Arc,
-    snapshots::Phase,
-    types::{Digest, Epoch, LogIndex, NodeId, ReplicaId, Revision, ShardId, Term},
+    model::{
+        shard_map::Arc,
+        types::{Digest, Epoch, LogIndex, NodeId, ReplicaId, Revision, ShardId, Term},
+    },
+    replica::{consensus::FollowerStatus, machine::Phase},
 };
 
 /// A replica's role in its group.
@@ -139,7 +140,7 @@ impl Replica {
     }
 
     /// An entry of the log as it stands in memory, for checks from outside.
-    pub(crate) fn entry(&self, index: LogIndex) -> Option<crate::log::record::LogEntry> {
+    pub(crate) fn entry(&self, index: LogIndex) -> Option<crate::storage::log::record::LogEntry> {
         self.consensus.entry(index)
     }
 

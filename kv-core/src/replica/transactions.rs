@@ -1,7 +1,11 @@
 //! A replica's part in transactions over shards, beside the steps that it takes like other requests.
 
 use super::Replica;
-use crate::{command::Transaction, disk::StateStore, error::Error, turn::Context};
+use crate::{
+    model::{command::Transaction, error::Error},
+    storage::disk::StateStore,
+    turn::Context,
+};
 
 impl Replica {
     /// Checks that this replica would take a transaction as its home.

@@ -1,13 +1,15 @@
 //! Applies entries to a shard's state. Nothing else changes the state.
 
 use crate::{
-    command::{ClusterCommand, ClusterOutcome, Command, CommandOutcome, NotChanged},
-    disk::{StateStore, StoreError},
-    leap::Leap,
-    level::Level,
-    shard_map::NodeDescription,
-    state::{ShardState, codec::node_key, sessions::LastApplied, tables::Tree},
-    types::{LogIndex, MapVersion, Position, RECOVERY_LEAP, Revision, Term, UserId},
+    model::{
+        command::{ClusterCommand, ClusterOutcome, Command, CommandOutcome, NotChanged},
+        leap::Leap,
+        level::Level,
+        shard_map::NodeDescription,
+        types::{LogIndex, MapVersion, Position, RECOVERY_LEAP, Revision, Term, UserId},
+    },
+    state::{ShardState, codec::node_key, memtable::tables::Tree, sessions::LastApplied},
+    storage::disk::{StateStore, StoreError},
 };
 
 impl ShardState {

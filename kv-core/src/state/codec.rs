@@ -6,17 +6,22 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::{
-    codec::{CodecError, Reader, put_u8, put_u64, put_u128, put_varint},
-    configuration::Configuration,
-    level::Level,
-    shard_map,
-    state::generations::GENERATIONS_MAX,
-    state::record::{
-        Footer, Offshoot, RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_NODES, SPACE_SESSIONS, StateHeader,
-        TERMS_MAX,
+    model::{
+        codec::{CodecError, Reader, put_u8, put_u64, put_u128, put_varint},
+        configuration::Configuration,
+        level::Level,
+        shard_map,
+        types::{
+            Digest, Entry, Epoch, Generation, Key, LogIndex, LogTime, NodeId, Position, Revision, SessionId, Term,
+            Value,
+        },
     },
-    types::{
-        Digest, Entry, Epoch, Generation, Key, LogIndex, LogTime, NodeId, Position, Revision, SessionId, Term, Value,
+    state::{
+        generations::GENERATIONS_MAX,
+        record::{
+            Footer, Offshoot, RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_NODES, SPACE_SESSIONS, StateHeader,
+            TERMS_MAX,
+        },
     },
 };
 

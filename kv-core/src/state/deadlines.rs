@@ -15,12 +15,14 @@ use super::{
     record::{RecordKey, SPACE_DEADLINES},
 };
 use crate::{
-    command::{CommandOutcome, Lifetime},
-    disk::{Span, StateStore, StoreError},
-    level::Level,
-    range::successor,
-    ring,
-    types::{Key, LogTime, Revision, Ttl},
+    model::{
+        command::{CommandOutcome, Lifetime},
+        level::Level,
+        range::successor,
+        ring,
+        types::{Key, LogTime, Revision, Ttl},
+    },
+    storage::disk::{Span, StateStore, StoreError},
 };
 
 /// A leader of keys with deadlines notes the time in the log after at most so many microseconds without. A crash of all replicas

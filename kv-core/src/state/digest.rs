@@ -14,9 +14,8 @@
 use xxhash_rust::xxh3::{xxh3_128, xxh3_128_with_seed};
 
 use crate::{
-    codec::put_bytes,
+    model::{codec::put_bytes, types::Digest},
     state::{codec::encode_header_for_digest, record::StateHeader},
-    types::Digest,
 };
 
 /// Distinguishes the header's hash from those of records.
@@ -67,7 +66,7 @@ fn header_hash(header: &StateHeader) -> u128 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{configuration::Configuration, types::LogIndex};
+    use crate::model::{configuration::Configuration, types::LogIndex};
 
     #[test]
     fn order_and_history_do_not_count_but_every_record_does() {

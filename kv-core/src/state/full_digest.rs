@@ -10,8 +10,8 @@ use super::{
     record::{RecordKey, TREE_MARK},
 };
 use crate::{
-    disk::{StateStore, StoreError},
-    types::Digest,
+    model::types::Digest,
+    storage::disk::{StateStore, StoreError},
 };
 
 /// Number of records that are read from the tree in one call.

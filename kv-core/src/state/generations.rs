@@ -12,7 +12,7 @@ use super::{
     ShardState,
     record::{SESSION_BITS, StateHeader},
 };
-use crate::{
+use crate::model::{
     command::CommandOutcome,
     level::Level,
     types::{Generation, Revision, SessionId},

@@ -1,6 +1,6 @@
 //! The replicated state of one shard: a deterministic function of its log.
 //!
-//! [`ShardState::apply`] applies committed entries in order, with the commands of [`crate::command`]. No code here
+//! [`ShardState::apply`] applies committed entries in order, with the commands of [`crate::model::command`]. No code here
 //! depends on a clock, on random numbers or on an undefined map order. So all replicas have the same state at the same
 //! index, can prove it by a [`digest`], and answer a repeated command in the same way.
 //!
@@ -11,54 +11,51 @@
 //! The replica decides which entries are applied and when. The checkpoint worker handles the files.
 
 mod apply;
-mod arena;
-pub mod cluster;
 pub mod codec;
 mod deadlines;
 pub mod digest;
 mod full_digest;
 pub mod generations;
-pub mod locks;
-mod offshoot;
-mod order;
-mod outcomes;
+pub(crate) mod memtable;
+pub mod meta;
 mod pages;
 pub mod record;
 pub mod sessions;
-pub mod silence;
-mod steps;
-mod table;
-pub mod tables;
+mod split_child;
 #[cfg(test)]
 mod tests;
 pub mod token_state;
+pub(crate) mod transactions;
 mod writes;
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::{
-    codec::{CodecError, Reader},
-    configuration::{ConfigurationChange, NotAdmitted},
-    disk::{StateStore, StoreError},
-    level::Level,
-    ring,
-    shard_map::{Arc, NodeDescription, ShardMap},
-    types::{Entry, Epoch, Key, LogIndex, MapVersion, NodeId, Revision, SessionId, Term, Token},
-    users::Ledger,
-};
-
 use self::{
-    cluster::{ClusterState, is_cluster_key},
     codec::{Stored, decode_record, entry_key, node_key},
-    locks::Locks,
     record::{FrozenTable, RecordKey, SPACE_LISTED, SPACE_LOCKS, StateHeader},
     sessions::{SessionBounds, Sessions},
-    silence::Silence,
-    tables::Tables,
 };
-pub use self::{deadlines::NOTE_MICROS, sessions::Session, tables::Tree, token_state::TokenState};
+pub use self::{deadlines::NOTE_MICROS, sessions::Session, token_state::TokenState};
+pub use crate::state::memtable::tables::Tree;
+use crate::{
+    model::{
+        codec::{CodecError, Reader},
+        configuration::{ConfigurationChange, NotAdmitted},
+        level::Level,
+        ring,
+        shard_map::{Arc, NodeDescription, ShardMap},
+        types::{Entry, Epoch, Key, LogIndex, MapVersion, NodeId, Revision, SessionId, Term, Token},
+        users::Ledger,
+    },
+    state::{
+        memtable::tables::Tables,
+        meta::{ClusterState, is_cluster_key, silence::Silence},
+        transactions::locks::Locks,
+    },
+    storage::disk::{StateStore, StoreError},
+};
 
 /// The state of one shard at the last index applied.
 #[derive(Clone, Debug)]
@@ -189,7 +186,7 @@ impl ShardState {
             return self
                 .header
                 .arc
-                .map(|arc| Arc { last: crate::types::Position(arc.last.0.saturating_add(1)), ..arc });
+                .map(|arc| Arc { last: crate::model::types::Position(arc.last.0.saturating_add(1)), ..arc });
         }
         self.header.arc
     }

@@ -4,12 +4,14 @@ use bytes::Bytes;
 
 use super::{ShardState, Tree, codec::decode_record, record::SPACE_ENTRIES};
 use crate::{
-    disk::{Span, StateStore, StoreError},
-    range::successor,
-    ring,
-    scan::{Found, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, Page, PageRequest},
-    shard_map::Arc,
-    types::{Key, LogTime, Value},
+    model::{
+        range::successor,
+        ring,
+        shard_map::Arc,
+        types::{Key, LogTime, Value},
+    },
+    routing::scan::{Found, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, Page, PageRequest},
+    storage::disk::{Span, StateStore, StoreError},
 };
 
 /// A page ends when it has cost so many bytes of work, even without an entry. Deleted keys and those of other arcs count.

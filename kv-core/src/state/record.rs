@@ -7,9 +7,9 @@
 //! |---|---|---|---|
 //! | `d` | a deadline (8 bytes, big-endian), the user's key | nothing | until it is due, or the key has another |
 //! | `k` | the user's key | with a deadline a byte 0 and the deadline (varint); revision (varint), value (the rest) | until deleted |
-//! | `l` | the user's key | the lock of a transaction over shards: see [`super::locks`] | until it is finished |
+//! | `l` | the user's key | the lock of a transaction over shards: see [`super::transactions::locks`] | until it is finished |
 //! | `m` | node id (8 bytes, big-endian) | node description | permanent; meta shard only |
-//! | `m` | a kind (1 byte), an id (8 bytes, big-endian) | see [`super::cluster`] | meta shard only, from level 2 on |
+//! | `m` | a kind (1 byte), an id (8 bytes, big-endian) | see [`super::meta`] | meta shard only, from level 2 on |
 //! | `p` | the positions of a home and of a lock, the lock's revision (8 bytes each, big-endian) | nothing | until it is struck |
 //! | `s` | session id (8 bytes, big-endian) | the session with its outcomes | until evicted |
 //! | `t` | id of a shard that was split off, session id (8 bytes each, big-endian) | the session as it was at the split | until that shard goes on by itself |
@@ -20,11 +20,10 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 pub use super::{
-    arena::Place,
-    offshoot::{Offshoot, SESSION_BITS},
-    table::Table,
+    memtable::{arena::Place, table::Table},
+    split_child::{Offshoot, SESSION_BITS},
 };
-use crate::{
+use crate::model::{
     configuration::Configuration,
     level::Level,
     shard_map,

@@ -4,8 +4,8 @@
 //! the first in the list.
 
 use crate::{
+    model::types::{LogIndex, Term, Token},
     state::record::{StateHeader, TERMS_MAX},
-    types::{LogIndex, Term, Token},
 };
 
 /// The fate of the write that a token identifies.
@@ -50,7 +50,7 @@ pub(super) fn durability(header: &StateHeader, token: Token) -> TokenState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::ShardId;
+    use crate::model::types::ShardId;
 
     fn ask(header: &StateHeader, term: u64, index: u64) -> TokenState {
         durability(header, Token { shard: ShardId(1), term: Term(term), index: LogIndex(index) })

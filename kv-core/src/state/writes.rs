@@ -6,13 +6,15 @@ use super::{
     sessions::{LastApplied, Remembered},
 };
 use crate::{
-    command::{
-        Action, CommandOutcome, Condition, Lifetime, Previous, SessionStamp, Transacted, Transaction, Write,
-        steps::Granted, transaction::TRANSACTION_BYTES_MAX,
+    model::{
+        command::{
+            Action, CommandOutcome, Condition, Lifetime, Previous, SessionStamp, Transacted, Transaction, Write,
+            transaction::TRANSACTION_BYTES_MAX, two_phase::Granted,
+        },
+        counter,
+        types::{Key, LogTime, Revision, Value},
     },
-    counter,
-    disk::{StateStore, StoreError},
-    types::{Key, LogTime, Revision, Value},
+    storage::disk::{StateStore, StoreError},
 };
 
 impl ShardState {

@@ -1,14 +1,13 @@
 //! Gathers the records of all shards into blocks: one write and one sync for all records since the last block.
 //!
 //! At most one block is at the log; records that come meanwhile go into the next. A block takes at most
-//! [`crate::settings::Settings::block_bytes_max`], the rest waits for the one after. Order is kept.
+//! [`crate::turn::settings::Settings::block_bytes_max`], the rest waits for the one after. Order is kept.
 
 use std::collections::VecDeque;
 
 use crate::{
-    level::Level,
-    log::record::{LogBatch, Record},
-    types::BatchNumber,
+    model::{level::Level, types::BatchNumber},
+    storage::log::record::{LogBatch, Record},
 };
 
 #[derive(Debug)]
@@ -117,8 +116,8 @@ impl Batcher {
 mod tests {
     use super::*;
     use crate::{
-        log::record::{EntryKind, LogEntry},
-        types::{LogIndex, ShardId, Term},
+        model::types::{LogIndex, ShardId, Term},
+        storage::log::record::{EntryKind, LogEntry},
     };
     use bytes::Bytes;
 

@@ -25,9 +25,11 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    io::Output,
-    message::{ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, PeerMessage},
-    types::{NodeId, Time},
+    model::types::{NodeId, Time},
+    turn::{
+        io::Output,
+        message::{ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, PeerMessage},
+    },
 };
 
 /// The questions of one turn to the peers.

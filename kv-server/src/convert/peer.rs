@@ -6,7 +6,7 @@ use kv_core::{
     codec::{CodecError, Reader},
     command::{
         ClusterCommand,
-        steps::{Step, decode_step_result, encode_step_result},
+        two_phase::{Step, decode_step_result, encode_step_result},
     },
     error::Error,
     founding::FoundingMessage,

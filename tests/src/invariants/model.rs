@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use kv_core::{
     command::{
         Command, CommandOutcome, Transacted,
-        steps::{Decide, LockId},
+        two_phase::{Decide, LockId},
     },
     configuration::ConfigurationChange,
     founding::configuration,

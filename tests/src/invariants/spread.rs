@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use kv_core::{
     command::{
         Command, Transacted, Transaction, encode_batch,
-        steps::{Decide, LockId},
+        two_phase::{Decide, LockId},
     },
     error::{Error, Outcome},
     io::Answer,
@@ -165,7 +165,7 @@ impl Spread {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::command::{Mutation, SessionStamp, steps::Granted};
+    use kv_core::command::{Mutation, SessionStamp, two_phase::Granted};
 
     use super::{
         super::versions::testing::{at, event},

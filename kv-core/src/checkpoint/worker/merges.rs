@@ -1,6 +1,6 @@
 //! The lane of merges. It merges the files of one replica at a time.
 //!
-//! This module decides when a merge begins, what its failures mean, and when it is abandoned. [`super::super::merge`]
+//! This module decides when a merge begins, what its failures mean, and when it is abandoned. [`crate::checkpoint::tasks::merge`]
 //! does the merge itself.
 
 use super::{Worker, reason};
@@ -8,10 +8,10 @@ use crate::{
     checkpoint::{
         context::{Failure, Progress, Step},
         job::CheckpointEvent,
-        merge::{self, MergeTask},
+        tasks::merge::{self, MergeTask},
     },
-    disk::{DiskError, DiskErrorKind, FileDisk, StateStore},
-    types::{LogIndex, ReplicaId, ShardId},
+    model::types::{LogIndex, ReplicaId, ShardId},
+    storage::disk::{DiskError, DiskErrorKind, FileDisk, StateStore},
 };
 
 /// Number of scrub slices after which a merge without room is tried again. A replica has a slice each second, or, with

@@ -8,11 +8,13 @@ use crate::{
     checkpoint::{
         context::{Context, Failure, Progress, ReplicaFiles, Step},
         job::{CheckpointEvent, CheckpointJob},
-        load::{LoadTask, Wanted},
-        write::WriteTask,
+        tasks::{
+            load::{LoadTask, Wanted},
+            write::WriteTask,
+        },
     },
-    disk::{DiskError, DiskErrorKind, FileDisk, StateStore},
-    types::{ReplicaId, ShardId},
+    model::types::{ReplicaId, ShardId},
+    storage::disk::{DiskError, DiskErrorKind, FileDisk, StateStore},
 };
 
 pub(super) enum StateTask {

@@ -3,7 +3,7 @@
 use std::{cell::RefCell, collections::BTreeMap, ops::Bound, rc::Rc, sync::Arc};
 
 use super::*;
-use crate::level::Level;
+use crate::model::level::Level;
 
 type Trees = BTreeMap<ReplicaId, BTreeMap<Bytes, Bytes>>;
 /// Picks messages by their receiver and their contents.
@@ -25,11 +25,11 @@ impl StateStore for Memory {
         Ok(tree.range(range).take(count_max).map(|(key, value)| (key.clone(), value.clone())).collect())
     }
 
-    fn scan(&self, tree: ReplicaId, span: &crate::disk::Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn scan(&self, tree: ReplicaId, span: &crate::storage::disk::Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         Ok(span.read(self.0.borrow().get(&tree).ok_or_else(|| StoreError("no tree".into()))?))
     }
 
-    fn write(&self, tree: ReplicaId, changes: &[crate::disk::Change<'_>]) -> Result<(), StoreError> {
+    fn write(&self, tree: ReplicaId, changes: &[crate::storage::disk::Change<'_>]) -> Result<(), StoreError> {
         let mut trees = self.0.borrow_mut();
         let tree = trees.get_mut(&tree).ok_or_else(|| StoreError("no tree".into()))?;
         for (key, value) in changes {
@@ -284,7 +284,7 @@ impl Cluster {
 
     pub(super) fn place(&self, key: &Key) -> (ShardId, NodeId) {
         let shard =
-            self.nodes[&NodeId(1)].keeper.checked().row_at(crate::ring::position(key.as_bytes())).unwrap().shard;
+            self.nodes[&NodeId(1)].keeper.checked().row_at(crate::model::ring::position(key.as_bytes())).unwrap().shard;
         (shard, self.leader(shard))
     }
 }

@@ -5,8 +5,8 @@
 
 use super::*;
 use crate::{
-    error::Outcome,
-    message::{MARKS_TOLD_MAX, MarkDigest, MarkReport, PeerMessage},
+    model::error::Outcome,
+    turn::message::{MARKS_TOLD_MAX, MarkDigest, MarkReport, PeerMessage},
 };
 
 const OTHER: Digest = Digest(77);

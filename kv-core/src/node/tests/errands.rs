@@ -1,13 +1,13 @@
 //! A coordinator finds the leader of a shard of which it has no replica.
 
 use super::*;
-use crate::command::{Mutation, Transacted, Transaction};
+use crate::model::command::{Mutation, Transacted, Transaction};
 
 /// Whether a transaction over the shards of these keys commits at the leader of the first.
 fn commits(cluster: &mut Cluster, (home, coordinator): (ShardId, NodeId), keys: &[Key]) -> bool {
     let set = |key: &Key| Mutation {
         key: key.clone(),
-        put: Some((Value::new("v").unwrap(), crate::command::Lifetime::Forever)),
+        put: Some((Value::new("v").unwrap(), crate::model::command::Lifetime::Forever)),
     };
     let transaction = Transaction { mutations: keys.iter().map(set).collect(), ..Transaction::default() };
     let id = cluster.ask(coordinator, home, Operation::Transact(Box::new(transaction)));

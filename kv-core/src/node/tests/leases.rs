@@ -1,7 +1,7 @@
 //! When a leader answers a read on its lease, and when it needs a round.
 
 use super::*;
-use crate::message::RaftMessage;
+use crate::turn::message::RaftMessage;
 
 /// Three nodes with leases, and the shard of `a` with its leader.
 struct Leased {

@@ -3,8 +3,8 @@
 //! The transactions are real. A lock stands because the network keeps back the steps that would free it.
 
 use super::*;
-use crate::{
-    command::{Lifetime, Mutation, Transacted, Transaction, steps::Step},
+use crate::model::{
+    command::{Lifetime, Mutation, Transacted, Transaction, two_phase::Step},
     types::Ttl,
 };
 

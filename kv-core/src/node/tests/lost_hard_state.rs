@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::{
-    founding::configuration,
-    log::record::{Boundary, EntryKind, HardState, RecoveredShard},
+    membership::founding::configuration,
     points::{self, Point},
+    storage::log::record::{Boundary, EntryKind, HardState, RecoveredShard},
 };
 
 #[test]

@@ -3,8 +3,10 @@
 use super::*;
 use crate::{
     checkpoint::job::{FileDescription, Manifest},
-    io::Notice,
-    message::{RaftMessage, SnapshotMark},
+    turn::{
+        io::Notice,
+        message::{RaftMessage, SnapshotMark},
+    },
 };
 
 /// A cluster of three with entries in shard 1, its leader, and another node.

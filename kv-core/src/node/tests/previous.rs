@@ -2,9 +2,11 @@
 
 use super::*;
 use crate::{
-    command::{CommandOutcome, Previous, Transaction},
+    model::{
+        command::{CommandOutcome, Previous, Transaction},
+        types::VALUE_BYTES_MAX,
+    },
     state::Tree,
-    types::VALUE_BYTES_MAX,
 };
 
 const KEYS: usize = 12;
@@ -62,7 +64,7 @@ fn an_entry_for_which_nobody_waits_keeps_no_values_and_makes_the_same_state() {
     (0..KEYS).for_each(|number| drop(cluster.answer(node, shard, large(number)).unwrap()));
     let replica = cluster.nodes[&node].replicas.get(shard).unwrap();
     let (state, tree) = (replica.state().unwrap(), Tree::new(&cluster.stores[&node], replica.id()));
-    let commands: Vec<_> = (0..KEYS).map(|number| crate::command::Command::Write(take(number))).collect();
+    let commands: Vec<_> = (0..KEYS).map(|number| crate::model::command::Command::Write(take(number))).collect();
     let [kept, dropped] = [usize::MAX, 0].map(|kept_bytes_max| {
         let (mut state, mut outcomes) = (state.clone(), Vec::new());
         let at = (state.applied().0.next(), state.applied().1);

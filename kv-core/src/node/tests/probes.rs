@@ -211,7 +211,10 @@ fn a_peer_that_asks_without_end_takes_no_clients_place_and_is_answered_once() {
 /// A replica that lags knows from the map alone who has joined its group and leads it now.
 #[test]
 fn a_replica_that_lags_answers_the_heartbeats_of_a_new_leader() {
-    use crate::{level::Level, message::Heartbeat, shard_map::ReplicaPlace, types::MapVersion};
+    use crate::{
+        model::{level::Level, shard_map::ReplicaPlace, types::MapVersion},
+        turn::message::Heartbeat,
+    };
     let mut place = place(&Settings::default());
     let (follower, shard, stranger, leader) = (place.followers[0], place.shard, place.stranger, place.leader);
     let mut map = place.cluster.nodes[&follower].map().clone();

@@ -96,7 +96,7 @@ impl Run {
 
     fn shard_of(&self, name: &str) -> ShardId {
         let checked = self.cluster.nodes[&NodeId(1)].keeper.checked();
-        checked.row_at(crate::ring::position(name.as_bytes())).unwrap().shard
+        checked.row_at(crate::model::ring::position(name.as_bytes())).unwrap().shard
     }
 }
 

@@ -1,7 +1,7 @@
 //! The answers that prove that a leader still leads, and the questions that it asks for them.
 
 use super::*;
-use crate::message::{ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound};
+use crate::turn::message::{ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound};
 
 /// A question that was sent to a node.
 type Asked = (NodeId, LeadershipRound, Vec<ClaimedLeadership>);

@@ -1,7 +1,7 @@
 //! Sessions at the bound of a node, and across a split.
 
 use super::*;
-use crate::{command::ClusterCommand, state::sessions::SessionBounds};
+use crate::{model::command::ClusterCommand, state::sessions::SessionBounds};
 
 #[test]
 fn sessions_of_ended_clients_make_room_for_new_ones() {
@@ -35,16 +35,17 @@ fn a_session_for_a_key_is_not_opened_behind_the_split_that_takes_the_key() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     cluster.raise_level();
     let shard = ShardId(1);
-    let order = Operation::ChangeCluster(Box::new(ClusterCommand::Split { shard, epoch: crate::types::Epoch(1) }));
+    let order =
+        Operation::ChangeCluster(Box::new(ClusterCommand::Split { shard, epoch: crate::model::types::Epoch(1) }));
     cluster.answer(cluster.leader(META_SHARD), META_SHARD, order).unwrap();
     let leader = cluster.leader(shard);
     let split = cluster.nodes[&leader].map().members.splits[&shard].clone();
-    let is_taken = |key: &Key| crate::ring::position(key.as_bytes()) >= split.cut;
+    let is_taken = |key: &Key| crate::model::ring::position(key.as_bytes()) >= split.cut;
     let keys = || (0..).map(|number| key(&format!("k{number}")));
     let open = |key: Option<Key>| Operation::OpenSession(UserId::NOBODY, key);
     let (taken, kept) = (open(keys().find(is_taken)), open(keys().find(|key| !is_taken(key))));
     let node = cluster.nodes.get_mut(&leader).unwrap();
-    node.replicas.get_mut(shard).unwrap().queue_own(crate::command::Command::Split(Box::new(split.clone())));
+    node.replicas.get_mut(shard).unwrap().queue_own(crate::model::command::Command::Split(Box::new(split.clone())));
     node.dirty(shard);
     let meanwhile = cluster.answer(leader, shard, taken.clone()).unwrap_err();
     assert_eq!((meanwhile.kind(), meanwhile.outcome()), (ErrorKind::NoQuorum, Outcome::NotApplied));

@@ -116,7 +116,7 @@ fn an_only_voter_notes_the_shards_time_before_it_stops() {
     let mut cluster = Cluster::start(1, 1, &Settings::default());
     cluster.raise_level();
     let (shard, node) = cluster.place(&key("a"));
-    let action = Action::PutWithTtl(Value::default(), crate::types::Ttl::from_millis(3_600_000).unwrap());
+    let action = Action::PutWithTtl(Value::default(), crate::model::types::Ttl::from_millis(3_600_000).unwrap());
     cluster.answer(node, shard, put(Write { action, ..write("a", "") }, Durability::Sync)).unwrap();
     let noted = |cluster: &Cluster| cluster.nodes[&node].replicas.get(shard).unwrap().state().unwrap().time().0;
     let before = noted(&cluster);

@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::{
-    message::PeerMessage,
+    model::users::{Rights, TokenHash, User, UserChange, Users},
     node::users::UserKeeper,
-    users::{Rights, TokenHash, User, UserChange, Users},
+    turn::message::PeerMessage,
 };
 
 #[test]

@@ -2,10 +2,12 @@
 
 use super::*;
 use crate::{
-    command::{Mutation, Transacted, Transaction, decode_batch, encode_batch},
-    range::KeyRange,
-    scan::{Merge, Scan},
-    types::{LogTime, Ttl, VALUE_BYTES_MAX},
+    model::{
+        command::{Mutation, Transacted, Transaction, decode_batch, encode_batch},
+        range::KeyRange,
+        types::{LogTime, Ttl, VALUE_BYTES_MAX},
+    },
+    routing::scan::{Merge, Scan},
 };
 
 fn raised() -> Replica {

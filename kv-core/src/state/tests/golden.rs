@@ -2,15 +2,19 @@
 
 use super::*;
 use crate::{
-    command::Previous,
-    sequences::SequenceMap,
+    model::{
+        command::Previous,
+        sequences::SequenceMap,
+        types::{NodeId, Position, UserId},
+    },
     state::{
         codec::{decode_footer, encode_entry, encode_footer, session_key},
-        outcomes::{decode_session, encode_session},
         record::{Footer, TERMS_MAX},
-        sessions::Remembered,
+        sessions::{
+            Remembered,
+            outcomes::{decode_session, encode_session},
+        },
     },
-    types::{NodeId, Position, UserId},
 };
 
 fn hex(bytes: &[u8]) -> String {

@@ -21,7 +21,7 @@ use super::{
     record::{Table, is_resident},
     *,
 };
-use crate::{
+use crate::model::{
     command::{Action, Command, CommandOutcome, Condition, SessionStamp, Write},
     configuration::{Configuration, ConfigurationStep},
     types::{Digest, Position, ReplicaId, Revision, Sequence, UserId, Value},
@@ -44,11 +44,11 @@ impl StateStore for Store {
         Ok(records.range(from..).take(count_max).map(|(key, value)| (key.clone(), value.clone())).collect())
     }
 
-    fn scan(&self, _: ReplicaId, span: &crate::disk::Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    fn scan(&self, _: ReplicaId, span: &crate::storage::disk::Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         Ok(span.read(&self.0.borrow()))
     }
 
-    fn write(&self, _: ReplicaId, changes: &[crate::disk::Change<'_>]) -> Result<(), StoreError> {
+    fn write(&self, _: ReplicaId, changes: &[crate::storage::disk::Change<'_>]) -> Result<(), StoreError> {
         let mut records = self.0.borrow_mut();
         for (key, value) in changes {
             match value {

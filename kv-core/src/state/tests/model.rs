@@ -2,7 +2,7 @@
 //! between.
 
 use super::*;
-use crate::command::Previous;
+use crate::model::command::Previous;
 
 /// A model of the state that is as simple as possible.
 #[derive(Default)]
@@ -119,7 +119,7 @@ proptest! {
         }
         for index in 2..model.terms.len() as u64 + 4 {
             for asked in 1..=term.0 + 1 {
-                let token = Token { shard: crate::types::ShardId(1), term: Term(asked), index: LogIndex(index) };
+                let token = Token { shard: crate::model::types::ShardId(1), term: Term(asked), index: LogIndex(index) };
                 prop_assert_eq!(replica.state.durability(token), model.durability(token));
             }
         }

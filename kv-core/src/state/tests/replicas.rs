@@ -2,7 +2,7 @@
 //! model: arcs, nodes and sizes.
 
 use super::*;
-use crate::{
+use crate::model::{
     shard_map::NodeDescription,
     types::{Incarnation, NodeId, UserId},
 };

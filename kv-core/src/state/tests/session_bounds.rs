@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    command::Previous,
+    model::command::Previous,
     state::sessions::{OUTCOME_BYTES_MAX, SESSION_OPEN_MAX, session_bytes_added_max},
 };
 

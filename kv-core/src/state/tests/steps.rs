@@ -2,15 +2,17 @@
 
 use super::*;
 use crate::{
-    command::{
-        Mutation, Transaction, decode_batch, encode_batch,
-        steps::{Decide, Granted, LockId, NotDone, Owner, Prepare, Resolve, Ruling, Step, StepAnswer},
+    model::{
+        command::{
+            Mutation, Transaction, decode_batch, encode_batch,
+            two_phase::{Decide, Granted, LockId, NotDone, Owner, Prepare, Resolve, Ruling, Step, StepAnswer},
+        },
+        types::{Ttl, VALUE_BYTES_MAX},
     },
     state::{
-        locks::{Intent, LISTED_MAX, LOCK_BYTES_MAX, Lock, listed_key},
         sessions::SESSION_OPEN_MAX,
+        transactions::locks::{Intent, LISTED_MAX, LOCK_BYTES_MAX, Lock, listed_key},
     },
-    types::{Ttl, VALUE_BYTES_MAX},
 };
 
 /// A shard with session 1.
@@ -30,7 +32,7 @@ fn name(number: usize) -> Key {
 }
 
 fn putting(number: usize, bytes: usize) -> Transaction {
-    let put = Some((Value::new(vec![b'v'; bytes]).unwrap(), crate::command::Lifetime::Forever));
+    let put = Some((Value::new(vec![b'v'; bytes]).unwrap(), crate::model::command::Lifetime::Forever));
     Transaction { mutations: vec![Mutation { key: name(number), put }], ..Transaction::default() }
 }
 

@@ -4,7 +4,7 @@ use fastrand::Rng;
 use kv_core::{
     command::{
         Lifetime, Mutation, Transaction,
-        steps::{Decide, Granted, LockId, NotDone, Owner, Prepare, Resolve, Ruling, Step, StepAnswer, StepFailure},
+        two_phase::{Decide, Granted, LockId, NotDone, Owner, Prepare, Resolve, Ruling, Step, StepAnswer, StepFailure},
     },
     error::ErrorKind,
     types::{Entry, Key, NodeId, Position, Revision, Sequence, SessionId, Ttl, UserId, Value},

@@ -6,7 +6,7 @@ mod writes;
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
-    command::{Command, CommandOutcome, steps::LockId},
+    command::{Command, CommandOutcome, two_phase::LockId},
     configuration::ConfigurationChange,
     level::Level,
     ring,
@@ -15,9 +15,9 @@ use kv_core::{
         codec::{Stored, deadline_of_key, entry_key},
         digest::RecordSum,
         generations::GENERATIONS_MAX,
-        locks::{Lock, listed_of_key},
         record::{Offshoot, StateHeader, TERMS_MAX},
         sessions::SessionBounds,
+        transactions::locks::{Lock, listed_of_key},
     },
     types::{Digest, Key, LogIndex, LogTime, Position, RECOVERY_LEAP, ShardId, Term},
 };

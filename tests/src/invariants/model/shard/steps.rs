@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use kv_core::{
     command::{
         CommandOutcome, Transacted,
-        steps::{Change, Decide, Granted, LockId, NotDone, Prepare, Resolve, Ruling, Step, StepAnswer, Stepped},
+        two_phase::{Change, Decide, Granted, LockId, NotDone, Prepare, Resolve, Ruling, Step, StepAnswer, Stepped},
     },
     state::{
         codec::Stored,
-        locks::{Intent, Lock, listed_key},
+        transactions::locks::{Intent, Lock, listed_key},
     },
     types::{Entry, Key, LogIndex, Position, Revision},
     watch::{Event, EventKind},

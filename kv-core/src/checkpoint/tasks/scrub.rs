@@ -1,0 +1,163 @@
+//! The scrub: slowly reads files and tree of a running replica again. So damage in data that is rarely read is found
+//! while other replicas still have an intact copy.
+//!
+//! Each step reads a slice of one replica, when the node asks for it. First come the files, each compared with its
+//! hash, then the tree, whose sum must match the newest checkpoint. Checkpoints go on meanwhile. If they change keys
+//! that were read already, the sum is updated, so that a pass never has to start over, however often a shard is
+//! written.
+//!
+//! A [tree of files](crate::storage::file_tree) has nothing else on the disk. Its pass ends with the checksums of its indexes.
+//!
+//! The scrub repairs nothing itself. After an error the replica is loaded again, which rebuilds the tree from the
+//! files, uses an older checkpoint, or asks a peer.
+//!
+//! *Not checked*: the active and the frozen table, which marks compare, and files that a merge replaces during a pass.
+
+use std::collections::VecDeque;
+
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::{
+    checkpoint::{
+        context::{Context, Failure, ReplicaFiles, SLICE_BYTES_MAX, Slice, Step},
+        format::{HASH_BYTES, file_reader::Damaged},
+        job::FileDescription,
+        tree::Scan,
+    },
+    model::types::ReplicaId,
+    storage::disk::{DiskError, FileDisk, StateStore},
+};
+
+/// Most files that one slice reads. Each is opened again.
+const SLICE_FILES_MAX: usize = 16;
+
+/// The progress of a pass over one replica.
+pub(in crate::checkpoint) struct Scrub {
+    /// Files that are still to be read. The first may have been read in part.
+    files: VecDeque<FileDescription>,
+    part: Part,
+    pub(in crate::checkpoint) tree: Scan,
+}
+
+/// The progress within a file.
+#[derive(Default)]
+struct Part {
+    offset: u64,
+    hasher: Box<Xxh3>,
+    tail: Vec<u8>,
+}
+
+impl Scrub {
+    fn new(known: &ReplicaFiles) -> Self {
+        let files = known.files.iter().map(|file| file.description.clone()).collect();
+        Self { files, part: Part::default(), tree: Scan::new() }
+    }
+
+    /// Reads the next slice. Returns `true` at the end of the pass.
+    fn step<F: FileDisk, S: StateStore>(
+        &mut self,
+        (files, store): (&mut F, &S),
+        replica: ReplicaId,
+        known: &ReplicaFiles,
+        step: &mut Step,
+    ) -> Result<bool, Failure> {
+        if !self.files.is_empty() {
+            self.read_files(files, replica, known, store.file_trees().is_some(), step)?;
+            return Ok(false);
+        }
+        if let Some(trees) = store.file_trees() {
+            trees.check_indexes(replica)?;
+            return Ok(true);
+        }
+        let mut slice = Slice::default();
+        let is_end = self.tree.slice(store, replica, &mut slice)?;
+        slice.report(step);
+        self.tree.sessions.clear();
+        self.tree.resident.clear();
+        Ok(is_end && self.tree.prove(known)?)
+    }
+
+    fn read_files<F: FileDisk>(
+        &mut self,
+        files: &mut F,
+        replica: ReplicaId,
+        known: &ReplicaFiles,
+        serves_reads: bool,
+        step: &mut Step,
+    ) -> Result<(), Damaged> {
+        let directory = known.directory(replica);
+        let mut left = SLICE_BYTES_MAX;
+        for _ in 0..SLICE_FILES_MAX {
+            let Some(file) = self.files.front().filter(|_| left > 0) else { return Ok(()) };
+            if known.files.iter().any(|have| have.description == *file) {
+                let read = self.part.read(files, &format!("{directory}/{}", file.name), file, left, serves_reads)?;
+                step.bytes += read;
+                left -= read.min(left);
+                if self.part.offset < file.bytes {
+                    return Ok(());
+                }
+            }
+            self.files.pop_front();
+            self.part = Part::default();
+        }
+        Ok(())
+    }
+}
+
+impl Part {
+    /// Reads the next piece of a file, and checks the hash at its end. Returns the number of bytes read.
+    fn read<F: FileDisk>(
+        &mut self,
+        files: &mut F,
+        path: &str,
+        file: &FileDescription,
+        bytes_max: usize,
+        serves_reads: bool,
+    ) -> Result<usize, Damaged> {
+        let unreadable = |error: DiskError| Damaged(format!("{path}: {error}"));
+        // Otherwise the system would return pages from its cache, which say nothing about the disk.
+        if serves_reads {
+            files.forget_cached_part(path, self.offset, bytes_max as u64).map_err(unreadable)?;
+        } else {
+            files.forget_cached(path).map_err(unreadable)?;
+        }
+        let bytes = files.read(path, self.offset, bytes_max).map_err(unreadable)?;
+        let hashed = (file.bytes - HASH_BYTES as u64).saturating_sub(self.offset).min(bytes.len() as u64);
+        let (hashed, tail) = bytes.split_at(usize::try_from(hashed).unwrap_or(bytes.len()));
+        self.hasher.update(hashed);
+        self.tail.extend_from_slice(tail);
+        self.offset += bytes.len() as u64;
+        let is_over = self.offset >= file.bytes || bytes.is_empty();
+        let is_whole =
+            self.offset == file.bytes && self.hasher.digest128() == file.hash && self.tail == file.hash.to_le_bytes();
+        if is_over && !is_whole {
+            return Err(Damaged(format!("{path} has changed since it was written")));
+        }
+        Ok(bytes.len())
+    }
+}
+
+/// Reads a slice of a replica, if its state is loaded. After an error the state counts as not loaded.
+///
+/// # Errors
+/// The damage that was found.
+pub(in crate::checkpoint) fn scrub<F: FileDisk, S: StateStore>(
+    cx: &mut Context<F, S>,
+    replica: ReplicaId,
+    step: &mut Step,
+) -> Result<(), Failure> {
+    let Some(known) = cx.replicas.get_mut(&replica).filter(|known| known.is_loaded) else {
+        cx.scrubs.remove(&replica);
+        return Ok(());
+    };
+    let pass = cx.scrubs.entry(replica).or_insert_with(|| Scrub::new(known));
+    let end = pass.step((&mut cx.files, &cx.store), replica, known, step);
+    if !matches!(end, Ok(false)) {
+        cx.scrubs.remove(&replica);
+    }
+    point!(ScrubPassed if matches!(end, Ok(true)));
+    end.map(drop).inspect_err(|_| {
+        point!(ScrubFoundDamage);
+        known.is_loaded = false;
+    })
+}

@@ -1,0 +1,189 @@
+//! Offers: checkpoints that are being read for peers. Their files are kept until the stream is done, even if they are
+//! merged meanwhile.
+//!
+//! Files are hashed while they are read. If a file has been damaged since it was loaded, its receiver would refuse it.
+//! The sender must find the damage itself, or it would send the file again and again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::{
+    checkpoint::{
+        chain::names,
+        context::ReplicaFiles,
+        format::file_reader::read_end,
+        job::{CheckpointEvent, MANIFEST_FILES_MAX, Manifest},
+    },
+    model::types::{ReplicaId, ShardId},
+    state::record::Footer,
+    storage::disk::{DiskError, FileDisk},
+};
+
+/// Most bytes of a file in one chunk for a peer.
+pub const CHUNK_BYTES_MAX: usize = 256 * 1024;
+
+/// Most offers at a time; one more fails.
+pub const OFFERS_MAX: usize = 16;
+
+/// The files of one stream, by their number in the manifest.
+#[derive(Debug)]
+struct Offer {
+    shard: ShardId,
+    replica: ReplicaId,
+    paths: Vec<String>,
+    reading: Option<Reading>,
+}
+
+/// A file that is being read from its start, piece by piece.
+struct Reading {
+    file: u32,
+    offset: u64,
+    hasher: Box<Xxh3>,
+}
+
+/// An offered file that has been damaged since it was loaded.
+#[derive(Debug)]
+pub(in crate::checkpoint) struct DamagedFile {
+    pub(in crate::checkpoint) shard: ShardId,
+    pub(in crate::checkpoint) replica: ReplicaId,
+    pub(in crate::checkpoint) reason: String,
+}
+
+/// The hash at the end of a file, which covers all bytes before it.
+const HASH_BYTES: u64 = 16;
+
+/// All offers.
+#[derive(Debug)]
+pub(in crate::checkpoint) struct Offers {
+    /// Most bytes of one piece.
+    pub(in crate::checkpoint) chunk_bytes_max: usize,
+    offers: BTreeMap<u64, Offer>,
+    /// Files that only offers still need.
+    unneeded: BTreeSet<String>,
+}
+
+impl Default for Offers {
+    fn default() -> Self {
+        Self { chunk_bytes_max: CHUNK_BYTES_MAX, offers: BTreeMap::new(), unneeded: BTreeSet::new() }
+    }
+}
+
+impl Offers {
+    /// Offers a replica's newest confirmed checkpoint. An unconfirmed one never leaves the node, because a wrong state
+    /// that spreads could outvote the right one.
+    pub(in crate::checkpoint) fn offer<F: FileDisk>(
+        &mut self,
+        disk: &mut F,
+        stream: u64,
+        (shard, replica): (ShardId, ReplicaId),
+        known: Option<&ReplicaFiles>,
+    ) -> CheckpointEvent {
+        let failed = CheckpointEvent::OfferFailed { stream };
+        let Some(known) = known.filter(|known| known.is_loaded && self.offers.len() < OFFERS_MAX) else {
+            return failed;
+        };
+        let files = if mutant!("M1") { &known.files } else { known.confirmed_files() };
+        let (Some(newest), true) = (files.last(), files.len() <= MANIFEST_FILES_MAX) else { return failed };
+        let directory = known.directory(replica);
+        // Damage since then is found by the receiver, or by the reads here. The replica itself finds it when it loads
+        // or merges.
+        let Ok(end) = read_end(disk, &directory, &newest.description.name) else { return failed };
+        let Footer { header, digest } = end.footer.footer;
+        if end.description != newest.description {
+            return failed;
+        }
+        let paths = names(files).iter().map(|name| format!("{directory}/{name}")).collect();
+        self.offers.insert(stream, Offer { shard, replica, paths, reading: None });
+        let files = files.iter().map(|file| file.description.clone()).collect();
+        let manifest = Manifest { files, index: header.index, term: header.term, digest };
+        CheckpointEvent::Offered { stream, manifest, header }
+    }
+
+    /// Reads a piece of an offered file. If it can't be read, the piece is empty, and the stream ends. Also returns the
+    /// damage of the file, if this piece shows it.
+    pub(in crate::checkpoint) fn read<F: FileDisk>(
+        &mut self,
+        files: &mut F,
+        stream: u64,
+        file: u32,
+        offset: u64,
+    ) -> (CheckpointEvent, Option<DamagedFile>) {
+        let chunk_bytes_max = self.chunk_bytes_max;
+        let offer = self.offers.get_mut(&stream);
+        let read = offer.and_then(|offer| offer.read(files, (file, offset), chunk_bytes_max));
+        let (bytes, damage) = read.unwrap_or_default();
+        (CheckpointEvent::PieceRead { stream, file, offset, bytes }, damage)
+    }
+
+    /// Ends an offer, and removes the files that only this offer still needed.
+    pub(in crate::checkpoint) fn release<F: FileDisk>(&mut self, files: &mut F, stream: u64) -> Result<(), DiskError> {
+        self.offers.remove(&stream);
+        let unneeded = std::mem::take(&mut self.unneeded);
+        self.remove_unless_offered(files, unneeded)
+    }
+
+    /// Ends all offers of a replica, because its files are about to change.
+    pub(in crate::checkpoint) fn drop_replica(&mut self, replica: ReplicaId) {
+        self.offers.retain(|_, offer| offer.replica != replica);
+    }
+
+    /// Removes files. Those that are part of an offer are removed when the offer ends.
+    pub(in crate::checkpoint) fn remove_unless_offered<F: FileDisk>(
+        &mut self,
+        files: &mut F,
+        paths: impl IntoIterator<Item = String>,
+    ) -> Result<(), DiskError> {
+        for path in paths {
+            if self.offers.values().any(|offer| offer.paths.contains(&path)) {
+                point!(FileKeptForAnOffer);
+                self.unneeded.insert(path);
+            } else {
+                files.remove(&path)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Offer {
+    /// A piece of a file, and the damage of the file, if this piece shows it; `None` if there is no such file.
+    fn read<F: FileDisk>(
+        &mut self,
+        files: &mut F,
+        (file, offset): (u32, u64),
+        bytes_max: usize,
+    ) -> Option<(Bytes, Option<DamagedFile>)> {
+        let path = self.paths.get(file as usize)?;
+        let damage = |what: &str| {
+            let reason = format!("{path} {what}");
+            Some(DamagedFile { shard: self.shard, replica: self.replica, reason })
+        };
+        let (Ok(Some(size)), Ok(bytes)) = (files.size(path), files.read(path, offset, bytes_max)) else {
+            return Some((Bytes::new(), damage("was offered and can't be read")));
+        };
+        if offset == 0 {
+            self.reading = Some(Reading { file, offset: 0, hasher: Box::default() });
+        }
+        let next = self.reading.take().filter(|reading| reading.file == file && reading.offset == offset);
+        let Some(mut reading) = next else { return Some((bytes, None)) };
+        let hashed = size.saturating_sub(HASH_BYTES).saturating_sub(offset).min(bytes.len() as u64);
+        reading.hasher.update(&bytes[..usize::try_from(hashed).map_or(0, |hashed| hashed)]);
+        reading.offset += bytes.len() as u64;
+        if reading.offset < size {
+            self.reading = Some(reading);
+            return Some((bytes, None));
+        }
+        let stated = files.read(path, size.saturating_sub(HASH_BYTES), HASH_BYTES as usize).unwrap_or_default();
+        let is_whole = stated[..] == reading.hasher.digest128().to_le_bytes();
+        let damage = if is_whole { None } else { damage("was offered and is damaged") };
+        Some((bytes, damage))
+    }
+}
+
+impl std::fmt::Debug for Reading {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Reading").field("file", &self.file).field("offset", &self.offset).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,210 @@
+//! The identity of a node that joins a cluster after its founding.
+//!
+//! It is in the same file as that of a founding member, in a format of its own, and is written twice. First it has only
+//! the incarnation of the data directory, synced before the node asks to join: the cluster gives the same id to the
+//! same incarnation, however often it asks. Then it also has the node's id, the founding record, and the map that
+//! admitted the node. They are written together, so that a node has either all that it needs to begin as a member, or
+//! asks again.
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+
+use super::{
+    FoundingRecord, IdentityError, IdentityFile,
+    identity_file::{self, FORMAT_OF_FOUNDERS, FORMAT_OF_JOINERS},
+};
+use crate::{
+    model::{
+        codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_u128, put_varint},
+        shard_map::{CheckedMap, ShardMap},
+        types::{Incarnation, NodeId},
+    },
+    storage::disk::{DiskError, FileDisk},
+};
+
+/// The identity of a data directory whose node joins a cluster, or has joined it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JoinerFile {
+    /// The incarnation of the directory.
+    pub incarnation: Incarnation,
+    /// `None` until the cluster has admitted the node.
+    pub admittance: Option<Admittance>,
+}
+
+/// The answer of a cluster to a node that it has admitted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Admittance {
+    /// The id that the node got.
+    pub node: NodeId,
+    /// The founding record of the cluster.
+    pub record: FoundingRecord,
+    /// A map that has the node.
+    pub map: ShardMap,
+}
+
+impl Admittance {
+    /// Whether the map is valid and has the node with this incarnation.
+    #[must_use]
+    pub fn is_for(&self, incarnation: Incarnation) -> bool {
+        let is_in_map = |map: CheckedMap| map.node(self.node).is_some_and(|node| node.incarnation == incarnation);
+        CheckedMap::new(self.map.clone()).is_ok_and(is_in_map)
+    }
+}
+
+impl JoinerFile {
+    /// The identity of a directory that is used for the first time. `entropy` is random.
+    #[must_use]
+    pub fn first(entropy: u128) -> Self {
+        Self { incarnation: Incarnation(xxh3_128(&entropy.to_le_bytes())), admittance: None }
+    }
+
+    /// Encodes the file's content.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut out = Vec::new();
+        put_u8(&mut out, FORMAT);
+        put_u128(&mut out, self.incarnation.0);
+        put_u8(&mut out, u8::from(self.admittance.is_some()));
+        if let Some(Admittance { node, record, map }) = &self.admittance {
+            put_varint(&mut out, node.0);
+            put_bytes(&mut out, &record.encode());
+            put_bytes(&mut out, &map.encode());
+        }
+        let hash = xxh3_64(&out);
+        put_u64(&mut out, hash);
+        out.into()
+    }
+
+    /// Reads what [`JoinerFile::encode`] wrote.
+    ///
+    /// # Errors
+    /// If the bytes are damaged or of another format.
+    pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
+        let Some(length) = bytes.len().checked_sub(HASH_BYTES) else { return Err(CodecError("a joiner's identity")) };
+        if Reader::new(bytes.slice(length..)).u64()? != xxh3_64(&bytes[..length]) {
+            return Err(CodecError("a joiner's identity whose hash is right"));
+        }
+        let mut reader = Reader::new(bytes.slice(..length));
+        if reader.u8()? != FORMAT {
+            return Err(CodecError("a joiner's identity of format 1"));
+        }
+        let incarnation = Incarnation(reader.u128()?);
+        let admittance = if reader.bool()? {
+            let node = NodeId(reader.varint()?);
+            let record = FoundingRecord::decode(&reader.bytes()?)?;
+            Some(Admittance { node, record, map: ShardMap::decode(reader.bytes()?)? })
+        } else {
+            None
+        };
+        reader.finish()?;
+        if !admittance.as_ref().is_none_or(|admittance| admittance.is_for(incarnation)) {
+            return Err(CodecError("a map that has this node"));
+        }
+        Ok(Self { incarnation, admittance })
+    }
+
+    /// Writes and syncs the file, replacing the previous one.
+    ///
+    /// # Errors
+    /// If it can't. Then the directory may have either of the two files, and the process must stop.
+    pub fn store(&self, disk: &mut impl FileDisk) -> Result<(), DiskError> {
+        let record = self.admittance.as_ref().map(|admittance| &admittance.record);
+        identity_file::write(disk, FORMAT_OF_JOINERS, record, &self.encode())
+    }
+}
+
+/// The identity of a data directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StoredIdentity {
+    /// Its node takes part in the founding of a cluster, or took part.
+    Founder(IdentityFile),
+    /// Its node joins a cluster, or has joined it.
+    Joiner(JoinerFile),
+}
+
+impl StoredIdentity {
+    /// Reads the identity of a data directory, whichever node it belongs to; `None` if there is none. Then syncs it,
+    /// for the reason that [`IdentityFile::load`] has.
+    ///
+    /// # Errors
+    /// If it can't be used.
+    pub fn load(disk: &mut impl FileDisk) -> Result<Option<Self>, IdentityError> {
+        let Some((format, content)) = identity_file::read(disk)? else { return Ok(None) };
+        let identity = match format {
+            FORMAT_OF_FOUNDERS => IdentityFile::decode(&content).map(Self::Founder),
+            _ => JoinerFile::decode(&content).map(Self::Joiner),
+        };
+        let identity = identity.map_err(|_| IdentityError::Damaged)?;
+        identity_file::settle(disk)?;
+        Ok(Some(identity))
+    }
+
+    /// The node; `None` while it has no id yet.
+    #[must_use]
+    pub fn node(&self) -> Option<NodeId> {
+        match self {
+            Self::Founder(file) => Some(file.node),
+            Self::Joiner(file) => file.admittance.as_ref().map(|admittance| admittance.node),
+        }
+    }
+}
+
+const FORMAT: u8 = 1;
+const HASH_BYTES: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::membership::founding::record::tests::record;
+
+    #[test]
+    fn it_is_read_back_and_damage_is_refused() {
+        let record = record(3, 12, 3);
+        let mut map = record.layout();
+        let asking = JoinerFile::first(7);
+        let joined = NodeId(4);
+        map.nodes.push(crate::model::shard_map::NodeDescription {
+            node: joined,
+            incarnation: asking.incarnation,
+            ..map.nodes[0].clone()
+        });
+        let admittance = Admittance { node: joined, record, map };
+        let admitted = JoinerFile { admittance: Some(admittance.clone()), ..asking.clone() };
+        for file in [asking.clone(), admitted] {
+            let bytes = file.encode();
+            assert_eq!(JoinerFile::decode(&bytes), Ok(file));
+            for index in 0..bytes.len() {
+                let mut damaged = bytes.to_vec();
+                damaged[index] ^= 0x10;
+                assert!(JoinerFile::decode(&damaged.into()).is_err());
+                assert!(JoinerFile::decode(&bytes.slice(..index)).is_err());
+            }
+        }
+        let other = JoinerFile { admittance: Some(admittance), ..JoinerFile::first(8) };
+        assert!(JoinerFile::decode(&other.encode()).is_err(), "the map names another data directory");
+        assert_ne!(other.incarnation, asking.incarnation);
+    }
+
+    #[test]
+    fn the_format_stays() {
+        let file = JoinerFile { incarnation: Incarnation(0x0102), admittance: None };
+        let bytes = file.encode();
+        assert_eq!(bytes[..18], [&[1, 2, 1][..], &[0; 15]].concat());
+        assert_eq!(bytes[18..], xxh3_64(&bytes[..18]).to_le_bytes());
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_read_without_a_panic(bytes: Vec<u8>, format: bool) {
+            let mut bytes = bytes;
+            if format {
+                bytes.insert(0, FORMAT);
+            }
+            let hash = xxh3_64(&bytes);
+            put_u64(&mut bytes, hash);
+            let _ = JoinerFile::decode(&bytes.into());
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! The file `map`, in which a node stores the newest map of its cluster, so that it begins with that at its next start.
+//!
+//! The file is written under another name and then renamed, so that it is either complete or that of before. It names
+//! its cluster: a directory that is used anew may still have the map of another one.
+//!
+//! Invariant: nothing is lost with this file. Without it a node begins with the map of the founding, or with the one
+//! that admitted it, and asks others for a newer one.
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::{
+    model::{
+        codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_u128},
+        shard_map::{CheckedMap, ShardMap},
+        types::ClusterId,
+    },
+    storage::disk::{DiskError, FileDisk, replace_file},
+};
+
+/// The path of the newest map in a data directory.
+pub const MAP_PATH: &str = "map";
+/// First bytes of the file.
+const MAGIC: u64 = u64::from_le_bytes(*b"kv-map\0\0");
+const FORMAT: u8 = 1;
+const HASH_BYTES: usize = 8;
+/// Far more than the map of the largest cluster takes. A longer file counts as damaged.
+const FILE_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// Reads the stored map of this cluster; `None` if there is none, or if the file is damaged or of another cluster.
+///
+/// # Errors
+/// If the disk fails.
+pub fn load_map(disk: &mut impl FileDisk, cluster: ClusterId) -> Result<Option<ShardMap>, DiskError> {
+    let Some(size) = disk.size(MAP_PATH)? else { return Ok(None) };
+    let bytes = disk.read(MAP_PATH, 0, usize::try_from(size).unwrap_or(usize::MAX).min(FILE_BYTES_MAX))?;
+    Ok(decode(&bytes, cluster).ok())
+}
+
+/// Writes and syncs the newest map of this cluster, replacing the previous one.
+///
+/// # Errors
+/// `Full` if there is no room; then the previous map stays. After any other error the process must stop.
+pub fn store_map(disk: &mut impl FileDisk, cluster: ClusterId, map: &ShardMap) -> Result<(), DiskError> {
+    replace_file(disk, MAP_PATH, &encode(cluster, map))
+}
+
+fn encode(cluster: ClusterId, map: &ShardMap) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_u64(&mut out, MAGIC);
+    put_u8(&mut out, FORMAT);
+    put_u128(&mut out, cluster.0);
+    put_bytes(&mut out, &map.encode());
+    let hash = xxh3_64(&out);
+    put_u64(&mut out, hash);
+    out
+}
+
+fn decode(bytes: &Bytes, cluster: ClusterId) -> Result<ShardMap, CodecError> {
+    let Some(length) = bytes.len().checked_sub(HASH_BYTES) else { return Err(CodecError("a stored map")) };
+    if Reader::new(bytes.slice(length..)).u64()? != xxh3_64(&bytes[..length]) {
+        return Err(CodecError("a stored map whose hash is right"));
+    }
+    let mut reader = Reader::new(bytes.slice(..length));
+    if reader.u64()? != MAGIC || reader.u8()? != FORMAT || reader.u128()? != cluster.0 {
+        return Err(CodecError("a stored map of format 1 and of this cluster"));
+    }
+    let map = ShardMap::decode(reader.bytes()?)?;
+    reader.finish()?;
+    CheckedMap::new(map.clone()).map_err(|error| CodecError(error.0))?;
+    Ok(map)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::{membership::founding::tests::record, model::types::MapVersion};
+
+    #[test]
+    fn it_is_read_back_and_damage_or_another_cluster_count_as_none() {
+        let record = record(3, 12, 3);
+        let (cluster, map) = (record.cluster_id(), ShardMap { version: MapVersion(300), ..record.layout() });
+        let bytes = Bytes::from(encode(cluster, &map));
+        assert_eq!(decode(&bytes, cluster), Ok(map));
+        assert!(decode(&bytes, ClusterId(1)).is_err());
+        for index in 0..bytes.len() {
+            let mut damaged = bytes.to_vec();
+            damaged[index] ^= 0x10;
+            assert!(decode(&damaged.into(), cluster).is_err());
+            assert!(decode(&bytes.slice(..index), cluster).is_err());
+        }
+    }
+
+    #[test]
+    fn the_format_stays() {
+        let record = record(1, 1, 1);
+        let map = record.layout();
+        let bytes = encode(ClusterId(0x0102), &map);
+        assert_eq!(bytes[..9], *b"kv-map\0\0\x01");
+        assert_eq!(bytes[9..25], [&[2, 1][..], &[0; 14]].concat());
+        assert_eq!(usize::from(bytes[25]), map.encode().len());
+        assert_eq!(bytes[26..bytes.len() - HASH_BYTES], map.encode());
+        assert_eq!(bytes[bytes.len() - HASH_BYTES..], xxh3_64(&bytes[..bytes.len() - HASH_BYTES]).to_le_bytes());
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_read_without_a_panic(bytes: Vec<u8>) {
+            let mut bytes = [&MAGIC.to_le_bytes()[..], &[FORMAT], &[0; 16], &bytes].concat();
+            let hash = xxh3_64(&bytes);
+            put_u64(&mut bytes, hash);
+            let _ = decode(&bytes.into(), ClusterId(0));
+        }
+    }
+}

@@ -1,0 +1,382 @@
+//! Identities of nodes, and the handshake that decides whether two nodes may communicate.
+//!
+//! Shards only get messages from nodes whose handshake was accepted.
+//!
+//! Invariant: a known node with another incarnation is refused. Its disk was wiped, so it has forgotten its votes, and
+//! the entries that it has acknowledged. Under its old identity it could help to lose them.
+//!
+//! Invariant: the newest map that a node knows says who is a member. A node that was removed from the cluster is
+//! refused for good by all that have heard of it.
+//!
+//! Invariant: a refusal stops a founded node only if it comes from a member of its own cluster, or if a majority of the
+//! configured members belongs to another cluster. An unfounded node accepts founding messages from any node, and never
+//! refuses another permanently. So a founded node does not stop because a process with other members was started at the
+//! address of one of its peers. If two unfounded nodes were started with different settings, the protocol of
+//! [`crate::membership::founding`] decides which of them stops.
+//!
+//! Invariant: a node that joined stops for a refusal only if the map of the node that refuses it is at least as new as
+//! the one that admitted it ([`RefusalKind::of_a_newcomer`]). A node with an older map has not heard of the newcomer
+//! yet.
+//!
+//! Invariant: after a recovery from the loss of a majority the nodes that take part in it refuse all others for good
+//! ([`Life`]).
+
+mod incarnation;
+mod map_file;
+mod refusal;
+mod refusals;
+mod starts;
+mod starts_file;
+
+use crate::{
+    membership::founding::FoundingRecord,
+    model::{
+        level::Level,
+        shard_map::{self, ShardMap},
+        types::{ClusterId, Incarnation, NodeId},
+    },
+};
+
+pub use self::{
+    map_file::{MAP_PATH, load_map, store_map},
+    refusal::{Refusal, RefusalKind, if_lost},
+    refusals::{Expelled, Refusals, STILL_RUNS_MICROS},
+    starts::{COUNT_MICROS, EARLIER_MAX, Introduction, PEERS_MAX, Start, Starts},
+    starts_file::STARTS_PATH,
+};
+pub use crate::membership::identity::incarnation::Life;
+
+/// The version of the protocol between nodes. Nodes with different versions do not communicate.
+pub const PEER_PROTOCOL: u32 = 1;
+
+/// The identity of a founded node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Identity {
+    /// Its cluster.
+    pub cluster: ClusterId,
+    /// The node.
+    pub node: NodeId,
+    /// The incarnation of its data directory.
+    pub incarnation: Incarnation,
+    /// The life of the cluster.
+    pub life: Life,
+}
+
+/// The greeting with which a node identifies itself to another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hello {
+    /// The version of its protocol.
+    pub protocol: u32,
+    /// Its cluster; `None` if it is unfounded.
+    pub cluster: Option<ClusterId>,
+    /// The node.
+    pub node: NodeId,
+    /// The incarnation of its data directory.
+    pub incarnation: Incarnation,
+    /// The life of its cluster.
+    pub life: Life,
+}
+
+/// The state of a node that is greeted by another.
+#[derive(Clone, Copy, Debug)]
+pub enum Standing<'a> {
+    /// It has no founding record yet.
+    Unfounded(NodeId),
+    /// It is founded, and knows no other members than those of the founding.
+    Founded {
+        /// Its identity.
+        own: Identity,
+        /// The record.
+        record: &'a FoundingRecord,
+    },
+    /// It is founded, and has a map that says who is a member now.
+    Informed {
+        /// Its identity.
+        own: Identity,
+        /// The record.
+        record: &'a FoundingRecord,
+        /// The newest map that it knows.
+        map: &'a ShardMap,
+    },
+}
+
+/// The messages that a node accepts on an incoming connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Admission {
+    /// All messages: both nodes belong to the same founded cluster.
+    Member,
+    /// Founding messages only. When the node is founded, it closes the connection, and judges the next greeting again.
+    FoundingOnly,
+}
+
+/// Judges the greeting of another node, which expected to reach node `meant`.
+///
+/// # Errors
+/// The reason, if the connection is refused.
+pub fn greet(standing: Standing<'_>, meant: NodeId, hello: &Hello) -> Result<Admission, Refusal> {
+    let (node, founded) = match standing {
+        Standing::Unfounded(node) => (node, None),
+        Standing::Founded { own, record } => (own.node, Some((own, record, None))),
+        Standing::Informed { own, record, map } => (own.node, Some((own, record, Some(map)))),
+    };
+    if meant != node {
+        return Err(Refusal::OtherNode { node, meant });
+    }
+    if hello.protocol != PEER_PROTOCOL {
+        return Err(Refusal::Protocol { theirs: hello.protocol });
+    }
+    let Some((own, record, map)) = founded else {
+        return if hello.node == node { Err(Refusal::SameNode { node }) } else { Ok(Admission::FoundingOnly) };
+    };
+    match judge(record, map, &own, hello) {
+        Ok(()) => Ok(Admission::Member),
+        // A member is told by a founding message what to do. A node that is no member gets no connection on which it
+        // could be told.
+        Err(Refusal::Unfounded) => match record.member(hello.node) {
+            Some(_) if was_removed(map, hello.node) => Err(Refusal::Removed { node: hello.node }),
+            Some(_) => Ok(Admission::FoundingOnly),
+            None => Err(Refusal::CannotJoin {
+                node: hello.node,
+                cluster: own.cluster,
+                members: record.members.iter().map(|member| member.node).collect(),
+            }),
+        },
+        Err(refusal) => Err(refusal),
+    }
+}
+
+/// Judges, at a founded node, the identity of another node, by the newest map that the node knows; `None` stands for
+/// that of the founding.
+///
+/// # Errors
+/// The reason, if the other node is refused. After [`Refusal::Unfounded`] the two may still exchange founding messages,
+/// which say more.
+pub fn judge(record: &FoundingRecord, map: Option<&ShardMap>, own: &Identity, hello: &Hello) -> Result<(), Refusal> {
+    if hello.protocol != PEER_PROTOCOL {
+        return Err(Refusal::Protocol { theirs: hello.protocol });
+    }
+    let Some(theirs) = hello.cluster else { return Err(Refusal::Unfounded) };
+    if theirs != own.cluster {
+        return Err(Refusal::OtherCluster { ours: own.cluster, theirs });
+    }
+    if hello.life.number < own.life.number {
+        return Err(Refusal::LeftBehind { node: hello.node });
+    }
+    if hello.life != own.life {
+        return Err(Refusal::OtherLife { ours: own.life, theirs: hello.life });
+    }
+    if hello.node == own.node {
+        return Err(Refusal::SameNode { node: own.node });
+    }
+    if was_removed(map, hello.node) {
+        return Err(Refusal::Removed { node: hello.node });
+    }
+    let known = match map {
+        Some(map) => map.nodes.iter().find(|node| node.node == hello.node).map(|node| node.incarnation),
+        None => record.member(hello.node).map(|member| member.incarnation),
+    };
+    match known {
+        None => Err(Refusal::NotAMember { node: hello.node, cluster: own.cluster }),
+        Some(incarnation) if incarnation != hello.incarnation && !crate::mutant!("B34") => {
+            Err(Refusal::Wiped { node: hello.node })
+        }
+        Some(_) => Ok(()),
+    }
+}
+
+/// Judges the level of a node's build, after everything else about its greeting was accepted.
+///
+/// # Errors
+/// If the cluster needs a higher one.
+pub fn check_level(node: NodeId, theirs: Level, needed: Level) -> Result<(), Refusal> {
+    if theirs < needed { Err(Refusal::OlderBuild { node, theirs, needed }) } else { Ok(()) }
+}
+
+fn was_removed(map: Option<&ShardMap>, node: NodeId) -> bool {
+    map.is_some_and(|map| map.members.standing(node) == shard_map::Standing::Removed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        membership::founding::tests::record,
+        model::{
+            shard_map::NodeDescription,
+            types::{MapVersion, Time},
+        },
+    };
+
+    #[test]
+    fn each_reason_not_to_talk() {
+        let record = record(3, 12, 3);
+        let cluster = record.cluster_id();
+        let incarnation = record.members[0].incarnation;
+        let own = Identity { cluster, node: NodeId(1), incarnation, life: Life::default() };
+        let hello = Hello {
+            protocol: PEER_PROTOCOL,
+            cluster: Some(cluster),
+            node: NodeId(2),
+            incarnation: record.members[1].incarnation,
+            life: Life::default(),
+        };
+        let judge = |hello| judge(&record, None, &own, &hello);
+        assert_eq!(judge(hello), Ok(()));
+        assert_eq!(judge(Hello { protocol: 2, ..hello }), Err(Refusal::Protocol { theirs: 2 }));
+        assert_eq!(judge(Hello { cluster: None, ..hello }), Err(Refusal::Unfounded));
+        let theirs = ClusterId(1);
+        let refusal = judge(Hello { cluster: Some(theirs), ..hello });
+        assert_eq!(refusal, Err(Refusal::OtherCluster { ours: cluster, theirs }));
+        assert_eq!(judge(Hello { node: NodeId(1), ..hello }), Err(Refusal::SameNode { node: NodeId(1) }));
+        assert_eq!(judge(Hello { node: NodeId(4), ..hello }), Err(Refusal::NotAMember { node: NodeId(4), cluster }));
+        let wiped = judge(Hello { incarnation: Incarnation(0), ..hello });
+        assert_eq!(wiped, Err(Refusal::Wiped { node: NodeId(2) }));
+        assert!(wiped.unwrap_err().to_string().contains("the disk was wiped or replaced"));
+    }
+
+    #[test]
+    fn the_newest_map_says_who_is_a_member() {
+        let record = record(3, 12, 3);
+        let (cluster, incarnation) = (record.cluster_id(), record.members[0].incarnation);
+        let own = Identity { cluster, node: NodeId(1), incarnation, life: Life::default() };
+        let mut map = record.layout();
+        let joined = NodeDescription { node: NodeId(4), incarnation: Incarnation(44), ..map.nodes[2].clone() };
+        map.nodes.push(joined.clone());
+        map.nodes.retain(|node| node.node != NodeId(2));
+        map.members.standings.insert(NodeId(2), shard_map::Standing::Removed);
+        let hello = |node: &NodeDescription| Hello {
+            protocol: PEER_PROTOCOL,
+            cluster: Some(own.cluster),
+            node: node.node,
+            incarnation: node.incarnation,
+            life: Life::default(),
+        };
+        let greeted = |hello: &Hello, map: Option<&ShardMap>| {
+            let founded = Standing::Founded { own, record: &record };
+            greet(map.map_or(founded, |map| Standing::Informed { own, record: &record, map }), NodeId(1), hello)
+        };
+        let newcomer = hello(&joined);
+        assert_eq!(greeted(&newcomer, Some(&map)), Ok(Admission::Member));
+        let unknown = Refusal::NotAMember { node: NodeId(4), cluster: own.cluster };
+        assert_eq!(greeted(&newcomer, None), Err(unknown), "the map of the founding does not have it");
+        let wiped = Hello { incarnation: Incarnation(45), ..newcomer };
+        assert_eq!(greeted(&wiped, Some(&map)), Err(Refusal::Wiped { node: NodeId(4) }));
+        let member = &record.members[1];
+        let founder = Hello { node: member.node, incarnation: member.incarnation, ..newcomer };
+        assert_eq!(greeted(&founder, None), Ok(Admission::Member));
+        for removed in [founder, Hello { cluster: None, ..founder }] {
+            let refusal = greeted(&removed, Some(&map)).unwrap_err();
+            assert_eq!((&refusal, refusal.kind()), (&Refusal::Removed { node: NodeId(2) }, RefusalKind::Banned));
+            assert!(refusal.to_string().contains("--join"), "{refusal}");
+        }
+    }
+
+    #[test]
+    fn only_nodes_of_one_life_talk() {
+        let record = record(3, 12, 3);
+        let (cluster, incarnation) = (record.cluster_id(), record.members[0].incarnation);
+        let life = |number, run| Life { number, run };
+        let told = |ours: Life, theirs: Life| {
+            let own = Identity { cluster, node: NodeId(1), incarnation, life: ours };
+            let member = &record.members[1];
+            let hello = Hello {
+                protocol: PEER_PROTOCOL,
+                cluster: Some(cluster),
+                node: member.node,
+                incarnation: member.incarnation,
+                life: theirs,
+            };
+            judge(&record, None, &own, &hello).map_err(|refusal| refusal.kind())
+        };
+        assert_eq!(told(life(1, 7), life(1, 7)), Ok(()));
+        assert_eq!(told(life(1, 7), Life::default()), Err(RefusalKind::Banned), "it was left behind");
+        assert_eq!(told(Life::default(), life(1, 7)), Err(RefusalKind::Passing), "this node was left behind");
+        assert_eq!(told(life(1, 7), life(1, 8)), Err(RefusalKind::Passing), "two recoveries of one cluster");
+    }
+
+    #[test]
+    fn a_newcomer_obeys_only_nodes_that_can_know_it() {
+        let told = |kind: RefusalKind, theirs| kind.of_a_newcomer(MapVersion(7), MapVersion(theirs));
+        assert_eq!(
+            [0, 6, 7, 8].map(|theirs| told(RefusalKind::Banned, theirs) == RefusalKind::Banned),
+            [false, false, true, true]
+        );
+        assert_eq!(told(RefusalKind::OlderCopy, 0), RefusalKind::OlderCopy);
+    }
+
+    #[test]
+    fn an_older_build_is_refused_for_as_long_as_it_is_older() {
+        assert_eq!(check_level(NodeId(2), Level::MEMBERS, Level::MEMBERS), Ok(()));
+        let refusal = check_level(NodeId(2), Level::FIRST, Level::MEMBERS).unwrap_err();
+        assert!(refusal.kind() == RefusalKind::Passing && refusal.to_string().contains("upgrade node 2"), "{refusal}");
+    }
+
+    #[test]
+    fn a_greeting_is_judged_by_the_state_of_both_nodes() {
+        let record = record(3, 12, 3);
+        let (cluster, incarnation) = (record.cluster_id(), record.members[0].incarnation);
+        let own = Identity { cluster, node: NodeId(1), incarnation, life: Life::default() };
+        let member = Hello {
+            protocol: PEER_PROTOCOL,
+            cluster: Some(own.cluster),
+            node: NodeId(2),
+            incarnation: record.members[1].incarnation,
+            life: Life::default(),
+        };
+        let unfounded = Hello { cluster: None, incarnation: Incarnation(7), ..member };
+        let (founded, waiting) = (Standing::Founded { own, record: &record }, Standing::Unfounded(NodeId(1)));
+        assert_eq!(greet(founded, NodeId(1), &member), Ok(Admission::Member));
+        assert_eq!(greet(founded, NodeId(1), &unfounded), Ok(Admission::FoundingOnly));
+        let wiped = Hello { incarnation: Incarnation(7), ..member };
+        assert_eq!(greet(founded, NodeId(1), &wiped), Err(Refusal::Wiped { node: NodeId(2) }));
+        for hello in [member, unfounded, wiped, Hello { node: NodeId(77), ..member }] {
+            // The unfounded node's own settings may be wrong, so it refuses no node for not being among them.
+            assert_eq!(greet(waiting, NodeId(1), &hello), Ok(Admission::FoundingOnly));
+        }
+        let stranger = greet(founded, NodeId(1), &Hello { node: NodeId(4), ..unfounded }).unwrap_err();
+        assert!(
+            stranger.to_string().contains("was founded with 3 members (1, 2, 3), and node 4 can't join"),
+            "{stranger}"
+        );
+        for standing in [founded, waiting] {
+            let refusal = Refusal::OtherNode { node: NodeId(1), meant: NodeId(3) };
+            assert_eq!(greet(standing, NodeId(3), &member), Err(refusal));
+            let theirs = PEER_PROTOCOL + 1;
+            assert_eq!(
+                greet(standing, NodeId(1), &Hello { protocol: theirs, ..member }),
+                Err(Refusal::Protocol { theirs })
+            );
+            let same = greet(standing, NodeId(1), &Hello { node: NodeId(1), ..member });
+            assert_eq!(same, Err(Refusal::SameNode { node: NodeId(1) }));
+        }
+    }
+
+    #[test]
+    fn a_node_stops_only_for_refusals_by_its_own_cluster_or_a_majority() {
+        let mut refusals = Refusals::default();
+        let mut refused = |by, kind| refusals.refused(Time(0), NodeId(by), kind, "words", 3);
+        let banned = refused(2, RefusalKind::Banned).unwrap();
+        assert!(banned.sentence.contains("node 2 refuses this node: words") && !banned.is_copy);
+        assert!(refused(2, RefusalKind::OlderCopy).unwrap().is_copy);
+        assert_eq!(refused(2, RefusalKind::Passing), None);
+        assert_eq!(refused(2, RefusalKind::OtherCluster), None);
+        assert_eq!(refused(2, RefusalKind::OtherCluster), None, "a member that repeats itself counts once");
+        assert!(refused(3, RefusalKind::OtherCluster).unwrap().sentence.contains("belongs to another cluster"));
+        refusals.accepted(NodeId(2));
+        assert_eq!(refusals.refused(Time(0), NodeId(3), RefusalKind::OtherCluster, "words", 3), None);
+    }
+
+    #[test]
+    fn a_second_process_ends_when_the_first_has_answered_for_long() {
+        let mut refusals = Refusals::default();
+        let mut refused = |seconds: u64, by| {
+            refusals.refused(Time(seconds * 1_000_000), NodeId(by), RefusalKind::StillRuns, "words", 3)
+        };
+        assert!((0..10).all(|second| refused(second, 2).is_none()));
+        assert_eq!(refused(10, 1), None, "each peer by itself");
+        assert!(refused(10, 2).unwrap().is_copy);
+        assert!((20..30).all(|second| refused(second, 2).is_none()), "after a pause the time starts over");
+        refusals.accepted(NodeId(2));
+        assert_eq!(refusals.refused(Time(30_000_000), NodeId(2), RefusalKind::StillRuns, "words", 3), None);
+    }
+}

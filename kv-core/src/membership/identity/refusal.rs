@@ -1,0 +1,236 @@
+//! The reasons for which a node refuses another, in words that say what to do.
+
+use std::fmt;
+
+use super::{Life, PEER_PROTOCOL};
+use crate::model::{
+    level::Level,
+    types::{ClusterId, MapVersion, NodeId},
+};
+
+/// The reason why a founded node refuses another. Its text is for people, and is shown at the node that was refused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// The greeting node speaks another version of the protocol.
+    Protocol {
+        /// Its version.
+        theirs: u32,
+    },
+    /// The greeting node expected another node at this address.
+    OtherNode {
+        /// The node that refuses.
+        node: NodeId,
+        /// The node that was expected.
+        meant: NodeId,
+    },
+    /// The greeting node belongs to another cluster.
+    OtherCluster {
+        /// The cluster of the node that refuses.
+        ours: ClusterId,
+        /// The cluster of the greeting node.
+        theirs: ClusterId,
+    },
+    /// The greeting node has no founding record yet. Only founding messages are accepted from it.
+    Unfounded,
+    /// The cluster was recovered from the loss of a majority, without the greeting node.
+    LeftBehind {
+        /// The greeting node.
+        node: NodeId,
+    },
+    /// The greeting node belongs to a later recovery of the cluster, or to another one.
+    OtherLife {
+        /// The life of the node that refuses.
+        ours: Life,
+        /// The life of the greeting node.
+        theirs: Life,
+    },
+    /// The cluster has no member with the id of the greeting node.
+    NotAMember {
+        /// The greeting node.
+        node: NodeId,
+        /// The cluster.
+        cluster: ClusterId,
+    },
+    /// The greeting node was removed from the cluster.
+    Removed {
+        /// The greeting node.
+        node: NodeId,
+    },
+    /// The greeting node has no founding record, and the cluster was founded without it.
+    CannotJoin {
+        /// The greeting node.
+        node: NodeId,
+        /// The cluster.
+        cluster: ClusterId,
+        /// The members with which the cluster was founded.
+        members: Vec<NodeId>,
+    },
+    /// The greeting node has the same id as the node that refuses.
+    SameNode {
+        /// The id.
+        node: NodeId,
+    },
+    /// The cluster knows the greeting node with another incarnation.
+    Wiped {
+        /// The greeting node.
+        node: NodeId,
+    },
+    /// The data directory of the greeting node is an older copy: the last known start of the node is not among the
+    /// earlier starts of this one.
+    OlderCopy {
+        /// The greeting node.
+        node: NodeId,
+    },
+    /// An earlier start of the greeting node's data directory still answers.
+    StillRuns {
+        /// The greeting node.
+        node: NodeId,
+    },
+    /// The cluster has a higher level than the greeting node's build.
+    OlderBuild {
+        /// The greeting node.
+        node: NodeId,
+        /// The level of its build.
+        theirs: Level,
+        /// The level of the cluster.
+        needed: Level,
+    },
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Protocol { theirs } => write!(
+                f,
+                "you speak version {theirs} of the protocol between nodes and this node speaks {PEER_PROTOCOL}; run \
+                 versions of kv-server that go together"
+            ),
+            Self::OtherNode { node, meant } => {
+                write!(f, "this is node {node}, not node {meant}; check the addresses of the members")
+            }
+            Self::OtherCluster { ours, theirs } => write!(
+                f,
+                "you belong to cluster {theirs} and this node to {ours}; correct the addresses of the members"
+            ),
+            Self::Unfounded => f.write_str("you have not been founded yet; wait for the founding record"),
+            Self::LeftBehind { node } => write!(
+                f,
+                "the cluster was recovered without node {node}, after a majority of its nodes was lost, and goes on without \
+                 what only this data directory has. To use the machine again, start it with an empty data directory and with \
+                 --join HOST:PORT, which is the address for peers of any member"
+            ),
+            Self::OtherLife { ours, theirs } => write!(
+                f,
+                "you belong to {theirs} of the cluster and this node to {ours}; leave only the nodes of one recovery running"
+            ),
+            Self::NotAMember { node, cluster } => {
+                write!(
+                    f,
+                    "cluster {cluster} has no node {node}; correct the node's id, or the addresses of the members"
+                )
+            }
+            Self::CannotJoin { node, cluster, members } => {
+                let ids: Vec<_> = members.iter().map(NodeId::to_string).collect();
+                write!(
+                    f,
+                    "cluster {cluster} was founded with {} members ({}), and node {node} can't join it under an id of \
+                     its own choice. To add a node, start it with an empty data directory and with --join HOST:PORT, \
+                     which is the address for peers of any member, in place of --node and --cluster",
+                    ids.len(),
+                    ids.join(", ")
+                )
+            }
+            Self::Removed { node } => write!(
+                f,
+                "node {node} was removed from the cluster, and never comes back under its id. To use its machine \
+                 again, start it with an empty data directory and with --join HOST:PORT, which is the address for \
+                 peers of any member"
+            ),
+            Self::SameNode { node } => {
+                write!(f, "this is node {node} too; give each node its own id, and check the addresses of the members")
+            }
+            Self::Wiped { node } => write!(
+                f,
+                "the cluster knows node {node} with another data directory: the disk was wiped or replaced. Put that \
+                 very directory back. {}",
+                if_lost(*node)
+            ),
+            Self::OlderCopy { node } => write!(
+                f,
+                "this data directory of node {node} is an older copy: another one was used since, and this one has \
+                 forgotten what the node acknowledged with that. Put that very directory back. {}",
+                if_lost(*node)
+            ),
+            Self::StillRuns { node } => write!(
+                f,
+                "another process runs as node {node} with this data directory or a copy of it; leave only that one running"
+            ),
+            Self::OlderBuild { node, theirs, needed } => write!(
+                f,
+                "node {node} runs an older version of kv-server than the cluster needs (level {theirs}, and the \
+                 cluster has level {needed}): upgrade node {node}"
+            ),
+        }
+    }
+}
+
+/// Advice for a node whose data directory is lost.
+#[must_use]
+pub fn if_lost(node: NodeId) -> String {
+    format!(
+        "If it is lost, have the cluster remove the node (kv node remove {node}), and start its machine with an empty \
+         directory and with --join HOST:PORT in place of --node and --cluster. The other nodes serve on as long as \
+         they are a majority"
+    )
+}
+
+impl std::error::Error for Refusal {}
+
+/// The reason of a refusal, by its meaning for the refused node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RefusalKind {
+    /// The cluster does not know the node, or knows it with another disk. Only members of the node's own cluster send
+    /// this.
+    Banned,
+    /// A later copy of the node's data directory has been used in the cluster. Only members of the node's own cluster
+    /// send this.
+    OlderCopy,
+    /// The refusing node belongs to another cluster.
+    OtherCluster,
+    /// The refusing node still gets answers from another process with this node's data directory.
+    StillRuns,
+    /// Any other reason. It may be resolved while both nodes run.
+    Passing,
+}
+
+impl Refusal {
+    /// The kind of the refusal.
+    #[must_use]
+    pub fn kind(&self) -> RefusalKind {
+        match self {
+            Self::NotAMember { .. }
+            | Self::Removed { .. }
+            | Self::LeftBehind { .. }
+            | Self::CannotJoin { .. }
+            | Self::Wiped { .. } => RefusalKind::Banned,
+            Self::OlderCopy { .. } => RefusalKind::OlderCopy,
+            Self::OtherCluster { .. } => RefusalKind::OtherCluster,
+            Self::StillRuns { .. } => RefusalKind::StillRuns,
+            Self::Protocol { .. }
+            | Self::Unfounded
+            | Self::OtherLife { .. }
+            | Self::SameNode { .. }
+            | Self::OtherNode { .. }
+            | Self::OlderBuild { .. } => RefusalKind::Passing,
+        }
+    }
+}
+
+impl RefusalKind {
+    /// The meaning of the refusal for a node that joined, by the map version of the node that refuses it. `admitted` is the
+    /// version of the map that admitted the newcomer. A node with an older map does not know it yet.
+    #[must_use]
+    pub fn of_a_newcomer(self, admitted: MapVersion, theirs: MapVersion) -> Self {
+        if self == Self::Banned && theirs < admitted { Self::Passing } else { self }
+    }
+}

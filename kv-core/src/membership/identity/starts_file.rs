@@ -1,0 +1,211 @@
+//! The file `starts`, in which a data directory stores its starts, and whether it is a copy that must not be used.
+//!
+//! It is created once and then overwritten in place, so that a node can start and count on a full disk. It holds
+//! the same content twice. The second half is written only after the first is synced, so that one of them is always
+//! complete. The starts are not in the identity file, because released builds would refuse an identity file with
+//! additional content as damaged.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{
+    Life,
+    starts::{EARLIER_MAX, Introduction, PEERS_MAX, Start, Starts},
+};
+use crate::{
+    membership::founding::IdentityError,
+    model::{
+        codec::{CodecError, Reader, put_u8, put_u64, put_varint},
+        types::NodeId,
+    },
+    storage::disk::{DiskError, DiskErrorKind, FileDisk},
+};
+
+/// The path of the starts in a data directory.
+pub const STARTS_PATH: &str = "starts";
+/// The path of the starts while they are written for the first time.
+const UNFINISHED_PATH: &str = "starts.new";
+/// First bytes of each half.
+const MAGIC: u64 = u64::from_le_bytes(*b"kvstarts");
+const FORMAT: u8 = 1;
+/// Bytes of a half: more than the starts of the largest cluster take.
+const HALF_BYTES: usize = 4096;
+
+impl Starts {
+    /// Counts a new start of a directory, with its random number, and stores it. After that it may be sent to peers.
+    ///
+    /// If a directory has never counted and the disk is full, the node starts all the same, and counts later: it may be
+    /// needed to free space. `is_used` says whether the directory has an identity. If not, any stored starts belong to
+    /// a cluster that is gone.
+    ///
+    /// # Errors
+    /// If it can't be stored.
+    pub fn start(disk: &mut impl FileDisk, is_used: bool, run: u64) -> Result<Self, IdentityError> {
+        let found = if is_used { Self::load(disk)? } else { None };
+        let is_first = found.is_none();
+        let mut starts = found.unwrap_or_default();
+        starts.begin(run);
+        match starts.store(disk) {
+            Err(error) if error.kind == DiskErrorKind::Full && is_first => Ok(Self::uncounted(run)),
+            Err(error) => Err(error.into()),
+            Ok(()) => Ok(starts),
+        }
+    }
+
+    /// Reads the stored starts; `None` if there are none.
+    ///
+    /// # Errors
+    /// If they can't be read, or neither half is complete.
+    pub fn load(disk: &mut impl FileDisk) -> Result<Option<Self>, IdentityError> {
+        if disk.size(STARTS_PATH)?.is_none() {
+            return Ok(None);
+        }
+        let first = disk.read(STARTS_PATH, 0, HALF_BYTES)?;
+        let second = disk.read(STARTS_PATH, HALF_BYTES as u64, HALF_BYTES)?;
+        let found = Self::decode(first.clone()).or_else(|_| Self::decode(second.clone()));
+        let starts = found.map_err(|_| IdentityError::Damaged)?;
+        if first == second {
+            // The last sync may have failed, and the system may show data that is not on the disk. The next `store`
+            // overwrites the first half, and relies on this one.
+            disk.write(STARTS_PATH, HALF_BYTES as u64, &second)?;
+            disk.sync(STARTS_PATH)?;
+        }
+        Ok(Some(starts))
+    }
+
+    /// Writes and syncs the starts, replacing the previous ones.
+    ///
+    /// # Errors
+    /// `Full` only if there is no file yet; then nothing has changed. After any other error the process must stop.
+    pub fn store(&self, disk: &mut impl FileDisk) -> Result<(), DiskError> {
+        let half = self.encode();
+        if disk.size(STARTS_PATH)?.is_some() {
+            for offset in [0, HALF_BYTES as u64] {
+                disk.write(STARTS_PATH, offset, &half)?;
+                disk.sync(STARTS_PATH)?;
+            }
+            return Ok(());
+        }
+        disk.remove(UNFINISHED_PATH)?;
+        disk.write(UNFINISHED_PATH, 0, &[&half[..], &half[..]].concat())?;
+        disk.sync(UNFINISHED_PATH)?;
+        disk.rename(UNFINISHED_PATH, STARTS_PATH)?;
+        disk.sync_directory("")
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(HALF_BYTES);
+        put_u64(&mut out, MAGIC);
+        put_u8(&mut out, FORMAT);
+        put_start(&mut out, self.own.start);
+        put_varint(&mut out, self.own.earlier.len() as u64);
+        self.own.earlier.iter().for_each(|start| put_start(&mut out, *start));
+        put_varint(&mut out, self.peers.len() as u64);
+        for (peer, start) in &self.peers {
+            put_varint(&mut out, peer.0);
+            put_start(&mut out, *start);
+        }
+        // Nodes count from 1.
+        put_varint(&mut out, self.refused_by.map_or(0, |by| by.0));
+        // Builds that know of no lives leave zeros here, which stand for the first.
+        put_varint(&mut out, self.life.number);
+        put_u64(&mut out, self.life.run);
+        put_u8(&mut out, u8::from(self.is_recovering));
+        out.resize(HALF_BYTES - HASH_BYTES, 0);
+        let hash = xxh3_64(&out);
+        put_u64(&mut out, hash);
+        out
+    }
+
+    fn decode(half: Bytes) -> Result<Self, CodecError> {
+        if half.len() != HALF_BYTES {
+            return Err(CodecError("half a file of starts"));
+        }
+        let content = half.slice(..HALF_BYTES - HASH_BYTES);
+        if Reader::new(half.slice(HALF_BYTES - HASH_BYTES..)).u64()? != xxh3_64(&content) {
+            return Err(CodecError("a file of starts whose hash is right"));
+        }
+        let mut reader = Reader::new(content);
+        if reader.u64()? != MAGIC || reader.u8()? != FORMAT {
+            return Err(CodecError("a file of starts of format 1"));
+        }
+        let start = read_start(&mut reader)?;
+        let earlier =
+            (0..count(&mut reader, EARLIER_MAX)?).map(|_| read_start(&mut reader)).collect::<Result<_, _>>()?;
+        let peers = count(&mut reader, PEERS_MAX)?;
+        let peers: Result<BTreeMap<_, _>, CodecError> =
+            (0..peers).map(|_| Ok((NodeId(reader.varint()?), read_start(&mut reader)?))).collect();
+        let peers = peers?;
+        let refused_by = Some(reader.varint()?).filter(|by| *by > 0).map(NodeId);
+        let life = Life { number: reader.varint()?, run: reader.u64()? };
+        let is_recovering = reader.bool()?;
+        Ok(Self { own: Introduction { start, earlier }, peers, refused_by, life, is_recovering })
+    }
+}
+
+const HASH_BYTES: usize = 8;
+
+fn put_start(out: &mut Vec<u8>, start: Start) {
+    put_varint(out, start.number);
+    put_u64(out, start.run);
+}
+
+fn read_start(reader: &mut Reader) -> Result<Start, CodecError> {
+    Ok(Start { number: reader.varint()?, run: reader.u64()? })
+}
+
+fn count(reader: &mut Reader, most: usize) -> Result<usize, CodecError> {
+    usize::try_from(reader.varint()?).ok().filter(|count| *count <= most).ok_or(CodecError("fewer starts"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn starts(runs: u64, peers: u64) -> Starts {
+        let mut starts = Starts::default();
+        starts.own.start.number = if runs > 3 { u64::MAX / 2 } else { 0 };
+        (1..=runs).for_each(|run| starts.begin(u64::MAX - run));
+        starts.peers = (1..=peers).map(|id| (NodeId(u64::MAX - id), Start { number: u64::MAX, run: id })).collect();
+        if peers > 0 {
+            starts.mark_as_copy(NodeId(u64::MAX));
+        }
+        starts
+    }
+
+    #[test]
+    fn it_is_read_back_and_damage_is_refused() {
+        for starts in [starts(0, 0), starts(3, 2), starts(1_000, PEERS_MAX as u64)] {
+            let half = Bytes::from(starts.encode());
+            assert_eq!(half.len(), HALF_BYTES);
+            assert_eq!(Starts::decode(half.clone()), Ok(starts));
+            for index in 0..half.len() {
+                let mut damaged = half.to_vec();
+                damaged[index] ^= 0x10;
+                assert!(Starts::decode(damaged.into()).is_err());
+            }
+            assert!(Starts::decode(half.slice(1..)).is_err());
+        }
+    }
+
+    #[test]
+    fn the_format_stays() {
+        let mut starts = starts(0, 0);
+        starts.begin(0x0102_0304_0506_0708);
+        starts.begin(9);
+        starts.peers.insert(NodeId(3), Start { number: 300, run: 5 });
+        let golden = [
+            &b"kvstarts\x01"[..],
+            &[2, 9, 0, 0, 0, 0, 0, 0, 0],
+            &[1, 1, 8, 7, 6, 5, 4, 3, 2, 1],
+            &[1, 3, 0xac, 2, 5, 0, 0, 0, 0, 0, 0, 0],
+        ]
+        .concat();
+        let half = starts.encode();
+        assert_eq!(half[..golden.len()], golden);
+        assert!(half[golden.len()..HALF_BYTES - HASH_BYTES].iter().all(|byte| *byte == 0));
+        assert_eq!(half[HALF_BYTES - HASH_BYTES..], xxh3_64(&half[..HALF_BYTES - HASH_BYTES]).to_le_bytes());
+    }
+}

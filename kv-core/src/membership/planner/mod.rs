@@ -1,0 +1,356 @@
+//! Plans the replicas of shards when nodes join, drain, leave or die.
+//!
+//! The leader of the meta shard asks for the next orders every second ([`next_orders`]), a pure function of the map, of
+//! which nodes answer, and of their reports ([`Survey`]). So a new leader goes on where the last one was.
+//!
+//! - A replica on a node that drains, leaves or is dead gets a successor on another node. The new one is there before the
+//!   old one goes.
+//! - A shard with fewer replicas than it should have gets more, once there are nodes for them. The number goes from one to
+//!   three to five, since an even number bears no more failures than the odd one below it.
+//! - A node that joined, or was emptied and takes replicas again, gets its share of the replicas and of the preferred
+//!   leaders, by weight. Nothing moves between other nodes. So the replicas stay where a person moves them.
+//!   A shard with a single replica that should have more waits for those: to move its only copy would gain nothing.
+//! - Zones come before balance ([`zones`]). A successor keeps its shard's crowding as low as it can, balance never raises
+//!   it, and a shard that could be less crowded is moved, also if a person has placed it.
+//! - A shard is split if it is too large, or if there are too few for the nodes ([`splits`]).
+//! - A replica goes only to a node that has room for it. The meta shard is small, and goes to any.
+//! - A leaving node that holds nothing any more is removed.
+//!
+//! The meta shard comes before all others, then shards with the fewest replicas on nodes that answer.
+//!
+//! Invariant: by itself nothing lowers the number of a shard's replicas that answer. Only the removal of a node does, if
+//! there is no other node for its replicas: then four become three. Two stay two, since a single copy would be worse.
+//! The meta shard alone gives way: to three replicas where only three survive the loss of a zone, and for a node that
+//! drains, as long as it bears as many failures as the other shards.
+//!
+//! Invariant: the orders come to an end. A replica is moved for balance only if the node that gets it has at least two
+//! fewer, by weight, than the one that gives it.
+
+mod balance;
+mod input;
+mod splits;
+mod zones;
+
+use std::collections::BTreeMap;
+
+pub use crate::membership::planner::input::{DiskUsage, ShardSize, Survey};
+use crate::{
+    membership::placement::{META_REPLICAS_MAX, Zones},
+    model::{
+        command::ClusterCommand,
+        shard_map::{NodeDescription, ShardMap, ShardRow, Standing},
+        types::{META_SHARD, NodeId, ShardId},
+    },
+};
+
+/// New replicas that one node is sent at a time.
+const INCOMING_MAX: usize = 2;
+/// Plans that are carried out at a time.
+const PLANS_MAX: usize = 8;
+
+/// All that the orders follow from.
+pub struct Situation<'a, F> {
+    /// The map.
+    pub map: &'a ShardMap,
+    /// The number of replicas that a shard should have.
+    pub replication: usize,
+    /// Whether a node answers.
+    pub is_reached: F,
+    /// Room, sizes and silence.
+    pub survey: &'a Survey,
+}
+
+/// Loads of a node, with all plans carried out.
+#[derive(Clone, Copy, Debug, Default)]
+struct Load {
+    replicas: usize,
+    preferred: usize,
+    /// Replicas that it is being sent.
+    incoming: usize,
+    /// Bytes of these replicas.
+    incoming_bytes: u64,
+}
+
+struct Planner<'a, F> {
+    situation: &'a Situation<'a, F>,
+    loads: BTreeMap<NodeId, Load>,
+    /// Nodes that take replicas.
+    active: Vec<NodeId>,
+    zones: Zones,
+    orders: Vec<ClusterCommand>,
+    /// Plans that may still be begun.
+    plans_left: usize,
+}
+
+/// The next orders, none of which depends on another.
+pub fn next_orders<F: Fn(NodeId) -> bool>(situation: &Situation<'_, F>) -> Vec<ClusterCommand> {
+    let map = situation.map;
+    let takes = |node: &NodeId| map.members.standing(*node).takes_replicas();
+    let active = map.nodes.iter().map(|node| node.node).filter(takes).collect();
+    let orders = removals(map, &situation.is_reached);
+    let (loads, zones) = (loads(map, situation.survey), Zones::of(&map.nodes));
+    let mut planner = Planner { situation, loads, active, zones, orders, plans_left: 0 };
+    // A shard without a majority carries out nothing, perhaps for ever: its plan must not hold up the others.
+    let planned = map.members.plans.keys().filter_map(|shard| map.row(*shard));
+    let going_on = planned.filter(|row| 2 * planner.reached(row) > row.replicas.len()).count();
+    planner.plans_left = PLANS_MAX.saturating_sub(going_on);
+    planner.repair();
+    planner.spread();
+    for stage in [Planner::balance_replicas, Planner::split, Planner::balance_leaders, Planner::note_filled] {
+        if planner.orders.is_empty() {
+            stage(&mut planner);
+        }
+    }
+    planner.orders
+}
+
+/// Removes leaving nodes that hold nothing any more. One that answers deletes its former replicas first: once it is no
+/// member it hears of nothing.
+fn removals(map: &ShardMap, is_reached: impl Fn(NodeId) -> bool) -> Vec<ClusterCommand> {
+    let plans = map.members.plans.values().flat_map(|plan| plan.replicas.iter().chain(&plan.others));
+    let places = map.shards.iter().flat_map(|row| &row.replicas).chain(plans);
+    let holds = |node: &NodeId| places.clone().any(|place| place.node == *node);
+    let leaving = map.members.standings.iter().filter(|(_, standing)| **standing == Standing::Leaving);
+    let deletes = |node: &NodeId| is_reached(*node) && map.members.removed.values().any(|at| at == node);
+    let empty = leaving.map(|(node, _)| *node).filter(|node| !holds(node) && !deletes(node));
+    empty.map(|node| ClusterCommand::Stand { node, standing: Standing::Removed }).collect()
+}
+
+/// The loads of all nodes once all plans are carried out.
+fn loads(map: &ShardMap, survey: &Survey) -> BTreeMap<NodeId, Load> {
+    let mut loads: BTreeMap<NodeId, Load> = map.nodes.iter().map(|node| (node.node, Load::default())).collect();
+    for row in &map.shards {
+        let plan = map.members.plans.get(&row.shard);
+        let places = plan.map_or(&row.replicas, |plan| &plan.replicas);
+        for (position, place) in places.iter().enumerate() {
+            let load = loads.entry(place.node).or_default();
+            if row.replica_on(place.node).is_none() {
+                load.incoming += 1;
+                load.incoming_bytes = load.incoming_bytes.saturating_add(survey.bytes_of(row.shard));
+            }
+            if row.shard != META_SHARD {
+                load.replicas += 1;
+                load.preferred += usize::from(position == 0);
+            }
+        }
+    }
+    loads
+}
+
+impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
+    /// Plans the shards whose replicas must leave their nodes, or that have too few.
+    fn repair(&mut self) {
+        let map = self.situation.map;
+        let is_well = |row: &ShardRow| {
+            row.shard != META_SHARD
+                && !map.members.plans.contains_key(&row.shard)
+                && row.replicas.len() == self.wanted(row.shard, row.replicas.len())
+                && row.replicas.iter().all(|place| map.members.standing(place.node).takes_replicas())
+        };
+        let mut rows: Vec<_> =
+            map.shards.iter().filter(|row| !is_well(row) && !map.members.is_pinned(row.shard)).collect();
+        rows.sort_by_key(|row| (row.shard != META_SHARD, self.reached(row), row.shard));
+        for row in rows {
+            let Some(nodes) = self.without_the_lost(row).or_else(|| self.nodes_for(row)) else { continue };
+            if is_another_order(row, &nodes) || self.plans_left > 0 || row.shard == META_SHARD {
+                self.order(row, nodes);
+            }
+        }
+    }
+
+    /// The number of a shard's replicas on nodes that answer.
+    fn reached(&self, row: &ShardRow) -> usize {
+        row.replicas.iter().filter(|place| (self.situation.is_reached)(place.node)).count()
+    }
+
+    /// Whether a node has room for so many bytes, besides the replicas that it is being sent.
+    fn has_room(&self, node: NodeId, bytes: u64) -> bool {
+        let room = self.situation.survey.room.get(&node);
+        room.is_none_or(|room| *room > bytes.saturating_add(self.loads[&node].incoming_bytes))
+    }
+
+    /// The nodes of a shard without those that are lost, if it then bears more failures: three of five bear none, and three
+    /// of three bear one. The meta shard does not wait until a node is declared dead, since every repair depends on it.
+    fn without_the_lost(&self, row: &ShardRow) -> Option<Vec<NodeId>> {
+        let Situation { map, is_reached, survey, .. } = self.situation;
+        let goes_first = row.shard == META_SHARD && !map.members.awaits_acceptance;
+        let is_lost = |node: &NodeId| {
+            matches!(map.members.standing(*node), Standing::Dead | Standing::Leaving)
+                || (goes_first && survey.long_silent.contains(node))
+        };
+        let (left, silent): (Vec<_>, Vec<_>) =
+            row.replicas.iter().map(|place| place.node).partition(|node| is_reached(*node));
+        let bears_more = left.len() > silent.len() && left.len() % 2 == 1 && left.len() / 2 < row.replicas.len() / 2;
+        (bears_more && silent.iter().all(is_lost) && !map.members.plans.contains_key(&row.shard)).then_some(left)
+    }
+
+    /// The nodes that a shard should have its replicas on, if something is to change.
+    fn nodes_for(&self, row: &ShardRow) -> Option<Vec<NodeId>> {
+        let members = &self.situation.map.members;
+        let plan = members.plans.get(&row.shard);
+        let present = row.nodes();
+        let planned: Vec<NodeId> =
+            plan.map_or_else(|| present.clone(), |plan| plan.replicas.iter().map(|place| place.node).collect());
+        // Without a majority the group can't change its replicas.
+        if 2 * self.reached(row) <= present.len() {
+            return None;
+        }
+        let is_good = |node: &NodeId| members.standing(*node).takes_replicas();
+        // A dead node that answers again keeps the replicas that it still has.
+        let is_back = |node: &NodeId| members.standing(*node) == Standing::Dead && (self.situation.is_reached)(*node);
+        // A plan goes on unless it names a node that is to give up its replicas.
+        if plan.is_some() && planned.iter().all(|node| is_good(node) || is_back(node)) {
+            return None;
+        }
+        // The group may have come further with its plan than the row shows.
+        let further = present.iter().filter(|node| !planned.contains(node));
+        let known: Vec<NodeId> = planned.iter().chain(further).copied().collect();
+        let (mut nodes, going): (Vec<NodeId>, Vec<NodeId>) =
+            known.into_iter().partition(|node| is_good(node) || (is_back(node) && present.contains(node)));
+        let before = present.len().max(planned.len());
+        let (wanted, to_bear) = self.aim(row.shard, before, &going);
+        self.shrink(&mut nodes, wanted);
+        while nodes.len() < wanted
+            && let Some(node) = self.successor(row, &nodes)
+        {
+            nodes.push(node);
+        }
+        // Without a place for its replica, a node that drains keeps it, if the shard would bear fewer failures without it.
+        // One that is dead or leaves does not.
+        let mut kept = going.iter().filter(|node| members.standing(**node) == Standing::Draining);
+        while (nodes.len() < before.min(2) || borne(nodes.len()) < to_bear)
+            && let Some(node) = kept.next()
+        {
+            nodes.push(*node);
+        }
+        // A node that is silent for now, is being sent enough or lacks room may have a place soon.
+        // One that is to give up a replica of the shard can get a new one only after that.
+        let leftovers = self.leftovers(row.shard);
+        let is_place_to_come =
+            |nodes: &[NodeId]| self.active.iter().any(|node| !nodes.contains(node) && !leftovers.contains(node));
+        if nodes.len() < wanted && is_place_to_come(&nodes) {
+            return None;
+        }
+        let is_removal = going.iter().any(|node| members.standing(*node) == Standing::Leaving);
+        if borne(nodes.len()) < to_bear && !is_removal {
+            return None;
+        }
+        if nodes.len() > 2 && nodes.len().is_multiple_of(2) && nodes.len() != present.len() && nodes.len() != wanted {
+            let odd = nodes.len() - 1;
+            self.shrink(&mut nodes, odd);
+        }
+        // The meta shard does not grow into one zone while the nodes of another are silent.
+        let loses_a_zone = self.zones.survive_a_zone(&present) && !self.zones.survive_a_zone(&nodes);
+        if row.shard == META_SHARD && going.is_empty() && loses_a_zone {
+            return None;
+        }
+        (!nodes.is_empty() && nodes != planned).then_some(nodes)
+    }
+
+    /// The number of replicas that a shard should have without the nodes that are `going`, and the number of failures that
+    /// it must still bear, unless a person removes them.
+    fn aim(&self, shard: ShardId, before: usize, going: &[NodeId]) -> (usize, usize) {
+        if shard != META_SHARD || going.is_empty() {
+            return (self.wanted(shard, before), borne(before));
+        }
+        let wanted = self.wanted(shard, before).min(self.zones.meta_replicas_max(&self.active));
+        let drains = going.iter().any(|node| self.situation.map.members.standing(*node) == Standing::Draining);
+        let enough = if drains { wanted.min(self.situation.replication) } else { wanted };
+        (wanted, borne(before.min(enough)))
+    }
+
+    /// Whether a shard has a single replica, and should have more once there are nodes for them.
+    fn is_only_copy(&self, row: &ShardRow) -> bool {
+        row.shard != META_SHARD && row.replicas.len() == 1 && self.situation.replication > 1
+    }
+
+    /// Nodes whose replicas of the shard are not in its plan.
+    fn leftovers(&self, shard: ShardId) -> Vec<NodeId> {
+        let plan = self.situation.map.members.plans.get(&shard);
+        plan.into_iter().flat_map(|plan| &plan.others).map(|place| place.node).collect()
+    }
+
+    /// The number of replicas that a shard should have, which has so many now.
+    fn wanted(&self, shard: ShardId, present: usize) -> usize {
+        let most = if shard == META_SHARD {
+            // It gives up replicas for the sake of zones only while all of them answer.
+            self.zones.meta_replicas_max(&self.active).max(present).min(META_REPLICAS_MAX)
+        } else {
+            self.situation.replication
+        };
+        let possible = most.min(self.active.len());
+        let is_even_between = possible.is_multiple_of(2) && possible != most;
+        (possible - usize::from(is_even_between && possible > 0)).max(present.min(most))
+    }
+
+    /// The node for a further replica: one that keeps the crowding lowest, then the one with the least load.
+    fn successor(&self, row: &ShardRow, nodes: &[NodeId]) -> Option<NodeId> {
+        let map = self.situation.map;
+        let leftovers = self.leftovers(row.shard);
+        let is_candidate = |node: &&NodeDescription| {
+            map.members.standing(node.node).takes_replicas()
+                && !nodes.contains(&node.node)
+                && !leftovers.contains(&node.node)
+                && (row.shard == META_SHARD || self.has_room(node.node, self.situation.survey.bytes_of(row.shard)))
+                && (self.situation.is_reached)(node.node)
+        };
+        let is_busy = |node: &NodeDescription| self.loads[&node.node].incoming >= INCOMING_MAX;
+        let rank = |node: &&NodeDescription| {
+            (self.zones.crowding_with(node.node, nodes), is_busy(node), self.load(node.node), node.node)
+        };
+        let best = map.nodes.iter().filter(is_candidate).min_by_key(rank);
+        best.filter(|node| !is_busy(node)).map(|node| node.node)
+    }
+
+    /// A node's replicas by its weight, in thousandths.
+    fn load(&self, node: NodeId) -> usize {
+        let weight = self.situation.map.node(node).map_or(1, |known| known.weight.max(1));
+        self.loads[&node].replicas * 1_000 / weight as usize
+    }
+
+    /// Whether no change of a shard is under way or was just ordered.
+    fn is_at_rest(&self, row: &ShardRow) -> bool {
+        let members = &self.situation.map.members;
+        let is_ordered =
+            |order: &ClusterCommand| matches!(order, ClusterCommand::Plan { shard, .. } if *shard == row.shard);
+        !members.plans.contains_key(&row.shard)
+            && !members.is_splitting(row.shard)
+            && !self.orders.iter().any(is_ordered)
+    }
+
+    /// Orders a plan, and counts it.
+    fn order(&mut self, row: &ShardRow, nodes: Vec<NodeId>) {
+        self.plans_left = self.plans_left.saturating_sub(usize::from(!is_another_order(row, &nodes)));
+        for node in nodes.iter().filter(|node| row.replica_on(**node).is_none()) {
+            let load = self.loads.entry(*node).or_default();
+            load.incoming += 1;
+            load.incoming_bytes = load.incoming_bytes.saturating_add(self.situation.survey.bytes_of(row.shard));
+            load.replicas += usize::from(row.shard != META_SHARD);
+        }
+        if let (Some(first), Some(before)) = (nodes.first(), row.preferred_leader())
+            && *first != before
+        {
+            self.loads.entry(*first).or_default().preferred += 1;
+            let load = self.loads.entry(before).or_default();
+            load.preferred = load.preferred.saturating_sub(1);
+        }
+        for place in row.replicas.iter().filter(|place| !nodes.contains(&place.node)) {
+            let load = self.loads.entry(place.node).or_default();
+            load.replicas = load.replicas.saturating_sub(usize::from(row.shard != META_SHARD));
+        }
+        self.orders.push(ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
+    }
+}
+
+/// The number of failures that so many replicas bear.
+fn borne(replicas: usize) -> usize {
+    replicas.saturating_sub(1) / 2
+}
+
+/// Whether these are the nodes that the shard has, so that only its preferred leader changes.
+fn is_another_order(row: &ShardRow, nodes: &[NodeId]) -> bool {
+    nodes.len() == row.replicas.len() && nodes.iter().all(|node| row.replica_on(*node).is_some())
+}
+
+#[cfg(test)]
+mod tests;

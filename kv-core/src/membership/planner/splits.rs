@@ -1,0 +1,65 @@
+//! Splits shards that are too large, and the widest shards while there are too few for the nodes.
+//!
+//! A node takes part in one such split at a time. All nodes of the shard must answer, stay, and have room for its half.
+
+use std::{cmp::Reverse, collections::BTreeSet};
+
+use super::{PLANS_MAX, Planner};
+use crate::model::{command::ClusterCommand, shard_map::ShardRow, types::NodeId};
+
+/// A shard is not split if the widest arc has about this many times its width. The hash spreads keys evenly, so such a
+/// shard is large by keys with one hash tag, which no cut can part.
+const NARROWER_MAX: u64 = 16;
+
+fn width(row: &ShardRow) -> u64 {
+    row.arc.map_or(0, |arc| arc.last.0 - arc.first.0)
+}
+
+impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
+    /// Orders the splits that can begin now.
+    pub(super) fn split(&mut self) {
+        let (map, survey) = (self.situation.map, self.situation.survey);
+        let (members, splits) = (&map.members, map.members.splits.values());
+        let mut shards = map.shards.len() - 1 + splits.clone().filter(|split| map.row(split.child).is_none()).count();
+        if members.awaits_acceptance || (survey.oversized.is_empty() && shards >= survey.shards_min) {
+            return;
+        }
+        let widest = map.shards.iter().map(width).max().unwrap_or(0);
+        // Widths differ by factors of two, and by rounding.
+        let is_wider = |row: &ShardRow, part: u64| width(row) / 3 > widest / part / 2;
+        let mut busy: BTreeSet<NodeId> = splits.flat_map(|split| &split.replicas).map(|place| place.node).collect();
+        let mut rows: Vec<&ShardRow> =
+            map.shards.iter().filter(|row| is_wider(row, NARROWER_MAX) && self.can_split(row)).collect();
+        rows.sort_by_cached_key(|row| {
+            (Reverse(survey.oversized.contains(&row.shard)), self.load_of_half(row), row.shard)
+        });
+        for row in rows {
+            if shards >= survey.shards_max || self.orders.len() + members.splits.len() >= PLANS_MAX {
+                return;
+            }
+            let is_large = survey.oversized.contains(&row.shard);
+            let is_needed = shards < survey.shards_min && members.plans.is_empty() && is_wider(row, 2);
+            if (is_large || is_needed) && row.replicas.iter().all(|place| !busy.contains(&place.node)) {
+                point!(SplitBySize if is_large);
+                point!(SplitByNodes if !is_large);
+                shards += 1;
+                busy.extend(row.replicas.iter().map(|place| place.node));
+                self.orders.push(ClusterCommand::Split { shard: row.shard, epoch: row.epoch });
+            }
+        }
+    }
+
+    fn can_split(&self, row: &ShardRow) -> bool {
+        let (members, half) = (&self.situation.map.members, self.situation.survey.bytes_of(row.shard) / 2);
+        let is_fit = |node: NodeId| {
+            members.standing(node).takes_replicas() && (self.situation.is_reached)(node) && self.has_room(node, half)
+        };
+        self.is_free(row) && row.replicas.iter().all(|place| is_fit(place.node))
+    }
+
+    /// The loads that a new shard would add to: the replicas of its nodes, and the leaderships of its preferred leader.
+    fn load_of_half(&self, row: &ShardRow) -> (usize, usize) {
+        let replicas = row.replicas.iter().map(|place| self.loads[&place.node].replicas).sum();
+        (replicas, row.replicas.get(1).map_or(0, |place| self.loads[&place.node].preferred))
+    }
+}

@@ -1,0 +1,387 @@
+//! The orders are carried out by the meta shard's own state, as if every group followed at once.
+
+mod surveys;
+mod zones;
+
+use std::collections::BTreeSet;
+
+use super::*;
+use crate::{
+    membership::founding::{FoundingRecord, tests::record},
+    model::{
+        command::{ClusterOutcome, Newcomer},
+        types::Incarnation,
+    },
+    state::meta::testing::Ledger,
+};
+
+/// A cluster in which every order is carried out at once.
+struct Cluster {
+    ledger: Ledger,
+    replication: usize,
+    silent: BTreeSet<NodeId>,
+    moved: usize,
+    survey: Survey,
+}
+
+impl Cluster {
+    fn new(nodes: u64, shards: u32, replication: u32) -> Self {
+        Self::founded(&record(nodes, shards, replication))
+    }
+
+    fn founded(record: &FoundingRecord) -> Self {
+        let (ledger, replication) = (Ledger::new(&record.layout()), record.replication as usize);
+        Self { ledger, replication, silent: BTreeSet::new(), moved: 0, survey: Survey::default() }
+    }
+
+    fn map(&self) -> ShardMap {
+        self.ledger.map()
+    }
+
+    fn join(&mut self, weight: u32) -> NodeId {
+        self.join_in("", weight)
+    }
+
+    fn join_in(&mut self, zone: &str, weight: u32) -> NodeId {
+        let number = u128::from(self.map().version.0) + 10_000;
+        let newcomer = Newcomer {
+            incarnation: Incarnation(number),
+            peer_address: format!("new-{number}:1"),
+            client_address: String::new(),
+            zone: zone.to_owned(),
+            weight,
+        };
+        match self.ledger.apply(&ClusterCommand::Join(newcomer)) {
+            ClusterOutcome::Joined(node) => node,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn stand(&mut self, node: u64, standing: Standing) {
+        self.order(&ClusterCommand::Stand { node: NodeId(node), standing });
+    }
+
+    fn order(&mut self, order: &ClusterCommand) {
+        assert_eq!(self.ledger.apply(order), ClusterOutcome::Done, "{order:?}");
+    }
+
+    /// Carries out orders until there is none, and counts new replicas.
+    fn settle(&mut self) {
+        self.moved += self.ledger.carry_out_plans();
+        for _ in 0..1_000 {
+            let map = self.map();
+            let is_reached = |node: NodeId| !self.silent.contains(&node);
+            let orders =
+                next_orders(&Situation { map: &map, replication: self.replication, survey: &self.survey, is_reached });
+            if orders.is_empty() {
+                self.check();
+                return;
+            }
+            orders.iter().for_each(|order| zones::check_order(&map, order));
+            orders.iter().for_each(|order| self.order(order));
+            self.moved += self.ledger.carry_out_plans();
+        }
+        panic!("the orders do not end");
+    }
+
+    fn check(&self) {
+        let map = self.map();
+        assert!(map.members.plans.is_empty());
+        assert!(crate::model::shard_map::CheckedMap::new(map).is_ok());
+    }
+
+    fn replicas(&self, node: NodeId) -> usize {
+        self.map().shards[1..].iter().filter(|row| row.replica_on(node).is_some()).count()
+    }
+
+    fn preferred(&self, node: NodeId) -> usize {
+        self.map().shards[1..].iter().filter(|row| row.preferred_leader() == Some(node)).count()
+    }
+}
+
+#[test]
+fn a_founded_cluster_stays_as_it_is() {
+    for (nodes, shards, replication) in
+        [(1, 12, 3), (2, 12, 3), (3, 12, 3), (4, 12, 2), (5, 12, 3), (10, 12, 3), (30, 12, 5)]
+    {
+        let mut cluster = Cluster::new(nodes, shards, replication);
+        let before = cluster.map();
+        cluster.settle();
+        assert!(cluster.map() == before, "{nodes} nodes");
+    }
+}
+
+#[test]
+fn a_single_node_grows_to_three_and_back() {
+    let mut cluster = Cluster::new(1, 12, 3);
+    let second = cluster.join(1);
+    cluster.settle();
+    assert_eq!((cluster.replicas(NodeId(1)), cluster.replicas(second)), (12, 0), "no only copy moves for balance");
+    let third = cluster.join(1);
+    cluster.settle();
+    assert!(cluster.map().shards.iter().all(|row| row.replicas.len() == 3), "{:?}", cluster.map().shards);
+    assert!([NodeId(1), second, third].iter().all(|node| cluster.preferred(*node) >= 3));
+    cluster.stand(second.0, Standing::Leaving);
+    cluster.stand(third.0, Standing::Leaving);
+    cluster.settle();
+    let map = cluster.map();
+    assert_eq!(map.nodes.len(), 1);
+    assert!(map.shards.iter().all(|row| row.replicas.len() == 1));
+}
+
+#[test]
+fn a_joined_node_gets_its_share_and_nothing_else_moves() {
+    for nodes in [3_u64, 4, 9, 30] {
+        let mut cluster = Cluster::new(nodes, 64, 3);
+        let new = cluster.join(1);
+        let old: Vec<_> = (1..=nodes).map(|node| cluster.replicas(NodeId(node))).collect();
+        cluster.settle();
+        let share = 64.0 * 3.0 / (nodes + 1) as f64;
+        assert!(cluster.moved as f64 <= 1.05 * share + 3.0, "{} of {share} moved", cluster.moved);
+        assert!((cluster.replicas(new) as f64) > share - 2.0, "{} of {share}", cluster.replicas(new));
+        assert!(cluster.preferred(new) as f64 > 64.0 / (nodes + 1) as f64 - 2.0, "{}", cluster.preferred(new));
+        assert!((1..=nodes).zip(old).all(|(node, before)| cluster.replicas(NodeId(node)) <= before));
+    }
+}
+
+#[test]
+fn a_drained_node_holds_nothing_and_gets_its_share_back() {
+    let mut cluster = Cluster::new(4, 12, 3);
+    cluster.stand(2, Standing::Draining);
+    cluster.settle();
+    assert_eq!((cluster.replicas(NodeId(2)), cluster.preferred(NodeId(2))), (0, 0));
+    assert!(cluster.map().shards.iter().all(|row| row.replica_on(NodeId(2)).is_none()));
+    cluster.stand(2, Standing::Active);
+    cluster.settle();
+    assert!(cluster.replicas(NodeId(2)) >= 8, "{}", cluster.replicas(NodeId(2)));
+}
+
+#[test]
+fn a_node_that_drains_keeps_what_has_no_other_place() {
+    let mut cluster = Cluster::new(3, 12, 3);
+    cluster.stand(2, Standing::Draining);
+    cluster.settle();
+    assert_eq!((cluster.replicas(NodeId(2)), cluster.preferred(NodeId(2))), (12, 0));
+    cluster.stand(2, Standing::Active);
+    cluster.settle();
+    assert_eq!(cluster.preferred(NodeId(2)), 4);
+}
+
+#[test]
+fn the_meta_shard_gives_way_to_a_drain_as_long_as_it_bears_as_much_as_the_others() {
+    for (nodes, replication, drained, meta) in [(5, 3, 1, 3), (5, 3, 2, 3), (6, 3, 1, 5), (6, 3, 2, 3), (5, 5, 1, 5)] {
+        let mut cluster = Cluster::new(nodes, 12, replication);
+        for node in 1..=drained {
+            cluster.stand(node, Standing::Draining);
+            cluster.settle();
+        }
+        let map = cluster.map();
+        let holds = map.shards.iter().any(|row| row.nodes().iter().any(|node| node.0 <= drained));
+        assert_eq!((map.shards[0].replicas.len(), holds), (meta, replication == 5), "{drained} of {nodes}");
+        (1..=drained).for_each(|node| cluster.stand(node, Standing::Active));
+        cluster.settle();
+        assert_eq!(cluster.map().shards[0].replicas.len(), 5);
+    }
+}
+
+#[test]
+fn what_a_person_moves_stays_there() {
+    let mut cluster = Cluster::new(4, 12, 3);
+    let new = cluster.join(1);
+    cluster.settle();
+    let map = cluster.map();
+    let row = map.shards.iter().rfind(|row| row.replica_on(new).is_none()).unwrap();
+    let nodes = vec![new, row.replicas[0].node, row.replicas[1].node];
+    cluster.order(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes: nodes.clone() });
+    cluster.settle();
+    let rows = cluster.map().shards;
+    let row = rows.iter().find(|other| other.shard == row.shard).unwrap();
+    assert_eq!(row.replicas.iter().map(|place| place.node).collect::<Vec<_>>(), nodes);
+}
+
+#[test]
+fn a_removed_node_leaves_and_its_replicas_are_made_anew() {
+    let mut cluster = Cluster::new(3, 12, 3);
+    cluster.silent.insert(NodeId(2));
+    let new = cluster.join(1);
+    cluster.stand(2, Standing::Leaving);
+    cluster.settle();
+    assert_eq!(cluster.replicas(new), 12);
+    let map = cluster.map();
+    assert_eq!(map.members.standing(NodeId(2)), Standing::Removed);
+    assert!(map.nodes.iter().all(|node| node.node != NodeId(2)));
+    // Without another node for them the shards go on with two replicas.
+    cluster.stand(3, Standing::Leaving);
+    cluster.settle();
+    assert!(cluster.map().shards.iter().all(|row| row.replicas.len() == 2));
+}
+
+#[test]
+fn five_replicas_shrink_to_three_where_four_nodes_are_left() {
+    let mut cluster = Cluster::new(5, 3, 5);
+    cluster.stand(5, Standing::Leaving);
+    cluster.settle();
+    assert!(cluster.map().shards.iter().all(|row| row.replicas.len() == 3), "{:?}", cluster.map().shards);
+}
+
+fn zoned(nodes: u64, shards: u32, replication: u32, zones: u64) -> Cluster {
+    let mut record = record(nodes, shards, replication);
+    for (at, member) in record.members.iter_mut().enumerate() {
+        member.zone = format!("z{}", at as u64 % zones);
+    }
+    Cluster::founded(&record)
+}
+
+/// Shards with two replicas in a zone.
+fn doubled(cluster: &Cluster) -> usize {
+    let map = cluster.map();
+    let zone = |node: NodeId| map.nodes.iter().find(|known| known.node == node).unwrap().zone.clone();
+    let is_doubled = |row: &&ShardRow| {
+        row.replicas.iter().map(|place| zone(place.node)).collect::<BTreeSet<_>>().len() < row.replicas.len()
+    };
+    map.shards[1..].iter().filter(is_doubled).count()
+}
+
+#[test]
+fn one_never_becomes_two() {
+    let mut cluster = Cluster::new(1, 12, 3);
+    cluster.join(1);
+    cluster.join(1);
+    let map = cluster.map();
+    // The third has an id, and is not connected yet.
+    let orders = next_orders(&Situation {
+        map: &map,
+        replication: 3,
+        survey: &cluster.survey,
+        is_reached: |node| node != NodeId(3),
+    });
+    let two = orders.iter().filter(|order| matches!(order, ClusterCommand::Plan { nodes, .. } if nodes.len() == 2));
+    assert_eq!(two.count(), 0, "{orders:?}");
+}
+
+#[test]
+fn a_new_node_keeps_zones_apart() {
+    let mut cluster = zoned(3, 48, 3, 3);
+    assert_eq!(doubled(&cluster), 0);
+    cluster.join_in("z0", 1);
+    cluster.settle();
+    assert_eq!(doubled(&cluster), 0);
+}
+
+#[test]
+fn a_dead_node_is_replaced_in_its_zone() {
+    let mut cluster = zoned(9, 90, 3, 3);
+    let before = doubled(&cluster);
+    cluster.silent.insert(NodeId(1));
+    cluster.stand(1, Standing::Dead);
+    cluster.settle();
+    assert_eq!(doubled(&cluster), before, "before {before}");
+}
+
+#[test]
+fn the_silent_go_first() {
+    let mut cluster = Cluster::new(5, 3, 5);
+    cluster.silent.insert(NodeId(2));
+    cluster.stand(5, Standing::Leaving);
+    cluster.settle();
+    let map = cluster.map();
+    assert!(map.shards.iter().all(|row| row.replica_on(NodeId(2)).is_none()), "{:?}", map.shards);
+}
+
+#[test]
+fn a_drain_of_one_of_two() {
+    let mut cluster = Cluster::new(2, 4, 3);
+    cluster.stand(2, Standing::Draining);
+    cluster.settle();
+    assert!(cluster.map().shards.iter().all(|row| row.replicas.len() == 2), "{:?}", cluster.map().shards);
+}
+
+#[test]
+fn plans_that_hang_stop_no_others() {
+    let mut cluster = Cluster::new(12, 60, 3);
+    let map = cluster.map();
+    // Eight shards are being moved when two nodes of each die.
+    let mut silent = BTreeSet::new();
+    let pair = [map.shards[1].replicas[0].node, map.shards[1].replicas[1].node];
+    silent.extend(pair);
+    for row in map.shards[1..].iter().filter(|row| row.replicas.iter().any(|place| pair.contains(&place.node))).take(8)
+    {
+        let free = map
+            .nodes
+            .iter()
+            .map(|node| node.node)
+            .find(|node| row.replica_on(*node).is_none() && !pair.contains(node))
+            .unwrap();
+        let nodes = vec![row.replicas[0].node, row.replicas[1].node, free];
+        cluster.order(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
+    }
+    let other = map.shards[0].replicas.iter().map(|place| place.node).find(|node| !pair.contains(node)).unwrap();
+    cluster.stand(other.0, Standing::Leaving);
+    let map = cluster.map();
+    let orders = next_orders(&Situation {
+        map: &map,
+        replication: 3,
+        survey: &cluster.survey,
+        is_reached: |node| !silent.contains(&node),
+    });
+    assert!(orders.iter().any(|order| matches!(order, ClusterCommand::Plan { shard: META_SHARD, .. })), "{orders:?}");
+}
+
+#[test]
+fn a_removed_node_is_replaced_before_it_goes() {
+    let mut cluster = Cluster::new(4, 24, 3);
+    cluster.stand(2, Standing::Leaving);
+    let map = cluster.map();
+    let orders = next_orders(&Situation { map: &map, replication: 3, survey: &cluster.survey, is_reached: |_| true });
+    let two = orders.iter().filter(|order| matches!(order, ClusterCommand::Plan { nodes, .. } if nodes.len() == 2));
+    assert_eq!(two.count(), 0, "{orders:?}");
+}
+
+#[test]
+fn a_node_more_in_each_zone_keeps_zones_apart() {
+    let mut cluster = zoned(3, 48, 3, 3);
+    for zone in 0..3 {
+        cluster.join_in(&format!("z{zone}"), 1);
+    }
+    cluster.settle();
+    let loads: Vec<_> = (1..=6).map(|node| cluster.replicas(NodeId(node))).collect();
+    assert_eq!(doubled(&cluster), 0, "{loads:?}");
+}
+
+#[test]
+fn a_group_that_has_grown_does_not_shrink_again() {
+    let mut cluster = Cluster::new(1, 2, 3);
+    let nodes = vec![NodeId(1), cluster.join(1), cluster.join(1)];
+    let row = cluster.map().shards[1].clone();
+    cluster.order(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
+    // The group may have three voters by now. The row does not show it yet.
+    cluster.stand(3, Standing::Draining);
+    let map = cluster.map();
+    let orders = next_orders(&Situation { map: &map, replication: 3, survey: &cluster.survey, is_reached: |_| true });
+    let one = orders.iter().filter(|order| matches!(order, ClusterCommand::Plan { nodes, .. } if nodes.len() == 1));
+    assert_eq!(one.count(), 0, "{orders:?}");
+}
+
+#[test]
+fn a_plan_ends_for_a_node_that_leaves_meanwhile() {
+    let mut cluster = Cluster::new(5, 4, 3);
+    let row = cluster.map().shards[1].clone();
+    let nodes: Vec<NodeId> = row.replicas.iter().map(|place| place.node).collect();
+    let free = (1..=5).map(NodeId).find(|node| !nodes.contains(node)).unwrap();
+    cluster.order(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes: vec![nodes[0], nodes[1], free] });
+    // Both the old and the new replicas are there when one of the nodes that are to stay is lost.
+    cluster.silent.insert(nodes[1]);
+    cluster.stand(nodes[1].0, Standing::Leaving);
+    let map = cluster.map();
+    let orders = next_orders(&Situation {
+        map: &map,
+        replication: 3,
+        survey: &cluster.survey,
+        is_reached: |node| node != nodes[1],
+    });
+    let names = |order: &ClusterCommand| match order {
+        ClusterCommand::Plan { shard, nodes: wanted, .. } => *shard == row.shard && !wanted.contains(&nodes[1]),
+        _ => false,
+    };
+    assert!(orders.iter().any(names), "{orders:?}");
+}

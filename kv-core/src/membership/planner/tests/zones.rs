@@ -1,0 +1,156 @@
+//! Properties of placement in zones. The best that the nodes allow is found by trying all sets of them.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::{
+    membership::founding::{Placement, tests::zoned},
+    model::level::Level,
+};
+
+/// The most of these nodes in one zone, counted without the code under test.
+fn most_in_a_zone(map: &ShardMap, nodes: &[NodeId]) -> usize {
+    let zone = |node: &NodeId| &map.node(*node).unwrap().zone;
+    let beside = |node| {
+        nodes.iter().filter(|other| *other == node || (!zone(node).is_empty() && zone(other) == zone(node))).count()
+    };
+    nodes.iter().map(beside).max().unwrap()
+}
+
+fn active(map: &ShardMap) -> Vec<NodeId> {
+    map.nodes.iter().map(|node| node.node).filter(|node| map.members.standing(*node).takes_replicas()).collect()
+}
+
+/// The least that so many active nodes have in one zone; `None` if there are fewer.
+fn least(map: &ShardMap, replicas: usize) -> Option<usize> {
+    let nodes = active(map);
+    let sets = (0_u32..1 << nodes.len()).filter(|set| set.count_ones() as usize == replicas);
+    let of = |set: u32| (0..nodes.len()).filter(|at| set >> at & 1 == 1).map(|at| nodes[at]).collect::<Vec<_>>();
+    sets.map(|set| most_in_a_zone(map, &of(set))).min()
+}
+
+/// No order crowds a shard that nobody has to leave and that keeps its size.
+pub(super) fn check_order(map: &ShardMap, order: &ClusterCommand) {
+    let ClusterCommand::Plan { shard, nodes, .. } = order else { return };
+    let before = map.row(*shard).unwrap().nodes();
+    if nodes.len() == before.len() && before.iter().all(|node| map.members.standing(*node).takes_replicas()) {
+        assert!(most_in_a_zone(map, nodes) <= most_in_a_zone(map, &before), "{order:?} from {before:?}");
+    }
+}
+
+/// Each shard lies on active nodes as well as it can, and the meta shard survives a zone if it can with any size.
+fn check_spread(cluster: &Cluster) {
+    let map = cluster.map();
+    let best: Vec<_> = (1..=5).map(|replicas| least(&map, replicas)).collect();
+    for row in &map.shards {
+        let nodes = row.nodes();
+        assert!(nodes.iter().all(|node| active(&map).contains(node)), "{row:?} in {map:?}");
+        assert_eq!(Some(most_in_a_zone(&map, &nodes)), best[nodes.len() - 1], "{row:?} in {map:?}");
+        assert!(row.shard == META_SHARD || nodes.len() == cluster.replication, "{row:?}");
+    }
+    let meta = map.shards[0].nodes();
+    assert!(best[2] != Some(1) || 2 * most_in_a_zone(&map, &meta) < meta.len(), "{meta:?} in {map:?}");
+}
+
+#[test]
+fn a_zone_that_was_drained_gets_a_replica_of_each_shard_again() {
+    let mut cluster = Cluster::founded(&zoned("aabbcc", 12, 3));
+    for standing in [Standing::Draining, Standing::Active] {
+        for node in [5, 6] {
+            cluster.stand(node, standing);
+            cluster.settle();
+            check_spread(&cluster);
+        }
+    }
+    for node in (1..=6).map(NodeId) {
+        assert!((5..=7).contains(&cluster.replicas(node)) && cluster.preferred(node) > 0, "{:?}", cluster.map());
+    }
+}
+
+#[test]
+fn an_older_founding_is_repaired_at_level_3_once_accepted_and_only_where_it_must_be() {
+    let mut map = FoundingRecord { placement: Placement::ByLoad, ..zoned("aabbc", 12, 3) }.layout();
+    map.members.awaits_acceptance = true;
+    let mut cluster = Cluster { ledger: Ledger::new(&map), ..Cluster::new(5, 12, 3) };
+    cluster.settle();
+    cluster.ledger.level = Level::MEMBERS;
+    cluster.order(&ClusterCommand::Accept);
+    cluster.settle();
+    assert_eq!((cluster.moved, doubled(&cluster)), (0, 3));
+    cluster.ledger.level = Level::GENERATIONS;
+    cluster.settle();
+    assert_eq!((cluster.moved, doubled(&cluster)), (3, 0));
+}
+
+#[test]
+fn the_meta_shard_neither_grows_nor_shrinks_into_a_zone_for_a_silent_node() {
+    let mut cluster = Cluster::founded(&zoned("aaabc", 4, 3));
+    let new = cluster.join_in("b", 1);
+    cluster.silent.insert(new);
+    cluster.settle();
+    assert_eq!(cluster.map().shards[0].replicas.len(), 3);
+    cluster.silent.clear();
+    cluster.settle();
+    check_spread(&cluster);
+    assert_eq!(cluster.map().shards[0].replicas.len(), 5);
+
+    let mut cluster = Cluster::founded(&FoundingRecord { placement: Placement::ByLoad, ..zoned("aaabc", 4, 3) });
+    cluster.silent.insert(NodeId(5));
+    cluster.settle();
+    assert_eq!(cluster.map().shards[0].replicas.len(), 5);
+    cluster.silent.clear();
+    cluster.settle();
+    check_spread(&cluster);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn a_founding_is_as_spread_as_can_be_and_balanced_in_each_zone(
+        zones in "[a-d]{5,9}", shards in 1_u32..40, replication in 1_u32..=5, heavy in 0_usize..20,
+    ) {
+        let mut record = zoned(&zones, shards, replication);
+        record.members.iter_mut().skip(heavy).take(1).for_each(|member| member.weight = 4);
+        let mut cluster = Cluster::founded(&record);
+        check_spread(&cluster);
+        cluster.settle();
+        prop_assert_eq!(cluster.moved, 0);
+        for one in &record.members {
+            for other in record.members.iter().filter(|other| (&other.zone, other.weight) == (&one.zone, one.weight)) {
+                prop_assert!(cluster.replicas(one.node) <= cluster.replicas(other.node) + 1);
+            }
+        }
+    }
+
+    #[test]
+    fn shards_are_as_spread_as_can_be_after_joins_drains_deaths_and_removals(
+        zones in "[a-c]{5,7}",
+        is_old: bool,
+        has_five: bool,
+        steps in prop::collection::vec((0_u8..6, 0_usize..100, "[a-e]?"), 1..8),
+    ) {
+        let placement = if is_old { Placement::ByLoad } else { Placement::ByZones };
+        let mut cluster = Cluster::founded(&FoundingRecord { placement, ..zoned(&zones, 12, if has_five { 5 } else { 3 }) });
+        for (kind, number, zone) in steps {
+            let (map, active) = (cluster.map(), active(&cluster.map()));
+            let node = active[number % active.len()];
+            let of_zone = active.iter().filter(|other| map.node(**other).unwrap().zone == map.node(node).unwrap().zone);
+            let going: Vec<NodeId> = if kind == 0 { of_zone.copied().collect() } else { vec![node] };
+            match kind {
+                0..=2 if active.len() >= going.len() + cluster.replication => {
+                    let standing = if kind == 2 { Standing::Leaving } else { Standing::Draining };
+                    going.iter().for_each(|node| cluster.stand(node.0, standing));
+                }
+                3 if active.len() > 5 => cluster.stand(node.0, Standing::Dead),
+                4 if map.nodes.len() < 10 => drop(cluster.join_in(&zone, 1 + number as u32 % 3)),
+                _ => map.nodes.iter().for_each(|node| cluster.stand(node.node.0, Standing::Active)),
+            }
+            let map = cluster.map();
+            let is_dead = |node: &NodeId| map.members.standing(*node) == Standing::Dead;
+            cluster.silent = map.nodes.iter().map(|node| node.node).filter(is_dead).collect();
+            cluster.settle();
+            check_spread(&cluster);
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Moves replicas between zones, so that a shard survives the loss of one wherever the nodes allow that.
+//!
+//! Invariant: a replica is moved here only if that lowers its shard's crowding, and balance never raises that. So these
+//! moves end too.
+
+use std::cmp::Reverse;
+
+use super::Planner;
+use crate::model::{
+    level::Level,
+    shard_map::ShardRow,
+    types::{META_SHARD, NodeId},
+};
+
+impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
+    /// Plans the shards that could lie better in the zones.
+    pub(super) fn spread(&mut self) {
+        let map = self.situation.map;
+        // An older build that came to lead would give the meta shard five replicas again.
+        if map.members.level < Level::GENERATIONS || map.members.awaits_acceptance || self.zones.named() == 0 {
+            return;
+        }
+        for row in &map.shards {
+            if (self.plans_left > 0 || row.shard == META_SHARD)
+                && let Some(nodes) = self.less_crowded(row)
+            {
+                self.order(row, nodes);
+            }
+        }
+    }
+
+    /// The nodes on which a shard is less crowded, if it can go there now.
+    fn less_crowded(&self, row: &ShardRow) -> Option<Vec<NodeId>> {
+        let present = row.nodes();
+        let (replicas, crowding) = self.zones.better(row.shard, &present, &self.active)?;
+        let is_fit = |node: &NodeId| self.active.contains(node) && (self.situation.is_reached)(*node);
+        if !self.is_at_rest(row) || !present.iter().all(is_fit) {
+            return None;
+        }
+        // In a crowded zone the nodes with the most load give their replicas up.
+        let (mut by_load, mut nodes) = (present.clone(), Vec::new());
+        by_load.sort_by_key(|node| self.load(*node));
+        for node in by_load {
+            if nodes.len() < replicas && self.zones.beside(node, &nodes) < crowding {
+                nodes.push(node);
+            }
+        }
+        nodes.sort_by_key(|node| present.iter().position(|other| other == node));
+        while nodes.len() < replicas {
+            nodes.push(self.successor(row, &nodes)?);
+        }
+        (self.zones.crowding(&nodes) <= crowding).then_some(nodes)
+    }
+
+    /// Leaves so many of a shard's nodes. The silent ones go first, then those of the most crowded zones, then the last.
+    pub(super) fn shrink(&self, nodes: &mut Vec<NodeId>, replicas: usize) {
+        while nodes.len() > replicas {
+            let rank = |at: &usize| {
+                (Reverse((self.situation.is_reached)(nodes[*at])), self.zones.beside(nodes[*at], nodes), *at)
+            };
+            let Some(at) = (0..nodes.len()).max_by_key(rank) else { return };
+            nodes.remove(at);
+        }
+    }
+}

@@ -1,0 +1,408 @@
+//! Commands of the meta shard that change the members of the cluster and the plans for replicas, with their outcomes.
+//!
+//! All need at least [`Level::MEMBERS`]. Each but those for the ledger may be sent twice: the second time it changes nothing, or is refused.
+
+use std::fmt;
+
+use crate::model::{
+    codec::{CodecError, Reader, put_bytes, put_u8, put_u128, put_varint},
+    level::Level,
+    shard_map::{
+        ADDRESS_BYTES_MAX, ReplicaPlace, ShardMap, Standing,
+        members::{decode_places, decode_standing, encode_places},
+    },
+    types::{Epoch, Incarnation, LogIndex, MapVersion, NodeId, ReplicaId, ShardId},
+    users::{LedgerCommand, Refused},
+};
+
+/// A change of the members, or of the plans for replicas.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ClusterCommand {
+    /// Raises the level of the cluster and of the meta shard's state.
+    Raise {
+        /// The new level.
+        level: Level,
+        /// The map at that time. From now on the meta shard's state has it whole.
+        map: ShardMap,
+    },
+    /// The first command after a recovery from the loss of a majority: the nodes and replicas that are left, and the numbers
+    /// from which the cluster counts on.
+    Recover(ShardMap),
+    /// Admits a new node, which gets an id. The same incarnation gets the same id again.
+    Join(Newcomer),
+    /// Lets an upgraded cluster replace nodes and split shards by itself.
+    Accept,
+    /// Changes the users, or records an administrative act.
+    Ledger(Box<LedgerCommand>),
+    /// Changes the standing of a node. One that becomes active is filled first.
+    Stand {
+        /// The node.
+        node: NodeId,
+        /// The new standing.
+        standing: Standing,
+    },
+    /// Notes which nodes were silent for the last minute. All others were not.
+    Minute {
+        /// The silent nodes.
+        silent: Vec<NodeId>,
+    },
+    /// Notes that a dead node has answered for long enough to get replicas again.
+    Back {
+        /// The node.
+        node: NodeId,
+    },
+    /// Notes that a node has got its share of the replicas.
+    Filled {
+        /// The node.
+        node: NodeId,
+    },
+    /// Plans the replicas of a shard. New replicas get their ids here.
+    Plan {
+        /// The shard.
+        shard: ShardId,
+        /// The epoch of the row on which the plan is based. If the row has changed since, nothing is planned.
+        epoch: Epoch,
+        /// The nodes that are to have a voting replica, the preferred leader first.
+        nodes: Vec<NodeId>,
+    },
+    /// Plans to split a shard in the middle of its arc. The new shard gets its id and those of its replicas here.
+    Split {
+        /// The shard.
+        shard: ShardId,
+        /// The epoch of its row. If the row has changed since, nothing is planned.
+        epoch: Epoch,
+    },
+    /// Notes that a node has copied what a shard will hold that is about to be split off.
+    Ready {
+        /// The shard that is to be split.
+        shard: ShardId,
+        /// The node.
+        node: NodeId,
+    },
+    /// Notes that the shard's group has cut the arc: the new shard gets a row.
+    Divide {
+        /// The shard that was split.
+        shard: ShardId,
+        /// The new shard.
+        child: ShardId,
+    },
+    /// Notes that the new shard goes on by itself: the split is done.
+    Settle {
+        /// The shard that was split.
+        shard: ShardId,
+        /// The new shard.
+        child: ShardId,
+    },
+    /// Notes which replicas a shard's group has, as its leader tells.
+    Follow {
+        /// The shard.
+        shard: ShardId,
+        /// An index of the group's log at which it has these replicas.
+        index: LogIndex,
+        /// The last plan that the group has noted. An account of an earlier one ends no plan, and removes nothing.
+        plan: MapVersion,
+        /// The voters.
+        voters: Vec<ReplicaPlace>,
+        /// All other replicas.
+        others: Vec<ReplicaPlace>,
+    },
+    /// Notes that replicas that were removed from their groups are gone from their node.
+    Gone {
+        /// The node.
+        node: NodeId,
+        /// The replicas.
+        replicas: Vec<ReplicaId>,
+    },
+}
+
+/// A node that wants to join.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Newcomer {
+    /// The incarnation of its data directory.
+    pub incarnation: Incarnation,
+    /// Its address for peers.
+    pub peer_address: String,
+    /// Its address for clients.
+    pub client_address: String,
+    /// Its failure domain. An empty zone means that the node is a failure domain of its own.
+    pub zone: String,
+    /// Its share of the load relative to the other nodes; at least 1.
+    pub weight: u32,
+}
+
+/// The outcome of a [`ClusterCommand`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterOutcome {
+    /// It is so now, or was so already.
+    Done,
+    /// The new node has this id.
+    Joined(NodeId),
+    /// Nothing was changed.
+    NotChanged(NotChanged),
+}
+
+/// The reason why a [`ClusterCommand`] changed nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotChanged {
+    /// The cluster's level is too low.
+    Level,
+    /// There is no such node, or it was removed.
+    NoNode(NodeId),
+    /// There is no such shard.
+    NoShard,
+    /// The shard's row has changed.
+    Outdated,
+    /// The node still holds replicas, or plans name it.
+    HoldsReplicas(NodeId),
+    /// A replica that was removed from the shard's group is still on this node.
+    StillThere(NodeId),
+    /// The node with this incarnation was removed. It needs an empty data directory.
+    WasRemoved(NodeId),
+    /// This node has the newcomer's address, and is neither dead nor removed.
+    AddressInUse(NodeId),
+    /// The cluster has as many nodes as it can have.
+    TooMany,
+    /// The replicas that are asked for can't be planned: none, too many, or two on one node.
+    Impossible,
+    /// The shard is being split, or its replicas are being moved.
+    UnderWay,
+    /// The shard can't be split: it is the meta shard, its arc is a single position, or the cluster has too many shards.
+    Indivisible,
+    /// The ledger has refused.
+    Users(Refused),
+}
+
+impl fmt::Display for NotChanged {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Level => f.write_str("not all nodes run a version that can do this; upgrade them first"),
+            Self::NoNode(node) => write!(f, "the cluster has no node {node}"),
+            Self::Users(refused) => refused.fmt(f),
+            Self::NoShard => f.write_str("there is no such shard"),
+            Self::Outdated => {
+                f.write_str("the shard's replicas have changed meanwhile; see `kv shard list`, and order again")
+            }
+            Self::HoldsReplicas(node) => write!(f, "node {node} still holds replicas"),
+            Self::StillThere(node) => {
+                write!(f, "node {node} has not deleted its former replica of the shard yet; ask again later")
+            }
+            Self::WasRemoved(node) => write!(
+                f,
+                "this data directory is that of node {node}, which was removed from the cluster; start with an empty one"
+            ),
+            Self::AddressInUse(node) => write!(
+                f,
+                "this is the address of node {node}, which has another data directory: is its disk mounted? If the directory is \
+                 lost, remove the node first: kv node remove {node}"
+            ),
+            Self::TooMany => f.write_str("the cluster has 100 nodes, and can't have more; remove one first"),
+            Self::UnderWay => f.write_str(
+                "the shard is being split, or its replicas are being moved; `kv shard list` shows when that is done",
+            ),
+            Self::Indivisible => f.write_str(
+                "the shard can't be split: it is the meta shard or a single position, or the cluster has 4,096 shards",
+            ),
+            Self::Impossible => f.write_str("a shard needs replicas on one node at least, and at most one on each"),
+        }
+    }
+}
+
+const TAG_RAISE: u8 = 1;
+const TAG_JOIN: u8 = 2;
+const TAG_STAND: u8 = 3;
+const TAG_PLAN: u8 = 4;
+const TAG_FOLLOW: u8 = 5;
+const TAG_GONE: u8 = 6;
+const TAG_FILLED: u8 = 7;
+const TAG_MINUTE: u8 = 8;
+const TAG_BACK: u8 = 9;
+const TAG_RECOVER: u8 = 10;
+const TAG_SPLIT: u8 = 11;
+const TAG_DIVIDE: u8 = 12;
+const TAG_SETTLE: u8 = 13;
+const TAG_READY: u8 = 14;
+const TAG_ACCEPT: u8 = 15;
+const TAG_LEDGER: u8 = 16;
+
+impl ClusterCommand {
+    /// The level that a build needs to read it.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        match self {
+            Self::Raise { level, .. } => (*level).max(Level::MEMBERS),
+            Self::Recover(map) => map.members.level.max(Level::MEMBERS),
+            Self::Ledger(command) if matches!(**command, LedgerCommand::Event(_)) => Level::GENERATIONS,
+            _ => Level::MEMBERS,
+        }
+    }
+
+    /// An estimate of its bytes in an entry, never too low, and at least 64.
+    #[must_use]
+    pub fn encoded_bytes_about(&self) -> usize {
+        64 + match self {
+            Self::Raise { map, .. } | Self::Recover(map) => map.encode().len(),
+            Self::Join(newcomer) => {
+                32 + newcomer.peer_address.len() + newcomer.client_address.len() + newcomer.zone.len()
+            }
+            Self::Ledger(command) => command.encode().len(),
+            Self::Accept
+            | Self::Stand { .. }
+            | Self::Filled { .. }
+            | Self::Back { .. }
+            | Self::Split { .. }
+            | Self::Ready { .. }
+            | Self::Divide { .. }
+            | Self::Settle { .. } => 0,
+            Self::Plan { nodes, .. } | Self::Minute { silent: nodes } => 10 * nodes.len(),
+            Self::Follow { voters, others, .. } => 10 + 20 * (voters.len() + others.len()),
+            Self::Gone { replicas, .. } => 10 * replicas.len(),
+        }
+    }
+
+    /// Appends its encoding.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Raise { level, map } => {
+                put_u8(out, TAG_RAISE);
+                put_varint(out, u64::from(level.0));
+                put_bytes(out, &map.encode());
+            }
+            Self::Recover(map) => {
+                put_u8(out, TAG_RECOVER);
+                put_bytes(out, &map.encode());
+            }
+            Self::Join(newcomer) => {
+                put_u8(out, TAG_JOIN);
+                newcomer.encode(out);
+            }
+            Self::Stand { node, standing } => {
+                put_u8(out, TAG_STAND);
+                put_varint(out, node.0);
+                put_u8(out, *standing as u8);
+            }
+            Self::Ledger(command) => {
+                put_u8(out, TAG_LEDGER);
+                out.extend(command.encode());
+            }
+            Self::Accept => put_u8(out, TAG_ACCEPT),
+            Self::Back { node } => {
+                put_u8(out, TAG_BACK);
+                put_varint(out, node.0);
+            }
+            Self::Minute { silent } => {
+                put_u8(out, TAG_MINUTE);
+                put_varint(out, silent.len() as u64);
+                silent.iter().for_each(|node| put_varint(out, node.0));
+            }
+            Self::Filled { node } => {
+                put_u8(out, TAG_FILLED);
+                put_varint(out, node.0);
+            }
+            Self::Plan { shard, epoch, nodes } => {
+                put_u8(out, TAG_PLAN);
+                put_varint(out, shard.0);
+                put_varint(out, epoch.0);
+                put_varint(out, nodes.len() as u64);
+                nodes.iter().for_each(|node| put_varint(out, node.0));
+            }
+            Self::Follow { shard, index, plan, voters, others } => {
+                put_u8(out, TAG_FOLLOW);
+                put_varint(out, shard.0);
+                put_varint(out, index.0);
+                put_varint(out, plan.0);
+                encode_places(voters, out);
+                encode_places(others, out);
+            }
+            Self::Split { shard, epoch } => {
+                put_u8(out, TAG_SPLIT);
+                put_varint(out, shard.0);
+                put_varint(out, epoch.0);
+            }
+            Self::Ready { shard, node } => {
+                put_u8(out, TAG_READY);
+                put_varint(out, shard.0);
+                put_varint(out, node.0);
+            }
+            Self::Divide { shard, child } | Self::Settle { shard, child } => {
+                put_u8(out, if matches!(self, Self::Divide { .. }) { TAG_DIVIDE } else { TAG_SETTLE });
+                put_varint(out, shard.0);
+                put_varint(out, child.0);
+            }
+            Self::Gone { node, replicas } => {
+                put_u8(out, TAG_GONE);
+                put_varint(out, node.0);
+                put_varint(out, replicas.len() as u64);
+                replicas.iter().for_each(|replica| put_varint(out, replica.0));
+            }
+        }
+    }
+
+    /// Reads what [`ClusterCommand::encode`] wrote.
+    ///
+    /// # Errors
+    /// If the bytes are damaged.
+    pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
+        Ok(match reader.u8()? {
+            TAG_RAISE => Self::Raise { level: Level::decode(reader)?, map: ShardMap::decode(reader.bytes()?)? },
+            TAG_RECOVER => Self::Recover(ShardMap::decode(reader.bytes()?)?),
+            TAG_JOIN => Self::Join(Newcomer::decode(reader)?),
+            TAG_STAND => Self::Stand { node: NodeId(reader.varint()?), standing: decode_standing(reader)? },
+            TAG_MINUTE => {
+                let count = reader.count(1)?;
+                Self::Minute { silent: (0..count).map(|_| reader.varint().map(NodeId)).collect::<Result<_, _>>()? }
+            }
+            TAG_LEDGER => Self::Ledger(Box::new(LedgerCommand::decode(reader)?)),
+            TAG_ACCEPT => Self::Accept,
+            TAG_BACK => Self::Back { node: NodeId(reader.varint()?) },
+            TAG_FILLED => Self::Filled { node: NodeId(reader.varint()?) },
+            TAG_PLAN => {
+                let (shard, epoch) = (ShardId(reader.varint()?), Epoch(reader.varint()?));
+                let count = reader.count(1)?;
+                let nodes = (0..count).map(|_| reader.varint().map(NodeId)).collect::<Result<_, _>>()?;
+                Self::Plan { shard, epoch, nodes }
+            }
+            TAG_FOLLOW => Self::Follow {
+                shard: ShardId(reader.varint()?),
+                index: LogIndex(reader.varint()?),
+                plan: MapVersion(reader.varint()?),
+                voters: decode_places(reader)?,
+                others: decode_places(reader)?,
+            },
+            TAG_SPLIT => Self::Split { shard: ShardId(reader.varint()?), epoch: Epoch(reader.varint()?) },
+            TAG_READY => Self::Ready { shard: ShardId(reader.varint()?), node: NodeId(reader.varint()?) },
+            TAG_DIVIDE => Self::Divide { shard: ShardId(reader.varint()?), child: ShardId(reader.varint()?) },
+            TAG_SETTLE => Self::Settle { shard: ShardId(reader.varint()?), child: ShardId(reader.varint()?) },
+            TAG_GONE => {
+                let node = NodeId(reader.varint()?);
+                let count = reader.count(1)?;
+                let replicas = (0..count).map(|_| reader.varint().map(ReplicaId)).collect::<Result<_, _>>()?;
+                Self::Gone { node, replicas }
+            }
+            _ => return Err(CodecError("a known change of the cluster")),
+        })
+    }
+}
+
+impl Newcomer {
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_u128(out, self.incarnation.0);
+        put_bytes(out, self.peer_address.as_bytes());
+        put_bytes(out, self.client_address.as_bytes());
+        put_bytes(out, self.zone.as_bytes());
+        put_varint(out, u64::from(self.weight));
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
+        let incarnation = Incarnation(reader.u128()?);
+        let mut text = || {
+            let bytes = reader.bytes()?;
+            if bytes.len() > ADDRESS_BYTES_MAX {
+                return Err(CodecError("a text of at most 300 bytes"));
+            }
+            String::from_utf8(bytes.to_vec()).map_err(|_| CodecError("text in UTF-8"))
+        };
+        let (peer_address, client_address, zone) = (text()?, text()?, text()?);
+        let weight = u32::try_from(reader.varint()?).map_err(|_| CodecError("a weight"))?;
+        Ok(Self { incarnation, peer_address, client_address, zone, weight })
+    }
+}

@@ -1,0 +1,399 @@
+//! The encoding of a batch of commands, which is the data of a log entry.
+//!
+//! It begins with a version byte, which is also the level that a build needs to read it. [`decode_batch`] accepts any bytes
+//! without a panic.
+
+use bytes::Bytes;
+
+use super::{Action, ClusterCommand, Command, Condition, SessionStamp, Transaction, Write, two_phase::Step};
+use crate::model::{
+    codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_varint},
+    leap::Leap,
+    level::Level,
+    shard_map::{NodeDescription, Split},
+    types::{Generation, Key, LogIndex, LogTime, Position, Revision, Sequence, SessionId, ShardId, Ttl, UserId, Value},
+};
+
+/// Most commands in one batch. A batch with more does not decode, because the smallest command takes one byte in it and
+/// over a hundred in memory. A leader's batches are far smaller: see [`encoded_bytes_about`].
+pub const BATCH_COMMANDS_MAX: usize = 16_384;
+
+const TAG_WRITE: u8 = 1;
+const TAG_OPEN_SESSION: u8 = 2;
+const TAG_DESCRIBE_NODE: u8 = 3;
+const TAG_MARK: u8 = 4;
+const TAG_RAISE: u8 = 5;
+const TAG_CLUSTER: u8 = 6;
+const TAG_RECOVER: u8 = 7;
+const TAG_SPLIT: u8 = 8;
+const TAG_SETTLE: u8 = 9;
+const TAG_DISCARD: u8 = 10;
+const TAG_SWEPT: u8 = 11;
+const TAG_OPEN_OWNED: u8 = 12;
+const TAG_TRANSACT: u8 = 13;
+const TAG_TIME: u8 = 14;
+const TAG_EXPIRE: u8 = 15;
+const TAG_STEP: u8 = 16;
+const TAG_GENERATION: u8 = 17;
+const TAG_TRIM_SESSIONS: u8 = 18;
+
+const FLAG_DELETE: u8 = 1;
+const FLAG_ABSENT: u8 = 2;
+const FLAG_REVISION: u8 = 4;
+const FLAG_PREVIOUS: u8 = 8;
+const FLAG_SESSION: u8 = 16;
+const FLAG_USER: u8 = 32;
+/// The write's action is none of release 0.1.0. A byte behind the key says which.
+const FLAG_EXTENDED: u8 = 64;
+
+const ACTION_PUT_WITH_TTL: u8 = 1;
+const ACTION_RENEW: u8 = 2;
+const ACTION_INCREMENT: u8 = 3;
+const ACTION_PUT_KEEPING_TTL: u8 = 4;
+const ACTION_PERSIST: u8 = 5;
+
+/// Encodes commands as the data of one log entry.
+#[must_use]
+pub fn encode_batch(commands: &[Command]) -> Bytes {
+    encode_commands(commands.iter())
+}
+
+/// The same, for commands that are not in one slice.
+pub(crate) fn encode_commands<'a>(commands: impl ExactSizeIterator<Item = &'a Command> + Clone) -> Bytes {
+    let mut out = Vec::with_capacity(16 + commands.clone().map(encoded_bytes_about).sum::<usize>());
+    put_u8(&mut out, u8::try_from(level_for(commands.clone()).0).unwrap_or(u8::MAX));
+    put_varint(&mut out, commands.len() as u64);
+    for command in commands {
+        encode(command, &mut out);
+    }
+    out.into()
+}
+
+fn level_for<'a>(commands: impl Iterator<Item = &'a Command>) -> Level {
+    commands.map(Command::level).fold(Level::FIRST, Level::max)
+}
+
+/// The level that a build needs to read the data of a log entry.
+#[must_use]
+pub fn level_of(data: &[u8]) -> Level {
+    data.first().map_or(Level::FIRST, |format| Level(u32::from(*format)))
+}
+
+/// Whether the data of a log entry sets the shard's clock. A leader puts that command first.
+#[cfg(feature = "node")]
+pub(crate) fn begins_with_time(data: &Bytes) -> bool {
+    let mut reader = Reader::new(data.clone());
+    reader.u8().and_then(|_format| reader.varint()).and_then(|_count| reader.u8()).is_ok_and(|tag| tag == TAG_TIME)
+}
+
+/// Decodes the data of one log entry. An entry without data (a leader's first) has no commands.
+///
+/// # Errors
+/// If the bytes are not exactly one encoded batch.
+pub fn decode_batch(data: &Bytes) -> Result<Vec<Command>, CodecError> {
+    if data.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut reader = Reader::new(data.clone());
+    let level = Level(reader.u8()?.into());
+    if !(Level::FIRST..=Level::NEWEST).contains(&level) {
+        return Err(CodecError("a command batch of a known format"));
+    }
+    let count = reader.count(1)?;
+    if count > BATCH_COMMANDS_MAX {
+        return Err(CodecError("a batch of at most 16,384 commands"));
+    }
+    // The smallest write of a client takes more than 16 bytes. If commands are smaller than that, the vector grows as
+    // they are decoded.
+    let mut commands = Vec::with_capacity(count.min(1 + reader.remaining() / 16));
+    for _ in 0..count {
+        commands.push(decode(&mut reader)?);
+    }
+    reader.finish()?;
+    if level_for(commands.iter()) != level {
+        return Err(CodecError("the format that the commands of a batch need"));
+    }
+    Ok(commands)
+}
+
+/// An estimate of a command's bytes in an entry. It is never too low, and at least 64, so that an entry of 1 MiB has at
+/// most [`BATCH_COMMANDS_MAX`] commands.
+#[must_use]
+pub fn encoded_bytes_about(command: &Command) -> usize {
+    match command {
+        Command::Write(write) => {
+            let action = if write.action.is_extended() { 24 } else { 0 };
+            64 + action + write.key.as_bytes().len() + write.action.value().map_or(0, |value| value.as_bytes().len())
+        }
+        Command::Transact(transaction) => 64 + 16 * transaction.keys().count() + transaction.bytes(),
+        Command::Step(step) => step.bytes_about(),
+        Command::Expire(due) => 64 + due.iter().map(|(_, key)| 12 + key.as_bytes().len()).sum::<usize>(),
+        Command::OpenSession(_)
+        | Command::Mark
+        | Command::Time(_)
+        | Command::Raise(_)
+        | Command::BeginGeneration(_)
+        | Command::TrimSessions(_)
+        | Command::Recover { .. }
+        | Command::Settle(_)
+        | Command::Swept(_) => 64,
+        Command::Split(split) => 64 + split.bytes_about(),
+        Command::Discard(keys) => 64 + keys.iter().map(|key| 10 + key.len()).sum::<usize>(),
+        Command::Cluster(command) => command.encoded_bytes_about(),
+        Command::DescribeNode(node) => 64 + node.text_bytes(),
+    }
+}
+
+fn encode(command: &Command, out: &mut Vec<u8>) {
+    match command {
+        Command::Write(write) => {
+            put_u8(out, TAG_WRITE);
+            encode_write(write, out);
+        }
+        Command::Transact(transaction) => {
+            put_u8(out, TAG_TRANSACT);
+            transaction.encode(out);
+        }
+        Command::Step(step) => {
+            put_u8(out, TAG_STEP);
+            step.encode(out);
+        }
+        Command::Time(time) => {
+            put_u8(out, TAG_TIME);
+            put_varint(out, time.0);
+        }
+        Command::Expire(due) => {
+            put_u8(out, TAG_EXPIRE);
+            put_varint(out, due.len() as u64);
+            for (deadline, key) in due {
+                put_varint(out, deadline.0);
+                put_bytes(out, key.as_bytes());
+            }
+        }
+        Command::OpenSession(UserId::NOBODY) => put_u8(out, TAG_OPEN_SESSION),
+        Command::OpenSession(user) => {
+            put_u8(out, TAG_OPEN_OWNED);
+            put_u64(out, user.0);
+        }
+        Command::Mark => put_u8(out, TAG_MARK),
+        Command::Raise(level) => {
+            put_u8(out, TAG_RAISE);
+            put_varint(out, u64::from(level.0));
+        }
+        Command::BeginGeneration(generation) => {
+            put_u8(out, TAG_GENERATION);
+            put_varint(out, generation.0);
+        }
+        Command::TrimSessions(bytes) => {
+            put_u8(out, TAG_TRIM_SESSIONS);
+            put_varint(out, *bytes);
+        }
+        Command::Recover { level, last, leap } => {
+            put_u8(out, TAG_RECOVER);
+            put_varint(out, u64::from(level.0));
+            put_varint(out, last.0);
+            leap.iter().flat_map(|leap| [leap.floor, leap.step]).for_each(|number| put_varint(out, number));
+        }
+        Command::Split(split) => {
+            put_u8(out, TAG_SPLIT);
+            split.encode(out);
+        }
+        Command::Settle(shard) => {
+            put_u8(out, TAG_SETTLE);
+            put_varint(out, shard.0);
+        }
+        Command::Discard(keys) => {
+            put_u8(out, TAG_DISCARD);
+            put_varint(out, keys.len() as u64);
+            keys.iter().for_each(|key| put_bytes(out, key));
+        }
+        Command::Swept(since) => {
+            put_u8(out, TAG_SWEPT);
+            put_varint(out, since.0);
+        }
+        Command::Cluster(command) => {
+            put_u8(out, TAG_CLUSTER);
+            command.encode(out);
+        }
+        Command::DescribeNode(node) => {
+            put_u8(out, TAG_DESCRIBE_NODE);
+            node.encode(out);
+        }
+    }
+}
+
+fn encode_write(write: &Write, out: &mut Vec<u8>) {
+    let mut flags = match write.condition {
+        Condition::Always => 0,
+        Condition::Absent => FLAG_ABSENT,
+        Condition::RevisionIs(_) => FLAG_REVISION,
+    };
+    flags |= match write.action {
+        Action::Put(_) => 0,
+        Action::Delete => FLAG_DELETE,
+        _ => FLAG_EXTENDED,
+    };
+    if write.return_previous {
+        flags |= FLAG_PREVIOUS;
+    }
+    if write.session.is_some() {
+        flags |= FLAG_SESSION;
+    }
+    if write.owner().is_some() {
+        flags |= FLAG_USER;
+    }
+    put_u8(out, flags);
+    put_bytes(out, write.key.as_bytes());
+    match &write.action {
+        Action::Put(value) => put_bytes(out, value.as_bytes()),
+        Action::Delete => {}
+        Action::PutWithTtl(value, _) => {
+            put_u8(out, ACTION_PUT_WITH_TTL);
+            put_bytes(out, value.as_bytes());
+        }
+        Action::PutKeepingTtl(value) => {
+            put_u8(out, ACTION_PUT_KEEPING_TTL);
+            put_bytes(out, value.as_bytes());
+        }
+        Action::Renew(_) => put_u8(out, ACTION_RENEW),
+        Action::Persist => put_u8(out, ACTION_PERSIST),
+        Action::Increment(by, _) => {
+            put_u8(out, ACTION_INCREMENT);
+            put_u64(out, by.cast_unsigned());
+        }
+    }
+    if write.action.is_extended() {
+        put_varint(out, write.action.ttl().map_or(0, Ttl::millis));
+    }
+    if let Condition::RevisionIs(revision) = write.condition {
+        put_varint(out, revision.0);
+    }
+    if let Some(stamp) = write.session {
+        encode_stamp(stamp, out);
+    }
+}
+
+#[inline]
+pub(super) fn encode_stamp(stamp: SessionStamp, out: &mut Vec<u8>) {
+    put_varint(out, stamp.session.0);
+    put_varint(out, stamp.sequence.0);
+    put_varint(out, stamp.floor.0);
+    if stamp.user != UserId::NOBODY {
+        put_u64(out, stamp.user.0);
+    }
+}
+
+fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
+    match reader.u8()? {
+        TAG_WRITE => Ok(Command::Write(decode_write(reader)?)),
+        TAG_TRANSACT => Ok(Command::Transact(Box::new(Transaction::decode(reader)?))),
+        TAG_STEP => Ok(Command::Step(Box::new(Step::decode(reader)?))),
+        TAG_TIME => Ok(Command::Time(LogTime(reader.varint()?))),
+        TAG_EXPIRE => {
+            let count = reader.count(3)?;
+            let mut due = Vec::with_capacity(count);
+            for _ in 0..count {
+                due.push((LogTime(reader.varint()?), decode_key(reader)?));
+            }
+            Ok(Command::Expire(due))
+        }
+        TAG_OPEN_SESSION => Ok(Command::OpenSession(UserId::NOBODY)),
+        TAG_OPEN_OWNED => Ok(Command::OpenSession(UserId::decode(reader)?)),
+        TAG_MARK => Ok(Command::Mark),
+        TAG_DESCRIBE_NODE => Ok(Command::DescribeNode(NodeDescription::decode(reader)?)),
+        TAG_RAISE => Ok(Command::Raise(Level::decode(reader)?)),
+        TAG_GENERATION => {
+            Generation::of(reader.varint()?).map(Command::BeginGeneration).ok_or(CodecError("a generation above 0"))
+        }
+        TAG_TRIM_SESSIONS => Ok(Command::TrimSessions(reader.varint()?)),
+        TAG_RECOVER => {
+            let (level, last) = (Level::decode(reader)?, Position(reader.varint()?));
+            let has_leap = level >= Level::GENERATIONS;
+            let leap = if has_leap { Some(Leap { floor: reader.varint()?, step: reader.varint()? }) } else { None };
+            Ok(Command::Recover { level, last, leap })
+        }
+        TAG_SPLIT => Ok(Command::Split(Box::new(Split::decode(reader)?))),
+        TAG_SETTLE => Ok(Command::Settle(ShardId(reader.varint()?))),
+        TAG_DISCARD => {
+            let count = reader.count(1)?;
+            // A key takes far more memory than the byte that it needs here at least.
+            let mut keys = Vec::with_capacity(count.min(1 + reader.remaining() / 16));
+            for _ in 0..count {
+                keys.push(reader.bytes()?);
+            }
+            Ok(Command::Discard(keys))
+        }
+        TAG_SWEPT => Ok(Command::Swept(LogIndex(reader.varint()?))),
+        TAG_CLUSTER => Ok(Command::Cluster(Box::new(ClusterCommand::decode(reader)?))),
+        _ => Err(CodecError("a known command")),
+    }
+}
+
+fn decode_write(reader: &mut Reader) -> Result<Write, CodecError> {
+    let flags = reader.u8()?;
+    if flags > 127
+        || flags & (FLAG_DELETE | FLAG_EXTENDED) == FLAG_DELETE | FLAG_EXTENDED
+        || flags & (FLAG_SESSION | FLAG_USER) == FLAG_USER
+        || (flags & FLAG_ABSENT != 0 && flags & FLAG_REVISION != 0)
+    {
+        return Err(CodecError("the flags of a write"));
+    }
+    let key = decode_key(reader)?;
+    let action = match flags & (FLAG_DELETE | FLAG_EXTENDED) {
+        0 => Action::Put(decode_value(reader)?),
+        FLAG_DELETE => Action::Delete,
+        _ => decode_extended(reader)?,
+    };
+    let condition = if flags & FLAG_ABSENT != 0 {
+        Condition::Absent
+    } else if flags & FLAG_REVISION != 0 {
+        Condition::RevisionIs(Revision(reader.varint()?))
+    } else {
+        Condition::Always
+    };
+    let session = if flags & FLAG_SESSION != 0 { Some(decode_stamp(reader, flags & FLAG_USER != 0)?) } else { None };
+    Ok(Write { key, action, condition, return_previous: flags & FLAG_PREVIOUS != 0, session })
+}
+
+fn decode_extended(reader: &mut Reader) -> Result<Action, CodecError> {
+    let ttl = |reader: &mut Reader| decode_ttl(reader)?.ok_or(CodecError("a time to live"));
+    let no_ttl = |reader: &mut Reader, action| match decode_ttl(reader)? {
+        None => Ok(action),
+        Some(_) => Err(CodecError("no time to live")),
+    };
+    match reader.u8()? {
+        ACTION_PUT_KEEPING_TTL => decode_value(reader).and_then(|value| no_ttl(reader, Action::PutKeepingTtl(value))),
+        ACTION_PERSIST => no_ttl(reader, Action::Persist),
+        ACTION_PUT_WITH_TTL => Ok(Action::PutWithTtl(decode_value(reader)?, ttl(reader)?)),
+        ACTION_RENEW => Ok(Action::Renew(ttl(reader)?)),
+        ACTION_INCREMENT => Ok(Action::Increment(reader.u64()?.cast_signed(), decode_ttl(reader)?)),
+        _ => Err(CodecError("a known action")),
+    }
+}
+
+#[inline]
+pub(super) fn decode_stamp(reader: &mut Reader, has_user: bool) -> Result<SessionStamp, CodecError> {
+    Ok(SessionStamp {
+        session: SessionId(reader.varint()?),
+        sequence: Sequence(reader.varint()?),
+        floor: Sequence(reader.varint()?),
+        user: if has_user { UserId::decode(reader)? } else { UserId::NOBODY },
+    })
+}
+
+#[inline]
+pub(super) fn decode_key(reader: &mut Reader) -> Result<Key, CodecError> {
+    Key::new(reader.bytes()?).map_err(|_| CodecError("a key within bounds"))
+}
+
+#[inline]
+pub(super) fn decode_value(reader: &mut Reader) -> Result<Value, CodecError> {
+    Value::new(reader.bytes()?).map_err(|_| CodecError("a value within bounds"))
+}
+
+pub(super) fn decode_ttl(reader: &mut Reader) -> Result<Option<Ttl>, CodecError> {
+    match reader.varint()? {
+        0 => Ok(None),
+        millis => Ttl::from_millis(millis).map(Some).map_err(|_| CodecError("a time to live within bounds")),
+    }
+}

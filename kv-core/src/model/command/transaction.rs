@@ -1,0 +1,258 @@
+//! Transactions: several keys, all or nothing.
+//!
+//! A transaction whose keys have one hash tag is one command, since no split parts them. Any other is *spread*, and takes the
+//! [`steps`](super::two_phase) of a transaction over shards.
+
+use std::collections::BTreeSet;
+
+use super::{
+    SessionStamp,
+    encoding::{decode_key, decode_stamp, decode_ttl, decode_value, encode_stamp},
+};
+use crate::model::{
+    codec::{CodecError, Reader, put_bytes, put_u8, put_varint},
+    error::Error,
+    level::Level,
+    ring,
+    types::{Entry, Key, Position, Revision, Ttl, UserId, Value},
+};
+
+/// Most keys of a transaction; also the most requirements and the most reads. More are refused as invalid.
+pub const TRANSACTION_KEYS_MAX: usize = 128;
+/// Most bytes of a transaction's keys and values, those that it reads included. More are refused as invalid.
+pub const TRANSACTION_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// A transaction. If all requirements hold, its keys are read and then written, at one moment.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Transaction {
+    /// Keys with the revision at which each must be; 0 stands for an absent key.
+    pub requirements: Vec<(Key, Revision)>,
+    /// Keys to read. Reads see the state before the writes.
+    pub reads: Vec<Key>,
+    /// The writes; at most one for each key.
+    pub mutations: Vec<Mutation>,
+    /// Its place in a session, as for a write.
+    pub session: Option<SessionStamp>,
+}
+
+/// A write in a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mutation {
+    /// The key.
+    pub key: Key,
+    /// The new value with its time to live; `None` deletes the key.
+    pub put: Option<(Value, Lifetime)>,
+}
+
+/// The time for which a key lives after a put.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Lifetime {
+    /// It has no deadline.
+    #[default]
+    Forever,
+    /// It expires after this time.
+    For(Ttl),
+    /// It keeps its deadline, if it has one. This needs level 3.
+    Kept,
+}
+
+impl Lifetime {
+    /// The time to live that it names.
+    #[must_use]
+    pub fn ttl(self) -> Option<Ttl> {
+        if let Self::For(ttl) = self { Some(ttl) } else { None }
+    }
+}
+
+impl From<Option<Ttl>> for Lifetime {
+    fn from(ttl: Option<Ttl>) -> Self {
+        ttl.map_or(Self::Forever, Self::For)
+    }
+}
+
+/// The outcome of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Transacted {
+    /// All of it was done.
+    Committed {
+        /// The revision of each mutation; 0 for the delete of an absent key.
+        revisions: Vec<Revision>,
+        /// The result of each read; `None` if the session no longer remembers them.
+        reads: Option<Vec<Option<Entry>>>,
+    },
+    /// Nothing was done: a requirement did not hold.
+    Unmet {
+        /// The position of such a requirement: in one shard, of the first.
+        requirement: usize,
+        /// The revision of its key; 0 if it is absent.
+        current: Revision,
+    },
+    /// Nothing was done: a spread transaction met another one, or took too long. It may succeed under a new sequence.
+    Aborted,
+}
+
+impl Transaction {
+    /// All its keys; some may come more than once.
+    pub fn keys(&self) -> impl Iterator<Item = &Key> + Clone {
+        let required = self.requirements.iter().map(|(key, _)| key);
+        self.mutations.iter().map(|mutation| &mutation.key).chain(required).chain(&self.reads)
+    }
+
+    /// Whether its keys have several hash tags.
+    #[must_use]
+    pub fn is_spread(&self) -> bool {
+        let mut tags = self.keys().map(|key| ring::hash_tag(key.as_bytes()));
+        tags.next().is_some_and(|first| tags.any(|tag| tag != first))
+    }
+
+    /// Its requirements, reads and writes at some positions.
+    #[must_use]
+    pub fn part(&self, has: impl Fn(Position) -> bool) -> Self {
+        let has = |key: &Key| has(ring::position(key.as_bytes()));
+        Self {
+            requirements: self.requirements.iter().filter(|(key, _)| has(key)).cloned().collect(),
+            reads: self.reads.iter().filter(|key| has(key)).cloned().collect(),
+            mutations: self.mutations.iter().filter(|mutation| has(&mutation.key)).cloned().collect(),
+            session: None,
+        }
+    }
+
+    /// The position of its first key. The shard of that key takes the transaction, and has its session.
+    #[must_use]
+    pub fn position(&self) -> Position {
+        self.keys().next().map(|key| ring::position(key.as_bytes())).unwrap_or_default()
+    }
+
+    /// Bytes of its keys and of the values that it writes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let values = self.mutations.iter().filter_map(|mutation| mutation.put.as_ref());
+        self.keys().map(|key| key.as_bytes().len()).chain(values.map(|(value, _)| value.as_bytes().len())).sum()
+    }
+
+    /// Checks everything that does not depend on the state.
+    ///
+    /// # Errors
+    /// `Invalid` if it is empty or too large, or writes a key twice.
+    pub fn check(&self) -> Result<(), Error> {
+        if self.keys().next().is_none() {
+            return Err(Error::invalid("the transaction is empty; require, read or write a key"));
+        }
+        let longest = self.requirements.len().max(self.reads.len()).max(self.mutations.len());
+        let has_too_many = || self.keys().collect::<BTreeSet<_>>().len() > TRANSACTION_KEYS_MAX;
+        if longest > TRANSACTION_KEYS_MAX || (3 * longest > TRANSACTION_KEYS_MAX && has_too_many()) {
+            return Err(Error::invalid(format!(
+                "the transaction has more than {TRANSACTION_KEYS_MAX} keys, requirements or reads; divide it"
+            )));
+        }
+        if self.bytes() > TRANSACTION_BYTES_MAX {
+            return Err(Self::too_large());
+        }
+        let shown = |key: &Key| format!("\"{}\"", key.as_bytes()[..key.as_bytes().len().min(64)].escape_ascii());
+        let is_again = |(at, one): &(usize, &Mutation)| self.mutations[..*at].iter().any(|other| other.key == one.key);
+        match self.mutations.iter().enumerate().find(is_again) {
+            Some((_, twice)) => {
+                Err(Error::invalid(format!("the transaction writes the key {} twice", shown(&twice.key))))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// The error for a transaction above [`TRANSACTION_BYTES_MAX`].
+    #[must_use]
+    pub fn too_large() -> Error {
+        Error::invalid(
+            "the transaction has more than 2 MiB of keys and values, those that it reads included; divide it",
+        )
+    }
+
+    /// Whether it gives a key a time to live.
+    #[must_use]
+    pub fn has_ttl(&self) -> bool {
+        self.mutations.iter().any(|mutation| matches!(mutation.put, Some((_, Lifetime::For(_)))))
+    }
+
+    /// The level that it needs.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        let keeps = self.mutations.iter().any(|mutation| matches!(mutation.put, Some((_, Lifetime::Kept))));
+        if keeps { Level::GENERATIONS } else { Level::MEMBERS }
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        self.encode_steps(out);
+        put_u8(out, u8::from(self.session.is_some()));
+        if let Some(stamp) = self.session {
+            put_u8(out, u8::from(stamp.user != UserId::NOBODY));
+            encode_stamp(stamp, out);
+        }
+    }
+
+    /// Encodes all but its place in a session.
+    pub(super) fn encode_steps(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.requirements.len() as u64);
+        for (key, revision) in &self.requirements {
+            put_bytes(out, key.as_bytes());
+            put_varint(out, revision.0);
+        }
+        put_varint(out, self.reads.len() as u64);
+        self.reads.iter().for_each(|key| put_bytes(out, key.as_bytes()));
+        put_varint(out, self.mutations.len() as u64);
+        for Mutation { key, put } in &self.mutations {
+            put_bytes(out, key.as_bytes());
+            match put {
+                None => put_u8(out, 0),
+                Some((value, Lifetime::Kept)) => {
+                    put_u8(out, 2);
+                    put_bytes(out, value.as_bytes());
+                }
+                Some((value, lifetime)) => {
+                    put_u8(out, 1);
+                    put_bytes(out, value.as_bytes());
+                    put_varint(out, lifetime.ttl().map_or(0, Ttl::millis));
+                }
+            }
+        }
+    }
+
+    pub(super) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
+        let steps = Self::decode_steps(reader)?;
+        let session = match reader.bool()? {
+            true => Some(reader.bool().and_then(|has_user| decode_stamp(reader, has_user))?),
+            false => None,
+        };
+        Ok(Self { session, ..steps })
+    }
+
+    pub(super) fn decode_steps(reader: &mut Reader) -> Result<Self, CodecError> {
+        let requirements = decode_list(reader, |reader| Ok((decode_key(reader)?, Revision(reader.varint()?))))?;
+        let reads = decode_list(reader, decode_key)?;
+        let mutations = decode_list(reader, |reader| {
+            let key = decode_key(reader)?;
+            let put = match reader.u8()? {
+                0 => None,
+                1 => Some((decode_value(reader)?, decode_ttl(reader)?.into())),
+                2 => Some((decode_value(reader)?, Lifetime::Kept)),
+                _ => return Err(CodecError("a known mutation")),
+            };
+            Ok(Mutation { key, put })
+        })?;
+        Ok(Self { requirements, reads, mutations, session: None })
+    }
+}
+
+/// Reads a list of at most [`TRANSACTION_KEYS_MAX`] items.
+pub(super) fn decode_list<T>(
+    reader: &mut Reader,
+    item: fn(&mut Reader) -> Result<T, CodecError>,
+) -> Result<Vec<T>, CodecError> {
+    let count = reader.count(1)?;
+    if count > TRANSACTION_KEYS_MAX {
+        return Err(CodecError("at most 128 keys of a transaction"));
+    }
+    let mut items = Vec::with_capacity(count.min(reader.remaining() / 2));
+    for _ in 0..count {
+        items.push(item(reader)?);
+    }
+    Ok(items)
+}

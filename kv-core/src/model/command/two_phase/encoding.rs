@@ -1,0 +1,260 @@
+//! The encoding of steps, in log entries and between nodes, and that of their answers.
+
+use bytes::Bytes;
+
+use super::{Decide, Granted, LockId, NotDone, Owner, Prepare, Resolve, Ruling, Step, StepAnswer, StepFailure};
+use crate::model::{
+    codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_varint},
+    command::{
+        Transaction,
+        encoding::{decode_key, decode_stamp, decode_value, encode_stamp},
+        transaction::{TRANSACTION_BYTES_MAX, decode_list},
+    },
+    error::ErrorKind,
+    types::{Entry, NodeId, Position, Revision, Sequence, SessionId, UserId},
+};
+
+type Decoded<T> = Result<T, CodecError>;
+
+impl Step {
+    /// Appends its encoding.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Prepare(Prepare { owner, part, read_bytes_max, is_read_only }) => {
+                put_u8(out, if *is_read_only { 6 } else { 1 });
+                owner.encode(out);
+                part.encode_steps(out);
+                put_varint(out, *read_bytes_max as u64);
+            }
+            Self::Decide(Decide { stamp, transaction, bytes, granted }) => {
+                put_u8(out, 2);
+                put_u8(out, u8::from(stamp.user != UserId::NOBODY));
+                encode_stamp(*stamp, out);
+                transaction.encode_steps(out);
+                put_varint(out, *bytes as u64);
+                put_list(out, granted, put_granted);
+            }
+            Self::Resolve(Resolve { owner, floor, reason, locks }) => {
+                put_u8(out, 3);
+                owner.encode(out);
+                put_varint(out, floor.0);
+                put_not_done(out, *reason);
+                put_list(out, locks, put_lock);
+            }
+            Self::Finish(locks) => {
+                put_u8(out, 4);
+                put_list(out, locks, |out, (lock, commits)| {
+                    put_lock(out, lock);
+                    put_u8(out, u8::from(*commits));
+                });
+            }
+            Self::Strike(locks) => {
+                put_u8(out, 5);
+                put_list(out, locks, |out, (home, lock)| {
+                    put_u64(out, home.0);
+                    put_lock(out, lock);
+                });
+            }
+        }
+    }
+
+    /// Reads what [`Self::encode`] wrote. No list has more items than a transaction has keys.
+    ///
+    /// # Errors
+    /// If the bytes are no step.
+    pub fn decode(reader: &mut Reader) -> Decoded<Self> {
+        Ok(match reader.u8()? {
+            tag @ (1 | 6) => Self::Prepare(Prepare {
+                is_read_only: tag == 6,
+                owner: Owner::decode(reader)?,
+                part: Transaction::decode_steps(reader)?,
+                read_bytes_max: size(reader)?,
+            }),
+            2 => Self::Decide(Decide {
+                stamp: reader.bool().and_then(|has_user| decode_stamp(reader, has_user))?,
+                transaction: Transaction::decode_steps(reader)?,
+                bytes: size(reader)?,
+                granted: decode_list(reader, granted)?,
+            }),
+            3 => Self::Resolve(Resolve {
+                owner: Owner::decode(reader)?,
+                floor: Sequence(reader.varint()?),
+                reason: not_done(reader)?,
+                locks: decode_list(reader, lock)?,
+            }),
+            4 => Self::Finish(decode_list(reader, |reader| Ok((lock(reader)?, reader.bool()?)))?),
+            5 => Self::Strike(decode_list(reader, |reader| Ok((Position(reader.u64()?), lock(reader)?)))?),
+            _ => return Err(CodecError("a known step")),
+        })
+    }
+}
+
+impl Owner {
+    /// Appends its encoding.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        [self.home.0, self.user.0, self.digest].into_iter().for_each(|number| put_u64(out, number));
+        put_varint(out, self.session.0);
+        put_varint(out, self.sequence.0);
+    }
+
+    /// Reads what [`Self::encode`] wrote.
+    ///
+    /// # Errors
+    /// If the bytes are cut short.
+    pub fn decode(reader: &mut Reader) -> Decoded<Self> {
+        let (home, user, digest) = (Position(reader.u64()?), UserId(reader.u64()?), reader.u64()?);
+        Ok(Self { home, user, digest, session: SessionId(reader.varint()?), sequence: Sequence(reader.varint()?) })
+    }
+}
+
+/// Encodes the result of a step for the node that has sent it.
+#[must_use]
+pub fn encode_step_result(result: &Result<StepAnswer, StepFailure>) -> Bytes {
+    let mut bytes = Vec::with_capacity(32 + result.as_ref().map_or(0, StepAnswer::bytes_about));
+    let out = &mut bytes;
+    match result {
+        Err(StepFailure { kind, leader }) => {
+            put_u8(out, 0);
+            put_bytes(out, kind.name().as_bytes());
+            put_varint(out, leader.map_or(0, |leader| leader.0));
+        }
+        Ok(StepAnswer::Granted(granted)) => {
+            put_u8(out, 1);
+            put_list(out, granted, put_granted);
+        }
+        Ok(StepAnswer::NotGranted(reason)) => {
+            put_u8(out, 2);
+            put_not_done(out, *reason);
+        }
+        Ok(StepAnswer::Ruled(ruling, listed)) => {
+            put_u8(out, 3);
+            put_ruling(out, ruling);
+            put_list(out, listed, put_lock);
+        }
+        Ok(StepAnswer::Done) => put_u8(out, 4),
+        Ok(StepAnswer::GivesWay(key, micros)) => {
+            put_u8(out, 5);
+            put_bytes(out, key.as_bytes());
+            put_varint(out, *micros);
+        }
+    }
+    bytes.into()
+}
+
+/// Reads what [`encode_step_result`] wrote.
+///
+/// # Errors
+/// If the bytes are not exactly one result.
+pub fn decode_step_result(bytes: Bytes) -> Decoded<Result<StepAnswer, StepFailure>> {
+    let mut reader = Reader::new(bytes);
+    let result = match reader.u8()? {
+        0 => {
+            let name = reader.bytes()?;
+            let kind = ErrorKind::ALL.into_iter().find(|kind| kind.name().as_bytes() == name);
+            let leader = Some(NodeId(reader.varint()?)).filter(|leader| leader.0 > 0);
+            Err(StepFailure { kind: kind.ok_or(CodecError("a known kind of error"))?, leader })
+        }
+        1 => Ok(StepAnswer::Granted(decode_list(&mut reader, granted)?)),
+        2 => Ok(StepAnswer::NotGranted(not_done(&mut reader)?)),
+        3 => Ok(StepAnswer::Ruled(ruling(&mut reader)?, decode_list(&mut reader, lock)?)),
+        4 => Ok(StepAnswer::Done),
+        5 => Ok(StepAnswer::GivesWay(decode_key(&mut reader)?, reader.varint()?)),
+        _ => return Err(CodecError("a known answer to a step")),
+    };
+    reader.finish().map(|()| result)
+}
+
+fn put_list<T>(out: &mut Vec<u8>, items: &[T], put: impl Fn(&mut Vec<u8>, &T)) {
+    put_varint(out, items.len() as u64);
+    items.iter().for_each(|item| put(out, item));
+}
+
+/// A number of bytes, or a position in a transaction.
+fn size(reader: &mut Reader) -> Decoded<usize> {
+    let size = usize::try_from(reader.varint()?).ok().filter(|size| *size <= TRANSACTION_BYTES_MAX);
+    size.ok_or(CodecError("a size within that of a transaction"))
+}
+
+fn put_lock(out: &mut Vec<u8>, lock: &LockId) {
+    put_u64(out, lock.position.0);
+    put_varint(out, lock.revision.0);
+}
+
+fn lock(reader: &mut Reader) -> Decoded<LockId> {
+    Ok(LockId { position: Position(reader.u64()?), revision: Revision(reader.varint()?) })
+}
+
+/// An absent key has revision 0, and no value follows.
+fn put_entry(out: &mut Vec<u8>, entry: &Option<Entry>) {
+    put_varint(out, entry.as_ref().map_or(0, |entry| entry.revision.0));
+    entry.iter().for_each(|entry| put_bytes(out, entry.value.as_bytes()));
+}
+
+fn entry(reader: &mut Reader) -> Decoded<Option<Entry>> {
+    Ok(match Revision(reader.varint()?) {
+        Revision(0) => None,
+        revision => Some(Entry { revision, value: decode_value(reader)? }),
+    })
+}
+
+fn put_granted(out: &mut Vec<u8>, granted: &Granted) {
+    put_bytes(out, granted.key.as_bytes());
+    put_varint(out, granted.revision.0);
+    put_u8(out, u8::from(granted.is_written));
+    put_entry(out, &granted.entry);
+}
+
+fn granted(reader: &mut Reader) -> Decoded<Granted> {
+    let (key, revision) = (decode_key(reader)?, Revision(reader.varint()?));
+    Ok(Granted { key, revision, is_written: reader.bool()?, entry: entry(reader)? })
+}
+
+fn put_not_done(out: &mut Vec<u8>, reason: NotDone) {
+    match reason {
+        NotDone::Aborted => put_u8(out, 1),
+        NotDone::TooLarge => put_u8(out, 2),
+        NotDone::Unmet { requirement, current } => {
+            put_u8(out, 3);
+            put_varint(out, requirement as u64);
+            put_varint(out, current.0);
+        }
+    }
+}
+
+fn not_done(reader: &mut Reader) -> Decoded<NotDone> {
+    match reader.u8()? {
+        1 => Ok(NotDone::Aborted),
+        2 => Ok(NotDone::TooLarge),
+        3 => Ok(NotDone::Unmet { requirement: size(reader)?, current: Revision(reader.varint()?) }),
+        _ => Err(CodecError("a known reason")),
+    }
+}
+
+fn put_ruling(out: &mut Vec<u8>, ruling: &Ruling) {
+    match ruling {
+        Ruling::Committed { revisions, reads } => {
+            put_u8(out, 1);
+            put_list(out, revisions, |out, revision| put_varint(out, revision.0));
+            put_u8(out, u8::from(reads.is_some()));
+            reads.iter().for_each(|reads| put_list(out, reads, put_entry));
+        }
+        Ruling::NotDone(reason) => {
+            put_u8(out, 2);
+            put_not_done(out, *reason);
+        }
+        Ruling::Forgotten => put_u8(out, 3),
+    }
+}
+
+fn ruling(reader: &mut Reader) -> Decoded<Ruling> {
+    match reader.u8()? {
+        1 => {
+            let revisions = decode_list(reader, |reader| reader.varint().map(Revision))?;
+            let reads = if reader.bool()? { Some(decode_list(reader, entry)?) } else { None };
+            Ok(Ruling::Committed { revisions, reads })
+        }
+        2 => Ok(Ruling::NotDone(not_done(reader)?)),
+        3 => Ok(Ruling::Forgotten),
+        _ => Err(CodecError("a known ruling")),
+    }
+}

@@ -1,0 +1,376 @@
+//! The replicas of a shard: voters and learners, and the node of each.
+//!
+//! An entry of the shard's log changes them by a [`ConfigurationChange`]. [`Configuration::after`] is the only code that
+//! says what such an entry does. raft is given the same change, and must come to the same members.
+//!
+//! Invariant: what a change does follows from the configuration before it alone, so that all replicas have the same one
+//! at an index. A change that the configuration does not admit changes nothing, at any replica.
+//!
+//! Invariant: no replica comes back. A change names the *plan* that it belongs to, which the meta shard has numbered. A
+//! change of an earlier plan than the last one does nothing: a leader that has not heard of the newer plan would add
+//! replicas that have been removed for good.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::model::{
+    codec::{CodecError, Reader, put_u8, put_varint},
+    shard_map::ReplicaPlace,
+    types::{MapVersion, NodeId, ReplicaId},
+};
+
+/// The members of a shard's group (raft's ConfState), and the node of each replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Configuration {
+    /// Replicas that vote, ascending.
+    pub voters: Vec<ReplicaId>,
+    /// Replicas without a vote, ascending.
+    pub learners: Vec<ReplicaId>,
+    /// In a joint configuration, the voters of the old half, ascending.
+    pub voters_outgoing: Vec<ReplicaId>,
+    /// In a joint configuration, voters of the old half that become learners, ascending.
+    pub learners_next: Vec<ReplicaId>,
+    /// Whether the group leaves the joint configuration by itself.
+    pub auto_leave: bool,
+    /// The node of every replica named above.
+    pub nodes: BTreeMap<ReplicaId, NodeId>,
+    /// The plan of the last change; 0 if there was none since the founding.
+    pub plan: MapVersion,
+}
+
+/// One step from the present replicas of a shard to those that it is to have.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfigurationChange {
+    /// The plan that it belongs to: the version of the map that first had it.
+    pub plan: MapVersion,
+    /// The step.
+    pub step: ConfigurationStep,
+}
+
+/// A step of a [`ConfigurationChange`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ConfigurationStep {
+    /// Adds a replica without a vote.
+    Add(ReplicaPlace),
+    /// Enters a joint configuration, in which a majority of the old voters and one of the new voters decide.
+    Vote {
+        /// Learners that become voters, ascending.
+        promote: Vec<ReplicaId>,
+        /// Voters that become learners when the joint configuration is left, ascending.
+        demote: Vec<ReplicaId>,
+    },
+    /// Leaves the joint configuration: the new voters decide alone.
+    Leave,
+    /// Removes a learner.
+    Remove(ReplicaId),
+    /// Changes no replica. The last step of a plan that needs no other: from now on no earlier plan counts.
+    Note,
+}
+
+/// A change that the configuration before it does not admit. It changes nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NotAdmitted;
+
+/// Most replicas of a kind in a configuration. One with more does not decode.
+pub const REPLICAS_MAX: usize = 64;
+
+const FLAG_AUTO_LEAVE: u8 = 1;
+/// The plan follows. Only configurations that were changed have one, so that all others are encoded as ever.
+const FLAG_PLAN: u8 = 2;
+
+const STEP_ADD: u8 = 1;
+const STEP_VOTE: u8 = 2;
+const STEP_LEAVE: u8 = 3;
+const STEP_REMOVE: u8 = 4;
+const STEP_NOTE: u8 = 5;
+
+fn place((replica, node): (&ReplicaId, &NodeId)) -> ReplicaPlace {
+    ReplicaPlace { replica: *replica, node: *node }
+}
+
+impl ConfigurationChange {
+    /// Encodes the change.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut out = Vec::new();
+        let ids = |out: &mut Vec<u8>, replicas: &[ReplicaId]| {
+            put_varint(out, replicas.len() as u64);
+            replicas.iter().for_each(|replica| put_varint(out, replica.0));
+        };
+        put_varint(&mut out, self.plan.0);
+        match &self.step {
+            ConfigurationStep::Add(place) => {
+                put_u8(&mut out, STEP_ADD);
+                put_varint(&mut out, place.replica.0);
+                put_varint(&mut out, place.node.0);
+            }
+            ConfigurationStep::Vote { promote, demote } => {
+                put_u8(&mut out, STEP_VOTE);
+                ids(&mut out, promote);
+                ids(&mut out, demote);
+            }
+            ConfigurationStep::Leave => put_u8(&mut out, STEP_LEAVE),
+            ConfigurationStep::Note => put_u8(&mut out, STEP_NOTE),
+            ConfigurationStep::Remove(replica) => {
+                put_u8(&mut out, STEP_REMOVE);
+                put_varint(&mut out, replica.0);
+            }
+        }
+        out.into()
+    }
+
+    /// Reads what [`ConfigurationChange::encode`] wrote.
+    ///
+    /// # Errors
+    /// If the bytes are not exactly one change.
+    pub fn decode(bytes: Bytes) -> Result<Self, CodecError> {
+        let mut reader = Reader::new(bytes);
+        let plan = MapVersion(reader.varint()?);
+        let ids = |reader: &mut Reader| {
+            let count = reader.count(1)?;
+            if count > REPLICAS_MAX {
+                return Err(CodecError("a change of at most 64 replicas a kind"));
+            }
+            (0..count).map(|_| reader.varint().map(ReplicaId)).collect::<Result<Vec<_>, _>>()
+        };
+        let step = match reader.u8()? {
+            STEP_ADD => {
+                let replica = ReplicaId(reader.varint()?);
+                ConfigurationStep::Add(ReplicaPlace { replica, node: NodeId(reader.varint()?) })
+            }
+            STEP_VOTE => ConfigurationStep::Vote { promote: ids(&mut reader)?, demote: ids(&mut reader)? },
+            STEP_LEAVE => ConfigurationStep::Leave,
+            STEP_NOTE => ConfigurationStep::Note,
+            STEP_REMOVE => ConfigurationStep::Remove(ReplicaId(reader.varint()?)),
+            _ => return Err(CodecError("a known change of a configuration")),
+        };
+        reader.finish()?;
+        Ok(Self { plan, step })
+    }
+}
+
+impl Configuration {
+    /// Whether `is_such` holds for a majority of the voters; in a joint configuration, for a majority of each half.
+    #[must_use]
+    pub fn is_majority(&self, is_such: impl Fn(ReplicaId) -> bool) -> bool {
+        let holds = |half: &[ReplicaId]| half.iter().filter(|replica| is_such(**replica)).count() > half.len() / 2;
+        holds(&self.voters) && (self.voters_outgoing.is_empty() || holds(&self.voters_outgoing))
+    }
+
+    /// All replicas that vote: in a joint configuration, those of both halves.
+    pub fn all_voters(&self) -> impl Iterator<Item = ReplicaId> + Clone + '_ {
+        let outgoing = self.voters_outgoing.iter().filter(|voter| !self.voters.contains(voter));
+        self.voters.iter().chain(outgoing).copied()
+    }
+
+    /// Whether it has two halves of voters.
+    #[must_use]
+    pub fn is_joint(&self) -> bool {
+        !self.voters_outgoing.is_empty()
+    }
+
+    /// The places of all voters, by replica. In a joint configuration they are those of the new half.
+    pub fn voter_places(&self) -> impl Iterator<Item = ReplicaPlace> + '_ {
+        self.nodes.iter().filter(|(replica, _)| self.voters.contains(replica)).map(place)
+    }
+
+    /// The places of all replicas.
+    pub fn places(&self) -> impl Iterator<Item = ReplicaPlace> + '_ {
+        self.nodes.iter().map(place)
+    }
+
+    /// The configuration after a change.
+    ///
+    /// # Errors
+    /// If this configuration does not admit the change.
+    pub fn after(&self, change: &ConfigurationChange) -> Result<Self, NotAdmitted> {
+        if change.plan < self.plan && !mutant!("B38") {
+            return Err(NotAdmitted);
+        }
+        let mut next = Self { plan: change.plan, ..self.clone() };
+        match &change.step {
+            ConfigurationStep::Leave if self.is_joint() => {
+                next.learners.append(&mut next.learners_next);
+                next.learners.sort_unstable();
+                next.voters_outgoing.clear();
+            }
+            ConfigurationStep::Leave => return Err(NotAdmitted),
+            _ if self.is_joint() => return Err(NotAdmitted),
+            ConfigurationStep::Note => {}
+            ConfigurationStep::Add(place) => {
+                let is_known = self.nodes.contains_key(&place.replica);
+                if is_known || place.replica == ReplicaId(0) || self.learners.len() >= REPLICAS_MAX {
+                    return Err(NotAdmitted);
+                }
+                next.learners.push(place.replica);
+                next.learners.sort_unstable();
+                next.nodes.insert(place.replica, place.node);
+            }
+            ConfigurationStep::Vote { promote, demote } => {
+                let rise = |group: &[ReplicaId]| group.is_sorted_by(|one, next| one < next);
+                let is_of = |group: &[ReplicaId], all: &[ReplicaId]| group.iter().all(|replica| all.contains(replica));
+                if !(rise(promote) && rise(demote) && is_of(promote, &self.learners) && is_of(demote, &self.voters)) {
+                    return Err(NotAdmitted);
+                }
+                next.voters_outgoing.clone_from(&self.voters);
+                next.voters.retain(|replica| !demote.contains(replica));
+                next.voters.extend(promote);
+                next.voters.sort_unstable();
+                next.learners.retain(|replica| !promote.contains(replica));
+                next.learners_next.clone_from(demote);
+                let is_change = !promote.is_empty() || !demote.is_empty();
+                if !is_change || next.voters.is_empty() || next.voters.len() > REPLICAS_MAX {
+                    return Err(NotAdmitted);
+                }
+            }
+            ConfigurationStep::Remove(replica) => {
+                if !self.learners.contains(replica) {
+                    return Err(NotAdmitted);
+                }
+                next.learners.retain(|learner| learner != replica);
+                next.nodes.remove(replica);
+            }
+        }
+        Ok(next)
+    }
+
+    /// An estimate of its bytes on disk, never too low.
+    #[must_use]
+    pub fn bytes_about(&self) -> usize {
+        26 + 10 * (self.voters.len() + self.learners.len() + self.voters_outgoing.len() + self.learners_next.len())
+            + 20 * self.nodes.len()
+    }
+
+    /// Appends its encoding.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        for group in [&self.voters, &self.learners, &self.voters_outgoing, &self.learners_next] {
+            put_varint(out, group.len() as u64);
+            for replica in group {
+                put_varint(out, replica.0);
+            }
+        }
+        let has_plan = self.plan > MapVersion(0);
+        put_u8(out, (u8::from(self.auto_leave) * FLAG_AUTO_LEAVE) | (u8::from(has_plan) * FLAG_PLAN));
+        put_varint(out, self.nodes.len() as u64);
+        for (replica, node) in &self.nodes {
+            put_varint(out, replica.0);
+            put_varint(out, node.0);
+        }
+        if has_plan {
+            put_varint(out, self.plan.0);
+        }
+    }
+
+    /// Reads what [`Configuration::encode`] wrote.
+    ///
+    /// # Errors
+    /// If the bytes are damaged, or no group can have this configuration. raft would panic on one of those.
+    pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
+        let mut group = || {
+            let count = reader.count(1)?;
+            if count > REPLICAS_MAX {
+                return Err(CodecError("a configuration of at most 64 replicas a kind"));
+            }
+            (0..count).map(|_| reader.varint().map(ReplicaId)).collect::<Result<Vec<_>, _>>()
+        };
+        let (voters, learners, voters_outgoing, learners_next) = (group()?, group()?, group()?, group()?);
+        let flags = reader.u8()?;
+        if flags > FLAG_AUTO_LEAVE | FLAG_PLAN {
+            return Err(CodecError("the flags of a configuration"));
+        }
+        let auto_leave = flags & FLAG_AUTO_LEAVE != 0;
+        let count = reader.count(2)?;
+        if count > 4 * REPLICAS_MAX {
+            return Err(CodecError("nodes of the configuration's replicas only"));
+        }
+        let mut nodes = BTreeMap::new();
+        for _ in 0..count {
+            let replica = ReplicaId(reader.varint()?);
+            if nodes.last_key_value().is_some_and(|(last, _)| *last >= replica) {
+                return Err(CodecError("nodes of replicas that rise"));
+            }
+            nodes.insert(replica, NodeId(reader.varint()?));
+        }
+        let plan = if flags & FLAG_PLAN != 0 { MapVersion(reader.varint()?) } else { MapVersion(0) };
+        if flags & FLAG_PLAN != 0 && plan == MapVersion(0) {
+            return Err(CodecError("a plan from 1 on"));
+        }
+        let configuration = Self { voters, learners, voters_outgoing, learners_next, auto_leave, nodes, plan };
+        configuration.check()?;
+        Ok(configuration)
+    }
+
+    /// Checks that a group can have this configuration (raft-rs, `conf_state`, and the joint configurations of the Raft
+    /// thesis, 4.3).
+    ///
+    /// # Errors
+    /// If none can. raft would panic on some of those.
+    pub fn check(&self) -> Result<(), CodecError> {
+        let Self { voters, learners, voters_outgoing, learners_next, auto_leave, nodes, plan: _ } = self;
+        let groups = [voters, learners, voters_outgoing, learners_next];
+        if !groups.iter().all(|group| group.is_sorted_by(|one, next| one < next) && !group.contains(&ReplicaId(0))) {
+            return Err(CodecError("replicas that rise from 1"));
+        }
+        if !groups.into_iter().flatten().all(|replica| nodes.contains_key(replica)) {
+            return Err(CodecError("a node for each replica"));
+        }
+        let apart = |one: &[ReplicaId], other: &[ReplicaId]| !one.iter().any(|replica| other.contains(replica));
+        if !apart(voters, learners) || !apart(voters, learners_next) || !apart(learners, learners_next) {
+            return Err(CodecError("replicas that vote or follow, not both"));
+        }
+        if !apart(learners, voters_outgoing) || !learners_next.iter().all(|next| voters_outgoing.contains(next)) {
+            return Err(CodecError("learners to come that vote until then"));
+        }
+        if voters.is_empty() && !nodes.is_empty() || voters_outgoing.is_empty() && *auto_leave {
+            return Err(CodecError("a configuration with voters, joint if it is to be left"));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decoded(configuration: &Configuration) -> Result<Configuration, CodecError> {
+        let mut bytes = Vec::new();
+        configuration.encode(&mut bytes);
+        Configuration::decode(&mut Reader::new(bytes.into()))
+    }
+
+    fn ids(ids: &[u64]) -> Vec<ReplicaId> {
+        ids.iter().copied().map(ReplicaId).collect()
+    }
+
+    #[test]
+    fn only_valid_configurations_decode() {
+        let nodes = (1..=5).map(|id| (ReplicaId(id), NodeId(id))).collect();
+        let plain = Configuration { voters: ids(&[1, 2, 3]), learners: ids(&[5]), nodes, ..Configuration::default() };
+        let joint = Configuration {
+            voters_outgoing: ids(&[1, 2, 4]),
+            learners_next: ids(&[4]),
+            auto_leave: true,
+            ..plain.clone()
+        };
+        for good in [&Configuration::default(), &plain, &joint] {
+            assert_eq!(decoded(good).as_ref(), Ok(good));
+        }
+        let many: Vec<u64> = (1..=REPLICAS_MAX as u64 + 1).collect();
+        for bad in [
+            Configuration { voters: ids(&[2, 1]), ..plain.clone() },
+            Configuration { voters: ids(&[1, 1, 2]), ..plain.clone() },
+            Configuration { voters: ids(&[0, 1]), ..plain.clone() },
+            Configuration { voters: ids(&[1, 5]), ..plain.clone() },
+            Configuration { voters: ids(&[1, 6]), ..plain.clone() },
+            Configuration { voters: ids(&[]), ..plain.clone() },
+            Configuration { voters: ids(&many), ..plain.clone() },
+            Configuration { learners_next: ids(&[4]), ..plain.clone() },
+            Configuration { auto_leave: true, ..plain.clone() },
+            Configuration { voters_outgoing: ids(&[1, 5]), ..joint.clone() },
+            Configuration { voters: ids(&[1, 4]), ..joint },
+        ] {
+            assert!(decoded(&bad).is_err(), "{bad:?}");
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Counters: values that are the shortest decimal text of an `i64`.
+
+use crate::model::{error::Error, types::Value};
+
+/// The reason for which an increment changes nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotCounted {
+    /// The value is no such text.
+    NoNumber,
+    /// The sum is no `i64`.
+    Overflow,
+}
+
+/// Adds to the number in a value. An absent key counts as 0.
+///
+/// # Errors
+/// If the value is no number, or the sum overflows.
+pub fn add(value: Option<&[u8]>, by: i64) -> Result<i64, NotCounted> {
+    let parse = |bytes: &[u8]| {
+        let text = std::str::from_utf8(bytes.get(..21).unwrap_or(bytes)).ok()?;
+        text.parse::<i64>().ok().filter(|number| number.to_string().as_bytes() == bytes)
+    };
+    value.map_or(Some(0), parse).ok_or(NotCounted::NoNumber)?.checked_add(by).ok_or(NotCounted::Overflow)
+}
+
+/// The value that holds a number.
+#[must_use]
+pub fn value_of(number: i64) -> Value {
+    Value::new(number.to_string()).expect("a number has at most 20 characters")
+}
+
+impl From<NotCounted> for Error {
+    fn from(reason: NotCounted) -> Self {
+        Self::invalid(match reason {
+            NotCounted::NoNumber => {
+                "the key's value is no counter; a counter is a decimal 64-bit integer without a plus, leading zeros or spaces"
+            }
+            NotCounted::Overflow => "the sum does not fit into a signed 64-bit integer; the counter is unchanged",
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_shortest_text_is_a_number() {
+        assert_eq!(add(None, -3), Ok(-3));
+        assert_eq!(add(Some(b"-9223372036854775808"), 1), Ok(i64::MIN + 1));
+        assert_eq!(add(Some(b"9223372036854775807"), 1), Err(NotCounted::Overflow));
+        for text in ["", "+1", "01", "-0", " 1", "1\n", "1.0", "9223372036854775808", "000000000000000000000001"] {
+            assert_eq!(add(Some(text.as_bytes()), 0), Err(NotCounted::NoNumber), "{text:?}");
+        }
+    }
+}

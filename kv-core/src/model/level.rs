@@ -1,0 +1,69 @@
+//! Levels, by which builds of different ages work in one cluster.
+//!
+//! A build has a level, which says which entries, records, files and messages it understands. A cluster has a level too.
+//! It is raised by an entry of the meta shard, once every member runs a build of the new level. Until then each node can
+//! be upgraded, and can go back to the older build.
+//!
+//! | level | needed for |
+//! |---|---|
+//! | 1 | all that release 0.1.0 writes |
+//! | 2 | entries that change the members of a group, or the cluster; batches of commands and state headers of format 2; blocks of the log of version 2; nodes that joined after the founding; users, and sessions that belong to them |
+//! | 3 | batches of commands of format 3; generations in state headers; blocks of the log of version 3; writes that keep or remove a deadline, and their locks; read-only `Prepare`s and their refusal; reports of a shard's time |
+//!
+//! Invariant: nothing that needs a level is written or sent before the cluster has it. A build of a lower level is
+//! refused from then on: it could not read the entries that it would get.
+//!
+//! Invariant: a shard's state has a level of its own, which only an entry of that shard raises. All that the state does,
+//! and how it is encoded, follows from this level. If it followed from the cluster's level, replicas that hear of the
+//! raise at different times would differ.
+//!
+//! Invariant: from the first record on that needs a level, every block of a node's log has the version of that level. An
+//! older build that is started on such a directory ends, and changes nothing.
+//!
+//! A cluster or a shard may skip a level: it rises to the lowest level of the members' builds.
+
+use std::fmt;
+
+use crate::model::codec::{CodecError, Reader};
+
+/// A level.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Level(pub u32);
+
+impl Level {
+    /// The level of release 0.1.0, which knows of no levels. One that is not stated anywhere is this.
+    pub const FIRST: Self = Self(1);
+    /// The level from which on members can change.
+    pub const MEMBERS: Self = Self(2);
+    /// The level from which on a shard's state has generations.
+    pub const GENERATIONS: Self = Self(3);
+    /// The level of this build.
+    pub const NEWEST: Self = Self::GENERATIONS;
+
+    /// Reads a level that was written as a varint.
+    ///
+    /// # Errors
+    /// If it is none.
+    pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
+        let level = u32::try_from(reader.varint()?).map_err(|_| CodecError("a level"))?;
+        if level < Self::FIRST.0 { Err(CodecError("a level from 1 on")) } else { Ok(Self(level)) }
+    }
+}
+
+impl Default for Level {
+    fn default() -> Self {
+        Self::FIRST
+    }
+}
+
+impl fmt::Display for Level {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl fmt::Debug for Level {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Level({})", self.0)
+    }
+}

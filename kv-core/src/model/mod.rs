@@ -1,0 +1,18 @@
+//! The values that all other layers speak in: ids, errors, the ring, the shard map, commands and users.
+//!
+//! They know how to encode and check themselves, and nothing of disks, peers or time.
+
+pub mod codec;
+pub mod command;
+pub mod configuration;
+pub mod counter;
+pub mod error;
+pub mod leap;
+pub mod level;
+pub mod range;
+pub mod ring;
+#[cfg(feature = "node")]
+pub(crate) mod sequences;
+pub mod shard_map;
+pub mod types;
+pub mod users;

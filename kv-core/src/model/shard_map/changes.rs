@@ -1,0 +1,163 @@
+//! A map told as its difference from an older one, so that a change costs bytes in proportion to its size.
+//!
+//! A node notes for each row and each description the version at which it saw it change. So it can tell the changes since
+//! any version from its first map on, even one that it skipped.
+//!
+//! Invariant: changes give the sender's map, or nothing. A row never returns to an earlier value, since its epoch grows. A
+//! description can, so a hash of all descriptions goes with the changes.
+
+use std::collections::BTreeMap;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::model::{
+    leap::LEAP_MIN,
+    level::Level,
+    shard_map::{NodeDescription, ShardMap, Standing},
+    types::{MapVersion, NodeId, ShardId},
+};
+
+/// The difference between a map and older ones.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MapChanges {
+    /// The oldest version to which the changes apply.
+    pub since: MapVersion,
+    /// The new map, without the nodes and rows that have stayed the same.
+    pub changed: ShardMap,
+    /// The hash of all nodes of the new map.
+    pub nodes_hash: u64,
+}
+
+impl MapChanges {
+    /// The new map; `None` if the changes don't apply to this one. Then the whole map is needed.
+    pub(super) fn applied_to(&self, map: ShardMap) -> Option<ShardMap> {
+        if map.version < self.since {
+            return None;
+        }
+        let ShardMap { version, nodes, shards, members } = self.changed.clone();
+        let mut nodes = merged(map.nodes, nodes, |node| node.node.0);
+        nodes.retain(|node| members.standing(node.node) != Standing::Removed);
+        let shards = merged(map.shards, shards, |row| row.shard.0);
+        (hash(&nodes) == self.nodes_hash).then_some(ShardMap { version, nodes, shards, members })
+    }
+}
+
+/// The items of both lists, ascending by id. A new item replaces an old one with its id.
+fn merged<T>(old: Vec<T>, mut new: Vec<T>, id: impl Fn(&T) -> u64) -> Vec<T> {
+    new.extend(old);
+    new.sort_by_key(&id);
+    new.dedup_by_key(|item| id(item));
+    new
+}
+
+fn hash(nodes: &[NodeDescription]) -> u64 {
+    let mut bytes = Vec::new();
+    nodes.iter().for_each(|node| node.encode(&mut bytes));
+    xxh3_64(&bytes)
+}
+
+/// The versions at which the parts of a map have changed last.
+#[derive(Clone, Debug)]
+pub(super) struct MapHistory {
+    /// Changes up to this version are not known.
+    first: MapVersion,
+    rows: BTreeMap<ShardId, MapVersion>,
+    nodes: BTreeMap<NodeId, MapVersion>,
+}
+
+impl MapHistory {
+    pub(super) fn new(first: MapVersion) -> Self {
+        Self { first, rows: BTreeMap::new(), nodes: BTreeMap::new() }
+    }
+
+    /// The history with one more map.
+    pub(super) fn after(&self, old: &ShardMap, new: &ShardMap) -> Self {
+        // The versions that a recovery leaps over are those of the lost cluster, whose maps may have other rows.
+        if new.version.0.abs_diff(old.version.0) >= LEAP_MIN {
+            return Self::new(new.version);
+        }
+        let mut history = self.clone();
+        let rows = new.shards.iter().filter(|row| old.row(row.shard) != Some(row));
+        history.rows.extend(rows.map(|row| (row.shard, new.version)));
+        history.nodes.retain(|node, _| new.node(*node).is_some());
+        let nodes = new.nodes.iter().filter(|node| old.node(node.node) != Some(node));
+        history.nodes.extend(nodes.map(|node| (node.node, new.version)));
+        history
+    }
+
+    /// The changes of the newest map since a version, if they are known. Version 0 also stands for no map at all.
+    pub(super) fn changes(&self, map: &ShardMap, since: MapVersion) -> Option<MapChanges> {
+        if since < self.first || since == MapVersion(0) || map.members.level < Level::MEMBERS {
+            return None;
+        }
+        let nodes = self.nodes.iter().filter(|(_, at)| **at > since).filter_map(|(node, _)| map.node(*node));
+        let rows = self.rows.iter().filter(|(_, at)| **at > since).filter_map(|(shard, _)| map.row(*shard));
+        let (nodes, shards) = (nodes.cloned().collect(), rows.cloned().collect());
+        let changed = ShardMap { version: map.version, nodes, shards, members: map.members.clone() };
+        Some(MapChanges { since, changed, nodes_hash: hash(&map.nodes) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{membership::founding::tests::record, model::shard_map::CheckedMap};
+
+    /// Maps of the versions 1 to 6. In each one more row has changed.
+    fn maps() -> Vec<ShardMap> {
+        let mut map = record(4, 8, 3).layout();
+        map.members.level = Level::MEMBERS;
+        let next = |version: usize| {
+            map.version = MapVersion(version as u64);
+            map.shards[version].epoch = map.shards[version].epoch.next();
+            map.clone()
+        };
+        (1..=6).map(next).collect()
+    }
+
+    fn seen(maps: &[&ShardMap]) -> CheckedMap {
+        let mut checked = CheckedMap::new(maps[0].clone()).unwrap();
+        maps[1..].iter().for_each(|map| assert_eq!(checked.take_map(map), Ok(true)));
+        checked
+    }
+
+    #[test]
+    fn changes_give_the_map_from_versions_that_the_sender_skipped() {
+        let maps = maps();
+        let sender = seen(&[&maps[1], &maps[4], &maps[5]]);
+        for map in &maps[1..] {
+            let changes = sender.changes_since(map.version).unwrap();
+            assert_eq!(seen(&[map]).with_changes(&changes).as_ref(), Some(&maps[5]));
+        }
+        let last = sender.changes_since(maps[4].version).unwrap();
+        assert_eq!((last.changed.nodes.len(), last.changed.shards.len()), (0, 1));
+        assert_eq!(seen(&[&maps[3]]).with_changes(&last), None, "a change in between is missing");
+        assert_eq!(sender.changes_since(maps[0].version), None, "older than the sender's first map");
+    }
+
+    #[test]
+    fn an_address_that_changed_forth_and_back_is_noticed() {
+        let mut maps = maps();
+        maps[1].nodes[0].client_address = "elsewhere:1".to_owned();
+        let changes = seen(&[&maps[0], &maps[2]]).changes_since(maps[1].version).unwrap();
+        assert_eq!(seen(&[&maps[1]]).with_changes(&changes), None);
+    }
+
+    #[test]
+    fn a_row_from_a_refusal_is_no_part_of_the_map_that_changes() {
+        let maps = maps();
+        let mut receiver = seen(&[&maps[0]]);
+        let mut halved = maps[5].shards[6].clone();
+        halved.arc.as_mut().unwrap().last.0 -= 1_000;
+        assert_eq!(receiver.take_row(&halved), Ok(true));
+        let changes = seen(&[&maps[0], &maps[1]]).changes_since(maps[0].version).unwrap();
+        assert_eq!(receiver.with_changes(&changes).as_ref(), Some(&maps[1]));
+    }
+
+    #[test]
+    fn no_changes_lead_over_a_recovery() {
+        let mut maps = maps();
+        maps[1].version.0 += LEAP_MIN;
+        assert_eq!(seen(&[&maps[0], &maps[1]]).changes_since(maps[3].version), None);
+    }
+}

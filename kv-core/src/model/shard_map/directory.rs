@@ -1,0 +1,74 @@
+//! Finds a number among ascending ones in constant time, if they are spread evenly.
+//!
+//! The high bits of a number select a bucket, and a binary search goes on within it. Arcs and ids are spread evenly, so a
+//! bucket has one or two numbers. At worst all share a bucket.
+
+/// Ascending numbers.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Directory {
+    numbers: Vec<u64>,
+    /// For each bucket: how many numbers are in the buckets before it.
+    starts: Vec<u32>,
+    shift: u32,
+}
+
+impl Directory {
+    pub(super) fn new(numbers: Vec<u64>) -> Self {
+        let highest = numbers.last().copied().unwrap_or(0);
+        let bucket_bits = numbers.len().max(1).ilog2() + 1;
+        let shift = (u64::BITS - highest.leading_zeros()).saturating_sub(bucket_bits);
+        let mut starts = vec![0; (highest >> shift) as usize + 2];
+        for number in &numbers {
+            starts[(number >> shift) as usize + 1] += 1;
+        }
+        for bucket in 1..starts.len() {
+            starts[bucket] += starts[bucket - 1];
+        }
+        Self { numbers, starts, shift }
+    }
+
+    /// The index of the greatest number that is not above this one.
+    pub(super) fn at_most(&self, number: u64) -> Option<usize> {
+        let number = number.min(*self.numbers.last()?);
+        let bucket = (number >> self.shift) as usize;
+        let (from, to) = (self.starts[bucket] as usize, self.starts[bucket + 1] as usize);
+        (from + self.numbers[from..to].partition_point(|known| *known <= number)).checked_sub(1)
+    }
+
+    /// The index of this number.
+    pub(super) fn find(&self, number: u64) -> Option<usize> {
+        self.at_most(number).filter(|index| self.numbers[*index] == number)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn it_finds_the_same_as_a_linear_search(drawn: Vec<u64>, shift in 0_u32..64) {
+            let mut numbers: Vec<u64> = drawn.iter().map(|number| number >> shift).collect();
+            numbers.sort_unstable();
+            numbers.dedup();
+            let directory = Directory::new(numbers.clone());
+            let near = numbers.iter().flat_map(|number| [number.wrapping_sub(1), *number, number.wrapping_add(1)]);
+            for number in near.chain([0, u64::MAX]) {
+                prop_assert_eq!(directory.at_most(number), numbers.iter().rposition(|known| *known <= number));
+                prop_assert_eq!(directory.find(number), numbers.iter().position(|known| *known == number));
+            }
+        }
+    }
+
+    #[test]
+    fn buckets_stay_small_with_any_number_of_shards() {
+        for count in [1, 12, 4_096, 100_000] {
+            let arcs = crate::model::ring::arcs(count).iter().map(|arc| arc.first.0).collect();
+            for directory in [Directory::new(arcs), Directory::new((0..=u64::from(count)).collect())] {
+                assert!(directory.starts.windows(2).all(|pair| pair[1] - pair[0] <= 2), "{count} shards");
+            }
+        }
+    }
+}

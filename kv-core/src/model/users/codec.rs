@@ -1,0 +1,267 @@
+//! The encodings of users, acts and commands, in entries, records, messages and the file of users.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{
+    ACT_BYTES_MAX, Act, FORMER_MAX, LedgerCommand, Limits, NAME_BYTES_MAX, PREFIXES_MAX, Proof, Rights, TokenHash,
+    USERS_MAX, User, UserChange, Users,
+};
+use crate::model::{
+    codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_varint},
+    types::{NodeId, UserId},
+};
+
+type Decoded<T> = Result<T, CodecError>;
+
+const FORMAT: u8 = 1;
+
+impl Users {
+    /// The encoding of the table.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = vec![FORMAT, u8::from(self.is_on)];
+        put_varint(&mut out, self.version);
+        put_varint(&mut out, self.by_name.len() as u64);
+        self.iter().for_each(|user| put_user(&mut out, user));
+        out
+    }
+
+    /// Reads what [`Users::encode`] wrote.
+    ///
+    /// # Errors
+    /// If the bytes are not exactly one table.
+    pub fn decode(bytes: Bytes) -> Decoded<Self> {
+        let mut reader = Reader::new(bytes);
+        if reader.u8()? != FORMAT {
+            return Err(CodecError("a table of users of format 1"));
+        }
+        let (is_on, version, users) = (reader.bool()?, reader.varint()?, list(&mut reader, USERS_MAX, user)?);
+        reader.finish()?;
+        if !users.is_sorted_by(|one, next| one.name < next.name) {
+            return Err(CodecError("users in the order of their names"));
+        }
+        Ok(Self::new(version, is_on, users.into_iter().map(|user| (user.name.clone(), Arc::new(user))).collect()))
+    }
+}
+
+impl Act {
+    /// The encoding of the act.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        put_varint(&mut out, self.seconds);
+        put_varint(&mut out, self.node.0);
+        [&self.user, &self.from, &self.what].into_iter().for_each(|text| put_bytes(&mut out, text.as_bytes()));
+        out
+    }
+
+    /// Reads what [`Act::encode`] wrote.
+    ///
+    /// # Errors
+    /// If the bytes are damaged.
+    pub fn decode(reader: &mut Reader) -> Decoded<Self> {
+        Ok(Self {
+            seconds: reader.varint()?,
+            node: NodeId(reader.varint()?),
+            user: name(reader)?,
+            from: text(reader, ACT_BYTES_MAX)?,
+            what: text(reader, ACT_BYTES_MAX)?,
+        })
+    }
+}
+
+impl LedgerCommand {
+    /// The encoding of the command.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        match self {
+            Self::Read(proof, seconds) => {
+                put_u8(&mut out, 1);
+                put_proof(&mut out, proof);
+                put_varint(&mut out, *seconds);
+            }
+            Self::Record(proof, act, change) => {
+                put_u8(&mut out, 2);
+                put_proof(&mut out, proof);
+                out.extend(act.encode());
+                put_option(&mut out, change.as_ref(), put_change);
+            }
+            Self::Restore(users) => {
+                put_u8(&mut out, 3);
+                put_bytes(&mut out, &users.encode());
+            }
+            Self::Event(act) => {
+                put_u8(&mut out, 4);
+                out.extend(act.encode());
+            }
+        }
+        out
+    }
+
+    /// Reads what [`LedgerCommand::encode`] wrote.
+    ///
+    /// # Errors
+    /// If the bytes are damaged.
+    pub fn decode(reader: &mut Reader) -> Decoded<Self> {
+        Ok(match reader.u8()? {
+            1 => Self::Read(proof(reader)?, reader.varint()?),
+            2 => Self::Record(proof(reader)?, Act::decode(reader)?, option(reader, change)?),
+            3 => Self::Restore(Arc::new(Users::decode(reader.bytes()?)?)),
+            4 => Self::Event(Act::decode(reader)?),
+            _ => return Err(CodecError("a known command for the ledger")),
+        })
+    }
+}
+
+fn put_change(out: &mut Vec<u8>, change: &UserChange) {
+    match change {
+        UserChange::Add(user) | UserChange::Rescue(user) => {
+            put_u8(out, if matches!(change, UserChange::Add(_)) { 1 } else { 2 });
+            put_user(out, user);
+        }
+        UserChange::Enable(user, kept) => {
+            put_u8(out, 3);
+            put_user(out, user);
+            put_list(out, kept);
+        }
+        UserChange::Revoke(name) => put_named(out, 4, name),
+        UserChange::Rights(name, rights) => {
+            put_named(out, 5, name);
+            put_rights(out, rights);
+        }
+        UserChange::Limit(name, limits) => {
+            put_named(out, 6, name);
+            limits.iter().for_each(|limit| put_option(out, *limit, put_u32));
+        }
+        UserChange::Rotate(name, token, overlap) => {
+            put_named(out, 7, name);
+            out.extend(token.0);
+            put_varint(out, *overlap);
+        }
+    }
+}
+
+fn change(reader: &mut Reader) -> Decoded<UserChange> {
+    let limit = |reader: &mut Reader| option(reader, Reader::u32);
+    Ok(match reader.u8()? {
+        1 => UserChange::Add(user(reader)?),
+        2 => UserChange::Rescue(user(reader)?),
+        3 => UserChange::Enable(user(reader)?, list(reader, USERS_MAX, name)?),
+        4 => UserChange::Revoke(name(reader)?),
+        5 => UserChange::Rights(name(reader)?, rights(reader)?),
+        6 => UserChange::Limit(name(reader)?, [limit(reader)?, limit(reader)?, limit(reader)?]),
+        7 => UserChange::Rotate(name(reader)?, token(reader)?, reader.varint()?),
+        _ => return Err(CodecError("a known change of users")),
+    })
+}
+
+fn put_proof(out: &mut Vec<u8>, proof: &Proof) {
+    match proof {
+        Proof::None => put_u8(out, 0),
+        Proof::Token(token) => {
+            put_u8(out, 1);
+            out.extend(token.0);
+        }
+        Proof::Certificate(name) => put_named(out, 2, name),
+        Proof::Forwarded(id) => {
+            put_u8(out, 3);
+            put_u64(out, id.0);
+        }
+    }
+}
+
+fn proof(reader: &mut Reader) -> Decoded<Proof> {
+    Ok(match reader.u8()? {
+        0 => Proof::None,
+        1 => Proof::Token(token(reader)?),
+        2 => Proof::Certificate(name(reader)?),
+        3 => Proof::Forwarded(UserId(reader.u64()?)),
+        _ => return Err(CodecError("a known proof")),
+    })
+}
+
+fn put_user(out: &mut Vec<u8>, user: &User) {
+    put_u64(out, user.id.0);
+    put_bytes(out, user.name.as_bytes());
+    put_rights(out, &user.rights);
+    let Limits { operations, bytes, connections } = user.limits;
+    [operations, bytes, connections].into_iter().for_each(|limit| put_u32(out, limit));
+    out.extend(user.token.0);
+    put_varint(out, user.former.len() as u64);
+    for (token, until) in &user.former {
+        out.extend(token.0);
+        put_varint(out, *until);
+    }
+}
+
+fn user(reader: &mut Reader) -> Decoded<User> {
+    Ok(User {
+        id: UserId::decode(reader)?,
+        name: name(reader)?,
+        rights: rights(reader)?,
+        limits: Limits { operations: reader.u32()?, bytes: reader.u32()?, connections: reader.u32()? },
+        token: token(reader)?,
+        former: list(reader, FORMER_MAX, |reader| Ok((token(reader)?, reader.varint()?)))?,
+    })
+}
+
+impl UserId {
+    /// Reads the id of a user, which is never that of nobody.
+    pub(crate) fn decode(reader: &mut Reader) -> Decoded<Self> {
+        Some(Self(reader.u64()?)).filter(|id| *id != Self::NOBODY).ok_or(CodecError("the id of a user"))
+    }
+}
+
+fn put_rights(out: &mut Vec<u8>, rights: &Rights) {
+    put_list(out, &rights.read);
+    put_list(out, &rights.write);
+    out.extend([rights.monitor, rights.admin].map(u8::from));
+}
+
+fn rights(reader: &mut Reader) -> Decoded<Rights> {
+    // A copy, so that a prefix does not keep a whole message alive.
+    let mut prefixes = || list(reader, PREFIXES_MAX, |reader| Ok(Bytes::copy_from_slice(&reader.bytes()?)));
+    Ok(Rights { read: prefixes()?, write: prefixes()?, monitor: reader.bool()?, admin: reader.bool()? })
+}
+
+fn token(reader: &mut Reader) -> Decoded<TokenHash> {
+    reader.take(32)?[..].try_into().map(TokenHash).map_err(|_| CodecError("the hash of a token"))
+}
+
+fn put_named(out: &mut Vec<u8>, tag: u8, name: &str) {
+    put_u8(out, tag);
+    put_bytes(out, name.as_bytes());
+}
+
+fn name(reader: &mut Reader) -> Decoded<String> {
+    text(reader, NAME_BYTES_MAX)
+}
+
+fn text(reader: &mut Reader, bytes_max: usize) -> Decoded<String> {
+    let bytes = Some(reader.bytes()?).filter(|bytes| bytes.len() <= bytes_max).ok_or(CodecError("a shorter text"))?;
+    String::from_utf8(bytes.to_vec()).map_err(|_| CodecError("text in UTF-8"))
+}
+
+fn put_list(out: &mut Vec<u8>, items: &[impl AsRef<[u8]>]) {
+    put_varint(out, items.len() as u64);
+    items.iter().for_each(|item| put_bytes(out, item.as_ref()));
+}
+
+fn list<T>(reader: &mut Reader, count_max: usize, item: impl Fn(&mut Reader) -> Decoded<T>) -> Decoded<Vec<T>> {
+    let count = Some(reader.count(1)?).filter(|count| *count <= count_max).ok_or(CodecError("a shorter list"))?;
+    (0..count).map(|_| item(reader)).collect()
+}
+
+fn put_option<T>(out: &mut Vec<u8>, value: Option<T>, put: impl FnOnce(&mut Vec<u8>, T)) {
+    put_u8(out, u8::from(value.is_some()));
+    if let Some(value) = value {
+        put(out, value);
+    }
+}
+
+fn option<T>(reader: &mut Reader, item: impl FnOnce(&mut Reader) -> Decoded<T>) -> Decoded<Option<T>> {
+    reader.bool()?.then(|| item(reader)).transpose()
+}

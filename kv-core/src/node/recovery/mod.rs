@@ -1,0 +1,476 @@
+//! Recovery of a cluster that has lost a majority for good, from the data directories that are left.
+//!
+//! For each shard the replica with the newest log is kept ([`Recovery::plan`]): the highest term of a last entry, then the
+//! highest index. Nothing is rewritten. Ordinary entries are appended to its log, in a term of their own, after which this
+//! replica alone votes, and a hard state that commits them ([`Recovery::records`]). All other replicas get tombstones, and
+//! the cluster makes new ones once it runs. A shard of which nothing is left begins anew, empty.
+//! [`arcs`] settles the splits that were under way.
+//!
+//! All that was decided without the replica that is kept can be lost. Entries can come back that stand at the end of its
+//! log that were never decided are decided now, among them writes whose callers were told that they did not happen.
+//!
+//! Invariant: nothing is lost of a shard of which a majority of the voters is left. The newest log of a majority has all
+//! that was decided. Older copies of directories don't count for that.
+//!
+//! [`carry_out`] does it on the disks, so that it can be interrupted at any time.
+
+mod arcs;
+mod steps;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use self::arcs::{Extent, divide_ring};
+pub use self::steps::{Disks, RecoveryError, carry_out, read_remains};
+
+use crate::{
+    membership::{founding::FoundingRecord, identity::Starts},
+    model::{
+        command::{ClusterCommand, Command, encode_batch},
+        configuration::{Configuration, ConfigurationChange, ConfigurationStep},
+        leap::Leap,
+        level::Level,
+        shard_map::{Arc, CheckedMap, ReplicaPlace, ShardMap, ShardRow, Standing},
+        types::{Epoch, LogIndex, META_SHARD, MapVersion, NodeId, RECOVERY_LEAP, ReplicaId, SessionId, ShardId, Term},
+    },
+    replica::consensus::change_of,
+    state::record::{Footer, SESSION_BITS, StateHeader},
+    storage::log::record::{Boundary, EntryKind, HardState, LogEntry, Record, Recovered, RecoveredShard},
+};
+
+/// By how much terms rise. Far more elections than the lost nodes can have held, and far fewer than a new replica accepts to
+/// be behind.
+const TERMS_LEAP: u64 = 1 << 24;
+/// Without a clock, a lost shard begins anew at so many revisions for each recovery. Nobody knows how far that one had come.
+const REVISIONS_OF_A_LIFE: u64 = 1 << 48;
+
+/// The shard in the tombstones of replicas whose shard nobody knows any more.
+const FORGOTTEN_SHARD: ShardId = ShardId(u32::MAX as u64);
+
+/// The data directory of one node that is left.
+#[derive(Clone, Debug)]
+pub struct Remains {
+    /// The node.
+    pub node: NodeId,
+    /// The content of its log.
+    pub recovered: Recovered,
+    /// The newest checkpoint of each replica of which all files are whole.
+    pub checkpoints: BTreeMap<ReplicaId, Footer>,
+    /// The starts that the directory knows.
+    pub starts: Starts,
+}
+
+/// The future of a cluster of which these directories are left.
+#[derive(Clone, Debug)]
+pub struct Recovery {
+    /// All shards, ascending.
+    pub shards: Vec<ShardRecovery>,
+    /// The nodes that the cluster goes on without.
+    pub lost: Vec<NodeId>,
+    /// Nodes whose directory is an older copy. It may lack entries that the node had.
+    pub copies: Vec<NodeId>,
+    /// The map from which the cluster goes on.
+    pub map: ShardMap,
+    /// The replicas that a node may make by itself, or have files of, although its log has no record of them.
+    pub placed: BTreeMap<ReplicaPlace, ShardId>,
+    /// The number of shards at the founding.
+    pub founded_shards: u32,
+}
+
+/// The future of one shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShardRecovery {
+    /// The shard.
+    pub shard: ShardId,
+    /// The replica that goes on.
+    pub place: ReplicaPlace,
+    /// The remains of the shard.
+    pub left: Left,
+}
+
+/// The remains of a shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Left {
+    /// All that was ever decided.
+    Everything {
+        /// Entries that may not have been decided, and are now.
+        undecided: u64,
+    },
+    /// All up to the last entry of the replica that is kept. Later entries may have been decided without it.
+    UpTo {
+        /// The last entry.
+        last: LogIndex,
+        /// Entries that may not have been decided, and are now.
+        undecided: u64,
+        /// How many voters are left.
+        voters_left: usize,
+        /// How many there were.
+        voters: usize,
+    },
+    /// Nothing: the shard begins anew, empty.
+    Nothing,
+}
+
+/// A replica that may go on.
+struct Candidate<'a> {
+    place: ReplicaPlace,
+    recovered: &'a RecoveredShard,
+    configuration: Configuration,
+    /// Term and index of its last entry.
+    last: (Term, LogIndex),
+    /// `None` in the meta shard.
+    extent: Option<Extent>,
+}
+
+impl Candidate<'_> {
+    /// The candidate with the highest rank goes on.
+    fn rank(&self) -> (Term, LogIndex) {
+        (if crate::mutant!("L1") { Term(0) } else { self.last.0 }, self.last.1)
+    }
+}
+
+impl Recovery {
+    /// Decides what becomes of each shard. `map` is the newest map that any of the directories has stored; without one it
+    /// is that of the founding.
+    #[must_use]
+    pub fn plan(record: &FoundingRecord, map: Option<&ShardMap>, remains: &[Remains]) -> Self {
+        let founding = record.layout();
+        let newest = map.filter(|map| CheckedMap::new((*map).clone()).is_ok()).unwrap_or(&founding);
+        let is_left = |node: NodeId| remains.iter().any(|left| left.node == node);
+        let is_member = |node: NodeId| newest.members.standing(node) != Standing::Removed;
+        let known = newest.nodes.iter().map(|node| node.node);
+        let lost = known.filter(|node| !is_left(*node) && is_member(*node)).collect();
+        let copies: Vec<NodeId> =
+            remains.iter().filter(|left| is_older_copy(left, remains)).map(|left| left.node).collect();
+        let mut next_replica = highest_replica(newest, remains).0 + RECOVERY_LEAP / 2;
+        let mut held: BTreeMap<NodeId, usize> = remains.iter().map(|left| (left.node, 0)).collect();
+        let mut shards: Vec<ShardRecovery> = Vec::new();
+        let logged = remains.iter().flat_map(|left| left.recovered.shards.keys().copied());
+        let is_seen = |shard: &ShardId| newest.row(*shard).is_some() || !crate::mutant!("L2");
+        let logged: BTreeSet<ShardId> = logged.filter(is_seen).collect();
+        let candidates: BTreeMap<_, _> =
+            logged.iter().map(|shard| (*shard, candidates(*shard, &founding, remains))).collect();
+        let best = |shard: ShardId| candidates.get(&shard)?.iter().max_by_key(|candidate| candidate.rank());
+        let extents = logged.iter().filter_map(|shard| Some((*shard, best(*shard)?.extent.as_ref()?)));
+        // An older copy of a directory may have a shard whose arc another one took back in an earlier recovery.
+        let life = |shard: ShardId| best(shard).map(|best| best.last.0.0 / TERMS_LEAP);
+        let all: Vec<_> = extents.collect();
+        let extents = all.iter().copied().filter(|(shard, own)| {
+            !all.iter().any(|(other, extent)| {
+                (extent.arc.first..=extent.reach()).contains(&own.arc.first) && life(*other) > life(*shard)
+            })
+        });
+        let splits = extents.clone().flat_map(|(_, extent)| &extent.splits).chain(newest.members.splits.values());
+        let named = newest.shards.iter().map(|row| row.shard).chain(splits.clone().map(|split| split.child));
+        let arcs = divide_ring(newest, extents, named.chain(logged.iter().copied()).max().unwrap_or_default());
+        for shard in std::iter::once(META_SHARD).chain(arcs.keys().copied()) {
+            let (place, left) = match best(shard) {
+                Some(best) => (best.place, left_of(best, arcs.get(&shard), &candidates[&shard], &copies)),
+                None => {
+                    next_replica += 1;
+                    let emptiest = held.iter().min_by_key(|(_, shards)| **shards).map(|(node, _)| *node);
+                    let node = emptiest.unwrap_or_default();
+                    (ReplicaPlace { replica: ReplicaId(next_replica), node }, Left::Nothing)
+                }
+            };
+            *held.entry(place.node).or_default() += 1;
+            shards.push(ShardRecovery { shard, place, left });
+        }
+        let map = map_after(newest, &shards, &arcs, is_left);
+        let groups = founding.shards.iter().chain(&newest.shards).map(|row| (row.shard, &row.replicas));
+        let plans =
+            newest.members.plans.iter().flat_map(|(shard, plan)| [(*shard, &plan.replicas), (*shard, &plan.others)]);
+        let groups = groups.chain(plans).chain(splits.map(|split| (split.child, &split.replicas)));
+        let removed =
+            newest.members.removed.iter().map(|(&replica, &node)| (ReplicaPlace { replica, node }, FORGOTTEN_SHARD));
+        let mut placed: BTreeMap<_, _> = removed.collect();
+        placed.extend(groups.flat_map(|(shard, places)| places.iter().map(move |place| (*place, shard))));
+        Self { shards, lost, copies, map, placed, founded_shards: record.shards }
+    }
+
+    /// Lets the map's version leap by the clock, and not by a constant. The revisions of all shards follow it.
+    #[must_use]
+    pub fn at(mut self, leap: Leap) -> Self {
+        self.map.version.0 = leap.from(self.map.version.0 - RECOVERY_LEAP);
+        // The clock's seconds put the rows above those of an earlier recovery from the same copy.
+        let seconds = (leap.floor / 1_000_000).min(RECOVERY_LEAP / 2);
+        self.map.shards.iter_mut().for_each(|row| row.epoch.0 += seconds);
+        self
+    }
+
+    /// The states of shards that begin anew on this node. Their files must be durable before any record is.
+    #[must_use]
+    pub fn first_states(&self, node: NodeId) -> Vec<(ReplicaId, StateHeader)> {
+        let anew = self.shards.iter().filter(|shard| shard.place.node == node && shard.left == Left::Nothing);
+        anew.map(|shard| (shard.place.replica, self.first_state(shard))).collect()
+    }
+
+    /// The state of a shard that begins anew. Its terms are above those of all earlier lives. Its first command lets the
+    /// revisions leap.
+    #[must_use]
+    pub fn first_state(&self, &ShardRecovery { shard, place, .. }: &ShardRecovery) -> StateHeader {
+        let first = first_boundary(place, self.lives());
+        let is_split_off = shard.0 > u64::from(self.founded_shards);
+        let sessions_from = if is_split_off { shard.0 << SESSION_BITS } else { 0 };
+        StateHeader {
+            index: first.index,
+            term: first.term,
+            arc: self.arc(shard),
+            epoch: Epoch(1),
+            last_session: SessionId(sessions_from),
+            terms: vec![(first.term, first.index)],
+            configurations: vec![(first.index, first.configuration)],
+            level: Level::NEWEST,
+            ..StateHeader::default()
+        }
+    }
+
+    /// The number of recoveries, with this one.
+    fn lives(&self) -> u64 {
+        lives_of(&self.map)
+    }
+
+    /// The leap of a shard's revisions. `term` is the last one that its replica knew.
+    fn leap_of(&self, shard: ShardId, term: Term) -> Leap {
+        let Leap { floor, step } = Leap::behind(self.map.version.0);
+        if floor == 0 && self.shards.iter().any(|kept| kept.shard == shard && kept.left == Left::Nothing) {
+            return Leap { floor: REVISIONS_OF_A_LIFE.saturating_mul(self.lives()), step };
+        }
+        // Without a clock, an older copy of a directory makes up for the recoveries that it has missed.
+        let missed = self.lives().saturating_sub(term.0 / TERMS_LEAP + 1);
+        Leap { floor: if crate::mutant!("N4") { 0 } else { floor }, step: step + missed * RECOVERY_LEAP }
+    }
+
+    /// The arc of a shard; `None` for the meta shard.
+    #[must_use]
+    pub fn arc(&self, shard: ShardId) -> Option<Arc> {
+        self.map.shards.iter().find(|row| row.shard == shard)?.arc
+    }
+
+    /// The records for the log of a node, by shard: first those after which the kept replicas go on, then those that remove
+    /// all others.
+    #[must_use]
+    pub fn records(&self, remains: &Remains) -> [Vec<Vec<Record>>; 2] {
+        let kept = |shard: ShardId| self.shards.iter().find(|kept| kept.shard == shard);
+        let is_kept =
+            |shard: ShardId, replica: ReplicaId| kept(shard).is_some_and(|kept| kept.place.replica == replica);
+        let mut go_on = Vec::new();
+        let mut removed = Vec::new();
+        for (shard, recovered) in &remains.recovered.shards {
+            if is_kept(*shard, recovered.replica) {
+                go_on.push(self.go_on(*shard, recovered, remains.node));
+            } else {
+                removed.push(vec![Record::Tombstone { shard: *shard, replica: recovered.replica }]);
+            }
+        }
+        let is_unwritten = |shard: ShardId, place: ReplicaPlace| {
+            let log = &remains.recovered;
+            place.node == remains.node
+                && !log.shards.contains_key(&shard)
+                && log.shards.values().all(|logged| logged.replica != place.replica)
+                && !log.tombstones.contains_key(&place.replica)
+        };
+        for (place, shard) in self.placed.iter().filter(|(place, shard)| is_unwritten(**shard, **place)) {
+            removed.push(vec![
+                created(*shard, *place, self.lives()),
+                Record::Tombstone { shard: *shard, replica: place.replica },
+            ]);
+        }
+        let anew = self.shards.iter().filter(|shard| shard.place.node == remains.node && shard.left == Left::Nothing);
+        for shard in anew {
+            let (replica, boundary) = (shard.place.replica, first_boundary(shard.place, self.lives()));
+            let hard_state = first_hard_state(&boundary);
+            let begun = RecoveredShard { replica, hard_state, boundary, ..RecoveredShard::default() };
+            let mut records = vec![created(shard.shard, shard.place, self.lives())];
+            records.append(&mut self.go_on(shard.shard, &begun, remains.node));
+            // A replica without a usable state may still be there.
+            removed.push(records);
+        }
+        [go_on, removed]
+    }
+
+    /// The entries after which a replica alone votes, and the hard state that commits them.
+    fn go_on(&self, shard: ShardId, recovered: &RecoveredShard, node: NodeId) -> Vec<Record> {
+        let last = last_of(recovered);
+        let known = recovered.hard_state.term.max(last.0);
+        // The random part keeps two recoveries of one copy from giving the same tokens to writes.
+        let term = Term(
+            self.lives().max(known.0 / TERMS_LEAP + 1) * TERMS_LEAP
+                + Leap::behind(self.map.version.0).step % (TERMS_LEAP / 2),
+        );
+        let mut index = last.1;
+        let batch = match self.arc(shard) {
+            None => vec![Command::Cluster(Box::new(ClusterCommand::Recover(self.map.clone())))],
+            Some(arc) => {
+                vec![Command::Recover { level: Level::NEWEST, last: arc.last, leap: Some(self.leap_of(shard, known)) }]
+            }
+        };
+        let commands = (EntryKind::Commands, bytes::Bytes::new(), encode_batch(&batch));
+        let changes = changes(configuration_of(recovered), ReplicaPlace { replica: recovered.replica, node });
+        // raft reads a change from the context here. The data is for builds that propose one.
+        let changes = changes.iter().map(|change| (EntryKind::ConfigurationV2, change.encode(), bytes::Bytes::new()));
+        let mut records: Vec<Record> = std::iter::once(commands)
+            .chain(changes)
+            .map(|(kind, context, data)| {
+                index = index.next();
+                Record::Entry { shard, entry: LogEntry { index, term, kind, context, data } }
+            })
+            .collect();
+        records.push(Record::HardState { shard, hard_state: HardState { term, vote: ReplicaId(0), commit: index } });
+        records
+    }
+}
+
+/// The replicas of a shard that have a state, and all entries above it.
+fn candidates<'a>(shard: ShardId, founding: &ShardMap, remains: &'a [Remains]) -> Vec<Candidate<'a>> {
+    let founded = |node: NodeId, replica: ReplicaId| {
+        let row = founding.shards.iter().find(|row| row.shard == shard);
+        row.is_some_and(|row| row.replica_on(node) == Some(replica))
+    };
+    let candidate = |left: &'a Remains| {
+        let recovered = left.recovered.shards.get(&shard)?;
+        let place = ReplicaPlace { replica: recovered.replica, node: left.node };
+        let begins_at = recovered.boundary.index;
+        let header = left.checkpoints.get(&recovered.replica).map(|footer| &footer.header);
+        let checkpoint = header.map(|header| header.index);
+        let arc = header.map_or_else(|| founding.row(shard)?.arc, |header| header.arc);
+        let later = recovered.entries.iter().filter(|entry| Some(entry.index) > checkpoint);
+        let has_first = begins_at == LogIndex(1) && founded(left.node, recovered.replica);
+        let has_state = begins_at > LogIndex(0) && (checkpoint >= Some(begins_at) || has_first);
+        has_state.then(|| Candidate {
+            place,
+            recovered,
+            configuration: configuration_of(recovered),
+            last: last_of(recovered),
+            extent: arc.map(|arc| Extent::new(arc, header.map_or(&[], |header| &header.offshoots), later)),
+        })
+    };
+    remains.iter().filter_map(candidate).collect()
+}
+
+/// Term and index of the last entry.
+fn last_of(recovered: &RecoveredShard) -> (Term, LogIndex) {
+    recovered.entries.last().map_or((recovered.boundary.term, recovered.boundary.index), |last| (last.term, last.index))
+}
+
+/// The group's replicas at the end of the log.
+fn configuration_of(recovered: &RecoveredShard) -> Configuration {
+    let changes = recovered.entries.iter().filter_map(|entry| change_of(&entry.context, entry.kind));
+    changes.fold(recovered.boundary.configuration.clone(), |present, change| present.after(&change).unwrap_or(present))
+}
+
+/// Whether the node had used its directory since this copy was made, as far as the others know.
+fn is_older_copy(left: &Remains, remains: &[Remains]) -> bool {
+    let refuses = |other: &Remains| other.starts.clone().meet(left.node, left.starts.own(), false).is_err();
+    left.starts.refused_by().is_some() || remains.iter().filter(|other| other.node != left.node).any(refuses)
+}
+
+fn left_of(best: &Candidate<'_>, arc: Option<&Arc>, candidates: &[Candidate<'_>], copies: &[NodeId]) -> Left {
+    let decided = candidates.iter().map(|candidate| candidate.recovered.hard_state.commit).max().unwrap_or_default();
+    let undecided = best.last.1.0.saturating_sub(decided.0);
+    let has_all = |place: ReplicaPlace| !copies.contains(&place.node);
+    let is_left = |replica: ReplicaId| {
+        candidates.iter().any(|candidate| candidate.place.replica == replica && has_all(candidate.place))
+    };
+    // The shard that had the rest of the arc may have taken writes.
+    let takes_back = arc.map(|arc| arc.last) > best.extent.as_ref().map(|extent| extent.arc.last);
+    if best.configuration.is_majority(is_left) && !takes_back {
+        return Left::Everything { undecided };
+    }
+    let voters = best.configuration.all_voters();
+    let voters_left = voters.clone().filter(|voter| is_left(*voter)).count();
+    Left::UpTo { last: best.last.1, undecided, voters_left, voters: voters.count() }
+}
+
+/// The steps after which only this replica is in the group.
+fn changes(mut present: Configuration, kept: ReplicaPlace) -> Vec<ConfigurationChange> {
+    let mut changes = Vec::new();
+    let mut take = |present: &mut Configuration, step: ConfigurationStep| {
+        let change = ConfigurationChange { plan: present.plan, step };
+        *present = present.after(&change).expect("the steps are those that the configuration admits");
+        changes.push(change);
+    };
+    if present.is_joint() {
+        take(&mut present, ConfigurationStep::Leave);
+    }
+    if !present.nodes.contains_key(&kept.replica) {
+        // Its group had removed it, and it has the newest log all the same.
+        take(&mut present, ConfigurationStep::Add(kept));
+    }
+    let demote: Vec<_> = present.voters.iter().copied().filter(|voter| *voter != kept.replica).collect();
+    let promote: Vec<_> = present.learners.iter().copied().filter(|learner| *learner == kept.replica).collect();
+    if !(demote.is_empty() && promote.is_empty()) {
+        take(&mut present, ConfigurationStep::Vote { promote, demote });
+        take(&mut present, ConfigurationStep::Leave);
+    }
+    for learner in present.learners.clone() {
+        take(&mut present, ConfigurationStep::Remove(learner));
+    }
+    changes
+}
+
+/// The start of the log of a replica that begins anew, as if it had a snapshot there.
+fn first_boundary(place: ReplicaPlace, lives: u64) -> Boundary {
+    let configuration = Configuration {
+        voters: vec![place.replica],
+        nodes: BTreeMap::from([(place.replica, place.node)]),
+        ..Configuration::default()
+    };
+    // Tokens of the lost shard are those of lower terms.
+    Boundary { index: LogIndex(1), term: Term(lives * TERMS_LEAP), configuration }
+}
+
+fn first_hard_state(first: &Boundary) -> HardState {
+    HardState { term: first.term, vote: ReplicaId(0), commit: first.index }
+}
+
+/// The record of a replica that begins anew.
+fn created(shard: ShardId, place: ReplicaPlace, lives: u64) -> Record {
+    let boundary = first_boundary(place, lives);
+    Record::Create { shard, replica: place.replica, hard_state: first_hard_state(&boundary), boundary }
+}
+
+fn highest_replica(map: &ShardMap, remains: &[Remains]) -> ReplicaId {
+    let plans = map.members.plans.values().flat_map(|plan| plan.replicas.iter().chain(&plan.others));
+    let mapped = map.shards.iter().flat_map(|row| &row.replicas).chain(plans).map(|place| place.replica);
+    let logged = remains.iter().flat_map(|left| {
+        let live = left.recovered.shards.values();
+        let known = live.flat_map(|shard| configuration_of(shard).nodes.into_keys().chain([shard.replica]));
+        known.chain(left.recovered.tombstones.keys().copied()).collect::<BTreeSet<_>>()
+    });
+    mapped.chain(logged).max().unwrap_or_default()
+}
+
+/// The number of recoveries that a map has behind it. Epochs count them, since the version leaps with the clock.
+fn lives_of(map: &ShardMap) -> u64 {
+    map.shards.iter().map(|row| row.epoch.0).max().unwrap_or(0) / RECOVERY_LEAP
+}
+
+/// The map from which the cluster goes on: the nodes that are left, with one replica of each shard.
+fn map_after(
+    newest: &ShardMap,
+    shards: &[ShardRecovery],
+    arcs: &BTreeMap<ShardId, Arc>,
+    is_left: impl Fn(NodeId) -> bool,
+) -> ShardMap {
+    let mut map = newest.clone();
+    map.version = MapVersion(map.version.0 + RECOVERY_LEAP);
+    let lost: Vec<NodeId> = map.nodes.iter().map(|node| node.node).filter(|node| !is_left(*node)).collect();
+    map.nodes.retain(|node| is_left(node.node));
+    let epoch = Epoch((lives_of(newest) + 1) * RECOVERY_LEAP);
+    let row = |&ShardRecovery { shard, place, .. }| ShardRow {
+        shard,
+        arc: arcs.get(&shard).copied(),
+        epoch,
+        replicas: vec![place],
+    };
+    map.shards = shards.iter().map(row).collect();
+    map.members.splits.clear();
+    map.members.level = Level::NEWEST;
+    map.members.plans.clear();
+    map.members.removed.clear();
+    map.members.standings.extend(lost.into_iter().map(|node| (node, Standing::Removed)));
+    map
+}
+
+#[cfg(test)]
+mod tests;

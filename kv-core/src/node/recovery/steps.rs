@@ -1,0 +1,190 @@
+//! The steps of a recovery on the disks of the nodes that are left.
+//!
+//! 1. Every directory is marked with the new life, and as one that is being recovered: no node starts from it.
+//! 2. The kept replicas get their last entries, in every directory.
+//! 3. All other replicas get tombstones, and shards of which nothing is left begin anew.
+//! 4. Every directory gets the map from which the cluster goes on and the newest table of users, and loses the mark.
+//!
+//! After an interruption a new recovery from the same directories comes to the same replicas: nothing that is kept is
+//! removed, and nothing is removed anywhere before all that is kept is synced.
+
+use std::fmt;
+
+use bytes::Bytes;
+
+use super::{Recovery, Remains, arcs::commands_on_arcs};
+use crate::{
+    checkpoint::{begin_anew, newest_whole},
+    membership::{
+        founding::IdentityError,
+        identity::{Life, Starts, store_map},
+    },
+    model::{
+        level::Level,
+        types::{BatchNumber, ClusterId, NodeId},
+        users::Users,
+    },
+    storage::{
+        disk::{DiskError, FileDisk, LogDisk},
+        log::{
+            Log, LogError, LogSettings,
+            record::{LogBatch, Record, RecoveredShard},
+        },
+        users_file::{load_users, store_users},
+    },
+};
+
+/// Bytes of records after which the next block begins.
+const BLOCK_BYTES: usize = 1024 * 1024;
+
+/// The disks of one data directory.
+#[derive(Debug)]
+pub struct Disks<F, L> {
+    /// The node.
+    pub node: NodeId,
+    /// The directory itself.
+    pub files: F,
+    /// The directory of the checkpoints.
+    pub checkpoints: F,
+    /// The log.
+    pub log: L,
+}
+
+/// Why a recovery can't go on.
+#[derive(Debug)]
+pub enum RecoveryError {
+    /// A log is damaged, or its disk fails.
+    Log(LogError),
+    /// A disk fails.
+    Disk(DiskError),
+    /// The starts of a directory are damaged.
+    Starts(IdentityError),
+}
+
+impl fmt::Display for RecoveryError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Log(error) => error.fmt(f),
+            Self::Disk(error) => error.fmt(f),
+            Self::Starts(IdentityError::Damaged) => f.write_str("the file `starts` is damaged"),
+            Self::Starts(error) => error.fmt(f),
+        }
+    }
+}
+
+impl std::error::Error for RecoveryError {}
+
+impl From<LogError> for RecoveryError {
+    fn from(error: LogError) -> Self {
+        Self::Log(error)
+    }
+}
+
+impl From<DiskError> for RecoveryError {
+    fn from(error: DiskError) -> Self {
+        Self::Disk(error)
+    }
+}
+
+impl From<IdentityError> for RecoveryError {
+    fn from(error: IdentityError) -> Self {
+        Self::Starts(error)
+    }
+}
+
+/// Reads what is left of a node without changing anything. All checkpoints are read, and `read` is told after each part how
+/// many bytes it had.
+///
+/// # Errors
+/// If the log is damaged, or a disk fails.
+pub fn read_remains<F: FileDisk, L: LogDisk>(
+    disks: &mut Disks<F, L>,
+    settings: &LogSettings,
+    mut read: impl FnMut(usize),
+) -> Result<Remains, RecoveryError> {
+    let mut recovered = Log::read(&mut disks.log, settings)?;
+    // Of the logs of several nodes there is no room for the writes.
+    for entry in recovered.shards.values_mut().flat_map(|shard| &mut shard.entries) {
+        (entry.data, entry.context) = (commands_on_arcs(entry), Bytes::copy_from_slice(&entry.context));
+    }
+    let mut whole = |shard: &RecoveredShard| newest_whole(&mut disks.checkpoints, shard, &mut read);
+    let found = recovered.shards.values().map(|shard| Ok((shard.replica, whole(shard)?)));
+    let found = found.collect::<Result<Vec<_>, DiskError>>()?;
+    let checkpoints = found.into_iter().filter_map(|(replica, footer)| Some((replica, footer?))).collect();
+    let starts = Starts::load(&mut disks.files)?.unwrap_or_default();
+    Ok(Remains { node: disks.node, recovered, checkpoints, starts })
+}
+
+/// Carries a recovery out. `life` is the new life of the cluster.
+///
+/// # Errors
+/// If a disk fails. Then no node starts from these directories before another recovery.
+pub fn carry_out<F: FileDisk, L: LogDisk>(
+    recovery: &Recovery,
+    (cluster, life): (ClusterId, Life),
+    directories: Vec<(Remains, Disks<F, L>)>,
+    settings: &LogSettings,
+) -> Result<(), RecoveryError> {
+    let (mut begun, mut tables) = (Vec::new(), Vec::new());
+    for (remains, mut disks) in directories {
+        let mut starts = Starts::load(&mut disks.files)?.unwrap_or_default();
+        starts.begin_recovery(life);
+        starts.store(&mut disks.files)?;
+        tables.extend(load_users(&mut disks.files)?);
+        begun.push((remains, disks, starts));
+    }
+    let mut kept = Vec::new();
+    for (remains, disks, starts) in begun {
+        let Disks { files, mut checkpoints, log, .. } = disks;
+        for (replica, header) in recovery.first_states(remains.node) {
+            begin_anew(&mut checkpoints, replica, header)?;
+        }
+        let (log, _) = Log::open(log, settings.clone())?;
+        let mut writer = Writer { log, number: BatchNumber(0) };
+        let [go_on, removed] = recovery.records(&remains);
+        writer.write(go_on)?;
+        kept.push((removed, writer, files, starts));
+    }
+    let mut removed = Vec::new();
+    for (records, mut writer, files, starts) in kept {
+        writer.write(records)?;
+        removed.push((files, starts));
+    }
+    let users = tables.into_iter().max_by_key(Users::version);
+    for (mut files, mut starts) in removed {
+        if let Some(users) = &users {
+            store_users(&mut files, users)?;
+        }
+        store_map(&mut files, cluster, &recovery.map)?;
+        starts.end_recovery();
+        starts.store(&mut files)?;
+    }
+    Ok(())
+}
+
+struct Writer<D> {
+    log: Log<D>,
+    number: BatchNumber,
+}
+
+impl<D: LogDisk> Writer<D> {
+    /// Writes and syncs records, those of one shard in one block.
+    fn write(&mut self, shards: Vec<Vec<Record>>) -> Result<(), LogError> {
+        let mut block = Vec::new();
+        let mut bytes = 0;
+        for records in shards {
+            bytes += records.iter().map(Record::bytes_about).sum::<usize>();
+            block.extend(records);
+            if bytes >= BLOCK_BYTES {
+                bytes = 0;
+                self.append(std::mem::take(&mut block))?;
+            }
+        }
+        self.append(block)
+    }
+
+    fn append(&mut self, records: Vec<Record>) -> Result<(), LogError> {
+        self.number = self.number.next();
+        self.log.append(&LogBatch { number: self.number, records, level: Level::NEWEST }).map(drop)
+    }
+}

@@ -1,0 +1,149 @@
+use super::*;
+use crate::membership::{
+    founding::tests::record,
+    identity::{Introduction, Start},
+};
+
+const SHARD: ShardId = ShardId(1);
+
+fn entry(term: u64, index: u64) -> LogEntry {
+    let (term, index) = (Term(term), LogIndex(index));
+    LogEntry { index, term, kind: EntryKind::Commands, context: bytes::Bytes::new(), data: bytes::Bytes::new() }
+}
+
+/// The directory of a founding member whose replica of the shard has entries up to `last`, of this term.
+fn left(record: &FoundingRecord, node: u64, term: u64, last: u64) -> Remains {
+    let row = record.layout().shards.into_iter().find(|row| row.shard == SHARD).unwrap();
+    let replica = row.replica_on(NodeId(node)).unwrap();
+    let shard = RecoveredShard {
+        replica,
+        hard_state: HardState { term: Term(term), vote: ReplicaId(0), commit: LogIndex(2) },
+        boundary: Boundary {
+            index: LogIndex(1),
+            term: Term(1),
+            configuration: crate::membership::founding::configuration(&row),
+        },
+        entries: (2..=last).map(|index| entry(term, index)).collect(),
+        ..RecoveredShard::default()
+    };
+    let recovered = Recovered { shards: BTreeMap::from([(SHARD, shard)]), ..Recovered::default() };
+    let mut starts = Starts::default();
+    starts.begin(node);
+    Remains { node: NodeId(node), recovered, checkpoints: BTreeMap::new(), starts }
+}
+
+fn kept(recovery: &Recovery) -> &ShardRecovery {
+    recovery.shards.iter().find(|shard| shard.shard == SHARD).unwrap()
+}
+
+#[test]
+fn the_newest_log_goes_on_and_not_the_longest() {
+    let record = record(3, 1, 3);
+    let recovery = Recovery::plan(&record, None, &[left(&record, 1, 2, 9), left(&record, 3, 3, 4)]).at(NO_CLOCK);
+    assert_eq!(kept(&recovery).place.node, NodeId(3));
+    assert_eq!(kept(&recovery).left, Left::Everything { undecided: 2 });
+    assert_eq!(recovery.lost, [NodeId(2)]);
+    let alone = Recovery::plan(&record, None, &[left(&record, 1, 2, 9)]).at(NO_CLOCK);
+    let up_to = Left::UpTo { last: LogIndex(9), undecided: 7, voters_left: 1, voters: 3 };
+    assert_eq!(kept(&alone).left, up_to);
+    // No directory has the meta shard.
+    assert_eq!(alone.shards[0].left, Left::Nothing);
+    assert!(CheckedMap::new(alone.map.clone()).is_ok());
+}
+
+#[test]
+fn an_older_copy_does_not_count_for_the_majority() {
+    let record = record(3, 1, 3);
+    let (one, mut other) = (left(&record, 1, 2, 9), left(&record, 3, 3, 4));
+    let later = Introduction { start: Start { number: 7, run: 7 }, earlier: vec![Start { number: 5, run: 1 }] };
+    assert_eq!(other.starts.meet(NodeId(1), &later, false), Ok(true));
+    let recovery = Recovery::plan(&record, None, &[one, other]).at(NO_CLOCK);
+    assert_eq!(recovery.copies, [NodeId(1)]);
+    assert!(matches!(kept(&recovery).left, Left::UpTo { voters_left: 1, .. }), "{:?}", kept(&recovery));
+}
+
+#[test]
+fn the_entries_leave_one_voter_from_any_configuration() {
+    let place = |id: u64| ReplicaPlace { replica: ReplicaId(id), node: NodeId(id) };
+    let nodes: BTreeMap<_, _> = (1..=4).map(|id| (ReplicaId(id), NodeId(id))).collect();
+    let voters = vec![ReplicaId(1), ReplicaId(2), ReplicaId(3)];
+    let plain = Configuration { voters, nodes, learners: vec![ReplicaId(4)], ..Configuration::default() };
+    let step = ConfigurationStep::Vote { promote: vec![ReplicaId(4)], demote: vec![ReplicaId(1)] };
+    let joint = plain.after(&ConfigurationChange { plan: plain.plan, step }).unwrap();
+    for before in [plain, joint] {
+        for id in 1..=5 {
+            let mut after = before.clone();
+            for change in changes(before.clone(), place(id)) {
+                after = after.after(&change).expect("each step is admitted");
+            }
+            assert_eq!((after.voters, after.nodes.len()), (vec![ReplicaId(id)], 1), "{id} of {before:?}");
+        }
+    }
+}
+
+#[test]
+fn the_kept_replicas_divide_the_ring_whether_or_not_the_map_knows_a_split() {
+    use crate::model::{shard_map::Split, types::Position};
+    let (child, cut) = (ShardId(2), Position(1 << 63));
+    let before = record(3, 1, 3).layout();
+    let after = record(3, 2, 3).layout();
+    let [whole, lower, upper] = [&before.shards[1], &after.shards[1], &after.shards[2]].map(|row| row.arc.unwrap());
+    let split = Split { child, cut, epoch: Epoch(2), replicas: after.shards[2].replicas.clone(), ready: Vec::new() };
+    let log = [Command::Split(Box::new(split)), Command::Settle(child)]
+        .map(|command| LogEntry { data: encode_batch(&[command]), ..entry(2, 2) });
+    let halves = BTreeMap::from([(SHARD, lower), (child, upper)]);
+    for map in [&before, &after] {
+        for entries in 0..=2 {
+            let (old, new) = (Extent::new(whole, &[], log[..entries].iter()), Extent::new(upper, &[], [].iter()));
+            assert_eq!(divide_ring(map, [(SHARD, &old), (child, &new)].into_iter(), child), halves);
+            assert_eq!(divide_ring(map, [(child, &new)].into_iter(), child), halves);
+            // The old shard has the records of the upper half until the split is settled.
+            let expected = if entries < 2 { [(SHARD, whole)].into() } else { halves.clone() };
+            assert_eq!(divide_ring(map, [(SHARD, &old)].into_iter(), SHARD), expected);
+        }
+    }
+}
+
+const NO_CLOCK: Leap = Leap { floor: 0, step: 1 << 31 };
+
+/// The term and the revision at which the shard goes on, if its state had revision 7.
+fn goes_on_at(recovery: &Recovery, remains: &Remains) -> (Term, u64) {
+    let records = recovery.records(remains).concat().concat();
+    let found = records.iter().find_map(|record| {
+        let Record::Entry { entry, .. } = record else { return None };
+        match crate::model::command::decode_batch(&entry.data).ok()?[..] {
+            [Command::Recover { leap, .. }] => Some((entry.term, leap?.from(7))),
+            _ => None,
+        }
+    });
+    found.unwrap()
+}
+
+#[test]
+fn a_later_recovery_gives_higher_numbers_also_from_the_same_copy() {
+    let record = record(3, 1, 3);
+    let (whole, now) = (left(&record, 1, 2, 2), 1 << 45);
+    let empty = Remains { recovered: Recovered::default(), ..whole.clone() };
+    let at = |floor, step| Leap { floor, step };
+    for (one, other) in [(&whole, &whole), (&empty, &empty), (&empty, &whole), (&whole, &empty)] {
+        let first = Recovery::plan(&record, None, std::slice::from_ref(one)).at(at(now, (1 << 32) - 1));
+        let second = Recovery::plan(&record, None, std::slice::from_ref(other)).at(at(now + 3_000_000, 1 << 31));
+        let (before, after) = (goes_on_at(&first, one), goes_on_at(&second, other));
+        assert!(before.0 != after.0 && before.1 < after.1, "{before:?}, then {after:?}");
+        assert!(first.map.version < second.map.version && first.map.shards[1].epoch < second.map.shards[1].epoch);
+    }
+}
+
+#[test]
+fn without_a_clock_a_recovery_leaps_over_the_earlier_ones_that_its_map_knows() {
+    let record = record(3, 1, 3);
+    let whole = left(&record, 1, 2, 2);
+    for remains in [Remains { recovered: Recovered::default(), ..whole.clone() }, whole] {
+        let copy = std::slice::from_ref(&remains);
+        let first = Recovery::plan(&record, None, copy).at(Leap { step: (1 << 32) - 1, ..NO_CLOCK });
+        let second = Recovery::plan(&record, Some(&first.map), copy).at(NO_CLOCK);
+        let (before, after) = (goes_on_at(&first, &remains), goes_on_at(&second, &remains));
+        assert!(before.0 < after.0 && before.1 + (1 << 31) <= after.1, "{before:?}, then {after:?}");
+        assert_eq!((first.lives(), second.lives()), (1, 2));
+    }
+}

@@ -1,0 +1,108 @@
+//! The status of a leader's followers, for operators: how far each has got, whether it answers, whether it is being
+//! sent a snapshot.
+//!
+//! raft forgets which followers answered whenever it checks that it still has a majority, until the next heartbeat is
+//! answered. So the ticks at which they were heard are kept here once more. Nothing is decided by this.
+
+use std::collections::BTreeMap;
+
+use raft::ProgressState;
+
+use super::Consensus;
+use crate::model::types::{LogIndex, NodeId, ReplicaId};
+
+/// Another replica of the group, as its leader knows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FollowerStatus {
+    /// The replica.
+    pub replica: ReplicaId,
+    /// Its node.
+    pub node: NodeId,
+    /// The last index known to be in its synced log.
+    pub matched: LogIndex,
+    /// Whether it has answered within an election timeout, as of now or of an election timeout ago.
+    pub active: bool,
+    /// Whether it is too far behind the log, and a snapshot is on its way to it.
+    pub snapshot: bool,
+    /// Bytes of that snapshot; 0 until its files are known.
+    pub snapshot_bytes: u64,
+    /// Bytes of it that the follower has.
+    pub snapshot_sent_bytes: u64,
+}
+
+/// When each follower was last heard.
+#[derive(Debug, Default)]
+pub(super) struct Followers {
+    /// Ticks that this replica has led.
+    ticks: u64,
+    heard: BTreeMap<ReplicaId, u64>,
+}
+
+impl Followers {
+    /// Whether nothing is known, as at a replica that does not lead.
+    pub(super) fn is_empty(&self) -> bool {
+        self.ticks == 0 && self.heard.is_empty()
+    }
+
+    /// A follower was heard so many ticks into those that [`Self::pass`] is about to count.
+    pub(super) fn note_heard_at(&mut self, replica: ReplicaId, ticks: u64) {
+        self.heard.insert(replica, self.ticks + ticks);
+    }
+
+    /// Whether a replica was heard within so many ticks, since this one leads.
+    pub(super) fn has_heard(&self, replica: ReplicaId, ticks: u64) -> bool {
+        self.heard.get(&replica).is_some_and(|heard| self.ticks - heard <= ticks)
+    }
+
+    /// Forgets replicas that are not in the group any more.
+    pub(super) fn forget(&mut self, is_gone: impl Fn(ReplicaId) -> bool) {
+        self.heard.retain(|replica, _| !is_gone(*replica));
+    }
+
+    /// Counts ticks.
+    pub(super) fn pass(&mut self, ticks: u64) {
+        self.ticks += ticks;
+    }
+}
+
+impl Consensus {
+    /// Counts a tick; a replica that does not lead has no followers.
+    pub(super) fn tick_followers(&mut self) {
+        if self.leads() {
+            self.followers.ticks += 1;
+        } else {
+            self.followers = Followers::default();
+        }
+    }
+
+    /// A message of this replica is given to raft.
+    pub(super) fn note_heard(&mut self, from: u64) {
+        if self.leads() {
+            self.followers.heard.insert(ReplicaId(from), self.followers.ticks);
+        }
+    }
+
+    /// At the leader, the other replicas of the group, ascending.
+    pub(crate) fn follower_statuses(&self) -> Vec<FollowerStatus> {
+        if !self.leads() {
+            return Vec::new();
+        }
+        let election_ticks = self.raft.raft.election_timeout() as u64;
+        let others = self.configuration.nodes.iter().filter(|(replica, _)| **replica != self.id);
+        others
+            .map(|(replica, node)| {
+                let progress = self.raft.raft.prs().get(replica.0);
+                FollowerStatus {
+                    replica: *replica,
+                    node: *node,
+                    matched: LogIndex(progress.map_or(0, |progress| progress.matched)),
+                    active: self.followers.has_heard(*replica, election_ticks),
+                    snapshot: progress.is_some_and(|progress| progress.state == ProgressState::Snapshot),
+                    // The node sends the files, and adds their progress.
+                    snapshot_bytes: 0,
+                    snapshot_sent_bytes: 0,
+                }
+            })
+            .collect()
+    }
+}

@@ -1,0 +1,321 @@
+//! Changes of the group's replicas, one entry after the other, until they are those of the shard's plan.
+//!
+//! The meta shard's *plan* says which replicas the shard is to have. The leader of the group compares it with the group's
+//! configuration, and takes the next step ([`next_step`]). Nothing else is remembered, so that a new leader goes on where
+//! the last one was, and a step that is taken twice does nothing the second time.
+//!
+//! 1. *Add* each new replica as a learner. Its node creates it by order of this leader, and raft sends it a snapshot.
+//! 2. *Vote*: when the new replicas have caught up, the group enters a joint configuration, in which a majority of the
+//!    old voters and one of the new voters decide.
+//! 3. *Leave* the joint configuration. A leader that is not one of the new voters hands the leadership over first: raft
+//!    would let it lead a group to which it does not belong.
+//! 4. *Remove* each learner that the plan does not have.
+//!
+//! Invariant: raft hears of a configuration when its entry is handed out as decided, before it hears that the entry is
+//! applied. It refuses to campaign and to take a second change only until then.
+//!
+//! Invariant: the voters never change unless a majority of the new ones answers and has all that was decided a tick ago.
+//! A replica that is silent or lags counts for nothing, but does not stop the others.
+//!
+//! Invariant: a group does not shrink to two voters while its leader has a reason to doubt the state of either. Two voters
+//! can't outvote each other, and a new replica gets no state before a checkpoint is confirmed. A shrink to three goes
+//! on: it may be the step after which the right replicas are a majority.
+
+use std::collections::BTreeSet;
+
+use raft::eraftpb;
+
+use super::{Consensus, convert::entry_from_raft};
+use crate::{
+    model::{
+        configuration::{Configuration, ConfigurationChange, ConfigurationStep},
+        shard_map::{CheckedMap, Plan, ReplicaPlace},
+        types::{LogIndex, NodeId, ReplicaId},
+    },
+    storage::{
+        disk::StateStore,
+        log::record::{EntryKind, LogEntry},
+    },
+    turn::{Context, message::PeerMessage},
+};
+
+/// The leader looks for the next step so often.
+const STEP_TICKS: u64 = 2;
+
+/// A replica that has all that was decided so many ticks ago, or a little earlier, has caught up.
+const CAUGHT_UP_TICKS: u64 = 10;
+
+/// The notes about the changes of the group's replicas.
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    ticks: u64,
+    /// Commit indexes of this leader a while ago, the older one first. A replica that has the older one has caught up.
+    commits: Option<[LogIndex; 2]>,
+}
+
+/// The next thing to do for a plan.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Next {
+    /// The plan is carried out.
+    Nothing,
+    /// Propose this step.
+    Propose(ConfigurationStep),
+    /// Hand the leadership to one of these replicas first.
+    HandOver(Vec<ReplicaId>),
+    /// Wait for these replicas to answer, or to catch up.
+    Wait(Vec<ReplicaId>),
+}
+
+/// The next step from a configuration to the replicas of a plan, for the replica `leader`. `is_ready` says whether a
+/// replica answers and has caught up.
+pub(crate) fn next_step(
+    configuration: &Configuration,
+    plan: Option<&Plan>,
+    leader: ReplicaId,
+    is_ready: impl Fn(ReplicaId) -> bool,
+) -> Next {
+    // A replica may also be elected as a voter, and hear only then that it is none any more.
+    if !configuration.voters.contains(&leader) && !mutant!("GA12") {
+        let (ready, others): (Vec<_>, Vec<_>) =
+            configuration.voters.iter().copied().partition(|voter| is_ready(*voter));
+        return if ready.is_empty() { Next::Wait(others) } else { Next::HandOver(ready) };
+    }
+    if configuration.is_joint() {
+        return Next::Propose(ConfigurationStep::Leave);
+    }
+    let Some(plan) = plan else { return Next::Nothing };
+    let planned: BTreeSet<ReplicaId> = plan.replicas.iter().map(|place| place.replica).collect();
+    if let Some(new) = plan.replicas.iter().find(|place| !configuration.nodes.contains_key(&place.replica)) {
+        return Next::Propose(ConfigurationStep::Add(*new));
+    }
+    let promote: Vec<_> = configuration.learners.iter().copied().filter(|learner| planned.contains(learner)).collect();
+    let demote: Vec<_> = configuration.voters.iter().copied().filter(|voter| !planned.contains(voter)).collect();
+    if promote.is_empty() && demote.is_empty() {
+        let surplus = configuration.learners.first();
+        return match surplus {
+            Some(learner) => Next::Propose(ConfigurationStep::Remove(*learner)),
+            None if configuration.plan < plan.number => Next::Propose(ConfigurationStep::Note),
+            None => Next::Nothing,
+        };
+    }
+    let lagging: Vec<_> = promote.iter().copied().filter(|replica| !is_ready(*replica)).collect();
+    if mutant!("GA13")
+        && let Some(learner) = lagging.first()
+    {
+        return Next::Propose(ConfigurationStep::Remove(*learner));
+    }
+    let ready = |group: &mut dyn Iterator<Item = &ReplicaId>| group.filter(|replica| is_ready(**replica)).count();
+    let ready_then = ready(&mut planned.iter());
+    let ready_now = ready(&mut configuration.voters.iter());
+    let is_smaller = planned.len() < configuration.voters.len();
+    let bears_it = 2 * ready_then > planned.len() && (is_smaller || ready_then >= ready_now);
+    let is_behind = !lagging.is_empty() && !mutant!("B36");
+    let bears_less = !bears_it && !mutant!("GA8");
+    if is_behind || bears_less || (mutant!("GA9") && ready_now < configuration.voters.len()) {
+        let silent = planned.iter().copied().filter(|replica| !is_ready(*replica));
+        return Next::Wait(silent.collect());
+    }
+    Next::Propose(ConfigurationStep::Vote { promote, demote })
+}
+
+impl Consensus {
+    /// The node of a replica: as the group's configuration says, or else as the map does. A replica that lags does not know
+    /// yet who has joined its group, and must be able to vote for such a candidate and to follow it.
+    pub(super) fn place_of(&self, replica: ReplicaId, map: &CheckedMap) -> Option<NodeId> {
+        self.node_of(replica).or_else(|| {
+            let known = map.replicas_of(self.shard).find(|place| place.replica == replica)?;
+            point!(ReplicaKnownFromTheMap);
+            Some(known.node)
+        })
+    }
+
+    /// Whether a node has, or may have, a replica of the group.
+    pub(crate) fn may_be_on(&self, node: NodeId, map: &CheckedMap) -> bool {
+        self.replica_on(node).is_some() || map.replicas_of(self.shard).any(|place| place.node == node)
+    }
+
+    /// The group's replicas, if the meta shard must hear of them.
+    pub(crate) fn news(&self, map: &CheckedMap) -> Option<Configuration> {
+        #[cfg(kv_mutants)]
+        if mutant!("GA1") {
+            return Some(self.proposed_configuration()).filter(|proposed| self.is_news(proposed, map));
+        }
+        self.is_news(&self.configuration, map).then(|| self.configuration.clone())
+    }
+
+    /// Whether the row in the map differs from a configuration, or the plan is carried out with it.
+    fn is_news(&self, configuration: &Configuration, map: &CheckedMap) -> bool {
+        let Some(plan) = map.map().members.plans.get(&self.shard) else { return false };
+        if !self.leads() || configuration.is_joint() || plan.number < configuration.plan {
+            return false;
+        }
+        let is_of = |places: &[ReplicaPlace]| {
+            let voters: BTreeSet<_> = configuration.voter_places().collect();
+            voters == places.iter().copied().collect()
+        };
+        let is_last = plan.number == configuration.plan;
+        let is_done = is_last && configuration.learners.is_empty() && is_of(&plan.replicas);
+        is_done || !map.row(self.shard).is_some_and(|row| is_of(&row.replicas))
+    }
+
+    /// Gives raft the changes of the configuration among entries that it has handed out.
+    pub(super) fn hand_out_changes(&mut self, entries: &[eraftpb::Entry]) {
+        for entry in entries.iter().filter(|entry| entry.entry_type != eraftpb::EntryType::EntryNormal) {
+            let entry = entry_from_raft(entry);
+            // The state finds the same fault when it applies the entry, and takes the replica out of service.
+            let Some(change) = change_of(&entry.context, entry.kind) else { continue };
+            let Ok(next) = self.configuration.after(&change) else { continue };
+            let told = self.raft.apply_conf_change(&change_to_raft(&change.step, &self.configuration));
+            let told = told.map_err(|error| error.to_string());
+            assert!(
+                told.as_ref().is_ok_and(|state| is_same(state, &next)),
+                "raft comes to {told:?} and not to {next:?} by {change:?}"
+            );
+            self.configuration = next;
+            let configuration = &self.configuration;
+            self.followers.forget(|replica| !configuration.nodes.contains_key(&replica));
+        }
+    }
+
+    /// Each tick at the leader: the next step towards the plan, and orders to nodes that are to have a replica. `doubts`
+    /// says whether the state of a voter may be wrong. Returns whether the step waits for that doubt to end.
+    pub(crate) fn carry_out_plan<S: StateStore>(
+        &mut self,
+        has_state: bool,
+        doubts: impl Fn(ReplicaId) -> bool,
+        cx: &mut Context<'_, S>,
+    ) -> bool {
+        self.changes.ticks += 1;
+        if !self.leads() {
+            self.changes.commits = None;
+        }
+        if !self.leads() || !has_state || self.is_handing_over() || !self.has_committed_in_term() {
+            return false;
+        }
+        let plan = cx.map.map().members.plans.get(&self.shard);
+        if plan.is_none() && !self.configuration.is_joint() && self.is_voter(self.id) {
+            return false;
+        }
+        if !self.changes.ticks.is_multiple_of(STEP_TICKS) {
+            return false;
+        }
+        self.order_replicas(cx);
+        #[cfg(kv_mutants)]
+        if self.mishandles_joint_configuration() {
+            return false;
+        }
+        let commit = self.commit();
+        let [before, later] = *self.changes.commits.get_or_insert([commit; 2]);
+        if self.changes.ticks.is_multiple_of(CAUGHT_UP_TICKS) {
+            self.changes.commits = Some([later, commit]);
+        }
+        // A plan that the group has left behind is one of an old map.
+        let plan = plan.filter(|plan| plan.number >= self.configuration.plan || mutant!("B38"));
+        let is_ready =
+            |replica: ReplicaId| replica == self.id || self.has_heard(replica) && self.matched(replica) >= Some(before);
+        let voters = &self.configuration.voters;
+        match next_step(&self.configuration, plan, self.id, is_ready) {
+            Next::Propose(ConfigurationStep::Vote { promote, demote })
+                if demote.len() > promote.len()
+                    && voters.len() + promote.len() - demote.len() == 2
+                    && voters.iter().any(|voter| !demote.contains(voter) && doubts(*voter))
+                    && !mutant!("GX3") =>
+            {
+                return true;
+            }
+            Next::Propose(step) if !self.raft.raft.has_pending_conf() => {
+                let number = plan.map_or(self.configuration.plan, |plan| plan.number);
+                self.propose_change(&ConfigurationChange { plan: number, step });
+            }
+            Next::HandOver(ready) => {
+                point!(HandOverToLeaveTheGroup);
+                let turn = usize::try_from(self.changes.ticks / STEP_TICKS).unwrap_or(0) % ready.len();
+                self.transfer_leadership(ready[turn]);
+            }
+            Next::Propose(_) | Next::Wait(_) | Next::Nothing => {}
+        }
+        false
+    }
+
+    /// Proposes a change. raft puts an empty entry in its place if another is under way: then it is proposed again.
+    fn propose_change(&mut self, change: &ConfigurationChange) {
+        let _refused =
+            self.raft.propose_conf_change(change.encode().to_vec(), change_to_raft(&change.step, &self.configuration));
+    }
+
+    /// Orders nodes to create replicas that do not answer yet. One that has answered may be gone again: its node may have
+    /// stopped before it had synced that there is such a replica.
+    fn order_replicas<S: StateStore>(&self, cx: &mut Context<'_, S>) {
+        let election_ticks = self.raft.raft.election_timeout() as u64;
+        let is_new = |place: &ReplicaPlace| {
+            place.replica != self.id
+                && self.matched(place.replica) == Some(LogIndex(0))
+                && !self.followers.has_heard(place.replica, election_ticks)
+        };
+        let new: Vec<_> = self.configuration.places().filter(is_new).collect();
+        for ReplicaPlace { replica, node } in new {
+            let configuration = self.configuration.clone();
+            cx.send(node, PeerMessage::CreateReplica { shard: self.shard, replica, configuration });
+        }
+    }
+}
+
+/// The change that an entry states; `None` if it states none.
+pub(crate) fn change_of(context: &bytes::Bytes, kind: EntryKind) -> Option<ConfigurationChange> {
+    let is_change = kind == EntryKind::ConfigurationV2;
+    is_change.then(|| ConfigurationChange::decode(context.clone()).ok()).flatten()
+}
+
+/// The index of the last change but one in a log. It is decided: a leader proposes a change only after it has applied
+/// those before it.
+///
+/// A start must know this even if the commit index is lost. Many entries that came at once fill several blocks, and only
+/// the last one has their commit index. A majority of the voters of two changes ago need not share a replica with one of
+/// the present voters, so both could elect a leader.
+pub(super) fn decided_change(entries: &[LogEntry]) -> Option<LogIndex> {
+    let changes = entries.iter().filter(|entry| entry.kind != EntryKind::Commands);
+    changes.rev().nth(1).map(|entry| entry.index)
+}
+
+/// A step in raft's type. Joint configurations are left by an entry of their own: raft's automatic way can be lost with
+/// a leader.
+pub(super) fn change_to_raft(step: &ConfigurationStep, present: &Configuration) -> eraftpb::ConfChangeV2 {
+    let single = |kind, replica: &ReplicaId| {
+        let mut single = eraftpb::ConfChangeSingle::default();
+        single.set_change_type(kind);
+        single.node_id = replica.0;
+        single
+    };
+    let mut change = eraftpb::ConfChangeV2::default();
+    let changes = match step {
+        ConfigurationStep::Add(place) => vec![single(eraftpb::ConfChangeType::AddLearnerNode, &place.replica)],
+        ConfigurationStep::Vote { promote, demote } => {
+            change.set_transition(eraftpb::ConfChangeTransition::Explicit);
+            let promote = promote.iter().map(|replica| single(eraftpb::ConfChangeType::AddNode, replica));
+            let demote = demote.iter().map(|replica| single(eraftpb::ConfChangeType::AddLearnerNode, replica));
+            promote.chain(demote).collect()
+        }
+        ConfigurationStep::Leave => Vec::new(),
+        // raft knows no change without replicas, except that it leaves a joint configuration. A voter that votes stays one.
+        ConfigurationStep::Note => {
+            present.voters.first().map(|voter| single(eraftpb::ConfChangeType::AddNode, voter)).into_iter().collect()
+        }
+        ConfigurationStep::Remove(replica) => vec![single(eraftpb::ConfChangeType::RemoveNode, replica)],
+    };
+    change.set_changes(changes.into());
+    change
+}
+
+/// Whether raft's members are those of a configuration.
+fn is_same(state: &eraftpb::ConfState, configuration: &Configuration) -> bool {
+    let same = |told: &[u64], own: &[ReplicaId]| {
+        told.iter().copied().map(ReplicaId).collect::<BTreeSet<_>>() == own.iter().copied().collect()
+    };
+    same(state.get_voters(), &configuration.voters)
+        && same(state.get_learners(), &configuration.learners)
+        && same(state.get_voters_outgoing(), &configuration.voters_outgoing)
+        && same(state.get_learners_next(), &configuration.learners_next)
+}
+
+#[cfg(test)]
+mod tests;

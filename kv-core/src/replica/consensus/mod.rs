@@ -1,0 +1,456 @@
+//! The consensus of one shard's replicas: raft, its log in memory, elections, and the followers as their leader knows
+//! them.
+//!
+//! [`Consensus`] owns the raft group. Outside of this module only a replica's status names a type of raft's: its role.
+//! It decides nothing about the shard's state: it is told whether there is a proven one, and hands out the entries to
+//! apply up to [`Consensus::handed_out`].
+//!
+//! - [`Consensus::step`] and [`Consensus::tick`] give raft messages and time ([`validate`], [`leadership`],
+//!   [`election`]).
+//! - [`Consensus::propose`] appends a leader's entry.
+//! - [`Consensus::carry_out_plan`] changes the group's replicas ([`members`]).
+//! - [`Consensus::take_ready`] and [`Consensus::release`] write and sync ([`ready`]).
+//! - [`promise`] holds elections back while the leader may have a read lease.
+//! - [`heartbeats`] stands in for raft while a replica has nothing to do but to keep its leadership, or to follow.
+
+mod catch_up;
+mod convert;
+mod election;
+mod followers;
+pub(crate) mod heartbeats;
+mod leadership;
+mod log;
+mod members;
+#[cfg(kv_mutants)]
+mod planted;
+mod promise;
+mod ready;
+mod validate;
+
+use std::collections::VecDeque;
+
+use raft::{RawNode, StateRole, eraftpb};
+
+pub use self::followers::FollowerStatus;
+use self::{
+    catch_up::CatchUp,
+    convert::{entry_from_raft, entry_to_raft, message_to_raft},
+    election::ElectionClock,
+    followers::Followers,
+    leadership::Leadership,
+    members::Changes,
+    promise::Promise,
+    ready::Flight,
+};
+pub(crate) use self::{
+    leadership::RoleChange,
+    log::LogStore,
+    members::change_of,
+    validate::{INDEX_MAX, NO_MEMBER, OTHER_REPLICA, OUT_OF_RANGE, Verdict},
+};
+use crate::{
+    model::{
+        configuration::Configuration,
+        level::Level,
+        shard_map::CheckedMap,
+        types::{Digest, LogIndex, NodeId, ReplicaId, ShardId, Term},
+    },
+    storage::log::record::{Boundary, HardState, Install, LogEntry, RecoveredShard, StagingId},
+    turn::{
+        message::{ClaimedLeadership, RaftMessage},
+        settings::Settings,
+    },
+};
+
+/// Appends are cut at this size, in bytes.
+const APPEND_BYTES_MAX: u64 = 1024 * 1024;
+/// Appends under way to one follower.
+const APPENDS_IN_FLIGHT_MAX: usize = 256;
+
+/// A replica's part in its raft group.
+pub(crate) struct Consensus {
+    shard: ShardId,
+    id: ReplicaId,
+    configuration: Configuration,
+    raft: RawNode<LogStore>,
+    election: ElectionClock,
+    /// Readies whose records are not known to be synced, oldest first.
+    flights: VecDeque<Flight>,
+    /// A hard state that needs no sync of its own and goes with the next block.
+    unwritten: Option<HardState>,
+    /// The highest term that is known to be on the disk.
+    synced_term: Term,
+    /// The last index that raft handed out as committed and persisted.
+    handed_out: LogIndex,
+    /// The snapshot that raft was given, until it has refused it or the block with its install is synced.
+    snapshot: Option<SteppedSnapshot>,
+    leadership: Leadership,
+    promise: Promise,
+    followers: Followers,
+    catch_up: CatchUp,
+    changes: Changes,
+    /// The newest level that this build understands.
+    level: Level,
+    /// The replica neither votes nor acknowledges nor leads until the node is started again.
+    is_out_of_service: bool,
+}
+
+/// A snapshot whose files are staged and which raft was given.
+#[derive(Debug)]
+struct SteppedSnapshot {
+    install: Install,
+    /// The level that a build needs to read the state in it.
+    level: Level,
+    /// A Ready has brought it: the block with the install is on its way to the disk.
+    is_taken: bool,
+}
+
+/// A replica can't begin: its log is not what it must be.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct BadLog(pub(crate) String);
+
+/// raft holds as much uncommitted as it may, and took no proposal.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TooMuchUncommitted;
+
+impl Consensus {
+    /// Begins from the recovered log and the newest readable checkpoint.
+    ///
+    /// # Errors
+    /// If the log has lost entries that it once held: nothing may be answered on its strength then.
+    pub(crate) fn open(
+        shard: ShardId,
+        recovered: RecoveredShard,
+        checkpoint: Option<Boundary>,
+        seed: u64,
+        settings: &Settings,
+    ) -> Result<Self, BadLog> {
+        let RecoveredShard { replica, mut hard_state, boundary, entries, install } = recovered;
+        let last = entries.last().map_or(boundary.index, |entry| entry.index);
+        let is_new = entries.is_empty();
+        let last_term = entries.last().map_or(boundary.term, |entry| entry.term);
+        if hard_state.commit > last && crate::mutant!("B9" | "B12" | "B16" | "B18") {
+            // A store that does not know that writes may be lost does not look for lost ones.
+            hard_state.commit = last;
+        }
+        if hard_state.commit > last {
+            return Err(BadLog(format!(
+                "shard {shard}: committed up to {} but logged only up to {last}",
+                hard_state.commit
+            )));
+        }
+        let checkpoint = checkpoint.filter(|checkpoint| checkpoint.index <= last || !crate::mutant!("B9" | "B12"));
+        if let Some(checkpoint) = &checkpoint
+            && checkpoint.index > last
+        {
+            return Err(BadLog(format!(
+                "shard {shard}: a checkpoint at {} but a log only up to {last}",
+                checkpoint.index
+            )));
+        }
+        // The block with the newer term's hard state may have been lost, and the one with that term's first entries
+        // not. No vote and no acknowledgement of that term was sent then.
+        if last_term > hard_state.term {
+            point!(TermFromEntries);
+            hard_state.term = last_term;
+            hard_state.vote = ReplicaId(0);
+        }
+        let installed = install.as_ref().map_or(LogIndex(0), |install| install.index);
+        let start = match checkpoint {
+            Some(checkpoint) if checkpoint.index >= boundary.index.max(installed) => checkpoint,
+            _ => boundary.clone(),
+        };
+        let decided = members::decided_change(&entries).filter(|_| !mutant!("GA3" | "GA3b"));
+        hard_state.commit = hard_state.commit.max(start.index).max(decided.unwrap_or_default());
+        if mutant!("GA3") {
+            hard_state.commit = start.index;
+        }
+        if crate::mutant!("B20") {
+            hard_state.commit = last;
+        }
+        let configuration = start.configuration.clone();
+        let (handed_out, synced_term) = (start.index, hard_state.term);
+        let entries = entries.into_iter().map(|entry| entry_to_raft(&entry));
+        let store = LogStore::new(hard_state, boundary, start.configuration, entries);
+        let config = raft_config(replica, handed_out, settings);
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let raft = RawNode::new(&config, store, &logger)
+            .map_err(|error| BadLog(format!("shard {shard}: raft does not begin: {error}")))?;
+        Ok(Self {
+            shard,
+            id: replica,
+            configuration,
+            raft,
+            election: ElectionClock::new(seed, settings.election_ticks),
+            flights: VecDeque::new(),
+            unwritten: None,
+            synced_term,
+            handed_out,
+            snapshot: None,
+            leadership: Leadership::default(),
+            promise: Promise::at_start(settings),
+            followers: Followers::default(),
+            catch_up: CatchUp::new(is_new),
+            changes: Changes::default(),
+            level: settings.level,
+            is_out_of_service: false,
+        })
+    }
+
+    pub(crate) fn shard(&self) -> ShardId {
+        self.shard
+    }
+
+    pub(crate) fn id(&self) -> ReplicaId {
+        self.id
+    }
+
+    pub(crate) fn configuration(&self) -> &Configuration {
+        &self.configuration
+    }
+
+    pub(crate) fn leads(&self) -> bool {
+        self.raft.raft.state == StateRole::Leader && !self.is_out_of_service
+    }
+
+    pub(crate) fn role(&self) -> StateRole {
+        self.raft.raft.state
+    }
+
+    pub(crate) fn term(&self) -> Term {
+        Term(self.raft.raft.term)
+    }
+
+    /// The replica that got this one's vote in this term; 0 means none.
+    pub(crate) fn vote(&self) -> ReplicaId {
+        ReplicaId(self.raft.raft.vote)
+    }
+
+    /// The node of the leader, if the replica knows one.
+    pub(crate) fn leader(&self) -> Option<NodeId> {
+        self.node_of(ReplicaId(self.raft.raft.leader_id))
+    }
+
+    /// Whether the replica leads, or has heard the leader lately. One that was removed from its group never does.
+    pub(crate) fn hears_leader(&self) -> bool {
+        let raft = &self.raft.raft;
+        raft.state == StateRole::Leader
+            || (self.leader().is_some() && raft.election_elapsed <= 2 * raft.election_timeout())
+    }
+
+    pub(crate) fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
+        self.configuration.nodes.get(&replica).copied()
+    }
+
+    pub(crate) fn replica_on(&self, node: NodeId) -> Option<ReplicaId> {
+        self.configuration.nodes.iter().find(|(_, at)| **at == node).map(|(replica, _)| *replica)
+    }
+
+    /// The nodes of the group's other replicas, ascending by replica.
+    pub(crate) fn other_nodes(&self) -> Vec<NodeId> {
+        let others = self.configuration.nodes.iter().filter(|(replica, _)| **replica != self.id);
+        others.map(|(_, node)| *node).collect()
+    }
+
+    pub(crate) fn last_index(&self) -> LogIndex {
+        LogIndex(self.raft.raft.raft_log.last_index())
+    }
+
+    pub(crate) fn last_term(&self) -> Term {
+        Term(self.raft.raft.raft_log.last_term())
+    }
+
+    pub(crate) fn commit(&self) -> LogIndex {
+        LogIndex(self.raft.raft.raft_log.committed)
+    }
+
+    pub(crate) fn persisted(&self) -> LogIndex {
+        LogIndex(self.raft.raft.raft_log.persisted)
+    }
+
+    /// The last index that may be applied.
+    pub(crate) fn handed_out(&self) -> LogIndex {
+        self.handed_out
+    }
+
+    /// Whether this leader has committed an entry of its own term. Before that it does not know what is committed.
+    pub(crate) fn has_committed_in_term(&self) -> bool {
+        self.raft.raft.commit_to_current_term()
+    }
+
+    /// Whether this leader is handing its leadership over. raft takes no proposals meanwhile.
+    pub(crate) fn is_handing_over(&self) -> bool {
+        self.raft.raft.lead_transferee.is_some()
+    }
+
+    /// Whether the leader has heard a replica since it last checked that it has a majority.
+    pub(crate) fn has_heard(&self, replica: ReplicaId) -> bool {
+        self.raft.raft.prs().get(replica.0).is_some_and(|progress| progress.recent_active)
+    }
+
+    /// The last index that a follower is known to have synced.
+    pub(crate) fn matched(&self, replica: ReplicaId) -> Option<LogIndex> {
+        self.raft.raft.prs().get(replica.0).map(|progress| LogIndex(progress.matched))
+    }
+
+    /// The log in memory.
+    pub(crate) fn log(&self) -> &LogStore {
+        self.raft.store()
+    }
+
+    pub(crate) fn log_mut(&mut self) -> &mut LogStore {
+        self.raft.mut_store()
+    }
+
+    /// The index of the newest checkpoint with which a majority agrees. Only such are given to other replicas.
+    pub(crate) fn confirmed_checkpoint(&self) -> Option<LogIndex> {
+        self.raft.store().checkpoint().map(|checkpoint| checkpoint.index)
+    }
+
+    /// An entry of the log in memory.
+    pub(crate) fn entry(&self, index: LogIndex) -> Option<LogEntry> {
+        self.raft.store().entry(index).map(entry_from_raft)
+    }
+
+    /// Whether the entry at an index has this term, as far as the log tells.
+    pub(crate) fn has_entry(&self, index: LogIndex, term: Term) -> bool {
+        self.raft.raft.raft_log.match_term(index.0, term.0)
+    }
+
+    /// Appends an entry with these commands at the leader and gives its index.
+    ///
+    /// # Errors
+    /// If too much is uncommitted already.
+    pub(crate) fn propose(&mut self, data: bytes::Bytes) -> Result<LogIndex, TooMuchUncommitted> {
+        let entry = eraftpb::Entry { data, ..Default::default() };
+        let mut message = eraftpb::Message { from: self.id.0, ..Default::default() };
+        message.set_msg_type(eraftpb::MessageType::MsgPropose);
+        message.set_entries(vec![entry].into());
+        let index = self.last_index().next();
+        self.raft.step(message).map_err(|_| TooMuchUncommitted)?;
+        debug_assert_eq!(self.last_index(), index, "a leader appends what is proposed");
+        Ok(index)
+    }
+
+    /// Sends followers the commit index by a heartbeat, before the next one is due.
+    pub(crate) fn tell_commit(&mut self) {
+        self.raft.ping();
+    }
+
+    /// A number that grows whenever [`Self::tell_commit`] would tell any follower something new.
+    pub(crate) fn commit_news(&self) -> u64 {
+        let others = self.configuration.nodes.keys().filter(|replica| **replica != self.id);
+        others
+            .filter_map(|replica| self.matched(*replica))
+            .fold(0, |sum, matched| sum.wrapping_add(matched.min(self.commit()).0))
+    }
+
+    /// Gives raft a snapshot whose files are staged here.
+    ///
+    /// `level` is that of the state in it.
+    pub(crate) fn step_snapshot(&mut self, message: &RaftMessage, staging: StagingId, digest: Digest, level: Level) {
+        let mark = message.snapshot.as_ref().expect("a snapshot's message has its mark");
+        let install =
+            Install { index: mark.index, term: mark.term, configuration: mark.configuration.clone(), staging, digest };
+        self.snapshot = Some(SteppedSnapshot { install, level, is_taken: false });
+        let _ = self.raft.step(message_to_raft(message));
+    }
+
+    /// Gives raft a snapshot of which the log holds everything. raft takes nothing from it, and tells the leader where
+    /// this replica stands.
+    pub(crate) fn answer_snapshot(&mut self, message: &RaftMessage) {
+        let _ = self.raft.step(message_to_raft(message));
+    }
+
+    /// Whether raft was given a snapshot whose install is not synced yet.
+    ///
+    /// Invariant: the replica does not campaign meanwhile, since raft would look for entries that are gone.
+    pub(crate) fn is_installing(&self) -> bool {
+        self.snapshot.is_some()
+    }
+
+    /// Whether the block with an install is on its way to the disk.
+    pub(crate) fn awaits_install(&self) -> bool {
+        self.snapshot.as_ref().is_some_and(|snapshot| snapshot.is_taken)
+    }
+
+    /// After all Readies of a turn: forgets the snapshot that raft was given if none of them brought it. True if there
+    /// was one.
+    pub(crate) fn forget_refused_snapshot(&mut self) -> bool {
+        self.snapshot.take_if(|snapshot| !snapshot.is_taken).is_some()
+    }
+
+    /// Tells raft whether a snapshot that it wanted sent has arrived.
+    pub(crate) fn snapshot_sent(&mut self, to: ReplicaId, is_complete: bool) {
+        let status = if is_complete { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
+        self.raft.report_snapshot(to.0, status);
+    }
+
+    /// Tells raft that a message to this replica did not arrive.
+    pub(crate) fn undelivered(&mut self, to: ReplicaId) {
+        if !self.is_out_of_service {
+            self.raft.report_unreachable(to.0);
+        }
+    }
+
+    /// From now on the replica takes no part in its group; what waits for the disk is forgotten.
+    pub(crate) fn take_out_of_service(&mut self) {
+        self.is_out_of_service = true;
+        self.snapshot = None;
+        self.flights.clear();
+    }
+
+    /// Whether this replica still takes the asking one for its leader.
+    ///
+    /// Invariant: it does so only while its own term is that leader's, whatever else it knows or lacks. It need not
+    /// have a proven state: its answer counts wherever its vote does. It need not have synced its term either:
+    /// [`crate::turn::rounds`] has the proof.
+    ///
+    /// # Errors
+    /// If no honest replica asks so.
+    pub(crate) fn recognises(
+        &self,
+        from: NodeId,
+        claimed: ClaimedLeadership,
+        map: &CheckedMap,
+    ) -> Result<bool, &'static str> {
+        if claimed.replica != self.id {
+            return Err(OTHER_REPLICA);
+        }
+        if !self.may_be_on(from, map) {
+            return Err(NO_MEMBER);
+        }
+        if claimed.term == Term(0) || claimed.term > self.term_max() {
+            return Err(OUT_OF_RANGE);
+        }
+        let is_current = claimed.term == self.term() || mutant!("R2");
+        Ok(is_current && !self.is_out_of_service)
+    }
+
+    /// Whether a turn has nothing to do here: raft has no Ready, and role, term and leader are as they were last told.
+    #[inline]
+    pub(crate) fn is_idle(&self) -> bool {
+        self.has_told_role() && !self.raft.has_ready()
+    }
+}
+
+fn raft_config(replica: ReplicaId, applied: LogIndex, settings: &Settings) -> raft::Config {
+    let election_tick = usize::try_from(settings.election_ticks).unwrap_or(10);
+    raft::Config {
+        id: replica.0,
+        election_tick,
+        heartbeat_tick: usize::try_from(settings.heartbeat_ticks).unwrap_or(2),
+        applied: applied.0,
+        max_size_per_msg: APPEND_BYTES_MAX,
+        max_inflight_msgs: APPENDS_IN_FLIGHT_MAX,
+        check_quorum: true,
+        pre_vote: true,
+        min_election_tick: election_tick,
+        max_election_tick: election::ELECTION_TICKS_MOST,
+        // The commit index rides on the next append or heartbeat: half the messages.
+        skip_bcast_commit: true,
+        max_uncommitted_size: settings.uncommitted_bytes_max as u64,
+        max_committed_size_per_ready: 16 * 1024 * 1024,
+        ..raft::Config::default()
+    }
+}

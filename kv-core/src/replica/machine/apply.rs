@@ -1,0 +1,117 @@
+//! Applying decided entries to the state, in the order of the log.
+//!
+//! Invariant: the values that an entry returns are kept only where requests wait for them. There the leader has bounded the entry
+//! by what it may return. Older builds have logged entries that return 256 MiB, and nobody waits for those.
+
+use super::{Fault, Phase, Snapshots};
+use crate::{
+    model::{
+        command::{Command, CommandOutcome, decode_batch, level_of},
+        types::{LogIndex, Term},
+    },
+    replica::consensus::{Consensus, change_of},
+    state::Tree,
+    storage::{disk::StateStore, log::record::EntryKind},
+    turn::{AppliedEntry, Context},
+};
+
+/// Bytes that an entry counts for beside its data, where the entries that a turn applies are bounded.
+const ENTRY_BYTES: usize = 64;
+
+/// An entry that was applied, with an outcome for each command.
+pub(crate) struct Applied {
+    pub(crate) index: LogIndex,
+    pub(crate) term: Term,
+    pub(crate) commands: Vec<Command>,
+    pub(crate) outcomes: Vec<CommandOutcome>,
+}
+
+impl Snapshots {
+    /// Applies the next decided entry; `None` if there is none, or if the turn may apply no more. With `is_first` an
+    /// entry is applied however little the turn has left, so that a shard does not wait until others are through.
+    /// Requests wait for the entries from `awaited` on.
+    ///
+    /// # Errors
+    /// If the key index fails, or the entry can't be applied.
+    pub(crate) fn apply_next<S: StateStore>(
+        &mut self,
+        is_first: bool,
+        awaited: Option<LogIndex>,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) -> Result<Option<Applied>, Fault> {
+        let Phase::Live(state) = &mut self.phase else { return Ok(None) };
+        let index = state.applied().0.next();
+        if index > consensus.handed_out() {
+            return Ok(None);
+        }
+        if !is_first && *cx.apply_bytes_left == 0 {
+            point!(ApplyCut);
+            return Ok(None);
+        }
+        let entry = consensus.entry(index).ok_or(Fault::BadLog("an entry to apply is not in the log"))?;
+        let term = entry.term;
+        if entry.kind != EntryKind::Commands {
+            let change = change_of(&entry.context, entry.kind);
+            let change =
+                change.ok_or(Fault::BadLog("an entry changes the configuration in a way that is not known"))?;
+            let _changes_nothing_if_not_admitted = state.apply_configuration(index, term, &change);
+            let applied = AppliedEntry {
+                shard: self.shard,
+                index,
+                term,
+                kind: entry.kind,
+                data: entry.context,
+                outcomes: Vec::new(),
+            };
+            cx.watched.iter_mut().for_each(|watched| watched.push(applied.clone()));
+            return Ok(Some(Applied { index, term, commands: Vec::new(), outcomes: Vec::new() }));
+        }
+        if level_of(&entry.data) > cx.settings.level {
+            return Err(Fault::BadLog("an entry needs a newer version of this program"));
+        }
+        let commands = decode_batch(&entry.data).map_err(|error| Fault::BadLog(error.0))?;
+        let holds_values = || commands.iter().any(|command| command.held_bytes_max() > 0);
+        // Otherwise the first entries of many shards would add up.
+        if *cx.apply_bytes_left == 0 && *cx.answer_bytes_left == 0 && holds_values() {
+            return Ok(None);
+        }
+        let is_awaited = awaited.is_some_and(|awaited| awaited <= index) || cx.watched.is_some();
+        let mut outcomes = Vec::with_capacity(commands.len());
+        let before = state.revision();
+        if mutant!("GE6") && state.applied().1 < term {
+            self.clock.hear(state, false, cx.steady);
+        }
+        let (tree, kept_bytes_max) = (Tree::new(cx.store, self.replica), if is_awaited { usize::MAX } else { 0 });
+        state.apply_keeping(&tree, (index, term), &commands, kept_bytes_max, &mut outcomes)?;
+        self.history.record(before, state, &entry.data, (&commands, &outcomes));
+        if let Some(Command::Time(_)) = commands.first() {
+            let is_own = (consensus.leads() && consensus.term() == term) || mutant!("GE4");
+            self.clock.hear(state, is_own, cx.steady);
+        }
+        let read_bytes = state.take_read_bytes();
+        if read_bytes > 0 && holds_values() {
+            *cx.answer_bytes_left = cx.answer_bytes_left.saturating_sub(read_bytes);
+        }
+        self.checkpointing.applied_bytes(entry.data.len());
+        *cx.apply_bytes_left = cx.apply_bytes_left.saturating_sub(ENTRY_BYTES + entry.data.len() + read_bytes);
+        if let Some(watched) = cx.watched {
+            let (shard, kind, outcomes) = (self.shard, EntryKind::Commands, outcomes.clone());
+            watched.push(AppliedEntry { shard, index, term, kind, data: entry.data, outcomes });
+        }
+        Ok(Some(Applied { index, term, commands, outcomes }))
+    }
+
+    /// Whether the node's tables have room. If not, the replica applies nothing until a checkpoint has taken a table
+    /// over; its log goes on.
+    pub(crate) fn may_apply<S: StateStore>(cx: &Context<'_, S>) -> bool {
+        point!(TablesFull if cx.tables_bytes >= cx.settings.tables_bytes_max);
+        cx.tables_bytes < cx.settings.tables_bytes_max
+    }
+
+    /// Whether decided entries are left that only the bound of this turn kept from being applied.
+    pub(crate) fn has_more_to_apply<S: StateStore>(&self, consensus: &Consensus, cx: &Context<'_, S>) -> bool {
+        let is_behind = self.applied().is_some_and(|applied| applied < consensus.handed_out());
+        is_behind && cx.tables_bytes < cx.settings.tables_bytes_max
+    }
+}

@@ -1,0 +1,179 @@
+//! A replica's estimate of its shard's time, by which keys with deadlines become due.
+//!
+//! Every replica counts on from the newest entry that brings a time, by its node's steady clock. A leader writes its estimate
+//! into each entry that needs one. So the time goes on over elections, and stands still while all replicas are down.
+//!
+//! A replica that has just started, or has lagged, applies that entry late. So from level 3 on it asks the others for their
+//! estimates: after each load until its leader answers, and again when it is elected. It takes the highest.
+//!
+//! Invariant: no key goes early. No estimate is further ahead of the newest time in the log than that entry is old:
+//! - A follower begins to count when it applies an entry, which is after its leader made it.
+//! - A leader writes no time before it has applied all entries of earlier terms.
+//! - Another replica's estimate counts only if both count from the same entry, and no later time is on its way. The shard's time
+//!   may have fallen behind with a later entry, and deadlines may count from there.
+
+use std::collections::BTreeMap;
+
+use super::{Phase, Snapshots};
+use crate::{
+    model::{
+        command::begins_with_time,
+        level::Level,
+        types::{Key, LogIndex, LogTime, NodeId, Term, Time},
+    },
+    replica::consensus::Consensus,
+    state::{ShardState, Tree},
+    storage::disk::{StateStore, StoreError},
+    turn::{
+        Context,
+        message::{PeerMessage, TimeReport},
+    },
+};
+
+/// A new leader waits so many ticks for an answer, and asks at each. Then it goes by its own estimate.
+const LEADER_WAIT_TICKS: u64 = 4;
+/// A follower asks again after so many ticks.
+const FOLLOWER_REPEAT_TICKS: u64 = 10;
+
+/// The shard's time at a moment of the node's steady clock.
+#[derive(Clone, Copy, Debug, Default)]
+struct Estimate {
+    time: LogTime,
+    at: Time,
+    /// It is good for the state at this index, and until the next entry with a time.
+    index: LogIndex,
+}
+
+impl Estimate {
+    fn of(state: &ShardState, steady: Time) -> Self {
+        Self { time: state.time(), at: steady, index: state.applied().0 }
+    }
+
+    fn now(self, steady: Time) -> LogTime {
+        LogTime(self.time.0.saturating_add(steady.micros_since(self.at)).max(1))
+    }
+}
+
+/// A replica's estimate, and its questions to the others.
+#[derive(Debug, Default)]
+pub(super) struct ShardClock {
+    own: Estimate,
+    /// The estimates of other replicas that are not looked at yet; at most one for each.
+    heard: BTreeMap<NodeId, Estimate>,
+    /// The ticks for which it has been asking.
+    asking_ticks: Option<u64>,
+    /// The last term in which it has asked as the leader, or had no need to.
+    asked_in: Term,
+}
+
+impl ShardClock {
+    /// The clock of a state that was just loaded.
+    pub(super) fn new(state: &ShardState, steady: Time) -> Self {
+        Self { own: Estimate::of(state, steady), asking_ticks: Some(0), ..Self::default() }
+    }
+
+    /// An entry has brought a time. Its own leader keeps counting, or it would lose the time that each entry takes.
+    pub(super) fn hear(&mut self, state: &ShardState, is_own: bool, steady: Time) {
+        let told = Estimate::of(state, steady);
+        self.own =
+            if is_own && self.own.now(steady) >= told.time { Estimate { index: told.index, ..self.own } } else { told };
+        if is_own {
+            (self.asking_ticks, self.asked_in) = (None, state.applied().1);
+        }
+    }
+}
+
+impl Snapshots {
+    /// The shard's time now, by this replica's estimate.
+    pub(crate) fn time<S: StateStore>(&self, cx: &Context<'_, S>) -> LogTime {
+        self.clock.own.now(cx.steady)
+    }
+
+    /// The first keys that are due now.
+    pub(crate) fn due<S: StateStore>(&mut self, cx: &Context<'_, S>) -> Result<Vec<(LogTime, Key)>, StoreError> {
+        let now = self.time(cx);
+        let Phase::Live(state) = &mut self.phase else { return Ok(Vec::new()) };
+        state.due(&Tree::new(cx.store, self.replica), now)
+    }
+
+    /// Whether it waits for the estimates of others. A time that a leader writes meanwhile would make them worthless.
+    pub(crate) fn asks_for_time(&self) -> bool {
+        self.clock.asking_ticks.is_some() && self.shares_time()
+    }
+
+    /// Whether a tick would do nothing here.
+    pub(super) fn is_clock_quiescent(&self) -> bool {
+        self.clock.heard.is_empty() && !self.asks_for_time()
+    }
+
+    fn shares_time(&self) -> bool {
+        self.state().is_some_and(|state| state.has_deadlines() && state.level() >= Level::GENERATIONS)
+            && !mutant!("GE6" | "GE13")
+    }
+
+    /// Each tick: asks the others if it must, and takes their answers.
+    pub(crate) fn tick_clock<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        if self.shares_time() {
+            let (clock, leads) = (&mut self.clock, consensus.leads());
+            if leads && clock.asked_in != consensus.term() {
+                (clock.asking_ticks, clock.asked_in) = (Some(0), consensus.term());
+            }
+            let is_answered = |ticks: u64| ticks > 0 && !clock.heard.is_empty();
+            let is_over = |ticks: &mut u64| {
+                leads && (is_answered(*ticks) || *ticks >= LEADER_WAIT_TICKS || consensus.other_nodes().is_empty())
+            };
+            clock.asking_ticks.take_if(is_over);
+            let is_due = clock.asking_ticks.is_some_and(|ticks| leads || ticks.is_multiple_of(FOLLOWER_REPEAT_TICKS));
+            clock.asking_ticks = clock.asking_ticks.map(|ticks| ticks + 1);
+            if is_due {
+                consensus.other_nodes().into_iter().for_each(|to| self.tell_time(to, true, cx));
+            }
+        }
+        if !self.clock.heard.is_empty() {
+            self.take_estimates(consensus, cx.steady);
+        }
+    }
+
+    /// Takes the estimate of another replica.
+    pub(crate) fn time_reported<S: StateStore>(
+        &mut self,
+        from: NodeId,
+        report: TimeReport,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) {
+        if self.state().is_none() || consensus.replica_on(from).is_none() {
+            return;
+        }
+        let TimeReport { time, applied, wants_answer } = report;
+        self.clock.heard.insert(from, Estimate { time, at: cx.steady, index: applied });
+        self.clock.asking_ticks.take_if(|_| !wants_answer && consensus.leader() == Some(from));
+        if wants_answer {
+            self.tell_time(from, false, cx);
+        }
+    }
+
+    fn tell_time<S: StateStore>(&self, to: NodeId, wants_answer: bool, cx: &mut Context<'_, S>) {
+        if let Some(applied) = self.applied() {
+            let report = TimeReport { time: self.time(cx), applied, wants_answer };
+            cx.send(to, PeerMessage::Time { shard: self.shard, report });
+        }
+    }
+
+    /// Goes on from the highest estimate that counts from the same entry as its own. Those of later states wait.
+    fn take_estimates(&mut self, consensus: &Consensus, steady: Time) {
+        let Some(applied) = self.applied() else { return };
+        let has_time = |index| consensus.entry(LogIndex(index)).is_none_or(|entry| begins_with_time(&entry.data));
+        if consensus.leads() && (applied.0 + 1..=consensus.last_index().0).any(has_time) {
+            return;
+        }
+        let ShardClock { own, heard, .. } = &mut self.clock;
+        heard.retain(|_, other| {
+            let is_comparable = (own.index..=applied).contains(&other.index) || mutant!("GE14");
+            if is_comparable && other.now(steady) > own.now(steady) {
+                *own = Estimate { index: own.index, ..*other };
+            }
+            other.index > applied
+        });
+    }
+}

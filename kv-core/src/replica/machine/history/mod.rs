@@ -1,0 +1,215 @@
+//! The recent changes of a shard's keys, for watches.
+//!
+//! The history is in memory, and begins at the checkpoint from which the state was loaded. It shares its bytes with the entries
+//! of the log. Of an entry in which every command changed its key, it keeps only the data, and decodes it when a watch asks.
+//! So writes pay for it once an entry.
+//!
+//! Of the changes that it forgets, it keeps a [summary](forgotten). So a watch does not lose its place to changes of other keys.
+//!
+//! Invariant: the history has every change above its beginning, deletes included, and nothing that was not applied.
+
+mod forgotten;
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use self::forgotten::Forgotten;
+use crate::{
+    model::{
+        command::{Action, Command, CommandOutcome, Transacted, decode_batch, two_phase::Change},
+        counter,
+        range::KeyRange,
+        types::{Key, Revision, Value},
+    },
+    routing::watch::{Event, EventKind},
+    state::{ShardState, record::Offshoot},
+};
+
+/// Changes of so many bytes each are summed up even if nobody watches. That costs little beside their writing, and they are the
+/// ones that make a history short.
+const LONG_CHANGE_BYTES: u64 = 1_024;
+
+/// The recent changes of one replica.
+#[derive(Debug, Default)]
+pub(crate) struct History {
+    /// All changes above this revision are kept.
+    since: Revision,
+    entries: VecDeque<Kept>,
+    bytes: usize,
+    /// The splits from the history's beginning on.
+    splits: Vec<Offshoot>,
+    forgotten: Forgotten,
+    is_cut: bool,
+}
+
+/// The changes of one entry.
+#[derive(Debug)]
+struct Kept {
+    /// The revision of the last change.
+    last: Revision,
+    /// The entry's data.
+    data: Bytes,
+    /// The changes; none if each command is one.
+    events: Box<[Event]>,
+    /// Bytes of keys and values that come from locks, and not from the data.
+    beside: usize,
+}
+
+impl Kept {
+    fn bytes(&self) -> usize {
+        2 * size_of::<Self>() + self.data.len() + size_of_val(&*self.events) + self.beside
+    }
+}
+
+impl History {
+    /// The history of a state that was just loaded.
+    pub(super) fn new(state: &ShardState) -> Self {
+        let (since, splits) = (state.revision(), state.header().offshoots.clone());
+        Self { since, splits, forgotten: Forgotten::up_to(since), ..Self::default() }
+    }
+
+    /// Records an entry that was applied to a state of the revision `before`.
+    pub(super) fn record(
+        &mut self,
+        before: Revision,
+        state: &ShardState,
+        data: &Bytes,
+        applied: (&[Command], &[CommandOutcome]),
+    ) {
+        let ((commands, outcomes), last) = (applied, state.revision());
+        let is_plain = |command: &Command| matches!(command, Command::Write(write) if !write.action.is_extended());
+        let mut events = Vec::new();
+        let is_one_each = last.0 - before.0 == commands.len() as u64 && commands.iter().all(is_plain);
+        if !is_one_each {
+            // Changes that the lost replicas have told may be gone.
+            if state.arc().is_none() || (outcomes.contains(&CommandOutcome::Recovered) && !mutant!("GD11")) {
+                *self = Self::new(state);
+                return;
+            }
+            let header = state.header();
+            self.splits.extend(header.offshoots.iter().filter(|split| split.index == header.index).cloned());
+            commands
+                .iter()
+                .zip(outcomes)
+                .for_each(|(command, outcome)| add_events(command, outcome, before, &mut events));
+        }
+        // A lock draws a revision, and changes nothing yet.
+        if last > before && (is_one_each || !events.is_empty()) {
+            let beside = events.iter().filter(|event| event.place > event.revision).map(Event::bytes).sum();
+            let last = events.last().map_or(last, |event| event.place);
+            let kept = Kept { last, data: data.clone(), events: events.into(), beside };
+            self.bytes += kept.bytes();
+            self.entries.push_back(kept);
+        }
+    }
+
+    /// Bytes that it keeps.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The number of revisions that it reaches back from the present one.
+    pub(crate) fn reach(&self, revision: Revision) -> u64 {
+        revision.0.saturating_sub(self.since.0)
+    }
+
+    /// Whether it has met its bound, so that new changes push old ones out.
+    pub(crate) fn is_cut(&self) -> bool {
+        self.is_cut
+    }
+
+    /// Forgets the oldest changes, until it keeps at most so many bytes. Their summary costs a second decoding, which short
+    /// changes get only in a replica that is watched.
+    pub(crate) fn cut_to(&mut self, bytes_max: usize, is_watched: bool) {
+        #[cfg(kv_mutants)]
+        if mutant!("GD12") && crate::mutants::watched().is_some_and(|after| after <= self.since) {
+            return;
+        }
+        while self.bytes > bytes_max
+            && let Some(oldest) = self.entries.pop_front()
+        {
+            (self.bytes, self.is_cut) = (self.bytes - oldest.bytes(), true);
+            let is_long = oldest.bytes() as u64 >= LONG_CHANGE_BYTES.saturating_mul(oldest.last.0 - self.since.0);
+            if (is_watched || is_long) && !mutant!("GD3" | "GD5") {
+                events_of(&oldest).iter().for_each(|event| self.forgotten.note(event.key.as_bytes(), event.place));
+            } else {
+                self.forgotten = Forgotten::up_to(oldest.last);
+            }
+            self.since = if mutant!("GD3") { Revision(oldest.last.0 - 1) } else { oldest.last };
+        }
+        self.splits.retain(|split| split.revision >= self.since);
+        if self.entries.len() < self.entries.capacity() / 4 {
+            self.entries.shrink_to(2 * self.entries.len());
+        }
+    }
+
+    /// The splits from the history's beginning on.
+    pub(crate) fn splits(&self) -> &[Offshoot] {
+        &self.splits
+    }
+
+    /// The kept changes of all keys above a revision, ascending; `None` if some of this range may be forgotten.
+    pub(crate) fn after(&self, revision: Revision, range: &KeyRange) -> Option<impl Iterator<Item = Event> + use<'_>> {
+        let entries = self.entries.range(self.entries.partition_point(|kept| kept.last <= revision)..);
+        let is_whole = revision >= self.since || !self.forgotten.may_have(range, revision);
+        is_whole.then(|| entries.flat_map(events_of).filter(move |event| event.place > revision))
+    }
+}
+
+fn events_of(kept: &Kept) -> Vec<Event> {
+    if !kept.events.is_empty() {
+        return kept.events.to_vec();
+    }
+    let commands = decode_batch(&kept.data).expect("the entry was decoded when it was applied");
+    let revisions = (kept.last.0 + 1 - commands.len() as u64..).map(Revision);
+    let event = |(command, revision)| match command {
+        Command::Write(write) => Some(match write.action {
+            Action::Put(value) => Event { kind: EventKind::Put, key: write.key, revision, place: revision, value },
+            _ => Event { kind: EventKind::Delete, key: write.key, revision, place: revision, value: Value::default() },
+        }),
+        _ => None,
+    };
+    commands.into_iter().zip(revisions).filter_map(event).collect()
+}
+
+/// Adds the changes of a command. An outcome that a session has remembered has an earlier revision, and is none.
+fn add_events(command: &Command, outcome: &CommandOutcome, before: Revision, events: &mut Vec<Event>) {
+    if let CommandOutcome::Stepped(stepped) = outcome {
+        return events.extend(stepped.changes.iter().cloned().map(|Change { key, value, revision, place }| {
+            let kind = if value.is_some() { EventKind::Put } else { EventKind::Delete };
+            let place = if mutant!("GD10") { revision } else { place };
+            Event { kind, key, revision, place, value: value.unwrap_or_default() }
+        }));
+    }
+    let mut add = |key: &Key, revision: Revision, value: Option<&Value>, gone: EventKind| {
+        if revision > events.last().map_or(before, |last| last.place) {
+            let kind = if value.is_some() { EventKind::Put } else { gone };
+            events.push(Event {
+                kind,
+                key: key.clone(),
+                revision,
+                place: revision,
+                value: value.cloned().unwrap_or_default(),
+            });
+        }
+    };
+    match (command, outcome) {
+        (Command::Write(write), CommandOutcome::Written { revision, .. }) => {
+            add(&write.key, *revision, write.action.value(), EventKind::Delete);
+        }
+        (Command::Write(write), CommandOutcome::Counted { revision, number }) => {
+            add(&write.key, *revision, Some(&counter::value_of(*number)), EventKind::Delete);
+        }
+        (Command::Transact(transaction), CommandOutcome::Transacted(transacted)) => {
+            let Transacted::Committed { revisions, .. } = &**transacted else { return };
+            for (mutation, revision) in transaction.mutations.iter().zip(revisions) {
+                add(&mutation.key, *revision, mutation.put.as_ref().map(|(value, _)| value), EventKind::Delete);
+            }
+        }
+        (Command::Expire(due), CommandOutcome::Expired(revisions)) if !mutant!("GE12") => {
+            due.iter().zip(revisions).for_each(|((_, key), revision)| add(key, *revision, None, EventKind::Expired));
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,502 @@
+//! Admission of requests: each is refused at once with the reason, or queued.
+
+use super::{
+    DurableWait, Requests,
+    answers::too_many_answers,
+    proposals::{Queued, Waiting, check_async},
+    reads::{Read, Target, Waiter},
+    refusals::{NO_LEADER_RETRY_MS, check_row, not_leading, not_serving},
+};
+use crate::{
+    model::{
+        command::{
+            Action, Command, Condition, Transaction, Write, transaction::TRANSACTION_BYTES_MAX, two_phase::Step,
+        },
+        error::{Error, ErrorKind},
+        level::Level,
+        types::{Epoch, Key, META_SHARD, NodeId},
+    },
+    replica::{
+        consensus::Consensus,
+        machine::{Phase, Snapshots},
+    },
+    state::Tree,
+    storage::disk::{StateStore, StoreError},
+    turn::{
+        Context,
+        io::{Answer, Consistency, Durability, Operation, Request},
+    },
+};
+
+/// Commands that wait for a shard past which a node queues none of its own; it asks again later. While a leader reaches no
+/// majority, it gives such commands again and again, and all nodes tell the meta shard how they are reached.
+pub const OWN_COMMANDS_MAX: usize = 16;
+
+impl Requests {
+    /// Takes a request; answers it now, or later, exactly once.
+    ///
+    /// # Errors
+    /// If the key index fails on a read that needs no proof. The read is answered.
+    pub(crate) fn admit<S: StateStore>(
+        &mut self,
+        request: Request,
+        default: Durability,
+        consensus: &mut Consensus,
+        snapshots: &Snapshots,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), StoreError> {
+        if let Err(error) = self.check(&request, default, consensus, snapshots, cx) {
+            cx.reply(request.id, Err(error));
+            return Ok(());
+        }
+        if returns_values(&request.operation) && !self.reserve_answer(&request, snapshots, cx)? {
+            return Ok(());
+        }
+        let Request { id, epoch, deadline, operation, .. } = request;
+        let waiting = Waiting { request: id, deadline, answered: false };
+        let read = |target, consistency| Read { request: id, target, epoch, consistency, deadline, asked: false };
+        match operation {
+            Operation::Get { key, consistency } => {
+                return self.queue_read(read(Target::Entry(key), consistency), consensus, snapshots, cx);
+            }
+            Operation::GetTtl { key, consistency } => {
+                return self.queue_read(read(Target::Ttl(key), consistency), consensus, snapshots, cx);
+            }
+            Operation::Page { request, consistency } => {
+                return self.queue_read(read(Target::Page(request), consistency), consensus, snapshots, cx);
+            }
+            Operation::Changes(request) if request.after.is_none() => {
+                return self.queue_read(
+                    read(Target::Changes(request), Consistency::Linearizable),
+                    consensus,
+                    snapshots,
+                    cx,
+                );
+            }
+            Operation::Changes(request) => self.queue_changes(read(Target::Changes(request), Consistency::Stale), cx),
+            Operation::Transact(transaction) => {
+                let command = Command::Transact(transaction);
+                self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
+            }
+            Operation::Step(step) => self.queue_step(waiting, step, snapshots, cx),
+            Operation::Write { write, durability } => {
+                let durability = durability_of(&write, durability, default);
+                self.proposals.queue(Queued { waiting, command: Command::Write(write), durability });
+            }
+            Operation::OpenSession(user, _) => {
+                let command = Command::OpenSession(user);
+                self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
+            }
+            Operation::ChangeCluster(command) => {
+                let command = Command::Cluster(command);
+                self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
+            }
+            Operation::WaitDurable { token } => {
+                self.durable_waits.push(DurableWait { request: id, token, deadline });
+                if let Some(state) = snapshots.state() {
+                    self.answer_durable_waits(state, cx);
+                }
+                point!(TokenWaited if self.durable_waits.last().is_some_and(|wait| wait.request == id));
+            }
+            Operation::TransferLeader { to } => {
+                let result = self.hand_over(to, consensus, cx);
+                cx.reply(id, result);
+            }
+        }
+        Ok(())
+    }
+
+    fn check<S: StateStore>(
+        &self,
+        request: &Request,
+        default: Durability,
+        consensus: &Consensus,
+        snapshots: &Snapshots,
+        cx: &Context<'_, S>,
+    ) -> Result<(), Error> {
+        if self.len() >= cx.settings.waiting_requests_max && !crate::mutant!("B41") {
+            point!(TooManyWaited);
+            return Err(Error::overloaded("too many requests wait for this shard", 50));
+        }
+        if matches!(request.operation, Operation::Page { .. } | Operation::Changes(_))
+            && self.ranges.len() + self.watches.len() >= cx.settings.waiting_requests_max
+        {
+            return Err(Error::overloaded("too many scans and watches wait for this shard", 50));
+        }
+        if request.deadline <= cx.now {
+            point!(CameTooLate);
+            return Err(Error::not_applied(ErrorKind::Timeout, "the deadline passed before the request was looked at"));
+        }
+        match &request.operation {
+            Operation::TransferLeader { .. } => Ok(()),
+            Operation::Get { consistency: Consistency::Linearizable, .. }
+            | Operation::GetTtl { consistency: Consistency::Linearizable, .. }
+            | Operation::Page { consistency: Consistency::Linearizable, .. } => check_leading(consensus, snapshots, cx),
+            Operation::Changes(request) if request.after.is_none() => check_leading(consensus, snapshots, cx),
+            Operation::Changes(_) if snapshots.state().is_none() => Err(not_serving(snapshots)),
+            Operation::Transact(transaction) => {
+                self.check_transaction(transaction, request.epoch, consensus, snapshots, cx)
+            }
+            Operation::Step(step) => self.check_step(step, consensus, snapshots, cx),
+            Operation::WaitDurable { token } if token.shard != self.shard => {
+                Err(Error::invalid(format!("the token is of shard {}, not of shard {}", token.shard, self.shard)))
+            }
+            Operation::Get { .. }
+            | Operation::GetTtl { .. }
+            | Operation::Page { .. }
+            | Operation::Changes(_)
+            | Operation::WaitDurable { .. } => {
+                // A state that is being proven will soon serve; these may not for long.
+                let waits_in_vain =
+                    matches!(snapshots.phase(), Phase::Quarantined(_) | Phase::Removed | Phase::Stateless);
+                if waits_in_vain || snapshots.is_disputed() { Err(not_serving(snapshots)) } else { Ok(()) }
+            }
+            Operation::Write { write, durability } => {
+                let durability = durability_of(write, *durability, default);
+                self.check_write(write, durability, request.epoch, consensus, snapshots, cx)
+            }
+            Operation::OpenSession(_, key) => self.check_open_session(key.as_ref(), consensus, snapshots, cx),
+            Operation::ChangeCluster(_) => {
+                check_leading(consensus, snapshots, cx)?;
+                self.check_room(true, consensus, snapshots, cx)
+            }
+        }
+    }
+
+    /// Counts the values that a write or a transaction would return now against the turn's bound for answers. If that is reached,
+    /// it refuses the request and returns false. A write that is done must be answered, however much its client has to read.
+    ///
+    /// # Errors
+    /// If the key index fails. The request is answered.
+    #[inline(never)]
+    fn reserve_answer<S: StateStore>(
+        &self,
+        request: &Request,
+        snapshots: &Snapshots,
+        cx: &mut Context<'_, S>,
+    ) -> Result<bool, StoreError> {
+        let (keys, state) = match (&request.operation, snapshots.state()) {
+            _ if *cx.answer_bytes_left == 0 => {
+                cx.reply(request.id, Err(too_many_answers()));
+                return Ok(false);
+            }
+            (Operation::Write { write, .. }, Some(state)) => (std::slice::from_ref(&write.key), state),
+            (Operation::Transact(transaction), Some(state)) => (&transaction.reads[..], state),
+            _ => return Ok(true),
+        };
+        let (tree, mut bytes) = (Tree::new(cx.store, self.replica), 0);
+        for key in keys {
+            let entry = state.get(&tree, key).inspect_err(|_| cx.reply(request.id, Err(not_serving(snapshots))))?;
+            bytes += entry.map_or(0, |entry| entry.value.as_bytes().len());
+            if bytes > TRANSACTION_BYTES_MAX {
+                break;
+            }
+        }
+        *cx.answer_bytes_left = cx.answer_bytes_left.saturating_sub(bytes);
+        Ok(true)
+    }
+
+    /// Queues a command of the node's own, unless too many wait. No request waits for it.
+    pub(crate) fn queue_own(&mut self, command: Command) -> bool {
+        // Elsewhere the writes of clients don't count.
+        let waiting = if self.shard == META_SHARD { self.proposals.len() } else { 2 * self.proposals.upkeep() };
+        let is_too_much =
+            if command == Command::Mark { self.proposals.has_mark() } else { waiting >= OWN_COMMANDS_MAX };
+        if is_too_much {
+            return false;
+        }
+        self.proposals.queue(Queued::own(command));
+        true
+    }
+
+    /// Whether an expiry waits to be proposed or applied.
+    pub(crate) fn is_expiring(&self) -> bool {
+        self.proposals.has_expiry()
+    }
+
+    /// Queues an expiry, whatever else waits.
+    pub(crate) fn queue_expiry(&mut self, command: Command) {
+        self.proposals.queue(Queued::own(command));
+    }
+
+    fn queue_read<S: StateStore>(
+        &mut self,
+        read: Read,
+        consensus: &Consensus,
+        snapshots: &Snapshots,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), StoreError> {
+        if let Some(age) = self.age_if_fresh(read.consistency, cx) {
+            let answered = self.answer_read(&read, age, consensus, snapshots, cx);
+            if answered.is_err() {
+                cx.reply(read.request, Err(not_serving(snapshots)));
+            }
+            return answered;
+        }
+        // A leader proves itself for a bounded read as for a linearizable one: it has no other replica to ask.
+        if consensus.leads() || read.consistency == Consistency::Linearizable {
+            self.reads.waiting.push(Waiter::Read(read));
+        } else {
+            self.reads.follower.waiting.push(read);
+        }
+        Ok(())
+    }
+
+    /// Begins to hand the leadership to a node.
+    fn hand_over<S: StateStore>(
+        &self,
+        to: NodeId,
+        consensus: &mut Consensus,
+        cx: &Context<'_, S>,
+    ) -> Result<Answer, Error> {
+        if !consensus.leads() {
+            Err(not_leading(consensus, cx))
+        } else if consensus.hand_to(to) {
+            Ok(Answer::TransferBegun)
+        } else {
+            Err(Error::invalid(format!("node {to} has no voting replica of shard {}", self.shard)))
+        }
+    }
+
+    fn check_write<S: StateStore>(
+        &self,
+        write: &Write,
+        durability: Durability,
+        epoch: Option<Epoch>,
+        consensus: &Consensus,
+        snapshots: &Snapshots,
+        cx: &Context<'_, S>,
+    ) -> Result<(), Error> {
+        if durability == Durability::Async {
+            check_async(write)?;
+        }
+        check_leading(consensus, snapshots, cx)?;
+        if mutant!("S5") && consensus.configuration().voters.iter().any(|voter| !consensus.has_heard(*voter)) {
+            // Writes wait for all replicas.
+            return Err(not_serving(snapshots));
+        }
+        // A lock must not be lost because the disk is nearly full.
+        self.check_room(
+            matches!(write.action, Action::Delete | Action::Renew(_) | Action::Persist),
+            consensus,
+            snapshots,
+            cx,
+        )?;
+        let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
+        if write.action.is_extended() {
+            check_extended(snapshots, write.action.level(), write.action.ttl().is_some(), consensus)?;
+        }
+        check_row(state, epoch, &write.key, consensus, cx)
+    }
+
+    pub(crate) fn check_transaction<S: StateStore>(
+        &self,
+        transaction: &Transaction,
+        epoch: Option<Epoch>,
+        consensus: &Consensus,
+        snapshots: &Snapshots,
+        cx: &Context<'_, S>,
+    ) -> Result<(), Error> {
+        check_leading(consensus, snapshots, cx)?;
+        self.check_room(only_frees(transaction), consensus, snapshots, cx)?;
+        let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
+        check_extended(snapshots, transaction.level(), transaction.has_ttl(), consensus)?;
+        transaction.keys().take(1).try_for_each(|key| check_row(state, epoch, key, consensus, cx))
+    }
+
+    /// Steps that free locks are taken even where writes are refused. Otherwise a full disk would block keys of other shards.
+    fn check_step<S: StateStore>(
+        &self,
+        step: &Step,
+        consensus: &Consensus,
+        snapshots: &Snapshots,
+        cx: &Context<'_, S>,
+    ) -> Result<(), Error> {
+        check_leading(consensus, snapshots, cx)?;
+        let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
+        if !state.arc().is_some_and(|arc| step.positions().into_iter().all(|position| arc.contains(position)))
+            && !mutant!("GC11")
+        {
+            return Err(Error::not_applied(ErrorKind::StaleEpoch, "a key is not in this shard's arc"));
+        }
+        match step.transaction() {
+            Some(transaction) => self.check_room(only_frees(transaction), consensus, snapshots, cx)?,
+            None if self.proposals.has_room() => {}
+            None => return Err(Error::overloaded("the shard's leadership is being handed over", 50)),
+        }
+        check_extended(snapshots, step.level(), step.needs_time(), consensus)
+    }
+
+    /// Queues a step, unless it would lock a key that it must leave to others.
+    fn queue_step<S: StateStore>(
+        &mut self,
+        waiting: Waiting,
+        step: Box<Step>,
+        snapshots: &Snapshots,
+        cx: &mut Context<'_, S>,
+    ) {
+        if let (Step::Prepare(prepare), Some(state)) = (&*step, snapshots.state())
+            && let Some(refusal) = self.blocked.refusal(prepare, state, cx.steady)
+        {
+            return cx.reply(waiting.request, Ok(Answer::Stepped(Box::new(refusal))));
+        }
+        self.proposals.queue(Queued { waiting, command: Command::Step(step), durability: Durability::Sync });
+    }
+
+    /// A shard that is split off inherits only the sessions that were opened before the split. So a session for a key
+    /// waits until the shard has applied a split that is under way.
+    fn check_open_session<S: StateStore>(
+        &self,
+        key: Option<&Key>,
+        consensus: &Consensus,
+        snapshots: &Snapshots,
+        cx: &Context<'_, S>,
+    ) -> Result<(), Error> {
+        check_leading(consensus, snapshots, cx)?;
+        // A delete may need one.
+        self.check_room(true, consensus, snapshots, cx)?;
+        let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
+        if state.level() < Level::GENERATIONS && cx.sessions_bytes >= cx.settings.node_sessions_bytes_max() {
+            let message = "the node holds as many sessions as it may; upgrade all nodes, so that they drop old ones";
+            return Err(Error::overloaded(message, 1_000));
+        }
+        let Some(key) = key else { return Ok(()) };
+        check_row(state, None, key, consensus, cx)?;
+        // A split that an earlier leader proposed is in the map's plans until the shard has applied it.
+        let is_planned = cx.map.map().members.splits.contains_key(&self.shard);
+        if self.proposals.has_split() || (is_planned && state.applied().1 != consensus.term()) {
+            return Err(Error::not_applied(ErrorKind::NoQuorum, "the shard is being split")
+                .with(|detail| detail.retry_after_ms = Some(10)));
+        }
+        Ok(())
+    }
+
+    /// Whether the node has room for another command. A command by which space is freed may use a part of the disk that
+    /// others may not.
+    fn check_room<S: StateStore>(
+        &self,
+        frees: bool,
+        consensus: &Consensus,
+        snapshots: &Snapshots,
+        cx: &Context<'_, S>,
+    ) -> Result<(), Error> {
+        if cx.disk_spent || (cx.disk_full && !frees) {
+            point!(RefusedForDisk);
+            let message = if cx.disk_spent {
+                "the node's disk is full: it takes no writes and no deletes until space is freed by other means"
+            } else {
+                "the node's disk is nearly full: until space is freed it takes deletes only"
+            };
+            return Err(
+                Error::not_applied(ErrorKind::DiskFull, message).with(|detail| detail.retry_after_ms = Some(1_000))
+            );
+        }
+        let tables_full = cx.tables_bytes >= cx.settings.tables_bytes_max;
+        let log_full = snapshots.is_log_full(consensus, cx);
+        let unconfirmed_full = cx.kept_full || snapshots.is_unconfirmed_full();
+        if tables_full || cx.log_full || log_full || unconfirmed_full {
+            point!(RefusedForTables if tables_full);
+            point!(RefusedForLogFiles if cx.log_full);
+            point!(RefusedForLog if log_full);
+            point!(RefusedUnconfirmed if unconfirmed_full);
+            return Err(Error::overloaded("the node waits for checkpoints to free its tables and its log", 100));
+        }
+        if !self.proposals.has_room() {
+            return Err(Error::overloaded(
+                "the shard's leadership is being handed over, and enough waits for its end",
+                50,
+            ));
+        }
+        if cx.leaving {
+            point!(RefusedForLeaving);
+            return Err(Error::not_applied(ErrorKind::NoQuorum, "the node is handing its leaderships over")
+                .with(|detail| detail.retry_after_ms = Some(NO_LEADER_RETRY_MS)));
+        }
+        Ok(())
+    }
+}
+
+#[inline]
+fn returns_values(operation: &Operation) -> bool {
+    match operation {
+        Operation::Write { write, .. } => write.return_previous,
+        Operation::Transact(transaction) => !transaction.reads.is_empty(),
+        _ => false,
+    }
+}
+
+fn only_frees(transaction: &Transaction) -> bool {
+    transaction.mutations.iter().all(|mutation| mutation.put.is_none())
+}
+
+fn check_leading<S: StateStore>(
+    consensus: &Consensus,
+    snapshots: &Snapshots,
+    cx: &Context<'_, S>,
+) -> Result<(), Error> {
+    let (leads, has_state, is_disputed) = (consensus.leads(), snapshots.state().is_some(), snapshots.is_disputed());
+    point!(RefusedUnproven if leads && !has_state);
+    point!(RefusedInDispute if leads && is_disputed);
+    if snapshots.is_quarantined() || (leads && (!has_state || is_disputed)) {
+        return Err(not_serving(snapshots));
+    }
+    if leads { Ok(()) } else { Err(not_leading(consensus, cx)) }
+}
+
+/// Whether the shard takes commands of a level, and its leader knows the time if they need it.
+fn check_extended(snapshots: &Snapshots, level: Level, needs_time: bool, consensus: &Consensus) -> Result<(), Error> {
+    let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
+    let (message, retry_ms) = if state.level() < level {
+        ("the nodes have not agreed yet that they all can do this; all must run, with a version that can", 200)
+    } else if needs_time && (state.applied().1 != consensus.term() || snapshots.asks_for_time()) {
+        ("the shard's new leader is catching up", 10)
+    } else {
+        return Ok(());
+    };
+    Err(Error::not_applied(ErrorKind::NoQuorum, message).with(|detail| detail.retry_after_ms = Some(retry_ms)))
+}
+
+/// The durability that the caller asked for, or else the cluster's default. A write that can't be async is sync then.
+fn durability_of(write: &Write, asked: Option<Durability>, default: Durability) -> Durability {
+    let can_be_async = write.condition == Condition::Always && !write.return_previous && !write.action.has_result();
+    asked.unwrap_or(if can_be_async { default } else { Durability::Sync })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::types::{Revision, Sequence, SessionId, UserId};
+
+    #[test]
+    fn a_write_that_can_not_be_async_is_sync_unless_its_caller_asked_otherwise() {
+        use Durability::{Async, Sync};
+        let plain = Write {
+            key: Key::new("a").expect("it is short"),
+            action: Action::Delete,
+            condition: Condition::Always,
+            return_previous: false,
+            session: None,
+        };
+        let stamp = crate::model::command::SessionStamp {
+            session: SessionId(1),
+            sequence: Sequence(1),
+            floor: Sequence(1),
+            user: UserId::NOBODY,
+        };
+        let in_session = Write { session: Some(stamp), ..plain.clone() };
+        let others = [
+            Write { condition: Condition::Absent, ..plain.clone() },
+            Write { condition: Condition::RevisionIs(Revision(1)), ..in_session.clone() },
+            Write { return_previous: true, ..plain.clone() },
+        ];
+        for write in [plain, in_session] {
+            assert_eq!(durability_of(&write, None, Async), Async);
+            assert_eq!(durability_of(&write, Some(Sync), Async), Sync);
+        }
+        for write in others {
+            assert_eq!(durability_of(&write, None, Async), Sync);
+            // It is refused, as it can't be what was asked for.
+            assert_eq!(durability_of(&write, Some(Async), Sync), Async);
+        }
+    }
+}

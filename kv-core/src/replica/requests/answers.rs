@@ -1,0 +1,359 @@
+//! Answers: to writes whose entry is applied, to reads whose index is, and to questions whether a write became durable.
+
+use super::{
+    OwnGeneration, Requests,
+    proposals::Waiting,
+    ranges::{Proof, RangeRead},
+    reads::{Proven, Read, Target, Waiter},
+    refusals::{check_row, hint, not_serving},
+};
+use crate::{
+    model::{
+        command::{ClusterOutcome, Command, CommandOutcome, NotChanged, Transaction},
+        error::{Error, ErrorKind},
+        types::{Entry, Revision, Token},
+        users::Refused,
+    },
+    replica::{
+        consensus::Consensus,
+        machine::{Applied, Snapshots},
+    },
+    state::{ShardState, TokenState, Tree, transactions::locks::Intent},
+    storage::disk::{StateStore, StoreError},
+    turn::{
+        Context,
+        io::{Answer, Consistency},
+        message::PeerMessage,
+    },
+};
+
+impl Requests {
+    /// Answers the writes of an entry that was just applied, also if the key index fails on the way.
+    ///
+    /// # Errors
+    /// If the key index fails.
+    pub(crate) fn answer_applied<S: StateStore>(
+        &mut self,
+        applied: Applied,
+        consensus: &Consensus,
+        snapshots: &Snapshots,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), StoreError> {
+        let Applied { index, term, commands, outcomes } = applied;
+        let Some(proposed) = self.proposals.take(index) else { return Ok(()) };
+        if proposed.term != term {
+            for request in proposed.waiting.iter().filter_map(Waiting::unanswered) {
+                let error = Error::not_applied(ErrorKind::NotLeader, "another leader's entry was decided in its place");
+                let (row, leader) = hint(consensus, cx);
+                cx.reply(request, Err(error.with(|detail| (detail.row, detail.leader) = (row, leader))));
+            }
+            return Ok(());
+        }
+        if let [Command::BeginGeneration(_)] = commands[..] {
+            self.generation = OwnGeneration::Applied;
+        }
+        let token = Token { shard: self.shard, term, index };
+        let mut looked_up = Ok(());
+        for ((waiting, outcome), command) in proposed.waiting.into_iter().zip(outcomes).zip(&commands) {
+            let Some(request) = waiting.unanswered() else { continue };
+            let met = match outcome {
+                CommandOutcome::Stepped(_) => {
+                    snapshots.state().inspect(|state| self.blocked.note_held_up(command, &outcome, state, cx.steady));
+                    Ok(None)
+                }
+                CommandOutcome::Locked => {
+                    snapshots.state().inspect(|state| self.blocked.note_held_up(command, &outcome, state, cx.steady));
+                    let state = snapshots.state().ok_or_else(|| not_serving(snapshots));
+                    if let Err(error) =
+                        state.and_then(|state| self.blocked.hold_write(waiting, command, state, cx.settings))
+                    {
+                        cx.reply(request, Err(error));
+                    }
+                    continue;
+                }
+                CommandOutcome::Conflict { current } if looked_up.is_ok() => {
+                    self.conflicting_entry(command, current, snapshots, cx)
+                }
+                _ => Ok(None),
+            };
+            let mut result = answer_of(outcome, token, consensus, cx);
+            match met {
+                Ok(Some(entry)) => {
+                    result = result.map_err(|error| error.with(|detail| detail.current_entry = Some(entry)));
+                }
+                Ok(None) => {}
+                Err(error) => looked_up = Err(error),
+            }
+            cx.reply(request, result);
+        }
+        looked_up
+    }
+
+    /// For a write that asked for the previous entry and met a conflict at this revision: the entry, if the key still
+    /// holds it.
+    ///
+    /// Invariant: the entry is read when the answer is made. No session remembers it and no digest knows of it, so that
+    /// replicas of different builds agree.
+    fn conflicting_entry<S: StateStore>(
+        &self,
+        command: &Command,
+        current: Revision,
+        snapshots: &Snapshots,
+        cx: &mut Context<'_, S>,
+    ) -> Result<Option<Entry>, StoreError> {
+        let (Command::Write(write), Some(state)) = (command, snapshots.state()) else { return Ok(None) };
+        if !write.return_previous || current == Revision(0) || *cx.answer_bytes_left == 0 {
+            return Ok(None);
+        }
+        let entry = state.get(&Tree::new(cx.store, self.replica), &write.key)?;
+        let entry = entry.filter(|entry| entry.revision == current);
+        let bytes = entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
+        *cx.answer_bytes_left = cx.answer_bytes_left.saturating_sub(bytes);
+        Ok(entry)
+    }
+
+    /// Answers the reads for which the state is new enough, and the questions that are decided.
+    ///
+    /// # Errors
+    /// If the key index fails. The reads that are left are answered from the state that is loaded then.
+    pub(crate) fn answer_waiting<S: StateStore>(
+        &mut self,
+        consensus: &Consensus,
+        snapshots: &Snapshots,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), StoreError> {
+        let Some(state) = snapshots.state() else { return Ok(()) };
+        self.answer_proven(state, consensus, snapshots, cx)?;
+        self.answer_durable_waits(state, cx);
+        Ok(())
+    }
+
+    /// The state has applied up to here: a probe for this index, or one before it, has proven the state's age.
+    pub(crate) fn settle_probe(&mut self, snapshots: &Snapshots) {
+        if let Some(applied) = snapshots.applied() {
+            self.reads.settle_probe(applied);
+        }
+    }
+
+    fn answer_proven<S: StateStore>(
+        &mut self,
+        state: &ShardState,
+        consensus: &Consensus,
+        snapshots: &Snapshots,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), StoreError> {
+        let applied = state.applied().0;
+        let mut failed = Ok(());
+        for proven in std::mem::take(&mut self.reads.proven) {
+            if proven.index > applied || failed.is_err() {
+                self.reads.proven.push(proven);
+                continue;
+            }
+            let is_too_late = match &proven.waiter {
+                Waiter::Probe { from, probe } => {
+                    let index = Some(proven.index);
+                    cx.send(*from, PeerMessage::ReadProbeAnswer { shard: self.shard, probe: *probe, index });
+                    false
+                }
+                Waiter::Read(read) => match age_if_within(read.consistency, cx.now.micros_since(proven.as_of)) {
+                    Some(age) => {
+                        failed = self.answer_read(read, Some(age), consensus, snapshots, cx);
+                        false
+                    }
+                    // The round took too long for it.
+                    None => true,
+                },
+            };
+            match proven.waiter {
+                Waiter::Read(read) if is_too_late => {
+                    point!(ReadTookTooLongToProve);
+                    self.reads.too_late.push(read);
+                }
+                waiter if failed.is_err() => self.reads.proven.push(Proven { waiter, ..proven }),
+                _ => {}
+            }
+        }
+        let is_probing = self.reads.is_probing();
+        for read in std::mem::take(&mut self.reads.follower.waiting) {
+            let age = self.age_if_fresh(read.consistency, cx).filter(|_| failed.is_ok());
+            if let Some(age) = age {
+                failed = self.answer_read(&read, age, consensus, snapshots, cx);
+            }
+            if failed.is_err() {
+                self.reads.follower.waiting.push(read);
+            } else if age.is_none() {
+                // The probe that was sent for it took too long.
+                let is_too_late = read.asked && !is_probing;
+                point!(ProbeTookTooLong if is_too_late);
+                let waiting = if is_too_late { &mut self.reads.too_late } else { &mut self.reads.follower.waiting };
+                waiting.push(read);
+            }
+        }
+        failed
+    }
+
+    /// The state's age, if a read of this consistency may be answered from it now. The age itself is `None` if it is
+    /// not known.
+    pub(super) fn age_if_fresh<S: StateStore>(&self, wanted: Consistency, cx: &Context<'_, S>) -> Option<Option<u64>> {
+        let age = self.reads.follower.fresh_as_of.map(|since| cx.now.micros_since(since));
+        match wanted {
+            Consistency::Linearizable => None,
+            Consistency::Stale => Some(age),
+            Consistency::Bounded { age_micros_max } => age.filter(|age| *age <= age_micros_max).map(Some),
+        }
+    }
+
+    /// Answers a read from the state as it is, unless it must wait for a lock.
+    pub(super) fn answer_read<S: StateStore>(
+        &mut self,
+        read: &Read,
+        age_micros: Option<u64>,
+        consensus: &Consensus,
+        snapshots: &Snapshots,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), StoreError> {
+        let Some(state) = snapshots.state() else {
+            cx.reply(read.request, Err(not_serving(snapshots)));
+            return Ok(());
+        };
+        if self.blocked.holds_up(read, age_micros, state, cx) {
+            return Ok(());
+        }
+        self.answer_from(state, read, age_micros, (consensus, snapshots), cx)
+    }
+
+    /// Arc and epoch are checked here, against the replicated state.
+    ///
+    /// Invariant: a turn reads a bounded number of bytes for its answers. Past it reads are refused as overloaded.
+    /// Small requests may ask for large values, and nothing can be counted against a client before its answer is made.
+    #[inline]
+    pub(super) fn answer_from<S: StateStore>(
+        &mut self,
+        state: &ShardState,
+        read: &Read,
+        age_micros: Option<u64>,
+        (consensus, snapshots): (&Consensus, &Snapshots),
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), StoreError> {
+        let (Target::Entry(key) | Target::Ttl(key)) = &read.target else {
+            self.ranges.push_back(RangeRead {
+                read: read.clone(),
+                index: state.applied().0,
+                ticks: 0,
+                ticks_max: 0,
+                proof: Proof::Given,
+            });
+            return Ok(());
+        };
+        let result = match check_row(state, read.epoch, key, consensus, cx) {
+            Err(error) => Err(error),
+            Ok(()) if *cx.answer_bytes_left == 0 => Err(too_many_answers()),
+            Ok(()) => {
+                let stored = state.stored(&Tree::new(cx.store, self.replica), key)?;
+                let ttl_millis = stored
+                    .as_ref()
+                    .and_then(|stored| stored.deadline.and_then(|_| stored.ttl_millis(snapshots.time(cx))));
+                let entry = stored.map(|stored| stored.entry).filter(|_| !(mutant!("GE2") && ttl_millis == Some(0)));
+                let bytes = entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
+                *cx.answer_bytes_left = cx.answer_bytes_left.saturating_sub(bytes);
+                Ok(match (&read.target, state.lock_of(key).filter(|lock| lock.intent != Intent::Keep)) {
+                    (Target::Ttl(_), _) => Answer::GotTtl { entry, ttl_millis },
+                    // The entry is from before the lock's write. A stale read can't know since when that is committed.
+                    (_, Some(lock)) => Answer::Got {
+                        entry,
+                        revision: Revision(lock.revision.0.saturating_sub(1)),
+                        age_micros: age_micros.filter(|_| read.consistency != Consistency::Stale),
+                    },
+                    _ => Answer::Got { entry, revision: state.revision(), age_micros },
+                })
+            }
+        };
+        cx.reply(read.request, result);
+        Ok(())
+    }
+
+    /// Answers the questions whose write is decided.
+    pub(super) fn answer_durable_waits<S: StateStore>(&mut self, state: &ShardState, cx: &mut Context<'_, S>) {
+        self.durable_waits.retain(|wait| {
+            let result = match state.durability(wait.token) {
+                TokenState::Undecided => return true,
+                TokenState::Durable => Ok(Answer::Durable),
+                TokenState::Lost => {
+                    point!(TokenLost);
+                    Ok(Answer::Lost)
+                }
+                TokenState::Forgotten => Ok(Answer::Forgotten),
+            };
+            cx.reply(wait.request, result);
+            false
+        });
+    }
+}
+
+/// The refusal once a turn has read as many bytes of values as it may.
+pub(super) fn too_many_answers() -> Error {
+    Error::overloaded("more was asked for at once than the node may hold; ask again a little later", 20)
+}
+
+fn answer_of<S: StateStore>(
+    outcome: CommandOutcome,
+    token: Token,
+    consensus: &Consensus,
+    cx: &Context<'_, S>,
+) -> Result<Answer, Error> {
+    match outcome {
+        CommandOutcome::Written { revision, previous } => {
+            Ok(Answer::Written { revision, previous, token: Some(token) })
+        }
+        CommandOutcome::Conflict { current } => Err(Error::conflict(current)),
+        CommandOutcome::SessionOpened(session) => Ok(Answer::SessionOpened(session)),
+        CommandOutcome::Counted { revision, number } => Ok(Answer::Counted { revision, number }),
+        CommandOutcome::NotCounted(reason) => Err(reason.into()),
+        CommandOutcome::Transacted(transacted) => Ok(Answer::Transacted(transacted)),
+        CommandOutcome::TooLarge => Err(Transaction::too_large()),
+        CommandOutcome::Stepped(stepped) => Ok(Answer::Stepped(Box::new(stepped.answer))),
+        CommandOutcome::Locked => Err(Error::overloaded("a transaction has locked the key", 20)),
+        CommandOutcome::NodeDescribed
+        | CommandOutcome::Timed
+        | CommandOutcome::Expired(_)
+        | CommandOutcome::Marked
+        | CommandOutcome::Raised
+        | CommandOutcome::Trimmed
+        | CommandOutcome::Recovered
+        | CommandOutcome::Divided => Ok(Answer::Durable),
+        CommandOutcome::Cluster(ClusterOutcome::NotChanged(NotChanged::Users(reason @ Refused::NoAdministrator))) => {
+            Err(Error::denied(reason.to_string()))
+        }
+        CommandOutcome::Cluster(ClusterOutcome::NotChanged(reason)) => Err(Error::invalid(reason.to_string())),
+        CommandOutcome::Cluster(outcome) => Ok(Answer::ClusterChanged(outcome)),
+        // Whether an earlier sending of the write took effect is not known here; this one did not.
+        CommandOutcome::SessionExpired => Err(Error::not_applied(
+            ErrorKind::SessionExpired,
+            "the session is no longer known: an earlier sending of the write may have taken effect, this one did not",
+        )),
+        CommandOutcome::Finished => {
+            Err(Error::invalid("the write's sequence is below its session's floor: it was answered before"))
+        }
+        CommandOutcome::SessionFull => {
+            let message = "the session has 1,024 writes open above its floor; raise the floor to the lowest number that is \
+                           still waited for";
+            Err(Error::overloaded(message, 20))
+        }
+        CommandOutcome::NotInArc => {
+            let (row, leader) = hint(consensus, cx);
+            Err(Error::not_applied(ErrorKind::NotLeader, "the key is not in this shard's arc")
+                .with(|detail| (detail.row, detail.leader) = (row, leader)))
+        }
+        CommandOutcome::Misplaced => Err(Error::invalid("the command does not belong to this shard")),
+    }
+}
+
+/// The age to tell for a state that was current so long ago, if it is fresh enough. A linearizable read is as of its
+/// call, however long its proof took.
+fn age_if_within(wanted: Consistency, age_micros: u64) -> Option<u64> {
+    match wanted {
+        Consistency::Linearizable => Some(0),
+        Consistency::Stale => Some(age_micros),
+        Consistency::Bounded { age_micros_max } => (age_micros <= age_micros_max).then_some(age_micros),
+    }
+}

@@ -1,0 +1,328 @@
+//! Reads and writes that wait for the lock of a transaction over shards.
+//!
+//! A lock with a write may be committed already, so the key's entry may be old. A read that needs a proof therefore waits until
+//! the lock is gone. It passes locks that are given after its first look: their transactions commit after the read began, and
+//! the entry was current until then. So no stream of transactions keeps a read waiting.
+//!
+//! A write that meets a lock when it is applied does nothing, and is proposed again when the lock is gone. Until then the leader
+//! gives that key to no other transaction. Nor does it give one that is due to expire. Transactions that only read give way to
+//! writers on [`contested`] keys.
+//!
+//! Invariant: at most half of a shard's requests wait here, so that the steps that free the locks find room.
+
+mod contested;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use self::contested::Contested;
+use super::{
+    Requests,
+    proposals::{Queued, Waiting},
+    reads::{Read, Target},
+};
+use crate::{
+    model::{
+        command::{
+            Command, CommandOutcome, Transaction, encoded_bytes_about,
+            two_phase::{LockId, NotDone, Prepare, Ruling, Step, StepAnswer},
+        },
+        error::Error,
+        types::{Key, LogIndex, LogTime, Revision, Time},
+    },
+    replica::{consensus::Consensus, machine::Snapshots},
+    state::{
+        ShardState,
+        transactions::locks::{Intent, Lock},
+    },
+    storage::disk::{StateStore, StoreError},
+    turn::{
+        Context,
+        io::{Consistency, Durability},
+        settings::Settings,
+    },
+};
+
+/// Bytes of the writes that wait for locks in one shard. Further ones are refused as overloaded.
+const BLOCKED_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// The requests of one replica that wait for locks.
+#[derive(Debug, Default)]
+pub(super) struct Blocked {
+    waiting: BTreeMap<LockId, Waiters>,
+    count: usize,
+    /// Bytes of the writes.
+    bytes: usize,
+    /// Keys that are due, and whose expiry has met a lock.
+    overdue: BTreeSet<Key>,
+    contested: Contested,
+}
+
+/// The requests that wait for one lock.
+#[derive(Debug, Default)]
+struct Waiters {
+    /// A state that is loaded again must reach this index before a missing lock means that it is gone.
+    index: LogIndex,
+    reads: Vec<BlockedRead>,
+    writes: Vec<Queued>,
+}
+
+#[derive(Debug)]
+struct BlockedRead {
+    read: Read,
+    /// The shard's revision at its first look.
+    revision: Revision,
+    /// The time at which the state was current; `None` if the clock has gone back since.
+    as_of: Option<Time>,
+}
+
+impl Blocked {
+    pub(super) fn len(&self) -> usize {
+        self.count
+    }
+
+    /// Lets a read wait if it must, or refuses it if too many wait. The state was current so many microseconds ago.
+    #[inline]
+    pub(super) fn holds_up<S: StateStore>(
+        &mut self,
+        read: &Read,
+        age_micros: Option<u64>,
+        state: &ShardState,
+        cx: &mut Context<'_, S>,
+    ) -> bool {
+        let Some(lock) = lock_before(read, state.revision(), state) else { return false };
+        if let Err(error) = self.check_room(0, cx.settings) {
+            cx.reply(read.request, Err(error));
+            return true;
+        }
+        point!(ReadWaitedForALock);
+        let as_of = age_micros.map(|age| cx.now.minus_micros(age));
+        self.at(lock, state).reads.push(BlockedRead { read: read.clone(), revision: state.revision(), as_of });
+        true
+    }
+
+    fn check_room(&self, bytes: usize, settings: &Settings) -> Result<(), Error> {
+        if self.count >= settings.waiting_requests_max / 2 || self.bytes + bytes > BLOCKED_BYTES_MAX {
+            return Err(Error::overloaded("too many requests wait for keys that transactions have locked", 50));
+        }
+        Ok(())
+    }
+
+    /// Lets a write wait that has met a lock.
+    ///
+    /// # Errors
+    /// If too many wait.
+    pub(super) fn hold_write(
+        &mut self,
+        waiting: Waiting,
+        command: &Command,
+        state: &ShardState,
+        settings: &Settings,
+    ) -> Result<(), Error> {
+        let bytes = encoded_bytes_about(command);
+        self.check_room(bytes, settings)?;
+        point!(WriteWaitedForALock);
+        self.bytes += bytes;
+        let lock = match command {
+            Command::Write(write) => state.lock_of(&write.key),
+            Command::Transact(transaction) => transaction.keys().find_map(|key| state.lock_of(key)),
+            _ => None,
+        };
+        // A later command of the same entry may have freed the lock. No lock has the default name.
+        let waiters = self.at(lock.map(Lock::id).unwrap_or_default(), state);
+        waiters.writes.push(Queued { waiting, command: command.clone(), durability: Durability::Sync });
+        Ok(())
+    }
+
+    /// The refusal of a `Prepare` that must leave a key to others: to writers if it only reads, or to a command or an expiry that
+    /// has waited longer.
+    pub(super) fn refusal(&mut self, prepare: &Prepare, state: &ShardState, steady: Time) -> Option<StepAnswer> {
+        let reserved = |key: &Key| Some((self.contested.reserved_micros(key, steady)?, key.clone()));
+        if prepare.is_read_only
+            && let Some((micros, key)) = prepare.part.keys().filter_map(reserved).max()
+        {
+            return Some(StepAnswer::GivesWay(key, micros));
+        }
+        let is_wanted = |key: &Key| {
+            let waiters = state.lock_of(key).and_then(|lock| self.waiting.get(&lock.id()));
+            let waiting = waiters.map_or(&[][..], |waiters| &waiters.writes);
+            if self.overdue.contains(key) || waiting.iter().any(|queued| writes(&queued.command)) {
+                return true;
+            }
+            let is_read = !waiting.is_empty() && self.contested.reserved_micros(key, steady).is_none();
+            if is_read && !prepare.is_read_only {
+                self.contested.held_up(key, steady);
+            }
+            is_read
+        };
+        prepare.part.keys().any(is_wanted).then_some(StepAnswer::NotGranted(NotDone::Aborted))
+    }
+
+    /// Notes the keys on which a command that writes has met the lock of a reader.
+    pub(super) fn note_held_up(
+        &mut self,
+        command: &Command,
+        outcome: &CommandOutcome,
+        state: &ShardState,
+        steady: Time,
+    ) {
+        let is_held_up = match outcome {
+            CommandOutcome::Stepped(stepped) => matches!(
+                stepped.answer,
+                StepAnswer::NotGranted(NotDone::Aborted) | StepAnswer::Ruled(Ruling::NotDone(NotDone::Aborted), _)
+            ),
+            outcome => *outcome == CommandOutcome::Locked,
+        };
+        if !is_held_up || !writes(command) {
+            return;
+        }
+        let (key, transaction) = match command {
+            Command::Write(write) => (Some(&write.key), None),
+            Command::Transact(transaction) => (None, Some(&**transaction)),
+            Command::Step(step) => (None, step.transaction()),
+            _ => return,
+        };
+        let keys = key.into_iter().chain(transaction.into_iter().flat_map(Transaction::keys));
+        for key in keys.filter(|key| state.lock_of(key).is_some_and(|lock| lock.intent == Intent::Keep)) {
+            self.contested.held_up(key, steady);
+        }
+    }
+
+    /// Keeps only the reads for which `keep` says so.
+    pub(super) fn retain_reads(&mut self, mut keep: impl FnMut(&Read) -> bool) {
+        self.waiting.values_mut().for_each(|waiters| waiters.reads.retain(|blocked| keep(&blocked.read)));
+        self.count_again();
+    }
+
+    /// Keeps only the writes for which `keep` says so.
+    pub(super) fn retain_writes(&mut self, mut keep: impl FnMut(&Waiting) -> bool) {
+        self.waiting.values_mut().for_each(|waiters| waiters.writes.retain(|queued| keep(&queued.waiting)));
+        self.count_again();
+    }
+
+    pub(super) fn clock_went_back(&mut self, micros: u64) {
+        for Waiters { reads, writes, .. } in self.waiting.values_mut() {
+            for blocked in reads {
+                (blocked.read.deadline, blocked.as_of) = (blocked.read.deadline.minus_micros(micros), None);
+            }
+            writes.iter_mut().for_each(|queued| queued.waiting.deadline = queued.waiting.deadline.minus_micros(micros));
+        }
+    }
+
+    /// The waiters of a lock, to which the caller adds one.
+    fn at(&mut self, lock: LockId, state: &ShardState) -> &mut Waiters {
+        self.count += 1;
+        let waiters = self.waiting.entry(lock).or_default();
+        waiters.index = waiters.index.max(state.applied().0);
+        waiters
+    }
+
+    fn count_again(&mut self) {
+        self.waiting.retain(|_, waiters| waiters.reads.len() + waiters.writes.len() > 0);
+        self.count = self.waiting.values().map(|waiters| waiters.reads.len() + waiters.writes.len()).sum();
+        let writes = self.waiting.values().flat_map(|waiters| &waiters.writes);
+        self.bytes = writes.map(|queued| encoded_bytes_about(&queued.command)).sum();
+    }
+
+    /// The locks that are gone, and for which requests still wait.
+    fn freed<'a>(&'a self, snapshots: &'a Snapshots) -> impl Iterator<Item = LockId> {
+        let is_gone = |(lock, waiters): &(&LockId, &Waiters)| {
+            let state = snapshots.state().filter(|_| !snapshots.is_disputed());
+            state.is_some_and(|state| state.applied().0 >= waiters.index && !state.holds(**lock))
+        };
+        self.waiting.iter().filter(is_gone).map(|(lock, _)| *lock)
+    }
+}
+
+/// Whether a command is a write, or belongs to a transaction that has one.
+fn writes(command: &Command) -> bool {
+    match command {
+        Command::Write(_) => true,
+        Command::Transact(transaction) => !transaction.mutations.is_empty(),
+        Command::Step(step) => match &**step {
+            Step::Prepare(prepare) => !prepare.is_read_only,
+            Step::Decide(decide) => !decide.transaction.mutations.is_empty(),
+            _ => false,
+        },
+        _ => false,
+    }
+}
+
+/// A lock up to this revision for which a read must wait.
+#[inline]
+fn lock_before(read: &Read, revision: Revision, state: &ShardState) -> Option<LockId> {
+    let hides = |lock: &&Lock| {
+        lock.intent != Intent::Keep && lock.revision <= revision && read.consistency != Consistency::Stale
+    };
+    let lock = match &read.target {
+        Target::Entry(key) | Target::Ttl(key) => {
+            state.lock_of(key).filter(|lock| hides(lock) && state.owns(key) && !mutant!("GC10"))
+        }
+        Target::Page(page) => state.locks_within(&page.scan.range, page.arc).find(hides).filter(|_| !mutant!("GF11")),
+        Target::Changes(request) => state.locks_within(&request.range, request.arc).find(hides),
+    };
+    lock.map(Lock::id)
+}
+
+impl Requests {
+    /// Takes the locked keys out of all that are due. They go to no other transaction while they stay due.
+    pub(crate) fn spare_locked(&mut self, due: &mut Vec<(LogTime, Key)>, state: &ShardState) {
+        let before = std::mem::take(&mut self.blocked.overdue);
+        due.retain(|(_, key)| {
+            let is_locked = state.lock_of(key).is_some();
+            if is_locked || before.contains(key) {
+                self.blocked.overdue.insert(key.clone());
+            }
+            !is_locked
+        });
+    }
+
+    /// Whether requests wait for locks that are gone.
+    #[inline]
+    pub(crate) fn can_unblock(&self, snapshots: &Snapshots) -> bool {
+        self.blocked.count > 0 && self.blocked.freed(snapshots).next().is_some()
+    }
+
+    /// Answers the reads whose locks are gone, and queues such writes again.
+    ///
+    /// # Errors
+    /// If the key index fails. The reads that are left are answered from the state that is loaded then.
+    pub(crate) fn unblock<S: StateStore>(
+        &mut self,
+        consensus: &Consensus,
+        snapshots: &Snapshots,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), StoreError> {
+        let Some(state) = snapshots.state() else { return Ok(()) };
+        let mut answered = Ok(());
+        for lock in self.blocked.freed(snapshots).collect::<Vec<_>>() {
+            let Waiters { reads, writes, .. } = self.blocked.waiting.remove(&lock).unwrap_or_default();
+            self.blocked.count -= reads.len() + writes.len();
+            for queued in writes {
+                self.blocked.bytes -= encoded_bytes_about(&queued.command);
+                self.proposals.queue(queued);
+            }
+            for blocked in reads {
+                let next = lock_before(&blocked.read, blocked.revision, state);
+                if let Some(lock) = next.or(answered.is_err().then_some(lock)) {
+                    self.blocked.at(lock, state).reads.push(blocked);
+                    continue;
+                }
+                let age_micros = match blocked.read.consistency {
+                    Consistency::Bounded { age_micros_max } => {
+                        blocked.as_of.map(|as_of| cx.now.micros_since(as_of)).filter(|age| *age <= age_micros_max)
+                    }
+                    Consistency::Linearizable | Consistency::Stale => Some(0),
+                };
+                if age_micros.is_none() {
+                    self.reads.too_late.push(blocked.read);
+                    continue;
+                }
+                answered = self.answer_from(state, &blocked.read, age_micros, (consensus, snapshots), cx);
+                if answered.is_err() {
+                    self.blocked.at(lock, state).reads.push(blocked);
+                }
+            }
+        }
+        answered
+    }
+}

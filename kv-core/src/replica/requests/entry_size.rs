@@ -1,0 +1,75 @@
+//! The number of commands that go into one entry.
+//!
+//! An entry is applied at once, and a small command may read or write a value of 1 MiB. So such commands count for more than
+//! their bytes, and an entry is bounded by the values that it may return or write again.
+
+use crate::model::{
+    command::{Action, Command, Condition, Lifetime, Transaction, Write, encoded_bytes_about, two_phase::Step},
+    types::LogTime,
+};
+
+/// Most bytes of commands in one entry, unless a single command is larger.
+const ENTRY_BYTES_MAX: usize = 1024 * 1024;
+/// Added for each key that a write or a transaction may look up.
+const LOOKUP_BYTES: usize = ENTRY_BYTES_MAX / 256;
+
+/// How many of these commands go into one entry: at least one. Together they may hold so many bytes of stored values.
+pub(super) fn entry_commands<'a>(
+    mut commands: impl ExactSizeIterator<Item = &'a Command>,
+    held_bytes_max: usize,
+) -> usize {
+    // The leader may put the time before them.
+    let (all, mut bytes, mut held) = (commands.len(), encoded_bytes_about(&Command::Time(LogTime(0))), 0);
+    let cut = commands.position(|command| {
+        bytes += encoded_bytes_about(command);
+        if !matches!(
+            command,
+            Command::Write(Write { action: Action::Put(_), condition: Condition::Always, return_previous: false, .. })
+        ) {
+            bytes += added_bytes(command);
+            held += command.held_bytes_max();
+        }
+        bytes > ENTRY_BYTES_MAX || held > held_bytes_max
+    });
+    cut.map_or(all, |cut| cut.max(1))
+}
+
+fn added_bytes(command: &Command) -> usize {
+    match command {
+        Command::Write(_) => LOOKUP_BYTES,
+        Command::Transact(transaction) => added_for_keys(transaction),
+        Command::Step(step) => match &**step {
+            Step::Finish(locks) => LOOKUP_BYTES * locks.len(),
+            step => step.transaction().map_or(0, added_for_keys),
+        },
+        _ => 0,
+    }
+}
+
+fn added_for_keys(transaction: &Transaction) -> usize {
+    let blind = transaction.mutations.iter().filter(|mutation| matches!(mutation.put, Some((_, Lifetime::Forever))));
+    LOOKUP_BYTES * (transaction.keys().count() - blind.count())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{
+        command::BATCH_COMMANDS_MAX,
+        types::{Key, Ttl, Value},
+    };
+
+    #[test]
+    fn an_entry_has_room_for_the_time_and_for_few_commands_that_read() {
+        let expiries = vec![Command::Expire(Vec::new()); BATCH_COMMANDS_MAX];
+        assert_eq!(entry_commands(expiries.iter(), 0), BATCH_COMMANDS_MAX - 1);
+        let of_thousand = |action| {
+            let key = Key::new("k").unwrap();
+            let write = Write { key, action, condition: Condition::Always, return_previous: false, session: None };
+            entry_commands(vec![Command::Write(write); 1_000].iter(), 32 << 20)
+        };
+        assert_eq!(of_thousand(Action::Renew(Ttl::from_millis(1).unwrap())), 32);
+        assert!((240..256).contains(&of_thousand(Action::Increment(1, None))));
+        assert_eq!(of_thousand(Action::Put(Value::default())), 1_000);
+    }
+}

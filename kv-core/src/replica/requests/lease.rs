@@ -1,0 +1,79 @@
+//! Read leases: a leader answers reads without a round while a majority has promised to elect no other.
+//!
+//! A voter that answers a round promises for some time on its own clock ([`crate::replica::consensus`] keeps the promise). The leader
+//! counts two thirds of that time on its own clock, from the moment at which it began the round. That moment lies before the
+//! promise. So the lease ends first, unless the voter's clock runs 1.5 times as fast as the leader's. Every majority that
+//! could elect another leader has a voter in common with the one that has promised, or has this leader in it.
+//!
+//! Invariant: the majority is counted for each use, in the configuration of that moment.
+//!
+//! Invariant: a lease ends with any change of role or term, a hand-over, a pause of the node, and a clock that goes back.
+//!
+//! *Assumed*: the leader's clock counts all time that passes. A machine that is frozen together with its clock can't know.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    model::types::{ReplicaId, Time},
+    replica::consensus::Consensus,
+};
+
+/// The promises that a leader has of the other replicas.
+#[derive(Debug, Default)]
+pub(super) struct Lease {
+    grants: BTreeMap<ReplicaId, Grant>,
+}
+
+/// The time for which a leader relies on one promise.
+#[derive(Clone, Copy, Debug)]
+struct Grant {
+    /// When the round began, on the node's steady clock.
+    from: Time,
+    micros: u64,
+}
+
+/// How much is left of a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Left {
+    /// Reads need a round.
+    Nothing,
+    /// Less than half: reads need no round, but one should renew the lease.
+    Little,
+    /// More than half.
+    Much,
+}
+
+impl Lease {
+    /// Notes that a replica has answered a round that began at `from`.
+    pub(super) fn grant(&mut self, replica: ReplicaId, from: Time, micros: u64) {
+        if micros > 0 && self.grants.get(&replica).is_none_or(|grant| grant.from <= from) {
+            self.grants.insert(replica, Grant { from, micros });
+        }
+    }
+
+    pub(super) fn end(&mut self) {
+        self.grants.clear();
+    }
+
+    /// The rest of the lease at a time of the steady clock. The node has run without a pause since `awake_since`.
+    pub(super) fn left(&self, steady: Time, awake_since: Time, consensus: &Consensus) -> Left {
+        if self.grants.is_empty() {
+            return Left::Nothing;
+        }
+        if !consensus.may_trust_promises() {
+            point!(LeaseGivenUp);
+            return Left::Nothing;
+        }
+        let is_within_part = |part: u64| {
+            let holds =
+                |grant: &Grant| grant.from >= awake_since && steady.micros_since(grant.from) < grant.micros / part;
+            let has_promised = |replica| replica == consensus.id() || self.grants.get(&replica).is_some_and(holds);
+            consensus.configuration().is_majority(has_promised)
+        };
+        match () {
+            () if is_within_part(2) => Left::Much,
+            () if is_within_part(1) => Left::Little,
+            () => Left::Nothing,
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Makes entries of the queued commands, acknowledges async writes early where the accounts allow it, and gives up entries whose
+//! outcome this replica will not learn.
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Notes, Proposed, Queued, Waiting};
+use crate::{
+    model::{
+        command::{Command, encode_commands, encoded_bytes_about},
+        error::{Error, ErrorKind},
+        level::Level,
+        types::{Generation, LogIndex, Token},
+    },
+    replica::{
+        consensus::Consensus,
+        machine::Snapshots,
+        requests::{
+            OwnGeneration, Requests,
+            entry_size::entry_commands,
+            refusals::{hint, not_leading},
+        },
+    },
+    state::{ShardState, sessions},
+    storage::disk::StateStore,
+    turn::{
+        Context,
+        io::{Answer, Durability},
+    },
+};
+
+impl Requests {
+    /// The first entry that this leader has proposed and not applied.
+    #[inline]
+    pub(crate) fn first_awaited(&self) -> Option<LogIndex> {
+        self.proposals.proposed.first_key_value().map(|(index, _)| *index)
+    }
+
+    /// Proposes the commands that were queued, unless a hand-over of the leadership is under way.
+    pub(crate) fn propose<S: StateStore>(
+        &mut self,
+        consensus: &mut Consensus,
+        snapshots: &Snapshots,
+        cx: &mut Context<'_, S>,
+    ) {
+        if self.proposals.queued.is_empty() {
+            return;
+        }
+        if consensus.is_handing_over() {
+            point!(WriteWaitedForAHandOver);
+            return;
+        }
+        let mut queued = self.proposals.take_queued();
+        if !consensus.leads() {
+            for request in queued.iter().filter_map(|queued| queued.waiting.unanswered()) {
+                cx.reply(request, Err(not_leading(consensus, cx)));
+            }
+            return;
+        }
+        if self.generation != OwnGeneration::Applied && !self.propose_generation(consensus, snapshots, cx) {
+            return self.refuse_group(queued, cx);
+        }
+        while !queued.is_empty() {
+            let commands = queued.iter().map(|queued| &queued.command);
+            let later = queued.split_off(entry_commands(commands, cx.settings.answer_bytes_max / 2));
+            point!(CommandsCut if !later.is_empty());
+            self.propose_group(queued, consensus, snapshots, cx);
+            queued = later;
+        }
+    }
+
+    /// Proposes a generation before the first command of this term, once the cluster has them. False if raft has no room.
+    fn propose_generation<S: StateStore>(
+        &mut self,
+        consensus: &mut Consensus,
+        snapshots: &Snapshots,
+        cx: &mut Context<'_, S>,
+    ) -> bool {
+        let level = cx.map.map().members.level.max(snapshots.state().map_or(Level::FIRST, ShardState::level));
+        let proposed = OwnGeneration::Proposed(consensus.term());
+        if level < Level::GENERATIONS || self.generation == proposed {
+            return true;
+        }
+        let generation = Generation::draw(xxh3_64(&cx.unique.next_number().to_le_bytes()));
+        let last = consensus.last_index();
+        self.propose_group(vec![Queued::own(Command::BeginGeneration(generation))], consensus, snapshots, cx);
+        if consensus.last_index() > last {
+            self.generation = proposed;
+        }
+        self.generation == proposed
+    }
+
+    fn refuse_group<S: StateStore>(&mut self, group: Vec<Queued>, cx: &mut Context<'_, S>) {
+        point!(ProposedTooMuch);
+        for request in group.iter().filter_map(|queued| queued.waiting.unanswered()) {
+            let error = Error::overloaded("the shard has too much that is proposed but not yet committed", 20);
+            cx.reply(request, Err(error));
+        }
+        // A search for strays does not come back to these.
+        let is_of_sweep = |queued: &Queued| matches!(queued.command, Command::Discard(_) | Command::Swept(_));
+        group.into_iter().filter(is_of_sweep).for_each(|queued| self.proposals.queue(queued));
+    }
+
+    fn propose_group<S: StateStore>(
+        &mut self,
+        mut group: Vec<Queued>,
+        consensus: &mut Consensus,
+        snapshots: &Snapshots,
+        cx: &mut Context<'_, S>,
+    ) {
+        // A shard that is split off goes on from the time of the split.
+        let has_deadlines =
+            snapshots.state().is_some_and(|state| state.has_deadlines() && state.applied().1 == consensus.term());
+        let needs_time = |queued: &Queued| match &queued.command {
+            Command::Split(_) => has_deadlines,
+            Command::Write(_) if mutant!("GE5") => false,
+            command => command.needs_time(),
+        };
+        if group.iter().any(needs_time) {
+            group.insert(0, Queued::own(Command::Time(snapshots.time(cx))));
+        }
+        #[cfg(kv_mutants)]
+        for queued in &mut group {
+            if let (Command::Write(write), Some(state)) = (&mut queued.command, snapshots.state()) {
+                let tree = crate::state::Tree::new(cx.store, self.replica);
+                crate::mutants::replica::evaluate_when_proposed(write, state, &tree);
+            }
+        }
+        let data = encode_commands(group.iter().map(|queued| &queued.command));
+        let Ok(index) = consensus.propose(data) else { return self.refuse_group(group, cx) };
+        let term = consensus.term();
+        let mut notes = Notes::default();
+        let mut kept = Vec::with_capacity(group.len());
+        for Queued { mut waiting, command, durability } in group {
+            let early =
+                durability == Durability::Async && self.may_acknowledge_early(&command, consensus, snapshots, cx);
+            if early {
+                waiting.answered = true;
+                let token = Token { shard: self.shard, term, index };
+                cx.reply(waiting.request, Ok(Answer::Accepted { token }));
+            }
+            self.proposals.add(index, &command, early.then_some(cx.now), &mut notes);
+            kept.push(waiting);
+        }
+        self.proposals.count += kept.len();
+        self.proposals.proposed.insert(index, Proposed { term, waiting: kept, notes });
+    }
+
+    /// Whether a write may be acknowledged before its entry is decided: only if the entry's commit is all that it
+    /// needs. The accounts hold everything of this leader's that is not applied, the commands before it in its own
+    /// entry included.
+    fn may_acknowledge_early<S: StateStore>(
+        &self,
+        command: &Command,
+        consensus: &Consensus,
+        snapshots: &Snapshots,
+        cx: &Context<'_, S>,
+    ) -> bool {
+        let (Some(state), Command::Write(write)) = (snapshots.state(), command) else { return false };
+        // All that the state has not applied must be in the accounts: of this leader's term, and not applied once before.
+        let is_current = state.applied().1 == consensus.term() && state.applied().0 >= self.proposals.taken;
+        point!(AsyncWaitedForItsTerm if state.applied().1 != consensus.term());
+        let may_be_gone = self.proposals.splits > 0 && !mutant!("GX1");
+        let may_be_locked = (self.proposals.prepares > 0 && !mutant!("T5")) || state.lock_of(&write.key).is_some();
+        if !is_current || !state.owns(&write.key) || may_be_gone || may_be_locked {
+            return false;
+        }
+        let (accounts, settings) = (&self.proposals, cx.settings);
+        let few = accounts.early_commands < settings.async_commands_max;
+        let small = accounts.early_bytes + encoded_bytes_about(command) <= settings.async_bytes_max;
+        let young = accounts.is_oldest_early_within(cx.now, settings.async_micros_max);
+        let within = few && small && young || crate::mutant!("A1");
+        if !within {
+            point!(AsyncWaitedForCommands if !few);
+            point!(AsyncWaitedForBytes if !small);
+            point!(AsyncWaitedForAge if !young);
+            return false;
+        }
+        let Some(stamp) = write.session else { return true };
+        // No entry before this write may evict a session, or the write could find its own gone.
+        let bytes = state.sessions_bytes() + accounts.session_bytes + sessions::session_bytes_added_max(command);
+        let sessions = state.sessions_count() + accounts.sessions;
+        let bounds = state.session_bounds();
+        let is_kept = bytes <= bounds.bytes_max && sessions <= bounds.sessions_max;
+        point!(AsyncWaitedForEviction if !is_kept);
+        is_kept && (accounts.stamp_is_certain(state, stamp) || crate::mutant!("A5"))
+    }
+
+    /// Answers the commands up to an index that this replica has not applied as unknown.
+    pub(in crate::replica::requests) fn give_up_proposals_up_to<S: StateStore>(
+        &mut self,
+        index: LogIndex,
+        cx: &mut Context<'_, S>,
+    ) {
+        while let Some(first) =
+            self.proposals.proposed.first_key_value().map(|(first, _)| *first).filter(|first| *first <= index)
+        {
+            let waiting = self.proposals.take(first).map(|proposed| proposed.waiting).unwrap_or_default();
+            for request in waiting.iter().filter_map(Waiting::unanswered) {
+                let message = "the replica took its state over from another one that had applied the write already";
+                cx.reply(request, Err(Error::unknown(ErrorKind::NoQuorum, message)));
+            }
+        }
+    }
+
+    /// The leadership is lost: commands that are not applied may still be decided.
+    pub(crate) fn give_up_proposals<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        for waiting in self.proposals.take_all() {
+            if !waiting.answered {
+                point!(WritesUnknown);
+                let message = "the leader lost its leadership before the write was decided";
+                let error = if crate::mutant!("B29") {
+                    Error::not_applied(ErrorKind::NotLeader, message)
+                } else {
+                    Error::unknown(ErrorKind::NotLeader, message)
+                };
+                let (row, leader) = hint(consensus, cx);
+                cx.reply(waiting.request, Err(error.with(|detail| (detail.row, detail.leader) = (row, leader))));
+            }
+        }
+    }
+}

@@ -1,0 +1,366 @@
+//! Writes on their way into the log, and the accounts that say which of them may be acknowledged early.
+//!
+//! All commands of a turn are proposed together, in entries of at most 1 MiB or one command. The requests that wait are
+//! kept by the entry's index and answered when it is applied: with the outcome if the term is the one in which it was
+//! proposed, as not applied if an entry of another term was decided in its place.
+//!
+//! Invariant: an operation is answered as not applied only where that is proven. When the leadership is lost, the
+//! outcome of a write that is not applied is unknown: it may have reached another replica, and even an entry that is
+//! overwritten here may be decided elsewhere.
+//!
+//! An async write is acknowledged early only if it is certain to take effect once its entry commits; otherwise it waits
+//! as a sync write does.
+
+mod entries;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::{
+    model::{
+        command::{Command, Condition, SessionStamp, Write, encoded_bytes_about, two_phase::Step},
+        error::Error,
+        sequences::SequenceMap,
+        types::{LogIndex, RequestId, Sequence, SessionId, Term, Time},
+    },
+    state::{ShardState, sessions},
+    turn::io::Durability,
+};
+
+/// Bytes of commands that wait to be proposed, about. One turn brings far fewer; they gather while a hand-over is under
+/// way. Past it writes are refused as overloaded. Half of what raft by default holds uncommitted, so that it takes them
+/// all when the hand-over comes to nothing.
+const QUEUED_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// A command that waits to be proposed, or for its entry to be applied.
+#[derive(Debug)]
+pub(super) struct Waiting {
+    pub(super) request: RequestId,
+    pub(super) deadline: Time,
+    /// Already answered: as async, or because its deadline passed.
+    pub(super) answered: bool,
+}
+
+impl Waiting {
+    /// The request to answer; `None` if it was answered, or if the command is the node's own. The number of an own
+    /// command's request means nothing: another request may have it.
+    pub(super) fn unanswered(&self) -> Option<RequestId> {
+        (!self.answered).then_some(self.request)
+    }
+}
+
+/// A command of this turn.
+#[derive(Debug)]
+pub(super) struct Queued {
+    pub(super) waiting: Waiting,
+    pub(super) command: Command,
+    pub(super) durability: Durability,
+}
+
+impl Queued {
+    /// A command of the node's own. No request waits for it.
+    pub(super) fn own(command: Command) -> Self {
+        let waiting = Waiting { request: RequestId(0), deadline: Time(0), answered: true };
+        Self { waiting, command, durability: Durability::Sync }
+    }
+}
+
+/// An entry of this leader's that is not applied yet.
+#[derive(Debug)]
+pub(super) struct Proposed {
+    pub(super) term: Term,
+    pub(super) waiting: Vec<Waiting>,
+    /// Its share of the accounts.
+    notes: Notes,
+}
+
+#[derive(Debug, Default)]
+struct Notes {
+    stamps: Vec<SessionStamp>,
+    session_bytes: usize,
+    sessions: usize,
+    splits: usize,
+    prepares: usize,
+    upkeep: usize,
+    marks: usize,
+    expiries: usize,
+    /// Of the writes in it that were acknowledged early.
+    early_commands: usize,
+    early_bytes: usize,
+}
+
+/// The writes of one replica that are not applied yet.
+#[derive(Debug, Default)]
+pub(super) struct Proposals {
+    /// Of this turn, or waiting for a hand-over to end.
+    queued: Vec<Queued>,
+    /// Their bytes, about.
+    queued_bytes: usize,
+    /// By the index of their entry.
+    proposed: BTreeMap<LogIndex, Proposed>,
+    /// How many commands are in both.
+    count: usize,
+    /// Entries with writes acknowledged early, and when the first of each was; `None` if the clock has gone back since.
+    early: VecDeque<(LogIndex, Option<Time>)>,
+    /// The last index with a write that this leader acknowledged early.
+    acknowledged: LogIndex,
+    /// The last index that has left the accounts. A state that is loaded again may be behind it.
+    taken: LogIndex,
+    early_commands: usize,
+    early_bytes: usize,
+    session_bytes: usize,
+    sessions: usize,
+    /// Splits that are not applied yet: a write behind one may find its key gone.
+    splits: usize,
+    /// The same for steps that lock keys: a write behind one may find its key locked.
+    prepares: usize,
+    /// Commands of [`is_upkeep`] that are not applied yet.
+    upkeep: usize,
+    marks: usize,
+    expiries: usize,
+    /// Unapplied sequences and the highest floor of each session.
+    open: BTreeMap<SessionId, (SequenceMap<u32>, Sequence)>,
+}
+
+impl Proposals {
+    /// How many commands wait.
+    pub(super) fn len(&self) -> usize {
+        self.count
+    }
+
+    /// Queues a command, to be proposed at the end of the turn.
+    pub(super) fn queue(&mut self, queued: Queued) {
+        self.count += 1;
+        self.queued_bytes += encoded_bytes_about(&queued.command);
+        self.queued.push(queued);
+    }
+
+    /// How many commands of [`is_upkeep`] wait.
+    pub(super) fn upkeep(&self) -> usize {
+        self.upkeep + self.queued.iter().filter(|queued| is_upkeep(&queued.command)).count()
+    }
+
+    /// Whether a mark waits. Another one would do the same.
+    pub(super) fn has_mark(&self) -> bool {
+        self.marks > 0 || self.queued.iter().any(|queued| queued.command == Command::Mark)
+    }
+
+    /// Whether a split waits.
+    pub(super) fn has_split(&self) -> bool {
+        self.splits > 0 || self.queued.iter().any(|queued| matches!(queued.command, Command::Split(_)))
+    }
+
+    /// Whether an expiry waits.
+    pub(super) fn has_expiry(&self) -> bool {
+        self.expiries > 0 || self.queued.iter().any(|queued| matches!(queued.command, Command::Expire(_)))
+    }
+
+    /// Whether another command may be queued.
+    pub(super) fn has_room(&self) -> bool {
+        self.queued_bytes < QUEUED_BYTES_MAX
+    }
+
+    /// Takes out all commands that are not proposed yet.
+    pub(super) fn take_queued(&mut self) -> Vec<Queued> {
+        self.count -= self.queued.len();
+        self.queued_bytes = 0;
+        std::mem::take(&mut self.queued)
+    }
+
+    /// Keeps only those of the commands not proposed yet for which `keep` says so.
+    pub(super) fn retain_queued(&mut self, keep: impl FnMut(&Queued) -> bool) {
+        let before = self.queued.len();
+        self.queued.retain(keep);
+        self.count -= before - self.queued.len();
+        if self.queued.len() < before {
+            self.queued_bytes = self.queued.iter().map(|queued| encoded_bytes_about(&queued.command)).sum();
+        }
+    }
+
+    /// The last index that holds a write acknowledged early: reads wait for it, so that callers read their own.
+    pub(super) fn acknowledged_up_to(&self) -> LogIndex {
+        self.acknowledged
+    }
+
+    /// Whether writes acknowledged early are still undecided.
+    pub(super) fn has_undecided(&self) -> bool {
+        self.early_commands > 0
+    }
+
+    /// Adds a command of the entry at `index` to the accounts.
+    fn add(&mut self, index: LogIndex, command: &Command, early: Option<Time>, notes: &mut Notes) {
+        let session_bytes = sessions::session_bytes_added_max(command);
+        self.session_bytes += session_bytes;
+        notes.session_bytes += session_bytes;
+        if !matches!(command, Command::Write(_)) {
+            let counts = [
+                (matches!(command, Command::OpenSession(_)), &mut self.sessions, &mut notes.sessions),
+                (matches!(command, Command::Split(_)), &mut self.splits, &mut notes.splits),
+                (is_prepare(command), &mut self.prepares, &mut notes.prepares),
+                (is_upkeep(command), &mut self.upkeep, &mut notes.upkeep),
+                (matches!(command, Command::Mark), &mut self.marks, &mut notes.marks),
+                (matches!(command, Command::Expire(_)), &mut self.expiries, &mut notes.expiries),
+            ];
+            for (_, all, own) in counts.into_iter().filter(|(counts, ..)| *counts) {
+                (*all, *own) = (*all + 1, *own + 1);
+            }
+        }
+        if let Some(stamp) = command.stamp() {
+            let (open, floor) = self.open.entry(stamp.session).or_default();
+            // The same sequence may stand in two entries.
+            match open.get_mut(stamp.sequence) {
+                Some(count) => *count += 1,
+                None => _ = open.insert(stamp.sequence, 1),
+            }
+            notes.stamps.push(stamp);
+            *floor = (*floor).max(stamp.floor);
+        }
+        if let Some(now) = early {
+            let bytes = encoded_bytes_about(command);
+            self.early_commands += 1;
+            self.early_bytes += bytes;
+            notes.early_commands += 1;
+            notes.early_bytes += bytes;
+            if self.early.back().is_none_or(|(last, _)| *last < index) {
+                self.early.push_back((index, Some(now)));
+            }
+            self.acknowledged = index;
+        }
+    }
+
+    /// Takes the entry at an index out of the accounts.
+    pub(super) fn take(&mut self, index: LogIndex) -> Option<Proposed> {
+        let proposed = self.proposed.remove(&index)?;
+        let notes = &proposed.notes;
+        self.taken = self.taken.max(index);
+        self.count -= proposed.waiting.len();
+        while self.early.front().is_some_and(|(early, _)| *early <= index) {
+            self.early.pop_front();
+        }
+        self.early_commands -= notes.early_commands;
+        self.early_bytes -= notes.early_bytes;
+        self.session_bytes -= notes.session_bytes;
+        self.sessions -= notes.sessions;
+        self.splits -= notes.splits;
+        self.prepares -= notes.prepares;
+        self.upkeep -= notes.upkeep;
+        self.marks -= notes.marks;
+        self.expiries -= notes.expiries;
+        for stamp in &notes.stamps {
+            if let Some((open, _)) = self.open.get_mut(&stamp.session) {
+                if let Some(count) = open.get_mut(stamp.sequence) {
+                    *count -= 1;
+                    if *count == 0 {
+                        open.remove(stamp.sequence);
+                    }
+                }
+                if open.is_empty() {
+                    self.open.remove(&stamp.session);
+                }
+            }
+        }
+        Some(proposed)
+    }
+
+    /// The commands that are proposed and not applied.
+    pub(super) fn waiting_mut(&mut self) -> impl Iterator<Item = &mut Waiting> {
+        self.proposed.values_mut().flat_map(|proposed| &mut proposed.waiting)
+    }
+
+    /// Ends the waits for proposed commands, and keeps their accounts.
+    pub(super) fn end_waits(&mut self) -> Vec<RequestId> {
+        let ended = self.waiting_mut().filter_map(|waiting| {
+            let request = waiting.unanswered();
+            waiting.answered = true;
+            request
+        });
+        ended.collect()
+    }
+
+    /// Takes all entries out of the accounts: the leadership is lost.
+    pub(super) fn take_all(&mut self) -> Vec<Waiting> {
+        let proposed = std::mem::take(&mut self.proposed);
+        let queued = std::mem::take(&mut self.queued);
+        *self = Self { count: queued.len(), queued_bytes: self.queued_bytes, queued, ..Self::default() };
+        proposed.into_values().flat_map(|proposed| proposed.waiting).collect()
+    }
+
+    /// The clock went back: requests wait no longer than before. It is not known for how long writes acknowledged early
+    /// have been undecided, so no more are acknowledged early until these are decided.
+    pub(super) fn clock_went_back(&mut self, micros: u64) {
+        let proposed = self.proposed.values_mut().flat_map(|proposed| &mut proposed.waiting);
+        for waiting in self.queued.iter_mut().map(|queued| &mut queued.waiting).chain(proposed) {
+            waiting.deadline = waiting.deadline.minus_micros(micros);
+        }
+        for (_, at) in &mut self.early {
+            // Not a time long ago: a clock may stand close to its zero now.
+            *at = None;
+        }
+    }
+
+    /// Whether the oldest write that was acknowledged early is known to be no older than this.
+    fn is_oldest_early_within(&self, now: Time, micros_max: u64) -> bool {
+        self.early.front().is_none_or(|(_, at)| at.is_some_and(|at| now.micros_since(at) <= micros_max))
+    }
+
+    /// Whether a write with this stamp is certain to be neither refused nor answered from memory once all before it are
+    /// applied.
+    fn stamp_is_certain(&self, state: &ShardState, stamp: SessionStamp) -> bool {
+        let known = state.session(stamp.session).filter(|session| {
+            session.owner() == stamp.user
+                && !session.has_applied(stamp.sequence)
+                && stamp.sequence >= session.floor()
+                && stamp.sequence >= stamp.floor
+        });
+        let Some(session) = known else {
+            point!(AsyncWaitedForItsSession);
+            return false;
+        };
+        let unapplied = self.open.get(&stamp.session);
+        let (open, floor) = unapplied.map_or((0, Sequence(0)), |(open, floor)| (open.len(), *floor));
+        let twice = unapplied.is_some_and(|(open, _)| open.contains(stamp.sequence));
+        point!(AsyncWaitedForTwo if twice || stamp.sequence < floor);
+        let is_full = session.open() + open >= state.session_bounds().open_max;
+        point!(AsyncWaitedForAFullSession if is_full);
+        !twice && stamp.sequence >= floor && !is_full
+    }
+}
+
+/// Whether a command is one that a leader gives again and again until it is applied.
+fn is_upkeep(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Raise(_)
+            | Command::TrimSessions(_)
+            | Command::Split(_)
+            | Command::Settle(_)
+            | Command::Discard(_)
+            | Command::Swept(_)
+    )
+}
+
+fn is_prepare(command: &Command) -> bool {
+    matches!(command, Command::Step(step) if matches!(**step, Step::Prepare(_)))
+}
+
+/// Refuses writes that can't be async. For others the accounts decide.
+///
+/// # Errors
+/// `Invalid` if the write has a condition or asks for the previous entry.
+pub(super) fn check_async(write: &Write) -> Result<(), Error> {
+    if write.condition != Condition::Always {
+        return Err(Error::invalid(
+            "an async write can't have a condition: whether it holds is known only when it is decided",
+        ));
+    }
+    if write.action.has_result() {
+        return Err(Error::invalid(
+            "an increment or a renewal can't be async: its result is known only when it is decided",
+        ));
+    }
+    if write.return_previous {
+        return Err(Error::invalid(
+            "an async write can't return the previous entry: it is known only when it is decided",
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,230 @@
+//! Reads of ranges: pages for scans, and changes for watches.
+//!
+//! They take more work than a get, so they wait in a queue once their state is proven to be new enough. A turn has a budget
+//! for them, and the next turn goes on where it ended.
+//!
+//! Invariant: a shard answers only for positions that it held at the revisions of the answer. Records that are left of a split
+//! stay hidden.
+
+use super::{
+    Requests,
+    reads::{Read, Target},
+    refusals::elsewhere,
+};
+use crate::{
+    model::{
+        error::{Error, ErrorKind},
+        range::KeyRange,
+        ring,
+        shard_map::Arc,
+        types::{LogIndex, Revision, Time, Value},
+    },
+    replica::{
+        consensus::Consensus,
+        machine::{History, Snapshots},
+    },
+    routing::{
+        scan::{Found, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageRequest, Scan},
+        watch::{Changes, ChangesRequest, Event, EventKind},
+    },
+    state::{ShardState, Tree, generations::Fit, memtable::tables::RECORD_COST_BYTES},
+    storage::disk::{StateStore, StoreError},
+    turn::{Context, io::Answer},
+};
+
+/// A replica whose reads have had no turn for so many ticks makes one even if other shards have used the budget up.
+const STARVED_TICKS: u64 = 2;
+/// An answer ends when it has looked at so many changes.
+const CHANGES_LOOKED_AT_MAX: usize = 16_384;
+/// Most entries and bytes that one answer lists. A watch has answers of several shards under way.
+const LISTED_MAX: (usize, usize) = (256, 128 * 1024);
+
+/// A read of a range that needs no further proof.
+#[derive(Debug)]
+pub(super) struct RangeRead {
+    pub(super) read: Read,
+    /// The state must have applied this index. It may be lost and loaded again while the read waits.
+    pub(super) index: LogIndex,
+    /// Ticks for which it has waited for changes.
+    pub(super) ticks: u64,
+    /// It is answered after so many even without changes.
+    pub(super) ticks_max: u64,
+    /// The proof that the state is as new as the request.
+    pub(super) proof: Proof,
+}
+
+/// A watch needs a proof only if its place is ahead of the state. Either the replica lags, or a restore has lost the place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Proof {
+    NotNeeded,
+    /// A follower waits for a probe that it has sent after this time.
+    Awaited(Time),
+    Given,
+}
+
+impl Requests {
+    /// Answers reads of ranges, as far as the turn's budget allows.
+    ///
+    /// # Errors
+    /// If the key index fails. The reads that are left are answered from the state that is loaded then.
+    #[inline]
+    pub(crate) fn answer_ranges<S: StateStore>(
+        &mut self,
+        consensus: &Consensus,
+        snapshots: &mut Snapshots,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), StoreError> {
+        self.wake_watches(snapshots);
+        if self.starved_ticks >= STARVED_TICKS {
+            *cx.scan_bytes_left = (*cx.scan_bytes_left).max(1);
+        }
+        while self.has_ranges_to_read(snapshots) && *cx.scan_bytes_left > 0 {
+            self.starved_ticks = 0;
+            let needs_order = self.ranges.front().is_some_and(|range| match &range.read.target {
+                Target::Changes(request) => request.unlisted.is_some() && request.after.is_some(),
+                _ => true,
+            });
+            if needs_order && !snapshots.order(cx.scan_bytes_left) {
+                break;
+            }
+            let (Some(state), Some(range)) = (snapshots.state(), self.ranges.pop_front()) else { break };
+            if matches!(range.read.target, Target::Changes(_)) {
+                self.watches.expect_more();
+            }
+            match self.read_range(&range, state, (consensus, snapshots), cx) {
+                Ok(Some(result)) => cx.reply(range.read.request, result),
+                Ok(None) => self.wait_for_changes(range, state, consensus, cx),
+                Err(error) => {
+                    self.ranges.push_front(range);
+                    return Err(error);
+                }
+            }
+        }
+        point!(ScanWaitedForOrder if self.has_ranges_to_read(snapshots));
+        Ok(())
+    }
+
+    /// Whether reads of ranges wait only for their turn.
+    pub(crate) fn has_ranges_to_read(&self, snapshots: &Snapshots) -> bool {
+        self.ranges.front().is_some_and(|range| snapshots.applied() >= Some(range.index) && !snapshots.is_disputed())
+    }
+
+    /// The result of a read; `None` if it has to wait for changes.
+    fn read_range<S: StateStore>(
+        &self,
+        range: &RangeRead,
+        state: &ShardState,
+        (consensus, snapshots): (&Consensus, &Snapshots),
+        cx: &mut Context<'_, S>,
+    ) -> Result<Option<Result<Answer, Error>>, StoreError> {
+        let own = |arc: Arc| state.arc().and_then(|own| arc.beginning_in(own));
+        let refusal = |arc: Arc, cx: &Context<'_, S>| {
+            let error = Error::not_applied(ErrorKind::NotLeader, "the keys are not in this shard's arc");
+            Ok(Some(Err(elsewhere(error, state, arc.first, consensus, cx))))
+        };
+        let request = match &range.read.target {
+            Target::Page(request) => {
+                let Some(arc) = own(request.arc) else { return refusal(request.arc, cx) };
+                let (page, cost) = state.page(&Tree::new(cx.store, self.replica), request, arc, snapshots.time(cx))?;
+                *cx.scan_bytes_left = cx.scan_bytes_left.saturating_sub(cost + RECORD_COST_BYTES);
+                return Ok(Some(Ok(Answer::Page(Box::new(page)))));
+            }
+            Target::Changes(request) => request,
+            Target::Entry(_) | Target::Ttl(_) => unreachable!("reads of one key are answered at once"),
+        };
+        // Up to a split, the changes of the new shard's keys are in the history of this one.
+        let split =
+            snapshots.history.splits().iter().find_map(|split| Some((split, request.arc.beginning_in(split.arc())?)));
+        let (arc, shard, revision) = match (own(request.arc), split, request.after) {
+            (Some(arc), ..) => (arc, self.shard, state.revision()),
+            (None, Some((split, arc)), Some(after)) if after <= split.revision => (arc, split.shard(), split.revision),
+            (None, None, Some(_)) => return Ok(Some(Ok(Answer::Changes(None)))),
+            (None, ..) => return refusal(request.arc, cx),
+        };
+        let unlisted = request.unlisted.clone();
+        let mut told =
+            Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted };
+        if let Some(after) = request.after {
+            let fit = state.header().fit(request.generation, after);
+            if fit == Fit::NotYet && range.proof != Proof::Given {
+                return Ok(None);
+            }
+            if fit != Fit::Yes || !add_changes(&mut told, request, &snapshots.history, after, cx.scan_bytes_left) {
+                return Ok(Some(Ok(Answer::Changes(None))));
+            }
+            let is_at_end = told.revision == revision;
+            if shard != self.shard && is_at_end {
+                point!(WatchLeftAShard);
+            } else if !is_at_end {
+                told.shard = self.shard;
+            } else if request.unlisted.is_some() {
+                self.add_listed(&mut told, request, state, cx)?;
+            } else if told.changes.is_empty() && arc == request.arc && range.ticks < range.ticks_max {
+                return Ok(None);
+            }
+        }
+        told.generation = state.header().generation_of(told.revision);
+        if mutant!("GD8") && told.revision == state.revision() && told.listed.is_empty() {
+            told.revision.0 += self.proposals.len() as u64;
+        }
+        Ok(Some(Ok(Answer::Changes(Some(Box::new(told))))))
+    }
+
+    fn add_listed<S: StateStore>(
+        &self,
+        told: &mut Changes,
+        request: &ChangesRequest,
+        state: &ShardState,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), StoreError> {
+        let range = request.range.clone().and(KeyRange { from: told.unlisted.take().unwrap_or_default(), to: None });
+        let scan = Scan { range, reverse: false, keys_only: request.keys_only };
+        let (count_max, bytes_max) = LISTED_MAX;
+        let request = PageRequest { scan, arc: told.arc, count_max, bytes_max, entry_bytes_max: None };
+        let (page, cost) = state.page(&Tree::new(cx.store, self.replica), &request, told.arc, state.time())?;
+        *cx.scan_bytes_left = cx.scan_bytes_left.saturating_sub(cost);
+        let event = |Found { key, entry, .. }| Event {
+            kind: EventKind::Exists,
+            key,
+            revision: entry.revision,
+            place: entry.revision,
+            value: entry.value,
+        };
+        (told.listed, told.unlisted) = (page.entries.into_iter().map(event).collect(), page.next);
+        Ok(())
+    }
+}
+
+/// Adds the changes above `after` to an answer, and lowers its revision if not all fit. False if the history lacks them.
+fn add_changes(
+    told: &mut Changes,
+    request: &ChangesRequest,
+    history: &History,
+    after: Revision,
+    budget: &mut usize,
+) -> bool {
+    let known = request.range.clone().and(KeyRange { from: Default::default(), to: request.unlisted.clone() });
+    if known.is_empty() {
+        return true;
+    }
+    let Some(events) = history.after(after, &known) else { return false };
+    let (end, mut bytes, mut cost) = (told.revision, 0, RECORD_COST_BYTES);
+    for (looked_at, mut event) in events.take_while(|event| event.place <= end).enumerate() {
+        let is_told = known.contains(event.key.as_bytes()) && told.arc.contains(ring::position(event.key.as_bytes()));
+        if request.keys_only {
+            event.value = Value::default();
+        }
+        let is_full = told.changes.len() >= PAGE_ENTRIES_MAX || (bytes > 0 && bytes + event.bytes() > PAGE_BYTES_MAX);
+        if (is_told && is_full) || looked_at >= CHANGES_LOOKED_AT_MAX {
+            told.revision = Revision(event.place.0 - 1);
+            break;
+        }
+        cost += RECORD_COST_BYTES;
+        if is_told {
+            bytes += event.bytes();
+            told.changes.push(event);
+        }
+    }
+    *budget = budget.saturating_sub(cost + bytes);
+    true
+}

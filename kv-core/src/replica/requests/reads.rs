@@ -1,0 +1,347 @@
+//! Reads that must not be stale: ReadIndex (Raft thesis 6.4), one round for all reads of a turn.
+//!
+//! A round proves that this replica still led when it began; [`crate::turn::rounds`] has the proof. A round that a
+//! change of role or term swept away is begun anew; one whose answers don't come is asked again under a new number. The
+//! index that it proves is raised to the last async write that this leader has acknowledged, so that callers read their
+//! own.
+//!
+//! Invariant: a read never joins a round that has begun. It waits for one that begins later.
+//!
+//! Invariant: raft's own lease (`LeaseBased`) is never used. It looks at no clock, and its reads are stale under
+//! partitions. Ours ([`super::lease`]) is off by default.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::{
+    Requests,
+    lease::{Lease, Left},
+    probes::FollowerReads,
+};
+use crate::{
+    model::types::{Epoch, Key, LogIndex, NodeId, ReplicaId, RequestId, Term, Time},
+    replica::consensus::{Consensus, NO_MEMBER},
+    routing::{scan::PageRequest, watch::ChangesRequest},
+    storage::disk::StateStore,
+    turn::{Context, io::Consistency, message::ClaimedLeadership},
+};
+
+/// Rounds under way per shard; further reads wait for one to end and share the next.
+const ROUNDS_MAX: usize = 4;
+
+/// A read that waits.
+#[derive(Clone, Debug)]
+pub(super) struct Read {
+    pub(super) request: RequestId,
+    pub(super) target: Target,
+    pub(super) epoch: Option<Epoch>,
+    pub(super) consistency: Consistency,
+    pub(super) deadline: Time,
+    /// A probe was sent for it.
+    pub(super) asked: bool,
+}
+
+/// The thing that is read.
+#[derive(Clone, Debug)]
+pub(super) enum Target {
+    Entry(Key),
+    Ttl(Key),
+    Page(Box<PageRequest>),
+    Changes(Box<ChangesRequest>),
+}
+
+/// A read or a probe that waits for an index that is proven to be current.
+#[derive(Clone, Debug)]
+pub(super) enum Waiter {
+    /// A client's read, answered here.
+    Read(Read),
+    /// Another replica's probe.
+    Probe { from: NodeId, probe: u64 },
+}
+
+/// The reads of one replica.
+#[derive(Debug, Default)]
+pub(super) struct Reads {
+    /// Not yet in a round.
+    pub(super) waiting: Vec<Waiter>,
+    /// The newest probe of each node that is not yet in a round.
+    pub(super) probes: BTreeMap<NodeId, u64>,
+    /// Under way, oldest first.
+    rounds: VecDeque<Round>,
+    /// The last round in which each other replica recognised this one.
+    recognised: BTreeMap<ReplicaId, u64>,
+    lease: Lease,
+    /// Ticks since the last round was asked.
+    unanswered_ticks: u64,
+    /// The rounds under way are to be asked again.
+    ask_again: bool,
+    /// Proven, and not answered yet.
+    pub(super) proven: Vec<Proven>,
+    /// Reads of bounded age for which every proof came too late: asked for again at the next tick.
+    pub(super) too_late: Vec<Read>,
+    /// The term in which the rounds were asked.
+    term: Term,
+    /// At a replica that does not lead.
+    pub(super) follower: FollowerReads,
+}
+
+/// A round under way.
+#[derive(Debug)]
+struct Round {
+    number: u64,
+    began_at: Time,
+    /// The same moment on the node's steady clock.
+    began_steady: Time,
+    /// The commit index when it began.
+    index: LogIndex,
+    waiters: Vec<Waiter>,
+}
+
+/// The proof of a round: at this index the state was as new as the moment at which the round began.
+#[derive(Debug)]
+pub(super) struct Proven {
+    pub(super) index: LogIndex,
+    pub(super) as_of: Time,
+    pub(super) waiter: Waiter,
+}
+
+impl Reads {
+    /// How many reads and probes wait.
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len()
+            + self.probes.len()
+            + self.proven.len()
+            + self.follower.waiting.len()
+            + self.too_late.len()
+            + self.rounds.iter().map(|round| round.waiters.len()).sum::<usize>()
+    }
+
+    /// Keeps only the clients' reads for which `keep` says so.
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(&Read) -> bool) {
+        let mut waiter = |waiter: &Waiter| match waiter {
+            Waiter::Read(read) => keep(read),
+            Waiter::Probe { .. } => true,
+        };
+        self.waiting.retain(&mut waiter);
+        for round in &mut self.rounds {
+            round.waiters.retain(&mut waiter);
+        }
+        self.proven.retain(|proven| waiter(&proven.waiter));
+        self.too_late.retain(&mut keep);
+        self.follower.waiting.retain(keep);
+    }
+
+    /// The clock went back: no age is known any more, and reads wait no longer than before.
+    pub(super) fn clock_went_back(&mut self, micros: u64) {
+        self.follower.fresh_as_of = None;
+        self.follower.probe = None;
+        // The time at which a round began is of the old clock: a round that is asked again has an age that is known.
+        self.start_again();
+        let reads = self.waiting.iter_mut().filter_map(|waiter| match waiter {
+            Waiter::Read(read) => Some(read),
+            Waiter::Probe { .. } => None,
+        });
+        for read in reads.chain(&mut self.follower.waiting).chain(&mut self.too_late) {
+            read.deadline = read.deadline.minus_micros(micros);
+        }
+    }
+
+    /// Each tick: rounds that were not answered within a heartbeat's time are asked again, since messages may have been
+    /// lost. Reads for which all answers came too late wait for newer ones.
+    pub(super) fn tick(&mut self, heartbeat_ticks: u64, leads: bool) {
+        let again = std::mem::take(&mut self.too_late).into_iter().map(|read| Read { asked: false, ..read });
+        if leads {
+            self.waiting.extend(again.map(Waiter::Read));
+        } else {
+            self.follower.waiting.extend(again);
+        }
+        self.unanswered_ticks += 1;
+        self.ask_again = !self.rounds.is_empty() && self.unanswered_ticks >= heartbeat_ticks && !mutant!("B4");
+    }
+
+    /// Role or term changed: earlier rounds and indexes prove nothing any more.
+    pub(super) fn start_again(&mut self) {
+        point!(ReadAskedAgain if !self.rounds.is_empty());
+        point!(ReadProvenAskedAgain if !self.proven.is_empty());
+        self.recognised.clear();
+        self.lease.end();
+        // The next leader is asked at once, and no read waits for an index that an earlier one has told.
+        self.follower.probe = None;
+        self.follower.waiting.iter_mut().for_each(|read| read.asked = false);
+        let asked: Vec<Waiter> = std::mem::take(&mut self.rounds).into_iter().flat_map(|round| round.waiters).collect();
+        let proven = std::mem::take(&mut self.proven).into_iter().map(|proven| proven.waiter);
+        for waiter in asked.into_iter().chain(proven) {
+            match waiter {
+                Waiter::Probe { from, probe } => {
+                    self.probes.entry(from).or_insert(probe);
+                }
+                Waiter::Read(_) => self.waiting.push(waiter),
+            }
+        }
+    }
+
+    /// A replica that does not lead proves nothing to others: they ask the one that does.
+    pub(super) fn forget_probes(&mut self) {
+        self.probes.clear();
+    }
+
+    /// Whether a probe of this replica is under way.
+    pub(super) fn is_probing(&self) -> bool {
+        self.follower.probe.is_some()
+    }
+
+    /// Counts ticks that passed while no read waited.
+    pub(super) fn pass(&mut self, ticks: u64) {
+        self.unanswered_ticks += ticks;
+    }
+
+    /// Whether no read, no round and no probe is under way.
+    pub(super) fn is_idle(&self) -> bool {
+        self.has_none_waiting()
+            && self.rounds.is_empty()
+            && self.proven.is_empty()
+            && self.too_late.is_empty()
+            && self.follower.waiting.is_empty()
+            && !self.is_probing()
+    }
+
+    fn has_none_waiting(&self) -> bool {
+        self.waiting.is_empty() && self.probes.is_empty()
+    }
+}
+
+impl Requests {
+    /// Begins a round for the reads that wait, if this replica can prove that it leads.
+    pub(crate) fn begin_round<S: StateStore>(&mut self, consensus: &mut Consensus, cx: &mut Context<'_, S>) {
+        if !consensus.leads() {
+            return;
+        }
+        self.watches.tell_commit(consensus);
+        if self.reads.ask_again {
+            point!(RoundAskedAgain);
+            self.ask_peers(consensus, cx);
+        }
+        if self.reads.has_none_waiting() {
+            return;
+        }
+        #[cfg(kv_mutants)]
+        if let Some(index) = crate::mutants::replica::index_without_a_round(consensus) {
+            let probes = std::mem::take(&mut self.reads.probes);
+            let waiting = std::mem::take(&mut self.reads.waiting).into_iter();
+            let waiting = waiting.chain(probes.into_iter().map(|(from, probe)| Waiter::Probe { from, probe }));
+            self.reads.proven.extend(waiting.map(|waiter| Proven { index, as_of: cx.now, waiter }));
+            return;
+        }
+        if !self.can_begin_round(consensus) {
+            point!(ReadWaitedForARound if self.reads.rounds.len() >= ROUNDS_MAX);
+            point!(ReadHeldUntilCommit if !consensus.has_committed_in_term());
+            return;
+        }
+        let mut waiters = std::mem::take(&mut self.reads.waiting);
+        if !self.reads.probes.is_empty() {
+            // The replica that sent the probe waits until it has applied the proven index, and may not have heard yet
+            // that it is decided.
+            consensus.tell_commit();
+            let probes = std::mem::take(&mut self.reads.probes);
+            waiters.extend(probes.into_iter().map(|(from, probe)| Waiter::Probe { from, probe }));
+        }
+        let left = self.reads.lease.left(cx.steady, cx.rounds.awake_since(), consensus);
+        if left != Left::Nothing && consensus.term() == self.reads.term {
+            point!(ReadByLease);
+            cx.rounds.count_leased(waiters.len());
+            self.prove(consensus.commit(), cx.now, std::mem::take(&mut waiters));
+            if left == Left::Much || !self.reads.rounds.is_empty() {
+                return;
+            }
+            point!(LeaseRenewed);
+        }
+        if let Some(last) = self.reads.rounds.back_mut()
+            && mutant!("R1")
+        {
+            last.waiters.extend(waiters);
+            return;
+        }
+        let (number, index) = (cx.rounds.next(), consensus.commit());
+        let round = Round { number, began_at: cx.now, began_steady: cx.steady, index, waiters };
+        self.reads.term = consensus.term();
+        self.reads.rounds.push_back(round);
+        self.ask_peers(consensus, cx);
+        // A replica without others needs no answer.
+        self.settle_rounds(consensus);
+    }
+
+    /// Asks all other replicas in the round that is sent at the end of this turn. An answer to it proves the rounds
+    /// before it as well.
+    fn ask_peers<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        (self.reads.ask_again, self.reads.unanswered_ticks) = (false, 0);
+        let (shard, term) = (self.shard, consensus.term());
+        for (replica, node) in consensus.configuration().nodes.iter().filter(|(replica, _)| **replica != self.replica) {
+            cx.rounds.ask(*node, ClaimedLeadership { shard, replica: *replica, term });
+        }
+    }
+
+    /// Whether reads wait, and a round may be begun for them. Before its first commit in its term a leader does not
+    /// know what is committed.
+    pub(crate) fn can_begin_round(&self, consensus: &Consensus) -> bool {
+        consensus.leads()
+            && !self.reads.has_none_waiting()
+            && self.reads.rounds.len() < ROUNDS_MAX
+            && consensus.has_committed_in_term()
+    }
+
+    /// The replica on another node recognised this one in a round: true if that proves anything that was not proven
+    /// before.
+    ///
+    /// # Errors
+    /// If no honest node says so.
+    pub(crate) fn recognised(
+        &mut self,
+        from: NodeId,
+        number: u64,
+        lease_micros: u64,
+        consensus: &Consensus,
+    ) -> Result<bool, &'static str> {
+        let Some(replica) = consensus.replica_on(from) else {
+            return Err(NO_MEMBER);
+        };
+        if !consensus.leads() || consensus.term() != self.reads.term {
+            point!(RoundOfThePastProven);
+            return Ok(false);
+        }
+        if let Some(round) = self.reads.rounds.iter().rfind(|round| round.number <= number || mutant!("R8")) {
+            self.reads.lease.grant(replica, round.began_steady, lease_micros);
+        }
+        let last = self.reads.recognised.entry(replica).or_default();
+        *last = number.max(*last);
+        if mutant!("R3") {
+            *last = self.reads.rounds.back().map_or(*last, |round| round.number);
+        }
+        Ok(self.settle_rounds(consensus))
+    }
+
+    /// Ends the rounds that a majority has answered; true if there are any. Their reads may be answered once the index
+    /// is applied.
+    fn settle_rounds(&mut self, consensus: &Consensus) -> bool {
+        let mut has_proven = false;
+        while let Some(round) = self.reads.rounds.front() {
+            let recognised = &self.reads.recognised;
+            let is_proven = consensus.configuration().is_majority(|replica| {
+                replica == self.replica || recognised.get(&replica).is_some_and(|last| *last >= round.number)
+            });
+            if !is_proven {
+                break;
+            }
+            has_proven = true;
+            let Some(Round { began_at: as_of, index, waiters, .. }) = self.reads.rounds.pop_front() else { break };
+            self.prove(index, as_of, waiters);
+        }
+        has_proven
+    }
+
+    /// This replica led at `as_of`, and had committed up to `index`.
+    fn prove(&mut self, index: LogIndex, as_of: Time, waiters: Vec<Waiter>) {
+        let acknowledged = self.proposals.acknowledged_up_to();
+        point!(ReadWaitedForAsync if acknowledged > index);
+        let index = index.max(acknowledged);
+        self.reads.proven.extend(waiters.into_iter().map(|waiter| Proven { index, as_of, waiter }));
+    }
+}

@@ -1,0 +1,99 @@
+//! Errors for requests that this replica can't serve, with the advice where to go instead.
+
+use std::borrow::Cow;
+
+use crate::{
+    model::{
+        error::{Error, ErrorKind},
+        level::Level,
+        ring,
+        shard_map::ShardRow,
+        types::{Epoch, Key, NodeId, Position},
+    },
+    replica::{
+        consensus::Consensus,
+        machine::{Phase, Snapshots},
+    },
+    state::ShardState,
+    storage::disk::StateStore,
+    turn::Context,
+};
+
+/// How long a client should wait before it asks a shard without a leader again, in milliseconds.
+pub(super) const NO_LEADER_RETRY_MS: u64 = 50;
+
+/// The shard's row and leader, which a refusal carries for the client's map.
+pub(super) fn hint<S: StateStore>(consensus: &Consensus, cx: &Context<'_, S>) -> (Option<ShardRow>, Option<NodeId>) {
+    (cx.map.row(consensus.shard()).cloned(), consensus.leader())
+}
+
+/// Another replica leads, or none.
+pub(super) fn not_leading<S: StateStore>(consensus: &Consensus, cx: &Context<'_, S>) -> Error {
+    let (row, leader) = hint(consensus, cx);
+    let shard = consensus.shard();
+    let error = match leader.filter(|leader| *leader != cx.node) {
+        Some(leader) => Error::not_applied(ErrorKind::NotLeader, format!("node {leader} leads shard {shard}")),
+        None => Error::not_applied(ErrorKind::NoQuorum, format!("shard {shard} has no leader now"))
+            .with(|detail| detail.retry_after_ms = Some(NO_LEADER_RETRY_MS)),
+    };
+    error.with(|detail| (detail.row, detail.leader) = (row, leader))
+}
+
+/// The replica has no state to serve from, or one that is not to be shown.
+pub(super) fn not_serving(snapshots: &Snapshots) -> Error {
+    let (kind, message) = match snapshots.phase() {
+        _ if snapshots.is_disputed() => (
+            ErrorKind::Corrupt,
+            Cow::Borrowed(
+                "the shard's replicas hold different states and no majority agrees on one; see the log of its nodes",
+            ),
+        ),
+        Phase::Quarantined(reason) => {
+            (ErrorKind::Corrupt, Cow::Owned(format!("the replica here is out of service: {reason}")))
+        }
+        Phase::Removed => (ErrorKind::NoQuorum, Cow::Borrowed("the shard has moved to other nodes")),
+        Phase::Stateless => (ErrorKind::NoQuorum, Cow::Borrowed("the replica waits for its state from a peer")),
+        Phase::Loading | Phase::Live(_) => (ErrorKind::NoQuorum, Cow::Borrowed("the replica is proving its state")),
+    };
+    Error::not_applied(kind, message).with(|detail| detail.retry_after_ms = Some(NO_LEADER_RETRY_MS))
+}
+
+/// Checks arc and epoch against the replicated state. Once members can change, a row's epoch also grows when its replicas
+/// change, of which the state knows nothing: then only the key decides.
+///
+/// # Errors
+/// If the client's map is old.
+pub(super) fn check_row<S: StateStore>(
+    state: &ShardState,
+    epoch: Option<Epoch>,
+    key: &Key,
+    consensus: &Consensus,
+    cx: &Context<'_, S>,
+) -> Result<(), Error> {
+    let knows_epoch = state.level() < Level::MEMBERS;
+    let (kind, why) = if epoch.is_some_and(|epoch| knows_epoch && epoch != state.epoch()) {
+        point!(RefusedForEpoch);
+        (ErrorKind::StaleEpoch, "the shard's row has changed since the map was made")
+    } else if !state.owns(key) && !mutant!("B8") {
+        point!(RefusedForArc);
+        (ErrorKind::NotLeader, "the key is not in this shard's arc")
+    } else {
+        return Ok(());
+    };
+    Err(elsewhere(Error::not_applied(kind, why), state, ring::position(key.as_bytes()), consensus, cx))
+}
+
+/// Adds to a refusal where a position may be found. The map may not name yet the shard that it belongs to.
+pub(super) fn elsewhere<S: StateStore>(
+    error: Error,
+    state: &ShardState,
+    position: Position,
+    consensus: &Consensus,
+    cx: &Context<'_, S>,
+) -> Error {
+    let (row, leader) = match state.offshoot_at(position) {
+        Some(offshoot) => (Some(offshoot.row()), None),
+        None => hint(consensus, cx),
+    };
+    error.with(|detail| (detail.row, detail.leader) = (row, leader))
+}

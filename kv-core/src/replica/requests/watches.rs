@@ -1,0 +1,244 @@
+//! Requests of watches that wait for changes.
+//!
+//! When the state changes, the changed keys are sorted once, and each request looks its range up in them. Requests without a
+//! match stay, and move on to the new revision, so that a quiet watch never falls behind the history. Their callers hear of the
+//! new revision before it is a quarter of the history ahead, so that their tokens are still good after a broken connection.
+//!
+//! A follower with watches probes its leader twice a second. The probe proves that its state is recent, and has the leader tell
+//! each commit at once.
+//!
+//! Invariant: a replica that can't prove its state to be recent says so, and never that nothing has changed.
+
+use super::{
+    Requests,
+    ranges::{Proof, RangeRead},
+    reads::{Read, Target, Waiter},
+    refusals::NO_LEADER_RETRY_MS,
+};
+use crate::{
+    model::{
+        error::{Error, ErrorKind},
+        range::KeyRange,
+        shard_map::Arc,
+        types::{Key, LogIndex, Revision, Time},
+    },
+    replica::{
+        consensus::Consensus,
+        machine::{History, Snapshots},
+    },
+    routing::watch::PROGRESS_MICROS,
+    state::{ShardState, generations::Fit},
+    storage::disk::StateStore,
+    turn::{Context, io::Consistency},
+};
+
+/// A follower with watches probes when its state was last proven so many microseconds ago.
+const PROBE_MICROS: u64 = 500_000;
+/// It ends their waits when it has had no proof for so long.
+const CUT_OFF_MICROS: u64 = 2_000_000;
+/// A replica counts as watched for so many ticks after the last request, or the last probe of a watched follower.
+const WATCHED_TICKS: u64 = 40;
+/// For so many ticks, ten minutes by default, it expects the watches to come back.
+const EXPECTED_TICKS: u64 = 12_000;
+/// Most waits of a replica that one tick ends because the history moves on. The others follow at the next ticks.
+const RENEWED_MAX: usize = 64;
+
+/// The requests of one replica that wait for changes.
+#[derive(Debug, Default)]
+pub(super) struct Watches {
+    pub(super) waiting: Vec<RangeRead>,
+    /// Revision and arc of the state for which they were last looked at.
+    seen: (Revision, Option<Arc>),
+    watched_ticks: u64,
+    /// At the leader: ticks for which followers hear of each commit at once, and how much they have heard.
+    eager_ticks: u64,
+    told_commit: u64,
+    expected_ticks: u64,
+    /// The revision at the last tick, and that at which the places of all requests were last renewed.
+    ticked: Revision,
+    renewed: Revision,
+    /// So many of the oldest requests are still to be answered for that.
+    renewals_left: usize,
+}
+
+impl Watches {
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// Whether nobody has watched this replica lately.
+    pub(super) fn is_idle(&self) -> bool {
+        self.watched_ticks == 0 && self.waiting.is_empty()
+    }
+
+    /// Counts ticks that passed while it was idle.
+    pub(super) fn pass(&mut self, ticks: u64) {
+        self.eager_ticks = self.eager_ticks.saturating_sub(ticks);
+        self.expected_ticks = self.expected_ticks.saturating_sub(ticks);
+    }
+
+    /// Ends the oldest waits if the history is about to leave the tokens of their callers behind.
+    fn renew_places(&mut self, history: &History, revision: Revision) {
+        let (reach, last_tick) = (history.reach(revision), std::mem::replace(&mut self.ticked, revision));
+        // A request that waits keeps its place. One that is answered would lose it to a history that lasts less than a tick.
+        let lasts = revision.0.saturating_sub(last_tick.0) <= reach / 2;
+        if !history.is_cut() || !lasts || mutant!("GD5") {
+            return;
+        }
+        if self.renewals_left == 0 && revision.0.abs_diff(self.renewed.0) > reach / 4 {
+            (self.renewed, self.renewals_left) = (revision, self.waiting.len());
+        }
+        let count = self.renewals_left.min(RENEWED_MAX);
+        self.renewals_left -= count;
+        self.waiting.iter_mut().take(count).for_each(|range| range.ticks_max = range.ticks);
+    }
+
+    /// Whether a follower whose state was proven at this time has to probe.
+    pub(super) fn need_a_probe(&self, fresh_as_of: Option<Time>, now: Time) -> bool {
+        !self.is_idle() && fresh_as_of.is_none_or(|since| now.micros_since(since) >= PROBE_MICROS)
+    }
+
+    pub(super) fn follower_is_watched(&mut self) {
+        self.eager_ticks = WATCHED_TICKS;
+        self.expect_more();
+    }
+
+    /// A watch has got a place in this shard, and may come back with it.
+    pub(super) fn expect_more(&mut self) {
+        self.expected_ticks = EXPECTED_TICKS;
+    }
+
+    /// The leader tells watched followers of new commits, which they would otherwise hear with the next heartbeat.
+    #[inline]
+    pub(super) fn tell_commit(&mut self, consensus: &mut Consensus) {
+        if self.eager_ticks > 0 && std::mem::replace(&mut self.told_commit, consensus.commit_news()) != self.told_commit
+        {
+            consensus.tell_commit();
+        }
+    }
+}
+
+impl Requests {
+    /// Whether this replica, or a follower while it led, was watched in the last minutes.
+    pub(crate) fn was_watched(&self) -> bool {
+        self.watches.expected_ticks > 0
+    }
+
+    /// Queues a request for the changes behind a revision. It needs no proof.
+    pub(super) fn queue_changes<S: StateStore>(&mut self, read: Read, cx: &Context<'_, S>) {
+        #[cfg(kv_mutants)]
+        if let Target::Changes(request) = &read.target {
+            crate::mutants::set_watched(request.after);
+        }
+        let micros = PROGRESS_MICROS.min(read.deadline.micros_since(cx.now) / 2);
+        let ticks_max = (micros / cx.settings.tick_micros).max(1);
+        self.watches.watched_ticks = WATCHED_TICKS;
+        self.ranges.push_back(RangeRead { read, index: LogIndex(0), ticks: 0, ticks_max, proof: Proof::NotNeeded });
+    }
+
+    /// Lets a request wait that has found no change in this state.
+    pub(super) fn wait_for_changes<S: StateStore>(
+        &mut self,
+        mut range: RangeRead,
+        state: &ShardState,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) {
+        if !consensus.hears_leader() && !mutant!("GD9") {
+            return cx.reply(range.read.request, Err(cut_off()));
+        }
+        let Target::Changes(request) = &mut range.read.target else { unreachable!("only a watch waits for changes") };
+        if state.header().fit(request.generation, request.after.unwrap_or_default()) == Fit::Yes {
+            // The place fits for as long as this process runs, wherever the request moves.
+            (request.generation, range.proof) = (None, Proof::NotNeeded);
+            if !mutant!("GD5") {
+                request.after = Some(state.revision());
+            }
+        } else if consensus.leads() {
+            let read = Read { consistency: Consistency::Linearizable, ..range.read };
+            return self.reads.waiting.push(Waiter::Read(read));
+        } else if range.proof == Proof::NotNeeded {
+            range.proof = Proof::Awaited(cx.now);
+        }
+        self.watches.waiting.push(range);
+    }
+
+    /// Queues the requests again for which the state has news.
+    #[inline]
+    pub(super) fn wake_watches(&mut self, snapshots: &Snapshots) {
+        let Some(state) = snapshots.state() else { return };
+        let now = (state.revision(), state.arc());
+        let before = std::mem::replace(&mut self.watches.seen, now);
+        if before != now && !self.watches.waiting.is_empty() {
+            let events = snapshots.history.after(before.0, &KeyRange::default()).filter(|_| before.1 == now.1);
+            let keys = events.map(|events| events.map(|event| event.key).collect());
+            self.wake_for(keys, before.0, now.0);
+        }
+    }
+
+    /// `keys` are those that have changed between two revisions; `None` if all requests must look for themselves.
+    fn wake_for(&mut self, mut keys: Option<Vec<Key>>, before: Revision, now: Revision) {
+        keys.iter_mut().for_each(|keys| keys.sort_unstable());
+        let woken = self.watches.waiting.extract_if(.., |range| {
+            let (Target::Changes(request), Some(keys)) = (&mut range.read.target, &keys) else { return true };
+            if request.after > Some(now) {
+                return false;
+            }
+            if range.proof != Proof::NotNeeded {
+                return true;
+            }
+            let first = keys.get(keys.partition_point(|key| *key.as_bytes() < request.range.from));
+            let is_touched = first.is_some_and(|key| request.range.contains(key.as_bytes()));
+            let is_woken = is_touched || request.after != Some(before);
+            if !is_woken && !mutant!("GD5") || mutant!("GD4") && range.ticks + 1 >= range.ticks_max / 2 {
+                request.after = Some(now);
+            }
+            is_woken
+        });
+        self.ranges.extend(woken);
+    }
+
+    /// Each tick: ends the waits that have lasted long enough, and all if the replica is cut off.
+    pub(super) fn tick_watches<S: StateStore>(
+        &mut self,
+        consensus: &Consensus,
+        snapshots: &Snapshots,
+        cx: &mut Context<'_, S>,
+    ) {
+        let watches = &mut self.watches;
+        watches.pass(1);
+        watches.watched_ticks = watches.watched_ticks.saturating_sub(1);
+        if watches.waiting.is_empty() {
+            return;
+        }
+        let fresh_as_of = self.reads.follower.fresh_as_of;
+        let is_recent = (consensus.leads() && consensus.has_caught_up())
+            || fresh_as_of.is_some_and(|since| cx.now.micros_since(since) < CUT_OFF_MICROS);
+        let is_recent = is_recent || mutant!("GD9");
+        if let Some(state) = snapshots.state().filter(|_| is_recent) {
+            watches.renew_places(&snapshots.history, state.revision());
+        }
+        let unproven_ticks_max = if is_recent { u64::MAX } else { CUT_OFF_MICROS / cx.settings.tick_micros };
+        let ended = watches.waiting.extract_if(.., |range| {
+            range.ticks += 1;
+            if matches!(range.proof, Proof::Awaited(since) if fresh_as_of > Some(since)) {
+                range.proof = Proof::Given;
+            }
+            let can_prove = range.proof == Proof::Given || (range.proof != Proof::NotNeeded && consensus.leads());
+            can_prove || range.ticks >= range.ticks_max.min(unproven_ticks_max)
+        });
+        for range in ended {
+            if is_recent {
+                self.ranges.push_back(range);
+            } else {
+                cx.reply(range.read.request, Err(cut_off()));
+            }
+        }
+    }
+}
+
+fn cut_off() -> Error {
+    point!(WatchCutOff);
+    Error::not_applied(ErrorKind::NoQuorum, "the replica hears no leader, or lags behind it")
+        .with(|detail| detail.retry_after_ms = Some(NO_LEADER_RETRY_MS))
+}

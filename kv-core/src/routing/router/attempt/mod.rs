@@ -1,0 +1,390 @@
+//! Decides the steps of one operation: the first attempt, and the reaction to each failure.
+//!
+//! * An operation ends before its deadline. It is sent only before the deadline, and waits only if the wait ends before
+//!   it.
+//! * The outcome covers all attempts: it is `NotApplied` only if that is certain for each of them. There is one
+//!   exception: a `Conflict` to a write in a session comes from the session's table. It is the answer to the first run,
+//!   whichever attempt received it.
+//! * A write without a session is sent again only if all earlier attempts certainly had no effect. Any other operation
+//!   may always be sent again.
+//! * A token identifies one attempt, and says nothing about earlier ones. So an async write of which an earlier attempt
+//!   may have been accepted is sent again as sync ([`Attempt::must_be_sync`]). Because of its session stamp, the answer
+//!   is then the final one.
+//! * A write whose session has expired continues in a new session if it certainly had no effect ([`Decision::Renew`]).
+//!   Otherwise it ends with an unknown outcome, because the new session could not prevent a second run.
+//! * Invariant: the caller's own choices say nothing about a node. A short deadline, or a long local queue for the
+//!   node, does not affect other operations. A node is considered down if a connection fails, or if it was asked and no
+//!   message at all has come from it for [`ANSWER_MICROS_MIN`].
+//! * Hints from nodes are followed, but in one round each node is asked once, and at most [`SENDS_PER_ROUND_MAX`]
+//!   attempts are made. After each round the operation waits. The wait doubles from [`WAIT_MICROS_MIN`] to
+//!   [`WAIT_MICROS_MAX`], and half of it is random.
+
+use crate::{
+    model::{
+        error::{Error, ErrorKind, Outcome},
+        types::{Epoch, NodeId, ShardId, Time},
+    },
+    routing::router::{Destination, Remedy, Router, jittered},
+};
+
+/// Most attempts of one operation before it waits.
+pub const SENDS_PER_ROUND_MAX: u32 = 8;
+/// Wait after the first round, in microseconds, before jitter.
+pub const WAIT_MICROS_MIN: u64 = 5_000;
+/// Longest wait after a round, in microseconds, unless a node asks for more.
+pub const WAIT_MICROS_MAX: u64 = 200_000;
+/// Shortest wait of an operation that is held back because a node is overloaded, in microseconds.
+const HELD_BACK_MICROS: u64 = 50_000;
+/// Time to wait for the answer to the first attempt, in microseconds, if the operation may be sent again. It doubles
+/// with each unanswered attempt.
+pub const ANSWER_MICROS_MIN: u64 = 1_000_000;
+
+/// The kind of an operation, which decides whether it may be sent again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum OperationKind {
+    /// A read at the leader.
+    Read,
+    /// A read at any replica.
+    ReadAnywhere,
+    /// A write without a session. If it is sent twice, it may run twice.
+    Write,
+    /// A write in a session, or the opening of a session. It can safely be sent twice.
+    SessionWrite,
+}
+
+/// The result of the last decision.
+#[derive(Clone, Copy, Debug)]
+pub enum Last<'a> {
+    /// There was no decision, or it was to wait. After a [`Decision::Send`] it counts as [`Last::NoAnswer`].
+    Nothing,
+    /// The node answered with an error.
+    Refused(&'a Error),
+    /// The operation was not sent, because the local queue for the node is too long. The error says how long to wait.
+    HeldHere(&'a Error),
+    /// The node could not be reached. The operation was not sent.
+    NodeDown,
+    /// The operation could not be sent within the time that the decision gave.
+    NotSent,
+    /// The connection broke after the operation was sent, or may have been.
+    ConnectionLost,
+    /// No answer came within the time that the decision gave.
+    NoAnswer,
+}
+
+/// The next step of an operation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Decision {
+    /// Send the operation.
+    Send {
+        /// The node to ask.
+        node: NodeId,
+        /// The shard.
+        shard: ShardId,
+        /// The epoch of the shard's row.
+        epoch: Epoch,
+        /// Longest time to wait for an answer before the next decision. It never ends after the deadline.
+        answer_micros_max: u64,
+    },
+    /// Wait for this time, or until a map has been taken, before the next decision.
+    Wait {
+        /// The time in microseconds, at least 1.
+        micros: u64,
+    },
+    /// The session has expired, and the write certainly had no effect. Give it a stamp in another session, then ask for
+    /// the next decision with [`Last::Nothing`].
+    Renew,
+    /// The operation has failed. The outcome of the error covers all its attempts.
+    GiveUp(Error),
+}
+
+/// One operation, with the state of its attempts.
+#[derive(Clone, Debug)]
+pub struct Attempt {
+    kind: OperationKind,
+    destination: Destination,
+    deadline: Time,
+    /// Whether an earlier attempt may have taken effect.
+    unknown: bool,
+    sent: Option<Sent>,
+    /// Nodes that need not be asked again in this round. At most one entry for an attempt.
+    tried: Vec<NodeId>,
+    sends_in_round: u32,
+    rounds: u32,
+    unanswered: u32,
+    /// The last failure, for the error at the deadline.
+    problem: Option<Error>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sent {
+    node: NodeId,
+    shard: ShardId,
+    at: Time,
+}
+
+/// The reaction to a failure.
+enum Step {
+    Again,
+    Renew,
+    Wait { micros_min: u64 },
+    GiveUp(Error),
+}
+
+impl Attempt {
+    /// An operation that has not been sent yet.
+    #[must_use]
+    pub fn new(kind: OperationKind, destination: Destination, deadline: Time) -> Self {
+        Self {
+            kind,
+            destination,
+            deadline,
+            unknown: false,
+            sent: None,
+            tried: Vec::new(),
+            sends_in_round: 0,
+            rounds: 0,
+            unanswered: 0,
+            problem: None,
+        }
+    }
+
+    /// Decides the next step, given the result of the last one. `random` is 64 random bits, used to spread load and
+    /// waits.
+    #[must_use]
+    pub fn next(&mut self, router: &mut Router, last: Last<'_>, now: Time, random: u64) -> Decision {
+        let step = match (last, self.sent.take()) {
+            (_, None) => Step::Again,
+            (Last::Refused(error), Some(sent)) => self.refused(router, sent, error, now),
+            (Last::HeldHere(error), Some(_)) => {
+                self.problem = Some(error.clone());
+                Step::Wait { micros_min: micros(error) }
+            }
+            // A caller that reports nothing after an attempt does not know its result.
+            (failure, Some(sent)) => self.failed(router, sent, failure, now, random),
+        };
+        match step {
+            Step::GiveUp(error) => Decision::GiveUp(error),
+            _ if now >= self.deadline => Decision::GiveUp(self.deadline_error()),
+            Step::Wait { micros_min } => self.wait(micros_min, now, random),
+            Step::Renew => {
+                self.tried.clear();
+                Decision::Renew
+            }
+            Step::Again => self.send(router, now, random),
+        }
+    }
+
+    /// Records that the last attempt succeeded.
+    pub fn succeeded(&mut self, router: &mut Router, now: Time) {
+        if let Some(sent) = self.sent.take() {
+            router.node_answered(sent.node, now);
+            router.node_took(sent.node, false, now);
+            if self.kind != OperationKind::ReadAnywhere {
+                router.take_leader(sent.shard, sent.node);
+            }
+        }
+    }
+
+    /// Replaces a [`Decision::Send`] that the caller must not carry out, because the write's session is from before a
+    /// [restore](Router::restores). An answer in that session might be the one to another client's write.
+    #[must_use]
+    pub fn session_dropped(&mut self) -> Decision {
+        self.sent = None;
+        self.tried.clear();
+        if self.unknown {
+            let message = "the cluster was restored from a copy while the write was under way";
+            return Decision::GiveUp(Error::unknown(ErrorKind::SessionExpired, message));
+        }
+        Decision::Renew
+    }
+
+    /// Whether an earlier attempt of this write may have taken effect. The current attempt is not counted.
+    #[must_use]
+    pub fn is_uncertain(&self) -> bool {
+        self.unknown
+    }
+
+    /// Whether a write must now be sent as sync, even if its caller asked for async.
+    #[must_use]
+    pub fn must_be_sync(&self) -> bool {
+        self.unknown && !crate::mutant!("A3")
+    }
+
+    fn refused(&mut self, router: &mut Router, sent: Sent, error: &Error, now: Time) -> Step {
+        router.node_answered(sent.node, now);
+        router.node_took(sent.node, error.kind() == ErrorKind::Overloaded, now);
+        if error.kind() == ErrorKind::Conflict {
+            return Step::GiveUp(error.clone());
+        }
+        self.note(error.outcome());
+        self.problem = Some(error.clone());
+        let may_retry = self.may_send_again();
+        let moved = error.row().is_some_and(|row| router.take_row(row));
+        if let Some(leader) = error.leader().filter(|leader| *leader != sent.node) {
+            router.take_leader(sent.shard, leader);
+        }
+        if !may_retry {
+            return Step::GiveUp(self.with_operations_outcome(error.clone()));
+        }
+        match Remedy::of(error.kind()) {
+            // The deadline was the caller's choice. The node may well answer others in time.
+            Remedy::AnotherNode
+                if error.kind() == ErrorKind::Timeout && now.micros_since(sent.at) < ANSWER_MICROS_MIN =>
+            {
+                self.tried.push(sent.node);
+                Step::Again
+            }
+            Remedy::AnotherNode => {
+                self.skip_node(router, sent);
+                Step::Again
+            }
+            Remedy::FreshMap if moved => Step::Again,
+            Remedy::FreshMap => {
+                router.map_wanted = true;
+                Step::Wait { micros_min: 0 }
+            }
+            Remedy::Time => {
+                // A leader with a full disk gives up its leadership.
+                if error.kind() == ErrorKind::DiskFull {
+                    router.forget_leader(sent.shard, sent.node);
+                }
+                Step::Wait { micros_min: micros(error) }
+            }
+            Remedy::NewSession
+                if self.kind == OperationKind::SessionWrite && (!self.unknown || crate::mutant!("A4")) =>
+            {
+                point!(SessionRenewed);
+                Step::Renew
+            }
+            Remedy::NewSession | Remedy::Nothing => Step::GiveUp(self.with_operations_outcome(error.clone())),
+        }
+    }
+
+    fn failed(&mut self, router: &mut Router, sent: Sent, failure: Last<'_>, now: Time, random: u64) -> Step {
+        let node = sent.node;
+        let (outcome, message) = match failure {
+            Last::NodeDown => (Outcome::NotApplied, format!("node {node} can't be reached")),
+            Last::NotSent => (Outcome::NotApplied, format!("it could not be sent to node {node} in time")),
+            Last::ConnectionLost => {
+                (Outcome::Unknown, format!("the connection to node {node} broke before the answer"))
+            }
+            _ => (Outcome::Unknown, format!("node {node} did not answer in time")),
+        };
+        self.note(outcome);
+        let problem = Error::unknown(ErrorKind::Timeout, message);
+        let is_down = if matches!(failure, Last::NodeDown | Last::ConnectionLost) {
+            router.node_failed(node, now, random);
+            // It may have restarted at another address, or have left the cluster, and all other nodes of this row with it.
+            router.map_wanted = true;
+            true
+        } else {
+            self.unanswered = self.unanswered.saturating_add(1);
+            router.node_was_silent(node, sent.at, now, random)
+        };
+        if is_down {
+            self.skip_node(router, sent);
+        } else {
+            // Only this operation was slow, or its time was short. It tries another node, but the known leader is kept:
+            // if there is a new one, the next operations learn it soon enough, and if not, they would all ask other
+            // nodes for nothing.
+            self.tried.push(node);
+        }
+        point!(UncertainWriteSentAgain if self.unknown && self.may_send_again());
+        if !self.may_send_again() {
+            point!(UncertainWriteGivenUp);
+            return Step::GiveUp(self.with_operations_outcome(problem));
+        }
+        self.problem = Some(problem);
+        Step::Again
+    }
+
+    fn send(&mut self, router: &mut Router, now: Time, random: u64) -> Decision {
+        let Some(row) = router.row(self.destination) else {
+            router.map_wanted = true;
+            return self.wait(0, now, random);
+        };
+        let (shard, epoch, count) = (row.shard, row.epoch, row.replicas.len());
+        let (leader, start) = match self.kind {
+            OperationKind::ReadAnywhere => (None, random as usize % count),
+            _ => (router.leader(shard), 0),
+        };
+        let replicas = row.replicas.iter().map(|place| place.node).cycle().skip(start).take(count);
+        let untried = leader.into_iter().chain(replicas).filter(|node| !self.tried.contains(node));
+        let pauses = untried.map(|node| (router.pause_micros(node, now), node));
+        let chosen = pauses.clone().find(|(pause, _)| *pause == 0).map(|(_, node)| node);
+        let Some(node) = chosen.filter(|_| self.sends_in_round < SENDS_PER_ROUND_MAX) else {
+            // If only failed nodes are left, wait until the first of them is due.
+            let due = pauses.map(|(pause, _)| pause).min().unwrap_or(0);
+            let micros_min = if self.tried.is_empty() { due } else { 0 };
+            return self.wait(micros_min, now, random);
+        };
+        if router.holds_back(node, now, random) {
+            let what = format!("node {node} is overloaded, and is asked less for a while");
+            self.problem = Some(Error::overloaded(what, 0));
+            return self.wait(HELD_BACK_MICROS, now, random);
+        }
+        router.begin_trial(node, now);
+        self.sends_in_round += 1;
+        self.sent = Some(Sent { node, shard, at: now });
+        let remaining = self.deadline.micros_since(now);
+        let answer_micros_max = match self.kind {
+            OperationKind::Write => remaining,
+            _ => remaining.min(ANSWER_MICROS_MIN << self.unanswered.min(10)),
+        };
+        Decision::Send { node, shard, epoch, answer_micros_max }
+    }
+
+    /// Ends the round, and waits before the next one.
+    fn wait(&mut self, micros_min: u64, now: Time, random: u64) -> Decision {
+        let micros = (WAIT_MICROS_MIN << self.rounds.min(10)).min(WAIT_MICROS_MAX);
+        // The wait that a node asks for is extended, never shortened, so that operations that were refused together
+        // don't return together.
+        let micros = jittered(micros, random).max(micros_min.saturating_add(random % (micros_min / 4 + 1)));
+        if micros >= self.deadline.micros_since(now) {
+            return Decision::GiveUp(self.deadline_error());
+        }
+        self.tried.clear();
+        self.sends_in_round = 0;
+        self.rounds = self.rounds.saturating_add(1);
+        Decision::Wait { micros }
+    }
+
+    fn skip_node(&mut self, router: &mut Router, sent: Sent) {
+        router.forget_leader(sent.shard, sent.node);
+        self.tried.push(sent.node);
+    }
+
+    fn note(&mut self, outcome: Outcome) {
+        let is_write = matches!(self.kind, OperationKind::Write | OperationKind::SessionWrite);
+        self.unknown |= is_write && outcome == Outcome::Unknown;
+    }
+
+    fn may_send_again(&self) -> bool {
+        !(self.unknown && self.kind == OperationKind::Write)
+    }
+
+    fn with_operations_outcome(&self, error: Error) -> Error {
+        error.with_outcome(if self.unknown { Outcome::Unknown } else { Outcome::NotApplied })
+    }
+
+    fn deadline_error(&self) -> Error {
+        let error = match &self.problem {
+            // These errors say more than that the time ran out.
+            Some(error) if matches!(error.kind(), ErrorKind::Overloaded | ErrorKind::DiskFull | ErrorKind::Corrupt) => {
+                error.clone()
+            }
+            Some(error) => {
+                Error::unknown(ErrorKind::Timeout, format!("no success before the deadline; last: {}", error.message()))
+            }
+            None => Error::unknown(ErrorKind::Timeout, "no node could be asked before the deadline"),
+        };
+        self.with_operations_outcome(error)
+    }
+}
+
+fn micros(error: &Error) -> u64 {
+    error.retry_after_ms().unwrap_or(0).saturating_mul(1_000)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,184 @@
+use super::*;
+use crate::model::{
+    shard_map::ReplicaPlace,
+    types::{Epoch, ReplicaId, ShardId},
+};
+
+const DEADLINE: Time = Time(5_000_000);
+const KINDS: [OperationKind; 4] =
+    [OperationKind::Read, OperationKind::ReadAnywhere, OperationKind::Write, OperationKind::SessionWrite];
+
+fn row() -> ShardRow {
+    let place = |node| ReplicaPlace { replica: ReplicaId(node), node: NodeId(node) };
+    ShardRow { shard: ShardId(1), arc: None, epoch: Epoch(1), replicas: [2, 3, 4].map(place).to_vec() }
+}
+
+fn relay(own: u64, kind: OperationKind) -> Relay {
+    Relay::new(NodeId(own), DEADLINE, kind, false)
+}
+
+fn asks(relay: &mut Relay, now: u64) -> u64 {
+    relay.next(&row(), Time(now)).0.0
+}
+
+fn refused(kind: ErrorKind) -> Error {
+    Error::not_applied(kind, "refused")
+}
+
+fn led_by(node: u64) -> Error {
+    refused(ErrorKind::NotLeader).with(|detail| detail.leader = Some(NodeId(node)))
+}
+
+fn silence() -> Error {
+    Error::unknown(ErrorKind::Timeout, "it did not answer in time")
+}
+
+const PAUSE: Further = Further::AfterPause(RELAY_PAUSE_MICROS);
+
+#[test]
+fn the_own_replica_is_asked_first_then_a_named_leader_then_all_in_turn() {
+    let mut relay = relay(3, OperationKind::Write);
+    assert_eq!(asks(&mut relay, 1), 3);
+    assert_eq!(relay.failed(NodeId(3), &led_by(4), Time(1)), Further::AtOnce);
+    assert_eq!(asks(&mut relay, 1), 4);
+    assert_eq!(relay.failed(NodeId(4), &refused(ErrorKind::NoQuorum), Time(1)), PAUSE);
+    let mut asked = Vec::new();
+    for _ in 0..3 {
+        let node = asks(&mut relay, 1);
+        asked.push(node);
+        relay.failed(NodeId(node), &refused(ErrorKind::NotLeader), Time(1));
+    }
+    asked.sort_unstable();
+    assert_eq!(asked, [2, 3, 4]);
+    assert_eq!(asks(&mut self::relay(9, OperationKind::Read), 1), 2, "no replica of its own");
+}
+
+#[test]
+fn the_known_leader_is_asked_first_then_the_own_replica() {
+    let mut relay = relay(3, OperationKind::Write).toward(Some(NodeId(4)));
+    assert_eq!(asks(&mut relay, 1), 4);
+    assert_eq!(relay.failed(NodeId(4), &refused(ErrorKind::NoQuorum), Time(1)), PAUSE);
+    assert_eq!(asks(&mut relay, 1), 3, "the own replica knows best which node leads now");
+    assert_eq!(relay.failed(NodeId(3), &led_by(2), Time(1)), Further::AtOnce);
+    assert_eq!(asks(&mut relay, 1), 2);
+}
+
+#[test]
+fn nodes_that_name_each_other_are_not_asked_in_a_tight_circle() {
+    let mut relay = relay(2, OperationKind::Read);
+    let further: Vec<_> =
+        (0..5).map(|turn| relay.failed(NodeId(2 + turn % 2), &led_by(3 - turn % 2), Time(1))).collect();
+    assert_eq!(further[..2], [Further::AtOnce; 2]);
+    assert_eq!(further[2..], [PAUSE; 3]);
+    assert_eq!(relay.failed(NodeId(3), &led_by(3), Time(1)), PAUSE, "a node that names itself is no hint");
+}
+
+#[test]
+fn a_write_that_may_have_run_is_asked_of_a_second_node_only_in_a_session() {
+    for kind in [ErrorKind::NotLeader, ErrorKind::NoQuorum, ErrorKind::Corrupt, ErrorKind::StaleEpoch] {
+        let unknown = Error::unknown(kind, "lost");
+        for operation in KINDS {
+            let (mut asked, mut asked_again) = (relay(2, operation), relay(2, operation));
+            let expected = if operation == OperationKind::Write { Further::No } else { PAUSE };
+            assert_eq!(asked.failed(NodeId(2), &unknown, Time(1)), expected, "{kind:?} {operation:?}");
+            assert_eq!(asked_again.failed(NodeId(2), &refused(kind), Time(1)), PAUSE, "{kind:?} {operation:?}");
+        }
+    }
+}
+
+#[test]
+fn it_ends_where_nothing_is_won_and_in_time() {
+    let mut late = relay(2, OperationKind::Read);
+    let last = Time(DEADLINE.0 - RELAY_PAUSE_MICROS);
+    assert_eq!(late.failed(NodeId(2), &refused(ErrorKind::NotLeader), last), Further::No);
+    for kind in [
+        ErrorKind::Overloaded,
+        ErrorKind::DiskFull,
+        ErrorKind::Conflict,
+        ErrorKind::Invalid,
+        ErrorKind::SessionExpired,
+        ErrorKind::Internal,
+    ] {
+        assert_eq!(relay(2, OperationKind::Read).failed(NodeId(2), &refused(kind), Time(1)), Further::No, "{kind:?}");
+    }
+    let mut here = Relay::new(NodeId(9), DEADLINE, OperationKind::Read, true).toward(Some(NodeId(2)));
+    assert_eq!(asks(&mut here, 1), 9, "the caller has chosen this node");
+    assert_eq!(here.failed(NodeId(9), &led_by(2), Time(1)), Further::No);
+}
+
+#[test]
+fn a_silent_leader_is_left_for_others_although_they_still_name_it() {
+    for kind in [OperationKind::Read, OperationKind::ReadAnywhere, OperationKind::SessionWrite] {
+        let mut relay = relay(3, kind).toward(Some(NodeId(4)));
+        assert_eq!(relay.next(&row(), Time(0)), (NodeId(4), ANSWER_MICROS_MIN));
+        let mut now = ANSWER_MICROS_MIN;
+        let looks = Further::AfterPause(SILENCE_PAUSE_MICROS);
+        assert_eq!(relay.failed(NodeId(4), &silence(), Time(now)), looks);
+        assert_eq!(relay.next(&row(), Time(now)), (NodeId(3), 2 * ANSWER_MICROS_MIN), "it was patient enough once");
+        let mut asked = Vec::new();
+        while now < 2 * ANSWER_MICROS_MIN {
+            let node = asks(&mut relay, now);
+            asked.push(node);
+            assert_eq!(relay.failed(NodeId(node), &led_by(4), Time(now)), looks, "there is no new leader yet");
+            now += SILENCE_PAUSE_MICROS;
+        }
+        assert!(asked.contains(&2) && asked.contains(&3) && !asked.contains(&4), "{asked:?}");
+        // The node was only slow, and still leads.
+        let node = asks(&mut relay, now);
+        assert_ne!(relay.failed(NodeId(node), &led_by(4), Time(now)), Further::No);
+        assert_eq!(asks(&mut relay, now), 4);
+    }
+}
+
+#[test]
+fn a_new_leader_is_asked_as_soon_as_it_is_named() {
+    let mut relay = relay(3, OperationKind::Read).toward(Some(NodeId(4)));
+    asks(&mut relay, 0);
+    relay.failed(NodeId(4), &silence(), Time(ANSWER_MICROS_MIN));
+    assert_eq!(asks(&mut relay, ANSWER_MICROS_MIN), 3);
+    assert_eq!(relay.failed(NodeId(3), &led_by(2), Time(ANSWER_MICROS_MIN)), Further::AtOnce);
+    assert_eq!(asks(&mut relay, ANSWER_MICROS_MIN), 2);
+}
+
+#[test]
+fn a_node_that_no_connection_reaches_is_silent_too_and_one_that_refuses_is_not() {
+    let unreachable = refused(ErrorKind::NoQuorum);
+    for (waited, is_silent) in [(ANSWER_MICROS_MIN, true), (1_000, false)] {
+        // Also for a write without a session, because it was not sent.
+        let mut relay = relay(3, OperationKind::Write).toward(Some(NodeId(4)));
+        assert_eq!(relay.next(&row(), Time(0)), (NodeId(4), DEADLINE.0));
+        assert_ne!(relay.failed(NodeId(4), &unreachable, Time(waited)), Further::No);
+        assert_eq!(asks(&mut relay, waited), 3);
+        relay.failed(NodeId(3), &led_by(4), Time(waited));
+        assert_eq!(asks(&mut relay, waited) == 4, !is_silent);
+    }
+}
+
+#[test]
+fn a_call_that_is_stuck_behind_others_is_asked_elsewhere_and_one_that_is_refused_for_load_is_not() {
+    for (waited, goes_on) in [(ANSWER_MICROS_MIN, true), (500_000, false)] {
+        let mut relay = relay(3, OperationKind::Read).toward(Some(NodeId(4)));
+        asks(&mut relay, 0);
+        let further = relay.failed(NodeId(4), &Error::overloaded("too much waits for it", 20), Time(waited));
+        assert_eq!(further != Further::No, goes_on, "after {waited}");
+    }
+}
+
+#[test]
+fn a_call_keeps_the_outcome_of_all_its_tries() {
+    for operation in KINDS {
+        let mut relay = relay(2, operation);
+        assert_eq!(relay.give_up(refused(ErrorKind::NotLeader)).outcome(), Outcome::NotApplied);
+        assert!(!relay.must_be_sync());
+        asks(&mut relay, 0);
+        relay.failed(NodeId(3), &silence(), Time(ANSWER_MICROS_MIN));
+        let is_write = matches!(operation, OperationKind::Write | OperationKind::SessionWrite);
+        let expected = if is_write { Outcome::Unknown } else { Outcome::NotApplied };
+        for kind in [ErrorKind::NotLeader, ErrorKind::SessionExpired, ErrorKind::Timeout] {
+            assert_eq!(relay.give_up(refused(kind)).outcome(), expected, "{operation:?} {kind:?}");
+        }
+        assert_eq!(relay.must_be_sync(), is_write, "{operation:?}");
+        let conflict = refused(ErrorKind::Conflict);
+        assert_eq!(relay.give_up(conflict).outcome(), Outcome::NotApplied, "the first run met it");
+    }
+}

@@ -1,0 +1,193 @@
+//! Notices that a cluster was restored from copies of its directories, which have an older map than the client.
+//!
+//! One node with a lower version proves nothing, because nodes lag. So the router gives up its map only if a majority of
+//! the nodes has told one and the same other map for [`DISSENT_MICROS_MIN`]. That map has a lower version, or the same
+//! version and other contents: a restored cluster gives versions again.
+//!
+//! A wrong verdict is safe. It costs new sessions, and writes whose outcome was uncertain end as unknown.
+
+use std::collections::BTreeMap;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::Router;
+use crate::model::{
+    codec::{put_bytes, put_varint},
+    shard_map::{CheckedMap, MapError, ShardMap},
+    types::{NodeId, Time},
+};
+
+/// A node counts against the router's map once it has told the same other one for this many microseconds.
+pub const DISSENT_MICROS_MIN: u64 = 1_000_000;
+/// It no longer counts when it has not repeated that for this many microseconds.
+const DISSENT_MICROS_MAX: u64 = 20_000_000;
+
+/// The answers of nodes since the router took its map.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Witnesses {
+    /// The fingerprint of the map as it was taken, without rows from refusals.
+    own: u64,
+    /// At most one entry for each node that has answered within [`DISSENT_MICROS_MAX`].
+    answers: BTreeMap<NodeId, Answer>,
+}
+
+/// The map that a node has told in all its answers from `first` to `last`.
+#[derive(Clone, Copy, Debug)]
+struct Answer {
+    fingerprint: u64,
+    first: Time,
+    last: Time,
+}
+
+impl Witnesses {
+    pub(super) fn of(map: &ShardMap) -> Self {
+        Self { own: fingerprint(map), answers: BTreeMap::new() }
+    }
+
+    fn note(&mut self, node: NodeId, fingerprint: u64, now: Time) {
+        self.answers.retain(|_, answer| now.micros_since(answer.last) < DISSENT_MICROS_MAX);
+        let same = self.answers.get(&node).filter(|answer| answer.fingerprint == fingerprint);
+        let first = same.map_or(now, |answer| answer.first);
+        self.answers.insert(node, Answer { fingerprint, first, last: now });
+    }
+
+    /// Whether most nodes of a map have kept telling the map with this fingerprint.
+    fn most_tell(&self, of: &ShardMap, fingerprint: u64) -> bool {
+        let answers = of.nodes.iter().filter_map(|node| self.answers.get(&node.node));
+        let lasts = |answer: &&Answer| answer.last.micros_since(answer.first) >= DISSENT_MICROS_MIN;
+        answers.filter(|answer| answer.fingerprint == fingerprint).filter(lasts).count() > of.nodes.len() / 2
+    }
+}
+
+impl Router {
+    /// Takes the whole map that a node has answered with: if it is newer, or if the answers so far show a restore. Then
+    /// [`Router::restores`] grows. Returns whether the map was taken.
+    ///
+    /// # Errors
+    /// If the map is invalid. It is not taken then.
+    pub fn hear_map(&mut self, node: NodeId, map: &ShardMap, now: Time) -> Result<bool, MapError> {
+        let Some(own) = self.map.as_ref().map(CheckedMap::map) else { return self.take_map(map) };
+        if map.version > own.version {
+            // A node that joined after the copy was made may still run, with the map that was dropped.
+            let is_left_over = own.node(node).is_none() && self.dropped == Some(fingerprint(map));
+            return if is_left_over { Ok(false) } else { self.take_map(map) };
+        }
+        self.map_wanted = false;
+        let (witnesses, told) = (&mut self.witnesses, fingerprint(map));
+        witnesses.note(node, told, now);
+        // The copy may have far fewer nodes than the cluster had at last. Those that it lacks are silent then.
+        let is_backed = witnesses.answers.values().any(|answer| answer.fingerprint == witnesses.own);
+        let is_outvoted = witnesses.most_tell(own, told) || (!is_backed && witnesses.most_tell(map, told));
+        if told == witnesses.own || !is_outvoted {
+            return Ok(false);
+        }
+        let mut restored = Self { restores: self.restores + 1, dropped: Some(witnesses.own), ..Self::default() };
+        restored.take_map(map)?;
+        *self = restored;
+        Ok(true)
+    }
+
+    /// Whether a node has lately told a map that is neither the router's nor newer. Then the caller should keep asking all
+    /// nodes for whole maps.
+    #[must_use]
+    pub fn doubts_map(&self, now: Time) -> bool {
+        let Witnesses { own, answers } = &self.witnesses;
+        answers.values().any(|answer| answer.fingerprint != *own && now.micros_since(answer.last) < DISSENT_MICROS_MAX)
+    }
+
+    /// How often the router has dropped its map. A session must not be used once this has grown since it was opened,
+    /// because its number may be another client's: see [`Attempt::session_dropped`](super::Attempt::session_dropped).
+    #[must_use]
+    pub fn restores(&self) -> u64 {
+        self.restores
+    }
+}
+
+/// A hash of the parts of a map that routing needs. Nodes of all releases tell these alike.
+fn fingerprint(map: &ShardMap) -> u64 {
+    let mut bytes = Vec::new();
+    put_varint(&mut bytes, map.version.0);
+    for node in &map.nodes {
+        put_varint(&mut bytes, node.node.0);
+        put_bytes(&mut bytes, node.client_address.as_bytes());
+    }
+    map.shards.iter().for_each(|row| row.encode(&mut bytes));
+    xxh3_64(&bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        membership::founding::tests::record,
+        model::{
+            error::{ErrorKind, Outcome},
+            types::{MapVersion, Position},
+        },
+        routing::router::{Attempt, Decision, Destination, Last, OperationKind},
+    };
+
+    fn map(version: u64, nodes: u64, shards: u32) -> ShardMap {
+        ShardMap { version: MapVersion(version), ..record(nodes, shards, 1).layout() }
+    }
+
+    fn router(map: &ShardMap) -> Router {
+        let mut router = Router::new();
+        router.take_map(map).unwrap();
+        router
+    }
+
+    /// Whether the map is taken when these nodes tell it in this second.
+    fn tell(router: &mut Router, nodes: &[u64], map: &ShardMap, second: u64) -> bool {
+        let taken = nodes.iter().filter(|node| router.hear_map(NodeId(**node), map, Time(second * 1_000_000)).unwrap());
+        taken.count() > 0
+    }
+
+    #[test]
+    fn a_majority_that_keeps_telling_another_map_is_believed() {
+        for restored in [map(5, 3, 2), map(9, 3, 2)] {
+            let mut router = router(&map(9, 3, 4));
+            assert!(!tell(&mut router, &[1, 2], &restored, 0) && router.doubts_map(Time(0)));
+            assert!(!tell(&mut router, &[1], &restored, 1));
+            assert!(tell(&mut router, &[2], &restored, 1));
+            assert_eq!((router.map(), router.restores(), router.doubts_map(Time(0))), (Some(&restored), 1, false));
+        }
+    }
+
+    #[test]
+    fn nodes_that_lag_are_not() {
+        let (own, older) = (map(9, 3, 4), map(8, 3, 4));
+        let mut router = router(&own);
+        assert!(!tell(&mut router, &[1, 2], &older, 0), "a majority, for a moment");
+        assert!(!tell(&mut router, &[2, 3], &own, 1));
+        assert!((1..9).all(|second| !tell(&mut router, &[1], &older, second)), "one node, for long");
+        assert!((9..12).all(|second| !tell(&mut router, &[1], &map(1, 1, 4), second)), "a lone founder");
+        assert!(!tell(&mut router, &[1], &own, 12) && !router.doubts_map(Time(12_000_000)));
+        assert_eq!(router.restores(), 0);
+    }
+
+    #[test]
+    fn a_copy_of_fewer_nodes_is_believed_and_a_node_that_is_left_over_is_not() {
+        let (lost, restored) = (map(9, 5, 4), map(2, 1, 4));
+        let mut router = router(&lost);
+        assert!(!tell(&mut router, &[1], &restored, 0) && tell(&mut router, &[1], &restored, 1));
+        assert!(!tell(&mut router, &[5], &lost, 2));
+        assert!(tell(&mut router, &[1], &map(3, 1, 4), 2));
+    }
+
+    #[test]
+    fn a_write_leaves_a_dropped_session_only_if_it_certainly_had_no_effect() {
+        let after = |failure| {
+            let router = &mut router(&map(9, 3, 4));
+            let mut attempt =
+                Attempt::new(OperationKind::SessionWrite, Destination::Position(Position(0)), Time(5_000_000));
+            assert!(matches!(attempt.next(router, Last::Nothing, Time(0), 0), Decision::Send { .. }));
+            let _wait = attempt.next(router, failure, Time(1), 0);
+            assert!(matches!(attempt.next(router, Last::Nothing, Time(1_000_000), 0), Decision::Send { .. }));
+            attempt.session_dropped()
+        };
+        assert_eq!(after(Last::NodeDown), Decision::Renew);
+        let Decision::GiveUp(error) = after(Last::ConnectionLost) else { panic!("it may have been applied") };
+        assert_eq!((error.kind(), error.outcome()), (ErrorKind::SessionExpired, Outcome::Unknown));
+    }
+}

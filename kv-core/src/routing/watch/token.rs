@@ -1,0 +1,210 @@
+//! The place of a watch, and its encoding. Callers store tokens, so the format has a version.
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Event, EventKind};
+use crate::{
+    membership::founding::SHARDS_MAX,
+    model::{
+        codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_varint},
+        error::Error,
+        range::{KeyRange, successor},
+        ring,
+        shard_map::Arc,
+        types::{ClusterId, Generation, KEY_BYTES_MAX, Position, Revision, ShardId},
+    },
+};
+
+const FORMAT: u8 = 1;
+/// The format of a token that names a generation. Release 0.1.1 can't read it.
+const FORMAT_WITH_GENERATIONS: u8 = 2;
+/// Most places of a token: one for each shard, and as many again for arcs that a recovery has joined.
+const PLACES_MAX: usize = 2 * SHARDS_MAX as usize;
+
+/// The place of a watch. A watch that begins after it gets exactly the events that followed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WatchToken {
+    /// A hash of the cluster's id.
+    pub(super) cluster: u32,
+    /// A hash of the range.
+    pub(super) range: u32,
+    /// Whether the end of the listing is still to be told.
+    pub(super) is_listing: bool,
+    /// Adjacent arcs, ascending; at least one.
+    pub(super) places: Vec<Place>,
+}
+
+/// The place of a watch in one arc.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Place {
+    pub(super) arc: Arc,
+    /// The shard that has the next changes; 0 if the map must say it.
+    pub(super) shard: ShardId,
+    pub(super) after: Option<Revision>,
+    pub(super) generation: Option<Generation>,
+    pub(super) unlisted: Option<Bytes>,
+}
+
+impl WatchToken {
+    /// A token with these places. The store in memory uses it.
+    #[must_use]
+    pub fn at(cluster: ClusterId, range: &KeyRange, after: Revision, unlisted: Option<Bytes>) -> Self {
+        let is_listing = unlisted.is_some();
+        let place = Place { arc: range.arc(), shard: ShardId(0), after: Some(after), generation: None, unlisted };
+        Self { cluster: cluster_hash(cluster), range: range_hash(range), is_listing, places: vec![place] }
+    }
+
+    /// The revision and the first unlisted key of its first arc. The store in memory uses it.
+    #[must_use]
+    pub fn first_place(&self) -> (Option<Revision>, Option<&Bytes>) {
+        (self.places[0].after, self.places[0].unlisted.as_ref())
+    }
+
+    /// The number of its arcs. A watch has a request under way for each.
+    #[must_use]
+    pub fn arcs(&self) -> usize {
+        self.places.len()
+    }
+
+    /// Checks that a watch of this range may begin after the token.
+    ///
+    /// # Errors
+    /// `Invalid` if it is the token of another range or another cluster.
+    pub fn check(&self, cluster: ClusterId, range: &KeyRange) -> Result<(), Error> {
+        let covered = self.places.last().map(|last| Arc { first: self.places[0].arc.first, last: last.arc.last });
+        if self.range != range_hash(range) || covered != Some(range.arc()) {
+            return Err(Error::invalid(
+                "the token is of a watch of other keys; watch the same keys, or begin without it",
+            ));
+        }
+        if self.cluster != cluster_hash(cluster) {
+            return Err(Error::invalid("the token is of another cluster; check the addresses, or begin without it"));
+        }
+        Ok(())
+    }
+
+    /// Moves the token behind an event. It must be the token of the news before, moved behind all earlier events.
+    pub fn pass(&mut self, event: &Event) {
+        let position = ring::position(event.key.as_bytes());
+        let at = self.places.partition_point(|place| place.arc.last < position);
+        match self.places.get_mut(at) {
+            Some(place) if event.kind == EventKind::Exists => place.unlisted = Some(successor(event.key.as_bytes())),
+            Some(place) if mutant!("GD1") => place.after = Some(event.place.next()),
+            Some(place) => place.after = Some(event.place),
+            None => {}
+        }
+    }
+
+    /// The same place for a client that can't read generations.
+    #[must_use]
+    pub fn without_generations(mut self) -> Self {
+        self.places.iter_mut().for_each(|place| place.generation = None);
+        self
+    }
+
+    fn format(&self) -> u8 {
+        if self.places.iter().any(|place| place.generation.is_some()) { FORMAT_WITH_GENERATIONS } else { FORMAT }
+    }
+
+    /// Its encoding.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut out = Vec::with_capacity(32 + 24 * self.places.len());
+        put_u8(&mut out, self.format());
+        put_u32(&mut out, self.cluster);
+        put_u32(&mut out, self.range);
+        put_u8(&mut out, u8::from(self.is_listing));
+        put_varint(&mut out, self.places[0].arc.first.0);
+        put_varint(&mut out, self.places.len() as u64);
+        for Place { arc, shard, after, generation, unlisted } in &self.places {
+            put_u64(&mut out, arc.last.0);
+            put_varint(&mut out, shard.0);
+            put_u8(
+                &mut out,
+                u8::from(after.is_some()) | u8::from(unlisted.is_some()) << 1 | u8::from(generation.is_some()) << 2,
+            );
+            after.iter().for_each(|after| put_varint(&mut out, after.0));
+            generation.iter().for_each(|generation| put_varint(&mut out, generation.0));
+            unlisted.iter().for_each(|unlisted| put_bytes(&mut out, unlisted));
+        }
+        let checksum = hash(&out);
+        put_u32(&mut out, checksum);
+        out.into()
+    }
+
+    /// Reads what [`Self::encode`] wrote.
+    ///
+    /// # Errors
+    /// `Invalid` if the bytes are no token.
+    pub fn decode(bytes: &Bytes) -> Result<Self, Error> {
+        let body = bytes.split_last_chunk().filter(|(body, checksum)| hash(body).to_le_bytes() == **checksum);
+        let token = body.and_then(|(body, _)| Self::read(Reader::new(bytes.slice(..body.len()))).ok());
+        token.ok_or_else(|| Error::invalid("this is no token of a watch, or it is cut short or changed; copy it whole"))
+    }
+
+    fn read(mut reader: Reader) -> Result<Self, CodecError> {
+        const NO_TOKEN: CodecError = CodecError("the token of a watch");
+        let format = reader.u8()?;
+        let (cluster, range, is_listing) = (reader.u32()?, reader.u32()?, reader.bool()?);
+        let (mut first, count) = (Some(reader.varint()?), reader.count(10)?);
+        if !(1..=PLACES_MAX).contains(&count) {
+            return Err(NO_TOKEN);
+        }
+        let mut places = Vec::with_capacity(count);
+        for _ in 0..count {
+            let arc = Arc { first: Position(first.ok_or(NO_TOKEN)?), last: Position(reader.u64()?) };
+            let (shard, flags) = (ShardId(reader.varint()?), reader.u8()?);
+            let after = if flags & 1 == 0 { None } else { Some(Revision(reader.varint()?)) };
+            let generation =
+                if flags & 4 == 0 { None } else { Some(Generation::of(reader.varint()?).ok_or(NO_TOKEN)?) };
+            let unlisted = if flags & 2 == 0 { None } else { Some(reader.bytes()?) };
+            if flags > 7 || arc.last < arc.first || unlisted.as_ref().is_some_and(|key| key.len() > KEY_BYTES_MAX + 1) {
+                return Err(NO_TOKEN);
+            }
+            first = arc.last.0.checked_add(1);
+            places.push(Place { arc, shard, after, generation, unlisted });
+        }
+        reader.finish()?;
+        Some(Self { cluster, range, is_listing, places }).filter(|token| token.format() == format).ok_or(NO_TOKEN)
+    }
+}
+
+pub(super) fn cluster_hash(cluster: ClusterId) -> u32 {
+    hash(&cluster.0.to_le_bytes())
+}
+
+pub(super) fn range_hash(range: &KeyRange) -> u32 {
+    let mut bytes = Vec::new();
+    put_bytes(&mut bytes, &range.from);
+    range.to.iter().for_each(|to| put_bytes(&mut bytes, to));
+    hash(&bytes)
+}
+
+fn hash(bytes: &[u8]) -> u32 {
+    xxh3_64(bytes) as u32
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_taken_only_whole_and_for_its_own_watch() {
+        let (cluster, range) = (ClusterId(7), KeyRange::prefix(b"a/"));
+        let released = WatchToken::at(cluster, &range, Revision(300), Some("a/5".into()));
+        let mut token = released.clone();
+        token.places[0].generation = Some(Generation(9));
+        assert_eq!(token.clone().without_generations().encode()[0], FORMAT);
+        assert_eq!(WatchToken::decode(&released.encode()), Ok(released));
+        let bytes = token.encode();
+        assert_eq!(WatchToken::decode(&bytes), Ok(token.clone()));
+        for at in 0..bytes.len() {
+            let mut changed = bytes.to_vec();
+            changed[at] ^= 1;
+            assert!(WatchToken::decode(&changed.into()).is_err() && WatchToken::decode(&bytes.slice(..at)).is_err());
+        }
+        assert_eq!(token.check(cluster, &range), Ok(()));
+        assert!(token.check(ClusterId(8), &range).is_err() && token.check(cluster, &KeyRange::prefix(b"a")).is_err());
+    }
+}

@@ -1,0 +1,93 @@
+//! The watcher against answers that are made up.
+
+use super::*;
+use crate::{membership::founding::tests::record, model::types::Revision};
+
+/// A watch that has started, in a cluster of one shard on three nodes.
+fn started() -> (Watcher, CheckedMap) {
+    let map = CheckedMap::new(record(3, 1, 3).layout()).unwrap();
+    let mut watcher = Watcher::new(KeyRange::default(), Start::Now, false, ClusterId(1), &map).unwrap();
+    let ask = watcher.asks(&map, NodeId(1)).remove(0);
+    let (arc, shard, revision) = (ask.request.arc, ask.shard, Revision(7));
+    let changes =
+        Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted: None };
+    assert_eq!(watcher.answered(ask.id, Ok(Some(changes)), &map, Time(0)).unwrap()[0].0, News::Started);
+    (watcher, map)
+}
+
+/// Answers one request after the other, a minute apart. Returns how many it took until the watch said something, and that.
+fn with_slow_reader(answer: fn(NodeId) -> Result<Option<Changes>, Error>) -> (u64, Result<News, Error>) {
+    let (mut watcher, map) = started();
+    let said = (1..100).find_map(|count| {
+        let ask = watcher.asks(&map, NodeId(1)).remove(0);
+        let news = watcher.answered(ask.id, answer(ask.node), &map, Time(count * 60_000_000));
+        Some((count, news.map(|news| news.into_iter().next().map(|(news, _)| news)).transpose()?))
+    });
+    said.unwrap()
+}
+
+fn silent(_: NodeId) -> Result<Option<Changes>, Error> {
+    Err(Error::not_applied(ErrorKind::Timeout, "no answer"))
+}
+
+#[test]
+fn a_slow_reader_gives_up_nothing_before_all_replicas_were_asked() {
+    assert_eq!(with_slow_reader(|_| Ok(None)), (3, Ok(News::HistoryLost)));
+    let one_lacks = |node| if node == NodeId(1) { Ok(None) } else { silent(node) };
+    assert_eq!(with_slow_reader(one_lacks), (4, Ok(News::HistoryLost)));
+    let (count, failed) = with_slow_reader(silent);
+    assert_eq!((count, failed.unwrap_err().kind()), (7, ErrorKind::NoQuorum));
+}
+
+fn nothing_up_to(revision: u64, ask: &Ask, unlisted: Option<Bytes>) -> Result<Option<Changes>, Error> {
+    let (arc, shard, revision) = (ask.request.arc, ask.shard, Revision(revision));
+    Ok(Some(Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted }))
+}
+
+#[test]
+fn a_watch_waits_for_a_replica_that_is_out_of_reach_and_shows_that_it_lives() {
+    let ((mut watcher, map), mut told_at) = (started(), 0);
+    for second in 1..100 {
+        let ask = watcher.asks(&map, NodeId(1)).remove(0);
+        let result = if ask.node == NodeId(3) { silent(ask.node) } else { Ok(None) };
+        if let Some((news, _)) = watcher.answered(ask.id, result, &map, Time(second * 1_000_000)).unwrap().pop() {
+            return assert_eq!((news, second), (News::HistoryLost, 31));
+        }
+        told_at = if watcher.progress().is_empty() { told_at } else { second };
+        assert!(second - told_at < 5);
+    }
+    panic!("the watch waits for ever");
+}
+
+#[test]
+fn a_place_that_a_replica_renews_early_is_told() {
+    let (mut watcher, map) = started();
+    for (revision, is_told) in [(8, true), (8, false), (9, true)] {
+        let ask = watcher.asks(&map, NodeId(1)).remove(0);
+        assert_eq!(watcher.answered(ask.id, nothing_up_to(revision, &ask, None), &map, Time(1)), Ok(Vec::new()));
+        let told = watcher.progress().pop().and_then(|(_, token)| token.first_place().0);
+        assert_eq!(told, is_told.then_some(Revision(revision)));
+    }
+}
+
+#[test]
+fn the_token_of_a_listing_has_few_keys_however_many_shards_there_are() {
+    let map = CheckedMap::new(record(3, 100, 3).layout()).unwrap();
+    let mut watcher = Watcher::new(KeyRange::default(), Start::Initial, false, ClusterId(1), &map).unwrap();
+    let mut last = None;
+    while last != Some(News::Synced) {
+        let asks = watcher.asks(&map, NodeId(1));
+        assert!(!asks.is_empty());
+        for ask in asks {
+            // Each listing has two pages.
+            let unlisted = match (ask.request.after, ask.request.unlisted.clone()) {
+                (None, unlisted) => unlisted,
+                (_, unlisted) => unlisted.filter(Bytes::is_empty).map(|_| vec![7; 4_096].into()),
+            };
+            for (news, token) in watcher.answered(ask.id, nothing_up_to(7, &ask, unlisted), &map, Time(0)).unwrap() {
+                assert!(token.encode().len() < (LISTING_MAX + 1) * 4_096);
+                last = Some(news);
+            }
+        }
+    }
+}

@@ -1,0 +1,340 @@
+//! The memory of a table's records: keys and values next to each other, in a few large chunks.
+//!
+//! With an allocation for each record, every write would cost an allocation and the release of the old record, and a
+//! dropped table would release a hundred thousand at once. Here a new value overwrites the old one where it fits, and a
+//! table is released chunk by chunk. A record that does not fit is written again at the end, including its key, and its
+//! old place stays unused until the table is dropped. The value then gets at least twice its old room. So a record
+//! moves a dozen times at most, and its old places take at most twice the room of the current one.
+//!
+//! A long value has an allocation of its own, which readers share, because copying it would cost more than counting
+//! references.
+//!
+//! [`Table`](super::table::Table) finds records by their keys.
+
+use bytes::Bytes;
+
+/// Size of a record's header: the lengths of the key and of the room for its value, then the kind and length of the
+/// value. The room is rounded so that every record begins at a multiple of this size.
+const HEAD_BYTES: usize = 8;
+/// Size of a chunk once there are many. Every record fits into one, and an offset in it fits into [`OFFSET_BITS`].
+const CHUNK_BYTES: usize = 64 * 1024;
+/// Size of the first chunk, since most tables have little data. Each later chunk is as large as all earlier ones
+/// together.
+const CHUNK_BYTES_MIN: usize = 512;
+/// Longest value that is stored in a chunk.
+const SHORT_BYTES_MAX: usize = 4096;
+/// Number of bits of a [`Place`] that have the record's offset in its chunk, in units of 8 bytes.
+const OFFSET_BITS: u32 = (CHUNK_BYTES / HEAD_BYTES).trailing_zeros();
+
+/// The position of a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Place(pub(in crate::state) u32);
+
+/// A point between two records, or behind the last.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::state) struct Point {
+    chunk: usize,
+    offset: usize,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(in crate::state) struct Arena {
+    /// Only the last one grows, up to its initial capacity.
+    chunks: Vec<Vec<u8>>,
+    chunk_bytes: usize,
+    longs: Vec<Bytes>,
+    /// Positions in `longs` that are free.
+    free_longs: Vec<u32>,
+    bytes: usize,
+}
+
+#[derive(Clone, Copy)]
+struct Head {
+    key_bytes: u16,
+    room: u16,
+    kind: ValueKind,
+}
+
+/// The value of a record.
+#[derive(Clone, Copy)]
+enum ValueKind {
+    Removed,
+    /// The value has this many bytes, and follows the key.
+    Short(u16),
+    /// The value is at this position in `longs`.
+    Long(u32),
+}
+
+impl Arena {
+    /// Bytes of all records, of unused old places, and of long values. The unused ends of chunks are not counted.
+    pub(in crate::state) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Adds a record. Its value is given in two parts; `None` makes a tombstone.
+    pub(in crate::state) fn add(&mut self, key: &[u8], value: Option<[&[u8]; 2]>) -> Place {
+        let short = value.map_or(0, bytes_of);
+        self.add_with_room(key, if short > SHORT_BYTES_MAX { 0 } else { short }, value)
+    }
+
+    /// Replaces the value of a record, and returns the record's new position.
+    pub(in crate::state) fn replace(&mut self, place: Place, key: &[u8], value: Option<[&[u8]; 2]>) -> Place {
+        let head = self.head(place);
+        let room = usize::from(head.room);
+        if let ValueKind::Long(number) = head.kind {
+            let old = std::mem::take(&mut self.longs[number as usize]);
+            self.bytes -= old.len();
+            self.free_longs.push(number);
+        }
+        let short = value.map_or(0, bytes_of);
+        if short <= SHORT_BYTES_MAX && short > room {
+            return self.add_with_room(key, short.max(2 * room).min(SHORT_BYTES_MAX), value);
+        }
+        let kind = self.store(value);
+        let record = self.record_mut(place);
+        record[..HEAD_BYTES].copy_from_slice(&Head { kind, ..head }.to_bytes());
+        if let (ValueKind::Short(_), Some([first, rest])) = (kind, value) {
+            let into = &mut record[HEAD_BYTES + usize::from(head.key_bytes)..][..short];
+            let (into_first, into_rest) = into.split_at_mut(first.len());
+            into_first.copy_from_slice(first);
+            into_rest.copy_from_slice(rest);
+        }
+        place
+    }
+
+    /// The key of a record.
+    pub(in crate::state) fn key(&self, place: Place) -> &[u8] {
+        let record = self.record(place);
+        &record[HEAD_BYTES..][..usize::from(Head::of(record).key_bytes)]
+    }
+
+    /// The key and value of a record; `None` stands for a tombstone.
+    pub(in crate::state) fn get(&self, place: Place) -> (&[u8], Option<&[u8]>) {
+        let record = self.record(place);
+        let head = Head::of(record);
+        let (key, room) = record[HEAD_BYTES..].split_at(usize::from(head.key_bytes));
+        let value = match head.kind {
+            ValueKind::Removed => None,
+            ValueKind::Short(bytes) => Some(&room[..usize::from(bytes)]),
+            ValueKind::Long(number) => Some(&self.longs[number as usize][..]),
+        };
+        (key, value)
+    }
+
+    /// The value of a record as independent [`Bytes`]: a copy of a short value, or a reference to a long one.
+    pub(in crate::state) fn share(&self, place: Place) -> Option<Bytes> {
+        match self.head(place).kind {
+            ValueKind::Long(number) => Some(self.longs[number as usize].clone()),
+            _ => self.get(place).1.map(Bytes::copy_from_slice),
+        }
+    }
+
+    /// The next record from this point on, in the order in which they were added; moves the point behind it. A record that
+    /// has moved comes again, and its old place still has its key.
+    pub(in crate::state) fn next_added(&self, point: &mut Point) -> Option<Place> {
+        if !self.has_behind(*point) {
+            return None;
+        }
+        if point.offset == self.chunks[point.chunk].len() {
+            *point = Point { chunk: point.chunk + 1, offset: 0 };
+        }
+        let place = place_at(point.chunk, point.offset);
+        let head = self.head(place);
+        point.offset += HEAD_BYTES + usize::from(head.key_bytes) + usize::from(head.room);
+        Some(place)
+    }
+
+    /// Whether records were added behind this point.
+    pub(in crate::state) fn has_behind(&self, point: Point) -> bool {
+        self.chunks.last().is_some_and(|last| point.chunk + 1 < self.chunks.len() || point.offset < last.len())
+    }
+
+    fn add_with_room(&mut self, key: &[u8], room: usize, value: Option<[&[u8]; 2]>) -> Place {
+        let bytes = (HEAD_BYTES + key.len() + room).next_multiple_of(HEAD_BYTES);
+        let kind = self.store(value);
+        let head = Head {
+            key_bytes: u16::try_from(key.len()).expect("a record's key has little more than a key may have, 4 KiB"),
+            room: u16::try_from(bytes - HEAD_BYTES - key.len()).expect("a short value has at most 4 KiB"),
+            kind,
+        };
+        self.bytes += bytes;
+        let number = self.chunk_with_room(bytes);
+        let chunk = &mut self.chunks[number];
+        let at = chunk.len();
+        chunk.extend_from_slice(&head.to_bytes());
+        chunk.extend_from_slice(key);
+        if let (ValueKind::Short(_), Some(parts)) = (kind, value) {
+            parts.iter().for_each(|part| chunk.extend_from_slice(part));
+        }
+        chunk.resize(at + bytes, 0);
+        place_at(number, at)
+    }
+
+    /// Stores a value if it is long, and returns its description for the record's header.
+    fn store(&mut self, value: Option<[&[u8]; 2]>) -> ValueKind {
+        let Some(parts) = value else { return ValueKind::Removed };
+        let bytes = bytes_of(parts);
+        if bytes <= SHORT_BYTES_MAX {
+            return ValueKind::Short(u16::try_from(bytes).expect("a short value has at most 4 KiB"));
+        }
+        self.bytes += bytes;
+        let long = Bytes::from(parts.concat());
+        let number = match self.free_longs.pop() {
+            Some(number) => {
+                self.longs[number as usize] = long;
+                number
+            }
+            None => {
+                self.longs.push(long);
+                u32::try_from(self.longs.len() - 1).expect("a table has far fewer than 2 billion long values")
+            }
+        };
+        ValueKind::Long(number)
+    }
+
+    /// The number of a chunk that has room for this many bytes.
+    fn chunk_with_room(&mut self, bytes: usize) -> usize {
+        let held = self.chunks.last().map_or(0, Vec::len);
+        if self.chunks.is_empty() || held + bytes > self.chunk_bytes {
+            let before: usize = self.chunks.iter().map(Vec::len).sum();
+            self.chunk_bytes = before.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES).max(bytes);
+            self.chunks.push(Vec::with_capacity(self.chunk_bytes));
+        }
+        self.chunks.len() - 1
+    }
+
+    fn head(&self, place: Place) -> Head {
+        Head::of(self.record(place))
+    }
+
+    /// The bytes of the chunk from this record on.
+    fn record(&self, place: Place) -> &[u8] {
+        let (chunk, at) = split(place);
+        &self.chunks[chunk][at..]
+    }
+
+    fn record_mut(&mut self, place: Place) -> &mut [u8] {
+        let (chunk, at) = split(place);
+        &mut self.chunks[chunk][at..]
+    }
+}
+
+impl Head {
+    fn of(record: &[u8]) -> Self {
+        let head = u64::from_le_bytes(*record.first_chunk().expect("a record begins with its head"));
+        let [key_bytes, room] = [head as u16, (head >> 16) as u16];
+        let kind = match (head >> 32) as u32 {
+            u32::MAX => ValueKind::Removed,
+            long if long & Self::LONG != 0 => ValueKind::Long(long & !Self::LONG),
+            bytes => ValueKind::Short(bytes as u16),
+        };
+        Self { key_bytes, room, kind }
+    }
+
+    fn to_bytes(self) -> [u8; HEAD_BYTES] {
+        let value = match self.kind {
+            ValueKind::Removed => u32::MAX,
+            ValueKind::Short(bytes) => u32::from(bytes),
+            ValueKind::Long(number) => number | Self::LONG,
+        };
+        (u64::from(self.key_bytes) | (u64::from(self.room) << 16) | (u64::from(value) << 32)).to_le_bytes()
+    }
+
+    /// The bit that marks a long value.
+    const LONG: u32 = 1 << 31;
+}
+
+fn place_at(chunk: usize, offset: usize) -> Place {
+    let place = (chunk << OFFSET_BITS) | (offset / HEAD_BYTES);
+    Place(u32::try_from(place).expect("a table is far smaller than 32 GiB"))
+}
+
+fn split(place: Place) -> (usize, usize) {
+    let place = place.0 as usize;
+    (place >> OFFSET_BITS, (place & ((1 << OFFSET_BITS) - 1)) * HEAD_BYTES)
+}
+
+fn bytes_of(parts: [&[u8]; 2]) -> usize {
+    parts[0].len() + parts[1].len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn value(bytes: usize) -> Vec<u8> {
+        (0..bytes).map(|at| at as u8).collect()
+    }
+
+    #[test]
+    fn a_value_takes_the_place_of_one_that_was_as_long_and_moves_when_it_outgrows_it() {
+        let mut arena = Arena::default();
+        let place = arena.add(b"key", Some([b"12", b"3"]));
+        let next = arena.add(b"next", Some([b"", b"unharmed"]));
+        let bytes = arena.bytes();
+        for parts in [[&b"4"[..], b"56"], [b"", b"7"], [b"12345", b""]] {
+            assert_eq!(arena.replace(place, b"key", Some(parts)), place, "8 bytes with its key");
+            assert_eq!(arena.get(place), (&b"key"[..], Some(&parts.concat()[..])));
+        }
+        assert_eq!(arena.replace(place, b"key", None), place);
+        assert_eq!((arena.get(place), arena.bytes()), ((&b"key"[..], None), bytes));
+        let moved = arena.replace(place, b"key", Some([b"123456", b""]));
+        assert_ne!(moved, place);
+        assert_eq!(arena.get(moved), (&b"key"[..], Some(&b"123456"[..])));
+        assert_eq!(arena.get(next), (&b"next"[..], Some(&b"unharmed"[..])));
+        // The value has twice its old room, and the rest of the last unit of 8 bytes.
+        assert_eq!(arena.replace(moved, b"key", Some([b"1234567890", b""])), moved);
+    }
+
+    #[test]
+    fn a_record_that_grows_bit_by_bit_moves_a_few_times() {
+        let mut arena = Arena::default();
+        let mut places = vec![arena.add(b"key", None)];
+        for bytes in 0..=SHORT_BYTES_MAX {
+            let last = places[places.len() - 1];
+            let place = arena.replace(last, b"key", Some([&value(bytes), b""]));
+            assert_eq!(arena.get(place).1, Some(&value(bytes)[..]));
+            if place != last {
+                places.push(place);
+            }
+        }
+        assert!(places.len() <= 11, "from 5 bytes to 4,096: {}", places.len());
+        assert!(arena.bytes() < 3 * SHORT_BYTES_MAX + 11 * (HEAD_BYTES + 8), "{}", arena.bytes());
+    }
+
+    #[test]
+    fn long_values_are_shared_and_freed_when_they_are_replaced() {
+        let mut arena = Arena::default();
+        let place = arena.add(b"key", Some([b"head", &value(SHORT_BYTES_MAX)]));
+        let shared = arena.share(place).unwrap();
+        assert_eq!(shared, [b"head", &value(SHORT_BYTES_MAX)[..]].concat());
+        assert!(!shared.is_unique());
+        let other = arena.add(b"other", Some([&value(5000), b""]));
+        assert_eq!(arena.replace(place, b"key", None), place);
+        assert!(shared.is_unique());
+        assert_eq!(arena.share(place), None);
+        // The position of the removed value is used again.
+        assert_eq!(arena.replace(place, b"key", Some([&value(6000), b""])), place);
+        assert_eq!((arena.longs.len(), arena.free_longs.len()), (2, 0));
+        assert_eq!(arena.get(other).1, Some(&value(5000)[..]));
+        let short = arena.replace(place, b"key", Some([&value(10), b""]));
+        assert_eq!(arena.get(short), (&b"key"[..], Some(&value(10)[..])));
+        assert!(arena.share(short).unwrap().is_unique());
+        assert_eq!(arena.bytes(), 16 + (8 + 5 + 3) + (8 + 3 + 13) + 5000);
+    }
+
+    #[test]
+    fn a_large_table_is_a_few_large_pieces() {
+        let mut arena = Arena::default();
+        let places: Vec<_> = (0..10_000_u32)
+            .map(|number| arena.add(&number.to_be_bytes(), Some([&value(number as usize % 300), b""])))
+            .collect();
+        for (number, place) in (0..).zip(&places) {
+            let number: u32 = number;
+            assert_eq!(arena.get(*place), (&number.to_be_bytes()[..], Some(&value(number as usize % 300)[..])));
+        }
+        assert!(arena.chunks.len() <= 10 + arena.bytes() / (CHUNK_BYTES * 15 / 16), "{} chunks", arena.chunks.len());
+        let longest = arena.add(&value(4097), Some([&value(SHORT_BYTES_MAX), b""]));
+        assert_eq!(arena.get(longest), (&value(4097)[..], Some(&value(SHORT_BYTES_MAX)[..])));
+    }
+}

@@ -1,0 +1,149 @@
+//! The lookup of records: first in the active table, then in the frozen table, then in the tree of the key index.
+//!
+//! The tables also have tombstones, so that a record that was deleted after the tree was written is not found in the
+//! tree.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::{
+    model::types::{LogIndex, ReplicaId},
+    state::{
+        memtable::order::{Keys, Order, RUN_RECORDS_MAX},
+        record::{FrozenTable, Table},
+    },
+    storage::disk::{Scanned, Span, StateStore, StoreError},
+};
+
+/// Most deleted records that one [`Tables::walk`] passes.
+const TOMBSTONES_MAX: usize = 4_096;
+/// Bytes for which a record counts beside its own, where the work of a turn is bounded.
+pub(crate) const RECORD_COST_BYTES: usize = 128;
+
+/// The first records of a span.
+pub(in crate::state) struct Walked {
+    pub(in crate::state) records: Vec<(Bytes, Bytes)>,
+    /// If more may follow: the last key that was looked at.
+    pub(in crate::state) last: Option<Bytes>,
+    /// The work that it took, in bytes.
+    pub(in crate::state) cost: usize,
+}
+
+/// A replica's tree in the key index.
+#[derive(Clone, Copy, Debug)]
+pub struct Tree<'a, S> {
+    store: &'a S,
+    replica: ReplicaId,
+}
+
+impl<'a, S: StateStore> Tree<'a, S> {
+    /// The tree of a replica.
+    pub fn new(store: &'a S, replica: ReplicaId) -> Self {
+        Self { store, replica }
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.store.get(self.replica, key)
+    }
+
+    pub(in crate::state) fn range(&self, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        self.store.range(self.replica, from, count_max)
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(in crate::state) struct Tables {
+    seed: u64,
+    pub(in crate::state) active: Table,
+    pub(in crate::state) frozen: Option<(LogIndex, FrozenTable)>,
+    active_order: Order,
+    frozen_order: Order,
+}
+
+impl Tables {
+    /// Empty tables whose hashes have this seed.
+    pub(in crate::state) fn with_seed(seed: u64) -> Self {
+        Self { seed, active: Table::with_seed(seed), ..Self::default() }
+    }
+
+    pub(in crate::state) fn get<S: StateStore>(
+        &self,
+        tree: &Tree<'_, S>,
+        key: &[u8],
+    ) -> Result<Option<Bytes>, StoreError> {
+        self.changed(key).map_or_else(|| tree.get(key), Ok)
+    }
+
+    pub(in crate::state) fn freeze(&mut self, index: LogIndex) -> FrozenTable {
+        assert!(self.frozen.is_none(), "the previous frozen table is in the tree");
+        let table = Arc::new(std::mem::replace(&mut self.active, Table::with_seed(self.seed)));
+        self.frozen = Some((index, Arc::clone(&table)));
+        self.frozen_order = std::mem::take(&mut self.active_order);
+        table
+    }
+
+    pub(in crate::state) fn drop_frozen(&mut self, index: LogIndex) -> Option<FrozenTable> {
+        let (_, table) = self.frozen.take_if(|(frozen, _)| *frozen == index)?;
+        self.frozen_order = Order::default();
+        Some(table)
+    }
+
+    /// Orders the tables further, until the budget of bytes is used up. Returns whether they are ordered.
+    pub(in crate::state) fn order(&mut self, budget: &mut usize) -> bool {
+        let frozen = self.frozen.as_ref().map(|(_, table)| (&**table, &mut self.frozen_order));
+        for (table, order) in frozen.into_iter().chain([(&self.active, &mut self.active_order)]) {
+            while !order.is_complete(table) {
+                if *budget == 0 {
+                    return false;
+                }
+                *budget = budget.saturating_sub(RECORD_COST_BYTES * order.step(table, RUN_RECORDS_MAX));
+            }
+        }
+        true
+    }
+
+    /// The first live records of a span. The tables must be [ordered](Self::order).
+    ///
+    /// The checkpoint thread may write the tree meanwhile. It writes only keys of the frozen table, which hides them here.
+    pub(in crate::state) fn walk<S: StateStore>(
+        &self,
+        tree: &Tree<'_, S>,
+        span: &Span<'_>,
+    ) -> Result<Walked, StoreError> {
+        let Scanned { records: stored, has_more, read_bytes } = tree.store.scan_in_turn(tree.replica, span)?;
+        let mut cost = read_bytes + RECORD_COST_BYTES * stored.len();
+        let frozen = self.frozen.as_ref().map(|(_, table)| (&**table, &self.frozen_order));
+        let frozen = frozen.filter(|_| !mutant!("GF1"));
+        let mut changed = Keys::new(frozen.into_iter().chain([(&self.active, &self.active_order)]), span);
+        let comes_first = |key: &[u8], other: &[u8]| if span.reverse { key > other } else { key < other };
+        let (mut stored, mut records, mut bytes, mut tombstones) = (stored.into_iter().peekable(), Vec::new(), 0, 0);
+        loop {
+            let next = stored.next_if(|(key, _)| changed.peek().is_none_or(|changed| !comes_first(changed, key)));
+            let (key, mut value) = match (next, changed.peek()) {
+                (Some(record), _) => record,
+                (None, Some(key)) => (Bytes::copy_from_slice(key), None),
+                (None, None) => return Ok(Walked { records, last: None, cost }),
+            };
+            if changed.pass(&key) {
+                value = self.changed(&key).flatten();
+                cost += RECORD_COST_BYTES + value.as_ref().map_or(0, Bytes::len);
+            }
+            match value {
+                Some(value) => {
+                    bytes += key.len() + value.len();
+                    records.push((key.clone(), value));
+                }
+                None => tombstones += 1,
+            }
+            let is_at_unread = has_more && stored.peek().is_none();
+            if is_at_unread || span.is_full(records.len(), bytes) || tombstones >= TOMBSTONES_MAX {
+                return Ok(Walked { records, last: Some(key), cost });
+            }
+        }
+    }
+
+    fn changed(&self, key: &[u8]) -> Option<Option<Bytes>> {
+        self.active.get(key).or_else(|| self.frozen.as_ref()?.1.get(key))
+    }
+}

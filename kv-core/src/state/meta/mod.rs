@@ -1,0 +1,490 @@
+//! The meta shard's account of the cluster: standings of nodes, rows of shards, and plans for their replicas.
+//!
+//! The state has it from [`Level::MEMBERS`] on. Before that all rows are those of the founding.
+//!
+//! Invariant: a shard's group decides which replicas it has. A row follows the group ([`ClusterCommand::Follow`]) and
+//! names the index at which the group has its replicas, so that an earlier account that comes late changes nothing.
+//!
+//! Invariant: ids of nodes and replicas are drawn here, and never twice.
+//!
+//! Invariant: a replica is listed as removed only after its group has removed it. Its node deletes it for no other
+//! reason. An id that a plan has dropped before the group had it is listed too: the replica may exist on its node.
+
+mod plans;
+mod splits;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+
+use crate::{
+    membership::founding::MEMBERS_MAX,
+    model::{
+        codec::{CodecError, Reader, put_u8, put_varint},
+        command::{ClusterCommand, ClusterOutcome, Newcomer, NotChanged},
+        level::Level,
+        shard_map::{
+            Members, NodeDescription, Plan, ReplicaPlace, ShardMap, ShardRow, Split, Standing, members::decode_standing,
+        },
+        types::{LogIndex, MapVersion, NodeId, RECOVERY_LEAP, ReplicaId, ShardId},
+        users::{Act, Ledger, LedgerCommand, Users},
+    },
+    state::{
+        meta::silence::Silence,
+        record::{RecordKey, SPACE_NODES},
+    },
+};
+
+/// The account of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterState {
+    rows: BTreeMap<ShardId, ClusterRow>,
+    /// Nodes that are not active.
+    standings: BTreeMap<NodeId, Standing>,
+    /// Replicas that were removed from their groups and may still be on their nodes.
+    removed: BTreeMap<ReplicaId, NodeId>,
+    /// The last hour of nodes that were silent in it.
+    silences: BTreeMap<NodeId, Silence>,
+    /// Splits that are under way, by the shard that is split.
+    splits: BTreeMap<ShardId, Split>,
+    last_node: NodeId,
+    last_replica: ReplicaId,
+    /// Ids of shards up to this one may have been given before a recovery, or to a split that gave way.
+    last_shard: ShardId,
+    awaits_acceptance: bool,
+    pub(super) ledger: Arc<Ledger>,
+}
+
+/// The account of one shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct ClusterRow {
+    row: ShardRow,
+    /// The index at which the group had the replicas of the row.
+    followed: LogIndex,
+    plan: Option<Plan>,
+}
+
+/// After a recovery nodes get ids from the next multiple of this on. People type these ids, and a lost node that nobody
+/// knows any more can't take part under an id that is given again.
+const RECOVERY_LEAP_OF_NODES: u64 = 1_000;
+
+/// More shards than a cluster can have. Ids of shards begin those of their sessions, so they can't leap as far as other
+/// numbers.
+const RECOVERY_LEAP_OF_SHARDS: u64 = 4_096;
+
+/// The records that a command has changed; `None` for those that are gone.
+pub(super) type Changes = Vec<(RecordKey, Option<Vec<u8>>)>;
+
+const KIND_COUNTERS: u8 = 1;
+const KIND_STANDING: u8 = 2;
+const KIND_ROW: u8 = 3;
+const KIND_REMOVED: u8 = 4;
+const KIND_SILENCE: u8 = 5;
+const KIND_SPLIT: u8 = 6;
+const KIND_ACCEPTANCE: u8 = 7;
+const KIND_USERS: u8 = 8;
+const KIND_ACT: u8 = 9;
+
+/// The key of a record of this account. Those of node descriptions are shorter.
+fn key(kind: u8, id: u64) -> RecordKey {
+    let mut key = RecordKey::new();
+    key.extend_from_slice(&[SPACE_NODES, kind]);
+    key.extend_from_slice(&id.to_be_bytes());
+    key
+}
+
+/// Whether a key of [`SPACE_NODES`] is one of a record of this account.
+pub(super) fn is_cluster_key(key: &[u8]) -> bool {
+    key.len() == 10
+}
+
+impl ClusterState {
+    /// Takes a record from a checkpoint.
+    ///
+    /// # Errors
+    /// If it does not decode.
+    pub(super) fn restore(&mut self, record_key: &[u8], record: Bytes) -> Result<(), CodecError> {
+        let mut key = Reader::new(Bytes::copy_from_slice(&record_key[1..]));
+        // Numbers in keys are big-endian, so that records come in their order.
+        let (kind, id) = (key.u8()?, key.u64()?.swap_bytes());
+        let mut reader = Reader::new(record);
+        match kind {
+            KIND_COUNTERS if id == 0 => {
+                (self.last_node, self.last_replica) = (NodeId(reader.varint()?), ReplicaId(reader.varint()?));
+                self.last_shard = ShardId(reader.varint()?);
+            }
+            KIND_ACCEPTANCE if id == 0 => self.awaits_acceptance = reader.bool()?,
+            KIND_USERS if id == 0 => {
+                Arc::make_mut(&mut self.ledger).users = Arc::new(Users::decode(reader.take(reader.remaining())?)?);
+            }
+            KIND_ACT => drop(Arc::make_mut(&mut self.ledger).acts.insert(id, Act::decode(&mut reader)?)),
+            KIND_STANDING => drop(self.standings.insert(NodeId(id), decode_standing(&mut reader)?)),
+            KIND_ROW => {
+                let row = ShardRow::decode(&mut reader)?;
+                let followed = LogIndex(reader.varint()?);
+                let plan = if reader.bool()? { Some(Plan::decode(&mut reader)?) } else { None };
+                if row.shard != ShardId(id) {
+                    return Err(CodecError("a row under its own number"));
+                }
+                self.rows.insert(row.shard, ClusterRow { row, followed, plan });
+            }
+            KIND_REMOVED => drop(self.removed.insert(ReplicaId(id), NodeId(reader.varint()?))),
+            KIND_SILENCE => drop(self.silences.insert(NodeId(id), Silence::decode(&mut reader)?)),
+            KIND_SPLIT => drop(self.splits.insert(ShardId(id), Split::decode(&mut reader)?)),
+            _ => return Err(CodecError("a known record of the cluster")),
+        }
+        reader.finish()
+    }
+
+    /// The map that follows from this account and from the nodes' descriptions.
+    pub(super) fn map(&self, level: Level, version: MapVersion, nodes: &BTreeMap<NodeId, NodeDescription>) -> ShardMap {
+        let is_member = |node: &&NodeDescription| self.standing(node.node) != Standing::Removed;
+        let plans = self.rows.values().filter_map(|row| Some((row.row.shard, row.plan.clone()?)));
+        ShardMap {
+            version,
+            nodes: nodes.values().filter(is_member).cloned().collect(),
+            shards: self.rows.values().map(|row| row.row.clone()).collect(),
+            members: Members {
+                level,
+                standings: self.standings.clone(),
+                plans: plans.collect(),
+                removed: self.removed.clone(),
+                splits: self.splits.clone(),
+                awaits_acceptance: self.awaits_acceptance,
+            },
+        }
+    }
+
+    /// The last hour of nodes that were silent in it.
+    pub(super) fn silences(&self) -> &BTreeMap<NodeId, Silence> {
+        &self.silences
+    }
+
+    fn standing(&self, node: NodeId) -> Standing {
+        self.standings.get(&node).copied().unwrap_or_default()
+    }
+
+    /// Takes the rows of the founding, when the cluster's level is raised for the first time. Gives the nodes that were
+    /// not described yet.
+    pub(super) fn found(
+        &mut self,
+        map: &ShardMap,
+        nodes: &BTreeMap<NodeId, NodeDescription>,
+        changes: &mut Changes,
+    ) -> Vec<NodeDescription> {
+        if !self.rows.is_empty() {
+            return Vec::new();
+        }
+        for row in &map.shards {
+            let row = ClusterRow { row: row.clone(), followed: LogIndex(0), plan: None };
+            let highest = row.row.replicas.iter().map(|place| place.replica).max();
+            self.last_replica = self.last_replica.max(highest.unwrap_or_default());
+            changes.push(row.record());
+            self.rows.insert(row.row.shard, row);
+        }
+        self.await_acceptance(map.members.awaits_acceptance, changes);
+        self.last_node = map.nodes.iter().map(|node| node.node).max().unwrap_or_default();
+        changes.push(self.counters());
+        let is_new = |node: &&NodeDescription| !nodes.contains_key(&node.node);
+        map.nodes.iter().filter(is_new).cloned().collect()
+    }
+
+    /// Takes the nodes and replicas that a recovery from the loss of a majority has left. All other nodes are removed. Gives the
+    /// nodes that were not described yet.
+    pub(super) fn recover(
+        &mut self,
+        map: &ShardMap,
+        nodes: &BTreeMap<NodeId, NodeDescription>,
+        changes: &mut Changes,
+    ) -> Vec<NodeDescription> {
+        let is_left = |node: &NodeId| map.nodes.iter().any(|left| left.node == *node);
+        for shard in std::mem::take(&mut self.rows).into_keys() {
+            changes.push((key(KIND_ROW, shard.0), None));
+        }
+        for row in &map.shards {
+            let row = ClusterRow { row: row.clone(), followed: LogIndex(0), plan: None };
+            changes.push(row.record());
+            self.rows.insert(row.row.shard, row);
+        }
+        // Each node that is left deletes its other replicas by itself.
+        for replica in std::mem::take(&mut self.removed).into_keys() {
+            changes.push((key(KIND_REMOVED, replica.0), None));
+        }
+        for node in std::mem::take(&mut self.silences).into_keys() {
+            changes.push((key(KIND_SILENCE, node.0), None));
+        }
+        for shard in std::mem::take(&mut self.splits).into_keys() {
+            changes.push((key(KIND_SPLIT, shard.0), None));
+        }
+        for node in nodes.keys().filter(|node| !is_left(node)) {
+            self.note_standing(*node, Standing::Removed, changes);
+        }
+        for node in map.nodes.iter().map(|node| node.node) {
+            if matches!(self.standing(node), Standing::Active | Standing::Dead | Standing::Removed) {
+                self.note_standing(node, Standing::Filling, changes);
+            }
+        }
+        let replicas = map.shards.iter().flat_map(|row| &row.replicas).map(|place| place.replica).max();
+        let last_node = map.nodes.iter().map(|node| node.node).chain(nodes.keys().copied()).max();
+        let last_node = self.last_node.max(last_node.unwrap_or_default());
+        self.last_node = NodeId((last_node.0 / RECOVERY_LEAP_OF_NODES + 1) * RECOVERY_LEAP_OF_NODES);
+        self.last_replica = ReplicaId(self.last_replica.max(replicas.unwrap_or_default()).0 + RECOVERY_LEAP);
+        let last_shard = map.shards.last().map(|row| row.shard).unwrap_or_default().max(self.last_shard);
+        self.last_shard = ShardId(last_shard.0 + RECOVERY_LEAP_OF_SHARDS);
+        changes.push(self.counters());
+        let is_new = |node: &&NodeDescription| !nodes.contains_key(&node.node);
+        map.nodes.iter().filter(is_new).cloned().collect()
+    }
+
+    /// Applies a command in a state of this level. `version` is that of the map if the command changes it. A new node is
+    /// described in the outcome's second part.
+    pub(super) fn apply(
+        &mut self,
+        command: &ClusterCommand,
+        (level, version): (Level, MapVersion),
+        nodes: &BTreeMap<NodeId, NodeDescription>,
+        changes: &mut Changes,
+    ) -> (ClusterOutcome, Option<NodeDescription>) {
+        let changed = match command {
+            // The state itself has dealt with them.
+            ClusterCommand::Raise { .. } | ClusterCommand::Recover(_) => Ok(()),
+            ClusterCommand::Join(newcomer) => match self.join(newcomer, nodes, changes) {
+                Ok(node) => return (ClusterOutcome::Joined(node.node), Some(node)),
+                Err(refused) => Err(refused),
+            },
+            ClusterCommand::Stand { node, standing } => {
+                let before = self.standing(*node);
+                let stood = self.stand(*node, *standing, nodes, changes);
+                if level >= Level::GENERATIONS && is_taken_back(before, self.standing(*node)) {
+                    self.withdraw_plans(*node, version, nodes, changes);
+                }
+                stood
+            }
+            ClusterCommand::Minute { silent } => {
+                self.note_minute(silent, nodes, changes);
+                Ok(())
+            }
+            ClusterCommand::Ledger(command) => self.keep_ledger(command, changes),
+            ClusterCommand::Accept => {
+                self.await_acceptance(false, changes);
+                Ok(())
+            }
+            ClusterCommand::Back { node } => {
+                if self.standing(*node) == Standing::Dead {
+                    self.note_standing(*node, Standing::Filling, changes);
+                }
+                Ok(())
+            }
+            ClusterCommand::Filled { node } => {
+                if self.standing(*node) == Standing::Filling {
+                    self.note_standing(*node, Standing::Active, changes);
+                }
+                Ok(())
+            }
+            ClusterCommand::Plan { shard, epoch, nodes: wanted } => {
+                self.plan(*shard, *epoch, wanted, version, nodes, changes)
+            }
+            ClusterCommand::Split { shard, epoch } => self.plan_split(*shard, *epoch, changes),
+            ClusterCommand::Ready { shard, node } => {
+                self.ready(*shard, *node, changes);
+                Ok(())
+            }
+            ClusterCommand::Divide { shard, child } => self.divide(*shard, *child, changes),
+            ClusterCommand::Settle { shard, child } => {
+                self.settle(*shard, *child, changes);
+                Ok(())
+            }
+            ClusterCommand::Follow { shard, index, plan, voters, others } => {
+                self.follow(*shard, (*index, *plan), voters, others, changes)
+            }
+            ClusterCommand::Gone { node, replicas } => {
+                for replica in replicas {
+                    if self.removed.get(replica) == Some(node) {
+                        self.removed.remove(replica);
+                        changes.push((key(KIND_REMOVED, replica.0), None));
+                    }
+                }
+                Ok(())
+            }
+        };
+        (changed.map_or_else(ClusterOutcome::NotChanged, |()| ClusterOutcome::Done), None)
+    }
+
+    fn join(
+        &mut self,
+        newcomer: &Newcomer,
+        nodes: &BTreeMap<NodeId, NodeDescription>,
+        changes: &mut Changes,
+    ) -> Result<NodeDescription, NotChanged> {
+        if let Some(known) = nodes.values().find(|node| node.incarnation == newcomer.incarnation) {
+            return match self.standing(known.node) {
+                Standing::Removed => Err(NotChanged::WasRemoved(known.node)),
+                _ => Ok(known.clone()),
+            };
+        }
+        let is_in_use = |node: &&NodeDescription| {
+            let goes = matches!(self.standing(node.node), Standing::Dead | Standing::Leaving | Standing::Removed);
+            !goes && node.peer_address == newcomer.peer_address
+        };
+        if let Some(known) = nodes.values().find(is_in_use) {
+            return Err(NotChanged::AddressInUse(known.node));
+        }
+        if nodes.keys().filter(|node| self.standing(**node) != Standing::Removed).count() >= MEMBERS_MAX {
+            return Err(NotChanged::TooMany);
+        }
+        self.last_node = self.last_node.next();
+        changes.push(self.counters());
+        self.note_standing(self.last_node, Standing::Filling, changes);
+        Ok(NodeDescription {
+            node: self.last_node,
+            incarnation: newcomer.incarnation,
+            peer_address: newcomer.peer_address.clone(),
+            client_address: newcomer.client_address.clone(),
+            zone: newcomer.zone.clone(),
+            weight: newcomer.weight.max(1),
+        })
+    }
+
+    fn stand(
+        &mut self,
+        node: NodeId,
+        standing: Standing,
+        nodes: &BTreeMap<NodeId, NodeDescription>,
+        changes: &mut Changes,
+    ) -> Result<(), NotChanged> {
+        let present = self.standing(node);
+        if present == standing || (present.takes_replicas() && standing.takes_replicas()) {
+            return Ok(());
+        }
+        if !nodes.contains_key(&node) || present == Standing::Removed {
+            return Err(NotChanged::NoNode(node));
+        }
+        // A person's order stands above what the cluster has noticed by itself.
+        if standing == Standing::Dead && !present.takes_replicas() {
+            return Ok(());
+        }
+        // The leader that proposed this may not have known of the person's last order.
+        if standing == Standing::Removed && present != Standing::Leaving {
+            return Ok(());
+        }
+        if standing == Standing::Removed {
+            if self.rows.values().any(|row| row.names(node)) {
+                return Err(NotChanged::HoldsReplicas(node));
+            }
+            let gone: Vec<_> =
+                self.removed.iter().filter(|(_, at)| **at == node).map(|(replica, _)| *replica).collect();
+            for replica in gone {
+                self.removed.remove(&replica);
+                changes.push((key(KIND_REMOVED, replica.0), None));
+            }
+        }
+        // The node was emptied, or began to be.
+        let standing = if standing == Standing::Active { Standing::Filling } else { standing };
+        self.note_standing(node, standing, changes);
+        Ok(())
+    }
+
+    fn keep_ledger(&mut self, command: &LedgerCommand, changes: &mut Changes) -> Result<(), NotChanged> {
+        let ledger = Arc::make_mut(&mut self.ledger);
+        let before = Arc::clone(&ledger.users);
+        for number in ledger.apply(command).map_err(NotChanged::Users)? {
+            changes.push((key(KIND_ACT, number), ledger.acts.get(&number).map(Act::encode)));
+        }
+        if !Arc::ptr_eq(&before, &ledger.users) {
+            changes.push((key(KIND_USERS, 0), Some(ledger.users.encode())));
+        }
+        Ok(())
+    }
+
+    fn await_acceptance(&mut self, awaits: bool, changes: &mut Changes) {
+        if std::mem::replace(&mut self.awaits_acceptance, awaits) != awaits {
+            changes.push((key(KIND_ACCEPTANCE, 0), awaits.then(|| vec![1])));
+        }
+    }
+
+    fn note_minute(&mut self, silent: &[NodeId], nodes: &BTreeMap<NodeId, NodeDescription>, changes: &mut Changes) {
+        let is_member = |node: &NodeId| nodes.contains_key(node) && self.standing(*node) != Standing::Removed;
+        let known: BTreeSet<NodeId> =
+            self.silences.keys().copied().chain(silent.iter().copied().filter(is_member)).collect();
+        for node in known {
+            let minute = silent.contains(&node) && self.standing(node) != Standing::Removed;
+            let silence = self.silences.get(&node).copied().unwrap_or_default().after(minute);
+            let record = if silence == Silence::default() {
+                self.silences.remove(&node);
+                None
+            } else {
+                self.silences.insert(node, silence);
+                Some(silence.encode())
+            };
+            changes.push((key(KIND_SILENCE, node.0), record));
+        }
+    }
+
+    fn note_standing(&mut self, node: NodeId, standing: Standing, changes: &mut Changes) {
+        let record = match standing {
+            Standing::Active => {
+                self.standings.remove(&node);
+                None
+            }
+            _ => {
+                self.standings.insert(node, standing);
+                Some(vec![standing as u8])
+            }
+        };
+        changes.push((key(KIND_STANDING, node.0), record));
+    }
+
+    fn note_removed(&mut self, place: ReplicaPlace, changes: &mut Changes) {
+        self.removed.insert(place.replica, place.node);
+        let mut record = Vec::new();
+        put_varint(&mut record, place.node.0);
+        changes.push((key(KIND_REMOVED, place.replica.0), Some(record)));
+    }
+
+    fn counters(&self) -> (RecordKey, Option<Vec<u8>>) {
+        let mut record = Vec::new();
+        put_varint(&mut record, self.last_node.0);
+        put_varint(&mut record, self.last_replica.0);
+        put_varint(&mut record, self.last_shard.0);
+        (key(KIND_COUNTERS, 0), Some(record))
+    }
+}
+
+/// Whether a change of a node's standing takes a removal or a drain back.
+fn is_taken_back(before: Standing, after: Standing) -> bool {
+    use Standing::{Draining, Filling, Leaving};
+    matches!((before, after), (Leaving, Draining | Filling) | (Draining, Filling))
+}
+
+impl ClusterRow {
+    /// All replicas that may exist.
+    fn known(&self) -> BTreeSet<ReplicaPlace> {
+        let planned = self.plan.iter().flat_map(|plan| plan.replicas.iter().chain(&plan.others));
+        self.row.replicas.iter().chain(planned).copied().collect()
+    }
+
+    /// Whether a replica may be on this node, or is planned there.
+    fn names(&self, node: NodeId) -> bool {
+        self.known().iter().any(|place| place.node == node)
+    }
+
+    fn record(&self) -> (RecordKey, Option<Vec<u8>>) {
+        let mut record = Vec::new();
+        self.row.encode(&mut record);
+        put_varint(&mut record, self.followed.0);
+        put_u8(&mut record, u8::from(self.plan.is_some()));
+        if let Some(plan) = &self.plan {
+            plan.encode(&mut record);
+        }
+        (key(KIND_ROW, self.row.shard.0), Some(record))
+    }
+}
+
+pub mod silence;
+#[cfg(test)]
+pub(crate) mod testing;
+#[cfg(test)]
+mod tests;

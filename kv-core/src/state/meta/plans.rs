@@ -1,0 +1,147 @@
+//! Plans for the replicas of shards in the account of the cluster, and rows that follow their groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Changes, ClusterState};
+use crate::model::{
+    command::NotChanged,
+    configuration::REPLICAS_MAX,
+    shard_map::{NodeDescription, Plan, ReplicaPlace, Split, Standing},
+    types::{Epoch, LogIndex, MapVersion, NodeId, ShardId},
+};
+
+impl ClusterState {
+    pub(super) fn plan(
+        &mut self,
+        shard: ShardId,
+        epoch: Epoch,
+        wanted: &[NodeId],
+        number: MapVersion,
+        nodes: &BTreeMap<NodeId, NodeDescription>,
+        changes: &mut Changes,
+    ) -> Result<(), NotChanged> {
+        let row = self.rows.get(&shard).ok_or(NotChanged::NoShard)?;
+        if self.is_splitting(shard) && self.splits.get(&shard).is_none_or(Split::is_prepared) {
+            return Err(NotChanged::UnderWay);
+        }
+        if row.row.epoch != epoch {
+            return Err(NotChanged::Outdated);
+        }
+        let is_once = wanted.iter().collect::<BTreeSet<_>>().len() == wanted.len();
+        if wanted.is_empty() || wanted.len() > REPLICAS_MAX / 2 || !is_once {
+            return Err(NotChanged::Impossible);
+        }
+        let is_member = |node: &NodeId| nodes.contains_key(node) && self.standing(*node) != Standing::Removed;
+        if let Some(unknown) = wanted.iter().find(|node| !is_member(node)) {
+            return Err(NotChanged::NoNode(*unknown));
+        }
+        let known = row.known();
+        let planned = row.plan.as_ref().map_or(&row.row.replicas, |plan| &plan.replicas);
+        let mut last_replica = self.last_replica;
+        let mut replicas = Vec::with_capacity(wanted.len());
+        for node in wanted {
+            let kept = row.row.replicas.iter().chain(planned).find(|place| place.node == *node);
+            let place = match kept {
+                Some(place) => *place,
+                None if known.iter().any(|place| place.node == *node) => return Err(NotChanged::StillThere(*node)),
+                None => {
+                    last_replica = last_replica.next();
+                    ReplicaPlace { replica: last_replica, node: *node }
+                }
+            };
+            replicas.push(place);
+        }
+        if replicas == *planned {
+            return Ok(());
+        }
+        let others: Vec<_> = known.into_iter().filter(|place| !replicas.contains(place)).collect();
+        self.give_up_split(shard, changes);
+        let row = self.rows.get_mut(&shard).ok_or(NotChanged::NoShard)?;
+        let is_another_order = others.is_empty() && replicas.len() == row.row.replicas.len() && row.plan.is_none();
+        if is_another_order {
+            row.row.replicas = replicas;
+            row.row.epoch = row.row.epoch.next();
+        } else {
+            row.plan = Some(Plan { number, replicas, others });
+        }
+        changes.push(row.record());
+        if last_replica > self.last_replica {
+            self.last_replica = last_replica;
+            changes.push(self.counters());
+        }
+        Ok(())
+    }
+
+    /// Plans the present replicas again for each shard that was to give up the one on this node. If other nodes are still
+    /// to go, the planner orders that anew.
+    pub(super) fn withdraw_plans(
+        &mut self,
+        node: NodeId,
+        number: MapVersion,
+        nodes: &BTreeMap<NodeId, NodeDescription>,
+        changes: &mut Changes,
+    ) {
+        let drops = |plan: &Plan| plan.replicas.iter().all(|place| place.node != node);
+        let planned = self.rows.values().filter(|row| row.plan.as_ref().is_some_and(drops)).map(|row| &row.row);
+        let rows: Vec<_> = planned.filter(|row| row.replica_on(node).is_some()).cloned().collect();
+        for row in rows {
+            let withdrawn = self.plan(row.shard, row.epoch, &row.nodes(), number, nodes, changes);
+            debug_assert_eq!(withdrawn, Ok(()), "a shard can always be planned as it is");
+        }
+    }
+
+    pub(super) fn follow(
+        &mut self,
+        shard: ShardId,
+        (index, noted): (LogIndex, MapVersion),
+        voters: &[ReplicaPlace],
+        others: &[ReplicaPlace],
+        changes: &mut Changes,
+    ) -> Result<(), NotChanged> {
+        let row = self.rows.get_mut(&shard).ok_or(NotChanged::NoShard)?;
+        let Some(number) = row.plan.as_ref().map(|plan| plan.number) else { return Ok(()) };
+        if index < row.followed || voters.is_empty() {
+            return Ok(());
+        }
+        let known = row.known();
+        // A group has no replicas but those that were planned for it.
+        if !voters.iter().chain(others).all(|place| known.contains(place)) {
+            return Err(NotChanged::Outdated);
+        }
+        // Until the group has noted the plan, a leader may still carry out an earlier one: all that was planned may be there.
+        let is_noted = noted == number;
+        row.followed = index;
+        let planned = row.plan.as_ref().map_or(&[][..], |plan| &plan.replicas);
+        // In the order of the plan, then in that of the row.
+        let mut replicas: Vec<ReplicaPlace> = Vec::with_capacity(voters.len());
+        for place in planned.iter().chain(&row.row.replicas).chain(voters) {
+            if voters.contains(place) && !replicas.contains(place) {
+                replicas.push(*place);
+            }
+        }
+        let is_here = |place: &ReplicaPlace| {
+            !is_noted || voters.contains(place) || others.contains(place) || planned.contains(place)
+        };
+        let removed: Vec<_> = known.iter().filter(|place| !is_here(place)).copied().collect();
+        if let Some(plan) = row.plan.as_mut().filter(|_| !is_noted) {
+            plan.others = known.into_iter().filter(|place| !plan.replicas.contains(place)).collect();
+        } else if let Some(plan) = &mut row.plan {
+            plan.others = others.iter().filter(|place| !plan.replicas.contains(place)).copied().collect();
+            // Demoted voters are there until they are removed.
+            plan.others.extend(voters.iter().filter(|place| !plan.replicas.contains(place)));
+            let is_done = plan.others.is_empty() && others.is_empty() && voters.len() == plan.replicas.len();
+            if is_done {
+                row.plan = None;
+            }
+        }
+        if replicas != row.row.replicas {
+            row.row.replicas = replicas;
+            row.row.epoch = row.row.epoch.next();
+        }
+        changes.push(row.record());
+        for place in removed {
+            self.note_removed(place, changes);
+        }
+        Ok(())
+    }
+}

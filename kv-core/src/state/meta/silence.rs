@@ -1,0 +1,84 @@
+//! The last hour of a node: in which minutes it was silent.
+
+use crate::model::codec::{CodecError, Reader, put_u64};
+
+/// Minutes that count.
+const MINUTES: u32 = 60;
+/// Silent minutes after which a node is taken for dead.
+const DEAD_MINUTES: u32 = 10;
+
+/// A bit for each of the last 60 minutes, the last one lowest. It is set if the node was silent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Silence(u64);
+
+impl Silence {
+    /// One more minute.
+    #[must_use]
+    pub fn after(self, is_silent: bool) -> Self {
+        Self(((self.0 << 1) | u64::from(is_silent)) & ((1 << MINUTES) - 1))
+    }
+
+    /// The number of silent minutes.
+    #[must_use]
+    pub fn minutes(self) -> u32 {
+        self.0.count_ones()
+    }
+
+    /// Whether the node has been silent for so long that its replicas are to be made anew, and still is.
+    #[must_use]
+    pub fn is_dead(self) -> bool {
+        self.minutes() >= DEAD_MINUTES && self.0 & 1 == 1
+    }
+
+    /// Whether the node has answered for as long as it was silent.
+    #[must_use]
+    pub fn is_back(self) -> bool {
+        self.0.trailing_zeros() >= self.minutes()
+    }
+
+    pub(in crate::state) fn encode(self) -> Vec<u8> {
+        let mut record = Vec::new();
+        put_u64(&mut record, self.0);
+        record
+    }
+
+    pub(in crate::state) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
+        match reader.u64()? {
+            0 => Err(CodecError("a silent minute")),
+            bits if bits >> MINUTES != 0 => Err(CodecError("60 minutes")),
+            bits => Ok(Self(bits)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn minutes(mut silence: Silence, number: u32, is_silent: bool) -> Silence {
+        for _ in 0..number {
+            silence = silence.after(is_silent);
+        }
+        silence
+    }
+
+    #[test]
+    fn ten_minutes_of_the_last_hour_are_too_many() {
+        let nine = minutes(Silence::default(), 9, true);
+        assert!(!nine.is_dead());
+        assert!(minutes(nine, 1, true).is_dead());
+        // A node that comes and goes is found too, but only while it is away.
+        let flapping = minutes(nine, 40, false);
+        assert!(!flapping.is_dead() && flapping.after(true).is_dead());
+        // Older silence is forgotten.
+        assert_eq!(minutes(nine, 60, false), Silence::default());
+    }
+
+    #[test]
+    fn a_node_is_back_after_as_long_as_it_was_away() {
+        let away = minutes(Silence::default(), 20, true);
+        assert!(!minutes(away, 19, false).is_back());
+        assert!(minutes(away, 20, false).is_back());
+        assert!(Silence::default().is_back());
+    }
+}

@@ -1,0 +1,493 @@
+//! Sessions, by which a write that is sent again runs only once.
+//!
+//! A session belongs to one shard and one user, and a command opens it. It remembers the outcome of each write that
+//! its client may still send again, including failed conditions. Sessions are part of the replicated state. Their sizes
+//! are encoded bytes and their ages are positions in the log, so that every replica forgets the same at the same index,
+//! and no clock is involved.
+//!
+//! Each shard has at most [`SESSIONS_MAX`] sessions and [`SESSION_BYTES_MAX`] bytes of them. Beyond the bytes, the
+//! previous entries in remembered outcomes are dropped first, beginning with the least recently used session. If that
+//! is not enough, and beyond the number of sessions in any case, whole sessions are dropped, the least recently used
+//! first. A client of a dropped session is told `SessionExpired`, so a write never runs a second time unnoticed.
+//!
+//! Many shards together can still fill a node. Then their leaders have the least recently used sessions dropped, by a command.
+
+pub(crate) mod outcomes;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+pub use super::sessions::outcomes::Remembered;
+use crate::{
+    model::{
+        codec::CodecError,
+        command::{Action, Command, CommandOutcome, SessionStamp, Write},
+        sequences::SequenceMap,
+        types::{LogIndex, Sequence, SessionId, UserId},
+    },
+    state::{
+        codec::session_key,
+        record::RecordKey,
+        sessions::outcomes::{OUTCOME_BYTES, SESSION_BYTES, decode_session, encode_session},
+    },
+};
+
+/// Most open writes of a session. A further one is refused as `SessionFull`.
+pub const SESSION_OPEN_MAX: usize = 1_024;
+/// Most sessions of a shard. Beyond it the least recently used ones are dropped.
+pub const SESSIONS_MAX: usize = 65_536;
+/// Most encoded bytes of all sessions of a shard. Beyond it previous entries are dropped, then sessions.
+pub const SESSION_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Most encoded bytes of one outcome. A larger one is remembered without its previous entry.
+pub const OUTCOME_BYTES_MAX: usize = 4 * 1024;
+/// Bytes of memory that a session takes beside its encoded ones, about. It decides what a trim drops, so it is part of the
+/// data format.
+pub const SESSION_OVERHEAD_BYTES: usize = 256;
+
+/// The bounds of a shard's sessions. They decide what is forgotten, so they must be the same for all replicas of a
+/// shard. Therefore no setting of a single node may change them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SessionBounds {
+    /// Most sessions.
+    pub sessions_max: usize,
+    /// Most encoded bytes of all sessions.
+    pub bytes_max: usize,
+    /// Most open writes of a session.
+    pub open_max: usize,
+    /// Most encoded bytes of one outcome; at most [`OUTCOME_BYTES_MAX`].
+    pub outcome_bytes_max: usize,
+}
+
+impl Default for SessionBounds {
+    fn default() -> Self {
+        Self {
+            sessions_max: SESSIONS_MAX,
+            bytes_max: SESSION_BYTES_MAX,
+            open_max: SESSION_OPEN_MAX,
+            outcome_bytes_max: OUTCOME_BYTES_MAX,
+        }
+    }
+}
+
+/// Most bytes that a command can add to a shard's sessions.
+#[must_use]
+pub fn session_bytes_added_max(command: &Command) -> usize {
+    match command {
+        Command::OpenSession(user) => empty_bytes(*user),
+        Command::Write(Write { session: Some(_), action: Action::Increment(..), .. }) => OUTCOME_BYTES + 8,
+        // It adds nothing, but may drop any session, as if the bound were passed.
+        Command::TrimSessions(_) => SESSION_BYTES_MAX,
+        Command::Transact(transaction) => transaction.session.map_or(0, |_| OUTCOME_BYTES_MAX),
+        Command::Step(step) => step.stamp().map_or(0, |_| OUTCOME_BYTES_MAX),
+        Command::Write(Write { session: Some(_), return_previous: false, .. }) => OUTCOME_BYTES,
+        Command::Write(Write { session: Some(_), return_previous: true, .. }) => OUTCOME_BYTES_MAX,
+        Command::Write(Write { session: None, .. })
+        | Command::DescribeNode(_)
+        | Command::Mark
+        | Command::Time(_)
+        | Command::Expire(_)
+        | Command::Raise(_)
+        | Command::BeginGeneration(_)
+        | Command::Recover { .. }
+        | Command::Split(_)
+        | Command::Settle(_)
+        | Command::Discard(_)
+        | Command::Swept(_)
+        | Command::Cluster(_) => 0,
+    }
+}
+
+/// Encoded bytes of a session without outcomes.
+fn empty_bytes(owner: UserId) -> usize {
+    SESSION_BYTES + if owner == UserId::NOBODY { 0 } else { size_of::<u64>() }
+}
+
+/// The time of a session's last use: the index of the entry, and the position of the command in it.
+pub type LastApplied = (LogIndex, u32);
+
+/// One session: the outcomes of its writes from the floor on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Session {
+    owner: UserId,
+    last_applied: LastApplied,
+    floor: Sequence,
+    outcomes: SequenceMap<Remembered>,
+    bytes: usize,
+    entries: usize,
+}
+
+impl Session {
+    pub(super) fn restore(
+        owner: UserId,
+        last_applied: LastApplied,
+        floor: Sequence,
+        outcomes: SequenceMap<Remembered>,
+    ) -> Self {
+        let bytes = empty_bytes(owner) + outcomes.iter().map(|(_, outcome)| outcome.bytes()).sum::<usize>();
+        let entries = outcomes.iter().filter(|(_, outcome)| outcome.holds_entry()).count();
+        Self { owner, last_applied, floor, outcomes, bytes, entries }
+    }
+
+    /// The user who opened it.
+    #[must_use]
+    pub fn owner(&self) -> UserId {
+        self.owner
+    }
+
+    /// The time of its last use.
+    #[must_use]
+    pub fn last_applied(&self) -> LastApplied {
+        self.last_applied
+    }
+
+    /// The floor. Outcomes below it are forgotten, and writes below it are refused as finished.
+    #[must_use]
+    pub fn floor(&self) -> Sequence {
+        self.floor
+    }
+
+    /// Number of open writes: those that are applied and not below the floor.
+    #[must_use]
+    pub fn open(&self) -> usize {
+        self.outcomes.len()
+    }
+
+    /// Whether a write's outcome is remembered.
+    #[must_use]
+    pub fn has_applied(&self, sequence: Sequence) -> bool {
+        self.outcomes.contains(sequence)
+    }
+
+    /// The remembered outcome of a write.
+    #[must_use]
+    pub fn outcome(&self, sequence: Sequence) -> Option<&Remembered> {
+        self.outcomes.get(sequence)
+    }
+
+    /// The remembered outcomes of applied writes from the floor on, ascending by sequence.
+    pub fn outcomes(&self) -> impl Iterator<Item = (Sequence, &Remembered)> {
+        self.outcomes.iter()
+    }
+
+    /// The encoded size of its record, including the key.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    fn raise_floor(&mut self, floor: Sequence) {
+        if floor <= self.floor {
+            return;
+        }
+        self.floor = floor;
+        while let Some(outcome) = self.outcomes.pop_below(floor) {
+            self.bytes -= outcome.bytes();
+            self.entries -= usize::from(outcome.holds_entry());
+        }
+    }
+
+    fn remember(&mut self, sequence: Sequence, mut outcome: Remembered, outcome_bytes_max: usize) {
+        if outcome.bytes() > outcome_bytes_max {
+            point!(OutcomeCut);
+            outcome.drop_entry();
+        }
+        self.bytes += outcome.bytes();
+        self.entries += usize::from(outcome.holds_entry());
+        if let Some(old) = self.outcomes.insert(sequence, outcome) {
+            self.bytes -= old.bytes();
+            self.entries -= usize::from(old.holds_entry());
+        }
+    }
+
+    fn drop_entries(&mut self) {
+        self.outcomes.values_mut().for_each(Remembered::drop_entry);
+        self.bytes = empty_bytes(self.owner) + self.outcomes.iter().map(|(_, outcome)| outcome.bytes()).sum::<usize>();
+        self.entries = 0;
+    }
+}
+
+/// All sessions of a shard.
+///
+/// Two maps keep the sessions in the order of their last use. A use does not update them, because uses are far more
+/// frequent than evictions. So their keys may be older than the last use. A search for the least recently used session
+/// first updates the entries at the front.
+#[derive(Clone, Debug)]
+pub(super) struct Sessions {
+    sessions: BTreeMap<SessionId, Kept>,
+    /// All sessions, in the order of use.
+    by_use: BTreeMap<LastApplied, SessionId>,
+    /// All sessions with remembered previous entries, and some that no longer have any.
+    with_entries: BTreeMap<LastApplied, SessionId>,
+    bytes: usize,
+    bounds: SessionBounds,
+    changed: BTreeSet<SessionId>,
+    gone: BTreeSet<SessionId>,
+    #[cfg(kv_mutants)]
+    used: BTreeMap<SessionId, u64>,
+}
+
+/// A session, with its keys in the two maps.
+#[derive(Clone, Debug)]
+struct Kept {
+    session: Session,
+    /// Its key in `Sessions::by_use`.
+    by_use: LastApplied,
+    /// Its key in `Sessions::with_entries`, if it is there.
+    with_entries: Option<LastApplied>,
+    /// Whether it is in `Sessions::changed`.
+    is_changed: bool,
+}
+
+impl Default for Sessions {
+    fn default() -> Self {
+        Self::with_bounds(SessionBounds::default())
+    }
+}
+
+impl Sessions {
+    /// All sessions, ascending by number.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (SessionId, &Session)> {
+        self.sessions.iter().map(|(id, kept)| (*id, &kept.session))
+    }
+
+    /// No sessions, with these bounds. Smaller bounds than the defaults are for tests.
+    pub(super) fn with_bounds(bounds: SessionBounds) -> Self {
+        Self {
+            sessions: BTreeMap::new(),
+            by_use: BTreeMap::new(),
+            with_entries: BTreeMap::new(),
+            bytes: 0,
+            bounds,
+            changed: BTreeSet::new(),
+            gone: BTreeSet::new(),
+            #[cfg(kv_mutants)]
+            used: BTreeMap::new(),
+        }
+    }
+
+    /// Adds a session from a checkpoint.
+    pub(super) fn restore(&mut self, id: SessionId, encoded: Bytes) -> Result<(), CodecError> {
+        let mut session = decode_session(encoded)?;
+        if mutant!("B27") {
+            session = Session::restore(session.owner, session.last_applied, session.floor, SequenceMap::default());
+        }
+        if self.sessions.contains_key(&id) || self.by_use.contains_key(&session.last_applied) {
+            return Err(CodecError("sessions that differ"));
+        }
+        self.put_in(id, session, false);
+        Ok(())
+    }
+
+    pub(super) fn bounds(&self) -> SessionBounds {
+        self.bounds
+    }
+
+    pub(super) fn set_bounds(&mut self, bounds: SessionBounds) {
+        self.bounds = bounds;
+    }
+
+    pub(super) fn get(&self, id: SessionId) -> Option<&Session> {
+        self.sessions.get(&id).map(|kept| &kept.session)
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.sessions.len()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        self.bytes + SESSION_OVERHEAD_BYTES * self.sessions.len()
+    }
+
+    /// Drops the least recently used sessions until all take at most so much memory.
+    pub(super) fn trim(&mut self, memory_max: usize) {
+        while self.memory() > memory_max {
+            self.evict();
+        }
+    }
+
+    pub(super) fn open(&mut self, id: SessionId, at: LastApplied, owner: UserId) {
+        self.put_in(id, Session::restore(owner, at, Sequence(0), SequenceMap::default()), true);
+        self.keep_bounds();
+    }
+
+    /// The answer to a write in a session that must not be run; `None` if it must be run.
+    pub(super) fn answer(&mut self, stamp: SessionStamp, at: LastApplied) -> Option<CommandOutcome> {
+        #[cfg(kv_mutants)]
+        if mutant!("B28") && self.has_expired(stamp.session) {
+            self.forget(stamp.session);
+        }
+        let Some(kept) = self.sessions.get_mut(&stamp.session).filter(|kept| kept.session.owner == stamp.user) else {
+            point!(SessionUnknown);
+            return Some(CommandOutcome::SessionExpired);
+        };
+        let session = &mut kept.session;
+        self.bytes -= session.bytes;
+        session.last_applied = at;
+        #[cfg(kv_mutants)]
+        if mutant!("B25") {
+            // The planted bug: each replica draws at random in which order it forgets sessions.
+            session.last_applied.1 = crate::mutants::draw();
+        }
+        let remembered = session.outcomes.get(stamp.sequence).cloned().filter(|_| !mutant!("B26"));
+        session.raise_floor(stamp.floor);
+        let answer = if let Some(remembered) = remembered {
+            point!(SessionReplayed);
+            point!(SessionReplayedConflict if matches!(remembered, Remembered::Conflict { .. }));
+            Some(remembered.into())
+        } else if stamp.sequence < session.floor {
+            point!(SessionFinished);
+            Some(CommandOutcome::Finished)
+        } else if session.open() >= self.bounds.open_max {
+            point!(SessionFull);
+            Some(CommandOutcome::SessionFull)
+        } else {
+            None
+        };
+        self.bytes += session.bytes;
+        if !std::mem::replace(&mut kept.is_changed, true) {
+            self.changed.insert(stamp.session);
+        }
+        answer
+    }
+
+    /// The planted bug: each replica decides by its own clock which sessions it still knows.
+    #[cfg(kv_mutants)]
+    fn has_expired(&mut self, id: SessionId) -> bool {
+        let now = crate::mutants::clock_micros();
+        let used = self.used.insert(id, now).unwrap_or(now);
+        now.saturating_sub(used) > 2_000_000
+    }
+
+    /// Remembers the outcome of a write that was run.
+    pub(super) fn remember(&mut self, stamp: SessionStamp, outcome: Remembered) {
+        let kept = self.sessions.get_mut(&stamp.session).expect("a write runs only in a session that is known");
+        self.bytes -= kept.session.bytes;
+        kept.session.remember(stamp.sequence, outcome, self.bounds.outcome_bytes_max);
+        self.bytes += kept.session.bytes;
+        if kept.session.entries > 0 && kept.with_entries.is_none() {
+            kept.with_entries = Some(kept.session.last_applied);
+            self.with_entries.insert(kept.session.last_applied, stamp.session);
+        }
+        self.keep_bounds();
+    }
+
+    /// Remembers the outcome of a transaction over shards, even in a full session: its locks can't go before that. A session
+    /// with twice its bound of outcomes is dropped, which decides the transaction too.
+    pub(super) fn remember_in_any_case(&mut self, stamp: SessionStamp, outcome: Remembered) {
+        let kept = self.sessions.get_mut(&stamp.session).expect("an undecided transaction has its session");
+        self.bytes -= kept.session.bytes;
+        kept.session.raise_floor(stamp.floor);
+        self.bytes += kept.session.bytes;
+        if kept.session.open() >= 2 * self.bounds.open_max {
+            return self.forget(stamp.session);
+        }
+        if !std::mem::replace(&mut kept.is_changed, true) {
+            self.changed.insert(stamp.session);
+        }
+        self.remember(stamp, outcome);
+    }
+
+    /// The records of all sessions that changed since the last call: encoded, or `None` for dropped ones.
+    pub(super) fn take_changes(&mut self) -> Vec<(RecordKey, Option<Bytes>)> {
+        let mut records: Vec<_> =
+            std::mem::take(&mut self.gone).into_iter().map(|id| (session_key(id), None)).collect();
+        for id in std::mem::take(&mut self.changed) {
+            let kept = self.sessions.get_mut(&id).expect("a dropped session is removed from the changed ones");
+            kept.is_changed = false;
+            records.push((session_key(id), Some(encode_session(&kept.session))));
+        }
+        records
+    }
+
+    fn keep_bounds(&mut self) {
+        while self.sessions.len() > self.bounds.sessions_max {
+            self.evict();
+        }
+        while self.bytes > self.bounds.bytes_max {
+            self.free_some();
+        }
+    }
+
+    /// Drops the previous entries of one session, or a whole session if none has any.
+    fn free_some(&mut self) {
+        let Some(id) = self.least_used_with_entries() else { return self.evict() };
+        point!(SessionShrunk);
+        let kept = self.sessions.get_mut(&id).expect("both maps have only known sessions");
+        self.bytes -= kept.session.bytes;
+        kept.session.drop_entries();
+        self.bytes += kept.session.bytes;
+        if !std::mem::replace(&mut kept.is_changed, true) {
+            self.changed.insert(id);
+        }
+    }
+
+    fn evict(&mut self) {
+        point!(SessionEvicted);
+        let id = if mutant!("S2") { self.most_used() } else { self.least_used() };
+        self.forget(id);
+    }
+
+    /// The most recently used session, which a planted bug evicts.
+    fn most_used(&self) -> SessionId {
+        let most = self.sessions.iter().max_by_key(|(_, kept)| kept.session.last_applied);
+        *most.expect("there is a session if the bound is exceeded").0
+    }
+
+    /// The least recently used session. A key in `by_use` is the time of the last use or an earlier one. So the first
+    /// entry whose key is up to date comes before all others, whatever their true times are.
+    fn least_used(&mut self) -> SessionId {
+        loop {
+            let (at, id) = self.by_use.pop_first().expect("there is a session if the bound is exceeded");
+            let kept = self.sessions.get_mut(&id).expect("both maps have only known sessions");
+            kept.by_use = kept.session.last_applied;
+            self.by_use.insert(kept.by_use, id);
+            if kept.by_use == at {
+                return id;
+            }
+        }
+    }
+
+    /// The least recently used session that has remembered previous entries.
+    fn least_used_with_entries(&mut self) -> Option<SessionId> {
+        loop {
+            let (at, id) = self.with_entries.pop_first()?;
+            let kept = self.sessions.get_mut(&id).expect("both maps have only known sessions");
+            kept.with_entries = (kept.session.entries > 0).then_some(kept.session.last_applied);
+            let Some(now_at) = kept.with_entries else { continue };
+            self.with_entries.insert(now_at, id);
+            if now_at == at {
+                return Some(id);
+            }
+        }
+    }
+
+    fn forget(&mut self, id: SessionId) {
+        let Some(kept) = self.sessions.remove(&id) else { return };
+        self.by_use.remove(&kept.by_use);
+        if let Some(at) = kept.with_entries {
+            self.with_entries.remove(&at);
+        }
+        self.bytes -= kept.session.bytes;
+        self.changed.remove(&id);
+        self.gone.insert(id);
+    }
+
+    fn put_in(&mut self, id: SessionId, session: Session, is_changed: bool) {
+        let at = session.last_applied;
+        self.by_use.insert(at, id);
+        let with_entries = (session.entries > 0).then_some(at);
+        if with_entries.is_some() {
+            self.with_entries.insert(at, id);
+        }
+        self.bytes += session.bytes;
+        if is_changed {
+            self.changed.insert(id);
+        }
+        self.sessions.insert(id, Kept { session, by_use: at, with_entries, is_changed });
+    }
+}

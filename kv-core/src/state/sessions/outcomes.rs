@@ -1,0 +1,254 @@
+//! The outcomes that sessions remember, and the encoding of a session's record.
+//!
+//! All numbers have fixed widths. So the size of a session, which decides about evictions and must be the same on all
+//! replicas, can be computed without encoding it.
+
+use bytes::Bytes;
+
+use super::Session;
+use crate::model::{
+    codec::{CodecError, Reader, put_u8, put_u32, put_u64},
+    command::{CommandOutcome, Previous, Transacted},
+    counter::NotCounted,
+    sequences::SequenceMap,
+    types::{Entry, LogIndex, Revision, Sequence, UserId, Value},
+};
+
+/// A session without outcomes: its key (9 bytes), then index, position, floor and the count of outcomes.
+pub(in crate::state) const SESSION_BYTES: usize = 9 + 8 + 4 + 8 + 4;
+/// An outcome without an entry: sequence, tag, revision.
+pub(in crate::state) const OUTCOME_BYTES: usize = 8 + 1 + 8;
+/// Additional bytes of a remembered entry, without its value: its revision and the length of the value.
+pub(in crate::state) const OUTCOME_ENTRY_BYTES: usize = 8 + 4;
+
+const TAG_NOT_ASKED: u8 = 1;
+const TAG_ABSENT: u8 = 2;
+const TAG_ENTRY: u8 = 3;
+const TAG_UNAVAILABLE: u8 = 4;
+const TAG_CONFLICT: u8 = 5;
+const TAG_COUNTED: u8 = 6;
+const TAG_NO_NUMBER: u8 = 7;
+const TAG_OVERFLOW: u8 = 8;
+const TAG_TOO_LARGE: u8 = 9;
+const TAG_UNMET: u8 = 10;
+const TAG_COMMITTED: u8 = 11;
+const TAG_COMMITTED_WITH_READS: u8 = 12;
+const TAG_ABORTED: u8 = 13;
+
+/// The remembered outcome of a write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Remembered {
+    /// The write was done.
+    Written {
+        /// The revision of the write; 0 if it changed nothing.
+        revision: Revision,
+        /// The state of the key before the write.
+        previous: Previous,
+    },
+    /// The condition of the write did not hold.
+    ///
+    /// Invariant: the entry that the write met is not remembered, and is in no digest, so that replicas of different
+    /// builds agree. It is read from the state when the answer is made.
+    Conflict {
+        /// The key's revision at that time.
+        current: Revision,
+    },
+    /// The increment was done.
+    Counted {
+        /// The revision of the write.
+        revision: Revision,
+        /// The new number.
+        number: i64,
+    },
+    /// The increment changed nothing.
+    NotCounted(NotCounted),
+    /// The outcome of a transaction. Its reads are dropped like a previous entry.
+    Transacted(Box<Transacted>),
+    /// The transaction would have read too much.
+    TooLarge,
+}
+
+impl Remembered {
+    pub(in crate::state) fn bytes(&self) -> usize {
+        match self {
+            Self::Written { previous: Previous::Entry(entry), .. } => {
+                OUTCOME_BYTES + OUTCOME_ENTRY_BYTES + entry.value.as_bytes().len()
+            }
+            Self::Counted { .. } => OUTCOME_BYTES + 8,
+            Self::Transacted(transacted) => OUTCOME_BYTES + transacted_bytes(transacted),
+            _ => OUTCOME_BYTES,
+        }
+    }
+
+    pub(in crate::state) fn holds_entry(&self) -> bool {
+        match self {
+            Self::Written { previous, .. } => matches!(previous, Previous::Entry(_)),
+            Self::Transacted(transacted) => {
+                matches!(&**transacted, Transacted::Committed { reads: Some(reads), .. } if !reads.is_empty())
+            }
+            _ => false,
+        }
+    }
+
+    pub(in crate::state) fn drop_entry(&mut self) {
+        if let Self::Written { previous: previous @ Previous::Entry(_), .. } = self {
+            *previous = Previous::Unavailable;
+        } else if let Self::Transacted(transacted) = self
+            && let Transacted::Committed { reads, .. } = &mut **transacted
+        {
+            reads.take_if(|reads| !reads.is_empty());
+        }
+    }
+}
+
+fn transacted_bytes(transacted: &Transacted) -> usize {
+    let (revisions, reads) = match transacted {
+        Transacted::Committed { revisions, reads } => (revisions, reads),
+        Transacted::Unmet { .. } => return 4,
+        Transacted::Aborted => return 0,
+    };
+    let read =
+        |entry: &Option<Entry>| OUTCOME_ENTRY_BYTES + entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
+    8 * revisions.len() + reads.as_ref().map_or(0, |reads| 4 + reads.iter().map(read).sum::<usize>())
+}
+
+impl From<Remembered> for CommandOutcome {
+    fn from(remembered: Remembered) -> Self {
+        match remembered {
+            Remembered::Written { revision, previous } => Self::Written { revision, previous },
+            Remembered::Conflict { current } => Self::Conflict { current },
+            Remembered::Counted { revision, number } => Self::Counted { revision, number },
+            Remembered::NotCounted(reason) => Self::NotCounted(reason),
+            Remembered::Transacted(transacted) => Self::Transacted(transacted),
+            Remembered::TooLarge => Self::TooLarge,
+        }
+    }
+}
+
+pub(in crate::state) fn encode_session(session: &Session) -> Bytes {
+    let mut out = Vec::with_capacity(session.bytes());
+    let (index, position) = session.last_applied();
+    put_u64(&mut out, index.0);
+    put_u32(&mut out, position);
+    put_u64(&mut out, session.floor().0);
+    put_u32(&mut out, u32::try_from(session.open()).expect("at most 2,048 are open"));
+    for (sequence, outcome) in session.outcomes() {
+        put_u64(&mut out, sequence.0);
+        encode_outcome(outcome, &mut out);
+    }
+    if session.owner() != UserId::NOBODY {
+        put_u64(&mut out, session.owner().0);
+    }
+    debug_assert_eq!(out.len() + 9, session.bytes());
+    out.into()
+}
+
+fn encode_outcome(outcome: &Remembered, out: &mut Vec<u8>) {
+    let mut head = |tag: u8, number: u64| {
+        put_u8(out, tag);
+        put_u64(out, number);
+    };
+    match outcome {
+        Remembered::Conflict { current } => head(TAG_CONFLICT, current.0),
+        Remembered::Written { revision, previous: Previous::NotAsked } => head(TAG_NOT_ASKED, revision.0),
+        Remembered::Written { revision, previous: Previous::Absent } => head(TAG_ABSENT, revision.0),
+        Remembered::Written { revision, previous: Previous::Unavailable } => head(TAG_UNAVAILABLE, revision.0),
+        Remembered::Written { revision, previous: Previous::Entry(entry) } => {
+            head(TAG_ENTRY, revision.0);
+            encode_entry(Some(entry), out);
+        }
+        Remembered::Counted { revision, number } => {
+            head(TAG_COUNTED, revision.0);
+            put_u64(out, number.cast_unsigned());
+        }
+        Remembered::NotCounted(NotCounted::NoNumber) => head(TAG_NO_NUMBER, 0),
+        Remembered::NotCounted(NotCounted::Overflow) => head(TAG_OVERFLOW, 0),
+        Remembered::TooLarge => head(TAG_TOO_LARGE, 0),
+        Remembered::Transacted(transacted) => match &**transacted {
+            Transacted::Aborted => head(TAG_ABORTED, 0),
+            Transacted::Unmet { requirement, current } => {
+                head(TAG_UNMET, current.0);
+                put_count(out, *requirement);
+            }
+            Transacted::Committed { revisions, reads } => {
+                head(if reads.is_some() { TAG_COMMITTED_WITH_READS } else { TAG_COMMITTED }, revisions.len() as u64);
+                revisions.iter().for_each(|revision| put_u64(out, revision.0));
+                if let Some(reads) = reads {
+                    put_count(out, reads.len());
+                    reads.iter().for_each(|entry| encode_entry(entry.as_ref(), out));
+                }
+            }
+        },
+    }
+}
+
+/// An absent key has revision 0 and an empty value.
+fn encode_entry(entry: Option<&Entry>, out: &mut Vec<u8>) {
+    let value = entry.map_or(&[][..], |entry| entry.value.as_bytes());
+    put_u64(out, entry.map_or(0, |entry| entry.revision.0));
+    put_count(out, value.len());
+    out.extend_from_slice(value);
+}
+
+fn put_count(out: &mut Vec<u8>, count: usize) {
+    put_u32(out, u32::try_from(count).expect("a remembered outcome has a few KiB"));
+}
+
+pub(in crate::state) fn decode_session(bytes: Bytes) -> Result<Session, CodecError> {
+    let mut reader = Reader::new(bytes);
+    let last_applied = (LogIndex(reader.u64()?), reader.u32()?);
+    let floor = Sequence(reader.u64()?);
+    let count = reader.u32()?;
+    let mut outcomes = SequenceMap::default();
+    for _ in 0..count {
+        let sequence = Sequence(reader.u64()?);
+        if sequence < floor || outcomes.last().is_some_and(|last| sequence <= last) {
+            return Err(CodecError("sequences that rise from the floor"));
+        }
+        outcomes.insert(sequence, decode_outcome(&mut reader)?);
+    }
+    let owner = if reader.remaining() > 0 { UserId::decode(&mut reader)? } else { UserId::NOBODY };
+    reader.finish()?;
+    Ok(Session::restore(owner, last_applied, floor, outcomes))
+}
+
+fn decode_outcome(reader: &mut Reader) -> Result<Remembered, CodecError> {
+    let (tag, revision) = (reader.u8()?, Revision(reader.u64()?));
+    let transacted = |transacted| Remembered::Transacted(Box::new(transacted));
+    Ok(match (tag, revision.0) {
+        (TAG_NOT_ASKED, _) => Remembered::Written { revision, previous: Previous::NotAsked },
+        (TAG_ABSENT, _) => Remembered::Written { revision, previous: Previous::Absent },
+        (TAG_ENTRY, _) => Remembered::Written { revision, previous: Previous::Entry(decode_entry(reader)?) },
+        (TAG_UNAVAILABLE, _) => Remembered::Written { revision, previous: Previous::Unavailable },
+        (TAG_CONFLICT, _) => Remembered::Conflict { current: revision },
+        (TAG_COUNTED, _) => Remembered::Counted { revision, number: reader.u64()?.cast_signed() },
+        (TAG_NO_NUMBER, 0) => Remembered::NotCounted(NotCounted::NoNumber),
+        (TAG_OVERFLOW, 0) => Remembered::NotCounted(NotCounted::Overflow),
+        (TAG_TOO_LARGE, 0) => Remembered::TooLarge,
+        (TAG_ABORTED, 0) => transacted(Transacted::Aborted),
+        (TAG_UNMET, _) => transacted(Transacted::Unmet { requirement: reader.u32()? as usize, current: revision }),
+        (TAG_COMMITTED | TAG_COMMITTED_WITH_READS, count) => {
+            let revisions = (0..count).map(|_| reader.u64().map(Revision)).collect::<Result<_, _>>()?;
+            let reads = if tag == TAG_COMMITTED { None } else { Some(decode_reads(reader)?) };
+            transacted(Transacted::Committed { revisions, reads })
+        }
+        _ => return Err(CodecError("a known outcome")),
+    })
+}
+
+fn decode_reads(reader: &mut Reader) -> Result<Vec<Option<Entry>>, CodecError> {
+    let count = reader.u32()?;
+    let read = |_| match decode_entry(reader)? {
+        entry if entry.revision > Revision(0) => Ok(Some(entry)),
+        entry if entry.value.as_bytes().is_empty() => Ok(None),
+        _ => Err(CodecError("no value of an absent key")),
+    };
+    (0..count).map(read).collect()
+}
+
+fn decode_entry(reader: &mut Reader) -> Result<Entry, CodecError> {
+    let (revision, length) = (Revision(reader.u64()?), reader.u32()? as usize);
+    // A copy, so that a small value does not keep a whole session's bytes alive.
+    let value = Bytes::copy_from_slice(&reader.take(length)?);
+    Ok(Entry { revision, value: Value::new(value).map_err(|_| CodecError("a value within bounds"))? })
+}

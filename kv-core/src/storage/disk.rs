@@ -1,0 +1,377 @@
+//! The disk as the algorithm needs it: segments of the log, immutable files, and the key index.
+//!
+//! The shell implements these three traits on real files. The simulator implements them on a disk that loses, tears and
+//! corrupts data. Nothing is durable before the matching sync has returned `Ok`. All calls are synchronous, and made on
+//! the log thread and the checkpoint thread. The exceptions are [`StateStore::get`] and
+//! [`StateStore::scan_in_turn`], which a turn may call at the same time.
+//!
+//! Invariant: a failed write or sync stops the process and is never retried, because the content of the disk is then
+//! unknown. The exception is a full disk, if nothing depends on the file yet, as with a checkpoint or a peer's files:
+//! then the file is removed, and written again later.
+//!
+//! *Caveat*: a disk that reports a sync which it has not done can lose votes and acknowledged writes. The node can't
+//! notice that.
+
+use std::{collections::BTreeMap, fmt, ops::Bound};
+
+use bytes::Bytes;
+
+use crate::model::types::ReplicaId;
+
+/// The kind of a disk error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskErrorKind {
+    /// The disk is full.
+    Full,
+    /// There is no such file.
+    NotFound,
+    /// The device or the file system failed.
+    Io,
+}
+
+/// A failed call to a disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DiskError {
+    /// The kind of the error.
+    pub kind: DiskErrorKind,
+    /// The operation that failed, with the system's error, for people.
+    pub message: String,
+}
+
+impl DiskError {
+    /// An error with its message.
+    pub fn new(kind: DiskErrorKind, message: impl Into<String>) -> Self {
+        Self { kind, message: message.into() }
+    }
+}
+
+impl fmt::Display for DiskError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for DiskError {}
+
+/// The number of a log segment, which is also its file's name. Numbers only grow: a segment that is reused gets a new
+/// one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SegmentNumber(pub u64);
+
+/// The directory of the log: segments of one fixed size.
+pub trait LogDisk {
+    /// All segments with their sizes in bytes, ascending by number.
+    ///
+    /// # Errors
+    /// If the directory can't be read.
+    fn segments(&mut self) -> Result<Vec<(SegmentNumber, u64)>, DiskError>;
+
+    /// Starts to prepare the next [`LogDisk::create`] with this number of bytes in the background, unless that has been
+    /// started. Returns `true` once that call will be quick; a disk that prepares nothing always does. No segment
+    /// exists before the call.
+    ///
+    /// # Errors
+    /// `Full` if there is no room.
+    fn prepare(&mut self, bytes: u64) -> Result<bool, DiskError> {
+        let _ = bytes;
+        Ok(true)
+    }
+
+    /// Makes a segment of `bytes` zeros: allocated, written, synced, and its name synced in the directory.
+    ///
+    /// # Errors
+    /// `Full` if there is no room; then no segment of that number is left behind.
+    fn create(&mut self, segment: SegmentNumber, bytes: u64) -> Result<(), DiskError>;
+
+    /// Renames an old segment to a new number, without changing its content, and syncs the directory.
+    ///
+    /// # Errors
+    /// If it can't be renamed or the directory can't be synced.
+    fn rename(&mut self, from: SegmentNumber, to: SegmentNumber) -> Result<(), DiskError>;
+
+    /// Removes a segment and syncs the directory.
+    ///
+    /// # Errors
+    /// If it can't be removed or the directory can't be synced.
+    fn remove(&mut self, segment: SegmentNumber) -> Result<(), DiskError>;
+
+    /// Fills `into` with the bytes from `offset` on.
+    ///
+    /// # Errors
+    /// If not all of them can be read.
+    fn read(&mut self, segment: SegmentNumber, offset: u64, into: &mut [u8]) -> Result<(), DiskError>;
+
+    /// Writes within the segment's size. Not durable before [`LogDisk::sync`].
+    ///
+    /// # Errors
+    /// If it can't be written completely. The disk's content is then unknown.
+    fn write(&mut self, segment: SegmentNumber, offset: u64, bytes: &[u8]) -> Result<(), DiskError>;
+
+    /// Makes all earlier writes to the segment durable.
+    ///
+    /// # Errors
+    /// If it can't. The disk's content is then unknown, and a second sync would prove nothing.
+    fn sync(&mut self, segment: SegmentNumber) -> Result<(), DiskError>;
+
+    /// Makes the directory's names durable.
+    ///
+    /// # Errors
+    /// If it can't.
+    fn sync_directory(&mut self) -> Result<(), DiskError>;
+}
+
+/// A directory tree of few files. Paths are relative, with `/` between names. All files are written once and never
+/// changed, except for the one with the starts of the directory ([`crate::membership::identity::STARTS_PATH`]).
+pub trait FileDisk {
+    /// Names of the files and directories in a directory, sorted; empty if it does not exist.
+    ///
+    /// # Errors
+    /// If it can't be read.
+    fn list(&mut self, directory: &str) -> Result<Vec<String>, DiskError>;
+
+    /// Makes a directory and its parents, and syncs their names. The names of existing directories are synced too, the
+    /// first time that this handle meets them: an earlier process may have been stopped before it did so, and a power
+    /// failure would then remove everything that was written into them since.
+    ///
+    /// # Errors
+    /// If it can't.
+    fn create_directory(&mut self, directory: &str) -> Result<(), DiskError>;
+
+    /// Writes at an offset, making the file if it does not exist. Not durable before [`FileDisk::sync`] and, for a new
+    /// file's name, [`FileDisk::sync_directory`].
+    ///
+    /// # Errors
+    /// `Full` if there is no room.
+    fn write(&mut self, path: &str, offset: u64, bytes: &[u8]) -> Result<(), DiskError>;
+
+    /// Makes a file's bytes durable. Like [`FileDisk::forget_cached`], it also makes later reads come from the device
+    /// and not from the system's cache, so that reading back shows what is on the disk.
+    ///
+    /// # Errors
+    /// If it can't. The disk's content is then unknown.
+    fn sync(&mut self, path: &str) -> Result<(), DiskError>;
+
+    /// Drops a file's synced bytes from the system's cache, so that the next read comes from the device. Does nothing
+    /// for a disk without a cache, or where the system does not support it.
+    ///
+    /// # Errors
+    /// If the file can't be opened.
+    fn forget_cached(&mut self, path: &str) -> Result<(), DiskError> {
+        let _ = path;
+        Ok(())
+    }
+
+    /// Does the same for the next `bytes` bytes of a caller that reads a file from its start, and leaves most of the rest in the
+    /// cache.
+    ///
+    /// # Errors
+    /// If the file can't be opened.
+    fn forget_cached_part(&mut self, path: &str, offset: u64, bytes: u64) -> Result<(), DiskError> {
+        let _ = (path, offset, bytes);
+        Ok(())
+    }
+
+    /// Makes a directory's names durable.
+    ///
+    /// # Errors
+    /// If it can't.
+    fn sync_directory(&mut self, directory: &str) -> Result<(), DiskError>;
+
+    /// Reads up to `bytes_max` bytes from `offset`; fewer only at the end of the file.
+    ///
+    /// # Errors
+    /// `NotFound`, or `Io`.
+    fn read(&mut self, path: &str, offset: u64, bytes_max: usize) -> Result<Bytes, DiskError>;
+
+    /// A file's size in bytes; `None` if it does not exist.
+    ///
+    /// # Errors
+    /// If it can't be determined.
+    fn size(&mut self, path: &str) -> Result<Option<u64>, DiskError>;
+
+    /// Renames a file or a directory, replacing a file of that name. Durable after both directories are synced.
+    ///
+    /// # Errors
+    /// `NotFound`, or `Io`.
+    fn rename(&mut self, from: &str, to: &str) -> Result<(), DiskError>;
+
+    /// Removes a file, or a directory with all in it. Does nothing if it does not exist.
+    ///
+    /// # Errors
+    /// If it can't.
+    fn remove(&mut self, path: &str) -> Result<(), DiskError>;
+}
+
+/// A failed call to the key index. Its content can't be trusted any more, and must be rebuilt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoreError(pub String);
+
+impl fmt::Display for StoreError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the key index failed: {}", self.0)
+    }
+}
+
+impl std::error::Error for StoreError {}
+
+/// A change of a record: its key, and the new value or, to remove the record, `None`.
+pub type Change<'a> = (&'a [u8], Option<&'a [u8]>);
+
+/// The records that [`StateStore::scan`] reads.
+#[derive(Clone, Copy, Debug)]
+pub struct Span<'a> {
+    /// The lowest key.
+    pub from: &'a [u8],
+    /// The first key above the span.
+    pub to: &'a [u8],
+    /// Whether the highest key comes first.
+    pub reverse: bool,
+    /// Most records; at least 1.
+    pub count_max: usize,
+    /// The read ends with the record that reaches so many bytes of keys and values; at least 1.
+    pub bytes_max: usize,
+}
+
+impl Span<'_> {
+    /// Whether a read of so many records and bytes has to end.
+    #[must_use]
+    pub fn is_full(&self, count: usize, bytes: usize) -> bool {
+        count >= self.count_max || bytes >= self.bytes_max
+    }
+
+    /// Reads the span from ordered records in memory.
+    #[must_use]
+    pub fn read(&self, records: &BTreeMap<Bytes, Bytes>) -> Vec<(Bytes, Bytes)> {
+        let bounds = (Bound::Included(self.from), Bound::Excluded(self.to.max(self.from)));
+        let (mut within, mut found, mut bytes) = (records.range::<[u8], _>(bounds), Vec::new(), 0);
+        while !self.is_full(found.len(), bytes)
+            && let Some((key, value)) = if self.reverse { within.next_back() } else { within.next() }
+        {
+            bytes += key.len() + value.len();
+            found.push((key.clone(), value.clone()));
+        }
+        found
+    }
+}
+
+/// The result of [`StateStore::scan_in_turn`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Scanned {
+    /// The first records of the span, with `None` for a deleted key. At least one if `has_more`.
+    pub records: Vec<(Bytes, Option<Bytes>)>,
+    /// Whether further records may follow.
+    pub has_more: bool,
+    /// The bytes that were read to find them.
+    pub read_bytes: usize,
+}
+
+impl Scanned {
+    /// The result for a tree that reads only the records that it returns.
+    #[must_use]
+    pub fn of(records: Vec<(Bytes, Bytes)>, span: &Span<'_>) -> Self {
+        let read_bytes = records.iter().map(|(key, value)| key.len() + value.len()).sum();
+        let has_more = span.is_full(records.len(), read_bytes);
+        Self { records: records.into_iter().map(|(key, value)| (key, Some(value))).collect(), has_more, read_bytes }
+    }
+}
+
+/// The key index: one ordered tree for each replica. It is a cache that can be rebuilt from files and log; nothing
+/// durable depends on it.
+///
+/// Handles are shared: a clone sees the same trees. Writes are not atomic, and need no sync. A tree exists only after
+/// [`StateStore::reset`]. If a tree was lost, for example because a fresh directory replaced a damaged one, calls on it
+/// return an error, never an empty result.
+pub trait StateStore: Clone {
+    /// The way to fill the trees, if they read the checkpoints' files themselves. [`StateStore::write`] is then never called.
+    #[cfg(feature = "node")]
+    fn file_trees(&self) -> Option<&dyn crate::storage::file_tree::FileTrees> {
+        None
+    }
+
+    /// Checks that there is an index, and tries to open one if not. That may be impossible for a while, if the disk is
+    /// full or the process has too many open files; callers that need a tree try again later. Only for the checkpoint
+    /// thread.
+    ///
+    /// # Errors
+    /// If there is none now.
+    fn ready(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// The trees that exist; none if the index can't be opened now, or keeps nothing over a restart. Only for the
+    /// checkpoint thread.
+    fn trees(&self) -> Vec<ReplicaId> {
+        Vec::new()
+    }
+
+    /// Announces that the caller will prove the whole tree before any replica uses it. An index that may have lost writes
+    /// fails all calls on a tree until this, or a reset.
+    fn begin_proof(&self, _tree: ReplicaId) {}
+
+    /// The value of a key.
+    ///
+    /// # Errors
+    /// If the tree does not exist or can't be read.
+    fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
+
+    /// The values of some keys, in the order of the keys. If the keys ascend, this costs less than a call for each. Not
+    /// while the tree is being written.
+    ///
+    /// # Errors
+    /// If the tree does not exist or can't be read.
+    fn get_many(&self, tree: ReplicaId, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        keys.iter().map(|key| self.get(tree, key)).collect()
+    }
+
+    /// Up to `count_max` records with keys at or after `from`, ascending. Not while the tree is being written.
+    ///
+    /// # Errors
+    /// If the tree does not exist or can't be read.
+    fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
+
+    /// The first records of a span, in its direction. Another thread may write the tree meanwhile: every record that it
+    /// leaves alone comes exactly once. There are fewer than the span allows only if no more are left.
+    ///
+    /// # Errors
+    /// If the tree does not exist or can't be read.
+    fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
+
+    /// The same for a turn, whose work is bounded. A tree that must pass deleted or hidden records may end early.
+    ///
+    /// # Errors
+    /// If the tree does not exist or can't be read.
+    fn scan_in_turn(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Scanned, StoreError> {
+        Ok(Scanned::of(self.scan(tree, span)?, span))
+    }
+
+    /// Inserts (`Some`) and removes (`None`) records in this order. Not atomic.
+    ///
+    /// # Errors
+    /// If the tree does not exist or can't be written.
+    fn write(&self, tree: ReplicaId, changes: &[Change<'_>]) -> Result<(), StoreError>;
+
+    /// Makes an empty tree, in place of an existing one.
+    ///
+    /// # Errors
+    /// If it can't.
+    fn reset(&self, tree: ReplicaId) -> Result<(), StoreError>;
+
+    /// Removes a tree. Does nothing if it does not exist.
+    ///
+    /// # Errors
+    /// If it can't.
+    fn remove(&self, tree: ReplicaId) -> Result<(), StoreError>;
+}
+
+/// Replaces a small file at the top of a directory. After a crash it is either complete or that of before.
+pub(crate) fn replace_file(disk: &mut impl FileDisk, path: &str, bytes: &[u8]) -> Result<(), DiskError> {
+    let unfinished = format!("{path}.new");
+    disk.remove(&unfinished)?;
+    if let Err(error) = disk.write(&unfinished, 0, bytes).and_then(|()| disk.sync(&unfinished)) {
+        // The part that was written only takes room.
+        disk.remove(&unfinished)?;
+        return Err(error);
+    }
+    disk.rename(&unfinished, path)?;
+    disk.sync_directory("")
+}

@@ -1,0 +1,228 @@
+//! A tree of the key index that has no records of its own: it reads them from the checkpoint's files.
+//!
+//! The files are sorted and never change. So a [`FileIndex`] in memory is enough to find a record with one small read. A
+//! lookup asks the files from the newest to the oldest, and the first that has the key decides. A scan merges all files.
+//!
+//! Invariant: the files of a tree form a chain, in which each is based on the one before. The tree therefore holds exactly
+//! the state of its newest file.
+//!
+//! Invariant: bytes that differ from those which the index was made from are never used. They are an error, and the
+//! replica is loaded again.
+
+mod cursor;
+mod index;
+mod section;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+pub(crate) use self::index::IndexBuilder;
+pub use self::index::{FileIndex, IndexPlan, SECTION_BYTES};
+use self::{cursor::Cursor, section::Section};
+use crate::{
+    model::types::ReplicaId,
+    storage::disk::{Scanned, Span, StoreError},
+};
+
+/// Bytes of files after which a scan in a turn ends.
+pub const TURN_READ_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// An open file. It should stay readable when it is replaced or removed; otherwise a read beside a merge may fail.
+pub trait OpenFile {
+    /// Reads exactly `count` bytes.
+    ///
+    /// # Errors
+    /// If not all of them can be read.
+    fn read_at(&self, offset: u64, count: usize) -> Result<Bytes, StoreError>;
+
+    /// Its path when it was opened, for messages.
+    fn path(&self) -> &str;
+}
+
+/// The calls by which the checkpoint thread fills a key index of [`FileTree`]s.
+pub trait FileTrees {
+    /// The plan for the indexes of further files, which have so many bytes together.
+    fn plan(&self, file_bytes: u64) -> IndexPlan;
+
+    /// Opens the file at a path of the [`FileDisk`](crate::storage::disk::FileDisk), and adds it to a tree as [`FileTree::with`] does.
+    /// Readers see the tree either with the file or without it.
+    ///
+    /// # Errors
+    /// If the tree does not exist, the file can't be opened, or it does not fit the chain.
+    fn attach(&self, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError>;
+
+    /// Calls [`FileTree::check_indexes`].
+    ///
+    /// # Errors
+    /// If the tree does not exist, or an index has changed.
+    fn check_indexes(&self, tree: ReplicaId) -> Result<(), StoreError>;
+}
+
+/// The files of a checkpoint, the oldest first. Clones share them.
+#[derive(Debug)]
+pub struct FileTree<F> {
+    files: Vec<Arc<IndexedFile<F>>>,
+}
+
+#[derive(Debug)]
+struct IndexedFile<F> {
+    file: F,
+    index: FileIndex,
+}
+
+impl<F: OpenFile> IndexedFile<F> {
+    fn read(&self, number: usize) -> Result<Section, StoreError> {
+        let place = self.index.place(number);
+        let bytes = self.file.read_at(place.offset, place.bytes as usize)?;
+        if crc32fast::hash(&bytes) != place.crc && !mutant!("F3") {
+            point!(SectionRotten);
+            let path = self.file.path();
+            return Err(StoreError(format!("{path} has changed near byte {} since it was written", place.offset)));
+        }
+        Ok(Section::new(bytes))
+    }
+}
+
+impl<F> Default for FileTree<F> {
+    fn default() -> Self {
+        Self { files: Vec::new() }
+    }
+}
+
+impl<F> Clone for FileTree<F> {
+    fn clone(&self) -> Self {
+        Self { files: self.files.clone() }
+    }
+}
+
+impl<F: OpenFile> FileTree<F> {
+    /// The tree with one more file. The file takes the place of those that it was merged from, or follows the newest.
+    ///
+    /// # Errors
+    /// If the files would not form a chain.
+    pub fn with(&self, file: F, index: FileIndex) -> Result<Self, StoreError> {
+        let first = self.files.partition_point(|old| Some(old.index.state) <= index.based_on);
+        let end = self.files.partition_point(|old| old.index.state <= index.state);
+        let fits_before = self.files[..first].last().map(|before| before.index.state) == index.based_on;
+        let fits_after = self.files.get(end).is_none_or(|after| after.index.based_on == Some(index.state));
+        if !fits_before || !fits_after {
+            return Err(StoreError(format!("{} does not fit the other files of its tree", file.path())));
+        }
+        point!(FileTreeMerged if first < end);
+        let end = if mutant!("F2") { self.files.len() } else { end };
+        let mut files = self.files.clone();
+        files.splice(first..end, [Arc::new(IndexedFile { file, index })]);
+        Ok(Self { files })
+    }
+
+    /// Compares the filters and first keys with their checksums. A flipped bit there would send a lookup to an older file.
+    ///
+    /// # Errors
+    /// If an index has changed in memory.
+    pub fn check_indexes(&self) -> Result<(), StoreError> {
+        match self.files.iter().find(|file| !file.index.is_intact()) {
+            Some(file) => Err(StoreError(format!("the index of {} has changed in memory", file.file.path()))),
+            None => Ok(()),
+        }
+    }
+
+    /// The value of a key.
+    ///
+    /// # Errors
+    /// If a file can't be read or has changed.
+    pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.find(key, |file, number| self.files[file].read(number))
+    }
+
+    /// The values of some keys, in their order. Keys that follow each other in one section share its read.
+    ///
+    /// # Errors
+    /// If a file can't be read or has changed.
+    pub fn get_many(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        let mut last: Vec<Option<(usize, Section)>> = vec![None; self.files.len()];
+        let mut read = |file: usize, number| match &last[file] {
+            Some((read, section)) if *read == number => Ok(section.clone()),
+            _ => Ok(last[file].insert((number, self.files[file].read(number)?)).1.clone()),
+        };
+        keys.iter().map(|key| self.find(key, &mut read)).collect()
+    }
+
+    /// Finds a value. `read` gives a section by the numbers of its file and of itself.
+    fn find(
+        &self,
+        key: &[u8],
+        mut read: impl FnMut(usize, usize) -> Result<Section, StoreError>,
+    ) -> Result<Option<Bytes>, StoreError> {
+        for (position, file) in self.files.iter().enumerate().rev() {
+            let Some(number) = file.index.section_for(key) else { continue };
+            match read(position, number)?.find(key)? {
+                Some(None) if mutant!("F1") => {}
+                Some(value) => return Ok(value),
+                None => {}
+            }
+        }
+        Ok(None)
+    }
+
+    /// The first records of a span, for a turn. Deleted keys count for the span's bounds, and the call ends with the record after
+    /// which it has read [`TURN_READ_BYTES_MAX`].
+    ///
+    /// # Errors
+    /// If a file can't be read or has changed.
+    pub fn scan_in_turn(&self, span: &Span<'_>) -> Result<Scanned, StoreError> {
+        self.merge(span, true)
+    }
+
+    /// The first records of a span. The call passes any number of deleted keys, so no turn may make it.
+    ///
+    /// # Errors
+    /// If a file can't be read or has changed.
+    pub fn scan(&self, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        Ok(self.merge(span, false)?.records.into_iter().filter_map(|(key, value)| Some((key, value?))).collect())
+    }
+
+    /// Up to `count_max` records with keys at or after `from`, as [`FileTree::scan`] reads them.
+    ///
+    /// # Errors
+    /// If a file can't be read or has changed.
+    pub fn range(&self, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        // Every key begins with a letter.
+        self.scan(&Span { from, to: &[u8::MAX], reverse: false, count_max, bytes_max: usize::MAX })
+    }
+
+    fn merge(&self, span: &Span<'_>, is_in_turn: bool) -> Result<Scanned, StoreError> {
+        let mut cursors: Vec<_> = self.files.iter().map(|file| Cursor::new(file, span)).collect::<Result<_, _>>()?;
+        let (mut found, mut bytes) = (Scanned::default(), 0);
+        loop {
+            found.read_bytes = cursors.iter().map(|cursor| cursor.read_bytes).sum();
+            let has_read_enough = is_in_turn && found.read_bytes >= TURN_READ_BYTES_MAX && !found.records.is_empty();
+            found.has_more = has_read_enough || span.is_full(found.records.len(), bytes);
+            if found.has_more {
+                break;
+            }
+            let heads = cursors.iter().enumerate().filter_map(|(position, cursor)| Some((position, cursor.key()?)));
+            // Of equal keys the later one wins, which is that of the newer file.
+            let stays = |key: &[u8], later: &[u8]| if span.reverse { key > later } else { key < later };
+            let first = heads.reduce(|first, later| if stays(first.1, later.1) { first } else { later });
+            let Some((newest, _)) = first else { break };
+            let (key, value) = cursors[newest].record()?;
+            for cursor in &mut cursors[..=newest] {
+                if cursor.key() == Some(&key) {
+                    cursor.advance()?;
+                }
+            }
+            // The scan after a load passes here, and so proves that a lookup finds each key.
+            if !is_in_turn && !self.files[newest].index.may_have(&key) {
+                return Err(StoreError(format!("the filter of {} lacks a key", self.files[newest].file.path())));
+            }
+            if value.is_some() || is_in_turn {
+                bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
+                found.records.push((key, value));
+            }
+        }
+        Ok(found)
+    }
+}

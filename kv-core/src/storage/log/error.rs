@@ -1,0 +1,69 @@
+//! The errors of the log, by what the caller must do.
+
+use std::fmt;
+
+use crate::{
+    model::level::Level,
+    storage::disk::{DiskError, SegmentNumber},
+};
+
+/// A failed call to the log. After any error of [`append`](super::Log::append) the process must stop.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LogError {
+    /// The log is damaged. The node must not start, and nothing on the disk may be changed.
+    Corrupt {
+        /// The damaged segment.
+        segment: SegmentNumber,
+        /// The offset of the damage, in bytes.
+        offset: u64,
+        /// The kind of damage.
+        what: String,
+    },
+    /// The disk failed. Its content is unknown until the log is opened again.
+    Disk(DiskError),
+    /// The log was written by another version of this program, which must be used instead.
+    Format {
+        /// The segment.
+        segment: SegmentNumber,
+        /// The version in its header.
+        version: u16,
+    },
+    /// There is already a log. It must be opened instead.
+    Exists,
+    /// The batch contradicts the log or is too large, which is a bug of the caller. Nothing of it was written.
+    Refused(String),
+}
+
+impl LogError {
+    pub(crate) fn corrupt(segment: SegmentNumber, offset: usize, what: impl Into<String>) -> Self {
+        Self::Corrupt { segment, offset: offset as u64, what: what.into() }
+    }
+}
+
+impl From<DiskError> for LogError {
+    fn from(error: DiskError) -> Self {
+        Self::Disk(error)
+    }
+}
+
+impl fmt::Display for LogError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Corrupt { segment, offset, what } => {
+                write!(f, "the log is damaged: segment {}, offset {offset}: {what}. Nothing was changed", segment.0)
+            }
+            Self::Disk(error) => write!(f, "the log's disk failed: {error}"),
+            Self::Format { segment, version } => write!(
+                f,
+                "segment {} of the log is of format version {version}; this program reads versions up to {}. Use \
+                 the program that wrote it",
+                segment.0,
+                Level::NEWEST
+            ),
+            Self::Exists => f.write_str("a log is there already"),
+            Self::Refused(what) => write!(f, "a batch was refused by the log, which is a bug of this program: {what}"),
+        }
+    }
+}
+
+impl std::error::Error for LogError {}

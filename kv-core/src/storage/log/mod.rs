@@ -1,0 +1,350 @@
+//! The log of a node: one stream of blocks for all its shards, in segments of equal size that are recycled.
+//!
+//! # Guarantees
+//! When [`Log::append`] has returned `Ok`, the whole batch is on the disk, and so is every earlier one. When
+//! [`Log::open`] has returned `Ok`, its result has all these batches. A batch whose append did not return `Ok` is
+//! either there completely or not at all. A damaged log is not opened, and nothing of it is changed.
+//!
+//! # Design
+//! - Each batch is one block ([`block`]): one write and one sync. The next block is written after the sync has
+//!   returned. So only the last block of a log can be torn, and [`recover`] can distinguish a torn end from damage.
+//! - A segment begins with a block that has the [`table`] of all shards, and ends with a block that names the next
+//!   segment. Segments are prepared before they are needed, by writing and syncing zeros, so that an append never grows
+//!   a file.
+//! - A segment's number is its epoch, and is never used twice. A recycled segment gets a new number, which makes its
+//!   old content invalid.
+//! - Only the oldest segment is recycled, once it has no live entry: each shard's last entry in it is at or below a
+//!   boundary that is stated in a later segment, at the latest in that segment's table. Every block names the oldest
+//!   segment that must exist. A segment is given up only after a synced block has named a later one, so a missing
+//!   segment is always noticed.
+//!
+//! The log's *level* is the level that a build needs to read it. A batch states the level of its records; from the first
+//! batch on that needs a level, all blocks have its version. An older build refuses such a log, and changes nothing.
+//!
+//! After a failed call the log refuses all further ones, because the content of the disk is unknown. The process must
+//! stop, and open the log again.
+//!
+//! # Caveats
+//! The log does not enforce the bound on its size, because votes must be written even beyond it. The report after each
+//! batch has the size of the log, and the shards that keep it from shrinking. The caller has to write checkpoints, and
+//! to refuse new entries.
+//!
+//! If the log needs a new segment and the disk is full, the append fails, and the process must stop.
+
+mod block;
+pub(crate) mod entry_data;
+mod error;
+pub mod record;
+mod record_codec;
+mod recover;
+mod table;
+
+use std::collections::VecDeque;
+
+use crate::{
+    model::level::Level,
+    storage::disk::{LogDisk, SegmentNumber},
+};
+
+use self::{
+    block::{BlockBuffer, BlockKind, SECTOR_BYTES, Stamp},
+    record::{BLOCK_BYTES_MAX, LogBatch, LogReport, Recovered},
+    recover::{begins_a_segment, close_payload},
+    table::Table,
+};
+
+pub use self::error::LogError;
+
+/// The layout of a log. All starts of a node must use the same segment size.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogSettings {
+    /// Size of a segment in bytes, a multiple of 512. A batch and the table of all shards must fit into one.
+    pub segment_bytes: usize,
+    /// The size in bytes that all used segments together should not exceed. Past half of it, reports name the shards
+    /// that still need the oldest segment.
+    pub log_bytes_max: u64,
+    /// Most segments that are kept for later use. A checkpoint frees many at a time, and a new segment costs as much as
+    /// writing it once more. Any further recycled segment is removed, to free its space.
+    pub spares_max: usize,
+    /// The newest level whose blocks are read. Only simulations of older builds set another than the default.
+    pub level_max: Level,
+}
+
+impl Default for LogSettings {
+    fn default() -> Self {
+        Self {
+            segment_bytes: 16 * 1024 * 1024,
+            log_bytes_max: 1024 * 1024 * 1024,
+            spares_max: 8,
+            level_max: Level::NEWEST,
+        }
+    }
+}
+
+/// Least number of sectors of a segment: a table, a batch and the end.
+const SEGMENT_SECTORS_MIN: usize = 4;
+/// Bytes that are reserved in a segment for its last block.
+const CLOSE_BYTES: usize = SECTOR_BYTES;
+
+/// The log of a node on its disk.
+#[derive(Debug)]
+pub struct Log<D> {
+    disk: D,
+    settings: LogSettings,
+    table: Table,
+    oldest: SegmentNumber,
+    place: Place,
+    /// Segments that are ready for use, with the numbers that follow the current one.
+    spares: VecDeque<SegmentNumber>,
+    block: BlockBuffer,
+    /// A buffer for tables and ends of segments, used while `block` has a batch.
+    block_between: BlockBuffer,
+    scratch: Vec<u8>,
+    failed: bool,
+}
+
+/// The position of the next block.
+#[derive(Debug)]
+struct Place {
+    segment: SegmentNumber,
+    offset: usize,
+    number: u32,
+    /// The CRC of the previous block.
+    chain: u32,
+    /// The level that a build needs to read the log up to here.
+    level: Level,
+}
+
+impl<D: LogDisk> Log<D> {
+    /// Creates the log of a new directory. Removes the remains of an interrupted creation.
+    ///
+    /// # Errors
+    /// `Exists` if there is a log. `Disk` if it can't be created.
+    pub fn create(mut disk: D, settings: LogSettings) -> Result<Self, LogError> {
+        check(&settings)?;
+        let files = disk.segments()?;
+        let mut bytes = Vec::new();
+        for (number, size) in &files {
+            bytes.resize(usize::try_from(*size).unwrap_or(usize::MAX).min(settings.segment_bytes), 0);
+            disk.read(*number, 0, &mut bytes)?;
+            if begins_a_segment(&bytes, *number, settings.level_max) {
+                return Err(LogError::Exists);
+            }
+        }
+        for (number, _) in files {
+            disk.remove(number)?;
+        }
+        let first = SegmentNumber(1);
+        disk.create(first, settings.segment_bytes as u64)?;
+        let place = Place { segment: first, offset: 0, number: 1, chain: 0, level: Level::FIRST };
+        let mut log = Self::new(disk, settings, Table::default(), first, place, VecDeque::new());
+        log.write_table()?;
+        log.disk.sync_directory()?;
+        Ok(log)
+    }
+
+    /// Opens an existing log, and returns its content.
+    ///
+    /// # Errors
+    /// `Corrupt` or `Format`: nothing was changed, and the node must not start. `Disk`: the process must stop.
+    pub fn open(mut disk: D, settings: LogSettings) -> Result<(Self, Recovered), LogError> {
+        check(&settings)?;
+        let read = recover::read(&mut disk, settings.segment_bytes, settings.level_max);
+        point!(DamagedLogRefused if matches!(read, Err(LogError::Corrupt { .. })));
+        let (recovery, recovered) = read?;
+        recover::repair(&mut disk, &recovery, settings.segment_bytes)?;
+        let place = Place {
+            segment: recovery.current,
+            offset: recovery.offset,
+            number: recovery.number,
+            chain: recovery.chain,
+            level: recovery.level,
+        };
+        let mut log = Self::new(disk, settings, recovery.table, recovery.oldest, place, recovery.spares);
+        if log.place.offset == 0 {
+            point!(SegmentOpenedAtStart);
+            log.encode_table();
+            log.write_table()?;
+        }
+        Ok((log, recovered))
+    }
+
+    /// Reads the content of an existing log without changing anything.
+    ///
+    /// # Errors
+    /// `Corrupt` or `Format`: it can't be used. `Disk`: it can't be read.
+    pub fn read(disk: &mut D, settings: &LogSettings) -> Result<Recovered, LogError> {
+        check(settings)?;
+        recover::read(disk, settings.segment_bytes, settings.level_max).map(|(_, recovered)| recovered)
+    }
+
+    /// Writes a batch as one block and syncs it. A batch without records is written too.
+    ///
+    /// # Errors
+    /// After any error the process must stop: the content of the disk is unknown, and all further calls fail.
+    pub fn append(&mut self, batch: &LogBatch) -> Result<LogReport, LogError> {
+        if self.failed {
+            return Err(LogError::Refused("the log has failed before and takes nothing any more".to_owned()));
+        }
+        if mutant!("S4") && batch.number.0.is_multiple_of(500) {
+            return Err(LogError::Refused("it has taken enough".to_owned()));
+        }
+        self.failed = true;
+        self.encode(batch)?;
+        if self.place.offset + self.block.block_bytes() + CLOSE_BYTES > self.settings.segment_bytes {
+            self.rotate()?;
+        }
+        let oldest = self.oldest_needed();
+        let applied = self.table.apply(&batch.records, self.place.segment);
+        applied.map_err(|what| LogError::Refused(what.to_owned()))?;
+        self.place.level = self.place.level.max(batch.level);
+        self.place.write(&mut self.disk, &mut self.block, BlockKind::Batch, oldest)?;
+        self.recycle(oldest)?;
+        self.failed = false;
+        Ok(self.report(batch))
+    }
+
+    /// Prepares the next segment if none is ready, so that no append has to do it. To be called in idle moments.
+    /// Returns `true` if one is ready; until then it must be called again after each append.
+    ///
+    /// # Errors
+    /// `Disk`. If the disk is full, the log can still be used until its current segment is full.
+    pub fn prepare_next(&mut self) -> Result<bool, LogError> {
+        let is_ready = !self.spares.is_empty() || self.disk.prepare(self.settings.segment_bytes as u64)?;
+        if is_ready {
+            self.make_next()?;
+        }
+        Ok(is_ready)
+    }
+
+    /// Makes the next segment if none is ready, however long it takes.
+    fn make_next(&mut self) -> Result<(), LogError> {
+        if self.spares.is_empty() {
+            let next = SegmentNumber(self.place.segment.0 + 1);
+            self.disk.create(next, self.settings.segment_bytes as u64)?;
+            self.spares.push_back(next);
+        }
+        Ok(())
+    }
+
+    fn new(
+        disk: D,
+        settings: LogSettings,
+        table: Table,
+        oldest: SegmentNumber,
+        place: Place,
+        spares: VecDeque<SegmentNumber>,
+    ) -> Self {
+        let (block, block_between, scratch) = (BlockBuffer::default(), BlockBuffer::default(), Vec::new());
+        let mut log =
+            Self { disk, settings, table, oldest, place, spares, block, block_between, scratch, failed: false };
+        log.encode_table();
+        log
+    }
+
+    fn encode(&mut self, batch: &LogBatch) -> Result<(), LogError> {
+        self.block.clear();
+        for record in &batch.records {
+            record_codec::put_record(record, &mut self.block, &mut self.scratch);
+            if self.block.payload_bytes() > BLOCK_BYTES_MAX {
+                return Err(LogError::Refused(format!("a batch of more than {BLOCK_BYTES_MAX} bytes")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Closes the segment and begins the next one, so that the waiting block fits.
+    fn rotate(&mut self) -> Result<(), LogError> {
+        self.encode_table();
+        let needed = self.block_between.block_bytes() + self.block.block_bytes() + CLOSE_BYTES;
+        if needed > self.settings.segment_bytes {
+            let segment_bytes = self.settings.segment_bytes;
+            return Err(LogError::Refused(format!("table and batch take {needed} bytes of {segment_bytes}")));
+        }
+        self.make_next()?;
+        self.block_between.clear();
+        self.block_between.put(&close_payload(self.place.segment));
+        let oldest = self.oldest_needed();
+        self.place.write(&mut self.disk, &mut self.block_between, BlockKind::Close, oldest)?;
+        let next = self.spares.pop_front().expect("a segment was prepared above");
+        self.place = Place { segment: next, offset: 0, number: 1, ..self.place };
+        self.encode_table();
+        self.write_table()
+    }
+
+    fn encode_table(&mut self) {
+        self.scratch.clear();
+        self.table.encode(&mut self.scratch);
+        self.block_between.clear();
+        self.block_between.put(&self.scratch);
+    }
+
+    /// Begins the segment with the table that has been encoded.
+    fn write_table(&mut self) -> Result<(), LogError> {
+        let oldest = self.oldest_needed();
+        self.place.write(&mut self.disk, &mut self.block_between, BlockKind::Table, oldest)
+    }
+
+    /// The oldest segment with a live entry, according to the synced blocks; at most the current one.
+    fn oldest_needed(&self) -> SegmentNumber {
+        self.table.lowest_held().map_or(self.place.segment, |held| held.min(self.place.segment))
+    }
+
+    /// Recycles all segments below this one. A synced block must have named it as the oldest.
+    fn recycle(&mut self, oldest: SegmentNumber) -> Result<(), LogError> {
+        while self.oldest < oldest {
+            let last = self.spares.back().map_or(self.place.segment, |spare| *spare);
+            if self.spares.len() < self.settings.spares_max {
+                let next = SegmentNumber(last.0 + 1);
+                self.disk.rename(self.oldest, next)?;
+                self.spares.push_back(next);
+            } else {
+                point!(SegmentRemoved);
+                self.disk.remove(self.oldest)?;
+            }
+            self.oldest.0 += 1;
+        }
+        Ok(())
+    }
+
+    fn report(&self, batch: &LogBatch) -> LogReport {
+        let segments = self.place.segment.0 - self.oldest.0 + 1;
+        let bytes = segments * self.settings.segment_bytes as u64;
+        let pinned = bytes > self.settings.log_bytes_max / 2 && self.oldest < self.place.segment;
+        let pinned_by = if pinned { self.table.held_by(self.oldest).collect() } else { Vec::new() };
+        LogReport { number: batch.number, block_bytes: self.block.block_bytes() as u64, bytes, pinned_by }
+    }
+}
+
+impl Place {
+    /// Writes a block at this position, syncs it, and moves on.
+    fn write<D: LogDisk>(
+        &mut self,
+        disk: &mut D,
+        block: &mut BlockBuffer,
+        kind: BlockKind,
+        oldest: SegmentNumber,
+    ) -> Result<(), LogError> {
+        let stamp = Stamp { epoch: self.segment, number: self.number };
+        let (bytes, crc) = block.finish(stamp, (kind, self.level), oldest, self.chain);
+        disk.write(self.segment, self.offset as u64, bytes)?;
+        if !mutant!("B9") {
+            let synced = disk.sync(self.segment);
+            if !mutant!("B12") {
+                synced?;
+            }
+        }
+        self.offset += bytes.len();
+        self.number += 1;
+        self.chain = crc;
+        Ok(())
+    }
+}
+
+fn check(settings: &LogSettings) -> Result<(), LogError> {
+    let bytes = settings.segment_bytes;
+    if !bytes.is_multiple_of(SECTOR_BYTES) || bytes < SEGMENT_SECTORS_MIN * SECTOR_BYTES {
+        return Err(LogError::Refused(format!("segments of {bytes} bytes; they must be multiples of {SECTOR_BYTES}")));
+    }
+    Ok(())
+}

@@ -1,0 +1,8 @@
+//! The disk as traits, and what the core keeps on it: the log, the key index over checkpoint files, the table of users.
+
+pub mod disk;
+#[cfg(feature = "node")]
+pub mod file_tree;
+#[cfg(feature = "node")]
+pub mod log;
+pub(crate) mod users_file;

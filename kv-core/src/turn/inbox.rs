@@ -1,0 +1,356 @@
+//! The queue of inputs that wait for a node's next turn. It bounds what may wait, and decides what is handled first.
+//!
+//! There are three kinds of input: the node's own (a synced batch, a tick, a finished job), peers' messages, and
+//! clients' requests. If everything fits into one turn, it is taken in order of arrival. If not, load must not cause an
+//! election: the node's own inputs come first, then peers' messages, then requests. Peers' messages leave at least a
+//! quarter of the remaining room to requests.
+//!
+//! Every queue has a bound. Requests are refused past [`Limits::requests_max`] and [`Limits::requests_bytes_max`]. A
+//! request that has waited for longer than [`Limits::wait_micros_max`], or whose deadline has passed, is returned for
+//! refusal when its turn comes, and does not count against the turn's room: its client is about to ask again or has
+//! given up, and the work would be wasted. A peer's connection is not read while [`Limits::peer_bytes_max`] wait. The
+//! node's own inputs are always accepted; their number is bounded by the work that the node has started.
+//!
+//! *Not included*: fairness between clients. The bound on outstanding operations of each stream has to provide it.
+
+use std::collections::VecDeque;
+
+use crate::model::types::Time;
+
+/// The bounds of an inbox.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// Most requests that wait for a turn. Any further request is refused as overloaded.
+    pub requests_max: usize,
+    /// Bytes of waiting requests at which any further one is refused as overloaded. The last message that was accepted
+    /// may exceed this.
+    pub requests_bytes_max: usize,
+    /// Longest time in microseconds that a request may wait for a turn. After that it is refused. This is less than the
+    /// second after which a client asks again.
+    pub wait_micros_max: u64,
+    /// Bytes of waiting peer messages at which no peer connection is read.
+    pub peer_bytes_max: usize,
+    /// Most inputs of one turn.
+    pub turn_inputs_max: usize,
+    /// Bytes of inputs after which a turn takes no more.
+    pub turn_bytes_max: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        const MIB: usize = 1024 * 1024;
+        Self {
+            requests_max: 65_536,
+            requests_bytes_max: 64 * MIB,
+            wait_micros_max: 500_000,
+            peer_bytes_max: 32 * MIB,
+            turn_inputs_max: 4_096,
+            turn_bytes_max: 4 * MIB,
+        }
+    }
+}
+
+/// The queue of inputs. `E` is the type of an input.
+#[derive(Debug)]
+pub struct Inbox<E> {
+    limits: Limits,
+    /// Number of inputs so far, which gives their order.
+    arrived: u64,
+    own: VecDeque<Waiting<E>>,
+    peers: VecDeque<Waiting<E>>,
+    requests: VecDeque<Waiting<E>>,
+    peer_bytes: usize,
+    request_bytes: usize,
+    /// The sum over all three queues.
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct Waiting<E> {
+    arrived: u64,
+    /// After this time the input is late: its sender has given up, or is about to ask again.
+    until: Time,
+    bytes: usize,
+    event: E,
+}
+
+impl<E> Default for Inbox<E> {
+    fn default() -> Self {
+        Self::new(Limits::default())
+    }
+}
+
+impl<E> Inbox<E> {
+    /// An empty inbox.
+    #[must_use]
+    pub fn new(limits: Limits) -> Self {
+        Self {
+            limits,
+            arrived: 0,
+            own: VecDeque::new(),
+            peers: VecDeque::new(),
+            requests: VecDeque::new(),
+            peer_bytes: 0,
+            request_bytes: 0,
+            bytes: 0,
+        }
+    }
+
+    /// Adds an input of the node itself, or any other that is rare.
+    pub fn push(&mut self, event: E) {
+        let waiting = self.waiting(Time(u64::MAX), 0, event);
+        self.own.push_back(waiting);
+    }
+
+    /// Whether there is room for a peer's message. If not, its connection must not be read.
+    #[must_use]
+    pub fn has_room_for_peers(&self) -> bool {
+        self.peer_bytes < self.limits.peer_bytes_max
+    }
+
+    /// Adds a peer's message of this many bytes.
+    pub fn push_peer(&mut self, bytes: usize, event: E) {
+        self.peer_bytes += bytes;
+        let waiting = self.waiting(Time(u64::MAX), bytes, event);
+        self.peers.push_back(waiting);
+    }
+
+    /// Whether there is room for this number of further requests. If not, they must be refused as overloaded.
+    #[must_use]
+    pub fn has_room_for_requests(&self, count: usize) -> bool {
+        self.requests.len() + count <= self.limits.requests_max && self.request_bytes < self.limits.requests_bytes_max
+    }
+
+    /// Adds a client's request of this many bytes. The client waits until the deadline.
+    pub fn push_request(&mut self, now: Time, deadline: Time, bytes: usize, event: E) {
+        self.request_bytes += bytes;
+        let until = deadline.min(now.plus_micros(self.limits.wait_micros_max));
+        let waiting = self.waiting(until, bytes, event);
+        self.requests.push_back(waiting);
+    }
+
+    /// Moves the inputs of one turn to `into`, and requests that have waited too long to `late`; those must be refused.
+    /// Late requests do not count against the turn's room. Returns `true` if nothing is left.
+    pub fn take(&mut self, now: Time, into: &mut Vec<E>, late: &mut Vec<E>) -> bool {
+        let Limits { turn_inputs_max, turn_bytes_max, .. } = self.limits;
+        self.remove_late(now, late);
+        if self.len() <= turn_inputs_max && self.bytes <= turn_bytes_max {
+            self.take_all(now, into, late);
+            return true;
+        }
+        point!(TurnCut);
+        let mut room = Room { inputs: turn_inputs_max, bytes: turn_bytes_max };
+        // The planted bug takes requests first, and leaves the remaining room to the others.
+        let flood = if crate::mutant!("B42") { room.fill(&mut self.requests, into, 0) } else { 0 };
+        let own = room.fill(&mut self.own, into, 0);
+        let peers = room.fill(&mut self.peers, into, 4);
+        self.bytes -= flood + own + peers;
+        self.peer_bytes -= peers;
+        self.request_bytes -= flood;
+        while room.is_left() {
+            let Some(first) = self.pop_request() else { break };
+            room.take(first.bytes);
+            into.push(first.event);
+            self.remove_late(now, late);
+        }
+        self.is_empty()
+    }
+
+    /// Number of waiting inputs.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.own.len() + self.peers.len() + self.requests.len()
+    }
+
+    /// Whether no input waits.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Number of waiting requests.
+    #[must_use]
+    pub fn requests(&self) -> usize {
+        self.requests.len()
+    }
+
+    /// The waiting inputs of the node itself.
+    pub fn own(&self) -> impl Iterator<Item = &E> {
+        self.own.iter().map(|waiting| &waiting.event)
+    }
+
+    fn waiting(&mut self, until: Time, bytes: usize, event: E) -> Waiting<E> {
+        self.arrived += 1;
+        self.bytes += bytes;
+        Waiting { arrived: self.arrived, until, bytes, event }
+    }
+
+    /// Removes late requests from the front of the queue.
+    fn remove_late(&mut self, now: Time, late: &mut Vec<E>) {
+        while self.requests.front().is_some_and(|first| first.until < now) {
+            point!(RequestWaitedTooLong);
+            late.extend(self.pop_request().map(|first| first.event));
+        }
+    }
+
+    fn pop_request(&mut self) -> Option<Waiting<E>> {
+        let first = self.requests.pop_front()?;
+        self.bytes -= first.bytes;
+        self.request_bytes -= first.bytes;
+        Some(first)
+    }
+
+    /// Takes all inputs in order of arrival.
+    fn take_all(&mut self, now: Time, into: &mut Vec<E>, late: &mut Vec<E>) {
+        let arrived = |queue: &VecDeque<Waiting<E>>| queue.front().map_or(u64::MAX, |first| first.arrived);
+        loop {
+            let (own, peers, requests) = (arrived(&self.own), arrived(&self.peers), arrived(&self.requests));
+            let first = own.min(peers).min(requests);
+            let queue = match first {
+                u64::MAX => break,
+                _ if first == own => &mut self.own,
+                _ if first == peers => &mut self.peers,
+                _ => &mut self.requests,
+            };
+            let Some(waiting) = queue.pop_front() else { break };
+            if waiting.until < now { &mut *late } else { &mut *into }.push(waiting.event);
+        }
+        (self.bytes, self.peer_bytes, self.request_bytes) = (0, 0, 0);
+    }
+}
+
+/// The remaining room of a turn.
+struct Room {
+    inputs: usize,
+    bytes: usize,
+}
+
+impl Room {
+    /// Takes inputs from a queue while there is room. If `part_left` is not 0, leaves one part in `part_left` of the
+    /// room to others. If there is any room, one input is taken however large it is. Returns the bytes of the inputs
+    /// taken.
+    fn fill<E>(&mut self, queue: &mut VecDeque<Waiting<E>>, into: &mut Vec<E>, part_left: usize) -> usize {
+        let left = |all: usize| all.checked_div(part_left).unwrap_or(0);
+        let (inputs_left, bytes_left) = (left(self.inputs), left(self.bytes));
+        let mut bytes = 0;
+        while self.inputs > inputs_left && self.bytes > bytes_left {
+            let Some(first) = queue.pop_front() else { break };
+            self.take(first.bytes);
+            bytes += first.bytes;
+            into.push(first.event);
+        }
+        bytes
+    }
+
+    fn is_left(&self) -> bool {
+        self.inputs > 0 && self.bytes > 0
+    }
+
+    fn take(&mut self, bytes: usize) {
+        self.inputs -= 1;
+        self.bytes = self.bytes.saturating_sub(bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMITS: Limits = Limits {
+        requests_max: 6,
+        requests_bytes_max: 2_000,
+        wait_micros_max: 100,
+        peer_bytes_max: 50,
+        turn_inputs_max: 8,
+        turn_bytes_max: 1_000,
+    };
+
+    const NEVER: Time = Time(u64::MAX);
+
+    fn taken(inbox: &mut Inbox<char>, now: u64) -> (String, String, bool) {
+        let (mut into, mut late) = (Vec::new(), Vec::new());
+        let is_empty = inbox.take(Time(now), &mut into, &mut late);
+        (into.into_iter().collect(), late.into_iter().collect(), is_empty)
+    }
+
+    #[test]
+    fn inputs_that_fit_are_taken_in_order_of_arrival() {
+        let mut inbox = Inbox::new(LIMITS);
+        inbox.push_request(Time(0), NEVER, 1, 'r');
+        inbox.push('o');
+        inbox.push_peer(1, 'p');
+        inbox.push_request(Time(0), NEVER, 1, 's');
+        inbox.push('n');
+        assert_eq!(taken(&mut inbox, 1), ("ropsn".into(), String::new(), true));
+        assert_eq!(taken(&mut inbox, 1), (String::new(), String::new(), true));
+    }
+
+    #[test]
+    fn if_not_all_fit_own_inputs_come_first_and_requests_get_a_share() {
+        let mut inbox = Inbox::new(LIMITS);
+        (0..6).for_each(|_| inbox.push_request(Time(0), NEVER, 1, 'r'));
+        (0..9).for_each(|_| inbox.push_peer(1, 'p'));
+        (0..4).for_each(|_| inbox.push('o'));
+        assert_eq!(taken(&mut inbox, 1), ("oooopppr".into(), String::new(), false));
+        assert_eq!(taken(&mut inbox, 1), ("pppppprr".into(), String::new(), false));
+        assert_eq!(taken(&mut inbox, 1), ("rrr".into(), String::new(), true));
+    }
+
+    #[test]
+    fn a_turn_is_bounded_in_bytes_but_takes_something() {
+        let mut inbox = Inbox::new(LIMITS);
+        inbox.push_peer(5_000, 'p');
+        inbox.push_peer(600, 'q');
+        inbox.push_request(Time(0), NEVER, 600, 'r');
+        assert!(!inbox.has_room_for_peers());
+        assert_eq!(taken(&mut inbox, 1), ("p".into(), String::new(), false));
+        assert!(!inbox.has_room_for_peers());
+        assert_eq!(taken(&mut inbox, 1), ("qr".into(), String::new(), true));
+        assert!(inbox.has_room_for_peers());
+    }
+
+    #[test]
+    fn requests_past_the_bound_or_too_old_are_turned_away() {
+        let mut inbox = Inbox::new(LIMITS);
+        (0..6).for_each(|at| inbox.push_request(Time(at * 30), NEVER, 1, 'r'));
+        assert!(!inbox.has_room_for_requests(1));
+        // They arrived at 0, 30, .. 150. Those from before 60 have waited for more than 100.
+        assert_eq!(taken(&mut inbox, 160), ("rrrr".into(), "rr".into(), true));
+        assert!(inbox.has_room_for_requests(6) && !inbox.has_room_for_requests(7));
+    }
+
+    #[test]
+    fn requests_whose_deadline_has_passed_take_no_room_of_a_turn() {
+        let mut inbox = Inbox::new(LIMITS);
+        for (name, deadline) in [('a', 60), ('b', 10), ('c', 60), ('d', 20), ('e', 49)] {
+            inbox.push_request(Time(0), Time(deadline), 300, name);
+        }
+        inbox.push_request(Time(50), NEVER, 300, 'f');
+        // The 1,800 bytes do not fit into a turn. The inputs that are not late do.
+        assert_eq!(taken(&mut inbox, 50), ("acf".into(), "bde".into(), true));
+        assert!(inbox.has_room_for_requests(6));
+        // A request whose deadline is this very moment is still handled.
+        inbox.push_request(Time(50), Time(60), 1, 'g');
+        assert_eq!(taken(&mut inbox, 60), ("g".into(), String::new(), true));
+    }
+
+    #[test]
+    fn requests_are_bounded_in_bytes_and_room_comes_back_however_they_leave() {
+        let mut inbox = Inbox::new(LIMITS);
+        assert!(inbox.has_room_for_requests(1), "one is taken however large it is");
+        inbox.push_request(Time(0), NEVER, 1_999, 'r');
+        assert!(inbox.has_room_for_requests(1));
+        inbox.push_request(Time(50), NEVER, 900, 's');
+        inbox.push_request(Time(50), NEVER, 900, 't');
+        assert!(!inbox.has_room_for_requests(1));
+        // The first has waited too long. Of the others, a turn takes all that begin within its bytes.
+        assert_eq!(taken(&mut inbox, 101), ("st".into(), "r".into(), true));
+        assert!(inbox.has_room_for_requests(6));
+        inbox.push_request(Time(200), NEVER, 2_000, 'u');
+        assert!(!inbox.has_room_for_requests(1));
+        assert_eq!(taken(&mut inbox, 201), ("u".into(), String::new(), true));
+        inbox.push_request(Time(201), NEVER, 500, 'v');
+        assert_eq!(taken(&mut inbox, 202), ("v".into(), String::new(), true));
+        assert!(inbox.has_room_for_requests(6));
+    }
+}

@@ -1,0 +1,421 @@
+//! The inputs and outputs of a turn. These plain values are the whole boundary between the algorithm and the outside
+//! world.
+//!
+//! Invariant: effects leave a turn only by its return value. The core has no channel, callback, lock or async function.
+
+use std::sync::Arc;
+
+use crate::{
+    checkpoint::job::{CheckpointEvent, CheckpointJob},
+    model::{
+        command::{
+            ClusterCommand, ClusterOutcome, Previous, Transacted, Transaction, Write,
+            two_phase::{Step, StepAnswer},
+        },
+        error::Error,
+        level::Level,
+        shard_map::{NodeDescription, ShardMap},
+        types::{Entry, Epoch, Key, NodeId, ReplicaId, RequestId, Revision, SessionId, ShardId, Time, Token, UserId},
+        users::{Need, Users},
+    },
+    routing::{
+        scan::{Page, PageRequest},
+        watch::{Changes, ChangesRequest},
+    },
+    storage::log::record::LogBatch,
+    turn::message::PeerMessage,
+};
+
+pub use crate::model::types::Durability;
+pub use crate::storage::log::record::LogReport;
+
+/// An input of `Node::turn`.
+#[derive(Clone, Debug)]
+pub enum Input {
+    /// One tick of the logical clock. After a stall there is one tick, not all that were missed.
+    Tick,
+    /// A message from a peer whose handshake was accepted.
+    Peer {
+        /// The node that sent it.
+        from: NodeId,
+        /// The message.
+        message: PeerMessage,
+    },
+    /// The transport could not deliver a message, or gave up a connection on which it had sent one.
+    Undelivered {
+        /// The node that should have received it.
+        to: NodeId,
+        /// The message's shard; `None` stands for all shards.
+        shard: Option<ShardId>,
+    },
+    /// The main connection to a peer was made, or is gone.
+    Contact {
+        /// The peer.
+        peer: NodeId,
+        /// The level of its build; `None` if there is no connection any more.
+        level: Option<Level>,
+    },
+    /// A client's request.
+    Request(Request),
+    /// The log has synced this batch and all earlier ones.
+    Synced(LogReport),
+    /// An event of the checkpoint thread.
+    Checkpoint(Box<CheckpointEvent>),
+    /// The free space on the disk, reported about once a second.
+    DiskFree {
+        /// Free bytes for this process.
+        bytes: u64,
+    },
+    /// This node's addresses, zone and weight, given once at the start. The meta shard records them if they have
+    /// changed.
+    Describe(NodeDescription),
+    /// The node is about to stop. It must hand over all leaderships, and accept no new requests.
+    HandOver,
+    /// Whether no client can connect to this node, as after its certificate has expired. Meanwhile it votes and serves its
+    /// open connections, but leads only where no other node will.
+    StandAside(bool),
+}
+
+/// An output of `Node::turn`. Outputs are carried out in order.
+#[derive(Clone, Debug)]
+pub enum Output {
+    /// Sends a message to a peer. It may be lost, but is never sent twice.
+    Send {
+        /// The node that receives it.
+        to: NodeId,
+        /// The message.
+        message: PeerMessage,
+    },
+    /// Writes this batch to the log and syncs it. The next batch follows only after this one was reported as synced.
+    LogBatch(LogBatch),
+    /// A job for the checkpoint thread.
+    Checkpoint(Box<CheckpointJob>),
+    /// The answer to a request; exactly one for each.
+    Reply {
+        /// The request.
+        request: RequestId,
+        /// The result.
+        result: Result<Answer, Error>,
+    },
+    /// The map has changed, and must be sent to clients that watch it.
+    MapChanged(ShardMap),
+    /// Connections with peers of a lower level than this must be closed, and refused from now on. It comes before the
+    /// messages that such a peer would not understand.
+    RequireLevel(Level),
+    /// Authentication is on, and this table decides from now on.
+    EnforceUsers(Arc<Users>),
+    /// Stores the table that is enforced. Once that is synced, the node may confirm its version.
+    StoreUsers(Arc<Users>),
+    /// An event for operators.
+    Notice(Notice),
+}
+
+/// A request that the server has accepted. Keys and values are within bounds by their types.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Request {
+    /// Its number, below [`RequestId::FIRST_OF_NODE`]. The reply repeats it.
+    pub id: RequestId,
+    /// Its shard, according to the client's map.
+    pub shard: ShardId,
+    /// The epoch of the row that the client used; `None` if it knows none.
+    pub epoch: Option<Epoch>,
+    /// The time at which the client stops waiting, on this node's clock.
+    pub deadline: Time,
+    /// The operation.
+    pub operation: Operation,
+}
+
+/// The operation of a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Reads a key.
+    Get {
+        /// The key.
+        key: Key,
+        /// The consistency of the read.
+        consistency: Consistency,
+    },
+    /// Changes a key.
+    Write {
+        /// The change.
+        write: Write,
+        /// The durability; `None` for the cluster's default.
+        durability: Option<Durability>,
+    },
+    /// Reads a key with the time that it has left.
+    GetTtl {
+        /// The key.
+        key: Key,
+        /// The consistency of the read.
+        consistency: Consistency,
+    },
+    /// Reads the first keys of a range.
+    Page {
+        /// The range, and the size of the page.
+        request: Box<PageRequest>,
+        /// The consistency of the read.
+        consistency: Consistency,
+    },
+    /// Waits for changes of a range. Any replica answers, but only the leader if the request names no revision.
+    Changes(Box<ChangesRequest>),
+    /// Runs a transaction that [`Transaction::check`] has accepted. It is sync.
+    Transact(Box<Transaction>),
+    /// Runs a step of a transaction over shards. Only nodes ask for it.
+    Step(Box<Step>),
+    /// Opens a session with the shard, for this user.
+    /// With a key, it is opened only if that key's writes can run in it.
+    OpenSession(UserId, Option<Key>),
+    /// Waits until a write is durable, or says that it is lost.
+    WaitDurable {
+        /// The write.
+        token: Token,
+    },
+    /// Changes the members of the cluster, or the plans for replicas. Only in the meta shard, and only
+    /// [`ClusterCommand::Join`], [`ClusterCommand::Stand`], [`ClusterCommand::Plan`], [`ClusterCommand::Split`],
+    /// [`ClusterCommand::Accept`] and [`ClusterCommand::Ledger`].
+    ChangeCluster(Box<ClusterCommand>),
+    /// Hands the shard's leadership to another node.
+    TransferLeader {
+        /// The node that is to lead.
+        to: NodeId,
+    },
+}
+
+impl Operation {
+    /// The right that its caller needs.
+    #[must_use]
+    pub fn need(&self) -> Need<'_> {
+        match self {
+            Self::Get { key, .. } | Self::GetTtl { key, .. } => Need::Read(key.as_bytes()),
+            Self::Page { request, .. } => Need::ReadRange(&request.scan.range),
+            Self::Changes(request) => Need::ReadRange(&request.range),
+            Self::Transact(transaction) => Need::Transact(transaction),
+            Self::Write { write, .. } => Need::Write(write.key.as_bytes()),
+            Self::OpenSession(..) | Self::WaitDurable { .. } => Need::Any,
+            Self::Step(_) | Self::ChangeCluster(_) | Self::TransferLeader { .. } => Need::Admin,
+        }
+    }
+
+    /// The level that the entry needs which it writes.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        match self {
+            Self::Write { write, .. } => write.action.level(),
+            Self::Transact(transaction) => transaction.level(),
+            Self::Step(step) => step.level(),
+            _ => Level::FIRST,
+        }
+    }
+
+    /// Bytes of its key and its value.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Write { write, .. } => {
+                write.key.as_bytes().len() + write.action.value().map_or(0, |value| value.as_bytes().len())
+            }
+            Self::Get { key, .. } | Self::GetTtl { key, .. } => key.as_bytes().len(),
+            Self::Page { request, .. } => request.scan.range.bytes(),
+            Self::Changes(request) => request.range.bytes(),
+            Self::Transact(transaction) => transaction.bytes(),
+            _ => 0,
+        }
+    }
+
+    /// Names the user whose session it opens or uses.
+    pub fn set_user(&mut self, caller: UserId) {
+        match self {
+            Self::OpenSession(user, _) => *user = caller,
+            Self::Write { write: Write { session: Some(stamp), .. }, .. } => stamp.user = caller,
+            Self::Transact(transaction) => transaction.session.iter_mut().for_each(|stamp| stamp.user = caller),
+            _ => {}
+        }
+    }
+}
+
+/// How fresh a read must be.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Consistency {
+    /// The read sees every write that was acknowledged before it began. Only the leader answers.
+    #[default]
+    Linearizable,
+    /// The state was current at most this long ago, by the clock of the node that answers. Any replica answers.
+    Bounded {
+        /// Greatest age in microseconds.
+        age_micros_max: u64,
+    },
+    /// The state that the replica has applied, of any age. Any replica answers.
+    Stale,
+}
+
+/// The answer to a successful request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answer {
+    /// To `Get`.
+    Got {
+        /// The key's entry; `None` if the key is absent.
+        entry: Option<Entry>,
+        /// The shard's revision when it was read.
+        revision: Revision,
+        /// Greatest possible age of the state that was read, in microseconds: 0 for a linearizable read; `None` if it
+        /// is not known, as for a stale read at a replica that has not heard from a leader.
+        age_micros: Option<u64>,
+    },
+    /// To `Write`, acknowledged as sync.
+    Written {
+        /// The revision of the write; 0 if it changed nothing (the delete of an absent key).
+        revision: Revision,
+        /// The state of the key before the write.
+        previous: Previous,
+        /// The write's position in the log; for a remembered outcome, that of its last attempt.
+        token: Option<Token>,
+    },
+    /// To `Write`, acknowledged as async: accepted, not yet decided.
+    Accepted {
+        /// Identifies the write for `WaitDurable`.
+        token: Token,
+    },
+    /// To `GetTtl`.
+    GotTtl {
+        /// The key's entry; `None` if the key is absent.
+        entry: Option<Entry>,
+        /// Milliseconds until the key is due, rounded up; `None` if it lives for ever.
+        ttl_millis: Option<u64>,
+    },
+    /// To `Page`.
+    Page(Box<Page>),
+    /// To `Changes`; `None` if this replica does not have them.
+    Changes(Option<Box<Changes>>),
+    /// To `Write` with an increment.
+    Counted {
+        /// The revision of the write.
+        revision: Revision,
+        /// The new number.
+        number: i64,
+    },
+    /// To `Transact`.
+    Transacted(Box<Transacted>),
+    /// To `Step`.
+    Stepped(Box<StepAnswer>),
+    /// To `OpenSession`.
+    SessionOpened(SessionId),
+    /// To `WaitDurable`: the write is committed, on disk at a majority, and applied.
+    Durable,
+    /// To `WaitDurable`: the write did not take effect, and never will.
+    Lost,
+    /// To `WaitDurable`: the write is older than the terms that the shard remembers, so its fate can't be determined.
+    Forgotten,
+    /// To `ChangeCluster`.
+    ClusterChanged(ClusterOutcome),
+    /// To `TransferLeader`: the transfer has begun. The status shows whether it succeeds.
+    TransferBegun,
+}
+
+/// An event for operators. It happened at the time of the turn.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Notice {
+    /// The role of a replica changed.
+    Role {
+        /// The shard.
+        shard: ShardId,
+        /// Whether it leads now.
+        leads: bool,
+        /// Its term.
+        term: crate::model::types::Term,
+        /// The leader, if the replica knows it.
+        leader: Option<NodeId>,
+    },
+    /// A replica was taken out of service. It answers no requests until the node is restarted.
+    Quarantined {
+        /// The shard.
+        shard: ShardId,
+        /// The reason.
+        reason: String,
+    },
+    /// A new replica was created here, by order of its group's leader. Its state comes with a snapshot.
+    ReplicaCreated {
+        /// The shard.
+        shard: ShardId,
+        /// The replica.
+        replica: ReplicaId,
+    },
+    /// A replica was removed from its group, and is deleted here.
+    ReplicaRemoved {
+        /// The shard.
+        shard: ShardId,
+        /// The replica.
+        replica: ReplicaId,
+    },
+    /// A replica begins to serve, because its state has been verified.
+    Verified {
+        /// The shard.
+        shard: ShardId,
+        /// The index of the verified state.
+        index: crate::model::types::LogIndex,
+    },
+    /// A replica has no usable state, and must get it from a peer.
+    StateLost {
+        /// The shard.
+        shard: ShardId,
+        /// The reason.
+        reason: String,
+    },
+    /// A replica skipped a mark, because it was busy with a checkpoint.
+    MarkSkipped {
+        /// The shard.
+        shard: ShardId,
+        /// The mark.
+        index: crate::model::types::LogIndex,
+    },
+    /// A replica's state differed from that of a majority. It was discarded, and the replica gets the state of the
+    /// majority.
+    Diverged {
+        /// The shard.
+        shard: ShardId,
+        /// The mark at which they differed.
+        index: crate::model::types::LogIndex,
+        /// The digest of this replica.
+        own: crate::model::types::Digest,
+        /// The digest of the majority.
+        majority: crate::model::types::Digest,
+        /// The nodes of the majority.
+        held_by: Vec<NodeId>,
+    },
+    /// Replicas of a shard have different states, and no majority agrees on one. This replica answers no requests.
+    Disputed {
+        /// The shard.
+        shard: ShardId,
+        /// The mark at which they differ.
+        index: crate::model::types::LogIndex,
+        /// The known digests at that mark, by node.
+        held: Vec<(NodeId, crate::model::types::Digest)>,
+    },
+    /// The dispute is over: a majority agrees with this replica.
+    Settled {
+        /// The shard.
+        shard: ShardId,
+    },
+    /// A message from a peer was refused.
+    Refused {
+        /// The peer.
+        from: NodeId,
+        /// The shard that it was about; `None` for messages about the map, and for a list that is empty or too long.
+        shard: Option<ShardId>,
+        /// The reason: one of a few fixed sentences, so that refusals can be counted by reason.
+        reason: &'static str,
+    },
+    /// The log's disk has not answered for an election timeout. The node hands over its leaderships.
+    LogStalled,
+    /// The log's disk answers again.
+    LogAnswers,
+    /// The disk is nearly full: client writes are refused.
+    DiskLow {
+        /// Free bytes.
+        free_bytes: u64,
+    },
+    /// The disk has enough space again: client writes are accepted.
+    DiskEnough {
+        /// Free bytes.
+        free_bytes: u64,
+    },
+}
