@@ -8,7 +8,7 @@ use crate::{
         chain::{ChainFile, set_directory},
         format::file_reader::Damaged,
         job::CheckpointEvent,
-        tasks::{merge::MergeBounds, scrub::Scrub, split_copy::Carving},
+        tasks::{merge::MergeBounds, scrub::Scrub, split_copy::Copying},
         transfer::{offers::Offers, staging::Staging},
         tree::Scan,
     },
@@ -154,12 +154,12 @@ pub(super) struct Context<F, S> {
     pub(super) offers: Offers,
     pub(super) stagings: BTreeMap<(ReplicaId, StagingId), Staging>,
     pub(super) scrubs: BTreeMap<ReplicaId, Scrub>,
-    /// Searches for strays that are under way.
+    /// Searches for leftover records that are under way.
     pub(super) searches: BTreeMap<ReplicaId, Scan>,
     /// Bases of replicas of shards that are about to be split off.
-    pub(super) prepared: BTreeMap<ReplicaId, Carving>,
+    pub(super) prepared: BTreeMap<ReplicaId, Copying>,
     /// First states of such replicas, until they are loaded.
-    pub(super) carved: BTreeMap<ReplicaId, Carving>,
+    pub(super) copied: BTreeMap<ReplicaId, Copying>,
 }
 
 impl<F, S> Context<F, S> {

@@ -11,7 +11,7 @@ use crate::{
         shard_map::Split,
         types::{Digest, LogIndex, ReplicaId, SessionId, ShardId, Term},
     },
-    state::record::{Footer, FrozenTable, Offshoot, StateHeader},
+    state::record::{Footer, FrozenTable, SplitChild, StateHeader},
     storage::log::record::{Install, StagingId},
 };
 
@@ -120,7 +120,7 @@ pub enum CheckpointJob {
         /// The replica.
         replica: ReplicaId,
     },
-    /// Copies what a replica of a shard will have that is about to be split off. Ends in `Prepared` or `CarveFailed`.
+    /// Copies what a replica of a shard will have that is about to be split off. Ends in `Prepared` or `SplitCopyFailed`.
     Prepare {
         /// The replica here of the shard that is to be split.
         from: ReplicaId,
@@ -130,18 +130,18 @@ pub enum CheckpointJob {
         split: Box<Split>,
     },
     /// Makes the first checkpoint of a replica of a shard that was split off, from the newest confirmed one of the shard
-    /// to which it belonged. Ends in `Carved` or `CarveFailed`.
-    Carve {
+    /// to which it belonged. Ends in `SplitCopied` or `SplitCopyFailed`.
+    SplitCopy {
         /// The replica here of the shard that was split.
         from: ReplicaId,
         /// The replica that is made.
         to: ReplicaId,
         /// The shard that was split off.
-        offshoot: Box<Offshoot>,
+        split_child: Box<SplitChild>,
     },
-    /// Looks in a replica's tree for records that are left of shards that were split off. Ends in `Strays`, after
+    /// Looks in a replica's tree for records that are left of shards that were split off. Ends in `Leftovers`, after
     /// `TreeFailed` if the tree differs from its checkpoint.
-    FindStrays {
+    FindLeftovers {
         /// The shard.
         shard: ShardId,
         /// The replica.
@@ -390,7 +390,7 @@ pub enum CheckpointEvent {
         replica: ReplicaId,
     },
     /// The first checkpoint of a replica is durable, and its key index equals it. The log may create the replica now.
-    Carved {
+    SplitCopied {
         /// The shard that was split off.
         shard: ShardId,
         /// The replica.
@@ -399,7 +399,7 @@ pub enum CheckpointEvent {
         footer: Footer,
     },
     /// The first checkpoint of a replica can't be made now. What there was of it is removed.
-    CarveFailed {
+    SplitCopyFailed {
         /// The shard that was split off.
         shard: ShardId,
         /// The replica.
@@ -408,7 +408,7 @@ pub enum CheckpointEvent {
         reason: String,
     },
     /// Records that are left of shards that were split off.
-    Strays {
+    Leftovers {
         /// The shard that has them.
         shard: ShardId,
         /// The replica.

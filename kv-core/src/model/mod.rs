@@ -15,4 +15,4 @@ pub mod ring;
 pub(crate) mod sequences;
 pub mod shard_map;
 pub mod types;
-pub mod users;
+pub(crate) mod users;

@@ -312,12 +312,12 @@ impl<S: StateStore> Node<S> {
                 return self.stream_event(event, now, outputs);
             }
             CheckpointEvent::Prepared { .. }
-            | CheckpointEvent::Carved { .. }
-            | CheckpointEvent::CarveFailed { .. }
-            | CheckpointEvent::Strays { .. } => {
+            | CheckpointEvent::SplitCopied { .. }
+            | CheckpointEvent::SplitCopyFailed { .. }
+            | CheckpointEvent::Leftovers { .. } => {
                 #[cfg(kv_mutants)]
                 self.forget_early_replica(&event);
-                return self.offshoot_event(event, now, outputs);
+                return self.split_child_event(event, now, outputs);
             }
             CheckpointEvent::Destroyed { replica } => return self.create_cleared(*replica, now, outputs),
             // The shell stops the process; nothing may be done on the strength of this disk any more.

@@ -264,7 +264,7 @@ impl<S: StateStore> Node<S> {
         let removed = self.keeper.map().members.removed.iter().filter(|(_, at)| **at == node);
         let is_gone = |replica: &ReplicaId| {
             !self.replicas.values().any(|own| own.id() == *replica)
-                && !self.splits.is_carving(*replica)
+                && !self.splits.is_copying(*replica)
                 && !self.members.is_coming(*replica)
                 && !self.members.clearing.contains_key(replica)
                 && !self.members.leaving.iter().any(|(_, leaving)| leaving == replica)
@@ -348,7 +348,7 @@ impl<S: StateStore> Node<S> {
         if !configuration.places().any(|known| known == place) || configuration.check().is_err() {
             return Self::refuse(from, Some(shard), "it orders a replica that is not in its group", outputs);
         }
-        let is_here = self.replicas.get(shard).is_some() || self.splits.is_carving(replica);
+        let is_here = self.replicas.get(shard).is_some() || self.splits.is_copying(replica);
         if is_here || self.members.tombstones.contains(&replica) {
             return;
         }

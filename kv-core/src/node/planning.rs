@@ -12,7 +12,7 @@ use super::{Node, repair::RepairHold};
 use crate::{
     membership::{
         placement::Tolerance,
-        planner::{DiskUsage, ShardSize, Situation, Survey, next_orders},
+        planner::{DiskUsage, PlannerInput, ShardSize, Situation, next_orders},
     },
     model::{
         level::Level,
@@ -78,9 +78,9 @@ impl<S: StateStore> Node<S> {
         }
         self.usage_told(self.id, &usage);
         self.note_oversized();
-        let (map, survey) = (self.keeper.map(), &self.survey());
+        let (map, planner_input) = (self.keeper.map(), &self.planner_input());
         let is_reached = |node: NodeId| self.hears(node);
-        for order in next_orders(&Situation { map, replication: self.replication, is_reached, survey }) {
+        for order in next_orders(&Situation { map, replication: self.replication, is_reached, planner_input }) {
             self.change_cluster(order);
         }
     }
@@ -115,11 +115,11 @@ impl<S: StateStore> Node<S> {
         *oversized = sizes.iter().filter(is_oversized).map(since).collect();
     }
 
-    fn survey(&self) -> Survey {
+    fn planner_input(&self) -> PlannerInput {
         let PlanKeeper { ticks, room, sizes, oversized, .. } = &self.planning;
         let nodes = self.keeper.map().nodes.iter().map(|node| node.node);
         let has_lasted = |since: u64| ticks - since >= self.settings.silence_ticks || mutant!("GB14");
-        Survey {
+        PlannerInput {
             room: nodes.map(|node| (node, room.get(&node).copied().unwrap_or(0))).collect(),
             bytes: sizes.iter().map(|(shard, size)| (*shard, size.bytes)).collect(),
             oversized: oversized.iter().filter(|(_, since)| has_lasted(**since)).map(|(shard, _)| *shard).collect(),

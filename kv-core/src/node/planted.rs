@@ -28,7 +28,7 @@ impl<S: StateStore> Node<S> {
         if !is_vote || self.replicas.get(*shard).is_some() {
             return;
         }
-        let is_split_off = self.splits.is_carving(message.to);
+        let is_split_off = self.splits.is_copying(message.to);
         if (mutant!("GB2") && is_split_off) || (mutant!("GA5") && !is_split_off) {
             let nodes = [(message.from, from), (message.to, self.id)].into();
             let (voters, learners) = (vec![message.from], vec![message.to]);
@@ -40,7 +40,7 @@ impl<S: StateStore> Node<S> {
     /// GB2: the split makes its replica anew, without the term and the vote of the one that was created early.
     pub(super) fn forget_early_replica(&mut self, event: &CheckpointEvent) {
         if mutant!("GB2")
-            && let CheckpointEvent::Carved { shard, .. } = event
+            && let CheckpointEvent::SplitCopied { shard, .. } = event
         {
             self.tables_bytes_now -= self.replicas.remove(*shard).map_or(0, |replica| replica.table_bytes());
         }

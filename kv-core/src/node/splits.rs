@@ -2,7 +2,7 @@
 //!
 //! 1. The meta shard has planned the split. Every node copies what its replica of the new shard will hold. Once a majority
 //!    has done so, the leader of the shard proposes the entry that cuts the arc.
-//! 2. Every node makes its replica of the new shard from a confirmed checkpoint of the old one ([`Node::make_offshoots`]).
+//! 2. Every node makes its replica of the new shard from a confirmed checkpoint of the old one ([`Node::make_split_children`]).
 //!    The log creates the replica once its files are durable.
 //! 3. The leader of the old shard tells the meta shard that the arc is cut; only then the new shard is on the map.
 //! 4. Once the new shard has a leader that has decided something, a majority of its replicas exists. The meta shard hears of it,
@@ -25,7 +25,7 @@ use crate::{
         types::{LogIndex, MapVersion, ReplicaId, ShardId, Term, Time},
     },
     replica::{Replica, ReplicaOpening},
-    state::record::{Footer, Offshoot, StateHeader},
+    state::record::{Footer, SplitChild, StateHeader},
     storage::{
         disk::StateStore,
         log::record::{Boundary, HardState, Record, RecoveredShard},
@@ -47,7 +47,7 @@ pub(super) struct SplitKeeper {
     /// The map on which no replica is missing here.
     complete_at: Option<MapVersion>,
     /// Replicas whose first checkpoint is being made.
-    carving: BTreeSet<ReplicaId>,
+    copying: BTreeSet<ReplicaId>,
     /// Replicas of shards that are about to be split off, for which this node has copied most already.
     prepared: BTreeMap<ReplicaId, ShardId>,
     /// The cuts that this node is about to propose, by the new shard.
@@ -80,8 +80,8 @@ struct Sweep {
 
 impl SplitKeeper {
     /// Whether the first checkpoint of a replica is being made.
-    pub(super) fn is_carving(&self, replica: ReplicaId) -> bool {
-        self.carving.contains(&replica)
+    pub(super) fn is_copying(&self, replica: ReplicaId) -> bool {
+        self.copying.contains(&replica)
     }
 }
 
@@ -96,12 +96,13 @@ impl<S: StateStore> Node<S> {
             }
         }
         if ticks.is_multiple_of(LOOK_TICKS) {
-            let has_split = |header: &StateHeader| !header.offshoots.is_empty() || header.strays_since > LogIndex(0);
+            let has_split =
+                |header: &StateHeader| !header.split_children.is_empty() || header.leftovers_since > LogIndex(0);
             let is_concerned = |replica: &&Replica| replica.state().is_some_and(|state| has_split(state.header()));
             let shards: Vec<ShardId> = self.replicas.values().filter(is_concerned).map(Replica::shard).collect();
             for shard in shards {
-                self.make_offshoots(shard, outputs);
-                self.settle_offshoots(shard);
+                self.make_split_children(shard, outputs);
+                self.settle_split_children(shard);
                 self.begin_sweep(shard);
             }
             self.make_missing(outputs);
@@ -115,7 +116,7 @@ impl<S: StateStore> Node<S> {
     /// starts with an old map may make such a copy again after it has reported it as gone.
     fn forget_prepared(&mut self, outputs: &mut Vec<Output>) {
         for (replica, shard) in self.splits.prepared.clone() {
-            if self.keeper.map().members.is_splitting(shard) || self.splits.is_carving(replica) {
+            if self.keeper.map().members.is_splitting(shard) || self.splits.is_copying(replica) {
                 continue;
             }
             self.splits.prepared.remove(&replica);
@@ -145,7 +146,7 @@ impl<S: StateStore> Node<S> {
         let lacking: Vec<_> = lacking.collect();
         let is_complete = lacking.is_empty();
         let may_still_be_made = |shard: ShardId, replica: ReplicaId| {
-            members.is_splitting(shard) || self.offshoot(shard).is_some() || self.splits.is_carving(replica)
+            members.is_splitting(shard) || self.split_child(shard).is_some() || self.splits.is_copying(replica)
         };
         let late = lacking.into_iter().filter(|(row, replica)| !may_still_be_made(row.shard, *replica));
         let late: Vec<_> = late.map(|(row, replica)| (row.shard, replica, configuration(row))).collect();
@@ -161,7 +162,7 @@ impl<S: StateStore> Node<S> {
         let child = split.child;
         let is_on_map = self.keeper.checked().row(child).is_some();
         self.prepare(shard, split, false, outputs);
-        self.make_offshoots(shard, outputs);
+        self.make_split_children(shard, outputs);
         let leading = |shard: ShardId| self.replicas.get(shard).filter(|replica| replica.leads());
         if let Some(replica) = leading(shard)
             && let Some(arc) = replica.state().and_then(|state| state.arc())
@@ -187,7 +188,7 @@ impl<S: StateStore> Node<S> {
     /// has a few checkpoints made, each smaller than the one before.
     fn is_time_to_cut(&mut self, shard: ShardId, split: &Split) -> bool {
         let ticks = self.splits.ticks;
-        let is_copying = split.replicas.iter().any(|place| self.splits.is_carving(place.replica));
+        let is_copying = split.replicas.iter().any(|place| self.splits.is_copying(place.replica));
         let cut = self.splits.cuts.entry(split.child).or_insert(Cut { since: ticks, checkpoints: 0, next: 0 });
         let Some(replica) = self.replicas.get_mut(shard).filter(|_| ticks >= cut.next) else { return false };
         if ticks - cut.since < self.settings.checkpoint_ticks / 2 && cut.next == 0 {
@@ -212,7 +213,7 @@ impl<S: StateStore> Node<S> {
         if let Some(split) = self.keeper.map().members.splits.get(&shard).cloned() {
             self.prepare(shard, &split, true, outputs);
         }
-        self.make_offshoots(shard, outputs);
+        self.make_split_children(shard, outputs);
     }
 
     /// Copies what this node's replica of the new shard will hold, and tells the meta shard when that is done.
@@ -229,7 +230,7 @@ impl<S: StateStore> Node<S> {
             && self.has_room_for_half(replica)
             // After a restart the old shard's state may be from before the split, and the new replica there.
             && self.is_wanted(split.child, to)
-            && self.splits.carving.insert(to)
+            && self.splits.copying.insert(to)
         {
             let job = CheckpointJob::Prepare { from: replica.id(), to, split: Box::new(split.clone()) };
             outputs.push(Output::Checkpoint(Box::new(job)));
@@ -247,20 +248,20 @@ impl<S: StateStore> Node<S> {
     }
 
     /// Has the replicas made that this node is to have of shards that were split off from this one.
-    fn make_offshoots(&mut self, shard: ShardId, outputs: &mut Vec<Output>) {
+    fn make_split_children(&mut self, shard: ShardId, outputs: &mut Vec<Output>) {
         let Some(replica) = self.replicas.get(shard) else { return };
         let Some(state) = replica.state() else { return };
         let (from, confirmed) = (replica.id(), replica.confirmed_index());
-        let is_awaited = state.header().offshoots.iter().any(|offshoot| confirmed < Some(offshoot.index));
-        for offshoot in &state.header().offshoots {
-            let place = offshoot.split.replicas.iter().find(|place| place.node == self.id);
+        let is_awaited = state.header().split_children.iter().any(|split_child| confirmed < Some(split_child.index));
+        for split_child in &state.header().split_children {
+            let place = split_child.split.replicas.iter().find(|place| place.node == self.id);
             let Some(to) = place.map(|place| place.replica) else { continue };
-            if confirmed >= Some(offshoot.index)
-                && self.is_wanted(offshoot.shard(), to)
-                && self.splits.carving.insert(to)
+            if confirmed >= Some(split_child.index)
+                && self.is_wanted(split_child.shard(), to)
+                && self.splits.copying.insert(to)
             {
-                let offshoot = Box::new(offshoot.clone());
-                outputs.push(Output::Checkpoint(Box::new(CheckpointJob::Carve { from, to, offshoot })));
+                let split_child = Box::new(split_child.clone());
+                outputs.push(Output::Checkpoint(Box::new(CheckpointJob::SplitCopy { from, to, split_child })));
             }
         }
         // A replica that was busy has skipped the mark of the split. The next one that is due may be a minute away.
@@ -274,9 +275,9 @@ impl<S: StateStore> Node<S> {
     }
 
     /// A shard that was split off from one that has a replica here.
-    fn offshoot(&self, shard: ShardId) -> Option<&Offshoot> {
-        let is_it = |offshoot: &&Offshoot| offshoot.shard() == shard;
-        self.replicas.values().find_map(|other| other.state()?.header().offshoots.iter().find(is_it))
+    fn split_child(&self, shard: ShardId) -> Option<&SplitChild> {
+        let is_it = |split_child: &&SplitChild| split_child.shard() == shard;
+        self.replicas.values().find_map(|other| other.state()?.header().split_children.iter().find(is_it))
     }
 
     /// Whether this node is to have the replica, and does not have it yet.
@@ -292,27 +293,29 @@ impl<S: StateStore> Node<S> {
     }
 
     /// Takes the checkpoint thread's report on shards that were split off.
-    pub(super) fn offshoot_event(&mut self, event: CheckpointEvent, now: Time, outputs: &mut Vec<Output>) {
+    pub(super) fn split_child_event(&mut self, event: CheckpointEvent, now: Time, outputs: &mut Vec<Output>) {
         match event {
             CheckpointEvent::Prepared { shard, replica } => {
-                self.splits.carving.remove(&replica);
+                self.splits.copying.remove(&replica);
                 self.splits.prepared.insert(replica, shard);
             }
-            CheckpointEvent::Carved { shard, replica, footer } => {
-                self.splits.carving.remove(&replica);
-                self.create_offshoot(shard, footer, now, outputs);
+            CheckpointEvent::SplitCopied { shard, replica, footer } => {
+                self.splits.copying.remove(&replica);
+                self.create_split_child(shard, footer, now, outputs);
             }
-            CheckpointEvent::CarveFailed { replica, .. } => {
-                point!(OffshootNotMade);
-                self.splits.carving.remove(&replica);
+            CheckpointEvent::SplitCopyFailed { replica, .. } => {
+                point!(SplitChildNotMade);
+                self.splits.copying.remove(&replica);
             }
-            CheckpointEvent::Strays { shard, replica, keys, next } => self.strays_found(shard, replica, keys, next),
+            CheckpointEvent::Leftovers { shard, replica, keys, next } => {
+                self.leftovers_found(shard, replica, keys, next)
+            }
             _ => {}
         }
     }
 
     /// Creates a replica whose first checkpoint is durable.
-    fn create_offshoot(&mut self, shard: ShardId, footer: Footer, now: Time, outputs: &mut Vec<Output>) {
+    fn create_split_child(&mut self, shard: ShardId, footer: Footer, now: Time, outputs: &mut Vec<Output>) {
         let StateHeader { index, term, configurations, .. } = footer.header;
         let configuration =
             configurations.into_iter().last().map(|(_, configuration)| configuration).unwrap_or_default();
@@ -320,10 +323,10 @@ impl<S: StateStore> Node<S> {
         let Some(replica) = place.map(|place| place.replica) else { return };
         if !self.is_wanted(shard, replica) {
             // The shard goes on without it.
-            point!(OffshootNotMade);
+            point!(SplitChildNotMade);
             return self.destroy(replica, outputs);
         }
-        point!(OffshootMade);
+        point!(SplitChildMade);
         let boundary = Boundary { index, term, configuration };
         let hard_state = HardState { term, vote: ReplicaId(0), commit: index };
         self.batcher.push(vec![Record::Create { shard, replica, hard_state, boundary: boundary.clone() }]);
@@ -337,7 +340,7 @@ impl<S: StateStore> Node<S> {
         match Replica::open(opening, &self.settings) {
             Ok(opened) => {
                 self.replicas.insert(shard, opened);
-                let preferred = self.offshoot(shard).and_then(|offshoot| offshoot.split.replicas.first());
+                let preferred = self.split_child(shard).and_then(|split_child| split_child.split.replicas.first());
                 let is_preferred = preferred.is_some_and(|place| place.node == self.id);
                 self.with_replica(shard, now, outputs, |replica, cx| {
                     replica.load(cx);
@@ -353,15 +356,15 @@ impl<S: StateStore> Node<S> {
     }
 
     /// The leader of a shard has it forget the shards that go on by themselves.
-    fn settle_offshoots(&mut self, shard: ShardId) {
+    fn settle_split_children(&mut self, shard: ShardId) {
         let Some(replica) = self.replicas.get(shard).filter(|replica| replica.leads()) else { return };
         let map = self.keeper.checked();
-        let goes_on = |offshoot: &&Offshoot| {
-            let is_under_way = map.map().members.splits.values().any(|split| split.child == offshoot.shard());
-            map.row(offshoot.shard()).is_some() && !is_under_way
+        let goes_on = |split_child: &&SplitChild| {
+            let is_under_way = map.map().members.splits.values().any(|split| split.child == split_child.shard());
+            map.row(split_child.shard()).is_some() && !is_under_way
         };
-        let offshoots = replica.state().map_or(&[][..], |state| &state.header().offshoots);
-        let settled: Vec<ShardId> = offshoots.iter().filter(goes_on).map(Offshoot::shard).collect();
+        let split_children = replica.state().map_or(&[][..], |state| &state.header().split_children);
+        let settled: Vec<ShardId> = split_children.iter().filter(goes_on).map(SplitChild::shard).collect();
         for child in settled {
             self.queue_own(shard, Command::Settle(child));
         }
@@ -370,7 +373,7 @@ impl<S: StateStore> Node<S> {
     /// Begins to search for records that are left of other shards, once the key index has all of them.
     fn begin_sweep(&mut self, shard: ShardId) {
         let Some(replica) = self.replicas.get(shard).filter(|replica| replica.leads()) else { return };
-        let since = replica.state().map_or(LogIndex(0), |state| state.header().strays_since);
+        let since = replica.state().map_or(LogIndex(0), |state| state.header().leftovers_since);
         let is_known = self.splits.sweeps.get(&shard).is_some_and(|sweep| sweep.since == since);
         if since > LogIndex(0)
             && !is_known
@@ -392,18 +395,19 @@ impl<S: StateStore> Node<S> {
                 return false;
             };
             if let Some(from) = sweep.next.take() {
-                let StateHeader { arc, offshoots, .. } = state.header();
-                let header = StateHeader { arc: *arc, offshoots: offshoots.clone(), ..StateHeader::default() };
+                let StateHeader { arc, split_children, .. } = state.header();
+                let header =
+                    StateHeader { arc: *arc, split_children: split_children.clone(), ..StateHeader::default() };
                 let (shard, replica, header) = (*shard, replica.id(), Box::new(header));
                 self.splits.searched.insert(replica);
-                let job = CheckpointJob::FindStrays { shard, replica, header, from };
+                let job = CheckpointJob::FindLeftovers { shard, replica, header, from };
                 outputs.push(Output::Checkpoint(Box::new(job)));
             }
             true
         });
     }
 
-    fn strays_found(&mut self, shard: ShardId, replica: ReplicaId, keys: Vec<Bytes>, next: Option<Bytes>) {
+    fn leftovers_found(&mut self, shard: ShardId, replica: ReplicaId, keys: Vec<Bytes>, next: Option<Bytes>) {
         self.splits.searched.remove(&replica);
         if self.replicas.get(shard).is_none_or(|own| own.id() != replica || !own.leads()) {
             return;
@@ -412,7 +416,7 @@ impl<S: StateStore> Node<S> {
         let since = sweep.since;
         let is_last = next.is_none();
         sweep.next = next;
-        point!(StraysDiscarded if !keys.is_empty());
+        point!(LeftoversDiscarded if !keys.is_empty());
         if !keys.is_empty() && !self.queue_own(shard, Command::Discard(keys)) {
             // The next search begins anew, and finds them again.
             self.splits.sweeps.remove(&shard);

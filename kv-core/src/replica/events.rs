@@ -15,19 +15,19 @@ impl Replica {
     /// Takes a message about the shard from a node that holds it. The node takes those about rounds and outgoing
     /// streams itself.
     pub(crate) fn peer_message<S: StateStore>(&mut self, from: NodeId, message: PeerMessage, cx: &mut Context<'_, S>) {
-        let Self { consensus, snapshots, requests, .. } = self;
+        let Self { consensus, machine, requests, .. } = self;
         let taken = match message {
-            PeerMessage::Marks { report, .. } => snapshots.reported(from, report, consensus, cx),
-            PeerMessage::StateAsk { .. } => snapshots.state_asked(from, consensus, cx),
+            PeerMessage::Marks { report, .. } => machine.reported(from, report, consensus, cx),
+            PeerMessage::StateAsk { .. } => machine.state_asked(from, consensus, cx),
             PeerMessage::SnapshotOffer { stream, manifest, message, .. } => {
-                snapshots.offered((from, stream), manifest, message, consensus, cx)
+                machine.offered((from, stream), manifest, message, consensus, cx)
             }
             PeerMessage::SnapshotChunk { stream, file, offset, bytes, .. } => {
-                snapshots.piece_received((from, stream), file, offset, bytes, cx);
+                machine.piece_received((from, stream), file, offset, bytes, cx);
                 Ok(())
             }
             PeerMessage::Time { report, .. } => {
-                snapshots.time_reported(from, report, consensus, cx);
+                machine.time_reported(from, report, consensus, cx);
                 Ok(())
             }
             PeerMessage::ReadProbe { probe, is_watched, .. } => {
@@ -50,17 +50,17 @@ impl Replica {
         | CheckpointEvent::Durable { footer, data_bytes, .. } = &event
         {
             let header = &footer.header;
-            let has_strays = !header.offshoots.is_empty() || header.strays_since > LogIndex(0);
-            self.size = ShardSize { bytes: *data_bytes, arc: header.arc.filter(|_| !has_strays) };
+            let has_leftovers = !header.split_children.is_empty() || header.leftovers_since > LogIndex(0);
+            self.size = ShardSize { bytes: *data_bytes, arc: header.arc.filter(|_| !has_leftovers) };
         }
-        let Self { consensus, snapshots, .. } = self;
+        let Self { consensus, machine, .. } = self;
         let taken = match event {
             CheckpointEvent::Loaded { footer, checkpoints, confirmed, sessions, resident, .. } => {
                 self.loaded(LoadedState { footer, checkpoints, confirmed, sessions, resident }, cx)
             }
-            CheckpointEvent::LoadFailed { reason, .. } => snapshots.load_failed(reason),
+            CheckpointEvent::LoadFailed { reason, .. } => machine.load_failed(reason),
             CheckpointEvent::TreeFailed { reason, .. } => Err(Fault::Distrusted(reason)),
-            CheckpointEvent::Verified { staging, header, .. } => snapshots.verified(staging, &header, consensus, cx),
+            CheckpointEvent::Verified { staging, header, .. } => machine.verified(staging, &header, consensus, cx),
             event => {
                 self.job_done(event, cx);
                 Ok(())
@@ -71,17 +71,17 @@ impl Replica {
 
     /// Takes a report that finds no fault.
     fn job_done<S: StateStore>(&mut self, event: CheckpointEvent, cx: &mut Context<'_, S>) {
-        let Self { consensus, snapshots, .. } = self;
+        let Self { consensus, machine, .. } = self;
         match event {
-            CheckpointEvent::LoadPutOff { .. } => snapshots.load_put_off(),
+            CheckpointEvent::LoadPutOff { .. } => machine.load_put_off(),
             CheckpointEvent::Durable { footer, .. } => self.checkpoint_durable(&footer, cx),
-            CheckpointEvent::Inserted { index, .. } => snapshots.checkpoint_inserted(index, cx),
-            CheckpointEvent::NoRoom { table, header, .. } => snapshots.checkpoint_has_no_room(table, header),
-            CheckpointEvent::Confirmed { index, .. } => snapshots.confirmation_noted(index, consensus, cx),
-            CheckpointEvent::Staged { staging, lacking, .. } => snapshots.staged(staging, &lacking, cx),
-            CheckpointEvent::StageFailed { staging, .. } => snapshots.stage_failed(staging, consensus, cx),
+            CheckpointEvent::Inserted { index, .. } => machine.checkpoint_inserted(index, cx),
+            CheckpointEvent::NoRoom { table, header, .. } => machine.checkpoint_has_no_room(table, header),
+            CheckpointEvent::Confirmed { index, .. } => machine.confirmation_noted(index, consensus, cx),
+            CheckpointEvent::Staged { staging, lacking, .. } => machine.staged(staging, &lacking, cx),
+            CheckpointEvent::StageFailed { staging, .. } => machine.stage_failed(staging, consensus, cx),
             CheckpointEvent::PieceWritten { staging, file, next_offset, .. } => {
-                snapshots.piece_written(staging, file, next_offset, cx);
+                machine.piece_written(staging, file, next_offset, cx);
             }
             _ => {}
         }
@@ -90,9 +90,9 @@ impl Replica {
     /// The state is loaded and proven. Requests whose entry it holds already are answered first; then its checkpoints
     /// are compared with those of other replicas.
     fn loaded<S: StateStore>(&mut self, loaded: LoadedState, cx: &mut Context<'_, S>) -> Result<(), Fault> {
-        let Some(loaded) = self.snapshots.loaded(loaded, &self.consensus, cx)? else { return Ok(()) };
+        let Some(loaded) = self.machine.loaded(loaded, &self.consensus, cx)? else { return Ok(()) };
         self.requests.state_loaded(loaded.index(), cx);
-        self.snapshots.hold_loaded(&loaded, &mut self.consensus, cx)?;
+        self.machine.hold_loaded(&loaded, &mut self.consensus, cx)?;
         self.consensus.campaign_when_proven(cx);
         Ok(())
     }
@@ -100,10 +100,10 @@ impl Replica {
     /// A checkpoint is synced and was read back. It is reported in any case: a replica whose state was outvoted reports
     /// that it holds none.
     fn checkpoint_durable<S: StateStore>(&mut self, footer: &Footer, cx: &mut Context<'_, S>) {
-        if self.snapshots.checkpoint_durable(footer, &self.consensus) {
-            let compared = self.snapshots.compare(&self.consensus, cx);
+        if self.machine.checkpoint_durable(footer, &self.consensus) {
+            let compared = self.machine.compare(&self.consensus, cx);
             self.check(compared, cx);
-            self.snapshots.report_checkpoint(&self.consensus, cx);
+            self.machine.report_checkpoint(&self.consensus, cx);
         }
     }
 }

@@ -7,21 +7,21 @@ use crate::{model::command::Command, state::ShardState, storage::disk::StateStor
 
 impl Replica {
     pub(super) fn expire_keys<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
-        self.snapshots.tick_clock(&self.consensus, cx);
+        self.machine.tick_clock(&self.consensus, cx);
         if !self.requests.is_expiring() {
-            let due = if self.keeps_time() { self.snapshots.due(cx) } else { Ok(Vec::new()) };
-            match (due, self.snapshots.state()) {
+            let due = if self.keeps_time() { self.machine.due(cx) } else { Ok(Vec::new()) };
+            match (due, self.machine.state()) {
                 (Ok(mut due), Some(state)) => {
                     self.requests.spare_locked(&mut due, state);
                     // An expiry without keys only notes the time.
-                    if !due.is_empty() || (self.keeps_time() && state.is_note_due(self.snapshots.time(cx))) {
+                    if !due.is_empty() || (self.keeps_time() && state.is_note_due(self.machine.time(cx))) {
                         self.requests.queue_expiry(Command::Expire(due));
                     }
                 }
                 (due, _) => self.check(due.map(drop), cx),
             }
         }
-        self.consensus.note_before_hand_over(self.keeps_time().then(|| self.snapshots.time(cx)));
+        self.consensus.note_before_hand_over(self.keeps_time().then(|| self.machine.time(cx)));
     }
 
     /// The node is about to stop. An only voter hands nothing over, so it notes the time for its own next start.
@@ -45,7 +45,7 @@ impl Replica {
         let is_current = |state: &ShardState| state.has_deadlines() && state.applied().1 == self.term();
         self.state().is_some_and(is_current)
             && self.leads()
-            && !self.snapshots.is_disputed()
-            && !self.snapshots.asks_for_time()
+            && !self.machine.is_disputed()
+            && !self.machine.asks_for_time()
     }
 }

@@ -8,7 +8,7 @@
 //!    ([`Requests::propose`], [`Requests::begin_round`]);
 //! 3. *sync*: raft's Readies are taken until there is none. A leader's messages leave at once, the rest waits for the
 //!    block that holds the Ready's records ([`Consensus::take_ready`], [`Consensus::release`]);
-//! 4. *apply*: decided entries change the state ([`Snapshots::apply_next`]);
+//! 4. *apply*: decided entries change the state ([`Machine::apply_next`]);
 //! 5. *answer*: the request gets the outcome of its command ([`Requests::answer_applied`]).
 //!
 //! A [`Fault`] of the state concerns all three: [`Replica::handle`] is the one place that deals with it.
@@ -40,7 +40,7 @@ use crate::{
     },
     replica::{
         consensus::{BadLog, Consensus},
-        machine::{Fault, Snapshots},
+        machine::{Fault, Machine},
         requests::Requests,
     },
     state::{ShardState, record::StateHeader},
@@ -62,7 +62,7 @@ const PASSES_MAX: usize = 8;
 /// A replica of one shard.
 pub(crate) struct Replica {
     consensus: Consensus,
-    snapshots: Snapshots,
+    machine: Machine,
     requests: Requests,
     /// The size of the newest checkpoint.
     size: ShardSize,
@@ -88,7 +88,7 @@ impl Replica {
         let (id, install) = (recovered.replica, recovered.install.clone());
         Ok(Self {
             consensus: Consensus::open(shard, recovered, checkpoint, seed, settings)?,
-            snapshots: Snapshots::new(shard, id, seed, initial, install),
+            machine: Machine::new(shard, id, seed, initial, install),
             requests: Requests::new(shard, id),
             size: ShardSize::default(),
         })
@@ -104,7 +104,7 @@ impl Replica {
 
     /// The state, if it is live.
     pub(crate) fn state(&self) -> Option<&ShardState> {
-        self.snapshots.state()
+        self.machine.state()
     }
 
     /// The size of the newest checkpoint.
@@ -158,7 +158,7 @@ impl Replica {
 impl Replica {
     /// Takes a request; it is answered now, or later, exactly once.
     pub(crate) fn request<S: StateStore>(&mut self, request: Request, default: Durability, cx: &mut Context<'_, S>) {
-        let admitted = self.requests.admit(request, default, &mut self.consensus, &self.snapshots, cx);
+        let admitted = self.requests.admit(request, default, &mut self.consensus, &self.machine, cx);
         self.check(admitted, cx);
     }
 
@@ -173,27 +173,27 @@ impl Replica {
 
     /// Takes a message of the group from another node.
     pub(crate) fn step<S: StateStore>(&mut self, from: NodeId, message: &RaftMessage, cx: &mut Context<'_, S>) {
-        if self.snapshots.is_quarantined() {
+        if self.machine.is_quarantined() {
             return;
         }
-        let is_log_full = self.snapshots.is_log_full(&self.consensus, cx);
+        let is_log_full = self.machine.is_log_full(&self.consensus, cx);
         let stepped = self.consensus.step(from, message, is_log_full, cx);
         self.check(stepped.map_err(Fault::BadLog), cx);
     }
 
     /// One tick of the logical clock.
     pub(crate) fn tick<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
-        if self.snapshots.is_quarantined() {
+        if self.machine.is_quarantined() {
             return;
         }
         self.expire_keys(cx);
-        self.consensus.tick(self.snapshots.applied(), self.requests.has_proven_state(), cx);
-        let snapshots = &self.snapshots;
-        if self.consensus.carry_out_plan(snapshots.applied().is_some(), |voter| snapshots.doubts(voter), cx) {
-            self.snapshots.ask_for_reports(&self.consensus, cx);
+        self.consensus.tick(self.machine.applied(), self.requests.has_proven_state(), cx);
+        let machine = &self.machine;
+        if self.consensus.carry_out_plan(machine.applied().is_some(), |voter| machine.doubts(voter), cx) {
+            self.machine.ask_for_reports(&self.consensus, cx);
         }
-        self.requests.tick(&self.consensus, &self.snapshots, cx);
-        self.snapshots.tick_transfer(&self.consensus, cx);
+        self.requests.tick(&self.consensus, &self.machine, cx);
+        self.machine.tick_transfer(&self.consensus, cx);
     }
 
     /// Proposes, syncs, applies and answers until nothing is left, or the turn may do no more. Gives raft's messages
@@ -207,8 +207,7 @@ impl Replica {
             self.take_readies(&mut unsent, cx);
             self.observe_role(cx);
             self.apply_and_answer(cx);
-            let can_go_on =
-                self.requests.can_begin_round(&self.consensus) || self.requests.can_unblock(&self.snapshots);
+            let can_go_on = self.requests.can_begin_round(&self.consensus) || self.requests.can_unblock(&self.machine);
             if !self.consensus.has_ready() && !can_go_on {
                 break;
             }
@@ -218,10 +217,10 @@ impl Replica {
 
     /// Proposes all commands that were queued, and asks other replicas for all reads that wait.
     fn propose<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
-        if !self.snapshots.is_quarantined() {
-            self.requests.propose(&mut self.consensus, &self.snapshots, cx);
+        if !self.machine.is_quarantined() {
+            self.requests.propose(&mut self.consensus, &self.machine, cx);
             self.requests.begin_round(&mut self.consensus, cx);
-            self.requests.ask_probe(false, &self.consensus, &self.snapshots, cx);
+            self.requests.ask_probe(false, &self.consensus, &self.machine, cx);
         }
     }
 
@@ -230,17 +229,17 @@ impl Replica {
     fn take_readies<S: StateStore>(&mut self, unsent: &mut Vec<RaftMessage>, cx: &mut Context<'_, S>) {
         while self.consensus.has_ready() {
             if let Some(install) = self.consensus.take_ready(cx, unsent) {
-                self.snapshots.begin_install(install, &mut self.consensus);
+                self.machine.begin_install(install, &mut self.consensus);
                 self.requests.state_lost();
                 if crate::mutant!("B22") {
                     // The files are switched although no log says yet that they should be.
-                    self.snapshots.load(&self.consensus, cx);
+                    self.machine.load(&self.consensus, cx);
                 }
             }
             self.release(None, unsent, cx);
         }
         if self.consensus.forget_refused_snapshot() {
-            self.snapshots.snapshot_refused(cx);
+            self.machine.snapshot_refused(cx);
         }
     }
 
@@ -260,7 +259,7 @@ impl Replica {
     ) {
         while let Some(released) = self.consensus.release(synced, cx, unsent) {
             if released.is_install {
-                self.snapshots.install_synced(&self.consensus, cx);
+                self.machine.install_synced(&self.consensus, cx);
             }
         }
     }
@@ -277,34 +276,34 @@ impl Replica {
     /// Applies decided entries and answers the requests that waited for them.
     fn apply_and_answer<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
         // Before anything is applied: its outcome may be wrong here.
-        if self.snapshots.is_disputed() {
-            self.requests.refuse_all(&self.snapshots, cx);
+        if self.machine.is_disputed() {
+            self.requests.refuse_all(&self.machine, cx);
         }
-        if Snapshots::may_apply(cx) {
+        if Machine::may_apply(cx) {
             let applied = self.apply(cx);
             if applied.is_err() {
                 return self.check(applied, cx);
             }
         }
-        self.requests.settle_probe(&self.snapshots);
-        if !self.snapshots.is_disputed() {
-            let answered = self.requests.answer_waiting(&self.consensus, &self.snapshots, cx);
+        self.requests.settle_probe(&self.machine);
+        if !self.machine.is_disputed() {
+            let answered = self.requests.answer_waiting(&self.consensus, &self.machine, cx);
             self.check(answered, cx);
-            let answered = self.requests.answer_ranges(&self.consensus, &mut self.snapshots, cx);
+            let answered = self.requests.answer_ranges(&self.consensus, &mut self.machine, cx);
             self.check(answered, cx);
         }
     }
 
     fn apply<S: StateStore>(&mut self, cx: &mut Context<'_, S>) -> Result<(), Fault> {
         let (mut is_first, awaited) = (true, self.requests.first_awaited());
-        while let Some(applied) = self.snapshots.apply_next(is_first, awaited, &self.consensus, cx)? {
+        while let Some(applied) = self.machine.apply_next(is_first, awaited, &self.consensus, cx)? {
             is_first = false;
             #[cfg(kv_mutants)]
             self.consensus.change_with_the_state(applied.index);
             let (index, is_mark) = (applied.index, applied.commands.iter().any(Command::is_mark));
-            let answered = self.requests.answer_applied(applied, &self.consensus, &self.snapshots, cx);
+            let answered = self.requests.answer_applied(applied, &self.consensus, &self.machine, cx);
             if is_mark {
-                self.snapshots.pass_mark(index, &self.consensus, cx);
+                self.machine.pass_mark(index, &self.consensus, cx);
             }
             answered?;
         }
@@ -313,16 +312,16 @@ impl Replica {
 
     /// Whether only the bounds of this turn have kept entries from being applied, or scans from being answered.
     pub(crate) fn has_more_work<S: StateStore>(&self, cx: &Context<'_, S>) -> bool {
-        self.snapshots.has_more_to_apply(&self.consensus, cx) || self.requests.has_ranges_to_read(&self.snapshots)
+        self.machine.has_more_to_apply(&self.consensus, cx) || self.requests.has_ranges_to_read(&self.machine)
     }
 
     /// Each tick, and when something asks for a checkpoint: begins one if it is due, or has a mark proposed.
     pub(crate) fn checkpoint_if_due<S: StateStore>(&mut self, is_tick: bool, cx: &mut Context<'_, S>) {
-        if self.snapshots.checkpoint_if_due(is_tick, &self.consensus, cx) {
+        if self.machine.checkpoint_if_due(is_tick, &self.consensus, cx) {
             self.requests.queue_own(Command::Mark);
         }
         if is_tick {
-            self.snapshots.release_log_of_caught_up(&self.consensus);
+            self.machine.release_log_of_caught_up(&self.consensus);
         }
     }
 }
@@ -340,14 +339,14 @@ impl Replica {
         match fault {
             Fault::Distrusted(reason) => self.reload(reason, cx),
             Fault::NoCheckpoint(reason) => {
-                self.snapshots.await_peer_state(reason, cx);
-                self.requests.refuse_all(&self.snapshots, cx);
+                self.machine.await_peer_state(reason, cx);
+                self.requests.refuse_all(&self.machine, cx);
             }
             Fault::Outvoted => {
-                self.snapshots.discard(&mut self.consensus);
+                self.machine.discard(&mut self.consensus);
                 self.requests.state_lost();
-                self.requests.refuse_all(&self.snapshots, cx);
-                self.snapshots.delete_files(cx);
+                self.requests.refuse_all(&self.machine, cx);
+                self.machine.delete_files(cx);
             }
             Fault::BadLog(reason) => self.quarantine(reason, cx),
         }
@@ -355,30 +354,30 @@ impl Replica {
 
     /// The state can't be trusted any more: it is loaded again, and the log applied to it.
     pub(crate) fn reload<S: StateStore>(&mut self, reason: String, cx: &mut Context<'_, S>) {
-        if !self.snapshots.is_quarantined() {
-            self.snapshots.reload(reason, &mut self.consensus, cx);
+        if !self.machine.is_quarantined() {
+            self.machine.reload(reason, &mut self.consensus, cx);
             self.requests.state_lost();
         }
     }
 
     /// The replica was removed from its group: it answers all that waits, and takes part in nothing any more.
     pub(crate) fn retire<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
-        self.snapshots.retire();
+        self.machine.retire();
         self.consensus.take_out_of_service();
         self.requests.give_up_proposals(&self.consensus, cx);
-        self.requests.refuse_all(&self.snapshots, cx);
+        self.requests.refuse_all(&self.machine, cx);
     }
 
     /// Takes the replica out of service: it answers no request and acknowledges no entry until the node is started
     /// again.
     pub(crate) fn quarantine<S: StateStore>(&mut self, reason: &str, cx: &mut Context<'_, S>) {
-        if self.snapshots.is_quarantined() {
+        if self.machine.is_quarantined() {
             return;
         }
-        self.snapshots.quarantine(reason);
+        self.machine.quarantine(reason);
         self.consensus.take_out_of_service();
         self.requests.give_up_proposals(&self.consensus, cx);
-        self.requests.refuse_all(&self.snapshots, cx);
+        self.requests.refuse_all(&self.machine, cx);
         cx.notice(Notice::Quarantined { shard: self.shard(), reason: reason.to_owned() });
     }
 }
@@ -442,17 +441,17 @@ impl Replica {
 impl Replica {
     /// Has the state loaded and proven.
     pub(crate) fn load<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
-        self.snapshots.load(&self.consensus, cx);
+        self.machine.load(&self.consensus, cx);
     }
 
     /// Another replica, or the log on disk, needs a newer checkpoint.
     pub(crate) fn want_checkpoint(&mut self) {
-        self.snapshots.want_checkpoint();
+        self.machine.want_checkpoint();
     }
 
     /// Whether the key index has all that the state had at this index.
     pub(crate) fn has_inserted(&self, index: LogIndex) -> bool {
-        self.snapshots.checkpoint_index() >= Some(index) && !self.snapshots.is_busy()
+        self.machine.checkpoint_index() >= Some(index) && !self.machine.is_busy()
     }
 
     /// The index of the newest checkpoint with which a majority agrees.
@@ -462,12 +461,12 @@ impl Replica {
 
     /// The shard keeps the log's oldest segment: it gives up all log behind its checkpoint.
     pub(crate) fn unpin_log<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
-        self.snapshots.unpin_log(&mut self.consensus, cx);
+        self.machine.unpin_log(&mut self.consensus, cx);
     }
 
     /// The node holds too much log: this replica gives up all that it can spare.
     pub(crate) fn relieve_log<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
-        self.snapshots.relieve_log(&mut self.consensus, cx);
+        self.machine.relieve_log(&mut self.consensus, cx);
     }
 }
 
@@ -475,14 +474,14 @@ impl Replica {
 impl Replica {
     /// Keeps the log above an index for a replica that is being sent a snapshot.
     pub(crate) fn retain_log_for(&mut self, replica: ReplicaId, index: LogIndex, ticks: u64) {
-        self.snapshots.retain_log_for(replica, index, ticks);
+        self.machine.retain_log_for(replica, index, ticks);
     }
 
     /// A snapshot that raft wanted sent has arrived, or has not.
     pub(crate) fn snapshot_sent(&mut self, to: ReplicaId, is_complete: bool) {
-        if !self.snapshots.is_quarantined() {
+        if !self.machine.is_quarantined() {
             if !is_complete {
-                self.snapshots.release_log_for(to);
+                self.machine.release_log_for(to);
             }
             self.consensus.snapshot_sent(to, is_complete);
         }

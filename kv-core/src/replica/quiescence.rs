@@ -49,7 +49,7 @@ impl Replica {
 
     /// Whether only raft may have something to do.
     fn has_no_work<S: StateStore>(&self, cx: &Context<'_, S>) -> bool {
-        self.requests.is_idle() && self.snapshots.is_idle(&self.consensus, cx)
+        self.requests.is_idle() && self.machine.is_idle(&self.consensus, cx)
     }
 
     /// Leaves a quiescence in place of the replica, if it has nothing to do but to count ticks. Called after
@@ -58,7 +58,7 @@ impl Replica {
         if cx.is_unfit_to_lead() || !self.has_no_work(cx) {
             return None;
         }
-        let visit_due = self.snapshots.quiesce(&self.consensus, cx)?;
+        let visit_due = self.machine.quiesce(&self.consensus, cx)?;
         let sessions_bytes = self.state().map_or(0, ShardState::sessions_bytes);
         let (heartbeats, log_bytes) = (self.consensus.quiesce(cx)?, self.log_bytes());
         Some(Quiescence { heartbeats, visits: 0, visit_due, sessions_bytes, log_bytes })
@@ -68,6 +68,6 @@ impl Replica {
     pub(crate) fn wake(&mut self, missed: &Quiescence) {
         self.consensus.wake(&missed.heartbeats);
         self.requests.pass(missed.heartbeats.ticks());
-        self.snapshots.pass(missed.visits);
+        self.machine.pass(missed.visits);
     }
 }

@@ -112,9 +112,9 @@ impl Replica {
             last_index: self.consensus.last_index(),
             last_term: consensus.last_term(),
             live: state.is_some(),
-            has_lost_state: matches!(self.snapshots.phase(), Phase::Stateless) && store.boundary().index > LogIndex(0),
-            quarantined: self.snapshots.is_quarantined(),
-            quarantine_reason: match self.snapshots.phase() {
+            has_lost_state: matches!(self.machine.phase(), Phase::Stateless) && store.boundary().index > LogIndex(0),
+            quarantined: self.machine.is_quarantined(),
+            quarantine_reason: match self.machine.phase() {
                 Phase::Quarantined(reason) => reason.clone(),
                 _ => String::new(),
             },
@@ -123,12 +123,12 @@ impl Replica {
             revision: state.map_or(Revision(0), |state| state.revision()),
             log_bytes: store.bytes(),
             table_bytes: self.table_bytes(),
-            history_revisions: state.map_or(0, |state| self.snapshots.history.reach(state.revision())),
+            history_revisions: state.map_or(0, |state| self.machine.history.reach(state.revision())),
             data_bytes: self.size.bytes,
-            checkpoint: self.snapshots.checkpoint_index(),
+            checkpoint: self.machine.checkpoint_index(),
             confirmed: self.confirmed_index(),
-            disputed: self.snapshots.is_disputed(),
-            digest: self.snapshots.digest(),
+            disputed: self.machine.is_disputed(),
+            digest: self.machine.digest(),
             waiting: self.requests.len(),
             followers: consensus.follower_statuses(),
         }
@@ -136,7 +136,7 @@ impl Replica {
 
     /// Damages the state without an entry in the log, for the simulator.
     pub(crate) fn damage_state(&mut self, random: u64) -> bool {
-        self.snapshots.damage(random)
+        self.machine.damage(random)
     }
 
     /// An entry of the log as it stands in memory, for checks from outside.
@@ -146,17 +146,17 @@ impl Replica {
 
     /// Bytes of changes in memory that no checkpoint has taken over.
     pub(crate) fn table_bytes(&self) -> usize {
-        self.snapshots.table_bytes()
+        self.machine.table_bytes()
     }
 
     /// Whether a checkpoint is being written, so that the replica would skip a mark.
     pub(crate) fn is_writing_checkpoint(&self) -> bool {
-        self.snapshots.is_busy()
+        self.machine.is_busy()
     }
 
     /// Whether a checkpoint is being written, or is not confirmed yet.
     pub(crate) fn is_checkpointing(&self) -> bool {
-        self.snapshots.is_busy() || self.confirmed_index() < self.snapshots.checkpoint_index()
+        self.machine.is_busy() || self.confirmed_index() < self.machine.checkpoint_index()
     }
 
     /// Bytes of entries kept in memory.
@@ -166,12 +166,12 @@ impl Replica {
 
     /// Bytes of the changes that are kept for watches.
     pub(crate) fn history_bytes(&self) -> usize {
-        self.snapshots.history.bytes()
+        self.machine.history.bytes()
     }
 
     /// Forgets the oldest of these changes, down to so many bytes.
     pub(crate) fn cut_history_to(&mut self, bytes_max: usize) {
-        self.snapshots.history.cut_to(bytes_max, self.requests.was_watched());
+        self.machine.history.cut_to(bytes_max, self.requests.was_watched());
     }
 
     /// Whether acknowledged async writes are not decided yet.

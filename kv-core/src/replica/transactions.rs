@@ -8,20 +8,20 @@ use crate::{
 };
 
 impl Replica {
-    /// Checks that this replica would take a transaction as its home.
+    /// Checks that this replica would take a transaction as its primary shard.
     pub(crate) fn check_transaction<S: StateStore>(
         &self,
         transaction: &Transaction,
         cx: &Context<'_, S>,
     ) -> Result<(), Error> {
-        self.requests.check_transaction(transaction, None, &self.consensus, &self.snapshots, cx)
+        self.requests.check_transaction(transaction, None, &self.consensus, &self.machine, cx)
     }
 
     /// Lets the requests go on whose locks are gone.
     #[inline]
     pub(super) fn unblock<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
-        if self.requests.can_unblock(&self.snapshots) {
-            let answered = self.requests.unblock(&self.consensus, &self.snapshots, cx);
+        if self.requests.can_unblock(&self.machine) {
+            let answered = self.requests.unblock(&self.consensus, &self.machine, cx);
             self.check(answered, cx);
         }
     }

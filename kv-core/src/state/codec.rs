@@ -19,7 +19,7 @@ use crate::{
     state::{
         generations::GENERATIONS_MAX,
         record::{
-            Footer, Offshoot, RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_NODES, SPACE_SESSIONS, StateHeader,
+            Footer, RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_NODES, SPACE_SESSIONS, SplitChild, StateHeader,
             TERMS_MAX,
         },
     },
@@ -214,12 +214,12 @@ fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuratio
         configuration.encode(out);
     }
     if header.level > Level::FIRST {
-        put_varint(out, header.offshoots.len() as u64);
-        header.offshoots.iter().for_each(|offshoot| offshoot.encode(out));
-        put_varint(out, header.strays_since.0);
+        put_varint(out, header.split_children.len() as u64);
+        header.split_children.iter().for_each(|split_child| split_child.encode(out));
+        put_varint(out, header.leftovers_since.0);
         if has_time {
             put_varint(out, header.time.0);
-            header.offshoots.iter().for_each(|offshoot| put_varint(out, offshoot.time.0));
+            header.split_children.iter().for_each(|split_child| put_varint(out, split_child.time.0));
         }
     }
     if header.level >= Level::GENERATIONS {
@@ -228,7 +228,10 @@ fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuratio
             put_varint(out, generation.0);
             put_varint(out, begins_after.0);
         }
-        header.offshoots.iter().for_each(|offshoot| put_varint(out, Generation::number(offshoot.generation)));
+        header
+            .split_children
+            .iter()
+            .for_each(|split_child| put_varint(out, Generation::number(split_child.generation)));
     }
 }
 
@@ -271,16 +274,16 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
     if !configurations.is_sorted_by(|a, b| a.0 < b.0) {
         return Err(CodecError("configurations that rise"));
     }
-    let (mut offshoots, mut strays_since) = (Vec::new(), LogIndex(0));
+    let (mut split_children, mut leftovers_since) = (Vec::new(), LogIndex(0));
     if level > Level::FIRST {
         for _ in 0..reader.count(24)? {
-            offshoots.push(Offshoot::decode(reader)?);
+            split_children.push(SplitChild::decode(reader)?);
         }
-        strays_since = LogIndex(reader.varint()?);
+        leftovers_since = LogIndex(reader.varint()?);
     }
-    let time = if format == HEADER_FORMAT_WITH_TIME { decode_times(reader, &mut offshoots)? } else { LogTime(0) };
+    let time = if format == HEADER_FORMAT_WITH_TIME { decode_times(reader, &mut split_children)? } else { LogTime(0) };
     let generations =
-        if level >= Level::GENERATIONS { decode_generations(reader, &mut offshoots)? } else { Vec::new() };
+        if level >= Level::GENERATIONS { decode_generations(reader, &mut split_children)? } else { Vec::new() };
     Ok(StateHeader {
         index,
         term,
@@ -291,8 +294,8 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
         terms,
         configurations,
         level,
-        offshoots,
-        strays_since,
+        split_children,
+        leftovers_since,
         time,
         generations,
     })
@@ -301,7 +304,7 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
 /// Reads the shard's generations, and gives each split its own.
 fn decode_generations(
     reader: &mut Reader,
-    offshoots: &mut [Offshoot],
+    split_children: &mut [SplitChild],
 ) -> Result<Vec<(Generation, Revision)>, CodecError> {
     let count = reader.count(2)?;
     if count > GENERATIONS_MAX {
@@ -312,17 +315,17 @@ fn decode_generations(
         let generation = Generation::of(reader.varint()?).ok_or(CodecError("a generation above 0"))?;
         generations.push((generation, Revision(reader.varint()?)));
     }
-    for offshoot in offshoots {
-        offshoot.generation = Generation::of(reader.varint()?);
+    for split_child in split_children {
+        split_child.generation = Generation::of(reader.varint()?);
     }
     Ok(generations)
 }
 
 /// Reads the shard's time, and gives each split its own.
-fn decode_times(reader: &mut Reader, offshoots: &mut [Offshoot]) -> Result<LogTime, CodecError> {
+fn decode_times(reader: &mut Reader, split_children: &mut [SplitChild]) -> Result<LogTime, CodecError> {
     let time = LogTime(reader.varint()?);
-    for offshoot in offshoots {
-        offshoot.time = LogTime(reader.varint()?);
+    for split_child in split_children {
+        split_child.time = LogTime(reader.varint()?);
     }
     if time == LogTime(0) { Err(CodecError("a time above 0, or format 2")) } else { Ok(time) }
 }

@@ -16,7 +16,7 @@ mod deadlines;
 pub mod digest;
 mod full_digest;
 pub mod generations;
-pub(crate) mod memtable;
+pub mod memtable;
 pub mod meta;
 mod pages;
 pub mod record;
@@ -25,7 +25,7 @@ mod split_child;
 #[cfg(test)]
 mod tests;
 pub mod token_state;
-pub(crate) mod transactions;
+pub mod transactions;
 mod writes;
 
 use std::collections::BTreeMap;

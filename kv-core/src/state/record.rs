@@ -10,7 +10,7 @@
 //! | `l` | the user's key | the lock of a transaction over shards: see [`super::transactions::locks`] | until it is finished |
 //! | `m` | node id (8 bytes, big-endian) | node description | permanent; meta shard only |
 //! | `m` | a kind (1 byte), an id (8 bytes, big-endian) | see [`super::meta`] | meta shard only, from level 2 on |
-//! | `p` | the positions of a home and of a lock, the lock's revision (8 bytes each, big-endian) | nothing | until it is struck |
+//! | `p` | the positions of a primary shard and of a lock, the lock's revision (8 bytes each, big-endian) | nothing | until it is struck |
 //! | `s` | session id (8 bytes, big-endian) | the session with its outcomes | until evicted |
 //! | `t` | id of a shard that was split off, session id (8 bytes each, big-endian) | the session as it was at the split | until that shard goes on by itself |
 //! | 0 | the byte alone: a single key | index (varint) up to which the tree has all deltas | only in the tree |
@@ -21,7 +21,7 @@ use smallvec::SmallVec;
 
 pub use super::{
     memtable::{arena::Place, table::Table},
-    split_child::{Offshoot, SESSION_BITS},
+    split_child::{SESSION_BITS, SplitChild},
 };
 use crate::model::{
     configuration::Configuration,
@@ -36,7 +36,7 @@ pub const SPACE_DEADLINES: u8 = b'd';
 pub const SPACE_ENTRIES: u8 = b'k';
 /// First byte of the record keys of locks.
 pub const SPACE_LOCKS: u8 = b'l';
-/// First byte of the record keys that list committed locks in their home.
+/// First byte of the record keys that list committed locks in their primary shard.
 pub const SPACE_LISTED: u8 = b'p';
 /// First byte of the record keys of node descriptions.
 pub const SPACE_NODES: u8 = b'm';
@@ -90,9 +90,9 @@ pub struct StateHeader {
     /// The state's level.
     pub level: Level,
     /// Shards that were split off and don't go on by themselves yet.
-    pub offshoots: Vec<Offshoot>,
+    pub split_children: Vec<SplitChild>,
     /// The index at which the last split was settled, as long as records of the other shard may be left here; else 0.
-    pub strays_since: LogIndex,
+    pub leftovers_since: LogIndex,
     /// The shard's time.
     pub time: LogTime,
     /// The recent generations, the newest last, each with the last revision before it.

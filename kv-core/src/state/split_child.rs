@@ -5,7 +5,7 @@
 //! the new shard from any checkpoint that names the split, and comes to the same state: that at the split.
 //!
 //! Once a majority of the new replicas goes on by itself, an entry settles the split. The records that the old shard has
-//! left of it are *strays*. Its leader finds them one after the other, and entries discard them.
+//! left of it are *leftover records*. Its leader finds them one after the other, and entries discard them.
 //!
 //! Invariant: session numbers of the two shards never meet. A number that the new shard gives begins with its id. If both
 //! went on counting from the same number, a client that takes a session along to the other shard could be answered with the
@@ -38,7 +38,7 @@ pub const SESSION_BITS: u32 = 40;
 
 /// A shard that was split off and does not go on by itself yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Offshoot {
+pub struct SplitChild {
     /// The split.
     pub split: Split,
     /// The last position of the new shard's arc.
@@ -57,7 +57,7 @@ pub struct Offshoot {
     pub generation: Option<Generation>,
 }
 
-impl Offshoot {
+impl SplitChild {
     /// The shard that a split makes of a state whose arc ends at `last`.
     #[must_use]
     pub fn of(split: &Split, last: Position, header: &StateHeader) -> Self {
@@ -144,7 +144,7 @@ impl Offshoot {
     }
 }
 
-/// The position whose shard has a record: that of its key, or of the home that lists a lock. `None` for other records.
+/// The position whose shard has a record: that of its key, or of the primary shard that lists a lock. `None` for other records.
 fn position_of(key: &[u8]) -> Option<Position> {
     match key.split_first()? {
         (&(SPACE_ENTRIES | SPACE_LOCKS), name) => Some(ring::position(name)),
@@ -166,18 +166,18 @@ fn handed_key(to: ShardId, session: SessionId) -> RecordKey {
 impl StateHeader {
     /// Whether a record is of a shard that was split off and goes on by itself.
     #[must_use]
-    pub fn is_stray(&self, key: &[u8]) -> bool {
+    pub fn is_leftover(&self, key: &[u8]) -> bool {
         let Some(arc) = self.arc else { return false };
         let is_foreign = key.first() == Some(&SPACE_HANDED) || position_of(key).is_some_and(|at| !arc.contains(at));
-        is_foreign && self.offshoots.iter().all(|offshoot| offshoot.own_key(key).is_none())
+        is_foreign && self.split_children.iter().all(|split_child| split_child.own_key(key).is_none())
     }
 }
 
 impl ShardState {
     /// The shard that was split off with this position, as long as this one knows of it.
     #[must_use]
-    pub fn offshoot_at(&self, position: Position) -> Option<&Offshoot> {
-        self.header.offshoots.iter().find(|offshoot| offshoot.arc().contains(position))
+    pub fn split_child_at(&self, position: Position) -> Option<&SplitChild> {
+        self.header.split_children.iter().find(|split_child| split_child.arc().contains(position))
     }
 
     /// Splits the shard, unless that is done already.
@@ -194,7 +194,7 @@ impl ShardState {
         for (id, session) in self.sessions.iter().filter(|_| !mutant!("GB7")) {
             self.tables.active.set(&handed_key(split.child, id), Some(&encode_session(session)));
         }
-        self.header.offshoots.push(Offshoot::of(split, arc.last, &self.header));
+        self.header.split_children.push(SplitChild::of(split, arc.last, &self.header));
         self.header.arc = Some(Arc { last: Position(split.cut.0 - 1), ..arc });
         self.header.epoch = split.epoch;
         CommandOutcome::Divided
@@ -202,27 +202,27 @@ impl ShardState {
 
     /// The new shard goes on by itself: nothing is kept for it any more.
     pub(super) fn settle(&mut self, shard: ShardId) -> CommandOutcome {
-        let before = self.header.offshoots.len();
-        self.header.offshoots.retain(|offshoot| offshoot.shard() != shard);
-        if self.header.offshoots.len() < before {
-            self.header.strays_since = self.header.index;
+        let before = self.header.split_children.len();
+        self.header.split_children.retain(|split_child| split_child.shard() != shard);
+        if self.header.split_children.len() < before {
+            self.header.leftovers_since = self.header.index;
         }
         CommandOutcome::Divided
     }
 
-    /// Removes strays.
+    /// Removes leftover records.
     pub(super) fn discard(&mut self, keys: &[Bytes]) -> CommandOutcome {
-        for key in keys.iter().filter(|key| self.header.is_stray(key)) {
+        for key in keys.iter().filter(|key| self.header.is_leftover(key)) {
             self.tables.active.set(key, None);
             self.locks.forget(key);
         }
         CommandOutcome::Divided
     }
 
-    /// All strays of splits that were settled up to this index are gone.
+    /// All leftover records of splits that were settled up to this index are gone.
     pub(super) fn swept(&mut self, since: LogIndex) -> CommandOutcome {
-        if self.header.strays_since <= since {
-            self.header.strays_since = LogIndex(0);
+        if self.header.leftovers_since <= since {
+            self.header.leftovers_since = LogIndex(0);
         }
         CommandOutcome::Divided
     }
@@ -237,11 +237,11 @@ mod tests {
     };
 
     #[test]
-    fn a_record_is_a_stray_once_the_other_shard_goes_on_by_itself() {
+    fn a_record_is_a_leftover_once_the_other_shard_goes_on_by_itself() {
         let half = Position(1 << 63);
         let place = crate::model::shard_map::ReplicaPlace { replica: ReplicaId(9), node: NodeId(1) };
         let split = Split { child: ShardId(7), cut: half, epoch: Epoch(2), replicas: vec![place], ready: Vec::new() };
-        let offshoot = Offshoot {
+        let split_child = SplitChild {
             split,
             last: Position(u64::MAX),
             index: LogIndex(5),
@@ -252,23 +252,23 @@ mod tests {
             generation: None,
         };
         let arc = Some(Arc { first: Position(0), last: Position(half.0 - 1) });
-        let header = StateHeader { arc, offshoots: vec![offshoot.clone()], ..StateHeader::default() };
-        let settled = StateHeader { offshoots: Vec::new(), ..header.clone() };
+        let header = StateHeader { arc, split_children: vec![split_child.clone()], ..StateHeader::default() };
+        let settled = StateHeader { split_children: Vec::new(), ..header.clone() };
         let keys = (0..64).map(|number| Key::new(format!("key-{number}")).unwrap());
         let mut gone = 0;
         for key in keys {
             let record = entry_key(&key);
             let is_gone = ring::position(key.as_bytes()) >= half;
             gone += u32::from(is_gone);
-            assert_eq!(offshoot.own_key(&record).is_some(), is_gone);
-            assert_eq!((header.is_stray(&record), settled.is_stray(&record)), (false, is_gone));
+            assert_eq!(split_child.own_key(&record).is_some(), is_gone);
+            assert_eq!((header.is_leftover(&record), settled.is_leftover(&record)), (false, is_gone));
         }
         assert!((1..64).contains(&gone));
         let kept = handed_key(ShardId(7), SessionId(4));
-        assert_eq!(offshoot.own_key(&kept), Some(session_key(SessionId(4))));
-        assert_eq!((header.is_stray(&kept), settled.is_stray(&kept)), (false, true));
+        assert_eq!(split_child.own_key(&kept), Some(session_key(SessionId(4))));
+        assert_eq!((header.is_leftover(&kept), settled.is_leftover(&kept)), (false, true));
         let own = session_key(SessionId(4));
-        assert!(offshoot.own_key(&own).is_none() && !settled.is_stray(&own));
-        assert!(offshoot.header().last_session > SessionId(1 << 40), "no session number is given by both shards");
+        assert!(split_child.own_key(&own).is_none() && !settled.is_leftover(&own));
+        assert!(split_child.header().last_session > SessionId(1 << 40), "no session number is given by both shards");
     }
 }

@@ -57,7 +57,7 @@ pub enum Effect {
     Ran(Command, CommandOutcome),
     /// A write met a lock in the entry at this place, and did nothing.
     Blocked(Command, (LogIndex, Term)),
-    /// A transaction over shards commits, with this outcome. The changes in its home are told next.
+    /// A transaction over shards commits, with this outcome. The changes in its primary shard are told next.
     Committed(Box<Decide>, Transacted),
     /// A lock is freed, with the change that it makes.
     Freed(LockId, Option<Event>),
@@ -225,9 +225,9 @@ impl Model {
 
     /// Whether a shard has records that are left of one that was split off.
     #[must_use]
-    pub fn has_strays(&self, shard: ShardId) -> bool {
+    pub fn has_leftovers(&self, shard: ShardId) -> bool {
         match self.shards.get(&shard).map(|past| &past.state) {
-            Some(State::Users(users)) => users.has_strays(),
+            Some(State::Users(users)) => users.has_leftovers(),
             _ => false,
         }
     }

@@ -1,7 +1,7 @@
 //! Atomic, over shards (ours): a transaction commits at most once, and at that moment all its requirements and reads hold and
 //! all its writes take effect. Its caller hears that outcome, and "not done" only if it never commits.
 //!
-//! The judge keeps the *true* versions of all keys: a transaction changes them when its home commits, however much later its
+//! The judge keeps the *true* versions of all keys: a transaction changes them when its primary shard commits, however much later its
 //! locks are finished. It takes the writes from the call, and from no lock. Reads and scans are judged by these versions.
 
 use std::collections::BTreeMap;
@@ -37,7 +37,7 @@ struct Call {
     is_refused: bool,
 }
 
-/// A transaction without its place in a session, and without the values that its home may not see.
+/// A transaction without its place in a session, and without the values that its primary shard may not see.
 fn name_of(transaction: &Transaction) -> Vec<u8> {
     let mut bare = Transaction { session: None, ..transaction.clone() };
     bare.mutations.iter_mut().flat_map(|mutation| &mut mutation.put).for_each(|put| *put = Default::default());
@@ -74,7 +74,7 @@ impl Spread {
         Ok(())
     }
 
-    /// A home commits. Returns the moment of the call, and its transaction.
+    /// A primary shard commits. Returns the moment of the call, and its transaction.
     ///
     /// # Errors
     /// If the transaction must not commit, or its requirements or reads are not true now.

@@ -35,7 +35,7 @@ faults! {
     DeleteIsNoAction in ONE_HOME => WrongValue,
 
     // Coordinators.
-    /// A coordinator gives up and drops its locks without the home's verdict.
+    /// A coordinator gives up and drops its locks without the primary shard's verdict.
     CoordinatorDropsLocks in CROSSING => FalseCompare,
     /// A coordinator reports a refused Prepare to the client without a Resolve.
     CoordinatorReportsAbort in ONE_HOME => CommittedAndAborted,
@@ -45,19 +45,19 @@ faults! {
     CommittedMeansCommit in ONE_HOME => WrongValue,
     /// A coordinator drops its locks because the outcome is "forgotten", though they are on the list.
     ForgottenMeansDrop in ONE_HOME => WrongValue,
-    /// The home's leader answers a Decide before a majority has the entry, and the entry is lost.
+    /// The primary shard's leader answers a Decide before a majority has the entry, and the entry is lost.
     FinishBeforeCommit in ONE_HOME => WrongValue,
 
     // Decide.
-    /// Decide commits a transaction that the home has aborted.
+    /// Decide commits a transaction that the primary shard has aborted.
     DecideIgnoresAbort in ONE_HOME => CommittedAndAborted,
     /// Decide takes a forgotten transaction for a new one.
     ForgottenIsUndecided in ONE_HOME => CommittedTwice,
-    /// Decide does not look for locks on the home's own keys.
+    /// Decide does not look for locks on the primary shard's own keys.
     DecideIgnoresLocks in READ_ONLY => WrongAnswer,
     /// Decide answers "aborted" for a locked key, and remembers nothing.
     BusyIsNotRemembered in CROSSING => CommittedAndAborted,
-    /// Decide checks only the home key, and commits without an own key that a split has moved.
+    /// Decide checks only the primary key, and commits without an own key that a split has moved.
     DecideSkipsMovedKey in OWN_KEY_MOVES => WrongValue,
     /// Decide remembers "aborted" for a moved key, though the transaction has committed.
     MovedKeyUndoesOutcome in OWN_KEY_MOVES => CommittedAndAborted,
@@ -65,12 +65,12 @@ faults! {
     // Resolve and recovery.
     /// Resolve says "drop" for an undecided transaction, and leaves it undecided.
     ResolveRemembersNothing in ONE_HOME => WrongValue,
-    /// Resolve gives no verdict on a transaction that the home has not heard of.
+    /// Resolve gives no verdict on a transaction that the primary shard has not heard of.
     ResolveWaitsForDecide in ONE_HOME => LockStays,
     /// A deposed leader that has not heard of the commit gives the verdict.
     ResolveFromMemory in ONE_HOME => WrongValue,
-    /// A shard answers a Resolve after a split has moved the home key away.
-    FormerHomeAnswers in HOME_KEY_MOVES => WrongValue,
+    /// A shard answers a Resolve after a split has moved the primary key away.
+    FormerPrimaryAnswers in HOME_KEY_MOVES => WrongValue,
     /// Recovery looks only at locks, so a lost Strike never comes again.
     RecoverySkipsLists in ONE_HOME => ListStays,
 
@@ -83,9 +83,9 @@ faults! {
     GoneFromMemory in ONE_HOME => WrongValue,
     /// The list names shards, so one child of a split speaks for the locks of both.
     ListNamesShards in FOREIGN_SHARD_SPLITS => WrongValue,
-    /// The home forgets the list together with the outcome.
+    /// The primary shard forgets the list together with the outcome.
     ListGoesWithSession in ONE_HOME => WrongValue,
-    /// A split moves the home key without its list.
+    /// A split moves the primary key without its list.
     ListStaysBehind in HOME_KEY_MOVES => WrongValue,
 
     // Single writes and reads.

@@ -45,7 +45,7 @@ impl Model {
         Ok(())
     }
 
-    /// The client hears the home's outcome. The outcome of a commit may be that of another request under the same number.
+    /// The client hears the primary shard's outcome. The outcome of a commit may be that of another request under the same number.
     pub(super) fn judge_answer(&self, state: &mut State, txn: usize, outcome: Outcome) -> Judged {
         state.fates[txn].reported_aborted |= outcome == Outcome::Aborted;
         let Outcome::Committed(reads) = outcome else { return Ok(()) };
@@ -96,7 +96,7 @@ impl Model {
         // The Finishes of the dead coordinators are lost.
         let lock = state.keys[key].lock_mut(name.revision);
         (lock.may_commit, lock.may_drop) = (false, false);
-        self.resolve(state, txn, self.home(state, txn), Some(name))?;
+        self.resolve(state, txn, self.primary(state, txn), Some(name))?;
         let lock = *state.keys[key].lock(name.revision);
         if lock.may_commit || lock.may_drop {
             self.finish(state, name, if lock.may_commit { Verdict::Commit } else { Verdict::Drop });

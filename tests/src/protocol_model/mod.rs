@@ -3,14 +3,14 @@
 //!
 //! # The protocol
 //!
-//! The *home* of a transaction is the shard that owns its home key. The other shards of its keys are *foreign*.
+//! The *primary shard* of a transaction is the shard that owns its primary key. The other shards of its keys are *foreign*.
 //!
 //! 1. A *coordinator* sends **Prepare** to each foreign shard. The shard gives each key a *lock* and reads it.
-//! 2. The coordinator sends **Decide** to the home, with the locks and the values read. This entry is the commit. The home
+//! 2. The coordinator sends **Decide** to the primary shard, with the locks and the values read. This entry is the commit. The primary shard
 //!    changes its own keys, remembers the outcome in the session, and puts the locks that write on its *list*.
 //! 3. **Resolve** aborts a transaction that is undecided. A coordinator sends it to give up. *Recovery* sends it for an old lock.
 //! 4. Decide and Resolve give a verdict on each lock that they name: commit if it is on the list, else drop.
-//! 5. **Finish** carries out the verdict in the key's shard. **Strike** then takes the lock off the list.
+//! 5. **Finish** carries out the verdict in the key's shard. **Forget** then takes the lock off the list.
 //!
 //! The protocol is safe for two reasons. No shard frees a lock of an undecided transaction. After the decision, the list alone
 //! says which locks commit.

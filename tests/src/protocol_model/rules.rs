@@ -19,7 +19,7 @@ impl Model {
             Step::Decide { txn, shard, locks } => self.decide(&mut state, txn, shard, locks)?,
             Step::Resolve { txn, shard, lock } => self.resolve(&mut state, txn, shard, lock)?,
             Step::Finish { lock, verdict } => self.finish(&mut state, lock, verdict),
-            Step::Strike { lock } => self.strike(&mut state, lock),
+            Step::Forget { lock } => self.strike(&mut state, lock),
             Step::Write { index, key, value } => self.write(&mut state, index, key, value),
             Step::BeginRead { key } => self.begin_read(&mut state, key)?,
             Step::EndRead => self.end_read(&mut state)?,
@@ -62,9 +62,9 @@ impl Model {
         }
     }
 
-    /// The home decides an undecided transaction. It answers with the outcome, and with a verdict on each lock.
+    /// The primary shard decides an undecided transaction. It answers with the outcome, and with a verdict on each lock.
     fn decide(&self, state: &mut State, txn: usize, shard: usize, locks: NamedLocks) -> Judged {
-        if self.home(state, txn) != shard {
+        if self.primary(state, txn) != shard {
             return Ok(());
         }
         let transaction = &self.scenario.transactions[txn];
@@ -110,10 +110,10 @@ impl Model {
         self.judge_answer(state, txn, outcome)
     }
 
-    /// The home changes its own keys and lists the locks that write. The Decide carries the values that the Prepares read.
+    /// The primary shard changes its own keys and lists the locks that write. The Decide carries the values that the Prepares read.
     fn commit(&self, state: &mut State, txn: usize, locks: NamedLocks) -> Judged<Reads> {
         self.judge_commit(state, txn)?;
-        let (map, home) = (self.map(state), self.home(state, txn));
+        let (map, primary) = (self.map(state), self.primary(state, txn));
         Ok([A, B, C].map(|at| {
             let (key, uses) = (&mut state.keys[at], self.scenario.transactions[txn].uses[at]);
             if let Some(revision) = locks[at] {
@@ -122,15 +122,15 @@ impl Model {
             }
             let read = uses.read(key.value);
             // A shard can't change a key that it does not own.
-            key.value = uses.action.filter(|_| map[at] == home).unwrap_or(key.value);
+            key.value = uses.action.filter(|_| map[at] == primary).unwrap_or(key.value);
             read
         }))
     }
 
-    /// The home aborts an undecided transaction, even if its own keys are locked. It answers like Decide.
+    /// The primary shard aborts an undecided transaction, even if its own keys are locked. It answers like Decide.
     pub(super) fn resolve(&self, state: &mut State, txn: usize, shard: usize, lock: Option<LockName>) -> Judged {
-        let is_home = self.home(state, txn) == shard;
-        if !is_home && !self.has(Fault::FormerHomeAnswers) {
+        let is_primary = self.primary(state, txn) == shard;
+        if !is_primary && !self.has(Fault::FormerPrimaryAnswers) {
             return Ok(());
         }
         let outcome = &mut state.sessions[shard][self.scenario.transactions[txn].number];
@@ -144,7 +144,7 @@ impl Model {
         }
         let outcome = *outcome;
         if let Some(lock) = lock {
-            let knows_list = is_home && !self.has(Fault::ResolveFromMemory);
+            let knows_list = is_primary && !self.has(Fault::ResolveFromMemory);
             self.give_verdict(state, lock, if knows_list { verdict_of_list(state, lock) } else { Verdict::Drop });
         }
         self.judge_answer(state, txn, outcome)
@@ -173,13 +173,13 @@ impl Model {
         }
     }
 
-    /// The home takes a lock that is gone off its list.
+    /// The primary shard takes a lock that is gone off its list.
     pub(super) fn strike(&self, state: &mut State, name: LockName) {
         let lock = state.keys[name.key].lock_mut(name.revision);
         lock.is_listed = false;
         let txn = lock.owner();
         if self.has(Fault::StrikeIgnoresRevision) {
-            unlist(state, |key, owner| key == name.key && self.home_key(owner) == self.home_key(txn));
+            unlist(state, |key, owner| key == name.key && self.primary_key(owner) == self.primary_key(txn));
         }
         if self.has(Fault::ListNamesShards) {
             let (first, now) = (&self.scenario.maps[0], self.map(state));
@@ -202,7 +202,7 @@ impl Model {
         }
     }
 
-    /// A read looks at the key's shard, and never asks the home. It answers at once unless the key has a lock with an action.
+    /// A read looks at the key's shard, and never asks the primary shard. It answers at once unless the key has a lock with an action.
     fn begin_read(&self, state: &mut State, at: usize) -> Judged {
         let key = &state.keys[at];
         let value_was_true = key.value == key.truth;
@@ -226,15 +226,15 @@ impl Model {
         judge::judge_read(read.value_was_true)
     }
 
-    /// The home evicts the session, or the client raises its floor. The list stays.
+    /// The primary shard evicts the session, or the client raises its floor. The list stays.
     fn forget(&self, state: &mut State, txn: usize) {
-        state.sessions[self.home(state, txn)][self.scenario.transactions[txn].number] = Outcome::Forgotten;
+        state.sessions[self.primary(state, txn)][self.scenario.transactions[txn].number] = Outcome::Forgotten;
         if self.has(Fault::ListGoesWithSession) {
             unlist(state, |_, owner| owner == txn);
         }
     }
 
-    /// Locks follow their keys, and lists follow their home keys. Both children get the whole session.
+    /// Locks follow their keys, and lists follow their primary shard keys. Both children get the whole session.
     fn split(&self, state: &mut State) {
         let old = self.map(state);
         state.splits_done += 1;
@@ -243,13 +243,13 @@ impl Model {
             state.sessions[new[key]] = state.sessions[old[key]];
         }
         if self.has(Fault::ListStaysBehind) {
-            unlist(state, |_, owner| old[self.home_key(owner)] != new[self.home_key(owner)]);
+            unlist(state, |_, owner| old[self.primary_key(owner)] != new[self.primary_key(owner)]);
         }
     }
 
     /// Whether a lock of `other` passes for a lock of `txn`.
     pub(super) fn is_same_identity(&self, txn: usize, other: usize) -> bool {
-        let without_digest = |txn: usize| (self.home_key(txn), self.scenario.transactions[txn].number);
+        let without_digest = |txn: usize| (self.primary_key(txn), self.scenario.transactions[txn].number);
         txn == other || (self.has(Fault::LockHasNoDigest) && without_digest(txn) == without_digest(other))
     }
 
@@ -263,12 +263,12 @@ impl Model {
         &self.scenario.maps[usize::from(state.splits_done)]
     }
 
-    pub(super) fn home_key(&self, txn: usize) -> usize {
-        self.scenario.transactions[txn].home_key
+    pub(super) fn primary_key(&self, txn: usize) -> usize {
+        self.scenario.transactions[txn].primary_key
     }
 
-    pub(super) fn home(&self, state: &State, txn: usize) -> usize {
-        self.map(state)[self.home_key(txn)]
+    pub(super) fn primary(&self, state: &State, txn: usize) -> usize {
+        self.map(state)[self.primary_key(txn)]
     }
 }
 

@@ -42,16 +42,16 @@ pub(super) struct Transaction {
     pub(super) number: usize,
     pub(super) uses: [Use; KEYS],
     /// The first key that it writes, or its first key if it writes none.
-    pub(super) home_key: usize,
+    pub(super) primary_key: usize,
 }
 
 pub(super) const fn transaction(number: usize, uses: [Use; KEYS]) -> Transaction {
     let is_read_only = uses[A].action.is_none() && uses[B].action.is_none() && uses[C].action.is_none();
-    let mut home_key = A;
-    while !uses[home_key].is_used() || (uses[home_key].action.is_none() && !is_read_only) {
-        home_key += 1;
+    let mut primary_key = A;
+    while !uses[primary_key].is_used() || (uses[primary_key].action.is_none() && !is_read_only) {
+        primary_key += 1;
     }
-    Transaction { number, uses, home_key }
+    Transaction { number, uses, primary_key }
 }
 
 /// A transaction's use of one key.

@@ -68,11 +68,11 @@ impl Key {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct Lock {
-    /// The whole identity of the transaction: the position of its home key, its session, its number and its digest.
+    /// The whole identity of the transaction: the position of its primary key, its session, its number and its digest.
     pub(super) transaction: u8,
     /// The value that the Prepare read.
     pub(super) read: Option<Value>,
-    /// Whether the lock is on its home's list. The list follows the home key in a split.
+    /// Whether the lock is on its primary shard's list. The list follows the primary key in a split.
     pub(super) is_listed: bool,
     /// Whether a Finish with each verdict is in the network.
     pub(super) may_commit: bool,
@@ -92,7 +92,7 @@ impl Lock {
     }
 }
 
-/// The home's word on a lock.
+/// The primary shard's word on a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
     Commit,

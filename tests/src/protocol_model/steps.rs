@@ -16,7 +16,7 @@ pub(super) struct LockName {
     pub(super) revision: Revision,
 }
 
-/// A Decide names a lock for each foreign key. It takes the transaction's other keys for the home's own.
+/// A Decide names a lock for each foreign key. It takes the transaction's other keys for the primary shard's own.
 pub(super) type NamedLocks = [Option<Revision>; KEYS];
 
 /// A shard applies an entry or serves a read. The sender chose `shard` by a map that may be out of date.
@@ -66,18 +66,18 @@ impl Model {
     /// The steps of all coordinators that go by one map.
     fn coordinator_steps(&self, state: &State, txn: usize, map: usize, steps: &mut Vec<Step>) {
         let (transaction, map) = (&self.scenario.transactions[txn], &self.scenario.maps[map]);
-        let home = map[transaction.home_key];
-        for shard in (0..SHARDS_MAX).filter(|&shard| shard != home) {
+        let primary = map[transaction.primary_key];
+        for shard in (0..SHARDS_MAX).filter(|&shard| shard != primary) {
             let keys = [A, B, C].map(|key| transaction.uses[key].is_used() && map[key] == shard);
             if keys != [false; KEYS] {
                 steps.push(Step::Prepare { txn, shard, keys });
             }
         }
-        steps.push(Step::Resolve { txn, shard: home, lock: None });
+        steps.push(Step::Resolve { txn, shard: primary, lock: None });
 
         // For each foreign key, a coordinator may know any lock that the transaction ever had there.
         let mut choices: Vec<NamedLocks> = vec![[None; KEYS]];
-        for key in (0..KEYS).filter(|&key| transaction.uses[key].is_used() && map[key] != home) {
+        for key in (0..KEYS).filter(|&key| transaction.uses[key].is_used() && map[key] != primary) {
             for mut locks in std::mem::take(&mut choices) {
                 for revision in 1..=state.keys[key].newest {
                     if self.is_same_identity(txn, state.keys[key].lock(revision).owner()) {
@@ -87,7 +87,7 @@ impl Model {
                 }
             }
         }
-        steps.extend(choices.into_iter().map(|locks| Step::Decide { txn, shard: home, locks }));
+        steps.extend(choices.into_iter().map(|locks| Step::Decide { txn, shard: primary, locks }));
     }
 
     /// The steps that name one lock. They come from a coordinator or from recovery.
@@ -96,7 +96,7 @@ impl Model {
         let txn = lock.owner();
         if self.needs_verdicts(&state.keys[name.key], name.revision) {
             for map in &self.scenario.maps[..=usize::from(state.splits_done)] {
-                steps.push(Step::Resolve { txn, shard: map[self.home_key(txn)], lock: Some(name) });
+                steps.push(Step::Resolve { txn, shard: map[self.primary_key(txn)], lock: Some(name) });
             }
         }
         if lock.may_commit {
@@ -108,7 +108,7 @@ impl Model {
         // Only an applied Finish says that a lock is gone.
         let is_said_gone = !state.keys[name.key].holds(name.revision) || self.has(Fault::GoneFromMemory);
         if is_said_gone {
-            steps.push(Step::Strike { lock: name });
+            steps.push(Step::Forget { lock: name });
         }
     }
 
@@ -137,11 +137,11 @@ impl fmt::Display for Step {
                 lock.iter().try_for_each(|lock| write!(f, ", {lock}"))
             }
             Self::Finish { lock, verdict } => write!(f, "Finish {lock}, {verdict:?}"),
-            Self::Strike { lock } => write!(f, "Strike {lock}"),
+            Self::Forget { lock } => write!(f, "Strike {lock}"),
             Self::Write { key, value, .. } => write!(f, "A client writes {}={value}", KEY_NAMES[key]),
             Self::BeginRead { key } => write!(f, "A read looks at {}", KEY_NAMES[key]),
             Self::EndRead => write!(f, "The read answers"),
-            Self::Forget { txn } => write!(f, "The home forgets T{txn}"),
+            Self::Forget { txn } => write!(f, "The primary shard forgets T{txn}"),
             Self::Split => write!(f, "A shard splits"),
         }
     }

@@ -8,7 +8,7 @@ use super::{
     scenario::{A, ABSENT, B, C, DELETE, INITIAL, READ, Scenario, UNUSED, put, require, transaction},
 };
 
-/// Both transactions have the home key a, so their locks on b share one list.
+/// Both transactions have the primary key a, so their locks on b share one list.
 pub(super) const ONE_HOME: Scenario = Scenario {
     transactions: &[transaction(0, [put(2), put(2), UNUSED]), transaction(1, [put(3), DELETE, UNUSED])],
     maps: &[[0, 1, 1]],
@@ -16,7 +16,7 @@ pub(super) const ONE_HOME: Scenario = Scenario {
     locks_per_key: 4,
 };
 
-/// Each transaction requires the old value of the other one's home key, so at most one may commit.
+/// Each transaction requires the old value of the other one's primary key, so at most one may commit.
 pub(super) const CROSSING: Scenario = Scenario {
     transactions: &[
         transaction(0, [put(2), require(INITIAL), UNUSED]),
@@ -27,7 +27,7 @@ pub(super) const CROSSING: Scenario = Scenario {
     locks_per_key: 4,
 };
 
-/// The home of T0 splits, and the home key a goes to the new shard.
+/// The primary shard of T0 splits, and the primary key a goes to the new shard.
 pub(super) const HOME_KEY_MOVES: Scenario = Scenario {
     transactions: &[transaction(0, [put(2), put(2), put(2)]), transaction(1, [UNUSED, put(3).and_read(), READ])],
     maps: &[[0, 0, 1], [2, 0, 1]],
@@ -35,7 +35,7 @@ pub(super) const HOME_KEY_MOVES: Scenario = Scenario {
     locks_per_key: 2,
 };
 
-/// The home of T0 splits, and its own key b goes to the new shard.
+/// The primary shard of T0 splits, and its own key b goes to the new shard.
 pub(super) const OWN_KEY_MOVES: Scenario = Scenario {
     transactions: &[
         transaction(0, [put(2), DELETE.and_read(), put(2)]),
@@ -57,7 +57,7 @@ pub(super) const FOREIGN_SHARD_SPLITS: Scenario = Scenario {
     locks_per_key: 2,
 };
 
-/// T1 must see all of T0's writes or none. The two have different homes.
+/// T1 must see all of T0's writes or none. The two have different primary shards.
 pub(super) const READ_ONLY: Scenario = Scenario {
     transactions: &[transaction(0, [UNUSED, put(2), put(2)]), transaction(1, [READ, READ, READ])],
     maps: &[[0, 1, 2]],
@@ -74,7 +74,7 @@ pub(super) const ONE_NUMBER: Scenario = Scenario {
     ..ONE_HOME
 };
 
-/// The two requests under one number have different home keys. After the split, each child may commit one of them.
+/// The two requests under one number have different primary shard keys. After the split, each child may commit one of them.
 const ONE_NUMBER_TWO_HOMES: Scenario = Scenario {
     transactions: &[transaction(0, [put(2), UNUSED, put(2)]), transaction(0, [UNUSED, put(3), put(3).and_read()])],
     maps: &[[0, 0, 1], [0, 2, 1]],
@@ -97,7 +97,7 @@ fn walk(scenario: Scenario) -> usize {
 }
 
 #[test]
-fn two_transactions_share_a_home() {
+fn two_transactions_share_a_primary() {
     assert_eq!(walk(ONE_HOME), 105_556);
 }
 
@@ -107,12 +107,12 @@ fn two_transactions_cross() {
 }
 
 #[test]
-fn a_split_moves_the_home_key() {
+fn a_split_moves_the_primary_key() {
     assert_eq!(walk(HOME_KEY_MOVES), 140_275);
 }
 
 #[test]
-fn a_split_moves_another_key_of_the_home() {
+fn a_split_moves_another_key_of_the_primary() {
     assert_eq!(walk(OWN_KEY_MOVES), 192_985);
 }
 
@@ -132,7 +132,7 @@ fn two_requests_have_one_number() {
 }
 
 #[test]
-fn two_requests_have_one_number_and_their_home_splits() {
+fn two_requests_have_one_number_and_their_primary_splits() {
     assert_eq!(walk(ONE_NUMBER_TWO_HOMES), 25_414);
 }
 
@@ -156,13 +156,13 @@ mod large {
 
     #[test]
     #[ignore = "a large scenario"]
-    fn a_split_moves_the_home_key() {
+    fn a_split_moves_the_primary_key() {
         walk(Scenario { locks_per_key: 4, ..HOME_KEY_MOVES });
     }
 
     #[test]
     #[ignore = "a large scenario"]
-    fn a_split_moves_another_key_of_the_home() {
+    fn a_split_moves_another_key_of_the_primary() {
         walk(Scenario { locks_per_key: 4, ..OWN_KEY_MOVES });
     }
 

@@ -198,15 +198,15 @@ impl LoadTask {
                 self.reasons.push("the files of an install have another digest".to_owned());
                 continue;
             }
-            if let Some(carved) = cx.carved.remove(&self.wanted.replica)
-                && carved.footer == chain.footer
+            if let Some(copied) = cx.copied.remove(&self.wanted.replica)
+                && copied.footer == chain.footer
                 && (cx.store.file_trees().is_some()
                     || read_mark(&cx.store, self.wanted.replica).is_ok_and(|mark| mark == Some(header.index)))
             {
-                point!(OffshootServedAtOnce);
+                point!(SplitChildServedAtOnce);
                 let mut scan = Scan::new();
-                (scan.sessions, scan.data_bytes) = (carved.sessions, carved.data_bytes);
-                scan.resident = carved.resident.into_iter().collect();
+                (scan.sessions, scan.data_bytes) = (copied.sessions, copied.data_bytes);
+                scan.resident = copied.resident.into_iter().collect();
                 (self.chain, self.phase) = (chain, Phase::Clean(scan));
                 return Ok(());
             }

@@ -37,7 +37,7 @@ use crate::{
     state::{
         codec::session_of_key,
         digest::RecordSum,
-        record::{Footer, Offshoot, RecordKey, data_bytes, is_resident},
+        record::{Footer, RecordKey, SplitChild, data_bytes, is_resident},
     },
     storage::disk::{DiskError, FileDisk, StateStore},
 };
@@ -47,7 +47,7 @@ const CATCH_UPS_MAX: u32 = 24;
 
 /// A state that was copied from the old shard.
 #[derive(Clone, Debug, Default)]
-pub(in crate::checkpoint) struct Carving {
+pub(in crate::checkpoint) struct Copying {
     /// The replica of the old shard.
     pub(in crate::checkpoint) from: ReplicaId,
     /// Its checkpoint from which the state was copied.
@@ -62,7 +62,7 @@ pub(in crate::checkpoint) struct Carving {
     pub(in crate::checkpoint) resident: BTreeMap<Bytes, Bytes>,
 }
 
-pub(in crate::checkpoint) struct CarveTask {
+pub(in crate::checkpoint) struct SplitCopyTask {
     /// The replica that is read.
     from: ReplicaId,
     /// The replica that is made.
@@ -76,26 +76,26 @@ pub(in crate::checkpoint) enum Goal {
     /// That of the newest confirmed checkpoint, before the split.
     Base(Box<Split>),
     /// That at the split.
-    First(Box<Offshoot>),
+    First(Box<SplitChild>),
 }
 
 enum Phase {
     Begin,
     Copy(Box<Copy>),
-    Close { closing: ClosingFile, made: Box<Carving> },
+    Close { closing: ClosingFile, made: Box<Copying> },
 }
 
 struct Copy {
     merge: MergedReader,
     writer: FileWriter,
     sum: RecordSum,
-    offshoot: Offshoot,
+    split_child: SplitChild,
     /// Whether the new replica has a base already.
     is_delta: bool,
-    made: Carving,
+    made: Copying,
 }
 
-impl CarveTask {
+impl SplitCopyTask {
     pub(in crate::checkpoint) fn new(from: ReplicaId, to: ReplicaId, goal: Goal) -> Self {
         Self { from, to, goal, phase: Phase::Begin }
     }
@@ -111,7 +111,7 @@ impl CarveTask {
     pub(in crate::checkpoint) fn shard(&self) -> ShardId {
         match &self.goal {
             Goal::Base(split) => split.child,
-            Goal::First(offshoot) => offshoot.shard(),
+            Goal::First(split_child) => split_child.shard(),
         }
     }
 
@@ -146,7 +146,7 @@ impl CarveTask {
         cx: &mut Context<F, S>,
     ) -> Result<(), DiskError> {
         cx.prepared.remove(&self.to);
-        cx.carved.remove(&self.to);
+        cx.copied.remove(&self.to);
         let _left_for_the_next_attempt = cx.store.remove(self.to);
         let root = directory(self.to);
         if cx.files.list("")?.contains(&root) {
@@ -176,7 +176,7 @@ impl CarveTask {
         }
         let least = match &self.goal {
             Goal::Base(_) => LogIndex(0),
-            Goal::First(offshoot) => offshoot.index,
+            Goal::First(split_child) => split_child.index,
         };
         if files.last().is_none_or(|newest| newest.index < least) {
             if matches!(self.goal, Goal::Base(_)) {
@@ -189,14 +189,14 @@ impl CarveTask {
         let base = cx.prepared.get(&self.to).filter(|base| match &self.goal {
             Goal::Base(_) => true,
             // A base from a checkpoint before an earlier split has the records of that split's shard too.
-            Goal::First(offshoot) => base.footer.header.arc == Some(offshoot.arc()),
+            Goal::First(split_child) => base.footer.header.arc == Some(split_child.arc()),
         });
         let (data_bytes, resident) = base.map(|base| (base.data_bytes, base.resident.clone())).unwrap_or_default();
         let base = base.and_then(|base| {
             let at = files.iter().position(|file| (file.index, file.digest) == base.source)?;
             Some((base.footer.clone(), at + 1))
         });
-        point!(OffshootWasPrepared if base.is_some());
+        point!(SplitChildWasPrepared if base.is_some());
         let names = names(&files[base.as_ref().map_or(0, |(_, from)| *from)..]);
         let target = set_directory(self.to, 1);
         if base.is_none() {
@@ -207,35 +207,35 @@ impl CarveTask {
         }
         let merge = MergedReader::open(&mut cx.files, &source, &names)?;
         let header = merge.readers().last().map(|newest| newest.end().footer.footer.header.clone()).unwrap_or_default();
-        let offshoot = match &self.goal {
-            Goal::First(offshoot) if header.offshoots.contains(offshoot) => (**offshoot).clone(),
+        let split_child = match &self.goal {
+            Goal::First(split_child) if header.split_children.contains(split_child) => (**split_child).clone(),
             // The job has waited for so long that the old shard may have discarded the records.
             Goal::First(_) => return Err(Damaged("the split is settled already".to_owned()).into()),
             Goal::Base(split) => {
                 let Some(arc) = header.arc.filter(|arc| arc.contains(split.cut)) else {
                     return Err(Damaged("the shard is split already".to_owned()).into());
                 };
-                Offshoot::of(split, arc.last, &header)
+                SplitChild::of(split, arc.last, &header)
             }
         };
         let based_on = base.as_ref().map(|(footer, _)| (footer.header.index, footer.digest));
-        let writer = FileWriter::new(target, offshoot.index, based_on);
+        let writer = FileWriter::new(target, split_child.index, based_on);
         let sum = base.as_ref().map(|(footer, _)| RecordSum::of_footer(footer.digest, &footer.header));
-        let made = Carving {
+        let made = Copying {
             from: self.from,
             catch_ups,
             data_bytes: if base.is_some() { data_bytes } else { 0 },
             resident: if base.is_some() { resident } else { BTreeMap::new() },
-            ..Carving::default()
+            ..Copying::default()
         };
-        let copy = Copy { made, merge, writer, sum: sum.unwrap_or_default(), offshoot, is_delta: base.is_some() };
+        let copy = Copy { made, merge, writer, sum: sum.unwrap_or_default(), split_child, is_delta: base.is_some() };
         self.phase = Phase::Copy(Box::new(copy));
         Ok(Progress::More)
     }
 
     fn complete<F: FileDisk, S: StateStore>(
         &mut self,
-        made: Carving,
+        made: Copying,
         cx: &mut Context<F, S>,
         step: &mut Step,
     ) -> Result<Progress, Failure> {
@@ -249,8 +249,8 @@ impl CarveTask {
                 let confirmed = (footer.header.index, footer.digest);
                 note_confirmed(&mut cx.files, &set_directory(replica, 1), confirmed, |_| false)?;
                 cx.prepared.remove(&replica);
-                cx.carved.insert(replica, made);
-                step.events.push(CheckpointEvent::Carved { shard, replica, footer });
+                cx.copied.insert(replica, made);
+                step.events.push(CheckpointEvent::SplitCopied { shard, replica, footer });
             }
         }
         Ok(Progress::Done)
@@ -272,7 +272,7 @@ impl Copy {
         if mutant!("B39") && self.is_delta {
             records.retain(|(key, _)| key.first() != Some(&crate::state::record::SPACE_ENTRIES));
         }
-        let own = |(key, value): (Bytes, Option<Bytes>)| Some((self.offshoot.own_key(&key)?, value));
+        let own = |(key, value): (Bytes, Option<Bytes>)| Some((self.split_child.own_key(&key)?, value));
         let own: Vec<(RecordKey, Option<Bytes>)> = records.into_iter().filter_map(own).collect();
         for some in own.chunks(LOOKUP_RECORDS_MAX) {
             if self.is_delta {
@@ -314,12 +314,12 @@ impl Copy {
         if !self.is_delta && self.merge.digest(&read.header) != read.digest {
             return Err(Damaged("the files do not add up to their digest".to_owned()).into());
         }
-        let header = self.offshoot.header();
+        let header = self.split_child.header();
         let footer = Footer { digest: self.sum.digest(&header), header };
         let description = self.writer.finish(&mut cx.files, footer.clone())?;
         let writer = std::mem::replace(&mut self.writer, FileWriter::new(String::new(), LogIndex(0), None));
         let closing = ClosingFile::for_tree(Box::new(writer), description, &cx.store);
-        let made = Carving { footer, source: (read.header.index, read.digest), ..std::mem::take(&mut self.made) };
+        let made = Copying { footer, source: (read.header.index, read.digest), ..std::mem::take(&mut self.made) };
         Ok(Some(Phase::Close { closing, made: Box::new(made) }))
     }
 }

@@ -249,7 +249,7 @@ impl WriteTask {
     }
 
     fn drop_finished_search<F, S>(&self, cx: &mut Context<F, S>) {
-        if self.header.strays_since == LogIndex(0) {
+        if self.header.leftovers_since == LogIndex(0) {
             // Another leader has finished the search.
             cx.searches.remove(&self.replica);
         }

@@ -27,7 +27,7 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
             let known = self.cx.replicas.get(&replica).filter(|known| known.is_loaded);
             let due = known.and_then(|known| Some((known, merge::due(known, bounds)?)));
             // A merge would take the files away that a split copies. The first checkpoint after the split asks again.
-            let due = due.filter(|(known, _)| known.files.len() >= bounds.files_max || !self.is_being_carved(replica));
+            let due = due.filter(|(known, _)| known.files.len() >= bounds.files_max || !self.is_being_copied(replica));
             self.merge = due.map(|(known, places)| (shard, MergeTask::new(replica, known, places)));
             return Ok(true);
         };

@@ -17,7 +17,7 @@ use std::{
 };
 
 use self::states::StateTask;
-use super::worker::split_children::Offshoots;
+use super::worker::split_children::SplitChildren;
 use crate::{
     checkpoint::{
         chain::{directory, set_directory, sets},
@@ -56,7 +56,7 @@ pub struct Worker<F, S> {
     /// Replicas whose files could not be merged for lack of room, with the number of scrub slices after which the merge
     /// is tried again. Nothing else may trigger the merge, since a full disk refuses writes.
     merges_without_room: BTreeMap<ReplicaId, u32>,
-    offshoots: Offshoots,
+    split_children: SplitChildren,
     /// The lane that has the next turn.
     turn: usize,
     /// The next slice of the scrub, if one was asked for.
@@ -94,7 +94,7 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
                 scrubs: BTreeMap::new(),
                 searches: BTreeMap::new(),
                 prepared: BTreeMap::new(),
-                carved: BTreeMap::new(),
+                copied: BTreeMap::new(),
             },
             offer_jobs: VecDeque::new(),
             staging_jobs: VecDeque::new(),
@@ -105,7 +105,7 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
             merges: VecDeque::new(),
             merge: None,
             merges_without_room: BTreeMap::new(),
-            offshoots: Offshoots::default(),
+            split_children: SplitChildren::default(),
             turn: 0,
             scrub: None,
             scrub_waited: 0,
@@ -159,8 +159,8 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
             | CheckpointJob::WritePiece { .. }
             | CheckpointJob::Verify { .. }
             | CheckpointJob::Discard { .. } => &mut self.staging_jobs,
-            CheckpointJob::Prepare { .. } | CheckpointJob::Carve { .. } | CheckpointJob::FindStrays { .. } => {
-                &mut self.offshoots.jobs
+            CheckpointJob::Prepare { .. } | CheckpointJob::SplitCopy { .. } | CheckpointJob::FindLeftovers { .. } => {
+                &mut self.split_children.jobs
             }
         };
         queue.push_back(job);
@@ -208,7 +208,7 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
             || self.state.is_some()
             || !self.merges.is_empty()
             || self.merge.is_some()
-            || self.offshoots.has_work()
+            || self.split_children.has_work()
             || self.scrub.is_some();
         self.is_stopped || !has_work
     }
@@ -231,7 +231,7 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
             1 => self.stagings(step),
             2 => self.states(step),
             3 => self.merges(step),
-            _ => self.offshoots(step),
+            _ => self.split_children(step),
         }
     }
 
@@ -373,7 +373,7 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
         cx.offers.drop_replica(replica);
         cx.drop_scans(replica);
         cx.prepared.remove(&replica);
-        cx.carved.remove(&replica);
+        cx.copied.remove(&replica);
         cx.stagings.retain(|(of, _), _| *of != replica);
         cx.replicas.remove(&replica);
         let root = directory(replica);
@@ -427,7 +427,7 @@ impl<F, S> fmt::Debug for Worker<F, S> {
 fn forget<F: FileDisk, S: StateStore>(cx: &mut Context<F, S>, replica: ReplicaId) -> Result<(), DiskError> {
     cx.offers.drop_replica(replica);
     cx.drop_scans(replica);
-    cx.carved.remove(&replica);
+    cx.copied.remove(&replica);
     if cx.store.file_trees().is_some() {
         // The tree would keep the files open, and so their room. Otherwise the next load replaces it.
         let _left = cx.store.remove(replica);

@@ -101,7 +101,7 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
             }
             CheckpointJob::Destroy { replica } => {
                 self.abandon_merge(replica)?;
-                self.drop_offshoots(replica, step)?;
+                self.drop_split_children(replica, step)?;
                 self.destroy(replica)?;
                 step.events.push(CheckpointEvent::Destroyed { replica });
                 return Ok(true);

@@ -17,7 +17,9 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             receivers.retain(|node| self.loads[&node.node].incoming < INCOMING_MAX);
             receivers.sort_by_key(|node| self.loads[&node.node].replicas);
             let next = receivers.into_iter().find_map(|receiver| {
-                self.next_move(receiver, |row| self.has_room(receiver.node, self.situation.survey.bytes_of(row.shard)))
+                self.next_move(receiver, |row| {
+                    self.has_room(receiver.node, self.situation.planner_input.bytes_of(row.shard))
+                })
             });
             let Some((row, nodes)) = next else { return };
             self.order(row, nodes);

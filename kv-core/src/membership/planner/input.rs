@@ -27,7 +27,7 @@ pub struct DiskUsage {
 
 /// The facts about all nodes and shards. By the default there is room for everything, and nothing is split.
 #[derive(Clone, Debug, Default)]
-pub struct Survey {
+pub struct PlannerInput {
     /// Bytes of data for which a node has room; without an entry there is no limit.
     pub room: BTreeMap<NodeId, u64>,
     /// Bytes of data in each shard, as far as they are known.
@@ -42,7 +42,7 @@ pub struct Survey {
     pub shards_max: usize,
 }
 
-impl Survey {
+impl PlannerInput {
     pub(super) fn bytes_of(&self, shard: ShardId) -> u64 {
         self.bytes.get(&shard).copied().unwrap_or(0)
     }

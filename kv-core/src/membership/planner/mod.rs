@@ -1,7 +1,7 @@
 //! Plans the replicas of shards when nodes join, drain, leave or die.
 //!
 //! The leader of the meta shard asks for the next orders every second ([`next_orders`]), a pure function of the map, of
-//! which nodes answer, and of their reports ([`Survey`]). So a new leader goes on where the last one was.
+//! which nodes answer, and of their reports ([`PlannerInput`]). So a new leader goes on where the last one was.
 //!
 //! - A replica on a node that drains, leaves or is dead gets a successor on another node. The new one is there before the
 //!   old one goes.
@@ -33,7 +33,7 @@ mod zones;
 
 use std::collections::BTreeMap;
 
-pub use crate::membership::planner::input::{DiskUsage, ShardSize, Survey};
+pub use crate::membership::planner::input::{DiskUsage, PlannerInput, ShardSize};
 use crate::{
     membership::placement::{META_REPLICAS_MAX, Zones},
     model::{
@@ -57,7 +57,7 @@ pub struct Situation<'a, F> {
     /// Whether a node answers.
     pub is_reached: F,
     /// Room, sizes and silence.
-    pub survey: &'a Survey,
+    pub planner_input: &'a PlannerInput,
 }
 
 /// Loads of a node, with all plans carried out.
@@ -88,7 +88,7 @@ pub fn next_orders<F: Fn(NodeId) -> bool>(situation: &Situation<'_, F>) -> Vec<C
     let takes = |node: &NodeId| map.members.standing(*node).takes_replicas();
     let active = map.nodes.iter().map(|node| node.node).filter(takes).collect();
     let orders = removals(map, &situation.is_reached);
-    let (loads, zones) = (loads(map, situation.survey), Zones::of(&map.nodes));
+    let (loads, zones) = (loads(map, situation.planner_input), Zones::of(&map.nodes));
     let mut planner = Planner { situation, loads, active, zones, orders, plans_left: 0 };
     // A shard without a majority carries out nothing, perhaps for ever: its plan must not hold up the others.
     let planned = map.members.plans.keys().filter_map(|shard| map.row(*shard));
@@ -117,7 +117,7 @@ fn removals(map: &ShardMap, is_reached: impl Fn(NodeId) -> bool) -> Vec<ClusterC
 }
 
 /// The loads of all nodes once all plans are carried out.
-fn loads(map: &ShardMap, survey: &Survey) -> BTreeMap<NodeId, Load> {
+fn loads(map: &ShardMap, planner_input: &PlannerInput) -> BTreeMap<NodeId, Load> {
     let mut loads: BTreeMap<NodeId, Load> = map.nodes.iter().map(|node| (node.node, Load::default())).collect();
     for row in &map.shards {
         let plan = map.members.plans.get(&row.shard);
@@ -126,7 +126,7 @@ fn loads(map: &ShardMap, survey: &Survey) -> BTreeMap<NodeId, Load> {
             let load = loads.entry(place.node).or_default();
             if row.replica_on(place.node).is_none() {
                 load.incoming += 1;
-                load.incoming_bytes = load.incoming_bytes.saturating_add(survey.bytes_of(row.shard));
+                load.incoming_bytes = load.incoming_bytes.saturating_add(planner_input.bytes_of(row.shard));
             }
             if row.shard != META_SHARD {
                 load.replicas += 1;
@@ -165,18 +165,18 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
 
     /// Whether a node has room for so many bytes, besides the replicas that it is being sent.
     fn has_room(&self, node: NodeId, bytes: u64) -> bool {
-        let room = self.situation.survey.room.get(&node);
+        let room = self.situation.planner_input.room.get(&node);
         room.is_none_or(|room| *room > bytes.saturating_add(self.loads[&node].incoming_bytes))
     }
 
     /// The nodes of a shard without those that are lost, if it then bears more failures: three of five bear none, and three
     /// of three bear one. The meta shard does not wait until a node is declared dead, since every repair depends on it.
     fn without_the_lost(&self, row: &ShardRow) -> Option<Vec<NodeId>> {
-        let Situation { map, is_reached, survey, .. } = self.situation;
+        let Situation { map, is_reached, planner_input, .. } = self.situation;
         let goes_first = row.shard == META_SHARD && !map.members.awaits_acceptance;
         let is_lost = |node: &NodeId| {
             matches!(map.members.standing(*node), Standing::Dead | Standing::Leaving)
-                || (goes_first && survey.long_silent.contains(node))
+                || (goes_first && planner_input.long_silent.contains(node))
         };
         let (left, silent): (Vec<_>, Vec<_>) =
             row.replicas.iter().map(|place| place.node).partition(|node| is_reached(*node));
@@ -291,7 +291,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             map.members.standing(node.node).takes_replicas()
                 && !nodes.contains(&node.node)
                 && !leftovers.contains(&node.node)
-                && (row.shard == META_SHARD || self.has_room(node.node, self.situation.survey.bytes_of(row.shard)))
+                && (row.shard == META_SHARD
+                    || self.has_room(node.node, self.situation.planner_input.bytes_of(row.shard)))
                 && (self.situation.is_reached)(node.node)
         };
         let is_busy = |node: &NodeDescription| self.loads[&node.node].incoming >= INCOMING_MAX;
@@ -324,7 +325,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         for node in nodes.iter().filter(|node| row.replica_on(**node).is_none()) {
             let load = self.loads.entry(*node).or_default();
             load.incoming += 1;
-            load.incoming_bytes = load.incoming_bytes.saturating_add(self.situation.survey.bytes_of(row.shard));
+            load.incoming_bytes = load.incoming_bytes.saturating_add(self.situation.planner_input.bytes_of(row.shard));
             load.replicas += usize::from(row.shard != META_SHARD);
         }
         if let (Some(first), Some(before)) = (nodes.first(), row.preferred_leader())

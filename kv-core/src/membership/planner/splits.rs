@@ -18,10 +18,10 @@ fn width(row: &ShardRow) -> u64 {
 impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     /// Orders the splits that can begin now.
     pub(super) fn split(&mut self) {
-        let (map, survey) = (self.situation.map, self.situation.survey);
+        let (map, planner_input) = (self.situation.map, self.situation.planner_input);
         let (members, splits) = (&map.members, map.members.splits.values());
         let mut shards = map.shards.len() - 1 + splits.clone().filter(|split| map.row(split.child).is_none()).count();
-        if members.awaits_acceptance || (survey.oversized.is_empty() && shards >= survey.shards_min) {
+        if members.awaits_acceptance || (planner_input.oversized.is_empty() && shards >= planner_input.shards_min) {
             return;
         }
         let widest = map.shards.iter().map(width).max().unwrap_or(0);
@@ -31,14 +31,14 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         let mut rows: Vec<&ShardRow> =
             map.shards.iter().filter(|row| is_wider(row, NARROWER_MAX) && self.can_split(row)).collect();
         rows.sort_by_cached_key(|row| {
-            (Reverse(survey.oversized.contains(&row.shard)), self.load_of_half(row), row.shard)
+            (Reverse(planner_input.oversized.contains(&row.shard)), self.load_of_half(row), row.shard)
         });
         for row in rows {
-            if shards >= survey.shards_max || self.orders.len() + members.splits.len() >= PLANS_MAX {
+            if shards >= planner_input.shards_max || self.orders.len() + members.splits.len() >= PLANS_MAX {
                 return;
             }
-            let is_large = survey.oversized.contains(&row.shard);
-            let is_needed = shards < survey.shards_min && members.plans.is_empty() && is_wider(row, 2);
+            let is_large = planner_input.oversized.contains(&row.shard);
+            let is_needed = shards < planner_input.shards_min && members.plans.is_empty() && is_wider(row, 2);
             if (is_large || is_needed) && row.replicas.iter().all(|place| !busy.contains(&place.node)) {
                 point!(SplitBySize if is_large);
                 point!(SplitByNodes if !is_large);
@@ -50,7 +50,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     }
 
     fn can_split(&self, row: &ShardRow) -> bool {
-        let (members, half) = (&self.situation.map.members, self.situation.survey.bytes_of(row.shard) / 2);
+        let (members, half) = (&self.situation.map.members, self.situation.planner_input.bytes_of(row.shard) / 2);
         let is_fit = |node: NodeId| {
             members.standing(node).takes_replicas() && (self.situation.is_reached)(node) && self.has_room(node, half)
         };

@@ -1,6 +1,6 @@
 //! Transactions over shards: the node sends their [steps](crate::model::command::two_phase), and runs those of other nodes.
 //!
-//! - [`runs`]: the leader of the home coordinates a client's transaction, and answers it.
+//! - [`runs`]: the leader of the primary shard coordinates a client's transaction, and answers it.
 //! - [`readers`]: transactions that only read take turns, and give way to writers.
 //! - [`errands`]: a step finds the leader of its shard, here or at a peer. [`detours`] lead to one that is cut off.
 //! - [`recovery`]: each leader ends what has stood in its state for too long.
@@ -24,7 +24,7 @@ use self::{
     recovery::Standing,
     runs::{OwnSession, Run},
 };
-use super::{Node, coordinator::step_sender::Errand};
+use super::{Node, coordinator::step_sender::SentStep};
 use crate::{
     model::{
         command::two_phase::{LockId, Step, StepFailure},
@@ -52,7 +52,7 @@ pub(super) struct Transactions {
     /// The sessions for callers that have none.
     sessions: BTreeMap<ShardId, OwnSession>,
     readers: Readers,
-    errands: BTreeMap<u64, Errand>,
+    errands: BTreeMap<u64, SentStep>,
     detours: Detours,
     /// The node to ask first for each shard without a replica here: the one that answered last, or the next behind a silent one.
     leaders: BTreeMap<ShardId, NodeId>,
@@ -68,7 +68,7 @@ pub(super) struct Transactions {
 /// The party that waits for the reply of a replica here.
 #[derive(Clone, Copy)]
 enum Asker {
-    Errand(u64),
+    SentStep(u64),
     Peer(NodeId, u64),
     Session(ShardId),
 }
@@ -98,7 +98,7 @@ impl Transactions {
         }
     }
 
-    /// The node's clock went back by so much. Errands go by the steady clock.
+    /// The node's clock went back by so much. Sent steps go by the steady clock.
     pub(super) fn clock_went_back(&mut self, micros: u64) {
         self.runs.values_mut().for_each(|run| run.deadline = run.deadline.minus_micros(micros));
     }
@@ -130,7 +130,7 @@ impl<S: StateStore> Node<S> {
             Err::<_, Error>(error) => Err(StepFailure { kind: error.kind(), leader: error.leader() }),
         };
         match asker {
-            Asker::Errand(number) => self.step_answered(self.id, number, stepped(result), now, outputs),
+            Asker::SentStep(number) => self.step_answered(self.id, number, stepped(result), now, outputs),
             Asker::Peer(to, number) => {
                 let message = PeerMessage::StepAnswer { number, result: Box::new(stepped(result)) };
                 outputs.push(Output::Send { to, message });

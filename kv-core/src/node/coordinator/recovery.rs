@@ -1,6 +1,6 @@
 //! Ends the locks and lists that no coordinator ends: it has died, is cut off, or its `Prepare` came late.
 //!
-//! Once a second the node looks at the shards that it leads. A lock that it sees for the second time goes to the home, which
+//! Once a second the node looks at the shards that it leads. A lock that it sees for the second time goes to the primary shard, which
 //! aborts an undecided transaction and says how to finish the lock. A listed lock that it sees for the second time is finished,
 //! and then struck. So a dead coordinator blocks a key for up to two seconds and two syncs, while the shards have leaders.
 //!
@@ -25,7 +25,7 @@ use crate::{
 /// Microseconds between two looks.
 const LOOK_MICROS: u64 = 1_000_000;
 /// A look begins no errand while the node has so many. The next look tries again.
-const ERRANDS_MAX: usize = 16_384;
+const SENT_STEPS_MAX: usize = 16_384;
 
 /// The locks that the last look saw, in their shards and on lists.
 #[derive(Default)]
@@ -38,7 +38,7 @@ pub(super) struct Standing {
 impl<S: StateStore> Node<S> {
     pub(super) fn tick_recovery(&mut self, now: Time, outputs: &mut Vec<Output>) {
         for locks in std::mem::take(&mut self.transactions.finished).chunks(TRANSACTION_KEYS_MAX) {
-            self.send_step(Step::Strike(locks.to_vec()), Purpose::Strike, now, outputs);
+            self.send_step(Step::Forget(locks.to_vec()), Purpose::Strike, now, outputs);
         }
         self.transactions.standing.ticks += 1;
         if self.transactions.standing.ticks * self.settings.tick_micros < LOOK_MICROS || mutant!("GC9") {
@@ -52,16 +52,16 @@ impl<S: StateStore> Node<S> {
                 reason: NotDone::Aborted,
                 locks: locks.to_vec(),
             };
-            locks.chunks(TRANSACTION_KEYS_MAX).map(move |locks| (owner.home, Step::Resolve(resolve(locks))))
+            locks.chunks(TRANSACTION_KEYS_MAX).map(move |locks| (owner.primary, Step::Resolve(resolve(locks))))
         });
-        let finishes = listed.iter().flat_map(|(home, locks)| {
-            locks.chunks(TRANSACTION_KEYS_MAX).map(|locks| (*home, Step::Finish(locks.to_vec())))
+        let finishes = listed.iter().flat_map(|(primary, locks)| {
+            locks.chunks(TRANSACTION_KEYS_MAX).map(|locks| (*primary, Step::Finish(locks.to_vec())))
         });
         point!(LockRecovered if !locks.is_empty());
         point!(ListRecovered if !listed.is_empty());
-        for (home, step) in resolves.chain(finishes) {
-            if self.transactions.errands.len() < ERRANDS_MAX {
-                self.send_step(step, Purpose::Free(home), now, outputs);
+        for (primary, step) in resolves.chain(finishes) {
+            if self.transactions.errands.len() < SENT_STEPS_MAX {
+                self.send_step(step, Purpose::Free(primary), now, outputs);
             }
         }
     }
@@ -74,7 +74,7 @@ impl<S: StateStore> Node<S> {
             match &errand.step {
                 Step::Resolve(resolve) => under_way.extend(&resolve.locks),
                 Step::Finish(locks) => under_way.extend(locks.iter().map(|(lock, _)| lock)),
-                Step::Strike(locks) => under_way.extend(locks.iter().map(|(_, lock)| lock)),
+                Step::Forget(locks) => under_way.extend(locks.iter().map(|(_, lock)| lock)),
                 Step::Prepare(_) | Step::Decide(_) => {}
             }
         }
@@ -86,10 +86,10 @@ impl<S: StateStore> Node<S> {
                     locks.entry(owner).or_insert_with(Vec::new).push(lock);
                 }
             }
-            for (home, lock) in state.listed() {
+            for (primary, lock) in state.listed() {
                 standing.listed.insert(lock);
                 if before.listed.contains(&lock) && !under_way.contains(&lock) {
-                    listed.entry(home).or_default().push((lock, true));
+                    listed.entry(primary).or_default().push((lock, true));
                 }
             }
         }
@@ -97,5 +97,5 @@ impl<S: StateStore> Node<S> {
     }
 }
 
-/// The locks to commit, by their homes.
+/// The locks to commit, by their primary shards.
 type Finishes = BTreeMap<Position, Vec<(LockId, bool)>>;

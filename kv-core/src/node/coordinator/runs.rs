@@ -1,15 +1,15 @@
-//! Runs: the leader of the home coordinates a client's transaction.
+//! Runs: the leader of the primary shard coordinates a client's transaction.
 //!
 //! It prepares the keys of all other shards at once. If all are locked, it decides; otherwise it resolves. It answers as soon as
-//! the home has ruled, and finishes the locks afterwards.
+//! the primary shard has ruled, and finishes the locks afterwards.
 //!
 //! A caller with a session hears of an abort, and goes on under its next sequence. For a caller without one the node uses a
 //! session of its own, and begins again after a random pause.
 //!
-//! Invariant: the caller hears only the home's ruling. A coordinator may give up, but never declares an abort itself, because
+//! Invariant: the caller hears only the primary shard's decision. A coordinator may give up, but never declares an abort itself, because
 //! another one may have the same transaction.
 //!
-//! Invariant: no key is locked under a session that the home does not know. It might open one with that number later, and then
+//! Invariant: no key is locked under a session that the primary shard does not know. It might open one with that number later, and then
 //! the transaction would be undecided again.
 
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ use crate::{
         command::{
             Lifetime, SessionStamp, Transacted, Transaction,
             transaction::TRANSACTION_BYTES_MAX,
-            two_phase::{Decide, Granted, NotDone, Owner, Prepare, Resolve, Ruling, Step, StepAnswer},
+            two_phase::{Decide, Decision, Granted, NotDone, Owner, Prepare, Resolve, Step, StepAnswer},
         },
         error::{Error, ErrorKind, Outcome},
         level::Level,
@@ -346,8 +346,8 @@ impl<S: StateStore> Node<S> {
         let Some(run) = self.transactions.runs.get_mut(&number) else { return };
         let (outcome, is_own) = (run.outcome(), run.transaction.session.is_none());
         let Phase::Trying(trying) = &mut run.phase else { return };
-        let (ruling, listed) = match result {
-            Ok(StepAnswer::Ruled(ruling, listed)) => (ruling, listed),
+        let (decision, listed) = match result {
+            Ok(StepAnswer::Decided(decision, listed)) => (decision, listed),
             Err(_) if mutant!("GC5") => {
                 return self.end_run(number, Ok(Answer::Transacted(Box::new(Transacted::Aborted))), outputs);
             }
@@ -355,7 +355,7 @@ impl<S: StateStore> Node<S> {
                 trying.failed(failed.err().unwrap_or(ErrorKind::Internal));
                 let resolve = trying.resolve();
                 if let (true, Step::Resolve(Resolve { owner, locks, .. })) = (mutant!("GC1"), &resolve) {
-                    self.finish(owner.home, locks.clone(), (&Ruling::Forgotten, &[]), now, outputs);
+                    self.finish(owner.primary, locks.clone(), (&Decision::Forgotten, &[]), now, outputs);
                 }
                 return self.send_step(resolve, Purpose::Run(number), now, outputs);
             }
@@ -365,24 +365,24 @@ impl<S: StateStore> Node<S> {
                 return self.end_run(number, Err(error.with_outcome(outcome)), outputs);
             }
         };
-        let (home, locks) = (trying.owner.home, trying.granted.iter().map(Granted::id).collect());
+        let (primary, locks) = (trying.owner.primary, trying.granted.iter().map(Granted::id).collect());
         let cause = trying.cause.take();
-        self.finish(home, locks, (&ruling, &listed), now, outputs);
+        self.finish(primary, locks, (&decision, &listed), now, outputs);
         let transacted = |transacted| Ok(Answer::Transacted(Box::new(transacted)));
-        let result = match (ruling, cause) {
-            (Ruling::Committed { revisions, reads }, _) => transacted(Transacted::Committed { revisions, reads }),
-            (Ruling::NotDone(NotDone::Unmet { requirement, current }), _) => {
+        let result = match (decision, cause) {
+            (Decision::Committed { revisions, reads }, _) => transacted(Transacted::Committed { revisions, reads }),
+            (Decision::NotDone(NotDone::Unmet { requirement, current }), _) => {
                 transacted(Transacted::Unmet { requirement, current })
             }
-            (Ruling::NotDone(NotDone::TooLarge), _) => Err(Transaction::too_large()),
-            (Ruling::NotDone(NotDone::Aborted), Some(cause)) => Err(cause),
-            (Ruling::NotDone(NotDone::Aborted), None) if is_own && mutant!("GC12") => {
+            (Decision::NotDone(NotDone::TooLarge), _) => Err(Transaction::too_large()),
+            (Decision::NotDone(NotDone::Aborted), Some(cause)) => Err(cause),
+            (Decision::NotDone(NotDone::Aborted), None) if is_own && mutant!("GC12") => {
                 self.set_phase(number, Phase::Opening);
                 return self.begin_run(number, now, outputs);
             }
-            (Ruling::NotDone(NotDone::Aborted), None) if is_own => return self.pause_run(number, outputs),
-            (Ruling::NotDone(NotDone::Aborted), None) => transacted(Transacted::Aborted),
-            (Ruling::Forgotten, _) => {
+            (Decision::NotDone(NotDone::Aborted), None) if is_own => return self.pause_run(number, outputs),
+            (Decision::NotDone(NotDone::Aborted), None) => transacted(Transacted::Aborted),
+            (Decision::Forgotten, _) => {
                 let kind = if is_own { ErrorKind::NoQuorum } else { ErrorKind::SessionExpired };
                 Err(Error::unknown(kind, "the transaction's session is no longer known").with_outcome(outcome))
             }

@@ -1,4 +1,4 @@
-//! Errands: a step on its way to the leader of its shard.
+//! The step sender: a step on its way to the leader of its shard.
 //!
 //! An errand is sent again until it has an answer, or until its [`Relay`] gives up. Before each sending the map divides it, so
 //! it follows a split. An errand that is given up does no harm: recovery ends what it has left.
@@ -6,7 +6,7 @@
 use super::Asker;
 use crate::{
     model::{
-        command::two_phase::{LockId, Ruling, Step, StepAnswer, StepFailure},
+        command::two_phase::{Decision, LockId, Step, StepAnswer, StepFailure},
         error::{Error, ErrorKind},
         types::{NodeId, Position, ShardId, Time},
     },
@@ -25,7 +25,7 @@ const PREPARE_MICROS: u64 = 2_000_000;
 const STEP_MICROS: u64 = 10_000_000;
 
 /// A step under way. Its times are those of the node's steady clock.
-pub(super) struct Errand {
+pub(super) struct SentStep {
     pub(super) step: Step,
     purpose: Purpose,
     deadline: Time,
@@ -44,7 +44,7 @@ pub(super) struct Errand {
 pub(super) enum Purpose {
     /// The run with this number waits for it.
     Run(u64),
-    /// It frees locks of this home.
+    /// It frees locks of this primary shard.
     Free(Position),
     /// It strikes locks off lists.
     Strike,
@@ -55,18 +55,18 @@ impl<S: StateStore> Node<S> {
     pub(super) fn send_step(&mut self, step: Step, purpose: Purpose, now: Time, outputs: &mut Vec<Output>) {
         let micros = if matches!(step, Step::Prepare(_)) { PREPARE_MICROS } else { STEP_MICROS };
         let deadline = self.steady.plus_micros(micros);
-        let errand = Errand { step, purpose, deadline, relay: None, asked: None, due: deadline, is_on_detour: false };
+        let errand = SentStep { step, purpose, deadline, relay: None, asked: None, due: deadline, is_on_detour: false };
         self.send_errand(None, errand, now, outputs);
     }
 
     /// An errand that stays whole keeps its number, so that a late answer to an earlier sending counts.
-    fn send_errand(&mut self, number: Option<u64>, errand: Errand, now: Time, outputs: &mut Vec<Output>) {
-        let Errand { step, purpose, deadline, relay, .. } = errand;
+    fn send_errand(&mut self, number: Option<u64>, errand: SentStep, now: Time, outputs: &mut Vec<Output>) {
+        let SentStep { step, purpose, deadline, relay, .. } = errand;
         let parts = step.divide(|position| self.keeper.checked().row_at(position).map(|row| row.shard));
         let (number, relay) = if parts.len() == 1 { (number, relay) } else { (None, None) };
         for (shard, step) in parts {
             let number = number.unwrap_or_else(|| self.unique.next_number());
-            let mut errand = Errand {
+            let mut errand = SentStep {
                 step,
                 purpose,
                 deadline,
@@ -81,7 +81,7 @@ impl<S: StateStore> Node<S> {
             match asked {
                 Some((node, shard)) if node == self.id => {
                     let micros = deadline.micros_since(self.steady);
-                    self.ask_replica(Asker::Errand(number), (shard, Operation::Step(step)), micros, now, outputs);
+                    self.ask_replica(Asker::SentStep(number), (shard, Operation::Step(step)), micros, now, outputs);
                 }
                 Some((to, shard)) => {
                     outputs.push(Output::Send { to, message: PeerMessage::Step { shard, number, step } })
@@ -92,7 +92,7 @@ impl<S: StateStore> Node<S> {
     }
 
     /// Chooses the node that an errand goes to.
-    fn aim(&self, errand: &mut Errand, shard: ShardId) -> Option<(NodeId, ShardId)> {
+    fn aim(&self, errand: &mut SentStep, shard: ShardId) -> Option<(NodeId, ShardId)> {
         let row = self.keeper.checked().row(shard)?;
         let relay = errand.relay.get_or_insert_with(|| {
             let leader = match self.replicas.get(shard) {
@@ -193,7 +193,7 @@ impl<S: StateStore> Node<S> {
 
     fn errand_ended(
         &mut self,
-        Errand { step, purpose, .. }: Errand,
+        SentStep { step, purpose, .. }: SentStep,
         result: Result<StepAnswer, ErrorKind>,
         now: Time,
         outputs: &mut Vec<Output>,
@@ -204,36 +204,36 @@ impl<S: StateStore> Node<S> {
                 self.ruled(run, &step, result, now, outputs);
                 self.begin_readers(now, outputs);
             }
-            (Purpose::Free(home), Step::Resolve(resolve), Ok(StepAnswer::Ruled(ruling, listed))) => {
+            (Purpose::Free(primary), Step::Resolve(resolve), Ok(StepAnswer::Decided(decision, listed))) => {
                 point!(LockRecoveredAsCommitted if !listed.is_empty());
-                if !(mutant!("GC8") && ruling == Ruling::Forgotten) {
-                    self.finish(home, resolve.locks, (&ruling, &listed), now, outputs);
+                if !(mutant!("GC8") && decision == Decision::Forgotten) {
+                    self.finish(primary, resolve.locks, (&decision, &listed), now, outputs);
                 }
             }
-            (Purpose::Free(home), Step::Finish(locks), Ok(StepAnswer::Done)) => {
+            (Purpose::Free(primary), Step::Finish(locks), Ok(StepAnswer::Done)) => {
                 let committed = locks.into_iter().filter(|(_, commits)| *commits);
-                self.transactions.finished.extend(committed.map(|(lock, _)| (home, lock)));
+                self.transactions.finished.extend(committed.map(|(lock, _)| (primary, lock)));
             }
             _ => {}
         }
     }
 
-    /// Frees locks by the home's word. Only its list commits one: a late `Prepare` may have locked a key again after the
+    /// Frees locks by the primary shard's word. Only its list commits one: a late `Prepare` may have locked a key again after the
     /// transaction was finished, and the list outlives the outcome.
     pub(super) fn finish(
         &mut self,
-        home: Position,
+        primary: Position,
         locks: Vec<LockId>,
-        (ruling, listed): (&Ruling, &[LockId]),
+        (decision, listed): (&Decision, &[LockId]),
         now: Time,
         outputs: &mut Vec<Output>,
     ) {
-        let commits = |lock: &LockId| match ruling {
-            Ruling::Forgotten if mutant!("GC3") => false,
-            Ruling::Committed { .. } if mutant!("GC4") => true,
+        let commits = |lock: &LockId| match decision {
+            Decision::Forgotten if mutant!("GC3") => false,
+            Decision::Committed { .. } if mutant!("GC4") => true,
             _ => listed.contains(lock),
         };
         let locks = locks.into_iter().map(|lock| (lock, commits(&lock))).collect();
-        self.send_step(Step::Finish(locks), Purpose::Free(home), now, outputs);
+        self.send_step(Step::Finish(locks), Purpose::Free(primary), now, outputs);
     }
 }

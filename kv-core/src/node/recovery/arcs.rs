@@ -19,7 +19,7 @@ use crate::{
         shard_map::{Arc, ShardMap, Split},
         types::{Position, ShardId},
     },
-    state::record::Offshoot,
+    state::record::SplitChild,
     storage::log::record::{EntryKind, LogEntry},
 };
 
@@ -48,9 +48,14 @@ fn commands(entry: &LogEntry) -> Vec<Command> {
 
 impl Extent {
     /// The extent of a state after further entries.
-    pub(super) fn new<'a>(mut arc: Arc, offshoots: &[Offshoot], entries: impl Iterator<Item = &'a LogEntry>) -> Self {
-        let mut kept: BTreeMap<_, _> = offshoots.iter().map(|offshoot| (offshoot.shard(), offshoot.arc())).collect();
-        let mut splits: Vec<_> = offshoots.iter().map(|offshoot| offshoot.split.clone()).collect();
+    pub(super) fn new<'a>(
+        mut arc: Arc,
+        split_children: &[SplitChild],
+        entries: impl Iterator<Item = &'a LogEntry>,
+    ) -> Self {
+        let mut kept: BTreeMap<_, _> =
+            split_children.iter().map(|split_child| (split_child.shard(), split_child.arc())).collect();
+        let mut splits: Vec<_> = split_children.iter().map(|split_child| split_child.split.clone()).collect();
         for command in entries.flat_map(commands) {
             match command {
                 Command::Split(split) if arc.first < split.cut && split.cut <= arc.last => {

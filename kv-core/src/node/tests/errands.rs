@@ -4,13 +4,13 @@ use super::*;
 use crate::model::command::{Mutation, Transacted, Transaction};
 
 /// Whether a transaction over the shards of these keys commits at the leader of the first.
-fn commits(cluster: &mut Cluster, (home, coordinator): (ShardId, NodeId), keys: &[Key]) -> bool {
+fn commits(cluster: &mut Cluster, (primary, coordinator): (ShardId, NodeId), keys: &[Key]) -> bool {
     let set = |key: &Key| Mutation {
         key: key.clone(),
         put: Some((Value::new("v").unwrap(), crate::model::command::Lifetime::Forever)),
     };
     let transaction = Transaction { mutations: keys.iter().map(set).collect(), ..Transaction::default() };
-    let id = cluster.ask(coordinator, home, Operation::Transact(Box::new(transaction)));
+    let id = cluster.ask(coordinator, primary, Operation::Transact(Box::new(transaction)));
     while !cluster.replies.contains_key(&id) {
         cluster.run_ticks(1);
     }
@@ -24,16 +24,16 @@ fn steps_get_past_any_two_dead_nodes_of_five_whichever_led_last() {
         cluster.raise_level();
         let keys: Vec<Key> = (0..40).map(|number| key(&format!("k{number}"))).collect();
         let row = |key: &Key| cluster.nodes[&NodeId(1)].keeper.checked().row(cluster.place(key).0).unwrap().clone();
-        let mut pairs = keys.iter().flat_map(|home| keys.iter().map(move |other| [home.clone(), other.clone()]));
-        let keys = pairs.find(|[home, other]| row(other).replica_on(cluster.place(home).1).is_none()).unwrap();
-        let (home, (shard, leader), row) = (cluster.place(&keys[0]), cluster.place(&keys[1]), row(&keys[1]));
+        let mut pairs = keys.iter().flat_map(|primary| keys.iter().map(move |other| [primary.clone(), other.clone()]));
+        let keys = pairs.find(|[primary, other]| row(other).replica_on(cluster.place(primary).1).is_none()).unwrap();
+        let (primary, (shard, leader), row) = (cluster.place(&keys[0]), cluster.place(&keys[1]), row(&keys[1]));
         cluster.answer(leader, shard, Operation::TransferLeader { to: row.replicas[led].node }).unwrap();
-        assert!(commits(&mut cluster, home, &keys));
+        assert!(commits(&mut cluster, primary, &keys));
 
         let nodes = dead.map(|place| row.replicas[place].node);
         cluster.delay(move |to, _| nodes.contains(&to));
         cluster.run_ticks(100);
-        assert!((0..3).any(|_| commits(&mut cluster, home, &keys)), "places {dead:?} are dead");
+        assert!((0..3).any(|_| commits(&mut cluster, primary, &keys)), "places {dead:?} are dead");
     }
 }
 
@@ -44,12 +44,12 @@ fn steps_reach_a_leader_that_is_cut_off_from_the_coordinator_through_a_third_nod
     let led_by = |node| (0..200).map(|number| key(&format!("k{number}"))).find(|key| cluster.place(key).1 == node);
     let (one, other) = (NodeId(1), NodeId(2));
     let keys = [led_by(one).unwrap(), led_by(other).unwrap()];
-    let home = cluster.place(&keys[0]);
+    let primary = cluster.place(&keys[0]);
     cluster.cut = Some([one, other]);
     for (node, peer) in [(one, other), (other, one)] {
         cluster.inputs.get_mut(&node).unwrap().push(Input::Contact { peer, level: None });
     }
     cluster.run_ticks(100);
-    assert_eq!((cluster.place(&keys[0]), cluster.place(&keys[1]).1), (home, other));
-    assert!((0..3).all(|_| commits(&mut cluster, home, &keys)));
+    assert_eq!((cluster.place(&keys[0]), cluster.place(&keys[1]).1), (primary, other));
+    assert!((0..3).all(|_| commits(&mut cluster, primary, &keys)));
 }

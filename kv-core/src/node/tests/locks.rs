@@ -15,8 +15,8 @@ const BOUNDED: Consistency = Consistency::Bounded { age_micros_max: BOUND_MICROS
 /// Three nodes, and two shards with different leaders.
 struct Scene {
     cluster: Cluster,
-    /// The shard of the key "home", and its leader.
-    home: ShardId,
+    /// The shard of the key "primary shard", and its leader.
+    primary: ShardId,
     coordinator: NodeId,
     /// The shard that gets the lock, its leader, and the node that leads neither shard.
     shard: ShardId,
@@ -31,14 +31,14 @@ impl Scene {
     fn new(settings: &Settings) -> Self {
         let mut cluster = Cluster::start(3, 2, settings);
         cluster.raise_level();
-        let (home, coordinator) = cluster.place(&key("home"));
+        let (primary, coordinator) = cluster.place(&key("home"));
         let names = (0..100).map(|number| format!("k{number}"));
-        let mut names = names.filter(|name| cluster.place(&key(name)).0 != home);
+        let mut names = names.filter(|name| cluster.place(&key(name)).0 != primary);
         let (locked, free) = (names.next().unwrap(), names.next().unwrap());
         let (shard, leader) = cluster.place(&key(&locked));
         assert_ne!(leader, coordinator, "steps must cross the network");
         let follower = *cluster.nodes.keys().find(|node| ![leader, coordinator].contains(node)).unwrap();
-        let mut scene = Self { cluster, home, coordinator, shard, leader, follower, locked, free };
+        let mut scene = Self { cluster, primary, coordinator, shard, leader, follower, locked, free };
         scene.write(write(&scene.locked, "old"));
         scene
     }
@@ -84,7 +84,7 @@ impl Scene {
         self.cluster.nodes[&self.leader].shard_status(self.shard).unwrap()
     }
 
-    /// Begins a transaction that writes "home" and reads the key. It also gives the key this value, if there is one.
+    /// Begins a transaction that writes "primary shard" and reads the key. It also gives the key this value, if there is one.
     fn begin(&mut self, value: Option<&str>) -> RequestId {
         let set = |name: &str, value: &str| Mutation {
             key: key(name),
@@ -92,7 +92,7 @@ impl Scene {
         };
         let mutations = [set("home", "new")].into_iter().chain(value.map(|value| set(&self.locked, value))).collect();
         let transaction = Transaction { mutations, reads: vec![key(&self.locked)], ..Transaction::default() };
-        let id = self.cluster.ask(self.coordinator, self.home, Operation::Transact(Box::new(transaction)));
+        let id = self.cluster.ask(self.coordinator, self.primary, Operation::Transact(Box::new(transaction)));
         self.cluster.settle();
         id
     }

@@ -3,7 +3,7 @@
 //! Invariant: the values that an entry returns are kept only where requests wait for them. There the leader has bounded the entry
 //! by what it may return. Older builds have logged entries that return 256 MiB, and nobody waits for those.
 
-use super::{Fault, Phase, Snapshots};
+use super::{Fault, Machine, Phase};
 use crate::{
     model::{
         command::{Command, CommandOutcome, decode_batch, level_of},
@@ -26,7 +26,7 @@ pub(crate) struct Applied {
     pub(crate) outcomes: Vec<CommandOutcome>,
 }
 
-impl Snapshots {
+impl Machine {
     /// Applies the next decided entry; `None` if there is none, or if the turn may apply no more. With `is_first` an
     /// entry is applied however little the turn has left, so that a shard does not wait until others are through.
     /// Requests wait for the entries from `awaited` on.

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Phase, Snapshots};
+use super::{Machine, Phase};
 use crate::{
     checkpoint::job::CheckpointJob,
     model::{
@@ -212,7 +212,7 @@ impl Checkpointing {
     }
 }
 
-impl Snapshots {
+impl Machine {
     /// A checkpoint is synced and was read back. False if it is of a state that was given up: the next load tells which
     /// checkpoints there are.
     pub(crate) fn checkpoint_durable(&mut self, footer: &Footer, consensus: &Consensus) -> bool {

@@ -14,7 +14,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Phase, Snapshots};
+use super::{Machine, Phase};
 use crate::{
     model::{
         command::begins_with_time,
@@ -83,7 +83,7 @@ impl ShardClock {
     }
 }
 
-impl Snapshots {
+impl Machine {
     /// The shard's time now, by this replica's estimate.
     pub(crate) fn time<S: StateStore>(&self, cx: &Context<'_, S>) -> LogTime {
         self.clock.own.now(cx.steady)

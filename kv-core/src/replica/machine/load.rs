@@ -7,7 +7,7 @@
 //! The checkpoint thread reads and proves; it answers by [`LoadedState`], or that no checkpoint is of use. The log
 //! above the checkpoint is then applied to the state as if it had just been decided.
 
-use super::{Fault, History, Phase, Snapshots, clock::ShardClock};
+use super::{Fault, History, Machine, Phase, clock::ShardClock};
 use crate::{
     checkpoint::job::CheckpointJob,
     model::types::{Digest, LogIndex, SessionId},
@@ -47,7 +47,7 @@ impl LoadedCheckpoints {
     }
 }
 
-impl Snapshots {
+impl Machine {
     /// Has the state loaded and proven.
     pub(crate) fn load<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
         let boundary = consensus.log().boundary();

@@ -44,7 +44,7 @@ use crate::{
 };
 
 /// The state of one replica, with its checkpoints.
-pub(crate) struct Snapshots {
+pub(crate) struct Machine {
     shard: ShardId,
     replica: ReplicaId,
     /// For the hash that finds the records of the state.
@@ -97,7 +97,7 @@ impl From<StoreError> for Fault {
     }
 }
 
-impl Snapshots {
+impl Machine {
     /// A replica's state before it is loaded. `install` is the last install in the log: its files may not be switched
     /// yet.
     pub(crate) fn new(

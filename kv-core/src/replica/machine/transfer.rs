@@ -13,7 +13,7 @@
 
 use std::collections::VecDeque;
 
-use super::{Fault, Phase, Snapshots};
+use super::{Fault, Machine, Phase};
 use crate::{
     checkpoint::job::{CheckpointJob, MANIFEST_FILES_MAX, Manifest},
     model::{
@@ -72,7 +72,7 @@ pub(super) struct PartialTransfer {
     ticks: u64,
 }
 
-impl Snapshots {
+impl Machine {
     /// A peer offers a checkpoint.
     ///
     /// # Errors

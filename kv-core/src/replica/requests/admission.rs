@@ -18,7 +18,7 @@ use crate::{
     },
     replica::{
         consensus::Consensus,
-        machine::{Phase, Snapshots},
+        machine::{Machine, Phase},
     },
     state::Tree,
     storage::disk::{StateStore, StoreError},
@@ -42,14 +42,14 @@ impl Requests {
         request: Request,
         default: Durability,
         consensus: &mut Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &mut Context<'_, S>,
     ) -> Result<(), StoreError> {
-        if let Err(error) = self.check(&request, default, consensus, snapshots, cx) {
+        if let Err(error) = self.check(&request, default, consensus, machine, cx) {
             cx.reply(request.id, Err(error));
             return Ok(());
         }
-        if returns_values(&request.operation) && !self.reserve_answer(&request, snapshots, cx)? {
+        if returns_values(&request.operation) && !self.reserve_answer(&request, machine, cx)? {
             return Ok(());
         }
         let Request { id, epoch, deadline, operation, .. } = request;
@@ -57,19 +57,19 @@ impl Requests {
         let read = |target, consistency| Read { request: id, target, epoch, consistency, deadline, asked: false };
         match operation {
             Operation::Get { key, consistency } => {
-                return self.queue_read(read(Target::Entry(key), consistency), consensus, snapshots, cx);
+                return self.queue_read(read(Target::Entry(key), consistency), consensus, machine, cx);
             }
             Operation::GetTtl { key, consistency } => {
-                return self.queue_read(read(Target::Ttl(key), consistency), consensus, snapshots, cx);
+                return self.queue_read(read(Target::Ttl(key), consistency), consensus, machine, cx);
             }
             Operation::Page { request, consistency } => {
-                return self.queue_read(read(Target::Page(request), consistency), consensus, snapshots, cx);
+                return self.queue_read(read(Target::Page(request), consistency), consensus, machine, cx);
             }
             Operation::Changes(request) if request.after.is_none() => {
                 return self.queue_read(
                     read(Target::Changes(request), Consistency::Linearizable),
                     consensus,
-                    snapshots,
+                    machine,
                     cx,
                 );
             }
@@ -78,7 +78,7 @@ impl Requests {
                 let command = Command::Transact(transaction);
                 self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
             }
-            Operation::Step(step) => self.queue_step(waiting, step, snapshots, cx),
+            Operation::Step(step) => self.queue_step(waiting, step, machine, cx),
             Operation::Write { write, durability } => {
                 let durability = durability_of(&write, durability, default);
                 self.proposals.queue(Queued { waiting, command: Command::Write(write), durability });
@@ -93,7 +93,7 @@ impl Requests {
             }
             Operation::WaitDurable { token } => {
                 self.durable_waits.push(DurableWait { request: id, token, deadline });
-                if let Some(state) = snapshots.state() {
+                if let Some(state) = machine.state() {
                     self.answer_durable_waits(state, cx);
                 }
                 point!(TokenWaited if self.durable_waits.last().is_some_and(|wait| wait.request == id));
@@ -111,7 +111,7 @@ impl Requests {
         request: &Request,
         default: Durability,
         consensus: &Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &Context<'_, S>,
     ) -> Result<(), Error> {
         if self.len() >= cx.settings.waiting_requests_max && !crate::mutant!("B41") {
@@ -131,13 +131,13 @@ impl Requests {
             Operation::TransferLeader { .. } => Ok(()),
             Operation::Get { consistency: Consistency::Linearizable, .. }
             | Operation::GetTtl { consistency: Consistency::Linearizable, .. }
-            | Operation::Page { consistency: Consistency::Linearizable, .. } => check_leading(consensus, snapshots, cx),
-            Operation::Changes(request) if request.after.is_none() => check_leading(consensus, snapshots, cx),
-            Operation::Changes(_) if snapshots.state().is_none() => Err(not_serving(snapshots)),
+            | Operation::Page { consistency: Consistency::Linearizable, .. } => check_leading(consensus, machine, cx),
+            Operation::Changes(request) if request.after.is_none() => check_leading(consensus, machine, cx),
+            Operation::Changes(_) if machine.state().is_none() => Err(not_serving(machine)),
             Operation::Transact(transaction) => {
-                self.check_transaction(transaction, request.epoch, consensus, snapshots, cx)
+                self.check_transaction(transaction, request.epoch, consensus, machine, cx)
             }
-            Operation::Step(step) => self.check_step(step, consensus, snapshots, cx),
+            Operation::Step(step) => self.check_step(step, consensus, machine, cx),
             Operation::WaitDurable { token } if token.shard != self.shard => {
                 Err(Error::invalid(format!("the token is of shard {}, not of shard {}", token.shard, self.shard)))
             }
@@ -148,17 +148,17 @@ impl Requests {
             | Operation::WaitDurable { .. } => {
                 // A state that is being proven will soon serve; these may not for long.
                 let waits_in_vain =
-                    matches!(snapshots.phase(), Phase::Quarantined(_) | Phase::Removed | Phase::Stateless);
-                if waits_in_vain || snapshots.is_disputed() { Err(not_serving(snapshots)) } else { Ok(()) }
+                    matches!(machine.phase(), Phase::Quarantined(_) | Phase::Removed | Phase::Stateless);
+                if waits_in_vain || machine.is_disputed() { Err(not_serving(machine)) } else { Ok(()) }
             }
             Operation::Write { write, durability } => {
                 let durability = durability_of(write, *durability, default);
-                self.check_write(write, durability, request.epoch, consensus, snapshots, cx)
+                self.check_write(write, durability, request.epoch, consensus, machine, cx)
             }
-            Operation::OpenSession(_, key) => self.check_open_session(key.as_ref(), consensus, snapshots, cx),
+            Operation::OpenSession(_, key) => self.check_open_session(key.as_ref(), consensus, machine, cx),
             Operation::ChangeCluster(_) => {
-                check_leading(consensus, snapshots, cx)?;
-                self.check_room(true, consensus, snapshots, cx)
+                check_leading(consensus, machine, cx)?;
+                self.check_room(true, consensus, machine, cx)
             }
         }
     }
@@ -172,10 +172,10 @@ impl Requests {
     fn reserve_answer<S: StateStore>(
         &self,
         request: &Request,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &mut Context<'_, S>,
     ) -> Result<bool, StoreError> {
-        let (keys, state) = match (&request.operation, snapshots.state()) {
+        let (keys, state) = match (&request.operation, machine.state()) {
             _ if *cx.answer_bytes_left == 0 => {
                 cx.reply(request.id, Err(too_many_answers()));
                 return Ok(false);
@@ -186,7 +186,7 @@ impl Requests {
         };
         let (tree, mut bytes) = (Tree::new(cx.store, self.replica), 0);
         for key in keys {
-            let entry = state.get(&tree, key).inspect_err(|_| cx.reply(request.id, Err(not_serving(snapshots))))?;
+            let entry = state.get(&tree, key).inspect_err(|_| cx.reply(request.id, Err(not_serving(machine))))?;
             bytes += entry.map_or(0, |entry| entry.value.as_bytes().len());
             if bytes > TRANSACTION_BYTES_MAX {
                 break;
@@ -223,13 +223,13 @@ impl Requests {
         &mut self,
         read: Read,
         consensus: &Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &mut Context<'_, S>,
     ) -> Result<(), StoreError> {
         if let Some(age) = self.age_if_fresh(read.consistency, cx) {
-            let answered = self.answer_read(&read, age, consensus, snapshots, cx);
+            let answered = self.answer_read(&read, age, consensus, machine, cx);
             if answered.is_err() {
-                cx.reply(read.request, Err(not_serving(snapshots)));
+                cx.reply(read.request, Err(not_serving(machine)));
             }
             return answered;
         }
@@ -264,27 +264,27 @@ impl Requests {
         durability: Durability,
         epoch: Option<Epoch>,
         consensus: &Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &Context<'_, S>,
     ) -> Result<(), Error> {
         if durability == Durability::Async {
             check_async(write)?;
         }
-        check_leading(consensus, snapshots, cx)?;
+        check_leading(consensus, machine, cx)?;
         if mutant!("S5") && consensus.configuration().voters.iter().any(|voter| !consensus.has_heard(*voter)) {
             // Writes wait for all replicas.
-            return Err(not_serving(snapshots));
+            return Err(not_serving(machine));
         }
         // A lock must not be lost because the disk is nearly full.
         self.check_room(
             matches!(write.action, Action::Delete | Action::Renew(_) | Action::Persist),
             consensus,
-            snapshots,
+            machine,
             cx,
         )?;
-        let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
+        let state = machine.state().ok_or_else(|| not_serving(machine))?;
         if write.action.is_extended() {
-            check_extended(snapshots, write.action.level(), write.action.ttl().is_some(), consensus)?;
+            check_extended(machine, write.action.level(), write.action.ttl().is_some(), consensus)?;
         }
         check_row(state, epoch, &write.key, consensus, cx)
     }
@@ -294,13 +294,13 @@ impl Requests {
         transaction: &Transaction,
         epoch: Option<Epoch>,
         consensus: &Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &Context<'_, S>,
     ) -> Result<(), Error> {
-        check_leading(consensus, snapshots, cx)?;
-        self.check_room(only_frees(transaction), consensus, snapshots, cx)?;
-        let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
-        check_extended(snapshots, transaction.level(), transaction.has_ttl(), consensus)?;
+        check_leading(consensus, machine, cx)?;
+        self.check_room(only_frees(transaction), consensus, machine, cx)?;
+        let state = machine.state().ok_or_else(|| not_serving(machine))?;
+        check_extended(machine, transaction.level(), transaction.has_ttl(), consensus)?;
         transaction.keys().take(1).try_for_each(|key| check_row(state, epoch, key, consensus, cx))
     }
 
@@ -309,22 +309,22 @@ impl Requests {
         &self,
         step: &Step,
         consensus: &Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &Context<'_, S>,
     ) -> Result<(), Error> {
-        check_leading(consensus, snapshots, cx)?;
-        let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
+        check_leading(consensus, machine, cx)?;
+        let state = machine.state().ok_or_else(|| not_serving(machine))?;
         if !state.arc().is_some_and(|arc| step.positions().into_iter().all(|position| arc.contains(position)))
             && !mutant!("GC11")
         {
             return Err(Error::not_applied(ErrorKind::StaleEpoch, "a key is not in this shard's arc"));
         }
         match step.transaction() {
-            Some(transaction) => self.check_room(only_frees(transaction), consensus, snapshots, cx)?,
+            Some(transaction) => self.check_room(only_frees(transaction), consensus, machine, cx)?,
             None if self.proposals.has_room() => {}
             None => return Err(Error::overloaded("the shard's leadership is being handed over", 50)),
         }
-        check_extended(snapshots, step.level(), step.needs_time(), consensus)
+        check_extended(machine, step.level(), step.needs_time(), consensus)
     }
 
     /// Queues a step, unless it would lock a key that it must leave to others.
@@ -332,10 +332,10 @@ impl Requests {
         &mut self,
         waiting: Waiting,
         step: Box<Step>,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &mut Context<'_, S>,
     ) {
-        if let (Step::Prepare(prepare), Some(state)) = (&*step, snapshots.state())
+        if let (Step::Prepare(prepare), Some(state)) = (&*step, machine.state())
             && let Some(refusal) = self.blocked.refusal(prepare, state, cx.steady)
         {
             return cx.reply(waiting.request, Ok(Answer::Stepped(Box::new(refusal))));
@@ -349,13 +349,13 @@ impl Requests {
         &self,
         key: Option<&Key>,
         consensus: &Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &Context<'_, S>,
     ) -> Result<(), Error> {
-        check_leading(consensus, snapshots, cx)?;
+        check_leading(consensus, machine, cx)?;
         // A delete may need one.
-        self.check_room(true, consensus, snapshots, cx)?;
-        let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
+        self.check_room(true, consensus, machine, cx)?;
+        let state = machine.state().ok_or_else(|| not_serving(machine))?;
         if state.level() < Level::GENERATIONS && cx.sessions_bytes >= cx.settings.node_sessions_bytes_max() {
             let message = "the node holds as many sessions as it may; upgrade all nodes, so that they drop old ones";
             return Err(Error::overloaded(message, 1_000));
@@ -377,7 +377,7 @@ impl Requests {
         &self,
         frees: bool,
         consensus: &Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &Context<'_, S>,
     ) -> Result<(), Error> {
         if cx.disk_spent || (cx.disk_full && !frees) {
@@ -392,8 +392,8 @@ impl Requests {
             );
         }
         let tables_full = cx.tables_bytes >= cx.settings.tables_bytes_max;
-        let log_full = snapshots.is_log_full(consensus, cx);
-        let unconfirmed_full = cx.kept_full || snapshots.is_unconfirmed_full();
+        let log_full = machine.is_log_full(consensus, cx);
+        let unconfirmed_full = cx.kept_full || machine.is_unconfirmed_full();
         if tables_full || cx.log_full || log_full || unconfirmed_full {
             point!(RefusedForTables if tables_full);
             point!(RefusedForLogFiles if cx.log_full);
@@ -429,26 +429,22 @@ fn only_frees(transaction: &Transaction) -> bool {
     transaction.mutations.iter().all(|mutation| mutation.put.is_none())
 }
 
-fn check_leading<S: StateStore>(
-    consensus: &Consensus,
-    snapshots: &Snapshots,
-    cx: &Context<'_, S>,
-) -> Result<(), Error> {
-    let (leads, has_state, is_disputed) = (consensus.leads(), snapshots.state().is_some(), snapshots.is_disputed());
+fn check_leading<S: StateStore>(consensus: &Consensus, machine: &Machine, cx: &Context<'_, S>) -> Result<(), Error> {
+    let (leads, has_state, is_disputed) = (consensus.leads(), machine.state().is_some(), machine.is_disputed());
     point!(RefusedUnproven if leads && !has_state);
     point!(RefusedInDispute if leads && is_disputed);
-    if snapshots.is_quarantined() || (leads && (!has_state || is_disputed)) {
-        return Err(not_serving(snapshots));
+    if machine.is_quarantined() || (leads && (!has_state || is_disputed)) {
+        return Err(not_serving(machine));
     }
     if leads { Ok(()) } else { Err(not_leading(consensus, cx)) }
 }
 
 /// Whether the shard takes commands of a level, and its leader knows the time if they need it.
-fn check_extended(snapshots: &Snapshots, level: Level, needs_time: bool, consensus: &Consensus) -> Result<(), Error> {
-    let state = snapshots.state().ok_or_else(|| not_serving(snapshots))?;
+fn check_extended(machine: &Machine, level: Level, needs_time: bool, consensus: &Consensus) -> Result<(), Error> {
+    let state = machine.state().ok_or_else(|| not_serving(machine))?;
     let (message, retry_ms) = if state.level() < level {
         ("the nodes have not agreed yet that they all can do this; all must run, with a version that can", 200)
-    } else if needs_time && (state.applied().1 != consensus.term() || snapshots.asks_for_time()) {
+    } else if needs_time && (state.applied().1 != consensus.term() || machine.asks_for_time()) {
         ("the shard's new leader is catching up", 10)
     } else {
         return Ok(());

@@ -16,7 +16,7 @@ use crate::{
     },
     replica::{
         consensus::Consensus,
-        machine::{Applied, Snapshots},
+        machine::{Applied, Machine},
     },
     state::{ShardState, TokenState, Tree, transactions::locks::Intent},
     storage::disk::{StateStore, StoreError},
@@ -36,7 +36,7 @@ impl Requests {
         &mut self,
         applied: Applied,
         consensus: &Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &mut Context<'_, S>,
     ) -> Result<(), StoreError> {
         let Applied { index, term, commands, outcomes } = applied;
@@ -58,12 +58,12 @@ impl Requests {
             let Some(request) = waiting.unanswered() else { continue };
             let met = match outcome {
                 CommandOutcome::Stepped(_) => {
-                    snapshots.state().inspect(|state| self.blocked.note_held_up(command, &outcome, state, cx.steady));
+                    machine.state().inspect(|state| self.blocked.note_held_up(command, &outcome, state, cx.steady));
                     Ok(None)
                 }
                 CommandOutcome::Locked => {
-                    snapshots.state().inspect(|state| self.blocked.note_held_up(command, &outcome, state, cx.steady));
-                    let state = snapshots.state().ok_or_else(|| not_serving(snapshots));
+                    machine.state().inspect(|state| self.blocked.note_held_up(command, &outcome, state, cx.steady));
+                    let state = machine.state().ok_or_else(|| not_serving(machine));
                     if let Err(error) =
                         state.and_then(|state| self.blocked.hold_write(waiting, command, state, cx.settings))
                     {
@@ -72,7 +72,7 @@ impl Requests {
                     continue;
                 }
                 CommandOutcome::Conflict { current } if looked_up.is_ok() => {
-                    self.conflicting_entry(command, current, snapshots, cx)
+                    self.conflicting_entry(command, current, machine, cx)
                 }
                 _ => Ok(None),
             };
@@ -98,10 +98,10 @@ impl Requests {
         &self,
         command: &Command,
         current: Revision,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &mut Context<'_, S>,
     ) -> Result<Option<Entry>, StoreError> {
-        let (Command::Write(write), Some(state)) = (command, snapshots.state()) else { return Ok(None) };
+        let (Command::Write(write), Some(state)) = (command, machine.state()) else { return Ok(None) };
         if !write.return_previous || current == Revision(0) || *cx.answer_bytes_left == 0 {
             return Ok(None);
         }
@@ -119,18 +119,18 @@ impl Requests {
     pub(crate) fn answer_waiting<S: StateStore>(
         &mut self,
         consensus: &Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &mut Context<'_, S>,
     ) -> Result<(), StoreError> {
-        let Some(state) = snapshots.state() else { return Ok(()) };
-        self.answer_proven(state, consensus, snapshots, cx)?;
+        let Some(state) = machine.state() else { return Ok(()) };
+        self.answer_proven(state, consensus, machine, cx)?;
         self.answer_durable_waits(state, cx);
         Ok(())
     }
 
     /// The state has applied up to here: a probe for this index, or one before it, has proven the state's age.
-    pub(crate) fn settle_probe(&mut self, snapshots: &Snapshots) {
-        if let Some(applied) = snapshots.applied() {
+    pub(crate) fn settle_probe(&mut self, machine: &Machine) {
+        if let Some(applied) = machine.applied() {
             self.reads.settle_probe(applied);
         }
     }
@@ -139,7 +139,7 @@ impl Requests {
         &mut self,
         state: &ShardState,
         consensus: &Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &mut Context<'_, S>,
     ) -> Result<(), StoreError> {
         let applied = state.applied().0;
@@ -157,7 +157,7 @@ impl Requests {
                 }
                 Waiter::Read(read) => match age_if_within(read.consistency, cx.now.micros_since(proven.as_of)) {
                     Some(age) => {
-                        failed = self.answer_read(read, Some(age), consensus, snapshots, cx);
+                        failed = self.answer_read(read, Some(age), consensus, machine, cx);
                         false
                     }
                     // The round took too long for it.
@@ -177,7 +177,7 @@ impl Requests {
         for read in std::mem::take(&mut self.reads.follower.waiting) {
             let age = self.age_if_fresh(read.consistency, cx).filter(|_| failed.is_ok());
             if let Some(age) = age {
-                failed = self.answer_read(&read, age, consensus, snapshots, cx);
+                failed = self.answer_read(&read, age, consensus, machine, cx);
             }
             if failed.is_err() {
                 self.reads.follower.waiting.push(read);
@@ -209,17 +209,17 @@ impl Requests {
         read: &Read,
         age_micros: Option<u64>,
         consensus: &Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &mut Context<'_, S>,
     ) -> Result<(), StoreError> {
-        let Some(state) = snapshots.state() else {
-            cx.reply(read.request, Err(not_serving(snapshots)));
+        let Some(state) = machine.state() else {
+            cx.reply(read.request, Err(not_serving(machine)));
             return Ok(());
         };
         if self.blocked.holds_up(read, age_micros, state, cx) {
             return Ok(());
         }
-        self.answer_from(state, read, age_micros, (consensus, snapshots), cx)
+        self.answer_from(state, read, age_micros, (consensus, machine), cx)
     }
 
     /// Arc and epoch are checked here, against the replicated state.
@@ -232,7 +232,7 @@ impl Requests {
         state: &ShardState,
         read: &Read,
         age_micros: Option<u64>,
-        (consensus, snapshots): (&Consensus, &Snapshots),
+        (consensus, machine): (&Consensus, &Machine),
         cx: &mut Context<'_, S>,
     ) -> Result<(), StoreError> {
         let (Target::Entry(key) | Target::Ttl(key)) = &read.target else {
@@ -252,7 +252,7 @@ impl Requests {
                 let stored = state.stored(&Tree::new(cx.store, self.replica), key)?;
                 let ttl_millis = stored
                     .as_ref()
-                    .and_then(|stored| stored.deadline.and_then(|_| stored.ttl_millis(snapshots.time(cx))));
+                    .and_then(|stored| stored.deadline.and_then(|_| stored.ttl_millis(machine.time(cx))));
                 let entry = stored.map(|stored| stored.entry).filter(|_| !(mutant!("GE2") && ttl_millis == Some(0)));
                 let bytes = entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
                 *cx.answer_bytes_left = cx.answer_bytes_left.saturating_sub(bytes);

@@ -39,7 +39,7 @@ use crate::{
     },
     replica::{
         consensus::{Consensus, RoleChange},
-        machine::Snapshots,
+        machine::Machine,
     },
     storage::disk::StateStore,
     turn::{Context, io::Consistency},
@@ -122,17 +122,12 @@ impl Requests {
 
     /// One tick of the logical clock: requests whose deadline has passed are answered, and questions without an answer
     /// are asked again.
-    pub(crate) fn tick<S: StateStore>(
-        &mut self,
-        consensus: &Consensus,
-        snapshots: &Snapshots,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(crate) fn tick<S: StateStore>(&mut self, consensus: &Consensus, machine: &Machine, cx: &mut Context<'_, S>) {
         self.expire(cx);
         self.reads.tick(cx.settings.heartbeat_ticks, consensus.leads());
         self.starved_ticks = if self.ranges.is_empty() { 0 } else { self.starved_ticks + 1 };
-        self.tick_watches(consensus, snapshots, cx);
-        self.ask_probe(true, consensus, snapshots, cx);
+        self.tick_watches(consensus, machine, cx);
+        self.ask_probe(true, consensus, machine, cx);
     }
 
     /// Role, term or leader have changed. Reads are asked for anew; writes of a leader that was deposed have an unknown
@@ -189,7 +184,7 @@ impl Requests {
     /// Invariant: requests are answered at once when the state must come from a peer, or is in dispute. Commands that
     /// were never proposed are answered as not applied, proposed ones as unknown. The accounts of proposed commands
     /// stay: they may still be decided, and reads must wait for those that were acknowledged.
-    pub(crate) fn refuse_all<S: StateStore>(&mut self, snapshots: &Snapshots, cx: &mut Context<'_, S>) {
+    pub(crate) fn refuse_all<S: StateStore>(&mut self, machine: &Machine, cx: &mut Context<'_, S>) {
         let mut in_vain: Vec<RequestId> = Vec::new();
         self.proposals.retain_queued(|queued| {
             in_vain.extend(queued.waiting.unanswered());
@@ -204,12 +199,12 @@ impl Requests {
             false
         });
         for request in in_vain {
-            cx.reply(request, Err(not_serving(snapshots)));
+            cx.reply(request, Err(not_serving(machine)));
         }
         let mut unknown = self.proposals.end_waits();
         unknown.extend(std::mem::take(&mut self.durable_waits).into_iter().map(|wait| wait.request));
         for request in unknown {
-            cx.reply(request, Err(not_serving(snapshots).with_outcome(Outcome::Unknown)));
+            cx.reply(request, Err(not_serving(machine).with_outcome(Outcome::Unknown)));
         }
     }
 

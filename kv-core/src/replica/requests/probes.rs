@@ -18,7 +18,7 @@ use crate::{
     model::types::{LogIndex, NodeId, Time},
     replica::{
         consensus::{Consensus, INDEX_MAX, OUT_OF_RANGE},
-        machine::Snapshots,
+        machine::Machine,
     },
     storage::disk::StateStore,
     turn::{Context, io::Notice, message::PeerMessage},
@@ -71,7 +71,7 @@ impl Requests {
         &mut self,
         is_tick: bool,
         consensus: &Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &mut Context<'_, S>,
     ) {
         let election_ticks = cx.settings.election_ticks;
@@ -85,7 +85,7 @@ impl Requests {
             self.reads.follower.probe = None;
         }
         let is_idle = self.reads.follower.waiting.is_empty()
-            && !(is_tick && consensus.needs_current_index() && snapshots.state().is_some())
+            && !(is_tick && consensus.needs_current_index() && machine.state().is_some())
             && !self.watches.need_a_probe(self.reads.follower.fresh_as_of, cx.now);
         if is_idle || consensus.leads() {
             return;

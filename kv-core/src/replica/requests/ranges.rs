@@ -21,7 +21,7 @@ use crate::{
     },
     replica::{
         consensus::Consensus,
-        machine::{History, Snapshots},
+        machine::{History, Machine},
     },
     routing::{
         scan::{Found, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageRequest, Scan},
@@ -71,27 +71,27 @@ impl Requests {
     pub(crate) fn answer_ranges<S: StateStore>(
         &mut self,
         consensus: &Consensus,
-        snapshots: &mut Snapshots,
+        machine: &mut Machine,
         cx: &mut Context<'_, S>,
     ) -> Result<(), StoreError> {
-        self.wake_watches(snapshots);
+        self.wake_watches(machine);
         if self.starved_ticks >= STARVED_TICKS {
             *cx.scan_bytes_left = (*cx.scan_bytes_left).max(1);
         }
-        while self.has_ranges_to_read(snapshots) && *cx.scan_bytes_left > 0 {
+        while self.has_ranges_to_read(machine) && *cx.scan_bytes_left > 0 {
             self.starved_ticks = 0;
             let needs_order = self.ranges.front().is_some_and(|range| match &range.read.target {
                 Target::Changes(request) => request.unlisted.is_some() && request.after.is_some(),
                 _ => true,
             });
-            if needs_order && !snapshots.order(cx.scan_bytes_left) {
+            if needs_order && !machine.order(cx.scan_bytes_left) {
                 break;
             }
-            let (Some(state), Some(range)) = (snapshots.state(), self.ranges.pop_front()) else { break };
+            let (Some(state), Some(range)) = (machine.state(), self.ranges.pop_front()) else { break };
             if matches!(range.read.target, Target::Changes(_)) {
                 self.watches.expect_more();
             }
-            match self.read_range(&range, state, (consensus, snapshots), cx) {
+            match self.read_range(&range, state, (consensus, machine), cx) {
                 Ok(Some(result)) => cx.reply(range.read.request, result),
                 Ok(None) => self.wait_for_changes(range, state, consensus, cx),
                 Err(error) => {
@@ -100,13 +100,13 @@ impl Requests {
                 }
             }
         }
-        point!(ScanWaitedForOrder if self.has_ranges_to_read(snapshots));
+        point!(ScanWaitedForOrder if self.has_ranges_to_read(machine));
         Ok(())
     }
 
     /// Whether reads of ranges wait only for their turn.
-    pub(crate) fn has_ranges_to_read(&self, snapshots: &Snapshots) -> bool {
-        self.ranges.front().is_some_and(|range| snapshots.applied() >= Some(range.index) && !snapshots.is_disputed())
+    pub(crate) fn has_ranges_to_read(&self, machine: &Machine) -> bool {
+        self.ranges.front().is_some_and(|range| machine.applied() >= Some(range.index) && !machine.is_disputed())
     }
 
     /// The result of a read; `None` if it has to wait for changes.
@@ -114,7 +114,7 @@ impl Requests {
         &self,
         range: &RangeRead,
         state: &ShardState,
-        (consensus, snapshots): (&Consensus, &Snapshots),
+        (consensus, machine): (&Consensus, &Machine),
         cx: &mut Context<'_, S>,
     ) -> Result<Option<Result<Answer, Error>>, StoreError> {
         let own = |arc: Arc| state.arc().and_then(|own| arc.beginning_in(own));
@@ -125,7 +125,7 @@ impl Requests {
         let request = match &range.read.target {
             Target::Page(request) => {
                 let Some(arc) = own(request.arc) else { return refusal(request.arc, cx) };
-                let (page, cost) = state.page(&Tree::new(cx.store, self.replica), request, arc, snapshots.time(cx))?;
+                let (page, cost) = state.page(&Tree::new(cx.store, self.replica), request, arc, machine.time(cx))?;
                 *cx.scan_bytes_left = cx.scan_bytes_left.saturating_sub(cost + RECORD_COST_BYTES);
                 return Ok(Some(Ok(Answer::Page(Box::new(page)))));
             }
@@ -134,7 +134,7 @@ impl Requests {
         };
         // Up to a split, the changes of the new shard's keys are in the history of this one.
         let split =
-            snapshots.history.splits().iter().find_map(|split| Some((split, request.arc.beginning_in(split.arc())?)));
+            machine.history.splits().iter().find_map(|split| Some((split, request.arc.beginning_in(split.arc())?)));
         let (arc, shard, revision) = match (own(request.arc), split, request.after) {
             (Some(arc), ..) => (arc, self.shard, state.revision()),
             (None, Some((split, arc)), Some(after)) if after <= split.revision => (arc, split.shard(), split.revision),
@@ -149,7 +149,7 @@ impl Requests {
             if fit == Fit::NotYet && range.proof != Proof::Given {
                 return Ok(None);
             }
-            if fit != Fit::Yes || !add_changes(&mut told, request, &snapshots.history, after, cx.scan_bytes_left) {
+            if fit != Fit::Yes || !add_changes(&mut told, request, &machine.history, after, cx.scan_bytes_left) {
                 return Ok(Some(Ok(Answer::Changes(None))));
             }
             let is_at_end = told.revision == revision;

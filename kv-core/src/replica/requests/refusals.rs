@@ -12,7 +12,7 @@ use crate::{
     },
     replica::{
         consensus::Consensus,
-        machine::{Phase, Snapshots},
+        machine::{Machine, Phase},
     },
     state::ShardState,
     storage::disk::StateStore,
@@ -40,9 +40,9 @@ pub(super) fn not_leading<S: StateStore>(consensus: &Consensus, cx: &Context<'_,
 }
 
 /// The replica has no state to serve from, or one that is not to be shown.
-pub(super) fn not_serving(snapshots: &Snapshots) -> Error {
-    let (kind, message) = match snapshots.phase() {
-        _ if snapshots.is_disputed() => (
+pub(super) fn not_serving(machine: &Machine) -> Error {
+    let (kind, message) = match machine.phase() {
+        _ if machine.is_disputed() => (
             ErrorKind::Corrupt,
             Cow::Borrowed(
                 "the shard's replicas hold different states and no majority agrees on one; see the log of its nodes",
@@ -91,8 +91,8 @@ pub(super) fn elsewhere<S: StateStore>(
     consensus: &Consensus,
     cx: &Context<'_, S>,
 ) -> Error {
-    let (row, leader) = match state.offshoot_at(position) {
-        Some(offshoot) => (Some(offshoot.row()), None),
+    let (row, leader) = match state.split_child_at(position) {
+        Some(split_child) => (Some(split_child.row()), None),
         None => hint(consensus, cx),
     };
     error.with(|detail| (detail.row, detail.leader) = (row, leader))

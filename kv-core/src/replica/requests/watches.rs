@@ -24,7 +24,7 @@ use crate::{
     },
     replica::{
         consensus::Consensus,
-        machine::{History, Snapshots},
+        machine::{History, Machine},
     },
     routing::watch::PROGRESS_MICROS,
     state::{ShardState, generations::Fit},
@@ -165,12 +165,12 @@ impl Requests {
 
     /// Queues the requests again for which the state has news.
     #[inline]
-    pub(super) fn wake_watches(&mut self, snapshots: &Snapshots) {
-        let Some(state) = snapshots.state() else { return };
+    pub(super) fn wake_watches(&mut self, machine: &Machine) {
+        let Some(state) = machine.state() else { return };
         let now = (state.revision(), state.arc());
         let before = std::mem::replace(&mut self.watches.seen, now);
         if before != now && !self.watches.waiting.is_empty() {
-            let events = snapshots.history.after(before.0, &KeyRange::default()).filter(|_| before.1 == now.1);
+            let events = machine.history.after(before.0, &KeyRange::default()).filter(|_| before.1 == now.1);
             let keys = events.map(|events| events.map(|event| event.key).collect());
             self.wake_for(keys, before.0, now.0);
         }
@@ -202,7 +202,7 @@ impl Requests {
     pub(super) fn tick_watches<S: StateStore>(
         &mut self,
         consensus: &Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &mut Context<'_, S>,
     ) {
         let watches = &mut self.watches;
@@ -215,8 +215,8 @@ impl Requests {
         let is_recent = (consensus.leads() && consensus.has_caught_up())
             || fresh_as_of.is_some_and(|since| cx.now.micros_since(since) < CUT_OFF_MICROS);
         let is_recent = is_recent || mutant!("GD9");
-        if let Some(state) = snapshots.state().filter(|_| is_recent) {
-            watches.renew_places(&snapshots.history, state.revision());
+        if let Some(state) = machine.state().filter(|_| is_recent) {
+            watches.renew_places(&machine.history, state.revision());
         }
         let unproven_ticks_max = if is_recent { u64::MAX } else { CUT_OFF_MICROS / cx.settings.tick_micros };
         let ended = watches.waiting.extract_if(.., |range| {

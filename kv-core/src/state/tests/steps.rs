@@ -5,7 +5,7 @@ use crate::{
     model::{
         command::{
             Mutation, Transaction, decode_batch, encode_batch,
-            two_phase::{Decide, Granted, LockId, NotDone, Owner, Prepare, Resolve, Ruling, Step, StepAnswer},
+            two_phase::{Decide, Decision, Granted, LockId, NotDone, Owner, Prepare, Resolve, Step, StepAnswer},
         },
         types::{Ttl, VALUE_BYTES_MAX},
     },
@@ -24,7 +24,7 @@ fn shard() -> Replica {
 
 fn owner(sequence: usize) -> Owner {
     let sequence = Sequence(sequence as u64);
-    Owner { home: Position(1), session: SessionId(1), sequence, user: UserId::NOBODY, digest: 2 }
+    Owner { primary: Position(1), session: SessionId(1), sequence, user: UserId::NOBODY, digest: 2 }
 }
 
 fn name(number: usize) -> Key {
@@ -71,7 +71,7 @@ fn locks_have_a_bound_of_bytes_and_give_them_back() {
 }
 
 #[test]
-fn a_home_whose_list_is_full_aborts() {
+fn a_primary_whose_list_is_full_aborts() {
     let mut replica = shard();
     let mut decide = |sequence: usize| {
         let lock = |key| Granted { key: name(key), revision: Revision(sequence as u64), is_written: true, entry: None };
@@ -79,8 +79,8 @@ fn a_home_whose_list_is_full_aborts() {
         let decide = Decide { stamp, transaction: putting(0, 1), bytes: 0, granted: (100..228).map(lock).collect() };
         run(&mut replica, Step::Decide(decide))
     };
-    let committed =
-        (1..1_000).take_while(|sequence| matches!(decide(*sequence), StepAnswer::Ruled(Ruling::Committed { .. }, _)));
+    let committed = (1..1_000)
+        .take_while(|sequence| matches!(decide(*sequence), StepAnswer::Decided(Decision::Committed { .. }, _)));
     assert_eq!(committed.count(), LISTED_MAX / 128);
 }
 
@@ -140,7 +140,7 @@ fn the_stored_bytes() {
             format!("03{owned}000101{locked}"),
         ),
         (Step::Finish(vec![(lock, true)]), format!("0401{locked}01")),
-        (Step::Strike(vec![(Position(1), lock)]), format!("05010100000000000000{locked}")),
+        (Step::Forget(vec![(Position(1), lock)]), format!("05010100000000000000{locked}")),
     ];
     for (step, stored) in steps {
         let commands = vec![Command::Step(Box::new(step))];

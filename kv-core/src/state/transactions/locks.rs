@@ -1,4 +1,4 @@
-//! The locks of transactions over shards, and the list of those that this shard has committed as their home.
+//! The locks of transactions over shards, and the list of those that this shard has committed as their primary shard.
 //!
 //! Both are records like all others, so digests, checkpoints and splits cover them. A state also has all of them in memory.
 //! That includes those that are left of a split, until they are discarded: a recovery may bring their arc back.
@@ -32,7 +32,7 @@ use crate::{
 pub const LOCK_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Bytes that a lock counts for beside its key and its value.
 pub const LOCK_BYTES: usize = 256;
-/// A home aborts transactions while its list has so many locks.
+/// A primary shard aborts transactions while its list has so many locks.
 pub const LISTED_MAX: usize = 65_536;
 
 /// The lock of one key, which may be absent.
@@ -118,19 +118,19 @@ fn lock_key(key: &Key) -> Vec<u8> {
     [&[SPACE_LOCKS], &key.as_bytes()[..]].concat()
 }
 
-/// The key of the record that puts a lock on the list of a home.
+/// The key of the record that puts a lock on the list of a primary shard.
 #[must_use]
-pub fn listed_key(home: Position, lock: LockId) -> RecordKey {
-    let numbers = [home.0, lock.position.0, lock.revision.0];
+pub fn listed_key(primary: Position, lock: LockId) -> RecordKey {
+    let numbers = [primary.0, lock.position.0, lock.revision.0];
     [SPACE_LISTED].into_iter().chain(numbers.into_iter().flat_map(u64::to_be_bytes)).collect()
 }
 
-/// The home and the lock in such a record key; `None` if it is another.
+/// The primary shard and the lock in such a record key; `None` if it is another.
 #[must_use]
 pub fn listed_of_key(key: &[u8]) -> Option<(Position, LockId)> {
-    let ([home, position, revision], []) = key.strip_prefix(&[SPACE_LISTED])?.as_chunks() else { return None };
-    let [home, position, revision] = [*home, *position, *revision].map(u64::from_be_bytes);
-    Some((Position(home), LockId { position: Position(position), revision: Revision(revision) }))
+    let ([primary, position, revision], []) = key.strip_prefix(&[SPACE_LISTED])?.as_chunks() else { return None };
+    let [primary, position, revision] = [*primary, *position, *revision].map(u64::from_be_bytes);
+    Some((Position(primary), LockId { position: Position(position), revision: Revision(revision) }))
 }
 
 /// The locks and the list of one shard.
@@ -188,9 +188,9 @@ impl ShardState {
         self.locks.by_key.values().filter(|lock| self.owns(&lock.key))
     }
 
-    /// The locks on the lists of the homes in the arc.
+    /// The locks on the lists of the primary shards in the arc.
     pub fn listed(&self) -> impl Iterator<Item = (Position, LockId)> {
-        self.locks.list.iter().copied().filter(|(home, _)| self.has_position(*home))
+        self.locks.list.iter().copied().filter(|(primary, _)| self.has_position(*primary))
     }
 
     /// The locks in a range and in both arcs, from the range's beginning on.
@@ -220,11 +220,11 @@ impl ShardState {
         Some(lock)
     }
 
-    /// Puts a lock on the list of a home, or takes it off.
-    pub(in crate::state) fn set_listed(&mut self, home: Position, lock: LockId, is_listed: bool) {
+    /// Puts a lock on the list of a primary shard, or takes it off.
+    pub(in crate::state) fn set_listed(&mut self, primary: Position, lock: LockId, is_listed: bool) {
         let list = &mut self.locks.list;
-        if if is_listed { list.insert((home, lock)) } else { list.remove(&(home, lock)) } {
-            self.tables.active.set(&listed_key(home, lock), is_listed.then_some(&[]));
+        if if is_listed { list.insert((primary, lock)) } else { list.remove(&(primary, lock)) } {
+            self.tables.active.set(&listed_key(primary, lock), is_listed.then_some(&[]));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Applies the steps of transactions over shards. [`crate::model::command::two_phase`] has the protocol.
 //!
-//! Invariant: a shard answers for a home or a lock only while its arc has that position. A shard that has given it away knows
+//! Invariant: a shard answers for a primary shard or a lock only while its arc has that position. A shard that has given it away knows
 //! nothing any more, and "never heard of it" would free a lock that the new owner has committed.
 
 use std::collections::BTreeSet;
@@ -11,7 +11,7 @@ use crate::{
         command::{
             CommandOutcome, Lifetime, Transacted,
             two_phase::{
-                Change, Decide, Granted, LockId, NotDone, Owner, Prepare, Resolve, Ruling, Step, StepAnswer, Stepped,
+                Change, Decide, Decision, Granted, LockId, NotDone, Owner, Prepare, Resolve, Step, StepAnswer, Stepped,
             },
         },
         types::{Key, Position, Revision},
@@ -24,10 +24,10 @@ use crate::{
 };
 
 impl ShardState {
-    /// Whether a transaction with its home here may still commit.
+    /// Whether a transaction with its primary shard here may still commit.
     #[must_use]
     pub fn is_undecided(&self, owner: &Owner) -> bool {
-        self.ruling_on(owner).is_none()
+        self.decision_on(owner).is_none()
     }
 
     pub(in crate::state) fn step<S: StateStore>(
@@ -47,12 +47,12 @@ impl ShardState {
         let answer = match step {
             Step::Prepare(prepare) => self.prepare(tree, prepare)?,
             Step::Decide(decide) => {
-                let ruling = self.decide(tree, at, decide, &mut changes)?;
-                self.ruled(ruling, decide.transaction.position(), decide.granted.iter().map(Granted::id))
+                let decision = self.decide(tree, at, decide, &mut changes)?;
+                self.ruled(decision, decide.transaction.position(), decide.granted.iter().map(Granted::id))
             }
             Step::Resolve(resolve) => {
-                let ruling = self.resolve(resolve);
-                self.ruled(ruling, resolve.owner.home, resolve.locks.iter().copied())
+                let decision = self.resolve(resolve);
+                self.ruled(decision, resolve.owner.primary, resolve.locks.iter().copied())
             }
             Step::Finish(locks) => {
                 for (lock, commits) in locks {
@@ -62,8 +62,8 @@ impl ShardState {
                 }
                 StepAnswer::Done
             }
-            Step::Strike(locks) => {
-                locks.iter().for_each(|(home, lock)| self.set_listed(*home, *lock, false));
+            Step::Forget(locks) => {
+                locks.iter().for_each(|(primary, lock)| self.set_listed(*primary, *lock, false));
                 StepAnswer::Done
             }
         };
@@ -119,15 +119,15 @@ impl ShardState {
         at: LastApplied,
         decide: &Decide,
         changes: &mut Vec<Change>,
-    ) -> Result<Ruling, StoreError> {
+    ) -> Result<Decision, StoreError> {
         let Decide { stamp, transaction, bytes, granted } = decide;
         let is_full = match self.sessions.answer(*stamp, at) {
             None => self.locks.list.len() >= LISTED_MAX,
             Some(CommandOutcome::SessionFull) => true,
-            Some(outcome) => return Ok(ruling_of(outcome)),
+            Some(outcome) => return Ok(decision_of(outcome)),
         };
         let is_own = |key: &Key| granted.binary_search_by(|granted| granted.key.cmp(key)).is_err();
-        // A split may have taken one of the home's own keys away since the transaction began.
+        // A split may have taken one of the primary shard's own keys away since the transaction began.
         let is_free = |key: &Key| self.owns(key) && (self.lock_of(key).is_none() || mutant!("T3"));
         let done = if is_full || !transaction.keys().filter(|key| is_own(key)).all(is_free) {
             point!(DecideMetALock);
@@ -136,8 +136,8 @@ impl ShardState {
             self.run_transaction(tree, transaction, granted, *bytes)?
         };
         self.sessions.remember_in_any_case(*stamp, done.clone());
-        let ruling = ruling_of(done.into());
-        if let Ruling::Committed { revisions, .. } = &ruling {
+        let decision = decision_of(done.into());
+        if let Decision::Committed { revisions, .. } = &decision {
             for lock in granted.iter().filter(|granted| granted.is_written) {
                 self.set_listed(transaction.position(), lock.id(), true);
             }
@@ -148,32 +148,32 @@ impl ShardState {
                 Change { key: mutation.key.clone(), value, revision, place: revision }
             }));
         }
-        Ok(ruling)
+        Ok(decision)
     }
 
-    /// It looks at no lock of the home, and does not count as a use of the session.
-    fn resolve(&mut self, resolve: &Resolve) -> Ruling {
-        self.ruling_on(&resolve.owner).unwrap_or_else(|| {
+    /// It looks at no lock of the primary shard, and does not count as a use of the session.
+    fn resolve(&mut self, resolve: &Resolve) -> Decision {
+        self.decision_on(&resolve.owner).unwrap_or_else(|| {
             if !mutant!("GC2") {
                 self.sessions.remember_in_any_case(resolve.stamp(), resolve.reason.into());
             }
-            Ruling::NotDone(resolve.reason)
+            Decision::NotDone(resolve.reason)
         })
     }
 
     /// `None` while the transaction is undecided.
-    fn ruling_on(&self, owner: &Owner) -> Option<Ruling> {
+    fn decision_on(&self, owner: &Owner) -> Option<Decision> {
         let session = self.session(owner.session);
         match session.filter(|session| session.owner() == owner.user && owner.sequence >= session.floor()) {
-            Some(session) => session.outcome(owner.sequence).map(|outcome| ruling_of(outcome.clone().into())),
-            None => Some(Ruling::Forgotten),
+            Some(session) => session.outcome(owner.sequence).map(|outcome| decision_of(outcome.clone().into())),
+            None => Some(Decision::Forgotten),
         }
     }
 
-    fn ruled(&self, ruling: Ruling, home: Position, locks: impl Iterator<Item = LockId>) -> StepAnswer {
-        let listed: Vec<_> = locks.filter(|lock| self.locks.list.contains(&(home, *lock))).collect();
-        point!(ListOutlivedItsOutcome if ruling == Ruling::Forgotten && !listed.is_empty());
-        StepAnswer::Ruled(ruling, listed)
+    fn ruled(&self, decision: Decision, primary: Position, locks: impl Iterator<Item = LockId>) -> StepAnswer {
+        let listed: Vec<_> = locks.filter(|lock| self.locks.list.contains(&(primary, *lock))).collect();
+        point!(ListOutlivedItsOutcome if decision == Decision::Forgotten && !listed.is_empty());
+        StepAnswer::Decided(decision, listed)
     }
 
     /// Does the write of a lock that was just freed.
@@ -198,11 +198,11 @@ impl ShardState {
 }
 
 /// The outcome of another kind of write under the same number also keeps the transaction from committing.
-fn ruling_of(outcome: CommandOutcome) -> Ruling {
+fn decision_of(outcome: CommandOutcome) -> Decision {
     match outcome {
         CommandOutcome::Transacted(transacted) => (*transacted).into(),
-        CommandOutcome::TooLarge => Ruling::NotDone(NotDone::TooLarge),
-        _ => Ruling::Forgotten,
+        CommandOutcome::TooLarge => Decision::NotDone(NotDone::TooLarge),
+        _ => Decision::Forgotten,
     }
 }
 

@@ -4,7 +4,9 @@ use fastrand::Rng;
 use kv_core::{
     command::{
         Lifetime, Mutation, Transaction,
-        two_phase::{Decide, Granted, LockId, NotDone, Owner, Prepare, Resolve, Ruling, Step, StepAnswer, StepFailure},
+        two_phase::{
+            Decide, Decision, Granted, LockId, NotDone, Owner, Prepare, Resolve, Step, StepAnswer, StepFailure,
+        },
     },
     error::ErrorKind,
     types::{Entry, Key, NodeId, Position, Revision, Sequence, SessionId, Ttl, UserId, Value},
@@ -12,7 +14,7 @@ use kv_core::{
 
 pub(super) fn step(random: &mut Rng) -> Step {
     let (session, sequence, user) = (SessionId(random.u64(..)), Sequence(random.u64(..)), UserId(random.u64(..2)));
-    let owner = Owner { home: Position(random.u64(..)), session, sequence, user, digest: random.u64(..) };
+    let owner = Owner { primary: Position(random.u64(..)), session, sequence, user, digest: random.u64(..) };
     let mutation = |random: &mut Rng| {
         let lifetime = if random.bool() { Lifetime::Kept } else { Ttl::from_millis(random.u64(..3)).ok().into() };
         let put = random.bool().then(|| (Value::new("v").unwrap(), lifetime));
@@ -35,12 +37,12 @@ pub(super) fn step(random: &mut Rng) -> Step {
             locks: some(random, lock),
         }),
         3 => Step::Finish(some(random, |random| (lock(random), random.bool()))),
-        _ => Step::Strike(some(random, |random| (Position(random.u64(..)), lock(random)))),
+        _ => Step::Forget(some(random, |random| (Position(random.u64(..)), lock(random)))),
     }
 }
 
 pub(super) fn result(random: &mut Rng) -> Result<StepAnswer, StepFailure> {
-    let ruling = match random.u32(..8) {
+    let decision = match random.u32(..8) {
         7 => return Ok(StepAnswer::GivesWay(key(random), random.u64(..))),
         0 => return Ok(StepAnswer::Granted(some(random, granted))),
         1 => return Ok(StepAnswer::NotGranted(not_done(random))),
@@ -49,14 +51,14 @@ pub(super) fn result(random: &mut Rng) -> Result<StepAnswer, StepFailure> {
             let leader = random.bool().then_some(NodeId(3));
             return Err(StepFailure { kind: random.choice(ErrorKind::ALL).unwrap(), leader });
         }
-        4 => Ruling::Forgotten,
-        5 => Ruling::NotDone(not_done(random)),
-        _ => Ruling::Committed {
+        4 => Decision::Forgotten,
+        5 => Decision::NotDone(not_done(random)),
+        _ => Decision::Committed {
             revisions: some(random, |random| Revision(random.u64(..))),
             reads: random.bool().then(|| some(random, entry)),
         },
     };
-    Ok(StepAnswer::Ruled(ruling, some(random, lock)))
+    Ok(StepAnswer::Decided(decision, some(random, lock)))
 }
 
 fn some<T>(random: &mut Rng, one: impl Fn(&mut Rng) -> T) -> Vec<T> {

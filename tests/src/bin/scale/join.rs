@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use kv_core::{
     command::{ClusterCommand, Command},
-    planner::{Situation, Survey, next_orders},
+    planner::{PlannerInput, Situation, next_orders},
     router::Router,
     shard_map::{CheckedMap, ShardMap, Standing},
     state::{ShardState, Tree, record::StateHeader},
@@ -68,7 +68,7 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
             map: &map,
             replication: REPLICATION,
             is_reached: |_| true,
-            survey: &Survey::default(),
+            planner_input: &PlannerInput::default(),
         });
         planning += began.elapsed();
         if orders.is_empty() {

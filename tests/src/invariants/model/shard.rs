@@ -15,7 +15,7 @@ use kv_core::{
         codec::{Stored, deadline_of_key, entry_key},
         digest::RecordSum,
         generations::GENERATIONS_MAX,
-        record::{Offshoot, StateHeader, TERMS_MAX},
+        record::{SplitChild, StateHeader, TERMS_MAX},
         sessions::SessionBounds,
         transactions::locks::{Lock, listed_of_key},
     },
@@ -34,7 +34,7 @@ pub(super) struct Shard {
     entries: BTreeMap<Key, Stored>,
     rows: BTreeSet<(LogTime, Key)>,
     locks: BTreeMap<Key, Lock>,
-    /// Committed locks, with the positions of their homes.
+    /// Committed locks, with the positions of their primary shards.
     list: BTreeSet<(Position, LockId)>,
     /// The effects of commands that nobody has taken yet.
     pub(super) effects: Vec<Effect>,
@@ -47,7 +47,7 @@ pub(super) struct Shard {
     /// Bytes of all entries.
     bytes: u64,
     /// Those of them that are left of other shards.
-    stray_bytes: u64,
+    leftover_bytes: u64,
     /// The most bytes that the present arc has had.
     bytes_most: u64,
     /// That figure at each split.
@@ -69,7 +69,7 @@ impl Shard {
             handed: BTreeMap::new(),
             split_off: Vec::new(),
             bytes: 0,
-            stray_bytes: 0,
+            leftover_bytes: 0,
             bytes_most: 0,
             sizes_at_splits: Vec::new(),
         }
@@ -81,10 +81,10 @@ impl Shard {
     }
 
     /// Whether records are left of a shard that was split off.
-    pub(super) fn has_strays(&self) -> bool {
+    pub(super) fn has_leftovers(&self) -> bool {
         !self.handed.is_empty()
             || !self.locks.keys().all(|key| self.owns(key))
-            || !self.list.iter().all(|(home, _)| self.has(*home))
+            || !self.list.iter().all(|(primary, _)| self.has(*primary))
             || !self.entries.keys().chain(self.rows.iter().map(|(_, key)| key)).all(|key| self.owns(key))
     }
 
@@ -139,7 +139,7 @@ impl Shard {
         }
         let outcomes =
             (0..).zip(commands).map(|(position, command)| self.command((index, position), command)).collect();
-        self.bytes_most = self.bytes_most.max(self.bytes - self.stray_bytes);
+        self.bytes_most = self.bytes_most.max(self.bytes - self.leftover_bytes);
         self.sessions.count_changes(&mut self.sum);
         outcomes
     }
@@ -166,9 +166,10 @@ impl Shard {
             }
             Command::Recover { level, last, leap } => {
                 let arc = self.header.arc.map(|arc| Arc { last: *last, ..arc });
-                if arc != self.header.arc || !self.header.offshoots.is_empty() {
-                    (self.header.arc, self.header.offshoots, self.header.strays_since) = (arc, Vec::new(), at.0);
-                    self.stray_bytes = 0;
+                if arc != self.header.arc || !self.header.split_children.is_empty() {
+                    (self.header.arc, self.header.split_children, self.header.leftovers_since) =
+                        (arc, Vec::new(), at.0);
+                    self.leftover_bytes = 0;
                 }
                 self.header.level = self.header.level.max(*level);
                 let revision = self.header.revision.0;
@@ -178,10 +179,10 @@ impl Shard {
             }
             Command::Split(split) => self.split(split),
             Command::Settle(shard) => {
-                let before = self.header.offshoots.len();
-                self.header.offshoots.retain(|offshoot| offshoot.split.child != *shard);
-                if self.header.offshoots.len() < before {
-                    self.header.strays_since = at.0;
+                let before = self.header.split_children.len();
+                self.header.split_children.retain(|split_child| split_child.split.child != *shard);
+                if self.header.split_children.len() < before {
+                    self.header.leftovers_since = at.0;
                 }
                 CommandOutcome::Divided
             }
@@ -190,8 +191,8 @@ impl Shard {
                 CommandOutcome::Divided
             }
             Command::Swept(since) => {
-                if self.header.strays_since <= *since {
-                    self.header.strays_since = LogIndex(0);
+                if self.header.leftovers_since <= *since {
+                    self.header.leftovers_since = LogIndex(0);
                 }
                 CommandOutcome::Divided
             }
@@ -229,37 +230,39 @@ impl Shard {
         let StateHeader { index, term, revision, level, time, .. } = self.header;
         let drawn = self.header.generations.iter().rfind(|(_, begins_after)| *begins_after != revision);
         let generation = drawn.map(|(generation, _)| *generation);
-        let offshoot =
-            Offshoot { split: split.clone(), last: arc.last, index, term, revision, level, time, generation };
+        let split_child =
+            SplitChild { split: split.clone(), last: arc.last, index, term, revision, level, time, generation };
         for (session, record) in self.sessions.records() {
             let key = [&b"t"[..], &split.child.0.to_be_bytes(), &session.0.to_be_bytes()].concat();
             self.sum.add(&key, &record);
             self.handed.insert(key, record);
         }
-        let mut new =
-            Self { sessions: self.sessions.split_off(), ..Self::founded(offshoot.header(), SessionBounds::default()) };
+        let mut new = Self {
+            sessions: self.sessions.split_off(),
+            ..Self::founded(split_child.header(), SessionBounds::default())
+        };
         for (key, entry) in &self.entries {
             if ring::position(key.as_bytes()) >= split.cut && ring::position(key.as_bytes()) <= arc.last {
                 new.hold(key, Some(entry.clone()));
             }
         }
         for (deadline, key) in
-            self.rows.iter().filter(|(_, key)| offshoot.arc().contains(ring::position(key.as_bytes())))
+            self.rows.iter().filter(|(_, key)| split_child.arc().contains(ring::position(key.as_bytes())))
         {
             new.hold_row(*deadline, key, true);
         }
-        for lock in self.locks.values().filter(|lock| offshoot.arc().contains(lock.id().position)) {
+        for lock in self.locks.values().filter(|lock| split_child.arc().contains(lock.id().position)) {
             new.hold_lock(&lock.key, Some(lock.clone()));
         }
-        for (home, lock) in self.list.iter().filter(|(home, _)| offshoot.arc().contains(*home)) {
-            new.hold_listed(*home, *lock, true);
+        for (primary, lock) in self.list.iter().filter(|(primary, _)| split_child.arc().contains(*primary)) {
+            new.hold_listed(*primary, *lock, true);
         }
         new.sessions.count_changes(&mut new.sum);
         new.bytes_most = new.bytes;
-        self.stray_bytes += new.bytes;
+        self.leftover_bytes += new.bytes;
         self.sizes_at_splits.push(std::mem::take(&mut self.bytes_most));
         self.split_off.push((split.child, index, new));
-        self.header.offshoots.push(offshoot);
+        self.header.split_children.push(split_child);
         self.header.arc = Some(Arc { first: arc.first, last: Position(split.cut.0 - 1) });
         self.header.epoch = split.epoch;
         CommandOutcome::Divided
@@ -268,36 +271,37 @@ impl Shard {
     /// Removes a record if it is left of a shard that was split off.
     fn discard(&mut self, record: &[u8]) {
         let arc = self.header.arc.expect("only the meta shard has none");
-        let offshoots = &self.header.offshoots;
-        let is_kept = |at| arc.contains(at) || offshoots.iter().any(|offshoot| offshoot.arc().contains(at));
-        let stray = |name: &[u8]| Key::new(name.to_vec()).ok().filter(|_| !is_kept(ring::position(name)));
+        let split_children = &self.header.split_children;
+        let is_kept = |at| arc.contains(at) || split_children.iter().any(|split_child| split_child.arc().contains(at));
+        let leftover = |name: &[u8]| Key::new(name.to_vec()).ok().filter(|_| !is_kept(ring::position(name)));
         match record.split_first() {
             Some((b'k', name)) => {
-                if let Some(key) = stray(name) {
+                if let Some(key) = leftover(name) {
                     let before = self.bytes;
                     self.hold(&key, None);
-                    self.stray_bytes = self.stray_bytes.saturating_sub(before - self.bytes);
+                    self.leftover_bytes = self.leftover_bytes.saturating_sub(before - self.bytes);
                 }
             }
             Some((b'd', _)) => {
                 if let Some((deadline, key)) =
-                    deadline_of_key(record).and_then(|(deadline, name)| Some((deadline, stray(name)?)))
+                    deadline_of_key(record).and_then(|(deadline, name)| Some((deadline, leftover(name)?)))
                 {
                     self.hold_row(deadline, &key, false);
                 }
             }
             Some((b'l', name)) => {
-                if let Some(key) = stray(name) {
+                if let Some(key) = leftover(name) {
                     self.hold_lock(&key, None);
                 }
             }
             Some((b'p', _)) => {
-                if let Some((home, lock)) = listed_of_key(record).filter(|(home, _)| !is_kept(*home)) {
-                    self.hold_listed(home, lock, false);
+                if let Some((primary, lock)) = listed_of_key(record).filter(|(primary, _)| !is_kept(*primary)) {
+                    self.hold_listed(primary, lock, false);
                 }
             }
             Some((b't', rest)) => {
-                let is_kept = offshoots.iter().any(|offshoot| rest.starts_with(&offshoot.split.child.0.to_be_bytes()));
+                let is_kept =
+                    split_children.iter().any(|split_child| rest.starts_with(&split_child.split.child.0.to_be_bytes()));
                 if !is_kept && let Some(session) = self.handed.remove(record) {
                     self.sum.subtract(record, &session);
                 }

@@ -73,7 +73,7 @@ impl World {
         if let Some((shard, split)) = map.members.splits.first_key_value() {
             return Some((moves_end::NAME, format!("shard {shard} is still being split: {split:?}")));
         }
-        if let Some(shard) = self.shards().into_iter().find(|shard| self.observer.has_strays(*shard)) {
+        if let Some(shard) = self.shards().into_iter().find(|shard| self.observer.has_leftovers(*shard)) {
             return Some((nothing_left_over::NAME, format!("shard {shard} has records of one that was split off")));
         }
         let groups = &self.observer.groups;

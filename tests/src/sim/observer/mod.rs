@@ -168,8 +168,8 @@ impl Observer {
 
     /// Whether a shard has records that are left of one that was split off.
     #[must_use]
-    pub fn has_strays(&self, shard: ShardId) -> bool {
-        self.checkers.model().has_strays(shard)
+    pub fn has_leftovers(&self, shard: ShardId) -> bool {
+        self.checkers.model().has_leftovers(shard)
     }
 
     /// For each split, the greatest size that its shard had with the arc that was cut.

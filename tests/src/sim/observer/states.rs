@@ -34,10 +34,10 @@ impl World {
             {
                 return;
             }
-            CheckpointEvent::Carved { shard, replica, footer } => {
+            CheckpointEvent::SplitCopied { shard, replica, footer } => {
                 let place = Place { node: NodeId(node as u64 + 1), shard: *shard, replica: *replica };
                 let (index, digest) = (footer.header.index, footer.digest);
-                self.counts.offshoots += 1;
+                self.counts.split_children += 1;
                 self.tell_one(&Fact::Checkpointed { place, index, digest });
                 return self.tell_one(&Fact::Held { place, index, digest });
             }

@@ -109,7 +109,7 @@ pub struct Counts {
     /// Splits of shards that the cluster took.
     pub splits: u64,
     /// Replicas that nodes made from the shard that theirs was split off from.
-    pub offshoots: u64,
+    pub split_children: u64,
     /// Nodes that an operator had drained.
     pub drained: u64,
     /// Nodes that an operator had removed.
@@ -261,7 +261,11 @@ impl fmt::Display for Report {
             )?;
         }
         if counts.splits > 0 {
-            writeln!(f, "  {} shards split, {} replicas made from the other shard's", counts.splits, counts.offshoots)?;
+            writeln!(
+                f,
+                "  {} shards split, {} replicas made from the other shard's",
+                counts.splits, counts.split_children
+            )?;
         }
         if counts.asked_to_stop + counts.away > 0 {
             let (stopped, away) = (counts.asked_to_stop, counts.away);

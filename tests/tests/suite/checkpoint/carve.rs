@@ -9,7 +9,7 @@ use kv_core::{
     shard_map::{ReplicaPlace, Split},
     state::{
         ShardState, Tree,
-        record::{Offshoot, StateHeader},
+        record::{SplitChild, StateHeader},
     },
     types::{Epoch, Key, LogIndex, NodeId, Position, ReplicaId, ShardId, Term, Value},
 };
@@ -80,23 +80,24 @@ impl Parent {
         self.state.drop_frozen(index);
     }
 
-    fn split(&mut self, split: Box<Split>) -> Offshoot {
+    fn split(&mut self, split: Box<Split>) -> SplitChild {
         self.checkpoint(&[Command::Split(split)]);
-        self.state.header().offshoots.last().expect("the shard is split").clone()
+        self.state.header().split_children.last().expect("the shard is split").clone()
     }
 
     /// Makes the new replica, loads it and checks its keys. Gives the number of records that the worker has handled.
-    fn carve_and_load(&mut self, offshoot: &Offshoot) -> usize {
-        let carve = CheckpointJob::Carve { from: REPLICA, to: NEW, offshoot: Box::new(offshoot.clone()) };
+    fn split_copy_and_load(&mut self, split_child: &SplitChild) -> usize {
+        let split_copy =
+            CheckpointJob::SplitCopy { from: REPLICA, to: NEW, split_child: Box::new(split_child.clone()) };
         let load = || CheckpointJob::Load {
-            shard: offshoot.shard(),
+            shard: split_child.shard(),
             replica: NEW,
-            at_least: offshoot.index,
+            at_least: split_child.index,
             install: None,
             initial: None,
         };
         let (mut records, mut events) = (0, Vec::new());
-        for job in [carve, load()] {
+        for job in [split_copy, load()] {
             self.bench.worker.submit(job);
             while !self.bench.worker.is_idle() {
                 let step = self.bench.step();
@@ -104,7 +105,7 @@ impl Parent {
             }
         }
         assert!(matches!(events[..], [CheckpointEvent::Loaded { .. }]), "{events:?}");
-        let own = self.keys.iter().filter(|key| offshoot.arc().contains(ring::position(key.as_bytes())));
+        let own = self.keys.iter().filter(|key| split_child.arc().contains(ring::position(key.as_bytes())));
         assert_eq!(self.bench.store.range(NEW, b"k", usize::MAX).expect("the tree is there").len(), own.count());
         self.bench.worker.submit(load());
         assert_eq!(
@@ -122,8 +123,8 @@ fn after_the_cut_only_the_last_changes_are_handled() {
     parent.bench.worker.submit(CheckpointJob::Prepare { from: REPLICA, to: NEW, split: split(2, 1 << 63) });
     parent.put(500);
     parent.put(10);
-    let offshoot = parent.split(split(2, 1 << 63));
-    let records = parent.carve_and_load(&offshoot);
+    let split_child = parent.split(split(2, 1 << 63));
+    let records = parent.split_copy_and_load(&split_child);
     assert!((10..=20).contains(&records), "{records}");
 }
 
@@ -133,18 +134,18 @@ fn a_copy_from_before_an_earlier_split_is_not_used() {
     parent.bench.worker.submit(CheckpointJob::Prepare { from: REPLICA, to: NEW, split: split(3, 1 << 62) });
     parent.bench.run();
     parent.split(split(2, 1 << 63));
-    let offshoot = parent.split(split(3, 1 << 62));
-    parent.carve_and_load(&offshoot);
+    let split_child = parent.split(split(3, 1 << 62));
+    parent.split_copy_and_load(&split_child);
 }
 
 #[test]
 fn nothing_is_copied_once_the_split_is_settled() {
     let mut parent = Parent::new(100);
-    let offshoot = Box::new(parent.split(split(2, 1 << 63)));
-    parent.checkpoint(&[Command::Settle(offshoot.shard())]);
-    parent.bench.worker.submit(CheckpointJob::Carve { from: REPLICA, to: NEW, offshoot });
+    let split_child = Box::new(parent.split(split(2, 1 << 63)));
+    parent.checkpoint(&[Command::Settle(split_child.shard())]);
+    parent.bench.worker.submit(CheckpointJob::SplitCopy { from: REPLICA, to: NEW, split_child });
     let events = parent.bench.run();
-    assert!(matches!(events[..], [CheckpointEvent::CarveFailed { .. }]), "{events:?}");
+    assert!(matches!(events[..], [CheckpointEvent::SplitCopyFailed { .. }]), "{events:?}");
 }
 
 #[test]
@@ -157,7 +158,7 @@ fn a_start_removes_the_tree_of_a_deleted_copy_that_a_crash_has_brought_back() {
 }
 
 #[test]
-fn a_search_for_strays_that_fails_reports_those_that_it_has_passed() {
+fn a_search_for_leftovers_that_fails_reports_those_that_it_has_passed() {
     let mut parent = Parent::new(100);
     let child = parent.split(split(2, 1)).shard();
     parent.checkpoint(&[Command::Settle(child)]);
@@ -165,8 +166,8 @@ fn a_search_for_strays_that_fails_reports_those_that_it_has_passed() {
     let (mut found, mut from) = (Vec::new(), Some(bytes::Bytes::new()));
     while let Some(key) = from {
         let header = Box::new(parent.state.header().clone());
-        parent.bench.worker.submit(CheckpointJob::FindStrays { shard: SHARD, replica: REPLICA, header, from: key });
-        let Some(CheckpointEvent::Strays { keys, next, .. }) = parent.bench.run().pop() else { panic!("no report") };
+        parent.bench.worker.submit(CheckpointJob::FindLeftovers { shard: SHARD, replica: REPLICA, header, from: key });
+        let Some(CheckpointEvent::Leftovers { keys, next, .. }) = parent.bench.run().pop() else { panic!("no report") };
         found.push(keys.len());
         from = next;
     }
@@ -174,16 +175,16 @@ fn a_search_for_strays_that_fails_reports_those_that_it_has_passed() {
 }
 
 #[test]
-fn a_search_for_strays_does_not_end_in_a_tree_that_lacks_one() {
+fn a_search_for_leftovers_does_not_end_in_a_tree_that_lacks_one() {
     let mut parent = Parent::new(100);
     let child = parent.split(split(2, 1)).shard();
     parent.checkpoint(&[Command::Settle(child)]);
     parent.bench.store.write(REPLICA, &[(b"kkey-7", None)]).expect("the tree works");
     let (header, from) = (Box::new(parent.state.header().clone()), bytes::Bytes::new());
-    parent.bench.worker.submit(CheckpointJob::FindStrays { shard: SHARD, replica: REPLICA, header, from });
+    parent.bench.worker.submit(CheckpointJob::FindLeftovers { shard: SHARD, replica: REPLICA, header, from });
     let events = parent.bench.run();
     assert!(
-        matches!(events[..], [CheckpointEvent::TreeFailed { .. }, CheckpointEvent::Strays { next: Some(_), .. }]),
+        matches!(events[..], [CheckpointEvent::TreeFailed { .. }, CheckpointEvent::Leftovers { next: Some(_), .. }]),
         "{events:?}"
     );
 }

@@ -20,7 +20,7 @@ use kv_core::{
     state::{
         ShardState,
         codec::{Stored, decode_footer, decode_record, encode_entry, encode_footer, node_key},
-        record::{Footer, Offshoot, StateHeader},
+        record::{Footer, SplitChild, StateHeader},
     },
     types::{
         ClusterId, Digest, Durability, Entry, Epoch, Incarnation, Key, LogIndex, LogTime, MapVersion, NodeId, Position,
@@ -367,7 +367,7 @@ fn state() {
         nodes: [(ReplicaId(1), NodeId(1)), (ReplicaId(2), NodeId(2))].into(),
         ..Configuration::default()
     };
-    let offshoot = Offshoot {
+    let split_child = SplitChild {
         split: split(),
         last: Position(u64::MAX),
         index: LogIndex(39),
@@ -388,8 +388,8 @@ fn state() {
         terms: vec![(Term(1), LogIndex(1)), (Term(3), LogIndex(9))],
         configurations: vec![(LogIndex(1), configuration.clone()), (LogIndex(2), configuration)],
         level: Level::MEMBERS,
-        offshoots: vec![offshoot],
-        strays_since: LogIndex(33),
+        split_children: vec![split_child],
+        leftovers_since: LogIndex(33),
         time: LogTime(9),
     };
     let mut footer = Vec::new();

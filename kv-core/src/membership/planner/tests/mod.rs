@@ -21,7 +21,7 @@ struct Cluster {
     replication: usize,
     silent: BTreeSet<NodeId>,
     moved: usize,
-    survey: Survey,
+    planner_input: PlannerInput,
 }
 
 impl Cluster {
@@ -31,7 +31,7 @@ impl Cluster {
 
     fn founded(record: &FoundingRecord) -> Self {
         let (ledger, replication) = (Ledger::new(&record.layout()), record.replication as usize);
-        Self { ledger, replication, silent: BTreeSet::new(), moved: 0, survey: Survey::default() }
+        Self { ledger, replication, silent: BTreeSet::new(), moved: 0, planner_input: PlannerInput::default() }
     }
 
     fn map(&self) -> ShardMap {
@@ -71,8 +71,12 @@ impl Cluster {
         for _ in 0..1_000 {
             let map = self.map();
             let is_reached = |node: NodeId| !self.silent.contains(&node);
-            let orders =
-                next_orders(&Situation { map: &map, replication: self.replication, survey: &self.survey, is_reached });
+            let orders = next_orders(&Situation {
+                map: &map,
+                replication: self.replication,
+                planner_input: &self.planner_input,
+                is_reached,
+            });
             if orders.is_empty() {
                 self.check();
                 return;
@@ -252,7 +256,7 @@ fn one_never_becomes_two() {
     let orders = next_orders(&Situation {
         map: &map,
         replication: 3,
-        survey: &cluster.survey,
+        planner_input: &cluster.planner_input,
         is_reached: |node| node != NodeId(3),
     });
     let two = orders.iter().filter(|order| matches!(order, ClusterCommand::Plan { nodes, .. } if nodes.len() == 2));
@@ -321,7 +325,7 @@ fn plans_that_hang_stop_no_others() {
     let orders = next_orders(&Situation {
         map: &map,
         replication: 3,
-        survey: &cluster.survey,
+        planner_input: &cluster.planner_input,
         is_reached: |node| !silent.contains(&node),
     });
     assert!(orders.iter().any(|order| matches!(order, ClusterCommand::Plan { shard: META_SHARD, .. })), "{orders:?}");
@@ -332,7 +336,12 @@ fn a_removed_node_is_replaced_before_it_goes() {
     let mut cluster = Cluster::new(4, 24, 3);
     cluster.stand(2, Standing::Leaving);
     let map = cluster.map();
-    let orders = next_orders(&Situation { map: &map, replication: 3, survey: &cluster.survey, is_reached: |_| true });
+    let orders = next_orders(&Situation {
+        map: &map,
+        replication: 3,
+        planner_input: &cluster.planner_input,
+        is_reached: |_| true,
+    });
     let two = orders.iter().filter(|order| matches!(order, ClusterCommand::Plan { nodes, .. } if nodes.len() == 2));
     assert_eq!(two.count(), 0, "{orders:?}");
 }
@@ -357,7 +366,12 @@ fn a_group_that_has_grown_does_not_shrink_again() {
     // The group may have three voters by now. The row does not show it yet.
     cluster.stand(3, Standing::Draining);
     let map = cluster.map();
-    let orders = next_orders(&Situation { map: &map, replication: 3, survey: &cluster.survey, is_reached: |_| true });
+    let orders = next_orders(&Situation {
+        map: &map,
+        replication: 3,
+        planner_input: &cluster.planner_input,
+        is_reached: |_| true,
+    });
     let one = orders.iter().filter(|order| matches!(order, ClusterCommand::Plan { nodes, .. } if nodes.len() == 1));
     assert_eq!(one.count(), 0, "{orders:?}");
 }
@@ -376,7 +390,7 @@ fn a_plan_ends_for_a_node_that_leaves_meanwhile() {
     let orders = next_orders(&Situation {
         map: &map,
         replication: 3,
-        survey: &cluster.survey,
+        planner_input: &cluster.planner_input,
         is_reached: |node| node != nodes[1],
     });
     let names = |order: &ClusterCommand| match order {

@@ -13,7 +13,7 @@ fn a_grown_cluster_splits_its_widest_shards_and_every_node_gets_a_share() {
     for nodes in [4, 5, 40] {
         let mut cluster = Cluster::new(3, 12, 3);
         let new: Vec<_> = (3..nodes).map(|_| cluster.join(1)).collect();
-        cluster.survey = Survey { shards_min: 4 * nodes, shards_max: 4_096, ..Survey::default() };
+        cluster.planner_input = PlannerInput { shards_min: 4 * nodes, shards_max: 4_096, ..PlannerInput::default() };
         cluster.settle();
         assert_eq!(cluster.shards(), 4 * nodes);
         let widths: BTreeSet<_> = cluster
@@ -35,7 +35,8 @@ fn a_grown_cluster_splits_its_widest_shards_and_every_node_gets_a_share() {
 #[test]
 fn a_shard_that_no_cut_makes_smaller_is_split_four_times() {
     let mut cluster = Cluster::new(3, 12, 3);
-    cluster.survey = Survey { oversized: [ShardId(5)].into(), shards_max: 4_096, ..Survey::default() };
+    cluster.planner_input =
+        PlannerInput { oversized: [ShardId(5)].into(), shards_max: 4_096, ..PlannerInput::default() };
     cluster.settle();
     assert_eq!(cluster.shards(), 16);
 }
@@ -47,7 +48,7 @@ fn a_split_waits_for_acceptance_for_room_and_for_all_its_nodes() {
         map.members.awaits_acceptance = true;
         let mut cluster = Cluster { ledger: Ledger::new(&map), ..Cluster::new(3, 1, 3) };
         let (oversized, bytes) = ([ShardId(1)].into(), [(ShardId(1), 100)].into());
-        cluster.survey = Survey { oversized, bytes, shards_max: 2, ..Survey::default() };
+        cluster.planner_input = PlannerInput { oversized, bytes, shards_max: 2, ..PlannerInput::default() };
         cluster.settle();
         assert_eq!(cluster.shards(), 1);
         cluster.order(&ClusterCommand::Accept);
@@ -55,8 +56,8 @@ fn a_split_waits_for_acceptance_for_room_and_for_all_its_nodes() {
         cluster.settle();
         cluster.shards()
     };
-    assert_eq!(shards(|cluster| cluster.survey.room = [(NodeId(2), 51)].into()), 2);
-    assert_eq!(shards(|cluster| cluster.survey.room = [(NodeId(2), 49)].into()), 1);
+    assert_eq!(shards(|cluster| cluster.planner_input.room = [(NodeId(2), 51)].into()), 2);
+    assert_eq!(shards(|cluster| cluster.planner_input.room = [(NodeId(2), 49)].into()), 1);
     assert_eq!(shards(|cluster| cluster.silent = [NodeId(2)].into()), 1);
 }
 
@@ -68,11 +69,11 @@ fn a_node_without_room_gets_nothing_and_no_shard_shrinks_for_it() {
         if is_replacement {
             cluster.stand(2, Standing::Leaving);
         }
-        cluster.survey.bytes = (1..=12).map(|shard| (ShardId(shard), 100)).collect();
-        cluster.survey.room.insert(new, 99);
+        cluster.planner_input.bytes = (1..=12).map(|shard| (ShardId(shard), 100)).collect();
+        cluster.planner_input.room.insert(new, 99);
         cluster.settle();
         assert_eq!((cluster.replicas(new), cluster.replicas(NodeId(2))), (0, 12));
-        cluster.survey.room.insert(new, 101);
+        cluster.planner_input.room.insert(new, 101);
         cluster.settle();
         assert_eq!(cluster.replicas(new), if is_replacement { 12 } else { 9 });
     }
@@ -83,7 +84,7 @@ fn the_meta_shard_drops_two_silent_voters_of_five_but_not_one_of_three() {
     for (nodes, silent, voters) in [(5, 2, 3), (5, 1, 5), (3, 1, 3), (5, 4, 5)] {
         let mut cluster = Cluster::new(nodes, 4, 3);
         cluster.silent = (1..=silent).map(NodeId).collect();
-        cluster.survey.long_silent = cluster.silent.clone();
+        cluster.planner_input.long_silent = cluster.silent.clone();
         cluster.settle();
         assert_eq!(cluster.map().shards[0].replicas.len(), voters, "{silent} of {nodes}");
         cluster.silent.clear();

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Decide, Granted, LockId, NotDone, Owner, Prepare, Resolve, Ruling, Step, StepAnswer, StepFailure};
+use super::{Decide, Decision, Granted, LockId, NotDone, Owner, Prepare, Resolve, Step, StepAnswer, StepFailure};
 use crate::model::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_varint},
     command::{
@@ -48,10 +48,10 @@ impl Step {
                     put_u8(out, u8::from(*commits));
                 });
             }
-            Self::Strike(locks) => {
+            Self::Forget(locks) => {
                 put_u8(out, 5);
-                put_list(out, locks, |out, (home, lock)| {
-                    put_u64(out, home.0);
+                put_list(out, locks, |out, (primary, lock)| {
+                    put_u64(out, primary.0);
                     put_lock(out, lock);
                 });
             }
@@ -83,7 +83,7 @@ impl Step {
                 locks: decode_list(reader, lock)?,
             }),
             4 => Self::Finish(decode_list(reader, |reader| Ok((lock(reader)?, reader.bool()?)))?),
-            5 => Self::Strike(decode_list(reader, |reader| Ok((Position(reader.u64()?), lock(reader)?)))?),
+            5 => Self::Forget(decode_list(reader, |reader| Ok((Position(reader.u64()?), lock(reader)?)))?),
             _ => return Err(CodecError("a known step")),
         })
     }
@@ -92,7 +92,7 @@ impl Step {
 impl Owner {
     /// Appends its encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        [self.home.0, self.user.0, self.digest].into_iter().for_each(|number| put_u64(out, number));
+        [self.primary.0, self.user.0, self.digest].into_iter().for_each(|number| put_u64(out, number));
         put_varint(out, self.session.0);
         put_varint(out, self.sequence.0);
     }
@@ -102,8 +102,8 @@ impl Owner {
     /// # Errors
     /// If the bytes are cut short.
     pub fn decode(reader: &mut Reader) -> Decoded<Self> {
-        let (home, user, digest) = (Position(reader.u64()?), UserId(reader.u64()?), reader.u64()?);
-        Ok(Self { home, user, digest, session: SessionId(reader.varint()?), sequence: Sequence(reader.varint()?) })
+        let (primary, user, digest) = (Position(reader.u64()?), UserId(reader.u64()?), reader.u64()?);
+        Ok(Self { primary, user, digest, session: SessionId(reader.varint()?), sequence: Sequence(reader.varint()?) })
     }
 }
 
@@ -126,9 +126,9 @@ pub fn encode_step_result(result: &Result<StepAnswer, StepFailure>) -> Bytes {
             put_u8(out, 2);
             put_not_done(out, *reason);
         }
-        Ok(StepAnswer::Ruled(ruling, listed)) => {
+        Ok(StepAnswer::Decided(decision, listed)) => {
             put_u8(out, 3);
-            put_ruling(out, ruling);
+            put_decision(out, decision);
             put_list(out, listed, put_lock);
         }
         Ok(StepAnswer::Done) => put_u8(out, 4),
@@ -156,7 +156,7 @@ pub fn decode_step_result(bytes: Bytes) -> Decoded<Result<StepAnswer, StepFailur
         }
         1 => Ok(StepAnswer::Granted(decode_list(&mut reader, granted)?)),
         2 => Ok(StepAnswer::NotGranted(not_done(&mut reader)?)),
-        3 => Ok(StepAnswer::Ruled(ruling(&mut reader)?, decode_list(&mut reader, lock)?)),
+        3 => Ok(StepAnswer::Decided(decision(&mut reader)?, decode_list(&mut reader, lock)?)),
         4 => Ok(StepAnswer::Done),
         5 => Ok(StepAnswer::GivesWay(decode_key(&mut reader)?, reader.varint()?)),
         _ => return Err(CodecError("a known answer to a step")),
@@ -230,31 +230,31 @@ fn not_done(reader: &mut Reader) -> Decoded<NotDone> {
     }
 }
 
-fn put_ruling(out: &mut Vec<u8>, ruling: &Ruling) {
-    match ruling {
-        Ruling::Committed { revisions, reads } => {
+fn put_decision(out: &mut Vec<u8>, decision: &Decision) {
+    match decision {
+        Decision::Committed { revisions, reads } => {
             put_u8(out, 1);
             put_list(out, revisions, |out, revision| put_varint(out, revision.0));
             put_u8(out, u8::from(reads.is_some()));
             reads.iter().for_each(|reads| put_list(out, reads, put_entry));
         }
-        Ruling::NotDone(reason) => {
+        Decision::NotDone(reason) => {
             put_u8(out, 2);
             put_not_done(out, *reason);
         }
-        Ruling::Forgotten => put_u8(out, 3),
+        Decision::Forgotten => put_u8(out, 3),
     }
 }
 
-fn ruling(reader: &mut Reader) -> Decoded<Ruling> {
+fn decision(reader: &mut Reader) -> Decoded<Decision> {
     match reader.u8()? {
         1 => {
             let revisions = decode_list(reader, |reader| reader.varint().map(Revision))?;
             let reads = if reader.bool()? { Some(decode_list(reader, entry)?) } else { None };
-            Ok(Ruling::Committed { revisions, reads })
+            Ok(Decision::Committed { revisions, reads })
         }
-        2 => Ok(Ruling::NotDone(not_done(reader)?)),
-        3 => Ok(Ruling::Forgotten),
-        _ => Err(CodecError("a known ruling")),
+        2 => Ok(Decision::NotDone(not_done(reader)?)),
+        3 => Ok(Decision::Forgotten),
+        _ => Err(CodecError("a known decision")),
     }
 }

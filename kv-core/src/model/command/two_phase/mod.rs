@@ -1,13 +1,13 @@
 //! The steps of a transaction over shards. Each is a command in the log of one shard.
 //!
-//! The shard of the transaction's first key is its *home*, and remembers the outcome in a session. A transaction is
-//! *undecided* while the home knows that session, the sequence is not below its floor, and it has no outcome.
+//! The shard of the transaction's first key is its *primary shard*, and remembers the outcome in a session. A transaction is
+//! *undecided* while the primary shard knows that session, the sequence is not below its floor, and it has no outcome.
 //!
 //! 1. [`Prepare`] locks the keys of another shard, checks their requirements and reads them.
-//! 2. [`Decide`] does the home's own part. This entry is the commit. It puts the locks that have writes on the home's *list*.
+//! 2. [`Decide`] does the primary shard's own part. This entry is the commit. It puts the locks that have writes on the primary shard's *list*.
 //!    [`Resolve`] takes its place if a `Prepare` fails or nobody goes on: it ends an undecided transaction as not done.
-//! 3. [`Step::Finish`] frees locks. It does the write of a lock that the home has named as listed, and of no other.
-//! 4. [`Step::Strike`] takes finished locks off the list.
+//! 3. [`Step::Finish`] frees locks. It does the write of a lock that the primary shard has named as listed, and of no other.
+//! 4. [`Step::Forget`] takes finished locks off the list.
 //!
 //! Invariant: no lock of an undecided transaction is freed. Once the transaction is decided, the list alone says what becomes
 //! of each lock. So any node may send any step, at any time and any number of times.
@@ -30,16 +30,16 @@ use crate::model::{
 /// A step of a transaction over shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Locks keys outside the home.
+    /// Locks keys outside the primary shard.
     Prepare(Prepare),
-    /// Commits, in the home.
+    /// Commits, in the primary shard.
     Decide(Decide),
-    /// Ends a transaction as not done unless it is decided, in the home.
+    /// Ends a transaction as not done unless it is decided, in the primary shard.
     Resolve(Resolve),
     /// Frees these locks. `true` does a lock's write.
     Finish(Vec<(LockId, bool)>),
-    /// Takes these locks off the lists of their homes.
-    Strike(Vec<(Position, LockId)>),
+    /// Takes these locks off the lists of their primary shards.
+    Forget(Vec<(Position, LockId)>),
 }
 
 /// The name of a lock. Revisions at one position only grow, so no other lock ever has it.
@@ -55,8 +55,8 @@ pub struct LockId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Owner {
     /// The position of its first key.
-    pub home: Position,
-    /// Its session in the home.
+    pub primary: Position,
+    /// Its session in the primary shard.
     pub session: SessionId,
     /// Its number in that session.
     pub sequence: Sequence,
@@ -82,13 +82,13 @@ pub struct Prepare {
 /// The arguments of [`Step::Decide`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decide {
-    /// The transaction's place in a session of the home.
+    /// The transaction's place in a session of the primary shard.
     pub stamp: SessionStamp,
     /// The whole transaction, without the values that locks hold.
     pub transaction: Transaction,
     /// Its bytes with those values.
     pub bytes: usize,
-    /// The locks of all keys outside the home, ascending by key.
+    /// The locks of all keys outside the primary shard, ascending by key.
     pub granted: Vec<Granted>,
 }
 
@@ -134,9 +134,9 @@ pub enum NotDone {
     Aborted,
 }
 
-/// The home's word on a transaction. It is final.
+/// The primary shard's word on a transaction. It is final.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ruling {
+pub enum Decision {
     /// The transaction is done.
     Committed {
         /// The revision of each mutation.
@@ -160,8 +160,8 @@ pub enum StepAnswer {
     /// To a read-only `Prepare`, from the leader and without an entry: writers have this key for so many microseconds.
     GivesWay(Key, u64),
     /// To `Decide` and `Resolve`, with those of their locks that are on the list.
-    Ruled(Ruling, Vec<LockId>),
-    /// To `Finish` and `Strike`.
+    Decided(Decision, Vec<LockId>),
+    /// To `Finish` and `Forget`.
     Done,
 }
 
@@ -203,7 +203,7 @@ impl Owner {
         let mut bytes = Vec::with_capacity(64 + transaction.bytes());
         transaction.encode_steps(&mut bytes);
         let SessionStamp { session, sequence, user, .. } = stamp;
-        Self { home: transaction.position(), session, sequence, user, digest: xxh3_64(&bytes) }
+        Self { primary: transaction.position(), session, sequence, user, digest: xxh3_64(&bytes) }
     }
 
     /// Its place in its session. The floor is 0, and raises none.
@@ -235,7 +235,7 @@ impl Granted {
     }
 }
 
-impl From<Transacted> for Ruling {
+impl From<Transacted> for Decision {
     fn from(transacted: Transacted) -> Self {
         match transacted {
             Transacted::Committed { revisions, reads } => Self::Committed { revisions, reads },
@@ -251,11 +251,11 @@ impl StepAnswer {
     pub fn bytes_about(&self) -> usize {
         match self {
             Self::Granted(granted) => granted.iter().map(|granted| 32 + granted.bytes()).sum(),
-            Self::Ruled(Ruling::Committed { revisions, reads }, listed) => {
+            Self::Decided(Decision::Committed { revisions, reads }, listed) => {
                 let read = |read: &Option<Entry>| 16 + read.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
                 10 * revisions.len() + reads.iter().flatten().map(read).sum::<usize>() + 18 * listed.len()
             }
-            Self::Ruled(_, listed) => 18 * listed.len(),
+            Self::Decided(_, listed) => 18 * listed.len(),
             Self::GivesWay(key, _) => 16 + key.as_bytes().len(),
             Self::NotGranted(_) | Self::Done => 0,
         }
@@ -269,9 +269,9 @@ impl Step {
         match self {
             Self::Prepare(prepare) => prepare.part.keys().map(|key| ring::position(key.as_bytes())).collect(),
             Self::Decide(decide) => [decide.transaction.position()].into(),
-            Self::Resolve(resolve) => [resolve.owner.home].into(),
+            Self::Resolve(resolve) => [resolve.owner.primary].into(),
             Self::Finish(locks) => locks.iter().map(|(lock, _)| lock.position).collect(),
-            Self::Strike(locks) => locks.iter().map(|(home, _)| *home).collect(),
+            Self::Forget(locks) => locks.iter().map(|(primary, _)| *primary).collect(),
         }
     }
 
@@ -290,7 +290,7 @@ impl Step {
             Self::Prepare(prepare) => Self::Prepare(Prepare { part: prepare.part.part(has), ..*prepare }),
             Self::Decide(_) | Self::Resolve(_) => self.clone(),
             Self::Finish(locks) => Self::Finish(locks.iter().filter(|(lock, _)| has(lock.position)).copied().collect()),
-            Self::Strike(locks) => Self::Strike(locks.iter().filter(|(home, _)| has(*home)).copied().collect()),
+            Self::Forget(locks) => Self::Forget(locks.iter().filter(|(primary, _)| has(*primary)).copied().collect()),
         }
     }
 
@@ -301,7 +301,7 @@ impl Step {
             Self::Prepare(Prepare { part: transaction, .. }) | Self::Decide(Decide { transaction, .. }) => {
                 Some(transaction)
             }
-            Self::Resolve(_) | Self::Finish(_) | Self::Strike(_) => None,
+            Self::Resolve(_) | Self::Finish(_) | Self::Forget(_) => None,
         }
     }
 
@@ -311,7 +311,7 @@ impl Step {
         match self {
             Self::Decide(decide) => Some(decide.stamp),
             Self::Resolve(resolve) => Some(resolve.stamp()),
-            Self::Prepare(_) | Self::Finish(_) | Self::Strike(_) => None,
+            Self::Prepare(_) | Self::Finish(_) | Self::Forget(_) => None,
         }
     }
 
@@ -330,7 +330,7 @@ impl Step {
         match self {
             Self::Decide(decide) => decide.transaction.has_ttl(),
             Self::Finish(locks) => locks.iter().any(|(_, commits)| *commits),
-            Self::Prepare(_) | Self::Resolve(_) | Self::Strike(_) => false,
+            Self::Prepare(_) | Self::Resolve(_) | Self::Forget(_) => false,
         }
     }
 
@@ -343,7 +343,7 @@ impl Step {
             Self::Decide(decide) => decide.granted.iter().map(|granted| 32 + granted.bytes()).sum(),
             Self::Resolve(resolve) => 18 * resolve.locks.len(),
             Self::Finish(locks) => 19 * locks.len(),
-            Self::Strike(locks) => 26 * locks.len(),
+            Self::Forget(locks) => 26 * locks.len(),
         };
         112 + keys + locks
     }

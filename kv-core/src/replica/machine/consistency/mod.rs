@@ -61,7 +61,7 @@ mod reports;
 
 pub(super) use self::reports::Consistency;
 use self::reports::{Asking, OwnCheckpoint, Report, Verdict};
-use super::{Fault, Snapshots, checkpoints::place_of, load::LoadedCheckpoints};
+use super::{Fault, Machine, checkpoints::place_of, load::LoadedCheckpoints};
 use crate::{
     checkpoint::job::CheckpointJob,
     model::types::{Digest, LogIndex, NodeId, ReplicaId},
@@ -118,7 +118,7 @@ impl Consistency {
     }
 }
 
-impl Snapshots {
+impl Machine {
     /// Whether replicas hold different states and no majority agrees on one: this replica answers no client then.
     pub(crate) fn is_disputed(&self) -> bool {
         self.consistency.disputed.is_some() && self.state().is_some()

@@ -23,7 +23,7 @@ use crate::{
         types::{Key, Revision, Value},
     },
     routing::watch::{Event, EventKind},
-    state::{ShardState, record::Offshoot},
+    state::{ShardState, record::SplitChild},
 };
 
 /// Changes of so many bytes each are summed up even if nobody watches. That costs little beside their writing, and they are the
@@ -38,7 +38,7 @@ pub(crate) struct History {
     entries: VecDeque<Kept>,
     bytes: usize,
     /// The splits from the history's beginning on.
-    splits: Vec<Offshoot>,
+    splits: Vec<SplitChild>,
     forgotten: Forgotten,
     is_cut: bool,
 }
@@ -65,7 +65,7 @@ impl Kept {
 impl History {
     /// The history of a state that was just loaded.
     pub(super) fn new(state: &ShardState) -> Self {
-        let (since, splits) = (state.revision(), state.header().offshoots.clone());
+        let (since, splits) = (state.revision(), state.header().split_children.clone());
         Self { since, splits, forgotten: Forgotten::up_to(since), ..Self::default() }
     }
 
@@ -88,7 +88,7 @@ impl History {
                 return;
             }
             let header = state.header();
-            self.splits.extend(header.offshoots.iter().filter(|split| split.index == header.index).cloned());
+            self.splits.extend(header.split_children.iter().filter(|split| split.index == header.index).cloned());
             commands
                 .iter()
                 .zip(outcomes)
@@ -145,7 +145,7 @@ impl History {
     }
 
     /// The splits from the history's beginning on.
-    pub(crate) fn splits(&self) -> &[Offshoot] {
+    pub(crate) fn splits(&self) -> &[SplitChild] {
         &self.splits
     }
 

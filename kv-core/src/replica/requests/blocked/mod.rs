@@ -24,12 +24,12 @@ use crate::{
     model::{
         command::{
             Command, CommandOutcome, Transaction, encoded_bytes_about,
-            two_phase::{LockId, NotDone, Prepare, Ruling, Step, StepAnswer},
+            two_phase::{Decision, LockId, NotDone, Prepare, Step, StepAnswer},
         },
         error::Error,
         types::{Key, LogIndex, LogTime, Revision, Time},
     },
-    replica::{consensus::Consensus, machine::Snapshots},
+    replica::{consensus::Consensus, machine::Machine},
     state::{
         ShardState,
         transactions::locks::{Intent, Lock},
@@ -168,7 +168,7 @@ impl Blocked {
         let is_held_up = match outcome {
             CommandOutcome::Stepped(stepped) => matches!(
                 stepped.answer,
-                StepAnswer::NotGranted(NotDone::Aborted) | StepAnswer::Ruled(Ruling::NotDone(NotDone::Aborted), _)
+                StepAnswer::NotGranted(NotDone::Aborted) | StepAnswer::Decided(Decision::NotDone(NotDone::Aborted), _)
             ),
             outcome => *outcome == CommandOutcome::Locked,
         };
@@ -224,9 +224,9 @@ impl Blocked {
     }
 
     /// The locks that are gone, and for which requests still wait.
-    fn freed<'a>(&'a self, snapshots: &'a Snapshots) -> impl Iterator<Item = LockId> {
+    fn freed<'a>(&'a self, machine: &'a Machine) -> impl Iterator<Item = LockId> {
         let is_gone = |(lock, waiters): &(&LockId, &Waiters)| {
-            let state = snapshots.state().filter(|_| !snapshots.is_disputed());
+            let state = machine.state().filter(|_| !machine.is_disputed());
             state.is_some_and(|state| state.applied().0 >= waiters.index && !state.holds(**lock))
         };
         self.waiting.iter().filter(is_gone).map(|(lock, _)| *lock)
@@ -278,8 +278,8 @@ impl Requests {
 
     /// Whether requests wait for locks that are gone.
     #[inline]
-    pub(crate) fn can_unblock(&self, snapshots: &Snapshots) -> bool {
-        self.blocked.count > 0 && self.blocked.freed(snapshots).next().is_some()
+    pub(crate) fn can_unblock(&self, machine: &Machine) -> bool {
+        self.blocked.count > 0 && self.blocked.freed(machine).next().is_some()
     }
 
     /// Answers the reads whose locks are gone, and queues such writes again.
@@ -289,12 +289,12 @@ impl Requests {
     pub(crate) fn unblock<S: StateStore>(
         &mut self,
         consensus: &Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &mut Context<'_, S>,
     ) -> Result<(), StoreError> {
-        let Some(state) = snapshots.state() else { return Ok(()) };
+        let Some(state) = machine.state() else { return Ok(()) };
         let mut answered = Ok(());
-        for lock in self.blocked.freed(snapshots).collect::<Vec<_>>() {
+        for lock in self.blocked.freed(machine).collect::<Vec<_>>() {
             let Waiters { reads, writes, .. } = self.blocked.waiting.remove(&lock).unwrap_or_default();
             self.blocked.count -= reads.len() + writes.len();
             for queued in writes {
@@ -317,7 +317,7 @@ impl Requests {
                     self.reads.too_late.push(blocked.read);
                     continue;
                 }
-                answered = self.answer_from(state, &blocked.read, age_micros, (consensus, snapshots), cx);
+                answered = self.answer_from(state, &blocked.read, age_micros, (consensus, machine), cx);
                 if answered.is_err() {
                     self.blocked.at(lock, state).reads.push(blocked);
                 }

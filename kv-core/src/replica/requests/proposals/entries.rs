@@ -13,7 +13,7 @@ use crate::{
     },
     replica::{
         consensus::Consensus,
-        machine::Snapshots,
+        machine::Machine,
         requests::{
             OwnGeneration, Requests,
             entry_size::entry_commands,
@@ -39,7 +39,7 @@ impl Requests {
     pub(crate) fn propose<S: StateStore>(
         &mut self,
         consensus: &mut Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &mut Context<'_, S>,
     ) {
         if self.proposals.queued.is_empty() {
@@ -56,14 +56,14 @@ impl Requests {
             }
             return;
         }
-        if self.generation != OwnGeneration::Applied && !self.propose_generation(consensus, snapshots, cx) {
+        if self.generation != OwnGeneration::Applied && !self.propose_generation(consensus, machine, cx) {
             return self.refuse_group(queued, cx);
         }
         while !queued.is_empty() {
             let commands = queued.iter().map(|queued| &queued.command);
             let later = queued.split_off(entry_commands(commands, cx.settings.answer_bytes_max / 2));
             point!(CommandsCut if !later.is_empty());
-            self.propose_group(queued, consensus, snapshots, cx);
+            self.propose_group(queued, consensus, machine, cx);
             queued = later;
         }
     }
@@ -72,17 +72,17 @@ impl Requests {
     fn propose_generation<S: StateStore>(
         &mut self,
         consensus: &mut Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &mut Context<'_, S>,
     ) -> bool {
-        let level = cx.map.map().members.level.max(snapshots.state().map_or(Level::FIRST, ShardState::level));
+        let level = cx.map.map().members.level.max(machine.state().map_or(Level::FIRST, ShardState::level));
         let proposed = OwnGeneration::Proposed(consensus.term());
         if level < Level::GENERATIONS || self.generation == proposed {
             return true;
         }
         let generation = Generation::draw(xxh3_64(&cx.unique.next_number().to_le_bytes()));
         let last = consensus.last_index();
-        self.propose_group(vec![Queued::own(Command::BeginGeneration(generation))], consensus, snapshots, cx);
+        self.propose_group(vec![Queued::own(Command::BeginGeneration(generation))], consensus, machine, cx);
         if consensus.last_index() > last {
             self.generation = proposed;
         }
@@ -95,7 +95,7 @@ impl Requests {
             let error = Error::overloaded("the shard has too much that is proposed but not yet committed", 20);
             cx.reply(request, Err(error));
         }
-        // A search for strays does not come back to these.
+        // A search for leftover records does not come back to these.
         let is_of_sweep = |queued: &Queued| matches!(queued.command, Command::Discard(_) | Command::Swept(_));
         group.into_iter().filter(is_of_sweep).for_each(|queued| self.proposals.queue(queued));
     }
@@ -104,23 +104,23 @@ impl Requests {
         &mut self,
         mut group: Vec<Queued>,
         consensus: &mut Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &mut Context<'_, S>,
     ) {
         // A shard that is split off goes on from the time of the split.
         let has_deadlines =
-            snapshots.state().is_some_and(|state| state.has_deadlines() && state.applied().1 == consensus.term());
+            machine.state().is_some_and(|state| state.has_deadlines() && state.applied().1 == consensus.term());
         let needs_time = |queued: &Queued| match &queued.command {
             Command::Split(_) => has_deadlines,
             Command::Write(_) if mutant!("GE5") => false,
             command => command.needs_time(),
         };
         if group.iter().any(needs_time) {
-            group.insert(0, Queued::own(Command::Time(snapshots.time(cx))));
+            group.insert(0, Queued::own(Command::Time(machine.time(cx))));
         }
         #[cfg(kv_mutants)]
         for queued in &mut group {
-            if let (Command::Write(write), Some(state)) = (&mut queued.command, snapshots.state()) {
+            if let (Command::Write(write), Some(state)) = (&mut queued.command, machine.state()) {
                 let tree = crate::state::Tree::new(cx.store, self.replica);
                 crate::mutants::replica::evaluate_when_proposed(write, state, &tree);
             }
@@ -131,8 +131,7 @@ impl Requests {
         let mut notes = Notes::default();
         let mut kept = Vec::with_capacity(group.len());
         for Queued { mut waiting, command, durability } in group {
-            let early =
-                durability == Durability::Async && self.may_acknowledge_early(&command, consensus, snapshots, cx);
+            let early = durability == Durability::Async && self.may_acknowledge_early(&command, consensus, machine, cx);
             if early {
                 waiting.answered = true;
                 let token = Token { shard: self.shard, term, index };
@@ -152,10 +151,10 @@ impl Requests {
         &self,
         command: &Command,
         consensus: &Consensus,
-        snapshots: &Snapshots,
+        machine: &Machine,
         cx: &Context<'_, S>,
     ) -> bool {
-        let (Some(state), Command::Write(write)) = (snapshots.state(), command) else { return false };
+        let (Some(state), Command::Write(write)) = (machine.state(), command) else { return false };
         // All that the state has not applied must be in the accounts: of this leader's term, and not applied once before.
         let is_current = state.applied().1 == consensus.term() && state.applied().0 >= self.proposals.taken;
         point!(AsyncWaitedForItsTerm if state.applied().1 != consensus.term());

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use kv_core::{
     command::{
         CommandOutcome, Transacted,
-        two_phase::{Change, Decide, Granted, LockId, NotDone, Prepare, Resolve, Ruling, Step, StepAnswer, Stepped},
+        two_phase::{Change, Decide, Decision, Granted, LockId, NotDone, Prepare, Resolve, Step, StepAnswer, Stepped},
     },
     state::{
         codec::Stored,
@@ -32,14 +32,14 @@ impl Shard {
             }
             Step::Resolve(resolve) => {
                 let outcome = self.resolve(resolve);
-                self.ruled(outcome, resolve.owner.home, resolve.locks.clone())
+                self.ruled(outcome, resolve.owner.primary, resolve.locks.clone())
             }
             Step::Finish(locks) => {
                 locks.iter().for_each(|(lock, commits)| self.finish(*lock, *commits));
                 StepAnswer::Done
             }
-            Step::Strike(locks) => {
-                locks.iter().for_each(|(home, lock)| self.hold_listed(*home, *lock, false));
+            Step::Forget(locks) => {
+                locks.iter().for_each(|(primary, lock)| self.hold_listed(*primary, *lock, false));
                 StepAnswer::Done
             }
         };
@@ -59,7 +59,7 @@ impl Shard {
     pub(in crate::invariants::model) fn left_of_a_transaction(&self) -> Option<String> {
         let lock = self.locks.values().find(|lock| self.owns(&lock.key)).map(|lock| format!("{lock:?} is held"));
         lock.or_else(|| {
-            self.list.iter().find(|(home, _)| self.has(*home)).map(|listed| format!("{listed:?} is listed"))
+            self.list.iter().find(|(primary, _)| self.has(*primary)).map(|listed| format!("{listed:?} is listed"))
         })
     }
 
@@ -102,7 +102,7 @@ impl Shard {
         outcome
     }
 
-    /// Runs the home's own part as a transaction, and merges its results with those of the locks.
+    /// Runs the primary shard's own part as a transaction, and merges its results with those of the locks.
     fn run(&mut self, decide: &Decide) -> CommandOutcome {
         let (whole, lock_of) = (&decide.transaction, |key: &Key| decide.granted.iter().find(|lock| lock.key == *key));
         let own = whole.part(|position| decide.granted.iter().all(|lock| lock.id().position != position));
@@ -141,14 +141,14 @@ impl Shard {
         outcome_of(*reason)
     }
 
-    fn ruled(&self, outcome: CommandOutcome, home: Position, mut locks: Vec<LockId>) -> StepAnswer {
-        locks.retain(|lock| self.list.contains(&(home, *lock)));
-        let ruling = match outcome {
+    fn ruled(&self, outcome: CommandOutcome, primary: Position, mut locks: Vec<LockId>) -> StepAnswer {
+        locks.retain(|lock| self.list.contains(&(primary, *lock)));
+        let decision = match outcome {
             CommandOutcome::Transacted(transacted) => (*transacted).into(),
-            CommandOutcome::TooLarge => Ruling::NotDone(NotDone::TooLarge),
-            _ => Ruling::Forgotten,
+            CommandOutcome::TooLarge => Decision::NotDone(NotDone::TooLarge),
+            _ => Decision::Forgotten,
         };
-        StepAnswer::Ruled(ruling, locks)
+        StepAnswer::Decided(decision, locks)
     }
 
     fn finish(&mut self, id: LockId, commits: bool) {
@@ -185,12 +185,12 @@ impl Shard {
         }
     }
 
-    /// Puts a lock on the list of a home, or takes it off.
-    pub(super) fn hold_listed(&mut self, home: Position, lock: LockId, is_listed: bool) {
-        if is_listed && self.list.insert((home, lock)) {
-            self.sum.add(&listed_key(home, lock), &[]);
-        } else if !is_listed && self.list.remove(&(home, lock)) {
-            self.sum.subtract(&listed_key(home, lock), &[]);
+    /// Puts a lock on the list of a primary shard, or takes it off.
+    pub(super) fn hold_listed(&mut self, primary: Position, lock: LockId, is_listed: bool) {
+        if is_listed && self.list.insert((primary, lock)) {
+            self.sum.add(&listed_key(primary, lock), &[]);
+        } else if !is_listed && self.list.remove(&(primary, lock)) {
+            self.sum.subtract(&listed_key(primary, lock), &[]);
         }
     }
 }

@@ -25,7 +25,7 @@ pub(crate) fn two_shards(plan: &mut Plan) {
     plan.shards = 2;
 }
 
-/// Callers without a session write the same two keys again and again, half of them with each key as the home. One node
+/// Callers without a session write the same two keys again and again, half of them with each key as the primary shard. One node
 /// coordinates all, so their tries stay in step unless they wait for different times. Some must commit in each second.
 pub(crate) fn opposite_orders(stage: &mut Stage) -> Reached {
     let node = leader(stage)?;
@@ -62,7 +62,7 @@ fn send(world: &mut World, node: usize, order: [(ShardId, usize); 2], writes: bo
     world.data.last += 1;
     let mutations =
         order.map(|(_, tag)| Mutation { key: key(tag, 1), put: Some((world.data.value(tag), Lifetime::Forever)) });
-    let [(home, tag), _] = order;
+    let [(primary, tag), _] = order;
     let mut transaction =
         Transaction { reads: vec![key(tag, KEYS.1 + world.data.last as usize)], ..Transaction::default() };
     match writes {
@@ -71,7 +71,7 @@ fn send(world: &mut World, node: usize, order: [(ShardId, usize); 2], writes: bo
     }
     assert!(world.data.spread.called(&transaction, world.observer.own_moment()), "no two are alike");
     world.data.calls_open += 1;
-    (world.ask_for_answer(node, home, Operation::Transact(Box::new(transaction.clone()))), transaction)
+    (world.ask_for_answer(node, primary, Operation::Transact(Box::new(transaction.clone()))), transaction)
 }
 
 /// A hash tag of each shard.
@@ -99,7 +99,7 @@ pub(crate) fn readers_give_way(stage: &mut Stage) -> Reached {
     Ok(())
 }
 
-/// The commits of one writer and of so many readers in four seconds. Half of the readers have each key as their home.
+/// The commits of one writer and of so many readers in four seconds. Half of the readers have each key as their primary shard.
 fn contend(world: &mut World, readers: usize) -> Result<(u64, u64), &'static str> {
     let ([one, other], end) = (tags(world)?, world.now + 4 * SECOND);
     let (mut open, mut commits) = (vec![None; 1 + readers], [0; 2]);

@@ -308,13 +308,13 @@ impl Cluster {
             },
             CheckpointJob::Destroy { replica } => CheckpointEvent::Destroyed { replica },
             CheckpointJob::Prepare { to, split, .. } => CheckpointEvent::Prepared { shard: split.child, replica: to },
-            CheckpointJob::Carve { to, offshoot, .. } => CheckpointEvent::CarveFailed {
+            CheckpointJob::SplitCopy { to, split_child, .. } => CheckpointEvent::SplitCopyFailed {
                 replica: to,
-                shard: offshoot.shard(),
+                shard: split_child.shard(),
                 reason: "there are no files".to_owned(),
             },
             CheckpointJob::Free { .. }
-            | CheckpointJob::FindStrays { .. }
+            | CheckpointJob::FindLeftovers { .. }
             | CheckpointJob::Release { .. }
             | CheckpointJob::Discard { .. }
             | CheckpointJob::Forget { .. }
