@@ -1,0 +1,62 @@
+//! The switches of the planted bugs. `sim --mutants` adds this module to its copy of kv-core.
+//!
+//! A bug is switched on for the calling thread only: a simulation runs on one thread, so tests beside each other don't
+//! disturb each other. The other cells give some bugs what the core rightly lacks: a global clock, a counter, and a
+//! view from the history of a shard to its watches.
+
+use std::cell::{Cell, RefCell};
+
+use crate::model::types::Revision;
+
+/// Whether the named bug is switched on.
+#[macro_export]
+macro_rules! planted {
+    ($bug:literal) => {
+        $crate::planted::is_on($bug)
+    };
+}
+
+thread_local! {
+    static ON: RefCell<String> = const { RefCell::new(String::new()) };
+    static NOW_MICROS: Cell<u64> = const { Cell::new(0) };
+    static WATCHED: Cell<Option<Revision>> = const { Cell::new(None) };
+    static DRAWN: Cell<u32> = const { Cell::new(0) };
+}
+
+/// Switches a bug on, and the one before it off. The empty name switches none on.
+pub fn switch_on(bug: &str) {
+    ON.set(bug.to_owned());
+    DRAWN.set(0);
+    WATCHED.set(None);
+}
+
+/// Whether a bug is switched on.
+pub fn is_on(bug: &str) -> bool {
+    ON.with_borrow(|on| on == bug)
+}
+
+/// Notes the clock of the node whose turn begins.
+pub fn set_clock(now_micros: u64) {
+    NOW_MICROS.set(now_micros);
+}
+
+/// The clock of the node whose turn it is.
+pub fn clock_micros() -> u64 {
+    NOW_MICROS.get()
+}
+
+/// A different number at each call.
+pub fn draw() -> u32 {
+    DRAWN.set(DRAWN.get().wrapping_add(1));
+    DRAWN.get()
+}
+
+/// Notes that a watch has asked for the changes after a revision.
+pub fn set_watched(after: Option<Revision>) {
+    WATCHED.set(after);
+}
+
+/// The revision after which a watch has last asked for changes.
+pub fn watched() -> Option<Revision> {
+    WATCHED.get()
+}
