@@ -439,11 +439,28 @@ fn a_signal_ends_the_playground_and_its_data_goes_with_it() {
 }
 
 #[test]
+fn the_manual_lists_exactly_the_options_of_serve() {
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/settings.md")).unwrap();
+    let first_cells = page.lines().filter_map(|line| line.strip_prefix("| ")?.split(" |").next());
+    let mut listed: Vec<_> = first_cells.flat_map(|cell| cell.split('`')).filter(|it| it.starts_with("--")).collect();
+    let help = String::from_utf8(run(&["serve", "--help"]).stdout).unwrap();
+    let mut options: Vec<_> = help
+        .lines()
+        .filter(|line| line.starts_with("      --"))
+        .filter_map(|it| it.split_whitespace().next())
+        .collect();
+    listed.sort_unstable();
+    options.sort_unstable();
+    assert!(options.len() > 40, "{help}");
+    assert_eq!(listed, options);
+}
+
+#[test]
 fn the_playground_prints_what_the_manual_shows() {
     let ran = run(&["playground", "--execute", "put hello world; get hello; status"]);
     assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
     let printed = shape(&String::from_utf8(ran.stdout).unwrap());
-    let shown = shape(&sample(1));
+    let shown = shape(&sample("OK revision"));
     // The manual omits repeated lines.
     let left_out = shown.iter().position(|line| line.trim() == "...").expect("the page shows some of the shards");
     assert_eq!(printed[..left_out], shown[..left_out]);
@@ -457,14 +474,15 @@ fn the_prompt_greets_as_the_manual_shows() {
     let ran = run(&["playground"]);
     let greeting = String::from_utf8(ran.stdout).unwrap();
     assert!(ran.status.success() && greeting.lines().count() > 3, "{greeting}");
-    let shown: Vec<_> = shape(&sample(0)).into_iter().take_while(|line| !line.starts_with("kv>")).collect();
+    let shown: Vec<_> = shape(&sample("kv-server ")).into_iter().take_while(|line| !line.starts_with("kv>")).collect();
     assert_eq!(shape(greeting.trim_end_matches("kv> ").trim_end()), shown);
 }
 
-/// A block of output from the manual's page about running a cluster.
-fn sample(number: usize) -> String {
-    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/running.md")).unwrap();
-    let block = page.split("```text\n").nth(number + 1).expect("there is such a block");
+/// The block of the playground's output in the manual that begins with this text.
+fn sample(beginning: &str) -> String {
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/command-line.md")).unwrap();
+    let (_, section) = page.split_once("## The playground").expect("there is such a section");
+    let block = section.split("```text\n").find(|block| block.starts_with(beginning)).expect("there is such a block");
     block.split("```").next().unwrap().to_owned()
 }
 

@@ -138,8 +138,9 @@ async fn the_manual_has_every_metric() {
     let text = scrape(&cluster, 1).await;
     let names: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
     assert!(names.len() > 50, "{names:?}");
+    let rows: String = page.lines().filter(|line| line.starts_with('|')).collect();
     for name in names {
-        assert!(page.contains(&format!("| `{name}`")) || page.contains(&format!("| `{name}{{")), "{name}");
+        assert!(rows.contains(&format!("`{name}`")) || rows.contains(&format!("`{name}{{")), "{name}");
     }
 }
 
