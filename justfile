@@ -4,8 +4,8 @@
 # Formatting, lints and docs, without writing anything.
 check:
     cargo fmt --all -- --check
-    cargo clippy --locked --workspace --all-targets --features kv-tests/peers,kv-tests/micro -- -D warnings
-    RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --features kv-tests/peers,kv-tests/micro
+    cargo clippy --locked --workspace --all-targets --features kv-bench/peers,kv-bench/micro -- -D warnings
+    RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --features kv-bench/peers,kv-bench/micro
 
 # The same, fixing what can be fixed.
 fix:
@@ -26,25 +26,25 @@ playground:
 
 # Simulated clusters under faults: `just sim 1 500` runs 500 seeds from 1 on.
 sim seed="1" runs="100":
-    cargo run --release -p kv-tests --bin sim -- --seed {{seed}} --runs {{runs}}
+    cargo run --release -p kv-sim --bin sim -- --seed {{seed}} --runs {{runs}}
 
 # Every directed network of five nodes, held and healed: 8 minutes of CPU.
 networks:
-    cargo run --release -p kv-tests --bin sim -- --networks --brief
+    cargo run --release -p kv-sim --bin sim -- --networks --brief
 
-# Fourteen simulated days on two cores, added up in tests/simulated.txt. Every point of the core that runs come to must be reached.
+# Fourteen simulated days on two cores, added up in tests/records/simulated.txt. Every point of the core that runs come to must be reached.
 sim-long:
-    cargo run --profile dist -p kv-tests --bin sim -- --campaign tests/simulated.txt --days 14 --jobs 2 --brief --points --points-required runs
+    cargo run --profile dist -p kv-sim --bin sim -- --campaign tests/records/simulated.txt --days 14 --jobs 2 --brief --points --points-required runs
 
-# A century on two cores. Stop it when you like: what was simulated is in tests/simulated.txt, and the next start goes on.
+# A century on two cores. Stop it when you like: what was simulated is in tests/records/simulated.txt, and the next start goes on.
 sim-century:
-    cargo run --profile dist -p kv-tests --bin sim -- --campaign tests/simulated.txt --days 36525 --jobs 2 --brief
+    cargo run --profile dist -p kv-sim --bin sim -- --campaign tests/records/simulated.txt --days 36525 --jobs 2 --brief
 
 # The same load on kv, etcd and Redis (Debian packages etcd-server and redis-server), in turn: an hour for all workloads.
 # `just peers --bounds` measures scans, watches, transactions and expiry beside etcd instead, and `--loops 1,2` one node by its loops.
 peers *args:
     cargo build --profile dist -p kv-server
-    cargo run --profile dist -p kv-tests --features peers --bin peers -- {{args}}
+    cargo run --profile dist -p kv-bench --features peers --bin peers -- {{args}}
 
 # Instructions an operation of fixed loads on the core, counted by callgrind, beside those of the releases.
 instructions *args:
@@ -66,23 +66,23 @@ flame mix out *svg:
 
 # Time of what each operation passes (codec, log, apply, ring) and of the checker, beside the last run's: `just micro apply` for one group.
 micro *args:
-    cargo bench -p kv-tests --features micro --bench micro -- {{args}}
+    cargo bench -p kv-bench --features micro --bench micro -- {{args}}
 
 # The key index on sled, redb and fjall, under the load of checkpoints.
 engines records="1000000":
-    cargo bench -p kv-tests --features engines --bench engines -- {{records}}
+    cargo bench -p kv-bench --features engines --bench engines -- {{records}}
 
 # The planner and the maps with 1,000 nodes and 100,000 shards, without data: a join, the bytes of its changes, the time of routing.
 scale *args:
-    cargo run --release -p kv-tests --bin scale -- {{args}}
+    cargo run --release -p kv-bench --bin scale -- {{args}}
 
 # Ten times the load that a cluster can bear.
 overload:
-    cargo run --release -p kv-tests --bin sim -- --overload
+    cargo run --release -p kv-sim --bin sim -- --overload
 
 # Crashes one machine of a recorded run at every step of its disk, in about so many legal states of it.
 crash-points states="1000000" seed="1":
-    cargo run --release -p kv-tests --bin sim -- --crash-points --states {{states}} --seed {{seed}}
+    cargo run --release -p kv-sim --bin sim -- --crash-points --states {{states}} --seed {{seed}}
 
 # Real processes under faults: `just chaos --nemesis kill,partition --secs 120 --seed 7`, or `just chaos --list`.
 chaos *args:
@@ -101,23 +101,23 @@ attack *args:
 
 # Upgrades a cluster of each release node by node, under load; `just upgrade 2077a78` one of that commit. No call may fail.
 upgrade from="" secs="120":
-    RELEASES="{{from}}" SECS={{secs}} BOOKS=target/books .ci/long upgrade
+    RELEASES="{{from}}" SECS={{secs}} RECORDS=target/records .ci/long upgrade
 
-# Every nemesis for two minutes, one after the other, added up in tests/chaos.jsonl; needs root and its tools.
+# Every nemesis for two minutes, one after the other, added up in tests/records/chaos.jsonl; needs root and its tools.
 chaos-each secs="120" seed="1":
     cargo build --release -p kv-server
     cargo build --release -p kv-tests --bin chaos
     for nemesis in $(target/release/chaos --list | sed -n 's/^\([a-z-]*\)  *[^ ].*/\1/p' | grep -v -x -e each -e nodes -e upgrade); do \
-        target/release/chaos --nemesis $nemesis --secs {{secs}} --seed {{seed}} --campaign tests/chaos.jsonl || exit 1; \
+        target/release/chaos --nemesis $nemesis --secs {{secs}} --seed {{seed}} --campaign tests/records/chaos.jsonl || exit 1; \
     done
 
 # Plants known bugs one by one: the simulator must find each.
 mutants:
-    @cargo run --release -q -p kv-tests --bin sim -- --mutants
+    @cargo run --release -q -p kv-sim --bin sim -- --mutants
 
-# Writes the tables of docs/reliability.md anew, from the books in tests/: simulated.txt, chaos.jsonl, mutants.md (`just mutants > tests/mutants.md`), proofs.jsonl.
+# Writes the tables of docs/reliability.md anew, from the files in tests/records: simulated.txt, chaos.jsonl, mutants.md (`just mutants > tests/records/mutants.md`), proofs.jsonl.
 reliability:
-    KV_REGENERATE=1 cargo test --workspace --test suite reliability::
+    KV_REGENERATE=1 cargo test --workspace --test system reliability::
 
 # Fuzzing for long: so many made-up inputs for each target (the three nodes take a tenth), a line for each; some 15 minutes of
 # CPU for 10,000,000. `just fuzz 100000 7 log` takes other inputs, for the targets whose names have `log` in them.
@@ -126,27 +126,27 @@ fuzz runs="10000000" seed="1" only="":
 
 # What a target makes of one input, such as one that failed and was written to target/fuzz: `just fuzz-one fuzz::log FILE`.
 # Those of the server are in `"kv-server --lib"`.
-fuzz-one target input package="kv-tests --test suite":
+fuzz-one target input package="kv-sim --test sim":
     KV_FUZZ_INPUT={{absolute_path(input)}} cargo test -p {{package}} -- --nocapture {{target}}
 
-# The same with libFuzzer, which is guided by coverage: one target of kv-tests, its corpus, and how many inputs.
+# The same with libFuzzer, which is guided by coverage: one target of kv-sim, its corpus, and how many inputs.
 fuzz-guided target corpus runs="10000000":
     mkdir -p target/fuzz/{{corpus}}
     RUSTFLAGS="--cfg fuzzing --cfg fuzzing_libfuzzer -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=3 -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares" \
-    BOLERO_LIBFUZZER_ARGS="../target/fuzz/{{corpus}} corpus/{{corpus}} -runs={{runs}} -max_len=16384" \
-    cargo test --release --target x86_64-unknown-linux-gnu -p kv-tests --test suite -- --nocapture --test-threads 1 fuzz::{{target}}
+    BOLERO_LIBFUZZER_ARGS="../../target/fuzz/{{corpus}} corpus/{{corpus}} -runs={{runs}} -max_len=16384" \
+    cargo test --release --target x86_64-unknown-linux-gnu -p kv-sim --test sim -- --nocapture --test-threads 1 fuzz::{{target}}
 
 # The generated gRPC code and its descriptor set, from the protos.
 regenerate:
     KV_REGENERATE=1 cargo test --workspace --test generated
 
-# The traces of the golden scripts in tests/scripts. Their expectations are checked all the same.
+# The traces of the golden scripts in tests/sim/scripts. Their expectations are checked all the same.
 regenerate-scripts:
-    KV_REGENERATE=1 cargo test --workspace --test suite scripts::
+    KV_REGENERATE=1 cargo test --workspace --test sim scripts::
 
 # The public API of the client and the server beside that of each release. Builds cargo-semver-checks if it is missing.
 compatible:
-    BOOKS=target/books .ci/long compatible
+    RECORDS=target/records .ci/long compatible
 
 # The alert rules, with their tests; needs promtool, which Debian's package `prometheus` has.
 alerts:

@@ -41,7 +41,7 @@ fn generate_etcd(folder: &Path) -> Vec<(&'static str, Vec<u8>)> {
 fn the_committed_code_matches_the_protos() {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
     compare(&package.join("src/generated"), generate());
-    let etcd = package.join("../tests/src/bin/peers/etcd");
+    let etcd = package.join("../tests/bench/src/bin/peers/etcd");
     compare(&etcd, generate_etcd(&etcd));
 }
 

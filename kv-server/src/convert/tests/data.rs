@@ -10,7 +10,7 @@ use kv_core::{
     types::{ClusterId, Entry, Key, Position, Revision, ShardId, Value},
     watch::{Changes, ChangesRequest, Event, EventKind, WatchToken},
 };
-use kv_fuzzer::Target;
+use kv_judge::fuzz::Target;
 use kv_proto::{
     frame,
     v1::{self, op, result},

@@ -14,7 +14,7 @@ use kv_core::{
     shard_map::NodeDescription,
     types::{Durability, Incarnation, NodeId},
 };
-use kv_fuzzer::Target;
+use kv_judge::fuzz::Target;
 use kv_proto::{
     PROTOCOL, frame,
     v1::{self, batch_request_message::Message, envelope::Content, op},

@@ -1,5 +1,5 @@
 //! Tests that every message is decoded to what was encoded, and that invalid bytes are refused without a panic and
-//! without much memory. [`kv_fuzzer`] describes how inputs are generated.
+//! without much memory. [`kv_judge::fuzz`] describes how inputs are generated.
 
 mod data;
 mod fuzz;

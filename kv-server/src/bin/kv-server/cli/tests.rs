@@ -125,7 +125,7 @@ fn a_configuration_file() {
                 election_ticks = 9223372036854775807\ncheckpoint_ticks = 9223372036854775807";
     let seeds = [full, "node = 1\ncluster = '1=a:1'", huge, "[node]\na.b.c = {d = [1, 2]}", &nested];
     let seeds = seeds.map(|seed| seed.as_bytes().to_vec()).to_vec();
-    let target = kv_fuzzer::Target { name: "configuration", runs: 15_000, bytes_max: 4 * 1024, seeds };
+    let target = kv_judge::fuzz::Target { name: "configuration", runs: 15_000, bytes_max: 4 * 1024, seeds };
     target.run(|input| {
         let mut said = String::new();
         let info = allocation_counter::measure(|| {

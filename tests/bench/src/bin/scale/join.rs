@@ -1,0 +1,122 @@
+//! Fills a new node. The meta shard's own state takes the planner's orders, and every group follows its plan at once. After
+//! each round a node takes the map, and tells its changes to a client.
+
+use std::time::{Duration, Instant};
+
+use kv_core::{
+    command::{ClusterCommand, Command},
+    planner::{PlannerInput, Situation, next_orders},
+    router::Router,
+    shard_map::{CheckedMap, ShardMap, Standing},
+    state::{ShardState, Tree, record::StateHeader},
+    types::{NodeId, ReplicaId, Term},
+};
+use kv_sim::disk::MemoryStore;
+
+use crate::REPLICATION;
+
+/// Most bytes that changes may take for each row that is new or planned, and once more for the rest.
+const BYTES_PER_ROW_MAX: usize = 64;
+
+/// The state of the meta shard.
+struct Meta(ShardState, MemoryStore);
+
+impl Meta {
+    /// Applies one entry, and gives the map after it.
+    fn apply(&mut self, commands: Vec<ClusterCommand>) -> Result<ShardMap, String> {
+        let Self(state, store) = self;
+        let commands: Vec<_> = commands.into_iter().map(|command| Command::Cluster(Box::new(command))).collect();
+        let (tree, index) = (Tree::new(store, ReplicaId(1)), state.applied().0.next());
+        state.apply(&tree, index, Term(1), &commands, &mut Vec::new()).map_err(text)?;
+        state.map().ok_or_else(|| "the meta shard has no map".to_owned())
+    }
+
+    /// Carries out all plans of a map.
+    fn follow(&mut self, map: &ShardMap) -> Result<ShardMap, String> {
+        let mut commands = Vec::new();
+        for (&shard, plan) in &map.members.plans {
+            let (index, voters) = (self.0.applied().0, plan.replicas.clone());
+            commands.push(ClusterCommand::Follow { shard, index, plan: plan.number, voters, others: Vec::new() });
+            commands.extend(
+                plan.others.iter().map(|old| ClusterCommand::Gone { node: old.node, replicas: vec![old.replica] }),
+            );
+        }
+        self.apply(commands)
+    }
+}
+
+fn text(error: impl ToString) -> String {
+    error.to_string()
+}
+
+/// Fills the last node of a map, and prints what that took.
+pub(crate) fn run(map: ShardMap) -> Result<(), String> {
+    let new = NodeId(map.nodes.len() as u64);
+    let state = ShardState::from_header(StateHeader::default(), Vec::new(), Vec::new()).map_err(text)?;
+    let mut meta = Meta(state, MemoryStore::default());
+    // A real join is refused beyond the limit of members. A node that was drained is filled in the same way.
+    let stand = |standing| ClusterCommand::Stand { node: new, standing };
+    let raise = ClusterCommand::Raise { level: map.members.level, map };
+    let mut map = meta.apply(vec![raise, stand(Standing::Draining), stand(Standing::Active)])?;
+    let (mut node, mut client) = (CheckedMap::new(map.clone()).map_err(text)?, Router::new());
+    client.take_map(&map).map_err(text)?;
+    let (mut rounds, mut moved, mut bytes_most, mut last_orders) = (0, 0, 0, 0);
+    let (mut planning, mut taking) = (Duration::ZERO, Duration::ZERO);
+    while map.members.standing(new) == Standing::Filling {
+        let began = Instant::now();
+        let orders = next_orders(&Situation {
+            map: &map,
+            replication: REPLICATION,
+            is_reached: |_| true,
+            planner_input: &PlannerInput::default(),
+        });
+        planning += began.elapsed();
+        if orders.is_empty() {
+            return Err("the planner does not fill the new node".to_owned());
+        }
+        let rows = orders.len() + std::mem::replace(&mut last_orders, orders.len());
+        node = node.followed_by(meta.apply(orders)?).map_err(text)?;
+        moved += moves_to(new, node.map())?;
+        let changes = node.changes_since(client.map_version()).ok_or("the node tells a whole map")?;
+        let bytes = changes.changed.encode().len();
+        let began = Instant::now();
+        client.take_changes(&changes).map_err(text)?;
+        taking += began.elapsed();
+        if client.map() != Some(node.map()) {
+            return Err("the changes give the client another map than the node has".to_owned());
+        }
+        if bytes > (rows + 1) * BYTES_PER_ROW_MAX {
+            return Err(format!("a change of {rows} rows takes {bytes} bytes"));
+        }
+        (rounds, bytes_most) = (rounds + 1, bytes_most.max(bytes));
+        map = meta.follow(node.map())?;
+    }
+    let share = ((map.shards.len() - 1) * REPLICATION) as f64 / map.nodes.len() as f64;
+    println!(
+        "a join moves {moved} replicas, {:.3} of the node's share, and none between other nodes",
+        moved as f64 / share
+    );
+    println!("a change of the map takes at most {bytes_most} bytes; the whole map has {}", map.encode().len());
+    println!(
+        "each of {rounds} rounds takes the planner {:.1?}, and a client {:.1?}",
+        planning / rounds,
+        taking / rounds
+    );
+    if (share - 1.0..=1.05 * share).contains(&(moved as f64)) {
+        Ok(())
+    } else {
+        Err(format!("the share is {share:.1}"))
+    }
+}
+
+/// The number of new replicas that the map plans. All must be on this node.
+fn moves_to(node: NodeId, map: &ShardMap) -> Result<usize, String> {
+    let planned =
+        map.members.plans.iter().flat_map(|(shard, plan)| plan.replicas.iter().map(move |place| (*shard, place)));
+    let new: Vec<_> =
+        planned.filter(|(shard, place)| map.row(*shard).is_none_or(|row| !row.replicas.contains(place))).collect();
+    match new.iter().find(|(_, place)| place.node != node) {
+        Some((shard, place)) => Err(format!("a replica of shard {shard} moves to the old node {}", place.node)),
+        None => Ok(new.len()),
+    }
+}

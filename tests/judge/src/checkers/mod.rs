@@ -1,0 +1,221 @@
+//! Judges saved runs: every promise that clients can hold the store to, checked against their answers.
+//!
+//! The checks of kv-sim's `invariants` look into the nodes of a simulation. These have only a history, which real processes
+//! or another store made. So "held" means that *these* answers can be explained, and not that there is no fault.
+//! [`judge`] returns a [`Finding`] for each [`Promise`]:
+//!
+//! | Promise | File |
+//! |---|---|
+//! | One order explains the answers of each key | [`order`] |
+//! | Revisions grow, and stand for one entry each | [`revisions`] |
+//! | A key never goes back for readers who ask for the latest | [`revisions`] |
+//! | A write takes effect at most once, and not at all if it was refused | [`once`] |
+//! | Acknowledged writes are there in the end | [`present`] |
+//! | Of async writes only a suffix of what a leader acknowledged is lost, within the bound | [`durable`] |
+//! | `wait_durable` tells the truth | [`durable`] |
+//! | A read is no older than it says, and than was asked | [`age`] |
+//! | A list loses and doubles nothing, a counter counts | [`values`] |
+//!
+//! Histories of one register from other stores are judged by [`register`].
+//!
+//! A broken promise is shown by the smallest set of operations that proves it. If a search is given up, its promise is
+//! *undecided*. An undecided run has not passed, and neither has a run without any answer. Judging a million operations
+//! takes a few seconds.
+
+pub mod age;
+pub mod durable;
+pub mod generate;
+pub mod once;
+pub mod order;
+pub mod present;
+pub mod register;
+pub mod revisions;
+pub mod text;
+pub mod values;
+pub mod words;
+
+use crate::history::{
+    Name, Operation,
+    index::{Index, shard_told},
+    run::{Run, What},
+};
+
+/// The result of judging a run.
+#[derive(Clone, Debug)]
+pub struct Judged {
+    /// One for each promise, in the order of the table.
+    pub findings: Vec<Finding>,
+}
+
+/// A promise and whether it was held.
+#[derive(Clone, Debug)]
+pub struct Finding {
+    /// The promise.
+    pub promise: Promise,
+    /// Its status.
+    pub status: Status,
+}
+
+/// A promise of the store, in words that a caller would use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Promise {
+    /// Linearizability of each key.
+    Order,
+    /// Revisions grow.
+    Revisions,
+    /// Reads don't go back.
+    Forward,
+    /// At most once.
+    Once,
+    /// Nothing acknowledged is lost.
+    Present,
+    /// Only a bounded suffix of async writes is lost.
+    Suffix,
+    /// `wait_durable`.
+    Durable,
+    /// Age of reads that may be old.
+    Age,
+    /// Lists and counters.
+    Values,
+}
+
+/// The status of a promise.
+#[derive(Clone, Debug)]
+pub enum Status {
+    /// It was held. The text says how much was checked.
+    Held(String),
+    /// Nothing in the history asks for it, for this reason.
+    NotAsked(&'static str),
+    /// It can't be decided, for this reason.
+    Undecided(String),
+    /// It was broken.
+    Violated(Violated),
+}
+
+/// How a promise was broken.
+#[derive(Clone, Debug)]
+pub struct Violated {
+    /// The reason why this is impossible, in words.
+    pub why: String,
+    /// The key that it concerns.
+    pub key: Option<Name>,
+    /// The operations that prove it, in the order of their calls. None of them can be left out.
+    pub operations: Vec<Operation>,
+    /// How many operations were searched.
+    pub among: usize,
+}
+
+/// The verdict on the whole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// No promise was broken, none is undecided, and something was judged.
+    Ok,
+    /// A promise was broken.
+    Violated,
+    /// No promise is known to be broken, and some are undecided or there was nothing to judge.
+    Undecided,
+}
+
+/// Judges a run by all promises.
+#[must_use]
+pub fn judge(run: &Run) -> Judged {
+    let index = Index::of(&run.history);
+    // Keys that one shard answered before its split have revisions of two shards afterwards.
+    judge_by(run, &if has_split(run) { index.apart() } else { index })
+}
+
+/// Whether an answer or an event names a shard that the cluster did not have when the run began.
+fn has_split(run: &Run) -> bool {
+    let is_new = |shard: u64| run.about.shards > 0 && shard > run.about.shards;
+    run.history.operations().iter().filter_map(shard_told).any(|shard| is_new(shard.0))
+        || run.events.iter().any(|event| matches!(event.what, What::Leader { shard, .. } if is_new(shard)))
+}
+
+/// Judges a run with an index that may know the shards of more keys than the answers tell. The promises about a shard
+/// are then judged over all of its keys.
+#[must_use]
+pub fn judge_by(run: &Run, index: &Index) -> Judged {
+    let operations = run.history.operations();
+    let (revisions, forward) = revisions::judge(operations, index);
+    let settings = &run.about.settings;
+    let (suffix, durable) = durable::judge(operations, settings);
+    let (order, once, suffix) = match once::Puts::of(operations) {
+        Ok(puts) => (order::judge(operations, index, settings), once::judge(operations, puts), suffix),
+        // Without unique values the judges that identify a write by its value can't work.
+        Err(why) => {
+            let undecided = || Status::Undecided(why.clone());
+            let suffix = if matches!(suffix, Status::Violated(_)) { undecided() } else { suffix };
+            (undecided(), undecided(), suffix)
+        }
+    };
+    let findings = [
+        (Promise::Order, order),
+        (Promise::Revisions, revisions),
+        (Promise::Forward, forward),
+        (Promise::Once, once),
+        (Promise::Present, present::judge(operations, index, run.final_reads_from())),
+        (Promise::Suffix, suffix),
+        (Promise::Durable, durable),
+        (Promise::Age, age::judge(operations, index, settings)),
+        (Promise::Values, values::judge(operations, index, &run.about.workload)),
+    ];
+    Judged { findings: findings.map(|(promise, status)| Finding { promise, status }).to_vec() }
+}
+
+impl Judged {
+    /// The verdict on the whole.
+    #[must_use]
+    pub fn verdict(&self) -> Verdict {
+        let any = |is: fn(&Status) -> bool| self.findings.iter().any(|finding| is(&finding.status));
+        if any(|status| matches!(status, Status::Violated(_))) {
+            Verdict::Violated
+        } else if any(|status| matches!(status, Status::Undecided(_)))
+            || !any(|status| matches!(status, Status::Held(_)))
+        {
+            Verdict::Undecided
+        } else {
+            Verdict::Ok
+        }
+    }
+
+    /// The broken promises.
+    pub fn violations(&self) -> impl Iterator<Item = (Promise, &Violated)> {
+        self.findings.iter().filter_map(|finding| match &finding.status {
+            Status::Violated(violated) => Some((finding.promise, violated)),
+            _ => None,
+        })
+    }
+}
+
+impl Promise {
+    /// The promise in words.
+    #[must_use]
+    pub fn words(self) -> &'static str {
+        match self {
+            Self::Order => "each key behaves like one copy: some order of its operations explains every answer",
+            Self::Revisions => "revisions grow with every change of a shard, and stand for one entry each",
+            Self::Forward => "who asks for the latest never sees a key go back",
+            Self::Once => "a write takes effect at most once, and not at all if it was refused",
+            Self::Present => "what was acknowledged is there in the end",
+            Self::Suffix => "of async writes only the last of what a leader acknowledged are lost, within the bound",
+            Self::Durable => "wait_durable tells the truth",
+            Self::Age => "a read that may be old is no older than it says, and than was asked",
+            Self::Values => "lists lose and double nothing, counters count each increment once",
+        }
+    }
+}
+
+impl Status {
+    /// A violation by these operations, sorted by their calls.
+    #[must_use]
+    pub fn violated(why: String, operations: &[&Operation], among: usize) -> Self {
+        let mut operations: Vec<_> = operations.iter().map(|operation| (*operation).clone()).collect();
+        operations.sort_by_key(|operation| operation.invoked);
+        operations.dedup_by_key(|operation| operation.id);
+        let key = operations.iter().find_map(|operation| operation.call.key().cloned());
+        Self::Violated(Violated { why, key, operations, among })
+    }
+}
+
+#[cfg(test)]
+mod tests;

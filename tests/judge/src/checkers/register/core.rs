@@ -1,0 +1,309 @@
+//! Finds a small set of operations of a register's log that no order explains.
+//!
+//! The search begins where the search for an order got stuck, and takes the operation that could not follow, the
+//! operations shortly before it, and all on which these depend. It leaves out operations that ended long before,
+//! failed, or wrote a value that none of the others saw. An order of the whole log would also order this set, so the
+//! set proves the violation. The work is bounded in steps of the search.
+
+use std::{
+    cmp::Reverse,
+    collections::{HashMap, HashSet},
+};
+
+use super::{NIL, Plain, steps};
+use crate::{
+    consistency::linearizability::search::{Verdict, attempt, stuck_at},
+    history::jepsen::{End, RegisterCall, RegisterOperation},
+};
+
+/// Steps after which one trial is given up.
+const TRIAL_STEPS_MAX: u64 = 100_000;
+/// Steps of all trials together. After them the set is shown as it is.
+const STEPS_MAX: u64 = 2_000_000;
+
+/// Operations that no order explains.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Core {
+    /// The operations, in the order of their calls.
+    pub operations: Vec<RegisterOperation>,
+    /// Whether a smaller set may exist, because the search for one was given up.
+    pub is_cut_short: bool,
+    /// Steps that the search took.
+    pub steps: u64,
+}
+
+/// Returns operations that no order explains; `None` if none are found within the steps. `furthest` is the furthest
+/// point of the search for an order.
+pub(super) fn find(operations: &[RegisterOperation], furthest: &[u64]) -> Option<Core> {
+    let all = steps(operations);
+    let stuck = stuck_at(&all, furthest)?;
+    // With many operations of unknown outcome the search may get stuck long before the violation. Each answer is
+    // examined then.
+    core_at(operations, stuck.id as usize, usize::MAX, 0).or_else(|| {
+        let mut steps = 0;
+        all.must.iter().filter(|step| !matches!(step.effect, Plain::Write(_))).find_map(|step| {
+            steps += operations.len() as u64;
+            (steps < STEPS_MAX).then(|| core_at(operations, step.id as usize, 1, steps))?
+        })
+    })
+}
+
+/// The same, with the operation that was called at this line as the last, and up to this many operations before it.
+fn core_at(operations: &[RegisterOperation], last: usize, before_max: usize, steps: u64) -> Option<Core> {
+    let (end, _) = operations.iter().find(|operation| operation.line == last)?.end?;
+    let beginning = until(operations, end);
+    let mut trials = Trials { last, steps, were_given_up: false };
+    // A write without a condition depends on nothing.
+    let is_plain =
+        |one: &RegisterOperation| matches!((&one.call, one.end), (RegisterCall::Write(_), Some((_, End::Ok))));
+    let kept = trials.near(&beginning, before_max, is_plain);
+    let kept = kept.or_else(|| trials.near(&beginning, before_max, |_| true))?;
+    let operations = trials.drop_some(kept, &beginning);
+    Some(Core { operations, is_cut_short: trials.were_given_up, steps: trials.steps })
+}
+
+struct Trials {
+    /// The call of the operation that is not explained.
+    last: usize,
+    steps: u64,
+    were_given_up: bool,
+}
+
+impl Trials {
+    /// The last operation with as few as possible of the latest before it that are of this kind, and all that these depend on.
+    fn near(
+        &mut self,
+        beginning: &[RegisterOperation],
+        before_max: usize,
+        is_meant: fn(&RegisterOperation) -> bool,
+    ) -> Option<Vec<RegisterOperation>> {
+        let is_before = |operation: &&RegisterOperation| operation.end.is_some_and(|(end, _)| end < self.last);
+        let mut before: Vec<_> = beginning.iter().filter(is_before).filter(|one| is_meant(one)).collect();
+        before.sort_by_key(|operation| Reverse(operation.line));
+        let mut count = 1;
+        loop {
+            let mut lines: HashSet<_> = before.iter().take(count).map(|operation| operation.line).collect();
+            lines.insert(self.last);
+            let kept = with_what_they_need(beginning, lines);
+            if self.has_no_order(&kept) {
+                return Some(kept);
+            }
+            if count >= before.len().min(before_max) || self.steps >= STEPS_MAX {
+                return None;
+            }
+            count *= 2;
+        }
+    }
+
+    fn has_no_order(&mut self, operations: &[RegisterOperation]) -> bool {
+        let left = STEPS_MAX.saturating_sub(self.steps);
+        let trial = attempt(&steps(operations), NIL, left.min(TRIAL_STEPS_MAX));
+        // The preparation costs about a step for each operation.
+        self.steps += trial.steps + operations.len() as u64;
+        self.were_given_up |= trial.verdict == Verdict::Undecided;
+        matches!(trial.verdict, Verdict::NotLinearizable(_))
+    }
+
+    /// Leaves out operations that are not needed, in ever smaller pieces.
+    fn drop_some(
+        &mut self,
+        mut kept: Vec<RegisterOperation>,
+        beginning: &[RegisterOperation],
+    ) -> Vec<RegisterOperation> {
+        self.were_given_up = false;
+        let mut piece = kept.len().div_ceil(2).max(1);
+        loop {
+            let (mut start, mut dropped) = (0, false);
+            while start < kept.len() {
+                if self.steps >= STEPS_MAX {
+                    self.were_given_up = true;
+                    return kept;
+                }
+                let end = (start + piece).min(kept.len());
+                let left: Vec<_> = kept[..start].iter().chain(&kept[end..]).cloned().collect();
+                self.steps += beginning.len() as u64;
+                if holds_all_needed(&left, self.last, beginning) && self.has_no_order(&left) {
+                    (kept, dropped) = (left, true);
+                } else {
+                    start = end;
+                }
+            }
+            if piece > 1 {
+                piece = piece.div_ceil(2);
+            } else if !dropped {
+                return kept;
+            }
+        }
+    }
+}
+
+/// Whether all other operations can be left out, including earlier ones: a remaining operation may need them again
+/// after another was left out.
+fn holds_all_needed(left: &[RegisterOperation], last: usize, beginning: &[RegisterOperation]) -> bool {
+    let needs = Needs::of(left);
+    let is_left = |line| left.binary_search_by_key(&line, |operation| operation.line).is_ok();
+    is_left(last) && beginning.iter().all(|operation| needs.may_go(operation) || is_left(operation.line))
+}
+
+/// The operations called at these lines, and all whose values any of them may have seen.
+fn with_what_they_need(operations: &[RegisterOperation], mut lines: HashSet<usize>) -> Vec<RegisterOperation> {
+    loop {
+        let kept: Vec<_> = operations.iter().filter(|operation| lines.contains(&operation.line)).cloned().collect();
+        let needs = Needs::of(&kept);
+        let needed = operations.iter().filter(|operation| !needs.may_go(operation)).map(|operation| operation.line);
+        lines.extend(needed);
+        if lines.len() == kept.len() {
+            return kept;
+        }
+    }
+}
+
+/// The facts known at a line: calls and ends on later lines are ignored.
+fn until(operations: &[RegisterOperation], line: usize) -> Vec<RegisterOperation> {
+    let mut kept: Vec<_> = operations.iter().filter(|operation| operation.line <= line).cloned().collect();
+    for operation in &mut kept {
+        operation.end = operation.end.filter(|(end, _)| *end <= line);
+    }
+    kept
+}
+
+/// The values that the remaining operations need, which shows the writes that are not needed.
+struct Needs<'a> {
+    /// For each value that an operation finds or compares with, the line up to which its writes can't be the one that
+    /// was seen, since another write lies between; 0 if every write may be.
+    superseded: HashMap<&'a Option<String>, usize>,
+}
+
+impl<'a> Needs<'a> {
+    fn of(left: &'a [RegisterOperation]) -> Self {
+        // The writes that happened, sorted by their ends, each with the latest call among those up to it.
+        let mut writes: Vec<(usize, usize)> = left.iter().filter_map(write_that_happened).collect();
+        writes.sort_unstable();
+        let mut latest = 0;
+        for (_, call) in &mut writes {
+            latest = latest.max(*call);
+            *call = latest;
+        }
+        let mut superseded = HashMap::new();
+        for operation in left {
+            let needed = match &operation.call {
+                RegisterCall::Read(found) if matches!(operation.end, Some((_, End::Ok))) => found,
+                RegisterCall::Cas(old, _) if !matches!(operation.end, Some((_, End::Fail))) => old,
+                _ => continue,
+            };
+            let before = writes.partition_point(|(end, _)| *end < operation.line);
+            let latest = before.checked_sub(1).map_or(0, |last| writes[last].1);
+            let line = superseded.entry(needed).or_insert(latest);
+            *line = latest.min(*line);
+        }
+        Self { superseded }
+    }
+
+    /// Whether an order of the whole stays valid without this operation: the operation changes nothing, or no other
+    /// sees its value.
+    fn may_go(&self, gone: &RegisterOperation) -> bool {
+        let leaves = match &gone.call {
+            RegisterCall::Read(_) => return true,
+            RegisterCall::Write(value) | RegisterCall::Cas(_, value) => value,
+        };
+        match (gone.end, self.superseded.get(leaves)) {
+            (Some((_, End::Fail)), _) | (_, None) => true,
+            (Some((end, End::Ok)), Some(line)) => end < *line,
+            (Some((_, End::Info)) | None, Some(_)) => false,
+        }
+    }
+}
+
+/// End and call of a write that happened.
+fn write_that_happened(operation: &RegisterOperation) -> Option<(usize, usize)> {
+    match (&operation.call, operation.end) {
+        (RegisterCall::Write(_) | RegisterCall::Cas(..), Some((end, End::Ok))) => Some((end, operation.line)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A log of one register under load: each process calls again as soon as it has an answer. Every answer is right.
+    fn busy(operations: usize, processes: usize, seed: u64) -> Vec<RegisterOperation> {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let value = |rng: &mut fastrand::Rng| Some(rng.u8(0..5).to_string());
+        let mut held = None;
+        let mut log: Vec<RegisterOperation> = Vec::new();
+        // The open call of each process, and whether it has taken effect.
+        let mut open: Vec<Option<(usize, bool)>> = vec![None; processes];
+        for line in 1.. {
+            let process = rng.usize(0..processes);
+            let Some((place, is_done)) = open[process] else {
+                if log.len() == operations {
+                    return log;
+                }
+                let call = match rng.u8(0..3) {
+                    _ if log.is_empty() => RegisterCall::Write(Some("first".into())),
+                    0 => RegisterCall::Read(None),
+                    1 => RegisterCall::Write(value(&mut rng)),
+                    _ => RegisterCall::Cas(value(&mut rng), value(&mut rng)),
+                };
+                open[process] = Some((log.len(), false));
+                log.push(RegisterOperation { line, process: process as u64, call, end: None });
+                continue;
+            };
+            if is_done {
+                open[process] = None;
+                let end = log[place]
+                    .end
+                    .map_or(End::Info, |(_, end)| if place > 0 && rng.u8(0..20) == 0 { End::Info } else { end });
+                log[place].end = Some((line, end));
+                continue;
+            }
+            let end = match &mut log[place].call {
+                RegisterCall::Read(found) => {
+                    found.clone_from(&held);
+                    End::Ok
+                }
+                RegisterCall::Write(value) => {
+                    held.clone_from(value);
+                    End::Ok
+                }
+                RegisterCall::Cas(old, new) if *old == held => {
+                    held.clone_from(new);
+                    End::Ok
+                }
+                RegisterCall::Cas(..) => End::Fail,
+            };
+            // The end is not known yet.
+            (log[place].end, open[process]) = (Some((usize::MAX, end)), Some((place, true)));
+        }
+        log
+    }
+
+    #[test]
+    fn no_operation_of_a_good_log_is_shown_to_be_wrong() {
+        for seed in 0..40 {
+            let log = busy(60, 1 + seed as usize % 8, seed);
+            assert_eq!(super::super::judge(&log), super::super::Judged::Ok, "seed {seed}");
+            for last in log.iter().filter(|operation| matches!(operation.end, Some((_, End::Ok)))) {
+                assert_eq!(core_at(&log, last.line, usize::MAX, 0), None, "seed {seed}, {last}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_violation_on_a_busy_register_is_cut_down_in_few_steps() {
+        for seed in 0..4 {
+            let mut log = busy(1_000, 20, seed);
+            let is_read = |operation: &RegisterOperation| {
+                matches!((&operation.call, operation.end), (RegisterCall::Read(_), Some((_, End::Ok))))
+            };
+            let stale = log.iter().rposition(is_read).expect("there are reads");
+            log[stale].call = RegisterCall::Read(Some("first".into()));
+            let super::super::Judged::Violated(core) = super::super::judge(&log) else {
+                panic!("seed {seed}: it is stale")
+            };
+            assert!(core.operations.len() <= 4 && !core.is_cut_short, "seed {seed}: {core:?}");
+            assert!(core.steps < STEPS_MAX, "seed {seed}: {} steps", core.steps);
+        }
+    }
+}

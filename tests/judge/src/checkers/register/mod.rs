@@ -1,0 +1,199 @@
+//! Judges a history of one plain register with compare-and-set, as Jepsen logs it.
+//!
+//! Values repeat and have no revision, so the search has more branches than on our own histories. It still takes a read
+//! of the current value at once, and treats writes of unknown outcome with the same effect as one.
+
+mod core;
+
+use std::collections::HashMap;
+
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::{
+    consistency::linearizability::{
+        search::{Model, Verdict, attempt},
+        shrink::CUT_SHORT,
+        steps::{Step, Steps},
+    },
+    history::jepsen::{End, RegisterCall, RegisterOperation},
+};
+
+pub use self::core::Core;
+
+/// Steps after which the search is given up. A step takes about 100 ns.
+pub const STEPS_MAX: u64 = 20_000_000;
+/// Steps after which the search looks for a violation where it is stuck, before it goes on.
+const FIRST_STEPS_MAX: u64 = 200_000;
+
+/// The value of the register before any write.
+const NIL: usize = 0;
+
+/// The effect of a step on the register. Values are numbers, [`NIL`] among them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Plain {
+    Read(usize),
+    Write(usize),
+    Cas(usize, usize),
+}
+
+impl Model for Plain {
+    type State = usize;
+
+    fn after(&self, state: usize) -> Option<usize> {
+        match *self {
+            Self::Read(value) => (value == state).then_some(state),
+            Self::Write(value) => Some(value),
+            Self::Cas(old, new) => (old == state).then_some(new),
+        }
+    }
+
+    fn hash(state: &usize) -> u128 {
+        xxh3_128(&(*state as u64).to_le_bytes())
+    }
+
+    fn looks(&self) -> bool {
+        matches!(self, Self::Read(_))
+    }
+
+    fn rank(&self) -> Option<u64> {
+        None
+    }
+}
+
+/// The result of judging a register.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Judged {
+    /// An order explains it.
+    Ok,
+    /// No order explains these.
+    Violated(Core),
+    /// The search was given up.
+    Undecided,
+}
+
+/// Judges a history.
+#[must_use]
+pub fn judge(operations: &[RegisterOperation]) -> Judged {
+    let all = steps(operations);
+    for steps_max in [FIRST_STEPS_MAX, STEPS_MAX] {
+        let found = attempt(&all, NIL, steps_max);
+        if found.verdict == Verdict::Linearizable {
+            return Judged::Ok;
+        }
+        if let Some(core) = core::find(operations, &found.furthest) {
+            return Judged::Violated(core);
+        }
+        if found.verdict != Verdict::Undecided {
+            let (operations, steps) = (operations.to_vec(), found.steps);
+            return Judged::Violated(Core { operations, is_cut_short: true, steps });
+        }
+    }
+    Judged::Undecided
+}
+
+/// The verdict as text, for a terminal.
+#[must_use]
+pub fn report(operations: &[RegisterOperation], judged: &Judged) -> String {
+    let ends = |end| operations.iter().filter(|operation| operation.end.map(|(_, end)| end) == end).count();
+    let mut out = format!(
+        "history  one register, {} operations: {} ok, {} failed, {} unknown\n",
+        operations.len(),
+        ends(Some(End::Ok)),
+        ends(Some(End::Fail)),
+        ends(Some(End::Info)) + ends(None),
+    );
+    match judged {
+        Judged::Ok => out += "verdict  ok: some order of the operations explains every answer\n",
+        Judged::Undecided => {
+            out += &format!("verdict  UNDECIDED, which is no pass: the search was given up after {STEPS_MAX} steps\n");
+        }
+        Judged::Violated(core) => {
+            out += "verdict  VIOLATED: no order of the operations explains every answer\n\n";
+            let (few, all) = (core.operations.len(), operations.len());
+            out += &format!("These {few} of {all} operations are enough to see it:\n\n");
+            core.operations.iter().for_each(|operation| out += &format!("  {operation}\n"));
+            if core.is_cut_short {
+                out += &format!("\n{CUT_SHORT}\n");
+            }
+        }
+    }
+    out
+}
+
+/// Events of the register, certain and possible.
+fn steps(operations: &[RegisterOperation]) -> Steps<Plain> {
+    let mut steps = Steps::default();
+    let mut names = Names::default();
+    for operation in operations {
+        let effect = match &operation.call {
+            RegisterCall::Read(value) => Plain::Read(names.number(value)),
+            RegisterCall::Write(value) => Plain::Write(names.number(value)),
+            RegisterCall::Cas(old, new) => Plain::Cas(names.number(old), names.number(new)),
+        };
+        let (id, from) = (operation.line as u64, operation.line as u64);
+        match operation.end {
+            Some((line, End::Ok)) => steps.must.push(Step { id, from, until: line as u64, effect }),
+            Some((_, End::Fail)) => {}
+            Some((_, End::Info)) | None if effect.looks() => {}
+            Some((_, End::Info)) | None => steps.may.push(Step { id, from, until: u64::MAX, effect }),
+        }
+    }
+    steps
+}
+
+#[derive(Default)]
+struct Names<'a> {
+    known: HashMap<&'a str, usize>,
+}
+
+impl<'a> Names<'a> {
+    fn number(&mut self, value: &'a Option<String>) -> usize {
+        let next = self.known.len() + 1;
+        value.as_ref().map_or(0, |value| *self.known.entry(value).or_insert(next))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::jepsen::read;
+
+    fn judged(text: &str) -> Judged {
+        judge(&read(text).unwrap())
+    }
+
+    #[test]
+    fn a_failed_compare_and_set_did_not_happen_and_one_with_info_may_have() {
+        let then = |end: &str, found: u8| {
+            judged(&format!(
+                "0 :invoke :write 1\n0 :ok :write 1\n1 :invoke :cas [1 2]\n1 {end} :cas [1 2]\n\
+                 2 :invoke :read nil\n2 :ok :read {found}\n"
+            ))
+        };
+        assert_eq!(then(":ok", 2), Judged::Ok);
+        assert_eq!(then(":info", 1), Judged::Ok);
+        assert_eq!(then(":info", 2), Judged::Ok);
+        assert_eq!(then(":fail", 1), Judged::Ok);
+        assert!(matches!(then(":fail", 2), Judged::Violated(_)));
+        assert!(matches!(then(":ok", 1), Judged::Violated(_)));
+        assert!(matches!(then(":info", 3), Judged::Violated(_)));
+    }
+
+    #[test]
+    fn the_counter_example_holds_what_is_needed() {
+        let mut text = String::new();
+        for turn in 0..40 {
+            let value = turn % 5;
+            text +=
+                &format!("0 :invoke :write {value}\n0 :ok :write {value}\n1 :invoke :read nil\n1 :ok :read {value}\n");
+        }
+        assert_eq!(judged(&text), Judged::Ok);
+        text += "2 :invoke :read nil\n2 :ok :read 3\n0 :invoke :write 1\n0 :ok :write 1\n";
+        let Judged::Violated(core) = judged(&text) else { panic!("the last read is stale") };
+        let shown: Vec<_> = core.operations.iter().map(ToString::to_string).collect();
+        assert_eq!(
+            shown,
+            ["line 157: process 0 write 4 -> ok at line 158", "line 161: process 2 read -> ok 3 at line 162"]
+        );
+    }
+}

@@ -1,0 +1,286 @@
+//! Fuzzing: no bytes from a disk, a peer or a client may cause a panic or take much memory.
+//!
+//! A target is a plain function from bytes to a sentence that describes what it made of them. Two engines can drive it:
+//!
+//! - In `cargo test`, an engine of our own. It runs the files of `tests/sim/corpus/NAME`, and then a number of inputs that
+//!   [`mutate()`] makes from them and from valid encodings. These are the same in every run. An input is kept and
+//!   mutated further if the target says something new about it, or if it reaches a named point of the core for the
+//!   first time. `KV_FUZZ_RUNS` sets the number of inputs and `KV_FUZZ_SEED` the seed. `KV_FUZZ_KEEP=1` writes new
+//!   inputs into the corpus. The last line of output has runs, CPU seconds, corpus and verdict. `KV_FUZZ_INPUT=FILE`
+//!   runs only this input, and shows the target's sentence.
+//! - In a build with `--cfg fuzzing`, bolero with the engine of that build, such as libFuzzer, which is guided by
+//!   coverage. bolero's own random engine is not used: it draws its seeds from the system and stops by the clock, so
+//!   that no two runs are the same.
+//!
+//! An input on which a target panics is reduced and written to `target/fuzz/`. After the fix it is kept in the corpus,
+//! under a name that says what it found.
+//!
+//! *Caveat*: our own engine sees only the sentences of targets and the named points of the core, not which code runs.
+//! Checksums and hashes would stop it, so targets correct them in some of their inputs.
+
+mod mutate;
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    path::PathBuf,
+};
+
+use kv_core::points::{self, Counts, Point};
+use xxhash_rust::xxh3::xxh3_64;
+
+pub use mutate::mutate;
+
+/// A function to fuzz, with the settings for it.
+pub struct Target<'a> {
+    /// Its name, which is also that of its directory in `tests/sim/corpus`.
+    pub name: &'a str,
+    /// The number of inputs made in `cargo test`.
+    pub runs: u64,
+    /// Longer inputs are cut to this many bytes.
+    pub bytes_max: usize,
+    /// Valid inputs to start with, besides the corpus.
+    pub seeds: Vec<Vec<u8>>,
+}
+
+/// The most inputs that are kept because they led to something new.
+const KEPT_MAX: usize = 4_096;
+/// The most inputs that one run writes into the corpus.
+const WRITTEN_MAX: usize = 48;
+/// The most attempts to reduce a failing input.
+const SHRINK_MAX: usize = 2_000;
+/// A target that takes longer for an input, in microseconds, is marked as slow in its line. Most take a few.
+const SLOW_MICROS: f64 = 50.0;
+
+impl Target<'_> {
+    /// Passes the corpus and generated inputs to `test`, which describes each in one or more lines. An input is kept if
+    /// one of its lines differs from all earlier ones in more than digits. It is also kept if it reaches a named point
+    /// of the core for the first time, or twice as often as any input before.
+    ///
+    /// # Panics
+    /// If `test` panics.
+    #[cfg(not(fuzzing))]
+    pub fn run(self, test: impl Fn(&[u8]) -> String) {
+        if let Some(path) = std::env::var_os("KV_FUZZ_INPUT") {
+            let input = fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+            return println!("{}: {}", self.name, test(&input));
+        }
+        let began = cpu_seconds();
+        let files = self.corpus();
+        let mut kept = self.seeds.clone();
+        kept.extend(files.iter().map(|(_, bytes)| bytes.clone()));
+        let mut seen = Seen::default();
+        for (number, input) in kept.iter().enumerate() {
+            let name = number.checked_sub(self.seeds.len()).map(|file| files[file].0.as_str());
+            let said = self.check(&test, input, name.unwrap_or("a valid encoding"), 0);
+            seen.news(&said, &points::take());
+        }
+        let runs = number_of("KV_FUZZ_RUNS").unwrap_or(self.runs);
+        let seed = number_of("KV_FUZZ_SEED").unwrap_or(1);
+        let mut random = fastrand::Rng::with_seed(seed ^ xxh3_64(self.name.as_bytes()));
+        let mut written = 0;
+        for run in 0..runs {
+            let input = mutate(&kept, self.bytes_max, &mut random);
+            let said = self.check(&test, &input, "a made-up input", run);
+            if kept.len() < KEPT_MAX
+                && let Some(news) = seen.news(&said, &points::take())
+            {
+                if written < WRITTEN_MAX {
+                    written += 1;
+                    self.keep(&input, &news);
+                }
+                kept.push(input);
+            }
+        }
+        let bytes: usize = files.iter().map(|(_, bytes)| bytes.len()).sum();
+        let seconds = cpu_seconds() - began;
+        let micros = 1e6 * seconds / (runs as f64 + files.len() as f64 + self.seeds.len() as f64);
+        println!(
+            "fuzzed {}: {runs} runs in {seconds:.1} s of CPU, {micros:.1} us each{}; corpus {} files of {bytes} bytes; {} sentences and \
+             {} counts of points: ok",
+            self.name,
+            if micros > SLOW_MICROS { " (a slow one)" } else { "" },
+            files.len(),
+            seen.sentences.len(),
+            seen.points.len()
+        );
+        assert!(seen.sentences.len() > 1, "every input of {} comes to the same: the target tests nothing", self.name);
+    }
+
+    /// Lets bolero's engine generate the inputs, for as long as it likes.
+    #[cfg(fuzzing)]
+    pub fn run(self, test: impl Fn(&[u8]) -> String) {
+        let location = bolero::TargetLocation {
+            package_name: env!("CARGO_PKG_NAME"),
+            manifest_dir: env!("CARGO_MANIFEST_DIR"),
+            module_path: module_path!(),
+            file: file!(),
+            line: line!(),
+            item_path: module_path!(),
+            test_name: Some(self.name.to_owned()),
+        };
+        if std::env::var_os("KV_FUZZ_KEEP").is_some() {
+            // The engine reads its first inputs from files.
+            for seed in &self.seeds {
+                self.keep(seed, "a valid encoding");
+            }
+        }
+        let test = AssertUnwindSafe(test);
+        bolero::test(location).for_each(move |input: &[u8]| {
+            let input = &input[..input.len().min(self.bytes_max)];
+            let _said = test(input);
+        });
+    }
+
+    /// The files of the corpus, with their names.
+    fn corpus(&self) -> Vec<(String, Vec<u8>)> {
+        let Ok(directory) = fs::read_dir(self.directory()) else { return Vec::new() };
+        let mut files: Vec<_> = directory
+            .filter_map(|file| {
+                let file = file.ok()?;
+                Some((file.file_name().into_string().ok()?, fs::read(file.path()).ok()?))
+            })
+            .collect();
+        files.sort();
+        files
+    }
+
+    fn directory(&self) -> PathBuf {
+        PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../sim/corpus")).join(self.name)
+    }
+
+    fn check(&self, test: &impl Fn(&[u8]) -> String, input: &[u8], what: &str, run: u64) -> String {
+        // Points that the target reached while it prepared itself are not news.
+        let _ = points::take();
+        let tried = |input: &[u8]| catch_unwind(AssertUnwindSafe(|| test(input)));
+        tried(input).unwrap_or_else(|panic| {
+            let small = shrink(input.to_vec(), |input| tried(input).is_err());
+            let directory = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/fuzz"));
+            let path = directory.join(format!("{}-{:016x}", self.name, xxh3_64(&small)));
+            let written = fs::create_dir_all(&directory).and_then(|()| fs::write(&path, &small));
+            println!(
+                "fuzzed {}: FAILED after {run} runs on {what} of {} bytes; made smaller, {} bytes: {written:?} {}",
+                self.name,
+                input.len(),
+                small.len(),
+                path.display()
+            );
+            resume_unwind(panic)
+        })
+    }
+
+    fn keep(&self, input: &[u8], news: &str) {
+        if std::env::var_os("KV_FUZZ_KEEP").is_none() {
+            return;
+        }
+        let words: String = news.chars().map(|c| if c.is_ascii_alphabetic() { c } else { ' ' }).collect();
+        let words: Vec<_> = words.split_whitespace().take(8).collect();
+        let name = format!("{}-{:08x}", words.join("-"), xxh3_64(input) as u32);
+        let written = fs::create_dir_all(self.directory()).and_then(|()| fs::write(self.directory().join(name), input));
+        written.expect("the corpus can be written to");
+    }
+}
+
+/// The effects of all inputs so far.
+#[derive(Default)]
+struct Seen {
+    sentences: BTreeSet<u64>,
+    /// Named points of the core, each with the logarithm of how often a single input reached it.
+    points: BTreeSet<(Point, u32)>,
+}
+
+impl Seen {
+    /// Finds something new among these effects: a line, or a point of the core that was reached for the first time or
+    /// far more often.
+    fn news(&mut self, said: &str, counts: &Counts) -> Option<String> {
+        let mut news = None;
+        for point in Point::ALL {
+            let count = counts.of(*point);
+            if count > 0 && self.points.insert((*point, count.ilog2())) {
+                news = Some(point.name().to_owned());
+            }
+        }
+        for line in said.lines() {
+            if self.sentences.insert(kind(line)) {
+                news = Some(line.to_owned());
+            }
+        }
+        news
+    }
+}
+
+/// A hash that is equal for sentences which differ only in their digits.
+fn kind(said: &str) -> u64 {
+    let words: Vec<u8> = said.bytes().filter(|byte| !byte.is_ascii_digit()).collect();
+    xxh3_64(&words)
+}
+
+/// The CPU time of this thread, so that other work on the machine does not make a target look slow.
+fn cpu_seconds() -> f64 {
+    let used = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+    used.tv_sec as f64 + used.tv_nsec as f64 / 1e9
+}
+
+fn number_of(variable: &str) -> Option<u64> {
+    let text = std::env::var(variable).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{variable} is {text:?}, which is no number")))
+}
+
+/// Removes ever smaller pieces as long as the input still fails.
+fn shrink(mut input: Vec<u8>, fails: impl Fn(&[u8]) -> bool) -> Vec<u8> {
+    let mut piece = input.len() / 2;
+    let mut tries = 0;
+    while piece > 0 && tries < SHRINK_MAX {
+        let mut at = 0;
+        while at < input.len() && tries < SHRINK_MAX {
+            let end = input.len().min(at + piece);
+            let smaller = [&input[..at], &input[end..]].concat();
+            tries += 1;
+            if fails(&smaller) { input = smaller } else { at = end }
+        }
+        piece /= 2;
+    }
+    input
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_line_is_news_once() {
+        let mut seen = Seen::default();
+        let none = Counts::default();
+        assert_eq!(seen.news("one\ntwo 1", &none).as_deref(), Some("two 1"));
+        assert_eq!(seen.news("two 2", &none), None);
+        assert_eq!(seen.news("two 2\nthree", &none).as_deref(), Some("three"));
+    }
+
+    #[test]
+    fn a_bug_behind_three_bytes_is_found_and_made_small() {
+        let test = |input: &[u8]| {
+            let at = input.windows(3).position(|three| three == [0x80, 0x00, 0xff]);
+            assert!(at.is_none(), "the bug");
+            format!("{}", input.first().copied().unwrap_or_default() / 64)
+        };
+        let target = Target { name: "example", runs: 0, bytes_max: 100, seeds: vec![b"plain text".to_vec()] };
+        let mut random = fastrand::Rng::with_seed(1);
+        let mut kept = target.seeds.clone();
+        let found = (0..2_000_000).find_map(|_| {
+            let input = mutate(&kept, target.bytes_max, &mut random);
+            if kept.len() < 100 {
+                kept.push(input.clone());
+            }
+            catch_unwind(|| test(&input)).is_err().then_some(input)
+        });
+        let small = shrink(found.expect("it is found"), |input| catch_unwind(|| test(input)).is_err());
+        assert_eq!(small, [0x80, 0x00, 0xff]);
+    }
+
+    #[test]
+    fn what_differs_in_digits_is_one_kind() {
+        assert_eq!(kind("byte 3 of 7"), kind("byte 44 of 8"));
+        assert_ne!(kind("byte 3"), kind("bit 3"));
+    }
+}

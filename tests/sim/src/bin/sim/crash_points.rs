@@ -1,0 +1,49 @@
+//! `sim --crash-points`: crashes one machine of a recorded run at every step of its disk, and reports how many disk
+//! states that covered.
+
+use std::process::ExitCode;
+
+use kv_sim::simulator::scenarios::crash_points::{Effort, Kind, run};
+
+use super::out::say;
+
+/// For every so many states, one whole cluster continues after a crash.
+const STATES_PER_CLUSTER: u64 = 5_000;
+
+/// Visits about `states` disk states for each of `runs` seeds, half of them in each kind of recorded run.
+pub(crate) fn crash_everywhere(seed: u64, runs: u64, states: u64, keep_going: bool) -> ExitCode {
+    let (mut failed, began) = (false, super::cpu_seconds());
+    for (seed, kind) in (seed..seed.saturating_add(runs)).flat_map(|seed| [(seed, Kind::Growth), (seed, Kind::Faults)])
+    {
+        let before = super::cpu_seconds();
+        let summary =
+            run(Effort { kind, seed, states: states / 2, clusters: (states / 2).div_ceil(STATES_PER_CLUSTER) });
+        let seconds = super::cpu_seconds() - before;
+        say(format_args!(
+            "story {seed}, {kind:?}: {summary}\n{seconds:.1} s of CPU, {:.0} states a second",
+            summary.states() as f64 / seconds
+        ));
+        if let Some(what) = summary.failure {
+            failed = true;
+            say(format_args!("story {seed}: FAILED\n  {}", shortened(&what)));
+            say(format_args!(
+                "  again: cargo run --release -p kv-sim --bin sim -- --crash-points --states {states} --seed {seed}"
+            ));
+            if !keep_going {
+                break;
+            }
+        }
+    }
+    say(format_args!("{} failed; {:.2} s of CPU", u32::from(failed), super::cpu_seconds() - began));
+    if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+}
+
+/// Shortens a description that quotes the contents of two logs.
+fn shortened(what: &str) -> String {
+    const MOST: usize = 4_000;
+    let mut text: String = what.chars().take(MOST).collect();
+    if text.len() < what.len() {
+        text += " ...";
+    }
+    text
+}

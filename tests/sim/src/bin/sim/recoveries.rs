@@ -1,0 +1,42 @@
+//! `sim --recoveries`: clusters lose nodes for good, and are recovered from the disks that are left. Each seed
+//! is also restored from copies, under a client that lives on.
+
+use std::process::ExitCode;
+
+use kv_sim::simulator::scenarios::{recovery, restores};
+
+use super::{Arguments, cpu_seconds, out::say, trace};
+
+/// Runs the seeds one after the other, and ends at the first that fails unless told to go on.
+pub(super) fn recover_all(arguments: &Arguments) -> ExitCode {
+    let mut sum = recovery::Told::default();
+    let (mut failed, mut restores) = (0, 0);
+    let began = cpu_seconds();
+    for seed in arguments.seed..arguments.seed + arguments.runs {
+        let restored = restores::run(seed, || trace(arguments));
+        restores += u64::from(matches!(restored, Ok(Some(_))));
+        match restored.and_then(|_| recovery::run(seed, trace(arguments))) {
+            Ok(told) => sum = sum.and(told),
+            Err(what) => {
+                say(format_args!("seed {seed}: FAILED\n  {what}"));
+                say(format_args!(
+                    "  again: cargo run --release -p kv-sim --bin sim -- --recoveries --seed {seed} --trace"
+                ));
+                failed += 1;
+                if !arguments.keep_going {
+                    break;
+                }
+            }
+        }
+        if arguments.cpu_secs.is_some_and(|most| cpu_seconds() - began > most) {
+            break;
+        }
+    }
+    let recovery::Told { anew, shortened, whole, interrupted } = sum;
+    say(format_args!(
+        "{failed} failures; {whole} shards kept everything, {shortened} lost their last entries, {anew} began anew; {interrupted} \
+         recoveries were interrupted; {restores} clusters were restored; {:.2} s of CPU",
+        cpu_seconds() - began
+    ));
+    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}

@@ -1,0 +1,35 @@
+//! `sim --changes` and `sim --limits`: scenarios that the seeds take in turn.
+
+use std::process::ExitCode;
+
+use kv_sim::simulator::{report::trace::Trace, scenarios::changes::Played};
+
+use super::{Arguments, cpu_seconds, out::say, trace};
+
+/// Runs the seeds one after the other, and ends at the first that fails unless told to go on.
+pub(super) fn play_all(arguments: &Arguments, option: &str, run: fn(u64, Trace) -> Played) -> ExitCode {
+    let (mut runs, mut failed, mut in_vain, began) = (0, 0, 0, cpu_seconds());
+    for seed in arguments.seed..arguments.seed.saturating_add(arguments.runs) {
+        let Played { name, failure, missed } = run(seed, trace(arguments));
+        runs += 1;
+        if let Some(violation) = failure {
+            failed += 1;
+            say(format_args!("seed {seed}: FAILED\n  {violation}\n  scenario: {name}"));
+            say(format_args!("  again: cargo run --release -p kv-sim --bin sim -- {option} --seed {seed} --trace"));
+        } else if let Some(moment) = missed {
+            in_vain += 1;
+            say(format_args!("seed {seed}: holds, but waited in vain until {moment} ({name})"));
+        } else if !arguments.brief {
+            say(format_args!("seed {seed}: holds ({name})"));
+        }
+        let is_late = arguments.cpu_secs.is_some_and(|most| cpu_seconds() - began > most);
+        if is_late || (failed > 0 && !arguments.keep_going) {
+            break;
+        }
+    }
+    say(format_args!(
+        "{runs} runs, {failed} failed, {in_vain} missed their step; {:.2} s of CPU",
+        cpu_seconds() - began
+    ));
+    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}

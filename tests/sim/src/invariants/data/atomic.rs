@@ -1,0 +1,155 @@
+//! Atomic (ours): a transaction, an increment or a write with a time to live runs at most once, between its call and its
+//! answer. Its caller hears the outcome of that run, and "not applied" only if there is none, now or later.
+//!
+//! The model runs each at one moment, with all its compares, reads and writes, and every replica must come to the model's
+//! outcome and state. Together that makes them strictly serializable.
+
+use std::collections::BTreeMap;
+
+use kv_core::{
+    command::{Command, CommandOutcome, Previous, Transacted, encode_batch},
+    error::{Error, ErrorKind, Outcome},
+    io::Answer,
+    types::{LogIndex, Term},
+};
+use kv_judge::history::Moment;
+
+/// The name of the property.
+pub const NAME: &str = "atomic";
+
+/// The calls of a run. No two have the same command.
+#[derive(Debug, Default)]
+pub struct Atomic(BTreeMap<Vec<u8>, Call>);
+
+#[derive(Debug)]
+struct Call {
+    at: Moment,
+    ran: Option<CommandOutcome>,
+    is_refused: bool,
+    /// The entry for which it was acknowledged early, and those in which it met a lock.
+    accepted: Option<(LogIndex, Term)>,
+    blocked: Vec<(LogIndex, Term)>,
+}
+
+/// A command without its place in a session, which may change between its attempts.
+fn name_of(command: &Command) -> Vec<u8> {
+    let mut command = command.clone();
+    match &mut command {
+        Command::Write(write) => write.session = None,
+        Command::Transact(transaction) => transaction.session = None,
+        _ => {}
+    }
+    encode_batch(&[command]).to_vec()
+}
+
+impl Atomic {
+    /// A caller is about to send a command. False if one has sent the same before; then it must not.
+    #[must_use]
+    pub fn called(&mut self, command: &Command, at: Moment) -> bool {
+        self.0
+            .entry(name_of(command))
+            .or_insert(Call { at, ran: None, is_refused: false, accepted: None, blocked: Vec::new() })
+            .at
+            == at
+    }
+
+    /// A command was run. Returns the moment of its call, if it is one of these.
+    ///
+    /// # Errors
+    /// If it has run before, or its caller was told that it never will.
+    pub fn ran(&mut self, command: &Command, outcome: CommandOutcome) -> Result<Option<Moment>, String> {
+        let Some(call) = self.0.get_mut(&name_of(command)) else { return Ok(None) };
+        if call.ran.is_some() || call.is_refused {
+            return Err(format!("{command:?} is run with {outcome:?}, after {call:?}"));
+        }
+        call.ran = Some(outcome);
+        Ok(Some(call.at))
+    }
+
+    /// A write met a lock in the entry at this place.
+    ///
+    /// # Errors
+    /// If it was acknowledged early for that entry.
+    pub fn blocked(&mut self, command: &Command, entry: (LogIndex, Term)) -> Result<(), String> {
+        let Some(call) = self.0.get_mut(&name_of(command)) else { return Ok(()) };
+        call.blocked.push(entry);
+        if call.accepted == Some(entry) { Err(format!("{command:?} meets a lock, after {call:?}")) } else { Ok(()) }
+    }
+
+    /// A caller has its result.
+    ///
+    /// # Errors
+    /// If that is not the outcome of the command's run.
+    pub fn answered(&mut self, command: &Command, result: &Result<Answer, Error>) -> Result<(), String> {
+        let call = self.0.get_mut(&name_of(command)).ok_or("an answer without a call")?;
+        let is_right = match (result, &call.ran) {
+            (Ok(Answer::Accepted { token }), _) => {
+                !call.blocked.contains(call.accepted.insert((token.index, token.term)))
+            }
+            (
+                Ok(Answer::Written { revision, previous, .. }),
+                Some(CommandOutcome::Written { revision: ran, previous: held }),
+            ) => revision == ran && (previous == held || *previous == Previous::Unavailable),
+            (Ok(Answer::Counted { revision, number }), ran) => {
+                *ran == Some(CommandOutcome::Counted { revision: *revision, number: *number })
+            }
+            (Ok(Answer::Transacted(told)), Some(CommandOutcome::Transacted(ran))) => match (&**told, &**ran) {
+                (Transacted::Committed { revisions, reads: None }, Transacted::Committed { revisions: ran, .. }) => {
+                    revisions == ran
+                }
+                _ => told == ran,
+            },
+            (Ok(_), _) => false,
+            (Err(error), ran) if error.kind() == ErrorKind::Conflict => {
+                *ran == error.current().map(|current| CommandOutcome::Conflict { current })
+            }
+            (Err(error), _) if error.outcome() == Outcome::Unknown => true,
+            (Err(error), Some(CommandOutcome::NotCounted(_) | CommandOutcome::TooLarge)) => {
+                error.kind() == ErrorKind::Invalid
+            }
+            (Err(_), ran) => {
+                call.is_refused = true;
+                ran.is_none()
+            }
+        };
+        if is_right {
+            Ok(())
+        } else {
+            Err(format!("{command:?} is answered with {result:?}, and has run with {:?}", call.ran))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_core::types::{Revision, ShardId, Token};
+
+    use super::*;
+    use crate::invariants::facts::versions::testing::at;
+
+    #[test]
+    fn a_second_run_and_an_answer_of_another_run_are_refused() {
+        let command = Command::Transact(Box::default());
+        let committed = |revision| Box::new(Transacted::Committed { revisions: vec![Revision(revision)], reads: None });
+        let (ran, refused) = (CommandOutcome::Transacted(committed(7)), Err(Error::overloaded("full", 1)));
+        let called =
+            || Some(Atomic::default()).and_then(|mut atomic| atomic.called(&command, at(1)).then_some(atomic)).unwrap();
+
+        let mut atomic = called();
+        atomic.answered(&command, &Ok(Answer::Transacted(committed(7)))).expect_err("it has not run");
+        assert_eq!(atomic.ran(&command, ran.clone()), Ok(Some(at(1))));
+        assert_eq!(atomic.answered(&command, &Ok(Answer::Transacted(committed(7)))), Ok(()));
+        atomic.answered(&command, &Ok(Answer::Transacted(committed(8)))).expect_err("another outcome");
+        atomic.ran(&command, ran.clone()).expect_err("twice");
+        atomic.answered(&command, &refused).expect_err("it has run");
+
+        let mut atomic = called();
+        assert_eq!(atomic.answered(&command, &refused), Ok(()));
+        atomic.ran(&command, ran).expect_err("after it was refused for good");
+
+        let (mut atomic, token) = (called(), Token { shard: ShardId(1), term: Term(2), index: LogIndex(3) });
+        assert_eq!(atomic.blocked(&command, (LogIndex(2), Term(2))), Ok(()));
+        assert_eq!(atomic.answered(&command, &Ok(Answer::Accepted { token })), Ok(()));
+        atomic.blocked(&command, (token.index, token.term)).expect_err("its entry commits, and it does nothing");
+    }
+}

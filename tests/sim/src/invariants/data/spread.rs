@@ -1,0 +1,226 @@
+//! Atomic, over shards (ours): a transaction commits at most once, and at that moment all its requirements and reads hold and
+//! all its writes take effect. Its caller hears that outcome, and "not done" only if it never commits.
+//!
+//! The judge keeps the *true* versions of all keys: a transaction changes them when its primary shard commits, however much later its
+//! locks are finished. It takes the writes from the call, and from no lock. Reads and scans are judged by these versions.
+
+use std::collections::BTreeMap;
+
+use kv_core::{
+    command::{
+        Command, Transacted, Transaction, encode_batch,
+        two_phase::{Decide, LockId},
+    },
+    error::{Error, Outcome},
+    io::Answer,
+    types::{Entry, Key, Revision},
+    watch::{Event, EventKind},
+};
+use kv_judge::history::Moment;
+
+use crate::invariants::facts::versions::{Version, Versions, count_before};
+
+/// The transactions over shards of a run, and the true versions of all keys.
+#[derive(Debug, Default)]
+pub struct Spread {
+    calls: BTreeMap<Vec<u8>, Call>,
+    /// The changes that are committed and not finished.
+    owed: BTreeMap<LockId, Event>,
+    versions: Versions,
+}
+
+#[derive(Debug)]
+struct Call {
+    at: Moment,
+    transaction: Transaction,
+    committed: Option<Transacted>,
+    is_refused: bool,
+}
+
+/// A transaction without its place in a session, and without the values that its primary shard may not see.
+fn name_of(transaction: &Transaction) -> Vec<u8> {
+    let mut bare = Transaction { session: None, ..transaction.clone() };
+    bare.mutations.iter_mut().flat_map(|mutation| &mut mutation.put).for_each(|put| *put = Default::default());
+    encode_batch(&[Command::Transact(Box::new(bare))]).to_vec()
+}
+
+fn revision_of(version: Option<&Version>) -> Revision {
+    version.filter(|version| version.exists()).map_or(Revision(0), |version| version.change.revision)
+}
+
+impl Spread {
+    /// The true versions.
+    #[must_use]
+    pub fn versions(&self) -> &Versions {
+        &self.versions
+    }
+
+    /// A caller is about to send a transaction. False if one has sent a like one before; then it must not.
+    #[must_use]
+    pub fn called(&mut self, transaction: &Transaction, at: Moment) -> bool {
+        let call = Call { at, transaction: transaction.clone(), committed: None, is_refused: false };
+        self.calls.entry(name_of(transaction)).or_insert(call).at == at
+    }
+
+    /// A key has changed without a lock.
+    ///
+    /// # Errors
+    /// If the change of a transaction is still owed to it.
+    pub fn changed(&mut self, at: Moment, change: &Event) -> Result<(), String> {
+        if let Some(owed) = self.owed.values().find(|owed| owed.key == change.key) {
+            return Err(format!("{change:?} comes before {owed:?}, which is committed"));
+        }
+        self.versions.add(at, change.clone());
+        Ok(())
+    }
+
+    /// A primary shard commits. Returns the moment of the call, and its transaction.
+    ///
+    /// # Errors
+    /// If the transaction must not commit, or its requirements or reads are not true now.
+    pub fn committed(
+        &mut self,
+        at: Moment,
+        decide: &Decide,
+        outcome: &Transacted,
+    ) -> Result<(Moment, &Transaction), String> {
+        let call = self.calls.get_mut(&name_of(&decide.transaction)).ok_or("a commit without a call")?;
+        let Transacted::Committed { revisions, reads } = outcome else { return Err(format!("{outcome:?} commits")) };
+        if call.committed.is_some() || call.is_refused {
+            return Err(format!("{decide:?} commits after {call:?}"));
+        }
+        let (transaction, versions) = (&call.transaction, &mut self.versions);
+        let entry = |key: &Key| {
+            let version = versions.of(key).last().filter(|version| version.exists());
+            version.map(|Version { change, .. }| Entry { revision: change.revision, value: change.value.clone() })
+        };
+        let holds =
+            transaction.requirements.iter().all(|(key, required)| revision_of(versions.of(key).last()) == *required);
+        let deletes_rightly = transaction.mutations.iter().zip(revisions).all(|(mutation, revision)| {
+            (*revision > Revision(0)) == (mutation.put.is_some() || entry(&mutation.key).is_some())
+        });
+        if !holds || !deletes_rightly || *reads != Some(transaction.reads.iter().map(entry).collect()) {
+            let now: Vec<_> = transaction.keys().map(|key| (key, entry(key))).collect();
+            return Err(format!("{transaction:?} commits with {outcome:?}, while the keys are {now:?}"));
+        }
+        for lock in decide.granted.iter().filter(|lock| lock.is_written) {
+            let mutation = transaction.mutations.iter().find(|mutation| mutation.key == lock.key);
+            let put = mutation.ok_or("a lock writes what its transaction does not")?.put.clone();
+            let kind = if put.is_some() { EventKind::Put } else { EventKind::Delete };
+            let (key, revision, value) = (lock.key.clone(), lock.revision, put.unwrap_or_default().0);
+            let change = Event { kind, key, revision, place: revision, value };
+            versions.add(at, change.clone());
+            self.owed.insert(lock.id(), change);
+        }
+        call.committed = Some(outcome.clone());
+        Ok((call.at, &call.transaction))
+    }
+
+    /// A lock is freed.
+    ///
+    /// # Errors
+    /// If its change is not the one that was committed.
+    pub fn freed(&mut self, lock: LockId, change: Option<&Event>) -> Result<(), String> {
+        let (owed, made) =
+            (self.owed.remove(&lock), change.map(|change| Event { place: change.revision, ..change.clone() }));
+        if owed == made { Ok(()) } else { Err(format!("{lock:?} is freed with {made:?}, and {owed:?} is committed")) }
+    }
+
+    /// A change that is committed and not finished.
+    #[must_use]
+    pub fn owed(&self) -> Option<&Event> {
+        self.owed.values().next()
+    }
+
+    /// A caller has its result.
+    ///
+    /// # Errors
+    /// If that is not the transaction's outcome.
+    pub fn answered(&mut self, transaction: &Transaction, result: &Result<Answer, Error>) -> Result<(), String> {
+        let call = self.calls.get_mut(&name_of(transaction)).ok_or("an answer without a call")?;
+        let told = match result {
+            Err(error) if error.outcome() == Outcome::Unknown => return Ok(()),
+            Err(_) => &Transacted::Aborted,
+            Ok(Answer::Transacted(told)) => told,
+            Ok(other) => return Err(format!("a transaction is answered with {other:?}")),
+        };
+        let is_right = match (told, &call.committed) {
+            (Transacted::Committed { revisions, reads: None }, Some(Transacted::Committed { revisions: ran, .. })) => {
+                revisions == ran
+            }
+            (Transacted::Aborted, None) => true,
+            (Transacted::Unmet { requirement, current }, None) => {
+                transaction.requirements.get(*requirement).is_some_and(|(key, required)| {
+                    let all = self.versions.of(key);
+                    let mut since_the_call = count_before(all, call.at)..=all.len();
+                    current != required && since_the_call.any(|count| revision_of(all[..count].last()) == *current)
+                })
+            }
+            (told, committed) => Some(told) == committed.as_ref(),
+        };
+        call.is_refused = call.committed.is_none();
+        if is_right { Ok(()) } else { Err(format!("{call:?} is answered with {result:?}")) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_core::command::{Mutation, SessionStamp, two_phase::Granted};
+
+    use super::*;
+    use crate::invariants::facts::versions::testing::{at, event};
+
+    /// `b` is at revision 1. A transaction that requires this and writes it was called, and has locked it at revision 2.
+    fn called() -> (Spread, Decide, Transacted) {
+        let put = event(EventKind::Put, "b", 2);
+        let transaction = Transaction {
+            requirements: vec![(put.key.clone(), Revision(1))],
+            mutations: vec![Mutation { key: put.key.clone(), put: Some((put.value, Default::default())) }],
+            ..Transaction::default()
+        };
+        let mut judge = Spread::default();
+        judge.changed(at(1), &event(EventKind::Put, "b", 1)).unwrap();
+        assert!(judge.called(&transaction, at(2)));
+        let (session, sequence, floor, user) = Default::default();
+        let granted = vec![Granted { key: put.key, revision: Revision(2), is_written: true, entry: None }];
+        let decide = Decide { stamp: SessionStamp { session, sequence, floor, user }, transaction, bytes: 0, granted };
+        (judge, decide, Transacted::Committed { revisions: vec![Revision(2)], reads: Some(Vec::new()) })
+    }
+
+    fn told(transacted: Transacted) -> Result<Answer, Error> {
+        Ok(Answer::Transacted(Box::new(transacted)))
+    }
+
+    #[test]
+    fn a_commit_is_finished_whole_and_once() {
+        let committed = || {
+            let (mut judge, decide, outcome) = called();
+            assert_eq!(judge.committed(at(3), &decide, &outcome).unwrap().0, at(2));
+            judge
+        };
+        let ((_, decide, outcome), put) = (called(), event(EventKind::Put, "b", 2));
+        let lock = decide.granted[0].id();
+        assert_eq!(committed().answered(&decide.transaction, &told(outcome.clone())), Ok(()));
+        assert_eq!(committed().freed(lock, Some(&put)), Ok(()));
+        committed().freed(lock, None).expect_err("half a transaction");
+        committed().changed(at(4), &event(EventKind::Put, "b", 3)).expect_err("a write passes the lock");
+        committed().committed(at(4), &decide, &outcome).expect_err("twice");
+        committed().answered(&decide.transaction, &told(Transacted::Aborted)).expect_err("it has committed");
+        called().0.freed(lock, Some(&put)).expect_err("it has not committed");
+    }
+
+    #[test]
+    fn a_commit_after_a_refusal_or_a_change_and_an_invented_conflict_are_refused() {
+        let (mut judge, decide, outcome) = called();
+        judge.changed(at(3), &event(EventKind::Delete, "b", 3)).unwrap();
+        judge.committed(at(4), &decide, &outcome).expect_err("its requirement does not hold any more");
+        let unmet = |current| told(Transacted::Unmet { requirement: 0, current: Revision(current) });
+        assert_eq!(judge.answered(&decide.transaction, &unmet(0)), Ok(()));
+        judge.answered(&decide.transaction, &unmet(7)).expect_err("the key never had that revision");
+
+        let (mut judge, decide, outcome) = called();
+        judge.answered(&decide.transaction, &told(outcome.clone())).expect_err("it has not committed");
+        assert_eq!(judge.answered(&decide.transaction, &told(Transacted::Aborted)), Ok(()));
+        judge.committed(at(4), &decide, &outcome).expect_err("its caller was told that it never will");
+    }
+}

@@ -1,0 +1,82 @@
+//! Every change of every key, as the model has made it. Scans and watches are judged against it.
+
+use std::collections::BTreeMap;
+
+use kv_core::{
+    range::KeyRange,
+    types::Key,
+    watch::{Event, EventKind},
+};
+use kv_judge::history::Moment;
+
+/// A change, with the moment at which a replica first applied it. No caller has seen it before.
+#[derive(Clone, Debug)]
+pub struct Version {
+    /// The moment.
+    pub at: Moment,
+    /// The change.
+    pub change: Event,
+}
+
+impl Version {
+    /// Whether the key exists after it.
+    #[must_use]
+    pub fn exists(&self) -> bool {
+        self.change.kind == EventKind::Put
+    }
+}
+
+/// The changes of all keys.
+#[derive(Debug, Default)]
+pub struct Versions(BTreeMap<Key, Vec<Version>>);
+
+impl Versions {
+    /// Adds the next change of a key.
+    pub fn add(&mut self, at: Moment, change: Event) {
+        self.0.entry(change.key.clone()).or_default().push(Version { at, change });
+    }
+
+    /// The changes of a key, oldest first.
+    #[must_use]
+    pub fn of(&self, key: &Key) -> &[Version] {
+        self.0.get(key).map_or(&[], Vec::as_slice)
+    }
+
+    /// The keys of a range that ever existed, with their changes.
+    pub fn within<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = (&'a Key, &'a [Version])> {
+        self.0.iter().filter(|(key, _)| range.contains(key.as_bytes())).map(|(key, versions)| (key, &versions[..]))
+    }
+}
+
+/// The number of a key's changes that were decided before a moment.
+#[must_use]
+pub fn count_before(versions: &[Version], moment: Moment) -> usize {
+    versions.partition_point(|version| version.at < moment)
+}
+
+#[cfg(test)]
+pub(crate) mod testing {
+    use kv_core::types::{Revision, Value};
+
+    use super::*;
+
+    pub(crate) fn at(event: u64) -> Moment {
+        Moment { event, micros: event * 1_000_000 }
+    }
+
+    pub(crate) fn event(kind: EventKind, key: &'static str, revision: u64) -> Event {
+        let has_value = matches!(kind, EventKind::Put | EventKind::Exists);
+        let value = Value::new(if has_value { format!("v{revision}") } else { String::new() }).unwrap();
+        Event { kind, key: Key::new(key).unwrap(), revision: Revision(revision), place: Revision(revision), value }
+    }
+
+    /// `a` is put at 10 and 30, and deleted at 50. `b` is put at 20 and 40. The revisions are a tenth of these.
+    pub(crate) fn two_keys() -> Versions {
+        let mut versions = Versions::default();
+        for (key, revision) in [("a", 1), ("b", 2), ("a", 3), ("b", 4), ("a", 5)] {
+            let kind = if revision == 5 { EventKind::Delete } else { EventKind::Put };
+            versions.add(at(10 * revision), event(kind, key, revision));
+        }
+        versions
+    }
+}

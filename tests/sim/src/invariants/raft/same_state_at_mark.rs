@@ -1,0 +1,155 @@
+//! The same state at a mark (ours): a checkpoint that leaves a node is held by a majority of its shard, or by all
+//! voters that have a state. A replica
+//! discards its state only if a majority of other replicas holds another one at the same index.
+//!
+//! The model checks that replicas which were not altered hold the right state.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kv_core::{
+    shard_map::ShardMap,
+    types::{Digest, LogIndex, ReplicaId, ShardId},
+};
+use kv_judge::{consistency::Violation, history::Moment};
+
+use crate::invariants::facts::{Fact, Place, groups::Groups};
+
+/// The replicas that held each digest at an index.
+#[derive(Debug, Default)]
+pub struct SameStateAtMark {
+    groups: Groups,
+    held: BTreeMap<(ShardId, LogIndex), BTreeMap<Digest, BTreeSet<ReplicaId>>>,
+    /// The last digest that a replica held there. It may have held another state before: the right one, whose files then
+    /// rotted.
+    last: BTreeMap<(LogIndex, ReplicaId), Digest>,
+    /// Replicas that have lost their state, and have held no checkpoint since.
+    stateless: BTreeSet<ReplicaId>,
+}
+
+impl SameStateAtMark {
+    /// The check for a cluster that is founded with this layout.
+    #[must_use]
+    pub fn new(layout: &ShardMap) -> Self {
+        Self { groups: Groups::new(layout), ..Self::default() }
+    }
+
+    /// Checks a fact.
+    ///
+    /// # Errors
+    /// If a checkpoint leaves its node without a majority that holds it, or a state is discarded without a majority
+    /// against it.
+    pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
+        let violation = |what| Err(Violation { property: "the same state at a mark", what, at });
+        self.groups.see(fact);
+        match fact {
+            Fact::Checkpointed { place, index, digest } => {
+                let held = self.held.entry((place.shard, *index)).or_default();
+                held.entry(*digest).or_default().insert(place.replica);
+                self.last.insert((*index, place.replica), *digest);
+                self.stateless.remove(&place.replica);
+                Ok(())
+            }
+            Fact::StateLost { place } => {
+                self.stateless.insert(place.replica);
+                Ok(())
+            }
+            Fact::Offered { place, index, digest } => {
+                let holders = self.holders(*place, *index).remove(digest).unwrap_or_default();
+                let agrees = |voter: ReplicaId| holders.contains(&voter) || self.stateless.contains(&voter);
+                let is_undisputed = holders.contains(&place.replica)
+                    && self.groups.since(place.shard, *index).iter().any(|(_, group)| group.all_voters().all(agrees));
+                if is_undisputed || self.is_majority(*place, *index, |replica| holders.contains(&replica)) {
+                    return Ok(());
+                }
+                violation(format!("{place} offers its checkpoint at {index}, which only {holders:?} hold"))
+            }
+            Fact::Discarded { place, index } => {
+                let holders = self.holders(*place, *index);
+                let own = self.last.get(&(*index, place.replica));
+                let mut others = holders.iter().filter(|(digest, _)| Some(*digest) != own).map(|(_, held_by)| held_by);
+                let is_other = |held_by: &BTreeSet<ReplicaId>| {
+                    self.is_majority(*place, *index, |replica| replica != place.replica && held_by.contains(&replica))
+                };
+                if others.any(is_other) {
+                    return Ok(());
+                }
+                violation(format!(
+                    "{place} throws its state away at {index}, where no majority of the voters holds another one: {holders:?}"
+                ))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether this holds for a majority of the voters at an index, or of those at any time since. A mark is judged by
+    /// the configuration in force at that moment.
+    fn is_majority(&self, place: Place, index: LogIndex, is_such: impl Fn(ReplicaId) -> bool) -> bool {
+        self.groups.since(place.shard, index).iter().any(|(_, configuration)| configuration.is_majority(&is_such))
+    }
+
+    fn holders(&self, place: Place, index: LogIndex) -> BTreeMap<Digest, BTreeSet<ReplicaId>> {
+        self.held.get(&(place.shard, index)).cloned().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::invariants::facts::testing::{configured, judge, place};
+
+    fn verdict(facts: &[Fact]) -> Result<(), Violation> {
+        let mut property = SameStateAtMark::default();
+        let facts = [&[configured(1, &[1, 2, 3])], facts].concat();
+        judge(&facts, |at, fact| property.check(at, fact))
+    }
+
+    fn held(node: u64, digest: u128) -> Fact {
+        Fact::Checkpointed { place: place(node), index: LogIndex(7), digest: Digest(digest) }
+    }
+
+    fn offered(node: u64, digest: u128) -> Fact {
+        Fact::Offered { place: place(node), index: LogIndex(7), digest: Digest(digest) }
+    }
+
+    fn discarded(node: u64) -> Fact {
+        Fact::Discarded { place: place(node), index: LogIndex(7) }
+    }
+
+    #[test]
+    fn what_a_majority_holds_may_be_offered_and_what_it_contradicts_thrown_away() {
+        verdict(&[held(1, 5), held(2, 5), offered(2, 5), held(3, 6), discarded(3)]).unwrap();
+    }
+
+    #[test]
+    fn one_holder_alone_may_not_offer() {
+        verdict(&[held(1, 5), held(2, 6), offered(1, 5)]).unwrap_err();
+    }
+
+    #[test]
+    fn one_holder_may_offer_only_if_no_other_voter_has_a_state() {
+        let lost = |node| Fact::StateLost { place: place(node) };
+        verdict(&[held(1, 5), lost(2), lost(3), offered(1, 5)]).unwrap();
+        verdict(&[held(1, 5), lost(2), offered(1, 5)]).unwrap_err();
+        verdict(&[held(1, 5), lost(2), lost(3), held(3, 6), offered(1, 5)]).unwrap_err();
+    }
+
+    #[test]
+    fn who_once_held_what_the_majority_holds_may_hold_another_state_now() {
+        verdict(&[held(1, 5), held(2, 5), held(3, 5), held(3, 6), discarded(3)]).unwrap();
+        verdict(&[held(1, 5), held(3, 5), held(3, 6), discarded(3)]).unwrap_err();
+    }
+
+    #[test]
+    fn the_voters_are_those_at_the_mark_or_later() {
+        let moved = [held(1, 5), held(2, 5), configured(8, &[2, 4, 5]), offered(2, 5)];
+        verdict(&moved).unwrap();
+        let moved_before = [configured(6, &[2, 4, 5]), held(1, 5), held(2, 5), offered(2, 5)];
+        verdict(&moved_before).unwrap_err();
+    }
+
+    #[test]
+    fn one_voice_is_no_reason_to_throw_a_state_away() {
+        verdict(&[held(1, 5), held(2, 6), discarded(2)]).unwrap_err();
+        verdict(&[held(1, 5), held(2, 5), held(3, 5), discarded(2)]).unwrap_err();
+    }
+}

@@ -1,0 +1,250 @@
+//! Synced before it counts: committed entries are on the disks of a majority, and a replica sends no vote and no
+//! acknowledgement before its disk holds them (Raft figure 2, persistent state; thesis 10.2.1 for leaders that write
+//! while they send).
+//!
+//! The other properties notice a premature promise only if a crash happens at just that moment. This one notices every
+//! such promise. The majority is taken among the voters at that time, in a joint configuration among those of each half,
+//! and a voter counts if its disk *ever* held the entry. Other properties cover later losses of disks.
+//!
+//! *Left out*: whether a disk that reports a sync has really synced.
+
+use std::collections::BTreeMap;
+
+use kv_core::{
+    shard_map::ShardMap,
+    types::{LogIndex, ReplicaId, ShardId, Term},
+};
+use kv_judge::{consistency::Violation, history::Moment};
+
+use crate::invariants::facts::{Fact, Place, SyncedRecord, groups::Groups};
+
+/// The synced contents of all disks.
+#[derive(Debug, Default)]
+pub struct Synced {
+    groups: Groups,
+    replicas: BTreeMap<Place, Disk>,
+    shards: BTreeMap<ShardId, Shard>,
+}
+
+/// The synced contents of a replica's disk.
+#[derive(Debug, Default)]
+struct Disk {
+    term: Term,
+    vote: Option<ReplicaId>,
+    /// The last index of its log.
+    last: LogIndex,
+    /// The index up to which the replica has a state instead of entries.
+    stands: LogIndex,
+}
+
+#[derive(Debug, Default)]
+struct Shard {
+    /// The committed index; entries up to it were checked.
+    committed: LogIndex,
+    /// For the entries above it: the replicas whose disks have ever held the entry.
+    holders: BTreeMap<(LogIndex, Term), Vec<ReplicaId>>,
+}
+
+impl Synced {
+    /// The check for a cluster that is founded with this layout.
+    #[must_use]
+    pub fn new(layout: &ShardMap) -> Self {
+        Self { groups: Groups::new(layout), ..Self::default() }
+    }
+
+    /// Checks a fact.
+    ///
+    /// # Errors
+    /// If something counts before it is synced.
+    pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
+        self.groups.see(fact);
+        let what = match fact {
+            Fact::Started { place, term, vote, boundary, entries, .. } => {
+                // A shard is founded with the state at its boundary, which counts as committed.
+                let founded = || Shard { committed: boundary.0, ..Shard::default() };
+                self.shards.entry(place.shard).or_insert_with(founded);
+                let last = entries.last().map_or(boundary.0, |entry| entry.index);
+                let disk = Disk { term: *term, vote: *vote, last, stands: boundary.0 };
+                self.replicas.insert(*place, disk);
+                entries.iter().for_each(|entry| self.hold(*place, entry.index, entry.term));
+                None
+            }
+            Fact::Synced { place, records } => {
+                records.iter().for_each(|record| self.record(*place, record));
+                None
+            }
+            Fact::Promised { place, term, vote, accepted } => self.promise(*place, *term, *vote, *accepted),
+            Fact::Committed { place, index, .. } => self.commit(*place, *index),
+            _ => None,
+        };
+        what.map_or(Ok(()), |what| Err(Violation { property: "synced before it counts", what, at }))
+    }
+
+    fn record(&mut self, place: Place, record: &SyncedRecord) {
+        let disk = self.replicas.entry(place).or_default();
+        match record {
+            SyncedRecord::Entry { index, term } => {
+                disk.last = *index;
+                self.hold(place, *index, *term);
+            }
+            SyncedRecord::Stands { index } => {
+                disk.stands = disk.stands.max(*index);
+                disk.last = *index;
+            }
+            SyncedRecord::HardState { term, vote } => (disk.term, disk.vote) = (*term, *vote),
+        }
+    }
+
+    fn hold(&mut self, place: Place, index: LogIndex, term: Term) {
+        let Some(shard) = self.shards.get_mut(&place.shard) else { return };
+        if index > shard.committed {
+            let holders = shard.holders.entry((index, term)).or_default();
+            if !holders.contains(&place.replica) {
+                holders.push(place.replica);
+            }
+        }
+    }
+
+    fn promise(&self, place: Place, term: Term, vote: Option<ReplicaId>, accepted: Option<LogIndex>) -> Option<String> {
+        let none = Disk::default();
+        let disk = self.replicas.get(&place).unwrap_or(&none);
+        if let Some(vote) = vote
+            && !(disk.term > term || (disk.term == term && disk.vote == Some(vote)))
+        {
+            return Some(format!(
+                "{place} votes for {vote} in term {term}, and its disk has term {} and the vote {:?}",
+                disk.term, disk.vote
+            ));
+        }
+        // An answer to an earlier leader may be sent after a later leader has begun to overwrite, before or after its
+        // entries are written. It can't count: a later leader without these entries was elected by a majority that will
+        // never hold them.
+        let accepted = accepted.filter(|_| term >= disk.term)?;
+        (accepted > disk.last.max(disk.stands))
+            .then(|| format!("{place} says to hold its log up to {accepted}, and its disk has it up to {}", disk.last))
+    }
+
+    fn commit(&mut self, place: Place, index: LogIndex) -> Option<String> {
+        let shard_id = place.shard;
+        let shard = self.shards.get_mut(&shard_id)?;
+        if index <= shard.committed {
+            return None;
+        }
+        let is_of_shard = |place: &Place, disk: &Disk| place.shard == shard_id && disk.stands >= index;
+        let stand =
+            self.replicas.iter().filter(|(place, disk)| is_of_shard(place, disk)).map(|(place, _)| place.replica);
+        let stand: Vec<ReplicaId> = stand.collect();
+        let held =
+            shard.holders.range((index, Term(0))..=(index, Term(u64::MAX))).map(|(_, held_by)| held_by.as_slice());
+        let held: Vec<&[ReplicaId]> = held.chain([&[][..]]).collect();
+        let is_majority = |held_by: &&[ReplicaId]| {
+            let mut configurations = self.groups.deciding(shard_id, index).iter();
+            let has = |replica: ReplicaId| held_by.contains(&replica) || stand.contains(&replica);
+            configurations.any(|(_, configuration)| configuration.is_majority(has))
+        };
+        let what = (!held.iter().any(is_majority)).then(|| {
+            format!("{place} takes {index} for committed, which only the disks of {held:?} and {stand:?} have or had")
+        });
+        shard.committed = index;
+        shard.holders = shard.holders.split_off(&(LogIndex(index.0 + 1), Term(0)));
+        what
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::invariants::facts::testing::{committed, configured, judge, mark, place, started};
+
+    fn verdict(facts: &[Fact]) -> Result<(), Violation> {
+        let mut property = Synced::default();
+        judge(facts, |at, fact| property.check(at, fact))
+    }
+
+    fn begin() -> Vec<Fact> {
+        let starts = (1..=3).map(|node| started(node, 1, None, 1, &[]));
+        starts.chain([configured(1, &[1, 2, 3])]).collect()
+    }
+
+    fn synced(node: u64, records: &[SyncedRecord]) -> Fact {
+        Fact::Synced { place: place(node), records: records.to_vec() }
+    }
+
+    fn entry(index: u64, term: u64) -> SyncedRecord {
+        SyncedRecord::Entry { index: LogIndex(index), term: Term(term) }
+    }
+
+    fn hard_state(term: u64, vote: u64) -> SyncedRecord {
+        SyncedRecord::HardState { term: Term(term), vote: Some(ReplicaId(vote)) }
+    }
+
+    fn accepts(node: u64, term: u64, index: u64) -> Fact {
+        Fact::Promised { place: place(node), term: Term(term), vote: None, accepted: Some(LogIndex(index)) }
+    }
+
+    fn votes(node: u64, term: u64, vote: u64) -> Fact {
+        Fact::Promised { place: place(node), term: Term(term), vote: Some(ReplicaId(vote)), accepted: None }
+    }
+
+    fn all(parts: &[Vec<Fact>]) -> Vec<Fact> {
+        [&[begin()], parts].concat().concat()
+    }
+
+    #[test]
+    fn what_a_majority_has_synced_is_good() {
+        let facts = vec![synced(1, &[entry(2, 2)]), synced(3, &[entry(2, 2), entry(3, 2)]), committed(2, 2)];
+        assert_eq!(verdict(&all(std::slice::from_ref(&facts))), Ok(()));
+        // Entries that a disk loses later, or that were committed already, make no difference.
+        let again = vec![started(3, 2, None, 1, &[]), committed(3, 2)];
+        assert_eq!(verdict(&all(&[facts, again])), Ok(()));
+        let installed =
+            vec![synced(1, &[SyncedRecord::Stands { index: LogIndex(9) }]), synced(2, &[entry(9, 4)]), committed(2, 9)];
+        assert_eq!(verdict(&all(&[installed])), Ok(()));
+    }
+
+    #[test]
+    fn what_a_start_finds_is_synced() {
+        let mut facts = begin();
+        facts[0] = started(1, 2, Some(1), 1, &[mark(2, 2, 20)]);
+        facts.extend([synced(2, &[entry(2, 2)]), committed(1, 2), votes(1, 2, 1), accepts(1, 2, 2)]);
+        assert_eq!(verdict(&facts), Ok(()));
+    }
+
+    #[test]
+    fn what_a_minority_has_synced_is_not_committed() {
+        let one = vec![synced(1, &[entry(2, 2)]), committed(1, 2)];
+        assert!(verdict(&all(&[one])).unwrap_err().what.contains("takes 2 for committed"));
+        let two_terms = vec![synced(1, &[entry(2, 2)]), synced(2, &[entry(2, 3)]), committed(1, 2)];
+        assert!(verdict(&all(&[two_terms])).is_err());
+        assert!(verdict(&all(&[vec![committed(1, 2)]])).is_err());
+    }
+
+    #[test]
+    fn who_votes_follows_from_the_configuration() {
+        let moved = vec![configured(2, &[1, 4, 5]), synced(1, &[entry(3, 2), entry(4, 2)])];
+        let by_former_voters = vec![synced(2, &[entry(3, 2), entry(4, 2)])];
+        // The leader may have decided the next entry before it heard that the change was decided.
+        assert_eq!(verdict(&all(&[moved.clone(), by_former_voters.clone(), vec![committed(1, 3)]])), Ok(()));
+        let again = vec![configured(3, &[1, 4, 6]), committed(1, 4)];
+        assert!(verdict(&all(&[moved.clone(), by_former_voters, again])).is_err());
+        assert_eq!(verdict(&all(&[moved, vec![synced(5, &[entry(3, 2)]), committed(1, 3)]])), Ok(()));
+    }
+
+    #[test]
+    fn an_acknowledgement_before_the_sync_is_bad() {
+        assert_eq!(verdict(&all(&[vec![synced(2, &[entry(2, 2)]), accepts(2, 2, 2)]])), Ok(()));
+        assert!(verdict(&all(&[vec![synced(2, &[entry(2, 2)]), accepts(2, 2, 3)]])).is_err());
+        // An answer to an earlier leader that is sent during a later one's overwriting means nothing; one to the later
+        // leader does.
+        let overwritten = synced(2, &[hard_state(3, 1), entry(2, 3)]);
+        assert_eq!(verdict(&all(&[vec![overwritten.clone(), accepts(2, 2, 5), accepts(2, 3, 2)]])), Ok(()));
+        assert!(verdict(&all(&[vec![overwritten, accepts(2, 3, 3)]])).is_err());
+    }
+
+    #[test]
+    fn a_vote_before_the_sync_is_bad() {
+        assert_eq!(verdict(&all(&[vec![synced(2, &[hard_state(4, 1)]), votes(2, 4, 1), votes(2, 3, 3)]])), Ok(()));
+        assert!(verdict(&all(&[vec![votes(2, 4, 1)]])).is_err());
+        assert!(verdict(&all(&[vec![synced(2, &[hard_state(4, 1)]), votes(2, 4, 3)]])).is_err());
+    }
+}

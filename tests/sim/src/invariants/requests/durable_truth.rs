@@ -1,0 +1,157 @@
+//! `wait_durable` tells the truth (ours): a token that it called durable is applied with the token's term, and one that
+//! it called lost never is.
+//!
+//! The end of the run is checked too: each write that was acknowledged with a token has taken effect if and only if its
+//! token is durable, whether or not a client asked.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kv_core::{
+    command::CommandOutcome,
+    types::{LogIndex, Sequence, SessionId, ShardId, Term, Token},
+};
+use kv_judge::{
+    consistency::Violation,
+    history::{Answer, Call, History, Moment, Name, Operation, Stamp},
+};
+
+use crate::invariants::facts::{AppliedCommand, Fact};
+
+/// The applied entries, and the tokens that were called lost.
+#[derive(Debug, Default)]
+pub struct DurableTruth {
+    terms: BTreeMap<(ShardId, LogIndex), Term>,
+    highest: BTreeMap<ShardId, Term>,
+    lost: BTreeSet<Token>,
+    /// The writes that were run, by their sequence in a session, and puts also by their unique value.
+    stamps: BTreeSet<(ShardId, SessionId, Sequence)>,
+    values: BTreeSet<Name>,
+}
+
+const PROPERTY: &str = "wait_durable";
+
+impl DurableTruth {
+    /// Checks a fact.
+    ///
+    /// # Errors
+    /// If an answer was false, or proves to be.
+    pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
+        let what = match fact {
+            Fact::Applied { place, entry, commands, .. } => {
+                if self.terms.insert((place.shard, entry.index), entry.term).is_none() {
+                    commands.iter().for_each(|command| self.ran(place.shard, command));
+                }
+                let highest = self.highest.entry(place.shard).or_default();
+                *highest = (*highest).max(entry.term);
+                let token = Token { shard: place.shard, term: entry.term, index: entry.index };
+                self.lost.contains(&token).then(|| format!("{token:?} is applied, but was called lost"))
+            }
+            Fact::SaidDurable { place, token, durable: true } => {
+                let applied = self.terms.get(&(token.shard, token.index)).copied();
+                (applied != Some(token.term))
+                    .then(|| format!("{place} calls {token:?} durable; applied there is {applied:?}"))
+            }
+            Fact::SaidDurable { place, token, durable: false } => {
+                self.lost.insert(*token);
+                let replaced = match self.terms.get(&(token.shard, token.index)) {
+                    Some(term) => *term != token.term,
+                    None => self.highest.get(&token.shard).is_some_and(|highest| *highest > token.term),
+                };
+                (!replaced).then(|| format!("{place} calls {token:?} lost, and nothing was applied instead"))
+            }
+            _ => None,
+        };
+        what.map_or(Ok(()), |what| Err(Violation { property: PROPERTY, what, at }))
+    }
+
+    fn ran(&mut self, shard: ShardId, command: &AppliedCommand) {
+        let (CommandOutcome::Written { .. }, Some(write)) = (&command.outcome, &command.write) else { return };
+        self.stamps.extend(command.stamp.map(|(session, sequence)| (shard, session, sequence)));
+        self.values.extend(write.value.clone());
+    }
+
+    /// Checks the tokens at the end of the run.
+    ///
+    /// # Errors
+    /// If a write with a lost token took effect, or one with a durable token did not.
+    pub fn finish(&self, history: &History) -> Result<(), Violation> {
+        for operation in history.operations() {
+            let Some((at, Answer::Accepted { token })) = &operation.completed else { continue };
+            // A delete without a session has no name by which it could be found.
+            let Some(ran) = self.has_run(operation) else { continue };
+            let durable = self.terms.get(&(token.shard, token.index)) == Some(&token.term);
+            if ran != durable {
+                let (token_is, effect) =
+                    (if durable { "durable" } else { "lost" }, if ran { "took" } else { "had no" });
+                let what = format!("its token is {token_is}, and it {effect} effect: {operation}");
+                return Err(Violation { property: PROPERTY, what, at: *at });
+            }
+        }
+        Ok(())
+    }
+
+    fn has_run(&self, operation: &Operation) -> Option<bool> {
+        let Call::Write { value, .. } = &operation.call else { return None };
+        let by_value = value.as_ref().map(|value| self.values.contains(value));
+        by_value.or_else(|| {
+            let Stamp { shard, session, sequence } = *operation.stamps.last()?;
+            Some(self.stamps.contains(&(shard, session, sequence)))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::invariants::facts::testing::{applied, judge, place, put};
+
+    fn verdict(facts: &[Fact]) -> Result<(), Violation> {
+        let mut property = DurableTruth::default();
+        judge(facts, |at, fact| property.check(at, fact))
+    }
+
+    fn said(term: u64, index: u64, durable: bool) -> Fact {
+        let token = Token { shard: ShardId(1), term: Term(term), index: LogIndex(index) };
+        Fact::SaidDurable { place: place(1), token, durable }
+    }
+
+    fn verdict_at_the_end(facts: &[Fact], history: &str) -> Result<(), Violation> {
+        let mut property = DurableTruth::default();
+        judge(facts, |at, fact| property.check(at, fact))?;
+        property.finish(&history.parse().unwrap())
+    }
+
+    const ACCEPTED: &str = "0 c1 1@1 put k a async 1/1/1 => 2@2 accepted 1/2/5\n";
+
+    #[test]
+    fn a_write_takes_effect_if_and_only_if_its_token_is_durable() {
+        assert_eq!(verdict_at_the_end(&[put(5, 2, 5, "a")], ACCEPTED), Ok(()));
+        assert_eq!(verdict_at_the_end(&[put(5, 3, 5, "b")], ACCEPTED), Ok(()), "lost");
+        assert_eq!(verdict_at_the_end(&[], ACCEPTED), Ok(()), "nothing came after it");
+        verdict_at_the_end(&[put(5, 3, 5, "b"), put(6, 3, 6, "a")], ACCEPTED).unwrap_err();
+        verdict_at_the_end(&[put(5, 2, 5, "b")], ACCEPTED).unwrap_err();
+    }
+
+    #[test]
+    fn true_answers_are_good() {
+        let facts = [
+            applied(1, 2, 2, vec![]),
+            said(2, 2, true),
+            applied(1, 3, 3, vec![]),
+            said(2, 3, false),
+            // Not reached yet, but a later term rules.
+            said(2, 9, false),
+        ];
+        assert_eq!(verdict(&facts), Ok(()));
+    }
+
+    #[test]
+    fn lies_are_bad() {
+        assert!(verdict(&[said(2, 2, true)]).is_err());
+        assert!(verdict(&[applied(1, 2, 3, vec![]), said(2, 2, true)]).is_err());
+        assert!(verdict(&[applied(1, 2, 2, vec![]), said(2, 2, false)]).is_err());
+        assert!(verdict(&[applied(1, 2, 2, vec![]), said(2, 3, false)]).is_err());
+        let later = [applied(1, 2, 3, vec![]), said(2, 9, false), applied(2, 9, 2, vec![])];
+        assert!(verdict(&later).is_err());
+    }
+}

@@ -1,0 +1,9 @@
+//! What the answers to reads and writes promise, compared with what the nodes did.
+
+pub mod acknowledged_present;
+pub mod async_suffix;
+pub mod bounded_age;
+pub mod durable_truth;
+pub mod exactly_once;
+pub mod nothing_read_vanishes;
+pub mod rights;

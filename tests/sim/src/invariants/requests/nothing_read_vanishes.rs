@@ -1,0 +1,187 @@
+//! Nothing read ever vanishes (ours): every entry that a read of any kind returned was applied, and later linearizable
+//! reads return it or its successor.
+//!
+//! A node may only return decided values. An entry that was read must therefore be in the applied log with exactly that
+//! revision, at the moment of the read and not only later.
+
+use std::collections::BTreeMap;
+
+use kv_core::{
+    command::{Command, CommandOutcome},
+    types::{Revision, ShardId},
+};
+use kv_judge::{
+    consistency::Violation,
+    history::{Answer, Call, Consistency, History, Moment, Name, Previous, Seen},
+};
+
+use crate::invariants::facts::{AppliedCommand, AppliedWrite, Fact};
+
+/// Every put that was applied, by shard and revision.
+#[derive(Debug, Default)]
+pub struct NothingReadVanishes {
+    puts: BTreeMap<(ShardId, Revision), (Name, Name)>,
+    /// The shards from which others were split off. These begin with the entries that were put there.
+    split_from: BTreeMap<ShardId, ShardId>,
+}
+
+const PROPERTY: &str = "nothing read vanishes";
+
+impl NothingReadVanishes {
+    /// Checks a fact.
+    ///
+    /// # Errors
+    /// If a replica returned an entry that no replica has applied.
+    pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
+        match fact {
+            Fact::Applied { place, commands, .. } => {
+                commands.iter().for_each(|command| self.apply(place.shard, command));
+                Ok(())
+            }
+            Fact::Decided { shard, commands, .. } => {
+                let split = |command: &Command| match command {
+                    Command::Split(split) => Some((split.child, *shard)),
+                    _ => None,
+                };
+                self.split_from.extend(commands.iter().filter_map(split));
+                Ok(())
+            }
+            Fact::AnsweredRead { place, key, entry: Some(seen), .. } => {
+                self.stands(place.shard, key, seen).map_err(|what| violation(format!("{place} gave {what}"), at))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn apply(&mut self, shard: ShardId, command: &AppliedCommand) {
+        if let AppliedCommand {
+            write: Some(AppliedWrite { key, value: Some(value) }),
+            outcome: CommandOutcome::Written { revision, .. },
+            ..
+        } = command
+        {
+            self.puts.entry((shard, *revision)).or_insert_with(|| (key.clone(), value.clone()));
+        }
+    }
+
+    fn stands(&self, shard: ShardId, key: &Name, seen: &Seen) -> Result<(), String> {
+        let origins = std::iter::successors(Some(shard), |shard| self.split_from.get(shard).copied());
+        let mut puts = origins.filter_map(|shard| self.puts.get(&(shard, seen.revision)));
+        match puts.next() {
+            Some((put_key, put_value)) if put_key == key && *put_value == seen.value => Ok(()),
+            other => Err(format!("{key} = {} at revision {}, where {other:?} was applied", seen.value, seen.revision)),
+        }
+    }
+
+    /// Checks the answers to clients at the end of the run.
+    ///
+    /// # Errors
+    /// If a client got an entry that was never applied, or one that a later read does not know.
+    pub fn finish(&self, history: &History, shard_of: impl Fn(&Name) -> ShardId) -> Result<(), Violation> {
+        let mut ends: Vec<_> = Vec::new();
+        for operation in history.operations() {
+            let (Some(key), Some((at, answer))) = (operation.call.key(), &operation.completed) else { continue };
+            let seen = match answer {
+                Answer::Read { entry: Some(seen), .. } | Answer::Written { previous: Previous::Entry(seen), .. } => {
+                    seen
+                }
+                _ => continue,
+            };
+            self.stands(shard_of(key), key, seen)
+                .map_err(|what| violation(format!("a client was given {what}: {operation}"), *at))?;
+            ends.push((at.event, key, seen.revision));
+        }
+        ends.sort_unstable_by_key(|(event, ..)| *event);
+        later_reads_know(history, &ends)
+    }
+}
+
+/// Checks that no linearizable read finds an older entry than was seen before it was called.
+fn later_reads_know(history: &History, ends: &[(u64, &Name, Revision)]) -> Result<(), Violation> {
+    let mut highest: BTreeMap<&Name, Revision> = BTreeMap::new();
+    let mut ends = ends.iter().peekable();
+    for operation in history.operations() {
+        while let Some((_, key, revision)) = ends.next_if(|(event, ..)| *event < operation.invoked.event) {
+            let highest = highest.entry(key).or_default();
+            *highest = (*highest).max(*revision);
+        }
+        let Call::Get { key, consistency: Consistency::Linearizable } = &operation.call else { continue };
+        let (Some((at, Answer::Read { entry, .. })), Some(floor)) = (&operation.completed, highest.get(key)) else {
+            continue;
+        };
+        let known = match entry {
+            Some(seen) => seen.revision >= *floor,
+            None => may_be_deleted(history, key, at.event, *floor),
+        };
+        if !known {
+            return Err(violation(format!("revision {floor} of {key} was read before, and then: {operation}"), *at));
+        }
+    }
+    Ok(())
+}
+
+/// Whether a delete may have removed a revision before an event.
+fn may_be_deleted(history: &History, key: &Name, before: u64, revision: Revision) -> bool {
+    history.operations().iter().any(|operation| {
+        let deletes = matches!(&operation.call, Call::Write { key: its, value: None, .. } if its == key);
+        let did = match operation.answer() {
+            Some(Answer::Written { revision: own, .. }) => *own > revision,
+            _ => operation.is_open_write(),
+        };
+        deletes && did && operation.invoked.event < before
+    })
+}
+
+fn violation(what: String, at: Moment) -> Violation {
+    Violation { property: PROPERTY, what, at }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::invariants::facts::testing::{self, judge, place};
+
+    fn verdict(facts: &[Fact], history: &str) -> Result<(), Violation> {
+        let mut property = NothingReadVanishes::default();
+        judge(facts, |at, fact| property.check(at, fact))?;
+        property.finish(&history.parse().unwrap(), |_| ShardId(1))
+    }
+
+    fn put(index: u64, value: &str) -> Fact {
+        testing::put(index, 2, index, value)
+    }
+
+    fn answered(revision: u64, value: &str) -> Fact {
+        let entry = Some(Seen { revision: Revision(revision), value: value.into() });
+        Fact::AnsweredRead { place: place(1), key: "k".into(), entry, at: Revision(revision) }
+    }
+
+    #[test]
+    fn reads_of_what_was_applied_are_good() {
+        let history = "0 c1 1@1 get k stale => 2@2 read 2:a age:5\n\
+                       1 c1 3@3 get k linearizable => 4@4 read 3:b age:0\n\
+                       2 c1 5@5 delete k sync => never\n\
+                       3 c1 6@6 get k linearizable => 7@7 read absent age:0\n";
+        assert_eq!(verdict(&[put(2, "a"), answered(2, "a"), put(3, "b")], history), Ok(()));
+    }
+
+    #[test]
+    fn a_read_of_what_is_not_yet_decided_is_bad() {
+        assert!(verdict(&[answered(2, "a"), put(2, "a")], "").is_err());
+        assert!(verdict(&[put(2, "a"), answered(2, "b")], "").is_err());
+        assert!(verdict(&[put(2, "a")], "0 c1 1@1 get k stale => 2@2 read 2:b age:5\n").is_err());
+    }
+
+    #[test]
+    fn a_read_that_is_forgotten_is_bad() {
+        let then = |later: &str| {
+            format!(
+                "0 c1 1@1 get k stale => 2@2 read 3:b age:0\n\
+                 1 c1 3@3 get k linearizable => 4@4 read {later} age:0\n"
+            )
+        };
+        assert!(verdict(&[put(2, "a"), put(3, "b")], &then("2:a")).is_err());
+        assert!(verdict(&[put(2, "a"), put(3, "b")], &then("absent")).is_err());
+        assert_eq!(verdict(&[put(2, "a"), put(3, "b")], &then("3:b")), Ok(()));
+    }
+}

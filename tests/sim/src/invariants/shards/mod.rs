@@ -1,0 +1,7 @@
+//! Who owns an arc, and that moves and splits come to an end.
+
+pub mod map_is_state;
+pub mod moves_end;
+pub mod nothing_left_over;
+pub mod one_owner;
+pub mod splits_bounded;

@@ -1,0 +1,129 @@
+//! Nothing is left over (ours): once nothing moves, no group has a learner or two halves of voters, and no node holds
+//! anything of a replica that does not belong there.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kv_core::{
+    shard_map::ShardMap,
+    types::{NodeId, ReplicaId, ShardId},
+};
+
+use crate::invariants::facts::groups::Groups;
+
+/// The name of the property.
+pub const NAME: &str = "nothing is left over";
+
+/// The content of a node.
+#[derive(Clone, Debug, Default)]
+pub struct Holding {
+    /// The node.
+    pub node: NodeId,
+    /// Its replicas.
+    pub replicas: BTreeMap<ShardId, ReplicaId>,
+    /// The replicas that have a directory.
+    pub directories: BTreeSet<ReplicaId>,
+    /// The replicas that have a tree in the key index.
+    pub trees: BTreeSet<ReplicaId>,
+    /// Directories with files that came from peers and were never taken over.
+    pub staging: Vec<String>,
+}
+
+/// Checks the groups, and what the nodes hold. A node that is down for good is left out: it can't delete anything.
+///
+/// # Errors
+/// The first thing that is left over.
+pub fn check(map: &ShardMap, groups: &Groups, nodes: &[Holding]) -> Result<(), String> {
+    for row in &map.shards {
+        let group = groups.newest(row.shard);
+        if let Some(group) = group.filter(|group| group.is_joint() || !group.learners.is_empty()) {
+            return Err(format!("the group of shard {} is on its way to another: {group:?}", row.shard));
+        }
+    }
+    let is_up = |node: &NodeId| nodes.iter().any(|holding| holding.node == *node);
+    if let Some((replica, node)) = map.members.removed.iter().find(|(_, node)| is_up(node)) {
+        return Err(format!("node {node} has not told yet that its removed replica {replica} is gone"));
+    }
+    for Holding { node, replicas, directories, trees, staging } in nodes {
+        for (shard, replica) in replicas {
+            let of_group = groups.newest(*shard).and_then(|group| group.nodes.get(replica));
+            if of_group != Some(node) {
+                return Err(format!(
+                    "node {node} has replica {replica} of shard {shard}, whose group does not have it"
+                ));
+            }
+        }
+        let is_here = |replica: &&ReplicaId| replicas.values().any(|own| own == *replica);
+        if let Some(replica) = directories.iter().find(|replica| !is_here(replica)) {
+            return Err(format!("node {node} has files of replica {replica}, which is not there"));
+        }
+        if let Some(replica) = trees.iter().find(|replica| !is_here(replica)) {
+            return Err(format!("node {node} has a tree of replica {replica}, which is not there"));
+        }
+        if let Some(staging) = staging.first() {
+            return Err(format!("node {node} has files that came from a peer and were never taken over: {staging}"));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_core::{configuration::Configuration, shard_map::ShardRow, types::Epoch};
+
+    use super::*;
+    use crate::invariants::facts::{Fact, testing::configured};
+
+    const SHARD: ShardId = ShardId(1);
+
+    fn map() -> ShardMap {
+        let row = ShardRow { shard: SHARD, arc: None, epoch: Epoch(1), replicas: Vec::new() };
+        ShardMap { shards: vec![row], ..ShardMap::default() }
+    }
+
+    fn groups(configuration: impl FnOnce(&mut Configuration)) -> Groups {
+        let Fact::Configured { shard, index, configuration: mut changed } = configured(1, &[1, 2, 3]) else {
+            unreachable!("it is a configuration")
+        };
+        configuration(&mut changed);
+        let mut groups = Groups::default();
+        groups.see(&Fact::Configured { shard, index, configuration: changed });
+        groups
+    }
+
+    fn at_rest() -> Holding {
+        let own = BTreeSet::from([ReplicaId(2)]);
+        let replicas = BTreeMap::from([(SHARD, ReplicaId(2))]);
+        Holding { node: NodeId(2), replicas, directories: own.clone(), trees: own, staging: Vec::new() }
+    }
+
+    fn verdict(holding: Holding) -> Result<(), String> {
+        check(&map(), &groups(|_| {}), &[holding])
+    }
+
+    #[test]
+    fn what_belongs_there_is_good() {
+        assert_eq!(verdict(at_rest()), Ok(()));
+        assert_eq!(verdict(Holding { node: NodeId(9), ..Holding::default() }), Ok(()));
+    }
+
+    #[test]
+    fn a_group_on_its_way_is_bad() {
+        let learner = groups(|group| group.learners.push(ReplicaId(4)));
+        check(&map(), &learner, &[]).unwrap_err();
+        let joint = groups(|group| group.voters_outgoing.push(ReplicaId(4)));
+        check(&map(), &joint, &[]).unwrap_err();
+    }
+
+    #[test]
+    fn what_is_left_is_bad() {
+        let left = BTreeSet::from([ReplicaId(7)]);
+        verdict(Holding { node: NodeId(1), ..at_rest() }).unwrap_err();
+        verdict(Holding { replicas: BTreeMap::from([(SHARD, ReplicaId(7))]), ..at_rest() }).unwrap_err();
+        verdict(Holding { directories: left.clone(), ..at_rest() }).unwrap_err();
+        verdict(Holding { trees: left, ..at_rest() }).unwrap_err();
+        verdict(Holding { staging: vec!["r2/staging-1".to_owned()], ..at_rest() }).unwrap_err();
+        let mut to_delete = map();
+        to_delete.members.removed.insert(ReplicaId(7), NodeId(2));
+        check(&to_delete, &groups(|_| {}), &[at_rest()]).unwrap_err();
+    }
+}

@@ -1,0 +1,20 @@
+//! The simulator of kv, and the other tests that need only its core. It needs no runtime and opens no socket.
+//! `tests/README.md` is the guide.
+//!
+//! A folder imports only those above it:
+//!
+//! | folder | contents |
+//! |---|---|
+//! | [`disk`] | a simulated disk that tears writes and forgets what was not synced |
+//! | [`invariants`] | the properties that must hold in every simulated run |
+//! | [`script`] | runs the golden scripts of `tests/sim/scripts` |
+//! | [`simulator`] | whole clusters with clients and faults, drawn from a seed |
+//! | `protocol_model` | an exhaustive model of transactions over shards; it uses none of the others |
+
+pub mod disk;
+pub mod invariants;
+mod planted;
+#[cfg(test)]
+mod protocol_model;
+pub mod script;
+pub mod simulator;

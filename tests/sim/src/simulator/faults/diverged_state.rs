@@ -1,0 +1,316 @@
+//! Replicas whose state is made to differ from their group's while their process runs. A record changes in memory
+//! without a log entry, as by a flipped bit or a bug of ours, or in the key index, as by a rotting disk.
+//!
+//! The changes are drawn from a random stream of their own and bounded by the atlas: a majority of each shard stays
+//! right. Until the replica is right again, its answers to clients are lost on the way, and the checkers do not hear
+//! what it applied; they hear it afterwards, see [`super::repaired_state`]. A wrong state may of course give wrong
+//! answers before any node can know. Three properties are judged instead. The difference does not last: in the quiet
+//! phase every altered state is found and replaced. It does not spread: replicas that were not altered are compared as
+//! ever. And no replica with a right state is thrown away.
+//!
+//! *Never produced*: a checkpoint file that rots under a running replica (the fault `rot-running` does that, and the
+//! scrub's own tests are the only ones to judge that the scrub finds it); shards without writes, since they have no
+//! marks; a wrong majority, which no node can notice; answers of a wrong replica that reach a client before the replica
+//! is found; transactions over shards beside a wrong replica, through which it could spread.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fastrand::Rng;
+use kv_core::{
+    io::Operation,
+    types::{Digest, LogIndex, ShardId, UserId},
+};
+
+use super::repaired_state::RepairedStates;
+use crate::{
+    invariants::facts::Fact,
+    simulator::{
+        plan::Plan,
+        world::{Event, World},
+    },
+};
+
+/// Stands for the index of a change in a key index. Digests are updated incrementally, so only a scan of all records finds it.
+const UNTIL_LOADED: LogIndex = LogIndex(u64::MAX);
+
+/// The altered replicas, and the source of further changes.
+#[derive(Debug)]
+pub(crate) struct Divergence {
+    rng: Rng,
+    /// Draws the changes to key indexes, in plans that have any.
+    trees: Option<Rng>,
+    /// The average number of changes in a simulated minute; 0 for none.
+    often: f64,
+    /// The number of changes drawn so far.
+    drawn: u64,
+    /// The replicas whose state may be wrong, by node and shard, with the applied index at the time of the change.
+    altered: BTreeMap<(usize, ShardId), LogIndex>,
+    /// Replicas whose state is right again as a whole, but whose checkpoint may be wrong: one that is still being
+    /// written may hold a wrong record, or a digest that was continued from a wrong record when that was overwritten.
+    doubtful: BTreeSet<(usize, ShardId)>,
+    /// The remains of wrong states whose replicas are right again.
+    pub(crate) repaired: RepairedStates,
+}
+
+impl Divergence {
+    pub(crate) fn new(plan: &Plan) -> Self {
+        let trees = plan.divergences.trees.then(|| plan.stream("divergences of trees"));
+        Self {
+            rng: plan.stream("divergences"),
+            trees,
+            often: plan.divergences.often,
+            drawn: 0,
+            altered: BTreeMap::new(),
+            doubtful: BTreeSet::new(),
+            repaired: RepairedStates::default(),
+        }
+    }
+
+    /// Whether a replica's state may be wrong.
+    pub(crate) fn is_altered(&self, node: usize, shard: ShardId) -> bool {
+        self.altered.contains_key(&(node, shard))
+    }
+
+    /// Forgets a replica that was deleted.
+    pub(crate) fn forget(&mut self, node: usize, shard: ShardId) {
+        self.altered.remove(&(node, shard));
+        self.doubtful.remove(&(node, shard));
+        self.repaired.forget(node, shard);
+    }
+
+    /// Notes that a replica's state is wrong from this index on. A key index that is wrong stays so.
+    pub(crate) fn is_wrong_from(&mut self, node: usize, shard: ShardId, index: LogIndex) {
+        let since = self.altered.entry((node, shard)).or_insert(index);
+        if *since != UNTIL_LOADED {
+            *since = index;
+        }
+    }
+
+    /// Whether a checkpoint of a replica may be wrong.
+    pub(crate) fn is_doubtful(&self, node: usize, shard: ShardId) -> bool {
+        self.doubtful.contains(&(node, shard))
+    }
+}
+
+impl World {
+    /// Schedules the next change, if the plan has any.
+    pub(crate) fn schedule_divergence(&mut self) {
+        let divergence = &mut self.divergence;
+        self.queue.push_by_chance(self.now, &mut divergence.rng, divergence.often, Event::Diverge);
+    }
+
+    /// Draws a replica and alters its state.
+    pub(crate) fn diverge(&mut self) {
+        if self.quiet {
+            return;
+        }
+        let node = self.divergence.rng.usize(..self.machines.len());
+        let shards: BTreeSet<ShardId> = self.keys.shards().into_values().collect();
+        let shards = Vec::from_iter(shards);
+        let (pick, random) = (self.divergence.rng.usize(..), self.divergence.rng.u64(..));
+        let shard = shards.get(pick % shards.len().max(1)).copied().filter(|_| self.machines[node].process.is_some());
+        self.divergence.drawn += 1;
+        self.counts.divergences_drawn = self.divergence.drawn;
+        let shard = shard.filter(|_| self.plan.divergences.kept.keeps(self.divergence.drawn));
+        if let Some(shard) = shard
+            && self.machines[node].shard_status(shard).is_some()
+            && self.atlas().admits_wrong_state(node, shard)
+        {
+            match self.divergence.trees.as_mut().map(Rng::bool) {
+                Some(true) => self.alter_tree(node, shard),
+                _ => self.alter(node, shard, random),
+            };
+        }
+        self.schedule_divergence();
+    }
+
+    /// Alters a replica's state in memory; returns false if it has none.
+    pub(crate) fn alter(&mut self, node: usize, shard: ShardId, random: u64) -> bool {
+        let Some(process) = &mut self.machines[node].process else { return false };
+        let Some(status) = process.node.shard_status(shard) else { return false };
+        if !process.node.damage_state(shard, random) {
+            return false;
+        }
+        self.counts.diverged += 1;
+        self.divergence.is_wrong_from(node, shard, status.applied);
+        self.trace
+            .tell(self.now, || format!("ALTERED the state of shard {shard} on n{} at {}", node + 1, status.applied));
+        true
+    }
+
+    /// Alters a record in a replica's key index; returns false if there is none.
+    pub(crate) fn alter_tree(&mut self, node: usize, shard: ShardId) -> bool {
+        let machine = &mut self.machines[node];
+        let Some(status) = machine.shard_status(shard).filter(|status| status.live) else { return false };
+        let mut rng = self.divergence.trees.as_mut().map_or_else(|| Rng::with_seed(7), Rng::fork);
+        let Some(key) = machine.store.flip_in(status.replica, &mut rng) else { return false };
+        self.counts.diverged += 1;
+        self.divergence.is_wrong_from(node, shard, UNTIL_LOADED);
+        self.trace.tell(self.now, || format!("ALTERED {key:?} of the tree of shard {shard} on n{}", node + 1));
+        true
+    }
+
+    /// Compares a known digest of a state with the model; if they agree, the replica is right again. `loaded` tells
+    /// whether the whole state was read back, so that nothing of the earlier one remains.
+    pub(crate) fn is_right_again(
+        &mut self,
+        node: usize,
+        shard: ShardId,
+        index: LogIndex,
+        digest: Digest,
+        loaded: bool,
+    ) {
+        if loaded && self.observer.digest_at(shard, index) == Some(digest) {
+            self.divergence.doubtful.remove(&(node, shard));
+        }
+        let Some(since) = self.divergence.altered.get(&(node, shard)).copied() else { return };
+        // The digest of a checkpoint that was frozen before the change proves nothing.
+        if self.observer.digest_at(shard, index) != Some(digest) || (!loaded && index <= since) {
+            return;
+        }
+        self.divergence.altered.remove(&(node, shard));
+        self.injector.atlas.is_right_again(node, shard, self.machines[node].start);
+        self.trace.tell(self.now, || format!("n{} is right again about shard {shard}", node + 1));
+        self.tell_unheard(node, shard, index, loaded);
+        if !loaded && let Some(status) = self.machines[node].shard_status(shard) {
+            self.state_begins(node, shard, status.applied);
+        }
+    }
+
+    /// Tells the checkers that a replica's state now stands at an index, and that it continues from there.
+    pub(crate) fn state_begins(&mut self, node: usize, shard: ShardId, index: LogIndex) {
+        let place = self.observer.state_begins(node, shard, index);
+        self.tell_one(&Fact::StateBegins { place, index });
+    }
+
+    /// Makes a change in each shard that has a replica whose state may be wrong.
+    pub(crate) fn change_where_somebody_differs(&mut self) {
+        let shards: BTreeSet<ShardId> = self.divergence.altered.keys().map(|(_, shard)| *shard).collect();
+        for shard in shards {
+            if let Some(leader) = self.leader_of(shard) {
+                self.ask_for(leader, shard, Operation::OpenSession(UserId::NOBODY, None));
+            }
+        }
+    }
+
+    /// Describes a replica that was altered and is not known to be right again.
+    pub(crate) fn still_diverged(&mut self) -> Option<String> {
+        let altered: Vec<_> = self.divergence.altered.keys().copied().collect();
+        for (node, shard) in altered {
+            if self.is_away(node) {
+                continue;
+            }
+            if self.machines[node].process.is_none() {
+                if self.machines[node].refused.is_some() {
+                    self.divergence.altered.remove(&(node, shard));
+                }
+                continue;
+            }
+            let Some((index, digest)) = self.machines[node].state_digest(shard) else {
+                return Some(format!("node {} has no state of shard {shard}", node + 1));
+            };
+            let mut others = (0..self.machines.len()).filter(|other| !self.divergence.is_altered(*other, shard));
+            let right =
+                others.find_map(|other| self.machines[other].state_digest(shard).filter(|(at, _)| *at == index));
+            // A leader may be ahead of all others at each look.
+            if right.map(|(_, right)| right).or_else(|| self.observer.digest_at(shard, index)) != Some(digest) {
+                return Some(format!("node {} holds a wrong state of shard {shard} at {index}", node + 1));
+            }
+            self.divergence.altered.remove(&(node, shard));
+            self.divergence.doubtful.insert((node, shard));
+            self.tell_unheard(node, shard, index, false);
+            self.state_begins(node, shard, index);
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::simulator::{plan::Options, report::trace::Trace};
+
+    const SHARD: ShardId = ShardId(1);
+
+    /// Three nodes without random faults, with a mark every two seconds and little log kept.
+    fn calm() -> World {
+        let mut plan = Plan::draw(1, Options { light: true, ..Options::default() });
+        plan.settings.checkpoint_ticks = 40;
+        plan.settings.kept_bytes_max = 2 * 1024;
+        plan.workload.operations_per_second = 40;
+        // With so many keys, an altered record is not overwritten before the next mark.
+        plan.workload.keys = 2_000;
+        let mut world = World::new(plan, Trace::new(None));
+        go_on(&mut world, 8);
+        world
+    }
+
+    fn go_on(world: &mut World, seconds: u64) {
+        world.run_until(world.now + seconds * 1_000_000);
+        assert_eq!(world.failure, None);
+    }
+
+    fn leader(world: &World) -> usize {
+        world.leader_of(SHARD).expect("a node leads")
+    }
+
+    fn disputed(world: &World, node: usize) -> bool {
+        world.machines[node].shard_status(SHARD).is_some_and(|status| status.disputed)
+    }
+
+    #[test]
+    fn a_state_that_differs_is_found_at_the_next_mark_and_replaced_by_the_majoritys() {
+        for follower in [false, true] {
+            let mut world = calm();
+            let node = (leader(&world) + usize::from(follower)) % 3;
+            assert!(world.alter(node, SHARD, 7));
+            assert!(world.still_diverged().is_some());
+            go_on(&mut world, 12);
+            assert_eq!((world.counts.discarded, world.still_diverged(), follower), (1, None, follower));
+        }
+    }
+
+    #[test]
+    fn a_record_of_the_key_index_that_rots_unread_is_found_by_the_scrub() {
+        let mut world = calm();
+        let node = (leader(&world) + 1) % 3;
+        assert!(world.alter_tree(node, SHARD));
+        assert!(world.still_diverged().is_some());
+        go_on(&mut world, 60);
+        assert_eq!((world.counts.discarded, world.still_diverged()), (0, None), "it is made anew from the files here");
+    }
+
+    #[test]
+    fn without_a_majority_the_shard_stops_and_says_so_until_there_is_one() {
+        let mut world = calm();
+        let wrong = leader(&world);
+        let (right, away) = ((wrong + 1) % 3, (wrong + 2) % 3);
+        world.stop(away, true, "is taken away");
+        assert!(world.alter(wrong, SHARD, 7));
+        go_on(&mut world, 12);
+        assert!(disputed(&world, wrong) && disputed(&world, right), "one voice against one");
+        assert_eq!(world.counts.discarded, 0);
+        world.schedule_start(away, 0);
+        go_on(&mut world, 30);
+        assert_eq!(world.counts.discarded, 1);
+        assert_eq!(world.still_diverged(), None);
+        assert!((0..3).all(|node| !disputed(&world, node)));
+    }
+
+    #[test]
+    fn a_wrong_leader_with_a_lagging_follower_never_spreads_its_state() {
+        let mut world = calm();
+        let wrong = leader(&world);
+        let away = (wrong + 1) % 3;
+        world.stop(away, true, "is taken away");
+        go_on(&mut world, 20);
+        let installs = world.counts.installs;
+        assert!(world.alter(wrong, SHARD, 7));
+        go_on(&mut world, 6);
+        world.schedule_start(away, 0);
+        go_on(&mut world, 40);
+        assert!(world.counts.installs > installs, "the log had gone on without it");
+        assert_eq!(world.counts.discarded, 1);
+        assert_eq!(world.still_diverged(), None);
+    }
+}

@@ -1,0 +1,157 @@
+//! The remains of an altered state once its replica is right again: the entries that the replica applied in the
+//! meantime, which the checkers have not heard of, and the checkpoints that it wrote.
+//!
+//! The entries matter because the replica may have been the only one to apply some of them, and may show their effects
+//! now. A wrong state may give a command a wrong outcome. Up to the index at which the replica is known to be right,
+//! the outcomes are therefore taken from the model.
+//!
+//! The checkpoints matter because a later start may find nothing newer, if the newer files have rotted. Then the
+//! replica is wrong again, as it was when it wrote that checkpoint, and marks have to find it as before.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kv_core::types::{Digest, LogIndex, ShardId};
+
+use crate::{
+    invariants::facts::{AppliedCommand, EntryMark, Fact, Place},
+    simulator::world::World,
+};
+
+/// An entry that a replica applied while its state may have been wrong.
+#[derive(Debug)]
+pub(crate) struct Unheard {
+    pub(crate) place: Place,
+    pub(crate) entry: EntryMark,
+    pub(crate) commands: Vec<AppliedCommand>,
+}
+
+/// The remains of wrong states, by node and shard.
+#[derive(Debug, Default)]
+pub(crate) struct RepairedStates {
+    /// The entries that were applied, ascending by index.
+    unheard: BTreeMap<(usize, ShardId), Vec<Unheard>>,
+    /// Checkpoints that hold a wrong state.
+    spoiled: BTreeMap<(usize, ShardId), BTreeSet<(LogIndex, Digest)>>,
+}
+
+impl RepairedStates {
+    /// Keeps an entry that a replica has applied. After a load the replica may apply the same entry again; only the
+    /// last time counts.
+    pub(crate) fn keep(&mut self, node: usize, applied: Unheard) {
+        let unheard = self.unheard.entry((node, applied.place.shard)).or_default();
+        unheard.retain(|earlier| earlier.entry.index < applied.entry.index);
+        unheard.push(applied);
+    }
+
+    /// Takes the entries that were kept for a replica.
+    pub(crate) fn take(&mut self, node: usize, shard: ShardId) -> Vec<Unheard> {
+        self.unheard.remove(&(node, shard)).unwrap_or_default()
+    }
+
+    /// Forgets a replica that was deleted.
+    pub(crate) fn forget(&mut self, node: usize, shard: ShardId) {
+        self.unheard.remove(&(node, shard));
+        self.spoiled.remove(&(node, shard));
+    }
+
+    /// Whether a replica's files hold a wrong state that a start may find.
+    pub(crate) fn has_spoiled(&self, node: usize, shard: ShardId) -> bool {
+        self.spoiled.contains_key(&(node, shard))
+    }
+
+    fn spoil(&mut self, node: usize, shard: ShardId, index: LogIndex, digest: Digest) {
+        self.spoiled.entry((node, shard)).or_default().insert((index, digest));
+    }
+
+    /// Notes that a start has found these checkpoints and loaded the one at `index`. Returns whether that one is wrong.
+    fn loads(&mut self, node: usize, shard: ShardId, found: &[(LogIndex, Digest)], index: LogIndex) -> bool {
+        let Some(spoiled) = self.spoiled.get_mut(&(node, shard)) else { return false };
+        spoiled.retain(|checkpoint| found.contains(checkpoint));
+        let is_wrong = spoiled.iter().any(|(at, _)| *at == index);
+        if spoiled.is_empty() {
+            self.spoiled.remove(&(node, shard));
+        }
+        is_wrong
+    }
+}
+
+impl World {
+    /// Handles a durable checkpoint of a replica that may be wrong: if the checkpoint is wrong, a later start may load
+    /// it.
+    pub(crate) fn wrote_checkpoint(&mut self, node: usize, shard: ShardId, index: LogIndex, digest: Digest) {
+        let may_be_wrong = self.divergence.is_altered(node, shard) || self.divergence.is_doubtful(node, shard);
+        if may_be_wrong && self.observer.digest_at(shard, index) != Some(digest) {
+            self.divergence.repaired.spoil(node, shard, index, digest);
+        }
+    }
+
+    /// Handles the checkpoint that a start has loaded: if it holds a wrong state, the replica is wrong again.
+    pub(crate) fn loaded_checkpoint(
+        &mut self,
+        node: usize,
+        shard: ShardId,
+        found: &[(LogIndex, Digest)],
+        index: LogIndex,
+    ) {
+        if self.divergence.repaired.loads(node, shard, found, index) {
+            self.divergence.is_wrong_from(node, shard, index);
+            self.injector.atlas.is_wrong_again(node, shard);
+            self.trace.tell(self.now, || format!("n{} loaded a wrong state of shard {shard}", node + 1));
+        }
+    }
+
+    /// Tells the checkers which entries a replica has applied since its state was altered, now that it is known to be
+    /// right at `right_at`. If the whole state was loaded, the replica will apply the entries after that again, and
+    /// they are left out.
+    pub(crate) fn tell_unheard(&mut self, node: usize, shard: ShardId, right_at: LogIndex, loaded: bool) {
+        let mut last = None;
+        for Unheard { place, entry, mut commands } in self.divergence.repaired.take(node, shard) {
+            if entry.index <= right_at {
+                if let Some(outcomes) = self.observer.outcomes_at(shard, entry.index) {
+                    commands.iter_mut().zip(outcomes).for_each(|(command, outcome)| command.outcome = outcome.clone());
+                }
+            } else if loaded {
+                return;
+            }
+            if last != Some(LogIndex(entry.index.0 - 1)) {
+                self.tell_one(&Fact::StateBegins { place, index: LogIndex(entry.index.0 - 1) });
+            }
+            last = Some(entry.index);
+            self.tell_one(&Fact::Applied { place, entry, commands });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_core::types::Term;
+
+    use super::*;
+
+    const SHARD: ShardId = ShardId(1);
+
+    fn applied(index: u64, hash: u64) -> Unheard {
+        let place = Place { shard: SHARD, ..Place::default() };
+        let entry = EntryMark { index: LogIndex(index), term: Term(2), hash };
+        Unheard { place, entry, commands: Vec::new() }
+    }
+
+    #[test]
+    fn what_is_applied_again_after_a_load_counts_once() {
+        let mut repaired = RepairedStates::default();
+        [(5, 0), (6, 0), (7, 0), (6, 1)].into_iter().for_each(|(index, hash)| repaired.keep(0, applied(index, hash)));
+        let kept: Vec<_> = repaired.take(0, SHARD).iter().map(|kept| (kept.entry.index.0, kept.entry.hash)).collect();
+        assert_eq!(kept, [(5, 0), (6, 1)]);
+        assert!(repaired.take(0, SHARD).is_empty());
+    }
+
+    #[test]
+    fn a_wrong_checkpoint_counts_until_a_start_does_not_find_it() {
+        let (wrong, right) = ((LogIndex(7), Digest(1)), (LogIndex(9), Digest(2)));
+        let mut repaired = RepairedStates::default();
+        repaired.spoil(0, SHARD, wrong.0, wrong.1);
+        assert!(!repaired.loads(0, SHARD, &[wrong, right], right.0) && repaired.has_spoiled(0, SHARD));
+        assert!(repaired.loads(0, SHARD, &[wrong], wrong.0) && repaired.has_spoiled(0, SHARD));
+        assert!(!repaired.loads(0, SHARD, &[right], right.0) && !repaired.has_spoiled(0, SHARD));
+    }
+}

@@ -1,0 +1,187 @@
+//! What the shell tells the core about its connections, and what it keeps from peers with older builds.
+//!
+//! A node has a main connection to each other member. The core hears when one is made, with the level of the peer's build,
+//! and when it is gone. When the core requires a level, connections with peers below it are closed in both directions, and
+//! new ones are refused. Messages go by these rules too; otherwise they are as harsh as ever, and don't need a connection.
+//!
+//! A node is also refused by each peer whose map lists it as removed, and then ends for good.
+//!
+//! One property is judged here: an older build gets no message that it can't read.
+//!
+//! *Never produced*: a peer that tells another level than it has.
+
+use kv_core::{
+    command::level_of,
+    io::Input,
+    level::Level,
+    log::record::EntryKind,
+    message::{PeerMessage, RaftMessage},
+    shard_map::{Members, Standing},
+    types::{MapVersion, NodeId},
+};
+
+use super::{MemberEvent, World};
+
+/// How often a node looks at its connections, in microseconds.
+const LOOK_MICROS: u64 = 250_000;
+/// A connection without a sign of life is given up after so many looks, as the shell does after three seconds.
+const SILENT_LOOKS_MAX: u32 = 12;
+
+/// The main connections between nodes, by the node that has made them.
+#[derive(Debug)]
+pub(super) struct Contacts {
+    machines: usize,
+    made: Vec<Option<Contact>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Contact {
+    /// The processes at both ends.
+    starts: (u64, u64),
+    silent_looks: u32,
+}
+
+impl Contacts {
+    pub(super) fn new(machines: usize) -> Self {
+        Self { machines, made: vec![None; machines * machines] }
+    }
+
+    fn of(&mut self, from: usize, to: usize) -> &mut Option<Contact> {
+        &mut self.made[from * self.machines + to]
+    }
+}
+
+impl World {
+    /// Lets a process that has just begun make its connections.
+    pub(crate) fn begin_connections(&mut self, node: usize) {
+        let start = self.machines[node].start;
+        // The release 0.1.0 makes connections too, but its core does not hear of them.
+        if self.machines[node].build >= Level::MEMBERS {
+            self.push_member_event(0, MemberEvent::Connections { node, start });
+        }
+    }
+
+    pub(super) fn look_at_connections(&mut self, node: usize, start: u64) {
+        if !self.is_current(node, start) {
+            return;
+        }
+        let until = self.machines[node].stands_until(self.now);
+        if until > self.now {
+            return self.push_member_event(until - self.now, MemberEvent::Connections { node, start });
+        }
+        for other in (0..self.machines.len()).filter(|other| *other != node) {
+            self.look_at_connection(node, other);
+        }
+        self.push_member_event(LOOK_MICROS, MemberEvent::Connections { node, start });
+    }
+
+    fn look_at_connection(&mut self, node: usize, other: usize) {
+        let peer = NodeId(other as u64 + 1);
+        let starts = (self.machines[node].start, self.machines[other].start);
+        let is_let_in = self.machines[other].process.is_some() && self.are_on_terms(node, other);
+        let answers = is_let_in
+            && self.machines[other].stands_until(self.now) <= self.now
+            && self.network.is_open(node, other)
+            && self.network.is_open(other, node);
+        let contact = self.membership.contacts.of(node, other);
+        if let Some(known) = contact {
+            known.silent_looks = if answers { 0 } else { known.silent_looks + 1 };
+            if known.starts == starts && is_let_in && known.silent_looks <= SILENT_LOOKS_MAX {
+                return;
+            }
+            // The contacts of an earlier process of this node are unknown to the present one.
+            let was_told = known.starts.0 == starts.0;
+            *contact = None;
+            if was_told {
+                self.give(node, Input::Contact { peer, level: None });
+            }
+        }
+        if answers {
+            *self.membership.contacts.of(node, other) = Some(Contact { starts, silent_looks: 0 });
+            self.give(node, Input::Contact { peer, level: Some(self.machines[other].build) });
+        }
+    }
+
+    /// The core requires a level of all peers: connections with others are closed at once.
+    pub(crate) fn require_level(&mut self, node: usize, level: Level) {
+        self.trace.tell(self.now, || format!("n{} requires level {level} of its peers", node + 1));
+        self.machines[node].required = level;
+        for other in (0..self.machines.len()).filter(|other| *other != node) {
+            if !self.are_on_terms(node, other) {
+                self.look_at_connection(node, other);
+            }
+        }
+    }
+
+    /// Whether two nodes let each other in: the build of each has the level that the other requires.
+    fn are_on_terms(&self, one: usize, other: usize) -> bool {
+        let (one, other) = (&self.machines[one], &self.machines[other]);
+        one.required <= other.build && other.required <= one.build
+    }
+
+    /// Whether messages may pass between two nodes. A node that hears from a peer that it is removed ends for good.
+    pub(crate) fn lets_in(&mut self, from: usize, to: usize) -> bool {
+        let own = NodeId(from as u64 + 1);
+        let standing = self.machines[to].process.as_ref().map(|process| {
+            let map = process.node.map();
+            let is_known = map.members.level < Level::MEMBERS || map.nodes.iter().any(|node| node.node == own);
+            (map.members.standing(own), is_known)
+        });
+        match standing {
+            Some((Standing::Removed, _)) => {
+                self.is_expelled(from);
+                false
+            }
+            // The receiver has not heard yet of a node that has joined: it refuses for the time being.
+            Some((_, false)) => false,
+            _ => self.are_on_terms(from, to),
+        }
+    }
+
+    fn is_expelled(&mut self, node: usize) {
+        if self.machines[node].process.is_some() && self.machines[node].refused.is_none() {
+            self.counts.removed += 1;
+            self.stop(node, false, "hears that it was removed, and ends");
+            self.machines[node].start += 1;
+            self.machines[node].refused = Some("it was removed from the cluster".to_owned());
+        }
+    }
+
+    /// Checks that an older build can read a message that has come to it.
+    pub(crate) fn check_readable(&mut self, from: usize, to: usize, message: &PeerMessage) {
+        if self.machines[to].build < Level::NEWEST && level_needed(message) > self.machines[to].build {
+            let message = crate::simulator::report::short(message);
+            let what = format!("node {} sends node {}, whose build is older: {message}", from + 1, to + 1);
+            self.fail("an older build is sent nothing that it can't read", what);
+        }
+    }
+}
+
+/// The level that a build needs to read a message.
+fn level_needed(message: &PeerMessage) -> Level {
+    match message {
+        PeerMessage::Raft { message, .. } => level_of_raft(message),
+        PeerMessage::SnapshotOffer { message: Some(message), .. } => level_of_raft(message),
+        PeerMessage::MapTell(map) if map.members != Members::default() => Level::MEMBERS,
+        PeerMessage::ClusterTell(command) => command.level(),
+        PeerMessage::Step { step, .. } => step.level(),
+        PeerMessage::Time { .. } => Level::GENERATIONS,
+        PeerMessage::MapChanges(_)
+        | PeerMessage::DiskUsage(_)
+        | PeerMessage::UsersVersion(_)
+        | PeerMessage::UsersTell { .. }
+        | PeerMessage::CreateReplica { .. }
+        | PeerMessage::StepAnswer { .. }
+        | PeerMessage::Unheard { .. } => Level::MEMBERS,
+        _ => Level::FIRST,
+    }
+}
+
+fn level_of_raft(message: &RaftMessage) -> Level {
+    let is_changed = message.snapshot.as_ref().is_some_and(|mark| mark.configuration.plan > MapVersion(0));
+    let entries = message.entries.iter().map(|entry| match entry.kind {
+        EntryKind::Commands => level_of(&entry.data).max(Level::FIRST),
+        EntryKind::Configuration | EntryKind::ConfigurationV2 => Level::MEMBERS,
+    });
+    entries.fold(if is_changed { Level::MEMBERS } else { Level::FIRST }, Level::max)
+}

@@ -1,0 +1,129 @@
+//! Clusters whose members change, without other faults.
+
+use kv_core::{
+    configuration::Configuration,
+    level::Level,
+    message::PeerMessage,
+    types::{ReplicaId, ShardId},
+};
+
+use crate::simulator::{
+    plan::{Members, Options, Plan},
+    report::{Counts, trace::Trace},
+    run,
+    world::World,
+};
+
+fn plan(members: Members) -> Plan {
+    plan_of(1, members)
+}
+
+fn plan_of(seed: u64, members: Members) -> Plan {
+    let mut plan = Plan::draw(seed, Options { light: true, sim_secs: Some(40) });
+    plan.settings.raise_ticks = 20;
+    Plan { members, ..plan }
+}
+
+fn counts(members: Members) -> Counts {
+    counts_of(1, members)
+}
+
+fn counts_of(seed: u64, members: Members) -> Counts {
+    let (report, _) = run(plan_of(seed, members), Trace::new(None));
+    assert!(report.failure.is_none(), "{report}\n{:?}", report.failure);
+    report.counts
+}
+
+#[test]
+fn machines_join_and_replicas_move_among_all() {
+    let counts = counts(Members { joins: 2, moves: 30.0, ..Members::default() });
+    assert_eq!(counts.joined, 2);
+    assert!(counts.moves > 5 && counts.replicas_created > 5 && counts.replicas_removed > 3, "{counts:?}");
+}
+
+#[test]
+fn nodes_are_drained_removed_and_taken_back() {
+    let members = Members { joins: 3, stands: 30.0, ..Members::default() };
+    let counts: Vec<_> = (1..=4).map(|seed| counts_of(seed, members.clone())).collect();
+    for (name, count) in [
+        ("drained", counts.iter().map(|counts| counts.drained).sum::<u64>()),
+        ("leaving", counts.iter().map(|counts| counts.leaving).sum()),
+        ("removed", counts.iter().map(|counts| counts.removed).sum()),
+    ] {
+        assert!(count > 0, "{name}: {counts:?}");
+    }
+}
+
+#[test]
+fn nodes_get_a_new_build_one_by_one_and_some_go_back() {
+    let counts = counts(Members { older: 3, upgrades: 40.0, back_percent: 40, ..Members::default() });
+    assert!(counts.upgraded >= 3 && counts.went_back > 0, "{counts:?}");
+}
+
+#[test]
+fn a_node_that_goes_back_too_late_is_refused_by_its_directory() {
+    let mut world = World::new(plan(Members::default()), Trace::new(None));
+    world.run_until(10_000_000);
+    assert_eq!(world.membership.map.members.level, Level::NEWEST);
+    world.stop(0, false, "goes back");
+    world.machines[0].build = Level::MEMBERS;
+    world.schedule_start(0, 0);
+    world.run_until(20_000_000);
+    assert_eq!((world.counts.builds_refused, world.machines[0].build), (1, Level::NEWEST));
+    let (report, _) = world.end();
+    assert!(report.failure.is_none(), "{:?}", report.failure);
+}
+
+#[test]
+fn a_message_that_an_older_build_cannot_read_is_found() {
+    let plan = plan(Members { older: 1, ..Members::default() });
+    let mut world = World::new(plan, Trace::new(None));
+    world.run_until(5_000_000);
+    assert_eq!((world.failure.take(), world.membership.map.members.level), (None, Level::FIRST));
+    let (shard, replica, configuration) = (ShardId(1), ReplicaId(9), Configuration::default());
+    let message = PeerMessage::CreateReplica { shard, replica, configuration };
+    world.check_readable(0, 1, &message);
+    assert_eq!(world.failure, None, "node 2 has the newest build");
+    world.check_readable(1, 0, &message);
+    assert!(world.failure.is_some());
+}
+
+/// The number of shards after a run in which the cluster may split by itself. It begins with four on three nodes.
+fn shards_after(joins: u64, split_bytes: u64) -> usize {
+    let mut plan = plan(Members { joins, own_splits: 20, ..Members::default() });
+    (plan.settings.split_bytes, plan.settings.checkpoint_ticks, plan.settings.silence_ticks) = (split_bytes, 40, 40);
+    let mut world = World::new(plan, Trace::new(None));
+    world.run_until(90_000_000);
+    let shards = world.membership.map.shards.len() - 1;
+    assert_eq!(world.end().0.failure, None);
+    shards
+}
+
+#[test]
+fn a_cluster_splits_for_new_nodes_and_for_size_and_for_nothing_else() {
+    assert_eq!(shards_after(0, 1 << 30), 4);
+    assert_eq!(shards_after(1, 1 << 30), 16);
+    assert!(shards_after(0, 100) > 4);
+}
+
+#[test]
+fn only_an_upgraded_cluster_waits_for_acceptance() {
+    for older in [0, 3] {
+        let mut world = World::new(plan(Members { older, ..Members::default() }), Trace::new(None));
+        world.run_until(5_000_000);
+        // All nodes are upgraded, and the operator goes away.
+        world.quieten();
+        world.run_until(60_000_000);
+        assert_eq!(world.membership.map.members.awaits_acceptance, older > 0);
+    }
+}
+
+#[test]
+fn changes_of_users_reach_nodes_that_join() {
+    let mut world = World::new(plan(Members { joins: 3, users: 60.0, ..Members::default() }), Trace::new(None));
+    world.run_until(40_000_000);
+    for machine in &world.machines {
+        assert!(machine.stored_users(&world.plan).unwrap().is_some_and(|users| users.version() > 5));
+    }
+    assert_eq!(world.end().0.failure, None);
+}

@@ -1,0 +1,110 @@
+//! Faults that are aimed at single steps of moves and splits.
+//!
+//! A step takes milliseconds, and most rules about it matter only if two or three faults meet there. Random faults seldom
+//! do that. Each scenario here gives an order to six nodes under load, waits for a step, and injects its faults
+//! ([`moves`], [`splits`]). The seed chooses the scenario, and draws load and delays. All checks of an ordinary run judge
+//! it, with the quiet phase at its end.
+//!
+//! A scenario that waits in vain for its step is reported as *missed*. That is no violation, so it never counts as the
+//! find of a planted bug.
+//!
+//! *Left out*: random faults at the same time, and changes of several shards at once. The ordinary runs have both.
+
+mod moves;
+mod splits;
+pub(crate) mod stage;
+
+use kv_judge::consistency::Violation;
+
+use self::stage::{NEVER_MICROS, Reached, SECOND, Stage};
+use crate::simulator::{
+    plan::{Options, Plan},
+    report::trace::Trace,
+    world::World,
+};
+
+/// A scenario: its name, its changes of the plan, and its course.
+type Scenario = (&'static str, fn(&mut Plan), fn(&mut Stage) -> Reached);
+
+const SCENARIOS: &[Scenario] = &[
+    ("a leader is cut off at each step", usual, moves::leaders_cut_off),
+    ("a new replica never comes", usual, moves::silent_successor),
+    ("a fourth replica never comes", usual, moves::silent_addition),
+    ("a live voter is to go, a silent one to stay", usual, moves::silent_survivor),
+    ("a silent voter is replaced", usual, moves::silent_voter),
+    ("the leader is replaced", busy, moves::leader_goes),
+    ("the old majority is cut off", usual, moves::old_majority_cut_off),
+    ("the old majority restarts", usual, moves::old_majority_restarts),
+    ("a crash keeps changes without their commit index", small_blocks, moves::commit_index_lost),
+    ("only the old voter hears that the joint configuration is left", usual, moves::leader_lost_while_leaving),
+    ("a leader has a plan that was given up", usual, moves::outdated_plan),
+    ("a removed replica is asked for its vote", usual, moves::removed_replica_asked),
+    ("a replica of the meta shard is removed while cut off", usual, moves::removed_unawares),
+    ("the power goes while a replica comes and goes", short_log, moves::crashes_at_both_ends),
+    ("the log outruns a snapshot", short_log, moves::slow_installs),
+    ("a third of the nodes is silent", short_minutes, moves::many_silent),
+    ("a voter is to go while the others disagree", frequent_marks, moves::witness_goes),
+    ("two of five voters are lost while the others disagree", frequent_marks, moves::dispute_among_five),
+    ("a split stays undecided", busy, splits::undecided),
+    ("all nodes crash before the new shard exists", usual, splits::all_crash),
+    ("one node is slow to make the new shard", usual, splits::slow_node),
+    ("a crash keeps the new shard's files only", usual, splits::files_without_creation),
+    ("a split is ordered during a move", usual, splits::during_a_move),
+];
+
+/// So many seeds in a row play each scenario once.
+pub const SEEDS_FOR_ALL: u64 = SCENARIOS.len() as u64;
+
+/// The result of a run.
+#[derive(Debug)]
+pub struct Played {
+    /// The scenario.
+    pub name: &'static str,
+    /// The first property that did not hold.
+    pub failure: Option<Violation>,
+    /// The moment for which the scenario waited in vain.
+    pub missed: Option<&'static str>,
+}
+
+/// Plays the scenario of a seed, and judges the run.
+#[must_use]
+pub fn run(seed: u64, trace: Trace) -> Played {
+    let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SEEDS_FOR_ALL) as usize];
+    let light = Plan::draw(seed, Options { light: true, sim_secs: None });
+    let mut plan = Plan { nodes: 6, shards: 1, faults_micros: NEVER_MICROS, segment_bytes: 256 * 1024, ..light };
+    plan.settings.block_bytes_max = 64 * 1024;
+    plan.members.splits = 1;
+    (plan.workload.operations_per_second, plan.workload.keys, plan.workload.reads_percent) = (30, 24, 20);
+    adjust(&mut plan);
+    let mut world = World::new(plan, trace);
+    let mut stage = Stage::new(&mut world);
+    let missed = stage.begin().and_then(|()| play(&mut stage)).err();
+    stage.pass(SECOND);
+    stage.quieten();
+    world.settle();
+    Played { name, failure: world.finish().0.failure, missed }
+}
+
+fn usual(_: &mut Plan) {}
+
+fn small_blocks(plan: &mut Plan) {
+    plan.settings.block_bytes_max = 1024;
+}
+
+fn short_log(plan: &mut Plan) {
+    (plan.settings.kept_bytes_max, plan.settings.checkpoint_ticks) = (2 * 1024, 10);
+}
+
+/// With so many keys, an altered record is not overwritten before the next mark.
+fn frequent_marks(plan: &mut Plan) {
+    (plan.settings.checkpoint_ticks, plan.workload.keys) = (20, 200);
+}
+
+fn short_minutes(plan: &mut Plan) {
+    plan.settings.silence_ticks = 20;
+}
+
+fn busy(plan: &mut Plan) {
+    (plan.workload.operations_per_second, plan.workload.async_percent) = (200, 70);
+    plan.settings.checkpoint_ticks = 20;
+}

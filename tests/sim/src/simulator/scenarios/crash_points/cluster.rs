@@ -1,0 +1,28 @@
+//! Continues with the whole cluster after a crash at a random step: the scenario is played to its end, faults stop, and
+//! all properties of an ordinary run must hold.
+
+use fastrand::Rng;
+
+use super::story::Story;
+use crate::simulator::{report::trace::Trace, world::World};
+
+/// Plays the scenario `times` times. Each time the power is lost at another step, in each part in turn.
+/// `count` counts the runs.
+///
+/// # Errors
+/// The first property that does not hold, with the step of the crash.
+pub(super) fn go_on(story: &Story, times: u64, count: &mut u64) -> Result<(), String> {
+    let mut rng = Rng::with_seed(story.plan.seed);
+    for (_, part) in (0..times).zip(story.parts.iter().cycle()) {
+        let step = rng.usize(part.steps.clone()) as u64;
+        let mut world = World::new(story.plan.clone(), Trace::new(None));
+        world.machines[story.kind.node()].disk.power_off_at(step);
+        story.kind.play(&mut world);
+        let (report, _) = world.end();
+        if let Some(violation) = report.failure {
+            return Err(format!("the power goes at step {step}, and the cluster goes on: {violation}"));
+        }
+        *count += 1;
+    }
+    Ok(())
+}

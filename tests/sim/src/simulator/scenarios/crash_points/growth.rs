@@ -1,0 +1,118 @@
+//! The recorded run of a fourth machine, under load: it joins, a replica moves to it, that shard is split, and the replica
+//! moves away again.
+//!
+//! The parts of the run are read from the recorded disk and its log, not from the orders that were given. A run in which
+//! one of them left no trace there fails.
+//!
+//! *Left out*: the file in which a machine keeps its incarnation before it has an id (the simulator holds that in memory),
+//! and the disks of the nodes that admit it.
+
+use kv_core::{
+    disk::FileDisk,
+    identity::load_map,
+    log::record::Recovered,
+    types::{LogIndex, ReplicaId},
+};
+
+use super::{
+    story::{self, Part},
+    tape::Promise,
+};
+use crate::{
+    disk::image::Image,
+    simulator::{
+        cluster::machine::IDENTITY,
+        members::maps::Newcomer,
+        plan::Plan,
+        scenarios::changes::stage::{CHILD, NEVER_MICROS, Reached, SECOND, SHARD, Stage},
+        world::World,
+    },
+};
+
+/// The recorded node.
+pub(super) const NODE: usize = 3;
+
+/// The plan: one shard, of which the planner gives the new node no share.
+pub(super) fn plan(seed: u64) -> Plan {
+    let mut plan = Plan { shards: 1, faults_micros: NEVER_MICROS, ..story::plan(seed) };
+    (plan.members.joins, plan.members.splits) = (1, 1);
+    plan.settings.checkpoint_ticks = 10;
+    plan.settings.kept_bytes_max = 4 * 1024;
+    plan
+}
+
+/// Plays the run. It has to come to its end with a crash too.
+pub(super) fn play(world: &mut World) {
+    if let Err(moment) = grow(&mut Stage::new(world)) {
+        world.fail("a join, a move and a split end", format!("it waited in vain until {moment}"));
+    }
+}
+
+fn grow(stage: &mut Stage) -> Reached {
+    stage.begin()?;
+    stage.world.ask_to_join(0);
+    stage.until("the machine has joined", |world| world.machines[NODE].process.is_some())?;
+    stage.move_to(SHARD, &[0, 1, NODE])?;
+    stage.order_split()?;
+    stage.until_split()?;
+    stage.pass(2 * SECOND);
+    stage.move_to(SHARD, &[0, 1, 2])?;
+    stage.until("the replica is gone", |world| world.membership.map.members.removed.is_empty())
+}
+
+/// The answer that the machine got when it joined, with the first map that it stored.
+pub(super) fn newcomer(world: &World, moments: &[(Image, Promise)]) -> Option<Newcomer> {
+    let machine = &world.machines[NODE];
+    let stored =
+        |(image, _): &(Image, Promise)| load_map(&mut image.disk().files(), machine.record().cluster_id()).ok()?;
+    Some(Newcomer { map: moments.iter().find_map(stored), ..machine.newcomer.clone()? })
+}
+
+/// The parts of the run, each up to the step at which the disk shows its result.
+///
+/// # Errors
+/// The first part that is missing.
+pub(super) fn parts(moments: &[(Image, Promise)]) -> Result<Vec<Part>, String> {
+    /// Whether the names in the directory and the synced log show the result of a part.
+    type Shows = fn(&[String], &Recovered) -> bool;
+    let results: [(&str, Shows); 4] = [
+        ("join", |names, _| names.iter().any(|name| name == IDENTITY)),
+        ("move here", |_, log| {
+            log.shards
+                .get(&SHARD)
+                .is_some_and(|own| own.install.is_some() && own.hard_state.commit > own.boundary.index)
+        }),
+        // The replica was made from the old shard's files, and did not come from a peer.
+        ("split", |_, log| {
+            log.shards.get(&CHILD).is_some_and(|own| own.boundary.index > LogIndex(0) && own.install.is_none())
+        }),
+        ("move away", |names, log| log.tombstones.keys().any(|ReplicaId(gone)| !names.contains(&format!("r{gone}")))),
+    ];
+    let (mut parts, mut from) = (Vec::new(), 0);
+    for (name, shows) in results {
+        let is_done = |(image, promise): &(Image, Promise)| {
+            shows(&image.disk().files().list("").unwrap_or_default(), &promise.settled)
+        };
+        let steps = moments[from..].iter().position(is_done).filter(|steps| *steps > 0);
+        let end = from + steps.ok_or_else(|| format!("the recorded disk shows no {name}"))?;
+        parts.push(Part { name, steps: from..end, states: 0 });
+        from = end;
+    }
+    Ok(parts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        story::{Kind, Story},
+        *,
+    };
+
+    #[test]
+    fn a_run_that_lacks_a_part_is_refused() {
+        let story = Story::record(Kind::Growth, 1).unwrap();
+        for part in &story.parts {
+            assert!(parts(&story.moments[..part.steps.end]).unwrap_err().ends_with(part.name));
+        }
+    }
+}

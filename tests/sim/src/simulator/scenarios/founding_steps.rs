@@ -1,0 +1,187 @@
+//! Visits every step of a founding with each kind of fault: a crash, a kill, a lost disk, or wrong settings.
+//!
+//! A run without faults counts the steps: the founding messages that arrive, and the changes of each node's disk until
+//! the node begins. Then there is one run for each step, each node and each kind of fault. It puts the fault exactly
+//! there and continues like any run. The node that was hit starts again. The cluster must be founded once, elect
+//! leaders, serve, and hold its promises. A node that takes no part in the end must have heard that its disk was wiped.
+//! The tests do this for foundings by one member and by three.
+//!
+//! *Left out*: two faults in one founding, and lost and delayed messages (random runs have many of both); the loss of a
+//! single-node cluster's only disk once it serves.
+
+use std::collections::BTreeSet;
+
+use kv_judge::consistency::Violation;
+
+use crate::simulator::{
+    founding::Cut,
+    plan::{Founding, Options, Plan},
+    report::trace::Trace,
+    world::World,
+};
+
+/// How long the node stays down after the fault, in microseconds.
+const DOWN_MICROS: u64 = 50_000;
+
+/// A fault at a certain step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Place {
+    /// The node that the fault hits.
+    pub node: usize,
+    /// The step.
+    pub step: Step,
+    /// The kind of fault.
+    pub what: What,
+}
+
+/// A step of a founding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Before the founding message with this number is handled, on any node.
+    Message(u64),
+    /// After this number of changes of the node's disk.
+    Disk(u64),
+}
+
+/// A kind of fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum What {
+    /// The process is killed, its power is lost, or its disk is lost.
+    Cut(Cut),
+    /// The process is restarted with wrong settings, which are corrected later.
+    Otherwise,
+}
+
+/// The result of a run with one fault.
+#[derive(Debug)]
+pub struct Outcome {
+    /// The fault and its step.
+    pub place: Place,
+    /// Whether the run reached the step.
+    pub was_reached: bool,
+    /// Nodes that ended for good, counted from 0.
+    pub away: BTreeSet<usize>,
+    /// The property that did not hold, if any.
+    pub failure: Option<Violation>,
+}
+
+/// Runs every possible fault at each step of a founding by `nodes` nodes.
+#[must_use]
+pub fn enumerate(nodes: u64) -> Vec<Outcome> {
+    let undisturbed = run(nodes, None);
+    let messages = undisturbed.counts.founding_messages;
+    let steps: Vec<_> = undisturbed.machines.iter().map(|machine| steps(machine.member.as_ref())).collect();
+    let mut outcomes = Vec::new();
+    for (node, steps) in steps.into_iter().enumerate() {
+        let by_message = [What::Cut(Cut::Power), What::Cut(Cut::Kill), What::Cut(Cut::Disk), What::Otherwise];
+        for (number, what) in (1..=messages).flat_map(|number| by_message.map(|what| (number, what))) {
+            outcomes.push(place(nodes, Place { node, step: Step::Message(number), what }));
+        }
+        let by_step = [Cut::Power, Cut::PowerAndAll, Cut::Kill, Cut::Disk];
+        for (number, cut) in (1..=steps).flat_map(|number| by_step.map(|cut| (number, cut))) {
+            outcomes.push(place(nodes, Place { node, step: Step::Disk(number), what: What::Cut(cut) }));
+        }
+    }
+    outcomes
+}
+
+/// Runs a founding with one fault.
+#[must_use]
+pub fn place(nodes: u64, place: Place) -> Outcome {
+    let mut world = run(nodes, Some(place));
+    let was_reached = world.place.is_none()
+        && world.machines.iter().all(|machine| machine.member.as_ref().is_none_or(|member| member.countdown.is_none()));
+    let away = world.machines.iter().enumerate().filter(|(_, machine)| machine.refused.is_some());
+    let away = away.map(|(node, _)| node).collect();
+    let failure = world.failure.take();
+    let failure = failure.or_else(|| world.finish().0.failure);
+    Outcome { place, was_reached, away, failure }
+}
+
+fn steps(member: Option<&crate::simulator::founding::Member>) -> u64 {
+    member.map_or(0, |member| member.steps)
+}
+
+fn run(nodes: u64, place: Option<Place>) -> World {
+    let mut plan = Plan::draw(1, Options { light: true, sim_secs: Some(1) });
+    plan.nodes = nodes;
+    plan.replication = nodes;
+    plan.shards = 1;
+    plan.workload.keys = 1;
+    plan.workload.clients = 1;
+    plan.founding = Founding::calm();
+    let mut world = World::new(plan, Trace::new(None));
+    match place {
+        Some(Place { node, step: Step::Disk(number), what: What::Cut(cut) }) => {
+            let member = world.machines[node].member.as_mut().expect("all are members");
+            (member.countdown, member.cut) = (Some(number), cut);
+        }
+        other => world.place = other,
+    }
+    world.run_until(world.plan.faults_micros);
+    world.quieten();
+    world.settle();
+    world
+}
+
+impl World {
+    /// Injects the planned fault, if the founding message that is about to be handled is its step.
+    pub(crate) fn founding_place_reached(&mut self) {
+        let Some(place) = self.place else { return };
+        if place.step != Step::Message(self.counts.founding_messages) {
+            return;
+        }
+        self.place = None;
+        let node = place.node;
+        self.trace.tell(self.now, || format!("PLACE {place:?}"));
+        match place.what {
+            What::Otherwise => self.start_otherwise(node),
+            What::Cut(cut) => {
+                self.stop(node, matches!(cut, Cut::Power | Cut::PowerAndAll), "is struck");
+                if cut == Cut::Disk {
+                    self.machines[node].wipe();
+                }
+                self.schedule_start(node, DOWN_MICROS);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn all_hold(nodes: u64) -> Vec<Outcome> {
+        let outcomes = enumerate(nodes);
+        println!("{} places in a founding of {nodes}", outcomes.len());
+        for outcome in &outcomes {
+            assert!(outcome.failure.is_none(), "{:?}: {}", outcome.place, outcome.failure.as_ref().unwrap());
+            let is_wipe = outcome.place.what == What::Cut(Cut::Disk);
+            let may_be_away = |node: &usize| is_wipe && *node == outcome.place.node;
+            assert!(outcome.away.iter().all(may_be_away), "{:?}: {:?} are away", outcome.place, outcome.away);
+        }
+        outcomes
+    }
+
+    #[test]
+    fn a_cluster_of_one_is_founded_whatever_happens_at_each_step() {
+        let outcomes = all_hold(1);
+        assert!(outcomes.len() > 30 && outcomes.iter().all(|outcome| outcome.was_reached), "{}", outcomes.len());
+    }
+
+    #[test]
+    fn a_cluster_of_three_is_founded_whatever_happens_at_each_step() {
+        let outcomes = all_hold(3);
+        let reached = outcomes.iter().filter(|outcome| outcome.was_reached).count();
+        assert!(outcomes.len() > 300 && reached == outcomes.len(), "{reached} of {} reached", outcomes.len());
+        // If a disk is lost before the record names it, nothing follows from that. Later its node can't come back,
+        // except for the lowest member while no other has adopted its record.
+        let wiped = || outcomes.iter().filter(|outcome| outcome.place.what == What::Cut(Cut::Disk));
+        let away = wiped().filter(|outcome| !outcome.away.is_empty()).count();
+        assert!(
+            away > 5 && wiped().count() - away > 5,
+            "{away} of {} nodes with a lost disk are away",
+            wiped().count()
+        );
+    }
+}

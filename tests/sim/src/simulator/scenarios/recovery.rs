@@ -1,0 +1,367 @@
+//! Clusters that lose a majority for good, and are recovered from the disks that are left.
+//!
+//! A run is drawn from a seed, with all its faults, and stops at a random moment. A random part of the nodes is lost. The
+//! disks of the others go through [`kv_core::recovery`], which is often interrupted by a loss of power and begun again. Then
+//! the nodes that are left go on, without faults, and the clients with them.
+//!
+//! Each shard must go on from exactly the state that its kept log says: the model of the state is built anew from the
+//! decided entries up to where that log begins, and from the log itself. Every shard must get a leader, every operation of a
+//! client must end, and the cluster must make its replicas anew. If a majority of a shard is left, it must have all entries
+//! that were ever decided. No shard may let a watch go on from a place of its earlier life.
+//!
+//! *Left out*: the other properties of [`crate::invariants`], which don't hold over a loss of decided entries; nodes that
+//! were left behind and come back (tests of the real server have them).
+
+use std::collections::BTreeMap;
+
+use fastrand::Rng;
+use kv_core::{
+    codec::CodecError,
+    command::{Command, decode_batch},
+    configuration::ConfigurationChange,
+    disk::FileDisk,
+    identity::Life,
+    io::{Answer, Operation},
+    leap::Leap,
+    level::Level,
+    log::{
+        Log, LogSettings,
+        record::{EntryKind, LogEntry},
+    },
+    range::KeyRange,
+    recovery::{Disks, Left, Recovery, Remains, carry_out, read_remains},
+    shard_map::ReplicaPlace,
+    types::{LogIndex, NodeId, Revision, ShardId, Term},
+    watch::ChangesRequest,
+};
+
+use crate::{
+    disk::{SimFileDisk, SimLogDisk},
+    invariants::{data::watch, facts::Fact, model::Model},
+    simulator::{
+        cluster::machine::IDENTITY,
+        plan::{Members, Options, Plan},
+        report::trace::Trace,
+        world::World,
+    },
+};
+
+/// Interruptions of one recovery, at most.
+const INTERRUPTIONS_MAX: u32 = 3;
+
+/// The wall clock at the start of a run: a day in 2027.
+const START_UNIX_MICROS: u64 = 1_800_000_000_000_000;
+
+/// The findings of a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Told {
+    /// Shards of which nothing was left.
+    pub anew: usize,
+    /// Shards that lost decided entries.
+    pub shortened: usize,
+    /// Shards that kept all of them.
+    pub whole: usize,
+    /// Recoveries that were interrupted.
+    pub interrupted: u32,
+}
+
+impl Told {
+    /// The sum of two runs.
+    #[must_use]
+    pub fn and(self, other: Self) -> Self {
+        Self {
+            anew: self.anew + other.anew,
+            shortened: self.shortened + other.shortened,
+            whole: self.whole + other.whole,
+            interrupted: self.interrupted + other.interrupted,
+        }
+    }
+}
+
+/// Runs a cluster until it loses nodes for good, and recovers it.
+///
+/// # Errors
+/// The property that does not hold.
+pub fn run(seed: u64, trace: Trace) -> Result<Told, String> {
+    recovered(seed, 0, trace).map(|(_, told)| told)
+}
+
+/// The same, with the cluster if any node was left. Each `future` recovers the same disks, an hour later than the one before
+/// and with other random numbers.
+pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<World>, Told), String> {
+    let mut plan = Plan::draw(seed, Options::default());
+    let mut rng = plan.stream("recovery");
+    plan.faults_micros = rng.u64(2_000_000..=30_000_000);
+    // A state that was altered on purpose is no reference.
+    plan.divergences = Default::default();
+    plan.founding.from_empty = false;
+    plan.operated.away = 0;
+    // The observer has no place for the numbers that shards get after a recovery.
+    plan.members.own_splits = 0;
+    // A stored map is seldom older than a split, so a third of the runs begins to split at once.
+    if plan.stream("recovery in a split").u32(..3) == 0 {
+        plan.members = Members { splits: 3, ..Members::default() };
+        plan.faults_micros = plan.faults_micros.min(8_000_000);
+    }
+    let mut world = World::new(plan, trace);
+    world.observer.keep_decided();
+    // Half of the runs with splits end soon after one is planned.
+    let (mut now, mut end) = (0, world.plan.faults_micros);
+    let after_a_split = rng.bool().then(|| rng.u64(..3_000_000));
+    while now < end {
+        now += 20_000;
+        world.run_until(now);
+        if let Some(after) = after_a_split.filter(|_| !world.membership.map.members.splits.is_empty()) {
+            end = end.min(now + after);
+        }
+    }
+    if let Some(violation) = &world.failure {
+        return Err(violation.to_string());
+    }
+    world.quieten();
+    let places = world.newest_revisions();
+    let left = world.lose_nodes(&mut rng);
+    if left.is_empty() {
+        return Ok((None, Told::default()));
+    }
+    let mut told = Told::default();
+    let mut drawn = Rng::with_seed(rng.u64(..).wrapping_add(future));
+    let leap = Leap::new(START_UNIX_MICROS + future * 3_600_000_000 + world.now, drawn.u64(..));
+    world.machines.iter_mut().for_each(|machine| machine.rng = drawn.fork());
+    let (recovery, remains) = world.recover(&left, leap, &mut rng, &mut told)?;
+    world.membership.users.recovered(&left);
+    world.data.forget();
+    world.begin_life(&recovery, &remains, &mut told)?;
+    world.settle();
+    places.into_iter().for_each(|(shard, revision)| world.resume_watch(shard, revision));
+    match &world.failure {
+        Some(violation) => Err(format!("{violation}; nodes were left at {left:?}")),
+        None => Ok((Some(world), told)),
+    }
+}
+
+impl World {
+    /// The newest revision of each shard that a replica may have told a watch.
+    fn newest_revisions(&self) -> BTreeMap<ShardId, Revision> {
+        let newest = |shard| {
+            let statuses = self.machines.iter().filter_map(|machine| machine.shard_status(shard));
+            Some((shard, statuses.map(|status| status.revision).max()?))
+        };
+        self.shards().into_iter().filter_map(newest).collect()
+    }
+
+    /// Asks a shard for the changes behind a revision of its earlier life. The watch may have heard of changes that are lost.
+    fn resume_watch(&mut self, shard: ShardId, after: Revision) {
+        let Some(leader) = self.leader_of(shard).filter(|_| self.failure.is_none()) else { return };
+        let Some(arc) = self.machines[leader].shard_status(shard).and_then(|status| status.arc) else { return };
+        let request = ChangesRequest {
+            range: KeyRange::default(),
+            arc,
+            after: Some(after),
+            generation: None,
+            unlisted: None,
+            keys_only: false,
+        };
+        let id = self.ask_for_answer(leader, shard, Operation::Changes(Box::new(request)));
+        self.run_until(self.now + 1_000_000);
+        if let Some(Ok(Answer::Changes(Some(changes)))) = self.take_answer(id) {
+            self.fail(watch::NAME, format!("a watch at {after} of the earlier life goes on with {changes:?}"));
+        }
+    }
+
+    /// Stops all nodes. A random part of those with a whole disk is left.
+    fn lose_nodes(&mut self, rng: &mut Rng) -> Vec<usize> {
+        let mut left: Vec<usize> = Vec::new();
+        for node in 0..self.machines.len() {
+            let power = rng.bool();
+            self.stop(node, power, "stops with all others");
+            self.machines[node].start += 1;
+            let is_used = matches!(self.machines[node].disk.files().size(IDENTITY), Ok(Some(_)));
+            let is_whole = self.machines[node].refused.is_none() && !self.injector.may_be_damaged(node);
+            if self.is_member(node) && is_whole && is_used {
+                left.push(node);
+            }
+        }
+        rng.shuffle(&mut left);
+        let most = left.len().max(1);
+        left.truncate(rng.usize(1..=most));
+        left.sort_unstable();
+        self.give_up_joining(|node| !left.contains(&node));
+        for node in (0..self.machines.len()).filter(|node| !left.contains(node)) {
+            self.machines[node].refused = Some("it is lost".to_owned());
+        }
+        left
+    }
+
+    fn disks(&self, node: usize) -> Disks<SimFileDisk, SimLogDisk> {
+        let disk = &self.machines[node].disk;
+        Disks { node: NodeId(node as u64 + 1), files: disk.files(), checkpoints: disk.files(), log: disk.log() }
+    }
+
+    fn read_all_remains(&self, left: &[usize], settings: &LogSettings) -> Result<Vec<Remains>, String> {
+        let read = |node: &usize| read_remains(&mut self.disks(*node), settings, |_| {});
+        left.iter().map(|node| read(node).map_err(|error| format!("node {}: {error}", node + 1))).collect()
+    }
+
+    /// Recovers the cluster, with interruptions. Gives what was decided at first, and what was there then.
+    fn recover(
+        &mut self,
+        left: &[usize],
+        leap: Leap,
+        rng: &mut Rng,
+        told: &mut Told,
+    ) -> Result<(Recovery, Vec<Remains>), String> {
+        let settings = LogSettings { level_max: Level::NEWEST, ..self.plan.log_settings() };
+        let first = self.read_all_remains(left, &settings)?;
+        let mut first_recovery = None;
+        for attempt in 1.. {
+            let remains = self.read_all_remains(left, &settings)?;
+            let maps = left.iter().filter_map(|node| self.machines[*node].stored_map().ok()?);
+            let map = maps.max_by_key(|map| map.version);
+            let record = self.machines[left[0]].record().clone();
+            let recovery = Recovery::plan(&record, map.as_ref(), &remains).at(leap);
+            let is_interrupted = told.interrupted < INTERRUPTIONS_MAX && rng.bool();
+            if is_interrupted {
+                let victim = left[rng.usize(..left.len())];
+                self.machines[victim].disk.power_off_after(rng.u64(..60));
+            }
+            let directories = remains.into_iter().map(|remains| {
+                let disks = self.disks(remains.node.0 as usize - 1);
+                (remains, disks)
+            });
+            let life = Life { number: attempt, run: rng.u64(1..) };
+            let carried_out = carry_out(&recovery, (record.cluster_id(), life), directories.collect(), &settings);
+            let kept: Vec<_> = recovery.shards.iter().map(|shard| (shard.shard, shard.place)).collect();
+            let first_recovery = first_recovery.get_or_insert(recovery);
+            let kept_first: Vec<_> = first_recovery.shards.iter().map(|shard| (shard.shard, shard.place)).collect();
+            let differs = kept.iter().zip(&kept_first).find(|(one, other)| {
+                let shard = first_recovery.shards.iter().find(|shard| shard.shard == one.0);
+                one != other && shard.is_some_and(|shard| shard.left != Left::Nothing)
+            });
+            if let Some((now, before)) = differs {
+                return Err(format!("the interrupted recovery had kept {before:?}, and the next one keeps {now:?}"));
+            }
+            match carried_out {
+                Ok(()) if left.iter().all(|node| !self.machines[*node].disk.is_off()) => break,
+                Err(error) if !is_interrupted => return Err(format!("the recovery fails: {error}")),
+                _ => told.interrupted += 1,
+            }
+            for node in left {
+                // All processes end; one machine has lost its power.
+                let machine = &mut self.machines[*node];
+                if machine.disk.is_off() { machine.disk.crash(rng) } else { machine.disk.kill() }
+            }
+        }
+        left.iter().for_each(|node| self.machines[*node].disk.kill());
+        let mut recovery = first_recovery.expect("there was an attempt");
+        // Shards of which nothing was left may have begun on another node after an interruption.
+        let now = self.read_all_remains(left, &settings)?;
+        for shard in recovery.shards.iter_mut().filter(|shard| shard.left == Left::Nothing) {
+            let here = now.iter().find_map(|remains| {
+                let replica = remains.recovered.shards.get(&shard.shard)?.replica;
+                Some(ReplicaPlace { replica, node: remains.node })
+            });
+            shard.place = here.ok_or_else(|| format!("shard {} did not begin anew", shard.shard))?;
+        }
+        Ok((recovery, first))
+    }
+
+    /// Judges what is on the disks now, and starts the nodes that are left. From now on replicas are compared with the model of
+    /// what the kept logs say.
+    fn begin_life(&mut self, recovery: &Recovery, before: &[Remains], told: &mut Told) -> Result<(), String> {
+        let settings = LogSettings { level_max: Level::NEWEST, ..self.plan.log_settings() };
+        let left: Vec<usize> = before.iter().map(|remains| remains.node.0 as usize - 1).collect();
+        let layout = self.machines[left[0]].record().layout();
+        keeps_every_shard(recovery, before)?;
+        let mut models = Model::default();
+        for kept in &recovery.shards {
+            // A shard that was split off began from all that the older shards had decided, whatever is left of those.
+            let mut model = Model::new(&layout, self.plan.settings.session_bounds);
+            for older in (1..kept.shard.0).map(ShardId).filter(|_| layout.row(kept.shard).is_none()) {
+                for entry in self.observer.decided(older) {
+                    model.decide(older, (entry.index, entry.term), &entry.commands, entry.change.as_ref())?;
+                }
+            }
+            let node = kept.place.node.0 as usize - 1;
+            let log = Log::read(&mut self.machines[node].disk.log(), &settings).map_err(|error| error.to_string())?;
+            let found = log.shards.get(&kept.shard).filter(|found| found.replica == kept.place.replica);
+            let found = found.ok_or_else(|| format!("the kept replica of shard {} is gone", kept.shard))?;
+            let decided = self.observer.decided(kept.shard).to_vec();
+            let is_whole = decided.iter().all(|entry| {
+                let own = found.entries.iter().find(|own| own.index == entry.index);
+                entry.index <= found.boundary.index || own.is_some_and(|own| own.term == entry.term)
+            });
+            match &kept.left {
+                Left::Nothing => {
+                    told.anew += 1;
+                    let first = recovery.first_state(kept);
+                    model.begin(kept.shard, first, self.plan.settings.session_bounds);
+                }
+                Left::Everything { .. } if !is_whole => {
+                    return Err(format!(
+                        "with a majority left, a recovery keeps all that was decided does not hold: shard {} has lost some",
+                        kept.shard
+                    ));
+                }
+                _ => *(if is_whole { &mut told.whole } else { &mut told.shortened }) += 1,
+            }
+            let early = decided.iter().filter(|entry| entry.index <= found.boundary.index);
+            for entry in early.filter(|_| kept.left != Left::Nothing) {
+                model.decide(kept.shard, (entry.index, entry.term), &entry.commands, entry.change.as_ref())?;
+            }
+            for entry in &found.entries {
+                let (commands, change) = contents(entry)?;
+                model.decide(kept.shard, (entry.index, entry.term), &commands, change.as_ref())?;
+            }
+            if models.adopt(kept.shard, model) != recovery.arc(kept.shard) {
+                return Err(format!(
+                    "one owner does not hold: the state of shard {} has another arc than its row",
+                    kept.shard
+                ));
+            }
+        }
+        self.observer.begin_life(&recovery.map, models);
+        left.iter().for_each(|node| self.schedule_start(*node, 0));
+        Ok(())
+    }
+}
+
+/// Judges that every shard goes on of which a replica with a state is left.
+fn keeps_every_shard(recovery: &Recovery, remains: &[Remains]) -> Result<(), String> {
+    for left in remains {
+        for (shard, found) in &left.recovered.shards {
+            let has_state = found.boundary.index > LogIndex(0) && left.checkpoints.contains_key(&found.replica);
+            if has_state && !recovery.shards.iter().any(|kept| kept.shard == *shard && kept.left != Left::Nothing) {
+                return Err(format!("a recovery keeps each shard that is left does not hold: shard {shard} is gone"));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// A decided entry.
+#[derive(Clone, Debug)]
+pub(crate) struct Decided {
+    pub(crate) index: LogIndex,
+    pub(crate) term: Term,
+    commands: Vec<Command>,
+    change: Option<ConfigurationChange>,
+}
+
+impl Decided {
+    /// The entry that a fact tells of.
+    pub(crate) fn of(fact: &Fact) -> Option<(ShardId, Self)> {
+        let Fact::Decided { shard, index, term, commands, change } = fact else { return None };
+        Some((*shard, Self { index: *index, term: *term, commands: commands.clone(), change: change.clone() }))
+    }
+}
+
+type Contents = (Vec<Command>, Option<ConfigurationChange>);
+
+fn contents(entry: &LogEntry) -> Result<Contents, String> {
+    let told = |error: CodecError| error.to_string();
+    match entry.kind {
+        EntryKind::Commands => Ok((decode_batch(&entry.data).map_err(told)?, None)),
+        _ => Ok((Vec::new(), Some(ConfigurationChange::decode(entry.context.clone()).map_err(told)?))),
+    }
+}

@@ -1,0 +1,204 @@
+//! Clusters whose disks are all put back, while a client lives on.
+//!
+//! A run is deterministic, so two runs of one seed are two copies of the same disks. The first goes on, and a client uses it.
+//! That future is lost. The second is the restored cluster: its nodes draw other random numbers, and the client comes to it
+//! with all that it has learnt. The checkers of each run see only one future, so all of them stay on.
+//!
+//! The restored cluster must give no session that the client has. No replica may let the client's watch go on. After a
+//! recovery, each revision must also be above those of the lost future.
+//!
+//! *Left out*: the maps of clients, which the tests of the router have; faults after the restore.
+
+use fastrand::Rng;
+use kv_core::{
+    command::{Action, Condition, Write},
+    io::{Answer, Durability, Operation},
+    level::Level,
+    range::KeyRange,
+    ring,
+    shard_map::Arc,
+    types::{Key, Revision, SessionId, ShardId, UserId, Value},
+    watch::{Changes, ChangesRequest},
+};
+
+use super::recovery;
+use crate::simulator::{
+    plan::{Options, Plan},
+    report::trace::Trace,
+    world::World,
+};
+
+/// The property.
+const NAME: &str = "a restore does no harm to clients that live on";
+/// The key that the client writes.
+const KEY: &str = "survivor";
+/// How long the client waits for an answer, and how often it asks.
+const PATIENCE: (u64, u32) = (1_100_000, 20);
+
+/// The way in which a cluster comes back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Restore {
+    /// All nodes were stopped for the copy, and start from it.
+    OfStopped,
+    /// The disks of running nodes were copied at one moment, and the nodes start from them.
+    OfRunning,
+    /// The same copy is recovered a second time.
+    Recovered,
+}
+
+/// The knowledge of a client.
+#[derive(Debug)]
+struct Survivor {
+    session: SessionId,
+    first_write: Revision,
+    /// The last answer to its watch.
+    place: Changes,
+}
+
+/// Restores the cluster of a seed. Returns how; `None` if the run gives nothing to restore.
+///
+/// # Errors
+/// The property that does not hold.
+pub fn run(seed: u64, trace: impl Fn() -> Trace) -> Result<Option<Restore>, String> {
+    let how = [Restore::OfStopped, Restore::OfRunning, Restore::Recovered][(seed % 3) as usize];
+    let future = |number: u64| match how {
+        Restore::Recovered => recovery::recovered(seed, number, trace()).map(|(world, _)| world),
+        _ => Ok(copied(seed, trace()).map(|mut world| {
+            if how == Restore::OfStopped || number > 0 {
+                world.restart_all(number);
+            }
+            world
+        })),
+    };
+    let (Some(mut lost), Some(mut restored)) = (future(0)?, future(1)?) else { return Ok(None) };
+    let survivor = lost.serve_a_client(2);
+    let newcomer = restored.serve_a_client(4);
+    if let Some((survivor, newcomer)) = survivor.zip(newcomer) {
+        restored.judge_survivor(how, &survivor, &newcomer);
+    }
+    match lost.failure.or(restored.failure) {
+        Some(violation) => Err(format!("{violation}; {how:?}")),
+        None => Ok(Some(how)),
+    }
+}
+
+/// A cluster that has had faults and is healthy again; `None` if it has no generations, because a founder never came back.
+fn copied(seed: u64, trace: Trace) -> Option<World> {
+    let mut plan = Plan::draw(seed, Options::default());
+    plan.faults_micros = plan.faults_micros.min(8_000_000);
+    let mut world = World::new(plan, trace);
+    world.run_until(world.plan.faults_micros);
+    world.quieten();
+    world.settle();
+    let has_generations = world.observer.map().is_some_and(|map| map.members.level >= Level::GENERATIONS);
+    (has_generations || world.failure.is_some()).then_some(world)
+}
+
+impl World {
+    /// Stops all nodes and starts them again. Each `future` gives them other random numbers.
+    fn restart_all(&mut self, future: u64) {
+        for node in (0..self.machines.len()).filter(|node| self.machines[*node].runs()).collect::<Vec<_>>() {
+            self.stop(node, true, "stops with all others");
+            self.machines[node].rng = Rng::with_seed(self.machines[node].rng.u64(..).wrapping_add(future));
+            self.schedule_start(node, 0);
+        }
+        self.run_until(self.now + 5_000_000);
+    }
+
+    /// A client opens a session, writes so often, and takes the place of a watch.
+    fn serve_a_client(&mut self, writes: u32) -> Option<Survivor> {
+        let key = Key::new(KEY).expect("the key is short");
+        let Answer::SessionOpened(session) = self.ask_leader(|_| Operation::OpenSession(UserId::NOBODY, None))? else {
+            return None;
+        };
+        let mut first_write = None;
+        for _ in 0..writes {
+            // The checkers want each value to be put once.
+            let put = |now: u64| {
+                let action = Action::Put(Value::new(format!("{KEY}-{now}")).expect("the value is short"));
+                let write = Write {
+                    key: key.clone(),
+                    action,
+                    condition: Condition::Always,
+                    return_previous: false,
+                    session: None,
+                };
+                Operation::Write { write, durability: Some(Durability::Sync) }
+            };
+            let Answer::Written { revision, .. } = self.ask_leader(put)? else { return None };
+            first_write.get_or_insert(revision);
+        }
+        let Answer::Changes(Some(place)) = self.ask_leader(|_| changes_after(None))? else { return None };
+        Some(Survivor { session, first_write: first_write?, place: *place })
+    }
+
+    fn judge_survivor(&mut self, how: Restore, survivor: &Survivor, newcomer: &Survivor) {
+        if survivor.session == newcomer.session {
+            return self.fail(NAME, format!("session {} is given again", survivor.session));
+        }
+        if how == Restore::Recovered && newcomer.first_write <= survivor.place.revision {
+            let (new, old) = (newcomer.first_write, survivor.place.revision);
+            return self.fail(NAME, format!("the second recovery gives revision {new}, and the first one gave {old}"));
+        }
+        let shard = newcomer.place.shard;
+        // Released clients know no generations. They are told only while their place is ahead.
+        let ahead = Changes { generation: None, revision: Revision(u64::MAX / 2), ..survivor.place.clone() };
+        for node in 0..self.machines.len() {
+            if !self.machines[node].shard_status(shard).is_some_and(|status| status.live) {
+                continue;
+            }
+            for place in [&survivor.place, &ahead] {
+                let answer = self.ask_patiently(|_| Some((node, shard)), |_| changes_after(Some(place)));
+                if let Some(Answer::Changes(Some(changes))) = answer {
+                    self.fail(NAME, format!("node {} lets a watch at {place:?} go on with {changes:?}", node + 1));
+                }
+            }
+        }
+    }
+
+    fn ask_leader(&mut self, operation: impl Fn(u64) -> Operation) -> Option<Answer> {
+        let leader = |world: &Self| {
+            let owns = |shard: &ShardId| {
+                world
+                    .leader_of(*shard)
+                    .and_then(|leader| world.machines[leader].shard_status(*shard)?.arc)
+                    .is_some_and(|arc| arc.contains(ring::position(KEY.as_bytes())))
+            };
+            let shard = world.shards().into_iter().find(owns)?;
+            Some((world.leader_of(shard)?, shard))
+        };
+        self.ask_patiently(leader, operation)
+    }
+
+    /// Asks until a replica answers, for the operation of each moment. The run fails if none does.
+    fn ask_patiently(
+        &mut self,
+        whom: impl Fn(&Self) -> Option<(usize, ShardId)>,
+        operation: impl Fn(u64) -> Operation,
+    ) -> Option<Answer> {
+        let mut last = None;
+        for _ in 0..PATIENCE.1 {
+            let asked = whom(self).map(|(node, shard)| self.ask_for_answer(node, shard, operation(self.now)));
+            self.run_until(self.now + PATIENCE.0);
+            match asked.and_then(|id| self.take_answer(id)) {
+                Some(Ok(answer)) => return Some(answer),
+                failed => last = failed,
+            }
+        }
+        self.fail(NAME, format!("{:?} gets no answer; the last was {last:?}", operation(self.now)));
+        None
+    }
+}
+
+/// Asks for the changes of the client's key behind a place, or for the present place.
+fn changes_after(place: Option<&Changes>) -> Operation {
+    let position = ring::position(KEY.as_bytes());
+    Operation::Changes(Box::new(ChangesRequest {
+        range: KeyRange::default(),
+        arc: Arc { first: position, last: position },
+        after: place.map(|place| place.revision),
+        generation: place.and_then(|place| place.generation),
+        unlisted: None,
+        keys_only: false,
+    }))
+}

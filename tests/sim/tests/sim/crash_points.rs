@@ -1,0 +1,25 @@
+//! Visits a small part of the crash points; `sim --crash-points` visits many more.
+
+use kv_sim::simulator::scenarios::crash_points::{Effort, Kind, run};
+
+#[test]
+fn a_crash_at_any_step_of_a_disk_leaves_what_was_promised() {
+    let summary = run(Effort { kind: Kind::Faults, seed: 1, states: 1_200, clusters: 2 });
+    println!("{summary}");
+    assert_eq!(summary.failure, None);
+    let looks = summary.looks;
+    assert!(looks.checkpoints > 100 && looks.merges > 0 && looks.recycled > 5, "{looks:?}");
+    assert!(looks.installs > 0 && looks.states_lost > 0, "{looks:?}");
+    assert!(summary.first > 500 && summary.in_recovery > 100 && summary.same_block > 50 && summary.after_kill > 50);
+    assert!(summary.compared > 10 * summary.not_seen);
+}
+
+#[test]
+fn a_crash_in_a_join_a_move_or_a_split_leaves_what_was_promised() {
+    let summary = run(Effort { kind: Kind::Growth, seed: 1, states: 1_600, clusters: 4 });
+    println!("{summary}");
+    assert_eq!(summary.failure, None);
+    let visited: Vec<_> = summary.parts.iter().filter(|part| part.states > 0).map(|part| part.name).collect();
+    assert_eq!(visited, ["join", "move here", "split", "move away"]);
+    assert!(summary.compared > 10 * summary.not_seen);
+}

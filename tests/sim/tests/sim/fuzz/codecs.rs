@@ -1,0 +1,483 @@
+//! Decoders that take their input in one piece: commands, maps, the records and messages of a founding, and the parts
+//! of a state.
+//!
+//! Each must accept only bytes that its encoder would write. A checksum, limit or trailing rest that a decoder ignores
+//! shows in accepted bytes that no encoder writes.
+
+use bytes::Bytes;
+use kv_core::{
+    codec::Reader,
+    command::{
+        Action, BATCH_COMMANDS_MAX, ClusterCommand, Command, Condition, Mutation, Newcomer, SessionStamp, Transaction,
+        Write, decode_batch, encode_batch,
+    },
+    configuration::Configuration,
+    founding::{
+        ConfigurationDigest, FoundingMessage, FoundingRecord, FoundingRefusal, IdentityFile, Member, Unfounded,
+    },
+    level::Level,
+    shard_map::{Arc, CheckedMap, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, ShardRow, Split, Standing},
+    state::{
+        ShardState,
+        codec::{Stored, decode_footer, decode_record, encode_entry, encode_footer, node_key},
+        record::{Footer, SplitChild, StateHeader},
+    },
+    types::{
+        ClusterId, Digest, Durability, Entry, Epoch, Incarnation, Key, LogIndex, LogTime, MapVersion, NodeId, Position,
+        ReplicaId, Revision, Sequence, SessionId, ShardId, Term, Ttl, UserId, Value,
+    },
+    users::{Act, LedgerCommand, Proof, Rights, TokenHash, User, UserChange, Users},
+};
+use kv_judge::fuzz::Target;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::fuzz::{bounded, mode, with_mode};
+
+const BYTES_MAX: usize = 4 * 1024;
+/// Batches may be longer: as long as the longest one of the smallest commands, and a little more, so that batches that
+/// are too long are tried as well.
+const BATCH_BYTES_MAX: usize = BATCH_COMMANDS_MAX + 4 * 1024;
+/// The smallest command takes one byte, and a growing list holds one and a half times its commands. A batch has at most
+/// 16,384 commands, so that it never takes more than about 4 MiB.
+pub(crate) const COMMAND_TIMES: u64 = 2 * size_of::<Command>() as u64;
+/// The smallest row takes 4 bytes.
+pub(crate) const MAP_TIMES: u64 = size_of::<ShardRow>() as u64 / 4;
+/// The smallest configuration in a footer takes 8 bytes. Its terms take less: 2 bytes become 16, and there are at most
+/// 4,096.
+pub(crate) const FOOTER_TIMES: u64 = size_of::<(LogIndex, Configuration)>() as u64 / 8;
+/// The smallest remembered outcome takes 17 bytes, and about 64 in a list; a growing list holds three times that. A
+/// session that a shard writes has at most 1,024 outcomes.
+pub(crate) const SESSION_TIMES: u64 = 3 * 64 / 17 + 1;
+
+/// The size of a session includes its key.
+const SESSION_KEY_BYTES: usize = 9;
+
+fn record(members: u64, shards: u32) -> FoundingRecord {
+    let member = |id| Member {
+        node: NodeId(id),
+        incarnation: Incarnation(u128::from(id) * 7),
+        peer_address: format!("node-{id}:7201"),
+        zone: "z".to_owned(),
+        weight: 1,
+    };
+    FoundingRecord {
+        placement: Default::default(),
+        members: (1..=members).map(member).collect(),
+        shards,
+        replication: 3,
+        durability: Durability::Sync,
+    }
+}
+
+fn description(node: u64) -> NodeDescription {
+    let mut description = record(node, 1).layout().nodes.pop().unwrap();
+    description.client_address = "client:7101".to_owned();
+    description
+}
+
+fn commands() -> Vec<Command> {
+    let stamp =
+        SessionStamp { session: SessionId(1), sequence: Sequence(300), floor: Sequence(2), user: UserId::NOBODY };
+    let write = |action, condition, session| {
+        Command::Write(Write { key: Key::new("key").unwrap(), action, condition, return_previous: true, session })
+    };
+    vec![
+        Command::OpenSession(UserId::NOBODY),
+        write(Action::Put(Value::new("value").unwrap()), Condition::Always, Some(stamp)),
+        write(Action::Delete, Condition::RevisionIs(Revision(1_000)), None),
+        write(Action::Put(Value::new("").unwrap()), Condition::Absent, None),
+        Command::DescribeNode(description(3)),
+    ]
+}
+
+/// Commands of the meta shard that need the second level.
+fn cluster_commands() -> Vec<Command> {
+    let place = |replica, node| ReplicaPlace { replica: ReplicaId(replica), node: NodeId(node) };
+    let newcomer = Newcomer {
+        incarnation: Incarnation(9),
+        peer_address: "new:7201".to_owned(),
+        client_address: "new:7101".to_owned(),
+        zone: "z".to_owned(),
+        weight: 2,
+    };
+    let (node, shard) = (NodeId(4), ShardId(1));
+    let cluster = [
+        ClusterCommand::Raise { level: Level::MEMBERS, map: record(2, 1).layout() },
+        ClusterCommand::Join(newcomer),
+        ClusterCommand::Stand { node, standing: Standing::Draining },
+        ClusterCommand::Filled { node },
+        ClusterCommand::Back { node },
+        ClusterCommand::Minute { silent: vec![node] },
+        ClusterCommand::Plan { shard, epoch: Epoch(2), nodes: vec![node, NodeId(1)] },
+        ClusterCommand::Follow {
+            shard,
+            index: LogIndex(9),
+            plan: MapVersion(7),
+            voters: vec![place(1, 1)],
+            others: vec![place(9, 4)],
+        },
+        ClusterCommand::Gone { node, replicas: vec![ReplicaId(9)] },
+        ClusterCommand::Recover(record(2, 1).layout()),
+        ClusterCommand::Split { shard, epoch: Epoch(2) },
+        ClusterCommand::Ready { shard, node },
+        ClusterCommand::Divide { shard, child: ShardId(9) },
+        ClusterCommand::Settle { shard, child: ShardId(9) },
+    ];
+    let cluster = cluster.into_iter().map(|command| Command::Cluster(Box::new(command)));
+    let splits = [
+        Command::Split(Box::new(split())),
+        Command::Settle(ShardId(9)),
+        Command::Discard(vec![Bytes::from_static(b"kkey"), Bytes::from_static(b"kother")]),
+        Command::Swept(LogIndex(7)),
+    ];
+    let levels = [
+        Command::Raise(Level::MEMBERS),
+        Command::Recover { level: Level::MEMBERS, last: Position(9), leap: None },
+        Command::BeginGeneration(kv_core::types::Generation(7)),
+        Command::TrimSessions(9),
+        Command::Recover { level: Level::GENERATIONS, last: Position(9), leap: Some(kv_core::leap::Leap::new(0, 7)) },
+    ];
+    levels.into_iter().chain(splits).chain(cluster).chain(data_commands()).collect()
+}
+
+/// Commands with times to live, counters and transactions.
+fn data_commands() -> Vec<Command> {
+    let (key, ttl) = (|| Key::new("key").unwrap(), Ttl::from_millis(1_500).unwrap());
+    let stamp = SessionStamp { session: SessionId(3), sequence: Sequence(9), floor: Sequence(8), user: UserId(5) };
+    let transaction = Transaction {
+        requirements: vec![(key(), Revision(7))],
+        reads: vec![key()],
+        mutations: vec![
+            Mutation { key: key(), put: None },
+            Mutation { key: key(), put: Some((Value::default(), Some(ttl).into())) },
+            Mutation { key: key(), put: Some((Value::default(), kv_core::command::Lifetime::Kept)) },
+        ],
+        session: Some(stamp),
+    };
+    let actions = [
+        Action::PutWithTtl(Value::default(), ttl),
+        Action::Renew(ttl),
+        Action::Increment(-2, None),
+        Action::PutKeepingTtl(Value::default()),
+        Action::Persist,
+    ];
+    let writes = actions.map(|action| Write {
+        key: key(),
+        action,
+        condition: Condition::Always,
+        return_previous: false,
+        session: None,
+    });
+    let others =
+        [Command::Time(LogTime(9)), Command::Expire(vec![(LogTime(8), key())]), Command::Transact(transaction.into())];
+    writes.into_iter().map(Command::Write).chain(others).collect()
+}
+
+fn user_commands() -> Vec<Command> {
+    let (name, token) = (|| "app".to_owned(), TokenHash([7; 32]));
+    let user = User::new(UserId(5), "app", Rights::all(), token);
+    let changes = [
+        UserChange::Add(user.clone()),
+        UserChange::Enable(user, vec![name()]),
+        UserChange::Rights(name(), Rights::all()),
+        UserChange::Limit(name(), [Some(1), None, Some(3)]),
+        UserChange::Rotate(name(), token, 9),
+    ];
+    let users = changes.iter().fold(Users::default(), |users, change| users.after(change, 1).unwrap());
+    let records = changes.map(|change| LedgerCommand::Record(Proof::Certificate(name()), Act::default(), Some(change)));
+    let all =
+        records.into_iter().chain([LedgerCommand::Restore(users.into()), LedgerCommand::Read(Proof::Token(token), 1)]);
+    all.map(|command| Command::Cluster(ClusterCommand::Ledger(command.into()).into()))
+        .chain([Command::OpenSession(UserId(5))])
+        .collect()
+}
+
+fn split() -> Split {
+    let replicas = vec![ReplicaPlace { replica: ReplicaId(91), node: NodeId(3) }];
+    Split { child: ShardId(9), cut: Position(1 << 63), epoch: Epoch(3), replicas, ready: vec![NodeId(3)] }
+}
+
+/// A map with changes of the members.
+fn changed_map() -> ShardMap {
+    let mut map = record(5, 2).layout();
+    map.version = MapVersion(12);
+    let place = ReplicaPlace { replica: ReplicaId(90), node: NodeId(5) };
+    let plan = Plan { number: MapVersion(11), replicas: vec![place], others: map.shards[1].replicas.clone() };
+    map.members = Members {
+        level: Level::MEMBERS,
+        standings: [(NodeId(2), Standing::Leaving), (NodeId(5), Standing::Filling)].into(),
+        plans: [(ShardId(1), plan)].into(),
+        removed: [(ReplicaId(80), NodeId(2))].into(),
+        splits: [(ShardId(2), split())].into(),
+        awaits_acceptance: true,
+    };
+    map
+}
+
+#[test]
+fn command() {
+    let all = encode_batch(&commands()).to_vec();
+    let many = encode_batch(&vec![Command::OpenSession(UserId::NOBODY); 1_000]).to_vec();
+    let most = encode_batch(&vec![Command::OpenSession(UserId::NOBODY); BATCH_COMMANDS_MAX]).to_vec();
+    let cluster = encode_batch(&cluster_commands()).to_vec();
+    let seeds = vec![all, many, most, cluster, encode_batch(&user_commands()).to_vec()];
+    let target = Target { name: "command", runs: 100_000, bytes_max: BATCH_BYTES_MAX, seeds };
+    target.run(|input| {
+        let data = Bytes::copy_from_slice(input);
+        match bounded(COMMAND_TIMES, input.len(), || decode_batch(&data).map(|commands| commands.len())) {
+            Ok(count) => {
+                let commands = decode_batch(&data).unwrap();
+                assert!(count <= BATCH_COMMANDS_MAX, "a batch of {count} commands is taken");
+                assert!(input.is_empty() || encode_batch(&commands) == data, "one batch has two encodings");
+                format!("commands {:?}", "x".repeat(count.ilog2_or_zero()))
+            }
+            Err(error) => error.to_string(),
+        }
+    });
+}
+
+#[test]
+fn shard_map() {
+    let map = record(5, 8).layout();
+    let mut next = map.clone();
+    next.version = MapVersion(9);
+    let few = ShardMap { nodes: vec![description(1)], ..ShardMap::default() };
+    let seeds =
+        [map.encode(), next.encode(), few.encode(), changed_map().encode()].map(|bytes| bytes.to_vec()).to_vec();
+    let target = Target { name: "shard_map", runs: 80_000, bytes_max: BYTES_MAX, seeds };
+    let known = CheckedMap::new(map).unwrap();
+    target.run(|input| {
+        let bytes = Bytes::copy_from_slice(input);
+        let map = match bounded(MAP_TIMES, input.len(), || ShardMap::decode(bytes.clone())) {
+            Ok(map) => map,
+            Err(error) => return error.to_string(),
+        };
+        assert_eq!(map.encode(), bytes, "one map has two encodings");
+        let mut known = known.clone();
+        let taken = format!("{:?}", known.take_map(&map));
+        for row in &map.shards {
+            let _ = known.take_row(row);
+            let _ = row.arc.map(|arc| (known.row_at(arc.first).is_some(), known.row_at(arc.last).is_some()));
+        }
+        match CheckedMap::new(map) {
+            Ok(map) => {
+                assert!(map.row_at(Position(0)).is_some() && map.row_at(Position(u64::MAX)).is_some());
+                taken
+            }
+            Err(error) => error.to_string() + &taken,
+        }
+    });
+}
+
+/// Corrects the hash at the end.
+fn seal(bytes: &mut [u8]) {
+    if let Some(length) = bytes.len().checked_sub(8) {
+        let hash = xxh3_64(&bytes[..length]);
+        bytes[length..].copy_from_slice(&hash.to_le_bytes());
+    }
+}
+
+/// The records and messages of a founding. The low bits of the first byte say what the input is, and 16 asks for a
+/// right hash.
+#[test]
+fn founding() {
+    let record = record(3, 4);
+    let unfounded = Unfounded {
+        incarnation: Incarnation(1),
+        digest: ConfigurationDigest(2),
+        lowest: Some(Incarnation(3)),
+        bind: true,
+        zone: "z".to_owned(),
+        weight: 4,
+    };
+    let reason = FoundingRefusal::OtherConfiguration { cluster: ClusterId(6) };
+    let identity = IdentityFile {
+        node: NodeId(2),
+        incarnation: Incarnation(14),
+        lowest: Some(Incarnation(7)),
+        record: Some(record.clone()),
+    };
+    let messages = [
+        FoundingMessage::Offer(record.clone()),
+        FoundingMessage::Unfounded(unfounded),
+        FoundingMessage::Refusal { incarnation: Incarnation(9), reason },
+    ];
+    let mut seeds = vec![with_mode(16, &record.encode()), with_mode(17, &identity.encode())];
+    seeds.extend(messages.iter().map(|message| with_mode(2, &message.encode())));
+    let target = Target { name: "founding", runs: 150_000, bytes_max: BYTES_MAX, seeds };
+    target.run(|input| {
+        let (mode, rest) = mode(input);
+        let mut rest = rest.to_vec();
+        if mode & 16 != 0 {
+            // In a message the record follows its length.
+            let start = if mode % 4 == 2 { rest.len().min(3) } else { 0 };
+            seal(&mut rest[start..]);
+        }
+        let bytes = Bytes::from(rest);
+        let length = input.len();
+        let decoded = match mode % 4 {
+            0 => bounded(2, length, || FoundingRecord::decode(&bytes)).map(Founding::Record),
+            1 => bounded(2, length, || IdentityFile::decode(&bytes)).map(Founding::Identity),
+            _ => bounded(2, length, || FoundingMessage::decode(bytes.clone())).map(Founding::Message),
+        };
+        decoded.map_or_else(|error| error.to_string(), |decoded| decoded.check(&bytes))
+    });
+}
+
+/// The result of decoding the bytes of a founding.
+enum Founding {
+    Record(FoundingRecord),
+    Identity(IdentityFile),
+    Message(FoundingMessage),
+}
+
+impl Founding {
+    /// Checks that the accepted bytes are exactly those that the encoder writes. Otherwise the decoder ignores a hash
+    /// at some depth, some bits of a flag, or trailing bytes.
+    fn check(self, bytes: &Bytes) -> String {
+        let (again, record, said) = match self {
+            Self::Record(record) => (record.encode(), Some(record), "a record".to_owned()),
+            Self::Identity(file) => (file.encode(), file.record, format!("a file, {:?}", file.lowest.is_some())),
+            Self::Message(message) => {
+                let again = message.encode();
+                match message {
+                    FoundingMessage::Offer(record) => (again, Some(record), "an offer".to_owned()),
+                    FoundingMessage::Unfounded(unfounded) => (again, None, format!("unfounded {}", unfounded.bind)),
+                    FoundingMessage::Refusal { reason, .. } => {
+                        let said = format!("{reason:?}");
+                        (again, None, said.split(' ').next().unwrap_or_default().to_owned())
+                    }
+                }
+            }
+        };
+        assert_eq!(again, bytes, "{said} has two encodings, or a hash that is wrong is taken for right");
+        // Placing many shards takes long.
+        if let Some(record) = record.filter(|record| record.shards <= 8) {
+            CheckedMap::new(record.layout()).unwrap();
+        }
+        said
+    }
+}
+
+/// The parts of a checkpoint that describe a state, and its records. The first byte says which part the input is.
+#[test]
+fn state() {
+    let configuration = Configuration {
+        voters: vec![ReplicaId(1), ReplicaId(2)],
+        nodes: [(ReplicaId(1), NodeId(1)), (ReplicaId(2), NodeId(2))].into(),
+        ..Configuration::default()
+    };
+    let split_child = SplitChild {
+        split: split(),
+        last: Position(u64::MAX),
+        index: LogIndex(39),
+        term: Term(3),
+        revision: Revision(7),
+        level: Level::MEMBERS,
+        time: LogTime(5),
+        generation: None,
+    };
+    let header = StateHeader {
+        generations: Vec::new(),
+        index: LogIndex(40),
+        term: Term(3),
+        arc: Some(Arc { first: Position(0), last: Position(u64::MAX) }),
+        epoch: Epoch(1),
+        revision: Revision(7),
+        last_session: SessionId(u64::MAX),
+        terms: vec![(Term(1), LogIndex(1)), (Term(3), LogIndex(9))],
+        configurations: vec![(LogIndex(1), configuration.clone()), (LogIndex(2), configuration)],
+        level: Level::MEMBERS,
+        split_children: vec![split_child],
+        leftovers_since: LogIndex(33),
+        time: LogTime(9),
+    };
+    let mut footer = Vec::new();
+    encode_footer(&Footer { header: header.clone(), digest: Digest(5) }, &mut footer);
+    let mut node = Vec::new();
+    description(2).encode(&mut node);
+    let mut session = Vec::new();
+    session.extend_from_slice(&[9, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0]);
+    for (sequence, tag) in [(2_u64, 1_u8), (3, 3), (9, 5), (10, 6), (11, 12)] {
+        session.extend_from_slice(&sequence.to_le_bytes());
+        session.push(tag);
+        session.extend_from_slice(&7_u64.to_le_bytes());
+        match tag {
+            6 => session.extend_from_slice(&[1; 8]),
+            12 => session.extend([&[1; 7 * 8][..], &1_u32.to_le_bytes(), &[0; 12]].concat()),
+            _ => {}
+        }
+        if tag == 3 {
+            session.extend_from_slice(&6_u64.to_le_bytes());
+            session.extend_from_slice(&4_u32.to_le_bytes());
+            session.extend_from_slice(b"past");
+        }
+    }
+    let seeds = vec![
+        with_mode(0, &footer),
+        with_mode(1, &session),
+        with_mode(2, &node),
+        with_mode(
+            3,
+            &Stored { entry: Entry { revision: Revision(3), value: Value::default() }, deadline: Some(LogTime(900)) }
+                .encode(),
+        ),
+        with_mode(3, &encode_entry(Revision(300), &Value::new("value").unwrap())),
+    ];
+    let target = Target { name: "state", runs: 150_000, bytes_max: BYTES_MAX, seeds };
+    target.run(|input| {
+        let (mode, rest) = mode(input);
+        let bytes = Bytes::copy_from_slice(rest);
+        let length = input.len();
+        let said = match mode % 4 {
+            0 => {
+                let mut reader = Reader::new(bytes.clone());
+                bounded(FOOTER_TIMES, length, || decode_footer(&mut reader)).map(|footer| {
+                    let mut again = Vec::new();
+                    encode_footer(&footer, &mut again);
+                    assert_eq!(again, bytes[..bytes.len() - reader.remaining()], "one footer has two encodings");
+                    let restored = ShardState::from_header(footer.header.clone(), Vec::new(), Vec::new());
+                    format!("a footer of {} terms, {}", "x".repeat(footer.header.terms.len().min(5)), restored.is_ok())
+                })
+            }
+            1 => bounded(SESSION_TIMES, length, || {
+                ShardState::from_header(header.clone(), vec![(SessionId(1), bytes.clone())], Vec::new())
+            })
+            .map(|state| {
+                let session = state.session(SessionId(1)).expect("it was restored");
+                assert_eq!(
+                    session.bytes(),
+                    SESSION_KEY_BYTES + bytes.len(),
+                    "a session is of other bytes than were read"
+                );
+                "a session".to_owned()
+            }),
+            2 => bounded(2, length, || {
+                let nodes = vec![(Bytes::copy_from_slice(&node_key(NodeId(2))), bytes.clone())];
+                ShardState::from_header(header.clone(), Vec::new(), nodes)
+            })
+            .map(|state| {
+                let mut again = Vec::new();
+                state.nodes()[&NodeId(2)].encode(&mut again);
+                assert_eq!(again, bytes, "one node's description has two encodings");
+                "a node".to_owned()
+            }),
+            _ => bounded(2, length, || decode_record(bytes.clone())).map(|stored| {
+                assert_eq!(stored.encode(), bytes, "one entry has two encodings");
+                "an entry".to_owned()
+            }),
+        };
+        said.unwrap_or_else(|error| error.to_string())
+    });
+}
+
+trait Log2 {
+    fn ilog2_or_zero(self) -> usize;
+}
+
+impl Log2 for usize {
+    /// The order of magnitude, so that similar sizes count as one.
+    fn ilog2_or_zero(self) -> usize {
+        self.checked_ilog2().map_or(0, |log| log as usize + 1)
+    }
+}

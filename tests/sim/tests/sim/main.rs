@@ -1,0 +1,13 @@
+//! The tests that need only the core. They are one program, because each takes seconds to link.
+#![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
+
+mod checkpoint;
+mod crash_points;
+mod fuzz;
+mod hard_places;
+mod log;
+mod manual;
+mod points;
+mod scenarios;
+mod scripts;
+mod seeds;

@@ -1,0 +1,197 @@
+//! The honest clients: one measures, some have every answer judged, and newcomers connect again and again.
+
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io::BufReader,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use kv_client::{
+    Client,
+    load::{self, Keys, Kv, Pace, Plan},
+};
+use kv_judge::{
+    checkers::{self, Status},
+    history::{
+        Answer,
+        recorder::Recorder,
+        run::{About, Run},
+    },
+};
+use kv_tests::workloads::{self, Shape, Workload};
+use tokio::{task::JoinHandle, time::sleep};
+
+use crate::{cluster::Cluster, options::Options};
+
+/// A key with a large value, for attackers that ask for large answers.
+pub(crate) const LARGE_KEY: &str = "large";
+const LARGE_BYTES: usize = 1024 * 1024;
+/// The deadline of honest calls. The client repeats a failed attempt within it, and its caller notices nothing.
+const DEADLINE: Duration = Duration::from_secs(5);
+/// Maximum number of outstanding calls of the measuring client.
+const OUT_MAX: u32 = 512;
+/// Keys of the measuring client.
+const KEYS: u64 = 2_000;
+/// Pause between two newcomers.
+const NEWCOMER_PAUSE: Duration = Duration::from_millis(250);
+/// Number of tasks of the judged clients.
+const JUDGED_TASKS: usize = 6;
+const JUDGED_PAUSE: Duration = Duration::from_millis(40);
+const JUDGED_KEYS: u64 = 6;
+const JUDGED_KEY_SECS: u64 = 20;
+
+/// All honest clients at work.
+pub(crate) struct Honest {
+    /// The measuring client.
+    pub(crate) load: load::Load,
+    /// A client for questions about the cluster's status.
+    pub(crate) client: Client,
+    judged: workloads::Load,
+    recorder: Recorder,
+    path: PathBuf,
+    newcomers: Arc<Newcomers>,
+    coming: JoinHandle<()>,
+}
+
+/// The newcomers, and the time of each from its first packet to its last answer.
+#[derive(Debug, Default)]
+pub(crate) struct Newcomers {
+    seen: Mutex<Seen>,
+}
+
+/// The results of newcomers in a period.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Seen {
+    pub(crate) took: Vec<Duration>,
+    pub(crate) failed: Vec<String>,
+}
+
+impl Newcomers {
+    /// Takes the results so far.
+    fn take(&self) -> Seen {
+        std::mem::take(&mut *self.lock())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Seen> {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A newcomer connects, writes, reads its write, and leaves. It knows only the attacked node.
+    async fn come(self: Arc<Self>, address: String, number: u64) {
+        let began = Instant::now();
+        let (key, value) = (format!("newcomer/{}", number % 100), format!("{number}"));
+        let served = async {
+            let client = Client::builder().endpoints([address]).deadline(DEADLINE).connect().await?;
+            client.put(&key, value.clone()).await?;
+            client.get(&key).await
+        };
+        let served: kv_client::Result<_> = served.await;
+        let mut seen = self.lock();
+        match served {
+            // Keys repeat after a hundred newcomers. So another value can only come from one that took 25 s.
+            Ok(Some(entry)) if entry.value == value => seen.took.push(began.elapsed()),
+            Ok(other) => seen.failed.push(format!("it read {other:?} where it had written {value}")),
+            Err(error) => seen.failed.push(error.to_string()),
+        }
+    }
+}
+
+impl Honest {
+    /// Writes all keys, then starts all clients.
+    pub(crate) async fn start(
+        cluster: &Cluster<'_>,
+        attacked: usize,
+        options: &Options,
+        directory: &Path,
+    ) -> Result<Self, String> {
+        let client = cluster.client(DEADLINE).await?;
+        client.put(LARGE_KEY, vec![7; LARGE_BYTES]).await.map_err(|error| error.to_string())?;
+        let target = Kv::from(cluster.client(DEADLINE).await?);
+        let keys = Keys { prefix: "measured/".to_owned(), bytes: 16, count: KEYS, choice: load::Choice::Uniform };
+        let plan = Plan { keys, out: OUT_MAX, seed: options.seed, ..Plan::default() };
+        load::fill(std::slice::from_ref(&target), &Plan { out: 64, ..plan.clone() }).await?;
+        let pace = Pace::Open { per_second: f64::from(options.rate) };
+        let load = load::Load::start(vec![target], Plan { pace, ..plan })?;
+        let path = directory.join("attack.run.jsonl");
+        let about = About {
+            program: "attack".to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            seed: options.seed,
+            workload: "mixed".to_owned(),
+            ..About::default()
+        };
+        let recorder = Recorder::start(&path, &about).map_err(|error| format!("{}: {error}", path.display()))?;
+        let shape = Shape {
+            workloads: vec![Workload::Register, Workload::Append, Workload::Counter],
+            tasks: JUDGED_TASKS,
+            keys: JUDGED_KEYS,
+            pause: JUDGED_PAUSE,
+            deadline: DEADLINE,
+            key_secs: JUDGED_KEY_SECS,
+            seed: options.seed,
+        };
+        let judged = workloads::Load::start(&[cluster.client(DEADLINE).await?], &recorder, &shape);
+        let newcomers = Arc::new(Newcomers::default());
+        let coming = tokio::spawn({
+            let (newcomers, address) = (Arc::clone(&newcomers), cluster.client_address(attacked));
+            async move {
+                for number in 0.. {
+                    tokio::spawn(Arc::clone(&newcomers).come(address.clone(), number));
+                    sleep(NEWCOMER_PAUSE).await;
+                }
+            }
+        });
+        Ok(Self { load, client, judged, recorder, path, newcomers, coming })
+    }
+
+    /// Measures for this time.
+    pub(crate) async fn window(&self, length: Duration) -> (load::Window, Seen) {
+        let _before = self.newcomers.take();
+        let window = self.load.window(length).await;
+        (window, self.newcomers.take())
+    }
+
+    /// Stops the clients and reads every key of the judged ones. Returns the broken promises and the failed calls of
+    /// these.
+    pub(crate) async fn judge(mut self) -> Result<Vec<String>, String> {
+        self.coming.abort();
+        self.load.stop().await;
+        self.judged.stop().await?;
+        let (keys, unread) = self.judged.final_reads(self.client.clone()).await;
+        let mut broken = Vec::new();
+        if !unread.is_empty() {
+            broken.push(format!("{} of {keys} keys could not be read in the end", unread.len()));
+        }
+        self.recorder.finish().map_err(|error| format!("{}: {error}", self.path.display()))?;
+        let file = File::open(&self.path).map_err(|error| format!("{}: {error}", self.path.display()))?;
+        let run = Run::read(BufReader::new(file)).map_err(|error| format!("{}: {error}", self.path.display()))?;
+        let judged = checkers::judge(&run);
+        for finding in &judged.findings {
+            match &finding.status {
+                Status::Violated(violated) => broken.push(format!("{}: {}", finding.promise.words(), violated.why)),
+                // An undecided promise has not passed.
+                Status::Undecided(why) => broken.push(format!("undecided: {}: {why}", finding.promise.words())),
+                _ => {}
+            }
+        }
+        broken.extend(failures(&run).into_iter().map(|(name, count)| format!("{count} judged calls failed: {name}")));
+        println!("judged      {} calls, {} keys read in the end", run.history.operations().len(), keys);
+        Ok(broken)
+    }
+}
+
+/// Calls that failed for another reason than their own condition.
+fn failures(run: &Run) -> BTreeMap<String, u64> {
+    let mut failures = BTreeMap::new();
+    for operation in run.history.operations() {
+        if let Some(Answer::Failed { kind, outcome, .. }) = operation.answer()
+            && *kind != kv_core::error::ErrorKind::Conflict
+        {
+            *failures.entry(format!("{kind:?}, {outcome:?}")).or_default() += 1;
+        }
+    }
+    failures
+}

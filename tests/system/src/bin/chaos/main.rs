@@ -1,0 +1,86 @@
+//! `chaos`: a cluster of real `kv-server` processes under faults, with real clients whose every answer is judged.
+//!
+//! Each node runs in a network namespace of its own if root and tools allow it, and on loopback otherwise. The clients
+//! are in this process. Any nemeses may be active together; `--list` describes them, and names those that this machine
+//! can't run. In the end all faults are undone, the cluster has to become whole, every key is read, and the history is
+//! judged.
+//!
+//! With `--data` the workloads of [`kv_tests::workloads::data`] run too. They have judges of their own, and their calls
+//! are not in the history.
+//!
+//! A run leaves a directory, which is printed at the end. It holds `run.jsonl` (the history, with faults and leaders),
+//! `run.html` (its page), the nodes' logs and metrics, and `seed`. If a promise was broken, it also holds the data of
+//! all nodes.
+//!
+//! Exit status: 0 nothing was violated, 1 something was, 2 the run could not be done. Processes are ended only by their
+//! id. The run's processes, namespaces and mounts are removed also on Ctrl-C and after a panic. If this program is
+//! killed, its nodes end with it, and the next run removes the namespaces and mounts.
+//!
+//! A nemesis counts only faults with a proven effect: packets dropped, syncs failed, a file lost with the power. A run
+//! in which a nemesis or a workload had no effect ends with exit status 2.
+//!
+//! *Caveat*: unlike the simulator's, a run can't be repeated exactly. The seed repeats the faults and their order, but
+//! not the state in which they find the processes.
+
+mod arcs;
+mod campaign;
+mod changes;
+mod cluster;
+mod disks;
+mod end;
+mod flips;
+mod links;
+mod namespaces;
+mod nemesis;
+mod options;
+mod run;
+mod tamper;
+mod tools;
+mod waits;
+mod watch;
+mod world;
+
+use std::process::ExitCode;
+
+use clap::Parser;
+use kv_tests::harness::find_server;
+
+use self::{nemesis::Nemesis, options::Options};
+
+fn main() -> ExitCode {
+    let options = Options::parse();
+    if options.list {
+        list(&options);
+        return ExitCode::SUCCESS;
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let ran = runtime.map_err(|error| error.to_string()).and_then(|runtime| {
+        let server = find_server(options.server.clone())?;
+        let ran = runtime.block_on(run::run(&options, server));
+        // Commands that still run in the background are not awaited.
+        runtime.shutdown_background();
+        ran
+    });
+    match ran {
+        Ok(violations) if violations.is_empty() => ExitCode::SUCCESS,
+        Ok(_) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("chaos: {error}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+/// Describes each nemesis, and says whether this machine can run it.
+fn list(options: &Options) {
+    let namespaces = options.namespaces();
+    for nemesis in Nemesis::ALL {
+        let lacks =
+            options.lacks(nemesis, namespaces.is_ok()).map_or(String::new(), |lacks| format!(" [not here: {lacks}]"));
+        println!("{:<11} {}{lacks}", nemesis.name(), nemesis.about());
+    }
+    match namespaces {
+        Ok(()) => println!("each node gets a network namespace"),
+        Err(lacks) => println!("nodes share the loopback, links between them are proxies: {lacks}"),
+    }
+}

@@ -1,0 +1,101 @@
+//! Measures how long callers waited, and finds failures that the client should have hidden from them.
+//!
+//! kv-client repeats a call until its deadline. So a fault that ends before the deadline may cost a caller time, but
+//! not an error.
+
+use std::{fmt, time::Duration};
+
+use kv_core::error::ErrorKind;
+use kv_judge::history::{Answer, Operation};
+use kv_tests::workloads::Workload;
+
+/// A call that took this share of its deadline failed because of it.
+const DEADLINE_SHARE: f64 = 0.9;
+
+/// The longest waits of a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Waits {
+    /// Of one call that succeeded.
+    call: Duration,
+    /// Between two acknowledged writes of any clients.
+    silence: Duration,
+}
+
+impl Waits {
+    pub(crate) fn of(operations: &[Operation]) -> Self {
+        let done =
+            operations.iter().filter(|operation| !matches!(operation.answer(), None | Some(Answer::Failed { .. })));
+        let is_write = |answer: &Answer| matches!(answer, Answer::Written { .. } | Answer::Accepted { .. });
+        let writes = operations.iter().filter(|operation| operation.answer().is_some_and(is_write));
+        let mut moments: Vec<_> = writes.filter_map(ended).collect();
+        moments.sort_unstable();
+        let silence = moments.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
+        Self { call: done.filter_map(took).max().unwrap_or_default(), silence: Duration::from_micros(silence) }
+    }
+}
+
+impl fmt::Display for Waits {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (call, silence) = (self.call.as_secs_f64(), self.silence.as_secs_f64());
+        write!(f, "{call:.3} s for a call that succeeded, {silence:.3} s without any acknowledged write")
+    }
+}
+
+/// Counts the calls that failed before their deadline, or for another reason than time, and shows the first.
+pub(crate) fn impatient(operations: &[Operation], time: Duration) -> Option<String> {
+    let failed: Vec<_> = operations.iter().filter(|operation| has_failed_early(operation, time)).collect();
+    failed.first().map(|first| format!("{} calls failed though they had {time:?}, first {first}", failed.len()))
+}
+
+fn has_failed_early(operation: &Operation, time: Duration) -> bool {
+    let Some(Answer::Failed { kind, .. }) = operation.answer() else { return false };
+    let is_hasty =
+        operation.call.key().is_some_and(|key| key.as_str().split('/').next() == Some(Workload::Sessions.name()));
+    let is_of_time = matches!(kind, ErrorKind::Timeout | ErrorKind::NoQuorum)
+        && took(operation).is_some_and(|took| took >= time.mul_f64(DEADLINE_SHARE));
+    // A condition that did not hold is a regular answer.
+    !(is_hasty || is_of_time || *kind == ErrorKind::Conflict)
+}
+
+fn ended(operation: &Operation) -> Option<u64> {
+    operation.completed.as_ref().map(|(at, _)| at.micros)
+}
+
+fn took(operation: &Operation) -> Option<Duration> {
+    Some(Duration::from_micros(ended(operation)?.saturating_sub(operation.invoked.micros)))
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_judge::history::History;
+
+    use super::*;
+
+    fn operations(text: &str) -> Vec<Operation> {
+        text.parse::<History>().unwrap().operations().to_vec()
+    }
+
+    #[test]
+    fn only_time_may_end_a_patient_call() {
+        let ten = Duration::from_secs(10);
+        let told = |answer: &str| {
+            impatient(&operations(&format!("0 c1 1@0 get mix/0/1 linearizable => {answer}\n")), ten).is_some()
+        };
+        assert!(!told("2@9500000 failed Timeout NotApplied"));
+        assert!(told("2@5000000 failed Timeout NotApplied"));
+        assert!(told("2@9500000 failed Overloaded NotApplied"));
+        assert!(!told("2@5000000 failed Conflict NotApplied current:1"));
+        assert!(
+            impatient(&operations("0 c1 1@0 get sessions/0/1 linearizable => 2@50 failed Timeout NotApplied\n"), ten)
+                .is_none()
+        );
+    }
+
+    #[test]
+    fn the_longest_waits_are_found() {
+        let text = "0 c1 1@0 put k a sync => 2@1000 written 1 absent\n1 c1 3@2000 put k b sync => 4@9000 written 2 absent\n\
+                    2 c1 5@9000 get k linearizable => 6@99000 failed Timeout NotApplied\n";
+        let waits = Waits::of(&operations(text));
+        assert_eq!(waits, Waits { call: Duration::from_millis(7), silence: Duration::from_millis(8) });
+    }
+}

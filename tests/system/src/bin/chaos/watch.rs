@@ -1,0 +1,84 @@
+//! Watches the nodes of a run: leaders, nodes that ended by themselves, and memory.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use kv_judge::history::run::{RunEvent, What};
+use tokio::time::sleep;
+
+use crate::world::World;
+
+/// Pause between two looks.
+const LOOK_PAUSE: Duration = Duration::from_millis(250);
+/// A node that ended by itself this often is not started again.
+const DEATHS_MAX: u32 = 3;
+/// Pause between two lines of progress.
+const PROGRESS_PAUSE: Duration = Duration::from_secs(10);
+
+/// Watches until the future is dropped.
+pub(crate) async fn watch(world: &World) {
+    let mut leaders: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
+    let mut said = Instant::now();
+    loop {
+        look_for_the_dead(world);
+        if let Ok(status) = world.status().await {
+            for shard in &status.shards {
+                let Some(leader) = shard.leader else { continue };
+                // Events name machines, as those of faults do.
+                let Some(node) = world.cluster.borrow().node_of(leader.0) else { continue };
+                if leaders.insert(shard.shard.0, (shard.term, leader.0)) != Some((shard.term, leader.0)) {
+                    let what = What::Leader { shard: shard.shard.0, node: node as u64, term: shard.term };
+                    let from_micros = world.recorder.micros();
+                    world.recorder.event(&RunEvent { from_micros, until_micros: None, what });
+                }
+            }
+            for node in &status.nodes {
+                let usage = node.report.as_ref().ok().and_then(|report| report.process);
+                let number = world.cluster.borrow().node_of(node.node.0);
+                let (Some(usage), Some(number)) = (usage, number) else { continue };
+                let mut most = world.resident_bytes_max.borrow_mut();
+                let most = most.entry(number).or_default();
+                *most = usage.resident_bytes.max(*most);
+            }
+        }
+        if said.elapsed() > PROGRESS_PAUSE {
+            said = Instant::now();
+            progress(world);
+        }
+        sleep(LOOK_PAUSE).await;
+    }
+}
+
+/// Records a violation for every node that ended without a fault that has to end it, and starts the node again.
+pub(crate) fn look_for_the_dead(world: &World) {
+    for node in world.nodes() {
+        if world.may_end.borrow().contains(&node) || world.out.borrow().contains(&node) {
+            continue;
+        }
+        let ended = world.cluster.borrow_mut().has_ended(node);
+        if let Some(status) = ended {
+            let words = world.cluster.borrow().last_words(node);
+            world.violated(format!("node {node} ended by itself with {status}: {words}"));
+            let mut deaths = world.deaths.borrow_mut();
+            let deaths = deaths.entry(node).or_default();
+            *deaths += 1;
+            if *deaths == DEATHS_MAX {
+                world.violated(format!("node {node} is not started again"));
+                world.out.borrow_mut().insert(node);
+                continue;
+            }
+            if let Err(error) = world.cluster.borrow_mut().spawn(node) {
+                world.violated(format!("node {node} can't be started again: {error}"));
+            }
+        }
+    }
+}
+
+fn progress(world: &World) {
+    let seconds = world.recorder.micros() / 1_000_000;
+    let faults: u64 = world.faults.borrow().values().sum();
+    let violations = world.violations.borrow().len();
+    eprintln!("chaos: {seconds:>5} s, {faults} faults, {violations} violations");
+}

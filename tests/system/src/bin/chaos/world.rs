@@ -1,0 +1,358 @@
+//! The state that the nemeses of a run share: the cluster, the nodes under a fault, and the results.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use kv_client::{Client, ClusterDetail, ClusterStatus, admin::Layout};
+use kv_core::types::ShardId;
+use kv_judge::history::{
+    Mode,
+    recorder::Recorder,
+    run::{RunEvent, What},
+};
+use kv_tests::workloads::{
+    Caller, Change, Load, Told,
+    data::{DataLoad, Finding},
+};
+use tokio::time::sleep;
+
+use crate::{
+    arcs::Arcs,
+    changes::Changes,
+    cluster::Cluster,
+    links::Links,
+    namespaces::{Network, Rule},
+    tools::aside,
+};
+
+/// Deadline of a write that tests when a shard takes writes again.
+const PROBE_DEADLINE: Duration = Duration::from_secs(20);
+/// A fault is checked by itself only if the cluster is whole before it. This is the longest wait for that.
+const ALONE_WAIT: Duration = Duration::from_secs(15);
+/// Replicas that each shard must have.
+pub(crate) const REPLICAS: usize = 3;
+/// Callers that do not belong to the load have numbers from here on.
+const PROBES_FROM: u64 = 100_000;
+/// Pause between two looks at the cluster.
+const LOOK_PAUSE: Duration = Duration::from_millis(100);
+
+/// A run as nemeses see it.
+pub(crate) struct World {
+    pub(crate) cluster: RefCell<Cluster>,
+    pub(crate) links: Links,
+    pub(crate) network: Option<Network>,
+    pub(crate) recorder: Recorder,
+    /// For probes, and for the status of the cluster.
+    pub(crate) client: Client,
+    pub(crate) load: RefCell<Option<Load>>,
+    /// The workloads of `--data` while they run, and their findings afterwards.
+    pub(crate) data: RefCell<Option<DataLoad>>,
+    pub(crate) findings: RefCell<Vec<Finding>>,
+    /// The shards, as of the last status.
+    pub(crate) arcs: RefCell<Arcs>,
+    pub(crate) changes: Changes,
+    /// Set when no more faults may begin.
+    pub(crate) stops: Cell<bool>,
+    /// Nodes under a fault of their process or disk. A node has only one such fault at a time.
+    taken: RefCell<BTreeSet<usize>>,
+    /// Nodes that may end by themselves now.
+    pub(crate) may_end: RefCell<BTreeSet<usize>>,
+    /// Nodes that stay out for the rest of the run.
+    pub(crate) out: RefCell<BTreeSet<usize>>,
+    /// How many faults of each name were made.
+    pub(crate) faults: RefCell<BTreeMap<String, u64>>,
+    /// After each kill of the busiest node: for each shard that it led, the time until a write to it succeeded.
+    pub(crate) failovers: RefCell<Vec<Vec<Duration>>>,
+    pub(crate) violations: RefCell<Vec<String>>,
+    /// How often each node has ended by itself.
+    pub(crate) deaths: RefCell<BTreeMap<usize, u32>>,
+    /// The maximum memory of each node.
+    pub(crate) resident_bytes_max: RefCell<BTreeMap<usize, u64>>,
+    probes: Cell<u64>,
+    /// The number of faults that were begun, and of those that are not over.
+    begun: Cell<(u64, u64)>,
+}
+
+/// Blocked traffic, to be unblocked.
+pub(crate) struct Blocked {
+    rules: Vec<Rule>,
+    links: Vec<(usize, usize)>,
+    /// The counter of the links before.
+    touched: u64,
+}
+
+/// A node that is reserved for one nemesis.
+pub(crate) struct Taken<'a> {
+    world: &'a World,
+    pub(crate) node: usize,
+}
+
+/// Whether a fault met a whole cluster, and how many faults had been begun by then.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Alone(Option<u64>);
+
+impl Alone {
+    /// Whether no other fault has been active since. Only then did this fault cause a failure.
+    pub(crate) fn still(self, world: &World) -> bool {
+        self.0 == Some(world.faults_begun()) && world.faults_now() == 1
+    }
+}
+
+impl Drop for Taken<'_> {
+    fn drop(&mut self) {
+        self.world.taken.borrow_mut().remove(&self.node);
+    }
+}
+
+impl World {
+    pub(crate) fn new(cluster: Cluster, links: Links, recorder: Recorder, client: Client) -> Self {
+        let network = cluster.network();
+        Self {
+            cluster: RefCell::new(cluster),
+            links,
+            network,
+            recorder,
+            client,
+            load: RefCell::default(),
+            data: RefCell::default(),
+            findings: RefCell::default(),
+            arcs: RefCell::default(),
+            changes: Changes::default(),
+            stops: Cell::new(false),
+            taken: RefCell::default(),
+            may_end: RefCell::default(),
+            out: RefCell::default(),
+            faults: RefCell::default(),
+            failovers: RefCell::default(),
+            violations: RefCell::default(),
+            deaths: RefCell::default(),
+            resident_bytes_max: RefCell::default(),
+            probes: Cell::new(PROBES_FROM),
+            begun: Cell::default(),
+        }
+    }
+
+    pub(crate) fn nodes(&self) -> Vec<usize> {
+        self.cluster.borrow().numbers()
+    }
+
+    /// Reserves a node, if it is free and runs.
+    pub(crate) fn take(&self, node: usize) -> Option<Taken<'_>> {
+        let free = self.cluster.borrow().runs(node) && !self.out.borrow().contains(&node);
+        // Made only if the node was free, since dropping it frees the node.
+        (free && self.taken.borrow_mut().insert(node)).then(|| Taken { world: self, node })
+    }
+
+    /// Reserves any node.
+    pub(crate) fn take_any(&self, random: &mut fastrand::Rng) -> Option<Taken<'_>> {
+        let mut nodes = self.nodes();
+        random.shuffle(&mut nodes);
+        nodes.into_iter().find_map(|node| self.take(node))
+    }
+
+    /// Reserves all nodes that run.
+    pub(crate) fn take_all(&self) -> Vec<Taken<'_>> {
+        self.nodes().into_iter().filter_map(|node| self.take(node)).collect()
+    }
+
+    /// A nemesis begins a round.
+    pub(crate) fn begin(&self) {
+        let (begun, now) = self.begun.get();
+        self.begun.set((begun + 1, now + 1));
+    }
+
+    /// A nemesis has ended a round.
+    pub(crate) fn end(&self) {
+        let (begun, now) = self.begun.get();
+        self.begun.set((begun, now.saturating_sub(1)));
+    }
+
+    /// The number of rounds that were begun.
+    pub(crate) fn faults_begun(&self) -> u64 {
+        self.begun.get().0
+    }
+
+    /// The number of rounds that are not over.
+    pub(crate) fn faults_now(&self) -> u64 {
+        self.begun.get().1
+    }
+
+    /// Waits for a whole cluster if no other fault is at work, and notes whether it is whole.
+    pub(crate) async fn alone(&self) -> Alone {
+        let wait = if self.faults_now() == 1 { ALONE_WAIT } else { Duration::ZERO };
+        Alone(self.wait_whole(wait).await.is_ok().then(|| self.faults_begun()))
+    }
+
+    /// Counts and records a fault that is over.
+    pub(crate) fn record(&self, name: &str, from_micros: u64, nodes: &[usize], detail: String) {
+        *self.faults.borrow_mut().entry(name.to_owned()).or_default() += 1;
+        let until_micros = Some(self.recorder.micros());
+        let nodes = nodes.iter().map(|node| *node as u64).collect();
+        let what = What::Fault { name: name.to_owned(), nodes, detail };
+        self.recorder.event(&RunEvent { from_micros, until_micros, what });
+    }
+
+    /// Waits for this time, or until the run ends.
+    pub(crate) async fn hold(&self, time: Duration) {
+        let began = Instant::now();
+        while began.elapsed() < time && !self.stops.get() {
+            sleep(LOOK_PAUSE.min(time.saturating_sub(began.elapsed()))).await;
+        }
+    }
+
+    /// Blocks traffic between nodes, for each pair in one direction. `None` stands for the clients, which only
+    /// namespaces can cut off.
+    pub(crate) async fn block(&self, pairs: &[(Option<usize>, Option<usize>)]) -> Result<Blocked, String> {
+        let Some(network) = self.network.clone() else {
+            let links: Vec<_> = pairs.iter().filter_map(|(from, to)| Some(((*from)?, (*to)?))).collect();
+            let touched = self.links.touched();
+            links.iter().for_each(|(from, to)| self.links.block(*from, *to));
+            return Ok(Blocked { rules: Vec::new(), links, touched });
+        };
+        let rules = pairs.iter().filter_map(|(from, to)| network.blocks(*from, *to)).collect();
+        self.add_rules(rules).await
+    }
+
+    /// Adds rules by which packets are dropped.
+    pub(crate) async fn add_rules(&self, rules: Vec<Rule>) -> Result<Blocked, String> {
+        let network = self.network.clone().ok_or("there are no network namespaces")?;
+        aside(move || {
+            rules.iter().try_for_each(|rule| network.add_rule(rule))?;
+            Ok(Blocked { rules, links: Vec::new(), touched: 0 })
+        })
+        .await
+    }
+
+    /// Unblocks it, and returns how many packets were dropped, or how often bytes were held back.
+    pub(crate) async fn unblock(&self, blocked: Blocked) -> Result<u64, String> {
+        blocked.links.iter().for_each(|(from, to)| self.links.unblock(*from, *to));
+        let Some(network) = self.network.clone() else { return Ok(self.links.touched() - blocked.touched) };
+        aside(move || {
+            let dropped = blocked.rules.iter().map(|rule| network.dropped(rule)).sum::<Result<u64, String>>()?;
+            blocked.rules.iter().try_for_each(|rule| network.remove_rule(rule))?;
+            Ok(dropped)
+        })
+        .await
+    }
+
+    /// Kills nodes at once. If one had ended by itself before, that is recorded as a violation here, since nothing else
+    /// would notice it.
+    pub(crate) fn kill(&self, nodes: &[usize]) {
+        let ended = self.cluster.borrow_mut().kill(nodes);
+        for (node, status) in ended {
+            if !self.may_end.borrow().contains(&node) {
+                let words = self.cluster.borrow().last_words(node);
+                self.violated(format!(
+                    "node {node} had ended by itself with {status} when it was to be killed: {words}"
+                ));
+            }
+        }
+    }
+
+    /// The status of the cluster.
+    pub(crate) async fn status(&self) -> Result<ClusterStatus, String> {
+        Ok(self.detail().await?.status)
+    }
+
+    /// Its members, and the changes that are under way.
+    pub(crate) async fn layout(&self) -> Result<Layout, String> {
+        Ok(self.detail().await?.layout)
+    }
+
+    async fn detail(&self) -> Result<ClusterDetail, String> {
+        let detail = self.client.detailed_status().await.map_err(|error| error.to_string())?;
+        self.arcs.borrow_mut().learn(&detail.layout);
+        Ok(detail)
+    }
+
+    /// The reason why the cluster is not whole; `None` if it is.
+    pub(crate) async fn lacks(&self) -> Option<String> {
+        let status = match self.status().await {
+            Ok(status) => status,
+            Err(error) => return Some(error),
+        };
+        for node in &status.nodes {
+            let number = self.cluster.borrow().node_of(node.node.0);
+            if number.is_some_and(|number| self.out.borrow().contains(&number)) {
+                continue;
+            }
+            match &node.report {
+                Err(error) => return Some(format!("node {}: {error}", node.node)),
+                Ok(report) if !report.ready => return Some(format!("node {} is not ready", node.node)),
+                Ok(_) => {}
+            }
+        }
+        let without = status.shards.iter().find(|shard| shard.leader.is_none());
+        if let Some(shard) = without {
+            return Some(format!("shard {} has no leader", shard.shard));
+        }
+        let few = status.shards.iter().find(|shard| shard.replicas.len() < REPLICAS);
+        if let Some(shard) = few {
+            return Some(format!("shard {} has only {} replicas", shard.shard, shard.replicas.len()));
+        }
+        status.shards.iter().find_map(|shard| {
+            shard.replicas.iter().find_map(|replica| {
+                let report = replica.report.as_ref()?;
+                (!report.trouble.is_empty())
+                    .then(|| format!("shard {} on node {}: {}", shard.shard, replica.node, report.trouble))
+            })
+        })
+    }
+
+    /// Waits until the cluster is whole. The error says what is missing.
+    pub(crate) async fn wait_whole(&self, time: Duration) -> Result<(), String> {
+        let began = Instant::now();
+        loop {
+            let Some(lacks) = self.lacks().await else { return Ok(()) };
+            if began.elapsed() > time {
+                return Err(lacks);
+            }
+            sleep(LOOK_PAUSE).await;
+        }
+    }
+
+    /// A new caller for a probe.
+    pub(crate) fn caller(&self) -> Caller {
+        self.probes.set(self.probes.get() + 1);
+        Caller::new(self.client.clone(), self.recorder.clone(), self.probes.get(), PROBE_DEADLINE)
+    }
+
+    /// Writes to a shard, and returns how long that took; `None` if it did not succeed.
+    pub(crate) async fn probe(&self, shard: ShardId) -> Option<Duration> {
+        let mut caller = self.caller();
+        let key = self.key_in(shard);
+        if let Some(load) = &*self.load.borrow() {
+            load.also_written(&key);
+        }
+        let change = Change {
+            key,
+            value: Some(caller.unique()),
+            condition: kv_core::command::Condition::Always,
+            return_previous: false,
+            mode: Mode::Sync,
+        };
+        let began = Instant::now();
+        (caller.write(&change).await == Told::Done).then(|| began.elapsed())
+    }
+
+    fn key_in(&self, shard: ShardId) -> String {
+        let arcs = self.arcs.borrow();
+        let mut number = 0_u64;
+        loop {
+            let key = format!("probe/{}", number);
+            if arcs.shard_of(&key) == shard {
+                return key;
+            }
+            number += 1;
+        }
+    }
+
+    /// Records a violation.
+    pub(crate) fn violated(&self, what: String) {
+        eprintln!("chaos: {what}");
+        self.violations.borrow_mut().push(what);
+    }
+}

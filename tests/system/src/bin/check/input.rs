@@ -1,0 +1,169 @@
+//! Reads a history in any of the supported forms, which its beginning identifies.
+
+use std::{
+    fs::File,
+    io::{self, BufRead, BufReader, Read},
+    path::Path,
+};
+
+use kv_client::text;
+use kv_judge::history::{
+    History,
+    jepsen::{self, RegisterOperation},
+    run::Run,
+};
+
+/// Maximum size of a history in another form than JSON lines, in bytes, since these are read as a whole.
+const TEXT_BYTES_MAX: u64 = 1 << 30;
+
+/// A history.
+#[derive(Debug)]
+pub(crate) enum Input {
+    /// A run of our own programs.
+    Run(Box<Run>),
+    /// A history of one register.
+    Register(Vec<RegisterOperation>),
+}
+
+/// Reads a file in any encoding that editors write: UTF-8 or UTF-16, with or without a byte-order mark, with any line
+/// ends.
+///
+/// JSON lines in UTF-8 are read one by one, so that a large history is in memory once. Other files are read as a whole.
+pub(crate) fn read(path: &Path) -> Result<Input, String> {
+    let file = File::open(path).map_err(|fault| fault.to_string())?;
+    let mut input = BufReader::with_capacity(1 << 20, file);
+    if input.fill_buf().map_err(|fault| fault.to_string())?.starts_with(BYTE_ORDER_MARK) {
+        input.consume(BYTE_ORDER_MARK.len());
+    }
+    if is_json(input.fill_buf().map_err(|fault| fault.to_string())?) {
+        return read_run(BufReader::with_capacity(1 << 20, LineEnds { input, after_return: false }));
+    }
+    let mut bytes = Vec::new();
+    input.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|fault| fault.to_string())?;
+    if bytes.len() as u64 > TEXT_BYTES_MAX {
+        return Err(format!("larger than {TEXT_BYTES_MAX} bytes, and not in JSON lines of UTF-8"));
+    }
+    match text::decode(&bytes) {
+        Ok(text) => {
+            drop(bytes);
+            read_text(&text)
+        }
+        // A register's log may have other text between the operations. These forms may not.
+        Err(fault) => match jepsen::read(&String::from_utf8_lossy(&bytes)) {
+            Ok(log) if log.iter().all(|operation| !operation.to_string().contains('\u{fffd}')) => {
+                Ok(Input::Register(log))
+            }
+            _ => Err(fault.to_string()),
+        },
+    }
+}
+
+/// The possible beginnings of UTF-8.
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
+fn is_json(beginning: &[u8]) -> bool {
+    let rest = beginning.trim_ascii_start().strip_prefix(b"{");
+    rest.is_some_and(|rest| rest.trim_ascii_start().starts_with(b"\""))
+}
+
+fn read_run(input: impl BufRead) -> Result<Input, String> {
+    Run::read(input).map(|run| Input::Run(Box::new(run))).map_err(|fault| fault.to_string())
+}
+
+fn read_text(text: &str) -> Result<Input, String> {
+    if is_json(text.as_bytes()) {
+        return read_run(text.as_bytes());
+    }
+    if is_printed(text) {
+        let history = text.parse::<History>().map_err(|fault| fault.to_string())?.in_order()?;
+        return Ok(Input::Run(Box::new(Run { history, ..Run::default() })));
+    }
+    jepsen::read(text).map(Input::Register).map_err(|fault| fault.to_string())
+}
+
+/// JSON lines that may end with a carriage return, with or without a line feed. Each return ends the line, and a line
+/// feed after it becomes a blank, which JSON ignores. Neither occurs inside a JSON text.
+struct LineEnds<R> {
+    input: R,
+    after_return: bool,
+}
+
+impl<R: Read> Read for LineEnds<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.input.read(buffer)?;
+        for byte in &mut buffer[..count] {
+            let is_return = *byte == b'\r';
+            if is_return {
+                *byte = b'\n';
+            } else if self.after_return && *byte == b'\n' {
+                *byte = b' ';
+            }
+            self.after_return = is_return;
+        }
+        Ok(count)
+    }
+}
+
+/// Whether this is a history as the simulator prints it: `7 c2 120@3500 put ...`.
+fn is_printed(text: &str) -> bool {
+    let mut lines = text.lines().filter(|line| !line.trim().is_empty() && !line.starts_with('#'));
+    let Some(line) = lines.next() else { return false };
+    let words: Vec<_> = line.split_ascii_whitespace().take(3).collect();
+    matches!(words.as_slice(), [_, client, moment] if client.starts_with('c') && moment.contains('@'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RUN: &str = "{\"type\":\"about\",\"format\":1,\"workload\":\"K\u{f6}ln\"}\n\
+        {\"type\":\"invoke\",\"id\":0,\"client\":1,\"event\":1,\"micros\":0,\"f\":\"put\",\"key\":\"stra\u{df}e\",\"value\":\"v\"}\n\
+        {\"type\":\"ok\",\"id\":0,\"event\":2,\"micros\":9,\"revision\":6}\n";
+    const PRINTED: &str =
+        "# printed\n0 c1 1@0 put k v0 sync => 2@9 written 6\n1 c1 3@10 get k linearizable => 4@20 read 6:v0 age:0\n";
+    const REGISTER: &str = "0 :invoke :write 1\n0 :ok :write 1\n1 :invoke :read nil\n1 :ok :read 2\n";
+
+    fn read_bytes(bytes: &[u8]) -> Result<String, String> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), bytes).unwrap();
+        read(file.path()).map(|input| format!("{input:?}"))
+    }
+
+    #[test]
+    fn a_history_reads_the_same_however_it_was_saved() {
+        for text in [RUN, PRINTED, REGISTER] {
+            let clean = read_bytes(text.as_bytes()).unwrap();
+            for ends in ["\n", "\r\n", "\r"] {
+                let text = text.replace('\n', ends);
+                let marked = format!("\u{feff}{text}");
+                let utf16 =
+                    |text: &str, bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<_>>();
+                for saved in [
+                    text.clone().into_bytes(),
+                    marked.clone().into_bytes(),
+                    utf16(&text, u16::to_le_bytes),
+                    utf16(&marked, u16::to_le_bytes),
+                    utf16(&marked, u16::to_be_bytes),
+                ] {
+                    assert_eq!(read_bytes(&saved).as_ref(), Ok(&clean), "{ends:?}: {saved:?}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn other_bytes_are_refused_where_they_would_be_misread() {
+        let log = |logged: &[u8], value: &[u8]| {
+            let lines = [b"INFO ".as_slice(), logged, b"\n0 :invoke :write ", value, b"\n0 :ok :write ", value, b"\n"];
+            read_bytes(&lines.concat())
+        };
+        assert!(log(b"\xfc", b"1").is_ok(), "what a logger writes between operations is not read");
+        assert_eq!(log(b"", b"\xfc").unwrap_err(), "line 2: the byte 0xfc is no UTF-8; save the file as UTF-8");
+    }
+
+    #[test]
+    fn a_line_that_ends_with_a_return_counts_as_one() {
+        let damaged = RUN.replace("\"event\":2", "\"event\":x").replace('\n', "\r\n");
+        assert!(read_bytes(damaged.as_bytes()).unwrap_err().starts_with("line 3:"));
+    }
+}

@@ -1,0 +1,9 @@
+//! What the programs `check`, `chaos` and `attack` and the tests on real clusters share. `tests/README.md` is the guide.
+
+pub mod harness;
+pub mod workloads;
+
+/// Compiles the code of the page on the Rust client.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/rust-client.md")]
+pub struct RustClient;

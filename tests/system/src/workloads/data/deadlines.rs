@@ -1,0 +1,168 @@
+//! Tasks write new keys with a time to live, renew some, and read each until it is gone.
+//!
+//! A key's time counts from the call that set it, and its absence from the answer that showed it. So a slow call never
+//! makes a key look early.
+//!
+//! *Caveat*: faults may make a key late, so the judge demands only that all keys are gone in the end.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kv_client::{Consistency, Durability, ErrorKind, Transaction};
+use tokio::time::{Instant, sleep};
+
+use super::{Finding, RETRY_PAUSE, Task, text};
+
+/// Number of tasks. Each follows one key at a time.
+const TASKS: usize = 8;
+/// The times to live, in milliseconds.
+const TTL_MILLIS: std::ops::Range<u64> = 200..5_000;
+/// A task leaves a key that is still there this long after its time.
+const FOLLOWED: Duration = Duration::from_secs(2);
+/// The nodes' clocks may run faster than the clients' by one part in so many.
+const DRIFT_ONE_IN: u32 = 1_000;
+/// All keys must be gone this long after the last write. After a restart of all replicas a key may be a minute late.
+const GONE_WAIT: Duration = Duration::from_secs(90);
+
+#[derive(Debug)]
+struct Record {
+    lives: Vec<Life>,
+    /// The keys that were still there in the end.
+    left: Result<Vec<String>, String>,
+}
+
+/// A key whose write was acknowledged.
+#[derive(Debug)]
+struct Life {
+    key: String,
+    /// The time of the call of the write, or of the last acknowledged renewal.
+    called: Duration,
+    ttl: Duration,
+    is_renewed: bool,
+    /// The number of reads that found the key.
+    found: usize,
+    /// The time of the first answer that showed the key absent.
+    absent: Option<Duration>,
+}
+
+pub(super) async fn run(mut task: Task) -> Finding {
+    let lives = join_all((0..TASKS).map(|number| write(task.fork(), number))).await;
+    let stopped = Instant::now();
+    let left = loop {
+        match task.scan().await {
+            Ok(left) if !left.is_empty() && stopped.elapsed() < GONE_WAIT => sleep(RETRY_PAUSE).await,
+            left => break left.map(|left| left.iter().map(|entry| text(&entry.key)).collect()),
+        }
+    };
+    task.complete(judge(&Record { lives: lives.into_iter().flatten().collect(), left }))
+}
+
+async fn write(mut task: Task, number: usize) -> Vec<Life> {
+    let (mut lives, mut written) = (Vec::new(), 0_u64);
+    while task.goes_on().await {
+        written += 1;
+        let key = task.key(&format!("{number}/{written}"));
+        let (client, ttl) = (task.client(), Duration::from_millis(task.random.u64(TTL_MILLIS)));
+        let called = task.now();
+        let result = match task.random.u32(..4) {
+            0 => client.increment(&key, 1).ttl(ttl).await.map(drop),
+            1 => client.transact(Transaction::new().put_with_ttl(&key, "1", ttl)).await.map(drop),
+            _ => client.put(&key, "1").ttl(ttl).durability(Durability::Sync).await.map(drop),
+        };
+        if task.noted(result).is_ok() {
+            let mut life = Life { key, called, ttl, is_renewed: false, found: 0, absent: None };
+            follow(&mut task, &mut life).await;
+            lives.push(life);
+        }
+    }
+    lives
+}
+
+/// Reads a key until it is gone, also after the other tasks have stopped.
+async fn follow(task: &mut Task, life: &mut Life) {
+    let mut renewal = (task.random.u32(..3) == 0).then(|| life.called + life.ttl.mul_f64(task.random.f64()));
+    while life.absent.is_none() && task.now() < life.called + life.ttl + FOLLOWED {
+        let (client, called) = (task.client(), task.now());
+        if renewal.take_if(|at| *at <= called).is_some() {
+            // The time to live is the same, so a renewal with an unknown outcome can only make the key later.
+            let result = client.renew(&life.key, life.ttl).await;
+            match task.noted(result) {
+                Ok(_) => (life.called, life.is_renewed) = (called, true),
+                Err(error) if error.kind() == ErrorKind::Conflict => life.absent = Some(task.now()),
+                Err(_) => {}
+            }
+            continue;
+        }
+        let result = client.get(&life.key).consistency(Consistency::Linearizable).await;
+        match task.noted(result) {
+            Ok(Some(_)) => life.found += 1,
+            Ok(None) => life.absent = Some(task.now()),
+            Err(_) => {}
+        }
+        // The reads are densest near the deadline, where a key that is only a little early shows.
+        let distance = (life.called + life.ttl).abs_diff(task.now());
+        sleep((distance / 3).clamp(Duration::from_millis(10), Duration::from_millis(300))).await;
+    }
+}
+
+fn judge(record: &Record) -> Finding {
+    let lives = &record.lives;
+    let renewed = lives.iter().filter(|life| life.is_renewed).count();
+    let found: usize = lives.iter().map(|life| life.found).sum();
+    let gone = lives.iter().filter(|life| life.absent.is_some()).count();
+    let summary = format!("{} keys, {renewed} renewed, {found} reads found one, {gone} seen to go", lives.len());
+    let mut finding = Finding::new("deadlines", summary);
+    finding.needs(lives.len(), "no write with a time to live was acknowledged");
+    finding.needs(found, "no read found a key");
+    finding.needs(gone, "no read saw a key go");
+    for Life { key, called, ttl, absent, .. } in lives {
+        if let Some(absent) = absent.filter(|absent| *absent + *ttl / DRIFT_ONE_IN < *called + *ttl) {
+            let early = *called + *ttl - absent;
+            finding.violated(format!(
+                "{key} was absent at {absent:.3?}, {early:.3?} early: a call at {called:.3?} gave it {ttl:?} to live"
+            ));
+        }
+    }
+    match &record.left {
+        Ok(left) => {
+            for key in left {
+                finding.violated(format!("{key} was still there {GONE_WAIT:?} after the last write"));
+            }
+        }
+        Err(error) => finding.unread = Some(error.clone()),
+    }
+    finding
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_judge::checkers::Verdict;
+
+    use super::*;
+
+    /// A key that got 2 s to live at second 1.
+    fn record(absent_millis: Option<u64>, left: &[&str]) -> Record {
+        let (called, ttl) = (Duration::from_secs(1), Duration::from_secs(2));
+        let absent = absent_millis.map(Duration::from_millis);
+        let life = Life { key: "k".to_owned(), called, ttl, is_renewed: false, found: 1, absent };
+        Record { lives: vec![life], left: Ok(left.iter().map(ToString::to_string).collect()) }
+    }
+
+    #[test]
+    fn a_key_may_go_on_time_or_late() {
+        for absent in [2_999, 3_000, 60_000] {
+            assert_eq!(judge(&record(Some(absent), &[])).verdict(), Verdict::Ok);
+        }
+    }
+
+    #[test]
+    fn a_key_that_goes_early_or_never_is_refused() {
+        judge(&record(Some(2_990), &[])).assert_refuses("k was absent at 2.990s, 10.000ms early");
+        judge(&record(None, &["k"])).assert_refuses("k was still there");
+    }
+
+    #[test]
+    fn a_record_in_which_no_key_went_does_not_pass() {
+        assert_eq!(judge(&record(None, &[])).verdict(), Verdict::Undecided);
+    }
+}

@@ -1,0 +1,234 @@
+//! Contenders take locks, and write under a fence without asking whether they still hold them.
+//!
+//! A lock and its data have one hash tag, so tokens and the revisions of writes come from one sequence. A fenced write is
+//! right exactly if its revision lies between its token and the next one. Each write also reads the one before, which
+//! shows writes with an unknown outcome to the judge.
+//!
+//! A guard renews its lock as long as this process runs. So a holder that is to stall takes the lock as a guard does, by
+//! a put with a time to live, and never renews it.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kv_client::{Durability, ErrorKind, Revision, Transaction};
+use tokio::time::sleep;
+
+use super::{Finding, Task, number};
+
+/// Number of locks.
+const LOCKS: usize = 2;
+/// Number of contenders for each lock.
+const CONTENDERS: usize = 3;
+/// A lock's time to live.
+const TTL: Duration = Duration::from_millis(1_500);
+/// One in so many holders stalls.
+const STALLS_ONE_IN: u32 = 12;
+/// A holder that has stalled gives up after this many writes that were not refused.
+const LATE_WRITES_MAX: usize = 8;
+
+/// The record of one lock.
+#[derive(Debug, Default)]
+struct Record {
+    grants: Vec<Grant>,
+    /// The fenced writes that are known to have committed: token and revision.
+    writes: Vec<(u64, u64)>,
+    acknowledged: usize,
+    stalls: usize,
+    /// The writes that the fence refused after a stall.
+    refused: usize,
+}
+
+/// A call that took the lock.
+#[derive(Clone, Copy, Debug)]
+struct Grant {
+    token: u64,
+    asked: Duration,
+    got: Duration,
+}
+
+struct Contender {
+    task: Task,
+    lock: String,
+    data: String,
+    record: Record,
+}
+
+pub(super) async fn run(mut task: Task) -> Finding {
+    let records = join_all((0..LOCKS * CONTENDERS).map(|contender| contend(task.fork(), contender))).await;
+    let mut locks: Vec<_> = (0..LOCKS).map(|_| Record::default()).collect();
+    for (contender, record) in records.into_iter().enumerate() {
+        let lock = &mut locks[contender % LOCKS];
+        lock.grants.extend(record.grants);
+        lock.writes.extend(record.writes);
+        lock.acknowledged += record.acknowledged;
+        lock.stalls += record.stalls;
+        lock.refused += record.refused;
+    }
+    task.complete(judge(&locks))
+}
+
+async fn contend(task: Task, number: usize) -> Record {
+    let tag = format!("{{lock{}}}", number % LOCKS);
+    let (lock, data) = (task.key(&format!("{tag}/lock")), task.key(&format!("{tag}/data")));
+    let mut contender = Contender { task, lock, data, record: Record::default() };
+    // The first contender begins with a stall, so that a short run has one.
+    let mut stalls = number == 0;
+    while contender.task.goes_on().await {
+        let has_held = if stalls { contender.stall().await } else { contender.hold().await };
+        if has_held {
+            stalls = contender.task.random.u32(..STALLS_ONE_IN) == 0;
+        }
+    }
+    contender.record
+}
+
+impl Contender {
+    /// Takes the lock with a guard, writes and releases it. Returns whether it got the lock.
+    async fn hold(&mut self) -> bool {
+        let asked = self.task.now();
+        let result = self.task.client().lock(&self.lock).ttl(TTL).wait(TTL).await;
+        let Ok(guard) = self.task.noted(result) else { return false };
+        let (token, fence) = (guard.token(), Transaction::new().fence(&guard));
+        self.record.grants.push(Grant { token: token.0, asked, got: self.task.now() });
+        for _ in 0..self.task.random.u32(1..=3) {
+            self.write(&fence, token).await;
+        }
+        let released = guard.release().await;
+        // A lock that is not released expires.
+        let _released = self.task.noted(released);
+        // This write races with the next holder. The pause also gives the others their turn.
+        sleep(Duration::from_millis(self.task.random.u64(..300))).await;
+        self.write(&fence, token).await;
+        true
+    }
+
+    /// Takes the lock, stalls past its time to live, and writes on. Returns whether it got the lock.
+    async fn stall(&mut self) -> bool {
+        let asked = self.task.now();
+        let put = self.task.client().put(&self.lock, "stalls").if_absent().ttl(TTL).durability(Durability::Sync);
+        let result = put.await;
+        let Some(token) = self.task.noted(result).ok().and_then(|receipt| receipt.revision) else { return false };
+        self.record.grants.push(Grant { token: token.0, asked, got: self.task.now() });
+        self.record.stalls += 1;
+        let fence = Transaction::new().require(&self.lock, token);
+        self.write(&fence, token).await;
+        sleep(TTL.mul_f64(1.0 + self.task.random.f64() / 2.0)).await;
+        for _ in 0..LATE_WRITES_MAX {
+            if self.write(&fence, token).await {
+                self.record.refused += 1;
+                break;
+            }
+            sleep(TTL / 4).await;
+        }
+        true
+    }
+
+    /// Writes the token under the fence. Returns whether the fence refused the write.
+    async fn write(&mut self, fence: &Transaction, token: Revision) -> bool {
+        let write = fence.clone().get(&self.data).put(&self.data, token.0.to_string());
+        let result = self.task.client().transact(write).await;
+        let committed = match self.task.noted(result) {
+            Ok(committed) => committed,
+            Err(error) => return error.kind() == ErrorKind::Conflict,
+        };
+        self.record.acknowledged += 1;
+        self.record.writes.extend(committed.revisions.first().map(|revision| (token.0, revision.0)));
+        for before in committed.reads.into_iter().flatten().flatten() {
+            // No holder has the token 0, so the judge refuses a value that is no token.
+            let token = number(&before.value).and_then(|token| u64::try_from(token).ok()).unwrap_or(0);
+            self.record.writes.push((token, before.revision.0));
+        }
+        false
+    }
+}
+
+fn judge(locks: &[Record]) -> Finding {
+    let sum = |count: fn(&Record) -> usize| locks.iter().map(count).sum::<usize>();
+    let (grants, writes) = (sum(|lock| lock.grants.len()), sum(|lock| lock.acknowledged));
+    let (stalls, refused) = (sum(|lock| lock.stalls), sum(|lock| lock.refused));
+    let summary =
+        format!("{grants} holders, {writes} fenced writes, {stalls} stalls, {refused} writes refused after a stall");
+    let mut finding = Finding::new("locks", summary);
+    finding.needs(grants - stalls, "no guard got a lock");
+    finding.needs(writes, "no fenced write was acknowledged");
+    finding.needs(refused, "the fence refused no holder that had stalled");
+    for (lock, record) in locks.iter().enumerate() {
+        let mut grants = record.grants.clone();
+        grants.sort_unstable_by_key(|grant| grant.token);
+        judge_tokens(lock, &grants, &mut finding);
+        let mut writes = record.writes.clone();
+        writes.sort_unstable();
+        writes.dedup();
+        for (token, revision) in writes {
+            let write = format!("lock{lock}: a write under token {token} committed at revision {revision}");
+            let later = grants.get(grants.partition_point(|grant| grant.token <= token));
+            if revision <= token || grants.binary_search_by_key(&token, |grant| grant.token).is_err() {
+                finding.violated(format!("{write}, when no holder had that token"));
+            } else if let Some(Grant { token, got, .. }) = later.filter(|later| later.token <= revision) {
+                finding.violated(format!("{write}, after a later holder got token {token} at {got:.3?}"));
+            }
+        }
+    }
+    finding
+}
+
+/// Checks that the order of the tokens, by which `grants` is sorted, agrees with the order in time.
+fn judge_tokens(lock: usize, grants: &[Grant], finding: &mut Finding) {
+    let Some(mut latest) = grants.first() else { return };
+    for (before, grant) in grants.iter().zip(&grants[1..]) {
+        let Grant { token, got, .. } = grant;
+        if before.token == *token {
+            finding.violated(format!("lock{lock}: two holders got token {token}, at {:.3?} and {got:.3?}", before.got));
+        } else if *got < latest.asked {
+            finding.violated(format!(
+                "lock{lock}: a holder had token {token} at {got:.3?}, and one that asked at {:.3?} got the lower {}",
+                latest.asked, latest.token
+            ));
+        }
+        if grant.asked > latest.asked {
+            latest = grant;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_judge::checkers::Verdict;
+
+    use super::*;
+
+    /// Each grant is a token with the seconds of its call and its answer.
+    fn record(grants: &[(u64, u64, u64)], writes: &[(u64, u64)]) -> Record {
+        let grant =
+            |&(token, asked, got)| Grant { token, asked: Duration::from_secs(asked), got: Duration::from_secs(got) };
+        let grants = grants.iter().map(grant).collect();
+        Record { grants, writes: writes.to_vec(), acknowledged: writes.len(), stalls: 1, refused: 1 }
+    }
+
+    const TWO: [(u64, u64, u64); 2] = [(10, 0, 1), (20, 2, 3)];
+
+    #[test]
+    fn writes_between_the_tokens_pass_and_answers_may_overtake() {
+        assert_eq!(judge(&[record(&TWO, &[(10, 11), (10, 19), (10, 19), (20, 21)])]).verdict(), Verdict::Ok);
+        assert_eq!(judge(&[record(&[(10, 1, 9), (20, 0, 3)], &[(20, 21)])]).verdict(), Verdict::Ok);
+    }
+
+    #[test]
+    fn a_write_of_a_former_holder_is_refused() {
+        judge(&[record(&TWO, &[(20, 21), (10, 22)])]).assert_refuses("revision 22, after a later holder got token 20");
+        judge(&[record(&TWO, &[(10, 21)])]).assert_refuses("after a later holder");
+        judge(&[record(&TWO, &[(20, 15)])]).assert_refuses("no holder had that token");
+        judge(&[record(&TWO, &[(0, 5)])]).assert_refuses("no holder had that token");
+    }
+
+    #[test]
+    fn tokens_that_fall_or_repeat_are_refused() {
+        judge(&[record(&[(30, 2, 3), (20, 0, 9), (10, 4, 5)], &[])]).assert_refuses("got the lower 10");
+        judge(&[record(&[(10, 0, 1), (10, 0, 3)], &[])]).assert_refuses("two holders got token 10");
+    }
+
+    #[test]
+    fn a_fence_that_never_refused_does_not_pass() {
+        assert_eq!(judge(&[Record { refused: 0, ..record(&TWO, &[(10, 11)]) }]).verdict(), Verdict::Undecided);
+    }
+}

@@ -1,0 +1,252 @@
+//! Transactions move money between the accounts of a bank, and increments raise counters. The keys of the first bank
+//! have one hash tag. Those of the others have none, so their transactions go over shards.
+//!
+//! Auditors read all accounts of a bank in one transaction, and must always find the same sum. A lost transfer would keep
+//! the sum, so each transfer also raises a count of its task. Those counts are judged like the counters.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::future::join_all;
+use kv_client::{Client, Entry, Outcome, Transaction};
+
+use super::{Finding, Task, number, text};
+
+/// Number of banks.
+const BANKS: usize = 3;
+/// Number of accounts of each bank.
+const ACCOUNTS: usize = 5;
+/// Each account's balance at the start. Balances may become negative.
+const BALANCE: i64 = 100;
+/// The sum of the accounts of a bank.
+const SUM: i64 = BALANCE * ACCOUNTS as i64;
+/// Number of tasks that transfer within each bank, and of those that raise each counter.
+const RIVALS: usize = 2;
+/// Number of counters.
+const COUNTERS: usize = 2;
+
+#[derive(Debug)]
+struct Record {
+    audits: Vec<Audit>,
+    /// The transfers of each task.
+    transfers: Vec<Tally>,
+    /// The increments of each counter.
+    counters: Vec<Tally>,
+    /// The value of each key in the end; `None` if it is no number.
+    end: Result<BTreeMap<String, Option<i64>>, String>,
+}
+
+/// A read of all accounts of a bank.
+#[derive(Debug)]
+struct Audit {
+    bank: usize,
+    at: Duration,
+    /// `None` for an account that is absent or holds no number.
+    balances: Vec<Option<i64>>,
+}
+
+/// The calls that added 1 to a key.
+#[derive(Debug, Default)]
+struct Tally {
+    key: String,
+    /// The sum that each acknowledged call made.
+    sums: Vec<i64>,
+    unknown: usize,
+}
+
+impl Tally {
+    fn add(&mut self, result: kv_client::Result<i64>) {
+        match result {
+            Ok(sum) => self.sums.push(sum),
+            Err(error) => self.unknown += usize::from(error.outcome() == Outcome::Unknown),
+        }
+    }
+}
+
+fn key_of(task: &Task, bank: usize, name: &str) -> String {
+    task.key(&if bank == 0 { format!("{{bank0}}/{name}") } else { format!("bank{bank}/{name}") })
+}
+
+fn accounts(task: &Task, bank: usize) -> Vec<String> {
+    (0..ACCOUNTS).map(|account| key_of(task, bank, &format!("account/{account}"))).collect()
+}
+
+/// Gives each account its balance.
+pub(super) async fn open(task: &mut Task) -> Result<(), String> {
+    for bank in 0..BANKS {
+        let accounts = accounts(task, bank);
+        // The requirement keeps a late copy from resetting the accounts.
+        let opening = Transaction::new().require_absent(&accounts[0]);
+        let opening = accounts.iter().fold(opening, |opening, key| opening.put(key, BALANCE.to_string()));
+        let open = |client: Client| -> kv_client::Call<kv_client::Result<()>> {
+            let opened = client.transact(opening.clone());
+            Box::pin(async move {
+                match opened.await {
+                    Err(error) if error.kind() != kv_client::ErrorKind::Conflict => Err(error),
+                    _ => Ok(()),
+                }
+            })
+        };
+        task.insist(open).await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn run(mut task: Task) -> Finding {
+    let auditors = join_all((0..BANKS).map(|bank| audit(task.fork(), bank)));
+    let movers = join_all((0..BANKS * RIVALS).map(|mover| transfer(task.fork(), mover)));
+    let counters = join_all((0..COUNTERS).map(|counter| count(task.fork(), counter)));
+    let (audits, transfers, counters) = tokio::join!(auditors, movers, counters);
+    let end = task.scan().await;
+    let end = end.map(|entries| entries.iter().map(|entry| (text(&entry.key), number(&entry.value))).collect());
+    task.complete(judge(&Record { audits: audits.into_iter().flatten().collect(), transfers, counters, end }))
+}
+
+async fn audit(mut task: Task, bank: usize) -> Vec<Audit> {
+    let read = accounts(&task, bank).iter().fold(Transaction::new(), Transaction::get);
+    let mut audits = Vec::new();
+    loop {
+        let is_last = !task.goes_on().await;
+        let result = task.client().transact(read.clone()).await;
+        if let Ok(committed) = task.noted(result) {
+            let balances = committed.reads.into_iter().flatten().map(|entry| number(&entry?.value)).collect();
+            audits.push(Audit { bank, at: task.now(), balances });
+        }
+        if is_last {
+            return audits;
+        }
+    }
+}
+
+async fn transfer(mut task: Task, mover: usize) -> Tally {
+    let bank = mover % BANKS;
+    let mut accounts = accounts(&task, bank);
+    let mut tally = Tally { key: key_of(&task, bank, &format!("count/{mover}")), ..Tally::default() };
+    while task.goes_on().await {
+        task.random.shuffle(&mut accounts);
+        let amount = task.random.i64(1..=20);
+        let steps = [(accounts[0].clone(), -amount), (accounts[1].clone(), amount), (tally.key.clone(), 1)];
+        let transaction = task.client().transaction(move |txn| {
+            let steps = steps.clone();
+            async move {
+                let mut sum = 0;
+                for (key, by) in steps {
+                    // An account that is lost or garbled counts as 0, which the next audit shows.
+                    let held: Option<Entry> = txn.get(&key).await?;
+                    sum = held.and_then(|entry| number(&entry.value)).unwrap_or(0).saturating_add(by);
+                    txn.put(key, sum.to_string());
+                }
+                Ok(sum)
+            }
+        });
+        let result = transaction.await;
+        tally.add(task.noted(result));
+    }
+    tally
+}
+
+async fn count(mut task: Task, counter: usize) -> Tally {
+    let key = task.key(&format!("counter/{counter}"));
+    let results = join_all((0..RIVALS).map(|_| increment(task.fork(), key.clone()))).await;
+    let mut tally = Tally { key, ..Tally::default() };
+    results.into_iter().flatten().for_each(|result| tally.add(result));
+    tally
+}
+
+async fn increment(mut task: Task, key: String) -> Vec<kv_client::Result<i64>> {
+    let mut results = Vec::new();
+    while task.goes_on().await {
+        let result = task.client().increment(&key, 1).await;
+        results.push(task.noted(result));
+    }
+    results
+}
+
+fn judge(record: &Record) -> Finding {
+    let done = |tallies: &[Tally]| tallies.iter().map(|tally| tally.sums.len()).sum::<usize>();
+    let (transfers, audits, increments) = (done(&record.transfers), record.audits.len(), done(&record.counters));
+    let tallies = || record.transfers.iter().chain(&record.counters);
+    let unknown: usize = tallies().map(|tally| tally.unknown).sum();
+    let summary =
+        format!("{transfers} transfers, {audits} reads of all accounts, {increments} increments, {unknown} unknown");
+    let mut finding = Finding::new("transfers", summary);
+    finding.needs(transfers, "no transfer was acknowledged");
+    finding.needs(audits, "no read of all accounts succeeded");
+    finding.needs(increments, "no increment was acknowledged");
+    finding.unread = record.end.as_ref().err().cloned();
+    for Audit { bank, at, balances } in &record.audits {
+        let sum = balances.iter().try_fold(0_i64, |sum, balance| sum.checked_add((*balance)?));
+        if sum != Some(SUM) {
+            finding.violated(format!("at {at:.3?} the accounts of bank{bank} did not sum to {SUM}: {balances:?}"));
+        }
+    }
+    for tally in tallies() {
+        let key = &tally.key;
+        let mut sums = tally.sums.clone();
+        sums.sort_unstable();
+        if let Some(pair) = sums.windows(2).find(|pair| pair[0] == pair[1]) {
+            finding.violated(format!("two acknowledged calls both raised {key} to {}", pair[0]));
+        }
+        let Ok(end) = &record.end else { continue };
+        let (acknowledged, unknown, highest) = (sums.len(), tally.unknown, sums.last().copied().unwrap_or(0));
+        match end.get(key).copied().unwrap_or(Some(0)) {
+            None => finding.violated(format!("{key} holds no number in the end")),
+            Some(value) if !(acknowledged as i64..=(acknowledged + unknown) as i64).contains(&value) => finding
+                .violated(format!(
+                    "{key} ends at {value} after {acknowledged} acknowledged and {unknown} unknown calls"
+                )),
+            Some(value) if value < highest => {
+                finding.violated(format!("{key} ends at {value}, but a call had raised it to {highest}"));
+            }
+            Some(_) => {}
+        }
+    }
+    finding
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_judge::checkers::Verdict;
+
+    use super::*;
+
+    /// One transfer, and a counter with one unknown increment.
+    fn record(balances: [Option<i64>; 2], transfers: i64, sums: &[i64], counter: i64) -> Record {
+        Record {
+            audits: vec![Audit { bank: 0, at: Duration::ZERO, balances: balances.to_vec() }],
+            transfers: vec![Tally { key: "t".to_owned(), sums: vec![1], unknown: 0 }],
+            counters: vec![Tally { key: "c".to_owned(), sums: sums.to_vec(), unknown: 1 }],
+            end: Ok(BTreeMap::from([("t".to_owned(), Some(transfers)), ("c".to_owned(), Some(counter))])),
+        }
+    }
+
+    const EVEN: [Option<i64>; 2] = [Some(SUM + 7), Some(-7)];
+
+    #[test]
+    fn an_unknown_increment_may_count_or_not() {
+        for counter in [2, 3] {
+            assert_eq!(judge(&record(EVEN, 1, &[2, 1], counter)).verdict(), Verdict::Ok);
+        }
+    }
+
+    #[test]
+    fn half_a_transfer_a_lost_account_and_a_lost_transfer_are_refused() {
+        judge(&record([Some(SUM), Some(-7)], 1, &[1], 1)).assert_refuses("did not sum to 500");
+        judge(&record([Some(SUM), None], 1, &[1], 1)).assert_refuses("did not sum to 500");
+        judge(&record(EVEN, 0, &[1], 1)).assert_refuses("t ends at 0 after 1 acknowledged");
+    }
+
+    #[test]
+    fn lost_and_doubled_increments_are_refused() {
+        judge(&record(EVEN, 1, &[1, 2], 1)).assert_refuses("c ends at 1 after 2 acknowledged and 1 unknown");
+        judge(&record(EVEN, 1, &[1, 2], 4)).assert_refuses("c ends at 4 after 2 acknowledged and 1 unknown");
+        judge(&record(EVEN, 1, &[1, 1], 2)).assert_refuses("both raised c to 1");
+        judge(&record(EVEN, 1, &[1, 3], 2)).assert_refuses("had raised it to 3");
+    }
+
+    #[test]
+    fn a_record_without_increments_or_without_its_end_does_not_pass() {
+        assert_eq!(judge(&record(EVEN, 1, &[], 0)).verdict(), Verdict::Undecided);
+        let unread = Record { end: Err("no scan".to_owned()), ..record(EVEN, 1, &[1], 1) };
+        assert_eq!(judge(&unread).verdict(), Verdict::Undecided);
+    }
+}

@@ -1,0 +1,282 @@
+//! The judge of watches.
+//!
+//! Revisions give the order of a key's puts. The numbers only name them, because a put with an unknown outcome may take
+//! effect after a later one. A loss of history excuses one gap in each key, until the listing has ended.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    ops::Bound,
+};
+
+use super::{CATCH_UP, Finding};
+
+#[derive(Debug)]
+pub(super) struct Record {
+    /// Every put, by key and number.
+    pub(super) puts: BTreeMap<(String, i64), Fate>,
+    pub(super) watchers: Vec<Watched>,
+    /// The scan after the last put.
+    pub(super) scan: Result<Vec<Version>, String>,
+}
+
+/// The answer to a put.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Fate {
+    /// It was acknowledged with this revision.
+    Done(u64),
+    Unknown,
+    NotApplied,
+}
+
+/// An entry, as an event or the scan showed it.
+#[derive(Clone, Debug)]
+pub(super) struct Version {
+    pub(super) key: String,
+    pub(super) number: i64,
+    pub(super) revision: u64,
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} = {} at revision {}", self.key, self.number, self.revision)
+    }
+}
+
+/// The record of one watcher.
+#[derive(Debug)]
+pub(super) struct Watched {
+    /// Whether it began with the entries that exist. Otherwise it began before the first put.
+    pub(super) initial: bool,
+    pub(super) seen: Vec<Seen>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Seen {
+    Put(Version),
+    Exists(Version),
+    HistoryLost,
+    Synced,
+    /// The watch was made anew from its token.
+    Resumed,
+    /// Something that this workload never causes.
+    Wrong(String),
+}
+
+/// The numbers of the acknowledged puts, by key and revision.
+type Acknowledged<'a> = BTreeMap<&'a str, BTreeMap<u64, i64>>;
+
+pub(super) fn judge(record: &Record) -> Finding {
+    let mut acknowledged = Acknowledged::new();
+    for ((key, number), fate) in &record.puts {
+        if let Fate::Done(revision) = fate {
+            acknowledged.entry(key.as_str()).or_default().insert(*revision, *number);
+        }
+    }
+    let count = |is: fn(&Seen) -> bool| {
+        record.watchers.iter().flat_map(|watched| &watched.seen).filter(|seen| is(seen)).count()
+    };
+    let (puts, events) = (acknowledged.values().map(BTreeMap::len).sum(), count(|seen| matches!(seen, Seen::Put(_))));
+    let (resumed, lost) =
+        (count(|seen| matches!(seen, Seen::Resumed)), count(|seen| matches!(seen, Seen::HistoryLost)));
+    let summary = format!(
+        "{puts} puts, {events} events at {} watchers, {resumed} watches made anew, {lost} losses of history",
+        record.watchers.len()
+    );
+    let mut finding = Finding::new("watches", summary);
+    finding.needs(puts, "no put was acknowledged");
+    finding.needs(events, "no watcher saw a put");
+    finding.needs(resumed, "no watch was made anew from its token");
+    match &record.scan {
+        Ok(scan) => judge_scan(record, &acknowledged, scan, &mut finding),
+        Err(error) => finding.unread = Some(error.clone()),
+    }
+    for (watcher, watched) in record.watchers.iter().enumerate() {
+        let mut view = View {
+            record,
+            acknowledged: &acknowledged,
+            last: BTreeMap::new(),
+            told: BTreeSet::new(),
+            listed: watched.initial.then(BTreeSet::new),
+        };
+        let mut resumed = 0;
+        for (at, seen) in watched.seen.iter().enumerate() {
+            resumed += usize::from(matches!(seen, Seen::Resumed));
+            if let Err(wrong) = view.take(seen) {
+                finding.violated(format!("watcher {watcher}, event {at}, made anew {resumed} times: {wrong}"));
+            }
+        }
+        for entry in record.scan.iter().flatten() {
+            if let Err(wrong) = view.agrees_with(entry) {
+                finding.violated(format!("watcher {watcher}: the final scan has {entry}, but {wrong}"));
+            }
+        }
+    }
+    finding
+}
+
+fn judge_scan(record: &Record, acknowledged: &Acknowledged<'_>, scan: &[Version], finding: &mut Finding) {
+    for pair in scan.windows(2).filter(|pair| pair[0].key >= pair[1].key) {
+        finding.violated(format!("the final scan has {} after {}", pair[1].key, pair[0].key));
+    }
+    for wrong in scan.iter().filter_map(|entry| was_put(record, entry).err()) {
+        finding.violated(format!("the final scan has {wrong}"));
+    }
+    for (key, puts) in acknowledged {
+        let Some((revision, number)) = puts.last_key_value() else { continue };
+        if !scan.iter().any(|entry| entry.key == *key && entry.revision >= *revision) {
+            finding.violated(format!("the final scan lacks the acknowledged {key} = {number} at revision {revision}"));
+        }
+    }
+}
+
+/// Checks that a writer's put can have made this entry.
+fn was_put(record: &Record, version: &Version) -> Result<(), String> {
+    match record.puts.get(&(version.key.clone(), version.number)) {
+        None => Err(format!("{version}, which no writer put")),
+        Some(Fate::NotApplied) => Err(format!("{version}, whose put was refused")),
+        Some(Fate::Done(revision)) if *revision != version.revision => {
+            Err(format!("{version}, whose put was acknowledged with revision {revision}"))
+        }
+        Some(_) => Ok(()),
+    }
+}
+
+/// The knowledge of one watcher after some of its events.
+struct View<'a> {
+    record: &'a Record,
+    acknowledged: &'a Acknowledged<'a>,
+    last: BTreeMap<&'a str, &'a Version>,
+    /// The keys and numbers of all events.
+    told: BTreeSet<(&'a str, i64)>,
+    /// During a listing: the keys that events have named since it began.
+    listed: Option<BTreeSet<&'a str>>,
+}
+
+impl<'a> View<'a> {
+    fn take(&mut self, seen: &'a Seen) -> Result<(), String> {
+        match seen {
+            Seen::Put(version) => self.change(version, false),
+            Seen::Exists(version) => self.change(version, true),
+            Seen::HistoryLost => {
+                self.listed = Some(BTreeSet::new());
+                Ok(())
+            }
+            Seen::Synced => {
+                let listed = self.listed.take().ok_or("it got Synced outside a listing")?;
+                let missing = self.last.keys().find(|key| !listed.contains(*key));
+                missing.map_or(Ok(()), |key| Err(format!("its listing left out {key}")))
+            }
+            Seen::Resumed => Ok(()),
+            Seen::Wrong(what) => Err(format!("it got {what}")),
+        }
+    }
+
+    fn change(&mut self, version: &'a Version, is_listed: bool) -> Result<(), String> {
+        let key = version.key.as_str();
+        let is_excused = self.listed.as_mut().is_some_and(|listed| listed.insert(key));
+        let is_new = self.told.insert((key, version.number));
+        let last = self.last.insert(key, version);
+        let after = last.map_or(0, |last| last.revision);
+        was_put(self.record, version).map_err(|wrong| format!("it got {wrong}"))?;
+        if is_listed && !is_excused {
+            return Err(format!("it got Exists for {version} outside a listing, or twice in one"));
+        }
+        if is_listed && last.is_some_and(|last| (last.number, last.revision) == (version.number, version.revision)) {
+            return Ok(());
+        }
+        if !is_new || version.revision <= after {
+            return Err(format!("it got {version} twice or out of order, after revision {after}"));
+        }
+        let between = (Bound::Excluded(after), Bound::Excluded(version.revision));
+        match self.acknowledged.get(key).and_then(|puts| puts.range(between).next()) {
+            Some((revision, number)) if !is_excused => Err(format!(
+                "it got {version} after revision {after}, and missed the acknowledged {number} at revision {revision}"
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// A put with an unknown outcome may take effect after the scan, so the watcher may be ahead.
+    fn agrees_with(&self, entry: &Version) -> Result<(), String> {
+        match self.last.get(entry.key.as_str()) {
+            None => Err(format!("it had no event of that key {CATCH_UP:?} later")),
+            Some(last) if last.revision < entry.revision => Err(format!("it was still at {last} {CATCH_UP:?} later")),
+            Some(last) if last.revision == entry.revision && last.number != entry.number => {
+                Err(format!("it got {last}"))
+            }
+            Some(_) => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_judge::checkers::Verdict;
+
+    use super::*;
+
+    fn version(number: i64) -> Version {
+        Version { key: "k".to_owned(), number, revision: number.unsigned_abs() * 10 }
+    }
+
+    fn put(number: i64) -> Seen {
+        Seen::Put(version(number))
+    }
+
+    fn exists(number: i64) -> Seen {
+        Seen::Exists(version(number))
+    }
+
+    /// The puts 1, 2 and 5 were acknowledged, 3 has an unknown outcome, and 4 was refused.
+    fn record(seen: &[Seen]) -> Record {
+        let fates = [Fate::Done(10), Fate::Done(20), Fate::Unknown, Fate::NotApplied, Fate::Done(50)];
+        let puts = (1..).zip(fates).map(|(number, fate)| (("k".to_owned(), number), fate)).collect();
+        let seen = [&[Seen::Resumed][..], seen].concat();
+        Record { puts, watchers: vec![Watched { initial: false, seen }], scan: Ok(vec![version(5)]) }
+    }
+
+    #[test]
+    fn an_unknown_put_may_come_or_not_or_late() {
+        let late = Seen::Put(Version { revision: 60, ..version(3) });
+        for rest in [vec![put(5)], vec![put(3), put(5)], vec![put(5), late]] {
+            assert_eq!(judge(&record(&[vec![put(1), put(2)], rest].concat())).verdict(), Verdict::Ok);
+        }
+    }
+
+    #[test]
+    fn a_loss_of_history_excuses_one_gap() {
+        for listed in [vec![exists(5), Seen::Synced], vec![exists(1), Seen::Synced, put(2), put(5)]] {
+            assert_eq!(judge(&record(&[vec![put(1), Seen::HistoryLost], listed].concat())).verdict(), Verdict::Ok);
+        }
+        judge(&record(&[Seen::HistoryLost, exists(1), put(5)])).assert_refuses("missed the acknowledged 2");
+        judge(&record(&[put(1), Seen::HistoryLost, Seen::Synced])).assert_refuses("left out k");
+        judge(&record(&[put(1), put(2), Seen::HistoryLost, exists(1)])).assert_refuses("out of order");
+        judge(&record(&[put(1), exists(5)])).assert_refuses("outside a listing");
+    }
+
+    #[test]
+    fn gaps_repetitions_and_inventions_are_refused() {
+        judge(&record(&[put(1), Seen::Resumed, put(5)])).assert_refuses("missed the acknowledged 2 at revision 20");
+        judge(&record(&[put(2), put(5)])).assert_refuses("missed the acknowledged 1");
+        judge(&record(&[put(1), Seen::Resumed, put(1), put(2), put(5)])).assert_refuses("twice or out of order");
+        judge(&record(&[put(1), put(2), put(5), put(3)])).assert_refuses("twice or out of order");
+        judge(&record(&[put(1), put(2), put(4), put(5)])).assert_refuses("whose put was refused");
+        judge(&record(&[put(1), put(2), put(5), put(6)])).assert_refuses("which no writer put");
+        judge(&record(&[put(1), put(2)])).assert_refuses("still at k = 2");
+    }
+
+    #[test]
+    fn a_scan_that_disagrees_is_refused() {
+        let with = |scan| judge(&Record { scan: Ok(scan), ..record(&[put(1), put(2), put(5)]) });
+        with(vec![]).assert_refuses("lacks the acknowledged k = 5");
+        with(vec![version(2)]).assert_refuses("lacks the acknowledged k = 5");
+        with(vec![version(5), version(5)]).assert_refuses("has k after k");
+        with(vec![Version { revision: 50, ..version(3) }]).assert_refuses("but it got k = 5");
+    }
+
+    #[test]
+    fn a_watcher_that_only_lists_does_not_pass() {
+        assert_eq!(judge(&record(&[Seen::HistoryLost, exists(5), Seen::Synced])).verdict(), Verdict::Undecided);
+    }
+}

@@ -1,0 +1,71 @@
+//! Reads that one node answers from its own replicas, recorded like those of any client.
+//!
+//! kv-client would ask any suitable node. A node whose files were damaged has to prove that it holds the same data as
+//! the others.
+
+use std::time::Duration;
+
+use kv_core::{
+    error::{ErrorKind, Outcome},
+    types::Revision,
+};
+use kv_judge::history::{Answer, Call, Consistency, Name, Seen, recorder::Recorder};
+use kv_proto::{
+    HERE_ONLY,
+    v1::{self, kv_client::KvClient},
+};
+use tonic::{Request, metadata::MetadataValue, transport::Endpoint};
+
+use super::caller::{micros, value};
+
+/// Maximum age of an answer.
+const AGE_MAX: Duration = Duration::from_millis(500);
+/// Time for each read.
+const READ_WAIT: Duration = Duration::from_secs(10);
+
+/// Reads every key at the node with this address, as client `number`. Returns the keys that it did not answer, each with the reason.
+///
+/// # Errors
+/// If no connection can be made.
+pub async fn read_at(
+    address: &str,
+    recorder: &Recorder,
+    number: u64,
+    keys: &[String],
+) -> Result<Vec<(String, String)>, String> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
+    let channel = endpoint.connect_timeout(READ_WAIT).connect().await;
+    let mut client = KvClient::new(channel.map_err(|error| format!("{address} does not answer: {error}"))?);
+    let mut unanswered = Vec::new();
+    for key in keys {
+        let mut request = Request::new(v1::GetRequest {
+            key: key.clone().into(),
+            consistency: v1::Consistency::Bounded.into(),
+            age_ms_max: u64::try_from(AGE_MAX.as_millis()).unwrap_or(u64::MAX),
+        });
+        request.set_timeout(READ_WAIT);
+        // Without this the node may pass the call on to a node that is better placed.
+        request.metadata_mut().insert(HERE_ONLY, MetadataValue::from(0_u64));
+        let call = Call::Get { key: Name::of(key.as_bytes()), consistency: Consistency::Bounded(micros(AGE_MAX)) };
+        let recorded = recorder.invoke(number, &call);
+        let answer = match client.get(request).await {
+            Ok(response) => read(&response.into_inner()),
+            Err(status) => {
+                unanswered.push((key.clone(), status.message().to_owned()));
+                // A read has no effect, so the kind of its error decides nothing.
+                Answer::Failed { kind: ErrorKind::Internal, outcome: Outcome::NotApplied, current: None }
+            }
+        };
+        recorder.complete(recorded, &answer, &[]);
+    }
+    Ok(unanswered)
+}
+
+fn read(response: &v1::GetResponse) -> Answer {
+    let entry = response.entry.as_ref();
+    Answer::Read {
+        entry: entry.map(|entry| Seen { revision: Revision(entry.revision), value: value(&entry.value) }),
+        at: Some(Revision(response.revision)),
+        age_micros: response.age_ms.map_or(u64::MAX, |age| age.saturating_mul(1_000)),
+    }
+}

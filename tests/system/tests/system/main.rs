@@ -1,0 +1,9 @@
+//! The tests on real clusters, and those of the repository itself. They are one program, because each takes seconds to link.
+#![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
+
+mod e2e;
+mod layers;
+mod readme;
+mod releases;
+mod reliability;
+mod supply_chain;

@@ -1,0 +1,197 @@
+//! The commands of the README, of the pages of docs/ and of the guide to the tests exist, their links lead somewhere, and the README lists
+//! every page.
+//!
+//! The Rust code of docs/rust-client.md is compiled as a doctest of this crate, and the samples of the playground are compared with a
+//! real run by kv-server's own tests.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+fn root() -> PathBuf {
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+/// A page of the manual.
+struct Page {
+    /// Its path from the root of the repository.
+    path: PathBuf,
+    text: String,
+}
+
+/// The README and the pages beside it, those of docs/, and the guide to the tests.
+fn pages() -> Vec<Page> {
+    let markdown = |folder: &str| {
+        let entries = fs::read_dir(root().join(folder)).unwrap().map(|entry| entry.unwrap().file_name());
+        let names = entries.filter(|name| name.to_string_lossy().ends_with(".md"));
+        names.map(|name| Path::new(folder).join(name)).collect::<Vec<_>>()
+    };
+    let paths = [markdown(""), markdown("docs"), vec![PathBuf::from("tests/README.md")]].concat();
+    paths.into_iter().map(|path| Page { text: fs::read_to_string(root().join(&path)).unwrap(), path }).collect()
+}
+
+fn page(path: &str) -> String {
+    fs::read_to_string(root().join(path)).unwrap()
+}
+
+impl Page {
+    /// The lines of all blocks of one language.
+    fn blocks(&self, language: &str) -> Vec<String> {
+        let mut lines = Vec::new();
+        let mut inside = None;
+        for line in self.text.lines() {
+            match (line.strip_prefix("```"), inside.is_some()) {
+                (Some(name), false) => inside = Some(name.to_owned()),
+                (Some(_), true) => inside = None,
+                (None, _) if inside.as_deref() == Some(language) => lines.push(line.to_owned()),
+                _ => {}
+            }
+        }
+        assert!(inside.is_none(), "{}: a block is not closed", self.path.display());
+        lines
+    }
+
+    /// The targets of its links as paths from the root, each with the heading that the link names.
+    fn links(&self) -> Vec<(PathBuf, Option<String>)> {
+        let targets = self.text.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link);
+        let folder = self.path.parent().unwrap();
+        let split = |link: &str| match link.split_once('#') {
+            Some(("", heading)) => (self.path.clone(), Some(heading.to_owned())),
+            Some((path, heading)) => (folder.join(path), Some(heading.to_owned())),
+            None => (folder.join(link), None),
+        };
+        targets.filter(|link| !link.starts_with("http")).map(split).collect()
+    }
+}
+
+/// The anchor of a heading in links.
+fn anchor(heading: &str) -> String {
+    let text = heading.trim_start_matches('#').trim().to_lowercase();
+    let kept = text.chars().filter(|character| character.is_alphanumeric() || [' ', '-', '_'].contains(character));
+    kept.collect::<String>().replace(' ', "-")
+}
+
+#[test]
+fn links_lead_to_files_and_headings() {
+    let mut checked = 0;
+    for page in pages() {
+        for (path, heading) in page.links() {
+            let told = format!("{} links to {}", page.path.display(), path.display());
+            assert!(root().join(&path).exists(), "{told}");
+            if let Some(heading) = heading {
+                let text = fs::read_to_string(root().join(&path)).unwrap();
+                let headings = text.lines().filter(|line| line.starts_with('#')).map(anchor);
+                assert!(headings.into_iter().any(|anchor| anchor == heading), "{told}#{heading}");
+            }
+            checked += 1;
+        }
+    }
+    assert!(checked > 30, "{checked}");
+}
+
+#[test]
+fn the_readme_lists_every_page() {
+    let readme = page("README.md");
+    for page in pages().iter().filter(|page| !page.path.ends_with("README.md")) {
+        assert!(readme.contains(&format!("]({})", page.path.display())), "{}", page.path.display());
+    }
+}
+
+#[test]
+fn the_first_screen_runs_and_tests_it() {
+    let readme = page("README.md");
+    let screen: Vec<_> = readme.lines().take(24).collect();
+    let commands = screen.iter().filter(|line| line.starts_with("cargo ")).count();
+    assert_eq!(commands, 2, "{screen:?}");
+}
+
+fn is_variable(word: &str) -> bool {
+    word.split_once('=').is_some_and(|(name, _)| name.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_'))
+}
+
+#[test]
+fn every_command_is_one_that_exists() {
+    let ci = page(".ci/run").replace(" --locked", "").replace(" -q ", " ");
+    let metadata = cargo_metadata::MetadataCommand::new().manifest_path(root().join("Cargo.toml")).no_deps().exec();
+    let metadata = metadata.unwrap();
+    let binaries = |package: &str| {
+        let package = metadata.packages.iter().find(|found| found.name.as_str() == package);
+        let targets = &package.unwrap_or_else(|| panic!("there is no such package")).targets;
+        targets.iter().filter(|target| target.is_bin()).map(|target| target.name.clone()).collect::<Vec<_>>()
+    };
+    let is_target = |name: &str| {
+        let mut targets = metadata.packages.iter().flat_map(|package| &package.targets);
+        targets.any(|target| target.name == name && (target.is_test() || target.is_bench()))
+    };
+    let mut checked = 0;
+    for line in pages().iter().filter(|page| !page.path.ends_with("benchmarks.md")).flat_map(|page| page.blocks("sh")) {
+        // A variable before the command is not part of it.
+        let words: Vec<_> = line.split_whitespace().skip_while(|word| is_variable(word)).collect();
+        let after = |flag: &str| words.iter().position(|word| *word == flag).map(|at| words[at + 1]);
+        match words.as_slice() {
+            ["cargo", "test" | "bench", ..] if after("--test").or(after("--bench")).is_some_and(is_target) => {}
+            // CI has to run the commands with which the README begins.
+            ["cargo", "test", ..] => assert!(ci.contains(&line), "{line}"),
+            ["cargo", "run", .., "--execute", "\"put", "hello", "world;", "get", "hello;", "status\""] => {
+                assert!(ci.contains(&line), "{line}");
+            }
+            ["cargo", "run", "--bin", "kv-server", ..] => {}
+            ["cargo", "run" | "build", ..] => {
+                let has = binaries(after("-p").unwrap());
+                assert!(after("--bin").is_none_or(|name| has.iter().any(|binary| binary == name)), "{line}");
+            }
+            [program, ..] if program.starts_with("target/release/") => {
+                let name = program.trim_start_matches("target/release/");
+                let package = if name == "kv" { "kv-client" } else { name };
+                assert!(binaries(package).iter().any(|binary| binary == name), "{line}");
+            }
+            [script, ..] if script.starts_with(".ci/") => assert!(root().join(script).is_file(), "{line}"),
+            ["venv/bin/python", script, ..] => assert!(root().join(script).is_file(), "{line}"),
+            ["export", ..] | ["python3", "-m", "venv", ..] => {}
+            [] => {}
+            _ => panic!("nobody checks this command: {line}"),
+        }
+        checked += 1;
+    }
+    assert!(checked > 20, "{checked}");
+}
+
+/// The commands of the manual that run a program of this package, each with its arguments.
+fn commands_of(program: &str) -> Vec<String> {
+    let lines = pages().iter().flat_map(|page| page.blocks("sh")).collect::<Vec<_>>();
+    let of = lines.iter().filter(|line| line.contains(&format!("--bin {program} ")));
+    let arguments: Vec<_> = of.map(|line| line.split_once(" -- ").unwrap().1.to_owned()).collect();
+    assert!(!arguments.is_empty(), "{program} is shown nowhere");
+    arguments
+}
+
+#[test]
+fn chaos_takes_the_arguments_that_are_written() {
+    for arguments in commands_of("chaos") {
+        let ran = Command::new(env!("CARGO_BIN_EXE_chaos"))
+            .args(arguments.split_whitespace())
+            .arg("--help")
+            .output()
+            .unwrap();
+        assert!(ran.status.success(), "chaos {arguments}: {}", String::from_utf8_lossy(&ran.stderr));
+    }
+}
+
+/// Each takes seconds to link, for every contributor and in every run of CI.
+#[test]
+fn integration_tests_are_one_program_for_each_crate() {
+    let metadata = cargo_metadata::MetadataCommand::new().manifest_path(root().join("Cargo.toml")).no_deps().exec();
+    for package in metadata.unwrap().packages {
+        let programs: Vec<_> = package.targets.iter().filter(|target| target.is_test()).map(|it| &it.name).collect();
+        assert!(programs.len() <= 1, "{}: make these modules of one program: {programs:?}", package.name);
+    }
+}
+
+#[test]
+fn no_text_is_left_to_be_filled_in() {
+    for page in pages() {
+        assert!(!page.text.contains("@@"), "{}", page.path.display());
+    }
+}

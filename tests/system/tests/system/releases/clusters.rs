@@ -1,0 +1,171 @@
+//! Clusters that the servers of releases from 0.1.1 on wrote (`tests/system/releases/make-cluster`), one for each engine. All their
+//! content must be there when they are opened, when the cluster has risen to this build's level and taken writes, and
+//! after a further kill on another engine.
+
+use std::{collections::BTreeMap, fs, path::Path, time::Duration};
+
+use kv_client::{
+    Client, ClientBuilder, ErrorKind, Event, NodeId, Revision, Transaction,
+    admin::{Limits, Rights, Standing},
+};
+use kv_server::{Config, disk::Engine, testing::TestCluster};
+use serde_json::Value;
+use tokio::time::sleep;
+
+use super::data::{WAIT, check, unpack, until_newest_level};
+
+/// The hash tags of the three shards that the two transactions have written to.
+fn tags(folder: &Path) -> Vec<String> {
+    let keys = listed(folder).into_keys().filter_map(|key| key.strip_suffix("undecided").map(str::to_owned));
+    keys.collect()
+}
+
+fn text(folder: &Path, name: &str) -> String {
+    fs::read_to_string(folder.join(name)).unwrap().trim().to_owned()
+}
+
+/// The release's own scan before its last writes, by key.
+fn listed(folder: &Path) -> BTreeMap<String, Value> {
+    let lines = text(folder, "keys.jsonl");
+    let entries = lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    entries.map(|entry| (entry["key"].as_str().unwrap().to_owned(), entry)).collect()
+}
+
+fn builder(cluster: &TestCluster, token: &str) -> ClientBuilder {
+    Client::builder().url(&cluster.url()).unwrap().token(token).deadline(WAIT)
+}
+
+/// Values, revisions and deadlines are as the release listed them, and the committed transaction is whole.
+async fn check_keys(client: &Client, folder: &Path) {
+    check(client, "the cluster").await;
+    let scan = client.scan(..).await.unwrap().into_iter();
+    let mut found: BTreeMap<_, _> = scan.map(|entry| (String::from_utf8(entry.key.to_vec()).unwrap(), entry)).collect();
+    for (key, listed) in listed(folder) {
+        let entry = found.remove(&key).unwrap_or_else(|| panic!("{key} is gone"));
+        assert_eq!(entry.value, listed["value"].as_str().unwrap(), "{key}");
+        assert_eq!(entry.revision.0, listed["revision"].as_u64().unwrap(), "{key}");
+        // The time of a shard stands still while all its replicas are down.
+        let hours = |millis: u64| (millis as f64 / 3_600_000.0).round();
+        let left = entry.ttl.map(|ttl| hours(u64::try_from(ttl.as_millis()).unwrap()));
+        assert_eq!(left, listed["ttl_ms"].as_u64().map(hours), "{key}");
+    }
+    let tags = tags(folder);
+    assert_eq!(tags.len(), 3);
+    for (tag, value) in tags.iter().zip(["first-of-three", "second-of-three", "third-of-three"]) {
+        assert_eq!(found.remove(&format!("{tag}committed")).map(|entry| entry.value), Some(value.into()), "{tag}");
+    }
+    found.retain(|key, _| key != "soon" && !key.starts_with("app/"));
+    assert!(found.is_empty(), "{found:?}");
+}
+
+/// The joined node and the split shard are there.
+async fn check_members(client: &Client, folder: &Path) {
+    let layout = client.admin().layout().await.unwrap();
+    let nodes: Vec<_> = layout.nodes.iter().map(|node| (node.node.0, node.zone.as_str(), node.weight)).collect();
+    assert_eq!(nodes, [(1, "a", 1), (2, "b", 1), (3, "c", 1), (4, "d", 2)]);
+    assert!(layout.nodes.iter().all(|node| node.standing == Standing::Active));
+    assert!(layout.node(NodeId(4)).unwrap().replicas > 0);
+    let arcs = layout.shards.iter().filter_map(|shard| Some((shard.shard.0, shard.arc.clone()?)));
+    let listed: Value = serde_json::from_str(&text(folder, "shards.json")).unwrap();
+    let listed = listed["shards"].as_array().unwrap().iter().filter_map(|shard| {
+        Some((shard["shard"].as_u64()?, shard["arc"]["first"].as_u64()?..=shard["arc"]["last"].as_u64()?))
+    });
+    let (arcs, listed): (BTreeMap<u64, _>, BTreeMap<_, _>) = (arcs.collect(), listed.collect());
+    assert_eq!((arcs.len(), &arcs), (5, &listed));
+}
+
+/// Users have their rights and limits, a token opens what it did, and the record of acts is kept.
+async fn check_users(cluster: &TestCluster, client: &Client, folder: &Path) {
+    let users = client.admin().users().await.unwrap().users;
+    assert_eq!(users.iter().map(|user| user.name.as_str()).collect::<Vec<_>>(), ["admin", "app"]);
+    assert_eq!(users[1].rights, Rights::default().write("app/").read("key-"));
+    assert_eq!(users[1].limits, Limits { operations: Some(5_000), bytes: Some(0), connections: Some(0) });
+    let acts = client.admin().acts().await.unwrap();
+    assert!(acts.iter().any(|act| act.user == "admin" && act.what.contains("gone")), "{acts:?}");
+    let app = builder(cluster, &text(folder, "app.token")).connect().await.unwrap();
+    assert!(app.get("key-1").await.unwrap().is_some());
+    app.put("app/own", "written").await.unwrap();
+    assert_eq!(app.put("key-1", "not allowed").await.unwrap_err().kind(), ErrorKind::Denied);
+    for ended in ["replaced.token", "revoked.token"] {
+        let read = async { builder(cluster, &text(folder, ended)).connect().await?.get("key-1").await };
+        assert_eq!(read.await.unwrap_err().kind(), ErrorKind::Denied, "{ended}");
+    }
+}
+
+/// A watch of the release skips nothing: it gets the committed transaction as changes, or after `HistoryLost`.
+async fn check_watch(client: &Client, folder: &Path) {
+    let mut unseen: Vec<_> = tags(folder).iter().map(|tag| format!("{tag}committed")).collect();
+    let mut watching = client.watch(..).after(text(folder, "watch.token").parse().unwrap()).await.unwrap();
+    while !unseen.is_empty() {
+        if let Event::Put(entry) | Event::Exists(entry) = watching.next().await.unwrap().unwrap() {
+            unseen.retain(|key| entry.key != key);
+        }
+    }
+}
+
+async fn check_all(cluster: &TestCluster, folder: &Path) -> Client {
+    let client = builder(cluster, "").connect().await.unwrap();
+    check_keys(&client, folder).await;
+    check_members(&client, folder).await;
+    check_users(cluster, &client, folder).await;
+    check_watch(&client, folder).await;
+    client
+}
+
+/// Writes to every shard. The undecided transaction's keys are required too, so its locks must be gone.
+async fn write(client: &Client, folder: &Path) {
+    let listed = listed(folder);
+    let mut transaction = Transaction::new();
+    for key in tags(folder).iter().map(|tag| format!("{tag}undecided")) {
+        transaction = transaction.require(&key, Revision(listed[&key]["revision"].as_u64().unwrap()));
+    }
+    client.transact((0..40).fold(transaction, |all, number| all.put(format!("app/{number}"), "since"))).await.unwrap();
+}
+
+async fn start(folder: &Path, engine: &str) -> TestCluster {
+    let configure = |config: &mut Config| {
+        let (zone, weight) = [("a", 1), ("b", 1), ("c", 1), ("d", 2)][usize::try_from(config.node.0).unwrap() - 1];
+        (config.shards, config.zone, config.weight) = (4, zone.to_owned(), weight);
+        config.engine = if engine == "redb" { Engine::Redb } else { Engine::Sled };
+        config.index_on_files = engine == "files";
+        // Checkpoints of the new level are written during the test, and no shard is split.
+        (config.settings.checkpoint_ticks, config.settings.raise_ticks, config.settings.shards_per_node) = (20, 20, 0);
+    };
+    TestCluster::start_secure_with(3, Some(folder.to_owned()), configure).await.unwrap()
+}
+
+async fn opens_whole(release: &str, engine: &str, other: &str) {
+    let folder = unpack(&format!("{release}/{engine}-cluster"));
+    let folder = folder.path();
+    let whole = async {
+        let cluster = start(folder, engine).await;
+        let client = check_all(&cluster, folder).await;
+        until_newest_level(&client).await;
+        write(&client, folder).await;
+        while client.get("soon").await.unwrap().is_some() {
+            sleep(Duration::from_millis(100)).await;
+        }
+        check_all(&cluster, folder).await;
+        drop(cluster);
+        let cluster = start(folder, other).await;
+        let client = check_all(&cluster, folder).await;
+        assert_eq!(client.scan_prefix("app/").await.unwrap().len(), 41);
+        assert_eq!(client.increment("counter", 1).await.unwrap(), 43);
+    };
+    tokio::time::timeout(5 * WAIT, whole).await.expect("the test does not hang");
+}
+
+#[tokio::test]
+async fn a_cluster_of_0_1_1_on_sled_opens_whole() {
+    opens_whole("0.1.1", "sled", "redb").await;
+}
+
+#[tokio::test]
+async fn a_cluster_of_0_1_1_on_redb_opens_whole() {
+    opens_whole("0.1.1", "redb", "files").await;
+}
+
+#[tokio::test]
+async fn a_cluster_of_0_1_1_on_files_opens_whole() {
+    opens_whole("0.1.1", "files", "sled").await;
+}

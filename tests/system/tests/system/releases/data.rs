@@ -1,0 +1,77 @@
+//! Data directories that the server of release 0.1.0 wrote (`tests/system/releases/make`). They hold small and long values,
+//! overwritten and deleted keys, on both engines, from stopped and from killed servers.
+
+use std::{
+    fs::{self, File},
+    path::PathBuf,
+    time::Duration,
+};
+
+use flate2::read::GzDecoder;
+use kv_client::Client;
+use kv_core::level::Level;
+use kv_server::{disk::Engine, testing::TestCluster};
+use tempfile::TempDir;
+use tokio::time::{sleep, timeout};
+
+/// Far more than any step takes on a busy machine.
+pub(super) const WAIT: Duration = Duration::from_secs(120);
+
+/// Unpacks an archive of `tests/system/releases`.
+pub(super) fn unpack(name: &str) -> TempDir {
+    let archive = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("releases/{name}.tar.gz"));
+    let folder = tempfile::tempdir().unwrap();
+    tar::Archive::new(GzDecoder::new(File::open(archive).unwrap())).unpack(folder.path()).unwrap();
+    folder
+}
+
+pub(super) async fn until_newest_level(client: &Client) {
+    let raised = async {
+        while !client.admin().layout().await.is_ok_and(|layout| layout.level == Level::NEWEST.0) {
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    timeout(WAIT, raised).await.expect("the cluster rises to the level of this build");
+}
+
+/// The value of a key from `tests/system/releases/make`.
+fn value(number: u32) -> Option<String> {
+    let text = format!("new value {number};");
+    match number {
+        _ if number.is_multiple_of(5) => None,
+        _ if number.is_multiple_of(7) => Some(text.repeat(200)),
+        _ => Some(text),
+    }
+}
+
+pub(super) async fn check(client: &Client, told: &str) {
+    for number in 0..100 {
+        let entry = client.get(format!("key-{number}")).await.unwrap();
+        let found = entry.map(|entry| String::from_utf8(entry.value.to_vec()).unwrap());
+        assert_eq!(found, value(number), "{told}: key-{number}");
+    }
+}
+
+#[tokio::test]
+async fn data_of_0_1_0_opens_whole_on_either_engine_and_rises_to_the_newest_level() {
+    for name in ["sled-stopped", "sled-killed", "redb-stopped", "redb-killed"] {
+        let folder = unpack(&format!("0.1.0/{name}"));
+        fs::rename(folder.path().join(name), folder.path().join("1")).unwrap();
+        let (own, other) =
+            if name.starts_with("sled") { (Engine::Sled, Engine::Redb) } else { (Engine::Redb, Engine::Sled) };
+        for engine in [own, other] {
+            let mut cluster = TestCluster::start_with(1, Some(folder.path().to_owned()), |config| {
+                (config.engine, config.shards, config.replication) = (engine, 2, 1);
+                config.settings.raise_ticks = 4;
+            })
+            .await
+            .unwrap();
+            let client = cluster.client().await.unwrap();
+            check(&client, &format!("{name} on {engine:?}")).await;
+            until_newest_level(&client).await;
+            client.put("since", "then").await.unwrap();
+            check(&client, &format!("{name} on {engine:?}, raised")).await;
+            cluster.kill(1).unwrap();
+        }
+    }
+}
