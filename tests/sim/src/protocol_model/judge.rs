@@ -82,7 +82,7 @@ impl Model {
             self.recover_lock(&mut state.clone(), key)?;
             self.recover_lock(&mut end, key)?;
             if !self.has(Fault::RecoverySkipsLists) {
-                (1..=end.keys[key].newest).for_each(|revision| self.strike(&mut end, LockName { key, revision }));
+                (1..=end.keys[key].newest).for_each(|revision| self.forget(&mut end, LockName { key, revision }));
             }
             demand(end.keys[key].locks.iter().all(|lock| !lock.is_listed), Violation::ListStays)?;
         }

@@ -19,11 +19,11 @@ impl Model {
             Step::Decide { txn, shard, locks } => self.decide(&mut state, txn, shard, locks)?,
             Step::Resolve { txn, shard, lock } => self.resolve(&mut state, txn, shard, lock)?,
             Step::Finish { lock, verdict } => self.finish(&mut state, lock, verdict),
-            Step::Forget { lock } => self.strike(&mut state, lock),
+            Step::Forget { lock } => self.forget(&mut state, lock),
             Step::Write { index, key, value } => self.write(&mut state, index, key, value),
             Step::BeginRead { key } => self.begin_read(&mut state, key)?,
             Step::EndRead => self.end_read(&mut state)?,
-            Step::Forget { txn } => self.forget(&mut state, txn),
+            Step::DropOutcome { txn } => self.drop_outcome(&mut state, txn),
             Step::Split => self.split(&mut state),
         }
         judge::follow_read(before, &mut state);
@@ -174,7 +174,7 @@ impl Model {
     }
 
     /// The primary shard takes a lock that is gone off its list.
-    pub(super) fn strike(&self, state: &mut State, name: LockName) {
+    pub(super) fn forget(&self, state: &mut State, name: LockName) {
         let lock = state.keys[name.key].lock_mut(name.revision);
         lock.is_listed = false;
         let txn = lock.owner();
@@ -227,7 +227,7 @@ impl Model {
     }
 
     /// The primary shard evicts the session, or the client raises its floor. The list stays.
-    fn forget(&self, state: &mut State, txn: usize) {
+    fn drop_outcome(&self, state: &mut State, txn: usize) {
         state.sessions[self.primary(state, txn)][self.scenario.transactions[txn].number] = Outcome::Forgotten;
         if self.has(Fault::ListGoesWithSession) {
             unlist(state, |_, owner| owner == txn);

@@ -26,11 +26,11 @@ pub(super) enum Step {
     Decide { txn: usize, shard: usize, locks: NamedLocks },
     Resolve { txn: usize, shard: usize, lock: Option<LockName> },
     Finish { lock: LockName, verdict: Verdict },
-    Strike { lock: LockName },
+    Forget { lock: LockName },
     Write { index: usize, key: usize, value: Value },
     BeginRead { key: usize },
     EndRead,
-    Forget { txn: usize },
+    DropOutcome { txn: usize },
     Split,
 }
 
@@ -42,7 +42,7 @@ impl Model {
             for map in 0..=usize::from(state.splits_done) {
                 self.coordinator_steps(state, txn, map, steps);
             }
-            steps.push(Step::Forget { txn });
+            steps.push(Step::DropOutcome { txn });
         }
         for key in 0..KEYS {
             for revision in 1..=state.keys[key].newest {
@@ -137,11 +137,11 @@ impl fmt::Display for Step {
                 lock.iter().try_for_each(|lock| write!(f, ", {lock}"))
             }
             Self::Finish { lock, verdict } => write!(f, "Finish {lock}, {verdict:?}"),
-            Self::Forget { lock } => write!(f, "Strike {lock}"),
+            Self::Forget { lock } => write!(f, "Forget {lock}"),
             Self::Write { key, value, .. } => write!(f, "A client writes {}={value}", KEY_NAMES[key]),
             Self::BeginRead { key } => write!(f, "A read looks at {}", KEY_NAMES[key]),
             Self::EndRead => write!(f, "The read answers"),
-            Self::Forget { txn } => write!(f, "The primary shard forgets T{txn}"),
+            Self::DropOutcome { txn } => write!(f, "The primary shard drops the outcome of T{txn}"),
             Self::Split => write!(f, "A shard splits"),
         }
     }
