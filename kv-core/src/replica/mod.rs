@@ -123,7 +123,7 @@ impl Replica {
 
     /// Whether the replica leads, or has heard the leader lately.
     pub(crate) fn hears_leader(&self) -> bool {
-        self.consensus.hears_leader() || mutant!("GA6")
+        self.consensus.hears_leader()
     }
 
     pub(crate) fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
@@ -141,10 +141,7 @@ impl Replica {
 
     /// Whether the replica was removed from its group for good.
     pub(crate) fn is_removed(&self, map: &CheckedMap) -> bool {
-        #[cfg(kv_mutants)]
-        if self.consensus.goes_early(map) {
-            return true;
-        }
+        // Only this list proves it: a plan that drops the replica may be given up, and the group may still need its vote.
         map.map().members.removed.contains_key(&self.id())
     }
 
@@ -231,10 +228,6 @@ impl Replica {
             if let Some(install) = self.consensus.take_ready(cx, unsent) {
                 self.machine.begin_install(install, &mut self.consensus);
                 self.requests.state_lost();
-                if crate::mutant!("B22") {
-                    // The files are switched although no log says yet that they should be.
-                    self.machine.load(&self.consensus, cx);
-                }
             }
             self.release(None, unsent, cx);
         }
@@ -298,8 +291,7 @@ impl Replica {
         let (mut is_first, awaited) = (true, self.requests.first_awaited());
         while let Some(applied) = self.machine.apply_next(is_first, awaited, &self.consensus, cx)? {
             is_first = false;
-            #[cfg(kv_mutants)]
-            self.consensus.change_with_the_state(applied.index);
+
             let (index, is_mark) = (applied.index, applied.commands.iter().any(Command::is_mark));
             let answered = self.requests.answer_applied(applied, &self.consensus, &self.machine, cx);
             if is_mark {
@@ -405,8 +397,9 @@ impl Replica {
         let configuration = self.consensus.configuration();
         let nodes =
             |places: &mut dyn Iterator<Item = ReplicaPlace>| places.map(|place| place.node).collect::<BTreeSet<_>>();
-        let is_plain = !configuration.is_joint() && configuration.learners.is_empty() || mutant!("GB5");
-        is_plain
+        // The split child begins with the planned replicas as its voters, and each must come from a voter of this shard.
+        !configuration.is_joint()
+            && configuration.learners.is_empty()
             && self.state().is_some_and(|state| state.level() >= Level::MEMBERS)
             && nodes(&mut configuration.voter_places()) == nodes(&mut split.replicas.iter().copied())
     }

@@ -140,13 +140,12 @@ impl<E> Inbox<E> {
         }
         point!(TurnCut);
         let mut room = Room { inputs: turn_inputs_max, bytes: turn_bytes_max };
-        // The planted bug takes requests first, and leaves the remaining room to the others.
-        let flood = if crate::mutant!("B42") { room.fill(&mut self.requests, into, 0) } else { 0 };
+        // The node's own inputs and its peers' go first, so that a flood of requests causes no election.
         let own = room.fill(&mut self.own, into, 0);
         let peers = room.fill(&mut self.peers, into, 4);
-        self.bytes -= flood + own + peers;
+        self.bytes -= own + peers;
         self.peer_bytes -= peers;
-        self.request_bytes -= flood;
+
         while room.is_left() {
             let Some(first) = self.pop_request() else { break };
             room.take(first.bytes);

@@ -70,7 +70,7 @@ impl LeadershipRounds {
 
     /// The number of the round that is sent at the end of this turn, if any replica asks for one.
     pub(crate) fn next(&self) -> u64 {
-        if mutant!("B2") { 1 } else { self.sent + 1 }
+        self.sent + 1
     }
 
     /// Adds a question to a peer to that round. A replica that asks twice in a turn, since it repeats a round and

@@ -115,9 +115,7 @@ impl Settings {
 
     /// The lease that a peer's promise of this length allows.
     pub(crate) fn lease_micros_for(&self, promise_micros: u64) -> u64 {
-        if mutant!("R7") && self.read_lease {
-            return promise_micros;
-        }
+        // The margin covers a peer whose clock runs up to 1.5 times as fast as this node's.
         self.lease_micros().min(promise_micros / 3 * 2)
     }
 

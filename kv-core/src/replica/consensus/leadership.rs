@@ -277,8 +277,7 @@ impl Consensus {
         self.note_heard(message.from);
         // raft drops responses of replicas that it does not know, and proposals without a leader.
         let _ = self.raft.step(message);
-        #[cfg(kv_mutants)]
-        self.commit_with_learners();
+
         Ok(())
     }
 

@@ -248,8 +248,7 @@ impl raft::Storage for LogStore {
     /// Invariant: a replica is given a snapshot whose configuration has it. raft would throw away any other after all files
     /// have been sent, and begin again.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        let has_replica =
-            |checkpoint: &Boundary| checkpoint.configuration.nodes.contains_key(&ReplicaId(to)) || mutant!("GA10");
+        let has_replica = |checkpoint: &Boundary| checkpoint.configuration.nodes.contains_key(&ReplicaId(to));
         match &self.checkpoint {
             Some(checkpoint)
                 if checkpoint.index.0 >= request_index

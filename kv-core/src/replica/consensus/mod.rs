@@ -21,8 +21,7 @@ pub(crate) mod heartbeats;
 mod leadership;
 mod log;
 mod members;
-#[cfg(kv_mutants)]
-mod planted;
+
 mod promise;
 mod ready;
 mod validate;
@@ -129,17 +128,14 @@ impl Consensus {
         let last = entries.last().map_or(boundary.index, |entry| entry.index);
         let is_new = entries.is_empty();
         let last_term = entries.last().map_or(boundary.term, |entry| entry.term);
-        if hard_state.commit > last && crate::mutant!("B9" | "B12" | "B16" | "B18") {
-            // A store that does not know that writes may be lost does not look for lost ones.
-            hard_state.commit = last;
-        }
+        // The commit index is written behind the entries that it commits. So a shorter log has lost synced entries.
         if hard_state.commit > last {
             return Err(BadLog(format!(
                 "shard {shard}: committed up to {} but logged only up to {last}",
                 hard_state.commit
             )));
         }
-        let checkpoint = checkpoint.filter(|checkpoint| checkpoint.index <= last || !crate::mutant!("B9" | "B12"));
+        // Only synced entries are applied, so the same holds for a log that ends before the checkpoint.
         if let Some(checkpoint) = &checkpoint
             && checkpoint.index > last
         {
@@ -160,14 +156,9 @@ impl Consensus {
             Some(checkpoint) if checkpoint.index >= boundary.index.max(installed) => checkpoint,
             _ => boundary.clone(),
         };
-        let decided = members::decided_change(&entries).filter(|_| !mutant!("GA3" | "GA3b"));
-        hard_state.commit = hard_state.commit.max(start.index).max(decided.unwrap_or_default());
-        if mutant!("GA3") {
-            hard_state.commit = start.index;
-        }
-        if crate::mutant!("B20") {
-            hard_state.commit = last;
-        }
+        // The stored commit index may be old, since it needs no sync. The checkpoint and the log prove lower bounds.
+        let change = members::committed_change(&entries).unwrap_or_default();
+        hard_state.commit = hard_state.commit.max(start.index).max(change);
         let configuration = start.configuration.clone();
         let (handed_out, synced_term) = (start.index, hard_state.term);
         let entries = entries.into_iter().map(|entry| entry_to_raft(&entry));
@@ -423,8 +414,7 @@ impl Consensus {
         if claimed.term == Term(0) || claimed.term > self.term_max() {
             return Err(OUT_OF_RANGE);
         }
-        let is_current = claimed.term == self.term() || mutant!("R2");
-        Ok(is_current && !self.is_out_of_service)
+        Ok(claimed.term == self.term() && !self.is_out_of_service)
     }
 
     /// Whether a turn has nothing to do here: raft has no Ready, and role, term and leader are as they were last told.

@@ -31,7 +31,7 @@ pub(super) struct Promise {
 impl Promise {
     /// The steady clock begins at zero with each start of the node.
     pub(super) fn at_start(settings: &Settings) -> Self {
-        Self { until: Time(if mutant!("R5") { 0 } else { settings.promise_micros() }), handed_over_in: None }
+        Self { until: Time(settings.promise_micros()), handed_over_in: None }
     }
 }
 
@@ -43,7 +43,7 @@ impl Consensus {
 
     /// Whether a promise binds the replica at this time of the steady clock.
     pub(super) fn is_bound(&self, steady: Time) -> bool {
-        steady < self.promise.until && !mutant!("R4")
+        steady < self.promise.until
     }
 
     /// Whether the replica might break its promise if raft saw this message.
@@ -64,7 +64,6 @@ impl Consensus {
 
     /// Whether the voters' promises protect this leader from an election.
     pub(crate) fn may_trust_promises(&self) -> bool {
-        let has_handed_over = self.promise.handed_over_in == Some(self.term());
-        if mutant!("R6") { !self.is_handing_over() } else { !has_handed_over }
+        self.promise.handed_over_in != Some(self.term())
     }
 }

@@ -96,16 +96,12 @@ impl Consensus {
         if let Some(snapshot) = self.snapshot.as_ref().filter(|_| install.is_some()) {
             cx.batcher.need_level(snapshot.level);
         }
-        if !mutant!("GA2") {
-            self.hand_out_changes(ready.committed_entries());
-        }
+        // raft must know the new configuration before it hears below that the entry is applied.
+        self.hand_out_changes(ready.committed_entries());
         let committed = ready.committed_entries().last().map(|entry| LogIndex(entry.index));
         self.handed_out = committed.unwrap_or(self.handed_out);
-        let may_overtake = |message: &RaftMessage| {
-            message.kind == RaftMessageKind::HeartbeatResponse
-                || (crate::mutant!("B10") && message.kind == RaftMessageKind::RequestVoteResponse)
-                || (crate::mutant!("B11") && message.kind == RaftMessageKind::AppendResponse)
-        };
+        // A vote or an acknowledgement promises what is on the disk. The answer to a heartbeat promises nothing.
+        let may_overtake = |message: &RaftMessage| message.kind == RaftMessageKind::HeartbeatResponse;
         for message in ready.take_persisted_messages() {
             match self.own_message(message) {
                 Some(message) if may_overtake(&message) => self.send(message, cx, snapshots),
@@ -171,9 +167,8 @@ impl Consensus {
         cx: &mut Context<'_, S>,
         snapshots: &mut Vec<RaftMessage>,
     ) -> Option<Released> {
-        let is_any_enough = mutant!("GB4") && synced.is_some() && self.synced_term == Term(0);
-        if !is_any_enough && self.flights.front()?.batch.is_some_and(|batch| synced.is_none_or(|synced| batch > synced))
-        {
+        // Votes and acknowledgements leave only after their block is synced. `None` sorts first.
+        if self.flights.front()?.batch > synced {
             return None;
         }
         let flight = self.flights.pop_front()?;

@@ -79,14 +79,13 @@ impl Machine {
         let is_awaited = awaited.is_some_and(|awaited| awaited <= index) || cx.watched.is_some();
         let mut outcomes = Vec::with_capacity(commands.len());
         let before = state.revision();
-        if mutant!("GE6") && state.applied().1 < term {
-            self.clock.hear(state, false, cx.steady);
-        }
+
         let (tree, kept_bytes_max) = (Tree::new(cx.store, self.replica), if is_awaited { usize::MAX } else { 0 });
         state.apply_keeping(&tree, (index, term), &commands, kept_bytes_max, &mut outcomes)?;
         self.history.record(before, state, &entry.data, (&commands, &outcomes));
         if let Some(Command::Time(_)) = commands.first() {
-            let is_own = (consensus.leads() && consensus.term() == term) || mutant!("GE4");
+            // Only the leader that wrote the time knows how old it is. All others count on from now, and so never run ahead.
+            let is_own = consensus.leads() && consensus.term() == term;
             self.clock.hear(state, is_own, cx.steady);
         }
         let read_bytes = state.take_read_bytes();

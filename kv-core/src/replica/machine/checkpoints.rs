@@ -356,7 +356,8 @@ impl Machine {
         } else {
             consensus.log().index_with_bytes_above(cx.settings.kept_bytes_max, checkpoint)
         };
-        let retained = self.retained.lowest().filter(|_| !mutant!("GA11"));
+        // A replica that gets a snapshot needs the entries behind it next. Without them it would need another one.
+        let retained = self.retained.lowest();
         point!(LogKeptForASnapshot if retained.is_some_and(|retained| retained < target));
         let target = retained.map_or(target, |retained| target.min(retained));
         let configuration = configuration_at(state.header(), target).unwrap_or(consensus.configuration()).clone();

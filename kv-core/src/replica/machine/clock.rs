@@ -108,7 +108,6 @@ impl Machine {
 
     fn shares_time(&self) -> bool {
         self.state().is_some_and(|state| state.has_deadlines() && state.level() >= Level::GENERATIONS)
-            && !mutant!("GE6" | "GE13")
     }
 
     /// Each tick: asks the others if it must, and takes their answers.
@@ -169,7 +168,8 @@ impl Machine {
         }
         let ShardClock { own, heard, .. } = &mut self.clock;
         heard.retain(|_, other| {
-            let is_comparable = (own.index..=applied).contains(&other.index) || mutant!("GE14");
+            // An estimate that counts from an earlier entry may be ahead of the time from which later deadlines count.
+            let is_comparable = (own.index..=applied).contains(&other.index);
             if is_comparable && other.now(steady) > own.now(steady) {
                 *own = Estimate { index: own.index, ..*other };
             }

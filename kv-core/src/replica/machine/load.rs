@@ -58,12 +58,8 @@ impl Machine {
         }
         self.phase = Phase::Loading;
         // The initial state stands for the log's beginning: it is of use while all of the log is here.
-        let mut initial = self.initial.clone().filter(|header| header.index >= boundary.index);
-        if crate::mutant!("B13" | "B14") && boundary.index > LogIndex(0) {
-            // A store that does not know that a checkpoint may be gone takes the state that is left for the whole.
-            initial =
-                self.initial.clone().map(|header| StateHeader { index: boundary.index, term: boundary.term, ..header });
-        }
+        let initial = self.initial.clone().filter(|header| header.index >= boundary.index);
+
         cx.outputs.push(Output::Checkpoint(Box::new(CheckpointJob::Load {
             shard: self.shard,
             replica: self.replica,
@@ -115,8 +111,7 @@ impl Machine {
         }
         self.checkpointing.load_succeeded();
         let LoadedState { footer, checkpoints, confirmed, sessions, resident } = loaded;
-        #[cfg(kv_mutants)]
-        let footer = crate::mutants::replica::cut_state_to_log(footer, consensus);
+
         let index = footer.header.index;
         if index > consensus.last_index() {
             return Err(Fault::BadLog("the checkpoint is ahead of the log: the log has lost entries"));
@@ -124,12 +119,8 @@ impl Machine {
         if index < consensus.log().boundary().index {
             return Err(Fault::NoCheckpoint("the checkpoint is behind the log's beginning".to_owned()));
         }
-        let mut header = footer.header.clone();
-        if crate::mutant!("B21") {
-            // The state claims all that was committed, as if it had been applied.
-            header.index = header.index.max(consensus.commit());
-        }
-        let state = ShardState::from_header(header, sessions, resident);
+        // The state stands where its checkpoint does, however much is committed: it has yet to apply the rest.
+        let state = ShardState::from_header(footer.header.clone(), sessions, resident);
         let state = state.map_err(|error| Fault::NoCheckpoint(error.to_string()))?;
         self.note_checkpoint(&footer);
         self.checkpointing.begin_replay();

@@ -167,7 +167,7 @@ impl Machine {
     ) {
         let staging = manifest.staging();
         // A second stream of the same files must not touch files that are being switched to.
-        if (consensus.is_installing() || self.checkpointing.is_switching_to(staging)) && !crate::mutant!("B23") {
+        if consensus.is_installing() || self.checkpointing.is_switching_to(staging) {
             point!(OfferWhileInstalling);
             return self.end_stream(from, stream, false, cx);
         }
@@ -293,7 +293,7 @@ impl Machine {
         let Some(transfer) = self.transfer_at(staging) else { return Ok(()) };
         let configuration = header.configurations.last().map(|(_, configuration)| configuration.clone());
         let is_expected = matches!(transfer.step, Step::Verifying)
-            && (!consensus.is_installing() || crate::mutant!("B23"))
+            && !consensus.is_installing()
             && (header.index, header.term) == (transfer.manifest.index, transfer.manifest.term);
         let Some(configuration) = configuration.filter(|_| is_expected) else {
             self.drop_transfer(false, cx);

@@ -114,7 +114,7 @@ impl Requests {
         machine: &Machine,
         cx: &Context<'_, S>,
     ) -> Result<(), Error> {
-        if self.len() >= cx.settings.waiting_requests_max && !crate::mutant!("B41") {
+        if self.len() >= cx.settings.waiting_requests_max {
             point!(TooManyWaited);
             return Err(Error::overloaded("too many requests wait for this shard", 50));
         }
@@ -271,10 +271,7 @@ impl Requests {
             check_async(write)?;
         }
         check_leading(consensus, machine, cx)?;
-        if mutant!("S5") && consensus.configuration().voters.iter().any(|voter| !consensus.has_heard(*voter)) {
-            // Writes wait for all replicas.
-            return Err(not_serving(machine));
-        }
+
         // A lock must not be lost because the disk is nearly full.
         self.check_room(
             matches!(write.action, Action::Delete | Action::Renew(_) | Action::Persist),
@@ -314,9 +311,8 @@ impl Requests {
     ) -> Result<(), Error> {
         check_leading(consensus, machine, cx)?;
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
-        if !state.arc().is_some_and(|arc| step.positions().into_iter().all(|position| arc.contains(position)))
-            && !mutant!("GC11")
-        {
+        // The coordinator chose this shard by its map, which may be older than a split.
+        if !state.arc().is_some_and(|arc| step.positions().into_iter().all(|position| arc.contains(position))) {
             return Err(Error::not_applied(ErrorKind::StaleEpoch, "a key is not in this shard's arc"));
         }
         match step.transaction() {

@@ -253,7 +253,8 @@ impl Requests {
                 let ttl_millis = stored
                     .as_ref()
                     .and_then(|stored| stored.deadline.and_then(|_| stored.ttl_millis(machine.time(cx))));
-                let entry = stored.map(|stored| stored.entry).filter(|_| !(mutant!("GE2") && ttl_millis == Some(0)));
+                // A key that is due exists until an entry of the log expires it, so that all replicas agree.
+                let entry = stored.map(|stored| stored.entry);
                 let bytes = entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
                 *cx.answer_bytes_left = cx.answer_bytes_left.saturating_sub(bytes);
                 Ok(match (&read.target, state.lock_of(key).filter(|lock| lock.intent != Intent::Keep)) {

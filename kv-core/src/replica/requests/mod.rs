@@ -279,10 +279,6 @@ impl Requests {
     /// The state was loaded at an index that this replica has not applied: the outcomes of the commands up to there
     /// will never be known here.
     pub(crate) fn state_loaded<S: StateStore>(&mut self, index: LogIndex, cx: &mut Context<'_, S>) {
-        if crate::mutant!("B7") {
-            // The loaded state is taken for the newest, before the log is applied to it.
-            self.reads.follower.fresh_as_of = Some(cx.now);
-        }
         self.give_up_proposals_up_to(index, cx);
     }
 }

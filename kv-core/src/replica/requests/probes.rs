@@ -55,7 +55,8 @@ impl Reads {
         if let Some(probe) = &follower.probe
             && let Some(index) = probe.index
         {
-            if index > applied && !crate::mutant!("B6") {
+            // The leader has proven the index, not this state: the state is that new only once it has applied so far.
+            if index > applied {
                 point!(ProbeWaitedForApply);
                 return;
             }

@@ -164,9 +164,7 @@ impl Requests {
             }
         }
         told.generation = state.header().generation_of(told.revision);
-        if mutant!("GD8") && told.revision == state.revision() && told.listed.is_empty() {
-            told.revision.0 += self.proposals.len() as u64;
-        }
+
         Ok(Some(Ok(Answer::Changes(Some(Box::new(told))))))
     }
 

@@ -155,7 +155,7 @@ impl Reads {
             self.follower.waiting.extend(again);
         }
         self.unanswered_ticks += 1;
-        self.ask_again = !self.rounds.is_empty() && self.unanswered_ticks >= heartbeat_ticks && !mutant!("B4");
+        self.ask_again = !self.rounds.is_empty() && self.unanswered_ticks >= heartbeat_ticks;
     }
 
     /// Role or term changed: earlier rounds and indexes prove nothing any more.
@@ -223,14 +223,7 @@ impl Requests {
         if self.reads.has_none_waiting() {
             return;
         }
-        #[cfg(kv_mutants)]
-        if let Some(index) = crate::mutants::replica::index_without_a_round(consensus) {
-            let probes = std::mem::take(&mut self.reads.probes);
-            let waiting = std::mem::take(&mut self.reads.waiting).into_iter();
-            let waiting = waiting.chain(probes.into_iter().map(|(from, probe)| Waiter::Probe { from, probe }));
-            self.reads.proven.extend(waiting.map(|waiter| Proven { index, as_of: cx.now, waiter }));
-            return;
-        }
+
         if !self.can_begin_round(consensus) {
             point!(ReadWaitedForARound if self.reads.rounds.len() >= ROUNDS_MAX);
             point!(ReadHeldUntilCommit if !consensus.has_committed_in_term());
@@ -254,12 +247,7 @@ impl Requests {
             }
             point!(LeaseRenewed);
         }
-        if let Some(last) = self.reads.rounds.back_mut()
-            && mutant!("R1")
-        {
-            last.waiters.extend(waiters);
-            return;
-        }
+        // The reads get a round of their own. One that began before they came says nothing of writes since then.
         let (number, index) = (cx.rounds.next(), consensus.commit());
         let round = Round { number, began_at: cx.now, began_steady: cx.steady, index, waiters };
         self.reads.term = consensus.term();
@@ -307,14 +295,13 @@ impl Requests {
             point!(RoundOfThePastProven);
             return Ok(false);
         }
-        if let Some(round) = self.reads.rounds.iter().rfind(|round| round.number <= number || mutant!("R8")) {
+        // An answer counts for its round and those before it. A later round may have begun after the voter's answer.
+        if let Some(round) = self.reads.rounds.iter().rfind(|round| round.number <= number) {
             self.reads.lease.grant(replica, round.began_steady, lease_micros);
         }
         let last = self.reads.recognised.entry(replica).or_default();
         *last = number.max(*last);
-        if mutant!("R3") {
-            *last = self.reads.rounds.back().map_or(*last, |round| round.number);
-        }
+
         Ok(self.settle_rounds(consensus))
     }
 

@@ -74,7 +74,7 @@ pub(super) fn check_row<S: StateStore>(
     let (kind, why) = if epoch.is_some_and(|epoch| knows_epoch && epoch != state.epoch()) {
         point!(RefusedForEpoch);
         (ErrorKind::StaleEpoch, "the shard's row has changed since the map was made")
-    } else if !state.owns(key) && !mutant!("B8") {
+    } else if !state.owns(key) {
         point!(RefusedForArc);
         (ErrorKind::NotLeader, "the key is not in this shard's arc")
     } else {

@@ -82,7 +82,7 @@ impl Watches {
         let (reach, last_tick) = (history.reach(revision), std::mem::replace(&mut self.ticked, revision));
         // A request that waits keeps its place. One that is answered would lose it to a history that lasts less than a tick.
         let lasts = revision.0.saturating_sub(last_tick.0) <= reach / 2;
-        if !history.is_cut() || !lasts || mutant!("GD5") {
+        if !history.is_cut() || !lasts {
             return;
         }
         if self.renewals_left == 0 && revision.0.abs_diff(self.renewed.0) > reach / 4 {
@@ -126,10 +126,6 @@ impl Requests {
 
     /// Queues a request for the changes behind a revision. It needs no proof.
     pub(super) fn queue_changes<S: StateStore>(&mut self, read: Read, cx: &Context<'_, S>) {
-        #[cfg(kv_mutants)]
-        if let Target::Changes(request) = &read.target {
-            crate::mutants::set_watched(request.after);
-        }
         let micros = PROGRESS_MICROS.min(read.deadline.micros_since(cx.now) / 2);
         let ticks_max = (micros / cx.settings.tick_micros).max(1);
         self.watches.watched_ticks = WATCHED_TICKS;
@@ -144,16 +140,15 @@ impl Requests {
         consensus: &Consensus,
         cx: &mut Context<'_, S>,
     ) {
-        if !consensus.hears_leader() && !mutant!("GD9") {
+        // A replica that is cut off would report for ever that nothing changes.
+        if !consensus.hears_leader() {
             return cx.reply(range.read.request, Err(cut_off()));
         }
         let Target::Changes(request) = &mut range.read.target else { unreachable!("only a watch waits for changes") };
         if state.header().fit(request.generation, request.after.unwrap_or_default()) == Fit::Yes {
             // The place fits for as long as this process runs, wherever the request moves.
             (request.generation, range.proof) = (None, Proof::NotNeeded);
-            if !mutant!("GD5") {
-                request.after = Some(state.revision());
-            }
+            request.after = Some(state.revision());
         } else if consensus.leads() {
             let read = Read { consistency: Consistency::Linearizable, ..range.read };
             return self.reads.waiting.push(Waiter::Read(read));
@@ -190,7 +185,8 @@ impl Requests {
             let first = keys.get(keys.partition_point(|key| *key.as_bytes() < request.range.from));
             let is_touched = first.is_some_and(|key| request.range.contains(key.as_bytes()));
             let is_woken = is_touched || request.after != Some(before);
-            if !is_woken && !mutant!("GD5") || mutant!("GD4") && range.ticks + 1 >= range.ticks_max / 2 {
+            // A request moves on only past changes that are none of its own. So the history never leaves it behind.
+            if !is_woken {
                 request.after = Some(now);
             }
             is_woken
@@ -214,7 +210,7 @@ impl Requests {
         let fresh_as_of = self.reads.follower.fresh_as_of;
         let is_recent = (consensus.leads() && consensus.has_caught_up())
             || fresh_as_of.is_some_and(|since| cx.now.micros_since(since) < CUT_OFF_MICROS);
-        let is_recent = is_recent || mutant!("GD9");
+
         if let Some(state) = machine.state().filter(|_| is_recent) {
             watches.renew_places(&machine.history, state.revision());
         }

@@ -75,7 +75,7 @@ pub(crate) fn next_step(
     is_ready: impl Fn(ReplicaId) -> bool,
 ) -> Next {
     // A replica may also be elected as a voter, and hear only then that it is none any more.
-    if !configuration.voters.contains(&leader) && !mutant!("GA12") {
+    if !configuration.voters.contains(&leader) {
         let (ready, others): (Vec<_>, Vec<_>) =
             configuration.voters.iter().copied().partition(|voter| is_ready(*voter));
         return if ready.is_empty() { Next::Wait(others) } else { Next::HandOver(ready) };
@@ -98,20 +98,15 @@ pub(crate) fn next_step(
             None => Next::Nothing,
         };
     }
-    let lagging: Vec<_> = promote.iter().copied().filter(|replica| !is_ready(*replica)).collect();
-    if mutant!("GA13")
-        && let Some(learner) = lagging.first()
-    {
-        return Next::Propose(ConfigurationStep::Remove(*learner));
-    }
+    // A lagging learner keeps its place and is waited for: as a voter it would hold commits up.
+    let are_caught_up = promote.iter().all(|learner| is_ready(*learner));
     let ready = |group: &mut dyn Iterator<Item = &ReplicaId>| group.filter(|replica| is_ready(**replica)).count();
     let ready_then = ready(&mut planned.iter());
     let ready_now = ready(&mut configuration.voters.iter());
     let is_smaller = planned.len() < configuration.voters.len();
-    let bears_it = 2 * ready_then > planned.len() && (is_smaller || ready_then >= ready_now);
-    let is_behind = !lagging.is_empty() && !mutant!("B36");
-    let bears_less = !bears_it && !mutant!("GA8");
-    if is_behind || bears_less || (mutant!("GA9") && ready_now < configuration.voters.len()) {
+    // The new voters need a working majority, and unless the group shrinks no fewer working replicas than it has now.
+    let keeps_quorum = 2 * ready_then > planned.len() && (is_smaller || ready_then >= ready_now);
+    if !are_caught_up || !keeps_quorum {
         let silent = planned.iter().copied().filter(|replica| !is_ready(*replica));
         return Next::Wait(silent.collect());
     }
@@ -136,10 +131,6 @@ impl Consensus {
 
     /// The group's replicas, if the meta shard must hear of them.
     pub(crate) fn news(&self, map: &CheckedMap) -> Option<Configuration> {
-        #[cfg(kv_mutants)]
-        if mutant!("GA1") {
-            return Some(self.proposed_configuration()).filter(|proposed| self.is_news(proposed, map));
-        }
         self.is_news(&self.configuration, map).then(|| self.configuration.clone())
     }
 
@@ -200,26 +191,23 @@ impl Consensus {
             return false;
         }
         self.order_replicas(cx);
-        #[cfg(kv_mutants)]
-        if self.mishandles_joint_configuration() {
-            return false;
-        }
+
         let commit = self.commit();
         let [before, later] = *self.changes.commits.get_or_insert([commit; 2]);
         if self.changes.ticks.is_multiple_of(CAUGHT_UP_TICKS) {
             self.changes.commits = Some([later, commit]);
         }
         // A plan that the group has left behind is one of an old map.
-        let plan = plan.filter(|plan| plan.number >= self.configuration.plan || mutant!("B38"));
+        let plan = plan.filter(|plan| plan.number >= self.configuration.plan);
         let is_ready =
             |replica: ReplicaId| replica == self.id || self.has_heard(replica) && self.matched(replica) >= Some(before);
         let voters = &self.configuration.voters;
         match next_step(&self.configuration, plan, self.id, is_ready) {
+            // Two voters can't outvote each other, so a wrong state among them would stay for good.
             Next::Propose(ConfigurationStep::Vote { promote, demote })
                 if demote.len() > promote.len()
                     && voters.len() + promote.len() - demote.len() == 2
-                    && voters.iter().any(|voter| !demote.contains(voter) && doubts(*voter))
-                    && !mutant!("GX3") =>
+                    && voters.iter().any(|voter| !demote.contains(voter) && doubts(*voter)) =>
             {
                 return true;
             }
@@ -272,7 +260,7 @@ pub(crate) fn change_of(context: &bytes::Bytes, kind: EntryKind) -> Option<Confi
 /// A start must know this even if the commit index is lost. Many entries that came at once fill several blocks, and only
 /// the last one has their commit index. A majority of the voters of two changes ago need not share a replica with one of
 /// the present voters, so both could elect a leader.
-pub(super) fn decided_change(entries: &[LogEntry]) -> Option<LogIndex> {
+pub(super) fn committed_change(entries: &[LogEntry]) -> Option<LogIndex> {
     let changes = entries.iter().filter(|entry| entry.kind != EntryKind::Commands);
     changes.rev().nth(1).map(|entry| entry.index)
 }

@@ -290,7 +290,7 @@ impl Machine {
                     confirmed = Some(own.place.index);
                     break;
                 }
-                Verdict::Against(majority) if !mutant!("M3") => {
+                Verdict::Against(majority) => {
                     point!(StateAgainstTheMajority);
                     let (shard, index, own) = (self.shard, own.place.index, own.digest);
                     let held_by = self.holders(index, consensus).into_iter().filter(|(_, digest)| *digest == majority);
@@ -298,7 +298,6 @@ impl Machine {
                     cx.notice(Notice::Diverged { shard, index, own, majority, held_by });
                     return Err(Fault::Outvoted);
                 }
-                Verdict::Against(_) => {}
             }
         }
         let contested = self.consistency.contested_above(confirmed, self.replica, configuration);

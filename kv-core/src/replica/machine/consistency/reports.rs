@@ -112,7 +112,8 @@ impl Consistency {
             .collect();
         let is_against =
             |digest: &&Digest| configuration.is_majority(|voter| voter != me && said(voter) == Some(**digest));
-        if let Some(digest) = others.iter().find(|digest| is_against(digest) || mutant!("M2")) {
+        // One replica that differs shows that a state is wrong, not which. Only a majority of the others does.
+        if let Some(digest) = others.iter().find(is_against) {
             return Verdict::Against(*digest);
         }
         let agrees = |voter: ReplicaId| voter == me || said(voter) == Some(own.digest);

@@ -83,7 +83,7 @@ impl History {
         let is_one_each = last.0 - before.0 == commands.len() as u64 && commands.iter().all(is_plain);
         if !is_one_each {
             // Changes that the lost replicas have told may be gone.
-            if state.arc().is_none() || (outcomes.contains(&CommandOutcome::Recovered) && !mutant!("GD11")) {
+            if state.arc().is_none() || outcomes.contains(&CommandOutcome::Recovered) {
                 *self = Self::new(state);
                 return;
             }
@@ -122,21 +122,17 @@ impl History {
     /// Forgets the oldest changes, until it keeps at most so many bytes. Their summary costs a second decoding, which short
     /// changes get only in a replica that is watched.
     pub(crate) fn cut_to(&mut self, bytes_max: usize, is_watched: bool) {
-        #[cfg(kv_mutants)]
-        if mutant!("GD12") && crate::mutants::watched().is_some_and(|after| after <= self.since) {
-            return;
-        }
         while self.bytes > bytes_max
             && let Some(oldest) = self.entries.pop_front()
         {
             (self.bytes, self.is_cut) = (self.bytes - oldest.bytes(), true);
             let is_long = oldest.bytes() as u64 >= LONG_CHANGE_BYTES.saturating_mul(oldest.last.0 - self.since.0);
-            if (is_watched || is_long) && !mutant!("GD3" | "GD5") {
+            if is_watched || is_long {
                 events_of(&oldest).iter().for_each(|event| self.forgotten.note(event.key.as_bytes(), event.place));
             } else {
                 self.forgotten = Forgotten::up_to(oldest.last);
             }
-            self.since = if mutant!("GD3") { Revision(oldest.last.0 - 1) } else { oldest.last };
+            self.since = oldest.last;
         }
         self.splits.retain(|split| split.revision >= self.since);
         if self.entries.len() < self.entries.capacity() / 4 {
@@ -178,7 +174,7 @@ fn add_events(command: &Command, outcome: &CommandOutcome, before: Revision, eve
     if let CommandOutcome::Stepped(stepped) = outcome {
         return events.extend(stepped.changes.iter().cloned().map(|Change { key, value, revision, place }| {
             let kind = if value.is_some() { EventKind::Put } else { EventKind::Delete };
-            let place = if mutant!("GD10") { revision } else { place };
+
             Event { kind, key, revision, place, value: value.unwrap_or_default() }
         }));
     }
@@ -207,7 +203,7 @@ fn add_events(command: &Command, outcome: &CommandOutcome, before: Revision, eve
                 add(&mutation.key, *revision, mutation.put.as_ref().map(|(value, _)| value), EventKind::Delete);
             }
         }
-        (Command::Expire(due), CommandOutcome::Expired(revisions)) if !mutant!("GE12") => {
+        (Command::Expire(due), CommandOutcome::Expired(revisions)) => {
             due.iter().zip(revisions).for_each(|((_, key), revision)| add(key, *revision, None, EventKind::Expired));
         }
         _ => {}

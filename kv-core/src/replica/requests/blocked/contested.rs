@@ -51,6 +51,6 @@ impl Contested {
     /// The microseconds for which writers still have a key.
     pub(super) fn reserved_micros(&self, key: &Key, steady: Time) -> Option<u64> {
         let contest = self.0.get(key).filter(|contest| contest.is_reserved && contest.until > steady);
-        contest.filter(|_| !mutant!("T6")).map(|contest| contest.until.micros_since(steady))
+        contest.map(|contest| contest.until.micros_since(steady))
     }
 }

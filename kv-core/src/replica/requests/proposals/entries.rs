@@ -112,18 +112,11 @@ impl Requests {
             machine.state().is_some_and(|state| state.has_deadlines() && state.applied().1 == consensus.term());
         let needs_time = |queued: &Queued| match &queued.command {
             Command::Split(_) => has_deadlines,
-            Command::Write(_) if mutant!("GE5") => false,
+
             command => command.needs_time(),
         };
         if group.iter().any(needs_time) {
             group.insert(0, Queued::own(Command::Time(machine.time(cx))));
-        }
-        #[cfg(kv_mutants)]
-        for queued in &mut group {
-            if let (Command::Write(write), Some(state)) = (&mut queued.command, machine.state()) {
-                let tree = crate::state::Tree::new(cx.store, self.replica);
-                crate::mutants::replica::evaluate_when_proposed(write, state, &tree);
-            }
         }
         let data = encode_commands(group.iter().map(|queued| &queued.command));
         let Ok(index) = consensus.propose(data) else { return self.refuse_group(group, cx) };
@@ -158,8 +151,9 @@ impl Requests {
         // All that the state has not applied must be in the accounts: of this leader's term, and not applied once before.
         let is_current = state.applied().1 == consensus.term() && state.applied().0 >= self.proposals.taken;
         point!(AsyncWaitedForItsTerm if state.applied().1 != consensus.term());
-        let may_be_gone = self.proposals.splits > 0 && !mutant!("GX1");
-        let may_be_locked = (self.proposals.prepares > 0 && !mutant!("T5")) || state.lock_of(&write.key).is_some();
+        // A split or a Prepare that stands earlier in the log may take the key away, or lock it, before this write applies.
+        let may_be_gone = self.proposals.splits > 0;
+        let may_be_locked = self.proposals.prepares > 0 || state.lock_of(&write.key).is_some();
         if !is_current || !state.owns(&write.key) || may_be_gone || may_be_locked {
             return false;
         }
@@ -167,8 +161,8 @@ impl Requests {
         let few = accounts.early_commands < settings.async_commands_max;
         let small = accounts.early_bytes + encoded_bytes_about(command) <= settings.async_bytes_max;
         let young = accounts.is_oldest_early_within(cx.now, settings.async_micros_max);
-        let within = few && small && young || crate::mutant!("A1");
-        if !within {
+        // These bounds limit what the loss of this leader can take from callers that were told "accepted".
+        if !(few && small && young) {
             point!(AsyncWaitedForCommands if !few);
             point!(AsyncWaitedForBytes if !small);
             point!(AsyncWaitedForAge if !young);
@@ -181,7 +175,7 @@ impl Requests {
         let bounds = state.session_bounds();
         let is_kept = bytes <= bounds.bytes_max && sessions <= bounds.sessions_max;
         point!(AsyncWaitedForEviction if !is_kept);
-        is_kept && (accounts.stamp_is_certain(state, stamp) || crate::mutant!("A5"))
+        is_kept && accounts.stamp_is_certain(state, stamp)
     }
 
     /// Answers the commands up to an index that this replica has not applied as unknown.
@@ -207,11 +201,8 @@ impl Requests {
             if !waiting.answered {
                 point!(WritesUnknown);
                 let message = "the leader lost its leadership before the write was decided";
-                let error = if crate::mutant!("B29") {
-                    Error::not_applied(ErrorKind::NotLeader, message)
-                } else {
-                    Error::unknown(ErrorKind::NotLeader, message)
-                };
+                // The entry may have reached a follower, and the next leader may commit it.
+                let error = Error::unknown(ErrorKind::NotLeader, message);
                 let (row, leader) = hint(consensus, cx);
                 cx.reply(waiting.request, Err(error.with(|detail| (detail.row, detail.leader) = (row, leader))));
             }
