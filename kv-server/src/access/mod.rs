@@ -12,8 +12,8 @@
 //!
 //! Invariant: [`guard`] wraps all routes of a port, so a new method is for administrators only from its first day.
 
+mod caller;
 mod operations;
-mod pass;
 mod peers;
 pub(crate) mod token;
 
@@ -39,13 +39,18 @@ use kv_proto::v1;
 use tonic::{Code, Extensions, Status};
 
 use self::peers::{PEER, allowed_to_node};
-pub(crate) use self::{operations::Admission, pass::Pass, peers::EXCHANGE};
+pub(crate) use self::{operations::Admission, peers::EXCHANGE};
+pub(crate) use crate::access::caller::Pass;
 use crate::{
-    audit::Line,
-    connections::{connection_state::ConnectionState, listener::PortListener, port::Port},
     convert::{error_to_status, refused_call, unknown_call},
+    net::{
+        accept::listener::PortListener,
+        limits::connection_state::ConnectionState,
+        port::Port,
+        tls::{ClientCertificates, Credentials, NODE_NAME, TlsMode},
+    },
     shared::Shared,
-    tls::{ClientCertificates, Credentials, NODE_NAME, TlsMode},
+    telemetry::audit::Line,
 };
 
 const HEALTH: [&str; 2] = ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"];

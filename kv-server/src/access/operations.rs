@@ -14,10 +14,12 @@ use kv_core::{
 
 use super::{Pass, lacks, note_denial, unknown};
 use crate::{
-    audit::{Audited, Line, OpenLine},
-    connections::{meter::Meter, ticket::Ticket},
-    metrics::Method,
+    net::{limits::meter::Meter, replies::pending_charge::Ticket},
     shared::Shared,
+    telemetry::{
+        audit::{Audited, Line, OpenLine},
+        metrics::Method,
+    },
 };
 
 /// Decides on the operations of one message. It must not be held over an `await`, or it would miss a newer table.

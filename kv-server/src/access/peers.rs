@@ -10,9 +10,9 @@ use tonic::Status;
 
 use super::{Act, denied};
 use crate::{
-    clock,
     convert::{error_to_status, id_to_wire, unknown_call},
     shared::Shared,
+    support::clock,
 };
 
 /// The call on which a peer sends its messages. A connection for frames needs the same right.

@@ -13,7 +13,11 @@ use super::{
     file_store::{FileLimits, FileStore},
     index::{self, IndexStore},
 };
-use crate::{config::Config, faults::Faults, memory_budget::MemoryBudget, metrics::Metrics};
+use crate::{
+    config::{Config, memory_budget::MemoryBudget},
+    support::faults::Faults,
+    telemetry::metrics::Metrics,
+};
 
 /// Of so many files that the process may open, the index may keep one open. The ports take up to eleven sixteenths.
 const FILES_DIVISOR: u64 = 8;

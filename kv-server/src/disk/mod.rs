@@ -13,8 +13,8 @@ mod index;
 mod key_index;
 mod log;
 mod next_segment;
+mod offline_directory;
 mod promises;
-mod remains;
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -34,8 +34,8 @@ pub(crate) use self::{
     index::{FilterShare, INDEX_CACHE_BYTES, INDEX_FILTER_BYTES, IndexMemory},
     key_index::KeyIndex,
     promises::keep_promises,
-    remains::LeftDirectory,
 };
+pub(crate) use crate::disk::offline_directory::LeftDirectory;
 
 pub use self::{
     directory::{DataDirectory, DirectoryError},

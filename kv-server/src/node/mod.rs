@@ -33,18 +33,10 @@
 //! key index, and again to the message of the response. The first copy is not needed if the value is in the table and
 //! takes more than 4 KiB with its revision.
 
-pub(crate) mod checkpoint_jobs;
-pub(crate) mod checkpoint_thread;
-mod client_loops;
-mod contact_list;
-mod disk_space;
 pub(crate) mod entry;
 pub(crate) mod event_loop;
-mod founding;
-mod joining;
-pub(crate) mod log_thread;
-mod map_log;
-pub(crate) mod notice_log;
-pub(crate) mod pending_requests;
 pub(crate) mod running;
+pub(crate) mod server;
 pub(crate) mod slow_operations;
+pub(crate) mod tasks;
+pub(crate) mod threads;

@@ -15,15 +15,15 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    client_loops::ClientLoops,
-    contact_list, disk_space,
     event_loop::{EventLoop, EventLoopParts},
+    tasks::{contact_list, disk_space},
+    threads::client_loops::ClientLoops,
 };
 use crate::{
-    audit,
+    admin::{cluster_events, socket},
+    api::{grpc, http},
     config::Listeners,
-    connections::port::Port,
-    http, rescue, services,
+    net::port::Port,
     shared::{Shared, newest_map, users},
 };
 
@@ -56,8 +56,7 @@ pub(crate) fn run_loops(
         let clients = clients.on_loops(shared.client_loops());
         let closed = ClosedPorts::default();
         shared.spawn("the port for peers", {
-            let (serves, is_open) =
-                (services::serve_peers(peers, Arc::clone(shared)), closed.peers.clone().drop_guard());
+            let (serves, is_open) = (grpc::serve_peers(peers, Arc::clone(shared)), closed.peers.clone().drop_guard());
             async move {
                 serves.await;
                 drop(is_open);
@@ -65,7 +64,7 @@ pub(crate) fn run_loops(
         });
         shared.spawn("the port for clients", {
             let (serves, is_open) =
-                (services::serve_clients(clients, Arc::clone(shared)), closed.clients.clone().drop_guard());
+                (grpc::serve_clients(clients, Arc::clone(shared)), closed.clients.clone().drop_guard());
             async move {
                 serves.await;
                 drop(is_open);
@@ -81,9 +80,9 @@ pub(crate) fn run_loops(
             let own = Arc::clone(shared);
             shared.spawn("the monitor of certificates", async move { tls.follow_files(&own.metrics).await });
         }
-        shared.spawn("the audit of events", audit::events::record(Arc::clone(shared)));
+        shared.spawn("the audit of events", cluster_events::record(Arc::clone(shared)));
         shared.spawn("the copy of the users on the disk", users::keep_stored(Arc::clone(shared)));
-        shared.spawn("the socket for a new administrator", rescue::serve(data.clone(), Arc::clone(shared)));
+        shared.spawn("the socket for a new administrator", socket::serve(data.clone(), Arc::clone(shared)));
         shared.spawn("the monitor of disk space", disk_space::watch_disk(data, Arc::clone(shared)));
         shared.spawn("the copy of the map on the disk", newest_map::keep_stored(Arc::clone(shared)));
         let finds = contact_list::find_lost_peers(Arc::clone(shared), contacts, own);

@@ -4,7 +4,9 @@ use std::time::{Duration, Instant};
 
 use kv_core::types::Time;
 
-use crate::{log_rate_limit::LogRateLimit, metrics::Method, node::pending_requests::Pending};
+use crate::{
+    node::event_loop::pending_requests::Pending, support::log_rate_limit::LogRateLimit, telemetry::metrics::Method,
+};
 
 /// Requests that take longer are logged.
 const SLOW_MICROS: u64 = 1_000_000;

@@ -20,14 +20,14 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::{frames::Receiving, search};
 use crate::{
     access::{self, Act, EXCHANGE, Origin},
-    clock,
-    connections::{connection::Connection, port::Port},
+    admin::membership,
     convert::{
         FromPeer, batch_from_wire, count_of, error_to_status, id_from_wire, id_to_wire, level_from_wire, level_to_wire,
         unknown_call,
     },
-    orders,
+    net::{accept::connection::Connection, port::Port},
     shared::{Shared, directory_starts as starts, peer_contacts::ABSENCE_MICROS},
+    support::clock,
 };
 
 /// Time for a caller to send its greeting. After that the connection is closed.
@@ -94,7 +94,7 @@ impl Peer for PeerService {
     }
 
     async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinResponse>, Status> {
-        if !orders::are_known(&self.shared) {
+        if !membership::are_known(&self.shared) {
             return Err(unknown_call());
         }
         access::check(&self.shared, &Origin::of(request.extensions()), Act::Join(request.get_ref()))?;
@@ -103,7 +103,7 @@ impl Peer for PeerService {
             let error = Error::not_applied(ErrorKind::WrongCluster, format!("this node belongs to cluster {cluster}"));
             return Err(error_to_status(&error));
         }
-        let joined = orders::join(&self.shared, request.into_inner()).await;
+        let joined = membership::join(&self.shared, request.into_inner()).await;
         joined.map(Response::new).map_err(|error| error_to_status(&error))
     }
 }

@@ -26,11 +26,10 @@ use super::{
     queue::LaneQueue,
 };
 use crate::{
-    clock,
     convert::{id_to_wire, level_from_wire, level_to_wire},
-    dial::{CONNECT_WAIT, Pings},
-    inbox::Event,
-    shared::{Shared, directory_starts as starts, peer_contacts::Unreached},
+    net::dial::{CONNECT_WAIT, Pings},
+    shared::{Shared, directory_starts as starts, inbox::Event, peer_contacts::Unreached},
+    support::clock,
 };
 
 /// Pause after the first failed attempt. It doubles up to [`PAUSE_MAX`].

@@ -11,8 +11,10 @@ use tonic::{Code, Status, Streaming};
 
 use super::frames::Sending;
 use crate::{
-    connections::socket,
-    dial::{self, Pings},
+    net::{
+        accept::socket,
+        dial::{self, Pings},
+    },
     shared::Shared,
 };
 

@@ -40,11 +40,12 @@ pub(crate) use self::{
     frames::PREFACE,
 };
 use crate::{
-    clock,
     convert::{HeartbeatRow, founding_to_wire, message_to_wire},
-    inbox::Event,
-    shared::{Shared, directory_starts},
-    stop::{Failure, Trouble},
+    shared::{Shared, directory_starts, inbox::Event},
+    support::{
+        clock,
+        stop::{Failure, Trouble},
+    },
 };
 
 /// The connections to all peers.

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::{connect::hello, link::Link};
 use crate::{
     convert::id_to_wire,
-    dial::{CONNECT_WAIT, Pings},
+    net::dial::{CONNECT_WAIT, Pings},
     shared::Shared,
 };
 

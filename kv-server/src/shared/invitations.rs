@@ -7,7 +7,7 @@ use std::{
 
 use kv_core::{error::Error, types::Time};
 
-use crate::tls::Authority;
+use crate::net::tls::Authority;
 
 /// How long an invitation holds.
 const VALID_MICROS: u64 = 3_600 * 1_000_000;

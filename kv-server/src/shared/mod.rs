@@ -1,6 +1,7 @@
 //! State that the tasks and threads of one node share. Nothing here is global, since a process may run several nodes.
 
 pub(crate) mod directory_starts;
+pub(crate) mod inbox;
 mod invitations;
 mod leaders;
 pub(crate) mod newest_map;
@@ -38,20 +39,22 @@ use self::{
     peer_contacts::PeerContacts, refused_messages::RefusedMessages, users::KnownUsers,
 };
 use crate::{
-    audit::Audit,
-    clock,
-    config::{Config, Sites},
-    connections::{mailbox::Watches, memory::PortMemory, response_stream::OpenStreams},
+    config::{Config, Sites, memory_budget::MemoryBudget},
     convert::{map_to_wire, map_to_wire_since},
-    faults::Faults,
-    inbox::{Event, Inbox},
-    links::Links,
-    log_rate_limit::LogRateLimit,
-    memory_budget::MemoryBudget,
-    metrics::Metrics,
-    status::Report,
-    stop::{Stop, stopping},
-    tls::NodeTls,
+    net::{
+        limits::memory::PortMemory,
+        replies::{mailbox::Watches, response_stream::OpenStreams},
+        tls::NodeTls,
+    },
+    shared::inbox::{Event, Inbox},
+    support::{
+        clock,
+        faults::Faults,
+        log_rate_limit::LogRateLimit,
+        partitions::Links,
+        stop::{Stop, stopping},
+    },
+    telemetry::{audit::Audit, metrics::Metrics, status::Report},
 };
 
 /// The cluster, once it is founded.

@@ -9,7 +9,10 @@ use std::{
 use kv_core::types::{MapVersion, NodeId, Time};
 
 use super::peer_contacts::{ABSENCE_MICROS, Spell};
-use crate::{clock, log_rate_limit::LogRateLimit, metrics::Metrics};
+use crate::{
+    support::{clock, log_rate_limit::LogRateLimit},
+    telemetry::metrics::Metrics,
+};
 
 /// Logs and counts refused messages. A peer that sends one may send thousands, so the log is rate-limited.
 #[derive(Default)]

@@ -16,10 +16,12 @@ use kv_core::{
 use tokio::{sync::watch, time::sleep};
 
 use crate::{
-    connections::meter::{Meter, NodeClock},
+    net::{
+        limits::meter::{Meter, NodeClock},
+        tls::TlsMode,
+    },
     shared::Shared,
-    stop::{Failure, Trouble},
-    tls::TlsMode,
+    support::stop::{Failure, Trouble},
 };
 
 /// Pause until the next attempt if the disk has no room.

@@ -14,10 +14,11 @@ use tokio::time::sleep;
 
 use super::{LOOPBACK, Slot, TestCluster};
 use crate::{
-    Config, Ending, Failure, Faults, Listeners, Server, Trouble, clock,
-    connections::listener,
+    Config, Ending, Failure, Faults, Listeners, Server, Trouble,
+    admin::membership::{self, Order},
     disk::RealFiles,
-    orders::{self, Order},
+    net::accept::listener,
+    support::clock,
 };
 
 /// Pause between two looks at what is still waited for.
@@ -136,7 +137,7 @@ impl TestCluster {
             let Some(server) = running.next() else {
                 return Err(Failure::new(Trouble::Configuration, "no node runs that could take the order"));
             };
-            match orders::change(server.shared(), Order::ChangeNode(request)).await {
+            match membership::change(server.shared(), Order::ChangeNode(request)).await {
                 Ok(()) => return Ok(()),
                 Err(error) if error.kind() == ErrorKind::Invalid => {
                     return Err(Failure::new(Trouble::Configuration, error.message().to_owned()));

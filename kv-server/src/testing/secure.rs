@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use super::TestCluster;
 use crate::{
     Config, Failure, Trouble,
-    tls::{Authority, Issued, TlsConfig},
+    net::tls::{Authority, Issued, TlsConfig},
 };
 
 /// Time for a new cluster to switch authentication on.

@@ -30,7 +30,7 @@ use super::{
     data, peers,
 };
 use crate::{
-    orders::{self, Order},
+    admin::membership::{self, Order},
     peers::judge,
 };
 
@@ -212,7 +212,7 @@ fn an_order() {
     map.nodes.push(NodeDescription { node: NodeId(3), incarnation, ..map.nodes[0].clone() });
     let map = Some(map_to_wire(&map));
     let joined = v1::JoinResponse { node: 3, record: record.encode(), map, life: 1, life_run: 5, users: Bytes::new() };
-    assert!(orders::admittance(joined.clone(), incarnation).is_ok());
+    assert!(membership::admittance(joined.clone(), incarnation).is_ok());
     let seeds = [
         join.encode_to_vec(),
         change.encode_to_vec(),
@@ -233,10 +233,12 @@ fn an_order() {
                 4 => frame::decode(bytes).map(Order::SplitShard),
                 _ => {
                     let response = frame::decode::<v1::JoinResponse>(bytes)?;
-                    return Ok(orders::admittance(response, incarnation).map(|admitted| format!("{}", admitted.node)));
+                    return Ok(
+                        membership::admittance(response, incarnation).map(|admitted| format!("{}", admitted.node))
+                    );
                 }
             }?;
-            Ok::<_, Status>(orders::command(&order).map(|command| format!("{command:?}")))
+            Ok::<_, Status>(membership::command(&order).map(|command| format!("{command:?}")))
         });
         match read {
             Ok(Ok(order)) => order.split([' ', '(', '{']).next().unwrap_or_default().to_owned(),

@@ -399,9 +399,10 @@ fn caught<T>(call: impl FnOnce() -> Result<T, Problem>) -> Result<T, Problem> {
     // The state after a panic does not matter, since the whole database is given up.
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(result) => result,
-        Err(panic) => {
-            Err(Problem::Failed(format!("the engine panicked: {}", crate::caught_panic::message(panic.as_ref()))))
-        }
+        Err(panic) => Err(Problem::Failed(format!(
+            "the engine panicked: {}",
+            crate::support::caught_panic::message(panic.as_ref())
+        ))),
     }
 }
 

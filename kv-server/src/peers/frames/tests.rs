@@ -10,8 +10,8 @@ use tonic::Code;
 
 use super::*;
 use crate::{
-    connections::memory::{PortMemory, UNREAD_BYTES_MAX},
-    metrics::UnreadCounters,
+    net::limits::memory::{PortMemory, UNREAD_BYTES_MAX},
+    telemetry::metrics::UnreadCounters,
 };
 
 fn batch(messages: u64) -> v1::Envelope {

@@ -7,7 +7,7 @@ use std::{
 
 use metrics::{Counter, Gauge};
 
-use crate::metrics::Metrics;
+use crate::telemetry::metrics::Metrics;
 
 /// Default limit of the filters in bytes, for the whole node: enough for about 14 million keys. Keys beyond it have no
 /// filter, and the engine is asked for them.

@@ -1,0 +1,114 @@
+//! The caller of an open call.
+//!
+//! Invariant: a pass holds a proof and no rights. Each decision looks the user up in the table of that moment.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::http::HeaderMap;
+use kv_core::{
+    error::{Error, ErrorKind},
+    users::{Proof, Rights, User, Users},
+};
+use tokio::time::sleep;
+use tonic::Extensions;
+
+use super::{Origin, peers::as_member, token};
+use crate::{
+    net::{limits::connection_state::ConnectionState, port::Port, tls::Credentials},
+    shared::Shared,
+    support::clock,
+    telemetry::audit::Line,
+};
+
+/// Pause between two looks at whether the overlap of an old token has ended.
+const OVERLAP_PAUSE: Duration = Duration::from_secs(1);
+
+/// The caller of a call that the guard has let through.
+#[derive(Clone)]
+pub(crate) struct Pass {
+    pub(crate) proof: Proof,
+    pub(super) origin: Origin,
+    pub(super) port: Port,
+}
+
+impl Pass {
+    /// The owner of the data directory, who comes through no port.
+    pub(crate) const LOCAL: Self = Self { proof: Proof::None, origin: Origin(None), port: Port::Clients };
+
+    /// A token counts before a certificate, also a wrong one.
+    pub(super) fn new(origin: Origin, port: Port, headers: &HeaderMap) -> Self {
+        let proof = match (headers.get(kv_proto::AUTHORIZATION), origin.credentials()) {
+            (Some(header), _) => Proof::Token(token::of_header(header.as_bytes())),
+            (None, Some(Credentials::Client(Some(name)))) => Proof::Certificate(name.clone()),
+            (None, _) => Proof::None,
+        };
+        Self { proof, origin, port }
+    }
+
+    /// The pass of a request. At a node without TLS it proves nothing.
+    pub(crate) fn of(extensions: &Extensions) -> Self {
+        extensions.get().cloned().unwrap_or_else(|| Self { origin: Origin::of(extensions), ..Self::LOCAL })
+    }
+
+    /// The connection on which the call has come.
+    pub(crate) fn connection(&self) -> Option<&Arc<ConnectionState>> {
+        self.origin.0.as_ref()
+    }
+
+    /// Whether a member passes the call on. That member has limited and audited it.
+    pub(crate) fn is_forwarded(&self) -> bool {
+        self.port == Port::Peers
+    }
+
+    pub(super) fn user_in<'a>(&self, users: &'a Users) -> Option<&'a Arc<User>> {
+        users.identify(&self.proof, clock::seconds())
+    }
+
+    /// The audit's line for an act of this caller.
+    pub(crate) fn line(&self, shared: &Shared, what: &str) -> Line {
+        self.line_as(shared.users.table().as_deref().and_then(|users| self.user_in(users)), what)
+    }
+
+    pub(super) fn line_as(&self, user: Option<&Arc<User>>, what: &str) -> Line {
+        let name = match (user, &self.proof) {
+            (Some(user), _) => &user.name,
+            (None, Proof::Certificate(name)) => name,
+            (None, _) => "",
+        };
+        Line::new(name, self.origin.address(), what)
+    }
+
+    /// Waits until the caller has lost any of its rights. The outcome is unknown: its operations may have taken effect.
+    pub(crate) async fn until_revoked(&self, shared: &Shared) -> Error {
+        let reason = match self.origin.credentials() {
+            Some(Credentials::Node(certificate)) => {
+                let mut maps = shared.map.subscribe();
+                while as_member(shared, certificate).is_ok() && maps.changed().await.is_ok() {}
+                "the caller's certificate names the host of no member any more"
+            }
+            _ => {
+                self.until_rights_shrink(shared).await;
+                "the caller has lost rights while the call was open"
+            }
+        };
+        Error::unknown(ErrorKind::NoQuorum, reason)
+    }
+
+    async fn until_rights_shrink(&self, shared: &Shared) {
+        let (mut tables, mut held) = (shared.users.subscribe(), None::<Arc<User>>);
+        loop {
+            let table = tables.borrow_and_update().clone();
+            if let Some(users) = table {
+                let keeps = |rights: &Rights| held.as_ref().is_none_or(|held| rights.include(&held.rights));
+                let Some(user) = self.user_in(&users).filter(|user| keeps(&user.rights)) else { return };
+                held = Some(Arc::clone(user));
+            }
+            let expires = matches!((&self.proof, &held), (Proof::Token(token), Some(user)) if user.token != *token);
+            // The sender lives as long as `shared`.
+            tokio::select! {
+                _ = tables.changed() => {}
+                () = async { sleep(OVERLAP_PAUSE).await }, if expires => {}
+            }
+        }
+    }
+}

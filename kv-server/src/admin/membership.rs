@@ -1,0 +1,374 @@
+//! Orders that change the members of the cluster, or the places of replicas.
+//!
+//! Any node takes them. The node that leads the meta shard carries them out; another node passes them on to that one,
+//! and one that was passed on stays where it is. [`Relay`] decides which node is asked, and whether another one is.
+//!
+//! An order to join or to change a node may be carried out twice without harm, so it is repeated if its fate is
+//! unknown. A plan, a split or a change of users is not.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use kv_client::transport::NotConnected;
+use kv_core::{
+    command::{ClusterCommand, ClusterOutcome, Newcomer},
+    error::{Error, ErrorKind},
+    founding::{Admittance, FoundingRecord, WEIGHT_MAX},
+    io::{Answer, Operation, Request},
+    level::Level,
+    router::{Further, OperationKind, Relay},
+    shard_map::{ADDRESS_BYTES_MAX, CheckedMap, NodeDescription, Standing},
+    types::{ClusterId, Epoch, Incarnation, META_SHARD, NodeId, RequestId, ShardId, Time},
+    users::{LedgerCommand, Refused},
+};
+use kv_proto::{
+    CLUSTER,
+    limits::PEER_MESSAGE_BYTES_MAX,
+    v1::{self, cluster_client::ClusterClient, peer_access_client::PeerAccessClient, peer_client::PeerClient},
+};
+use tokio::time::{sleep, timeout};
+use tonic::{Status, transport::Channel};
+
+use crate::{
+    convert::{
+        UNKNOWN_CALL, act_to_wire, error_from_status, id_from_wire, map_from_wire, map_to_wire, standing_from_wire,
+        user_to_wire,
+    },
+    net::dial::{self, Pings},
+    shared::Shared,
+    support::clock,
+};
+
+/// How long an order is tried, at this node and at others.
+const ORDER_WAIT: Duration = Duration::from_secs(10);
+
+/// An order as it came.
+#[derive(Clone, Debug)]
+pub(crate) enum Order {
+    /// A new node asks to join.
+    Join(v1::JoinRequest),
+    /// The standing of a node changes.
+    ChangeNode(v1::ChangeNodeRequest),
+    /// The replicas of a shard are planned.
+    PlanReplicas(v1::PlanReplicasRequest),
+    /// A shard is split.
+    SplitShard(v1::SplitShardRequest),
+    /// The cluster may change by itself.
+    AcceptPlan(v1::AcceptPlanRequest),
+    /// A command for the ledger.
+    Ledger { command: Box<LedgerCommand>, wants_acts: bool, is_forwarded: bool },
+}
+
+/// How an order was carried out.
+enum Done {
+    /// By this node.
+    Here(ClusterOutcome),
+    /// By another one, which has admitted a new node.
+    Joined(Box<v1::JoinResponse>),
+    /// By another one, which tells of its ledger.
+    Ledger(v1::LedgerResponse),
+    /// By another one.
+    Elsewhere,
+}
+
+/// Admits a new node, which asks again until it has the answer.
+///
+/// # Errors
+/// `Invalid` if the node can't join as it is; any other error may pass.
+pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Result<v1::JoinResponse, Error> {
+    let is_forwarded = request.forwarded;
+    let (own, needed) = (Level(request.level).max(Level::MEMBERS), *shared.level_needed.borrow());
+    if own < needed {
+        let message = format!("the cluster works at level {needed}, and this node's version only at {own}; upgrade it");
+        return Err(Error::invalid(message));
+    }
+    let node = match carry_out(shared, Order::Join(request)).await {
+        Ok(Done::Joined(response)) => return Ok(*response),
+        Ok(Done::Here(ClusterOutcome::Joined(node))) => node,
+        Ok(_) => return Err(Error::unknown(ErrorKind::Internal, "the cluster gave no id to the new node")),
+        // Until all nodes are upgraded the cluster takes no new ones. That passes.
+        Err(error) if error.kind() == ErrorKind::Invalid && !is_forwarded && level(shared) < Level::MEMBERS => {
+            return Err(Error::not_applied(ErrorKind::NoQuorum, error.message().to_owned()));
+        }
+        Err(error) => return Err(error),
+    };
+    // This node has applied the change, and makes its map from it in the same turn.
+    let mut maps = shared.map.subscribe();
+    let has_node = |map: &Option<Arc<CheckedMap>>| map.as_ref().is_some_and(|map| map.node(node).is_some());
+    let map = timeout(ORDER_WAIT, maps.wait_for(has_node)).await;
+    match (map, shared.cluster.get()) {
+        (Ok(Ok(map)), Some(cluster)) => {
+            let life = shared.starts.life();
+            Ok(v1::JoinResponse {
+                node: node.0,
+                record: cluster.record.encode(),
+                map: map.as_ref().map(|map| map_to_wire(map.map())),
+                life: life.number,
+                life_run: life.run,
+                users: shared.users.table().map(|users| users.encode().into()).unwrap_or_default(),
+            })
+        }
+        _ => Err(Error::unknown(ErrorKind::Timeout, "the map with the new node is not there yet; ask again")),
+    }
+}
+
+/// Has a command for the ledger applied, and reads the ledger after it.
+///
+/// # Errors
+/// If it is refused, or may not have been applied.
+pub(crate) async fn ledger(
+    shared: &Arc<Shared>,
+    command: LedgerCommand,
+    wants_acts: bool,
+    is_forwarded: bool,
+) -> Result<v1::LedgerResponse, Error> {
+    let order = Order::Ledger { command: Box::new(command), wants_acts, is_forwarded };
+    if let Done::Ledger(response) = carry_out(shared, order).await? {
+        return Ok(response);
+    }
+    let (Some(ledger), Ok(map)) = (shared.report().await.ok().and_then(|report| report.ledger), shared.known_map())
+    else {
+        return Err(Error::unknown(
+            ErrorKind::Timeout,
+            "the leader of the meta shard could not read the users in time",
+        ));
+    };
+    let seconds = clock::seconds();
+    Ok(v1::LedgerResponse {
+        version: ledger.users.version(),
+        enabled: ledger.users.is_on(),
+        members: map.map().nodes.iter().map(|member| member.node.0).collect(),
+        users: ledger.users.iter().filter(|_| !wants_acts).map(|user| user_to_wire(user, seconds)).collect(),
+        acts: ledger.acts.iter().filter(|_| wants_acts).map(act_to_wire).collect(),
+    })
+}
+
+/// Carries out an order that has no answer.
+///
+/// # Errors
+/// If it can't be done, or may not have been done.
+pub(crate) async fn change(shared: &Arc<Shared>, order: Order) -> Result<(), Error> {
+    carry_out(shared, order).await.map(|_| ())
+}
+
+/// Whether this node's build takes orders. One that plays an older build does not know them.
+pub(crate) fn are_known(shared: &Shared) -> bool {
+    shared.level >= Level::MEMBERS
+}
+
+async fn carry_out(shared: &Arc<Shared>, order: Order) -> Result<Done, Error> {
+    let command = command(&order)?;
+    let (kind, is_forwarded) = match &order {
+        Order::Join(request) => (OperationKind::SessionWrite, request.forwarded),
+        Order::ChangeNode(request) => (OperationKind::SessionWrite, request.forwarded),
+        Order::AcceptPlan(request) => (OperationKind::SessionWrite, request.forwarded),
+        Order::Ledger { command, is_forwarded, .. } => match **command {
+            LedgerCommand::Record(_, _, Some(_)) => (OperationKind::Write, *is_forwarded),
+            _ => (OperationKind::SessionWrite, *is_forwarded),
+        },
+        Order::PlanReplicas(request) => (OperationKind::Write, request.forwarded),
+        Order::SplitShard(request) => (OperationKind::Write, request.forwarded),
+    };
+    let deadline = clock::now().plus_micros(ORDER_WAIT.as_micros() as u64);
+    let leader = shared.leaders.leader_of(META_SHARD);
+    let mut relay = Relay::new(shared.node(), deadline, kind, is_forwarded).toward(leader);
+    loop {
+        let map = shared.known_map().map_err(|error| relay.give_up(error))?;
+        let row = map.row(META_SHARD).ok_or_else(|| Error::not_applied(ErrorKind::Internal, "no meta shard"))?;
+        let (node, answer_micros_max) = relay.next(row, clock::now());
+        let tried = if node == shared.node() {
+            ask_here(shared, command.clone(), deadline).await.map(Done::Here)
+        } else {
+            let patience = Duration::from_micros(answer_micros_max);
+            pass_on(shared, &map, node, order.clone(), patience).await
+        };
+        let error = match tried {
+            Ok(done) => return Ok(done),
+            Err(error) => error,
+        };
+        match relay.failed(node, &error, clock::now()) {
+            Further::AtOnce => {}
+            Further::AfterPause(micros) => sleep(Duration::from_micros(micros)).await,
+            Further::No => return Err(relay.give_up(error)),
+        }
+    }
+}
+
+/// The level of the cluster, as far as this node knows.
+fn level(shared: &Shared) -> Level {
+    shared.map.borrow().as_ref().map_or(Level::FIRST, |map| map.map().members.level)
+}
+
+/// The change of the meta shard that carries out an order.
+pub(crate) fn command(order: &Order) -> Result<ClusterCommand, Error> {
+    Ok(match order {
+        Order::Join(request) => ClusterCommand::Join(newcomer(request)?),
+        Order::ChangeNode(request) => {
+            let standing = standing_from_wire(request.standing)?;
+            if !matches!(standing, Standing::Active | Standing::Draining | Standing::Leaving) {
+                return Err(Error::invalid("a node is made active, drained or removed; the cluster does the rest"));
+            }
+            ClusterCommand::Stand { node: NodeId(request.node), standing }
+        }
+        Order::Ledger { command, .. } => ClusterCommand::Ledger(command.clone()),
+        Order::AcceptPlan(_) => ClusterCommand::Accept,
+        Order::PlanReplicas(request) => ClusterCommand::Plan {
+            shard: ShardId(request.shard),
+            epoch: Epoch(request.epoch),
+            nodes: request.nodes.iter().copied().map(NodeId).collect(),
+        },
+        Order::SplitShard(request) => {
+            ClusterCommand::Split { shard: ShardId(request.shard), epoch: Epoch(request.epoch) }
+        }
+    })
+}
+
+fn newcomer(request: &v1::JoinRequest) -> Result<Newcomer, Error> {
+    let texts = [&request.peer_address, &request.client_address, &request.zone];
+    if texts.iter().any(|text| text.len() > ADDRESS_BYTES_MAX) {
+        return Err(Error::invalid(format!("an address or the zone is longer than {ADDRESS_BYTES_MAX} bytes")));
+    }
+    if request.peer_address.is_empty() || request.client_address.is_empty() {
+        return Err(Error::invalid("a new node must say at which addresses peers and clients reach it"));
+    }
+    if !(1..=WEIGHT_MAX).contains(&request.weight) {
+        return Err(Error::invalid(format!("the weight is {}; it can be 1 to {WEIGHT_MAX}", request.weight)));
+    }
+    Ok(Newcomer {
+        incarnation: Incarnation(id_from_wire(&request.incarnation, "an incarnation")?),
+        peer_address: request.peer_address.clone(),
+        client_address: request.client_address.clone(),
+        zone: request.zone.clone(),
+        weight: request.weight,
+    })
+}
+
+async fn ask_here(shared: &Shared, command: ClusterCommand, deadline: Time) -> Result<ClusterOutcome, Error> {
+    let operation = Operation::ChangeCluster(Box::new(command));
+    let request = Request { id: RequestId(0), shard: META_SHARD, epoch: None, deadline, operation };
+    match shared.inbox.call(request).await? {
+        Answer::ClusterChanged(outcome) => Ok(outcome),
+        other => Err(Error::unknown(ErrorKind::Internal, format!("an answer that belongs to no order: {other:?}"))),
+    }
+}
+
+/// Has another node carry the order out.
+async fn pass_on(
+    shared: &Shared,
+    map: &CheckedMap,
+    node: NodeId,
+    order: Order,
+    patience: Duration,
+) -> Result<Done, Error> {
+    let unknown = || Error::not_applied(ErrorKind::NoQuorum, format!("the address of node {node} is not known yet"));
+    let known = map.node(node).ok_or_else(unknown)?;
+    let address = if matches!(order, Order::Join(_)) { &known.peer_address } else { &known.client_address };
+    if address.is_empty() {
+        return Err(unknown());
+    }
+    let began = Instant::now();
+    let failed = |error: Error| {
+        let named = format!("node {node} at {address}: {}", error.message());
+        match error.kind() {
+            _ if error.message() == UNKNOWN_CALL => Error::invalid(format!(
+                "node {node} leads the cluster and runs an older version that can't do this; upgrade it first"
+            )),
+            _ if error.message() == Refused::NoAdministrator.to_string() => Error::denied(error.message().to_owned()),
+            // The other node's own words say what to do.
+            ErrorKind::Invalid | ErrorKind::NotLeader => error,
+            kind => Error::not_applied(kind, named).with_outcome(error.outcome()).with(|detail| {
+                (detail.leader, detail.retry_after_ms) = (error.leader(), error.retry_after_ms());
+            }),
+        }
+    };
+    if let Order::Join(request) = order {
+        let request = v1::JoinRequest { forwarded: true, ..request };
+        let response = send_join(shared, address, request, patience).await;
+        return response.map(|response| Done::Joined(Box::new(response))).map_err(failed);
+    }
+    let channel = dial::connect_member(shared, node, address, Pings::Rare).await;
+    let passed = send(channel.map_err(not_reached).map_err(failed)?, order);
+    match timeout(patience.saturating_sub(began.elapsed()), passed).await {
+        Ok(done) => done.map_err(|status| failed(error_from_status(&status))),
+        Err(_) => Err(failed(no_answer())),
+    }
+}
+
+async fn send(channel: Channel, order: Order) -> Result<Done, Status> {
+    let (mut client, forwarded) = (ClusterClient::new(channel.clone()), true);
+    match order {
+        Order::ChangeNode(request) => drop(client.change_node(v1::ChangeNodeRequest { forwarded, ..request }).await?),
+        Order::PlanReplicas(request) => {
+            drop(client.plan_replicas(v1::PlanReplicasRequest { forwarded, ..request }).await?)
+        }
+        Order::SplitShard(request) => drop(client.split_shard(v1::SplitShardRequest { forwarded, ..request }).await?),
+        Order::AcceptPlan(_) => drop(client.accept_plan(v1::AcceptPlanRequest { forwarded }).await?),
+        Order::Ledger { command, wants_acts, .. } => {
+            let request = v1::LedgerRequest { command: command.encode().into(), wants_acts };
+            return Ok(Done::Ledger(PeerAccessClient::new(channel).apply(request).await?.into_inner()));
+        }
+        Order::Join(_) => {}
+    }
+    Ok(Done::Elsewhere)
+}
+
+/// The request of a node to join, without the incarnation of its data directory and the level of its build.
+pub(crate) fn join_request(own: &NodeDescription) -> v1::JoinRequest {
+    v1::JoinRequest {
+        incarnation: Bytes::new(),
+        peer_address: own.peer_address.clone(),
+        client_address: own.client_address.clone(),
+        zone: own.zone.clone(),
+        weight: own.weight,
+        forwarded: false,
+        level: 0,
+    }
+}
+
+/// Asks the node at this address for peers to admit a new one, if it belongs to this node's cluster, or this node has none.
+///
+/// # Errors
+/// The node's own error, or the reason why there is no answer.
+pub(crate) async fn send_join(
+    shared: &Shared,
+    address: &str,
+    request: v1::JoinRequest,
+    patience: Duration,
+) -> Result<v1::JoinResponse, Error> {
+    let (mut request, cluster) = (tonic::Request::new(request), shared.cluster_id());
+    if cluster != ClusterId::default()
+        && let Ok(id) = cluster.to_string().parse()
+    {
+        request.metadata_mut().insert(CLUSTER, id);
+    }
+    let channel = dial::connect(shared, address, address, Pings::Rare).await.map_err(not_reached)?;
+    let mut client = PeerClient::new(channel).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
+    match timeout(patience, client.join(request)).await {
+        Ok(answered) => answered.map(tonic::Response::into_inner).map_err(|status| error_from_status(&status)),
+        Err(_) => Err(no_answer()),
+    }
+}
+
+/// Reads the answer to a node whose data directory has this incarnation.
+///
+/// # Errors
+/// If the node can't begin with it.
+pub(crate) fn admittance(response: v1::JoinResponse, incarnation: Incarnation) -> Result<Admittance, Error> {
+    let unusable = |what: &str| Error::unknown(ErrorKind::Internal, format!("its answer can't be used: {what}"));
+    let record = FoundingRecord::decode(&response.record).map_err(|error| unusable(&error.to_string()))?;
+    let map = response.map.ok_or_else(|| unusable("it has no map"))?;
+    let map = map_from_wire(map).map_err(|error| unusable(error.message()))?;
+    let admittance = Admittance { node: NodeId(response.node), record, map };
+    if admittance.is_for(incarnation) { Ok(admittance) } else { Err(unusable("its map lacks this node")) }
+}
+
+fn no_answer() -> Error {
+    Error::unknown(ErrorKind::Timeout, "no answer in time")
+}
+
+fn not_reached(reason: NotConnected) -> Error {
+    Error::not_applied(ErrorKind::NoQuorum, reason.to_string())
+}

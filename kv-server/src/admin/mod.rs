@@ -1,0 +1,12 @@
+//! Administration of the cluster.
+//!
+//! * [`membership`] brings changes of members and shards to the leader of the meta shard.
+//! * [`user_store`] changes users in the same way, and records who did what. [`cluster_events`] records what no user did.
+//! * [`socket`] makes a new administrator for an operator who has lost all tokens.
+//! * [`recovery`] lets a cluster go on after it has lost a majority for good.
+
+pub(crate) mod cluster_events;
+pub(crate) mod membership;
+pub mod recovery;
+pub(crate) mod socket;
+pub(crate) mod user_store;

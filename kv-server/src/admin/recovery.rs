@@ -1,0 +1,190 @@
+//! A cluster that has lost a majority for good: the data directories that are left, and how it goes on from them.
+//! `kv_core::recovery` decides that, and carries it out.
+
+use std::{
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+
+use kv_core::{
+    identity::Life,
+    leap::Leap,
+    log::LogSettings,
+    recovery::{Recovery, RecoveryError, Remains, carry_out, read_remains},
+    shard_map::Standing,
+    types::{ClusterId, NodeId},
+};
+
+use crate::{
+    disk::{DirectoryError, LeftDirectory},
+    support::stop::{Failure, Trouble},
+};
+
+/// The directories that are left of a cluster. No other process can use them until this is dropped.
+#[derive(Debug)]
+pub struct LeftCluster {
+    cluster: ClusterId,
+    directories: Vec<(PathBuf, LeftDirectory)>,
+    /// The content of each of them.
+    remains: Vec<Remains>,
+    recovery: Recovery,
+}
+
+/// One of the directories.
+#[derive(Clone, Copy, Debug)]
+pub struct LeftNode<'a> {
+    /// The node.
+    pub node: NodeId,
+    /// Its data directory.
+    pub path: &'a Path,
+    /// When it last wrote its log.
+    pub written: SystemTime,
+    /// The address at which its peers reached it.
+    pub peer_address: &'a str,
+}
+
+/// How far the reading is.
+#[derive(Clone, Copy, Debug)]
+pub struct Reading<'a> {
+    /// The directory that is being read.
+    pub path: &'a Path,
+    /// Bytes of its checkpoints that were read.
+    pub done: u64,
+    /// Bytes of all its checkpoints. Old ones are not read.
+    pub all: u64,
+}
+
+impl LeftCluster {
+    /// Reads all directories that are left, and decides how the cluster can go on. Nothing is changed.
+    ///
+    /// # Errors
+    /// If a directory can't be used, or two don't belong together.
+    pub fn read(paths: &[PathBuf], mut told: impl FnMut(Reading<'_>)) -> Result<Self, Failure> {
+        let (mut directories, mut remains) = (Vec::<(PathBuf, LeftDirectory)>::new(), Vec::new());
+        for path in paths {
+            let mut directory = LeftDirectory::open(path).map_err(|error| match error {
+                DirectoryError::Damaged(message) => left_out(&message),
+                other => other.into(),
+            })?;
+            belong_together(&directories, path, &directory)?;
+            let mut reading = Reading { path, done: 0, all: directory.bytes };
+            let read = read_remains(&mut directory.disks, &LogSettings::default(), |bytes| {
+                reading.done += bytes as u64;
+                told(reading);
+            });
+            remains.push(read.map_err(|error| failure(error, path))?);
+            directories.push((path.clone(), directory));
+        }
+        let Some((_, first)) = directories.first() else {
+            return Err(Failure::new(Trouble::Configuration, "no data directory is given"));
+        };
+        let cluster = first.record.cluster_id();
+        let map = directories.iter().filter_map(|(_, left)| left.map.as_ref()).max_by_key(|map| map.version);
+        let is_removed = |node: NodeId| map.is_some_and(|map| map.members.standing(node) == Standing::Removed);
+        if let Some((path, removed)) = directories.iter().find(|(_, left)| is_removed(left.node)) {
+            let (path, node) = (path.display(), removed.node);
+            let message = format!("{path} is of node {node}, which the cluster had removed; leave it out");
+            return Err(Failure::new(Trouble::DataDirectory, message));
+        }
+        let recovery = Recovery::plan(&first.record, map, &remains).at(leap()?);
+        Ok(Self { cluster, directories, remains, recovery })
+    }
+
+    /// How the cluster can go on.
+    #[must_use]
+    pub fn recovery(&self) -> &Recovery {
+        &self.recovery
+    }
+
+    /// The nodes of which the directories are.
+    pub fn nodes(&self) -> impl Iterator<Item = LeftNode<'_>> {
+        let peer_address = |node: NodeId| {
+            let known = self.recovery.map.nodes.iter().find(|known| known.node == node);
+            known.map_or("", |known| known.peer_address.as_str())
+        };
+        self.directories.iter().map(move |(path, left)| LeftNode {
+            node: left.node,
+            path,
+            written: left.written,
+            peer_address: peer_address(left.node),
+        })
+    }
+
+    /// Whether an earlier recovery has begun to change a directory and did not end. It had decided what is lost.
+    #[must_use]
+    pub fn was_interrupted(&self) -> bool {
+        self.remains.iter().any(|left| left.starts.is_recovering())
+    }
+
+    /// Changes the directories, so that the cluster goes on from them. This can be interrupted at any time, and done anew
+    /// with the same directories.
+    ///
+    /// # Errors
+    /// If a disk fails or is full.
+    pub fn carry_out(self) -> Result<(), Failure> {
+        let lives = self.remains.iter().map(|left| left.starts.life().number);
+        let number = lives.max().unwrap_or_default() + 1;
+        let run = random()?;
+        let (disks, _locks): (Vec<_>, Vec<_>) =
+            self.directories.into_iter().map(|(_, directory)| directory.into_parts()).unzip();
+        let (life, directories) = (Life { number, run }, self.remains.into_iter().zip(disks).collect());
+        carry_out(&self.recovery, (self.cluster, life), directories, &LogSettings::default()).map_err(|error| {
+            let failure = match error {
+                RecoveryError::Disk(error) => Failure::from(error),
+                other => Failure::new(Trouble::Disk, other.to_string()),
+            };
+            let message = format!(
+                "{failure}. The recovery did not end, and no node starts from these directories: run the same command again"
+            );
+            Failure { message, ..failure }
+        })
+    }
+}
+
+fn random() -> Result<u64, Failure> {
+    getrandom::u64()
+        .map_err(|error| Failure::new(Trouble::Internal, format!("the system provides no random numbers: {error}")))
+}
+
+/// The leap of a recovery at this moment.
+fn leap() -> Result<Leap, Failure> {
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    Ok(Leap::new(u64::try_from(since.as_micros()).unwrap_or(u64::MAX), random()?))
+}
+
+/// Checks that a directory is of the same cluster as the others, and of another node.
+fn belong_together(known: &[(PathBuf, LeftDirectory)], path: &Path, new: &LeftDirectory) -> Result<(), Failure> {
+    let path = path.display();
+    let refused = |message: String| Err(Failure::new(Trouble::DataDirectory, message));
+    for (other, left) in known {
+        let other = other.display();
+        if left.record != new.record {
+            return refused(format!("{other} and {path} are of different clusters"));
+        }
+        if left.node == new.node {
+            let node = new.node;
+            return refused(format!("{other} and {path} are both of node {node}; pass the one that was used last"));
+        }
+    }
+    Ok(())
+}
+
+/// Why a directory can't be read.
+fn failure(error: RecoveryError, path: &Path) -> Failure {
+    let message = format!("{}: {error}", path.display());
+    match error {
+        RecoveryError::Disk(error) => error.into(),
+        RecoveryError::Log(error) => match Failure::from(error) {
+            Failure { trouble: Trouble::Damaged, .. } => left_out(&message),
+            failure => Failure { message, ..failure },
+        },
+        RecoveryError::Starts(_) => left_out(&message),
+    }
+}
+
+/// Advice for a directory that is damaged.
+fn left_out(what: &str) -> Failure {
+    let message =
+        format!("{what}. Nothing was changed. Leave this directory out to go on without it, and keep it as it is");
+    Failure::new(Trouble::Damaged, message)
+}

@@ -1,0 +1,126 @@
+//! A new administrator for an operator who has lost all tokens, through a socket in a node's data directory.
+//!
+//! The caller sends a name and closes its half. The node answers with a token or a reason, in JSON. It listens only while
+//! authentication is on, and serves only its own user of the system, and root. Both can read its data anyway.
+
+use std::{
+    fs::{self, File, Permissions},
+    io::{self, Write},
+    net::Shutdown,
+    os::{
+        fd::AsRawFd,
+        unix::{
+            fs::{MetadataExt, PermissionsExt},
+            net,
+        },
+    },
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use kv_core::{
+    error::Error,
+    types::NodeId,
+    users::{NAME_BYTES_MAX, Refused, Rights, UserChange, is_name},
+};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{UnixListener, UnixStream},
+    task::spawn_blocking,
+    time::{Instant, sleep, timeout},
+};
+
+use crate::{
+    access::{Pass, token},
+    admin::user_store,
+    shared::Shared,
+    support::stop::{Failure, Trouble},
+};
+
+const SOCKET: &str = "admin.sock";
+/// Time for one caller. The next one waits meanwhile.
+const CALL_WAIT: Duration = Duration::from_secs(30);
+/// Pause after a failure of the socket.
+const FAILED_PAUSE: Duration = Duration::from_secs(10);
+
+/// The token and the members that have not confirmed it, or the reason why there is none.
+type Answer = Result<(String, Vec<u64>), String>;
+
+/// Asks the node that runs in this data directory for an administrator with all rights. It replaces a user of the same name.
+/// Returns its token, and the members that have not confirmed it. This function blocks.
+///
+/// # Errors
+/// If no node with authentication runs there, or the meta shard has no leader.
+pub fn new_administrator(data: &Path, name: &str) -> Result<(String, Vec<NodeId>), Failure> {
+    if !is_name(name) {
+        return Err(Failure::new(Trouble::Configuration, Refused::Name.to_string()));
+    }
+    let mut stream = at_socket(data, |path| net::UnixStream::connect(path)).map_err(|error| {
+        let advice = "the node must run with authentication on, and this command as its user";
+        Failure::new(Trouble::DataDirectory, format!("{}: {error}; {advice}", data.join(SOCKET).display()))
+    })?;
+    let mut ask = || -> io::Result<Answer> {
+        stream.set_read_timeout(Some(2 * CALL_WAIT))?;
+        stream.write_all(name.as_bytes())?;
+        stream.shutdown(Shutdown::Write)?;
+        Ok(serde_json::from_reader(&stream)?)
+    };
+    match ask().unwrap_or_else(|error| Err(format!("the node has not answered: {error}"))) {
+        Ok((token, unconfirmed)) => Ok((token, unconfirmed.into_iter().map(NodeId).collect())),
+        Err(reason) => Err(Failure::new(Trouble::Internal, format!("{reason}; it is safe to run this again"))),
+    }
+}
+
+/// Listens from the time at which authentication is on.
+pub(crate) async fn serve(data: PathBuf, shared: Arc<Shared>) {
+    drop(shared.users.subscribe().wait_for(Option::is_some).await);
+    shared.founded.cancelled().await;
+    while let Err(error) = listen(data.clone(), &shared).await {
+        tracing::warn!(%error, "{SOCKET} can't be used, so `kv-server new-administrator` does not reach this node");
+        sleep(FAILED_PAUSE).await;
+    }
+}
+
+async fn listen(data: PathBuf, shared: &Arc<Shared>) -> io::Result<()> {
+    let (listener, owner) = spawn_blocking(move || at_socket(&data, bind)).await??;
+    loop {
+        let (stream, _) = listener.accept().await?;
+        // The socket has its mode only a moment after it exists.
+        if stream.peer_cred().is_ok_and(|caller| [0, owner].contains(&caller.uid())) {
+            let _caller_went_away = timeout(CALL_WAIT, answer(stream, shared)).await;
+        }
+    }
+}
+
+/// The socket, and the user of the system who owns it.
+fn bind(path: &Path) -> io::Result<(UnixListener, u32)> {
+    if fs::exists(path)? {
+        fs::remove_file(path)?;
+    }
+    let listener = UnixListener::bind(path)?;
+    fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    Ok((listener, fs::metadata(path)?.uid()))
+}
+
+async fn answer(mut stream: UnixStream, shared: &Arc<Shared>) -> io::Result<()> {
+    let mut name = String::new();
+    (&mut stream).take(NAME_BYTES_MAX as u64 + 1).read_to_string(&mut name).await?;
+    let adding = async {
+        let (token, user) = token::new_user(&name, Rights::all())?;
+        let changed =
+            user_store::change(shared, &Pass::LOCAL, UserChange::Rescue(user), Instant::now() + CALL_WAIT).await?;
+        Ok((token, changed.unconfirmed))
+    };
+    let answer: Answer = adding.await.map_err(|error: Error| error.to_string());
+    stream.write_all(&serde_json::to_vec(&answer)?).await
+}
+
+/// Calls `with` with the socket's path. An address has room for about 100 bytes, so a longer path goes through `/proc`.
+fn at_socket<T>(data: &Path, with: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+    let (path, directory) = (data.join(SOCKET), File::open(data)?);
+    match net::SocketAddr::from_pathname(&path) {
+        Ok(_) => with(&path),
+        Err(_) => with(format!("/proc/self/fd/{}/{SOCKET}", directory.as_raw_fd()).as_ref()),
+    }
+}

@@ -1,0 +1,166 @@
+//! Changes users, and records administrative acts: in the meta shard, and in this node's audit log.
+//!
+//! Invariant: once authentication is on, an order is recorded in the meta shard before it is carried out. One that can't be
+//! recorded is refused.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use kv_core::{
+    error::{Error, ErrorKind, Outcome},
+    types::NodeId,
+    users::{Act, LedgerCommand, Refused, UserChange},
+};
+use kv_proto::{
+    limits::CONFIRM_WAIT,
+    v1::{self, peer_access_client::PeerAccessClient},
+};
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::Code;
+
+use crate::{
+    access::Pass,
+    admin::membership,
+    net::dial::{self, Pings},
+    shared::Shared,
+    support::clock,
+    telemetry::audit::Line,
+};
+
+/// Pause before a member is asked again for its confirmation.
+const CONFIRM_PAUSE: Duration = Duration::from_millis(200);
+
+/// Reads the users, or the acts.
+pub(crate) async fn read(shared: &Arc<Shared>, pass: &Pass, wants_acts: bool) -> Result<v1::LedgerResponse, Error> {
+    check_tls(shared)?;
+    let command = LedgerCommand::Read(pass.proof.clone(), clock::seconds());
+    membership::ledger(shared, command, wants_acts, false)
+        .await
+        .map_err(|error| error.with_outcome(Outcome::NotApplied))
+}
+
+/// Changes the users, and waits for the members to confirm it, at most until the deadline. The answer has no token yet.
+pub(crate) async fn change(
+    shared: &Arc<Shared>,
+    pass: &Pass,
+    change: UserChange,
+    deadline: Instant,
+) -> Result<v1::ChangeUserResponse, Error> {
+    check_tls(shared)?;
+    change.check().map_err(|refused| Error::invalid(refused.to_string()))?;
+    let line = pass.line(shared, &change.to_string());
+    let (act, line) = (act_of(shared, &line), shared.audit.begin(line));
+    let changing = async {
+        if matches!(change, UserChange::Enable(..)) {
+            check_members(shared, pass, deadline).await?;
+        }
+        membership::ledger(shared, LedgerCommand::Record(pass.proof.clone(), act, Some(change)), false, false).await
+    };
+    let changed = changing.await;
+    line.end(changed.as_ref().err());
+    let ledger = changed?;
+    let unconfirmed = unconfirmed(shared, &ledger, deadline).await;
+    Ok(v1::ChangeUserResponse { token: String::new(), unconfirmed, enabled: ledger.enabled })
+}
+
+/// Records an order, and then carries it out. One without a description is part of an order that was recorded: the ledger
+/// only judges its caller.
+pub(crate) async fn recorded(
+    shared: &Arc<Shared>,
+    pass: &Pass,
+    what: Option<&str>,
+    order: impl Future<Output = Result<(), Error>>,
+) -> Result<(), Error> {
+    if pass.is_forwarded() {
+        return order.await;
+    }
+    let Some(what) = what else {
+        if shared.users.are_on() {
+            read(shared, pass, false).await?;
+        }
+        return order.await;
+    };
+    let line = pass.line(shared, what);
+    let (act, line) = (act_of(shared, &line), shared.audit.begin(line));
+    let doing = async {
+        if shared.users.are_on() {
+            let command = LedgerCommand::Record(pass.proof.clone(), act, None);
+            membership::ledger(shared, command, false, false).await.map_err(|error| match error.is_denial() {
+                true => error.with_outcome(Outcome::NotApplied),
+                false => Error::not_applied(
+                    ErrorKind::NoQuorum,
+                    format!("the meta shard can't record the order: {}", error.message()),
+                ),
+            })?;
+        }
+        order.await
+    };
+    let done = doing.await;
+    line.end(done.as_ref().err());
+    done
+}
+
+/// The members that don't confirm the users of a ledger in time. While authentication is off, none has to.
+pub(crate) async fn unconfirmed(shared: &Shared, ledger: &v1::LedgerResponse, deadline: Instant) -> Vec<u64> {
+    if ledger.enabled { ask_members(shared, &ledger.members, ledger.version, deadline).await } else { Vec::new() }
+}
+
+/// Refuses at a node that would send or take tokens without TLS.
+pub(crate) fn check_tls(shared: &Shared) -> Result<(), Error> {
+    if shared.requires_tls() {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "users need TLS, and node {} does not require it; run every node with --tls-mode require",
+        shared.node()
+    )))
+}
+
+/// Checks that authentication can be switched on: every member runs, and requires TLS.
+async fn check_members(shared: &Arc<Shared>, pass: &Pass, deadline: Instant) -> Result<(), Error> {
+    let ledger = read(shared, pass, false).await?;
+    if ledger.enabled {
+        return Err(Error::invalid(Refused::IsOn.to_string()));
+    }
+    let others: Vec<_> =
+        ask_members(shared, &ledger.members, 0, deadline).await.iter().map(|node| format!("node {node}")).collect();
+    if others.is_empty() {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "every member must run with --tls-mode require; these are down or don't: {}",
+        others.join(", ")
+    )))
+}
+
+/// The members that don't confirm a version in time.
+async fn ask_members(shared: &Shared, members: &[u64], version: u64, deadline: Instant) -> Vec<u64> {
+    let until = deadline.min(Instant::now() + CONFIRM_WAIT);
+    let asked = members.iter().map(|&node| async move {
+        (timeout_at(until, confirms(shared, NodeId(node), version)).await != Ok(true)).then_some(node)
+    });
+    join_all(asked).await.into_iter().flatten().collect()
+}
+
+/// Asks a member until it confirms or refuses.
+async fn confirms(shared: &Shared, node: NodeId, version: u64) -> bool {
+    if node == shared.node() {
+        shared.users.until_stored(version).await;
+        return true;
+    }
+    loop {
+        if let Ok(channel) = dial::connect_member(shared, node, "", Pings::Frequent).await {
+            match PeerAccessClient::new(channel).confirm(v1::ConfirmRequest { node: node.0, version }).await {
+                Ok(_) => return true,
+                Err(status) if status.code() == Code::InvalidArgument => return false,
+                Err(_) => {}
+            }
+        }
+        sleep(CONFIRM_PAUSE).await;
+    }
+}
+
+fn act_of(shared: &Shared, line: &Line) -> Act {
+    let from = line.from.map_or_else(|| "data directory".to_owned(), |from| from.to_string());
+    Act { seconds: clock::seconds(), node: shared.node(), user: line.user.clone(), from, what: line.what.clone() }
+}

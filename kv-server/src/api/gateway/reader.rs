@@ -1,0 +1,144 @@
+//! The caller of an open scan or watch.
+//!
+//! Invariant: the right to the range is decided again for each item. Authentication may have been switched on since the start.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{
+    FutureExt, StreamExt,
+    future::BoxFuture,
+    stream::{self, BoxStream},
+};
+use kv_core::{
+    error::{Error, Outcome},
+    range::KeyRange,
+    types::UserId,
+};
+use tokio::time::sleep;
+
+use super::Data;
+use crate::{
+    access::{Admission, Pass},
+    shared::Shared,
+    support::stop::stopping,
+    telemetry::audit::OpenLine,
+};
+
+/// A scan or a watch.
+pub(super) trait Source: Send + 'static {
+    type Item: Send;
+
+    /// Its caller.
+    fn reader(&self) -> &Reader;
+
+    /// The next item; `None` at the end.
+    fn next(&mut self) -> impl Future<Output = Result<Option<Self::Item>, Error>> + Send;
+
+    /// It has ended, and is dropped next.
+    fn end(&mut self, error: Option<&Error>);
+}
+
+/// A caller that may read a range.
+pub(super) struct Reader {
+    pub(super) data: Data,
+    pub(super) pass: Pass,
+    what: &'static str,
+    range: KeyRange,
+    /// The caller at the last decision.
+    pub(super) user: UserId,
+}
+
+/// Ends when a caller has lost any right.
+pub(super) struct Revoked(BoxFuture<'static, Error>);
+
+impl Reader {
+    /// Admits a caller as for one operation. The line of the audit log waits for an outcome.
+    pub(super) fn admit(
+        data: &Data,
+        pass: Pass,
+        what: &'static str,
+        range: KeyRange,
+    ) -> Result<(Self, Revoked, Option<OpenLine>), Error> {
+        let revoked = Revoked(revoked(data.shared(), &pass));
+        let admission = Admission::new(data.shared(), &pass);
+        let (line, user) = (admission.admit_range(what, &range)?, admission.user());
+        Ok((Self { data: data.clone(), pass, what, range, user }, revoked, line))
+    }
+
+    /// Decides again, and counts so many bytes that the caller is about to get.
+    pub(super) fn give(&mut self, bytes: usize) -> Result<(), Error> {
+        let admission = Admission::new(self.data.shared(), &self.pass);
+        self.user = admission.user();
+        admission.read_on(self.what, &self.range, bytes)
+    }
+
+    /// Waits until the caller's limit of bytes allows it to read on.
+    pub(super) async fn until_paid(&self) {
+        until_paid(self.data.shared(), self.user).await;
+    }
+
+    /// The denial if the right that the caller has lost is the one to this range. With `other` the caller begins again.
+    fn lost(&self, other: Error) -> Error {
+        Admission::new(self.data.shared(), &self.pass).read_on(self.what, &self.range, 0).err().unwrap_or(other)
+    }
+}
+
+async fn until_paid(shared: &Shared, user: UserId) {
+    while let Some(Err(millis)) = shared.users.meter(user).map(|meter| meter.pay()) {
+        Box::pin(sleep(Duration::from_millis(millis))).await;
+    }
+}
+
+/// Counts bytes that a caller gets beside the items of its scan or watch. Waits first until its limit allows it to read on,
+/// or the node closes.
+pub(crate) async fn charge(shared: &Shared, pass: &Pass, bytes: usize) {
+    let user = Admission::new(shared, pass).user();
+    shared.closing.run_until_cancelled(until_paid(shared, user)).await;
+    shared.users.meter(user).iter().for_each(|meter| meter.owe(bytes));
+}
+
+/// The items of a source, until the node closes or the caller loses a right.
+pub(super) fn items<S: Source>(source: S, revoked: Revoked) -> BoxStream<'static, Result<S::Item, Error>> {
+    let step = |open: Option<Box<(S, Revoked)>>| async move {
+        let mut open = open?;
+        let (source, Revoked(revoked)) = &mut *open;
+        let shared = Arc::clone(source.reader().data.shared());
+        let next = tokio::select! {
+            biased;
+            () = shared.closing.cancelled() => Err(stopping()),
+            error = revoked => Err(source.reader().lost(error)),
+            next = source.next() => next,
+        };
+        match next {
+            Ok(Some(item)) => Some((Ok(item), Some(open))),
+            Ok(None) => {
+                source.end(None);
+                None
+            }
+            Err(error) => {
+                source.end(Some(&error));
+                Some((Err(error), None))
+            }
+        }
+    };
+    stream::unfold(Some(Box::new((source, revoked))), step).fuse().boxed()
+}
+
+/// Waits until a caller that only reads has lost any of the rights that it has now.
+pub(crate) fn revoked(shared: &Arc<Shared>, pass: &Pass) -> BoxFuture<'static, Error> {
+    revoked_with(Outcome::NotApplied, shared, pass)
+}
+
+/// The same for any caller. The error has this outcome.
+pub(super) fn revoked_with(outcome: Outcome, shared: &Arc<Shared>, pass: &Pass) -> BoxFuture<'static, Error> {
+    if shared.tls.is_none() {
+        return std::future::pending().boxed();
+    }
+    let (shared, pass) = (Arc::clone(shared), pass.clone());
+    let mut waits = async move { pass.until_revoked(&shared).await.with_outcome(outcome) }.boxed();
+    // The first poll notes the rights. A stream may be polled much later than it was opened.
+    match (&mut waits).now_or_never() {
+        Some(error) => std::future::ready(error).boxed(),
+        None => waits,
+    }
+}

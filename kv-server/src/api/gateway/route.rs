@@ -1,0 +1,257 @@
+//! Single calls. Any node accepts them and finds the leader, so that simple clients need no map.
+//!
+//! A call is answered here if a replica of its shard leads here. Otherwise it is forwarded to the leader on a batch
+//! stream, together with other calls. [`Relay`] decides which node is asked, and whether another one is.
+
+use std::{borrow::Cow, sync::Arc, time::Duration};
+
+use kv_client::forward::Forwarder;
+use kv_core::{
+    command::explain_older_refusal,
+    error::{Error, ErrorKind, Outcome},
+    io::{Answer, Consistency, Operation},
+    ring::position,
+    router::{Further, OperationKind, Relay},
+    shard_map::ShardRow,
+    types::{Durability, Key, NodeId, Position, RequestId, Time, UserId},
+};
+use kv_proto::{limits::DEADLINE_MAX, v1};
+use tokio::time::sleep;
+
+use super::{Data, Parcel, reader::revoked_with, session_token};
+use crate::{
+    access::{Admission, Pass},
+    convert::{answer_to_wire, operation_from_wire},
+    shared::Shared,
+    support::clock,
+};
+
+/// The way of a call or a page to a replica.
+pub(super) struct Route<'a> {
+    pub(super) shared: &'a Arc<Shared>,
+    pub(super) forwarder: &'a Forwarder,
+    pub(super) deadline: Time,
+    pub(super) is_here_only: bool,
+    pub(super) user: UserId,
+}
+
+/// The answer of a replica.
+pub(super) enum Reply {
+    /// Of one at this node.
+    Here(Answer),
+    /// Of one at another node.
+    There(v1::result::Result),
+}
+
+impl<'a> Route<'a> {
+    /// A route for so long, and at most for [`DEADLINE_MAX`].
+    pub(super) fn new(data: &'a Data, forwarder: &'a Forwarder, timeout: Duration) -> Self {
+        let deadline = clock::now().plus_micros(timeout.min(DEADLINE_MAX).as_micros() as u64);
+        Self { shared: data.shared(), user: UserId::NOBODY, forwarder, deadline, is_here_only: data.is_here_only }
+    }
+
+    /// Admits and runs a single call. The result has the operation's kind.
+    pub(super) async fn call(mut self, pass: &Pass, mut call: v1::op::Operation) -> Result<v1::result::Result, Error> {
+        let key = position_of(&call)?;
+        let founded_shards = self.shared.cluster.get().ok_or_else(|| self.shared.not_founded())?.record.shards;
+        let shard = session_token::founding_shard(key, founded_shards);
+        session_token::take_shard(&mut call, shard, founded_shards)?;
+        let mut operation = operation_from_wire(Some(call.clone()))?;
+        // The rights are noted first, since another loop may change them at any time.
+        let revoked = revoked_with(Outcome::Unknown, self.shared, pass);
+        let ticket = {
+            let admission = Admission::new(self.shared, pass);
+            self.user = admission.user();
+            admission.admit(&mut operation, UserId::NOBODY)?
+        };
+        let reply = tokio::select! {
+            biased;
+            error = revoked => Err(error),
+            reply = self.ask(key, &call, &operation) => reply.map_err(explain_older_refusal),
+        };
+        let result = reply.and_then(|reply| match reply {
+            Reply::Here(answer) => answer_to_wire(answer),
+            Reply::There(result) => Ok(result),
+        });
+        if let Some(ticket) = ticket {
+            ticket.answered(&result);
+        }
+        let mut answer = result?;
+        session_token::add_shard(&mut answer, shard);
+        Ok(answer)
+    }
+
+    /// Runs an admitted operation at the shard that has a position. `call` is its form for other nodes.
+    pub(super) async fn ask(
+        &self,
+        key: Position,
+        call: &v1::op::Operation,
+        operation: &Operation,
+    ) -> Result<Reply, Error> {
+        let kind = kind_of(operation);
+        let leader = match self.shared.known_map()?.row_at(key) {
+            Some(row) if kind != OperationKind::ReadAnywhere => self.shared.leaders.leader_of(row.shard),
+            _ => None,
+        };
+        let mut relay = Relay::new(self.shared.node(), self.deadline, kind, self.is_here_only).toward(leader);
+        let (mut call, mut operation) = (Cow::Borrowed(call), Cow::Borrowed(operation));
+        loop {
+            let map = self.shared.known_map().map_err(|error| relay.give_up(error))?;
+            let Some(row) = map.row_at(key) else {
+                return Err(relay.give_up(Error::not_applied(ErrorKind::StaleEpoch, "the map is changing")));
+            };
+            let (node, answer_micros_max) = relay.next(row, clock::now());
+            let tried = if node == self.shared.node() {
+                self.ask_here(row, operation.as_ref().clone()).await.map(Reply::Here)
+            } else {
+                let patience = Duration::from_micros(answer_micros_max);
+                let (shard, user, call) = (row.shard, self.user, call.as_ref().clone());
+                let parcel = Parcel { to: node, shard, user, call, patience };
+                parcel.send(row.epoch, self.shared, self.forwarder).await.map(Reply::There)
+            };
+            let error = match tried {
+                Ok(reply) => {
+                    self.remember_leader(kind, row, node, true);
+                    return Ok(reply);
+                }
+                Err(error) => error,
+            };
+            let further = relay.failed(node, &error, clock::now());
+            match error.kind() {
+                _ if relay.is_silent(node) => self.remember_leader(kind, row, node, false),
+                ErrorKind::Conflict | ErrorKind::SessionExpired | ErrorKind::Overloaded => {
+                    self.remember_leader(kind, row, node, true);
+                }
+                // These errors say something about the call and nothing about the node: its deadline passed, or it is
+                // invalid.
+                ErrorKind::Timeout | ErrorKind::Invalid => {}
+                _ => self.remember_leader(kind, row, node, false),
+            }
+            match further {
+                Further::AtOnce => {}
+                Further::AfterPause(micros) => sleep(Duration::from_micros(micros)).await,
+                Further::No => return Err(relay.give_up(error)),
+            }
+            if relay.must_be_sync() {
+                make_sync(call.to_mut(), operation.to_mut());
+            }
+        }
+    }
+
+    /// Remembers which node answers as the leader of a shard, unless a replica here knows better.
+    fn remember_leader(&self, kind: OperationKind, row: &ShardRow, node: NodeId, leads: bool) {
+        if kind != OperationKind::ReadAnywhere && row.replica_on(self.shared.node()).is_none() {
+            self.shared.leaders.node_answered(row.shard, node, leads);
+        }
+    }
+
+    async fn ask_here(&self, row: &ShardRow, operation: Operation) -> Result<Answer, Error> {
+        let request = kv_core::io::Request {
+            id: RequestId(0),
+            shard: row.shard,
+            epoch: Some(row.epoch),
+            deadline: self.deadline,
+            operation,
+        };
+        self.shared.inbox.call(request).await
+    }
+}
+
+/// The position of the key of a single call. Decoding refuses a call whose key is missing.
+fn position_of(call: &v1::op::Operation) -> Result<Position, Error> {
+    use v1::op::Operation as Call;
+    let key = match call {
+        Call::Get(get) | Call::GetTtl(get) => Some(&get.key),
+        Call::Put(put) => Some(&put.key),
+        Call::Delete(delete) => Some(&delete.key),
+        Call::PutWithTtl(request) => request.put.as_ref().map(|put| &put.key),
+        Call::Renew(renew) => Some(&renew.key),
+        Call::Increment(increment) => Some(&increment.key),
+        Call::Transact(request) => {
+            let required = request.requirements.first().map(|requirement| &requirement.key);
+            let written =
+                request.mutations.first().map(|one| if one.key.is_empty() { &one.key_keeping_ttl } else { &one.key });
+            written.or(required).or(request.reads.first())
+        }
+        Call::OpenSession(open) => Key::new(open.key.clone()).map(|_| Some(&open.key))?,
+        Call::WaitDurable(_) | Call::Page(_) | Call::Changes(_) => {
+            return Err(Error::invalid("this operation is no single call; send it on a batch stream"));
+        }
+    };
+    Ok(key.map(|key| position(key)).unwrap_or_default())
+}
+
+/// Which nodes may run an operation, and whether it may run twice.
+fn kind_of(operation: &Operation) -> OperationKind {
+    match operation {
+        Operation::Get { consistency, .. }
+        | Operation::GetTtl { consistency, .. }
+        | Operation::Page { consistency, .. } => {
+            if *consistency == Consistency::Linearizable {
+                OperationKind::Read
+            } else {
+                OperationKind::ReadAnywhere
+            }
+        }
+        Operation::Write { write, .. } if write.session.is_none() => OperationKind::Write,
+        Operation::Transact(transaction) if transaction.session.is_none() => {
+            if transaction.mutations.is_empty() {
+                OperationKind::Read
+            } else {
+                OperationKind::Write
+            }
+        }
+        _ => OperationKind::SessionWrite,
+    }
+}
+
+/// Makes a write wait until it is committed, whatever durability its caller requested.
+fn make_sync(call: &mut v1::op::Operation, operation: &mut Operation) {
+    match call {
+        v1::op::Operation::Put(put) | v1::op::Operation::PutWithTtl(v1::PutWithTtlRequest { put: Some(put), .. }) => {
+            put.durability = v1::Durability::Sync.into()
+        }
+        v1::op::Operation::Delete(delete) => delete.durability = v1::Durability::Sync.into(),
+        _ => {}
+    }
+    if let Operation::Write { durability, .. } = operation {
+        *durability = Some(Durability::Sync);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_proto::status::PUSHBACK;
+    use prost::Message;
+    use tokio::net::TcpStream;
+    use tonic::{Code, codegen::http};
+
+    use super::*;
+    use crate::testing::TestCluster;
+
+    #[tokio::test]
+    async fn a_write_that_runs_out_of_time_is_answered_by_the_node_and_not_by_its_transport() {
+        let cluster = TestCluster::start(1).await.unwrap();
+        cluster.faults(1).unwrap().stall_log();
+        // This test uses h2 directly, since tonic's client would end the call by itself.
+        let socket = TcpStream::connect(cluster.addresses(1).unwrap().client).await.unwrap();
+        let (mut calls, connection) = h2::client::handshake(socket).await.unwrap();
+        tokio::spawn(connection);
+        let request = http::Request::post("http://kv/kv.v1.Kv/Put")
+            .header("content-type", "application/grpc")
+            .header("te", "trailers")
+            .header("grpc-timeout", "1S");
+        let (answer, mut body) = calls.send_request(request.body(()).unwrap(), false).unwrap();
+        let put = v1::PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
+        let message = [&[0], (put.len() as u32).to_be_bytes().as_slice(), &put].concat();
+        body.send_data(message.into(), true).unwrap();
+        let answer = answer.await.unwrap();
+        let told = |name| answer.headers()[name].to_str().unwrap().parse::<i32>().unwrap();
+        assert_eq!(
+            (told("grpc-status"), told(PUSHBACK)),
+            (Code::DeadlineExceeded.into(), -1),
+            "{:?}",
+            answer.headers()
+        );
+    }
+}

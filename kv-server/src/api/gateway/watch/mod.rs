@@ -1,0 +1,308 @@
+//! Drives one watch: sends the asks of its [`Watcher`], and gives it the answers from its [`Mailbox`].
+//!
+//! New polls leave only when the reader has taken all news of the answers that have come. Those for other nodes pass the [`Outbox`].
+//!
+//! Invariant: a task drives the start, and not the reader. So a reader that stalls keeps no turn of [`Starts`] from others.
+
+mod outbox;
+mod starts;
+
+use std::{
+    pin::pin,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use futures_util::stream::BoxStream;
+use kv_core::{
+    error::{Error, ErrorKind},
+    io::Answer,
+    types::{Epoch, UserId},
+    watch::{Changes, News, Start, WatchToken, Watcher},
+};
+use kv_proto::v1;
+use tokio::{sync::oneshot, time::sleep};
+
+use self::outbox::{Line, Outgoing};
+pub(super) use self::{outbox::Outbox, starts::Starts};
+use super::{
+    Data, Parcel, forwarder,
+    reader::{self, Reader, Source},
+};
+use crate::{
+    access::Pass,
+    convert::{changes_from_wire, changes_request_to_wire, misfit, news_to_wire, watch_from_wire},
+    net::replies::mailbox::{Backlog, Kept, Mail, Mailbox, Poll},
+    support::{clock, stop::stopping},
+    telemetry::metrics::Method,
+};
+
+/// So many bytes of a token count as one followed shard. A caller can make a token with a key for each arc.
+const FOLLOWED_BYTES: usize = 1024;
+
+type AllNews = Vec<(News, WatchToken)>;
+
+struct OpenWatch {
+    reader: Reader,
+    id: u64,
+    /// Whether the caller reads tokens with generations.
+    has_generations: bool,
+    stage: Stage,
+    mailbox: Arc<Mailbox>,
+    /// News that the reader has not taken, and the account of the answer that has brought them.
+    news: std::vec::IntoIter<(News, WatchToken)>,
+    kept: Option<Kept>,
+    /// Polls whose answers found no room.
+    #[expect(clippy::vec_box, reason = "a poll is passed on in its box")]
+    again: Vec<Box<Poll>>,
+    /// The time of the request, until it has its first response.
+    since: Option<Instant>,
+}
+
+enum Stage {
+    /// A task has the watcher until its first news. The task ends when this is dropped.
+    Starting(oneshot::Receiver<Result<(Watcher, AllNews), Error>>),
+    Running(Watcher),
+}
+
+pub(super) fn open(
+    data: &Data,
+    backlog: Arc<Backlog>,
+    pass: Pass,
+    request: v1::WatchRequest,
+) -> Result<BoxStream<'static, Result<v1::WatchResponse, Error>>, Error> {
+    let (shared, id, keys_only, token_bytes) = (data.shared(), request.id, request.keys_only, request.after.len());
+    let has_generations = request.generations;
+    let ((range, start), map) = (watch_from_wire(request)?, shared.known_map()?);
+    let (reader, revoked, line) = Reader::admit(data, pass, Method::Watch.name(), range.clone())?;
+    // A watch has a request under way for each arc of its token, and a caller can make a token with any number of them.
+    let in_token = if let Start::After(token) = &start { token.arcs() } else { 0 };
+    let arcs = range.arcs(map.map());
+    let followed = arcs.len().max(in_token).max(token_bytes / FOLLOWED_BYTES);
+    let begun = Watcher::new(range.clone(), start, keys_only, shared.cluster_id(), &map)
+        .and_then(|watcher| Ok((watcher, shared.watches.slot(followed)?)));
+    // A watch may stay open for days, so its line does not wait for its end.
+    if let Some(line) = line {
+        line.end(begun.as_ref().err());
+    }
+    let (mut watcher, slot) = begun?;
+    data.node.polls.retain(&map);
+    shared.metrics.requests.came(1, false);
+    let (mailbox, news) = (Mailbox::open(range, keys_only, backlog, slot), watcher.started().into_iter());
+    let stage = if news.len() > 0 {
+        Stage::Running(watcher)
+    } else {
+        let only = if let [arc] = arcs[..] { map.row_at(arc.first).map(|row| row.shard) } else { None };
+        let (data, user, mailbox, (mut sender, started)) =
+            (data.clone(), reader.user, Arc::clone(&mailbox), oneshot::channel());
+        tokio::spawn(async move {
+            let result = tokio::select! {
+                biased;
+                () = sender.closed() => return,
+                result = data.node.starts.in_turn(only, followed, first_news(&data, user, &mailbox, &mut watcher)) => result,
+            };
+            // The watch may have ended.
+            let _gone = sender.send(result.map(|news| (watcher, news)));
+        });
+        Stage::Starting(started)
+    };
+    let watch = OpenWatch {
+        reader,
+        id,
+        has_generations,
+        stage,
+        mailbox,
+        news,
+        kept: None,
+        again: Vec::new(),
+        since: Some(Instant::now()),
+    };
+    Ok(reader::items(watch, revoked))
+}
+
+/// Drives a watcher until it has started. No answer has events until then.
+async fn first_news(
+    data: &Data,
+    user: UserId,
+    mailbox: &Arc<Mailbox>,
+    watcher: &mut Watcher,
+) -> Result<AllNews, Error> {
+    loop {
+        match mailbox.take() {
+            Some(Mail::Answer(id, result, _)) => {
+                let news = answered(data, mailbox, watcher, id, result)?;
+                if !news.is_empty() {
+                    return Ok(news);
+                }
+            }
+            Some(Mail::Again(poll)) => send(data, user, Duration::ZERO, poll),
+            None => {
+                ask(data, user, mailbox, watcher)?;
+                mailbox.filled().await;
+            }
+        }
+    }
+}
+
+impl Source for OpenWatch {
+    type Item = v1::WatchResponse;
+
+    fn reader(&self) -> &Reader {
+        &self.reader
+    }
+
+    async fn next(&mut self) -> Result<Option<v1::WatchResponse>, Error> {
+        loop {
+            self.reader.until_paid().await;
+            if let Some(response) = self.response()? {
+                return Ok(Some(response));
+            }
+            match &mut self.stage {
+                Stage::Starting(started) => {
+                    let (watcher, news) = started.await.map_err(|_| stopping())??;
+                    (self.stage, self.news) = (Stage::Running(watcher), news.into_iter());
+                }
+                Stage::Running(watcher) => {
+                    let (data, user) = (&self.reader.data, self.reader.user);
+                    ask(data, user, &self.mailbox, watcher)?;
+                    for poll in std::mem::take(&mut self.again) {
+                        send(data, user, poll.pause(), poll);
+                    }
+                    self.mailbox.filled().await;
+                }
+            }
+        }
+    }
+
+    fn end(&mut self, error: Option<&Error>) {
+        self.count(error);
+    }
+}
+
+impl OpenWatch {
+    /// The next response that the answers so far give.
+    fn response(&mut self) -> Result<Option<v1::WatchResponse>, Error> {
+        loop {
+            if let Some((news, token)) = self.news.next() {
+                if news == News::HistoryLost {
+                    self.reader.data.shared().watches.histories_lost.increment(1);
+                }
+                let token = if self.has_generations { token } else { token.without_generations() };
+                let response = news_to_wire(self.id, news, &token);
+                let event_bytes: usize = response.events.iter().map(|event| event.key.len() + event.value.len()).sum();
+                self.reader.give(event_bytes + response.token.len())?;
+                self.count(None);
+                return Ok(Some(response));
+            }
+            (self.news, self.kept) = Default::default();
+            let Stage::Running(watcher) = &mut self.stage else { return Ok(None) };
+            match self.mailbox.take() {
+                Some(Mail::Answer(id, result, kept)) => {
+                    self.news = answered(&self.reader.data, &self.mailbox, watcher, id, result)?.into_iter();
+                    self.kept = Some(kept);
+                }
+                Some(Mail::Again(poll)) => self.again.push(poll),
+                None => match watcher.progress() {
+                    news if news.is_empty() => return Ok(None),
+                    news => self.news = news.into_iter(),
+                },
+            }
+        }
+    }
+
+    /// Counts the request as answered, once.
+    fn count(&mut self, error: Option<&Error>) {
+        if let Some(since) = self.since.take() {
+            self.reader.data.shared().metrics.requests.answered(Method::Watch, since.elapsed(), error);
+        }
+    }
+}
+
+impl Drop for OpenWatch {
+    fn drop(&mut self) {
+        self.count(Some(&Error::not_applied(ErrorKind::Timeout, "the client stopped waiting")));
+        self.mailbox.close();
+    }
+}
+
+/// Gives a watcher the result of its ask with this id.
+fn answered(
+    data: &Data,
+    mailbox: &Mailbox,
+    watcher: &mut Watcher,
+    id: u64,
+    result: Result<Option<Box<Changes>>, Error>,
+) -> Result<AllNews, Error> {
+    // A shard has not failed for the time in which this node has held polls back. Progress is due by the real time.
+    let now = if matches!(result, Ok(Some(_))) { clock::now() } else { mailbox.own_time(clock::now()) };
+    watcher.answered(id, result.map(|found| found.map(|boxed| *boxed)), &*data.shared().known_map()?, now)
+}
+
+/// Sends a poll for each arc that has none.
+fn ask(data: &Data, user: UserId, mailbox: &Arc<Mailbox>, watcher: &mut Watcher) -> Result<(), Error> {
+    for ask in watcher.asks(&*data.shared().known_map()?, data.shared().node()) {
+        send(data, user, Duration::from_micros(ask.pause_micros), Poll::new(mailbox, ask));
+    }
+    Ok(())
+}
+
+/// Sends a poll after a pause. Its answer comes to its mailbox, whether or not the reader reads.
+fn send(data: &Data, user: UserId, pause: Duration, poll: Box<Poll>) {
+    if !pause.is_zero() {
+        let data = data.clone();
+        tokio::spawn(async move {
+            sleep(pause).await;
+            if poll.is_wanted() {
+                send(&data, user, Duration::ZERO, poll);
+            }
+        });
+    } else if poll.node == data.shared().node() {
+        data.shared().inbox.poll(poll);
+    } else {
+        let shards = data.shared().known_map().map_or(1, |map| map.map().shards.len());
+        if let Some(sent) = data.node.outbox.enter((user, poll), shards, clock::now()) {
+            send_there(data.clone(), sent);
+        }
+    }
+}
+
+/// Sends a poll that has a place in its window, and passes the place on.
+fn send_there(data: Data, (user, poll): Outgoing) {
+    tokio::spawn(async move {
+        let result = {
+            let (line, mut asked) = (Line::of(&poll), pin!(ask_there(&data, user, &poll)));
+            let early = tokio::select! {
+                biased;
+                result = &mut asked => Some(result),
+                () = line.time_is_up() => None,
+            };
+            if let Some(next) = data.node.outbox.leave(line, clock::now()) {
+                send_there(data.clone(), next);
+            }
+            match early {
+                Some(result) => result,
+                None => asked.await,
+            }
+        };
+        poll.answer(result);
+    });
+}
+
+async fn ask_there(data: &Data, user: UserId, poll: &Poll) -> Result<Answer, Error> {
+    let (shared, node) = (data.shared(), poll.node);
+    let lane = data.node.polls.to(node, || forwarder(shared))?;
+    let call = v1::op::Operation::Changes(changes_request_to_wire(poll.changes()));
+    // The other node answers after half of this time at the latest.
+    let patience = Duration::from_micros(poll.deadline_micros.into());
+    let parcel = Parcel { to: node, shard: poll.shard, user, call, patience };
+    // Any replica has the changes, and only the leader the beginning. A detour shares its stream with calls, so no poll waits there.
+    let sent = if poll.changes().after.is_none() {
+        parcel.send(Epoch(0), shared, &lane).await
+    } else {
+        parcel.send_to(node, Epoch(0), (shared, &*shared.known_map()?), &lane).await
+    };
+    match sent? {
+        v1::result::Result::Changes(changes) => changes_from_wire(changes, &poll.mailbox.range).map(Answer::Changes),
+        _ => Err(misfit()),
+    }
+}

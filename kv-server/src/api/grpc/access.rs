@@ -1,0 +1,131 @@
+//! The services `Access`, for administrators, and `PeerAccess`, for members.
+
+use std::{sync::Arc, time::Duration};
+
+use kv_core::{
+    codec::Reader,
+    error::Error,
+    users::{LedgerCommand, Rights, UserChange},
+};
+use kv_proto::{
+    limits::{CONFIRM_WAIT, DEADLINE_MAX},
+    v1::{self, access_server::Access, change_user_request::Change, peer_access_server::PeerAccess},
+};
+use tokio::time::{Instant, timeout};
+use tonic::{Request, Response, Status};
+
+use crate::{
+    access::{Pass, token},
+    admin::{membership, user_store},
+    convert::{error_to_status, parse_timeout, rights_from_wire},
+    shared::Shared,
+    telemetry::metrics::Method,
+};
+
+/// How long a list of the users waits for the members to confirm them.
+const LIST_WAIT: Duration = Duration::from_secs(1);
+/// Longest overlap of two tokens, in seconds: a year. A longer one is refused.
+const OVERLAP_SECONDS_MAX: u64 = 366 * 24 * 3_600;
+
+/// Both services.
+pub(super) struct AccessService {
+    pub(super) shared: Arc<Shared>,
+}
+
+impl AccessService {
+    async fn counted<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<Response<T>, Status> {
+        let counted = self.shared.metrics.requests.call(Method::Other);
+        counted.answered(call.await).map(Response::new).map_err(|error| error_to_status(&error))
+    }
+}
+
+#[tonic::async_trait]
+impl Access for AccessService {
+    async fn change_user(
+        &self,
+        request: Request<v1::ChangeUserRequest>,
+    ) -> Result<Response<v1::ChangeUserResponse>, Status> {
+        let (pass, deadline) = (Pass::of(request.extensions()), deadline_of(&request));
+        self.counted(async {
+            let (token, change) = change_of(request.into_inner())?;
+            Ok(v1::ChangeUserResponse { token, ..user_store::change(&self.shared, &pass, change, deadline).await? })
+        })
+        .await
+    }
+
+    async fn list_users(
+        &self,
+        request: Request<v1::ListUsersRequest>,
+    ) -> Result<Response<v1::ListUsersResponse>, Status> {
+        let (pass, deadline) = (Pass::of(request.extensions()), deadline_of(&request));
+        self.counted(async {
+            let ledger = user_store::read(&self.shared, &pass, false).await?;
+            let unconfirmed =
+                user_store::unconfirmed(&self.shared, &ledger, deadline.min(Instant::now() + LIST_WAIT)).await;
+            Ok(v1::ListUsersResponse { enabled: ledger.enabled, users: ledger.users, unconfirmed })
+        })
+        .await
+    }
+
+    async fn list_acts(&self, request: Request<v1::ListActsRequest>) -> Result<Response<v1::ListActsResponse>, Status> {
+        let pass = Pass::of(request.extensions());
+        self.counted(async {
+            Ok(v1::ListActsResponse { acts: user_store::read(&self.shared, &pass, true).await?.acts })
+        })
+        .await
+    }
+}
+
+#[tonic::async_trait]
+impl PeerAccess for AccessService {
+    async fn apply(&self, request: Request<v1::LedgerRequest>) -> Result<Response<v1::LedgerResponse>, Status> {
+        let v1::LedgerRequest { command, wants_acts } = request.into_inner();
+        let applied = match LedgerCommand::decode(&mut Reader::new(command)) {
+            Ok(command) => membership::ledger(&self.shared, command, wants_acts, true).await,
+            Err(error) => Err(Error::invalid(error.to_string())),
+        };
+        applied.map(Response::new).map_err(|error| error_to_status(&error))
+    }
+
+    async fn confirm(&self, request: Request<v1::ConfirmRequest>) -> Result<Response<v1::ConfirmResponse>, Status> {
+        let v1::ConfirmRequest { node, version } = request.into_inner();
+        user_store::check_tls(&self.shared).map_err(|error| error_to_status(&error))?;
+        if node != self.shared.node().0 || timeout(CONFIRM_WAIT, self.shared.users.until_stored(version)).await.is_err()
+        {
+            return Err(Status::unavailable("this is another node, or it has not stored these users yet"));
+        }
+        Ok(Response::new(v1::ConfirmResponse {}))
+    }
+}
+
+/// The time by which the answer must leave. A token that comes later is lost.
+fn deadline_of<T>(request: &Request<T>) -> Instant {
+    let named = request.metadata().get("grpc-timeout").and_then(|text| parse_timeout(text.to_str().ok()?));
+    Instant::now() + named.unwrap_or(DEADLINE_MAX).min(DEADLINE_MAX)
+}
+
+/// The change that a request asks for, with its new token or an empty one.
+fn change_of(v1::ChangeUserRequest { name, change }: v1::ChangeUserRequest) -> Result<(String, UserChange), Error> {
+    match change {
+        Some(Change::Add(rights)) => {
+            token::new_user(&name, rights_from_wire(rights)?).map(|(token, user)| (token, UserChange::Add(user)))
+        }
+        Some(Change::Enable(kept)) => {
+            token::new_user(&name, Rights::all()).map(|(token, user)| (token, UserChange::Enable(user, kept.names)))
+        }
+        Some(Change::Rotate(overlap)) if overlap > OVERLAP_SECONDS_MAX => {
+            Err(Error::invalid("the overlap is at most a year"))
+        }
+        Some(Change::Rotate(overlap)) => {
+            token::draw().map(|(token, hash)| (token, UserChange::Rotate(name, hash, overlap)))
+        }
+        Some(Change::Rights(rights)) => Ok((String::new(), UserChange::Rights(name, rights_from_wire(rights)?))),
+        Some(Change::Limits(limits)) => {
+            Ok((String::new(), UserChange::Limit(name, [limits.operations, limits.bytes, limits.connections])))
+        }
+        Some(Change::Revoke(true)) => Ok((String::new(), UserChange::Revoke(name))),
+        Some(Change::Revoke(false)) | None => {
+            Err(Error::invalid("the request names no change that this version knows"))
+        }
+    }
+}

@@ -1,0 +1,308 @@
+//! The service `Cluster`: the map and its changes, the status of this node, transfers of leadership, and orders that
+//! change the members or move replicas.
+
+use std::{pin::Pin, sync::Arc, time::Duration};
+
+use futures_util::{Stream, StreamExt, stream};
+use kv_core::{
+    error::Error,
+    io::{Operation, Request as CoreRequest},
+    node::{Outlook, RepairHold, Role, ShardStatus},
+    shard_map::{CheckedMap, ShardMap, Standing},
+    types::{MapVersion, NodeId, RequestId, ShardId},
+};
+use kv_proto::v1::{self, cluster_server::Cluster};
+use tokio_stream::wrappers::WatchStream;
+use tonic::{Request, Response, Status};
+
+use crate::{
+    access::Pass,
+    admin::{
+        membership::{self, Order},
+        user_store,
+    },
+    convert::{durability_to_wire, error_to_status, id_to_wire, map_to_wire_since, unknown_call},
+    shared::Shared,
+    support::clock,
+    telemetry::metrics::{Method, process_usage},
+};
+
+/// Time limit for a transfer to start.
+const TRANSFER_WAIT: Duration = Duration::from_secs(5);
+
+/// The service.
+pub(super) struct ClusterService {
+    pub(super) shared: Arc<Shared>,
+}
+
+#[tonic::async_trait]
+impl Cluster for ClusterService {
+    type WatchTopologyStream = Pin<Box<dyn Stream<Item = Result<v1::TopologyResponse, Status>> + Send>>;
+
+    async fn topology(&self, request: Request<v1::TopologyRequest>) -> Result<Response<v1::TopologyResponse>, Status> {
+        let map = self.shared.known_map().map_err(|error| error_to_status(&error))?;
+        Ok(Response::new(topology(&self.shared, &map, MapVersion(request.get_ref().changes_since))))
+    }
+
+    async fn watch_topology(
+        &self,
+        request: Request<v1::WatchTopologyRequest>,
+    ) -> Result<Response<Self::WatchTopologyStream>, Status> {
+        let have = request.get_ref().map_version;
+        let shared = Arc::clone(&self.shared);
+        let closing = shared.closing.clone().cancelled_owned();
+        let (own, pass) = (Arc::clone(&shared), Pass::of(request.extensions()));
+        // An error ends the stream.
+        let revoked = stream::once(async move {
+            Err(error_to_status(&Error::denied(pass.until_revoked(&own).await.message().to_owned())))
+        });
+        let maps = WatchStream::new(shared.map.subscribe()).filter_map(move |map| {
+            let answer = map
+                .filter(|map| have == 0 || map.map().version.0 > have)
+                .map(|map| Ok(topology(&shared, &map, MapVersion(0))));
+            std::future::ready(answer)
+        });
+        Ok(Response::new(Box::pin(stream::select(maps, revoked).take_until(closing))))
+    }
+
+    async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
+        let shared = &self.shared;
+        let report = shared.report().await.map_err(|error| error_to_status(&error))?;
+        let map_version = shared.map.borrow().as_ref().map_or(0, |map| map.map().version.0);
+        let unreached = shared.contacts.unreached().into_iter();
+        let unreached =
+            unreached.map(|peer| v1::UnreachedPeer { node: peer.node.0, address: peer.address, reason: peer.reason });
+        let record = shared.cluster.get().map(|cluster| &cluster.record);
+        Ok(Response::new(v1::StatusResponse {
+            cluster: shared.cluster.get().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
+            node: shared.node().0,
+            incarnation: id_to_wire(shared.incarnation().0),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            map_version,
+            uptime_ms: clock::now().micros_since(shared.started) / 1_000,
+            ready: report.ready,
+            shards: report.shards().iter().map(shard_status).collect(),
+            log_bytes: report.log_bytes,
+            disk_free_bytes: report.disk_free_bytes,
+            requests_outstanding: report.requests_outstanding as u64,
+            usage: Some(v1::Usage {
+                log_syncs: report.log_syncs,
+                log_written_bytes: report.log_written_bytes,
+                process: process_usage::of_this_process().map(|usage| v1::ProcessUsage {
+                    process: usage.process,
+                    started: usage.started,
+                    cpu_micros: usage.cpu_micros,
+                    voluntary_switches: usage.voluntary_switches,
+                    resident_bytes: usage.resident_bytes,
+                }),
+            }),
+            commit: option_env!("KV_COMMIT").unwrap_or_default().to_owned(),
+            caught_up: Some(report.caught_up),
+            room_bytes: report.node.as_ref().map(|node| node.room_bytes),
+            outlook: report.outlook.as_ref().map(outlook),
+            replication: record.map_or(0, |record| record.replication),
+            founded_shards: record.map_or(0, |record| record.shards),
+            unreached: unreached.collect(),
+            unready_reason: shared.unready.borrow().clone().unwrap_or_default(),
+        }))
+    }
+
+    async fn transfer_leader(
+        &self,
+        request: Request<v1::TransferLeaderRequest>,
+    ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
+        let (pass, request) = (Pass::of(request.extensions()), request.into_inner());
+        let asked = CoreRequest {
+            id: RequestId(0),
+            shard: ShardId(request.shard),
+            epoch: None,
+            deadline: clock::now().plus_micros(TRANSFER_WAIT.as_micros() as u64),
+            operation: Operation::TransferLeader { to: NodeId(request.to) },
+        };
+        let what = format!("hand the leadership of shard {} to node {}", request.shard, request.to);
+        self.act(&pass, Some(&what), false, async { self.shared.inbox.call(asked).await.map(drop) }).await?;
+        Ok(Response::new(v1::TransferLeaderResponse {}))
+    }
+
+    async fn change_node(
+        &self,
+        request: Request<v1::ChangeNodeRequest>,
+    ) -> Result<Response<v1::ChangeNodeResponse>, Status> {
+        let (pass, request) = (Pass::of(request.extensions()), request.into_inner());
+        let is_forwarded = request.forwarded;
+        let standing = request.standing().as_str_name().trim_start_matches("STANDING_").to_lowercase();
+        let what = format!("make node {} {standing}", request.node);
+        self.order(&pass, Some(&what), Order::ChangeNode(request), is_forwarded).await?;
+        Ok(Response::new(v1::ChangeNodeResponse {}))
+    }
+
+    async fn plan_replicas(
+        &self,
+        request: Request<v1::PlanReplicasRequest>,
+    ) -> Result<Response<v1::PlanReplicasResponse>, Status> {
+        let (pass, request) = (Pass::of(request.extensions()), request.into_inner());
+        let is_forwarded = request.forwarded;
+        let what = format!("place shard {} on nodes {:?}", request.shard, request.nodes);
+        let is_audited = !self.shared.known_map().is_ok_and(|map| follows_removal(map.map(), &request));
+        self.order(&pass, is_audited.then_some(&what), Order::PlanReplicas(request), is_forwarded).await?;
+        Ok(Response::new(v1::PlanReplicasResponse {}))
+    }
+
+    async fn accept_plan(
+        &self,
+        request: Request<v1::AcceptPlanRequest>,
+    ) -> Result<Response<v1::AcceptPlanResponse>, Status> {
+        let (pass, request) = (Pass::of(request.extensions()), request.into_inner());
+        self.order(&pass, Some("accept the plan"), Order::AcceptPlan(request), request.forwarded).await?;
+        Ok(Response::new(v1::AcceptPlanResponse {}))
+    }
+
+    async fn invite(&self, request: Request<v1::InviteRequest>) -> Result<Response<v1::InviteResponse>, Status> {
+        let (pass, host) = (Pass::of(request.extensions()), &request.get_ref().host);
+        let invited = async {
+            match self.shared.tls {
+                Some(_) => self.shared.invitations.add(host, clock::now()),
+                None => {
+                    Err(Error::invalid("a cluster without TLS needs no invitation; start the new node with --join"))
+                }
+            }
+        };
+        self.act(&pass, Some(&format!("invite {host:?}")), false, invited).await?;
+        tracing::info!(host, "new nodes on this host may join for an hour");
+        Ok(Response::new(v1::InviteResponse {}))
+    }
+
+    async fn split_shard(
+        &self,
+        request: Request<v1::SplitShardRequest>,
+    ) -> Result<Response<v1::SplitShardResponse>, Status> {
+        let (pass, request) = (Pass::of(request.extensions()), request.into_inner());
+        let is_forwarded = request.forwarded;
+        self.order(&pass, Some(&format!("split shard {}", request.shard)), Order::SplitShard(request), is_forwarded)
+            .await?;
+        Ok(Response::new(v1::SplitShardResponse {}))
+    }
+}
+
+impl ClusterService {
+    /// Has an order carried out.
+    async fn order(&self, pass: &Pass, what: Option<&str>, order: Order, is_forwarded: bool) -> Result<(), Status> {
+        if !membership::are_known(&self.shared) {
+            return Err(unknown_call());
+        }
+        self.act(pass, what, is_forwarded, membership::change(&self.shared, order)).await
+    }
+
+    /// Records an act and does it. Without a description it is part of an act that was recorded. It counts as a request at
+    /// the node that its client asked.
+    async fn act(
+        &self,
+        pass: &Pass,
+        what: Option<&str>,
+        is_forwarded: bool,
+        act: impl Future<Output = Result<(), Error>>,
+    ) -> Result<(), Status> {
+        let recorded = user_store::recorded(&self.shared, pass, what, act);
+        let requests = &self.shared.metrics.requests;
+        let changed = if is_forwarded {
+            requests.came(1, true);
+            recorded.await
+        } else {
+            let counted = requests.call(Method::Other);
+            counted.answered(recorded.await)
+        };
+        changed.map_err(|error| error_to_status(&error))
+    }
+}
+
+/// Whether a plan only takes a shard off nodes that are being removed. The client that has ordered a removal gives one for
+/// each shard that has to shrink.
+fn follows_removal(map: &ShardMap, plan: &v1::PlanReplicasRequest) -> bool {
+    let Some(row) = map.row(ShardId(plan.shard)) else { return false };
+    let is_leaving = |node: &NodeId| map.members.standing(*node) == Standing::Leaving;
+    let (leaving, staying): (Vec<_>, Vec<_>) = row.nodes().into_iter().partition(is_leaving);
+    let is_planned = |node: &NodeId| plan.nodes.contains(&node.0);
+    // The cluster was faster than the client, and will refuse the plan.
+    let is_late = plan.epoch < row.epoch.0 && map.members.standings.keys().any(is_leaving);
+    let shrinks = plan.nodes.len() < row.replicas.len();
+    is_late || (shrinks && !leaving.iter().any(is_planned) && staying.iter().all(is_planned))
+}
+
+fn topology(shared: &Shared, map: &CheckedMap, since: MapVersion) -> v1::TopologyResponse {
+    let durability = shared.cluster.get().map(|cluster| cluster.record.durability).unwrap_or_default();
+    v1::TopologyResponse {
+        cluster: id_to_wire(shared.cluster_id().0),
+        node: shared.node().0,
+        map: Some(map_to_wire_since(map, since)),
+        durability: durability_to_wire(durability).into(),
+    }
+}
+
+fn outlook(outlook: &Outlook) -> v1::Outlook {
+    let hold = match outlook.hold {
+        None => v1::RepairHold::Unspecified,
+        Some(RepairHold::Replacing) => v1::RepairHold::Replacing,
+        Some(RepairHold::ZoneSilent) => v1::RepairHold::ZoneSilent,
+        Some(RepairHold::ManySilent) => v1::RepairHold::ManySilent,
+    };
+    v1::Outlook {
+        silent: outlook.silent.iter().map(|&(node, minutes)| v1::SilentNode { node: node.0, minutes }).collect(),
+        hold: hold.into(),
+        split_bytes: outlook.split_bytes,
+        oversized: outlook.oversized.iter().map(|shard| shard.0).collect(),
+        shards_min: outlook.shards_min as u64,
+    }
+}
+
+fn trouble(shard: &ShardStatus) -> String {
+    if shard.quarantined {
+        format!("out of service: {}", shard.quarantine_reason)
+    } else if shard.has_lost_state {
+        "its state is lost, and it waits for that of another replica; if none has one, stop all nodes and restore a copy \
+         with `kv-server recover`, which without a copy begins this shard empty"
+            .to_owned()
+    } else if shard.disputed {
+        "replicas hold different states and no majority agrees on one; it answers nobody until one does".to_owned()
+    } else {
+        String::new()
+    }
+}
+
+fn shard_status(shard: &ShardStatus) -> v1::ShardStatus {
+    let role = match shard.role {
+        _ if shard.quarantined => v1::ReplicaRole::Quarantined,
+        Role::Leader => v1::ReplicaRole::Leader,
+        Role::Follower => v1::ReplicaRole::Follower,
+        Role::Candidate | Role::PreCandidate => v1::ReplicaRole::Candidate,
+    };
+    v1::ShardStatus {
+        shard: shard.shard.0,
+        replica: shard.replica.0,
+        role: role.into(),
+        term: shard.term.0,
+        leader: shard.leader.map_or(0, |node| node.0),
+        commit: shard.commit.0,
+        applied: shard.applied.0,
+        last: shard.last_index.0,
+        checkpoint: shard.checkpoint.map_or(0, |index| index.0),
+        log_bytes: shard.log_bytes as u64,
+        table_bytes: shard.table_bytes as u64,
+        revision: shard.revision.0,
+        verified: shard.live,
+        followers: shard
+            .followers
+            .iter()
+            .map(|follower| v1::FollowerStatus {
+                replica: follower.replica.0,
+                node: follower.node.0,
+                matched: follower.matched.0,
+                active: follower.active,
+                snapshot: follower.snapshot,
+                snapshot_bytes: follower.snapshot_bytes,
+                snapshot_sent_bytes: follower.snapshot_sent_bytes,
+            })
+            .collect(),
+        trouble: trouble(shard),
+        data_bytes: Some(shard.data_bytes),
+    }
+}

@@ -1,0 +1,165 @@
+//! The service `Kv`: batch streams, single calls, scans and watches.
+
+use std::sync::Arc;
+
+use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
+use kv_core::error::{Error, ErrorKind};
+use kv_proto::{
+    CLUSTER, HERE_ONLY,
+    limits::DEADLINE_DEFAULT,
+    v1::{self, kv_server::Kv, op::Operation, result::Result as Answered},
+};
+use tonic::{Request, Response, Status, Streaming, metadata::MetadataMap};
+
+use super::{kv_stream, kv_watch::WatchStream};
+use crate::{
+    access::Pass,
+    api::gateway::Data,
+    convert::{error_to_status, parse_timeout},
+    net::limits::connection_state::ConnectionState,
+    shared::Shared,
+    telemetry::metrics::Method,
+};
+
+/// The service.
+pub(super) struct KvService {
+    data: Data,
+}
+
+impl KvService {
+    pub(super) fn new(shared: &Arc<Shared>) -> Self {
+        Self { data: Data::new(shared) }
+    }
+
+    /// The data, as the metadata of a call asks for it.
+    fn data(&self, metadata: &MetadataMap, method: Method) -> Result<Data, Status> {
+        let shared = self.data.shared();
+        if let Some(theirs) = metadata.get(CLUSTER)
+            && theirs.as_bytes() != shared.cluster_id().to_string().as_bytes()
+        {
+            let message = format!("this node belongs to cluster {}; check the addresses", shared.cluster_id());
+            let error = shared.metrics.requests.refused(method, Error::not_applied(ErrorKind::WrongCluster, message));
+            return Err(error_to_status(&error));
+        }
+        Ok(if metadata.contains_key(HERE_ONLY) { self.data.clone().here_only() } else { self.data.clone() })
+    }
+
+    /// Opens a stream of watches. The node's route for that is [`wire`](super::kv_watch::wire).
+    pub(super) fn open_watches(&self, request: Request<Streaming<v1::WatchRequest>>) -> Result<WatchStream, Status> {
+        let (metadata, extensions, requests) = request.into_parts();
+        Ok(WatchStream::open(self.data(&metadata, Method::Watch)?, Pass::of(&extensions), requests))
+    }
+
+    async fn call(&self, request: Request<Operation>) -> Result<Answered, Status> {
+        let (metadata, extensions, call) = request.into_parts();
+        let data = self.data(&metadata, Method::of_wire(Some(&call)))?;
+        // The header contains a shorter timeout than the caller's: see `call_errors.rs`.
+        let timeout = metadata.get("grpc-timeout").and_then(|text| parse_timeout(text.to_str().ok()?));
+        let result = data.call(&Pass::of(&extensions), timeout.unwrap_or(DEADLINE_DEFAULT), call).await;
+        result.map_err(|error| error_to_status(&error))
+    }
+
+    async fn write(&self, request: Request<Operation>) -> Result<Response<v1::WriteResponse>, Status> {
+        match self.call(request).await? {
+            Answered::Write(response) => Ok(Response::new(response)),
+            _ => Err(mismatch()),
+        }
+    }
+}
+
+/// The leader returned another kind of result than requested. Whatever it did may have taken effect.
+fn mismatch() -> Status {
+    error_to_status(&Error::unknown(
+        ErrorKind::Internal,
+        "the result does not match the request; the nodes may run different versions",
+    ))
+}
+
+#[tonic::async_trait]
+impl Kv for KvService {
+    type BatchStream = BoxStream<'static, Result<v1::BatchResponseMessage, Status>>;
+    type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;
+    type WatchStream = WatchStream;
+
+    async fn batch(
+        &self,
+        request: Request<Streaming<v1::BatchRequestMessage>>,
+    ) -> Result<Response<Self::BatchStream>, Status> {
+        let connection = request.extensions().get::<Arc<ConnectionState>>().cloned();
+        // The listener creates this state for every connection.
+        let connection = connection.ok_or_else(|| Status::internal("the connection has no state"))?;
+        let answers = kv_stream::open(&self.data, &connection, Pass::of(request.extensions()), request.into_inner());
+        Ok(Response::new(Box::pin(answers)))
+    }
+
+    async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
+        match self.call(request.map(Operation::Get)).await? {
+            Answered::Get(response) => Ok(Response::new(response)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        self.write(request.map(Operation::Put)).await
+    }
+
+    async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        self.write(request.map(Operation::Delete)).await
+    }
+
+    async fn open_session(
+        &self,
+        request: Request<v1::OpenSessionRequest>,
+    ) -> Result<Response<v1::OpenSessionResponse>, Status> {
+        match self.call(request.map(Operation::OpenSession)).await? {
+            Answered::OpenSession(response) => Ok(Response::new(response)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
+        let (metadata, extensions, scan) = request.into_parts();
+        let pages = self.data(&metadata, Method::Scan)?.scan(Pass::of(&extensions), scan);
+        let pages = pages.map_err(|error| error_to_status(&error))?;
+        Ok(Response::new(pages.map_err(|error| error_to_status(&error)).boxed()))
+    }
+
+    async fn put_with_ttl(
+        &self,
+        request: Request<v1::PutWithTtlRequest>,
+    ) -> Result<Response<v1::WriteResponse>, Status> {
+        self.write(request.map(Operation::PutWithTtl)).await
+    }
+
+    async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+        self.write(request.map(Operation::Renew)).await
+    }
+
+    async fn get_ttl(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetTtlResponse>, Status> {
+        match self.call(request.map(Operation::GetTtl)).await? {
+            Answered::GetTtl(response) => Ok(Response::new(response)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn increment(
+        &self,
+        request: Request<v1::IncrementRequest>,
+    ) -> Result<Response<v1::IncrementResponse>, Status> {
+        match self.call(request.map(Operation::Increment)).await? {
+            Answered::Increment(response) => Ok(Response::new(response)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn transact(&self, request: Request<v1::TransactRequest>) -> Result<Response<v1::TransactResponse>, Status> {
+        match self.call(request.map(Operation::Transact)).await? {
+            Answered::Transact(response) => Ok(Response::new(response)),
+            _ => Err(mismatch()),
+        }
+    }
+
+    async fn watch(&self, request: Request<Streaming<v1::WatchRequest>>) -> Result<Response<WatchStream>, Status> {
+        self.open_watches(request).map(Response::new)
+    }
+}

@@ -1,0 +1,249 @@
+//! A batch stream of a client. After a greeting it carries operations in one direction and results in the other, in any
+//! order.
+//!
+//! All operations of one message are admitted together, and all results of one turn are sent together. An operation
+//! that can't be admitted is answered at once, so each operation has exactly one result for as long as the stream
+//! exists.
+
+use std::{sync::Arc, time::Duration};
+
+use kv_core::{
+    error::{Error, ErrorKind},
+    io::Request,
+    types::{Epoch, MapVersion, RequestId, ShardId, UserId},
+};
+use kv_proto::{
+    PROTOCOL,
+    limits::{BATCH_BYTES_MAX, DEADLINE_MAX, OUTSTANDING_MAX},
+    v1::{self, batch_request_message::Message},
+};
+use tokio::time::{sleep, timeout};
+use tonic::{Status, Streaming};
+
+use crate::{
+    access::{Admission, Pass},
+    api::gateway::{Data, Parcel, passed_on_to},
+    convert::{error_to_status, id_from_wire, id_to_wire, map_to_wire, map_to_wire_since, operation_from_wire},
+    net::{
+        limits::connection_state::ConnectionState,
+        replies::{
+            pending_charge::Ticket,
+            response_stream::{ReplyTo, ResponseSender, ResponseStream},
+        },
+    },
+    shared::Shared,
+    support::clock,
+    telemetry::metrics::Method,
+};
+
+/// Time for a client to send its greeting. After that the stream is closed.
+const HELLO_WAIT: Duration = Duration::from_secs(10);
+/// Pause between two looks at whether all is answered, after a client has finished sending.
+const ANSWERED_PAUSE: Duration = Duration::from_millis(100);
+/// Pause before the next message of a user with limits, after a refusal. Refusals cost the node time too.
+const LIMITED_PAUSE: Duration = Duration::from_millis(2);
+
+/// Starts a stream and the task that reads it.
+pub(crate) fn open(
+    data: &Data,
+    connection: &Arc<ConnectionState>,
+    pass: Pass,
+    inbound: Streaming<v1::BatchRequestMessage>,
+) -> ResponseStream {
+    let (sender, messages) = ResponseSender::new(connection);
+    tokio::spawn(StreamReader { shared: Arc::clone(data.shared()), data: data.clone(), pass, sender }.run(inbound));
+    messages
+}
+
+struct StreamReader {
+    data: Data,
+    shared: Arc<Shared>,
+    sender: Arc<ResponseSender>,
+    pass: Pass,
+}
+
+impl StreamReader {
+    async fn run(self, inbound: Streaming<v1::BatchRequestMessage>) {
+        let (shared, pass, sender) = (Arc::clone(&self.shared), self.pass.clone(), Arc::downgrade(&self.sender));
+        let served = async {
+            self.read(inbound).await;
+            // Operations that are still open end with the caller's rights too.
+            while shared.tls.is_some() && sender.upgrade().is_some_and(|sender| !sender.is_closed()) {
+                sleep(ANSWERED_PAUSE).await;
+            }
+        };
+        // This must run before `served` is dropped, which would end the stream without an error.
+        let revoked = async {
+            let error = pass.until_revoked(&shared).await;
+            if let Some(sender) = sender.upgrade() {
+                sender.close(Some(error_to_status(&error)));
+            }
+        };
+        tokio::select! {
+            biased;
+            () = shared.closing.cancelled() => {}
+            () = revoked, if shared.tls.is_some() => {}
+            () = served => {}
+        }
+    }
+
+    async fn read(self, mut inbound: Streaming<v1::BatchRequestMessage>) {
+        if let Err(status) = self.handshake(&mut inbound).await {
+            return self.sender.close(Some(status));
+        }
+        loop {
+            match inbound.message().await {
+                Ok(Some(v1::BatchRequestMessage { message: Some(Message::Batch(batch)) })) => {
+                    if self.take(batch) {
+                        sleep(LIMITED_PAUSE).await;
+                    }
+                }
+                Ok(Some(_)) => {
+                    return self.sender.close(Some(Status::invalid_argument("only batches may follow the greeting")));
+                }
+                // The client has finished sending. Its operations are still answered; the last result drops the
+                // sender.
+                Ok(None) => return,
+                // The client is gone, or sent an invalid message.
+                Err(status) => return self.sender.close(Some(status)),
+            }
+            if self.sender.is_closed() {
+                return;
+            }
+        }
+    }
+
+    async fn handshake(&self, inbound: &mut Streaming<v1::BatchRequestMessage>) -> Result<(), Status> {
+        let hello = match timeout(HELLO_WAIT, inbound.message()).await {
+            Ok(Ok(Some(v1::BatchRequestMessage { message: Some(Message::Hello(hello)) }))) => hello,
+            Ok(Err(status)) => return Err(status),
+            Ok(_) => return Err(Status::invalid_argument("the first message of a stream must be the greeting")),
+            Err(_) => return Err(Status::deadline_exceeded("no greeting arrived in time")),
+        };
+        if hello.protocol != PROTOCOL {
+            return Err(Status::failed_precondition(format!(
+                "the client speaks version {} of the protocol and this node {PROTOCOL}; run versions that go together",
+                hello.protocol
+            )));
+        }
+        let map = self.shared.known_map().map_err(|error| error_to_status(&error))?;
+        let cluster = self.shared.cluster_id();
+        if !hello.cluster.is_empty() {
+            let theirs = id_from_wire(&hello.cluster, "a cluster id").map_err(|error| error_to_status(&error))?;
+            if theirs != cluster.0 {
+                return Err(error_to_status(&Error::not_applied(
+                    ErrorKind::WrongCluster,
+                    format!("this node belongs to cluster {cluster}, not {theirs:032x}; check the addresses"),
+                )));
+            }
+        }
+        // Other nodes get the map elsewhere. They say so with a version that no map has.
+        if hello.map_version == u64::MAX {
+            self.sender.set_from_node();
+        }
+        self.sender.set_takes_map_changes(hello.takes_map_changes);
+        let since = MapVersion(if hello.takes_map_changes { hello.map_version } else { 0 });
+        self.sender.welcome(v1::Welcome {
+            cluster: id_to_wire(cluster.0),
+            node: self.shared.node().0,
+            limits: Some(v1::Limits {
+                outstanding_max: OUTSTANDING_MAX as u32,
+                message_bytes_max: BATCH_BYTES_MAX as u32,
+            }),
+            map: (map.map().version.0 > hello.map_version || hello.map_version == 0)
+                .then(|| map_to_wire_since(&map, since)),
+        });
+        // No map may overtake the welcome. A map that another loop has published meanwhile may come twice, but is never missed.
+        self.shared.client_streams.add(&self.sender);
+        if let Some(newer) = self.shared.known_map().ok().filter(|newer| newer.map().version > map.map().version) {
+            self.sender.push_map(map_to_wire(newer.map()));
+        }
+        Ok(())
+    }
+
+    /// Admits the operations of a message. Returns whether any of a user with limits was refused.
+    fn take(&self, batch: v1::BatchRequest) -> bool {
+        let now = clock::now();
+        self.shared.metrics.requests.came(batch.ops.len(), self.sender.is_from_node());
+        let mut asked = Vec::with_capacity(batch.ops.len());
+        let mut refused = false;
+        let admission = Admission::new(&self.shared, &self.pass);
+        for op in batch.ops {
+            let id = op.id;
+            let method = Method::of_wire(op.operation.as_ref());
+            let detour = passed_on_to(op.epoch)
+                .filter(|_| self.pass.is_forwarded() || self.shared.tls.is_none())
+                .and_then(|to| Some((to, op.operation.clone()?)));
+            let admitted = if self.sender.begin_operation() {
+                operation_from_wire(op.operation)
+                    .and_then(|mut operation| Ok((admission.admit(&mut operation, UserId(op.user))?, operation)))
+            } else {
+                Err(Error::overloaded("the stream has 1,024 operations outstanding; wait for answers", 10))
+            };
+            match admitted {
+                Ok((ticket, operation)) => {
+                    let deadline = match op.deadline_ms {
+                        0 => DEADLINE_MAX,
+                        ms => Duration::from_millis(u64::from(ms)).min(DEADLINE_MAX),
+                    };
+                    if let Some((to, call)) = detour {
+                        let user = if self.pass.is_forwarded() { UserId(op.user) } else { UserId::NOBODY };
+                        self.pass_on(
+                            id,
+                            Parcel { to, shard: ShardId(op.shard), user, call, patience: deadline },
+                            ticket,
+                        );
+                        continue;
+                    }
+                    let request = Request {
+                        id: RequestId(0),
+                        shard: ShardId(op.shard),
+                        epoch: (op.epoch != 0).then_some(Epoch(op.epoch)),
+                        deadline: now.plus_micros(deadline.as_micros() as u64),
+                        operation,
+                    };
+                    asked.push((ReplyTo::Stream(Arc::clone(&self.sender), id, ticket), request));
+                }
+                Err(error) => {
+                    refused = true;
+                    self.refuse(id, method, error);
+                }
+            }
+        }
+        if let Err(asked) = self.shared.inbox.ask(asked) {
+            refused = true;
+            for (reply_to, request) in asked {
+                if let ReplyTo::Stream(_, id, ticket) = reply_to {
+                    if let Some(ticket) = ticket {
+                        ticket.answered(&Err(self.shared.inbox.overloaded()));
+                    }
+                    self.refuse(id, Method::of(&request.operation), self.shared.inbox.overloaded());
+                }
+            }
+        }
+        if refused {
+            self.sender.flush();
+        }
+        refused && admission.is_limited()
+    }
+
+    /// Passes an operation on to a node that the caller can't reach.
+    fn pass_on(&self, id: u64, parcel: Parcel, ticket: Option<Box<Ticket>>) {
+        let (data, sender) = (self.data.clone(), Arc::clone(&self.sender));
+        tokio::spawn(async move {
+            let result = data.pass_on(parcel).await;
+            if let Some(ticket) = ticket {
+                ticket.answered(&result);
+            }
+            sender.pass(id, result);
+            sender.flush();
+        });
+    }
+
+    fn refuse(&self, id: u64, method: Method, error: Error) {
+        if !self.sender.is_from_node() {
+            self.shared.metrics.requests.answered(method, Duration::ZERO, Some(&error));
+        }
+        self.sender.answer(id, Err(error));
+    }
+}

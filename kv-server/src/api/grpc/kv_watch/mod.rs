@@ -1,0 +1,170 @@
+//! A stream of watches. Watches with news take turns, one response each.
+//!
+//! Invariant: a response of the kind `FAILED` means that no watch of the stream has this id any more.
+//!
+//! A task reads the requests even while the client does not read its responses. They count as its unread responses then.
+
+pub(super) mod wire;
+
+use std::{
+    collections::BTreeMap,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use futures_util::{
+    FutureExt, Stream, StreamExt,
+    future::BoxFuture,
+    stream::{AbortHandle, Abortable, BoxStream, SelectAll},
+};
+use kv_core::error::Error;
+use kv_proto::v1;
+use prost::Message;
+use tokio::sync::mpsc;
+use tonic::{Status, Streaming};
+
+use crate::{
+    access::Pass,
+    api::gateway::{Data, revoked},
+    convert::{error_to_status, failure_to_wire},
+    net::{limits::connection_state::Unread, replies::mailbox::Backlog},
+    support::stop::stopping,
+    telemetry::metrics::Method,
+};
+
+/// Memory of a waiting request beside its fields.
+const REQUEST_BYTES: usize = 256;
+
+/// A request, or the error that ends the requests. A channel allocates room for 32 items at once, so each has a box.
+type Received = Box<Result<(v1::WatchRequest, Unread), Status>>;
+
+/// The responses of all watches of a stream.
+pub(super) struct WatchStream {
+    data: Data,
+    pass: Pass,
+    backlog: Arc<Backlog>,
+    /// `None` once the client has finished sending.
+    requests: Option<mpsc::UnboundedReceiver<Received>>,
+    watches: SelectAll<Abortable<BoxStream<'static, v1::WatchResponse>>>,
+    ids: BTreeMap<u64, AbortHandle>,
+    closing: BoxFuture<'static, ()>,
+    revoked: BoxFuture<'static, Error>,
+    state: State,
+}
+
+enum State {
+    Open,
+    /// The caller has lost a right. Each watch says whether it was its own, then the stream ends with this error.
+    Revoked(Error),
+    Ended,
+}
+
+/// A request that does not keep the buffer of its message in memory. Unknown fields can make that far larger than the request.
+fn detached(mut request: v1::WatchRequest) -> v1::WatchRequest {
+    let bounds = request.range.iter_mut().flat_map(|range| [&mut range.prefix, &mut range.from, &mut range.to]);
+    for field in bounds.chain([&mut request.after]) {
+        *field = Bytes::copy_from_slice(field);
+    }
+    request
+}
+
+impl WatchStream {
+    /// Starts a stream and the task that reads it.
+    pub(super) fn open(data: Data, pass: Pass, mut inbound: Streaming<v1::WatchRequest>) -> Self {
+        let ((sender, requests), connection) = (mpsc::unbounded_channel(), pass.connection().cloned());
+        tokio::spawn(async move {
+            let read = async {
+                while let Some(request) = inbound.message().await.transpose() {
+                    let bytes = request.as_ref().map_or(0, |request| REQUEST_BYTES + request.encoded_len());
+                    let request = request.map(|request| (detached(request), Unread::new(connection.as_ref(), bytes)));
+                    if sender.send(Box::new(request)).is_err() || bytes == 0 {
+                        return;
+                    }
+                }
+            };
+            tokio::select! {
+                () = sender.closed() => {}
+                () = read => {}
+            }
+        });
+        let (closing, revoked) =
+            (data.shared().closing.clone().cancelled_owned().boxed(), revoked(data.shared(), &pass));
+        let (backlog, watches, ids) = (Backlog::new(pass.connection()), SelectAll::new(), BTreeMap::new());
+        Self { data, pass, backlog, requests: Some(requests), watches, ids, closing, revoked, state: State::Open }
+    }
+
+    /// Begins or cancels a watch.
+    fn take(&mut self, request: v1::WatchRequest) -> Result<(), Error> {
+        let id = request.id;
+        let earlier = self.ids.remove(&id).inspect(AbortHandle::abort);
+        if request.cancel {
+            return Ok(());
+        }
+        if earlier.is_some() {
+            let error = Error::invalid(format!(
+                "two watches of the stream have the id {id}, and both are ended; give each its own"
+            ));
+            return Err(self.data.shared().metrics.requests.refused(Method::Watch, error));
+        }
+        let watch = self.data.watch_beside(Arc::clone(&self.backlog), self.pass.clone(), request)?;
+        let responses = watch.map(move |result| result.unwrap_or_else(|error| failure_to_wire(id, &error))).boxed();
+        let (handle, registration) = AbortHandle::new_pair();
+        self.watches.push(Abortable::new(responses, registration));
+        self.ids.insert(id, handle);
+        Ok(())
+    }
+
+    fn poll_response(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<v1::WatchResponse, Status>>> {
+        if self.closing.poll_unpin(context).is_ready() {
+            return Poll::Ready(Some(Err(error_to_status(&stopping()))));
+        }
+        if let State::Open = self.state
+            && let Poll::Ready(error) = self.revoked.poll_unpin(context)
+        {
+            self.state = State::Revoked(error);
+        }
+        while let State::Open = self.state
+            && let Some(requests) = &mut self.requests
+            && let Poll::Ready(request) = requests.poll_recv(context)
+        {
+            match request.map(|boxed| *boxed).transpose()? {
+                Some((request, _unread)) => {
+                    let id = request.id;
+                    if let Err(error) = self.take(request) {
+                        return Poll::Ready(Some(Ok(failure_to_wire(id, &error))));
+                    }
+                }
+                None => self.requests = None,
+            }
+        }
+        match (self.watches.poll_next_unpin(context), &self.state) {
+            (Poll::Ready(Some(response)), _) => {
+                if response.news() == v1::WatchNews::Failed {
+                    self.ids.remove(&response.id);
+                }
+                Poll::Ready(Some(Ok(response)))
+            }
+            (_, State::Revoked(error)) => Poll::Ready(Some(Err(error_to_status(error)))),
+            (Poll::Ready(None), _) if self.requests.is_none() => Poll::Ready(None),
+            _ => Poll::Pending,
+        }
+    }
+}
+
+impl Stream for WatchStream {
+    type Item = Result<v1::WatchResponse, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if let State::Ended = self.state {
+            return Poll::Ready(None);
+        }
+        let polled = self.poll_response(context);
+        if let Poll::Ready(None | Some(Err(_))) = polled {
+            self.state = State::Ended;
+            self.watches.clear();
+        }
+        polled
+    }
+}

@@ -1,0 +1,199 @@
+//! Serves the call `Watch` without the buffers that tonic gives each call.
+//!
+//! tonic takes 8 KiB each way, and its buffer for responses keeps the size of the largest one until the call ends. A node has
+//! thousands of watches that stay open for days.
+//!
+//! Invariant: a stream that has sent all its responses holds no buffer for them.
+
+use std::{
+    future::{Ready, ready},
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use bytes::{BufMut, Bytes};
+use futures_util::{Stream, StreamExt, stream};
+use http_body::Frame;
+use kv_proto::{
+    frame::{FrameCodec, FrameDecoder},
+    limits::MESSAGE_BYTES_MAX,
+    v1,
+};
+use prost::Message;
+use tonic::{
+    Request, Response, Status, Streaming,
+    body::Body,
+    codec::{BufferSettings, Codec, CompressionEncoding, DecodeBuf, Decoder},
+    codegen::http,
+    server::{Grpc, StreamingService},
+};
+
+use super::WatchStream;
+use crate::api::grpc::kv::KvService;
+
+/// First size of the buffer for requests. It grows as they need it.
+const REQUEST_BUFFER_BYTES: usize = 128;
+/// Responses that are ready are sent together, until they have so many bytes.
+const PIECE_BYTES: usize = 32 * 1024;
+/// Prefix of each gRPC message: a compression flag and the length.
+const PREFIX_BYTES: usize = 5;
+
+/// Answers a call. tonic decodes its requests and makes the head of the response.
+pub(in crate::api::grpc) async fn serve(service: &KvService, call: axum::extract::Request) -> http::Response<Body> {
+    let mut opened = None;
+    let response = Grpc::new(WatchCodec::default())
+        .accept_compressed(CompressionEncoding::Gzip)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .streaming(Open { service, opened: &mut opened }, call)
+        .await;
+    match opened {
+        Some(watches) => response.map(|_| Body::new(Responses::Open(watches))),
+        None => response,
+    }
+}
+
+/// Opens the stream of watches, and gives tonic an empty one in its place.
+struct Open<'a> {
+    service: &'a KvService,
+    opened: &'a mut Option<WatchStream>,
+}
+
+impl StreamingService<v1::WatchRequest> for Open<'_> {
+    type Response = v1::WatchResponse;
+    type ResponseStream = stream::Empty<Result<v1::WatchResponse, Status>>;
+    type Future = Ready<Result<Response<Self::ResponseStream>, Status>>;
+
+    fn call(&mut self, request: Request<Streaming<v1::WatchRequest>>) -> Self::Future {
+        ready(self.service.open_watches(request).map(|watches| {
+            *self.opened = Some(watches);
+            Response::new(stream::empty())
+        }))
+    }
+}
+
+type UsualCodec = FrameCodec<v1::WatchResponse, v1::WatchRequest>;
+
+/// The codec of all services, with a small buffer for requests.
+#[derive(Default)]
+struct WatchCodec(UsualCodec);
+
+impl Codec for WatchCodec {
+    type Encode = v1::WatchResponse;
+    type Decode = v1::WatchRequest;
+    type Encoder = <UsualCodec as Codec>::Encoder;
+    type Decoder = WatchDecoder;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        self.0.encoder()
+    }
+
+    fn decoder(&mut self) -> WatchDecoder {
+        WatchDecoder(self.0.decoder())
+    }
+}
+
+struct WatchDecoder(FrameDecoder<v1::WatchRequest>);
+
+impl Decoder for WatchDecoder {
+    type Item = v1::WatchRequest;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<v1::WatchRequest>, Status> {
+        self.0.decode(buffer)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(REQUEST_BUFFER_BYTES, PIECE_BYTES)
+    }
+}
+
+/// The body of the response: messages, and then the status as trailers.
+enum Responses<S> {
+    Open(S),
+    Ending(Status),
+    Ended,
+}
+
+impl<S: Stream<Item = Result<v1::WatchResponse, Status>> + Unpin> http_body::Body for Responses<S> {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let mut piece = Vec::new();
+        while let Self::Open(responses) = &mut *self
+            && piece.len() < PIECE_BYTES
+            && let Poll::Ready(next) = responses.poll_next_unpin(context)
+        {
+            let next = next.unwrap_or_else(|| Err(Status::ok("")));
+            if let Err(status) = next.and_then(|response| append(&response, &mut piece)) {
+                *self = Self::Ending(status);
+            }
+        }
+        if !piece.is_empty() {
+            // The connection counts the length of a piece as unread, so the piece keeps no spare room.
+            return Poll::Ready(Some(Ok(Frame::data(piece.into_boxed_slice().into()))));
+        }
+        match &*self {
+            Self::Open(_) => Poll::Pending,
+            Self::Ending(status) => {
+                let mut trailers = http::HeaderMap::new();
+                let added = status.add_header(&mut trailers);
+                *self = Self::Ended;
+                Poll::Ready(Some(added.map(|()| Frame::trailers(trailers))))
+            }
+            Self::Ended => Poll::Ready(None),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(self, Self::Ended)
+    }
+}
+
+fn append(response: &v1::WatchResponse, piece: &mut Vec<u8>) -> Result<(), Status> {
+    let bytes = response.encoded_len();
+    if bytes > MESSAGE_BYTES_MAX {
+        return Err(Status::out_of_range(format!(
+            "a response has {bytes} bytes, and {MESSAGE_BYTES_MAX} are the most; watch fewer keys"
+        )));
+    }
+    piece.reserve(PREFIX_BYTES + bytes);
+    piece.put_u8(0);
+    piece.put_u32(bytes as u32);
+    response.encode(piece).map_err(|error| Status::internal(format!("a response can't be encoded: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    /// Decodes the body for these items as a client does. Returns the ids of the responses, and the code at the end.
+    async fn received(items: Vec<Result<v1::WatchResponse, Status>>) -> (Vec<u64>, Code) {
+        let decoder = FrameCodec::<v1::WatchRequest, v1::WatchResponse>::default().decoder();
+        let body = Responses::Open(stream::iter(items));
+        let mut responses = Streaming::new_response(decoder, body, http::StatusCode::OK, None, Some(usize::MAX));
+        let mut ids = Vec::new();
+        loop {
+            match responses.message().await {
+                Ok(Some(response)) => ids.push(response.id),
+                Ok(None) => return (ids, Code::Ok),
+                Err(status) => return (ids, status.code()),
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn all_responses_come_before_the_status() {
+        let response = |id, bytes| Ok(v1::WatchResponse { id, token: vec![7; bytes].into(), ..Default::default() });
+        let some = || vec![response(0, 0), response(1, 2 * PIECE_BYTES), response(2, 10)];
+        assert_eq!(received(some()).await, (vec![0, 1, 2], Code::Ok));
+        for (last, code) in
+            [(Err(Status::unavailable("stops")), Code::Unavailable), (response(3, MESSAGE_BYTES_MAX), Code::OutOfRange)]
+        {
+            let items = some().into_iter().chain([last, response(4, 1)]).collect();
+            assert_eq!(received(items).await, (vec![0, 1, 2], code));
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! The HTTP port: liveness, readiness and metrics ([`probes`]), and with `--http-data` the keys under `/v1/`.
+//!
+//! A request for data passes these parts in turn:
+//!
+//! * [`browsers`] refuses foreign names and origins, answers preflights, and adds the headers that protect pages.
+//! * `access` decides on its caller, as on every port.
+//! * [`limits`] gives its connection a place, reads its body, and counts its memory.
+//! * [`query`] and [`conditions`] read it, and [`keys`], [`listing`] or [`events`] run it through `data`.
+//! * [`json`] and [`problem`] write its answer.
+//!
+//! Invariant: only a connection with a place stays open after a response. Every other one serves one request, and is
+//! closed when its time is up (see `connections/port.rs`), so that nobody can hold it.
+
+mod browsers;
+mod conditions;
+mod events;
+mod json;
+mod keys;
+mod limits;
+mod listing;
+mod probes;
+mod problem;
+mod query;
+
+use std::sync::Arc;
+
+use axum::{
+    Router,
+    body::Body,
+    extract::{Request, State},
+    http::{HeaderValue, Method, StatusCode, Version, header, request::Parts},
+    middleware::{from_fn, from_fn_with_state, map_request, map_response},
+    response::{IntoResponse, Response},
+    routing::any,
+};
+use kv_core::error::{Error, ErrorKind};
+use tokio_util::sync::DropGuard;
+
+use self::{problem::Problem, query::Query};
+use super::http::limits::{Place, Places};
+use crate::{
+    access::{self, HTTP_DATA, Origin, Pass},
+    api::gateway::Data,
+    net::{accept::listener::PortListener, port::Port},
+    shared::Shared,
+    support::stop::stopping,
+};
+
+/// Sent with each response after which the connection stays open. It is half of the port's real limit, so that a client
+/// does not send a request while the node closes the connection.
+const KEEP_ALIVE: &str = "timeout=5";
+
+/// Serves until the node closes. It drops `serves_data` once the node stops and all requests for data are answered.
+pub(crate) async fn serve(listener: PortListener, shared: Arc<Shared>, serves_data: DropGuard) {
+    let places = Places::new(listener.connections_max());
+    let api = Arc::new(Api { data: Data::new(&shared), shared: Arc::clone(&shared), places });
+    let data = Router::new().route(HTTP_DATA, any(answer)).route("/v1/{*rest}", any(answer));
+    let router = probes::routes(&shared).merge(data.with_state(Arc::clone(&api)));
+    let router = access::guard(router, Port::Http, &shared)
+        .layer(from_fn_with_state(Arc::clone(&shared), browsers::screen))
+        .layer(from_fn(events::keep_browsers_trying))
+        .layer(map_response(close_unless_kept));
+    // A layer runs behind the choice of a route, so a path is changed in a router of its own.
+    let router = Router::new().fallback_service(router).layer(map_request(listing::from_root));
+    let router = router.into_make_service_with_connect_info::<Origin>();
+    let serves = axum::serve(listener, router).with_graceful_shutdown(shared.closing_last.clone().cancelled_owned());
+    let drains = async {
+        shared.closing.cancelled().await;
+        api.places.until_idle().await;
+        drop(serves_data);
+    };
+    if let (Err(error), ()) = tokio::join!(serves.into_future(), drains) {
+        tracing::error!(%error, "the HTTP port is closed");
+    }
+}
+
+async fn close_unless_kept(mut response: Response) -> Response {
+    if !response.headers().contains_key("keep-alive") {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
+}
+
+/// State of the handlers for data.
+struct Api {
+    shared: Arc<Shared>,
+    data: Data,
+    places: Places,
+}
+
+/// A request for data, without its body.
+struct Call<'a> {
+    api: &'a Api,
+    pass: Pass,
+    head: &'a Parts,
+    query: Query,
+}
+
+async fn answer(State(api): State<Arc<Api>>, request: Request) -> Response {
+    let (head, body) = request.into_parts();
+    let mut place = match api.admit(&head) {
+        Ok(place) => place,
+        Err(problem) => return problem.into_response(),
+    };
+    let mut response = api.run(&head, body, &mut place).await.into_response();
+    if place.may_stay() && !api.shared.closing.is_cancelled() {
+        response.headers_mut().insert("keep-alive", HeaderValue::from_static(KEEP_ALIVE));
+    }
+    response.map(|body| place.send(body))
+}
+
+impl Api {
+    fn admit(&self, head: &Parts) -> Result<Place, Problem> {
+        // This port does not limit the frames and streams of HTTP/2, so such a connection must not stay.
+        if head.version > Version::HTTP_11 {
+            return Err(Problem::refused(
+                StatusCode::HTTP_VERSION_NOT_SUPPORTED,
+                "data is served over HTTP/1.1; use that",
+            ));
+        }
+        let pass = Pass::of(&head.extensions);
+        match pass.connection().filter(|connection| !connection.is_closing()) {
+            _ if self.shared.closing.is_cancelled() => Err(stopping().into()),
+            Some(connection) => Ok(self.places.take(connection, head)?),
+            None => Err(Error::not_applied(ErrorKind::NoQuorum, "the connection is closing; open another").into()),
+        }
+    }
+
+    async fn run(&self, head: &Parts, body: Body, place: &mut Place) -> Result<Response, Problem> {
+        // The body comes first. A client that is still sending might never see a refusal.
+        let body = place.receive(&head.headers, body).await?;
+        let query = Query::parse(head.uri.query().unwrap_or_default())?;
+        let call = Call { api: self, pass: Pass::of(&head.extensions), head, query };
+        let (path, method) = (head.uri.path(), &head.method);
+        let key = match path.strip_prefix("/v1/keys/") {
+            Some(rest) => Some(call.query.key_of_path(rest)?),
+            None if path == "/v1/keys" => call.query.key()?,
+            None if path == "/v1/watch" => None,
+            None => {
+                let paths = "there is no such path; the paths are /v1/keys/KEY, /v1/keys and /v1/watch";
+                return Err(Problem::refused(StatusCode::NOT_FOUND, paths));
+            }
+        };
+        match (key, method) {
+            (Some(key), &Method::PUT) => keys::put(call, key, body).await,
+            (_, &Method::GET | &Method::DELETE | &Method::PATCH) if !body.is_empty() => {
+                Err(Problem::invalid(format!("{method} takes no body; parameters go behind a `?` in the address")))
+            }
+            (Some(key), &Method::GET | &Method::HEAD) => keys::get(call, key).await,
+            (Some(key), &Method::DELETE) => keys::delete(call, key).await,
+            (Some(key), &Method::PATCH) => keys::patch(call, key).await,
+            (Some(_), _) => Err(Problem::method("GET, HEAD, PUT, PATCH, DELETE", "write a key with PUT")),
+            (None, &Method::GET) if path == "/v1/watch" => events::watch(call).await,
+            (None, _) if path == "/v1/watch" => Err(Problem::method("GET", "a watch only reads")),
+            (None, &Method::GET | &Method::HEAD) => listing::page(call).await,
+            (None, _) => Err(Problem::method("GET, HEAD", "to change a key, name it: /v1/keys/KEY")),
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! Divides the memory that a node may use among its limits.
+//!
+//! A node holds changes that are in no checkpoint yet, log entries for lagging followers, recent changes for watches,
+//! pages and filters of its key index, unread responses, and queues for turns and connections. Each has a limit, and all
+//! limits follow from one budget. A large budget gives the default limits; a smaller one shrinks all by the same factor.
+//! When a limit is reached, the node refuses writes as overloaded. Only the limit of the filters grows beyond its
+//! default, because they need memory for each key.
+//!
+//! Invariant: all memory limits follow from this budget, except those of sessions and locks, which must be equal on all replicas.
+//! A new limit needs a row in [`PARTS`].
+//!
+//! A limit counts less than the memory that is really used: tables have an index, the allocator keeps freed memory, and
+//! the engines hold pages beyond their caches. [`PARTS`] contains these factors, measured as resident memory under a
+//! load of new keys.
+//!
+//! *Not included*: sessions, up to 256 MiB a node, and the locks of transactions, up to 16 MiB a replica, because their limits
+//! are part of the replicated state; writes that wait for locks, up to 8 MiB a shard; the one key for each 64 KiB that
+//! the index of a checkpoint file keeps even above its limit; and
+//! incomplete messages of peers, which have a limit of their own so that clients can't cost a peer its connection. The
+//! limits of watches and of coordinated transactions shrink too, but have no part: a node without them would lose that memory.
+
+#[cfg(target_os = "linux")]
+mod system_limit;
+
+use std::sync::Arc;
+
+use kv_core::{
+    inbox::Limits,
+    settings::{Settings, shrunk_bytes},
+};
+
+use crate::{
+    disk::{FilterShare, INDEX_CACHE_BYTES, INDEX_FILTER_BYTES, IndexMemory},
+    net::limits::memory::{UNREAD_BYTES_LEAST, UNREAD_BYTES_MAX},
+    telemetry::metrics::Metrics,
+};
+
+const MIB: usize = 1024 * 1024;
+/// Smallest budget: the program itself and the smallest useful limits.
+pub(crate) const MEMORY_BYTES_LEAST: usize = 128 * MIB;
+/// Memory of an empty node, which no limit counts: threads, and buffers of the log and of checkpoints.
+const BASE_BYTES: usize = 64 * MIB;
+/// A budget that is enough for all default limits.
+const AMPLE_BYTES: usize = 1_536 * MIB;
+/// The filters get one byte of so many by which a budget is more than ample, up to [`FILTER_BYTES_MAX`].
+const FILTER_DIVISOR: usize = 64;
+/// Highest limit of the filters: enough for about 600 million keys.
+const FILTER_BYTES_MAX: usize = 1_024 * MIB;
+/// The memory that an engine takes, in percent of its cache.
+const INDEX_CACHE_PERCENT: usize = 200;
+
+/// Default limits, and the memory that each byte of them costs, in percent.
+const PARTS: [(usize, usize); 10] = [
+    (256 * MIB, 150), // tables
+    (256 * MIB, 120), // log entries kept for followers
+    (INDEX_CACHE_BYTES, INDEX_CACHE_PERCENT),
+    (UNREAD_BYTES_MAX, 100),
+    (64 * MIB, 100), // values read in a turn
+    (64 * MIB, 100), // requests that wait for a turn
+    (32 * MIB, 100), // peer messages that wait for a turn
+    (288 * MIB, 50), // queues to two peers, which share most of their memory with the log
+    (64 * MIB, 100), // history for watches, which may outlive the log entries that it shares its values with
+    (INDEX_FILTER_BYTES, 100),
+];
+
+/// Memory limits of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct MemoryBudget {
+    /// The budget that the others follow from.
+    pub(crate) budget_bytes: usize,
+    /// Cache of the key index.
+    pub(crate) index_cache_bytes: usize,
+    /// Bloom filters of the key index.
+    pub(crate) index_filter_bytes: usize,
+    /// Unread responses of clients.
+    pub(crate) unread_bytes_max: usize,
+    /// Events that wait for a turn.
+    pub(crate) inbox: Limits,
+    /// Factor for the queues to peers and for watches, in thousandths of their default limits.
+    pub(crate) thousandths: usize,
+    /// Settings of the core, with its memory limits.
+    pub(crate) settings: Settings,
+}
+
+impl MemoryBudget {
+    /// Divides `memory_bytes`, or the default budget if that is `None`. `unread_bytes_max` and limits in `settings`
+    /// that were set explicitly keep their values; 0 means that `unread_bytes_max` follows from the budget.
+    pub(crate) fn new(memory_bytes: Option<usize>, unread_bytes_max: usize, settings: &Settings) -> Self {
+        let budget_bytes = memory_bytes.unwrap_or_else(|| budget_bytes(1));
+        let thousandths = thousandths(budget_bytes);
+        let shrunk = |bytes| shrunk_bytes(bytes, thousandths);
+        let usual = Limits::default();
+        let unread_bytes_max = match unread_bytes_max {
+            0 => shrunk(UNREAD_BYTES_MAX).max(UNREAD_BYTES_LEAST),
+            set => set,
+        };
+        let spare_bytes = budget_bytes.saturating_sub(AMPLE_BYTES);
+        Self {
+            budget_bytes,
+            index_cache_bytes: shrunk(INDEX_CACHE_BYTES),
+            index_filter_bytes: (shrunk(INDEX_FILTER_BYTES) + spare_bytes / FILTER_DIVISOR).min(FILTER_BYTES_MAX),
+            unread_bytes_max,
+            inbox: Limits {
+                requests_bytes_max: shrunk(usual.requests_bytes_max),
+                peer_bytes_max: shrunk(usual.peer_bytes_max),
+                ..usual
+            },
+            thousandths,
+            settings: settings.clone().shrunk_to(thousandths),
+        }
+    }
+
+    /// The part of the key index, whose filters report to these metrics.
+    pub(crate) fn index(&self, metrics: &Metrics) -> IndexMemory {
+        let filters = Arc::new(FilterShare::new(self.index_filter_bytes).with_metrics(metrics));
+        IndexMemory { cache_bytes: self.index_cache_bytes, filters }
+    }
+
+    /// The memory of the indexes of checkpoint files. It is all that an engine would take with its cache and its filters.
+    pub(crate) fn file_indexes_bytes(&self) -> usize {
+        self.index_cache_bytes / 100 * INDEX_CACHE_PERCENT + self.index_filter_bytes
+    }
+
+    /// Publishes the budget and its parts as metrics.
+    pub(crate) fn publish(&self, metrics: &Metrics) {
+        let tell = |name, text, bytes: usize| metrics.own_gauge(name, text).set(bytes as f64);
+        let settings = &self.settings;
+        if self.thousandths < 1_000 {
+            tracing::info!(
+                budget_bytes = self.budget_bytes,
+                "the node's memory limits are below the defaults; they follow from memory_bytes"
+            );
+        }
+        tell(
+            "kv_memory_budget_bytes",
+            "Memory that the node may use; its memory limits follow from it.",
+            self.budget_bytes,
+        );
+        tell(
+            "kv_memory_tables_max_bytes",
+            "Limit of the changes in memory that are in no checkpoint yet: above it writes are refused.",
+            settings.tables_bytes_max,
+        );
+        tell(
+            "kv_memory_log_max_bytes",
+            "Limit of the log entries kept in memory for followers.",
+            settings.kept_node_bytes_max,
+        );
+        tell(
+            "kv_memory_watch_history_max_bytes",
+            "Limit of the recent changes kept for watches: a watch that falls further behind loses its history.",
+            settings.watch_history_bytes,
+        );
+        tell("kv_memory_index_cache_max_bytes", "Pages that the key index keeps in memory.", self.index_cache_bytes);
+        tell(
+            "kv_memory_index_filter_max_bytes",
+            "Limit of the key index's Bloom filters: keys beyond it have none.",
+            self.index_filter_bytes,
+        );
+        tell(
+            "kv_memory_unread_max_bytes",
+            "Limit of the responses that clients have not read: above it the client with the most unread bytes is \
+             closed.",
+            self.unread_bytes_max,
+        );
+        tell(
+            "kv_memory_answers_max_bytes",
+            "Limit of the values that one turn reads: above it reads are refused.",
+            settings.answer_bytes_max,
+        );
+        tell(
+            "kv_memory_inbox_max_bytes",
+            "Limit of the requests and peer messages that wait for a turn.",
+            self.inbox.requests_bytes_max + self.inbox.peer_bytes_max,
+        );
+    }
+}
+
+/// Default budget of each of `nodes` nodes in this process. Together they get half of what the process may use. The
+/// rest is for the page cache, the kernel's buffers, and other programs.
+pub(crate) fn budget_bytes(nodes: usize) -> usize {
+    #[cfg(target_os = "linux")]
+    let usable = system_limit::usable_bytes();
+    #[cfg(not(target_os = "linux"))]
+    let usable = None;
+    let usable = usable.map_or(usize::MAX, |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX));
+    (usable / 2 / nodes.max(1)).max(MEMORY_BYTES_LEAST)
+}
+
+/// Factor for the limits, in thousandths of their defaults.
+fn thousandths(budget_bytes: usize) -> usize {
+    let whole: usize = PARTS.iter().map(|(bytes, percent)| bytes / 100 * percent).sum();
+    (budget_bytes.saturating_sub(BASE_BYTES) / (whole / 1_000)).min(1_000)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn memory(memory_mib: usize) -> MemoryBudget {
+        MemoryBudget::new(Some(memory_mib * MIB), 0, &Settings::default())
+    }
+
+    #[test]
+    fn a_large_budget_gives_the_default_limits() {
+        let memory = memory(1_536);
+        assert_eq!((&memory.settings, memory.inbox), (&Settings::default(), Limits::default()));
+        assert_eq!((memory.index_cache_bytes, memory.unread_bytes_max), (INDEX_CACHE_BYTES, UNREAD_BYTES_MAX));
+        assert_eq!((PARTS[0].0, PARTS[1].0), (memory.settings.tables_bytes_max, memory.settings.kept_node_bytes_max));
+        let waiting = (memory.inbox.requests_bytes_max, memory.inbox.peer_bytes_max);
+        assert_eq!((PARTS[4].0, (PARTS[5].0, PARTS[6].0)), (memory.settings.answer_bytes_max, waiting));
+        assert_eq!(PARTS[8].0, memory.settings.watch_history_bytes);
+    }
+
+    #[test]
+    fn the_cost_of_all_limits_stays_within_the_budget() {
+        for budget_mib in [MEMORY_BYTES_LEAST / MIB, 192, 256, 384, 512, 1_024] {
+            let MemoryBudget { settings, inbox, index_cache_bytes, index_filter_bytes, unread_bytes_max, .. } =
+                memory(budget_mib);
+            let (tables, log) = (settings.tables_bytes_max, settings.kept_node_bytes_max);
+            let waiting = [inbox.requests_bytes_max, inbox.peer_bytes_max];
+            let bounds = [tables, log, index_cache_bytes, unread_bytes_max, settings.answer_bytes_max];
+            let queues = shrunk_bytes(PARTS[7].0, thousandths(budget_mib * MIB));
+            let rest = [queues, settings.watch_history_bytes, index_filter_bytes];
+            let bounds = bounds.into_iter().chain(waiting).chain(rest).zip(PARTS);
+            let cost: usize = bounds.map(|(bytes, (_, percent))| bytes / 100 * percent).sum();
+            assert!(BASE_BYTES + cost <= (budget_mib + 1) * MIB, "{} MiB of {budget_mib}", (BASE_BYTES + cost) / MIB);
+            assert!(BASE_BYTES + cost >= (budget_mib - 2) * MIB, "{} MiB of {budget_mib}", (BASE_BYTES + cost) / MIB);
+        }
+    }
+
+    #[test]
+    fn the_filters_get_a_part_of_a_budget_that_is_more_than_ample() {
+        let filters = [1_536, 4_096, 1_000_000].map(|budget_mib| memory(budget_mib).index_filter_bytes);
+        assert_eq!(filters, [INDEX_FILTER_BYTES, 64 * MIB, FILTER_BYTES_MAX]);
+    }
+
+    #[test]
+    fn explicit_settings_are_kept() {
+        let settings = Settings { tables_bytes_max: 100 * MIB, ..Settings::default() };
+        let memory = MemoryBudget::new(Some(256 * MIB), UNREAD_BYTES_MAX, &settings);
+        assert_eq!((memory.unread_bytes_max, memory.settings.tables_bytes_max), (UNREAD_BYTES_MAX, 100 * MIB));
+        assert!(memory.settings.kept_node_bytes_max < 100 * MIB);
+    }
+
+    #[test]
+    fn nodes_of_one_process_share_its_memory() {
+        let (one, three) = (budget_bytes(1), budget_bytes(3));
+        assert!(three == one / 3 || three == MEMORY_BYTES_LEAST, "{three} of {one}");
+    }
+}

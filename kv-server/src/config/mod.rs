@@ -1,0 +1,413 @@
+//! The configuration of a server. The binary reads it from a file, flags and the environment.
+
+pub(crate) mod memory_budget;
+mod sites;
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr, TcpListener},
+    path::PathBuf,
+};
+
+use kv_client::transport::host_of;
+use kv_core::{
+    founding::{FoundingSettings, REPLICATION_DEFAULT, SHARDS_DEFAULT, WEIGHT_MAX},
+    settings::Settings,
+    shard_map::ADDRESS_BYTES_MAX,
+    types::{Durability, NodeId},
+};
+
+pub(crate) use self::sites::Sites;
+use crate::{
+    config::memory_budget::MEMORY_BYTES_LEAST,
+    disk::Engine,
+    net::{
+        accept::listener,
+        limits::memory::UNREAD_BYTES_LEAST,
+        port::CONNECTIONS_MAX,
+        tls::{TlsConfig, TlsMode},
+    },
+    support::{
+        faults::Faults,
+        partitions::Links,
+        stop::{Failure, Trouble},
+    },
+    telemetry::audit::AuditLog,
+};
+
+/// Longest election timeout in ticks. Raft itself accepts up to almost a million, which is too long to be useful.
+const ELECTION_TICKS_MAX: u64 = 10_000;
+
+/// Most event loops. One of them runs all turns, and can't keep more busy.
+const LOOPS_MAX: usize = 16;
+
+/// Least rate of moves, and least size for splits. At a lower rate a stream would be given up between two pieces.
+const MOVED_BYTES_MIN: u64 = 65_536;
+
+/// Configuration of a server.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The id of this node, which must be one of the members; 0 for a node that joins, which gets its id from the
+    /// cluster.
+    pub node: NodeId,
+    /// All members of the cluster, with the address at which their peers reach them: `host:port`. Empty for a node that
+    /// joins. Once the cluster is founded, this only says where nodes may be found.
+    pub members: BTreeMap<NodeId, String>,
+    /// For a node that joins a cluster: addresses for peers of some members. They are asked in turn. Once the node has
+    /// joined, it asks there only while it misses peers.
+    pub join: Vec<String>,
+    /// The address at which peers reach this node. Defaults to that in `members`; a node that joins must have one.
+    pub peer_address: Option<String>,
+    /// Where to listen for peers. Defaults to the address at which they reach the node.
+    pub peer_listen: Option<String>,
+    /// Where to listen for clients.
+    pub client_listen: String,
+    /// The address that clients are told. Defaults to the address that the node listens on.
+    pub client_address: Option<String>,
+    /// Where to listen for health checks and metrics. If `None`, the node serves neither.
+    pub http_listen: Option<String>,
+    /// Whether the HTTP port also serves keys, under `/v1/`.
+    pub http_data: bool,
+    /// Further names under which callers reach those keys, such as `kv.example.com`. IP addresses, `localhost` and the
+    /// hosts of the node's own addresses need no entry.
+    pub http_hosts: Vec<String>,
+    /// Origins of web pages that may use those keys, such as `https://app.example.com`.
+    pub http_origins: Vec<String>,
+    /// The data directory. It is created if it does not exist.
+    pub data: PathBuf,
+    /// Number of shards of a new cluster.
+    pub shards: u32,
+    /// Number of replicas of each shard in a new cluster.
+    pub replication: u32,
+    /// Default durability of writes in a new cluster.
+    pub durability: Durability,
+    /// Failure domain of the node. With an empty one a member keeps the zone that the cluster has recorded, and a new
+    /// node has a domain of its own.
+    pub zone: String,
+    /// Share of the load, relative to the other nodes.
+    pub weight: u32,
+    /// Whether a `weight` of 1, the default, replaces another that the cluster has recorded. Other weights always do.
+    pub sets_weight: bool,
+    /// Allows listening on addresses that other machines can reach, although connections are not encrypted.
+    pub insecure: bool,
+    /// The certificates for all three ports. If `None`, no connection is encrypted.
+    pub tls: Option<TlsConfig>,
+    /// The audit log; `None` for none.
+    pub audit_log: Option<AuditLog>,
+    /// Approximate memory that the node may use, in bytes. All memory limits follow from it, except those that are set
+    /// explicitly. Defaults to half of what the process may use.
+    pub memory_bytes: Option<usize>,
+    /// Limit of the responses that all clients together have not read, in bytes. Above it, the client with the most
+    /// unread bytes loses its stream. 0 means that it follows from `memory_bytes`.
+    pub unread_bytes_max: usize,
+    /// Limit of client connections. At the limit, connections without an open call are closed to make room for new
+    /// ones; if there are none, new ones are refused.
+    pub connections_max: usize,
+    /// The storage engine of the key index.
+    pub engine: Engine,
+    /// Whether the key index reads the checkpoints' files themselves, and has no engine with a second copy of the data.
+    /// `engine` is then unused.
+    pub index_on_files: bool,
+    /// Number of event loops, each on a thread of its own. The first runs the shards. The others, if there are any, serve the
+    /// connections of clients.
+    pub loops: usize,
+    /// Timing and limits of the core.
+    pub settings: Settings,
+    /// Which links to peers are allowed.
+    pub links: Links,
+    /// Injected faults.
+    pub faults: Faults,
+}
+
+impl Config {
+    /// A configuration with defaults: clients connect to a free port of this machine, and there is no HTTP port.
+    #[must_use]
+    pub fn new(node: NodeId, members: BTreeMap<NodeId, String>, data: impl Into<PathBuf>) -> Self {
+        Self {
+            node,
+            members,
+            join: Vec::new(),
+            peer_address: None,
+            peer_listen: None,
+            client_listen: "127.0.0.1:0".to_owned(),
+            client_address: None,
+            http_listen: None,
+            http_data: false,
+            http_hosts: Vec::new(),
+            http_origins: Vec::new(),
+            data: data.into(),
+            shards: SHARDS_DEFAULT,
+            replication: REPLICATION_DEFAULT,
+            durability: Durability::Sync,
+            zone: String::new(),
+            weight: 1,
+            sets_weight: false,
+            insecure: false,
+            tls: None,
+            audit_log: None,
+            memory_bytes: None,
+            unread_bytes_max: 0,
+            connections_max: CONNECTIONS_MAX,
+            engine: Engine::default(),
+            index_on_files: false,
+            loops: 1,
+            settings: Settings::default(),
+            links: Links::default(),
+            faults: Faults::default(),
+        }
+    }
+
+    /// A configuration with defaults for a node that joins a cluster: `join` are addresses for peers of some members,
+    /// and `peer_address` is the one at which they will reach this node.
+    #[must_use]
+    pub fn joining(join: Vec<String>, peer_address: impl Into<String>, data: impl Into<PathBuf>) -> Self {
+        Self { join, peer_address: Some(peer_address.into()), ..Self::new(NodeId(0), BTreeMap::new(), data) }
+    }
+
+    /// The address at which peers reach this node.
+    pub(crate) fn own_address(&self) -> Option<&str> {
+        self.peer_address.as_ref().or_else(|| self.members.get(&self.node)).map(String::as_str)
+    }
+
+    /// Addresses for peers at which the cluster may be found.
+    pub(crate) fn contacts(&self) -> Vec<String> {
+        let mut contacts: Vec<_> = self.join.iter().chain(self.members.values()).cloned().collect();
+        contacts.retain(|address| Some(address.as_str()) != self.own_address());
+        contacts
+    }
+
+    /// Settings that all members must agree on to found a cluster.
+    pub(crate) fn founding(&self) -> FoundingSettings {
+        FoundingSettings {
+            members: self.members.clone(),
+            shards: self.shards,
+            replication: self.replication,
+            durability: self.durability,
+        }
+    }
+
+    /// Checks the configuration, before anything is opened or changed.
+    ///
+    /// # Errors
+    /// `Configuration`, with what to change.
+    pub fn check(&self) -> Result<(), Failure> {
+        let mistake = |message: String| Err(Failure::new(Trouble::Configuration, message));
+        if !self.join.is_empty() {
+            self.check_join()?;
+        } else if !self.members.contains_key(&self.node) {
+            let members: Vec<_> = self.members.keys().map(ToString::to_string).collect();
+            return mistake(format!(
+                "node {} is not in the cluster, which has {}; add it to `cluster`, or change `node`",
+                self.node,
+                members.join(", ")
+            ));
+        }
+        if self.join.is_empty()
+            && let Err(error) = self.founding().check()
+        {
+            return mistake(error.message().to_owned());
+        }
+        if let Some(address) = &self.peer_address {
+            check_peer_address(address)?;
+        }
+        if self.weight == 0 || self.weight > WEIGHT_MAX {
+            return mistake(format!("the weight is {}; it can be 1 to {WEIGHT_MAX}", self.weight));
+        }
+        if self.zone.len() > ADDRESS_BYTES_MAX {
+            return mistake(format!("the zone's name is longer than {ADDRESS_BYTES_MAX} bytes"));
+        }
+        if !(1..=LOOPS_MAX).contains(&self.loops) {
+            return mistake(format!("{} loops can't work; it can be 1 to {LOOPS_MAX}", self.loops));
+        }
+        if self.connections_max == 0 {
+            return mistake("0 connections can't work; it can be 1 at least".to_owned());
+        }
+        if let Some(bytes) = self.memory_bytes.filter(|bytes| *bytes < MEMORY_BYTES_LEAST) {
+            return mistake(format!("{bytes} bytes of memory can't work; it can be {MEMORY_BYTES_LEAST} at least"));
+        }
+        if (1..UNREAD_BYTES_LEAST).contains(&self.unread_bytes_max) {
+            return mistake(format!(
+                "{} bytes of unread answers can't work; it can be {UNREAD_BYTES_LEAST} at least",
+                self.unread_bytes_max
+            ));
+        }
+        Sites::check(self).or_else(mistake)?;
+        self.check_settings()
+    }
+
+    fn check_settings(&self) -> Result<(), Failure> {
+        let mistake = |message: String| Err(Failure::new(Trouble::Configuration, message));
+        let settings = &self.settings;
+        if settings.election_ticks > ELECTION_TICKS_MAX {
+            return mistake(format!(
+                "an election of {} ticks; it can be {ELECTION_TICKS_MAX} at most, so that a cluster whose leader is \
+                 gone does not wait for hours",
+                settings.election_ticks
+            ));
+        }
+        if settings.heartbeat_ticks == 0 || settings.election_ticks / 2 < settings.heartbeat_ticks {
+            return mistake(format!(
+                "an election of {} ticks and a heartbeat of {} can't work; a heartbeat takes at least one tick, an \
+                 election at least two heartbeats",
+                settings.election_ticks, settings.heartbeat_ticks
+            ));
+        }
+        for (name, bytes) in
+            [("move_bytes_per_second", settings.move_bytes_per_second), ("split_bytes", settings.split_bytes)]
+        {
+            if (1..MOVED_BYTES_MIN).contains(&bytes) {
+                return mistake(format!(
+                    "`{name}` is {bytes} bytes; it is {MOVED_BYTES_MIN} at least, or 0 for no limit"
+                ));
+            }
+        }
+        if settings.checkpoint_ticks == 0 {
+            return mistake("a checkpoint after 0 ticks; it can be 1 at least".to_owned());
+        }
+        if !(1_000..=10_000_000).contains(&settings.tick_micros) {
+            return mistake(format!("a tick of {} us; it can be 1 ms to 10 s", settings.tick_micros));
+        }
+        Ok(())
+    }
+
+    fn check_join(&self) -> Result<(), Failure> {
+        let mistake = |message: &str| Err(Failure::new(Trouble::Configuration, message));
+        if !self.members.is_empty() {
+            return mistake("`cluster` founds a new cluster and `join` joins one that exists; give only one of them");
+        }
+        let Some(own) = &self.peer_address else {
+            return mistake("a node that joins needs an address at which its peers reach it; pass --peer HOST:PORT");
+        };
+        if self.join.iter().all(|address| address == own) {
+            return mistake("`join` names only this node itself; name some members of the cluster");
+        }
+        Ok(())
+    }
+}
+
+/// Checks the address that other nodes will be told.
+fn check_peer_address(address: &str) -> Result<(), Failure> {
+    let mistake = |message: String| Err(Failure::new(Trouble::Configuration, message));
+    let host = address.rsplit_once(':').filter(|(_, port)| port.parse().is_ok_and(|port: u16| port > 0));
+    let Some((host, port)) = host.filter(|(host, _)| !host.is_empty()) else {
+        return mistake(format!("the address for peers is `{address}`; it is HOST:PORT, such as 127.0.0.1:7204"));
+    };
+    if address.len() > ADDRESS_BYTES_MAX {
+        return mistake(format!("the address for peers is longer than {ADDRESS_BYTES_MAX} bytes"));
+    }
+    let ip: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
+    if ip.is_some_and(|ip| ip.is_unspecified()) {
+        return mistake(format!(
+            "other nodes can't connect to {address}; give them an address of this machine, such as HOST:{port}, and \
+             listen on all of its addresses with --peer-listen {address}"
+        ));
+    }
+    Ok(())
+}
+
+/// The sockets of a server, bound in advance so that their ports are known.
+#[derive(Debug)]
+pub struct Listeners {
+    /// For peers.
+    pub peer: TcpListener,
+    /// For clients.
+    pub client: TcpListener,
+    /// For health checks and metrics.
+    pub http: Option<TcpListener>,
+}
+
+impl Listeners {
+    /// Binds the configured addresses.
+    ///
+    /// # Errors
+    /// If an address is in use or invalid, or if other machines could reach it without TLS and `insecure` is not set.
+    pub fn bind(config: &Config) -> Result<Self, Failure> {
+        let peer = config.peer_listen.as_deref().or_else(|| config.own_address()).unwrap_or_default();
+        let may_be_public = config.insecure || config.tls.as_ref().is_some_and(|tls| tls.mode == TlsMode::Require);
+        let bind = |port: &str, address: &str| {
+            let listener = listener::bind(port, address, may_be_public)?;
+            if let Some(local) = listener.local_addr().ok().filter(|local| is_loopback_by_surprise(address, *local)) {
+                tracing::warn!(
+                    port, address, %local,
+                    "this name resolves to a loopback address here, so other machines can't connect; correct /etc/hosts, \
+                     or listen on 0.0.0.0 with --peer-listen, --client and --http"
+                );
+            }
+            Ok::<_, Failure>(listener)
+        };
+        Ok(Self {
+            peer: bind("peers", peer)?,
+            client: bind("clients", &config.client_listen)?,
+            http: config.http_listen.as_deref().map(|address| bind("HTTP", address)).transpose()?,
+        })
+    }
+}
+
+/// Whether a name that others may know has led to loopback. Debian maps a machine's own name to 127.0.1.1.
+fn is_loopback_by_surprise(address: &str, local: SocketAddr) -> bool {
+    let host = host_of(address).to_ascii_lowercase();
+    let says_so = host.parse::<IpAddr>().is_ok() || host.contains("localhost") || host.contains("loopback");
+    local.ip().is_loopback() && !says_so
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config() -> Config {
+        let members = (1..=3).map(|id| (NodeId(id), format!("127.0.0.1:720{id}"))).collect();
+        Config::new(NodeId(1), members, "data")
+    }
+
+    #[test]
+    fn only_a_name_that_hides_a_loopback_address_is_a_surprise() {
+        let is_surprise = |address, local: &str| is_loopback_by_surprise(address, local.parse().unwrap());
+        assert!(is_surprise("host1:1", "127.0.1.1:1") && is_surprise("host1.example.com:1", "[::1]:1"));
+        assert!(!is_surprise("host1:1", "10.0.0.1:1"));
+        for meant in ["127.0.1.1:1", "[::1]:1", "LocalHost:1", "a.localhost:1"] {
+            assert!(!is_surprise(meant, "127.0.1.1:1"), "{meant}");
+        }
+    }
+
+    #[test]
+    fn invalid_settings_are_reported() {
+        assert_eq!(config().check(), Ok(()));
+        let message = |config: Config| config.check().unwrap_err().message;
+        assert!(message(Config { node: NodeId(4), ..config() }).contains("node 4 is not in the cluster"));
+        assert!(message(Config { shards: 0, ..config() }).contains("0 shards"));
+        assert!(message(Config { weight: 0, ..config() }).contains("weight is 0"));
+        assert!(message(Config { unread_bytes_max: 1_000, ..config() }).contains("1000 bytes of unread answers"));
+        assert!(message(Config { memory_bytes: Some(1_000), ..config() }).contains("1000 bytes of memory"));
+        let settings = Settings { election_ticks: 2, ..Settings::default() };
+        assert!(message(Config { settings, ..config() }).contains("election of 2 ticks"));
+        for election_ticks in [ELECTION_TICKS_MAX + 1, 1_000_000, u64::MAX] {
+            let settings = Settings { election_ticks, heartbeat_ticks: u64::MAX, ..Settings::default() };
+            assert!(message(Config { settings, ..config() }).contains("10000 at most"));
+        }
+        let settings = Settings { heartbeat_ticks: u64::MAX, ..Settings::default() };
+        assert!(message(Config { settings, ..config() }).contains("at least two heartbeats"));
+        let settings = Settings { checkpoint_ticks: 0, ..Settings::default() };
+        assert!(message(Config { settings, ..config() }).contains("0 ticks"));
+        let joining = || Config::joining(vec!["127.0.0.1:7201".to_owned()], "127.0.0.1:7204", "data");
+        assert_eq!(joining().check(), Ok(()));
+        assert!(message(Config { join: joining().join, ..config() }).contains("only one of them"));
+        assert!(message(Config { peer_address: None, ..joining() }).contains("--peer HOST:PORT"));
+        for bad in ["127.0.0.1", ":7204", "here:0", "here:port"] {
+            assert!(message(Config { peer_address: Some(bad.to_owned()), ..joining() }).contains("HOST:PORT"), "{bad}");
+        }
+        for all in ["0.0.0.0:7204", "[::]:7204"] {
+            assert!(
+                message(Config { peer_address: Some(all.to_owned()), ..joining() }).contains("--peer-listen"),
+                "{all}"
+            );
+        }
+        let own = Config { join: vec!["127.0.0.1:7204".to_owned()], ..joining() };
+        assert!(message(own).contains("only this node itself"));
+        let settings = Settings {
+            election_ticks: ELECTION_TICKS_MAX,
+            heartbeat_ticks: ELECTION_TICKS_MAX / 2,
+            ..Settings::default()
+        };
+        assert_eq!(Config { settings, ..config() }.check(), Ok(()));
+    }
+}

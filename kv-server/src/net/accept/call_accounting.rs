@@ -1,0 +1,276 @@
+//! Counts the memory that calls hold on a connection: response bytes from when they are given to HTTP/2 until they are
+//! sent, every open call, and incomplete request messages. The node can free these only by closing the connection.
+//!
+//! This layer sees each call from start to end, so it also runs the [`CallMonitor`] that completes failed calls.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use bytes::{Buf, Bytes};
+use http_body::{Body, Frame, SizeHint};
+use tokio_util::sync::CancellationToken;
+use tonic::{
+    Status,
+    body::Body as TonicBody,
+    codegen::{Service, http},
+};
+use tower::Layer;
+
+use super::call_errors::CallMonitor;
+use crate::net::limits::connection_state::{ConnectionState, OpenCall};
+
+/// Overhead that HTTP/2 counts for each header beside its name and value.
+const HEADER_BYTES: usize = 32;
+/// Prefix of each gRPC message: a compression flag and the length.
+const PREFIX_BYTES: usize = 5;
+
+/// Wraps a server's services.
+#[derive(Clone)]
+pub(crate) struct CountCalls {
+    /// On the port for clients: cancelled when the node stops. Failed calls get an `ErrorDetail` there.
+    pub(crate) closing: Option<CancellationToken>,
+}
+
+impl<S> Layer<S> for CountCalls {
+    type Service = CountedService<S>;
+
+    fn layer(&self, inner: S) -> CountedService<S> {
+        CountedService { inner, closing: self.closing.clone() }
+    }
+}
+
+/// A service whose calls are counted.
+#[derive(Clone)]
+pub(crate) struct CountedService<S> {
+    inner: S,
+    closing: Option<CancellationToken>,
+}
+
+impl<S> Service<http::Request<TonicBody>> for CountedService<S>
+where
+    S: Service<http::Request<TonicBody>, Response = http::Response<TonicBody>>,
+    S::Future: Send + 'static,
+{
+    type Response = http::Response<ResponseBody>;
+    type Error = S::Error;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, S::Error>> + Send>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: http::Request<TonicBody>) -> Self::Future {
+        let connection = request.extensions().get::<Arc<ConnectionState>>();
+        let header_bytes =
+            request.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_BYTES);
+        let call = connection.map(|connection| Arc::new(connection.call(header_bytes.sum())));
+        let monitor = call
+            .as_ref()
+            .zip(self.closing.as_ref())
+            .and_then(|(call, closing)| CallMonitor::new(closing, call, &mut request));
+        let request = match &call {
+            Some(call) => request.map(|body| TonicBody::new(RequestBody::new(body, Arc::clone(call)))),
+            None => request,
+        };
+        let response = self.inner.call(request);
+        Box::pin(async move {
+            let response = match &monitor {
+                Some(monitor) => monitor.run(response).await?,
+                None => response.await?,
+            };
+            Ok(response.map(|body| ResponseBody { body, call, monitor }))
+        })
+    }
+}
+
+/// A request body. Counts the message that has not arrived completely.
+struct RequestBody {
+    body: TonicBody,
+    call: Arc<OpenCall>,
+    prefix: [u8; PREFIX_BYTES],
+    prefix_bytes: usize,
+    /// Bytes of the current message that are missing, and that have arrived.
+    missing: usize,
+    received: usize,
+    /// Bytes counted at the moment.
+    counted: usize,
+    /// Messages that have arrived completely.
+    whole: usize,
+}
+
+impl RequestBody {
+    fn new(body: TonicBody, call: Arc<OpenCall>) -> Self {
+        Self { body, call, prefix: [0; PREFIX_BYTES], prefix_bytes: 0, missing: 0, received: 0, counted: 0, whole: 0 }
+    }
+
+    /// Takes bytes that have arrived. Complete messages are decoded at once and not counted as held.
+    fn take(&mut self, mut piece: &[u8]) {
+        let mut whole_bytes = 0;
+        while !piece.is_empty() {
+            if self.missing == 0 {
+                let taken = (PREFIX_BYTES - self.prefix_bytes).min(piece.len());
+                self.prefix[self.prefix_bytes..self.prefix_bytes + taken].copy_from_slice(&piece[..taken]);
+                self.prefix_bytes += taken;
+                piece = &piece[taken..];
+                if self.prefix_bytes == PREFIX_BYTES {
+                    let [_, length @ ..] = self.prefix;
+                    (self.missing, self.received, self.prefix_bytes) = (u32::from_be_bytes(length) as usize, 0, 0);
+                    if self.missing == 0 {
+                        self.whole += 1;
+                        whole_bytes += PREFIX_BYTES;
+                    }
+                }
+                continue;
+            }
+            let taken = self.missing.min(piece.len());
+            (self.missing, self.received) = (self.missing - taken, self.received + taken);
+            piece = &piece[taken..];
+            if self.missing == 0 {
+                self.whole += 1;
+                whole_bytes += PREFIX_BYTES + self.received;
+            }
+        }
+        if whole_bytes > 0 {
+            self.call.connection().count_complete(whole_bytes);
+        }
+        let counts = if self.missing == 0 { 0 } else { self.received };
+        self.count(counts);
+    }
+
+    fn count(&mut self, bytes: usize) {
+        let before = std::mem::replace(&mut self.counted, bytes);
+        if before != bytes {
+            self.call.connection().count_partial(before, bytes);
+        }
+    }
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        self.count(0);
+    }
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let polled = Pin::new(&mut self.body).poll_frame(context);
+        let mut is_over = false;
+        match &polled {
+            Poll::Ready(Some(Ok(frame))) => match frame.data_ref() {
+                Some(piece) => self.take(piece.chunk()),
+                None => is_over = true,
+            },
+            Poll::Ready(_) => is_over = true,
+            Poll::Pending => {}
+        }
+        // A call with a single message may run once the message is complete and nothing follows. A stream may run after
+        // its greeting.
+        if self.whole > 1 || (is_over && self.whole == 1) {
+            self.call.set_begun();
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// A response body whose pieces are counted once they leave it.
+pub(crate) struct ResponseBody {
+    body: TonicBody,
+    /// The call is open until its response body is dropped.
+    call: Option<Arc<OpenCall>>,
+    monitor: Option<CallMonitor>,
+}
+
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        // An aborted connection gets no more data. Otherwise its streams would go on until its own task runs and ends
+        // them.
+        if self.call.as_ref().is_some_and(|call| call.connection().is_aborted()) {
+            return Poll::Pending;
+        }
+        let mut polled = Pin::new(&mut self.body).poll_frame(context);
+        if let (Poll::Ready(Some(Ok(frame))), Some(monitor)) = (&mut polled, &self.monitor)
+            && let Some(trailers) = frame.trailers_mut()
+        {
+            monitor.add_detail(trailers);
+        }
+        let Some(call) = &self.call else { return polled };
+        polled.map_ok(|frame| frame.map_data(|piece| call.connection().hold(piece)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+    use crate::net::limits::memory::{PortMemory, UNREAD_BYTES_MAX};
+    use crate::telemetry::metrics::UnreadCounters;
+
+    #[test]
+    fn an_incomplete_message_counts_until_it_is_complete() {
+        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::noop());
+        let connection = memory.open_connection(None);
+        let call = Arc::new(connection.call(100));
+        let own = memory.request_bytes();
+        assert!(own > 100 && connection.has_called() && !connection.is_idle());
+        let mut asked = RequestBody::new(TonicBody::empty(), Arc::clone(&call));
+        let counts = |asked: &mut RequestBody, piece: &[u8]| {
+            asked.take(piece);
+            memory.request_bytes() - own
+        };
+        // A message of 3 bytes and the prefix of one of 1,000, in two pieces.
+        assert_eq!(counts(&mut asked, &[0, 0, 0, 0, 3, 7, 7, 7, 0, 0]), 0);
+        assert_eq!(counts(&mut asked, &[0, 3, 0xe8]), 0);
+        assert_eq!(counts(&mut asked, &[7; 600]), 600);
+        assert_eq!(counts(&mut asked, &[7; 399]), 999);
+        assert_eq!(counts(&mut asked, &[7, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 7]), 1);
+        assert_eq!((connection.partial_bytes(), connection.whole_bytes()), (1, 3 + 5 + 1_000 + 5 + 5));
+        drop(asked);
+        assert_eq!((memory.request_bytes(), connection.partial_bytes()), (own, 0));
+        drop(call);
+        assert_eq!(memory.request_bytes(), 0);
+        assert!(connection.is_idle());
+    }
+
+    #[test]
+    fn above_the_limit_the_largest_sender_is_aborted() {
+        let memory = PortMemory::new(1_000_000, UnreadCounters::noop());
+        let (greedy, modest) = (memory.open_connection(None), memory.open_connection(None));
+        let small = modest.call(0);
+        let call = Arc::new(greedy.call(0));
+        let mut asked: Vec<_> = (0..10).map(|_| RequestBody::new(TonicBody::empty(), Arc::clone(&call))).collect();
+        for asked in &mut asked {
+            asked.take(&[0, 0xff, 0xff, 0xff, 0xff]);
+            asked.take(&vec![7; 90_000]);
+        }
+        assert!(!greedy.is_aborted());
+        asked[0].take(&vec![7; 100_000]);
+        assert!(greedy.is_aborted() && !modest.is_aborted());
+        drop((asked, call, small));
+        assert_eq!(memory.request_bytes(), 0);
+    }
+}

@@ -1,0 +1,258 @@
+//! Makes sure that every failed call ends before its deadline and with an `ErrorDetail` that says whether it may have
+//! taken effect.
+//!
+//! Errors of the node itself carry a detail already. Errors of tonic get theirs here. A message that is too long or
+//! can't be decoded was never executed; a call that tonic ends after it took the message may have been.
+//!
+//! A call is answered shortly before its deadline. At the deadline, tonic and the client's library would end it, and
+//! neither knows whether it took effect. For the same reason a call that is still open when its connection closes or
+//! the node stops is answered before that.
+
+use std::{sync::Arc, time::Duration};
+
+use kv_core::error::{Error, ErrorKind, Outcome};
+use kv_proto::{
+    limits::DEADLINE_MAX,
+    status::{PUSHBACK, to_details},
+    v1,
+};
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tonic::{
+    Code, Status,
+    body::Body,
+    codegen::http::{HeaderMap, HeaderValue, Request, Response},
+};
+
+use crate::{
+    convert::{error_to_status, parse_timeout},
+    net::limits::{connection_state::OpenCall, eviction::CLOSE_WAIT},
+};
+
+/// Services whose errors carry a detail.
+const SERVICES: [&str; 3] = ["/kv.v1.Kv/", "/kv.v1.Access/", "/kv.v1.Cluster/"];
+/// Their methods that change nothing.
+const READS: [&str; 9] =
+    ["Get", "GetTtl", "Scan", "Watch", "ListUsers", "ListActs", "Topology", "WatchTopology", "Status"];
+const TIMEOUT: &str = "grpc-timeout";
+/// A call is answered at least this long before its deadline, or a tenth of its time if that is less, so that the
+/// response still reaches a distant client. The node gets a deadline that is earlier by as much again, two ticks,
+/// because its own error says more.
+const ANSWER_MARGIN: Duration = Duration::from_millis(100);
+/// Open calls are answered this long before their connection is closed.
+const CLOSE_MARGIN: Duration = Duration::from_millis(100);
+
+/// Watches one call, to complete its error if it fails.
+pub(crate) struct CallMonitor {
+    closing: CancellationToken,
+    call: Arc<OpenCall>,
+    is_read: bool,
+    /// When the call is answered at the latest, if it has a deadline.
+    answer_by: Option<Instant>,
+}
+
+impl CallMonitor {
+    /// Watches a call of one of our services, and shortens the deadline that the node sees.
+    pub(crate) fn new(closing: &CancellationToken, call: &Arc<OpenCall>, request: &mut Request<Body>) -> Option<Self> {
+        let path = request.uri().path();
+        let method = SERVICES.iter().find_map(|service| path.strip_prefix(service))?;
+        let is_read = READS.contains(&method);
+        let answer_by = shorten(request.headers_mut()).map(|left| Instant::now() + left);
+        Some(Self { closing: closing.clone(), call: Arc::clone(call), is_read, answer_by })
+    }
+
+    /// Waits for the response, until the deadline is near or the connection is about to close.
+    pub(crate) async fn run<E>(
+        &self,
+        response: impl Future<Output = Result<Response<Body>, E>>,
+    ) -> Result<Response<Body>, E> {
+        let late = async {
+            match self.answer_by {
+                Some(last) => sleep_until(last).await,
+                None => std::future::pending().await,
+            }
+        };
+        let closed = async {
+            self.call.connection().told_to_close().await;
+            let is_stopping = self.closing.is_cancelled();
+            sleep(CLOSE_WAIT - CLOSE_MARGIN).await;
+            if is_stopping {
+                "the node stops; connect to another"
+            } else {
+                "the connection has to make room for others; connect again"
+            }
+        };
+        let (kind, message) = tokio::select! {
+            biased;
+            response = response => {
+                let mut response = response?;
+                self.add_detail(response.headers_mut());
+                return Ok(response);
+            }
+            () = late => (ErrorKind::Timeout, "the deadline passed before the node had an answer"),
+            message = closed => (ErrorKind::NoQuorum, message),
+        };
+        let error = Error::not_applied(kind, message).with_outcome(self.outcome());
+        Ok(error_to_status(&error).into_http())
+    }
+
+    /// Adds a detail to an error that has none.
+    pub(crate) fn add_detail(&self, headers: &mut HeaderMap) {
+        if headers.get(Status::GRPC_STATUS).is_none_or(|code| code == "0")
+            || headers.contains_key(Status::GRPC_STATUS_DETAILS)
+        {
+            return;
+        }
+        let Some(mut status) = Status::from_header_map(headers) else { return };
+        if status.code() == Code::Unimplemented && status.message().is_empty() {
+            status = Status::unimplemented("this version has no such method");
+        }
+        let kind = match kind(status.code()) {
+            // The message itself was refused, and would be refused again.
+            v1::ErrorKind::Internal | v1::ErrorKind::Overloaded if !self.call.has_begun() => v1::ErrorKind::Invalid,
+            kind => kind,
+        };
+        let outcome = match self.outcome() {
+            Outcome::NotApplied => v1::Outcome::NotApplied,
+            Outcome::Unknown => v1::Outcome::Unknown,
+        };
+        let detail = v1::ErrorDetail {
+            kind: kind.into(),
+            outcome: outcome.into(),
+            message: status.message().to_owned(),
+            ..Default::default()
+        };
+        // No library may repeat a call that may have taken effect.
+        let code = match (outcome, kind) {
+            (v1::Outcome::Unknown, v1::ErrorKind::Timeout) => Code::DeadlineExceeded,
+            (v1::Outcome::Unknown, _) => Code::Unknown,
+            // A message that is too long once it is decompressed.
+            (v1::Outcome::NotApplied, v1::ErrorKind::Invalid) if status.code() == Code::ResourceExhausted => {
+                Code::OutOfRange
+            }
+            _ => status.code(),
+        };
+        if outcome == v1::Outcome::Unknown {
+            headers.insert(PUSHBACK, HeaderValue::from_static("-1"));
+        }
+        let details = to_details(code.into(), status.message(), &detail);
+        if Status::with_details(code, status.message(), details).add_header(headers).is_err() {
+            tracing::error!(%status, "the detail of a failed call can't be written");
+        }
+    }
+
+    fn outcome(&self) -> Outcome {
+        if self.is_read || !self.call.has_begun() { Outcome::NotApplied } else { Outcome::Unknown }
+    }
+}
+
+/// Shortens the deadline in the headers. Returns how long the call may take at most.
+fn shorten(headers: &mut HeaderMap) -> Option<Duration> {
+    let theirs = parse_timeout(headers.get(TIMEOUT)?.to_str().ok()?)?;
+    let early = (theirs / 10).min(ANSWER_MARGIN);
+    let own = theirs.saturating_sub(2 * early).min(DEADLINE_MAX);
+    // gRPC allows at most 8 digits.
+    let value = HeaderValue::from_str(&format!("{}u", own.as_micros())).ok()?;
+    headers.insert(TIMEOUT, value);
+    Some(theirs.saturating_sub(early))
+}
+
+/// The error kind for a bare gRPC code.
+fn kind(code: Code) -> v1::ErrorKind {
+    match code {
+        Code::DeadlineExceeded | Code::Cancelled => v1::ErrorKind::Timeout,
+        Code::InvalidArgument | Code::FailedPrecondition => v1::ErrorKind::Invalid,
+        Code::ResourceExhausted => v1::ErrorKind::Overloaded,
+        Code::Unavailable => v1::ErrorKind::NoQuorum,
+        _ => v1::ErrorKind::Internal,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use kv_proto::status::from_details;
+
+    use super::*;
+    use crate::{
+        net::limits::memory::{PortMemory, UNREAD_BYTES_MAX},
+        telemetry::metrics::UnreadCounters,
+    };
+
+    #[test]
+    fn a_call_is_answered_before_its_deadline_and_the_node_has_less_time() {
+        let shortened = |timeout: &str| {
+            let mut headers = HeaderMap::from_iter([(TIMEOUT.parse().unwrap(), timeout.parse().unwrap())]);
+            let last = shorten(&mut headers).unwrap();
+            (last.as_micros(), headers[TIMEOUT].to_str().unwrap().to_owned())
+        };
+        assert_eq!(shortened("5S"), (4_900_000, "4800000u".to_owned()));
+        assert_eq!(shortened("100m"), (90_000, "80000u".to_owned()));
+        assert_eq!(shortened("1m"), (900, "800u".to_owned()));
+        assert_eq!(shortened("99999999H").1, "60000000u");
+        assert_eq!(shorten(&mut HeaderMap::new()), None);
+    }
+
+    /// A call of this method on a connection of its own.
+    fn call(method: &str, timeout: Option<&'static str>) -> CallMonitor {
+        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::noop());
+        let call = Arc::new(memory.open_connection(None).call(0));
+        let mut request = Request::builder().uri(format!("http://kv/kv.v1.Kv/{method}"));
+        if let Some(timeout) = timeout {
+            request = request.header(TIMEOUT, timeout);
+        }
+        CallMonitor::new(&CancellationToken::new(), &call, &mut request.body(Body::empty()).unwrap()).unwrap()
+    }
+
+    fn told(headers: &HeaderMap) -> (Code, v1::ErrorKind, v1::Outcome) {
+        let status = Status::from_header_map(headers).unwrap();
+        let detail = from_details(status.details()).unwrap();
+        (status.code(), detail.kind(), detail.outcome())
+    }
+
+    async fn ended(ends: &CallMonitor) -> (Code, v1::ErrorKind, v1::Outcome) {
+        told(ends.run(std::future::pending::<Result<_, Infallible>>()).await.unwrap().headers())
+    }
+
+    #[tokio::test]
+    async fn a_call_that_is_ended_says_whether_it_may_have_taken_effect() {
+        let (write, read) = (call("Put", Some("1m")), call("Get", Some("1m")));
+        assert_eq!(ended(&write).await, (Code::DeadlineExceeded, v1::ErrorKind::Timeout, v1::Outcome::NotApplied));
+        write.call.set_begun();
+        assert_eq!(ended(&write).await, (Code::DeadlineExceeded, v1::ErrorKind::Timeout, v1::Outcome::Unknown));
+        read.call.set_begun();
+        assert_eq!(ended(&read).await, (Code::DeadlineExceeded, v1::ErrorKind::Timeout, v1::Outcome::NotApplied));
+
+        let patient = call("Put", None);
+        patient.call.set_begun();
+        patient.closing.cancel();
+        patient.call.connection().close();
+        assert_eq!(ended(&patient).await, (Code::Unknown, v1::ErrorKind::NoQuorum, v1::Outcome::Unknown));
+    }
+
+    #[test]
+    fn an_error_of_tonic_gets_a_detail_with_the_same_message() {
+        let write = call("Put", None);
+        let failed = |status: &Status| {
+            let mut headers = HeaderMap::new();
+            status.add_header(&mut headers).unwrap();
+            write.add_detail(&mut headers);
+            headers
+        };
+        let too_long = Status::out_of_range("too long");
+        let headers = failed(&too_long);
+        assert_eq!(told(&headers), (Code::OutOfRange, v1::ErrorKind::Invalid, v1::Outcome::NotApplied));
+        let detail = from_details(Status::from_header_map(&headers).unwrap().details()).unwrap();
+        assert_eq!(detail.message, "too long");
+        write.call.set_begun();
+        for (code, told_as) in [(Code::Unavailable, Code::Unknown), (Code::Cancelled, Code::DeadlineExceeded)] {
+            let headers = failed(&Status::new(code, "gone"));
+            assert_eq!((told(&headers).0, told(&headers).2), (told_as, v1::Outcome::Unknown));
+            assert_eq!(headers[PUSHBACK], "-1");
+        }
+        let own = error_to_status(&Error::invalid("mend it"));
+        assert_eq!(told(&failed(&own)), (Code::InvalidArgument, v1::ErrorKind::Invalid, v1::Outcome::NotApplied));
+        assert!(!failed(&Status::ok("")).contains_key(Status::GRPC_STATUS_DETAILS));
+    }
+}

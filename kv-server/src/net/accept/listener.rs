@@ -1,0 +1,297 @@
+//! Accepts connections: limits their number and sets up their sockets.
+//!
+//! An error of `accept` never ends the loop, since a server that stops accepting is down for good. A full port makes
+//! room as described in `eviction.rs`, for one new connection after the other. tonic sets nodelay only on sockets that
+//! it accepts itself, so it is set here; without it a single small message is delayed by 40 ms.
+
+use std::{
+    io,
+    net::{SocketAddr, TcpListener as StdListener},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use metrics::Counter;
+use tokio::{
+    net::{TcpListener, TcpStream},
+    runtime::Handle,
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::{Instant, sleep, sleep_until},
+};
+
+use crate::{
+    net::{
+        accept::{connection::Connection, socket::Opener},
+        limits::{
+            eviction::{Evictor, PortLimits, SWEEP_INTERVAL},
+            memory::PortMemory,
+            rate_limit::{
+                RateLimiter,
+                stall::{CHECK_INTERVAL, StallDetector},
+            },
+        },
+    },
+    support::{
+        clock,
+        log_rate_limit::LogRateLimit,
+        stop::{Failure, Trouble},
+    },
+    telemetry::metrics::PortCounters,
+};
+
+/// How long a new connection at a full port waits until an evicted one is gone. After that the new one is closed.
+const EVICTION_WAIT: Duration = Duration::from_secs(1);
+/// Shortest interval between two evictions. It bounds the cost of clients that reconnect as soon as they are evicted.
+/// Meanwhile new connections wait in the kernel's queue.
+const EVICTION_PAUSE: Duration = Duration::from_millis(2);
+/// Pause after an error of `accept`, which most likely means that the process may open no more files.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// A port that accepts a limited number of connections.
+pub(crate) struct PortListener {
+    listener: TcpListener,
+    permits: Arc<Semaphore>,
+    evictor: Arc<Evictor>,
+    /// When the next eviction is allowed.
+    next_eviction: Instant,
+    errors: LogRateLimit,
+    full: LogRateLimit,
+    memory: Arc<PortMemory>,
+    counts: PortCounters,
+    opener: Arc<Opener>,
+    /// Present if the port speaks HTTP/2, whose frames are rate-limited.
+    stalls: Option<Arc<StallDetector>>,
+    /// The loops that serve the connections; empty if the port's own loop does.
+    loops: Vec<Arc<Loop>>,
+}
+
+/// A loop that serves connections. Each of them holds a reference, so the number of references is the loop's load.
+pub(crate) struct Loop {
+    pub(in crate::net) runtime: Handle,
+    stalls: Arc<StallDetector>,
+}
+
+impl Loop {
+    fn new(runtime: &Handle) -> Arc<Self> {
+        let stalls = Arc::new(StallDetector::new(clock::now()));
+        let own = Arc::clone(&stalls);
+        runtime.spawn(async move {
+            loop {
+                sleep(CHECK_INTERVAL).await;
+                own.look(clock::now());
+            }
+        });
+        Arc::new(Self { runtime: runtime.clone(), stalls })
+    }
+}
+
+impl PortListener {
+    /// Starts to listen on a bound socket. Must be called inside a runtime.
+    pub(crate) fn open(
+        listener: StdListener,
+        memory: &Arc<PortMemory>,
+        limits: PortLimits,
+        counts: PortCounters,
+        opener: Arc<Opener>,
+        is_http2: bool,
+    ) -> io::Result<Self> {
+        listener.set_nonblocking(true)?;
+        let listener = TcpListener::from_std(listener)?;
+        let permits = Arc::new(Semaphore::new(limits.connections_max));
+        let evictor = Evictor::new(limits);
+        let stalls = is_http2.then(|| Arc::new(StallDetector::new(clock::now())));
+        tokio::spawn(watch(Arc::downgrade(&evictor), stalls.clone(), counts.evicted.clone()));
+        let (errors, full) = (LogRateLimit::default(), LogRateLimit::default());
+        let next_eviction = Instant::now();
+        Ok(Self {
+            listener,
+            permits,
+            evictor,
+            next_eviction,
+            errors,
+            full,
+            memory: Arc::clone(memory),
+            counts,
+            opener,
+            stalls,
+            loops: Vec::new(),
+        })
+    }
+
+    /// Gives each connection to the one of these loops that has the fewest.
+    pub(crate) fn on_loops(self, loops: &[Handle]) -> Self {
+        Self { loops: loops.iter().map(Loop::new).collect(), ..self }
+    }
+
+    /// Its limit of connections.
+    pub(crate) fn connections_max(&self) -> usize {
+        self.evictor.connections_max()
+    }
+
+    /// Waits for the next connection. If it comes with a loop, its task must run there, and keep that reference.
+    pub(crate) async fn accept_next(&mut self) -> (Connection, SocketAddr, Option<Arc<Loop>>) {
+        loop {
+            match self.listener.accept().await {
+                Ok((stream, from)) => {
+                    if let Some((connection, on)) = self.admit(stream, from).await {
+                        return (connection, from, on);
+                    }
+                }
+                Err(error) => {
+                    if let Some(unsaid) = self.errors.check() {
+                        tracing::warn!(
+                            %error, unsaid,
+                            "a connection can't be accepted; if too many files are open, raise the limit (ulimit -n)"
+                        );
+                    }
+                    sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    /// Accepts a new connection if there is room or an eviction makes some.
+    async fn admit(&mut self, stream: TcpStream, from: SocketAddr) -> Option<(Connection, Option<Arc<Loop>>)> {
+        let Some(permit) = self.permit(from).await else {
+            self.counts.refused.increment(1);
+            if let Some(unsaid) = self.full.check() {
+                tracing::warn!(
+                    %from, unsaid,
+                    "the port is full and all its connections are in use: a new connection is refused"
+                );
+            }
+            return None;
+        };
+        if let Err(error) = stream.set_nodelay(true) {
+            tracing::debug!(%error, %from, "nodelay can't be set on a connection");
+            return None;
+        }
+        let on = self.loops.iter().min_by_key(|on| Arc::strong_count(on)).cloned();
+        let stream = match &on {
+            Some(on) => moved(stream, &on.runtime)
+                .inspect_err(|error| tracing::debug!(%error, %from, "a connection can't go to its loop"))
+                .ok()?,
+            None => stream,
+        };
+        let state = self.memory.open_connection(Some(from));
+        state.set_permit(Some(permit));
+        self.evictor.add(&state);
+        let stalls = self.stalls.as_ref().map(|own| Arc::clone(on.as_ref().map_or(own, |on| &on.stalls)));
+        let rate_limiter =
+            stalls.map(|stalls| RateLimiter::new(Arc::clone(&state), self.counts.slowed.clone(), stalls));
+        Some((Connection::new(self.opener.socket(stream, &state), state, rate_limiter), on))
+    }
+
+    async fn permit(&mut self, from: SocketAddr) -> Option<OwnedSemaphorePermit> {
+        if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
+            return Some(permit);
+        }
+        sleep_until(self.next_eviction).await;
+        self.next_eviction = Instant::now() + EVICTION_PAUSE;
+        let leaving = self.evictor.evict_for(from.ip());
+        if leaving == 0 {
+            return None;
+        }
+        self.counts.evicted.increment(leaving as u64);
+        let permit = Arc::clone(&self.permits).acquire_owned();
+        tokio::time::timeout(EVICTION_WAIT, permit).await.ok()?.ok()
+    }
+}
+
+/// Registers a socket with another loop, so that its events wake that loop alone.
+fn moved(stream: TcpStream, to: &Handle) -> io::Result<TcpStream> {
+    let stream = stream.into_std()?;
+    let _entered = to.enter();
+    TcpStream::from_std(stream)
+}
+
+/// Closes unused connections and watches for stalls of the process, until the port is closed.
+async fn watch(evictor: Weak<Evictor>, stalls: Option<Arc<StallDetector>>, left: Counter) {
+    let pause = if stalls.is_some() { CHECK_INTERVAL } else { SWEEP_INTERVAL };
+    let mut swept = Instant::now();
+    loop {
+        sleep(pause).await;
+        if let Some(stalls) = &stalls {
+            stalls.look(clock::now());
+        }
+        let Some(evictor) = evictor.upgrade() else { return };
+        let now = Instant::now();
+        if now.duration_since(swept) >= SWEEP_INTERVAL {
+            swept = now;
+            left.increment(evictor.close_unused(now) as u64);
+        }
+    }
+}
+
+impl axum::serve::Listener for PortListener {
+    type Io = Connection;
+    type Addr = SocketAddr;
+
+    async fn accept(&mut self) -> (Connection, SocketAddr) {
+        let (connection, from, _) = self.accept_next().await;
+        (connection, from)
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.listener.local_addr()
+    }
+}
+
+/// Binds an address. It must be a loopback address unless `may_be_public` is set.
+pub(crate) fn bind(what: &str, address: &str, may_be_public: bool) -> Result<StdListener, Failure> {
+    let listener = StdListener::bind(address).map_err(|error| {
+        let (trouble, hint) = match error.kind() {
+            io::ErrorKind::AddrInUse => {
+                (Trouble::Address, "; stop the process that uses it, or choose another address")
+            }
+            io::ErrorKind::InvalidInput => (Trouble::Configuration, "; an address is host:port"),
+            io::ErrorKind::AddrNotAvailable => {
+                (Trouble::Address, "; it is not an address of this machine: --peer-listen and --client say where to listen, --cluster and \
+                 --client-address what others are told")
+            }
+            io::ErrorKind::PermissionDenied => {
+                (Trouble::Address, "; ports below 1024 need privileges: choose a higher one")
+            }
+            // Errors of name resolution have no kind of their own.
+            _ if address.parse::<SocketAddr>().is_err() => (
+                Trouble::Address,
+                "; if the host is a name, it must be one that this machine can resolve: check it, or give the address itself",
+            ),
+            _ => (Trouble::Address, ""),
+        };
+        Failure::new(trouble, format!("can't listen on {address} for {what}: {error}{hint}"))
+    })?;
+    let local = listener.local_addr().map_err(|error| Failure::new(Trouble::Address, error.to_string()))?;
+    if !may_be_public && !local.ip().is_loopback() {
+        return Err(Failure::new(
+            Trouble::Configuration,
+            format!(
+                "{address} ({what}) can be reached from other machines, and connections need not be encrypted; listen on \
+                 127.0.0.1, require TLS with --tls-cert, or pass --insecure if the network is trusted"
+            ),
+        ));
+    }
+    Ok(listener)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_machines_can_connect_only_with_insecure() {
+        let refused = bind("clients", "0.0.0.0:0", false).unwrap_err();
+        assert_eq!(refused.trouble, Trouble::Configuration);
+        assert!(refused.message.contains("--insecure"), "{refused}");
+        assert!(bind("clients", "0.0.0.0:0", true).is_ok());
+        let first = bind("clients", "127.0.0.1:0", false).unwrap();
+        let again = bind("clients", &first.local_addr().unwrap().to_string(), false).unwrap_err();
+        assert_eq!(again.trouble, Trouble::Address);
+        // 192.0.2.1 is reserved for documentation, so no machine has it. The name is too long to be looked up.
+        let elsewhere = bind("clients", "192.0.2.1:0", true).unwrap_err();
+        assert!(elsewhere.message.contains("not an address of this machine"), "{elsewhere}");
+        let unknown = bind("clients", &format!("{}:0", "x".repeat(64)), true).unwrap_err();
+        assert_eq!(unknown.trouble, Trouble::Address);
+        assert!(unknown.message.contains("can resolve"), "{unknown}");
+    }
+}

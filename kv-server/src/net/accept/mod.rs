@@ -1,0 +1,14 @@
+//! Accepts connections and serves them. A connection passes these parts in turn:
+//!
+//! * [`listener`] accepts it, within the limits of its port.
+//! * [`socket`] does the handshake of TLS.
+//! * [`connection`] reads and writes it, at the allowed rate.
+//! * [`serve`] runs an HTTP/2 server for it. A peer may speak frames instead.
+//! * [`call_accounting`] counts the memory of its calls, and [`call_errors`] completes the errors of those that fail.
+
+pub(crate) mod call_accounting;
+pub(crate) mod call_errors;
+pub(crate) mod connection;
+pub(crate) mod listener;
+pub(crate) mod serve;
+pub(crate) mod socket;

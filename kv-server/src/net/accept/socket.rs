@@ -1,0 +1,219 @@
+//! The bytes of an accepted connection, decrypted if it speaks TLS.
+//!
+//! The handshake runs in the connection's own task, at its first read or write. So a caller that stalls holds up nobody
+//! else, and is closed like any connection without a call. A caller without TLS gets through even where TLS is required:
+//! `access` then refuses its calls, with a sentence that it can read.
+
+use std::{
+    future::poll_fn,
+    io,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use kv_client::transport::{explain, tls_error};
+use metrics::Gauge;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+    sync::Mutex,
+    time::{Instant, sleep_until, timeout},
+};
+use tokio_rustls::TlsAcceptor;
+
+use crate::{
+    net::{
+        limits::connection_state::ConnectionState,
+        port::Port,
+        tls::{Credentials, NodeTls},
+    },
+    support::{clock, log_rate_limit::LogRateLimit},
+    telemetry::metrics::SocketCounters,
+};
+
+/// The first byte of a TLS handshake. No HTTP begins with it.
+const HANDSHAKE_RECORD: u8 = 0x16;
+/// Shortest time between the beginnings of two handshakes at a port, so that the node's turns go on between them.
+const HANDSHAKE_PAUSE: Duration = Duration::from_millis(1);
+/// Before a handshake, a port also rests so many times the CPU time that those before it took. So they take about a quarter of
+/// the loop at most, with any kind of key and on any machine.
+const HANDSHAKE_REST: u64 = 4;
+/// Longest such rest.
+const HANDSHAKE_REST_MAX: Duration = Duration::from_millis(50);
+/// A handshake that has not begun after this time is refused. Clients give up after 2 s; with a longer queue, the node
+/// would work only for clients that have gone.
+const HANDSHAKE_WAIT: Duration = Duration::from_secs(1);
+
+/// A stream of bytes in both directions.
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+/// Opens the sockets of one port.
+pub(crate) struct Opener {
+    port: Port,
+    tls: Option<Arc<NodeTls>>,
+    /// When the next handshake may begin.
+    next: Mutex<Instant>,
+    /// CPU time of handshakes since the last rest, in microseconds.
+    spent_micros: AtomicU64,
+    counts: SocketCounters,
+    failures: LogRateLimit,
+    hang_ups: LogRateLimit,
+}
+
+/// The socket of a connection.
+pub(in crate::net) struct Socket {
+    phase: Phase,
+    /// Present at a node without TLS, until the first bytes have come.
+    unheard: Option<Arc<Opener>>,
+}
+
+enum Phase {
+    Opening(BoxFuture<'static, io::Result<Opened>>),
+    Open(Opened),
+    Failed,
+}
+
+struct Opened {
+    stream: Box<dyn Stream>,
+    /// Counts a connection without TLS while it is open.
+    plain: Option<Gauge>,
+}
+
+impl Drop for Opened {
+    fn drop(&mut self) {
+        if let Some(plain) = &self.plain {
+            plain.decrement(1);
+        }
+    }
+}
+
+impl Opener {
+    /// Must be called inside a runtime.
+    pub(in crate::net) fn new(port: Port, tls: Option<Arc<NodeTls>>, counts: SocketCounters) -> Arc<Self> {
+        Arc::new(Self {
+            port,
+            tls,
+            next: Mutex::new(Instant::now()),
+            spent_micros: AtomicU64::new(0),
+            counts,
+            failures: LogRateLimit::default(),
+            hang_ups: LogRateLimit::default(),
+        })
+    }
+
+    /// Wraps an accepted stream. The state has the caller's credentials before the socket yields a byte.
+    pub(in crate::net) fn socket(self: &Arc<Self>, stream: TcpStream, state: &Arc<ConnectionState>) -> Socket {
+        let (opener, state) = (Arc::clone(self), Arc::clone(state));
+        match self.tls.clone() {
+            None => Socket { phase: Phase::Open(self.plain(stream, &state)), unheard: Some(opener) },
+            Some(tls) => {
+                let opening = async move { opener.open(stream, &tls, &state).await };
+                Socket { phase: Phase::Opening(Box::pin(opening)), unheard: None }
+            }
+        }
+    }
+
+    fn plain(&self, stream: TcpStream, state: &ConnectionState) -> Opened {
+        state.set_credentials(Credentials::Plain);
+        self.counts.plain.increment(1);
+        self.counts.plain_open.increment(1);
+        Opened { stream: Box::new(stream), plain: Some(self.counts.plain_open.clone()) }
+    }
+
+    async fn open(&self, stream: TcpStream, tls: &NodeTls, state: &ConnectionState) -> io::Result<Opened> {
+        let mut first = [0];
+        if stream.peek(&mut first).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if first != [HANDSHAKE_RECORD] {
+            return Ok(self.plain(stream, state));
+        }
+        if timeout(HANDSHAKE_WAIT, self.turn()).await.is_err() {
+            self.failed(state, "too many handshakes wait; clients should keep their connections");
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        let keys = tls.keys();
+        let config = match self.port {
+            Port::Clients => &keys.for_clients,
+            Port::Peers => &keys.for_peers,
+            Port::Http => &keys.for_http,
+        };
+        // Boxed, so that a connection that waits does not hold the memory of a handshake.
+        let mut accepting = Box::pin(TlsAcceptor::from(Arc::clone(config)).accept(stream));
+        let accepted = poll_fn(|context| self.timed(|| accepting.as_mut().poll(context))).await;
+        let stream = accepted.inspect_err(|error| match tls_error(error) {
+            Some(error) => self.failed(state, &explain("the caller's certificate", error)),
+            None => self.hung_up(state),
+        })?;
+        state.set_credentials(
+            self.timed(|| tls.keys().judge(stream.get_ref().1.peer_certificates().unwrap_or_default())),
+        );
+        Ok(Opened { stream: Box::new(stream), plain: None })
+    }
+
+    /// Waits until a handshake may begin.
+    async fn turn(&self) {
+        let mut next = self.next.lock().await;
+        let spent = self.spent_micros.swap(0, Ordering::Relaxed);
+        *next += Duration::from_micros(HANDSHAKE_REST * spent).min(HANDSHAKE_REST_MAX);
+        sleep_until(*next).await;
+        *next = Instant::now() + HANDSHAKE_PAUSE;
+    }
+
+    fn timed<T>(&self, step: impl FnOnce() -> T) -> T {
+        let (before, result) = (clock::cpu(), step());
+        self.spent_micros.fetch_add(clock::cpu().saturating_sub(before).as_micros() as u64, Ordering::Relaxed);
+        result
+    }
+
+    /// No warning: a client that has its answer from another node also hangs up.
+    fn hung_up(&self, state: &ConnectionState) {
+        self.counts.handshakes_failed.increment(1);
+        if let Some(unsaid) = self.hang_ups.check() {
+            let (port, from) = (self.port.name(), state.address().map(tracing::field::display));
+            tracing::info!(port, from, unsaid, "a caller hung up during the TLS handshake; it may not trust this node");
+        }
+    }
+
+    fn failed(&self, state: &ConnectionState, reason: &str) {
+        self.counts.handshakes_failed.increment(1);
+        if let Some(unsaid) = self.failures.check() {
+            let from = state.address().map(tracing::field::display);
+            tracing::warn!(port = self.port.name(), from, reason, unsaid, "a TLS handshake has failed");
+        }
+    }
+}
+
+impl Socket {
+    /// Completes the handshake, and then polls the stream with `work`.
+    pub(in crate::net) fn poll<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        work: impl FnOnce(Pin<&mut dyn Stream>, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        if let Phase::Opening(opening) = &mut self.phase {
+            self.phase = ready!(opening.as_mut().poll(context)).map_or(Phase::Failed, Phase::Open);
+        }
+        match &mut self.phase {
+            Phase::Open(opened) => work(Pin::new(&mut *opened.stream), context),
+            _ => Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into())),
+        }
+    }
+
+    /// Looks at bytes that were read, to report a caller that tries TLS at a node without it.
+    pub(in crate::net) fn heard(&mut self, bytes: &[u8], state: &ConnectionState) {
+        if let Some(opener) = self.unheard.take()
+            && bytes.first() == Some(&HANDSHAKE_RECORD)
+        {
+            opener.failed(state, "the caller speaks TLS, and this node runs without; see --tls-cert");
+        }
+    }
+}

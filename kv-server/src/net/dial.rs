@@ -1,0 +1,103 @@
+//! Opens connections to other nodes.
+//!
+//! With TLS all of them go to the port for peers, because a node's certificate has no rights at the port for clients.
+//! Without TLS, calls that are passed on go to the port for clients, where every version takes them.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use kv_client::transport::{self, Dial, NotConnected};
+use kv_core::types::NodeId;
+use kv_proto::limits::{PEER_KEEPALIVE_INTERVAL, PEER_KEEPALIVE_WAIT};
+use tokio::time::timeout;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::{
+    net::{
+        accept::socket::Stream,
+        http2,
+        tls::{NODE_NAME, TlsMode},
+    },
+    shared::Shared,
+};
+
+/// Time limit to connect, once the name is resolved.
+pub(crate) const CONNECT_WAIT: Duration = Duration::from_secs(2);
+
+/// How often a connection is probed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pings {
+    /// Often enough to notice a partition as soon as an election would.
+    Frequent,
+    /// Seldom. For connections with long messages, behind which the answer to a ping may wait.
+    Rare,
+}
+
+/// Connects to a node: at `peer` with TLS, or at `plain` without it.
+pub(crate) async fn connect(shared: &Shared, peer: &str, plain: &str, pings: Pings) -> Result<Channel, NotConnected> {
+    if let Some(tls) = &shared.tls {
+        transport::resolve(peer).await?;
+        let connecting =
+            transport::connect_tls(endpoint(peer, pings)?, Arc::clone(&tls.keys().to_peers), Some(NODE_NAME));
+        let late = |_| Err(NotConnected::Unreachable("no answer in time".to_owned()));
+        match (timeout(CONNECT_WAIT, Box::pin(connecting)).await.unwrap_or_else(late), tls.config.mode) {
+            (Err(NotConnected::Plain | NotConnected::Closed), TlsMode::Accept) => {}
+            // Others log only that the peer is missing, or the first reason for it.
+            (Err(reason @ (NotConnected::Denied(_) | NotConnected::Plain)), mode) => {
+                let tries_plain = mode == TlsMode::Accept;
+                if let Some(unsaid) = shared.failed_dials.check() {
+                    tracing::warn!(peer, %reason, tries_plain, unsaid, "TLS to a peer has failed");
+                }
+                if !tries_plain {
+                    return Err(reason);
+                }
+            }
+            (connected, _) => return connected,
+        }
+    }
+    transport::resolve(plain).await?;
+    transport::connect_plain(endpoint(plain, pings)?).await
+}
+
+/// Connects to a port for peers without HTTP/2. A node with TLS opens no such connection without it. The caller limits the time.
+pub(crate) async fn connect_bare(shared: &Shared, peer: &str) -> Result<Box<dyn Stream>, NotConnected> {
+    let endpoint = transport::endpoint(peer)?.connect_timeout(CONNECT_WAIT);
+    Ok(match &shared.tls {
+        Some(tls) => {
+            let opening = transport::open_tls(&endpoint, Arc::clone(&tls.keys().to_peers), Some(NODE_NAME));
+            Box::new(Box::pin(opening).await?)
+        }
+        None => Box::new(transport::open_tcp(&endpoint).await?),
+    })
+}
+
+/// Connects to a member, to pass calls on. With TLS it tries the address on the map, then the configured one.
+pub(crate) async fn connect_member(
+    shared: &Shared,
+    node: NodeId,
+    for_clients: &str,
+    pings: Pings,
+) -> Result<Channel, NotConnected> {
+    let mut peers = shared.peer_addresses(node);
+    match (connect(shared, &peers.pop().unwrap_or_default(), for_clients, pings).await, peers.pop()) {
+        (Err(_), Some(configured)) if shared.tls.is_some() => connect(shared, &configured, for_clients, pings).await,
+        (connected, _) => connected,
+    }
+}
+
+fn endpoint(address: &str, pings: Pings) -> Result<Endpoint, NotConnected> {
+    let endpoint = http2::peer_endpoint(transport::endpoint(address)?).connect_timeout(CONNECT_WAIT);
+    Ok(match pings {
+        Pings::Frequent => {
+            endpoint.http2_keep_alive_interval(PEER_KEEPALIVE_INTERVAL).keep_alive_timeout(PEER_KEEPALIVE_WAIT)
+        }
+        Pings::Rare => endpoint,
+    })
+}
+
+/// Connects to the nodes to which calls of clients are passed on.
+impl Dial for Shared {
+    fn dial<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, Result<Channel, NotConnected>> {
+        Box::pin(connect_member(self, node, address, Pings::Frequent))
+    }
+}

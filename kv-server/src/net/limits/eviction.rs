@@ -1,0 +1,263 @@
+//! Decides which connections are closed when a port is full.
+//!
+//! Invariant: nobody can block a port by holding connections. A full port makes room for a new connection in this
+//! order:
+//!
+//! 1. the oldest connection that never made a call;
+//! 2. the connections that have been without an open call for the longest time;
+//! 3. if one address holds more than half of the port, the oldest of its connections, but only for a new connection
+//!    from another address.
+//!
+//! If none of these exists, the new connection is closed at once, and its client tries another node.
+//!
+//! A connection that makes no call for a while after it was opened is closed even if there is room: half a handshake,
+//! endless headers, a scanner. A connection that was used may be idle for as long as it answers keepalive pings. The
+//! HTTP port has no pings, so it limits that time too.
+//!
+//! Connections that speak HTTP/2 get a GOAWAY first. A call that is being sent at that moment is either served or sent
+//! again elsewhere, so none is lost. The permit is free at once, and the connection has [`CLOSE_WAIT`] to end. Other
+//! connections are closed immediately, and so are all once too many are closing.
+//!
+//! *Limitation*: clients are told apart by address only. All clients behind one NAT count as one address; they keep at
+//! least half of a port.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    net::IpAddr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    time::Duration,
+};
+
+use tokio::{sync::Semaphore, time::Instant};
+
+use crate::net::limits::connection_state::ConnectionState;
+
+/// Part of a full port that is closed at once when every connection was used, so that not every new connection has to
+/// search for one.
+const EVICTED_SHARE: usize = 256;
+/// Interval at which connections without a call are looked for.
+pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time for a connection to end its open calls after a GOAWAY. After that it is closed.
+pub(crate) const CLOSE_WAIT: Duration = Duration::from_secs(5);
+/// Connections that are closing do not count towards the port's limit. There may be an eighth as many of them as the
+/// port allows, and at most this many. Beyond it, connections are closed immediately.
+const CLOSING_MAX: usize = 128;
+
+/// Limits of a port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PortLimits {
+    /// Connections at a time. At this limit old ones are closed or new ones refused.
+    pub(crate) connections_max: usize,
+    /// Time until a connection must have made its first call. After that it is closed.
+    pub(crate) first_call_wait: Duration,
+    /// Time between the end of a call and the next one, if it is limited. After that the connection is closed.
+    pub(crate) idle_wait: Option<Duration>,
+}
+
+/// The connections of a port.
+pub(crate) struct Evictor {
+    limits: PortLimits,
+    /// In the order in which they were opened.
+    list: Mutex<VecDeque<Weak<ConnectionState>>>,
+    /// Permits for connections that are closing.
+    closing_permits: Arc<Semaphore>,
+}
+
+impl Evictor {
+    /// A port without connections.
+    pub(crate) fn new(limits: PortLimits) -> Arc<Self> {
+        let closing_permits = Arc::new(Semaphore::new((limits.connections_max / 8).clamp(1, CLOSING_MAX)));
+        Arc::new(Self { limits, list: Mutex::default(), closing_permits })
+    }
+
+    /// Its limit of connections.
+    pub(crate) fn connections_max(&self) -> usize {
+        self.limits.connections_max
+    }
+
+    /// Adds a new connection.
+    pub(crate) fn add(&self, connection: &Arc<ConnectionState>) {
+        let mut list = self.lock();
+        if list.len() >= 2 * self.limits.connections_max {
+            list.retain(|connection| connection.strong_count() > 0);
+        }
+        list.push_back(Arc::downgrade(connection));
+    }
+
+    /// Closes connections to make room for a new one from this address. Returns how many.
+    pub(crate) fn evict_for(&self, newcomer: IpAddr) -> usize {
+        if let Some(silent) = self.oldest_unused() {
+            return self.close_all([&silent]);
+        }
+        let count = (self.limits.connections_max / EVICTED_SHARE).max(1);
+        let mut candidates: Vec<_> = self.open().into_iter().filter(|connection| !connection.is_closing()).collect();
+        let mut idle: Vec<_> = candidates.iter().filter(|connection| connection.is_idle()).collect();
+        if !idle.is_empty() {
+            idle.sort_by_cached_key(|connection| connection.idle_since());
+            return self.close_all(idle.into_iter().take(count));
+        }
+        let mut by_address: HashMap<IpAddr, usize> = HashMap::new();
+        for address in candidates.iter().filter_map(|connection| connection.address()) {
+            *by_address.entry(address.ip()).or_default() += 1;
+        }
+        let most = by_address.into_iter().max_by_key(|(_, connections)| *connections);
+        let Some((address, _)) =
+            most.filter(|(address, count)| *address != newcomer && *count > self.limits.connections_max / 2)
+        else {
+            return 0;
+        };
+        candidates.retain(|connection| connection.address().map(|from| from.ip()) == Some(address));
+        candidates.sort_by_key(|connection| connection.idle_since());
+        self.close_all(candidates.iter().take(count))
+    }
+
+    /// Closes connections that have made no call in time. Returns how many.
+    pub(crate) fn close_unused(&self, now: Instant) -> usize {
+        let late = |connection: &Arc<ConnectionState>| {
+            let wait = if connection.has_called() { self.limits.idle_wait } else { Some(self.limits.first_call_wait) };
+            connection.is_idle()
+                && wait.is_some_and(|wait| now.duration_since(connection.idle_since()) >= wait)
+                && !connection.is_closing()
+        };
+        self.close_all(self.open().iter().filter(|connection| late(connection)))
+    }
+
+    /// The oldest connection that never made a call. It is near the front: whatever was in front of it has been closed
+    /// before.
+    fn oldest_unused(&self) -> Option<Arc<ConnectionState>> {
+        let mut list = self.lock();
+        while list.front().is_some_and(|connection| connection.strong_count() == 0) {
+            list.pop_front();
+        }
+        list.iter().filter_map(Weak::upgrade).find(|connection| !connection.has_called() && !connection.is_closing())
+    }
+
+    /// Closes these connections. Returns how many there were.
+    fn close_all<'a>(&self, connections: impl IntoIterator<Item = &'a Arc<ConnectionState>>) -> usize {
+        let each = connections.into_iter().map(|connection| {
+            let closing_permit =
+                connection.speaks_http2().then(|| Arc::clone(&self.closing_permits).try_acquire_owned());
+            match closing_permit {
+                Some(Ok(permit)) => {
+                    connection.set_permit(Some(permit));
+                    connection.close();
+                }
+                _ => connection.abort(),
+            }
+        });
+        each.count()
+    }
+
+    fn open(&self) -> Vec<Arc<ConnectionState>> {
+        let mut list = self.lock();
+        list.retain(|connection| connection.strong_count() > 0);
+        list.iter().filter_map(Weak::upgrade).collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Weak<ConnectionState>>> {
+        self.list.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use super::*;
+    use crate::net::limits::memory::{PortMemory, UNREAD_BYTES_MAX};
+    use crate::telemetry::metrics::UnreadCounters;
+
+    const WAIT: Duration = Duration::from_secs(20);
+
+    fn evictor(connections_max: usize) -> (Arc<Evictor>, Arc<PortMemory>) {
+        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::noop());
+        (Evictor::new(PortLimits { connections_max, first_call_wait: WAIT, idle_wait: None }), memory)
+    }
+
+    fn add(evictor: &(Arc<Evictor>, Arc<PortMemory>), host: u8) -> Arc<ConnectionState> {
+        let connection = evictor.1.open_connection(Some(SocketAddr::from(([10, 0, 0, host], 1))));
+        evictor.0.add(&connection);
+        connection
+    }
+
+    fn newcomer(host: u8) -> IpAddr {
+        IpAddr::from([10, 0, 0, host])
+    }
+
+    #[test]
+    fn unused_connections_are_evicted_first_and_idle_ones_next() {
+        let evictor = evictor(4);
+        let old = add(&evictor, 1);
+        let (young, used, busy) = (add(&evictor, 1), add(&evictor, 1), add(&evictor, 1));
+        drop(used.call(0));
+        let call = busy.call(0);
+        let cut = || [&old, &young, &used, &busy].map(|connection| connection.is_aborted());
+        assert_eq!(evictor.0.evict_for(newcomer(2)), 1);
+        assert_eq!(cut(), [true, false, false, false]);
+        assert_eq!(evictor.0.evict_for(newcomer(2)), 1);
+        assert_eq!(cut(), [true, true, false, false]);
+        assert_eq!(evictor.0.evict_for(newcomer(2)), 1);
+        assert_eq!(cut(), [true, true, true, false]);
+        assert_eq!(evictor.0.evict_for(newcomer(2)), 0, "one busy connection of four is not too many of one address");
+        drop(call);
+        assert_eq!(evictor.0.evict_for(newcomer(2)), 1);
+        assert_eq!(cut(), [true; 4]);
+    }
+
+    #[test]
+    fn an_http2_connection_closes_in_order_and_frees_its_permit_at_once() {
+        let evictor = evictor(2);
+        let port = Arc::new(Semaphore::new(2));
+        let used = [add(&evictor, 1), add(&evictor, 1)];
+        for connection in &used {
+            connection.set_speaks_http2();
+            connection.set_permit(Arc::clone(&port).try_acquire_owned().ok());
+            drop(connection.call(0));
+        }
+        assert_eq!((port.available_permits(), evictor.0.evict_for(newcomer(2)), port.available_permits()), (0, 1, 1));
+        assert!(used[0].is_closing() && !used[0].is_aborted() && !used[1].is_closing());
+        // A port this small allows only one closing connection. The next is closed immediately, and its permit is free
+        // once it is gone.
+        assert_eq!((evictor.0.evict_for(newcomer(2)), port.available_permits()), (1, 1));
+        assert!(used[1].is_aborted());
+    }
+
+    #[test]
+    fn an_address_with_more_than_half_of_a_port_makes_room_for_others_only() {
+        let evictor = evictor(4);
+        let greedy: Vec<_> = (0..3).map(|_| add(&evictor, 1)).collect();
+        let other = add(&evictor, 2);
+        let _calls: Vec<_> = greedy.iter().chain([&other]).map(|connection| connection.call(0)).collect();
+        assert_eq!(evictor.0.evict_for(newcomer(1)), 0);
+        assert_eq!(evictor.0.evict_for(newcomer(3)), 1);
+        assert_eq!(greedy.iter().filter(|connection| connection.is_aborted()).count(), 1);
+        assert!(!other.is_aborted());
+        assert_eq!(evictor.0.evict_for(newcomer(3)), 0, "what is left of it is half");
+    }
+
+    #[test]
+    fn a_connection_without_a_call_is_closed_in_time() {
+        let evictor = evictor(4);
+        let (asks, silent) = (add(&evictor, 1), add(&evictor, 1));
+        let call = asks.call(0);
+        drop(call);
+        let due = silent.idle_since() + WAIT;
+        assert_eq!(evictor.0.close_unused(due - Duration::from_micros(1)), 0);
+        assert_eq!((evictor.0.close_unused(due), evictor.0.close_unused(due)), (1, 0));
+        assert!(silent.is_aborted() && !asks.is_aborted());
+    }
+
+    #[test]
+    fn a_limit_of_idle_time_counts_from_the_last_call_and_spares_open_calls() {
+        let limits = PortLimits { connections_max: 4, first_call_wait: WAIT, idle_wait: Some(2 * WAIT) };
+        let evictor = (Evictor::new(limits), evictor(4).1);
+        let (idle, busy) = (add(&evictor, 1), add(&evictor, 1));
+        let _open = busy.call(0);
+        drop(idle.call(0));
+        let due = idle.idle_since() + 2 * WAIT;
+        assert_eq!(evictor.0.close_unused(due - Duration::from_micros(1)), 0);
+        assert_eq!((evictor.0.close_unused(due), evictor.0.close_unused(due + 100 * WAIT)), (1, 0));
+        assert!(idle.is_aborted() && !busy.is_aborted());
+    }
+}

@@ -1,0 +1,98 @@
+//! The node's three ports, and how many connections each accepts.
+//!
+//! Invariant: the ports together use fewer files than the process may open. A log that can't open a file would stop the
+//! node.
+
+use std::{io, net::TcpListener, sync::Arc, time::Duration};
+
+use super::{
+    accept::{listener::PortListener, socket::Opener},
+    limits::{
+        eviction::PortLimits,
+        memory::{PortMemory, UNREAD_BYTES_MAX},
+    },
+};
+use crate::{net::tls::NodeTls, telemetry::metrics::Metrics};
+
+/// Default limit of client connections. A port also takes at most a fixed share of the files that the process may open:
+/// half of them for clients. A full port closes connections without open calls, or refuses new ones: see `eviction.rs`.
+pub(crate) const CONNECTIONS_MAX: usize = 10_000;
+/// The same for peers, of which each needs three, with an eighth of the files.
+const PEER_CONNECTIONS_MAX: usize = 1_024;
+/// The same for the HTTP port, with a sixteenth of the files.
+const HTTP_CONNECTIONS_MAX: usize = 256;
+/// A connection that makes no call for this long after it was opened is closed.
+const FIRST_CALL_WAIT: Duration = Duration::from_secs(20);
+/// A connection to the HTTP port is closed after this time without an open call. Only requests for data are calls, so it is
+/// also the time limit of every other request with its response.
+const HTTP_WAIT: Duration = Duration::from_secs(10);
+
+/// A port of the node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Port {
+    /// For clients.
+    Clients,
+    /// For peers.
+    Peers,
+    /// For health checks, metrics, and data if the node serves it there.
+    Http,
+}
+
+impl Port {
+    /// Starts to accept connections on a bound socket. `client_connections_max` applies to the port for clients, and
+    /// `client_memory` also to the HTTP port. The port for peers has limits of its own, so that clients can't cost a peer
+    /// its connection. Must be called inside a runtime.
+    pub(crate) fn open(
+        self,
+        listener: TcpListener,
+        client_memory: &Arc<PortMemory>,
+        client_connections_max: usize,
+        tls: Option<Arc<NodeTls>>,
+        metrics: &Metrics,
+    ) -> io::Result<PortListener> {
+        let (files_max, _) = rlimit::Resource::NOFILE.get()?;
+        let limits = self.limits(client_connections_max, usize::try_from(files_max).unwrap_or(usize::MAX));
+        let memory = match self {
+            Self::Clients | Self::Http => Arc::clone(client_memory),
+            Self::Peers => PortMemory::new(UNREAD_BYTES_MAX, metrics.unread_closed()),
+        };
+        let opener = Opener::new(self, tls, metrics.sockets(self.name()));
+        PortListener::open(listener, &memory, limits, metrics.port(self.name()), opener, self != Self::Http)
+    }
+
+    /// The value of the label `port` in metrics.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Clients => "clients",
+            Self::Peers => "peers",
+            Self::Http => "http",
+        }
+    }
+
+    /// The limits, if the process may open so many files. Most of them are left to the log, the checkpoints and the
+    /// other ports.
+    fn limits(self, client_connections_max: usize, files_max: usize) -> PortLimits {
+        let (connections_max, share, first_call_wait) = match self {
+            Self::Clients => (client_connections_max, 2, FIRST_CALL_WAIT),
+            Self::Peers => (PEER_CONNECTIONS_MAX, 8, FIRST_CALL_WAIT),
+            Self::Http => (HTTP_CONNECTIONS_MAX, 16, HTTP_WAIT),
+        };
+        let idle_wait = (self == Self::Http).then_some(HTTP_WAIT);
+        PortLimits { connections_max: connections_max.min(files_max / share).max(1), first_call_wait, idle_wait }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ports_leave_files_to_the_log() {
+        let connections = |files_max| {
+            [Port::Clients, Port::Peers, Port::Http].map(|port| port.limits(CONNECTIONS_MAX, files_max).connections_max)
+        };
+        assert_eq!(connections(1_000_000), [10_000, 1_024, 256]);
+        assert_eq!(connections(1_024), [512, 128, 64]);
+        assert_eq!(connections(1), [1, 1, 1]);
+    }
+}

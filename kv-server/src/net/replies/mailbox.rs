@@ -1,0 +1,438 @@
+//! Keeps the answers of shards until the reader of a watch takes them.
+//!
+//! A watch has one [`Poll`] under way for each shard that it follows. A poll at this node has no task, future or channel
+//! of its own, because a node has hundreds of thousands of them.
+//!
+//! Invariant: the answers that wait for one reader are bounded by [`BACKLOG_BYTES_MAX`], and count as unread responses of
+//! its connection. A further answer is dropped. Its poll is sent again when the reader has come that far. So is a long
+//! answer while the memory of the port is tight, but only [`PUT_OFF_MAX`] times: clients that do not read may be the cause.
+//!
+//! Invariant: a watch keeps its [`Slot`] until its last poll has ended. So the limits also bound the polls of watches
+//! that are opened and closed in quick succession.
+
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    task::{self, Waker},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use kv_core::{
+    error::Error,
+    io::{Answer, Operation, Request},
+    range::KeyRange,
+    settings::shrunk_bytes,
+    shard_map,
+    types::{Generation, NodeId, RequestId, Revision, ShardId, Time},
+    watch::{Ask, Changes, ChangesRequest, Event},
+};
+use metrics::{Counter, Gauge};
+
+use crate::{
+    convert::misfit,
+    net::limits::connection_state::{ConnectionState, Unread},
+    telemetry::metrics::Metrics,
+};
+
+/// Most watches of a node with a large memory budget. Further ones are refused as overloaded.
+const WATCHES_MAX: usize = 20_000;
+/// Most shards that its watches follow, added up over the watches. A watch that needs more is refused as overloaded.
+const FOLLOWED_MAX: usize = 240_000;
+/// Bytes of waiting answers of one stream above which further ones are dropped, unless they have no events.
+const BACKLOG_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// They are also dropped above one part in so many of the port's memory.
+const BACKLOG_DIVISOR: usize = 8;
+/// Most times that the answer to a poll is dropped because memory is tight, and the pause before it is sent again.
+const PUT_OFF_MAX: u8 = 20;
+const PUT_OFF_PAUSE: Duration = Duration::from_millis(50);
+
+/// The watches of a node: their limits and their metrics.
+pub(crate) struct Watches {
+    /// Watches, and the shards that they follow.
+    taken: Mutex<(usize, usize)>,
+    limits: (usize, usize),
+    open: Gauge,
+    pub(crate) histories_lost: Counter,
+}
+
+impl Watches {
+    /// The limits are so many thousandths of their defaults.
+    pub(crate) fn new(thousandths: usize, metrics: &Metrics) -> Arc<Self> {
+        let limits = (shrunk_bytes(WATCHES_MAX, thousandths), shrunk_bytes(FOLLOWED_MAX, thousandths));
+        metrics
+            .own_gauge("kv_watches_max", "Limit of the open watches: above it new ones are refused.")
+            .set(limits.0 as f64);
+        let lost = "Times that a watch was told that no replica has its history any more.";
+        Arc::new(Self {
+            taken: Mutex::default(),
+            limits,
+            open: metrics.own_gauge("kv_watches", "Open watches."),
+            histories_lost: metrics.own_counter("kv_watch_histories_lost_total", lost),
+        })
+    }
+
+    /// Makes room for a watch that follows so many shards.
+    pub(crate) fn slot(self: &Arc<Self>, shards: usize) -> Result<Slot, Error> {
+        let (mut taken, (watches_max, followed_max)) = (lock(&self.taken), self.limits);
+        let refusal = if taken.0 >= watches_max {
+            format!(
+                "the node is at its limit of {watches_max} watches; watch at another node, or join several into one"
+            )
+        } else if taken.1 + shards > followed_max {
+            format!(
+                "the watches of the node may follow {followed_max} shards in all, and this one needs {shards} more; watch \
+                 at another node, or keys within one hash tag"
+            )
+        } else {
+            *taken = (taken.0 + 1, taken.1 + shards);
+            return Ok(Slot { watches: Arc::clone(self), shards });
+        };
+        Err(Error::overloaded(refusal, 1_000))
+    }
+}
+
+/// The part of the limits that one watch has.
+pub(crate) struct Slot {
+    watches: Arc<Watches>,
+    shards: usize,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut taken = lock(&self.watches.taken);
+        *taken = (taken.0 - 1, taken.1 - self.shards);
+    }
+}
+
+/// The answers that wait for one reader, who may have many watches.
+pub(crate) struct Backlog {
+    connection: Option<Arc<ConnectionState>>,
+    bytes: AtomicUsize,
+}
+
+impl Backlog {
+    /// The backlog of a reader on this connection.
+    pub(crate) fn new(connection: Option<&Arc<ConnectionState>>) -> Arc<Self> {
+        Arc::new(Self { connection: connection.cloned(), bytes: AtomicUsize::new(0) })
+    }
+
+    /// Counts an answer that was put off so many times, unless it finds no room.
+    fn add(self: &Arc<Self>, bytes: usize, put_off: &mut u8) -> Option<Kept> {
+        let port = self.connection.as_ref().map(|connection| connection.port_memory());
+        let bytes_max = port.map_or(usize::MAX, |port| port.bytes_max() / BACKLOG_DIVISOR).min(BACKLOG_BYTES_MAX);
+        if bytes > 0 && self.bytes.load(Ordering::Relaxed) >= bytes_max {
+            return None;
+        }
+        if *put_off < PUT_OFF_MAX && port.is_some_and(|port| port.is_tight_for(bytes)) {
+            *put_off += 1;
+            return None;
+        }
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        Some(Kept { backlog: Arc::clone(self), unread: Unread::new(self.connection.as_ref(), bytes) })
+    }
+}
+
+/// Counts an answer in its backlog until it is dropped.
+pub(crate) struct Kept {
+    backlog: Arc<Backlog>,
+    unread: Unread,
+}
+
+impl Drop for Kept {
+    fn drop(&mut self) {
+        self.backlog.bytes.fetch_sub(self.unread.bytes(), Ordering::Relaxed);
+    }
+}
+
+/// An entry of a mailbox.
+pub(crate) enum Mail {
+    /// The answer to the ask with this id.
+    Answer(u64, Result<Option<Box<Changes>>, Error>, Kept),
+    /// The answer to this poll found no room.
+    Again(Box<Poll>),
+}
+
+/// The answers for one watch.
+pub(crate) struct Mailbox {
+    pub(crate) range: KeyRange,
+    keys_only: bool,
+    backlog: Arc<Backlog>,
+    slot: Slot,
+    is_closed: AtomicBool,
+    waiting: Mutex<(VecDeque<Mail>, Option<Waker>)>,
+    held_back: Mutex<HeldBack>,
+}
+
+/// The polls of a watch that this node holds back, and for how long it has held back any.
+#[derive(Default)]
+struct HeldBack {
+    polls: usize,
+    /// Since when there have been such polls without a break.
+    since: Time,
+    earlier_micros: u64,
+}
+
+impl Mailbox {
+    /// Opens the mailbox of a watch. The watch must [close](Self::close) it.
+    pub(crate) fn open(range: KeyRange, keys_only: bool, backlog: Arc<Backlog>, slot: Slot) -> Arc<Self> {
+        slot.watches.open.increment(1);
+        let (is_closed, waiting, held_back) = Default::default();
+        Arc::new(Self { range, keys_only, backlog, slot, is_closed, waiting, held_back })
+    }
+
+    /// Notes that this node holds a poll back.
+    pub(crate) fn hold_back(&self, now: Time) {
+        let mut held = lock(&self.held_back);
+        if held.polls == 0 {
+            held.since = now;
+        }
+        held.polls += 1;
+    }
+
+    /// Notes that it sends such a poll.
+    pub(crate) fn let_go(&self, now: Time) {
+        let mut held = lock(&self.held_back);
+        held.polls -= 1;
+        if held.polls == 0 {
+            held.earlier_micros += now.micros_since(held.since);
+        }
+    }
+
+    /// The time on a clock that stands still while any poll is held back.
+    pub(crate) fn own_time(&self, now: Time) -> Time {
+        let held = lock(&self.held_back);
+        if held.polls == 0 { now } else { held.since }.minus_micros(held.earlier_micros)
+    }
+
+    /// Drops all answers, also those that are still to come.
+    pub(crate) fn close(&self) {
+        self.slot.watches.open.decrement(1);
+        self.is_closed.store(true, Ordering::Relaxed);
+        *lock(&self.waiting) = Default::default();
+    }
+
+    /// Takes the oldest entry.
+    pub(crate) fn take(&self) -> Option<Mail> {
+        let mut waiting = lock(&self.waiting);
+        // A quiet watch keeps no buffer.
+        waiting.0.pop_front().or_else(|| std::mem::take(&mut waiting.0).pop_front())
+    }
+
+    /// Waits until there is an entry.
+    pub(crate) fn filled(&self) -> impl Future<Output = ()> {
+        std::future::poll_fn(|context| {
+            let mut waiting = lock(&self.waiting);
+            waiting.1 = Some(context.waker().clone());
+            if waiting.0.is_empty() { task::Poll::Pending } else { task::Poll::Ready(()) }
+        })
+    }
+}
+
+/// A request of a watch for the changes of one shard.
+pub(crate) struct Poll {
+    pub(crate) mailbox: Arc<Mailbox>,
+    id: u64,
+    pub(crate) node: NodeId,
+    pub(crate) shard: ShardId,
+    pub(crate) deadline_micros: u32,
+    put_off: u8,
+    arc: shard_map::Arc,
+    after: Option<Revision>,
+    /// The number of the generation, which is smaller than an option.
+    generation: u64,
+    /// Few polls have one, so it has a box of its own.
+    unlisted: Option<Box<Bytes>>,
+}
+
+impl Poll {
+    /// The poll for an ask of the mailbox's watch.
+    pub(crate) fn new(mailbox: &Arc<Mailbox>, ask: Ask) -> Box<Self> {
+        let Ask {
+            id,
+            node,
+            shard,
+            deadline_micros,
+            request: ChangesRequest { arc, after, generation, unlisted, .. },
+            ..
+        } = ask;
+        let (deadline_micros, unlisted) = (u32::try_from(deadline_micros).unwrap_or(u32::MAX), unlisted.map(Box::new));
+        Box::new(Self {
+            mailbox: Arc::clone(mailbox),
+            id,
+            node,
+            shard,
+            deadline_micros,
+            put_off: 0,
+            arc,
+            after,
+            generation: Generation::number(generation),
+            unlisted,
+        })
+    }
+
+    /// Whether a replica keeps it until there are changes. Otherwise it begins a watch or lists entries.
+    pub(crate) fn waits_for_changes(&self) -> bool {
+        self.after.is_some() && self.unlisted.is_none()
+    }
+
+    /// The pause before it is sent again, after its answer found no room.
+    pub(crate) fn pause(&self) -> Duration {
+        if self.put_off > 0 { PUT_OFF_PAUSE } else { Duration::ZERO }
+    }
+
+    /// Whether its watch is still open.
+    pub(crate) fn is_wanted(&self) -> bool {
+        !self.mailbox.is_closed.load(Ordering::Relaxed)
+    }
+
+    /// Its question.
+    pub(crate) fn changes(&self) -> ChangesRequest {
+        let (range, keys_only) = (self.mailbox.range.clone(), self.mailbox.keys_only);
+        ChangesRequest {
+            range,
+            arc: self.arc,
+            after: self.after,
+            generation: Generation::of(self.generation),
+            unlisted: self.unlisted.as_deref().cloned(),
+            keys_only,
+        }
+    }
+
+    /// Its request for a replica of this node.
+    pub(crate) fn request(&self, now: Time) -> Request {
+        let (deadline, operation) =
+            (now.plus_micros(self.deadline_micros.into()), Operation::Changes(Box::new(self.changes())));
+        Request { id: RequestId(0), shard: self.shard, epoch: None, deadline, operation }
+    }
+
+    /// Gives its result to the watch.
+    pub(crate) fn answer(mut self: Box<Self>, result: Result<Answer, Error>) {
+        if !self.is_wanted() {
+            return;
+        }
+        let result = result.and_then(|answer| match answer {
+            Answer::Changes(changes) => Ok(changes),
+            _ => Err(misfit()),
+        });
+        let events = result.iter().flatten().flat_map(|changes| changes.changes.iter().chain(&changes.listed));
+        let mailbox = Arc::clone(&self.mailbox);
+        let mail = match mailbox
+            .backlog
+            .add(events.map(|event| size_of::<Event>() + event.bytes()).sum(), &mut self.put_off)
+        {
+            Some(kept) => Mail::Answer(self.id, result, kept),
+            None => Mail::Again(self),
+        };
+        let mut waiting = lock(&mailbox.waiting);
+        // Another loop may have closed the watch meanwhile. A poll in its mailbox would keep that alive for ever.
+        if mailbox.is_closed.load(Ordering::Relaxed) {
+            return;
+        }
+        waiting.0.push_back(mail);
+        let waker = waiting.1.take();
+        drop(waiting);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_core::{
+        types::{Key, Value},
+        watch::EventKind,
+    };
+
+    use super::*;
+    use crate::{
+        net::limits::memory::{PortMemory, UNREAD_BYTES_MAX},
+        telemetry::metrics::UnreadCounters,
+    };
+
+    const MIB: usize = 1024 * 1024;
+
+    fn poll(mailbox: &Arc<Mailbox>) -> Box<Poll> {
+        let (range, arc) = (KeyRange::default(), shard_map::Arc::RING);
+        let request = ChangesRequest { range, arc, after: None, generation: None, unlisted: None, keys_only: false };
+        Poll::new(
+            mailbox,
+            Ask { id: 1, pause_micros: 0, node: NodeId(1), shard: ShardId(1), deadline_micros: 1, request },
+        )
+    }
+
+    fn long_change() -> Box<Changes> {
+        let (key, value, revision) = (Key::new("k").unwrap(), Value::new(vec![7; MIB]).unwrap(), Revision(1));
+        let (changes, arc) =
+            (vec![Event { kind: EventKind::Put, key, revision, place: revision, value }], shard_map::Arc::RING);
+        Box::new(Changes {
+            arc,
+            shard: ShardId(1),
+            revision,
+            generation: None,
+            changes,
+            listed: Vec::new(),
+            unlisted: None,
+        })
+    }
+
+    #[test]
+    fn a_long_change_for_many_watchers_is_put_off_for_a_while_and_closes_none() {
+        let (memory, watches) =
+            (PortMemory::new(8 * MIB, UnreadCounters::noop()), Watches::new(1_000, &Metrics::new()));
+        let connections: Vec<_> = (0..20).map(|_| memory.open_connection(None)).collect();
+        let open = |connection| {
+            Mailbox::open(KeyRange::default(), false, Backlog::new(Some(connection)), watches.slot(1).unwrap())
+        };
+        let mailboxes: Vec<_> = connections.iter().map(open).collect();
+        mailboxes.iter().for_each(|mailbox| poll(mailbox).answer(Ok(Answer::Changes(Some(long_change())))));
+        assert!(memory.bytes() <= 4 * MIB && !connections.iter().any(|connection| connection.is_aborted()));
+        let mut times = 0;
+        while let Some(Mail::Again(poll)) = mailboxes[19].take() {
+            times += 1;
+            poll.answer(Ok(Answer::Changes(Some(long_change()))));
+        }
+        assert_eq!(times, PUT_OFF_MAX);
+    }
+
+    #[test]
+    fn a_full_backlog_drops_answers_and_a_closed_mailbox_frees_them() {
+        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::noop());
+        let (backlog, watches) =
+            (Backlog::new(Some(&memory.open_connection(None))), Watches::new(1_000, &Metrics::new()));
+        let mailbox = Mailbox::open(KeyRange::default(), false, backlog, watches.slot(12).unwrap());
+        let changes = long_change();
+        for _ in 0..12 {
+            poll(&mailbox).answer(Ok(Answer::Changes(Some(changes.clone()))));
+        }
+        assert_eq!(memory.bytes() / MIB, 8);
+        let kept: Vec<_> = (0..9).map(|_| matches!(mailbox.take(), Some(Mail::Answer(..)))).collect();
+        assert_eq!((kept.iter().position(|is_kept| !is_kept), memory.bytes()), (Some(8), 0));
+
+        poll(&mailbox).answer(Ok(Answer::Changes(Some(changes.clone()))));
+        let late = poll(&mailbox);
+        mailbox.close();
+        drop(mailbox);
+        assert_eq!((memory.bytes(), *lock(&watches.taken)), (0, (1, 12)), "a poll is still under way");
+        late.answer(Ok(Answer::Changes(Some(changes))));
+        assert_eq!((memory.bytes(), *lock(&watches.taken)), (0, (0, 0)));
+    }
+
+    #[test]
+    fn watches_are_limited_by_their_number_and_by_their_shards() {
+        let watches = Watches::new(1, &Metrics::new());
+        let wide = watches.slot(230).unwrap();
+        assert!(watches.slot(11).err().unwrap().message().contains("240 shards"));
+        drop(wide);
+        let _slots: Vec<_> = (0..20).map(|_| watches.slot(1).unwrap()).collect();
+        assert!(watches.slot(1).err().unwrap().message().contains("20 watches"));
+    }
+}

@@ -1,0 +1,460 @@
+//! Returns results to clients: as one message for each stream and turn, or to a single waiting call.
+
+use std::{
+    collections::VecDeque,
+    pin::Pin,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    task::{Context, Poll, Waker},
+};
+
+use futures_util::Stream;
+use kv_core::{error::Error, io::Answer};
+use kv_proto::{
+    limits::{BATCH_BYTES_MAX, OUTSTANDING_MAX},
+    v1::{self, batch_response_message::Message},
+};
+use prost::Message as _;
+use tokio::sync::oneshot;
+use tonic::Status;
+
+use super::{
+    call_backlog::{Untaken, too_many_long_answers},
+    mailbox,
+    pending_charge::Ticket,
+};
+use crate::{convert::answer_to_result, net::limits::connection_state::ConnectionState};
+
+/// Unsent bytes of one stream. Above it the stream is closed and its queue dropped, since its client does not read.
+/// `memory.rs` bounds all streams of a port together.
+const STREAM_UNREAD_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// Takes the result of a waiting call.
+pub(crate) type CallSender = oneshot::Sender<(Result<Answer, Error>, Option<Untaken>)>;
+
+/// Where the result of a request goes.
+pub(crate) enum ReplyTo {
+    /// To this operation of a batch stream.
+    Stream(Arc<ResponseSender>, u64, Option<Box<Ticket>>),
+    /// To a waiting call.
+    Call(CallSender),
+    /// To a watch of this node.
+    Watch(Box<mailbox::Poll>),
+}
+
+/// A queued message, with the number of results and the bytes that it counts for.
+struct Outgoing {
+    message: Result<v1::BatchResponseMessage, Status>,
+    results: usize,
+    bytes: usize,
+}
+
+/// The sending half of a batch stream. The stream ends when its last owner drops it.
+pub(crate) struct ResponseSender {
+    queue: Arc<ResponseQueue>,
+    /// Whether another node forwards its clients' operations on this stream.
+    is_from_node: AtomicBool,
+    takes_map_changes: AtomicBool,
+}
+
+impl ResponseSender {
+    /// Creates both halves of a stream on this connection.
+    pub(crate) fn new(connection: &Arc<ConnectionState>) -> (Arc<Self>, ResponseStream) {
+        let queue = Arc::new(ResponseQueue {
+            connection: Arc::clone(connection),
+            outstanding: AtomicUsize::new(0),
+            waiting: Mutex::default(),
+        });
+        connection.add_stream(&queue);
+        let (is_from_node, takes_map_changes) = Default::default();
+        (Arc::new(Self { queue: Arc::clone(&queue), is_from_node, takes_map_changes }), ResponseStream { queue })
+    }
+
+    /// Notes whether the client takes changes of the map in place of whole maps.
+    pub(crate) fn set_takes_map_changes(&self, takes: bool) {
+        self.takes_map_changes.store(takes, Ordering::Relaxed);
+    }
+
+    /// Whether the client takes changes of the map in place of whole maps.
+    pub(crate) fn takes_map_changes(&self) -> bool {
+        self.takes_map_changes.load(Ordering::Relaxed)
+    }
+
+    /// Marks the stream as one of another node.
+    pub(crate) fn set_from_node(&self) {
+        self.is_from_node.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the stream is one of another node and not of a client.
+    pub(crate) fn is_from_node(&self) -> bool {
+        self.is_from_node.load(Ordering::Relaxed)
+    }
+
+    /// Counts one more outstanding operation. False if that exceeds the limit; the caller must answer it nevertheless.
+    pub(crate) fn begin_operation(&self) -> bool {
+        self.queue.outstanding.fetch_add(1, Ordering::Relaxed) < OUTSTANDING_MAX
+    }
+
+    /// Keeps a result until the next [`ResponseSender::flush`]. True if it is the first since the last flush.
+    ///
+    /// While memory is tight, a stream gets long pages and changes one at a time. Further ones are refused as overloaded.
+    pub(crate) fn answer(&self, operation: u64, result: Result<Answer, Error>) -> bool {
+        let is_of_a_range = matches!(result, Ok(Answer::Page(_) | Answer::Changes(_)));
+        let mut result = answer_to_result(operation, result);
+        let mut waiting = self.queue.lock();
+        if is_of_a_range {
+            let (bytes, connection) = (result.encoded_len(), &self.queue.connection);
+            let unsent = waiting.range_bytes + waiting.bytes + connection.held_bytes();
+            if unsent >= BATCH_BYTES_MAX / 2 && connection.port_memory().is_tight_for(waiting.range_bytes + bytes) {
+                result = answer_to_result(operation, Err(too_many_long_answers()));
+            } else {
+                waiting.range_bytes += bytes;
+            }
+        }
+        waiting.results.push(result);
+        waiting.results.len() == 1
+    }
+
+    /// Keeps the result that another node has given, until [`Self::flush`].
+    pub(crate) fn pass(&self, operation: u64, result: Result<v1::result::Result, Error>) {
+        match result {
+            Ok(result) => {
+                self.queue.lock().results.push(v1::Result { id: operation, result: Some(result), denied: false })
+            }
+            Err(error) => drop(self.answer(operation, Err(error))),
+        }
+    }
+
+    /// Sends all kept results, in as few messages as possible.
+    pub(crate) fn flush(&self) {
+        let mut waiting = self.queue.lock();
+        let mut message = std::mem::take(&mut waiting.results);
+        waiting.range_bytes = 0;
+        // It is woken without the lock, which the connection's loop needs at once.
+        let waker = waiting.waker.take_if(|_| !message.is_empty());
+        // Almost always all results fit into one message, and nothing is moved.
+        while !message.is_empty() {
+            let mut bytes = 0;
+            let is_too_much = |result: &v1::Result| {
+                let more = result.encoded_len() + 8;
+                let is_too_much = bytes > 0 && bytes + more > BATCH_BYTES_MAX;
+                bytes += if is_too_much { 0 } else { more };
+                is_too_much
+            };
+            let count = message.iter().position(is_too_much).unwrap_or(message.len());
+            let rest = message.split_off(count);
+            self.queue.send(&mut waiting, message, None, bytes);
+            message = rest;
+        }
+        drop(waiting);
+        waker.into_iter().for_each(Waker::wake);
+        self.queue.connection.port_memory().enforce_limit();
+    }
+
+    /// Sends a changed map.
+    pub(crate) fn push_map(&self, map: v1::ShardMap) {
+        let bytes = map.encoded_len();
+        self.queue.send(&mut self.queue.lock(), Vec::new(), Some(map), bytes);
+        self.queue.connection.port_memory().enforce_limit();
+    }
+
+    /// Sends the first message.
+    pub(crate) fn welcome(&self, welcome: v1::Welcome) {
+        let message = Ok(v1::BatchResponseMessage { message: Some(Message::Welcome(welcome)) });
+        self.queue.lock().push(Outgoing { message, results: 0, bytes: 0 });
+    }
+
+    /// Ends the stream, with an error if there is one. Flushed messages are still sent.
+    pub(crate) fn close(&self, reason: Option<Status>) {
+        self.queue.lock().end(reason);
+    }
+
+    /// Whether the stream is closed or its client gone.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.queue.lock().has_ended
+    }
+}
+
+impl Drop for ResponseSender {
+    fn drop(&mut self) {
+        self.queue.lock().end(None);
+    }
+}
+
+/// Queue between the sender and the connection.
+pub(crate) struct ResponseQueue {
+    connection: Arc<ConnectionState>,
+    outstanding: AtomicUsize,
+    waiting: Mutex<Waiting>,
+}
+
+#[derive(Default)]
+struct Waiting {
+    /// Results that are not flushed yet.
+    results: Vec<v1::Result>,
+    /// Bytes of the pages and changes among them.
+    range_bytes: usize,
+    messages: VecDeque<Outgoing>,
+    /// Bytes of `messages`.
+    bytes: usize,
+    /// Takes no more messages.
+    has_ended: bool,
+    waker: Option<Waker>,
+}
+
+impl Waiting {
+    fn push(&mut self, outgoing: Outgoing) {
+        if self.has_ended {
+            return;
+        }
+        self.bytes += outgoing.bytes;
+        self.messages.push_back(outgoing);
+        self.wake();
+    }
+
+    fn end(&mut self, reason: Option<Status>) {
+        if let Some(status) = reason {
+            self.push(Outgoing { message: Err(status), results: 0, bytes: 0 });
+        }
+        self.has_ended = true;
+        self.wake();
+    }
+
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
+    }
+}
+
+impl ResponseQueue {
+    /// Bytes that wait for the connection.
+    pub(crate) fn bytes(&self) -> usize {
+        self.lock().bytes
+    }
+
+    /// Closes the stream because its client does not read. Its queue is dropped, and only the error is sent.
+    pub(crate) fn close_unread(&self) {
+        self.clear(&mut self.lock(), Some(Status::resource_exhausted("the client does not read its answers")));
+    }
+
+    fn clear(&self, waiting: &mut Waiting, reason: Option<Status>) {
+        self.connection.remove_queued(waiting.bytes);
+        waiting.bytes = 0;
+        waiting.messages = VecDeque::new();
+        waiting.results = Vec::new();
+        waiting.end(reason);
+    }
+
+    fn send(&self, waiting: &mut Waiting, results: Vec<v1::Result>, map: Option<v1::ShardMap>, bytes: usize) {
+        if waiting.has_ended {
+            return;
+        }
+        if waiting.bytes + bytes > STREAM_UNREAD_BYTES_MAX {
+            return self.clear(waiting, Some(Status::resource_exhausted("the client does not read its answers")));
+        }
+        self.connection.add_queued(bytes);
+        let count = results.len();
+        let batch = v1::BatchResponse { results, map };
+        let message = Ok(v1::BatchResponseMessage { message: Some(Message::Batch(batch)) });
+        waiting.push(Outgoing { message, results: count, bytes });
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Waiting> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The receiving half, polled by the connection. Dropping it ends the stream.
+pub(crate) struct ResponseStream {
+    queue: Arc<ResponseQueue>,
+}
+
+impl Stream for ResponseStream {
+    type Item = Result<v1::BatchResponseMessage, Status>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let mut waiting = self.queue.lock();
+        let Some(outgoing) = waiting.messages.pop_front() else {
+            if waiting.has_ended {
+                return Poll::Ready(None);
+            }
+            waiting.waker = Some(context.waker().clone());
+            return Poll::Pending;
+        };
+        waiting.bytes -= outgoing.bytes;
+        drop(waiting);
+        self.queue.outstanding.fetch_sub(outgoing.results, Ordering::Relaxed);
+        self.queue.connection.remove_queued(outgoing.bytes);
+        Poll::Ready(Some(outgoing.message))
+    }
+}
+
+impl Drop for ResponseStream {
+    fn drop(&mut self) {
+        self.queue.clear(&mut self.queue.lock(), None);
+    }
+}
+
+/// All open batch streams of a node.
+#[derive(Default)]
+pub(crate) struct OpenStreams {
+    open: Mutex<Vec<Weak<ResponseSender>>>,
+}
+
+impl OpenStreams {
+    /// Adds a stream and removes closed ones.
+    pub(crate) fn add(&self, sender: &Arc<ResponseSender>) {
+        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        open.retain(|sender| sender.strong_count() > 0);
+        open.push(Arc::downgrade(sender));
+    }
+
+    /// Whether another node has a stream open.
+    pub(crate) fn any_from_node(&self) -> bool {
+        let mut found = false;
+        self.each(|sender| found |= sender.is_from_node() && !sender.is_closed());
+        found
+    }
+
+    /// Calls `work` for each open stream.
+    pub(crate) fn each(&self, work: impl FnMut(Arc<ResponseSender>)) {
+        let open: Vec<_> = {
+            let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+            open.iter().filter_map(Weak::upgrade).collect()
+        };
+        open.into_iter().for_each(work);
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use crate::net::limits::memory::{PortMemory, UNREAD_BYTES_MAX};
+    use crate::telemetry::metrics::UnreadCounters;
+    use kv_core::{
+        scan::{Found, Page},
+        types::{Key, Revision, Value},
+    };
+
+    /// A result with a value of this length.
+    pub(crate) fn got(bytes: usize) -> Result<Answer, Error> {
+        let value = Value::new(vec![0; bytes]).unwrap();
+        let entry = kv_core::types::Entry { revision: Revision(1), value };
+        Ok(Answer::Got { entry: Some(entry), revision: Revision(1), age_micros: Some(0) })
+    }
+
+    impl ResponseStream {
+        /// The next message, if there is one.
+        pub(crate) fn try_next(&mut self) -> Option<Result<v1::BatchResponseMessage, Status>> {
+            match Pin::new(self).poll_next(&mut Context::from_waker(Waker::noop())) {
+                Poll::Ready(next) => next,
+                Poll::Pending => None,
+            }
+        }
+    }
+
+    fn open() -> (Arc<ResponseSender>, ResponseStream) {
+        ResponseSender::new(&PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::noop()).open_connection(None))
+    }
+
+    fn results(message: Option<Result<v1::BatchResponseMessage, Status>>) -> usize {
+        match message.unwrap().unwrap().message {
+            Some(Message::Batch(batch)) => batch.results.len(),
+            _ => 0,
+        }
+    }
+
+    #[test]
+    fn the_results_of_a_turn_share_messages_of_bounded_size() {
+        let (sender, mut messages) = open();
+        for operation in 0..10 {
+            assert!(sender.begin_operation());
+            assert_eq!(sender.answer(operation, got(1)), operation == 0);
+        }
+        sender.flush();
+        assert_eq!(results(messages.try_next()), 10);
+        for operation in 0..3 {
+            sender.answer(operation, got(700 * 1024));
+        }
+        sender.flush();
+        assert_eq!(results(messages.try_next()), 1);
+        assert_eq!(results(messages.try_next()), 1);
+        assert_eq!(results(messages.try_next()), 1);
+    }
+
+    #[test]
+    fn operations_are_outstanding_until_their_results_are_sent() {
+        let (sender, mut messages) = open();
+        assert!((0..OUTSTANDING_MAX).all(|_| sender.begin_operation()));
+        assert!(!sender.begin_operation());
+        sender.answer(1, got(1));
+        sender.answer(2, got(1));
+        sender.flush();
+        assert!(!sender.begin_operation());
+        assert_eq!(results(messages.try_next()), 2);
+        assert!(!sender.begin_operation(), "two more were refused meanwhile, and are to be answered too");
+        sender.answer(3, got(1));
+        sender.flush();
+        assert_eq!(results(messages.try_next()), 1);
+        assert!(!sender.begin_operation());
+    }
+
+    #[test]
+    fn the_stream_of_a_client_that_does_not_read_is_closed_and_its_memory_freed() {
+        let (sender, mut messages) = open();
+        for operation in 0..70 {
+            sender.answer(operation, got(1024 * 1024));
+        }
+        sender.flush();
+        assert!(sender.is_closed());
+        assert_eq!(sender.queue.bytes(), 0);
+        assert_eq!(sender.queue.connection.port_memory().bytes(), 0);
+        let only = messages.try_next().unwrap();
+        assert_eq!(only.unwrap_err().code(), tonic::Code::ResourceExhausted);
+        assert!(messages.try_next().is_none());
+    }
+
+    /// A page with a value of this length.
+    pub(crate) fn page(bytes: usize) -> Result<Answer, Error> {
+        let entry = kv_core::types::Entry { revision: Revision(1), value: Value::new(vec![0; bytes]).unwrap() };
+        let (arc, entries) =
+            (kv_core::shard_map::Arc::RING, vec![Found { key: Key::new("k").unwrap(), entry, ttl_millis: None }]);
+        Ok(Answer::Page(Box::new(Page { arc, entries, next: None, left_out: None })))
+    }
+
+    #[test]
+    fn long_pages_of_many_shards_are_refused_before_their_stream_is_closed() {
+        let memory = PortMemory::new(8 << 20, UnreadCounters::noop());
+        let (sender, mut messages) = ResponseSender::new(&memory.open_connection(None));
+        for _round in 0..2 {
+            (0..64).for_each(|operation| _ = sender.answer(operation, page(1_000_000)));
+            sender.flush();
+            assert_eq!((sender.is_closed(), memory.bytes() / 1_000_000), (false, 4));
+            assert_eq!(
+                std::iter::from_fn(|| messages.try_next()).map(|message| results(Some(message))).sum::<usize>(),
+                64
+            );
+        }
+    }
+
+    #[test]
+    fn a_stream_ends_when_either_half_is_dropped() {
+        let (sender, mut messages) = open();
+        sender.answer(1, got(1));
+        sender.flush();
+        drop(sender);
+        assert_eq!(results(messages.try_next()), 1, "what was flushed still goes");
+        let end = Pin::new(&mut messages).poll_next(&mut Context::from_waker(Waker::noop()));
+        assert!(matches!(end, Poll::Ready(None)));
+
+        let (other, messages) = open();
+        drop(messages);
+        assert!(other.is_closed());
+        other.answer(1, got(1));
+        other.flush();
+        assert_eq!(other.queue.connection.port_memory().bytes(), 0);
+    }
+}

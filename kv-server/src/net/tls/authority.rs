@@ -1,0 +1,225 @@
+//! A certificate authority in a directory. It signs ECDSA P-256 certificates for nodes and clients.
+
+use std::{
+    fmt,
+    fs::{DirBuilder, File, Permissions},
+    io::{self, Write},
+    os::unix::fs::{DirBuilderExt, PermissionsExt},
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+
+use kv_client::transport::pem::Pem;
+use kv_core::users::{NAME_BYTES_MAX, is_name};
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
+    KeyUsagePurpose, PublicKeyData,
+};
+use rustls::pki_types::{CertificateDer, ServerName};
+use tempfile::NamedTempFile;
+
+use super::{DAY, NODE_NAME, issuer::Issuer, keys::expiry};
+use crate::support::stop::{Failure, Trouble};
+
+const AUTHORITY_DAYS: u32 = 3_650;
+const CERTIFICATE_DAYS: u32 = 365;
+/// Each node's certificate has these names too, for programs on its own machine.
+const OWN_MACHINE: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
+/// An authority with its private key.
+pub struct Authority {
+    directory: PathBuf,
+    issuer: Issuer,
+    expires: SystemTime,
+    is_new: bool,
+}
+
+/// The files of a certificate.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Issued {
+    /// The certificate.
+    pub certificate: PathBuf,
+    /// Its private key, which only the owner may read.
+    pub key: PathBuf,
+    /// The end of its validity.
+    pub expires: SystemTime,
+}
+
+impl fmt::Debug for Authority {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Authority").field("directory", &self.directory).finish_non_exhaustive()
+    }
+}
+
+impl Authority {
+    /// Opens the authority in `ca.pem` and `ca.key` of a directory, or makes one if neither is there.
+    ///
+    /// # Errors
+    /// If the files can't be used or written, or the directory is within a node's data.
+    pub fn open(directory: impl Into<PathBuf>) -> Result<Self, Failure> {
+        let directory = directory.into();
+        let whole = std::path::absolute(&directory).map_err(mistake)?;
+        if let Some(data) =
+            whole.ancestors().find(|above| ["log", "checkpoints"].iter().all(|part| above.join(part).is_dir()))
+        {
+            let data = data.display();
+            return Err(mistake(format!("{data} is a node's data directory; keep the authority's key somewhere else")));
+        }
+        let (certificate, key) = (directory.join("ca.pem"), directory.join("ca.key"));
+        let is_new = !certificate.exists() && !key.exists();
+        if is_new {
+            create(&directory)?;
+        }
+        let (certificates, key) = (Pem::read(&certificate).map_err(mistake)?, Pem::read(&key).map_err(mistake)?);
+        let pair = KeyPair::try_from(&key.key().map_err(mistake)?)
+            .map_err(|_| mistake(format!("{key:?} can't sign; convert it to PKCS #8 with `openssl pkey`")))?;
+        // While an authority is being replaced, the file has several.
+        let is_own = |certificate: &CertificateDer<'_>| {
+            x509_parser::parse_x509_certificate(certificate)
+                .is_ok_and(|(_, parsed)| parsed.public_key().raw == pair.subject_public_key_info())
+        };
+        let own = certificates.certificates().map_err(mistake)?.into_iter().filter(is_own).max_by_key(expiry);
+        let own = own.ok_or_else(|| {
+            mistake(format!("{key:?} is not the key of {certificates:?}; a new authority needs both of its files here"))
+        })?;
+        let expires = expiry(&own).filter(|expires| *expires > SystemTime::now());
+        let expires = expires.ok_or_else(|| mistake(format!("{certificates:?} has expired; use a new directory")))?;
+        Ok(Self { issuer: Issuer::new(&own, pair).map_err(mistake)?, directory, expires, is_new })
+    }
+
+    /// Whether [`Authority::open`] has made it.
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.is_new
+    }
+
+    /// The authority's own files. Nodes and clients need its certificate, and never its key.
+    #[must_use]
+    pub fn files(&self) -> Issued {
+        files(&self.directory, "ca", self.expires)
+    }
+
+    /// Makes or renews the certificate of a node with these DNS names or IP addresses. The first one names the files.
+    ///
+    /// # Errors
+    /// If one of them is no host, or the files can't be written.
+    pub fn node(&self, hosts: &[&str]) -> Result<Issued, Failure> {
+        let mut names = hosts.iter().map(|host| Self::host(host)).collect::<Result<Vec<_>, _>>()?;
+        let first = names.first().ok_or_else(|| mistake("a node's certificate needs a host"))?.replace(':', "_");
+        names.extend(OWN_MACHINE.into_iter().chain([NODE_NAME]).map(str::to_owned));
+        names.sort();
+        names.dedup();
+        let mut params = params(NODE_NAME, names, CERTIFICATE_DAYS)?;
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        self.issue(&format!("node-{first}"), params)
+    }
+
+    /// Makes or renews the certificate of a client.
+    ///
+    /// # Errors
+    /// If the name is none for a user, or the files can't be written.
+    pub fn user(&self, name: &str) -> Result<Issued, Failure> {
+        self.issue(&format!("user-{}", Self::user_name(name)?), params(name, Vec::new(), CERTIFICATE_DAYS)?)
+    }
+
+    /// A DNS name or an IP address in the spelling of certificates.
+    ///
+    /// # Errors
+    /// If the text is neither.
+    pub fn host(text: &str) -> Result<String, Failure> {
+        match ServerName::try_from(text.trim().trim_matches(['[', ']']).trim_end_matches('.')) {
+            Ok(name) => Ok(name.to_str().to_ascii_lowercase()),
+            Err(_) => {
+                let text: String = text.chars().take(255).collect();
+                Err(mistake(format!("{text:?} is no host; write a DNS name or an IP address, without a port")))
+            }
+        }
+    }
+
+    /// Checks the name of a user.
+    ///
+    /// # Errors
+    /// If it is empty, too long, or no part of a file's name.
+    pub fn user_name(name: &str) -> Result<&str, Failure> {
+        if is_name(name) && name != NODE_NAME {
+            return Ok(name);
+        }
+        Err(mistake(format!(
+            "{name:?} is no user; write 1 to {NAME_BYTES_MAX} of a-z A-Z 0-9 - _ . @, a letter or digit first, and not {NODE_NAME}"
+        )))
+    }
+
+    fn issue(&self, stem: &str, mut params: CertificateParams) -> Result<Issued, Failure> {
+        params.not_after = params.not_after.min(self.expires.into());
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+        // OpenSSL's strict checks need it, which Python makes from 3.13 on.
+        params.use_authority_key_identifier_extension = true;
+        let key = new_key().map_err(mistake)?;
+        let certificate = self.issuer.sign(&params, &key).map_err(mistake)?;
+        store(&self.directory, stem, &params, &certificate, &key)
+    }
+}
+
+fn create(directory: &Path) -> Result<Issued, Failure> {
+    // Clients tell authorities apart by their names.
+    let mut params = params(&format!("kv authority {:016x}", fastrand::u64(..)), Vec::new(), AUTHORITY_DAYS)?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    let key = new_key().map_err(mistake)?;
+    store(directory, "ca", &params, &params.self_signed(&key).map_err(mistake)?.pem(), &key)
+}
+
+/// A key on P-256. With P-384, a handshake takes ring several times as long.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}
+
+fn params(common_name: &str, hosts: Vec<String>, days: u32) -> Result<CertificateParams, Failure> {
+    let mut params = CertificateParams::new(hosts).map_err(mistake)?;
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    // It begins a day early, for clocks that are behind.
+    let now = SystemTime::now();
+    (params.not_before, params.not_after) = ((now - DAY).into(), (now + days * DAY).into());
+    Ok(params)
+}
+
+fn files(directory: &Path, stem: &str, expires: SystemTime) -> Issued {
+    Issued { certificate: directory.join(format!("{stem}.pem")), key: directory.join(format!("{stem}.key")), expires }
+}
+
+/// Writes both files before it replaces either, so that a full disk leaves the old pair.
+fn store(
+    directory: &Path,
+    stem: &str,
+    params: &CertificateParams,
+    certificate: &str,
+    key: &KeyPair,
+) -> Result<Issued, Failure> {
+    let issued = files(directory, stem, params.not_after.into());
+    let written = |text: &str, mode: u32| -> io::Result<NamedTempFile> {
+        let mut file = NamedTempFile::new_in(directory)?;
+        file.write_all(text.as_bytes())?;
+        file.as_file().set_permissions(Permissions::from_mode(mode))?;
+        file.as_file().sync_all().map(|()| file)
+    };
+    let stored = DirBuilder::new().recursive(true).mode(0o700).create(directory).and_then(|()| {
+        let (key, certificate) = (written(&key.serialize_pem(), 0o600)?, written(certificate, 0o644)?);
+        key.persist(&issued.key)?;
+        certificate.persist(&issued.certificate)?;
+        File::open(directory)?.sync_all()
+    });
+    match stored {
+        Ok(()) => Ok(issued),
+        Err(error) => {
+            Err(Failure::new(Trouble::Disk, format!("{} can't be written: {error}", issued.certificate.display())))
+        }
+    }
+}
+
+fn mistake(cause: impl fmt::Display) -> Failure {
+    Failure::new(Trouble::Configuration, cause.to_string())
+}

@@ -1,0 +1,192 @@
+//! The certificates of a node, and an authority that makes them.
+//!
+//! Invariant: a node takes only files that pass the checks of its peers. If new files fail them, it keeps the old ones.
+//! A change of files concerns new connections only.
+
+mod authority;
+mod issuer;
+mod keys;
+mod settings;
+
+use std::{
+    sync::{Arc, Mutex, OnceLock, PoisonError},
+    time::{Duration, Instant, SystemTime},
+};
+
+use kv_client::transport::names;
+use metrics::Gauge;
+use rustls::pki_types::CertificateDer;
+use tokio::{task::spawn_blocking, time::sleep};
+
+use self::keys::{Files, Keys};
+pub use self::{
+    authority::{Authority, Issued},
+    settings::{ClientCertificates, TlsConfig, TlsMode},
+};
+use crate::telemetry::metrics::Metrics;
+
+/// The DNS name that makes a certificate that of a node.
+pub const NODE_NAME: &str = "kv-node";
+
+/// Pause between two looks at the files.
+const LOOK_PAUSE: Duration = Duration::from_secs(1);
+const DAY: Duration = Duration::from_secs(24 * 3_600);
+/// With fewer days left, the node warns once a day.
+const WARNING_DAYS: f64 = 14.0;
+
+/// The proof that a caller has given of who it is.
+#[derive(Clone, Debug)]
+pub(crate) enum Credentials {
+    /// It speaks no TLS.
+    Plain,
+    /// It has shown no certificate.
+    Anonymous,
+    /// Its certificate is not valid, for this reason.
+    Invalid(String),
+    /// It has a valid certificate that is not a node's, with its common name if a user could have that.
+    Client(Option<String>),
+    /// It has this valid certificate of a node.
+    Node(CertificateDer<'static>),
+}
+
+/// The certificates of a running node.
+pub(crate) struct NodeTls {
+    pub(crate) config: TlsConfig,
+    /// The host at which peers reach the node.
+    host: String,
+    /// The host that clients are told, if the first certificate has named it.
+    client_host: OnceLock<String>,
+    keys: Mutex<Arc<Keys>>,
+    /// Held during a reload, so that older files never replace newer ones. The event loop never takes it.
+    reloading: Mutex<()>,
+}
+
+impl NodeTls {
+    /// Reads and checks the files.
+    pub(crate) fn open(config: &TlsConfig, host: &str) -> Result<Arc<Self>, String> {
+        let keys = Mutex::new(Arc::new(Keys::new(Files::read(config)?, host, config.client_certificates)?));
+        Ok(Arc::new(Self {
+            config: config.clone(),
+            host: host.to_owned(),
+            client_host: OnceLock::new(),
+            keys,
+            reloading: Mutex::default(),
+        }))
+    }
+
+    /// The version for new connections.
+    pub(crate) fn keys(&self) -> Arc<Keys> {
+        Arc::clone(&self.keys.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Notes the host that clients are told. If the certificate names it, later ones must too.
+    pub(crate) fn serve_clients_at(&self, host: &str) {
+        if names(&self.keys().own, host) {
+            self.client_host.get_or_init(|| host.to_owned());
+        } else {
+            tracing::warn!(host, "the certificate lacks the host that clients are told; set --client-address");
+        }
+    }
+
+    /// Why callers refuse the node's certificate now; `None` if it is valid.
+    pub(crate) fn why_refused(&self) -> Option<String> {
+        let (valid, now) = (self.keys().valid.clone(), SystemTime::now());
+        let (what, time, advice) = match now {
+            _ if valid.contains(&now) => return None,
+            _ if now < *valid.start() => ("is not valid before", valid.start(), "check this machine's clock"),
+            _ => ("has expired at", valid.end(), "renew it, which needs no restart"),
+        };
+        let time = humantime::format_rfc3339_seconds(*time);
+        Some(format!("the node's certificate {what} {time}, so nobody can connect; {advice}"))
+    }
+
+    /// Publishes the days that the certificate and the authorities have left. Returns whether any has few, and warns of
+    /// those if `warns`.
+    fn check_ends(&self, [own_days, authority_days]: &[Gauge; 2], warns: bool) -> bool {
+        let keys = self.keys();
+        let own = days_until(*keys.valid.end());
+        let authorities = || keys.authorities.iter().map(|authority| (authority, days_until(authority.expires)));
+        let first = authorities().map(|(_, days)| days).fold(f64::INFINITY, f64::min);
+        own_days.set(authorities().filter(|(authority, _)| authority.is_own).map(|(_, days)| days).fold(own, f64::min));
+        authority_days.set(first);
+        if warns && own < WARNING_DAYS {
+            let file = self.config.certificate.display();
+            tracing::warn!(days_left = own.floor(), %file, "the node's certificate expires; renew it");
+        }
+        for (authority, days) in authorities().filter(|(_, days)| warns && *days < WARNING_DAYS) {
+            let (authority, file) = (&authority.name, self.config.authorities.display());
+            tracing::warn!(
+                days_left = days.floor(), ?authority, %file,
+                "an authority's certificate expires; replace the authority, or drop it if it is no longer used"
+            );
+        }
+        own.min(first) < WARNING_DAYS
+    }
+
+    /// Reads the files again, and returns whether they have changed. It waits for the disk.
+    pub(crate) fn reload(&self) -> Result<bool, String> {
+        let _alone = self.reloading.lock().unwrap_or_else(PoisonError::into_inner);
+        let files = Files::read(&self.config)?;
+        if files == self.keys().files {
+            return Ok(false);
+        }
+        let keys = Arc::new(Keys::new(files, &self.host, self.config.client_certificates)?);
+        if let Some(host) = self.client_host.get().filter(|host| !names(&keys.own, host)) {
+            return Err(format!(
+                "{} does not name {host}, so clients would refuse it",
+                self.config.certificate.display()
+            ));
+        }
+        *self.keys.lock().unwrap_or_else(PoisonError::into_inner) = keys;
+        Ok(true)
+    }
+
+    /// Follows the files, and watches the ends of the certificates. It compares contents, so it also sees a
+    /// link that is pointed elsewhere.
+    pub(crate) async fn follow_files(self: Arc<Self>, metrics: &Metrics) {
+        let days = [
+            metrics.own_gauge(
+                "kv_certificate_days_left",
+                "Days until the node's certificate, or an authority that has signed it, expires.",
+            ),
+            metrics.own_gauge("kv_authority_days_left", "Days until the first of the authorities in --tls-ca expires."),
+        ];
+        let unusable =
+            metrics.own_gauge("kv_certificate_files_unusable", "1 while the certificate files can't be used.");
+        let (mut warned, mut was_refused, mut failures) = (None::<Instant>, false, 0_u64);
+        loop {
+            let warns = warned.is_none_or(|warned| warned.elapsed() >= DAY);
+            if self.check_ends(&days, warns) && warns {
+                warned = Some(Instant::now());
+            }
+            let refused = self.why_refused();
+            if let (false, Some(reason)) = (std::mem::replace(&mut was_refused, refused.is_some()), refused) {
+                tracing::error!(reason, "the node is not ready, and hands its leaderships over");
+            }
+            sleep(LOOK_PAUSE).await;
+            let tls = Arc::clone(&self);
+            let reloaded = spawn_blocking(move || tls.reload()).await.unwrap_or_else(|error| Err(error.to_string()));
+            failures = if reloaded.is_ok() { 0 } else { failures + 1 };
+            // One failure is no news: a certificate and its key are replaced one after the other.
+            unusable.set(u8::from(failures > 1));
+            match reloaded {
+                Ok(true) => {
+                    warned = None;
+                    tracing::info!("the node uses its new certificate files");
+                }
+                Err(reason) if failures % 60 == 2 => {
+                    tracing::warn!(%reason, "the certificate files can't be used; the node keeps those from before");
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Negative for the past.
+fn days_until(time: SystemTime) -> f64 {
+    match time.duration_since(SystemTime::now()) {
+        Ok(left) => left.div_duration_f64(DAY),
+        Err(past) => -past.duration().div_duration_f64(DAY),
+    }
+}

@@ -1,0 +1,127 @@
+//! Takes part in the founding of the cluster: runs the core's protocol, sends its messages and writes the identity
+//! file.
+
+use std::sync::Arc;
+
+use kv_core::{
+    founding::{Founder, FounderOutput, FounderStart, FoundingMessage, FoundingRecord, FoundingSettings},
+    types::NodeId,
+};
+
+use crate::{
+    config::Config,
+    disk::DataDirectory,
+    node::entry::Membership,
+    peers::Peers,
+    shared::Shared,
+    support::stop::{Failure, Trouble},
+};
+
+/// The protocol, with the data directory that it writes to.
+pub(crate) struct Founding {
+    founder: Founder,
+    directory: DataDirectory,
+    shared: Arc<Shared>,
+    /// Outputs from the start that are carried out once the event loop runs.
+    first: Vec<FounderOutput>,
+}
+
+impl Founding {
+    /// Starts from the state of the directory. The log must exist already.
+    ///
+    /// # Errors
+    /// If the configuration contradicts the directory or is invalid.
+    pub(in crate::node) fn begin(
+        config: &Config,
+        directory: DataDirectory,
+        entropy: u128,
+        shared: &Arc<Shared>,
+    ) -> Result<Self, Failure> {
+        let record = directory.identity().and_then(|identity| identity.record.as_ref());
+        let start = FounderStart {
+            node: shared.node(),
+            settings: record.map_or_else(|| config.founding(), |record| settings(config, record)),
+            zone: config.zone.clone(),
+            weight: config.weight,
+            level: config.settings.level,
+            on_disk: directory.identity().cloned(),
+            entropy,
+        };
+        let (founder, first) = Founder::new(start).map_err(|error| {
+            let was_used = directory.identity().is_some();
+            let trouble = if was_used { Trouble::DataDirectory } else { Trouble::Configuration };
+            Failure::new(trouble, error.message().to_owned())
+        })?;
+        shared.set_incarnation(founder.identity().incarnation);
+        // The low half reveals nothing about the incarnation, which is a hash of the whole.
+        shared.starts.count_start(&directory, entropy as u64)?;
+        Ok(Self { founder, directory, shared: Arc::clone(shared), first })
+    }
+
+    pub(in crate::node) fn membership(&self) -> Result<Option<Membership>, Failure> {
+        let Some(identity) = self.directory.identity() else { return Ok(None) };
+        let Some(record) = identity.record.clone() else { return Ok(None) };
+        Membership::read(&self.directory, identity.node, record, None).map(Some)
+    }
+
+    /// Carries out the outputs from the start. Returns `true` once the cluster is founded.
+    pub(in crate::node) fn first(&mut self, peers: &Peers) -> bool {
+        let outputs = std::mem::take(&mut self.first);
+        self.perform(outputs, peers)
+    }
+
+    /// Handles a tick.
+    pub(in crate::node) fn tick(&mut self, peers: &Peers) -> bool {
+        let outputs = self.founder.tick();
+        self.perform(outputs, peers)
+    }
+
+    /// Handles a message.
+    pub(in crate::node) fn message(&mut self, from: NodeId, message: FoundingMessage, peers: &Peers) -> bool {
+        let outputs = self.founder.message(from, message);
+        self.perform(outputs, peers)
+    }
+
+    fn perform(&mut self, mut outputs: Vec<FounderOutput>, peers: &Peers) -> bool {
+        let mut is_founded = false;
+        while !outputs.is_empty() {
+            for output in std::mem::take(&mut outputs) {
+                match output {
+                    FounderOutput::Send { to, message } => peers.send_founding(to, &message),
+                    FounderOutput::Persist(file) => {
+                        // This blocks the event loop, but the file is small and nothing else is running yet.
+                        if let Err(error) = self.directory.write_identity(file) {
+                            self.shared.stop.failed(error.into());
+                            return false;
+                        }
+                        self.shared.set_incarnation(self.founder.identity().incarnation);
+                        outputs.extend(self.founder.persisted());
+                    }
+                    // The record is in the directory by now.
+                    FounderOutput::Founded(_) => is_founded = true,
+                    FounderOutput::Waiting(reason) => {
+                        tracing::info!(%reason, "the cluster is not founded yet");
+                        self.shared.set_unready(Some(reason));
+                    }
+                    FounderOutput::Stop(sentence) => {
+                        let is_mistake = self.founder.is_misconfigured();
+                        let trouble = if is_mistake { Trouble::Configuration } else { Trouble::DataDirectory };
+                        self.shared.stop.fail(trouble, sentence);
+                    }
+                }
+            }
+        }
+        is_founded
+    }
+}
+
+/// The settings with which a member of a founded cluster starts. Members come and go, so the configured ones may differ
+/// from those of the founding. The other settings can't be changed, and are checked if they are given.
+fn settings(config: &Config, record: &FoundingRecord) -> FoundingSettings {
+    let members = record.members.iter().map(|member| (member.node, member.peer_address.clone())).collect();
+    let (shards, replication, durability) = match config.join.is_empty() {
+        true => (config.shards, config.replication, config.durability),
+        false => (record.shards, record.replication, record.durability),
+    };
+    FoundingSettings { members, shards, replication, durability }
+}

@@ -1,0 +1,157 @@
+//! Joins a cluster that exists.
+//!
+//! 1. The data directory gets an incarnation, synced.
+//! 2. The node asks the configured addresses in turn, until one answers. The cluster gives the same id to the same
+//!    incarnation, however often it asks.
+//! 3. The answer is stored, synced: first in which life of the cluster the node joins it, and the users, then all else. Only
+//!    then does the node greet others as a member.
+//!
+//! After a crash in step 1 or 2 the node asks again, and after one in step 3 it begins as a member.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use kv_core::{
+    error::ErrorKind,
+    founding::{Admittance, JoinerFile},
+    identity::Life,
+    shard_map::NodeDescription,
+    users::Users,
+};
+use kv_proto::v1;
+use tokio::time::sleep;
+
+use crate::{
+    admin::membership,
+    config::Config,
+    convert::{UNKNOWN_CALL, id_to_wire},
+    disk::DataDirectory,
+    node::entry::Membership,
+    shared::{Shared, inbox::Event},
+    support::stop::{Failure, Trouble},
+};
+
+/// How long one node may take to answer. It may have to wait for the node that leads the meta shard.
+const ANSWER_WAIT: Duration = Duration::from_secs(15);
+/// Pause before the next address is asked.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// The node's part, with the data directory that it writes to.
+pub(crate) struct Joining {
+    directory: DataDirectory,
+    shared: Arc<Shared>,
+    file: JoinerFile,
+    /// Addresses for peers of the nodes to ask.
+    ask: Vec<String>,
+    request: v1::JoinRequest,
+}
+
+impl Joining {
+    /// Stores the incarnation of a new directory, or continues with that of a used one.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub(in crate::node) fn begin(
+        config: &Config,
+        mut directory: DataDirectory,
+        entropy: u128,
+        shared: &Arc<Shared>,
+        own: &NodeDescription,
+    ) -> Result<Self, Failure> {
+        // The low half reveals nothing about the incarnation, which is a hash of the whole.
+        shared.starts.count_start(&directory, entropy as u64)?;
+        let file = match directory.joiner() {
+            Some(file) => file.clone(),
+            None => {
+                let file = JoinerFile::first(entropy);
+                directory.write_joiner(file.clone())?;
+                file
+            }
+        };
+        shared.set_incarnation(file.incarnation);
+        if file.admittance.is_none() {
+            shared.set_unready(Some("the node asks the cluster to take it in".to_owned()));
+        }
+        let incarnation = id_to_wire(file.incarnation.0);
+        let request = v1::JoinRequest { incarnation, level: shared.level.0, ..membership::join_request(own) };
+        Ok(Self { directory, shared: Arc::clone(shared), file, ask: config.join.clone(), request })
+    }
+
+    pub(in crate::node) fn membership(&self) -> Result<Option<Membership>, Failure> {
+        let Some(Admittance { node, record, map }) = self.file.admittance.clone() else { return Ok(None) };
+        Membership::read(&self.directory, node, record, Some(map)).map(Some)
+    }
+
+    /// Begins to ask.
+    pub(in crate::node) fn ask(&self) {
+        let (shared, addresses, request) = (Arc::clone(&self.shared), self.ask.clone(), self.request.clone());
+        self.shared.spawn("the request to join", async move { ask_all(&shared, &addresses, &request).await });
+    }
+
+    /// Stores the answer. True if it is one, and is on the disk.
+    pub(in crate::node) fn admitted(&mut self, admittance: Admittance) -> bool {
+        if self.file.admittance.is_some() {
+            return false;
+        }
+        self.file.admittance = Some(admittance);
+        // This blocks the event loop, but nothing else is running yet.
+        match self.directory.write_joiner(self.file.clone()) {
+            Ok(()) => true,
+            Err(error) => {
+                self.shared.stop.failed(error.into());
+                false
+            }
+        }
+    }
+}
+
+/// Asks one address after the other until one has an answer, and reports what is waited for.
+async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinRequest) {
+    let mut reasons: BTreeMap<&String, String> = BTreeMap::new();
+    let mut waiting = String::new();
+    for address in addresses.iter().cycle() {
+        let answer = membership::send_join(shared, address, request.clone(), ANSWER_WAIT).await;
+        let life =
+            answer.as_ref().map_or_else(|_| Life::default(), |told| Life { number: told.life, run: told.life_run });
+        let users = answer.as_ref().map(|told| told.users.clone()).unwrap_or_default();
+        match answer.and_then(|response| membership::admittance(response, shared.incarnation())) {
+            Ok(admittance) => match store_first(shared, life, users).await {
+                Ok(true) => {
+                    tracing::info!(node = %admittance.node, %address, "the cluster has admitted this node");
+                    return shared.inbox.push(Event::Admitted(Box::new(admittance)));
+                }
+                Ok(false) => drop(reasons.insert(address, "it has answered, but this node's disk is full".to_owned())),
+                Err(failure) => return shared.stop.failed(failure),
+            },
+            Err(error) if error.kind() == ErrorKind::Invalid => {
+                let sentence = format!("the cluster does not take this node: {}", error.message());
+                return shared.stop.fail(Trouble::DataDirectory, sentence);
+            }
+            Err(error) if error.message() == UNKNOWN_CALL => {
+                let advice = "--join needs the address for peers, which `kv node list` shows under PEERS";
+                reasons.insert(address, format!("{UNKNOWN_CALL} ({advice})"));
+            }
+            Err(error) => drop(reasons.insert(address, error.message().to_owned())),
+        }
+        let list: Vec<_> = reasons.iter().map(|(address, reason)| format!("{address}: {reason}")).collect();
+        let sentence = format!("waiting to join the cluster; {}", list.join("; "));
+        if sentence != waiting {
+            tracing::info!(reason = %sentence, "the node has not joined yet");
+            shared.set_unready(Some(sentence.clone()));
+            waiting = sentence;
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// Stores the parts of the answer without which the node must not begin. False if the disk has no room.
+async fn store_first(shared: &Shared, life: Life, users: Bytes) -> Result<bool, Failure> {
+    if !users.is_empty() {
+        let users = Arc::new(Users::decode(users).unwrap_or_else(|_| Users::locked()));
+        shared.enforce(Arc::clone(&users))?;
+        if !shared.store_users(users).await? {
+            return Ok(false);
+        }
+    }
+    Ok(shared.starts.join(life).await?)
+}

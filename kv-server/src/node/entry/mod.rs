@@ -1,0 +1,161 @@
+//! How a node comes to its cluster: it founds one with others, or joins one that exists.
+//!
+//! The data directory says which. An empty one joins if the configuration names nodes to ask, and otherwise takes part
+//! in a founding. One with an identity goes on as it began: then all configured addresses only say where members may be
+//! found.
+
+pub(crate) mod founding;
+pub(crate) mod joining;
+
+use std::sync::Arc;
+
+use kv_core::{
+    founding::{Admittance, FoundingMessage, FoundingRecord},
+    identity::{Refusal, load_map},
+    shard_map::{NodeDescription, ShardMap, Standing},
+    types::{MapVersion, NodeId},
+};
+
+use crate::{
+    config::Config,
+    disk::{DataDirectory, RealFiles},
+    node::entry::{founding::Founding, joining::Joining},
+    peers::Peers,
+    shared::{Cluster, Shared},
+    support::stop::{Failure, Trouble},
+};
+
+/// All that a node knows of its cluster when it begins as a member.
+pub(crate) struct Membership {
+    /// The node.
+    pub(crate) node: NodeId,
+    /// The founding record.
+    pub(crate) record: FoundingRecord,
+    /// The newest map that the node has stored; `None` if it has none and took part in the founding.
+    pub(crate) map: Option<ShardMap>,
+    /// If the node joined after the founding: the version of the map that admitted it.
+    pub(crate) admitted: Option<MapVersion>,
+}
+
+impl Membership {
+    /// A directory's knowledge of its cluster. A stored map that is newer than the one that admitted the node replaces
+    /// it.
+    ///
+    /// # Errors
+    /// If the disk fails, or if the node knows that it was removed from the cluster.
+    pub(crate) fn read(
+        directory: &DataDirectory,
+        node: NodeId,
+        record: FoundingRecord,
+        admitted: Option<ShardMap>,
+    ) -> Result<Self, Failure> {
+        let stored = load_map(&mut RealFiles::at(directory.path()), record.cluster_id())?;
+        let admitted_at = admitted.as_ref().map(|map| map.version);
+        let map = stored.into_iter().chain(admitted).max_by_key(|map| map.version);
+        if map.as_ref().is_some_and(|map| map.members.standing(node) == Standing::Removed) {
+            return Err(removed(node));
+        }
+        Ok(Self { node, record, map, admitted: admitted_at })
+    }
+
+    /// The part that the node's tasks share.
+    pub(crate) fn cluster(&self) -> Cluster {
+        Cluster { id: self.record.cluster_id(), record: self.record.clone(), admitted: self.admitted }
+    }
+}
+
+/// The end of a node that was removed from its cluster.
+pub(crate) fn removed(node: NodeId) -> Failure {
+    Failure::new(Trouble::DataDirectory, Refusal::Removed { node }.to_string())
+}
+
+/// The way of a node to its cluster.
+pub(crate) enum Entry {
+    /// It takes part in the founding, or took part.
+    Founding(Founding),
+    /// It joins, or has joined.
+    Joining(Joining),
+}
+
+impl Entry {
+    /// Continues from the state of the directory. The log must exist already. `entropy` is random, and `own` says how
+    /// the node is reached.
+    ///
+    /// # Errors
+    /// If the configuration contradicts the directory or is invalid, or if the disk fails.
+    pub(crate) fn begin(
+        config: &Config,
+        directory: DataDirectory,
+        entropy: u128,
+        shared: &Arc<Shared>,
+        own: &NodeDescription,
+    ) -> Result<Self, Failure> {
+        let path = directory.path().display().to_string();
+        let wrong = |what: &str| Err(Failure::new(Trouble::DataDirectory, format!("{path} {what}")));
+        let joins = !config.join.is_empty();
+        match (directory.identity(), directory.joiner()) {
+            (_, Some(joiner)) if joiner.admittance.is_none() && !joins => wrong(
+                "has asked to join a cluster and got no answer yet; start it with --join as before, or give this node \
+                 an empty directory",
+            ),
+            (Some(identity), None) if identity.record.is_none() && joins => wrong(&format!(
+                "takes part in the founding of a cluster as node {node}; start it with --node {node} and --cluster as \
+                 before, or give the node that joins an empty directory",
+                node = identity.node
+            )),
+            (None, None) if joins && config.node != NodeId(0) => Err(Failure::new(
+                Trouble::Configuration,
+                "the cluster gives an id to a node that joins it; leave --node out",
+            )),
+            (_, Some(_)) => Joining::begin(config, directory, entropy, shared, own).map(Self::Joining),
+            (None, None) if joins => Joining::begin(config, directory, entropy, shared, own).map(Self::Joining),
+            _ => Founding::begin(config, directory, entropy, shared).map(Self::Founding),
+        }
+    }
+
+    /// The directory's knowledge of its cluster, if the node has begun before.
+    ///
+    /// # Errors
+    /// Those of [`Membership::read`].
+    pub(crate) fn membership(&self) -> Result<Option<Membership>, Failure> {
+        match self {
+            Self::Founding(founding) => founding.membership(),
+            Self::Joining(joining) => joining.membership(),
+        }
+    }
+
+    /// Begins, once the event loop runs. Like all that follow, returns `true` once the node may begin as a member.
+    pub(crate) fn first(&mut self, peers: &Peers) -> bool {
+        match self {
+            Self::Founding(founding) => founding.first(peers),
+            Self::Joining(joining) => {
+                joining.ask();
+                false
+            }
+        }
+    }
+
+    /// Handles a tick.
+    pub(crate) fn tick(&mut self, peers: &Peers) -> bool {
+        match self {
+            Self::Founding(founding) => founding.tick(peers),
+            Self::Joining(_) => false,
+        }
+    }
+
+    /// Handles a founding message. A node that joined leaves them to the founding members.
+    pub(crate) fn message(&mut self, from: NodeId, message: FoundingMessage, peers: &Peers) -> bool {
+        match self {
+            Self::Founding(founding) => founding.message(from, message, peers),
+            Self::Joining(_) => false,
+        }
+    }
+
+    /// The cluster has admitted the node.
+    pub(crate) fn admitted(&mut self, admittance: Admittance) -> bool {
+        match self {
+            Self::Founding(_) => false,
+            Self::Joining(joining) => joining.admitted(admittance),
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Requests that the node has taken and not answered yet.
+
+use kv_core::types::{RequestId, ShardId, Time};
+use tokio::sync::oneshot;
+
+use crate::{net::replies::response_stream::ReplyTo, telemetry::metrics::Method};
+
+/// A request that waits for its result.
+pub(crate) struct Pending {
+    /// Where the result goes.
+    pub(crate) reply_to: ReplyTo,
+    /// The kind of request.
+    pub(crate) method: Method,
+    /// The shard.
+    pub(crate) shard: ShardId,
+    /// When it arrived.
+    pub(crate) since: Time,
+}
+
+impl Pending {
+    /// Whether the event loop counts the response. A single call is counted where it is handled as a whole, and a
+    /// forwarded operation at the node that forwarded it.
+    pub(crate) fn is_counted_here(&self) -> bool {
+        matches!(&self.reply_to, ReplyTo::Stream(sender, ..) if !sender.is_from_node())
+    }
+}
+
+/// All pending requests. A request id consists of a slot and the number of its uses, counted from 1, so that a
+/// duplicate or stray result never reaches another request.
+#[derive(Default)]
+pub(crate) struct PendingRequests {
+    places: Vec<Place>,
+    free: Vec<usize>,
+}
+
+#[derive(Default)]
+struct Place {
+    uses: u32,
+    pending: Option<Pending>,
+}
+
+impl PendingRequests {
+    /// Adds a request and assigns its id.
+    pub(crate) fn add(&mut self, pending: Pending) -> RequestId {
+        let place = self.free.pop().unwrap_or_else(|| {
+            self.places.push(Place::default());
+            self.places.len() - 1
+        });
+        let taken = &mut self.places[place];
+        // Numbers with the highest bit are those of the core.
+        taken.uses = taken.uses % (u32::MAX >> 1) + 1;
+        taken.pending = Some(pending);
+        RequestId(u64::from(taken.uses) << 32 | place as u64)
+    }
+
+    /// Removes a request, to answer it.
+    pub(crate) fn take(&mut self, id: RequestId) -> Option<Pending> {
+        let place = (id.0 & u64::from(u32::MAX)) as usize;
+        let taken = self.places.get_mut(place).filter(|place| u64::from(place.uses) == id.0 >> 32)?;
+        let pending = taken.pending.take()?;
+        self.free.push(place);
+        Some(pending)
+    }
+
+    /// Takes all requests that wait for changes, to answer them early. Their later results go nowhere.
+    pub(crate) fn take_polls(&mut self) -> Vec<Pending> {
+        let waiting = self.places.iter_mut().filter_map(|place| place.pending.as_mut());
+        let take = |pending: &mut Pending| {
+            let reply_to = std::mem::replace(&mut pending.reply_to, ReplyTo::Call(oneshot::channel().0));
+            Pending { reply_to, ..*pending }
+        };
+        waiting.filter(|pending| pending.method == Method::Changes).map(take).collect()
+    }
+
+    /// Number of pending requests.
+    pub(crate) fn len(&self) -> usize {
+        self.places.len() - self.free.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_id_is_answered_once_and_never_reused() {
+        let mut requests = PendingRequests::default();
+        let pending = || Pending {
+            reply_to: ReplyTo::Call(oneshot::channel().0),
+            method: Method::Get,
+            shard: ShardId(1),
+            since: Time(1),
+        };
+        let first = requests.add(pending());
+        let second = requests.add(pending());
+        assert_ne!(first, second);
+        assert!(requests.take(first).is_some());
+        assert!(requests.take(first).is_none());
+        assert!(requests.take(RequestId(99)).is_none());
+        assert!(requests.take(RequestId(0)).is_none(), "an answer to nobody");
+        let third = requests.add(pending());
+        assert_ne!(third, first);
+        assert!(requests.take(first).is_none(), "the place is the third's by now");
+        assert_eq!(requests.len(), 2);
+        assert!(requests.take(third).is_some());
+    }
+}

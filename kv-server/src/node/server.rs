@@ -1,0 +1,364 @@
+//! A server: one node with its threads and ports, from start to end.
+//!
+//! Errors of the configuration and the data directory are found before any thread starts. A running node ends in one of
+//! three ways. A shutdown transfers its leaderships and completes accepted requests. A kill ends its threads where they
+//! are, without a flush. A failure does the same and states the reason.
+
+use std::{
+    collections::BTreeMap,
+    fmt, io,
+    net::SocketAddr,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{Arc, Mutex, PoisonError, atomic::AtomicU64, mpsc},
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+
+use kv_client::transport::{host_of, names};
+use kv_core::{
+    checkpoint::newest_footers,
+    level::Level,
+    log::{Log, LogSettings, record::Recovered},
+    node::{self, Node, OpenError, OpenLogError, Opening},
+    shard_map::NodeDescription,
+    state::record::Footer,
+    types::{NodeId, ReplicaId},
+    users::load_users,
+};
+use tokio::sync::watch;
+
+use crate::{
+    admin::membership,
+    config::{Config, Listeners},
+    disk::{DATA_FORMAT, DataDirectory, DirectoryError, KeyIndex, RealFiles, RealLog, keep_promises},
+    net::tls::NodeTls,
+    node::{
+        entry::{Entry, Membership},
+        event_loop::{EventLoopParts, OpenNode, OpenedNode},
+        running::run_loops,
+        threads::{checkpoint_jobs, checkpoint_thread, log_thread},
+    },
+    shared::{LOG_LINES_LOST, Shared},
+    support::{
+        clock,
+        stop::{Ending, Failure, Trouble},
+    },
+    telemetry::audit::Writer,
+};
+
+/// The addresses that a server listens on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Addresses {
+    /// For peers.
+    pub peer: SocketAddr,
+    /// For clients.
+    pub client: SocketAddr,
+    /// For health checks and metrics.
+    pub http: Option<SocketAddr>,
+}
+
+/// A running node. Dropping it kills it.
+pub struct Server {
+    shared: Arc<Shared>,
+    addresses: Addresses,
+    ended: watch::Receiver<bool>,
+    thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Server").field("node", &self.shared.node()).field("addresses", &self.addresses).finish()
+    }
+}
+
+impl Server {
+    /// Binds the ports and starts the node. It serves requests once the cluster is founded and its shards have leaders.
+    ///
+    /// # Errors
+    /// If the configuration, an address or the data directory is refused.
+    pub fn start(config: Config) -> Result<Self, Failure> {
+        config.check()?;
+        let listeners = Listeners::bind(&config)?;
+        Self::start_with(config, listeners)
+    }
+
+    /// Starts the node on ports that are already bound.
+    ///
+    /// # Errors
+    /// If the configuration or the data directory is refused.
+    pub fn start_with(mut config: Config, listeners: Listeners) -> Result<Self, Failure> {
+        config.check()?;
+        let addresses = addresses(&listeners).map_err(|error| Failure::new(Trouble::Address, error.to_string()))?;
+        let tls = config.tls.as_ref().map(|tls| NodeTls::open(tls, host_of(config.own_address().unwrap_or_default())));
+        let tls = tls.transpose().map_err(|reason| Failure::new(Trouble::Configuration, reason))?;
+        let directory = DataDirectory::open_to_serve(&config.data, config.node, !config.join.is_empty())?;
+        check_level(&config, &directory)?;
+        keep_promises(directory.path(), &mut config.settings)?;
+        let known = directory.identity().map(|identity| identity.node).filter(|node| *node != NodeId(0));
+        let node = known.or(Some(config.node).filter(|_| config.join.is_empty()));
+        let shared = Shared::new(&config, node, tls);
+        let audit = protect(&config, &directory, &shared)?;
+        let (path, lock) = (directory.path().to_owned(), directory.lock());
+        let (log, recovered) = open_log(&directory, &config)?;
+        let mut files = RealFiles::open(directory.join("checkpoints"))?;
+        let footers = newest_footers(&mut files)?;
+        let store = KeyIndex::open(directory.path(), &config, &shared.memory, &shared.metrics);
+        let description = describe(&config, &addresses, shared.tls.as_deref());
+        if let Some(tls) = &shared.tls {
+            tls.serve_clients_at(host_of(&description.client_address));
+        }
+        let contacts = (config.contacts(), membership::join_request(&description));
+        let entry = Entry::begin(&config, directory, u128::from_le_bytes(random()?), &shared, &description)?;
+
+        let (batches, batches_in) = mpsc::channel();
+        let (jobs, jobs_in) = checkpoint_jobs::channel();
+        let open = opener(recovered, footers, &shared, store.clone().with_faults(config.faults.clone()))?;
+        // Errors in the data of a node that has begun before are found here, before anything runs.
+        let (node, open) = match entry.membership()? {
+            Some(membership) => (Some(open(membership)?), None),
+            None => (None, Some(open)),
+        };
+        let parts = EventLoopParts {
+            shared: Arc::clone(&shared),
+            entry,
+            node,
+            open,
+            batches,
+            jobs,
+            tick: Duration::from_micros(config.settings.tick_micros),
+            description,
+            keeps_weight: config.weight == 1 && !config.sets_weight,
+        };
+        let workers = [
+            log_thread::start(log, batches_in, Arc::clone(&shared)).map_err(no_thread)?,
+            checkpoint_thread::start(files, store, jobs_in, Arc::clone(&shared)).map_err(no_thread)?,
+        ];
+        let (ended, has_ended) = watch::channel(false);
+        let thread = thread::Builder::new()
+            .name(format!("loop-{}", shared.node()))
+            .spawn({
+                let (shared, loops) = (Arc::clone(&shared), config.loops);
+                move || {
+                    let _span = shared.span().entered();
+                    match catch_unwind(AssertUnwindSafe(|| run_loops(parts, listeners, loops, path, contacts, &shared)))
+                    {
+                        Ok(Ok(())) => {}
+                        Ok(Err(error)) => shared.stop.fail(Trouble::Internal, format!("the loop can't run: {error}")),
+                        Err(panic) => shared.stop.panicked("the loop", panic.as_ref()),
+                    }
+                    // The event loop has dropped its senders, which ends the other threads.
+                    for worker in workers {
+                        // Panics of these threads were caught and reported.
+                        let _told = worker.join();
+                    }
+                    drop(audit);
+                    // From here on nobody writes to the directory.
+                    drop(lock);
+                    ended.send_replace(true);
+                }
+            })
+            .map_err(no_thread)?;
+        Ok(Self { shared, addresses, ended: has_ended, thread: Mutex::new(Some(thread)) })
+    }
+
+    /// Counter of log lines that the program has lost. All nodes of the process publish it in their metrics.
+    #[must_use]
+    pub fn log_lines_lost() -> &'static AtomicU64 {
+        &LOG_LINES_LOST
+    }
+
+    pub(crate) fn shared(&self) -> &Arc<Shared> {
+        &self.shared
+    }
+
+    /// The node's id; `None` until the cluster has admitted a node that joins.
+    #[must_use]
+    pub fn node(&self) -> Option<NodeId> {
+        Some(self.shared.node()).filter(|node| *node != NodeId(0))
+    }
+
+    /// Whether authentication is on, as far as this node knows.
+    #[must_use]
+    pub fn has_users(&self) -> bool {
+        self.shared.users.are_on()
+    }
+
+    /// The addresses that it listens on.
+    #[must_use]
+    pub fn addresses(&self) -> Addresses {
+        self.addresses
+    }
+
+    /// Why it does not serve requests; `None` if it does.
+    #[must_use]
+    pub fn unready(&self) -> Option<String> {
+        self.shared.unready.borrow().clone()
+    }
+
+    /// Waits until it serves requests or has ended.
+    pub async fn ready(&self) {
+        let mut unready = self.shared.unready.subscribe();
+        let mut ended = self.ended.clone();
+        tokio::select! {
+            _ = unready.wait_for(Option::is_none) => {}
+            _ = ended.wait_for(|ended| *ended) => {}
+        }
+    }
+
+    /// Reads the certificate files now, and returns whether they have changed. The node also does so every second. Open
+    /// connections stay.
+    ///
+    /// # Errors
+    /// If the files can't be used. The node keeps those from before.
+    pub fn reload_certificates(&self) -> Result<bool, Failure> {
+        let reloaded = self.shared.tls.as_ref().map_or(Ok(false), |tls| tls.reload());
+        reloaded.map_err(|reason| Failure::new(Trouble::Configuration, reason))
+    }
+
+    /// Why it has ended or is about to end.
+    #[must_use]
+    pub fn ending(&self) -> Option<Ending> {
+        self.shared.stop.ending()
+    }
+
+    /// Transfers its leaderships, completes accepted requests, and ends. Returns at once; [`Server::ended`] waits for
+    /// the end. From now on the node is not ready.
+    pub fn shutdown(&self) {
+        self.shared.stop.request(Ending::Shutdown);
+        // The node reports "the node stops", whatever is set here.
+        self.shared.set_unready(None);
+    }
+
+    /// Ends its threads where they are, without a flush, and waits for them.
+    pub fn kill(&self) {
+        self.shared.stop.request(Ending::Kill);
+        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(thread) = thread {
+            // A panic of the event loop was reported before.
+            let _told = thread.join();
+        }
+    }
+
+    /// Waits until all its threads have ended, and returns the reason.
+    pub async fn ended(&self) -> Ending {
+        let mut ended = self.ended.clone();
+        // An error means that the thread is gone, which is an end as well.
+        let _gone = ended.wait_for(|ended| *ended).await;
+        self.shared.stop.ending().unwrap_or(Ending::Kill)
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// Enforces the stored users and opens the audit log, before any port serves.
+fn protect(config: &Config, directory: &DataDirectory, shared: &Shared) -> Result<Option<Writer>, Failure> {
+    if let Some(users) = load_users(&mut RealFiles::at(directory.path()))?.map(Arc::new) {
+        shared.enforce(Arc::clone(&users))?;
+        // The last process may have ended before the file's name was synced.
+        shared.users.store(users);
+    }
+    let Some(log) = &config.audit_log else { return Ok(None) };
+    shared.audit.open(log).map(Some).map_err(|error| {
+        let file = log.file.clone().unwrap_or_default();
+        Failure::new(Trouble::Configuration, format!("the audit log {} can't be used: {error}", file.display()))
+    })
+}
+
+/// Creates the node from its log and its checkpoints, once it is known what it belongs to.
+fn opener(
+    recovered: Recovered,
+    footers: BTreeMap<ReplicaId, Footer>,
+    shared: &Arc<Shared>,
+    store: KeyIndex,
+) -> Result<OpenNode, Failure> {
+    let (seed, run) = (u64::from_le_bytes(random()?), u64::from_le_bytes(random()?));
+    let (settings, tables) = (shared.memory.settings.clone(), shared.users.subscribe());
+    Ok(Box::new(move |membership: Membership| {
+        let cluster = membership.cluster();
+        let Membership { node: id, record, map, .. } = membership;
+        let (now, users) = (clock::now(), tables.borrow().clone());
+        let opening = Opening { node: id, record, map, users, recovered, footers, settings, seed, run, now };
+        let mut outputs = Vec::new();
+        let node = Node::open(opening, store, &mut outputs).map_err(open_failure)?;
+        Ok(OpenedNode { node, outputs, id, cluster })
+    }))
+}
+
+/// A node that plays an older build refuses the directory of one that joined, as that build does.
+fn check_level(config: &Config, directory: &DataDirectory) -> Result<(), Failure> {
+    if config.settings.level < Level::MEMBERS && directory.joiner().is_some() {
+        let message = format!("{} is of data format {DATA_FORMAT}", directory.path().display());
+        return Err(DirectoryError::UnknownFormat(message).into());
+    }
+    Ok(())
+}
+
+fn open_log(directory: &DataDirectory, config: &Config) -> Result<(Log<RealLog>, Recovered), Failure> {
+    let disk = || RealLog::open(directory.join("log"));
+    let has_checkpoints = directory.has_checkpoints()?;
+    let settings = LogSettings { level_max: config.settings.level, ..LogSettings::default() };
+    node::open_log(disk, settings, directory.identity().is_some(), has_checkpoints).map_err(|error| {
+        let place = match &error {
+            OpenLogError::Log(_) => directory.join("log"),
+            OpenLogError::WithoutIdentity { .. } => directory.path().to_owned(),
+        };
+        let failure = Failure::from(error);
+        Failure { message: format!("{}: {failure}", place.display()), ..failure }
+    })
+}
+
+fn open_failure(error: OpenError) -> Failure {
+    match error {
+        OpenError::Damaged { .. } => Failure::damaged(format!("{error}. Nothing was changed")),
+        OpenError::NotMember => Failure::new(Trouble::DataDirectory, error.to_string()),
+    }
+}
+
+fn no_thread(error: io::Error) -> Failure {
+    Failure::new(Trouble::Internal, format!("a thread can't be started: {error}"))
+}
+
+fn random<const N: usize>() -> Result<[u8; N], Failure> {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes)
+        .map_err(|error| Failure::new(Trouble::Internal, format!("the system provides no random numbers: {error}")))?;
+    Ok(bytes)
+}
+
+fn addresses(listeners: &Listeners) -> io::Result<Addresses> {
+    Ok(Addresses {
+        peer: listeners.peer.local_addr()?,
+        client: listeners.client.local_addr()?,
+        http: listeners.http.as_ref().map(std::net::TcpListener::local_addr).transpose()?,
+    })
+}
+
+/// The addresses and properties that the node tells the cluster.
+fn describe(config: &Config, addresses: &Addresses, tls: Option<&NodeTls>) -> NodeDescription {
+    let is_uncertified = |address: &str| tls.is_some_and(|tls| !names(&tls.keys().own, host_of(address)));
+    let peer_address = config.own_address().unwrap_or_default().to_owned();
+    let client_address = config.client_address.clone().unwrap_or_else(|| {
+        let client = addresses.client;
+        match (peer_address.rsplit_once(':'), config.client_listen.rsplit_once(':')) {
+            // An unspecified address can't be connected to. Clients use the host that peers use.
+            (Some((host, _)), _) if client.ip().is_unspecified() => format!("{host}:{}", client.port()),
+            // Clients check the certificate against this host, so a name stays a name.
+            (_, Some((host, _))) if is_uncertified(&client.to_string()) => {
+                format!("{host}:{}", client.port())
+            }
+            _ => client.to_string(),
+        }
+    });
+    NodeDescription {
+        node: config.node,
+        incarnation: Default::default(),
+        peer_address,
+        client_address,
+        zone: config.zone.clone(),
+        weight: config.weight,
+    }
+}

@@ -1,0 +1,94 @@
+//! The thread that writes the log. Each batch is written, synced and reported.
+//!
+//! No other thread accesses the log. Any error stops the node, because the contents of the disk are unknown after it.
+
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{Arc, mpsc},
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
+};
+
+use kv_core::{
+    disk::DiskErrorKind,
+    io::Input,
+    log::{Log, LogError, record::LogBatch},
+};
+
+use crate::{
+    disk::RealLog,
+    node::slow_operations::SlowSteps,
+    shared::{Shared, inbox::Event},
+    support::stop::Failure,
+};
+
+/// A longer sync is logged, including the wait for a new segment. It delays writes, but not heartbeats.
+const SLOW: Duration = Duration::from_millis(500);
+
+/// Starts the thread. It ends when the sender of batches is dropped, or after its current batch if the node is killed.
+pub(crate) fn start(
+    mut log: Log<RealLog>,
+    batches: mpsc::Receiver<LogBatch>,
+    shared: Arc<Shared>,
+) -> std::io::Result<JoinHandle<()>> {
+    thread::Builder::new().name(format!("log-{}", shared.node())).spawn(move || {
+        let _span = shared.span().entered();
+        let ran = catch_unwind(AssertUnwindSafe(|| run(&mut log, &batches, &shared)));
+        match ran {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => {
+                let failure = Failure::from(error);
+                shared.stop.failed(Failure { message: format!("the log can't go on: {failure}"), ..failure });
+            }
+            Err(panic) => shared.stop.panicked("the log thread", panic.as_ref()),
+        }
+    })
+}
+
+fn run(log: &mut Log<RealLog>, batches: &mpsc::Receiver<LogBatch>, shared: &Shared) -> Result<(), LogError> {
+    let slow = SlowSteps::new(SLOW);
+    let mut lacks_room = false;
+    prepare(log, &slow, &mut lacks_room)?;
+    for batch in batches {
+        if shared.stop.is_abrupt() {
+            break;
+        }
+        let began = Instant::now();
+        shared.faults.before_sync(|| shared.stop.is_abrupt())?;
+        if shared.stop.is_abrupt() {
+            break;
+        }
+        let report = log.append(&batch)?;
+        shared.metrics.log_synced(slow.took("sync of the log", began), batch.records.len(), report.bytes);
+        // The node sends messages that depend on this batch only after it has received this event.
+        shared.inbox.push(Event::Input(Input::Synced(report)));
+        prepare(log, &slow, &mut lacks_room)?;
+    }
+    Ok(())
+}
+
+/// Prepares the next segment in the background. If the disk has no room for it, the log continues until its current
+/// segment is full. This is logged once, and so is the end of the shortage.
+fn prepare(log: &mut Log<RealLog>, slow: &SlowSteps, lacks_room: &mut bool) -> Result<(), LogError> {
+    let lacked = std::mem::take(lacks_room);
+    let began = Instant::now();
+    let prepared = log.prepare_next();
+    slow.took("preparation of a log segment", began);
+    match prepared {
+        Err(LogError::Disk(error)) if error.kind == DiskErrorKind::Full => {
+            *lacks_room = true;
+            if !lacked {
+                tracing::warn!(%error, "no room for the next log segment; the node stops when this one is full");
+            }
+            Ok(())
+        }
+        Ok(is_waiting) => {
+            *lacks_room = lacked && !is_waiting;
+            if lacked && is_waiting {
+                tracing::info!("there is room again for the next log segment");
+            }
+            Ok(())
+        }
+        Err(error) => Err(error),
+    }
+}

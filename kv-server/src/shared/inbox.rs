@@ -1,0 +1,285 @@
+//! Queue of everything that happens to a node, until its next turn.
+//!
+//! The tasks of the event loop and the log and checkpoint threads fill it; each turn empties it. The core's inbox
+//! decides on the order and on what is refused, so that the simulator runs the same code. This module adds the lock and
+//! the waiting: of the event loop for input, and of peers' connections for room.
+//!
+//! The polls of this node's watches wait in a queue of their own, which the limit of watches bounds. All of them may come at
+//! once, and must not take the room of other requests.
+
+use std::{
+    collections::VecDeque,
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use kv_core::{
+    error::{Error, ErrorKind},
+    founding::Admittance,
+    inbox,
+    io::{Answer, Input, Request},
+    types::{NodeId, Time},
+};
+use tokio::sync::{Notify, oneshot};
+
+use crate::{
+    convert::FromPeer,
+    net::replies::{mailbox::Poll, response_stream::ReplyTo},
+    support::{clock, stop::stopping},
+    telemetry::status::Report,
+};
+
+/// Most polls of watches that one turn takes. The others wait for the next.
+const TURN_POLLS_MAX: usize = 1_024;
+
+/// Something that happened.
+pub(crate) enum Event {
+    /// Input for the core.
+    Input(Input),
+    /// A request of a client, and when it arrived. Its id is assigned when it is taken out.
+    Ask(ReplyTo, Request, Time),
+    /// A request that waited for too long and is refused.
+    Late(ReplyTo, Request, Time),
+    /// A message of a peer whose handshake was accepted.
+    Peer(NodeId, FromPeer),
+    /// The cluster has admitted this node.
+    Admitted(Box<Admittance>),
+    /// A question for the node's status.
+    Status(oneshot::Sender<Report>),
+}
+
+impl Event {
+    /// Approximate memory. Most messages are small and take little more than the event itself.
+    fn bytes(&self) -> usize {
+        size_of::<Self>() + self.bytes_carried()
+    }
+
+    fn bytes_carried(&self) -> usize {
+        match self {
+            Self::Peer(_, FromPeer::Node(message)) => message.bytes_about(),
+            Self::Peer(_, FromPeer::Founding(_)) => 1_024,
+            Self::Ask(_, request, _) => request.operation.bytes(),
+            _ => 0,
+        }
+    }
+}
+
+/// The queue.
+#[derive(Default)]
+pub(crate) struct Inbox {
+    queue: Mutex<inbox::Inbox<Event>>,
+    polls: Mutex<VecDeque<Box<Poll>>>,
+    /// Notified when an event was added.
+    filled: Notify,
+    /// Notified when messages of peers were taken out.
+    room: Notify,
+    is_stopping: AtomicBool,
+}
+
+impl Inbox {
+    /// An empty queue.
+    pub(crate) fn new(limits: inbox::Limits) -> Self {
+        Self { queue: Mutex::new(inbox::Inbox::new(limits)), ..Self::default() }
+    }
+
+    /// Adds an event of the node itself, or a rare one. It is never refused.
+    pub(crate) fn push(&self, event: Event) {
+        self.lock().push(event);
+        self.filled.notify_one();
+    }
+
+    /// Adds all requests, or none of them.
+    ///
+    /// # Errors
+    /// Returns the requests if the queue is full.
+    pub(crate) fn ask(&self, asked: Vec<(ReplyTo, Request)>) -> Result<(), Vec<(ReplyTo, Request)>> {
+        if asked.is_empty() {
+            return Ok(());
+        }
+        let mut queue = self.lock();
+        if !queue.has_room_for_requests(asked.len()) {
+            return Err(asked);
+        }
+        let now = clock::now();
+        for (reply_to, request) in asked {
+            let deadline = request.deadline;
+            let event = Event::Ask(reply_to, request, now);
+            queue.push_request(now, deadline, event.bytes(), event);
+        }
+        drop(queue);
+        self.filled.notify_one();
+        Ok(())
+    }
+
+    /// Adds a request and waits for its result. If the caller stops waiting, the request runs nevertheless.
+    pub(crate) async fn call(&self, request: Request) -> Result<Answer, Error> {
+        let (answer, answered) = oneshot::channel();
+        if self.ask(vec![(ReplyTo::Call(answer), request)]).is_err() {
+            return Err(self.overloaded());
+        }
+        answered
+            .await
+            .map(|(result, _taken)| result)
+            .unwrap_or_else(|_| Err(Error::unknown(ErrorKind::NoQuorum, "the node stopped before it answered")))
+    }
+
+    /// Adds the poll of a watch. It is never refused.
+    pub(crate) fn poll(&self, poll: Box<Poll>) {
+        self.polls().push_back(poll);
+        self.filled.notify_one();
+    }
+
+    /// Adds messages of a peer in their order, and waits for room.
+    pub(crate) async fn push_peer(&self, from: NodeId, messages: Vec<FromPeer>) {
+        let mut messages = messages.into_iter().peekable();
+        while messages.peek().is_some() {
+            let room = self.room.notified();
+            {
+                let mut queue = self.lock();
+                while queue.has_room_for_peers()
+                    && let Some(message) = messages.next()
+                {
+                    let event = Event::Peer(from, message);
+                    queue.push_peer(event.bytes(), event);
+                }
+            }
+            self.filled.notify_one();
+            if messages.peek().is_some() {
+                room.await;
+            }
+        }
+    }
+
+    /// Notes that events are left for another turn.
+    pub(crate) fn more(&self) {
+        self.filled.notify_one();
+    }
+
+    /// Waits until there may be events.
+    pub(crate) async fn filled(&self) {
+        self.filled.notified().await;
+    }
+
+    /// Takes out the events of one turn, and those that waited for too long. True if none are left.
+    pub(crate) fn take(&self, now: Time, into: &mut Vec<Event>) -> bool {
+        let mut late = Vec::new();
+        let mut queue = self.lock();
+        let had_room = queue.has_room_for_peers();
+        let is_empty = queue.take(now, into, &mut late);
+        let has_room = queue.has_room_for_peers();
+        drop(queue);
+        into.extend(late.into_iter().map(|event| match event {
+            Event::Ask(reply_to, request, since) => Event::Late(reply_to, request, since),
+            other => other,
+        }));
+        if has_room && !had_room {
+            self.room.notify_waiters();
+        }
+        let mut polls = self.polls();
+        for poll in std::iter::from_fn(|| polls.pop_front()).filter(|poll| poll.is_wanted()).take(TURN_POLLS_MAX) {
+            let request = poll.request(now);
+            into.push(Event::Ask(ReplyTo::Watch(poll), request, now));
+        }
+        is_empty && polls.is_empty()
+    }
+
+    /// Number of waiting events.
+    pub(crate) fn len(&self) -> usize {
+        self.lock().len() + self.polls().len()
+    }
+
+    fn polls(&self) -> MutexGuard<'_, VecDeque<Box<Poll>>> {
+        self.polls.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Has the core hand its leaderships over, because the node stops.
+    pub(crate) fn hand_over(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+        self.push(Event::Input(Input::HandOver));
+    }
+
+    /// The error for a request that finds the queue full, or has waited in it for too long.
+    pub(crate) fn overloaded(&self) -> Error {
+        self.for_caller(Error::overloaded("the node has too many requests waiting; ask again a little later", 50))
+    }
+
+    /// An error as its caller is to get it. "Overloaded" would make it wait for a node that stops, and ask there again.
+    pub(crate) fn for_caller(&self, error: Error) -> Error {
+        match error.kind() {
+            ErrorKind::Overloaded if self.is_stopping.load(Ordering::Relaxed) => {
+                stopping().with_outcome(error.outcome())
+            }
+            _ => error,
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, inbox::Inbox<Event>> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kv_core::io::Operation;
+    use kv_core::{
+        inbox::Limits,
+        message::PeerMessage,
+        types::{MapVersion, RequestId, ShardId, UserId},
+    };
+
+    fn request() -> (ReplyTo, Request) {
+        let (sender, _) = oneshot::channel();
+        let request = Request {
+            id: RequestId(0),
+            shard: ShardId(1),
+            epoch: None,
+            deadline: Time(0),
+            operation: Operation::OpenSession(UserId::NOBODY, None),
+        };
+        (ReplyTo::Call(sender), request)
+    }
+
+    #[test]
+    fn requests_above_the_limit_are_returned_but_reports_are_not() {
+        let inbox = Inbox::default();
+        let Limits { requests_max, turn_inputs_max, .. } = Limits::default();
+        assert!(inbox.ask((0..requests_max).map(|_| request()).collect()).is_ok());
+        assert_eq!(inbox.ask(vec![request()]).unwrap_err().len(), 1);
+        inbox.push(Event::Input(Input::Tick));
+        let mut taken = Vec::new();
+        assert!(!inbox.take(Time(0), &mut taken));
+        assert!(taken.len() >= turn_inputs_max);
+        assert!(matches!(taken[0], Event::Input(Input::Tick)), "load does not keep a tick waiting");
+        assert!(inbox.ask(vec![request()]).is_ok(), "a turn makes room");
+    }
+
+    #[tokio::test]
+    async fn a_peer_waits_for_room() {
+        let inbox = std::sync::Arc::new(Inbox::default());
+        let message = || FromPeer::Node(PeerMessage::MapAsk { have: MapVersion(0) });
+        let full = Limits::default().peer_bytes_max;
+        inbox.lock().push_peer(full, Event::Peer(NodeId(3), message()));
+        let pushing = tokio::spawn({
+            let (inbox, message) = (std::sync::Arc::clone(&inbox), message());
+            async move { inbox.push_peer(NodeId(2), vec![message]).await }
+        });
+        tokio::task::yield_now().await;
+        assert_eq!(inbox.len(), 1);
+        inbox.take(Time(0), &mut Vec::new());
+        pushing.await.unwrap();
+        assert_eq!(inbox.len(), 1);
+    }
+
+    #[test]
+    fn a_node_that_stops_sends_callers_elsewhere_instead_of_making_them_wait() {
+        let inbox = Inbox::default();
+        assert_eq!(inbox.overloaded().kind(), ErrorKind::Overloaded);
+        inbox.hand_over();
+        assert_eq!(inbox.overloaded(), stopping());
+        assert_eq!(inbox.for_caller(Error::overloaded("too much is proposed", 20)), stopping());
+        assert_eq!(inbox.for_caller(Error::invalid("wrong")), Error::invalid("wrong"));
+    }
+}

@@ -1,0 +1,52 @@
+//! Rate-limits repeated log messages.
+
+use std::sync::{Mutex, PoisonError};
+
+use kv_core::types::Time;
+
+use crate::support::clock;
+
+/// Shortest time between two messages of one kind.
+const PAUSE_MICROS: u64 = 1_000_000;
+
+/// Limits one kind of message to one a second.
+#[derive(Debug, Default)]
+pub(crate) struct LogRateLimit {
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    last: Option<Time>,
+    suppressed: u64,
+}
+
+impl LogRateLimit {
+    /// Whether to log now. Returns how many messages were suppressed since the last one, or `None` if that was less
+    /// than a second ago.
+    pub(crate) fn check(&self) -> Option<u64> {
+        self.at(clock::now())
+    }
+
+    fn at(&self, now: Time) -> Option<u64> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if state.last.is_some_and(|last| now.micros_since(last) < PAUSE_MICROS) {
+            state.suppressed += 1;
+            return None;
+        }
+        state.last = Some(now);
+        Some(std::mem::take(&mut state.suppressed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_allows_one_message_a_second_and_counts_the_others() {
+        let log_limit = LogRateLimit::default();
+        let at: Vec<_> = [1, 2, 1_000_000, 1_000_001, 1_000_002, 9_000_000].map(|now| log_limit.at(Time(now))).to_vec();
+        assert_eq!(at, [Some(0), None, None, Some(2), None, Some(1)]);
+    }
+}

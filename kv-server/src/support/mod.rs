@@ -1,0 +1,8 @@
+//! Small tools that every other folder uses: the clock, the decision to stop, and the faults and partitions that tests inject.
+
+pub(crate) mod caught_panic;
+pub(crate) mod clock;
+pub(crate) mod faults;
+pub(crate) mod log_rate_limit;
+pub(crate) mod partitions;
+pub(crate) mod stop;

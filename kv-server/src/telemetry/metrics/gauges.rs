@@ -1,0 +1,163 @@
+//! Gauges that are set at each scrape from the node's report. Each has a row with its name, its help, and a function
+//! that reads it.
+
+use kv_core::{
+    node::{FollowerStatus, Role, ShardStatus},
+    types::{LogIndex, ShardId},
+};
+use prometheus::{Gauge, GaugeVec, IntCounter};
+
+use super::registry::{Registry, take_over};
+use crate::telemetry::status::Report;
+
+type Row<T> = (&'static str, &'static str, fn(&T) -> f64);
+
+const OF_NODE: [Row<Report>; 18] = [
+    ("kv_ready", "1 if the node takes traffic.", |report| f64::from(u8::from(report.ready))),
+    ("kv_inbox_events", "Events that wait for a turn.", |report| report.inbox_events as f64),
+    ("kv_requests_outstanding", "Requests taken and not yet answered.", |report| report.requests_outstanding as f64),
+    ("kv_unread_bytes", "Bytes of responses that clients have not read.", |report| report.unread_bytes as f64),
+    ("kv_asking_bytes", "Bytes of open calls and incomplete messages.", |report| report.request_bytes as f64),
+    ("kv_peer_queue_messages", "Messages to peers that wait for their connections.", |report| {
+        report.peer_queue_messages as f64
+    }),
+    ("kv_disk_full", "1 if the node refuses writes because little space is left on the disk.", |report| {
+        report.node.as_ref().map_or(0.0, |node| yes(node.disk_full))
+    }),
+    ("kv_log_stalled", "1 if the log's disk does not answer.", |report| {
+        report.node.as_ref().map_or(0.0, |node| yes(node.log_stalled))
+    }),
+    ("kv_disk_free_bytes", "Free bytes on the disk of the data directory.", |report| report.disk_free_bytes as f64),
+    ("kv_disk_room_bytes", "Bytes of data for which the disk has room.", |report| {
+        report.node.as_ref().map_or(0.0, |node| node.room_bytes as f64)
+    }),
+    (
+        "kv_cluster_node_failures_tolerated",
+        "Further nodes that may fail before a shard loses its majority.",
+        |report| report.tolerance.node_failures as f64,
+    ),
+    (
+        "kv_cluster_zone_failures_tolerated",
+        "Further zones that may fail before a shard loses its majority.",
+        |report| report.tolerance.zone_failures as f64,
+    ),
+    ("kv_cluster_zones", "Zones that the nodes name.", |report| report.tolerance.zones as f64),
+    ("kv_cluster_shards_missing_replicas", "Shards with fewer live replicas than they should have.", |report| {
+        report.tolerance.shards_missing_replicas as f64
+    }),
+    ("kv_cluster_moves", "Shards whose replicas are being moved.", |report| report.members.plans.len() as f64),
+    ("kv_cluster_splits", "Shards that are being split.", |report| report.members.splits.len() as f64),
+    ("kv_cluster_awaits_acceptance", "1 if the cluster changes nothing by itself until a person accepts.", |report| {
+        yes(report.members.awaits_acceptance)
+    }),
+    ("kv_cluster_repair_held", "At the leader of the meta shard: 1 if no further silent node is replaced.", |report| {
+        yes(report.outlook.as_ref().is_some_and(|outlook| outlook.hold.is_some()))
+    }),
+];
+
+const OF_SHARD: [Row<ShardStatus>; 16] = [
+    ("kv_shard_leads", "1 if the replica here leads its shard.", |shard| yes(shard.role == Role::Leader)),
+    ("kv_shard_term", "The replica's term.", |shard| shard.term.0 as f64),
+    ("kv_shard_commit", "The last index known to be committed.", |shard| shard.commit.0 as f64),
+    ("kv_shard_applied", "The last index applied.", |shard| shard.applied.0 as f64),
+    ("kv_shard_lag", "Committed indexes that are not applied yet.", |shard| behind(shard, shard.applied)),
+    ("kv_shard_live", "1 if the replica's state is proven and it serves.", |shard| {
+        yes(shard.live && !shard.quarantined)
+    }),
+    (
+        "kv_shard_disputed",
+        "1 if replicas hold different states and no majority agrees on one: the shard stops.",
+        |shard| yes(shard.disputed),
+    ),
+    ("kv_shard_unconfirmed", "Indexes applied since the newest checkpoint that a majority agrees with.", |shard| {
+        shard.applied.0.saturating_sub(shard.confirmed.unwrap_or_default().0) as f64
+    }),
+    ("kv_shard_log_bytes", "Bytes of log entries kept in memory.", |shard| shard.log_bytes as f64),
+    ("kv_shard_table_bytes", "Bytes of changes in memory that are in no checkpoint yet.", |shard| {
+        shard.table_bytes as f64
+    }),
+    ("kv_shard_watch_history_revisions", "Revisions that a watch may be behind and still go on here.", |shard| {
+        shard.history_revisions as f64
+    }),
+    (
+        "kv_shard_followers_lag",
+        "At the leader: committed indexes that the furthest follower does not have on disk.",
+        |shard| shard.followers.iter().map(|follower| behind(shard, follower.matched)).fold(0.0, f64::max),
+    ),
+    (
+        "kv_shard_followers_silent",
+        "At the leader: followers that have not answered within an election timeout.",
+        |shard| followers(shard, |follower| !follower.active),
+    ),
+    ("kv_shard_followers_snapshot", "At the leader: followers that are being sent a snapshot.", |shard| {
+        followers(shard, |follower| follower.snapshot)
+    }),
+    ("kv_shard_snapshot_unsent_bytes", "At the leader: bytes of that snapshot that are not sent yet.", |shard| {
+        shard.followers.iter().map(|follower| follower.snapshot_bytes - follower.snapshot_sent_bytes).sum::<u64>()
+            as f64
+    }),
+    ("kv_shard_data_bytes", "Bytes of the keys and values in the newest checkpoint.", |shard| shard.data_bytes as f64),
+];
+
+fn yes(is_so: bool) -> f64 {
+    f64::from(u8::from(is_so))
+}
+
+fn behind(shard: &ShardStatus, index: LogIndex) -> f64 {
+    shard.commit.0.saturating_sub(index.0) as f64
+}
+
+fn followers(shard: &ShardStatus, is_so: fn(&FollowerStatus) -> bool) -> f64 {
+    shard.followers.iter().filter(|follower| is_so(follower)).count() as f64
+}
+
+/// The gauges, and the counters that the event loop and the core keep.
+pub(super) struct Gauges {
+    of_node: [Gauge; OF_NODE.len()],
+    of_shard: [GaugeVec; OF_SHARD.len()],
+    follower_lag: GaugeVec,
+    log_written_bytes: IntCounter,
+    leased_reads: IntCounter,
+}
+
+impl Gauges {
+    pub(super) fn new(registry: &Registry) -> Self {
+        Self {
+            of_node: OF_NODE.map(|(name, help, _)| registry.gauge(name, help)),
+            of_shard: OF_SHARD.map(|(name, help, _)| registry.gauges(name, help, &["shard"])),
+            follower_lag: registry.gauges(
+                "kv_shard_follower_lag",
+                "At the leader: committed indexes that the follower on this node does not have on disk.",
+                &["shard", "node"],
+            ),
+            log_written_bytes: registry
+                .counter("kv_log_written_bytes_total", "Bytes of the blocks written to the log."),
+            leased_reads: registry.counter("kv_leased_reads_total", "Reads that leaders answered on a lease."),
+        }
+    }
+
+    /// Sets all gauges. Replicas that have left the node, and followers of shards that others lead now, disappear.
+    pub(super) fn set(&self, report: &Report) {
+        for (gauge, (_, _, read)) in self.of_node.iter().zip(OF_NODE) {
+            gauge.set(read(report));
+        }
+        take_over(&self.log_written_bytes, report.log_written_bytes);
+        take_over(&self.leased_reads, report.node.as_ref().map_or(0, |node| node.leased_reads));
+        self.of_shard.iter().chain([&self.follower_lag]).for_each(GaugeVec::reset);
+        for shard in report.shards() {
+            let id = label(shard.shard);
+            for (gauges, (_, _, read)) in self.of_shard.iter().zip(OF_SHARD) {
+                gauges.with_label_values(&[&id]).set(read(shard));
+            }
+            for follower in &shard.followers {
+                let labels = [&id, &follower.node.0.to_string()];
+                self.follower_lag.with_label_values(&labels).set(behind(shard, follower.matched));
+            }
+        }
+    }
+}
+
+/// The value of the label `shard`.
+pub(super) fn label(shard: ShardId) -> String {
+    shard.0.to_string()
+}

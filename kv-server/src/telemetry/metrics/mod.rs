@@ -1,0 +1,251 @@
+//! The metrics of one node. Each node has its own registry, since a process may run several nodes.
+//!
+//! Names begin with `kv_`. Metrics of the whole process begin with `process_`, as in other programs. Counters and
+//! histograms are updated where things happen, gauges at each scrape. Each counter exists from the start with 0,
+//! because a rate over a counter that appears with its first failure would miss that failure.
+
+mod gauges;
+mod process;
+pub(crate) mod process_usage;
+mod registry;
+mod requests;
+mod security;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use kv_core::types::ShardId;
+use kv_proto::v1::RefusalReason;
+use metrics::{Counter, Gauge};
+use prometheus::{Histogram, IntCounter, IntCounterVec};
+
+use self::{
+    gauges::{Gauges, label},
+    process::Process,
+    registry::{Registry, handle},
+    security::Security,
+};
+pub(crate) use self::{
+    requests::{Method, Requests},
+    security::SocketCounters,
+};
+use crate::telemetry::status::Report;
+
+/// In seconds, from the sync of a fast disk to a delay that stops a node.
+const SYNC_BUCKETS: [f64; 14] =
+    [0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0];
+/// Number of items in a turn or a batch.
+const COUNT_BUCKETS: [f64; 13] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1_024.0, 2_048.0, 4_096.0];
+
+/// Counters of a port's connections.
+pub(crate) struct PortCounters {
+    /// New connections closed at once because the port was full.
+    pub(crate) refused: Counter,
+    /// Connections closed because they made no call in time, or had no call open when the port was full.
+    pub(crate) evicted: Counter,
+    /// Pauses in reading a connection.
+    pub(crate) slowed: Counter,
+}
+
+/// Counters of what is closed when the memory of a port's connections is used up.
+pub(crate) struct UnreadCounters {
+    pub(crate) streams: Counter,
+    pub(crate) connections: Counter,
+}
+
+#[cfg(test)]
+impl UnreadCounters {
+    /// Handles that count nothing.
+    pub(crate) fn noop() -> Self {
+        Self { streams: Counter::noop(), connections: Counter::noop() }
+    }
+}
+
+/// A node's registry, with the handles that are used often.
+pub(crate) struct Metrics {
+    /// Requests of clients.
+    pub(crate) requests: Requests,
+    registry: Registry,
+    gauges: Gauges,
+    process: Process,
+    work: Work,
+    refusals: Refusals,
+    security: Security,
+}
+
+/// Metrics of turns and of the log.
+struct Work {
+    turns: IntCounter,
+    turn_inputs: Histogram,
+    turn_seconds: Histogram,
+    log_sync_seconds: Histogram,
+    log_batch_records: Histogram,
+    log_bytes: prometheus::Gauge,
+    disk_size_bytes: prometheus::Gauge,
+    framed: IntCounter,
+}
+
+impl Work {
+    fn new(registry: &Registry) -> Self {
+        let seconds = |name, help| registry.histogram(name, help, &SYNC_BUCKETS);
+        let counts = |name, help| registry.histogram(name, help, &COUNT_BUCKETS);
+        let turn_help = "Time of a turn, including the effects that the event loop carries out.";
+        Self {
+            turns: registry.counter("kv_turns_total", "Turns taken."),
+            turn_inputs: counts("kv_turn_inputs", "Inputs of a turn."),
+            turn_seconds: seconds("kv_turn_seconds", turn_help),
+            log_sync_seconds: seconds("kv_log_sync_seconds", "Time to write and sync one batch of the log."),
+            log_batch_records: counts("kv_log_batch_records", "Records in one batch of the log."),
+            log_bytes: registry.gauge("kv_log_bytes", "Size of the log's segments."),
+            disk_size_bytes: registry.gauge("kv_disk_size_bytes", "Size of the disk of the data directory."),
+            framed: registry
+                .counter("kv_peer_framed_connections_total", "Connections that peers opened without HTTP/2."),
+        }
+    }
+}
+
+/// Counters of what was refused, dropped or closed.
+struct Refusals {
+    undelivered: IntCounter,
+    messages: IntCounterVec,
+    peers: IntCounterVec,
+    marks_skipped: IntCounterVec,
+    states_replaced: IntCounterVec,
+    unread_closed: IntCounterVec,
+    /// Refused, evicted, slowed.
+    connections: [IntCounterVec; 3],
+}
+
+impl Refusals {
+    fn new(registry: &Registry) -> Self {
+        let by = |label, name, help| registry.counters(name, help, &[label]);
+        let peers = by("reason", "kv_peers_refused_total", "Nodes that were refused in the handshake, by reason.");
+        for reason in (1..).map_while(|number| RefusalReason::try_from(number).ok()) {
+            peers.with_label_values(&[reason.as_str_name()]);
+        }
+        let messages = "Invalid messages of peers that were refused, by reason.";
+        let marks = "Marks for which the replica was too busy with a checkpoint.";
+        let states = "States replaced because a majority held another one. Check that node's hardware.";
+        let unread =
+            "Streams and connections closed because unread responses or incomplete requests took too much memory.";
+        let refused = "New connections that were closed at once because the port was full, by port.";
+        let left = "Connections closed because they made no call in time, or had no open call when the port was full, \
+                    by port.";
+        let slowed = "Pauses in reading connections that sent frames or bytes without making calls, by port.";
+        Self {
+            undelivered: registry.counter("kv_peer_messages_undelivered_total", "Messages to peers that were dropped."),
+            messages: by("reason", "kv_peer_messages_refused_total", messages),
+            peers,
+            marks_skipped: by("shard", "kv_shard_marks_skipped_total", marks),
+            states_replaced: by("shard", "kv_shard_states_replaced_total", states),
+            unread_closed: by("what", "kv_unread_closed_total", unread),
+            connections: [
+                by("port", "kv_connections_refused_total", refused),
+                by("port", "kv_connections_left_total", left),
+                by("port", "kv_connections_slowed_total", slowed),
+            ],
+        }
+    }
+}
+
+impl Metrics {
+    /// An empty registry.
+    pub(crate) fn new() -> Self {
+        let registry = Registry::default();
+        let build = registry.gauges("kv_build_info", "1, with what the node runs.", &["version", "commit"]);
+        build.with_label_values(&[env!("CARGO_PKG_VERSION"), option_env!("KV_COMMIT").unwrap_or("unknown")]).set(1.0);
+        Self {
+            requests: Requests::new(&registry),
+            gauges: Gauges::new(&registry),
+            process: Process::new(&registry),
+            work: Work::new(&registry),
+            refusals: Refusals::new(&registry),
+            security: Security::new(&registry),
+            registry,
+        }
+    }
+
+    /// Counts the streams and the connections that are closed because the memory of a port's connections is used up.
+    pub(crate) fn unread_closed(&self) -> UnreadCounters {
+        let closed = |what| handle(self.refusals.unread_closed.with_label_values(&[what]));
+        UnreadCounters { streams: closed("stream"), connections: closed("connection") }
+    }
+
+    /// Counts what happens to the connections of a port.
+    pub(crate) fn port(&self, port: &'static str) -> PortCounters {
+        let [refused, evicted, slowed] =
+            self.refusals.connections.each_ref().map(|counters| handle(counters.with_label_values(&[port])));
+        PortCounters { refused, evicted, slowed }
+    }
+
+    /// A counter of another module, which describes it.
+    pub(crate) fn own_counter(&self, name: &'static str, text: &'static str) -> Counter {
+        self.registry.own_counter(name, text)
+    }
+
+    /// A gauge of another module, which describes it.
+    pub(crate) fn own_gauge(&self, name: &'static str, text: &'static str) -> Gauge {
+        self.registry.own_gauge(name, text)
+    }
+
+    /// Counts a turn.
+    pub(crate) fn turn(&self, inputs: usize, took: Duration) {
+        self.work.turns.inc();
+        self.work.turn_inputs.observe(inputs as f64);
+        self.work.turn_seconds.observe(took.as_secs_f64());
+    }
+
+    /// Counts a batch that was written and synced.
+    pub(crate) fn log_synced(&self, took: Duration, records: usize, log_bytes: u64) {
+        self.work.log_sync_seconds.observe(took.as_secs_f64());
+        self.work.log_batch_records.observe(records as f64);
+        self.work.log_bytes.set(log_bytes as f64);
+    }
+
+    /// Sets the size of the disk that holds the data directory.
+    pub(crate) fn disk_size(&self, bytes: u64) {
+        self.work.disk_size_bytes.set(bytes as f64);
+    }
+
+    /// Counts a connection on which a peer sends frames.
+    pub(crate) fn peer_framed(&self) {
+        self.work.framed.inc();
+    }
+
+    /// Counts a dropped message to a peer.
+    pub(crate) fn undelivered(&self) {
+        self.refusals.undelivered.inc();
+    }
+
+    /// Counts a refused message of a peer. `reason` has few values.
+    pub(crate) fn peer_message_refused(&self, reason: &'static str) {
+        self.refusals.messages.with_label_values(&[reason]).inc();
+    }
+
+    /// Counts a node whose handshake was refused. `reason` has few values.
+    pub(crate) fn peer_refused(&self, reason: &'static str) {
+        self.refusals.peers.with_label_values(&[reason]).inc();
+    }
+
+    /// Counts a mark for which a replica was too busy.
+    pub(crate) fn mark_skipped(&self, shard: ShardId) {
+        self.refusals.marks_skipped.with_label_values(&[label(shard)]).inc();
+    }
+
+    /// Counts a replica's state that was replaced because a majority holds another one.
+    pub(crate) fn state_replaced(&self, shard: ShardId) {
+        self.refusals.states_replaced.with_label_values(&[label(shard)]).inc();
+    }
+
+    /// Renders all metrics in Prometheus' text format, with gauges from the report.
+    pub(crate) fn render(&self, report: &Report) -> String {
+        self.gauges.set(report);
+        self.process.set();
+        for shard in report.shards() {
+            self.refusals.marks_skipped.with_label_values(&[label(shard.shard)]);
+            self.refusals.states_replaced.with_label_values(&[label(shard.shard)]);
+        }
+        self.registry.text()
+    }
+}

@@ -1,0 +1,54 @@
+//! Metrics of the whole process, with the names that other programs use.
+
+use prometheus::{Counter, Gauge, IntCounter};
+
+use super::registry::{Registry, take_over};
+use crate::telemetry::metrics::process_usage;
+
+/// The metrics; `None` where the system provides no values.
+pub(super) struct Process(Option<Known>);
+
+struct Known {
+    cpu_seconds: Counter,
+    resident_bytes: Gauge,
+    voluntary_switches: IntCounter,
+    open_files: Gauge,
+    files_max: Gauge,
+}
+
+impl Process {
+    pub(super) fn new(registry: &Registry) -> Self {
+        if let Some(seconds) = process_usage::started_unix_seconds() {
+            let help = "When the process started, in seconds since 1970.";
+            registry.gauge("process_start_time_seconds", help).set(seconds);
+        }
+        Self(process_usage::of_this_process().map(|_| Known {
+            cpu_seconds: registry.counter_of_parts(
+                "process_cpu_seconds_total",
+                "CPU time of the process, in user code and in the kernel.",
+            ),
+            resident_bytes: registry.gauge("process_resident_memory_bytes", "Memory that the process holds."),
+            voluntary_switches: registry.counter(
+                "process_voluntary_context_switches_total",
+                "Voluntary context switches of the threads that are running.",
+            ),
+            open_files: registry.gauge("process_open_fds", "Files and connections that the process has open."),
+            files_max: registry.gauge("process_max_fds", "Files and connections that the process may have open."),
+        }))
+    }
+
+    /// Reads the current values.
+    pub(super) fn set(&self) {
+        let Some(known) = &self.0 else { return };
+        if let Some(usage) = process_usage::of_this_process() {
+            known.cpu_seconds.reset();
+            known.cpu_seconds.inc_by(usage.cpu_micros as f64 / 1_000_000.0);
+            known.resident_bytes.set(usage.resident_bytes as f64);
+            take_over(&known.voluntary_switches, usage.voluntary_switches);
+        }
+        if let Some((open, max)) = process_usage::files() {
+            known.open_files.set(open as f64);
+            known.files_max.set(max as f64);
+        }
+    }
+}
