@@ -1,6 +1,6 @@
 //! The caller of an open call.
 //!
-//! Invariant: a pass holds a proof and no rights. Each decision looks the user up in the table of that moment.
+//! Invariant: a caller holds a proof and no rights. Each decision looks the user up in the table of that moment.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,13 +25,13 @@ const OVERLAP_PAUSE: Duration = Duration::from_secs(1);
 
 /// The caller of a call that the guard has let through.
 #[derive(Clone)]
-pub(crate) struct Pass {
+pub(crate) struct Caller {
     pub(crate) proof: Proof,
     pub(super) origin: Origin,
     pub(super) port: Port,
 }
 
-impl Pass {
+impl Caller {
     /// The owner of the data directory, who comes through no port.
     pub(crate) const LOCAL: Self = Self { proof: Proof::None, origin: Origin(None), port: Port::Clients };
 
@@ -45,7 +45,7 @@ impl Pass {
         Self { proof, origin, port }
     }
 
-    /// The pass of a request. At a node without TLS it proves nothing.
+    /// The caller of a request. At a node without TLS it proves nothing.
     pub(crate) fn of(extensions: &Extensions) -> Self {
         extensions.get().cloned().unwrap_or_else(|| Self { origin: Origin::of(extensions), ..Self::LOCAL })
     }

@@ -40,7 +40,7 @@ use tonic::{Code, Extensions, Status};
 
 use self::peers::{PEER, allowed_to_node};
 pub(crate) use self::{operations::Admission, peers::EXCHANGE};
-pub(crate) use crate::access::caller::Pass;
+pub(crate) use crate::access::caller::Caller;
 use crate::{
     convert::{error_to_status, refused_call, unknown_call},
     net::{
@@ -147,8 +147,8 @@ pub(crate) fn guard(routes: Router, port: Port, shared: &Arc<Shared>) -> Router 
         let takes_tokens = shared.users.are_on();
         async move {
             match passed {
-                Ok(pass) => {
-                    request.extensions_mut().insert(pass);
+                Ok(caller) => {
+                    request.extensions_mut().insert(caller);
                     next.run(request).await
                 }
                 // Under `HTTP_DATA` the port makes JSON of the refusal.
@@ -175,14 +175,14 @@ fn page(refusal: &Status, takes_tokens: bool) -> Response {
 }
 
 /// Decides on a call: by its connection, then by its user.
-fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &HeaderMap) -> Result<Pass, Status> {
+fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &HeaderMap) -> Result<Caller, Status> {
     let act = Act::Call(port, path);
     check(shared, &origin, act)?;
-    let pass = Pass::new(origin, port, headers);
+    let caller = Caller::new(origin, port, headers);
     if port == Port::Peers || act.is_health_check() {
-        return Ok(pass);
+        return Ok(caller);
     }
-    let Some(users) = shared.users.table() else { return Ok(pass) };
+    let Some(users) = shared.users.table() else { return Ok(caller) };
     if users.is_locked() {
         return Err(error_to_status(&Error::not_applied(
             ErrorKind::NoQuorum,
@@ -190,12 +190,12 @@ fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &Head
         )));
     }
     let is_named = |name: &str| headers.get(kv_proto::USER).is_none_or(|said| said == name);
-    let Some(user) = pass.user_in(&users).filter(|user| is_named(&user.name)) else {
-        let refusal = unauthenticated(&unknown(&pass.proof));
-        turn_away(shared, &pass.origin, act, &refusal);
+    let Some(user) = caller.user_in(&users).filter(|user| is_named(&user.name)) else {
+        let refusal = unauthenticated(&unknown(&caller.proof));
+        turn_away(shared, &caller.origin, act, &refusal);
         return Err(refusal);
     };
-    let (need, line) = (need_of(path), || Line::new(&user.name, pass.origin.address(), path));
+    let (need, line) = (need_of(path), || Line::new(&user.name, caller.origin.address(), path));
     if !user.rights.allow(need) {
         let reason = lacks(&user.name, need);
         note_denial(shared, port, line(), &reason);
@@ -204,7 +204,7 @@ fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &Head
     let is_on_keys = path.starts_with("/kv.v1.Kv/") || path.starts_with(HTTP_DATA);
     // No limit keeps an administrator from lifting it.
     if let (Some(meter), Some(connection)) =
-        (shared.users.meter(user.id).filter(|_| is_on_keys || !user.rights.admin), &pass.origin.0)
+        (shared.users.meter(user.id).filter(|_| is_on_keys || !user.rights.admin), &caller.origin.0)
     {
         let counted = meter.connect(connection).inspect_err(|_| connection.close());
         // Operations on keys count when they are decoded.
@@ -214,7 +214,7 @@ fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &Head
             error_to_status(&error)
         })?;
     }
-    Ok(pass)
+    Ok(caller)
 }
 
 /// Decides by the certificate of a connection.

@@ -12,9 +12,9 @@ use kv_core::{
     users::{Need, Proof, User, Users},
 };
 
-use super::{Pass, lacks, note_denial, unknown};
+use super::{Caller, lacks, note_denial, unknown};
 use crate::{
-    net::{limits::meter::Meter, replies::pending_charge::Ticket},
+    net::{limits::meter::Meter, replies::pending_charge::PendingCharge},
     shared::Shared,
     telemetry::{
         audit::{Audited, Line, OpenLine},
@@ -25,24 +25,24 @@ use crate::{
 /// Decides on the operations of one message. It must not be held over an `await`, or it would miss a newer table.
 pub(crate) struct Admission<'a> {
     shared: &'a Shared,
-    pass: &'a Pass,
+    caller: &'a Caller,
     users: Option<Arc<Users>>,
     user: Option<Arc<User>>,
     meter: Option<Arc<Meter>>,
 }
 
 impl<'a> Admission<'a> {
-    pub(crate) fn new(shared: &'a Shared, pass: &'a Pass) -> Self {
+    pub(crate) fn new(shared: &'a Shared, caller: &'a Caller) -> Self {
         let users = shared.users.table();
-        let user = users.as_deref().and_then(|users| pass.user_in(users)).cloned();
+        let user = users.as_deref().and_then(|users| caller.user_in(users)).cloned();
         let meter = user.as_ref().and_then(|user| shared.users.meter(user.id));
         // The stream may be older than the limit.
-        if let (Some(meter), Some(connection)) = (&meter, &pass.origin.0)
+        if let (Some(meter), Some(connection)) = (&meter, &caller.origin.0)
             && meter.connect(connection).is_err()
         {
             connection.close();
         }
-        Self { shared, pass, users, user, meter }
+        Self { shared, caller, users, user, meter }
     }
 
     /// Whether the caller has limits.
@@ -56,9 +56,9 @@ impl<'a> Admission<'a> {
     }
 
     /// Admits an operation, and binds its session to its user. `said` is the user whom the sender names; only a member is
-    /// believed. A ticket must be told the result.
-    pub(crate) fn admit(&self, operation: &mut Operation, said: UserId) -> Result<Option<Box<Ticket>>, Error> {
-        if self.pass.is_forwarded() {
+    /// believed. A pending charge must be told the result.
+    pub(crate) fn admit(&self, operation: &mut Operation, said: UserId) -> Result<Option<Box<PendingCharge>>, Error> {
+        if self.caller.is_forwarded() {
             let proof = Proof::Forwarded(said);
             operation.set_user(said);
             let user = self.users.as_ref().and_then(|users| users.identify(&proof, 0));
@@ -73,7 +73,7 @@ impl<'a> Admission<'a> {
             Need::Transact(transaction) if audit.has(Audited::Writes) => self.transaction_lines(transaction),
             _ => Vec::new(),
         };
-        Ok(Ticket::new(self.meter.clone(), lines))
+        Ok(PendingCharge::new(self.meter.clone(), lines))
     }
 
     /// Admits a scan or a watch as one operation. Returns its line, if reads are audited.
@@ -86,7 +86,7 @@ impl<'a> Admission<'a> {
     /// Decides whether an open scan or watch may give out so many bytes more. The user owes them.
     pub(crate) fn read_on(&self, what: &str, range: &KeyRange, bytes: usize) -> Result<(), Error> {
         let user = self.user.as_ref();
-        self.allowed(user, &self.pass.proof, Need::ReadRange(range), || self.range_line(user, what, range))?;
+        self.allowed(user, &self.caller.proof, Need::ReadRange(range), || self.range_line(user, what, range))?;
         self.meter.iter().for_each(|meter| meter.owe(bytes));
         Ok(())
     }
@@ -96,7 +96,7 @@ impl<'a> Admission<'a> {
         if let Some(meter) = &self.meter {
             meter.take(bytes).inspect_err(|error| self.shared.audit.refused(&line, "limited", error.message()))?;
         }
-        self.allowed(self.user.as_ref(), &self.pass.proof, need, line)
+        self.allowed(self.user.as_ref(), &self.caller.proof, need, line)
     }
 
     fn allowed(
@@ -112,7 +112,7 @@ impl<'a> Admission<'a> {
             Some(user) => lacks(&user.name, need),
             None => unknown(proof),
         };
-        note_denial(self.shared, self.pass.port, line(), &reason);
+        note_denial(self.shared, self.caller.port, line(), &reason);
         Err(Error::denied(reason))
     }
 
@@ -136,19 +136,19 @@ impl<'a> Admission<'a> {
             }
             Need::Any | Need::Monitor | Need::Admin => None,
         };
-        Line { key: key.map(<[u8]>::to_vec), ..self.pass.line_as(user, what) }
+        Line { key: key.map(<[u8]>::to_vec), ..self.caller.line_as(user, what) }
     }
 
     fn range_line(&self, user: Option<&Arc<User>>, what: &str, range: &KeyRange) -> Line {
         let (key, to) = (Some(range.from.to_vec()), range.to.as_deref().map(<[u8]>::to_vec));
-        Line { key, to, ..self.pass.line_as(user, what) }
+        Line { key, to, ..self.caller.line_as(user, what) }
     }
 
     /// A line for each key that a transaction changes, and for each that it reads or requires if reads are audited.
     fn transaction_lines(&self, transaction: &Transaction) -> Vec<OpenLine> {
         let audit = &self.shared.audit;
         let line = |what, key: &Key| {
-            audit.begin(Line { key: Some(key.as_bytes().to_vec()), ..self.pass.line_as(self.user.as_ref(), what) })
+            audit.begin(Line { key: Some(key.as_bytes().to_vec()), ..self.caller.line_as(self.user.as_ref(), what) })
         };
         let read = transaction.requirements.iter().map(|(key, _)| key).chain(&transaction.reads);
         let read = read.filter(|_| audit.has(Audited::Reads)).map(|key| line("transact_get", key));

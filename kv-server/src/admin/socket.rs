@@ -32,7 +32,7 @@ use tokio::{
 };
 
 use crate::{
-    access::{Pass, token},
+    access::{Caller, token},
     admin::user_store,
     shared::Shared,
     support::stop::{Failure, Trouble},
@@ -109,7 +109,7 @@ async fn answer(mut stream: UnixStream, shared: &Arc<Shared>) -> io::Result<()> 
     let adding = async {
         let (token, user) = token::new_user(&name, Rights::all())?;
         let changed =
-            user_store::change(shared, &Pass::LOCAL, UserChange::Rescue(user), Instant::now() + CALL_WAIT).await?;
+            user_store::change(shared, &Caller::LOCAL, UserChange::Rescue(user), Instant::now() + CALL_WAIT).await?;
         Ok((token, changed.unconfirmed))
     };
     let answer: Answer = adding.await.map_err(|error: Error| error.to_string());

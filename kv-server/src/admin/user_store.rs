@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;
 
 use crate::{
-    access::Pass,
+    access::Caller,
     admin::membership,
     net::dial::{self, Pings},
     shared::Shared,
@@ -31,9 +31,9 @@ use crate::{
 const CONFIRM_PAUSE: Duration = Duration::from_millis(200);
 
 /// Reads the users, or the acts.
-pub(crate) async fn read(shared: &Arc<Shared>, pass: &Pass, wants_acts: bool) -> Result<v1::LedgerResponse, Error> {
+pub(crate) async fn read(shared: &Arc<Shared>, caller: &Caller, wants_acts: bool) -> Result<v1::LedgerResponse, Error> {
     check_tls(shared)?;
-    let command = LedgerCommand::Read(pass.proof.clone(), clock::seconds());
+    let command = LedgerCommand::Read(caller.proof.clone(), clock::seconds());
     membership::ledger(shared, command, wants_acts, false)
         .await
         .map_err(|error| error.with_outcome(Outcome::NotApplied))
@@ -42,19 +42,19 @@ pub(crate) async fn read(shared: &Arc<Shared>, pass: &Pass, wants_acts: bool) ->
 /// Changes the users, and waits for the members to confirm it, at most until the deadline. The answer has no token yet.
 pub(crate) async fn change(
     shared: &Arc<Shared>,
-    pass: &Pass,
+    caller: &Caller,
     change: UserChange,
     deadline: Instant,
 ) -> Result<v1::ChangeUserResponse, Error> {
     check_tls(shared)?;
     change.check().map_err(|refused| Error::invalid(refused.to_string()))?;
-    let line = pass.line(shared, &change.to_string());
+    let line = caller.line(shared, &change.to_string());
     let (act, line) = (act_of(shared, &line), shared.audit.begin(line));
     let changing = async {
         if matches!(change, UserChange::Enable(..)) {
-            check_members(shared, pass, deadline).await?;
+            check_members(shared, caller, deadline).await?;
         }
-        membership::ledger(shared, LedgerCommand::Record(pass.proof.clone(), act, Some(change)), false, false).await
+        membership::ledger(shared, LedgerCommand::Record(caller.proof.clone(), act, Some(change)), false, false).await
     };
     let changed = changing.await;
     line.end(changed.as_ref().err());
@@ -67,24 +67,24 @@ pub(crate) async fn change(
 /// only judges its caller.
 pub(crate) async fn recorded(
     shared: &Arc<Shared>,
-    pass: &Pass,
+    caller: &Caller,
     what: Option<&str>,
     order: impl Future<Output = Result<(), Error>>,
 ) -> Result<(), Error> {
-    if pass.is_forwarded() {
+    if caller.is_forwarded() {
         return order.await;
     }
     let Some(what) = what else {
         if shared.users.are_on() {
-            read(shared, pass, false).await?;
+            read(shared, caller, false).await?;
         }
         return order.await;
     };
-    let line = pass.line(shared, what);
+    let line = caller.line(shared, what);
     let (act, line) = (act_of(shared, &line), shared.audit.begin(line));
     let doing = async {
         if shared.users.are_on() {
-            let command = LedgerCommand::Record(pass.proof.clone(), act, None);
+            let command = LedgerCommand::Record(caller.proof.clone(), act, None);
             membership::ledger(shared, command, false, false).await.map_err(|error| match error.is_denial() {
                 true => error.with_outcome(Outcome::NotApplied),
                 false => Error::not_applied(
@@ -117,8 +117,8 @@ pub(crate) fn check_tls(shared: &Shared) -> Result<(), Error> {
 }
 
 /// Checks that authentication can be switched on: every member runs, and requires TLS.
-async fn check_members(shared: &Arc<Shared>, pass: &Pass, deadline: Instant) -> Result<(), Error> {
-    let ledger = read(shared, pass, false).await?;
+async fn check_members(shared: &Arc<Shared>, caller: &Caller, deadline: Instant) -> Result<(), Error> {
+    let ledger = read(shared, caller, false).await?;
     if ledger.enabled {
         return Err(Error::invalid(Refused::IsOn.to_string()));
     }

@@ -43,7 +43,7 @@ pub(crate) struct PeerService {
 
 /// A caller whose handshake was accepted.
 #[derive(Clone, Copy)]
-struct Caller {
+struct AcceptedPeer {
     node: NodeId,
     /// Which of its messages are accepted.
     admission: Admission,
@@ -79,11 +79,11 @@ impl Peer for PeerService {
         };
         let (answers, outgoing) = mpsc::channel(1);
         let shared = Arc::clone(&self.shared);
-        let (content, caller) = answer(&shared, &origin, &hello).await;
-        if let Some(caller) = caller {
+        let (content, peer) = answer(&shared, &origin, &hello).await;
+        if let Some(peer) = peer {
             let open = answers.clone();
             tokio::spawn(async move {
-                read(&shared, caller, Inbound::Grpc(Box::new(inbound))).await;
+                read(&shared, peer, Inbound::Grpc(Box::new(inbound))).await;
                 // It has kept the other direction open.
                 drop(open);
             });
@@ -128,10 +128,10 @@ pub(crate) async fn serve_frames(shared: Arc<Shared>, connection: Connection) {
     };
     // A full port does not close a connection with an open call.
     let _call = state.call(0);
-    let (content, caller) = answer(&shared, &origin, &hello).await;
-    if let (Ok(()), Some(caller)) = (receiving.answer(&v1::Envelope { content: Some(content) }).await, caller) {
+    let (content, peer) = answer(&shared, &origin, &hello).await;
+    if let (Ok(()), Some(peer)) = (receiving.answer(&v1::Envelope { content: Some(content) }).await, peer) {
         shared.metrics.peer_framed();
-        read(&shared, caller, Inbound::Frames(Box::new(receiving))).await;
+        read(&shared, peer, Inbound::Frames(Box::new(receiving))).await;
     }
 }
 
@@ -141,16 +141,16 @@ fn takes_frames(shared: &Shared) -> bool {
 }
 
 /// The answer to a greeting, with the caller if it is accepted.
-async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Content, Option<Caller>) {
+async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Content, Option<AcceptedPeer>) {
     let to = if hello.searches { shared.node().0 } else { hello.to };
     match handshake(shared, origin, &v1::PeerHello { to, ..hello.clone() }).await {
-        Ok(caller) => {
-            let is_member = caller.admission == Admission::Member;
+        Ok(peer) => {
+            let is_member = peer.admission == Admission::Member;
             if is_member {
-                shared.addresses.note(caller.node, &hello.address);
+                shared.addresses.note(peer.node, &hello.address);
             }
             if !hello.searches {
-                shared.contacts.accept(caller.node);
+                shared.contacts.accept(peer.node);
             }
             let Introduction { start, earlier } = shared.starts.own();
             let welcome = v1::PeerWelcome {
@@ -165,7 +165,7 @@ async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Con
                 takes_frames: takes_frames(shared),
                 addresses: if is_member && hello.searches { search::known_addresses(shared) } else { Vec::new() },
             };
-            (Content::Welcome(welcome), Some(caller))
+            (Content::Welcome(welcome), Some(peer))
         }
         Err(mut refusal) => {
             if shared.level >= Level::MEMBERS {
@@ -199,7 +199,7 @@ fn patience_micros(shared: &Shared, hello: &v1::PeerHello, reason: v1::RefusalRe
 }
 
 /// Decides whether to accept the caller, and which of its messages.
-async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> Result<Caller, v1::PeerRefusal> {
+async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> Result<AcceptedPeer, v1::PeerRefusal> {
     let node = NodeId(hello.node);
     if !shared.links.allows(node, shared.node()) {
         return Err(refusal(v1::RefusalReason::Unspecified, "the link is cut".to_owned()));
@@ -233,7 +233,7 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     let level = level_from_wire(hello.level);
     identity::check_level(node, level, *shared.level_needed.borrow()).map_err(say)?;
     let incarnation = id_from_wire(&hello.incarnation, "an incarnation").map(Incarnation).unwrap_or_default();
-    Ok(Caller { node, admission, judged_founded: own.is_some(), start: met.start, incarnation, level })
+    Ok(AcceptedPeer { node, admission, judged_founded: own.is_some(), start: met.start, incarnation, level })
 }
 
 /// Judges a greeting.
@@ -303,9 +303,9 @@ impl Inbound {
 }
 
 /// Reads messages until the connection ends or is no longer allowed.
-async fn read(shared: &Arc<Shared>, caller: Caller, mut inbound: Inbound) {
+async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
     let refuse = |reason: &'static str, what: &dyn Display| {
-        shared.refused_messages.refused(caller.node, reason, what, &shared.metrics);
+        shared.refused_messages.refused(peer.node, reason, what, &shared.metrics);
     };
     let take = async {
         loop {
@@ -323,38 +323,38 @@ async fn read(shared: &Arc<Shared>, caller: Caller, mut inbound: Inbound) {
                 refuse("it is no batch, and those are all that follows a greeting", &"the connection is closed");
                 break;
             };
-            if batch.start > 0 && caller.admission == Admission::Member {
-                counted(shared, caller, batch.start);
+            if batch.start > 0 && peer.admission == Admission::Member {
+                counted(shared, peer, batch.start);
             }
             let mut messages = Vec::with_capacity(count_of(&batch));
             batch_from_wire(batch, |message| match message {
-                Ok(FromPeer::Node(_)) if caller.admission != Admission::Member => {}
+                Ok(FromPeer::Node(_)) if peer.admission != Admission::Member => {}
                 Ok(message) => messages.push(message),
                 Err(error) => refuse("it is none that this version knows", &error),
             });
-            shared.inbox.push_peer(caller.node, messages).await;
+            shared.inbox.push_peer(peer.node, messages).await;
         }
     };
-    let is_member = caller.admission == Admission::Member;
+    let is_member = peer.admission == Admission::Member;
     tokio::select! {
         () = take => {}
-        () = shared.links.until(caller.node, shared.node(), false) => {}
-        () = shared.starts.replaced(caller.node, caller.start), if is_member => {}
-        () = shared.until_no_member(caller.node, caller.incarnation), if is_member => {}
-        () = shared.until_too_old(caller.level) => {}
+        () = shared.links.until(peer.node, shared.node(), false) => {}
+        () = shared.starts.replaced(peer.node, peer.start), if is_member => {}
+        () = shared.until_no_member(peer.node, peer.incarnation), if is_member => {}
+        () = shared.until_too_old(peer.level) => {}
         // A greeting that was accepted before the founding must be repeated, even if the cluster was founded before
         // this task started.
-        () = shared.founded.cancelled(), if !caller.judged_founded => {}
+        () = shared.founded.cancelled(), if !peer.judged_founded => {}
         () = shared.closing_last.cancelled() => {}
     }
 }
 
 /// The caller has raised the number of its start. Its messages don't wait until that is stored.
-fn counted(shared: &Arc<Shared>, caller: Caller, number: u64) {
+fn counted(shared: &Arc<Shared>, peer: AcceptedPeer, number: u64) {
     let shared = Arc::clone(shared);
     tokio::spawn(async move {
-        let met = Introduction { start: Start { number, ..caller.start }, earlier: Vec::new() };
+        let met = Introduction { start: Start { number, ..peer.start }, earlier: Vec::new() };
         // An error means that another start was seen in the meantime. Its connections replace those of this one.
-        let _over = starts::check_peer_start(&shared, caller.node, &met).await;
+        let _over = starts::check_peer_start(&shared, peer.node, &met).await;
     });
 }

@@ -16,7 +16,7 @@ use kv_core::{
 };
 use kv_proto::v1;
 
-use super::Data;
+use super::Gateway;
 use crate::shared::Shared;
 
 /// Marks an epoch that is the id of a node. No row has such an epoch.
@@ -98,7 +98,7 @@ fn was_not_sent(error: &Error) -> bool {
     (error.kind(), error.outcome()) == (ErrorKind::NoQuorum, Outcome::NotApplied) && error.retry_after_ms().is_none()
 }
 
-impl Data {
+impl Gateway {
     /// Passes an operation of another node on.
     pub(crate) async fn pass_on(&self, parcel: Parcel) -> Result<v1::result::Result, Error> {
         let (shared, to) = (self.shared(), parcel.to);

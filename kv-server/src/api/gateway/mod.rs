@@ -30,11 +30,11 @@ use self::{
     scan::Turns,
     watch::{Outbox, Starts},
 };
-use crate::{access::Pass, net::replies::mailbox::Backlog, shared::Shared, telemetry::metrics::Method};
+use crate::{access::Caller, net::replies::mailbox::Backlog, shared::Shared, telemetry::metrics::Method};
 
 /// The data of the cluster, as one node serves it. Clones share their connections to other nodes.
 #[derive(Clone)]
-pub(crate) struct Data {
+pub(crate) struct Gateway {
     node: Arc<Node>,
     is_here_only: bool,
 }
@@ -50,7 +50,7 @@ struct Node {
     scans: Turns,
 }
 
-impl Data {
+impl Gateway {
     pub(crate) fn new(shared: &Arc<Shared>) -> Self {
         let node = Node {
             shared: Arc::clone(shared),
@@ -72,40 +72,40 @@ impl Data {
     /// Runs a single call, and counts it in the metrics. The result has the operation's kind.
     pub(crate) async fn call(
         &self,
-        pass: &Pass,
+        caller: &Caller,
         timeout: Duration,
         call: v1::op::Operation,
     ) -> Result<v1::result::Result, Error> {
         let counted = self.shared().metrics.requests.call(Method::of_wire(Some(&call)));
-        counted.answered(Route::new(self, &self.node.calls, timeout).call(pass, call).await)
+        counted.answered(Route::new(self, &self.node.calls, timeout).call(caller, call).await)
     }
 
     /// Opens a scan. No page is empty, and an error is the last item.
     pub(crate) fn scan(
         &self,
-        pass: Pass,
+        caller: Caller,
         request: v1::ScanRequest,
     ) -> Result<BoxStream<'static, Result<v1::ScanResponse, Error>>, Error> {
-        scan::open(self, pass, request).map_err(|error| self.shared().metrics.requests.refused(Method::Scan, error))
+        scan::open(self, caller, request).map_err(|error| self.shared().metrics.requests.refused(Method::Scan, error))
     }
 
     /// Opens a watch. Its stream ends only behind an error, and has no response of the kind `FAILED`.
     pub(crate) fn watch(
         &self,
-        pass: Pass,
+        caller: Caller,
         request: v1::WatchRequest,
     ) -> Result<BoxStream<'static, Result<v1::WatchResponse, Error>>, Error> {
-        self.watch_beside(Backlog::new(pass.connection()), pass, request)
+        self.watch_beside(Backlog::new(caller.connection()), caller, request)
     }
 
     /// The same, for one of several watches that have one reader.
     pub(crate) fn watch_beside(
         &self,
         backlog: Arc<Backlog>,
-        pass: Pass,
+        caller: Caller,
         request: v1::WatchRequest,
     ) -> Result<BoxStream<'static, Result<v1::WatchResponse, Error>>, Error> {
-        let opened = watch::open(self, backlog, pass, request);
+        let opened = watch::open(self, backlog, caller, request);
         opened.map_err(|error| self.shared().metrics.requests.refused(Method::Watch, error))
     }
 

@@ -16,9 +16,9 @@ use kv_core::{
 };
 use tokio::time::sleep;
 
-use super::Data;
+use super::Gateway;
 use crate::{
-    access::{Admission, Pass},
+    access::{Admission, Caller},
     shared::Shared,
     support::stop::stopping,
     telemetry::audit::OpenLine,
@@ -40,8 +40,8 @@ pub(super) trait Source: Send + 'static {
 
 /// A caller that may read a range.
 pub(super) struct Reader {
-    pub(super) data: Data,
-    pub(super) pass: Pass,
+    pub(super) gateway: Gateway,
+    pub(super) caller: Caller,
     what: &'static str,
     range: KeyRange,
     /// The caller at the last decision.
@@ -54,32 +54,32 @@ pub(super) struct Revoked(BoxFuture<'static, Error>);
 impl Reader {
     /// Admits a caller as for one operation. The line of the audit log waits for an outcome.
     pub(super) fn admit(
-        data: &Data,
-        pass: Pass,
+        gateway: &Gateway,
+        caller: Caller,
         what: &'static str,
         range: KeyRange,
     ) -> Result<(Self, Revoked, Option<OpenLine>), Error> {
-        let revoked = Revoked(revoked(data.shared(), &pass));
-        let admission = Admission::new(data.shared(), &pass);
+        let revoked = Revoked(revoked(gateway.shared(), &caller));
+        let admission = Admission::new(gateway.shared(), &caller);
         let (line, user) = (admission.admit_range(what, &range)?, admission.user());
-        Ok((Self { data: data.clone(), pass, what, range, user }, revoked, line))
+        Ok((Self { gateway: gateway.clone(), caller, what, range, user }, revoked, line))
     }
 
     /// Decides again, and counts so many bytes that the caller is about to get.
     pub(super) fn give(&mut self, bytes: usize) -> Result<(), Error> {
-        let admission = Admission::new(self.data.shared(), &self.pass);
+        let admission = Admission::new(self.gateway.shared(), &self.caller);
         self.user = admission.user();
         admission.read_on(self.what, &self.range, bytes)
     }
 
     /// Waits until the caller's limit of bytes allows it to read on.
     pub(super) async fn until_paid(&self) {
-        until_paid(self.data.shared(), self.user).await;
+        until_paid(self.gateway.shared(), self.user).await;
     }
 
     /// The denial if the right that the caller has lost is the one to this range. With `other` the caller begins again.
     fn lost(&self, other: Error) -> Error {
-        Admission::new(self.data.shared(), &self.pass).read_on(self.what, &self.range, 0).err().unwrap_or(other)
+        Admission::new(self.gateway.shared(), &self.caller).read_on(self.what, &self.range, 0).err().unwrap_or(other)
     }
 }
 
@@ -91,8 +91,8 @@ async fn until_paid(shared: &Shared, user: UserId) {
 
 /// Counts bytes that a caller gets beside the items of its scan or watch. Waits first until its limit allows it to read on,
 /// or the node closes.
-pub(crate) async fn charge(shared: &Shared, pass: &Pass, bytes: usize) {
-    let user = Admission::new(shared, pass).user();
+pub(crate) async fn charge(shared: &Shared, caller: &Caller, bytes: usize) {
+    let user = Admission::new(shared, caller).user();
     shared.closing.run_until_cancelled(until_paid(shared, user)).await;
     shared.users.meter(user).iter().for_each(|meter| meter.owe(bytes));
 }
@@ -102,7 +102,7 @@ pub(super) fn items<S: Source>(source: S, revoked: Revoked) -> BoxStream<'static
     let step = |open: Option<Box<(S, Revoked)>>| async move {
         let mut open = open?;
         let (source, Revoked(revoked)) = &mut *open;
-        let shared = Arc::clone(source.reader().data.shared());
+        let shared = Arc::clone(source.reader().gateway.shared());
         let next = tokio::select! {
             biased;
             () = shared.closing.cancelled() => Err(stopping()),
@@ -125,17 +125,17 @@ pub(super) fn items<S: Source>(source: S, revoked: Revoked) -> BoxStream<'static
 }
 
 /// Waits until a caller that only reads has lost any of the rights that it has now.
-pub(crate) fn revoked(shared: &Arc<Shared>, pass: &Pass) -> BoxFuture<'static, Error> {
-    revoked_with(Outcome::NotApplied, shared, pass)
+pub(crate) fn revoked(shared: &Arc<Shared>, caller: &Caller) -> BoxFuture<'static, Error> {
+    revoked_with(Outcome::NotApplied, shared, caller)
 }
 
 /// The same for any caller. The error has this outcome.
-pub(super) fn revoked_with(outcome: Outcome, shared: &Arc<Shared>, pass: &Pass) -> BoxFuture<'static, Error> {
+pub(super) fn revoked_with(outcome: Outcome, shared: &Arc<Shared>, caller: &Caller) -> BoxFuture<'static, Error> {
     if shared.tls.is_none() {
         return std::future::pending().boxed();
     }
-    let (shared, pass) = (Arc::clone(shared), pass.clone());
-    let mut waits = async move { pass.until_revoked(&shared).await.with_outcome(outcome) }.boxed();
+    let (shared, caller) = (Arc::clone(shared), caller.clone());
+    let mut waits = async move { caller.until_revoked(&shared).await.with_outcome(outcome) }.boxed();
     // The first poll notes the rights. A stream may be polled much later than it was opened.
     match (&mut waits).now_or_never() {
         Some(error) => std::future::ready(error).boxed(),

@@ -18,9 +18,9 @@ use kv_core::{
 use kv_proto::{limits::DEADLINE_MAX, v1};
 use tokio::time::sleep;
 
-use super::{Data, Parcel, reader::revoked_with, session_token};
+use super::{Gateway, Parcel, reader::revoked_with, session_token};
 use crate::{
-    access::{Admission, Pass},
+    access::{Admission, Caller},
     convert::{answer_to_wire, operation_from_wire},
     shared::Shared,
     support::clock,
@@ -45,22 +45,26 @@ pub(super) enum Reply {
 
 impl<'a> Route<'a> {
     /// A route for so long, and at most for [`DEADLINE_MAX`].
-    pub(super) fn new(data: &'a Data, forwarder: &'a Forwarder, timeout: Duration) -> Self {
+    pub(super) fn new(gateway: &'a Gateway, forwarder: &'a Forwarder, timeout: Duration) -> Self {
         let deadline = clock::now().plus_micros(timeout.min(DEADLINE_MAX).as_micros() as u64);
-        Self { shared: data.shared(), user: UserId::NOBODY, forwarder, deadline, is_here_only: data.is_here_only }
+        Self { shared: gateway.shared(), user: UserId::NOBODY, forwarder, deadline, is_here_only: gateway.is_here_only }
     }
 
     /// Admits and runs a single call. The result has the operation's kind.
-    pub(super) async fn call(mut self, pass: &Pass, mut call: v1::op::Operation) -> Result<v1::result::Result, Error> {
+    pub(super) async fn call(
+        mut self,
+        caller: &Caller,
+        mut call: v1::op::Operation,
+    ) -> Result<v1::result::Result, Error> {
         let key = position_of(&call)?;
         let founded_shards = self.shared.cluster.get().ok_or_else(|| self.shared.not_founded())?.record.shards;
         let shard = session_token::founding_shard(key, founded_shards);
         session_token::take_shard(&mut call, shard, founded_shards)?;
         let mut operation = operation_from_wire(Some(call.clone()))?;
         // The rights are noted first, since another loop may change them at any time.
-        let revoked = revoked_with(Outcome::Unknown, self.shared, pass);
-        let ticket = {
-            let admission = Admission::new(self.shared, pass);
+        let revoked = revoked_with(Outcome::Unknown, self.shared, caller);
+        let charge = {
+            let admission = Admission::new(self.shared, caller);
             self.user = admission.user();
             admission.admit(&mut operation, UserId::NOBODY)?
         };
@@ -73,8 +77,8 @@ impl<'a> Route<'a> {
             Reply::Here(answer) => answer_to_wire(answer),
             Reply::There(result) => Ok(result),
         });
-        if let Some(ticket) = ticket {
-            ticket.answered(&result);
+        if let Some(charge) = charge {
+            charge.answered(&result);
         }
         let mut answer = result?;
         session_token::add_shard(&mut answer, shard);

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
 use crate::{
-    access::{Pass, token},
+    access::{Caller, token},
     admin::{membership, user_store},
     convert::{error_to_status, parse_timeout, rights_from_wire},
     shared::Shared,
@@ -45,10 +45,10 @@ impl Access for AccessService {
         &self,
         request: Request<v1::ChangeUserRequest>,
     ) -> Result<Response<v1::ChangeUserResponse>, Status> {
-        let (pass, deadline) = (Pass::of(request.extensions()), deadline_of(&request));
+        let (caller, deadline) = (Caller::of(request.extensions()), deadline_of(&request));
         self.counted(async {
             let (token, change) = change_of(request.into_inner())?;
-            Ok(v1::ChangeUserResponse { token, ..user_store::change(&self.shared, &pass, change, deadline).await? })
+            Ok(v1::ChangeUserResponse { token, ..user_store::change(&self.shared, &caller, change, deadline).await? })
         })
         .await
     }
@@ -57,9 +57,9 @@ impl Access for AccessService {
         &self,
         request: Request<v1::ListUsersRequest>,
     ) -> Result<Response<v1::ListUsersResponse>, Status> {
-        let (pass, deadline) = (Pass::of(request.extensions()), deadline_of(&request));
+        let (caller, deadline) = (Caller::of(request.extensions()), deadline_of(&request));
         self.counted(async {
-            let ledger = user_store::read(&self.shared, &pass, false).await?;
+            let ledger = user_store::read(&self.shared, &caller, false).await?;
             let unconfirmed =
                 user_store::unconfirmed(&self.shared, &ledger, deadline.min(Instant::now() + LIST_WAIT)).await;
             Ok(v1::ListUsersResponse { enabled: ledger.enabled, users: ledger.users, unconfirmed })
@@ -68,9 +68,9 @@ impl Access for AccessService {
     }
 
     async fn list_acts(&self, request: Request<v1::ListActsRequest>) -> Result<Response<v1::ListActsResponse>, Status> {
-        let pass = Pass::of(request.extensions());
+        let caller = Caller::of(request.extensions());
         self.counted(async {
-            Ok(v1::ListActsResponse { acts: user_store::read(&self.shared, &pass, true).await?.acts })
+            Ok(v1::ListActsResponse { acts: user_store::read(&self.shared, &caller, true).await?.acts })
         })
         .await
     }

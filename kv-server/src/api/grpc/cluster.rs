@@ -16,7 +16,7 @@ use tokio_stream::wrappers::WatchStream;
 use tonic::{Request, Response, Status};
 
 use crate::{
-    access::Pass,
+    access::Caller,
     admin::{
         membership::{self, Order},
         user_store,
@@ -51,10 +51,10 @@ impl Cluster for ClusterService {
         let have = request.get_ref().map_version;
         let shared = Arc::clone(&self.shared);
         let closing = shared.closing.clone().cancelled_owned();
-        let (own, pass) = (Arc::clone(&shared), Pass::of(request.extensions()));
+        let (own, caller) = (Arc::clone(&shared), Caller::of(request.extensions()));
         // An error ends the stream.
         let revoked = stream::once(async move {
-            Err(error_to_status(&Error::denied(pass.until_revoked(&own).await.message().to_owned())))
+            Err(error_to_status(&Error::denied(caller.until_revoked(&own).await.message().to_owned())))
         });
         let maps = WatchStream::new(shared.map.subscribe()).filter_map(move |map| {
             let answer = map
@@ -111,7 +111,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
-        let (pass, request) = (Pass::of(request.extensions()), request.into_inner());
+        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
         let asked = CoreRequest {
             id: RequestId(0),
             shard: ShardId(request.shard),
@@ -120,7 +120,7 @@ impl Cluster for ClusterService {
             operation: Operation::TransferLeader { to: NodeId(request.to) },
         };
         let what = format!("hand the leadership of shard {} to node {}", request.shard, request.to);
-        self.act(&pass, Some(&what), false, async { self.shared.inbox.call(asked).await.map(drop) }).await?;
+        self.act(&caller, Some(&what), false, async { self.shared.inbox.call(asked).await.map(drop) }).await?;
         Ok(Response::new(v1::TransferLeaderResponse {}))
     }
 
@@ -128,11 +128,11 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::ChangeNodeRequest>,
     ) -> Result<Response<v1::ChangeNodeResponse>, Status> {
-        let (pass, request) = (Pass::of(request.extensions()), request.into_inner());
+        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
         let is_forwarded = request.forwarded;
         let standing = request.standing().as_str_name().trim_start_matches("STANDING_").to_lowercase();
         let what = format!("make node {} {standing}", request.node);
-        self.order(&pass, Some(&what), Order::ChangeNode(request), is_forwarded).await?;
+        self.order(&caller, Some(&what), Order::ChangeNode(request), is_forwarded).await?;
         Ok(Response::new(v1::ChangeNodeResponse {}))
     }
 
@@ -140,11 +140,11 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::PlanReplicasRequest>,
     ) -> Result<Response<v1::PlanReplicasResponse>, Status> {
-        let (pass, request) = (Pass::of(request.extensions()), request.into_inner());
+        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
         let is_forwarded = request.forwarded;
         let what = format!("place shard {} on nodes {:?}", request.shard, request.nodes);
         let is_audited = !self.shared.known_map().is_ok_and(|map| follows_removal(map.map(), &request));
-        self.order(&pass, is_audited.then_some(&what), Order::PlanReplicas(request), is_forwarded).await?;
+        self.order(&caller, is_audited.then_some(&what), Order::PlanReplicas(request), is_forwarded).await?;
         Ok(Response::new(v1::PlanReplicasResponse {}))
     }
 
@@ -152,13 +152,13 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::AcceptPlanRequest>,
     ) -> Result<Response<v1::AcceptPlanResponse>, Status> {
-        let (pass, request) = (Pass::of(request.extensions()), request.into_inner());
-        self.order(&pass, Some("accept the plan"), Order::AcceptPlan(request), request.forwarded).await?;
+        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
+        self.order(&caller, Some("accept the plan"), Order::AcceptPlan(request), request.forwarded).await?;
         Ok(Response::new(v1::AcceptPlanResponse {}))
     }
 
     async fn invite(&self, request: Request<v1::InviteRequest>) -> Result<Response<v1::InviteResponse>, Status> {
-        let (pass, host) = (Pass::of(request.extensions()), &request.get_ref().host);
+        let (caller, host) = (Caller::of(request.extensions()), &request.get_ref().host);
         let invited = async {
             match self.shared.tls {
                 Some(_) => self.shared.invitations.add(host, clock::now()),
@@ -167,7 +167,7 @@ impl Cluster for ClusterService {
                 }
             }
         };
-        self.act(&pass, Some(&format!("invite {host:?}")), false, invited).await?;
+        self.act(&caller, Some(&format!("invite {host:?}")), false, invited).await?;
         tracing::info!(host, "new nodes on this host may join for an hour");
         Ok(Response::new(v1::InviteResponse {}))
     }
@@ -176,9 +176,9 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::SplitShardRequest>,
     ) -> Result<Response<v1::SplitShardResponse>, Status> {
-        let (pass, request) = (Pass::of(request.extensions()), request.into_inner());
+        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
         let is_forwarded = request.forwarded;
-        self.order(&pass, Some(&format!("split shard {}", request.shard)), Order::SplitShard(request), is_forwarded)
+        self.order(&caller, Some(&format!("split shard {}", request.shard)), Order::SplitShard(request), is_forwarded)
             .await?;
         Ok(Response::new(v1::SplitShardResponse {}))
     }
@@ -186,23 +186,23 @@ impl Cluster for ClusterService {
 
 impl ClusterService {
     /// Has an order carried out.
-    async fn order(&self, pass: &Pass, what: Option<&str>, order: Order, is_forwarded: bool) -> Result<(), Status> {
+    async fn order(&self, caller: &Caller, what: Option<&str>, order: Order, is_forwarded: bool) -> Result<(), Status> {
         if !membership::are_known(&self.shared) {
             return Err(unknown_call());
         }
-        self.act(pass, what, is_forwarded, membership::change(&self.shared, order)).await
+        self.act(caller, what, is_forwarded, membership::change(&self.shared, order)).await
     }
 
     /// Records an act and does it. Without a description it is part of an act that was recorded. It counts as a request at
     /// the node that its client asked.
     async fn act(
         &self,
-        pass: &Pass,
+        caller: &Caller,
         what: Option<&str>,
         is_forwarded: bool,
         act: impl Future<Output = Result<(), Error>>,
     ) -> Result<(), Status> {
-        let recorded = user_store::recorded(&self.shared, pass, what, act);
+        let recorded = user_store::recorded(&self.shared, caller, what, act);
         let requests = &self.shared.metrics.requests;
         let changed = if is_forwarded {
             requests.came(1, true);

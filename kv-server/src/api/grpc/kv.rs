@@ -13,8 +13,8 @@ use tonic::{Request, Response, Status, Streaming, metadata::MetadataMap};
 
 use super::{kv_stream, kv_watch::WatchStream};
 use crate::{
-    access::Pass,
-    api::gateway::Data,
+    access::Caller,
+    api::gateway::Gateway,
     convert::{error_to_status, parse_timeout},
     net::limits::connection_state::ConnectionState,
     shared::Shared,
@@ -23,17 +23,17 @@ use crate::{
 
 /// The service.
 pub(super) struct KvService {
-    data: Data,
+    gateway: Gateway,
 }
 
 impl KvService {
     pub(super) fn new(shared: &Arc<Shared>) -> Self {
-        Self { data: Data::new(shared) }
+        Self { gateway: Gateway::new(shared) }
     }
 
-    /// The data, as the metadata of a call asks for it.
-    fn data(&self, metadata: &MetadataMap, method: Method) -> Result<Data, Status> {
-        let shared = self.data.shared();
+    /// The gateway, as the metadata of a call asks for it.
+    fn gateway(&self, metadata: &MetadataMap, method: Method) -> Result<Gateway, Status> {
+        let shared = self.gateway.shared();
         if let Some(theirs) = metadata.get(CLUSTER)
             && theirs.as_bytes() != shared.cluster_id().to_string().as_bytes()
         {
@@ -41,21 +41,21 @@ impl KvService {
             let error = shared.metrics.requests.refused(method, Error::not_applied(ErrorKind::WrongCluster, message));
             return Err(error_to_status(&error));
         }
-        Ok(if metadata.contains_key(HERE_ONLY) { self.data.clone().here_only() } else { self.data.clone() })
+        Ok(if metadata.contains_key(HERE_ONLY) { self.gateway.clone().here_only() } else { self.gateway.clone() })
     }
 
     /// Opens a stream of watches. The node's route for that is [`wire`](super::kv_watch::wire).
     pub(super) fn open_watches(&self, request: Request<Streaming<v1::WatchRequest>>) -> Result<WatchStream, Status> {
         let (metadata, extensions, requests) = request.into_parts();
-        Ok(WatchStream::open(self.data(&metadata, Method::Watch)?, Pass::of(&extensions), requests))
+        Ok(WatchStream::open(self.gateway(&metadata, Method::Watch)?, Caller::of(&extensions), requests))
     }
 
     async fn call(&self, request: Request<Operation>) -> Result<Answered, Status> {
         let (metadata, extensions, call) = request.into_parts();
-        let data = self.data(&metadata, Method::of_wire(Some(&call)))?;
+        let gateway = self.gateway(&metadata, Method::of_wire(Some(&call)))?;
         // The header contains a shorter timeout than the caller's: see `call_errors.rs`.
         let timeout = metadata.get("grpc-timeout").and_then(|text| parse_timeout(text.to_str().ok()?));
-        let result = data.call(&Pass::of(&extensions), timeout.unwrap_or(DEADLINE_DEFAULT), call).await;
+        let result = gateway.call(&Caller::of(&extensions), timeout.unwrap_or(DEADLINE_DEFAULT), call).await;
         result.map_err(|error| error_to_status(&error))
     }
 
@@ -88,7 +88,8 @@ impl Kv for KvService {
         let connection = request.extensions().get::<Arc<ConnectionState>>().cloned();
         // The listener creates this state for every connection.
         let connection = connection.ok_or_else(|| Status::internal("the connection has no state"))?;
-        let answers = kv_stream::open(&self.data, &connection, Pass::of(request.extensions()), request.into_inner());
+        let answers =
+            kv_stream::open(&self.gateway, &connection, Caller::of(request.extensions()), request.into_inner());
         Ok(Response::new(Box::pin(answers)))
     }
 
@@ -119,7 +120,7 @@ impl Kv for KvService {
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
         let (metadata, extensions, scan) = request.into_parts();
-        let pages = self.data(&metadata, Method::Scan)?.scan(Pass::of(&extensions), scan);
+        let pages = self.gateway(&metadata, Method::Scan)?.scan(Caller::of(&extensions), scan);
         let pages = pages.map_err(|error| error_to_status(&error))?;
         Ok(Response::new(pages.map_err(|error| error_to_status(&error)).boxed()))
     }

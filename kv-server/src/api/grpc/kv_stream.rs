@@ -21,13 +21,13 @@ use tokio::time::{sleep, timeout};
 use tonic::{Status, Streaming};
 
 use crate::{
-    access::{Admission, Pass},
-    api::gateway::{Data, Parcel, passed_on_to},
+    access::{Admission, Caller},
+    api::gateway::{Gateway, Parcel, passed_on_to},
     convert::{error_to_status, id_from_wire, id_to_wire, map_to_wire, map_to_wire_since, operation_from_wire},
     net::{
         limits::connection_state::ConnectionState,
         replies::{
-            pending_charge::Ticket,
+            pending_charge::PendingCharge,
             response_stream::{ReplyTo, ResponseSender, ResponseStream},
         },
     },
@@ -45,26 +45,28 @@ const LIMITED_PAUSE: Duration = Duration::from_millis(2);
 
 /// Starts a stream and the task that reads it.
 pub(crate) fn open(
-    data: &Data,
+    gateway: &Gateway,
     connection: &Arc<ConnectionState>,
-    pass: Pass,
+    caller: Caller,
     inbound: Streaming<v1::BatchRequestMessage>,
 ) -> ResponseStream {
     let (sender, messages) = ResponseSender::new(connection);
-    tokio::spawn(StreamReader { shared: Arc::clone(data.shared()), data: data.clone(), pass, sender }.run(inbound));
+    tokio::spawn(
+        StreamReader { shared: Arc::clone(gateway.shared()), gateway: gateway.clone(), caller, sender }.run(inbound),
+    );
     messages
 }
 
 struct StreamReader {
-    data: Data,
+    gateway: Gateway,
     shared: Arc<Shared>,
     sender: Arc<ResponseSender>,
-    pass: Pass,
+    caller: Caller,
 }
 
 impl StreamReader {
     async fn run(self, inbound: Streaming<v1::BatchRequestMessage>) {
-        let (shared, pass, sender) = (Arc::clone(&self.shared), self.pass.clone(), Arc::downgrade(&self.sender));
+        let (shared, caller, sender) = (Arc::clone(&self.shared), self.caller.clone(), Arc::downgrade(&self.sender));
         let served = async {
             self.read(inbound).await;
             // Operations that are still open end with the caller's rights too.
@@ -74,7 +76,7 @@ impl StreamReader {
         };
         // This must run before `served` is dropped, which would end the stream without an error.
         let revoked = async {
-            let error = pass.until_revoked(&shared).await;
+            let error = caller.until_revoked(&shared).await;
             if let Some(sender) = sender.upgrade() {
                 sender.close(Some(error_to_status(&error)));
             }
@@ -167,12 +169,12 @@ impl StreamReader {
         self.shared.metrics.requests.came(batch.ops.len(), self.sender.is_from_node());
         let mut asked = Vec::with_capacity(batch.ops.len());
         let mut refused = false;
-        let admission = Admission::new(&self.shared, &self.pass);
+        let admission = Admission::new(&self.shared, &self.caller);
         for op in batch.ops {
             let id = op.id;
             let method = Method::of_wire(op.operation.as_ref());
             let detour = passed_on_to(op.epoch)
-                .filter(|_| self.pass.is_forwarded() || self.shared.tls.is_none())
+                .filter(|_| self.caller.is_forwarded() || self.shared.tls.is_none())
                 .and_then(|to| Some((to, op.operation.clone()?)));
             let admitted = if self.sender.begin_operation() {
                 operation_from_wire(op.operation)
@@ -181,17 +183,17 @@ impl StreamReader {
                 Err(Error::overloaded("the stream has 1,024 operations outstanding; wait for answers", 10))
             };
             match admitted {
-                Ok((ticket, operation)) => {
+                Ok((charge, operation)) => {
                     let deadline = match op.deadline_ms {
                         0 => DEADLINE_MAX,
                         ms => Duration::from_millis(u64::from(ms)).min(DEADLINE_MAX),
                     };
                     if let Some((to, call)) = detour {
-                        let user = if self.pass.is_forwarded() { UserId(op.user) } else { UserId::NOBODY };
+                        let user = if self.caller.is_forwarded() { UserId(op.user) } else { UserId::NOBODY };
                         self.pass_on(
                             id,
                             Parcel { to, shard: ShardId(op.shard), user, call, patience: deadline },
-                            ticket,
+                            charge,
                         );
                         continue;
                     }
@@ -202,7 +204,7 @@ impl StreamReader {
                         deadline: now.plus_micros(deadline.as_micros() as u64),
                         operation,
                     };
-                    asked.push((ReplyTo::Stream(Arc::clone(&self.sender), id, ticket), request));
+                    asked.push((ReplyTo::Stream(Arc::clone(&self.sender), id, charge), request));
                 }
                 Err(error) => {
                     refused = true;
@@ -213,9 +215,9 @@ impl StreamReader {
         if let Err(asked) = self.shared.inbox.ask(asked) {
             refused = true;
             for (reply_to, request) in asked {
-                if let ReplyTo::Stream(_, id, ticket) = reply_to {
-                    if let Some(ticket) = ticket {
-                        ticket.answered(&Err(self.shared.inbox.overloaded()));
+                if let ReplyTo::Stream(_, id, charge) = reply_to {
+                    if let Some(charge) = charge {
+                        charge.answered(&Err(self.shared.inbox.overloaded()));
                     }
                     self.refuse(id, Method::of(&request.operation), self.shared.inbox.overloaded());
                 }
@@ -228,12 +230,12 @@ impl StreamReader {
     }
 
     /// Passes an operation on to a node that the caller can't reach.
-    fn pass_on(&self, id: u64, parcel: Parcel, ticket: Option<Box<Ticket>>) {
-        let (data, sender) = (self.data.clone(), Arc::clone(&self.sender));
+    fn pass_on(&self, id: u64, parcel: Parcel, charge: Option<Box<PendingCharge>>) {
+        let (gateway, sender) = (self.gateway.clone(), Arc::clone(&self.sender));
         tokio::spawn(async move {
-            let result = data.pass_on(parcel).await;
-            if let Some(ticket) = ticket {
-                ticket.answered(&result);
+            let result = gateway.pass_on(parcel).await;
+            if let Some(charge) = charge {
+                charge.answered(&result);
             }
             sender.pass(id, result);
             sender.flush();

@@ -21,7 +21,7 @@ use kv_core::error::Error;
 
 use super::{problem::Problem, query::quoted};
 use crate::{
-    access::{HTTP_DATA, Pass},
+    access::{Caller, HTTP_DATA},
     config::Sites,
     net::{port::Port, tls::Credentials},
     shared::Shared,
@@ -89,9 +89,9 @@ fn judge(sites: &Sites, request: &Request) -> Result<Option<HeaderValue>, Error>
     if origin.is_some_and(|origin| sites.has_origin(origin)) {
         return Ok(headers.get(header::ORIGIN).cloned());
     }
-    let pass = Pass::of(request.extensions());
+    let caller = Caller::of(request.extensions());
     let is_plain =
-        matches!(pass.connection().and_then(|connection| connection.credentials()), Some(Credentials::Plain));
+        matches!(caller.connection().and_then(|connection| connection.credentials()), Some(Credentials::Plain));
     let own = format!("{}://{host}", if is_plain { "http" } else { "https" });
     if let Some(origin) = origin.filter(|origin| !Sites::are_same_origin(origin, &own)) {
         let origin = quoted(origin.as_bytes());

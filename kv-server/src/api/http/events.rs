@@ -36,7 +36,7 @@ use super::{
     problem::Problem,
     query::{from_base64, quoted},
 };
-use crate::{access::Pass, api::gateway::charge, shared::Shared, support::stop::stopping};
+use crate::{access::Caller, api::gateway::charge, shared::Shared, support::stop::stopping};
 
 /// A piece of the stream ends with the event that reaches so many bytes.
 const PIECE_BYTES: usize = 64 * 1024;
@@ -57,7 +57,7 @@ impl Feed {
         request: v1::WatchRequest,
         wait: Duration,
     ) -> Result<(Self, v1::WatchResponse), Error> {
-        let mut feed = Self(call.api.data.watch(call.pass.clone(), request)?);
+        let mut feed = Self(call.api.gateway.watch(call.caller.clone(), request)?);
         let late = |_| Error::not_applied(ErrorKind::Timeout, "a shard has not answered in time; ask again");
         let started = timeout(wait, feed.next()).await.map_err(late)??;
         Ok((feed, started))
@@ -121,7 +121,7 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
     let (shared, token, events) = (Arc::clone(&call.api.shared), started.token, VecDeque::new());
     let writer = Writer {
         shared,
-        pass: call.pass,
+        caller: call.caller,
         keys_only,
         id_chars_max,
         id_bytes: 0,
@@ -145,7 +145,7 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
 /// Turns responses into text.
 struct Writer {
     shared: Arc<Shared>,
-    pass: Pass,
+    caller: Caller,
     keys_only: bool,
     id_chars_max: usize,
     /// Bytes of ids that are written and not yet counted for the user. The watch itself counts the token of each response.
@@ -175,7 +175,7 @@ impl Writer {
     /// The next piece.
     async fn next(&mut self, feed: &mut Feed) -> Result<String, Error> {
         if self.id_bytes > 0 {
-            charge(&self.shared, &self.pass, std::mem::take(&mut self.id_bytes)).await;
+            charge(&self.shared, &self.caller, std::mem::take(&mut self.id_bytes)).await;
         }
         if let Some((mut text, end)) = self.rest.take() {
             let piece = json::take_escaped(&mut text, PIECE_BYTES);

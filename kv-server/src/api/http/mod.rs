@@ -5,7 +5,7 @@
 //! * [`browsers`] refuses foreign names and origins, answers preflights, and adds the headers that protect pages.
 //! * `access` decides on its caller, as on every port.
 //! * [`limits`] gives its connection a place, reads its body, and counts its memory.
-//! * [`query`] and [`conditions`] read it, and [`keys`], [`listing`] or [`events`] run it through `data`.
+//! * [`query`] and [`conditions`] read it, and [`keys`], [`listing`] or [`events`] run it through the gateway.
 //! * [`json`] and [`problem`] write its answer.
 //!
 //! Invariant: only a connection with a place stays open after a response. Every other one serves one request, and is
@@ -39,8 +39,8 @@ use tokio_util::sync::DropGuard;
 use self::{problem::Problem, query::Query};
 use super::http::limits::{Place, Places};
 use crate::{
-    access::{self, HTTP_DATA, Origin, Pass},
-    api::gateway::Data,
+    access::{self, Caller, HTTP_DATA, Origin},
+    api::gateway::Gateway,
     net::{accept::listener::PortListener, port::Port},
     shared::Shared,
     support::stop::stopping,
@@ -53,7 +53,7 @@ const KEEP_ALIVE: &str = "timeout=5";
 /// Serves until the node closes. It drops `serves_data` once the node stops and all requests for data are answered.
 pub(crate) async fn serve(listener: PortListener, shared: Arc<Shared>, serves_data: DropGuard) {
     let places = Places::new(listener.connections_max());
-    let api = Arc::new(Api { data: Data::new(&shared), shared: Arc::clone(&shared), places });
+    let api = Arc::new(Api { gateway: Gateway::new(&shared), shared: Arc::clone(&shared), places });
     let data = Router::new().route(HTTP_DATA, any(answer)).route("/v1/{*rest}", any(answer));
     let router = probes::routes(&shared).merge(data.with_state(Arc::clone(&api)));
     let router = access::guard(router, Port::Http, &shared)
@@ -84,14 +84,14 @@ async fn close_unless_kept(mut response: Response) -> Response {
 /// State of the handlers for data.
 struct Api {
     shared: Arc<Shared>,
-    data: Data,
+    gateway: Gateway,
     places: Places,
 }
 
 /// A request for data, without its body.
 struct Call<'a> {
     api: &'a Api,
-    pass: Pass,
+    caller: Caller,
     head: &'a Parts,
     query: Query,
 }
@@ -118,8 +118,8 @@ impl Api {
                 "data is served over HTTP/1.1; use that",
             ));
         }
-        let pass = Pass::of(&head.extensions);
-        match pass.connection().filter(|connection| !connection.is_closing()) {
+        let caller = Caller::of(&head.extensions);
+        match caller.connection().filter(|connection| !connection.is_closing()) {
             _ if self.shared.closing.is_cancelled() => Err(stopping().into()),
             Some(connection) => Ok(self.places.take(connection, head)?),
             None => Err(Error::not_applied(ErrorKind::NoQuorum, "the connection is closing; open another").into()),
@@ -130,7 +130,7 @@ impl Api {
         // The body comes first. A client that is still sending might never see a refusal.
         let body = place.receive(&head.headers, body).await?;
         let query = Query::parse(head.uri.query().unwrap_or_default())?;
-        let call = Call { api: self, pass: Pass::of(&head.extensions), head, query };
+        let call = Call { api: self, caller: Caller::of(&head.extensions), head, query };
         let (path, method) = (head.uri.path(), &head.method);
         let key = match path.strip_prefix("/v1/keys/") {
             Some(rest) => Some(call.query.key_of_path(rest)?),

@@ -11,13 +11,13 @@ use kv_proto::v1::{self, previous::State, result::Result as Answered, transact_r
 use crate::{net::limits::meter::Meter, telemetry::audit::OpenLine};
 
 /// Goes with an operation whose user has limits, or that is audited.
-pub(crate) struct Ticket {
+pub(crate) struct PendingCharge {
     meter: Option<Arc<Meter>>,
     /// A transaction has a line for each key.
     lines: Vec<OpenLine>,
 }
 
-impl Ticket {
+impl PendingCharge {
     /// `None` if there is nothing to do.
     pub(crate) fn new(meter: Option<Arc<Meter>>, lines: Vec<OpenLine>) -> Option<Box<Self>> {
         (meter.is_some() || !lines.is_empty()).then(|| Box::new(Self { meter, lines }))

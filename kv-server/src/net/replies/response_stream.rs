@@ -23,7 +23,7 @@ use tonic::Status;
 use super::{
     call_backlog::{Untaken, too_many_long_answers},
     mailbox,
-    pending_charge::Ticket,
+    pending_charge::PendingCharge,
 };
 use crate::{convert::answer_to_result, net::limits::connection_state::ConnectionState};
 
@@ -37,7 +37,7 @@ pub(crate) type CallSender = oneshot::Sender<(Result<Answer, Error>, Option<Unta
 /// Where the result of a request goes.
 pub(crate) enum ReplyTo {
     /// To this operation of a batch stream.
-    Stream(Arc<ResponseSender>, u64, Option<Box<Ticket>>),
+    Stream(Arc<ResponseSender>, u64, Option<Box<PendingCharge>>),
     /// To a waiting call.
     Call(CallSender),
     /// To a watch of this node.

@@ -448,9 +448,9 @@ impl EventLoop {
         }
         self.slow.answered(&pending, self.now, result.is_ok());
         match pending.reply_to {
-            ReplyTo::Stream(sender, operation, ticket) => {
-                if let Some(ticket) = ticket {
-                    ticket.answered(&result.clone().and_then(answer_to_wire));
+            ReplyTo::Stream(sender, operation, charge) => {
+                if let Some(charge) = charge {
+                    charge.answered(&result.clone().and_then(answer_to_wire));
                 }
                 if sender.answer(operation, result) {
                     self.answered.push(sender);

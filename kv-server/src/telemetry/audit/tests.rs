@@ -7,7 +7,7 @@ use super::{
     sink::{FILE_BYTES_MAX, OLDER_FILES},
     *,
 };
-use crate::net::replies::pending_charge::Ticket;
+use crate::net::replies::pending_charge::PendingCharge;
 
 fn audit(path: &Path) -> (Arc<Audit>, Sink) {
     let audit = Audit::new(Counter::noop());
@@ -49,7 +49,7 @@ fn only_a_transaction_that_commits_is_recorded_as_done() {
     ] {
         let open = [b"a", b"b"].map(|key| audit.begin(Line { key: Some(key.into()), ..Line::new(user, None, "put") }));
         let answer = Answered::Transact(v1::TransactResponse { outcome: Some(outcome) });
-        Ticket::new(None, open.into()).unwrap().answered(&Ok(answer));
+        PendingCharge::new(None, open.into()).unwrap().answered(&Ok(answer));
     }
     audit.write(&mut sink, true);
     let users = |outcome| {

@@ -22,12 +22,12 @@ use tokio::{
 use self::turns::Turn;
 pub(super) use self::turns::Turns;
 use super::{
-    Data,
+    Gateway,
     reader::{self, Reader, Source},
     route::{Reply, Route},
 };
 use crate::{
-    access::Pass,
+    access::Caller,
     convert::{found_to_wire, misfit, page_from_wire, page_request_to_wire, scan_from_wire},
     net::limits::connection_state::Unread,
     telemetry::{audit::OpenLine, metrics::Method},
@@ -52,16 +52,16 @@ struct OpenScan {
 }
 
 pub(super) fn open(
-    data: &Data,
-    pass: Pass,
+    gateway: &Gateway,
+    caller: Caller,
     request: v1::ScanRequest,
 ) -> Result<BoxStream<'static, Result<v1::ScanResponse, Error>>, Error> {
     let limit = request.limit;
-    let ((scan, consistency), map) = (scan_from_wire(request)?, data.shared().known_map()?);
-    let (reader, revoked, line) = Reader::admit(data, pass, Method::Scan.name(), scan.range.clone())?;
-    let ahead_bytes = data.shared().client_memory.bytes_max() / AHEAD_DIVISOR;
+    let ((scan, consistency), map) = (scan_from_wire(request)?, gateway.shared().known_map()?);
+    let (reader, revoked, line) = Reader::admit(gateway, caller, Method::Scan.name(), scan.range.clone())?;
+    let ahead_bytes = gateway.shared().client_memory.bytes_max() / AHEAD_DIVISOR;
     let merge = Merge::new(scan, limit, map.map()).fetching_ahead(ahead_bytes);
-    let unread = Unread::new(reader.pass.connection(), 0);
+    let unread = Unread::new(reader.caller.connection(), 0);
     Ok(reader::items(OpenScan { reader, merge, consistency, unread, line, turn: None }, revoked))
 }
 
@@ -73,13 +73,13 @@ impl Source for OpenScan {
     }
 
     async fn next(&mut self) -> Result<Option<v1::ScanResponse>, Error> {
-        let data = self.reader.data.clone();
+        let gateway = self.reader.gateway.clone();
         while !self.merge.is_done() {
             self.reader.until_paid().await;
-            let counted = data.shared().metrics.requests.call(Method::Scan);
+            let counted = gateway.shared().metrics.requests.call(Method::Scan);
             if self.turn.as_ref().is_none_or(Turn::is_over) {
-                let place = self.reader.pass.connection().map(|connection| Arc::clone(&connection.scan_place));
-                self.turn = Some(data.node.scans.next(place.unwrap_or_default()).await);
+                let place = self.reader.caller.connection().map(|connection| Arc::clone(&connection.scan_place));
+                self.turn = Some(gateway.node.scans.next(place.unwrap_or_default()).await);
             }
             let entries = counted.answered(self.round().await)?;
             if !entries.is_empty() {
@@ -103,8 +103,8 @@ impl OpenScan {
         loop {
             // Tasks count their pages even if the stream is not polled in the middle of a round.
             for request in requests.by_ref().take(SHARDS_AT_ONCE - pages.len()) {
-                let page = page(self.reader.data.clone(), self.reader.user, request, self.consistency);
-                let mut unread = Unread::new(self.reader.pass.connection(), 0);
+                let page = page(self.reader.gateway.clone(), self.reader.user, request, self.consistency);
+                let mut unread = Unread::new(self.reader.caller.connection(), 0);
                 pages.spawn(async move {
                     let page = page.await?;
                     unread.set(memory_bytes(&page.entries));
@@ -126,9 +126,9 @@ impl OpenScan {
 }
 
 /// Reads the page of one shard. An overload does not end the scan while the page has time left.
-async fn page(data: Data, user: UserId, request: PageRequest, consistency: Consistency) -> Result<Page, Error> {
+async fn page(gateway: Gateway, user: UserId, request: PageRequest, consistency: Consistency) -> Result<Page, Error> {
     let deadline = Instant::now() + DEADLINE_DEFAULT;
-    let route = Route { user, ..Route::new(&data, &data.node.pages, DEADLINE_DEFAULT) };
+    let route = Route { user, ..Route::new(&gateway, &gateway.node.pages, DEADLINE_DEFAULT) };
     let call = v1::op::Operation::Page(page_request_to_wire(&request, consistency));
     let operation = Operation::Page { request: Box::new(request.clone()), consistency };
     loop {

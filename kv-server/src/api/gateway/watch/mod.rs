@@ -26,11 +26,11 @@ use tokio::{sync::oneshot, time::sleep};
 use self::outbox::{Line, Outgoing};
 pub(super) use self::{outbox::Outbox, starts::Starts};
 use super::{
-    Data, Parcel, forwarder,
+    Gateway, Parcel, forwarder,
     reader::{self, Reader, Source},
 };
 use crate::{
-    access::Pass,
+    access::Caller,
     convert::{changes_from_wire, changes_request_to_wire, misfit, news_to_wire, watch_from_wire},
     net::replies::mailbox::{Backlog, Kept, Mail, Mailbox, Poll},
     support::{clock, stop::stopping},
@@ -66,15 +66,15 @@ enum Stage {
 }
 
 pub(super) fn open(
-    data: &Data,
+    gateway: &Gateway,
     backlog: Arc<Backlog>,
-    pass: Pass,
+    caller: Caller,
     request: v1::WatchRequest,
 ) -> Result<BoxStream<'static, Result<v1::WatchResponse, Error>>, Error> {
-    let (shared, id, keys_only, token_bytes) = (data.shared(), request.id, request.keys_only, request.after.len());
+    let (shared, id, keys_only, token_bytes) = (gateway.shared(), request.id, request.keys_only, request.after.len());
     let has_generations = request.generations;
     let ((range, start), map) = (watch_from_wire(request)?, shared.known_map()?);
-    let (reader, revoked, line) = Reader::admit(data, pass, Method::Watch.name(), range.clone())?;
+    let (reader, revoked, line) = Reader::admit(gateway, caller, Method::Watch.name(), range.clone())?;
     // A watch has a request under way for each arc of its token, and a caller can make a token with any number of them.
     let in_token = if let Start::After(token) = &start { token.arcs() } else { 0 };
     let arcs = range.arcs(map.map());
@@ -86,20 +86,20 @@ pub(super) fn open(
         line.end(begun.as_ref().err());
     }
     let (mut watcher, slot) = begun?;
-    data.node.polls.retain(&map);
+    gateway.node.polls.retain(&map);
     shared.metrics.requests.came(1, false);
     let (mailbox, news) = (Mailbox::open(range, keys_only, backlog, slot), watcher.started().into_iter());
     let stage = if news.len() > 0 {
         Stage::Running(watcher)
     } else {
         let only = if let [arc] = arcs[..] { map.row_at(arc.first).map(|row| row.shard) } else { None };
-        let (data, user, mailbox, (mut sender, started)) =
-            (data.clone(), reader.user, Arc::clone(&mailbox), oneshot::channel());
+        let (gateway, user, mailbox, (mut sender, started)) =
+            (gateway.clone(), reader.user, Arc::clone(&mailbox), oneshot::channel());
         tokio::spawn(async move {
             let result = tokio::select! {
                 biased;
                 () = sender.closed() => return,
-                result = data.node.starts.in_turn(only, followed, first_news(&data, user, &mailbox, &mut watcher)) => result,
+                result = gateway.node.starts.in_turn(only, followed, first_news(&gateway, user, &mailbox, &mut watcher)) => result,
             };
             // The watch may have ended.
             let _gone = sender.send(result.map(|news| (watcher, news)));
@@ -122,7 +122,7 @@ pub(super) fn open(
 
 /// Drives a watcher until it has started. No answer has events until then.
 async fn first_news(
-    data: &Data,
+    gateway: &Gateway,
     user: UserId,
     mailbox: &Arc<Mailbox>,
     watcher: &mut Watcher,
@@ -130,14 +130,14 @@ async fn first_news(
     loop {
         match mailbox.take() {
             Some(Mail::Answer(id, result, _)) => {
-                let news = answered(data, mailbox, watcher, id, result)?;
+                let news = answered(gateway, mailbox, watcher, id, result)?;
                 if !news.is_empty() {
                     return Ok(news);
                 }
             }
-            Some(Mail::Again(poll)) => send(data, user, Duration::ZERO, poll),
+            Some(Mail::Again(poll)) => send(gateway, user, Duration::ZERO, poll),
             None => {
-                ask(data, user, mailbox, watcher)?;
+                ask(gateway, user, mailbox, watcher)?;
                 mailbox.filled().await;
             }
         }
@@ -163,10 +163,10 @@ impl Source for OpenWatch {
                     (self.stage, self.news) = (Stage::Running(watcher), news.into_iter());
                 }
                 Stage::Running(watcher) => {
-                    let (data, user) = (&self.reader.data, self.reader.user);
-                    ask(data, user, &self.mailbox, watcher)?;
+                    let (gateway, user) = (&self.reader.gateway, self.reader.user);
+                    ask(gateway, user, &self.mailbox, watcher)?;
                     for poll in std::mem::take(&mut self.again) {
-                        send(data, user, poll.pause(), poll);
+                        send(gateway, user, poll.pause(), poll);
                     }
                     self.mailbox.filled().await;
                 }
@@ -185,7 +185,7 @@ impl OpenWatch {
         loop {
             if let Some((news, token)) = self.news.next() {
                 if news == News::HistoryLost {
-                    self.reader.data.shared().watches.histories_lost.increment(1);
+                    self.reader.gateway.shared().watches.histories_lost.increment(1);
                 }
                 let token = if self.has_generations { token } else { token.without_generations() };
                 let response = news_to_wire(self.id, news, &token);
@@ -198,7 +198,7 @@ impl OpenWatch {
             let Stage::Running(watcher) = &mut self.stage else { return Ok(None) };
             match self.mailbox.take() {
                 Some(Mail::Answer(id, result, kept)) => {
-                    self.news = answered(&self.reader.data, &self.mailbox, watcher, id, result)?.into_iter();
+                    self.news = answered(&self.reader.gateway, &self.mailbox, watcher, id, result)?.into_iter();
                     self.kept = Some(kept);
                 }
                 Some(Mail::Again(poll)) => self.again.push(poll),
@@ -213,7 +213,7 @@ impl OpenWatch {
     /// Counts the request as answered, once.
     fn count(&mut self, error: Option<&Error>) {
         if let Some(since) = self.since.take() {
-            self.reader.data.shared().metrics.requests.answered(Method::Watch, since.elapsed(), error);
+            self.reader.gateway.shared().metrics.requests.answered(Method::Watch, since.elapsed(), error);
         }
     }
 }
@@ -227,7 +227,7 @@ impl Drop for OpenWatch {
 
 /// Gives a watcher the result of its ask with this id.
 fn answered(
-    data: &Data,
+    gateway: &Gateway,
     mailbox: &Mailbox,
     watcher: &mut Watcher,
     id: u64,
@@ -235,49 +235,49 @@ fn answered(
 ) -> Result<AllNews, Error> {
     // A shard has not failed for the time in which this node has held polls back. Progress is due by the real time.
     let now = if matches!(result, Ok(Some(_))) { clock::now() } else { mailbox.own_time(clock::now()) };
-    watcher.answered(id, result.map(|found| found.map(|boxed| *boxed)), &*data.shared().known_map()?, now)
+    watcher.answered(id, result.map(|found| found.map(|boxed| *boxed)), &*gateway.shared().known_map()?, now)
 }
 
 /// Sends a poll for each arc that has none.
-fn ask(data: &Data, user: UserId, mailbox: &Arc<Mailbox>, watcher: &mut Watcher) -> Result<(), Error> {
-    for ask in watcher.asks(&*data.shared().known_map()?, data.shared().node()) {
-        send(data, user, Duration::from_micros(ask.pause_micros), Poll::new(mailbox, ask));
+fn ask(gateway: &Gateway, user: UserId, mailbox: &Arc<Mailbox>, watcher: &mut Watcher) -> Result<(), Error> {
+    for ask in watcher.asks(&*gateway.shared().known_map()?, gateway.shared().node()) {
+        send(gateway, user, Duration::from_micros(ask.pause_micros), Poll::new(mailbox, ask));
     }
     Ok(())
 }
 
 /// Sends a poll after a pause. Its answer comes to its mailbox, whether or not the reader reads.
-fn send(data: &Data, user: UserId, pause: Duration, poll: Box<Poll>) {
+fn send(gateway: &Gateway, user: UserId, pause: Duration, poll: Box<Poll>) {
     if !pause.is_zero() {
-        let data = data.clone();
+        let gateway = gateway.clone();
         tokio::spawn(async move {
             sleep(pause).await;
             if poll.is_wanted() {
-                send(&data, user, Duration::ZERO, poll);
+                send(&gateway, user, Duration::ZERO, poll);
             }
         });
-    } else if poll.node == data.shared().node() {
-        data.shared().inbox.poll(poll);
+    } else if poll.node == gateway.shared().node() {
+        gateway.shared().inbox.poll(poll);
     } else {
-        let shards = data.shared().known_map().map_or(1, |map| map.map().shards.len());
-        if let Some(sent) = data.node.outbox.enter((user, poll), shards, clock::now()) {
-            send_there(data.clone(), sent);
+        let shards = gateway.shared().known_map().map_or(1, |map| map.map().shards.len());
+        if let Some(sent) = gateway.node.outbox.enter((user, poll), shards, clock::now()) {
+            send_there(gateway.clone(), sent);
         }
     }
 }
 
 /// Sends a poll that has a place in its window, and passes the place on.
-fn send_there(data: Data, (user, poll): Outgoing) {
+fn send_there(gateway: Gateway, (user, poll): Outgoing) {
     tokio::spawn(async move {
         let result = {
-            let (line, mut asked) = (Line::of(&poll), pin!(ask_there(&data, user, &poll)));
+            let (line, mut asked) = (Line::of(&poll), pin!(ask_there(&gateway, user, &poll)));
             let early = tokio::select! {
                 biased;
                 result = &mut asked => Some(result),
                 () = line.time_is_up() => None,
             };
-            if let Some(next) = data.node.outbox.leave(line, clock::now()) {
-                send_there(data.clone(), next);
+            if let Some(next) = gateway.node.outbox.leave(line, clock::now()) {
+                send_there(gateway.clone(), next);
             }
             match early {
                 Some(result) => result,
@@ -288,9 +288,9 @@ fn send_there(data: Data, (user, poll): Outgoing) {
     });
 }
 
-async fn ask_there(data: &Data, user: UserId, poll: &Poll) -> Result<Answer, Error> {
-    let (shared, node) = (data.shared(), poll.node);
-    let lane = data.node.polls.to(node, || forwarder(shared))?;
+async fn ask_there(gateway: &Gateway, user: UserId, poll: &Poll) -> Result<Answer, Error> {
+    let (shared, node) = (gateway.shared(), poll.node);
+    let lane = gateway.node.polls.to(node, || forwarder(shared))?;
     let call = v1::op::Operation::Changes(changes_request_to_wire(poll.changes()));
     // The other node answers after half of this time at the latest.
     let patience = Duration::from_micros(poll.deadline_micros.into());

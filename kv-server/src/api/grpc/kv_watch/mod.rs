@@ -26,8 +26,8 @@ use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
 use crate::{
-    access::Pass,
-    api::gateway::{Data, revoked},
+    access::Caller,
+    api::gateway::{Gateway, revoked},
     convert::{error_to_status, failure_to_wire},
     net::{limits::connection_state::Unread, replies::mailbox::Backlog},
     support::stop::stopping,
@@ -42,8 +42,8 @@ type Received = Box<Result<(v1::WatchRequest, Unread), Status>>;
 
 /// The responses of all watches of a stream.
 pub(super) struct WatchStream {
-    data: Data,
-    pass: Pass,
+    gateway: Gateway,
+    caller: Caller,
     backlog: Arc<Backlog>,
     /// `None` once the client has finished sending.
     requests: Option<mpsc::UnboundedReceiver<Received>>,
@@ -72,8 +72,8 @@ fn detached(mut request: v1::WatchRequest) -> v1::WatchRequest {
 
 impl WatchStream {
     /// Starts a stream and the task that reads it.
-    pub(super) fn open(data: Data, pass: Pass, mut inbound: Streaming<v1::WatchRequest>) -> Self {
-        let ((sender, requests), connection) = (mpsc::unbounded_channel(), pass.connection().cloned());
+    pub(super) fn open(gateway: Gateway, caller: Caller, mut inbound: Streaming<v1::WatchRequest>) -> Self {
+        let ((sender, requests), connection) = (mpsc::unbounded_channel(), caller.connection().cloned());
         tokio::spawn(async move {
             let read = async {
                 while let Some(request) = inbound.message().await.transpose() {
@@ -90,9 +90,9 @@ impl WatchStream {
             }
         });
         let (closing, revoked) =
-            (data.shared().closing.clone().cancelled_owned().boxed(), revoked(data.shared(), &pass));
-        let (backlog, watches, ids) = (Backlog::new(pass.connection()), SelectAll::new(), BTreeMap::new());
-        Self { data, pass, backlog, requests: Some(requests), watches, ids, closing, revoked, state: State::Open }
+            (gateway.shared().closing.clone().cancelled_owned().boxed(), revoked(gateway.shared(), &caller));
+        let (backlog, watches, ids) = (Backlog::new(caller.connection()), SelectAll::new(), BTreeMap::new());
+        Self { gateway, caller, backlog, requests: Some(requests), watches, ids, closing, revoked, state: State::Open }
     }
 
     /// Begins or cancels a watch.
@@ -106,9 +106,9 @@ impl WatchStream {
             let error = Error::invalid(format!(
                 "two watches of the stream have the id {id}, and both are ended; give each its own"
             ));
-            return Err(self.data.shared().metrics.requests.refused(Method::Watch, error));
+            return Err(self.gateway.shared().metrics.requests.refused(Method::Watch, error));
         }
-        let watch = self.data.watch_beside(Arc::clone(&self.backlog), self.pass.clone(), request)?;
+        let watch = self.gateway.watch_beside(Arc::clone(&self.backlog), self.caller.clone(), request)?;
         let responses = watch.map(move |result| result.unwrap_or_else(|error| failure_to_wire(id, &error))).boxed();
         let (handle, registration) = AbortHandle::new_pair();
         self.watches.push(Abortable::new(responses, registration));
