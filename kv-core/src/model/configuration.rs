@@ -185,7 +185,8 @@ impl Configuration {
     /// # Errors
     /// If this configuration does not admit the change.
     pub fn after(&self, change: &ConfigurationChange) -> Result<Self, NotAdmitted> {
-        if change.plan < self.plan && !mutant!("B38") {
+        // A leader that has not heard of the newer plan would bring back replicas that are gone for good.
+        if change.plan < self.plan {
             return Err(NotAdmitted);
         }
         let mut next = Self { plan: change.plan, ..self.clone() };

@@ -147,8 +147,7 @@ impl Merge {
     /// Whether all entries were given out.
     #[must_use]
     pub fn is_done(&self) -> bool {
-        (self.left == 0 && !mutant!("GF6"))
-            || self.parts.iter().all(|part| part.rest.is_none() && part.found.is_empty())
+        self.left == 0 || self.parts.iter().all(|part| part.rest.is_none() && part.found.is_empty())
     }
 
     /// The requests to send before the next page, each to the shard that holds the first position of its arc.
@@ -212,10 +211,11 @@ impl Merge {
         }
         part.left_out = left_out;
         self.page_entries = PAGE_ENTRIES_MAX;
-        part.rest = rest.filter(|rest| !(rest.is_empty() || (mutant!("GF5") && page.entries.is_empty())));
+        // A page without entries may still have a rest: deleted keys use up its budget.
+        part.rest = rest.filter(|rest| !rest.is_empty());
         part.bytes += page.entries.iter().map(Found::bytes).sum::<usize>();
         part.found.extend(page.entries);
-        if let Some(other) = std::mem::replace(&mut part.arc, page.arc).behind(page.arc).filter(|_| !mutant!("GF2")) {
+        if let Some(other) = std::mem::replace(&mut part.arc, page.arc).behind(page.arc) {
             point!(ScanMetASplit);
             self.parts.insert(at + 1, Part::new(other, asked));
         }
@@ -225,7 +225,7 @@ impl Merge {
     /// The keys among which no shard can have one left.
     fn complete(&self) -> KeyRange {
         let reverse = self.reverse;
-        let rests = self.parts.iter().filter_map(|part| part.rest.as_ref()).filter(|_| !mutant!("GF4"));
+        let rests = self.parts.iter().filter_map(|part| part.rest.as_ref());
         rests.fold(KeyRange::default(), |complete, rest| match (reverse, &rest.to) {
             (false, _) => complete.and(KeyRange { from: Bytes::new(), to: Some(rest.from.clone()) }),
             (true, Some(to)) => complete.and(KeyRange { from: to.clone(), to: None }),
@@ -245,7 +245,7 @@ impl Merge {
             self.parts.iter_mut().enumerate().filter_map(|(at, part)| head_of(at, part)).collect();
         let (mut page, mut bytes) = (Vec::new(), 0);
         while page.len() < PAGE_ENTRIES_MAX
-            && (self.left > 0 || mutant!("GF6"))
+            && self.left > 0
             && heads.peek().is_some_and(|head| page.is_empty() || bytes + head.found.bytes() <= PAGE_BYTES_MAX)
             && let Some(Head { found, at, .. }) = heads.pop()
         {
@@ -278,8 +278,7 @@ struct Head {
 
 impl Ord for Head {
     fn cmp(&self, other: &Self) -> Ordering {
-        let length = |head: &Self| if mutant!("GF9") { head.found.key.as_bytes().len() } else { 0 };
-        let order = (length(self), &self.found.key).cmp(&(length(other), &other.found.key));
+        let order = self.found.key.cmp(&other.found.key);
         if self.reverse { order } else { order.reverse() }
     }
 }

@@ -67,7 +67,7 @@ impl ShardState {
         let mut budget = SEARCH_BYTES_MAX;
         // The first row may be gone long before its deadline. Then no time has to be noted for it.
         let is_doubted = self.is_note_due(now);
-        let count_max = if mutant!("GE8") { usize::MAX } else { EXPIRY_KEYS_MAX };
+        let count_max = EXPIRY_KEYS_MAX;
         let (mut next, mut due) = (self.first_row.clone(), Vec::new());
         // A walk may find few rows, because deleted ones count for its bound.
         while let Some(from) = &next
@@ -98,16 +98,12 @@ impl ShardState {
 
     /// Forgets where the first row is: the state was loaded, or its arc has grown.
     pub(super) fn search_rows_anew(&mut self) {
-        let may_have_rows = self.header.time > LogTime(0) && !mutant!("GE9");
+        let may_have_rows = self.header.time > LogTime(0);
         self.first_row = may_have_rows.then(|| RecordKey::from_slice(&[SPACE_DEADLINES]));
     }
 
     /// The deadline of a key that gets this time to live now.
     pub(super) fn deadline_after(&self, ttl: Ttl) -> LogTime {
-        #[cfg(kv_mutants)]
-        if mutant!("GE1") {
-            return LogTime(crate::mutants::clock_micros() + ttl.millis() * 1_000);
-        }
         LogTime(self.header.time.0.saturating_add(ttl.millis() * 1_000))
     }
 
@@ -116,7 +112,7 @@ impl ShardState {
         match lifetime {
             Lifetime::Forever => None,
             Lifetime::For(ttl) => Some(self.deadline_after(ttl)),
-            Lifetime::Kept => held.filter(|_| !mutant!("GE15")),
+            Lifetime::Kept => held,
         }
     }
 
@@ -151,12 +147,13 @@ impl ShardState {
         let mut revisions = Vec::with_capacity(due.len());
         for (deadline, key) in due {
             // A transaction may rely on a key that it has locked. The row stays, so the key is due again afterwards.
-            let is_locked = self.lock_of(key).is_some() && !mutant!("GE12b");
+            let is_locked = self.lock_of(key).is_some();
             if *deadline > self.header.time || !self.owns(key) || is_locked {
                 revisions.push(Revision(0));
                 continue;
             }
-            let is_due = |stored: &Stored| stored.deadline == Some(*deadline) || mutant!("GE3");
+            // A write may have given the key another deadline since the leader saw this one.
+            let is_due = |stored: &Stored| stored.deadline == Some(*deadline);
             let old = self.read(tree, key)?.filter(is_due);
             point!(KeyExpired if old.is_some());
             point!(ExpiryOvertaken if old.is_none());

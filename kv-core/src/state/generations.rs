@@ -48,9 +48,9 @@ impl StateHeader {
     #[must_use]
     pub fn fit(&self, generation: Option<Generation>, revision: Revision) -> Fit {
         let mut from_there = self.generations.iter().skip_while(|(known, _)| Some(*known) != generation);
-        let is_known = from_there.next().is_some() || generation.is_none() || mutant!("N2");
+        let is_known = from_there.next().is_some() || generation.is_none();
         match from_there.next() {
-            Some((_, end)) if revision > *end && !mutant!("N3") => Fit::Never,
+            Some((_, end)) if revision > *end => Fit::Never,
             _ if is_known && revision <= self.revision => Fit::Yes,
             _ => Fit::NotYet,
         }
@@ -70,9 +70,8 @@ impl ShardState {
             header.generations.remove(0);
         }
         header.generations.push((generation, header.revision));
-        if !mutant!("N1") {
-            header.last_session = SessionId(header.last_session.0 & !COUNTER_MASK | generation.0 & COUNTER_MASK);
-        }
+        // A restored shard must not give out the session numbers that clients of the lost generation still use.
+        header.last_session = SessionId(header.last_session.0 & !COUNTER_MASK | generation.0 & COUNTER_MASK);
         CommandOutcome::Raised
     }
 

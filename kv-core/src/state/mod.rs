@@ -180,14 +180,6 @@ impl ShardState {
     /// The arc; `None` in the meta shard.
     #[must_use]
     pub fn arc(&self) -> Option<Arc> {
-        #[cfg(kv_mutants)]
-        if mutant!("S3") {
-            // The planted bug: the shard also accepts the first position of the next one.
-            return self
-                .header
-                .arc
-                .map(|arc| Arc { last: crate::model::types::Position(arc.last.0.saturating_add(1)), ..arc });
-        }
         self.header.arc
     }
 
@@ -312,36 +304,10 @@ impl ShardState {
     /// If the table frozen before is still held.
     pub fn freeze(&mut self) -> (FrozenTable, StateHeader) {
         for (key, record) in self.sessions.take_changes() {
-            if !mutant!("B24") {
-                self.tables.active.set(&key, record.as_deref());
-            }
-        }
-        #[cfg(kv_mutants)]
-        if mutant!("S1") && self.header.index.0.is_multiple_of(3) {
-            // The planted bug: one entry is forgotten, the same one on all replicas.
-            let is_entry = |key: &&[u8]| key.first() == Some(&record::SPACE_ENTRIES);
-            let whole = std::mem::take(&mut self.tables.active);
-            let forgotten = whole.sorted().map(|(key, _)| key).find(is_entry);
-            for (key, value) in whole.sorted().filter(|(key, _)| Some(*key) != forgotten) {
-                self.tables.active.set(key, value);
-            }
-        }
-        #[cfg(kv_mutants)]
-        if mutant!("GE11") {
-            // The planted bug: keys that are due before the next second are left out.
-            let soon = self.header.time.0 + 1_000_000;
-            let rows = self.tables.active.sorted().filter(|(_, row)| row.is_some());
-            let due = rows.filter_map(|(key, _)| codec::deadline_of_key(key)).filter(|(due, _)| due.0 <= soon);
-            for key in due.map(|(_, name)| [&[record::SPACE_ENTRIES], name].concat()).collect::<Vec<_>>() {
-                self.tables.active.set(&key, None);
-            }
+            self.tables.active.set(&key, record.as_deref());
         }
         self.changed = false;
-        let mut header = self.header.clone();
-        if mutant!("B19") {
-            header.index = LogIndex(header.index.0 - 1);
-        }
-        (self.tables.freeze(header.index), header)
+        (self.tables.freeze(self.header.index), self.header.clone())
     }
 
     /// Removes the table that was frozen at this index, because its records are in the tree. The caller gets it, since

@@ -47,7 +47,8 @@ impl ShardState {
                 self.tables.walk(tree, &Span { from: &from, to: &to, reverse, count_max: count, bytes_max })?;
             let (mut last, mut is_full) = (walked.last, false);
             for (key, record) in walked.records {
-                if !arc.contains(ring::position(&key[1..])) && !mutant!("GF3") {
+                // The tree may still have records of a split child, which are stale here.
+                if !arc.contains(ring::position(&key[1..])) {
                     continue;
                 }
                 let found = found(key.slice(1..), record, request.scan.keys_only, now)?;
@@ -67,12 +68,10 @@ impl ShardState {
             }
             cost += walked.cost;
             let Some(last) = last else { break };
-            let next = if reverse && !mutant!("GF13") { last } else { successor(&last) };
-            if is_full || (cost >= PAGE_COST_MAX && !mutant!("GF7")) {
+            let next = if reverse { last } else { successor(&last) };
+            if is_full || cost >= PAGE_COST_MAX {
                 point!(PageCut);
-                if mutant!("GF12") {
-                    std::mem::forget(self.tables.frozen.clone());
-                }
+
                 return Ok((Page { arc, entries, next: Some(next.slice(1..)), left_out: None }, cost));
             }
             *(if reverse { &mut to } else { &mut from }) = next;

@@ -100,7 +100,7 @@ impl SplitChild {
             arc: Some(self.arc()),
             epoch: self.split.epoch,
             revision: self.revision,
-            last_session: SessionId(if mutant!("GX2") { 0 } else { self.shard().0 << SESSION_BITS }),
+            last_session: SessionId(self.shard().0 << SESSION_BITS),
             terms: vec![(self.term, self.index)],
             configurations: vec![(self.index, self.configuration())],
             level: self.level,
@@ -149,7 +149,7 @@ fn position_of(key: &[u8]) -> Option<Position> {
     match key.split_first()? {
         (&(SPACE_ENTRIES | SPACE_LOCKS), name) => Some(ring::position(name)),
         (&SPACE_DEADLINES, _) => Some(ring::position(deadline_of_key(key)?.1)),
-        (&SPACE_LISTED, _) if !mutant!("GB8") => Some(listed_of_key(key)?.0),
+        (&SPACE_LISTED, _) => Some(listed_of_key(key)?.0),
         _ => None,
     }
 }
@@ -184,14 +184,13 @@ impl ShardState {
     pub(super) fn split(&mut self, split: &Split) -> CommandOutcome {
         let Some(arc) = self.header.arc else { return CommandOutcome::Misplaced };
         let is_inside = arc.first < split.cut && split.cut <= arc.last;
-        if mutant!("GB6") && !is_inside && arc.first < arc.last {
-            return self.split(&Split { cut: Position(arc.first.0.midpoint(arc.last.0) + 1), ..split.clone() });
-        }
+        // A leader may propose the same split again. Its cut then lies outside the arc.
         if !is_inside || self.header.level < Level::MEMBERS {
             return CommandOutcome::Divided;
         }
         point!(ShardSplit);
-        for (id, session) in self.sessions.iter().filter(|_| !mutant!("GB7")) {
+        // A client may send a write again after its key has moved, so the child needs the outcomes.
+        for (id, session) in self.sessions.iter() {
             self.tables.active.set(&handed_key(split.child, id), Some(&encode_session(session)));
         }
         self.header.split_children.push(SplitChild::of(split, arc.last, &self.header));

@@ -24,8 +24,8 @@ impl ShardState {
         at: LastApplied,
         write: &Write,
     ) -> Result<CommandOutcome, StoreError> {
-        let is_own = self.owns(&write.key) || mutant!("GB9");
-        let is_locked = self.lock_of(&write.key).is_some() && !mutant!("T4");
+        let is_own = self.owns(&write.key);
+        let is_locked = self.lock_of(&write.key).is_some();
         self.once(at, write.session, (is_own, is_locked), |state| state.run(tree, write))
     }
 
@@ -36,9 +36,9 @@ impl ShardState {
         transaction: &Transaction,
     ) -> Result<CommandOutcome, StoreError> {
         let is_own = transaction.keys().all(|key| self.owns(key));
-        let stamp = transaction.session.filter(|_| !mutant!("T2"));
+
         let is_locked = transaction.keys().any(|key| self.lock_of(key).is_some());
-        self.once(at, stamp, (is_own, is_locked), |state| {
+        self.once(at, transaction.session, (is_own, is_locked), |state| {
             state.run_transaction(tree, transaction, &[], transaction.bytes())
         })
     }
@@ -97,7 +97,7 @@ impl ShardState {
         let held = old.as_ref().and_then(|old| old.deadline);
         let deadline = write.action.ttl().map(|ttl| self.deadline_after(ttl));
         let revision = match (&write.action, &old) {
-            (Action::Put(value), _) => self.put(key, held, value, held.filter(|_| mutant!("GE10"))),
+            (Action::Put(value), _) => self.put(key, held, value, None),
             (Action::PutWithTtl(value, _), _) => self.put(key, held, value, deadline),
             (Action::PutKeepingTtl(value), _) => self.put(key, held, value, self.deadline_of(Lifetime::Kept, held)),
             (Action::Delete, _) => self.delete(key, old.as_ref()),
@@ -135,8 +135,7 @@ impl ShardState {
         transaction: &Transaction,
         granted: &[Granted],
     ) -> Result<Option<(usize, Revision)>, StoreError> {
-        let checked = if mutant!("T1") { 1 } else { usize::MAX };
-        let required = transaction.requirements.iter().enumerate().take(checked);
+        let required = transaction.requirements.iter().enumerate();
         for (requirement, (key, revision)) in required.filter(|(_, (key, _))| find(granted, key).is_none()) {
             let current = revision_of(self.read(tree, key)?.as_ref());
             if current != *revision {

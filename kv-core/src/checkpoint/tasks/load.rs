@@ -451,5 +451,5 @@ fn is_proven<F: FileDisk, S>(
     let notes = read_confirmed(&mut cx.files, &staging_directory(replica, install.staging))?;
     let is_noted = notes.contains(&(install.index, install.digest));
     point!(StagingUnproven if !is_noted);
-    Ok(is_noted || mutant!("S6"))
+    Ok(is_noted)
 }

@@ -269,9 +269,7 @@ impl Copy {
         let mut records: Vec<(Bytes, Option<Bytes>)> = Vec::new();
         let is_end = self.merge.slice_with_tombstones(&mut cx.files, &mut slice, &mut records)?;
         slice.report(step);
-        if mutant!("B39") && self.is_delta {
-            records.retain(|(key, _)| key.first() != Some(&crate::state::record::SPACE_ENTRIES));
-        }
+
         let own = |(key, value): (Bytes, Option<Bytes>)| Some((self.split_child.own_key(&key)?, value));
         let own: Vec<(RecordKey, Option<Bytes>)> = records.into_iter().filter_map(own).collect();
         for some in own.chunks(LOOKUP_RECORDS_MAX) {

@@ -319,7 +319,7 @@ impl ClosingFile {
         step: &mut Step,
     ) -> Result<Option<FileDescription>, DiskError> {
         match self.steps.front() {
-            Some(Close::Sync) if !mutant!("B14") => files.sync(&self.writer.unfinished_path())?,
+            Some(Close::Sync) => files.sync(&self.writer.unfinished_path())?,
             Some(Close::ReadBack) => {
                 // If synced data does not read back, the disk can't be trusted at all.
                 let is_end = self.read_back(files, step).map_err(|Damaged(what)| {
@@ -330,9 +330,8 @@ impl ClosingFile {
                 }
             }
             Some(Close::Name) => files.rename(&self.writer.unfinished_path(), &self.writer.path())?,
-            Some(Close::SyncName) if !mutant!("B13") => files.sync_directory(self.writer.directory())?,
-            // A planted bug leaves out this sync.
-            Some(Close::Sync | Close::SyncName) | None => {}
+            Some(Close::SyncName) => files.sync_directory(self.writer.directory())?,
+            None => {}
         }
         self.steps.pop_front();
         Ok(self.steps.is_empty().then(|| self.description.clone()))

@@ -84,7 +84,7 @@ impl Offers {
         let Some(known) = known.filter(|known| known.is_loaded && self.offers.len() < OFFERS_MAX) else {
             return failed;
         };
-        let files = if mutant!("M1") { &known.files } else { known.confirmed_files() };
+        let files = known.confirmed_files();
         let (Some(newest), true) = (files.last(), files.len() <= MANIFEST_FILES_MAX) else { return failed };
         let directory = known.directory(replica);
         // Damage since then is found by the receiver, or by the reads here. The replica itself finds it when it loads

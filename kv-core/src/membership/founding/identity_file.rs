@@ -90,7 +90,7 @@ impl IdentityFile {
         let record = if reader.bool()? { Some(FoundingRecord::decode(&reader.bytes()?)?) } else { None };
         reader.finish()?;
         let named = |record: &FoundingRecord| record.member(node).is_some_and(|own| own.incarnation == incarnation);
-        if !record.as_ref().is_none_or(named) && !crate::mutant!("B34") {
+        if !record.as_ref().is_none_or(named) {
             return Err(CodecError("a founding record that names this node"));
         }
         Ok(Self { node, incarnation, lowest, record })

@@ -177,9 +177,8 @@ pub fn judge(record: &FoundingRecord, map: Option<&ShardMap>, own: &Identity, he
     };
     match known {
         None => Err(Refusal::NotAMember { node: hello.node, cluster: own.cluster }),
-        Some(incarnation) if incarnation != hello.incarnation && !crate::mutant!("B34") => {
-            Err(Refusal::Wiped { node: hello.node })
-        }
+        // A wiped node has forgotten its votes and acknowledgements, so it must not count under its old id.
+        Some(incarnation) if incarnation != hello.incarnation => Err(Refusal::Wiped { node: hello.node }),
         Some(_) => Ok(()),
     }
 }

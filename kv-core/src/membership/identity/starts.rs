@@ -148,7 +148,7 @@ impl Starts {
         if start == Start::default() {
             return Ok(false);
         }
-        if let Some(known) = self.known(peer).filter(|_| !crate::mutant!("GA4")) {
+        if let Some(known) = self.known(peer) {
             if start.run == known.run {
                 // A greeting may arrive after one later increase, but not after two. Further back means that the
                 // directory was replaced while the node ran.

@@ -107,6 +107,6 @@ impl Ledger {
 
     fn judge(&self, proof: &Proof, seconds: u64) -> Result<(), Refused> {
         let may = self.users.identify(proof, seconds).is_some_and(|user| user.rights.allow(Need::Admin));
-        if may || !self.users.is_on || mutant!("U3") { Ok(()) } else { Err(Refused::NoAdministrator) }
+        if may || !self.users.is_on { Ok(()) } else { Err(Refused::NoAdministrator) }
     }
 }

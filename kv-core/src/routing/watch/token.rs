@@ -90,7 +90,7 @@ impl WatchToken {
         let at = self.places.partition_point(|place| place.arc.last < position);
         match self.places.get_mut(at) {
             Some(place) if event.kind == EventKind::Exists => place.unlisted = Some(successor(event.key.as_bytes())),
-            Some(place) if mutant!("GD1") => place.after = Some(event.place.next()),
+
             Some(place) => place.after = Some(event.place),
             None => {}
         }

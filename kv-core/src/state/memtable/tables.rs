@@ -114,7 +114,7 @@ impl Tables {
         let Scanned { records: stored, has_more, read_bytes } = tree.store.scan_in_turn(tree.replica, span)?;
         let mut cost = read_bytes + RECORD_COST_BYTES * stored.len();
         let frozen = self.frozen.as_ref().map(|(_, table)| (&**table, &self.frozen_order));
-        let frozen = frozen.filter(|_| !mutant!("GF1"));
+
         let mut changed = Keys::new(frozen.into_iter().chain([(&self.active, &self.active_order)]), span);
         let comes_first = |key: &[u8], other: &[u8]| if span.reverse { key > other } else { key < other };
         let (mut stored, mut records, mut bytes, mut tombstones) = (stored.into_iter().peekable(), Vec::new(), 0, 0);

@@ -28,7 +28,8 @@ impl ClusterState {
     /// Plans to split a shard in the middle.
     pub(super) fn plan_split(&mut self, shard: ShardId, epoch: Epoch, changes: &mut Changes) -> Result<(), NotChanged> {
         let ClusterRow { row, plan, .. } = self.rows.get(&shard).ok_or(NotChanged::NoShard)?;
-        if self.is_splitting(shard) || (plan.is_some() && !mutant!("GB5")) {
+        // The child gets its replicas on the nodes of the row, so those must not change meanwhile.
+        if self.is_splitting(shard) || plan.is_some() {
             return Err(NotChanged::UnderWay);
         }
         if row.epoch != epoch {

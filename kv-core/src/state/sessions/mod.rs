@@ -223,8 +223,6 @@ pub(super) struct Sessions {
     bounds: SessionBounds,
     changed: BTreeSet<SessionId>,
     gone: BTreeSet<SessionId>,
-    #[cfg(kv_mutants)]
-    used: BTreeMap<SessionId, u64>,
 }
 
 /// A session, with its keys in the two maps.
@@ -261,17 +259,12 @@ impl Sessions {
             bounds,
             changed: BTreeSet::new(),
             gone: BTreeSet::new(),
-            #[cfg(kv_mutants)]
-            used: BTreeMap::new(),
         }
     }
 
     /// Adds a session from a checkpoint.
     pub(super) fn restore(&mut self, id: SessionId, encoded: Bytes) -> Result<(), CodecError> {
-        let mut session = decode_session(encoded)?;
-        if mutant!("B27") {
-            session = Session::restore(session.owner, session.last_applied, session.floor, SequenceMap::default());
-        }
+        let session = decode_session(encoded)?;
         if self.sessions.contains_key(&id) || self.by_use.contains_key(&session.last_applied) {
             return Err(CodecError("sessions that differ"));
         }
@@ -317,10 +310,6 @@ impl Sessions {
 
     /// The answer to a write in a session that must not be run; `None` if it must be run.
     pub(super) fn answer(&mut self, stamp: SessionStamp, at: LastApplied) -> Option<CommandOutcome> {
-        #[cfg(kv_mutants)]
-        if mutant!("B28") && self.has_expired(stamp.session) {
-            self.forget(stamp.session);
-        }
         let Some(kept) = self.sessions.get_mut(&stamp.session).filter(|kept| kept.session.owner == stamp.user) else {
             point!(SessionUnknown);
             return Some(CommandOutcome::SessionExpired);
@@ -328,12 +317,8 @@ impl Sessions {
         let session = &mut kept.session;
         self.bytes -= session.bytes;
         session.last_applied = at;
-        #[cfg(kv_mutants)]
-        if mutant!("B25") {
-            // The planted bug: each replica draws at random in which order it forgets sessions.
-            session.last_applied.1 = crate::mutants::draw();
-        }
-        let remembered = session.outcomes.get(stamp.sequence).cloned().filter(|_| !mutant!("B26"));
+        // The outcome is looked up before the floor rises, which may drop it.
+        let remembered = session.outcomes.get(stamp.sequence).cloned();
         session.raise_floor(stamp.floor);
         let answer = if let Some(remembered) = remembered {
             point!(SessionReplayed);
@@ -353,14 +338,6 @@ impl Sessions {
             self.changed.insert(stamp.session);
         }
         answer
-    }
-
-    /// The planted bug: each replica decides by its own clock which sessions it still knows.
-    #[cfg(kv_mutants)]
-    fn has_expired(&mut self, id: SessionId) -> bool {
-        let now = crate::mutants::clock_micros();
-        let used = self.used.insert(id, now).unwrap_or(now);
-        now.saturating_sub(used) > 2_000_000
     }
 
     /// Remembers the outcome of a write that was run.
@@ -428,14 +405,8 @@ impl Sessions {
 
     fn evict(&mut self) {
         point!(SessionEvicted);
-        let id = if mutant!("S2") { self.most_used() } else { self.least_used() };
+        let id = self.least_used();
         self.forget(id);
-    }
-
-    /// The most recently used session, which a planted bug evicts.
-    fn most_used(&self) -> SessionId {
-        let most = self.sessions.iter().max_by_key(|(_, kept)| kept.session.last_applied);
-        *most.expect("there is a session if the bound is exceeded").0
     }
 
     /// The least recently used session. A key in `by_use` is the time of the last use or an earlier one. So the first

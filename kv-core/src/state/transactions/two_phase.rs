@@ -39,8 +39,8 @@ impl ShardState {
         if self.header.arc.is_none() {
             return Ok(CommandOutcome::Misplaced);
         }
-        let answers_anyway = mutant!("GC11") && matches!(step, Step::Resolve(_));
-        if !step.positions().into_iter().all(|position| self.has_position(position)) && !answers_anyway {
+        // After a split this shard knows nothing of the positions that it gave away, and must not answer for them.
+        if !step.positions().into_iter().all(|position| self.has_position(position)) {
             return Ok(CommandOutcome::NotInArc);
         }
         let mut changes = Vec::new();
@@ -128,7 +128,7 @@ impl ShardState {
         };
         let is_own = |key: &Key| granted.binary_search_by(|granted| granted.key.cmp(key)).is_err();
         // A split may have taken one of the primary shard's own keys away since the transaction began.
-        let is_free = |key: &Key| self.owns(key) && (self.lock_of(key).is_none() || mutant!("T3"));
+        let is_free = |key: &Key| self.owns(key) && self.lock_of(key).is_none();
         let done = if is_full || !transaction.keys().filter(|key| is_own(key)).all(is_free) {
             point!(DecideMetALock);
             NotDone::Aborted.into()
@@ -154,9 +154,8 @@ impl ShardState {
     /// It looks at no lock of the primary shard, and does not count as a use of the session.
     fn resolve(&mut self, resolve: &Resolve) -> Decision {
         self.decision_on(&resolve.owner).unwrap_or_else(|| {
-            if !mutant!("GC2") {
-                self.sessions.remember_in_any_case(resolve.stamp(), resolve.reason.into());
-            }
+            // The session remembers the abort, so that a `Decide` that comes later finds it and does not commit.
+            self.sessions.remember_in_any_case(resolve.stamp(), resolve.reason.into());
             Decision::NotDone(resolve.reason)
         })
     }

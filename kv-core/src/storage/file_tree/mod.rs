@@ -77,7 +77,7 @@ impl<F: OpenFile> IndexedFile<F> {
     fn read(&self, number: usize) -> Result<Section, StoreError> {
         let place = self.index.place(number);
         let bytes = self.file.read_at(place.offset, place.bytes as usize)?;
-        if crc32fast::hash(&bytes) != place.crc && !mutant!("F3") {
+        if crc32fast::hash(&bytes) != place.crc {
             point!(SectionRotten);
             let path = self.file.path();
             return Err(StoreError(format!("{path} has changed near byte {} since it was written", place.offset)));
@@ -112,7 +112,7 @@ impl<F: OpenFile> FileTree<F> {
             return Err(StoreError(format!("{} does not fit the other files of its tree", file.path())));
         }
         point!(FileTreeMerged if first < end);
-        let end = if mutant!("F2") { self.files.len() } else { end };
+        // Deltas that were written during a merge stay behind the merged file.
         let mut files = self.files.clone();
         files.splice(first..end, [Arc::new(IndexedFile { file, index })]);
         Ok(Self { files })
@@ -158,10 +158,9 @@ impl<F: OpenFile> FileTree<F> {
     ) -> Result<Option<Bytes>, StoreError> {
         for (position, file) in self.files.iter().enumerate().rev() {
             let Some(number) = file.index.section_for(key) else { continue };
-            match read(position, number)?.find(key)? {
-                Some(None) if mutant!("F1") => {}
-                Some(value) => return Ok(value),
-                None => {}
+            // A tombstone ends the search too: it hides the values in older files.
+            if let Some(value) = read(position, number)?.find(key)? {
+                return Ok(value);
             }
         }
         Ok(None)

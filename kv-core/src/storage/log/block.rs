@@ -64,10 +64,8 @@ impl Stamp {
     /// A CRC that is seeded with this position.
     fn seed(self) -> crc32fast::Hasher {
         let mut hasher = crc32fast::Hasher::new();
-        if !mutant!("B18") {
-            // The stamp's own check is left out, because the CRC of any bytes followed by their CRC is a constant.
-            hasher.update(&self.encode()[..12]);
-        }
+        // The stamp's own check is left out, because the CRC of any bytes followed by their CRC is a constant.
+        hasher.update(&self.encode()[..12]);
         hasher
     }
 }
@@ -211,7 +209,9 @@ pub(crate) fn read_block(segment: &[u8], offset: usize, stamp: Stamp, level_max:
     if payload_crc(block, stamp) == header.payload_crc {
         return BlockRead::Good { header, bytes };
     }
-    if mutant!("B17") || block.chunks_exact(SECTOR_BYTES).any(|sector| Stamp::read(sector) != Some(stamp)) {
+    // A disk writes each sector whole. If all sectors have the stamp, the block was complete and may have been
+    // acknowledged, so it must not be cut off as torn.
+    if block.chunks_exact(SECTOR_BYTES).any(|sector| Stamp::read(sector) != Some(stamp)) {
         return BlockRead::Torn;
     }
     BlockRead::Damaged("the content of a block is damaged")

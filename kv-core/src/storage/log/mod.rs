@@ -186,9 +186,7 @@ impl<D: LogDisk> Log<D> {
         if self.failed {
             return Err(LogError::Refused("the log has failed before and takes nothing any more".to_owned()));
         }
-        if mutant!("S4") && batch.number.0.is_multiple_of(500) {
-            return Err(LogError::Refused("it has taken enough".to_owned()));
-        }
+
         self.failed = true;
         self.encode(batch)?;
         if self.place.offset + self.block.block_bytes() + CLOSE_BYTES > self.settings.segment_bytes {
@@ -328,12 +326,8 @@ impl Place {
         let stamp = Stamp { epoch: self.segment, number: self.number };
         let (bytes, crc) = block.finish(stamp, (kind, self.level), oldest, self.chain);
         disk.write(self.segment, self.offset as u64, bytes)?;
-        if !mutant!("B9") {
-            let synced = disk.sync(self.segment);
-            if !mutant!("B12") {
-                synced?;
-            }
-        }
+        // Recovery relies on this sync: only the last block of a log can be torn.
+        disk.sync(self.segment)?;
         self.offset += bytes.len();
         self.number += 1;
         self.chain = crc;

@@ -179,12 +179,7 @@ impl Recovery {
         let mut last = None;
         loop {
             let stamp = Stamp { epoch: self.current, number: self.number };
-            let read = match block::read_block(segment, self.offset, stamp, self.level_max) {
-                // These planted bugs leave blocks unsynced. The recovery then takes all damage for the end of the log.
-                BlockRead::Damaged(_) if mutant!("B9" | "B12") => BlockRead::Torn,
-                read => read,
-            };
-            match read {
+            match block::read_block(segment, self.offset, stamp, self.level_max) {
                 BlockRead::Good { header, bytes } => {
                     let block = &segment[self.offset..self.offset + bytes];
                     point!(RottenStampStands if !block::is_stamped(block, stamp));
@@ -221,7 +216,7 @@ impl Recovery {
     /// Takes in a valid block. Returns whether it closes the segment.
     fn read_good_block(&mut self, block: &[u8], header: &Header) -> Result<bool, LogError> {
         let first_of_log = self.current == self.oldest && self.number == 1;
-        if !first_of_log && header.previous != self.chain && !mutant!("B18") {
+        if !first_of_log && header.previous != self.chain {
             return Err(self.corrupt("a block does not follow the one before it"));
         }
         if header.oldest > self.current {
@@ -302,9 +297,6 @@ impl Recovery {
 
     /// Checks that no block follows. If one does, the current block should not be torn or missing.
     fn check_that_none_follows(&self, segment: &[u8]) -> Result<(), LogError> {
-        if mutant!("B9" | "B12" | "B15") {
-            return Ok(());
-        }
         let later =
             |stamp: &Stamp| stamp.epoch > self.current || stamp.epoch == self.current && stamp.number > self.number;
         let own = Stamp { epoch: self.current, number: self.number };
@@ -337,7 +329,7 @@ impl Recovery {
             let part = buffer.len().min(usize::try_from(bytes - offset).unwrap_or(usize::MAX));
             disk.read(number, offset, &mut buffer[..part])?;
             let later = block::stamps(&buffer[..part]).find(|(_, stamp)| stamp.epoch > self.current);
-            if later.is_some() && !mutant!("B9" | "B12" | "B15") {
+            if later.is_some() {
                 return Err(self.corrupt(format!("the log ends here, and yet segment {} has been written", number.0)));
             }
             offset += part as u64;
@@ -365,12 +357,12 @@ impl Recovery {
             let entries = self.entries.remove(shard).unwrap_or_else(|| Entries::new(0));
             let complete = entries.first.checked_sub(1) == Some(row.boundary.index.0)
                 && entries.entries.len() as u64 == row.last.0 - row.boundary.index.0;
-            if !complete && !mutant!("B16") {
+            if !complete {
                 return Err(self.corrupt(format!("entries of shard {shard} are missing")));
             }
             let mut term = row.boundary.term;
             for entry in &entries.entries {
-                if entry.term < term && !mutant!("B16") {
+                if entry.term < term {
                     return Err(self.corrupt(format!("the terms of shard {shard} fall at index {}", entry.index)));
                 }
                 term = entry.term;
@@ -404,7 +396,7 @@ impl Entries {
         entry.data = self.data.copy(&entry.data, self.data_bytes);
         self.data_bytes += entry.data.len();
         match entry.index.0.checked_sub(self.first).and_then(|position| usize::try_from(position).ok()) {
-            Some(position) if mutant!("B16") && position < self.entries.len() => return,
+            // A later leader has overwritten the entries from here on.
             Some(position) => self.entries.truncate(position),
             None => {
                 self.first = entry.index.0;

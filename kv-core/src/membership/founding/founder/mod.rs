@@ -284,7 +284,8 @@ impl Founder {
         let is_from_the_bound_member =
             record.members.first().is_some_and(|lowest| Some(lowest.incarnation) == self.file.lowest);
         let same_settings = record.configuration_digest() == self.start.settings.digest();
-        if (names_this_node && is_from_the_bound_member || crate::mutant!("B34")) && same_settings {
+        // Any other record was made for an earlier incarnation of this node, or by one of the lowest member.
+        if names_this_node && is_from_the_bound_member && same_settings {
             self.persist(IdentityFile { record: Some(record), ..self.file.clone() }, outputs);
         } else {
             point!(RecordNotAdopted);
@@ -297,7 +298,7 @@ impl Founder {
         let cluster = record.cluster_id();
         let reason = match record.member(from) {
             None => FoundingRefusal::NotNamed { cluster },
-            Some(known) if known.incarnation != other.incarnation && !crate::mutant!("B34") => {
+            Some(known) if known.incarnation != other.incarnation => {
                 point!(WipedMemberRefused);
                 FoundingRefusal::Wiped { known: known.incarnation }
             }

@@ -207,7 +207,7 @@ impl Attempt {
     /// Whether a write must now be sent as sync, even if its caller asked for async.
     #[must_use]
     pub fn must_be_sync(&self) -> bool {
-        self.unknown && !crate::mutant!("A3")
+        self.unknown
     }
 
     fn refused(&mut self, router: &mut Router, sent: Sent, error: &Error, now: Time) -> Step {
@@ -250,9 +250,8 @@ impl Attempt {
                 }
                 Step::Wait { micros_min: micros(error) }
             }
-            Remedy::NewSession
-                if self.kind == OperationKind::SessionWrite && (!self.unknown || crate::mutant!("A4")) =>
-            {
+            // A new session knows nothing of earlier attempts, and would run an uncertain write a second time.
+            Remedy::NewSession if self.kind == OperationKind::SessionWrite && !self.unknown => {
                 point!(SessionRenewed);
                 Step::Renew
             }

@@ -276,8 +276,8 @@ impl Watcher {
         if let Some(rest) = place.arc.behind(arc) {
             point!(WatchMetASplit);
             self.token.places[at].arc = arc;
-            let after = if mutant!("GD7") { None } else { place.after };
-            self.token.places.insert(at + 1, Place { arc: rest, after, ..place.clone() });
+            // The split child counts on from the revision of the split, so the old place holds there too.
+            self.token.places.insert(at + 1, Place { arc: rest, ..place.clone() });
             self.tries.insert(at + 1, Tries::default());
             tell(Vec::new(), &self.token);
         }
@@ -285,12 +285,12 @@ impl Watcher {
             tell(Vec::new(), &self.token);
         }
         (self.token.places[at].shard, self.token.places[at].after) = (shard, Some(revision));
-        let has_moved = shard != place.shard && !mutant!("W1");
+        let has_moved = shard != place.shard;
         if !changes.is_empty() || !listed.is_empty() || self.is_progress_due(now) || has_moved {
             tell(changes, &self.token);
             (self.told_at, self.owes_progress) = (now, false);
         }
-        let has_listed = !listed.is_empty() || (unlisted != place.unlisted && !mutant!("W2"));
+        let has_listed = !listed.is_empty() || unlisted != place.unlisted;
         self.token.places[at].unlisted = unlisted;
         if has_listed {
             tell(listed, &self.token);
@@ -304,10 +304,11 @@ impl Watcher {
 
     fn begin_again(&mut self, map: &CheckedMap) -> Vec<(News, WatchToken)> {
         point!(WatchLostHistory);
-        self.token.is_listing = !mutant!("GD2" | "GD6");
+        // The caller has missed changes, so it gets all entries anew.
+        self.token.is_listing = true;
         self.token.places = first_places(&self.range, self.token.is_listing, map);
         self.tries = vec![Tries::default(); self.token.places.len()];
-        if mutant!("GD2") { Vec::new() } else { vec![(News::HistoryLost, self.token.clone())] }
+        vec![(News::HistoryLost, self.token.clone())]
     }
 }
 
