@@ -4,21 +4,14 @@
 //! input holds, because it checks each length against the remaining bytes first. Formats that use this codec begin with
 //! a version byte.
 
-use std::{fmt, ops::Range};
+use std::ops::Range;
 
 use bytes::{Buf, Bytes};
 
 /// The error for bytes that can't be decoded. It names what was expected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("bytes do not decode: {0}")]
 pub struct CodecError(pub &'static str);
-
-impl fmt::Display for CodecError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "bytes do not decode: {}", self.0)
-    }
-}
-
-impl std::error::Error for CodecError {}
 
 /// Appends one byte.
 pub fn put_u8(out: &mut Vec<u8>, value: u8) {
@@ -53,6 +46,12 @@ pub fn put_varint(out: &mut impl Extend<u8>, mut value: u64) {
 pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
+}
+
+/// The bytes as text: two lower-case hexadecimal digits for each.
+#[must_use]
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Reads what the `put_*` functions wrote. Byte strings are slices of the input, not copies.

@@ -4,12 +4,24 @@
 //! `NotApplied` only if that is proven. Everything else is `Unknown`, and no layer turns `Unknown` into a plain
 //! failure.
 
-use std::{borrow::Cow, fmt};
+use std::borrow::Cow;
 
 use crate::model::{
     shard_map::ShardRow,
     types::{Entry, NodeId, Revision},
 };
+
+/// The wait for [`Error::overloaded`] if the next turns free the room, in milliseconds.
+pub const RETRY_AT_ONCE_MS: u64 = 20;
+
+/// The wait if a queue has to drain first, or a hand-over has to end, in milliseconds.
+pub const RETRY_SOON_MS: u64 = 50;
+
+/// The wait if a checkpoint has to free the room, in milliseconds.
+pub const RETRY_LATER_MS: u64 = 100;
+
+/// The wait if the cause lasts for seconds, in milliseconds.
+pub const RETRY_MUCH_LATER_MS: u64 = 1_000;
 
 /// The kind of an error, which says what the caller should do next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -92,8 +104,19 @@ pub enum Outcome {
     Unknown,
 }
 
+impl Outcome {
+    /// The words that end the text of an error with this outcome.
+    fn suffix(self) -> &'static str {
+        match self {
+            Self::NotApplied => "",
+            Self::Unknown => " (it is not known whether the operation took effect)",
+        }
+    }
+}
+
 /// An error with its kind, its outcome, and details for the next attempt.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}{}", .outcome.suffix())]
 pub struct Error {
     kind: ErrorKind,
     outcome: Outcome,
@@ -222,15 +245,3 @@ impl Error {
         self.detail.as_ref()?.current_entry.as_ref()
     }
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)?;
-        match self.outcome {
-            Outcome::NotApplied => Ok(()),
-            Outcome::Unknown => f.write_str(" (it is not known whether the operation took effect)"),
-        }
-    }
-}
-
-impl std::error::Error for Error {}

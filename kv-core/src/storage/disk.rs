@@ -12,7 +12,7 @@
 //! *Caveat*: a disk that reports a sync which it has not done can lose votes and acknowledged writes. The node can't
 //! notice that.
 
-use std::{collections::BTreeMap, fmt, ops::Bound};
+use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
 
@@ -30,7 +30,8 @@ pub enum DiskErrorKind {
 }
 
 /// A failed call to a disk.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct DiskError {
     /// The kind of the error.
     pub kind: DiskErrorKind,
@@ -44,14 +45,6 @@ impl DiskError {
         Self { kind, message: message.into() }
     }
 }
-
-impl fmt::Display for DiskError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for DiskError {}
 
 /// The number of a log segment, which is also its file's name. Numbers only grow: a segment that is reused gets a new
 /// one.
@@ -203,16 +196,9 @@ pub trait FileDisk {
 }
 
 /// A failed call to the key index. Its content can't be trusted any more, and must be rebuilt.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the key index failed: {0}")]
 pub struct StoreError(pub String);
-
-impl fmt::Display for StoreError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the key index failed: {}", self.0)
-    }
-}
-
-impl std::error::Error for StoreError {}
 
 /// A change of a record: its key, and the new value or, to remove the record, `None`.
 pub type Change<'a> = (&'a [u8], Option<&'a [u8]>);

@@ -5,8 +5,6 @@
 //! unfounded with the same incarnation. The file is written under another name and then renamed, so that it is either
 //! complete or missing.
 
-use std::fmt;
-
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -184,43 +182,26 @@ pub(super) fn write(
 }
 
 /// The reason why an identity file can't be used.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
     /// The disk failed.
-    Disk(DiskError),
+    #[error(transparent)]
+    Disk(#[from] DiskError),
     /// Its content is damaged.
+    #[error("the file `identity` is damaged")]
     Damaged,
     /// It was written by another version.
+    #[error("the data format is {format}, and this version knows only formats up to {DATA_FORMAT}")]
     UnknownFormat {
         /// Its format.
         format: u32,
     },
     /// It belongs to another node.
+    #[error("it is the data directory of node {owner}")]
     OtherNode {
         /// The node that it belongs to.
         owner: NodeId,
     },
-}
-
-impl fmt::Display for IdentityError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Disk(error) => error.fmt(f),
-            Self::Damaged => f.write_str("the file `identity` is damaged"),
-            Self::UnknownFormat { format } => {
-                write!(f, "the data format is {format}, and this version knows only formats up to {DATA_FORMAT}")
-            }
-            Self::OtherNode { owner } => write!(f, "it is the data directory of node {owner}"),
-        }
-    }
-}
-
-impl std::error::Error for IdentityError {}
-
-impl From<DiskError> for IdentityError {
-    fn from(error: DiskError) -> Self {
-        Self::Disk(error)
-    }
 }
 
 const FORMAT: u8 = 1;

@@ -375,7 +375,7 @@ pub(crate) mod tests {
     fn golden_encoding() {
         let record = record(1, 12, 3);
         let bytes = record.encode();
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = crate::model::codec::hex(&bytes);
         assert_eq!(hex, "01010c030001010b0000000000000000000000000000000b686f73742d313a373230310001a3409839d879a1b0");
         assert_eq!(record.cluster_id().to_string(), "716950792ea28751c7644af758b89bdc");
     }

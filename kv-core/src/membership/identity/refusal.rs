@@ -1,7 +1,5 @@
 //! The reasons for which a node refuses another, in words that say what to do.
 
-use std::fmt;
-
 use super::{Life, PEER_PROTOCOL};
 use crate::model::{
     level::Level,
@@ -9,14 +7,19 @@ use crate::model::{
 };
 
 /// The reason why a founded node refuses another. Its text is for people, and is shown at the node that was refused.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The greeting node speaks another version of the protocol.
+    #[error(
+        "you speak version {theirs} of the protocol between nodes and this node speaks {PEER_PROTOCOL}; run versions \
+         of kv-server that go together"
+    )]
     Protocol {
         /// Its version.
         theirs: u32,
     },
     /// The greeting node expected another node at this address.
+    #[error("this is node {node}, not node {meant}; check the addresses of the members")]
     OtherNode {
         /// The node that refuses.
         node: NodeId,
@@ -24,6 +27,7 @@ pub enum Refusal {
         meant: NodeId,
     },
     /// The greeting node belongs to another cluster.
+    #[error("you belong to cluster {theirs} and this node to {ours}; correct the addresses of the members")]
     OtherCluster {
         /// The cluster of the node that refuses.
         ours: ClusterId,
@@ -31,13 +35,23 @@ pub enum Refusal {
         theirs: ClusterId,
     },
     /// The greeting node has no founding record yet. Only founding messages are accepted from it.
+    #[error("you have not been founded yet; wait for the founding record")]
     Unfounded,
     /// The cluster was recovered from the loss of a majority, without the greeting node.
+    #[error(
+        "the cluster was recovered without node {node}, after a majority of its nodes was lost, and goes on without \
+         what only this data directory has. To use the machine again, start it with an empty data directory and with \
+         --join HOST:PORT, which is the address for peers of any member"
+    )]
     LeftBehind {
         /// The greeting node.
         node: NodeId,
     },
     /// The greeting node belongs to a later recovery of the cluster, or to another one.
+    #[error(
+        "you belong to {theirs} of the cluster and this node to {ours}; leave only the nodes of one recovery \
+         running"
+    )]
     OtherLife {
         /// The life of the node that refuses.
         ours: Life,
@@ -45,6 +59,7 @@ pub enum Refusal {
         theirs: Life,
     },
     /// The cluster has no member with the id of the greeting node.
+    #[error("cluster {cluster} has no node {node}; correct the node's id, or the addresses of the members")]
     NotAMember {
         /// The greeting node.
         node: NodeId,
@@ -52,11 +67,23 @@ pub enum Refusal {
         cluster: ClusterId,
     },
     /// The greeting node was removed from the cluster.
+    #[error(
+        "node {node} was removed from the cluster, and never comes back under its id. To use its machine again, \
+         start it with an empty data directory and with --join HOST:PORT, which is the address for peers of any \
+         member"
+    )]
     Removed {
         /// The greeting node.
         node: NodeId,
     },
     /// The greeting node has no founding record, and the cluster was founded without it.
+    #[error(
+        "cluster {cluster} was founded with {} members ({}), and node {node} can't join it under an id of its own \
+         choice. To add a node, start it with an empty data directory and with --join HOST:PORT, which is the address \
+         for peers of any member, in place of --node and --cluster",
+        .members.len(),
+        .members.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
+    )]
     CannotJoin {
         /// The greeting node.
         node: NodeId,
@@ -66,27 +93,45 @@ pub enum Refusal {
         members: Vec<NodeId>,
     },
     /// The greeting node has the same id as the node that refuses.
+    #[error("this is node {node} too; give each node its own id, and check the addresses of the members")]
     SameNode {
         /// The id.
         node: NodeId,
     },
     /// The cluster knows the greeting node with another incarnation.
+    #[error(
+        "the cluster knows node {node} with another data directory: the disk was wiped or replaced. Put that very \
+         directory back. {}",
+        if_lost(*.node)
+    )]
     Wiped {
         /// The greeting node.
         node: NodeId,
     },
     /// The data directory of the greeting node is an older copy: the last known start of the node is not among the
     /// earlier starts of this one.
+    #[error(
+        "this data directory of node {node} is an older copy: another one was used since, and this one has forgotten \
+         what the node acknowledged with that. Put that very directory back. {}",
+        if_lost(*.node)
+    )]
     OlderCopy {
         /// The greeting node.
         node: NodeId,
     },
     /// An earlier start of the greeting node's data directory still answers.
+    #[error(
+        "another process runs as node {node} with this data directory or a copy of it; leave only that one running"
+    )]
     StillRuns {
         /// The greeting node.
         node: NodeId,
     },
     /// The cluster has a higher level than the greeting node's build.
+    #[error(
+        "node {node} runs an older version of kv-server than the cluster needs (level {theirs}, and the cluster has \
+         level {needed}): upgrade node {node}"
+    )]
     OlderBuild {
         /// The greeting node.
         node: NodeId,
@@ -95,83 +140,6 @@ pub enum Refusal {
         /// The level of the cluster.
         needed: Level,
     },
-}
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Protocol { theirs } => write!(
-                f,
-                "you speak version {theirs} of the protocol between nodes and this node speaks {PEER_PROTOCOL}; run \
-                 versions of kv-server that go together"
-            ),
-            Self::OtherNode { node, meant } => {
-                write!(f, "this is node {node}, not node {meant}; check the addresses of the members")
-            }
-            Self::OtherCluster { ours, theirs } => write!(
-                f,
-                "you belong to cluster {theirs} and this node to {ours}; correct the addresses of the members"
-            ),
-            Self::Unfounded => f.write_str("you have not been founded yet; wait for the founding record"),
-            Self::LeftBehind { node } => write!(
-                f,
-                "the cluster was recovered without node {node}, after a majority of its nodes was lost, and goes on without \
-                 what only this data directory has. To use the machine again, start it with an empty data directory and with \
-                 --join HOST:PORT, which is the address for peers of any member"
-            ),
-            Self::OtherLife { ours, theirs } => write!(
-                f,
-                "you belong to {theirs} of the cluster and this node to {ours}; leave only the nodes of one recovery running"
-            ),
-            Self::NotAMember { node, cluster } => {
-                write!(
-                    f,
-                    "cluster {cluster} has no node {node}; correct the node's id, or the addresses of the members"
-                )
-            }
-            Self::CannotJoin { node, cluster, members } => {
-                let ids: Vec<_> = members.iter().map(NodeId::to_string).collect();
-                write!(
-                    f,
-                    "cluster {cluster} was founded with {} members ({}), and node {node} can't join it under an id of \
-                     its own choice. To add a node, start it with an empty data directory and with --join HOST:PORT, \
-                     which is the address for peers of any member, in place of --node and --cluster",
-                    ids.len(),
-                    ids.join(", ")
-                )
-            }
-            Self::Removed { node } => write!(
-                f,
-                "node {node} was removed from the cluster, and never comes back under its id. To use its machine \
-                 again, start it with an empty data directory and with --join HOST:PORT, which is the address for \
-                 peers of any member"
-            ),
-            Self::SameNode { node } => {
-                write!(f, "this is node {node} too; give each node its own id, and check the addresses of the members")
-            }
-            Self::Wiped { node } => write!(
-                f,
-                "the cluster knows node {node} with another data directory: the disk was wiped or replaced. Put that \
-                 very directory back. {}",
-                if_lost(*node)
-            ),
-            Self::OlderCopy { node } => write!(
-                f,
-                "this data directory of node {node} is an older copy: another one was used since, and this one has \
-                 forgotten what the node acknowledged with that. Put that very directory back. {}",
-                if_lost(*node)
-            ),
-            Self::StillRuns { node } => write!(
-                f,
-                "another process runs as node {node} with this data directory or a copy of it; leave only that one running"
-            ),
-            Self::OlderBuild { node, theirs, needed } => write!(
-                f,
-                "node {node} runs an older version of kv-server than the cluster needs (level {theirs}, and the \
-                 cluster has level {needed}): upgrade node {node}"
-            ),
-        }
-    }
 }
 
 /// Advice for a node whose data directory is lost.
@@ -183,8 +151,6 @@ pub fn if_lost(node: NodeId) -> String {
          they are a majority"
     )
 }
-
-impl std::error::Error for Refusal {}
 
 /// The reason of a refusal, by its meaning for the refused node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,10 +3,7 @@
 //! Every map from outside is converted to a [`CheckedMap`] before it is used. Later, single rows may be replaced. A
 //! position is then found in the row with the highest epoch, or in none until a new map comes.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::{
     shard_map::{
@@ -18,16 +15,9 @@ use crate::model::{
 };
 
 /// The error for an invalid map from outside. It says what is wrong.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the shard map can't be right: {0}")]
 pub struct MapError(pub &'static str);
-
-impl fmt::Display for MapError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the shard map can't be right: {}", self.0)
-    }
-}
-
-impl std::error::Error for MapError {}
 
 /// A valid map. When it was made, its arcs covered the ring without overlap, and all its ids were known.
 #[derive(Clone, Debug)]

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::{
+    model::codec::hex,
     model::{
         command::Previous,
         sequences::SequenceMap,
@@ -16,10 +17,6 @@ use crate::{
         },
     },
 };
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
 
 fn footer() -> Footer {
     let configuration = Configuration {

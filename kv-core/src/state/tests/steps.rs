@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::{
+    model::codec::hex,
     model::{
         command::{
             Mutation, Transaction, decode_batch, encode_batch,
@@ -116,7 +117,6 @@ fn an_abort_raises_the_floor_up_to_its_own_sequence() {
 
 #[test]
 fn the_stored_bytes() {
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let owned = "0100000000000000000000000000000002000000000000000103";
     let intent = Intent::Put(Value::new("v").unwrap(), Ttl::from_millis(5).ok().into());
     let (key, record) = Lock { key: name(7), owner: owner(3), revision: Revision(4), intent }.record();

@@ -357,7 +357,7 @@ mod tests {
             "6b766c6701000200060000000500000000000000630000009920af1a88796aa0",
             "676f6c64656e",
         );
-        let shown: String = block[..PAYLOAD_START + 6].iter().map(|byte| format!("{byte:02x}")).collect();
+        let shown = crate::model::codec::hex(&block[..PAYLOAD_START + 6]);
         assert_eq!(shown, expected);
     }
 }

@@ -1,16 +1,15 @@
 //! The errors of the log, by what the caller must do.
 
-use std::fmt;
-
 use crate::{
     model::level::Level,
     storage::disk::{DiskError, SegmentNumber},
 };
 
 /// A failed call to the log. After any error of [`append`](super::Log::append) the process must stop.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
     /// The log is damaged. The node must not start, and nothing on the disk may be changed.
+    #[error("the log is damaged: segment {}, offset {offset}: {what}. Nothing was changed", .segment.0)]
     Corrupt {
         /// The damaged segment.
         segment: SegmentNumber,
@@ -20,8 +19,15 @@ pub enum LogError {
         what: String,
     },
     /// The disk failed. Its content is unknown until the log is opened again.
+    #[error("the log's disk failed: {0}")]
     Disk(DiskError),
     /// The log was written by another version of this program, which must be used instead.
+    #[error(
+        "segment {} of the log is of format version {version}; this program reads versions up to {}. Use the program \
+         that wrote it",
+        .segment.0,
+        Level::NEWEST
+    )]
     Format {
         /// The segment.
         segment: SegmentNumber,
@@ -29,8 +35,10 @@ pub enum LogError {
         version: u16,
     },
     /// There is already a log. It must be opened instead.
+    #[error("a log is there already")]
     Exists,
     /// The batch contradicts the log or is too large, which is a bug of the caller. Nothing of it was written.
+    #[error("a batch was refused by the log, which is a bug of this program: {0}")]
     Refused(String),
 }
 
@@ -45,25 +53,3 @@ impl From<DiskError> for LogError {
         Self::Disk(error)
     }
 }
-
-impl fmt::Display for LogError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Corrupt { segment, offset, what } => {
-                write!(f, "the log is damaged: segment {}, offset {offset}: {what}. Nothing was changed", segment.0)
-            }
-            Self::Disk(error) => write!(f, "the log's disk failed: {error}"),
-            Self::Format { segment, version } => write!(
-                f,
-                "segment {} of the log is of format version {version}; this program reads versions up to {}. Use \
-                 the program that wrote it",
-                segment.0,
-                Level::NEWEST
-            ),
-            Self::Exists => f.write_str("a log is there already"),
-            Self::Refused(what) => write!(f, "a batch was refused by the log, which is a bug of this program: {what}"),
-        }
-    }
-}
-
-impl std::error::Error for LogError {}

@@ -35,6 +35,9 @@ pub const WAIT_MICROS_MIN: u64 = 5_000;
 pub const WAIT_MICROS_MAX: u64 = 200_000;
 /// Shortest wait of an operation that is held back because a node is overloaded, in microseconds.
 const HELD_BACK_MICROS: u64 = 50_000;
+/// The wait that the error of such an operation asks for. The attempt has done the waiting itself.
+const NO_WAIT_MS: u64 = 0;
+
 /// Time to wait for the answer to the first attempt, in microseconds, if the operation may be sent again. It doubles
 /// with each unanswered attempt.
 pub const ANSWER_MICROS_MIN: u64 = 1_000_000;
@@ -319,7 +322,7 @@ impl Attempt {
         };
         if router.holds_back(node, now, random) {
             let what = format!("node {node} is overloaded, and is asked less for a while");
-            self.problem = Some(Error::overloaded(what, 0));
+            self.problem = Some(Error::overloaded(what, NO_WAIT_MS));
             return self.wait(HELD_BACK_MICROS, now, random);
         }
         router.begin_trial(node, now);
