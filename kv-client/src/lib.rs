@@ -48,67 +48,60 @@
 //! # Testing an application
 //! [`testing::MemoryKv`] gives a [`Client`] on a store in memory. A test can make chosen operations fail.
 
-mod addresses;
-pub mod admin;
-mod builder;
-mod call;
-mod client;
-mod cluster;
-mod convert;
-mod credential;
-mod dialer;
-mod discovery;
-mod error;
-mod expiry;
-pub mod forward;
-mod keys;
-mod link;
-mod lock;
-mod near;
-mod operation;
-mod requests;
-mod rounds;
-mod routing;
-mod scan;
-mod sessions;
-mod status;
-mod tls;
-mod topology;
-mod transaction;
-mod types;
-mod update;
-mod watch;
-
-#[cfg(feature = "cli")]
-#[doc(hidden)] // For the programs of this repository.
-pub mod console;
-#[cfg(feature = "load")]
-pub mod load;
-pub mod testing;
+// The layers, from the bottom. Each imports only those above it in this list.
 #[doc(hidden)] // For the programs of this repository.
 pub mod text;
-#[doc(hidden)] // For the server.
-pub mod transport;
 
-pub use builder::{CONNECT_TIMEOUT_DEFAULT, ClientBuilder, DEADLINE_DEFAULT, ENDPOINTS_MAX};
-pub use client::Client;
-pub use credential::{Secret, TOKEN_VARIABLE};
-pub use error::{Error, ErrorKind, Outcome, Result};
-pub use expiry::{GetTtl, Increment, Renew};
-pub use keys::Keys;
-pub use kv_core::types::{ClusterId, Epoch, KEY_BYTES_MAX, LogIndex, MapVersion, Term, VALUE_BYTES_MAX};
-pub use lock::{Election, LOCK_TTL_DEFAULT, Leaders, Lock, LockGuard};
-pub use near::NearCacheStatistics;
-pub use requests::{Call, Change, Delete, Deleting, GET_MANY_AT_ONCE, Get, GetMany, Put, Putting, WaitDurable};
-pub use scan::{Entries, Scan};
-pub use status::{
+mod model;
+
+mod net;
+
+mod api;
+
+pub mod admin;
+
+pub mod testing;
+
+mod tools;
+
+pub use admin::status::{
     ClusterDetail, ClusterStatus, Followed, NodeDetail, NodeReport, NodeStatus, ProcessUsage, ReplicaReport,
     ReplicaStatus, Role, ShardStatus,
 };
-pub use tls::Tls;
-pub use transaction::{Committed, Interactive, Transact, Transaction, Txn};
-pub use types::{
-    Consistency, Durability, Entry, Fate, KeyEntry, NodeId, Previous, Read, Receipt, Revision, ShardId, Token,
+pub use api::{
+    builder::{CONNECT_TIMEOUT_DEFAULT, ClientBuilder, DEADLINE_DEFAULT, ENDPOINTS_MAX},
+    client::Client,
+    near_cache::NearCacheStatistics,
+    operations::{
+        expiry::{GetTtl, Increment, Renew},
+        lock::{Election, LOCK_TTL_DEFAULT, Leaders, Lock, LockGuard},
+        scan::{Entries, Scan},
+        transaction::{Committed, Interactive, Transact, Transaction, Txn},
+        update::{Next, Update},
+        watch::{Event, Watch, Watching},
+        write::{Call, Change, Delete, Deleting, GET_MANY_AT_ONCE, Get, GetMany, Put, Putting, WaitDurable},
+    },
 };
-pub use update::{Next, Update};
-pub use watch::{Event, Watch, WatchToken, Watching};
+pub use kv_core::types::{ClusterId, Epoch, KEY_BYTES_MAX, LogIndex, MapVersion, Term, VALUE_BYTES_MAX};
+pub use model::{
+    error::{Error, ErrorKind, Outcome, Result},
+    keys::Keys,
+    types::{
+        Consistency, Durability, Entry, Fate, KeyEntry, NodeId, Previous, Read, Receipt, Revision, ShardId, Token,
+    },
+    watch_token::WatchToken,
+};
+#[doc(hidden)] // For the server.
+pub use net::transport;
+pub use net::{
+    dial::{
+        credential::{Secret, TOKEN_VARIABLE},
+        tls::Tls,
+    },
+    forward,
+};
+#[cfg(feature = "cli")]
+#[doc(hidden)] // For the programs of this repository.
+pub use tools::console;
+#[cfg(feature = "load")]
+pub use tools::load;

@@ -26,39 +26,42 @@
 //! first. `Conflict` says that a later order has replaced the one that was waited for. With a client in memory, each call
 //! fails with `Invalid`.
 
-mod forecast;
-mod giving;
-mod invitation;
-mod layout;
-mod links;
-mod order;
-mod outlook;
-mod progress;
-mod readiness;
-mod reason;
-mod rights;
+mod format;
+mod members;
+pub(crate) mod status;
 #[cfg(test)]
 mod tests;
 mod users;
-mod wording;
 
 use kv_core::types::{NodeId, ShardId};
 use tokio::time::Instant;
 
-use crate::{Client, client::TIMEOUT_MAX, error::Result, status::ask_all};
-use giving::What;
+use self::status::ask_all;
+use crate::{
+    api::client::{Client, TIMEOUT_MAX},
+    model::error::Result,
+};
+use members::{invitation, submit::What};
 
-pub use forecast::{Forecast, Gain, Loss};
-pub use invitation::Invitation;
+pub use self::{
+    members::{
+        forecast::{Forecast, Gain, Loss},
+        invitation::Invitation,
+        order::{Order, Removal, Wait},
+        progress::Progress,
+    },
+    status::{
+        broken_links::BrokenLink,
+        layout::{Layout, Node, Plan, Replica, Shard, Standing},
+        outlook::{Outlook, RepairHold},
+        reason::{Reason, Step},
+    },
+    users::{
+        Act, Changed, NewToken, User, UserList,
+        rights::{Limits, Rights},
+    },
+};
 pub use kv_core::placement::Tolerance;
-pub use layout::{Layout, Node, Plan, Replica, Shard, Standing};
-pub use links::BrokenLink;
-pub use order::{Order, Removal, Wait};
-pub use outlook::{Outlook, RepairHold};
-pub use progress::Progress;
-pub use reason::{Reason, Step};
-pub use rights::{Limits, Rights};
-pub use users::{Act, Changed, NewToken, User, UserList};
 
 /// Looks at the members of a cluster and changes them; made by [`Client::admin`].
 #[derive(Clone, Debug)]

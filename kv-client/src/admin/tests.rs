@@ -4,10 +4,14 @@ use kv_core::types::{Epoch, NodeId, ShardId};
 use kv_proto::v1;
 
 use super::{
-    forecast::Forecast,
-    layout::{Layout, Node, Plan, Replica, Shard, Standing},
-    progress::{Aim, Following},
-    reason::{Group, Reason},
+    members::{
+        forecast::Forecast,
+        progress::{Aim, Following},
+    },
+    status::{
+        layout::{Layout, Node, Plan, Replica, Shard, Standing},
+        reason::{Group, Reason},
+    },
 };
 
 fn node(id: u64, zone: &str, replicas: usize) -> Node {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kv_core::{command::Action, range::KeyRange};
 
-use crate::{
+use crate::model::{
     error::{Error, ErrorKind, Outcome},
     operation::{Operation, Write},
 };

@@ -14,8 +14,8 @@ use tokio::time::{Instant, timeout};
 
 use super::{MemoryKv, store::Store};
 use crate::{
-    error::Result,
-    watch::{Feed, Subscription},
+    api::operations::watch::{Feed, Subscription},
+    model::error::Result,
 };
 
 struct Watcher {

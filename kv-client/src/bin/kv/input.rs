@@ -10,7 +10,7 @@ use std::{
 
 use kv_client::VALUE_BYTES_MAX;
 
-use crate::{exit::Exit, output::shown};
+use crate::output::{exit::Exit, shown};
 
 /// Opens a file, or standard input for `-`. Returns it with its name for messages.
 ///

@@ -1,41 +1,29 @@
 //! `kv`, the command line: reads, writes and watches keys, shows the state of a cluster, changes its members and users, and measures it.
 //!
-//! Results go to standard output, everything else to standard error. For the exit codes see [`exit`].
+//! Results go to standard output, everything else to standard error. For the exit codes see [`output::exit`].
 
 mod args;
-mod bench;
 mod commands;
-mod context;
-mod exit;
-mod export;
-mod import;
 mod input;
-mod lock;
-#[cfg(test)]
-mod mutation;
-mod nodes;
-mod notes;
+mod options;
 mod output;
-mod record;
-mod scan;
-mod shards;
-mod status;
-mod txn;
-mod typed;
-mod users;
-mod values;
-mod waiting;
-mod watch;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use kv_client::{Client, ClientBuilder};
 
 use args::{Args, Command, Common};
-use exit::Exit;
-use output::Output;
+use commands::{
+    bench,
+    cluster::{nodes, shards, status, users},
+    context,
+    data::{export, import, keys, lock, scan, txn, watch},
+};
+use output::{Output, exit::Exit};
 
 fn main() -> std::process::ExitCode {
-    let matches = match Args::command().try_get_matches_from(values::marked(&Args::command(), std::env::args_os())) {
+    let matches = match Args::command()
+        .try_get_matches_from(args::dashed_values::marked(&Args::command(), std::env::args_os()))
+    {
         Ok(matches) => matches,
         Err(error) if context::shows_token(&error.to_string()) => return context::token_as_argument().report(),
         Err(error) => error.exit(),
@@ -60,14 +48,14 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
     }
     let output = Output::new(args.common.output);
     match args.command {
-        Command::Get(get) => commands::get(connect(&args.common).await?, get, &output).await,
+        Command::Get(get) => keys::get(connect(&args.common).await?, get, &output).await,
         // The value is read first, so that a mistake in it is reported without waiting for a cluster.
         Command::Put(put) => {
             let value = input::value(put.value.as_deref(), put.file.as_deref())?;
-            commands::put(connect(&args.common).await?, put, value, &output).await
+            keys::put(connect(&args.common).await?, put, value, &output).await
         }
         Command::Del(del) => match &del.key {
-            Some(key) => commands::del(connect(&args.common).await?, key.as_encoded_bytes(), &del, &output).await,
+            Some(key) => keys::del(connect(&args.common).await?, key.as_encoded_bytes(), &del, &output).await,
             None => {
                 let prefix = del.prefix.as_ref().map(|prefix| prefix.as_encoded_bytes());
                 scan::check_delete(prefix, del.yes)?;
@@ -75,8 +63,8 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
             }
         },
         Command::Scan(wanted) => scan::scan(connect(&args.common).await?, wanted, &output).await,
-        Command::Ttl(ttl) => commands::ttl(connect(&args.common).await?, ttl, &output).await,
-        Command::Incr(incr) => commands::incr(connect(&args.common).await?, incr, &output).await,
+        Command::Ttl(ttl) => keys::ttl(connect(&args.common).await?, ttl, &output).await,
+        Command::Incr(incr) => keys::incr(connect(&args.common).await?, incr, &output).await,
         Command::Txn { file } => {
             let script = txn::read(file.as_deref())?;
             txn::run(connect(&args.common).await?, script, &output).await

@@ -1,0 +1,198 @@
+//! The effects of a removal of nodes: which nodes get their replicas, and which shards will survive fewer failures.
+
+use std::{collections::BTreeMap, fmt};
+
+use kv_core::{
+    placement::Zones,
+    types::{NodeId, ShardId},
+};
+
+use crate::{
+    admin::{
+        format::{node_names, shard_names},
+        status::layout::{Layout, Node, invalid},
+    },
+    model::error::Result,
+};
+
+/// The future of the replicas of nodes that are removed; made by [`Removal::forecast`](crate::admin::Removal::forecast).
+///
+/// The cluster chooses the nodes when it carries out the order. Where several could take a replica, it may choose others
+/// than these.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Forecast {
+    /// The nodes that are removed.
+    pub removed: Vec<NodeId>,
+    /// Number of replicas that they hold.
+    pub replicas: usize,
+    /// Nodes that get replicas, ascending by id.
+    pub gains: Vec<Gain>,
+    /// Shards that will have fewer replicas, because no other node can take one.
+    pub losses: Vec<Loss>,
+    /// Nodes that stay, have replicas of the same shards, and are silent or dead.
+    pub silent: Vec<NodeId>,
+    /// Shards in which the nodes that stay and answer are no majority. Their removal waits for the silent ones.
+    pub stalled: Vec<ShardId>,
+    /// Shards that survive the loss of any zone now, and will not.
+    pub crowded: Vec<ShardId>,
+}
+
+/// A node that gets replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Gain {
+    /// The node.
+    pub node: NodeId,
+    /// Number of replicas that it holds now.
+    pub replicas: usize,
+    /// Number of replicas that it gets.
+    pub added: usize,
+    /// Bytes free on its disk; `None` if it does not answer.
+    pub disk_free_bytes: Option<u64>,
+}
+
+/// A shard that will have fewer replicas.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Loss {
+    /// The shard.
+    pub shard: ShardId,
+    /// Number of replicas that it is to have now.
+    pub replicas: usize,
+    /// The nodes of the replicas that are left.
+    pub left: Vec<NodeId>,
+}
+
+impl Loss {
+    /// Number of nodes that may fail before the shard stops, now and then.
+    #[must_use]
+    pub fn failures_survived(&self) -> (usize, usize) {
+        (survived(self.replicas), survived(self.left.len()))
+    }
+}
+
+/// Number of failures that a group of so many voters survives.
+fn survived(voters: usize) -> usize {
+    voters.saturating_sub(1) / 2
+}
+
+impl Forecast {
+    /// # Errors
+    /// `Invalid` if a shard would lose all its replicas.
+    pub(crate) fn new(layout: &Layout, removed: &[NodeId]) -> Result<Self> {
+        let mut forecast = Self { removed: removed.to_vec(), ..Self::default() };
+        let mut added: BTreeMap<NodeId, usize> = BTreeMap::new();
+        let zones = layout.zones();
+        for shard in &layout.shards {
+            let (gone, mut planned): (Vec<_>, Vec<_>) =
+                shard.planned_nodes().into_iter().partition(|node| removed.contains(node));
+            forecast.replicas += gone.len();
+            let (replicas, mut missing) = (gone.len() + planned.len(), gone.len());
+            while missing > 0 {
+                let Some(node) = next_node(layout, &zones, removed, &planned, &added) else { break };
+                *added.entry(node).or_default() += 1;
+                planned.push(node);
+                missing -= 1;
+            }
+            if planned.is_empty() {
+                return Err(invalid(format!(
+                    "{} has no replica elsewhere, and no other node can take one; add a node first",
+                    shard_names(&[shard.shard])
+                )));
+            }
+            let is_silent = |node: &&NodeId| !gone.is_empty() && layout.node(**node).is_some_and(Node::is_silent);
+            let silent: Vec<_> = planned.iter().filter(is_silent).collect();
+            forecast.stalled.extend((2 * silent.len() >= planned.len()).then_some(shard.shard));
+            forecast.silent.extend(silent);
+            // Four replicas become three, which can lie better.
+            let is_crowded = zones.survive_a_zone(&shard.planned_nodes())
+                && zones.crowding_min(&planned, 3) > 1
+                && !zones.survive_a_zone(&planned);
+            forecast.crowded.extend(is_crowded.then_some(shard.shard));
+            if missing > 0 {
+                forecast.losses.push(Loss { shard: shard.shard, replicas, left: planned });
+            }
+        }
+        forecast.silent.sort_unstable();
+        forecast.silent.dedup();
+        let gain = |(node, added): (&NodeId, &usize)| {
+            let known = layout.node(*node)?;
+            let disk_free_bytes = known.report.as_ref().ok().map(|report| report.disk_free_bytes);
+            Some(Gain { node: *node, replicas: known.replicas, added: *added, disk_free_bytes })
+        };
+        forecast.gains = added.iter().filter_map(gain).collect();
+        Ok(forecast)
+    }
+
+    /// Shards that will survive fewer failures of nodes than now, or have their data on one disk only.
+    pub fn weakened(&self) -> impl Iterator<Item = &Loss> {
+        self.losses.iter().filter(|loss| {
+            let (now, then) = loss.failures_survived();
+            then < now || loss.left.len() == 1
+        })
+    }
+}
+
+impl fmt::Display for Forecast {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (removed, replicas) = (node_names(&self.removed), self.replicas);
+        let holds = if self.removed.len() == 1 { "holds" } else { "hold" };
+        match self.replicas {
+            0 => write!(f, "{removed} {holds} no replicas")?,
+            1 => write!(f, "{removed} {holds} 1 replica")?,
+            _ => write!(f, "{removed} {holds} {replicas} replicas")?,
+        }
+        for Gain { node, replicas, added, .. } in &self.gains {
+            write!(f, "\nnode {node} gets {added}, and then holds {}", replicas + added)?;
+        }
+        let mut groups: BTreeMap<(usize, usize), Vec<ShardId>> = BTreeMap::new();
+        for loss in &self.losses {
+            groups.entry((loss.replicas, loss.left.len())).or_default().push(loss.shard);
+        }
+        for ((replicas, left), shards) in groups {
+            let (names, now, then) = (shard_names(&shards), survived(replicas), survived(left));
+            let (keeps, it_survives, has) =
+                if shards.len() == 1 { ("keeps", "it survives", "has") } else { ("keep", "they survive", "have") };
+            write!(f, "\n{names} {keeps} {left} of {replicas} replicas, because no other node can take one")?;
+            if left == 1 {
+                write!(f, ", and then {has} the data on one disk only")?;
+            }
+            if then < now {
+                let failures = if then == 1 { "failure of a node" } else { "failures of nodes" };
+                write!(f, "; then {it_survives} {then} {failures} instead of {now}")?;
+            }
+        }
+        if !self.crowded.is_empty() {
+            write!(f, "\n{} will no longer survive the loss of any one zone", shard_names(&self.crowded))?;
+        }
+        if !self.silent.is_empty() {
+            let is = if self.silent.len() == 1 { "is" } else { "are" };
+            write!(f, "\n{} {is} silent or dead, and not being removed", node_names(&self.silent))?;
+        }
+        if !self.stalled.is_empty() {
+            write!(f, ": the removal waits, because {} would have no majority", shard_names(&self.stalled))?;
+        }
+        Ok(())
+    }
+}
+
+/// The node that should take the next replica: one that keeps the crowding lowest, and of those the one with the least load.
+fn next_node(
+    layout: &Layout,
+    zones: &Zones,
+    removed: &[NodeId],
+    planned: &[NodeId],
+    added: &BTreeMap<NodeId, usize>,
+) -> Option<NodeId> {
+    let rank = |node: &&Node| {
+        let replicas = node.replicas + added.get(&node.node).copied().unwrap_or(0) + 1;
+        (
+            zones.crowding_with(node.node, planned),
+            replicas as u64 * 1_000_000 / u64::from(node.weight.max(1)),
+            node.node,
+        )
+    };
+    let free = layout.nodes.iter().filter(|node| !removed.contains(&node.node) && layout.has_room(node, planned));
+    free.min_by_key(rank).map(|node| node.node)
+}

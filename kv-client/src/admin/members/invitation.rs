@@ -1,0 +1,52 @@
+//! Invites a host. Each node keeps its invitations in memory, so all nodes are told.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
+use kv_core::types::NodeId;
+use kv_proto::v1::{InviteRequest, cluster_client::ClusterClient};
+use tokio::time::{Instant, timeout_at};
+
+use crate::{
+    admin::users::error_of,
+    model::error::{Error, ErrorKind, Outcome, Result},
+    net::cluster::Cluster,
+};
+
+/// The result of [`Admin::invite`](crate::admin::Admin::invite).
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Invitation {
+    /// The nodes through which the host may join. There is at least one.
+    pub through: Vec<NodeId>,
+    /// The nodes that have not confirmed the invitation, each with the reason.
+    pub missed: BTreeMap<NodeId, Error>,
+}
+
+pub(crate) async fn invite(cluster: &Cluster, host: &str, deadline: Instant) -> Result<Invitation> {
+    let asked = cluster.routing.members().into_iter().map(|node| async move {
+        let late = || Error::not_applied(ErrorKind::Timeout, "no answer in time").with_outcome(Outcome::Unknown);
+        (node, timeout_at(deadline, tell(cluster, node, host)).await.unwrap_or_else(|_| Err(late())))
+    });
+    let mut invitation = Invitation { through: Vec::new(), missed: BTreeMap::new() };
+    for (node, told) in join_all(asked).await {
+        match told {
+            Ok(()) => invitation.through.push(node),
+            Err(error) => drop(invitation.missed.insert(node, error)),
+        }
+    }
+    // An unknown outcome counts before a refusal, and a refusal before a node that is down.
+    match invitation.missed.values().min_by_key(|error| (error.outcome() != Outcome::Unknown, error.passes())) {
+        Some(error) if invitation.through.is_empty() => Err(error.clone()),
+        _ => Ok(invitation),
+    }
+}
+
+async fn tell(cluster: &Cluster, node: NodeId, host: &str) -> Result<()> {
+    let address = cluster.routing.address(node).unwrap_or_default();
+    let channel = cluster.dialer.channel(&address).await;
+    let channel =
+        channel.map_err(|reason| Error::not_applied(ErrorKind::Unavailable, format!("{address}: {reason}")))?;
+    let request = cluster.dialer.request(InviteRequest { host: host.to_owned() });
+    ClusterClient::new(channel).invite(request).await.map(drop).map_err(|status| error_of(node, &status))
+}

@@ -1,0 +1,181 @@
+//! Builders of orders: set options first, then `.await`.
+
+use std::{fmt, future::IntoFuture, pin::Pin, time::Duration};
+
+use kv_core::types::NodeId;
+use tokio::time::Instant;
+
+use super::{
+    forecast::Forecast,
+    progress::{Following, Progress},
+    submit::{Giving, What},
+};
+use crate::{
+    admin::{Admin, status::ask_all},
+    api::{client::TIMEOUT_MAX, operations::write::Call},
+    model::error::Result,
+};
+
+/// Time between two looks at the cluster.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+/// An order to the cluster; made by the methods of [`Admin`]. `.await` returns once the cluster has recorded it, and
+/// [`Order::wait`] once it is carried out. To give an order again changes nothing.
+#[derive(Clone, Debug)]
+#[must_use = "nothing is ordered until it is awaited"]
+pub struct Order {
+    admin: Admin,
+    what: What,
+    deadline: Option<Duration>,
+}
+
+impl Order {
+    pub(crate) fn new(admin: &Admin, what: What) -> Self {
+        Self { admin: admin.clone(), what, deadline: None }
+    }
+
+    /// Sets the time within which the cluster must take the order; by default that of the client's other calls.
+    pub fn deadline(mut self, deadline: Duration) -> Self {
+        self.deadline = Some(deadline);
+        self
+    }
+
+    /// Waits until the order is carried out, but at most for this time. The order stands if the time is too short.
+    pub fn wait(self, time: Duration) -> Wait<'static> {
+        Wait { order: self, time, tell: None }
+    }
+
+    async fn giving(&self) -> Result<Giving<'_>> {
+        let time = self.deadline.unwrap_or(self.admin.client.deadline()).min(TIMEOUT_MAX);
+        Ok(Giving { cluster: self.admin.client.cluster(Instant::now() + time).await?, time })
+    }
+}
+
+impl IntoFuture for Order {
+    type Output = Result<()>;
+    type IntoFuture = Call<Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move { self.giving().await?.give(&self.what).await.map(drop) })
+    }
+}
+
+/// An order to remove nodes for good; made by [`Admin::remove`].
+#[derive(Clone, Debug)]
+#[must_use = "nothing is ordered until it is awaited"]
+pub struct Removal {
+    order: Order,
+    nodes: Vec<NodeId>,
+}
+
+impl Removal {
+    pub(crate) fn new(admin: &Admin, nodes: Vec<NodeId>) -> Self {
+        let what = What::Remove { nodes: nodes.clone(), allows_fewer: false };
+        Self { order: Order::new(admin, what), nodes }
+    }
+
+    /// Tells which nodes will get the replicas, and which shards will have fewer. Orders nothing.
+    ///
+    /// # Errors
+    /// `Invalid` if a node is no member, or a shard would lose all its replicas.
+    pub async fn forecast(&self) -> Result<Forecast> {
+        let layout = self.order.admin.layout().await?;
+        Forecast::new(&layout, &layout.members(&self.nodes)?)
+    }
+
+    /// Removes the nodes even if shards then survive fewer failures ([`Forecast::weakened`]). Otherwise such an order is
+    /// refused as `Invalid`.
+    pub fn allow_fewer_replicas(mut self) -> Self {
+        self.order.what = What::Remove { nodes: self.nodes.clone(), allows_fewer: true };
+        self
+    }
+
+    /// The same as [`Order::deadline`].
+    pub fn deadline(mut self, deadline: Duration) -> Self {
+        self.order = self.order.deadline(deadline);
+        self
+    }
+
+    /// The same as [`Order::wait`]: waits until the nodes are no members any more.
+    pub fn wait(self, time: Duration) -> Wait<'static> {
+        self.order.wait(time)
+    }
+}
+
+impl IntoFuture for Removal {
+    type Output = Result<()>;
+    type IntoFuture = Call<Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        self.order.into_future()
+    }
+}
+
+/// An order that is followed until it is carried out; made by [`Order::wait`].
+///
+/// `.await` returns how far it has come. If the time was too short, [`Progress::is_done`] is false, and the cluster goes
+/// on with the order. An order that the cluster can't take yet is given again.
+#[must_use = "nothing is ordered until it is awaited"]
+pub struct Wait<'a> {
+    order: Order,
+    time: Duration,
+    tell: Option<Tell<'a>>,
+}
+
+type Tell<'a> = Box<dyn FnMut(&Progress) + Send + 'a>;
+
+impl fmt::Debug for Wait<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Wait").field("order", &self.order).field("time", &self.time).finish_non_exhaustive()
+    }
+}
+
+impl Wait<'_> {
+    /// Calls this closure with each look at the cluster, about twice a second.
+    pub fn on_progress<'a>(self, tell: impl FnMut(&Progress) + Send + 'a) -> Wait<'a> {
+        Wait { order: self.order, time: self.time, tell: Some(Box::new(tell)) }
+    }
+
+    async fn run(mut self) -> Result<Progress> {
+        let began = Instant::now();
+        let has_time = || began.elapsed() + LOOK_EVERY <= self.time;
+        let mut tell = |progress: &Progress| {
+            if let Some(tell) = &mut self.tell {
+                tell(progress);
+            }
+        };
+        let (giving, aim) = loop {
+            let given = async {
+                let giving = self.order.giving().await?;
+                let aim = giving.give(&self.order.what).await?;
+                Result::Ok((giving, aim))
+            };
+            match given.await {
+                Ok(given) => break given,
+                Err(error) if error.passes() && has_time() && self.order.what.may_repeat(&error) => {
+                    tell(&Progress::not_taken(&error));
+                }
+                Err(error) => return Err(error),
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        };
+        let mut following = Following::new(aim);
+        loop {
+            let progress = following.look(&ask_all(giving.cluster).await?.layout)?;
+            tell(&progress);
+            if progress.is_done() || !has_time() {
+                return Ok(progress);
+            }
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+}
+
+impl<'a> IntoFuture for Wait<'a> {
+    type Output = Result<Progress>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send + 'a>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}

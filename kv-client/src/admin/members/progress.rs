@@ -1,0 +1,187 @@
+//! Follows an order until it is carried out, by one look at the cluster after another.
+
+use std::{fmt, ops::RangeInclusive};
+
+use kv_core::types::{NodeId, ShardId};
+
+use crate::{
+    admin::{
+        format::{node_names, shard_names},
+        status::{
+            layout::{Layout, Shard, Standing},
+            reason::{Reason, Step, percent, sentences},
+        },
+    },
+    model::error::{Error, ErrorKind, Result},
+};
+
+/// How far an order is carried out.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Progress {
+    /// Number of shards that are done.
+    pub done: usize,
+    /// Number of shards that the order changes.
+    pub total: usize,
+    /// The steps that are being taken, or that wait.
+    pub steps: Vec<Step>,
+    is_done: bool,
+}
+
+impl Progress {
+    /// Whether the order is carried out.
+    #[must_use]
+    pub fn is_done(&self) -> bool {
+        self.is_done
+    }
+
+    /// The part that is done, in percent, with what new replicas have been sent.
+    #[must_use]
+    pub fn percent(&self) -> u8 {
+        if self.is_done {
+            return 100;
+        }
+        let sent = self.steps.iter().map(|step| match step.reason {
+            Reason::Sending { percent: Some(percent), .. } => usize::from(percent),
+            Reason::SendingFiles { sent_bytes, bytes, .. } => usize::from(percent(sent_bytes, bytes)),
+            Reason::Joining { .. } | Reason::Removing { .. } => 99,
+            _ => 0,
+        });
+        let percent = (100 * self.done + sent.sum::<usize>()) / self.total.max(1);
+        u8::try_from(percent).unwrap_or(99).min(99)
+    }
+
+    /// The order was not taken yet.
+    pub(crate) fn not_taken(error: &Error) -> Self {
+        let step = Step { shard: None, reason: Reason::NotTaken(error.message().to_owned()) };
+        Self { steps: vec![step], ..Self::default() }
+    }
+}
+
+/// "3 of 13 shards done; shard 7: 62 % sent to node 4".
+impl fmt::Display for Progress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let count = (self.total > 1).then(|| format!("{} of {} shards done", self.done, self.total));
+        let parts: Vec<_> = count.into_iter().chain(sentences(&self.steps)).collect();
+        match (parts.is_empty(), self.is_done) {
+            (false, _) => f.write_str(&parts.join("; ")),
+            (true, true) => f.write_str("done"),
+            (true, false) => f.write_str("the order is taken"),
+        }
+    }
+}
+
+/// The state to which an order leads.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Aim {
+    /// The cluster changes by itself.
+    Accepted,
+    /// The node takes replicas.
+    Active(NodeId),
+    /// The node is being drained and holds no replica.
+    Drained(NodeId),
+    /// The nodes are no members any more.
+    Removed(Vec<NodeId>),
+    /// The shard has its replicas on these nodes.
+    Placed(ShardId, Vec<NodeId>),
+    /// The shard is split. It had this arc, and may have been splitting into a new shard already.
+    Split(ShardId, Option<ShardId>, Option<RangeInclusive<u64>>),
+    /// The node leads the shard.
+    Led(ShardId, NodeId),
+}
+
+/// An order that is followed.
+#[derive(Debug)]
+pub(crate) struct Following {
+    aim: Aim,
+    total: usize,
+    /// Whether the map has shown the order. Until then it may be a map from before it.
+    has_begun: bool,
+}
+
+impl Following {
+    pub(crate) fn new(aim: Aim) -> Self {
+        Self { aim, total: 0, has_begun: false }
+    }
+
+    /// How far the order is carried out.
+    ///
+    /// # Errors
+    /// `Conflict` if a later order has replaced it.
+    pub(crate) fn look(&mut self, layout: &Layout) -> Result<Progress> {
+        let (is_done, steps) = match self.aim.clone() {
+            Aim::Active(node) => {
+                let steps = layout.shards.iter().filter(|shard| shard.names(node)).filter_map(Shard::step);
+                (layout.node(node).is_none_or(|node| node.standing == Standing::Active), steps.collect())
+            }
+            Aim::Accepted => (!layout.awaits_acceptance, Vec::new()),
+            Aim::Drained(node) => self.emptied(&[node], layout)?,
+            Aim::Removed(nodes) => {
+                let members: Vec<_> = nodes.into_iter().filter(|node| layout.node(*node).is_some()).collect();
+                let (is_empty, mut steps) = self.emptied(&members, layout)?;
+                if is_empty && !members.is_empty() {
+                    steps.push(Step { shard: None, reason: Reason::Leaving { nodes: members.clone() } });
+                }
+                (members.is_empty(), steps)
+            }
+            Aim::Placed(shard, nodes) => self.placed(layout.known_shard(shard)?, &nodes)?,
+            Aim::Split(shard, into, arc) => {
+                let shard = layout.known_shard(shard)?;
+                let is_cut = shard.arc != arc || into.is_some_and(|into| layout.shard(into).is_some());
+                if !is_cut && shard.splits_into.is_none() && (self.has_begun || shard.plan.is_some()) {
+                    return Err(replaced("to move the shard's replicas; split it afterwards"));
+                }
+                self.has_begun |= shard.splits_into.is_some();
+                let is_done = is_cut && shard.splits_into.is_none();
+                (is_done, if is_done { Vec::new() } else { vec![step(shard)] })
+            }
+            Aim::Led(shard, to) => led(layout.known_shard(shard)?, to),
+        };
+        let left = steps.iter().filter(|step| step.shard.is_some()).count();
+        self.total = self.total.max(left);
+        Ok(Progress { done: self.total - left, total: self.total, steps, is_done })
+    }
+
+    /// Whether nodes that are to give up their replicas hold none any more, and the steps of the shards that they hold.
+    fn emptied(&mut self, nodes: &[NodeId], layout: &Layout) -> Result<(bool, Vec<Step>)> {
+        let is_active = |node: &&NodeId| layout.node(**node).is_some_and(|node| node.standing.takes_replicas());
+        let kept: Vec<_> = nodes.iter().filter(is_active).copied().collect();
+        if self.has_begun && !kept.is_empty() {
+            return Err(replaced(&format!("{} to take replicas", node_names(&kept))));
+        }
+        self.has_begun |= kept.is_empty();
+        let named = layout.shards.iter().filter(|shard| nodes.iter().any(|node| shard.names(*node)));
+        let steps: Vec<_> = named.map(step).collect();
+        Ok((self.has_begun && steps.is_empty(), steps))
+    }
+
+    fn placed(&mut self, shard: &Shard, nodes: &[NodeId]) -> Result<(bool, Vec<Step>)> {
+        let is_same = |others: &[NodeId]| others.len() == nodes.len() && others.iter().all(|node| nodes.contains(node));
+        let is_planned = is_same(&shard.planned_nodes());
+        if self.has_begun && !is_planned {
+            let name = shard_names(&[shard.shard]);
+            return Err(replaced(&format!("replicas of {name} on {}", node_names(&shard.planned_nodes()))));
+        }
+        self.has_begun |= is_planned;
+        let is_done = is_planned && shard.plan.is_none();
+        Ok((is_done, if is_done { Vec::new() } else { vec![step(shard)] }))
+    }
+}
+
+fn led(shard: &Shard, to: NodeId) -> (bool, Vec<Step>) {
+    let reason = match shard.leader {
+        Some(leader) if leader == to => return (true, Vec::new()),
+        Some(from) => Reason::HandingOver { from, to },
+        None => Reason::NoLeader { silent: Vec::new() },
+    };
+    (false, vec![Step { shard: Some(shard.shard), reason }])
+}
+
+fn step(shard: &Shard) -> Step {
+    shard.step().unwrap_or(Step { shard: Some(shard.shard), reason: Reason::Queued })
+}
+
+fn replaced(by: &str) -> Error {
+    let message = format!("a later order has replaced this one: it wants {by}");
+    Error::not_applied(ErrorKind::Conflict, message)
+}

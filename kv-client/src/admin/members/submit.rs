@@ -1,0 +1,277 @@
+//! Gives orders to the cluster.
+//!
+//! Each order is first checked against the cluster as it is, so that a mistake gets a sentence that names its cause. The
+//! cluster checks it again when it records it.
+
+use std::{sync::Arc, time::Duration};
+
+use kv_core::{
+    level::Level,
+    shard_map::Standing as Wanted,
+    types::{NodeId, ShardId},
+};
+use tokio::time::Instant;
+
+use super::{forecast::Forecast, progress::Aim};
+use crate::{
+    admin::{
+        format::{node_names, shard_names},
+        status::{
+            ask_all,
+            layout::{Layout, Shard, Standing, invalid},
+        },
+    },
+    model::error::{Error, ErrorKind, Outcome, Result},
+    net::{call::ClusterOrder, cluster::Cluster},
+};
+
+/// How often a plan is made anew because the shard's replicas have changed meanwhile.
+const PLANS_MAX: usize = 4;
+
+/// The content of an order.
+#[derive(Clone, Debug)]
+pub(crate) enum What {
+    Accept,
+    Drain(NodeId),
+    CancelDrain(NodeId),
+    Remove { nodes: Vec<NodeId>, allows_fewer: bool },
+    Move { shard: ShardId, from: NodeId, to: NodeId },
+    Place { shard: ShardId, nodes: Vec<NodeId> },
+    Split(ShardId),
+    Lead { shard: ShardId, to: NodeId },
+}
+
+impl What {
+    /// Whether the order may be given again after this error. A shard could be split twice.
+    pub(crate) fn may_repeat(&self, error: &Error) -> bool {
+        !matches!(self, Self::Split(_)) || error.outcome() == Outcome::NotApplied
+    }
+}
+
+/// The cluster that gets an order, and the time within which it must take it.
+///
+/// The time counts from when the order is sent. A look at the cluster before that waits for silent nodes, which are often
+/// the reason for the order.
+#[derive(Debug)]
+pub(crate) struct Giving<'a> {
+    pub(crate) cluster: &'a Arc<Cluster>,
+    pub(crate) time: Duration,
+}
+
+impl Giving<'_> {
+    /// Gives an order. Returns the state to which it leads.
+    pub(crate) async fn give(&self, what: &What) -> Result<Aim> {
+        let layout = ask_all(self.cluster).await?.layout;
+        // Every version hands leaderships over.
+        if !matches!(what, What::Lead { .. }) {
+            layout.check_level()?;
+        }
+        self.give_by(&layout, what).await.map_err(|error| {
+            if !error.passes() || layout.can_change() || matches!(what, What::Lead { .. }) {
+                return error;
+            }
+            let cause = "the nodes have not agreed on their version yet, which takes a minute after an upgrade";
+            Error::not_applied(error.kind(), format!("{cause}; {}", error.message())).with_outcome(error.outcome())
+        })
+    }
+
+    async fn give_by(&self, layout: &Layout, what: &What) -> Result<Aim> {
+        match what {
+            What::Accept => self.order(&ClusterOrder::Accept).await.map(|()| Aim::Accepted),
+            What::Drain(node) => {
+                if layout.member(*node)?.standing == Standing::Leaving {
+                    return Err(invalid(format!("node {node} is being removed, and gives up its replicas anyway")));
+                }
+                self.stand(*node, Wanted::Draining).await?;
+                Ok(Aim::Drained(*node))
+            }
+            What::CancelDrain(node) => self.take_back(layout, *node).await,
+            What::Remove { nodes, allows_fewer } => self.remove(layout, nodes, *allows_fewer).await,
+            What::Move { shard, from, to } => {
+                takes_replica(layout, *shard, *to)?;
+                let nodes = self.place(layout, *shard, |shard| moved(shard, *from, *to)).await?;
+                Ok(Aim::Placed(*shard, nodes))
+            }
+            What::Place { shard, nodes } => {
+                let known = layout.known_shard(*shard)?.planned_nodes();
+                let new = nodes.iter().filter(|node| !known.contains(node));
+                new.copied().try_for_each(|node| takes_replica(layout, *shard, node))?;
+                check_once(nodes)?;
+                let nodes = self.place(layout, *shard, |_| Ok(nodes.clone())).await?;
+                Ok(Aim::Placed(*shard, nodes))
+            }
+            What::Split(shard) => self.split(layout.known_shard(*shard)?).await,
+            What::Lead { shard, to } => self.lead(layout, *shard, *to).await,
+        }
+    }
+
+    async fn order(&self, order: &ClusterOrder) -> Result<()> {
+        self.cluster.order(order, Instant::now() + self.time).await
+    }
+
+    async fn stand(&self, node: NodeId, standing: Wanted) -> Result<()> {
+        self.order(&ClusterOrder::Stand { node, standing }).await
+    }
+
+    async fn take_back(&self, layout: &Layout, node: NodeId) -> Result<Aim> {
+        let was_to_go = matches!(layout.member(node)?.standing, Standing::Draining | Standing::Leaving);
+        self.stand(node, Wanted::Active).await?;
+        // From level 3 on the cluster withdraws these plans by itself, in the same entry.
+        if was_to_go && layout.level < Level::GENERATIONS.0 {
+            let layout = ask_all(self.cluster).await?.layout;
+            let drops = |shard: &Shard| shard.nodes().contains(&node) && !shard.planned_nodes().contains(&node);
+            for shard in layout.shards.iter().filter(|shard| drops(shard)) {
+                let nodes_of = |shard: &Shard| Ok(if drops(shard) { shard.nodes() } else { shard.planned_nodes() });
+                self.place(&layout, shard.shard, nodes_of).await?;
+            }
+        }
+        Ok(Aim::Active(node))
+    }
+
+    async fn remove(&self, layout: &Layout, nodes: &[NodeId], allows_fewer: bool) -> Result<Aim> {
+        let nodes = layout.members(nodes)?;
+        let forecast = Forecast::new(layout, &nodes)?;
+        if !allows_fewer && forecast.weakened().next().is_some() {
+            return Err(invalid(format!("{forecast}\nadd a node first, or allow fewer replicas")));
+        }
+        for node in &nodes {
+            self.stand(*node, Wanted::Leaving).await?;
+        }
+        // The cluster moves replicas by itself only where there is room.
+        for loss in &forecast.losses {
+            self.place(layout, loss.shard, |shard| {
+                let planned = shard.planned_nodes();
+                let is_named = planned.iter().any(|node| nodes.contains(node));
+                Ok(if is_named { loss.left.clone() } else { planned })
+            })
+            .await?;
+        }
+        Ok(Aim::Removed(nodes))
+    }
+
+    /// Plans the replicas of a shard. `nodes_of` says on which nodes they are to be, and is asked again if the shard has
+    /// changed meanwhile. Returns these nodes.
+    async fn place(
+        &self,
+        layout: &Layout,
+        shard: ShardId,
+        nodes_of: impl Fn(&Shard) -> Result<Vec<NodeId>> + Send,
+    ) -> Result<Vec<NodeId>> {
+        let mut known = layout.known_shard(shard)?.clone();
+        let mut plans = 0;
+        loop {
+            let nodes = nodes_of(&known)?;
+            if known.planned_nodes() == nodes {
+                return Ok(nodes);
+            }
+            let order = ClusterOrder::Plan { shard, epoch: known.epoch, nodes: nodes.clone() };
+            let refused = match self.order(&order).await {
+                Ok(()) => return Ok(nodes),
+                Err(error) if error.kind() == ErrorKind::Invalid => error,
+                Err(error) => return Err(error),
+            };
+            let now = ask_all(self.cluster).await?.layout.known_shard(shard)?.clone();
+            plans += 1;
+            if (now.epoch, &now.plan) == (known.epoch, &known.plan) || plans == PLANS_MAX {
+                return Err(refused);
+            }
+            known = now;
+        }
+    }
+
+    async fn split(&self, known: &Shard) -> Result<Aim> {
+        let (shard, epoch) = (known.shard, known.epoch);
+        if known.arc.is_none() {
+            return Err(invalid("the meta shard holds no keys, and can't be split".to_owned()));
+        }
+        if known.plan.is_some() {
+            let message = format!("replicas of {} are being moved; it can be split afterwards", shard_names(&[shard]));
+            return Err(Error::not_applied(ErrorKind::Unavailable, message));
+        }
+        let aim = Aim::Split(shard, known.splits_into, known.arc.clone());
+        if known.splits_into.is_some() {
+            return Ok(aim);
+        }
+        match self.order(&ClusterOrder::Split { shard, epoch }).await {
+            // A second attempt is refused if the first was taken, though its answer was lost.
+            Err(error) if error.outcome() == Outcome::Unknown => {
+                let layout = ask_all(self.cluster).await?.layout;
+                let now = layout.known_shard(shard)?;
+                if now.splits_into.is_some() || now.arc != known.arc { Ok(aim) } else { Err(error) }
+            }
+            ordered => ordered.map(|()| aim),
+        }
+    }
+
+    /// Hands a leadership over, and makes the node the preferred leader: the others would give the leadership back to the
+    /// present one. In a cluster of an older version that can't be changed.
+    async fn lead(&self, layout: &Layout, shard: ShardId, to: NodeId) -> Result<Aim> {
+        let known = layout.known_shard(shard)?;
+        let standing = layout.member(to)?.standing;
+        if !known.nodes().contains(&to) || !known.planned_nodes().contains(&to) {
+            return Err(no_replica(known, to));
+        }
+        if !standing.takes_replicas() {
+            return Err(invalid(format!("node {to} is {}, and takes no leaderships", standing.name())));
+        }
+        if layout.can_change() {
+            self.place(layout, shard, |shard| {
+                let mut nodes = shard.planned_nodes();
+                nodes.sort_by_key(|node| *node != to);
+                Ok(nodes)
+            })
+            .await?;
+        }
+        self.order(&ClusterOrder::Lead { shard, to }).await?;
+        Ok(Aim::Led(shard, to))
+    }
+}
+
+/// The nodes of a shard with one in the place of another.
+fn moved(shard: &Shard, from: NodeId, to: NodeId) -> Result<Vec<NodeId>> {
+    let mut nodes = shard.planned_nodes();
+    match (nodes.iter().position(|node| *node == from), nodes.contains(&to)) {
+        // The order was given before.
+        (None, true) => {}
+        (None, false) => return Err(no_replica(shard, from)),
+        (Some(_), true) => {
+            let name = shard_names(&[shard.shard]);
+            return Err(invalid(format!(
+                "node {to} has a replica of {name} already; it has replicas on {}",
+                on(shard)
+            )));
+        }
+        (Some(place), false) => nodes[place] = to,
+    }
+    Ok(nodes)
+}
+
+fn no_replica(shard: &Shard, node: NodeId) -> Error {
+    let name = shard_names(&[shard.shard]);
+    invalid(format!("node {node} has no replica of {name}, or is to lose it; it has replicas on {}", on(shard)))
+}
+
+fn on(shard: &Shard) -> String {
+    node_names(&shard.planned_nodes())
+}
+
+fn takes_replica(layout: &Layout, shard: ShardId, node: NodeId) -> Result<()> {
+    let (member, known) = (layout.member(node)?, layout.known_shard(shard)?);
+    if !known.names(node) && !member.has_room_for(known) {
+        return Err(invalid(format!(
+            "the disk of node {node} has no room for shard {shard}; free some, or name another node"
+        )));
+    }
+    match member.standing {
+        standing if standing.takes_replicas() => Ok(()),
+        other => Err(invalid(format!("node {node} is {}, and takes no replicas", other.name()))),
+    }
+}
+
+fn check_once(nodes: &[NodeId]) -> Result<()> {
+    if nodes.is_empty() {
+        return Err(invalid("a shard needs a replica on one node at least".to_owned()));
+    }
+    let twice = nodes.iter().enumerate().find(|(at, node)| nodes[..*at].contains(node));
+    twice.map_or(Ok(()), |(_, node)| Err(invalid(format!("node {node} is named twice; it holds one replica at most"))))
+}

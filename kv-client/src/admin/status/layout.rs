@@ -1,0 +1,422 @@
+//! Nodes with their standings, and shards with the changes of their replicas that are under way.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
+
+use kv_core::{
+    placement::Tolerance,
+    shard_map::{self, ReplicaPlace, ShardMap, ShardRow},
+    types::{Epoch, META_SHARD, MapVersion, NodeId, ShardId},
+};
+use kv_proto::v1;
+
+use super::{
+    NodeAnswer, NodeReport, Told,
+    broken_links::{BrokenLink, is_unreachable},
+    outlook::Outlook,
+    reason::{Group, Reason, Step, sentences},
+};
+use crate::{
+    admin::format::node_names,
+    model::error::{Error, ErrorKind, Result},
+    text::shown,
+};
+
+/// The level from which on the members of a cluster can change.
+const LEVEL_OF_MEMBERS: u32 = 2;
+
+/// The members of a cluster, and where its replicas are; made by [`Admin::layout`](crate::admin::Admin::layout).
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Layout {
+    /// The version of the map that says so.
+    pub map_version: MapVersion,
+    /// The cluster's level. From 2 on its members can change.
+    pub level: u32,
+    /// All members, ascending by id.
+    pub nodes: Vec<Node>,
+    /// Nodes that were removed. They never come back under their ids.
+    pub removed: BTreeSet<NodeId>,
+    /// All shards, ascending by id; the meta shard is 0.
+    pub shards: Vec<Shard>,
+    /// Whether the cluster changes nothing by itself until [`Admin::accept_plan`](crate::admin::Admin::accept_plan).
+    pub awaits_acceptance: bool,
+    /// The changes that the cluster is about to make by itself; `None` if no leader of the meta shard tells them.
+    pub outlook: Option<Outlook>,
+    /// The number of replicas that a shard should have; `None` if no node tells it.
+    pub replication: Option<usize>,
+    /// The number of shards at the founding; `None` if no node tells it.
+    pub founded_shards: Option<u32>,
+    /// The failures that the cluster can bear now.
+    pub tolerance: Tolerance,
+    /// Nodes that answer, and that peers can't reach.
+    pub broken_links: Vec<BrokenLink>,
+}
+
+/// The standing of a node in its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Standing {
+    /// It takes replicas and leaderships.
+    Active,
+    /// Its replicas and leaderships move to other nodes. It stays a member.
+    Draining,
+    /// It was silent for so long that its replicas are made anew on other nodes.
+    Dead,
+    /// It is being removed. Once it holds no replica, it is no member any more.
+    Leaving,
+    /// It joined, or was drained before, and gets its share of the replicas.
+    Filling,
+}
+
+impl Standing {
+    /// The word for it, in lower case.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::Draining => "draining",
+            Self::Dead => "dead",
+            Self::Leaving => "leaving",
+            Self::Filling => "filling",
+        }
+    }
+
+    /// Whether the node takes new replicas.
+    #[must_use]
+    pub fn takes_replicas(self) -> bool {
+        matches!(self, Self::Active | Self::Filling)
+    }
+}
+
+/// A member of the cluster.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Node {
+    /// Its id.
+    pub node: NodeId,
+    /// The address that it announces to clients; empty if it has announced none.
+    pub client_address: String,
+    /// Its address for other nodes.
+    pub peer_address: String,
+    /// Its failure domain; empty if it is one of its own.
+    pub zone: String,
+    /// Its share of the load relative to other nodes.
+    pub weight: u32,
+    /// Its standing.
+    pub standing: Standing,
+    /// Number of replicas that it holds, with that of the meta shard.
+    pub replicas: usize,
+    /// Number of shards that it leads, with the meta shard.
+    pub leads: usize,
+    /// The address at which this client asked it; empty if none is known.
+    pub asked_at: String,
+    /// The node's own report, or the reason why there is none.
+    pub report: std::result::Result<NodeReport, String>,
+    /// The commit that its software was built from; `None` if unknown.
+    pub commit: Option<String>,
+    /// Whether other nodes hear it; `None` if none can tell.
+    pub is_heard: Option<bool>,
+    /// Whether it answers this client, while most other nodes can't reach it.
+    pub is_unreachable: bool,
+    /// Why it is not ready; `None` if it is, or does not tell.
+    pub unready_reason: Option<String>,
+    /// Whether its version is too old for members that change; `None` if it does not answer.
+    pub is_too_old: Option<bool>,
+    /// Bytes of keys and values in the newest checkpoints of its replicas; `None` if it does not tell.
+    pub data_bytes: Option<u64>,
+    /// Bytes of further data for which its disk has room; `None` if it does not tell.
+    pub room_bytes: Option<u64>,
+}
+
+impl Node {
+    /// Whether neither this client nor any leader hears it.
+    #[must_use]
+    pub fn is_silent(&self) -> bool {
+        self.report.is_err() && self.is_heard != Some(true)
+    }
+
+    /// Whether its disk has room for a replica of the shard, as far as that is known. The meta shard goes to any node.
+    pub(crate) fn has_room_for(&self, shard: &Shard) -> bool {
+        shard.shard == META_SHARD || self.room_bytes.is_none_or(|room| room > shard.data_bytes.unwrap_or(0))
+    }
+}
+
+/// A replica of a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Replica {
+    /// Its id, never used again.
+    pub id: u64,
+    /// The node that holds it.
+    pub node: NodeId,
+}
+
+/// A shard, its replicas, and what is to become of them.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Shard {
+    /// Its id; the meta shard is 0.
+    pub shard: ShardId,
+    /// The positions of the ring that it holds; `None` for the meta shard.
+    pub arc: Option<RangeInclusive<u64>>,
+    /// The version of its row in the map, which grows when its arc or replicas change.
+    pub epoch: Epoch,
+    /// Bytes of keys and values in its newest checkpoint; `None` if its leader does not tell.
+    pub data_bytes: Option<u64>,
+    /// The node that leads it, if that is known.
+    pub leader: Option<NodeId>,
+    /// Its replicas. That of the preferred leader comes first.
+    pub replicas: Vec<Replica>,
+    /// The change of its replicas that is under way.
+    pub plan: Option<Plan>,
+    /// The new shard that gets the upper half of its positions, while it is being split.
+    pub splits_into: Option<ShardId>,
+    /// Nodes that still have to copy these positions before the shard is split.
+    pub copying: Vec<NodeId>,
+    /// The next step of a change of the shard, or the thing that it waits for. `None` if no change is due.
+    pub reason: Option<Reason>,
+}
+
+/// A change of a shard's replicas that is under way.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Plan {
+    /// The replicas that the shard is to have. That of the preferred leader comes first.
+    pub replicas: Vec<Replica>,
+    /// Other replicas that are still there.
+    pub others: Vec<Replica>,
+}
+
+impl Shard {
+    /// The nodes that are to have a replica once no change is under way, the preferred leader first.
+    #[must_use]
+    pub fn planned_nodes(&self) -> Vec<NodeId> {
+        let replicas = self.plan.as_ref().map_or(&self.replicas, |plan| &plan.replicas);
+        replicas.iter().map(|replica| replica.node).collect()
+    }
+
+    /// The nodes that have a replica, the preferred leader first.
+    #[must_use]
+    pub fn nodes(&self) -> Vec<NodeId> {
+        self.replicas.iter().map(|replica| replica.node).collect()
+    }
+
+    /// Whether a node has a replica, is to have one, or still has to remove one.
+    pub(crate) fn names(&self, node: NodeId) -> bool {
+        let planned = self.plan.iter().flat_map(|plan| plan.replicas.iter().chain(&plan.others));
+        self.replicas.iter().chain(planned).any(|replica| replica.node == node)
+    }
+
+    /// The same as a step with its shard.
+    #[must_use]
+    pub fn step(&self) -> Option<Step> {
+        Some(Step { shard: Some(self.shard), reason: self.reason.clone()? })
+    }
+}
+
+impl Layout {
+    /// The layout by this map and these answers.
+    pub(crate) fn new(map: &ShardMap, told: &BTreeMap<NodeId, Told>) -> Self {
+        let answers: BTreeMap<_, _> =
+            told.iter().filter_map(|(node, told)| Some((*node, told.answer.as_ref().ok()?))).collect();
+        let groups: BTreeMap<_, _> =
+            map.shards.iter().map(|row| (row.shard, Group::new(row.shard, &answers))).collect();
+        let nodes = map.nodes.iter().map(|node| {
+            let answer = answers.get(&node.node);
+            let report = match told.get(&node.node).map(|told| &told.answer) {
+                Some(Ok(answer)) => Ok(super::report(&answer.status)),
+                Some(Err(reason)) => Err(reason.clone()),
+                None => Err("the cluster has changed too often to ask it".to_owned()),
+            };
+            Node {
+                node: node.node,
+                client_address: node.client_address.clone(),
+                peer_address: node.peer_address.clone(),
+                zone: node.zone.clone(),
+                weight: node.weight,
+                standing: standing(map, node.node),
+                replicas: map.shards.iter().filter(|row| row.replica_on(node.node).is_some()).count(),
+                leads: groups.values().filter(|group| group.leader == Some(node.node)).count(),
+                asked_at: told.get(&node.node).map(|told| told.address.clone()).unwrap_or_default(),
+                report,
+                commit: answer.map(|answer| answer.status.commit.clone()).filter(|commit| !commit.is_empty()),
+                is_heard: is_heard(node.node, groups.values()),
+                is_unreachable: is_unreachable(node.node, &answers),
+                unready_reason: answer
+                    .map(|answer| shown(answer.status.unready_reason.as_bytes()))
+                    .filter(|reason| !reason.is_empty()),
+                data_bytes: answer.and_then(|answer| {
+                    answer
+                        .status
+                        .shards
+                        .iter()
+                        .try_fold(0_u64, |sum, shard| Some(sum.saturating_add(shard.data_bytes?)))
+                }),
+                room_bytes: answer.and_then(|answer| answer.status.room_bytes),
+                // A version that knows of levels always tells one.
+                is_too_old: answer.and_then(|answer| Some(answer.map.as_ref()?.level == 0)),
+            }
+        });
+        let removed = map.members.standings.iter().filter(|(_, standing)| **standing == shard_map::Standing::Removed);
+        let leader = groups.get(&META_SHARD).and_then(|group| answers.get(&group.leader?));
+        let founding = answers.values().map(|answer| &answer.status).find(|status| status.replication > 0);
+        let mut layout = Self {
+            replication: founding.map(|status| status.replication as usize),
+            founded_shards: founding.map(|status| status.founded_shards),
+            tolerance: Tolerance::default(),
+            broken_links: BrokenLink::all(&answers),
+            awaits_acceptance: map.members.awaits_acceptance,
+            outlook: leader.and_then(|leader| leader.status.outlook.as_ref()).map(Outlook::new),
+            map_version: map.version,
+            level: map.members.level.0,
+            nodes: nodes.collect(),
+            removed: removed.map(|(node, _)| *node).collect(),
+            shards: map.shards.iter().map(|row| shard(row, map, groups.get(&row.shard))).collect(),
+        };
+        layout.tolerance = layout.tolerance_by(map, &answers);
+        let reasons: Vec<_> =
+            layout.shards.iter().map(|shard| groups.get(&shard.shard)?.reason(shard, &layout)).collect();
+        for (shard, reason) in layout.shards.iter_mut().zip(reasons) {
+            shard.reason = reason;
+        }
+        layout
+    }
+
+    /// A replica is live if its node takes part in the cluster, and tells of no trouble with it.
+    fn tolerance_by(&self, map: &ShardMap, answers: &BTreeMap<NodeId, &NodeAnswer>) -> Tolerance {
+        let troubled = answers.iter().flat_map(|(node, answer)| {
+            let shards = answer.status.shards.iter().filter(|shard| !shard.trouble.is_empty());
+            shards.map(|shard| (ShardId(shard.shard), *node))
+        });
+        let troubled: BTreeSet<_> = troubled.collect();
+        Tolerance::new(map, self.replication.unwrap_or(0), |shard, node| {
+            self.node(node).is_some_and(|node| !node.is_silent() && !node.is_unreachable)
+                && !troubled.contains(&(shard, node))
+        })
+    }
+
+    /// The reasons of all shards that are being changed: one sentence for all shards with the same reason, such
+    /// as "shards 1 and 2: 62 % sent to node 4".
+    /// Sentences about nodes that are silent or being filled follow, and about splits that are due.
+    #[must_use]
+    pub fn sentences(&self) -> Vec<String> {
+        [sentences(&self.shards.iter().filter_map(Shard::step).collect::<Vec<_>>()), self.pending()].concat()
+    }
+
+    /// A node, if it is a member.
+    #[must_use]
+    pub fn node(&self, node: NodeId) -> Option<&Node> {
+        self.nodes.iter().find(|known| known.node == node)
+    }
+
+    /// A shard, if there is one.
+    #[must_use]
+    pub fn shard(&self, shard: ShardId) -> Option<&Shard> {
+        self.shards.iter().find(|known| known.shard == shard)
+    }
+
+    /// Whether a node can take a replica of a shard that is to stand on these nodes.
+    pub(crate) fn has_room(&self, node: &Node, planned: &[NodeId]) -> bool {
+        node.standing.takes_replicas() && !node.is_silent() && !planned.contains(&node.node)
+    }
+
+    /// Whether the members of the cluster can change.
+    pub(crate) fn can_change(&self) -> bool {
+        self.level >= LEVEL_OF_MEMBERS
+    }
+
+    /// # Errors
+    /// `Unsupported` if nodes must be upgraded before the members of the cluster can change.
+    pub(crate) fn check_level(&self) -> Result<()> {
+        let old: Vec<_> = self.nodes.iter().filter(|node| node.is_too_old == Some(true)).collect();
+        if self.can_change() || old.is_empty() {
+            return Ok(());
+        }
+        let nodes: Vec<_> = old.iter().map(|node| node.node).collect();
+        let (run, them) = if nodes.len() == 1 { ("runs", "it") } else { ("run", "them") };
+        let message = format!(
+            "{} {run} an older version, with which the members of a cluster can't change; upgrade {them} first",
+            node_names(&nodes)
+        );
+        Err(Error::not_applied(ErrorKind::Unsupported, message))
+    }
+
+    /// # Errors
+    /// `Invalid` if the node is no member.
+    pub(crate) fn member(&self, node: NodeId) -> Result<&Node> {
+        self.node(node).ok_or_else(|| {
+            let nodes: Vec<_> = self.nodes.iter().map(|node| node.node).collect();
+            let was = if self.removed.contains(&node) { "was removed from the cluster" } else { "is not there" };
+            invalid(format!("node {node} {was}; the cluster has {}", node_names(&nodes)))
+        })
+    }
+
+    /// Those of these nodes that were not removed already, each once.
+    ///
+    /// # Errors
+    /// `Invalid` if a node never was a member, or none is named.
+    pub(crate) fn members(&self, nodes: &[NodeId]) -> Result<Vec<NodeId>> {
+        if nodes.is_empty() {
+            return Err(invalid("no node is named".to_owned()));
+        }
+        let left: BTreeSet<_> = nodes.iter().copied().filter(|node| !self.removed.contains(node)).collect();
+        left.into_iter().map(|node| self.member(node).map(|node| node.node)).collect()
+    }
+
+    /// # Errors
+    /// `Invalid` if there is no such shard.
+    pub(crate) fn known_shard(&self, shard: ShardId) -> Result<&Shard> {
+        self.shard(shard).ok_or_else(|| {
+            let last = self.shards.last().map_or(0, |shard| shard.shard.0);
+            invalid(format!("there is no shard {shard}; the last one is {last}, and `kv shard list` shows them all"))
+        })
+    }
+}
+
+pub(crate) fn invalid(message: String) -> Error {
+    Error::not_applied(ErrorKind::Invalid, message)
+}
+
+fn standing(map: &ShardMap, node: NodeId) -> Standing {
+    match map.members.standing(node) {
+        shard_map::Standing::Active => Standing::Active,
+        shard_map::Standing::Filling => Standing::Filling,
+        shard_map::Standing::Draining => Standing::Draining,
+        shard_map::Standing::Dead => Standing::Dead,
+        shard_map::Standing::Leaving | shard_map::Standing::Removed => Standing::Leaving,
+    }
+}
+
+/// Whether any leader that answers hears the node.
+fn is_heard<'a>(node: NodeId, groups: impl Iterator<Item = &'a Group<'a>>) -> Option<bool> {
+    let followers = groups.filter_map(|group| group.leading).flat_map(|leading| &leading.followers);
+    followers.filter(|follower: &&v1::FollowerStatus| follower.node == node.0).map(|follower| follower.active).max()
+}
+
+fn shard(row: &ShardRow, map: &ShardMap, group: Option<&Group<'_>>) -> Shard {
+    let replicas = |places: &[ReplicaPlace]| {
+        places.iter().map(|place| Replica { id: place.replica.0, node: place.node }).collect::<Vec<_>>()
+    };
+    let plan = map.members.plans.get(&row.shard);
+    let split = map.members.splits.get(&row.shard);
+    let is_cut = split.is_none_or(|split| row.arc.is_none_or(|arc| !arc.contains(split.cut)));
+    let copying = split.filter(|_| !is_cut).map_or(Vec::new(), |split| {
+        let nodes = split.replicas.iter().map(|place| place.node);
+        nodes.filter(|node| !split.ready.contains(node)).collect()
+    });
+    Shard {
+        shard: row.shard,
+        arc: row.arc.map(|arc| arc.first.0..=arc.last.0),
+        epoch: row.epoch,
+        data_bytes: group.and_then(|group| group.leading?.data_bytes),
+        leader: group.and_then(|group| group.leader),
+        replicas: replicas(&row.replicas),
+        plan: plan.map(|plan| Plan { replicas: replicas(&plan.replicas), others: replicas(&plan.others) }),
+        splits_into: split.map(|split| split.child),
+        copying,
+        reason: None,
+    }
+}

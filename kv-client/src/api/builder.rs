@@ -1,0 +1,399 @@
+//! The builder of a [`Client`]: addresses, deadlines and defaults.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kv_core::{range::KeyRange, types::ClusterId, users::is_name};
+use kv_proto::limits;
+use percent_encoding::percent_decode_str;
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    client::{Client, TIMEOUT_MAX},
+    near_cache,
+};
+use crate::{
+    model::{
+        error::{Error, ErrorKind, Result},
+        types::{Consistency, Durability},
+    },
+    net::{
+        cluster::Cluster,
+        dial::{credential::Secret, dialer::Dialer, tls::Tls},
+        transport::resolve,
+    },
+};
+
+/// Deadline of a call that sets none.
+pub const DEADLINE_DEFAULT: Duration = limits::DEADLINE_DEFAULT;
+
+/// Time to connect to a node, if not set otherwise.
+pub const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
+
+/// The greatest number of addresses that a client accepts. A longer list is refused as `Invalid`.
+pub const ENDPOINTS_MAX: usize = 100;
+
+/// Time for the first lookup of a name, unless a deadline is set. glibc waits 5 s for each dead name server, which would use up
+/// the default deadline.
+const RESOLVER_WAIT_MAX: Duration = Duration::from_secs(12);
+
+/// The message for an address that may hold a token, and so is not shown.
+const CREDENTIAL: &str = "this is not an address; write kv://host:port or kv://user:token@host:port,host:port";
+
+/// Configures and makes a [`Client`].
+///
+/// ```no_run
+/// # async fn example() -> kv_client::Result<()> {
+/// use std::time::Duration;
+///
+/// let client = kv_client::Client::builder()
+///     .endpoints(["10.0.0.1:7101", "10.0.0.2:7101"])
+///     .deadline(Duration::from_secs(2))
+///     .connect()
+///     .await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct ClientBuilder {
+    pub(crate) endpoints: Vec<String>,
+    pub(crate) cluster: Option<ClusterId>,
+    pub(crate) deadline: Duration,
+    pub(crate) connect_timeout: Duration,
+    connect_deadline: Option<Duration>,
+    pub(crate) consistency: Consistency,
+    pub(crate) durability: Option<Durability>,
+    pub(crate) tls: Option<Tls>,
+    pub(crate) token: Option<Secret>,
+    /// The user whose token it must be.
+    pub(crate) user: Option<String>,
+    pub(crate) near: Option<near_cache::Settings>,
+}
+
+impl ClientBuilder {
+    pub(crate) fn new() -> Self {
+        Self {
+            endpoints: Vec::new(),
+            cluster: None,
+            deadline: DEADLINE_DEFAULT,
+            connect_timeout: CONNECT_TIMEOUT_DEFAULT,
+            connect_deadline: None,
+            consistency: Consistency::default(),
+            durability: None,
+            tls: None,
+            token: None,
+            user: None,
+            near: None,
+        }
+    }
+
+    /// The first nodes to ask, as `host:port`. A single reachable node is enough: the client learns the others from it.
+    pub fn endpoints<S: Into<String>>(mut self, endpoints: impl IntoIterator<Item = S>) -> Self {
+        self.endpoints.extend(endpoints.into_iter().map(Into::into));
+        self
+    }
+
+    /// The first nodes to ask, as `kv://host:port,host:port`. The `kv://` may be left out.
+    ///
+    /// `?tls=ca.pem` at the end switches [`Tls`] on, and `&cert=app.pem&key=app.key` adds the client's certificate. In the
+    /// names of these files, write `%26` for `&` and `%25` for `%`. `kv://user:token@host:port` gives a [token](Self::token).
+    /// `?cluster=ID` names the [cluster](Self::cluster).
+    ///
+    /// # Errors
+    /// `Invalid` if the text is not such a list.
+    pub fn url(mut self, url: &str) -> Result<Self> {
+        let (mut list, query) = url.split_once('?').map_or((url, None), |(list, query)| (list, Some(query)));
+        if let Some((credential, rest)) = list.rsplit_once('@') {
+            let credential =
+                percent_decode_str(credential.strip_prefix("kv://").unwrap_or(credential)).decode_utf8_lossy();
+            let fits = |(user, token): &(&str, &str)| is_name(user) && !token.trim().is_empty() && !token.contains(':');
+            let (user, token) =
+                credential.split_once(':').filter(fits).ok_or_else(|| invalid(CREDENTIAL.to_owned()))?;
+            (self.user, self.token, list) = (Some(user.to_owned()), Some(Secret(token.to_owned())), rest);
+        }
+        let (tls, cluster) = query.map(parse_query).transpose()?.unwrap_or_default();
+        (self.tls, self.cluster) = (tls.or(self.tls), cluster.or(self.cluster));
+        Ok(self.endpoints(parse(list)?))
+    }
+
+    /// The cluster's id, as `kv status` and [`Client::cluster_id`] show it. Nodes of other clusters are then ignored. Without
+    /// it, the client refuses addresses of several clusters, but takes any cluster if that one alone answers in time.
+    pub fn cluster(mut self, cluster: ClusterId) -> Self {
+        self.cluster = Some(cluster);
+        self
+    }
+
+    /// The token of a user; an empty text for none. It counts before a certificate, and is sent only over TLS or to a loopback
+    /// address. By default a client with [`Tls`] takes the token from the variable `KV_TOKEN`.
+    pub fn token(mut self, token: impl Into<String>) -> Self {
+        (self.user, self.token) = (None, Some(Secret(token.into())));
+        self
+    }
+
+    /// Encrypts all connections. The client never falls back to a connection without TLS.
+    pub fn tls(mut self, tls: Tls) -> Self {
+        self.tls = Some(tls);
+        self
+    }
+
+    /// Deadline of each call that sets none; 5 s by default. It includes all retries.
+    pub fn deadline(mut self, deadline: Duration) -> Self {
+        self.deadline = deadline;
+        self
+    }
+
+    /// Time to connect to one node; 2 s by default.
+    pub fn connect_timeout(mut self, timeout: Duration) -> Self {
+        self.connect_timeout = timeout;
+        self
+    }
+
+    /// Time for [`ClientBuilder::connect`] to find the cluster; by default that of [`ClientBuilder::deadline`]. Nodes
+    /// that do not answer are asked again until then, so set a longer time for a cluster that is still starting.
+    ///
+    /// ```no_run
+    /// # async fn example() -> kv_client::Result<()> {
+    /// use std::time::Duration;
+    ///
+    /// let client = kv_client::Client::builder().url("kv://kv-0:7101,kv-1:7101")?;
+    /// let client = client.connect_deadline(Duration::from_secs(60)).connect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn connect_deadline(mut self, deadline: Duration) -> Self {
+        self.connect_deadline = Some(deadline);
+        self
+    }
+
+    /// The consistency of reads that set none; linearizable by default.
+    pub fn consistency(mut self, consistency: Consistency) -> Self {
+        self.consistency = consistency;
+        self
+    }
+
+    /// The durability of writes that set none; by default the cluster decides.
+    pub fn durability(mut self, durability: Durability) -> Self {
+        self.durability = Some(durability);
+        self
+    }
+
+    /// Answers bounded gets of the keys under a prefix from a cache in the client, of at most so many bytes. A client has one
+    /// such cache, which its clones share; a second call replaces the first.
+    ///
+    /// The promise of [`Consistency::Bounded`] stays the same. The cache follows the changes of the keys, and answers only while
+    /// it can prove that an entry is within the bound. Otherwise the get goes to the cluster. Absent keys are cached too.
+    ///
+    /// * Only [`Client::get`] and [`Client::get_many`] use it, with a bound of 100 ms or more.
+    /// * An entry counts with its key, its value and 192 bytes. The entry that was read least recently makes room.
+    /// * Each shard that is being read gets one or two requests in each third of the bound, and at least each second.
+    /// * The user needs the right to read the whole prefix. A user who loses it may get answers from the cache for as long as
+    ///   the bound, and at most for 10 s.
+    ///
+    /// ```no_run
+    /// # async fn example() -> kv_client::Result<()> {
+    /// use kv_client::{Client, Consistency};
+    /// use std::time::Duration;
+    ///
+    /// let client = Client::builder().url("kv://127.0.0.1:7101")?.near_cache("flags/", 16 << 20).connect().await?;
+    /// let flag = client.get("flags/dark").consistency(Consistency::Bounded(Duration::from_secs(1))).await?;
+    /// println!("{} hits", client.near_cache_statistics().hits);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn near_cache(mut self, prefix: impl AsRef<[u8]>, bytes_max: usize) -> Self {
+        self.near = Some(near_cache::Settings { range: KeyRange::prefix(prefix.as_ref()), bytes_max });
+        self
+    }
+
+    /// Asks the given nodes for the cluster's map until one answers, and makes the client. Must be called within a
+    /// Tokio runtime, which then runs the client's connections. With the default deadline, a slow resolver gets up to 12 s
+    /// more for the given names, and as much for those of the other nodes.
+    ///
+    /// # Errors
+    /// * `Invalid` if there is no address, one is malformed, a file of [`Tls`] can't be used, or a near-cache could hold nothing.
+    /// * `Denied` if the nodes don't accept this client, or it does not accept them.
+    /// * `Unavailable` if no node can be reached within the deadline.
+    /// * `WrongCluster` if the nodes belong to more than one cluster, or all to others than the one that is named.
+    pub async fn connect(self) -> Result<Client> {
+        self.check()?;
+        let is_patient = self.connect_deadline.is_none() && self.deadline == DEADLINE_DEFAULT;
+        let (began, patience) = (Instant::now(), self.connect_deadline.unwrap_or(self.deadline).min(TIMEOUT_MAX));
+        let mut is_resolver_slow = false;
+        let found = tokio::select! {
+            found = Cluster::connect(&self, began + patience) => found,
+            never = async {
+                is_resolver_slow = is_patient && !resolved(&self.endpoints, began + patience / 2).await;
+                std::future::pending().await
+            } => never,
+        };
+        let found = match found {
+            Err(error) if is_resolver_slow && error.kind() == ErrorKind::Unavailable => {
+                resolved(&self.endpoints, began + RESOLVER_WAIT_MAX).await;
+                Cluster::connect(&self, Instant::now() + patience).await?
+            }
+            found => found?,
+        };
+        if is_patient || began.elapsed() > self.connect_timeout {
+            // The first calls would spend their time on a slow resolver.
+            let addresses: Vec<_> =
+                found.routing.members().into_iter().filter_map(|node| found.routing.address(node)).collect();
+            resolved(&addresses, if is_patient { Instant::now() + RESOLVER_WAIT_MAX } else { began + patience }).await;
+        }
+        Ok(Client::of_cluster(self, Some(found)))
+    }
+
+    /// Makes the client at once, without asking any node, so that an application can start before its cluster. The
+    /// first call looks for the cluster, within its own deadline; if it fails, the next call looks again. Calls must be
+    /// made within a Tokio runtime. The runtime of the first call must last as long as the client, because it runs the
+    /// client's connections.
+    ///
+    /// ```no_run
+    /// # async fn example() -> kv_client::Result<()> {
+    /// let client = kv_client::Client::builder().url("kv://kv-0:7101,kv-1:7101")?.connect_lazy()?;
+    /// // No node was asked until here.
+    /// client.put("hello", "world").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// `Invalid` if there is no address, or one is malformed. Until the cluster is found, calls fail with the errors of
+    /// [`ClientBuilder::connect`].
+    pub fn connect_lazy(self) -> Result<Client> {
+        self.check()?;
+        // A mistake in the certificates shows now, and not at the first call.
+        Dialer::new(&self)?;
+        Ok(Client::of_cluster(self, None))
+    }
+
+    fn check(&self) -> Result<()> {
+        if self.endpoints.is_empty() || self.endpoints.len() > ENDPOINTS_MAX {
+            return Err(invalid(format!(
+                "{} addresses are given; 1 to {ENDPOINTS_MAX} are allowed",
+                self.endpoints.len()
+            )));
+        }
+        self.near.iter().try_for_each(near_cache::Settings::check)?;
+        self.endpoints.iter().try_for_each(|endpoint| check(endpoint))
+    }
+}
+
+/// Waits for the resolver. Returns whether it has answered for all addresses in time, even if with an error.
+async fn resolved(addresses: &[String], until: Instant) -> bool {
+    timeout_at(until, join_all(addresses.iter().map(|address| resolve(address)))).await.is_ok()
+}
+
+/// The addresses in `kv://host:port,host:port`.
+fn parse(url: &str) -> Result<Vec<String>> {
+    let list = url.strip_prefix("kv://").unwrap_or(url);
+    if let Some((scheme, _)) = list.split_once("://") {
+        return Err(invalid(format!("the address begins with {scheme}://; write kv://host:port,host:port")));
+    }
+    list.trim_end_matches('/')
+        .split(',')
+        .map(str::trim)
+        .map(|address| check(address).map(|()| address.into()))
+        .collect()
+}
+
+/// The parts of `tls=FILE&cert=FILE&key=FILE&cluster=ID`. The certificate's file may hold the key too.
+fn parse_query(query: &str) -> Result<(Option<Tls>, Option<ClusterId>)> {
+    let mistake = |cause: &str| invalid(format!("{cause}; write kv://host:port?tls=ca.pem&cert=app.pem&key=app.key"));
+    let (mut authorities, mut certificate, mut key, mut cluster) = (None, None, None, None);
+    for part in query.split('&').map(str::trim).filter(|part| !part.is_empty()) {
+        let (name, file) = part.split_once('=').unwrap_or((part, ""));
+        let place = match name {
+            "tls" => &mut authorities,
+            "cert" => &mut certificate,
+            "key" => &mut key,
+            "cluster" => {
+                let is_id = file.len() == 32 && file.bytes().all(|digit| digit.is_ascii_hexdigit());
+                let id = u128::from_str_radix(file, 16).ok().filter(|_| is_id && cluster.is_none());
+                let advice =
+                    "`cluster` in the address must be one id: the 32 hexadecimal digits that `kv status` shows";
+                cluster = Some(ClusterId(id.ok_or_else(|| invalid(advice.to_owned()))?));
+                continue;
+            }
+            _ => return Err(mistake(&format!("an address has no parameter {name:?}"))),
+        };
+        let file = percent_decode_str(file).decode_utf8_lossy().into_owned();
+        if file.is_empty() || place.replace(file).is_some() {
+            return Err(mistake(&format!("`{name}` in the address must name one file")));
+        }
+    }
+    if cluster.is_some() && (&authorities, &certificate, &key) == (&None, &None, &None) {
+        return Ok((None, cluster));
+    }
+    let tls = Tls::new(authorities.ok_or_else(|| mistake("the address names no authority"))?);
+    match (certificate, key) {
+        (Some(certificate), key) => {
+            Ok((Some(tls.certificate(certificate.clone(), key.unwrap_or(certificate))), cluster))
+        }
+        (None, Some(_)) => Err(mistake("the address has a key and no certificate")),
+        (None, None) => Ok((Some(tls), cluster)),
+    }
+}
+
+/// Checks that the address is `host:port`. The host name is not resolved here, but at each connect.
+fn check(address: &str) -> Result<()> {
+    let port = address.rsplit_once(':').filter(|(host, _)| {
+        let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+        let host = bare.unwrap_or(host);
+        !host.is_empty()
+            && host
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte) || (bare.is_some() && byte == b':'))
+    });
+    match port.map(|(_, port)| port.parse::<u16>()) {
+        Some(Ok(port)) if port != 0 => Ok(()),
+        _ if address.contains("kv_") => Err(invalid(CREDENTIAL.to_owned())),
+        _ => Err(invalid(format!("{address:?} is not an address; write host:port, as in 127.0.0.1:7101"))),
+    }
+}
+
+fn invalid(message: String) -> Error {
+    Error::not_applied(ErrorKind::Invalid, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_may_name_certificates() {
+        let tls = |url| ClientBuilder::new().url(url).map(|builder| builder.tls);
+        assert_eq!(tls("a:1").unwrap(), None);
+        assert_eq!(tls("kv://a:1,b:2/?tls=/a%26b/c+d.pem").unwrap(), Some(Tls::new("/a&b/c+d.pem")));
+        assert_eq!(tls("a:1?key=k&tls=t&cert=c").unwrap(), Some(Tls::new("t").certificate("c", "k")));
+        assert_eq!(tls("a:1?tls=t&cert=c\r\n").unwrap(), Some(Tls::new("t").certificate("c", "c")));
+        for wrong in ["a:1?", "a:1?tls", "a:1?tls=", "a:1?tsl=t", "a:1?cert=c", "a:1?tls=t&key=k", "a:1?tls=t&tls=u"] {
+            assert_eq!(tls(wrong).unwrap_err().kind(), ErrorKind::Invalid, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn an_address_may_name_its_cluster() {
+        let parsed =
+            |query: &str| ClientBuilder::new().url(&format!("a:1?{query}")).map(|built| (built.tls, built.cluster));
+        let id = ClusterId(0xabc);
+        assert_eq!(parsed(&format!("cluster={id}")).unwrap(), (None, Some(id)));
+        assert_eq!(parsed(&format!("cluster={id}&tls=t")).unwrap(), (Some(Tls::new("t")), Some(id)));
+        for wrong in ["cluster", "cluster=abc", &format!("cluster={id}&cluster={id}"), &format!("cluster={id}&cert=c")]
+        {
+            assert_eq!(parsed(wrong).unwrap_err().kind(), ErrorKind::Invalid, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn addresses_are_a_list_of_host_and_port() {
+        assert_eq!(parse("kv://a:1,b.example:7102").unwrap(), ["a:1", "b.example:7102"]);
+        assert_eq!(parse("127.0.0.1:7101, [::1]:7102/").unwrap(), ["127.0.0.1:7101", "[::1]:7102"]);
+        for wrong in
+            ["", "kv://", "a", "a:", ":1", "a:0", "a:70000", "http://a:1", "a:1,,b:2", "::1:7101", "a b:1", "u@h:1"]
+        {
+            let error = parse(wrong).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Invalid, "{wrong}");
+        }
+    }
+}

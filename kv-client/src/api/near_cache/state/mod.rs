@@ -1,0 +1,291 @@
+//! The decisions of the near-cache, without IO and clocks: which reads it answers, and which questions it asks.
+//!
+//! The cache follows each arc of the ring in rounds. A round first asks the shard's leader for its revision. That is a
+//! linearizable read, so every change from before the question has at most this revision. The round then fetches the changed
+//! keys up to there, and drops their entries. The entries that are left are fresh as of the first question.
+//!
+//! The revisions at one position only grow, also over splits and recoveries. So a read that names its revision can be
+//! compared with the changes, whichever replica has answered it and however late it comes.
+//!
+//! Invariant: the key of an entry that was read at or above its arc's `start` has not changed between that read and `place`.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use kv_core::{
+    ring,
+    shard_map::Arc,
+    types::{Position, Time},
+    watch::Changes,
+};
+use lru::LruCache;
+
+use super::NearCacheStatistics;
+use crate::model::types::{Entry, Read, Revision};
+
+/// Bytes that an entry counts for beside its key and its value: its node in the list, its slot, and its allocations.
+pub(super) const ENTRY_BYTES: usize = 192;
+/// No entry is given out on a proof of more microseconds than this, whatever the bound. It limits how long a user who has lost
+/// the right to read still gets answers.
+const AGE_MICROS_MAX: u64 = 10_000_000;
+/// Rounds begin so many times within a bound. That leaves two thirds of the bound for one round.
+const ROUNDS_PER_BOUND: u64 = 3;
+/// Most microseconds between the beginnings of two rounds.
+const PACE_MICROS_MAX: u64 = 1_000_000;
+/// An arc is followed for so many rounds after a read.
+const LINGER_ROUNDS: u64 = 30;
+/// Microseconds without questions after a failure, and after a refusal that would come again.
+const PAUSE_MICROS: (u64, u64) = (200_000, 5_000_000);
+/// An arc that is more revisions behind than this begins anew, because its changes would take too long to fetch.
+const BEHIND_MAX: u64 = 1 << 20;
+
+/// The entries, and the knowledge of their age.
+pub(super) struct State {
+    entries: LruCache<Bytes, Cached>,
+    bytes_max: usize,
+    /// By their first position. They cover the positions of all keys that are cached.
+    arcs: BTreeMap<Position, Followed>,
+    statistics: NearCacheStatistics,
+}
+
+struct Cached {
+    entry: Option<Entry>,
+    /// The shard's revision at which it was read.
+    read_at: Revision,
+}
+
+/// The knowledge of one arc. It has at most one question under way.
+#[derive(Clone, Default)]
+struct Followed {
+    last: Position,
+    /// All changes above `start` and up to `place` have dropped their entries. Entries from before `start` are void.
+    start: Revision,
+    place: Option<Revision>,
+    /// The last of these changes, or `start`. A read from before it may have missed a change of its key.
+    changed: Revision,
+    /// All changes from before this time are at or below `place`.
+    fresh_as_of: Option<Time>,
+    /// The round under way: its beginning, and the revision that `place` must reach.
+    round: Option<(Time, Revision)>,
+    last_round: Option<Time>,
+    paused_until: Time,
+    /// Reads want a round every so many microseconds, until this time.
+    pace_micros: u64,
+    wanted_until: Time,
+    /// Whether a task calls [`State::next`] for it.
+    has_task: bool,
+}
+
+/// The next step of an arc's task.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Ask this, and give the result to [`State::answered`].
+    Ask(Question),
+    /// Wait so many microseconds.
+    Wait(u64),
+    /// End. A later read starts another task.
+    End,
+}
+
+/// A question to the shard that has the beginning of an arc.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Question {
+    pub(super) arc: Arc,
+    /// Asks for the changes behind this revision; without one, for the leader's revision.
+    pub(super) after: Option<Revision>,
+    asked_at: Time,
+}
+
+/// The result of a question.
+#[derive(Debug)]
+pub(super) enum Reply {
+    /// They cover the beginning of the arc, and reach at least to `after`.
+    Changes(Changes),
+    /// The replica lacks the changes.
+    HistoryLost,
+    /// No answer came.
+    Failed,
+    /// The user lacks the right.
+    Refused,
+}
+
+impl State {
+    /// An empty cache for the keys in these adjacent arcs.
+    pub(super) fn new(arcs: &[Arc], bytes_max: usize) -> Self {
+        let arcs = arcs.iter().map(|arc| (arc.first, Followed { last: arc.last, ..Followed::default() })).collect();
+        Self { entries: LruCache::unbounded(), bytes_max, arcs, statistics: NearCacheStatistics::default() }
+    }
+
+    pub(super) fn statistics(&self) -> NearCacheStatistics {
+        NearCacheStatistics { entries: self.entries.len(), ..self.statistics }
+    }
+
+    /// Notes that a key is read with this bound. Returns the first position of its arc if the caller must start a task for it.
+    pub(super) fn want(&mut self, key: &[u8], bound_micros: u64, now: Time) -> Option<Position> {
+        let (first, arc) = self.arcs.range_mut(..=ring::position(key)).next_back()?;
+        let pace_micros = (bound_micros / ROUNDS_PER_BOUND).min(PACE_MICROS_MAX);
+        if pace_micros <= arc.pace_micros || now >= arc.wanted_until {
+            (arc.pace_micros, arc.wanted_until) = (pace_micros, now.plus_micros(LINGER_ROUNDS * pace_micros));
+        }
+        (!std::mem::replace(&mut arc.has_task, true)).then_some(*first)
+    }
+
+    /// The answer to a read, if the cache can prove that it is within the bound.
+    pub(super) fn read(&mut self, key: &[u8], bound_micros: u64, now: Time) -> Option<Read> {
+        let read = self.proven(key, bound_micros.min(AGE_MICROS_MAX), now);
+        *(if read.is_some() { &mut self.statistics.hits } else { &mut self.statistics.misses }) += 1;
+        read
+    }
+
+    fn proven(&mut self, key: &[u8], bound_micros: u64, now: Time) -> Option<Read> {
+        let (_, arc) = self.arcs.range(..=ring::position(key)).next_back()?;
+        // Both times are rounded down.
+        let age_micros = now.micros_since(arc.fresh_as_of?) + 1;
+        let cached =
+            self.entries.get(key).filter(|cached| cached.read_at >= arc.start && age_micros <= bound_micros)?;
+        // A transaction over shards may have drawn a revision below `place` for this key, whose change is still to come.
+        Some(Read {
+            entry: cached.entry.clone(),
+            revision: cached.read_at,
+            age: Some(Duration::from_micros(age_micros)),
+        })
+    }
+
+    /// Keeps the cluster's answer to a read, unless a change may have overtaken it.
+    pub(super) fn fill(&mut self, key: &[u8], read: &Read) {
+        let Some((_, arc)) = self.arcs.range(..=ring::position(key)).next_back() else { return };
+        let has_newer = self.entries.peek(key).is_some_and(|cached| cached.read_at >= read.revision);
+        if read.revision < arc.changed || has_newer {
+            return;
+        }
+        self.forget(key);
+        let bytes = bytes_of(key, read.entry.as_ref());
+        let Some(room) = self.bytes_max.checked_sub(bytes) else { return };
+        while self.statistics.bytes > room
+            && let Some((key, cached)) = self.entries.pop_lru()
+        {
+            self.statistics.bytes -= bytes_of(&key, cached.entry.as_ref());
+            self.statistics.evictions += 1;
+        }
+        // A value shares its memory with the whole message that has brought it.
+        let copy = |entry: &Entry| Entry { value: Bytes::copy_from_slice(&entry.value), revision: entry.revision };
+        let cached = Cached { entry: read.entry.as_ref().map(copy), read_at: read.revision };
+        self.entries.put(Bytes::copy_from_slice(key), cached);
+        self.statistics.bytes += bytes;
+    }
+
+    /// Drops the entry of a key that has changed, or may have.
+    pub(super) fn invalidate(&mut self, key: &[u8]) {
+        self.statistics.invalidations += u64::from(self.forget(key));
+    }
+
+    /// Forgets all entries and all revisions. The answers to questions under way must not be taken.
+    pub(super) fn start_over(&mut self) {
+        self.entries.clear();
+        self.statistics.bytes = 0;
+        for arc in self.arcs.values_mut() {
+            self.statistics.resets += u64::from(arc.place.is_some());
+            let Followed { last, pace_micros, wanted_until, has_task, .. } = *arc;
+            *arc = Followed { last, pace_micros, wanted_until, has_task, ..Followed::default() };
+        }
+    }
+
+    fn forget(&mut self, key: &[u8]) -> bool {
+        let Some(cached) = self.entries.pop(key) else { return false };
+        self.statistics.bytes -= bytes_of(key, cached.entry.as_ref());
+        true
+    }
+
+    /// The next step for the arc that begins here.
+    pub(super) fn next(&mut self, first: Position, now: Time) -> Step {
+        let Some(followed) = self.arcs.get_mut(&first) else { return Step::End };
+        let arc = Arc { first, last: followed.last };
+        if now >= followed.wanted_until {
+            (followed.has_task, followed.round) = (false, None);
+            return Step::End;
+        }
+        if followed.round.is_some() {
+            return Step::Ask(Question { arc, after: followed.place, asked_at: now });
+        }
+        let due = followed.last_round.map_or(now, |last| last.plus_micros(followed.pace_micros));
+        match due.max(followed.paused_until).micros_since(now) {
+            0 => {
+                followed.last_round = Some(now);
+                Step::Ask(Question { arc, after: None, asked_at: now })
+            }
+            micros => Step::Wait(micros),
+        }
+    }
+
+    /// Takes the result of a question.
+    pub(super) fn answered(&mut self, question: Question, reply: Reply, now: Time) {
+        let first = question.arc.first;
+        let Some(mut arc) = self.arcs.remove(&first) else { return };
+        match reply {
+            Reply::Changes(changes) => {
+                if let Some(rest) = question.arc.behind(changes.arc) {
+                    self.arcs.insert(rest.first, Followed { has_task: false, round: None, ..arc.clone() });
+                    arc.last = changes.arc.last;
+                }
+                match question.after {
+                    None => self.begin_round(&mut arc, question.asked_at, changes.revision),
+                    Some(_) => self.pass(&mut arc, &changes),
+                }
+            }
+            Reply::HistoryLost => self.begin_anew(&mut arc),
+            Reply::Failed => {
+                (arc.round, arc.paused_until) = (None, now.plus_micros(PAUSE_MICROS.0));
+                self.statistics.failures += 1;
+            }
+            Reply::Refused => {
+                (arc.round, arc.fresh_as_of, arc.paused_until) = (None, None, now.plus_micros(PAUSE_MICROS.1));
+                self.arcs.values_mut().for_each(|other| other.fresh_as_of = None);
+                self.statistics.failures += 1;
+            }
+        }
+        if let Some((began, _)) = arc.round.take_if(|(_, revision)| arc.place >= Some(*revision)) {
+            arc.fresh_as_of = Some(began);
+        }
+        self.arcs.insert(first, arc);
+    }
+
+    fn begin_round(&mut self, arc: &mut Followed, asked_at: Time, revision: Revision) {
+        arc.round = Some((asked_at, revision));
+        if arc.place > Some(revision) {
+            // The nodes run on older copies of their data. The revisions of the entries mean nothing any more.
+            self.entries.clear();
+            self.statistics.bytes = 0;
+        }
+        if arc.place.is_none_or(|place| place > revision || revision.0 - place.0 > BEHIND_MAX) {
+            self.begin_anew(arc);
+        }
+    }
+
+    /// Skips the changes up to the revision of the round. That makes all entries from before it void.
+    fn begin_anew(&mut self, arc: &mut Followed) {
+        let Some((_, revision)) = arc.round else { return };
+        self.statistics.resets += u64::from(arc.place.is_some());
+        (arc.start, arc.changed, arc.place) = (revision, revision, Some(revision));
+    }
+
+    fn pass(&mut self, arc: &mut Followed, changes: &Changes) {
+        for change in &changes.changes {
+            let key = &change.key.as_bytes()[..];
+            if self.entries.peek(key).is_some_and(|cached| cached.read_at < change.place) {
+                self.invalidate(key);
+            }
+            arc.changed = arc.changed.max(change.place);
+        }
+        // A shard that has given the arc away has nothing more to tell. The next round finds the new one.
+        if arc.place.replace(changes.revision) == Some(changes.revision) {
+            arc.round = None;
+        }
+    }
+}
+
+fn bytes_of(key: &[u8], entry: Option<&Entry>) -> usize {
+    ENTRY_BYTES + key.len() + entry.map_or(0, |entry| entry.value.len())
+}
+
+#[cfg(test)]
+mod tests;

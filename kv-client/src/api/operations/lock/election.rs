@@ -1,0 +1,124 @@
+//! Elections: a lock whose value names its holder, and a watch of it.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt};
+
+use super::Lock;
+use crate::{
+    api::{
+        client::Client,
+        operations::{
+            watch::{Event, Watching},
+            write::Get,
+        },
+    },
+    model::{
+        error::Result,
+        keys::Keys,
+        types::{Consistency, Entry},
+    },
+};
+
+impl Client {
+    /// The election with this name. It is the [lock](Client::lock) of that name, and the leader is the lock's holder.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// let election = client.election("scheduler");
+    /// let leadership = election.campaign("host1:8080").await?;
+    /// assert_eq!(election.leader().await?.expect("there is one").value, "host1:8080");
+    /// leadership.release().await?;
+    /// assert_eq!(election.leader().await?, None);
+    /// # Ok(()) }
+    /// ```
+    pub fn election(&self, name: impl AsRef<[u8]>) -> Election {
+        Election { client: self.clone(), name: Bytes::copy_from_slice(name.as_ref()) }
+    }
+}
+
+/// An election; made by [`Client::election`].
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Election {
+    client: Client,
+    name: Bytes,
+}
+
+impl Election {
+    /// Waits until this candidate leads. Others see `value`, such as its address. It leads until its guard is released,
+    /// dropped or [lost](crate::LockGuard::lost).
+    ///
+    /// # Errors
+    /// As [`Client::lock`].
+    pub fn campaign(&self, value: impl Into<Bytes>) -> Lock {
+        self.client.lock(&self.name).value(value)
+    }
+
+    /// Reads the leader's value, with its token as the revision. Returns `None` if there is no leader.
+    ///
+    /// # Errors
+    /// As [`Client::get`].
+    pub fn leader(&self) -> Get {
+        self.client.get(&self.name).consistency(Consistency::Linearizable)
+    }
+
+    /// Follows the election: first the present leader, then each change.
+    ///
+    /// # Errors
+    /// As [`Client::watch`].
+    pub async fn observe(&self) -> Result<Leaders> {
+        let watching = self.client.watch(Keys::key(&self.name)).initial().await?;
+        Ok(Leaders { watching, told: None, is_named: false })
+    }
+}
+
+/// The leaders of an election, as a [`Stream`]; made by [`Election::observe`]. An item is what [`Election::leader`] returns.
+/// Errors are those of [`Watching`].
+#[derive(Debug)]
+#[must_use = "the watch ends when it is dropped"]
+pub struct Leaders {
+    watching: Watching,
+    /// The last item.
+    told: Option<Option<Entry>>,
+    /// Whether an event has named the key since the start, or since a loss of history.
+    is_named: bool,
+}
+
+impl Leaders {
+    /// The next leader, or `Ok(None)` for a time without one. No change is lost if the future is dropped.
+    pub async fn next(&mut self) -> Option<Result<Option<Entry>>> {
+        StreamExt::next(self).await
+    }
+}
+
+impl Stream for Leaders {
+    type Item = Result<Option<Entry>>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        while let Some(event) = ready!(self.watching.poll_next_unpin(context)?) {
+            let leader = match event {
+                Event::Put(entry) | Event::Exists(entry) => {
+                    Some(Entry { value: entry.value, revision: entry.revision })
+                }
+                Event::Delete { .. } | Event::Expired { .. } => None,
+                Event::Synced if !self.is_named => None,
+                Event::HistoryLost => {
+                    self.is_named = false;
+                    continue;
+                }
+                Event::Synced | Event::Progress(_) => continue,
+            };
+            self.is_named = true;
+            if self.told.replace(leader.clone()).as_ref() != Some(&leader) {
+                return Poll::Ready(Some(Ok(leader)));
+            }
+        }
+        Poll::Ready(None)
+    }
+}

@@ -1,0 +1,212 @@
+//! Scans: the entries of a range in byte order, over all shards.
+//!
+//! The core's [`Merge`] says which pages to ask for, and merges them. This module sends each request like a get.
+//!
+//! Invariant: nothing is fetched before the caller has taken the page before. So a scan that is not read holds no
+//! connection back, and its memory is bounded.
+
+use std::{
+    fmt,
+    future::IntoFuture,
+    pin::Pin,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{
+    Stream, StreamExt, TryFutureExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
+use kv_core::scan::{self, Found, Merge, Page, PageRequest};
+
+use super::write::{Call, misfit};
+use crate::{
+    api::client::Client,
+    model::{
+        error::{Error, ErrorKind, Result},
+        keys::Keys,
+        operation::{Answer, Operation},
+        types::{Consistency, KeyEntry},
+    },
+};
+
+/// Most requests of one scan that run at once. The next one begins when one is answered.
+const REQUESTS_AT_ONCE: usize = 64;
+
+impl Client {
+    /// Reads a range of keys in byte order. `.await` collects all entries; [`Scan::stream`] gives them one by one, in
+    /// bounded memory.
+    ///
+    /// A key that exists during the whole scan comes exactly once. Each entry was current at some moment of the scan, but
+    /// not all at the same moment. A range within one hash tag asks one shard, and every other range asks all.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// for key in ["a", "b", "c", "d"] {
+    ///     client.put(key, "1").await?;
+    /// }
+    /// let last = client.scan("a".."d").reverse().limit(2).await?;
+    /// assert_eq!(last.iter().map(|entry| &entry.key).collect::<Vec<_>>(), ["c", "b"]);
+    ///
+    /// let mut entries = client.scan(..).stream();
+    /// while let Some(entry) = entries.next().await {
+    ///     println!("{:?}", entry?.key);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Client::get`]. A shard that does not answer is an error, never a shorter scan. To go on after an error, scan
+    /// again [after](Scan::after) the last key that came.
+    pub fn scan(&self, keys: impl Into<Keys>) -> Scan {
+        Scan {
+            client: self.clone(),
+            keys: keys.into(),
+            after: None,
+            reverse: false,
+            keys_only: false,
+            limit: None,
+            consistency: self.consistency(),
+            deadline: None,
+        }
+    }
+
+    /// Reads the keys that begin with these bytes. Otherwise the same as [`Client::scan`].
+    pub fn scan_prefix(&self, prefix: impl AsRef<[u8]>) -> Scan {
+        self.scan(Keys::prefix(prefix))
+    }
+}
+
+/// A read of a range of keys; made by [`Client::scan`].
+#[derive(Clone, Debug)]
+#[must_use = "nothing is read until it is awaited, or its stream is read"]
+pub struct Scan {
+    client: Client,
+    keys: Keys,
+    after: Option<Bytes>,
+    reverse: bool,
+    keys_only: bool,
+    limit: Option<u64>,
+    consistency: Consistency,
+    deadline: Option<Duration>,
+}
+
+impl Scan {
+    /// Gives the highest key first.
+    pub fn reverse(mut self) -> Self {
+        self.reverse = true;
+        self
+    }
+
+    /// Gives at most this many entries.
+    pub fn limit(mut self, limit: u64) -> Self {
+        self.limit = Some(limit);
+        self
+    }
+
+    /// Leaves the values out: all entries have an empty one.
+    pub fn keys_only(mut self) -> Self {
+        self.keys_only = true;
+        self
+    }
+
+    /// Begins behind this key, in the direction of the scan. An empty key stands for the beginning.
+    pub fn after(mut self, key: impl AsRef<[u8]>) -> Self {
+        self.after = Some(Bytes::copy_from_slice(key.as_ref())).filter(|key| !key.is_empty());
+        self
+    }
+
+    /// Sets how fresh the entries must be.
+    pub fn consistency(mut self, consistency: Consistency) -> Self {
+        self.consistency = consistency;
+        self
+    }
+
+    /// Sets the deadline of each page. The scan as a whole has none.
+    pub fn deadline(mut self, deadline: Duration) -> Self {
+        self.deadline = Some(deadline);
+        self
+    }
+
+    /// The entries, one by one. A page has at most 1,000 entries or 1 MiB, and is fetched when the one before is used up.
+    pub fn stream(self) -> Entries {
+        let pages = self.begin().map_ok(|begun| stream::try_unfold(begun, Self::next_page)).try_flatten_stream();
+        let entries = pages.map_ok(|page| stream::iter(page).map(|found| Ok(found.into()))).try_flatten();
+        Entries { entries: entries.fuse().boxed() }
+    }
+
+    async fn begin(self) -> Result<(Self, Merge)> {
+        let mut range = self.keys.clone().checked()?;
+        if let Some(after) = &self.after {
+            range = range.behind(after, self.reverse);
+            range.check()?;
+        }
+        let scan = scan::Scan { range, reverse: self.reverse, keys_only: self.keys_only };
+        let merge = self.client.with_map(self.deadline, |map| Merge::new(scan, self.limit, map)).await?;
+        Ok((self, merge))
+    }
+
+    async fn next_page((this, mut merge): (Self, Merge)) -> Result<Option<(Vec<Found>, (Self, Merge))>> {
+        if merge.is_done() {
+            return Ok(None);
+        }
+        let requests = merge.requests();
+        let has_asked = !requests.is_empty();
+        let mut answers = stream::iter(requests).map(|request| this.ask(request)).buffer_unordered(REQUESTS_AT_ONCE);
+        while let Some(page) = answers.try_next().await? {
+            merge.take(page)?;
+        }
+        drop(answers);
+        let page = merge.next_page();
+        if page.is_empty() && !has_asked {
+            return Err(Error::not_applied(ErrorKind::Internal, "a shard has sent keys that the scan did not ask for"));
+        }
+        Ok(Some((page, (this, merge))))
+    }
+
+    async fn ask(&self, request: PageRequest) -> Result<Page> {
+        let operation = Operation::Page { request: Box::new(request), consistency: self.consistency };
+        match self.client.run(operation, self.deadline).await? {
+            Answer::Page(page) => Ok(page),
+            other => Err(misfit(&other)),
+        }
+    }
+}
+
+impl IntoFuture for Scan {
+    type Output = Result<Vec<KeyEntry>>;
+    type IntoFuture = Call<Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.stream().try_collect())
+    }
+}
+
+/// The entries of a scan, as a [`Stream`]; made by [`Scan::stream`]. An error is its last item.
+#[must_use = "nothing is read until the stream is"]
+pub struct Entries {
+    entries: BoxStream<'static, Result<KeyEntry>>,
+}
+
+impl Entries {
+    /// The next entry; `None` at the end. No entry is lost if the future is dropped.
+    pub async fn next(&mut self) -> Option<Result<KeyEntry>> {
+        self.entries.next().await
+    }
+}
+
+impl Stream for Entries {
+    type Item = Result<KeyEntry>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.entries.poll_next_unpin(context)
+    }
+}
+
+impl fmt::Debug for Entries {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Entries").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,288 @@
+//! [`Client::transaction`]: a closure reads and writes, and one request commits the result.
+//!
+//! Writes wait in the client. The commit requires every key that was read at the revision that the closure saw. So the
+//! transaction takes effect as if it ran at the moment of its commit.
+//!
+//! Invariant: only a conflict starts another round, because it proves that the commit had no effect.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    future::{Future, IntoFuture},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{FutureExt, future::BoxFuture};
+use kv_core::{
+    command::{Lifetime, transaction::TRANSACTION_KEYS_MAX},
+    types::Key,
+};
+use tokio::time::Instant;
+
+use super::{Transaction, mutation};
+use crate::{
+    api::{
+        client::Client,
+        operations::{expiry::ttl_of, lock::LockGuard, rounds::Rounds, update::pause, write::key_of},
+    },
+    model::{
+        error::{Error, ErrorKind, Outcome},
+        types::{Consistency, Entry, Revision},
+    },
+};
+
+type Result<T, E = Error> = std::result::Result<T, E>;
+
+impl Client {
+    /// Runs a closure as a transaction, and returns its result. The closure reads and writes through its [`Txn`]. All writes
+    /// take effect at one moment, and only if no key that it read has changed. Otherwise the closure runs again after a
+    /// random pause, until the deadline. The keys keep to the rules of [`Transaction`].
+    ///
+    /// The closure may run several times and should have no side effects. A run that will be repeated may see keys of
+    /// different moments. Write it as `async |txn| ..`, without `move`: each run borrows what it needs. For a closure with
+    /// errors of its own, use [`Client::try_transaction`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// client.put("{docs}/draft", "text").await?;
+    /// let was_moved = client.transaction(async |txn| {
+    ///     let Some(draft) = txn.get("{docs}/draft").await? else { return Ok(false) };
+    ///     txn.put("{docs}/final", draft.value);
+    ///     txn.delete("{docs}/draft");
+    ///     Ok(true)
+    /// });
+    /// assert!(was_moved.await?);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Those of the closure and of [`Client::transact`]. `Conflict` only if the lock of a [fence](Txn::fence) is lost. If
+    /// other writers win every time until the deadline, the error is `Timeout`, and nothing was written. After a commit with
+    /// an unknown outcome the closure does not run again.
+    pub fn transaction<'a, T, Run>(&self, body: impl FnMut(Txn) -> Run + Send + 'a) -> Interactive<'a, T>
+    where
+        Run: Future<Output = Result<T>> + Send + 'a,
+    {
+        self.try_transaction(body)
+    }
+
+    /// The same as [`Client::transaction`], with the closure's own error type. Errors of the client are converted to it, as
+    /// by `?`. The closure's error ends the transaction, and nothing is written. But if the closure has read several keys
+    /// and one has changed meanwhile, the closure runs again: its error may stem from a state that never existed.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// type Failed = Box<dyn std::error::Error + Send + Sync>;
+    ///
+    /// let sold = client.try_transaction(async |txn| {
+    ///     let seat = txn.get("{show}/free/12").await?.ok_or("the seat is taken")?;
+    ///     txn.delete("{show}/free/12");
+    ///     txn.put("{show}/sold/12", seat.value);
+    ///     Ok::<_, Failed>(())
+    /// });
+    /// assert_eq!(sold.await.unwrap_err().to_string(), "the seat is taken");
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Client::transaction`].
+    pub fn try_transaction<'a, T, E, Run>(&self, mut body: impl FnMut(Txn) -> Run + Send + 'a) -> Interactive<'a, T, E>
+    where
+        E: From<Error>,
+        Run: Future<Output = Result<T, E>> + Send + 'a,
+    {
+        Interactive { client: self.clone(), body: Box::new(move |txn| body(txn).boxed()), deadline: None }
+    }
+}
+
+/// A transaction that a closure decides; made by [`Client::transaction`] and [`Client::try_transaction`]. `T` is the type
+/// of its result, and `E` that of its error.
+#[must_use = "nothing is read or written until it is awaited"]
+pub struct Interactive<'a, T, E = Error> {
+    client: Client,
+    body: Body<'a, T, E>,
+    deadline: Option<Duration>,
+}
+
+type Body<'a, T, E> = Box<dyn FnMut(Txn) -> BoxFuture<'a, Result<T, E>> + Send + 'a>;
+
+impl<T, E: From<Error>> Interactive<'_, T, E> {
+    /// Sets the deadline of all reads and commits, over all rounds. It does not interrupt the closure's other work.
+    ///
+    /// No commit begins in the last half second (the last eighth of a short deadline), or earlier if commits have been slow:
+    /// it might end with an unknown outcome. The transaction fails with `Timeout` then, and nothing is written.
+    pub fn deadline(mut self, deadline: Duration) -> Self {
+        self.deadline = Some(deadline);
+        self
+    }
+
+    async fn run(self) -> Result<T, E> {
+        let Self { client, mut body, deadline } = self;
+        let mut rounds = Rounds::within(deadline.unwrap_or(client.deadline()));
+        let (deadline, mut conflicts) = (rounds.deadline, 0);
+        loop {
+            let notes = Arc::new(Mutex::new(Notes::default()));
+            let result = body(Txn { client: client.clone(), deadline, notes: notes.clone() }).await;
+            let commit = std::mem::take(&mut *lock(&notes)).into_commit(result.is_ok());
+            let Some(commit) = commit else { return result };
+            if !commit.steps.mutations.is_empty() && !rounds.has_time_to_write() {
+                let message = "too little time was left to commit the transaction; set a longer deadline";
+                return Err(Error::not_applied(ErrorKind::Timeout, message).into());
+            }
+            match commit.run(&client, &mut rounds).await {
+                Ok(_) => return result,
+                Err(error) if is_race(&error, &commit) => {}
+                // The closure's own error is not given out either: its reads may have been of different moments.
+                Err(error) => return Err(error.into()),
+            }
+            // The first retry waits too: a round is long, and all who lost it would meet again.
+            conflicts += 1;
+            let pause = pause(conflicts);
+            if !rounds.has_time_after(pause) {
+                let message =
+                    format!("other writers changed the transaction's keys {conflicts} times before the deadline");
+                return Err(Error::not_applied(ErrorKind::Timeout, message).into());
+            }
+            drop(result);
+            tokio::time::sleep(pause).await;
+        }
+    }
+}
+
+/// Whether another writer came between. A lock that is lost stays lost.
+fn is_race(error: &Error, commit: &Transaction) -> bool {
+    let is_its_key = |(lock, _): &(Key, Revision)| error.key() == Some(lock.as_bytes());
+    (error.kind(), error.outcome()) == (ErrorKind::Conflict, Outcome::NotApplied) && !commit.locks().any(is_its_key)
+}
+
+fn left(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
+}
+
+impl<'a, T: Send + 'a, E: From<Error> + Send + 'a> IntoFuture for Interactive<'a, T, E> {
+    type Output = Result<T, E>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
+
+impl<T, E> fmt::Debug for Interactive<'_, T, E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Interactive").field("deadline", &self.deadline).finish_non_exhaustive()
+    }
+}
+
+/// One run of a transaction's closure. Writes take effect only if they are made before the closure returns `Ok`. A key, a
+/// value or a time to live that is out of bounds fails the commit as `Invalid`.
+#[derive(Debug)]
+pub struct Txn {
+    client: Client,
+    deadline: Instant,
+    notes: Arc<Mutex<Notes>>,
+}
+
+#[derive(Debug, Default)]
+struct Notes {
+    /// The entries that came from the store.
+    reads: BTreeMap<Key, Option<Entry>>,
+    /// The fences, and the last write of each key.
+    commit: Transaction,
+}
+
+impl Txn {
+    /// Reads a key, linearizably. A key that was read before gives the same entry. A key that this run has written gives
+    /// the written value, with revision 0.
+    ///
+    /// # Errors
+    /// `Invalid` if the run reads more than 128 keys; otherwise as [`Client::get`].
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
+        let key = key_of(key.as_ref())?;
+        if let Some(known) = lock(&self.notes).known(&key) {
+            return Ok(known);
+        }
+        let get = self.client.get(key.as_bytes()).consistency(Consistency::Linearizable);
+        let entry = get.deadline(left(self.deadline)).await?;
+        let mut notes = lock(&self.notes);
+        if notes.reads.len() >= TRANSACTION_KEYS_MAX && !notes.reads.contains_key(&key) {
+            let message = format!("the transaction reads more than {TRANSACTION_KEYS_MAX} keys; divide it");
+            return Err(Error::not_applied(ErrorKind::Invalid, message));
+        }
+        // Of concurrent reads of one key, the first answer counts.
+        Ok(notes.reads.entry(key).or_insert(entry).clone())
+    }
+
+    /// Writes a key, without a time to live: it becomes permanent.
+    pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) {
+        self.write(key.as_ref(), Some((value.into(), Ok(Lifetime::Forever))));
+    }
+
+    /// Writes a key with a time to live, which counts from the commit or a little later.
+    pub fn put_with_ttl(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>, ttl: Duration) {
+        self.write(key.as_ref(), Some((value.into(), ttl_of(ttl).map(Lifetime::For))));
+    }
+
+    /// Writes a key and keeps its deadline, as [`Put::keep_ttl`](crate::Put::keep_ttl) does. After an earlier write of the key in
+    /// this run, it keeps the deadline which that one gave.
+    pub fn put_keeping_ttl(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) {
+        let earlier =
+            lock(&self.notes).commit.steps.mutations.iter().find(|one| one.key.as_bytes() == key.as_ref()).cloned();
+        let lifetime = earlier.map_or(Lifetime::Kept, |earlier| earlier.put.unwrap_or_default().1);
+        self.write(key.as_ref(), Some((value.into(), Ok(lifetime))));
+    }
+
+    /// Deletes a key.
+    pub fn delete(&self, key: impl AsRef<[u8]>) {
+        self.write(key.as_ref(), None);
+    }
+
+    /// Commits only if this guard still holds its lock: see [`Transaction::fence`].
+    pub fn fence(&self, guard: &LockGuard) {
+        self.change(|commit| commit.fence(guard));
+    }
+
+    fn write(&self, key: &[u8], put: Option<(Bytes, Result<Lifetime>)>) {
+        self.change(|mut commit| {
+            // One write too many is enough for the commit to be refused.
+            commit.steps.mutations.retain(|earlier| earlier.key.as_bytes() != key);
+            commit.steps.mutations.truncate(TRANSACTION_KEYS_MAX);
+            commit.write(mutation(key, put))
+        });
+    }
+
+    fn change(&self, change: impl FnOnce(Transaction) -> Transaction) {
+        let commit = &mut lock(&self.notes).commit;
+        *commit = change(std::mem::take(commit));
+    }
+}
+
+impl Notes {
+    fn known(&self, key: &Key) -> Option<Option<Entry>> {
+        let Some(written) = self.commit.steps.mutations.iter().find(|mutation| mutation.key == *key) else {
+            return self.reads.get(key).cloned();
+        };
+        Some(written.put.as_ref().map(|(value, _)| Entry { value: value.as_bytes().clone(), revision: Revision(0) }))
+    }
+
+    /// The request that ends the run. For a run that failed, it only checks the reads. `None` if none is needed: a single
+    /// read is of one moment by itself.
+    fn into_commit(self, has_succeeded: bool) -> Option<Transaction> {
+        let commit = if has_succeeded { self.commit } else { Transaction::new() };
+        if self.reads.len() <= 1 && commit.steps.keys().next().is_none() && commit.invalid.is_none() {
+            return None;
+        }
+        Some(self.reads.into_iter().fold(commit, |commit, (key, entry)| {
+            commit.require(key.as_bytes(), entry.map_or(Revision(0), |entry| entry.revision))
+        }))
+    }
+}
+
+fn lock(notes: &Mutex<Notes>) -> MutexGuard<'_, Notes> {
+    // No code of the application runs under this lock.
+    notes.lock().unwrap_or_else(PoisonError::into_inner)
+}

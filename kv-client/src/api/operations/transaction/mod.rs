@@ -1,0 +1,269 @@
+//! Transactions: several keys, compared, read and written at one moment or not at all.
+//!
+//! A [`Transaction`] is one request. It takes a stamp and is sent again like a put, so it happens at most once. If the
+//! cluster aborts it, it goes on under a new stamp.
+//! [`interactive`] builds such requests from what a closure reads and writes.
+
+mod interactive;
+
+use std::{future::IntoFuture, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use kv_core::{
+    command::{self, Lifetime, Mutation, Transacted},
+    types::{Key, Value},
+};
+use tokio::time::Instant;
+
+pub use self::interactive::{Interactive, Txn};
+use super::{
+    expiry::ttl_of,
+    lock::LockGuard,
+    rounds::Rounds,
+    write::{Call, key_of, misfit},
+};
+use crate::{
+    api::client::Client,
+    model::{
+        error::{Error, ErrorKind, Outcome, Result, shown},
+        operation::{Answer, Operation},
+        types::{Entry, Revision},
+    },
+    net::claim::Claim,
+};
+
+impl Client {
+    /// Runs a transaction in one request. If all its requirements hold, its keys are read and then written, at one moment.
+    /// Otherwise nothing happens. It is always sync.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// use kv_client::{ErrorKind, Transaction};
+    ///
+    /// let sign_up = Transaction::new().require_absent("{ada}.name").put("{ada}.name", "Ada").put("{ada}.plan", "free");
+    /// assert_eq!(client.transact(sign_up.clone()).await?.revisions.len(), 2);
+    /// let error = client.transact(sign_up).await.unwrap_err();
+    /// assert_eq!((error.kind(), error.key()), (ErrorKind::Conflict, Some(&b"{ada}.name"[..])));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// `Conflict` if a requirement does not hold: [`Error::key`] and [`Error::current`] describe such a one.
+    /// `Timeout` if other transactions hold its keys until the deadline.
+    /// `Invalid` if the transaction breaks a rule of [`Transaction`]. Otherwise as [`Client::put`].
+    pub fn transact(&self, transaction: Transaction) -> Transact {
+        Transact { client: self.clone(), transaction, deadline: None }
+    }
+}
+
+/// Requirements, reads and writes for [`Client::transact`].
+///
+/// A transaction has at most 128 keys, and 2 MiB of keys and values, those that it reads included. It writes each key at most
+/// once.
+///
+/// The keys may lie in any shards. With one hash tag, as in `{user7}.name` and `{user7}.mail`, it needs one sync, like a put.
+/// Otherwise it locks the keys outside its first key's shard, also those that it only reads, and needs two in a row.
+#[derive(Clone, Debug, Default)]
+#[must_use = "nothing happens until it is given to Client::transact"]
+pub struct Transaction {
+    steps: command::Transaction,
+    /// The positions of the requirements that stand for locks.
+    fences: Vec<usize>,
+    claims: Vec<Arc<Claim>>,
+    /// The first argument that was out of bounds.
+    invalid: Option<Error>,
+}
+
+impl Transaction {
+    /// An empty transaction.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Requires that the key is at this revision; 0 stands for an absent key.
+    pub fn require(self, key: impl AsRef<[u8]>, revision: Revision) -> Self {
+        self.with(key_of(key.as_ref()), |steps, key| steps.requirements.push((key, revision)))
+    }
+
+    /// Requires that the key is absent.
+    pub fn require_absent(self, key: impl AsRef<[u8]>) -> Self {
+        self.require(key, Revision(0))
+    }
+
+    /// Requires that this guard still holds its lock. The store itself checks it, so a former holder can't write.
+    ///
+    /// The lock's key is a key of the transaction. It costs least if the lock's name has the hash tag of the data, as
+    /// `{jobs}.lock` has for `{jobs}/17`.
+    pub fn fence(mut self, guard: &LockGuard) -> Self {
+        self.fences.push(self.steps.requirements.len());
+        self.claims.push(guard.claim());
+        self.require(guard.name(), guard.token())
+    }
+
+    /// Reads the key, as it is before the transaction's writes. The result is in [`Committed::reads`].
+    pub fn get(self, key: impl AsRef<[u8]>) -> Self {
+        self.with(key_of(key.as_ref()), |steps, key| steps.reads.push(key))
+    }
+
+    /// Writes the key, without a time to live: it becomes permanent.
+    pub fn put(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+        self.write(mutation(key.as_ref(), Some((value.into(), Ok(Lifetime::Forever)))))
+    }
+
+    /// Writes the key with a time to live, as [`Put::ttl`](crate::Put::ttl) does.
+    pub fn put_with_ttl(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>, ttl: Duration) -> Self {
+        self.write(mutation(key.as_ref(), Some((value.into(), ttl_of(ttl).map(Lifetime::For)))))
+    }
+
+    /// Writes the key and keeps its deadline, as [`Put::keep_ttl`](crate::Put::keep_ttl) does.
+    pub fn put_keeping_ttl(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+        self.write(mutation(key.as_ref(), Some((value.into(), Ok(Lifetime::Kept)))))
+    }
+
+    /// Deletes the key.
+    pub fn delete(self, key: impl AsRef<[u8]>) -> Self {
+        self.write(mutation(key.as_ref(), None))
+    }
+
+    fn write(self, mutation: Result<Mutation>) -> Self {
+        self.with(mutation, |steps, mutation| steps.mutations.push(mutation))
+    }
+
+    fn with<T>(mut self, step: Result<T>, add: impl FnOnce(&mut command::Transaction, T)) -> Self {
+        match step {
+            Ok(step) => add(&mut self.steps, step),
+            Err(error) => self.invalid = self.invalid.or(Some(error)),
+        }
+        self
+    }
+
+    fn locks(&self) -> impl Iterator<Item = &(Key, Revision)> {
+        self.fences.iter().filter_map(|at| self.steps.requirements.get(*at))
+    }
+
+    fn check(&self) -> Result<()> {
+        if let Some(error) = &self.invalid {
+            return Err(error.clone());
+        }
+        Ok(self.steps.check()?)
+    }
+
+    /// The error for a requirement that did not hold.
+    fn unmet(&self, requirement: usize, current: Revision) -> Error {
+        let Some((key, required)) = self.steps.requirements.get(requirement) else {
+            return Error::not_applied(ErrorKind::Internal, "the node names a requirement that the transaction lacks");
+        };
+        let state = |revision: Revision| match revision {
+            Revision(0) => "absent".to_owned(),
+            revision => format!("at revision {revision}"),
+        };
+        let name = shown(key.as_bytes());
+        let message = if self.fences.contains(&requirement) {
+            format!("the lock {name} is no longer held under the token {required}; nothing was written")
+        } else {
+            format!("a requirement did not hold: the key {name} is {}, not {}", state(current), state(*required))
+        };
+        Error::not_applied(ErrorKind::Conflict, message).with_current(Some(current)).with_key(key.as_bytes())
+    }
+
+    async fn run(&self, client: &Client, rounds: &mut Rounds) -> Result<Committed> {
+        self.check()?;
+        let (is_read_only, mut aborts) = (self.steps.mutations.is_empty(), 0);
+        loop {
+            let began = Instant::now();
+            let sent = self.send(client, rounds.deadline.saturating_duration_since(began)).await;
+            rounds.wrote(began);
+            match sent {
+                // Without writes it has no effect, so it can run anew if the shard has forgotten its reads.
+                Ok(Some(Committed { reads: None, .. })) if is_read_only => {}
+                Ok(Some(committed)) => return Ok(committed),
+                Ok(None) => {
+                    aborts += 1;
+                    let pause = pause_after_abort(began.elapsed(), aborts);
+                    if !rounds.has_time_after(pause) {
+                        let message = format!(
+                            "the transaction was aborted {aborts} times before the deadline: other transactions held its \
+                             keys, or one of its shards did not answer"
+                        );
+                        return Err(Error::not_applied(ErrorKind::Timeout, message));
+                    }
+                    tokio::time::sleep(pause).await;
+                }
+                Err(error) if is_read_only => return Err(error.with_outcome(Outcome::NotApplied)),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// `None` if the cluster has aborted it.
+    async fn send(&self, client: &Client, deadline: Duration) -> Result<Option<Committed>> {
+        let client = client.relying_on(&self.claims);
+        match client.run(Operation::Transact(Box::new(self.steps.clone())), Some(deadline)).await? {
+            Answer::Transacted(Transacted::Committed { revisions, reads }) => {
+                let entry = |read: Option<kv_core::types::Entry>| {
+                    read.map(|entry| Entry { value: entry.value.as_bytes().clone(), revision: entry.revision })
+                };
+                Ok(Some(Committed { revisions, reads: reads.map(|reads| reads.into_iter().map(entry).collect()) }))
+            }
+            Answer::Transacted(Transacted::Unmet { requirement, current }) => Err(self.unmet(requirement, current)),
+            Answer::Transacted(Transacted::Aborted) => Ok(None),
+            other => Err(misfit(&other)),
+        }
+    }
+}
+
+/// Longest pause after an abort.
+const ABORT_PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// A random pause, because transactions that have aborted each other would meet again. An aborted try takes two syncs. The
+/// pause is up to one sync at first, and doubles up to sixteen.
+fn pause_after_abort(try_took: Duration, aborts: u32) -> Duration {
+    (try_took / 2 * (1 << (aborts - 1).min(4))).min(ABORT_PAUSE_MAX).mul_f64(fastrand::f64())
+}
+
+fn mutation(key: &[u8], put: Option<(Bytes, Result<Lifetime>)>) -> Result<Mutation> {
+    let key = key_of(key)?;
+    let Some((value, lifetime)) = put else { return Ok(Mutation { key, put: None }) };
+    Ok(Mutation { key, put: Some((Value::new(value)?, lifetime?)) })
+}
+
+/// The result of a transaction that was done.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Committed {
+    /// The revision of each put and delete, in their order; 0 for the delete of an absent key.
+    pub revisions: Vec<Revision>,
+    /// The result of each get, in their order. `None` if a transaction with writes was sent again, and its results have
+    /// more than the 4 KiB that the shard remembers. The transaction was done all the same.
+    pub reads: Option<Vec<Option<Entry>>>,
+}
+
+/// The run of a [`Transaction`]; made by [`Client::transact`].
+#[derive(Debug)]
+#[must_use = "nothing is read or written until it is awaited"]
+pub struct Transact {
+    client: Client,
+    transaction: Transaction,
+    deadline: Option<Duration>,
+}
+
+impl Transact {
+    /// Sets the deadline of the call.
+    pub fn deadline(mut self, deadline: Duration) -> Self {
+        self.deadline = Some(deadline);
+        self
+    }
+}
+
+impl IntoFuture for Transact {
+    type Output = Result<Committed>;
+    type IntoFuture = Call<Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            let mut rounds = Rounds::within(self.deadline.unwrap_or(self.client.deadline()));
+            self.transaction.run(&self.client, &mut rounds).await
+        })
+    }
+}

@@ -1,0 +1,270 @@
+//! [`Client::update`]: reads an entry, lets the application decide, and writes the result if no other writer has come
+//! between.
+//!
+//! Each write is conditional on the revision that the decision was based on, so no other writer's change is lost. Only
+//! a conflict starts another round, because it proves that the write had no effect. A write with an unknown outcome
+//! ends the update, as it ends a put.
+
+use std::{
+    fmt,
+    future::{Future, IntoFuture},
+    pin::Pin,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::{rounds::Rounds, write::Change};
+use crate::{
+    api::client::Client,
+    model::{
+        error::{Error, ErrorKind, Outcome},
+        types::{Consistency, Durability, Entry, Receipt, Revision},
+    },
+};
+
+/// The decision of an update's closure. Any value that [`Client::put`] takes converts into `Next::Put`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Next {
+    /// Write this value.
+    Put(Bytes),
+    /// Delete the key.
+    Delete,
+    /// Keep the key as it is, and write nothing.
+    Keep,
+}
+
+impl<T: Into<Bytes>> From<T> for Next {
+    fn from(value: T) -> Self {
+        Self::Put(value.into())
+    }
+}
+
+/// A change that depends on the key's current entry; made by [`Client::update`] and [`Client::try_update`]. `E` is the
+/// type of its error.
+///
+/// The new value is written like a put: the key becomes permanent, unless [`ttl`](Self::ttl) or [`keep_ttl`](Self::keep_ttl) is set.
+#[must_use = "nothing is read or written until it is awaited"]
+pub struct Update<'a, E = Error> {
+    client: Client,
+    key: Bytes,
+    decide: Decide<'a, E>,
+    deadline: Option<Duration>,
+    expiry: Expiry,
+}
+
+/// The deadline that a new value gets.
+#[derive(Clone, Copy, Default)]
+struct Expiry {
+    ttl: Option<Duration>,
+    keeps: bool,
+}
+
+type Result<T, E = Error> = std::result::Result<T, E>;
+
+type Decide<'a, E> = Box<dyn FnMut(Option<&Entry>) -> Result<Next, E> + Send + 'a>;
+
+impl<'a, E: From<Error>> Update<'a, E> {
+    pub(crate) fn new(client: Client, key: &[u8], decide: Decide<'a, E>) -> Self {
+        Self { client, key: Bytes::copy_from_slice(key), decide, deadline: None, expiry: Expiry::default() }
+    }
+
+    /// Gives a new value this time to live, as [`Put::ttl`](crate::Put::ttl) does. Together with [`keep_ttl`](Self::keep_ttl)
+    /// it is only for a key that is new.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.expiry.ttl = Some(ttl);
+        self
+    }
+
+    /// Lets a key that exists keep its deadline, as [`Put::keep_ttl`](crate::Put::keep_ttl) does. If the key expires meanwhile,
+    /// the closure runs again and sees it absent.
+    pub fn keep_ttl(mut self) -> Self {
+        self.expiry.keeps = true;
+        self
+    }
+
+    /// Sets the deadline of the whole update, with all its rounds.
+    pub fn deadline(mut self, deadline: Duration) -> Self {
+        self.deadline = Some(deadline);
+        self
+    }
+
+    async fn run(self) -> Result<Option<Entry>, E> {
+        let Self { client, key, mut decide, deadline, expiry } = self;
+        let deadline = deadline.unwrap_or(client.deadline());
+        let began = Instant::now();
+        let left = || deadline.saturating_sub(began.elapsed());
+        // Linearizable whatever the client's default is, because the decision to keep an entry is not checked by any
+        // write.
+        let read = || client.get(&key).consistency(Consistency::Linearizable).deadline(left()).into_future();
+        let mut held = read().await?;
+        let (mut rounds, mut conflicts) = (Rounds::within(left()), 0);
+        loop {
+            let next = decide(held.as_ref())?;
+            let sent = Instant::now();
+            let conflict = match write(&client, &key, (next, expiry), held, conflicts > 0, left()).await {
+                Ok(holds) => return Ok(holds),
+                Err(error) if error.kind() == ErrorKind::Conflict => error,
+                Err(error) => return Err(error.into()),
+            };
+            rounds.wrote(sent);
+            let pause = pause(conflicts);
+            conflicts += 1;
+            if !rounds.has_time_after(pause) {
+                let message = format!("other writers changed the key {conflicts} times before the deadline");
+                return Err(Error::not_applied(ErrorKind::Timeout, message).into());
+            }
+            tokio::time::sleep(pause).await;
+            held = match conflict.into_current_entry() {
+                Some(entry) => Some(entry),
+                None => read().await?,
+            };
+        }
+    }
+}
+
+/// Carries out a decision that was based on `held`, and returns the key's entry after it.
+async fn write(
+    client: &Client,
+    key: &[u8],
+    (next, expiry): (Next, Expiry),
+    held: Option<Entry>,
+    is_contended: bool,
+    deadline: Duration,
+) -> Result<Option<Entry>> {
+    let revision = held.as_ref().map_or(Revision(0), |entry| entry.revision);
+    match next {
+        Next::Keep => Ok(held),
+        Next::Delete if held.is_none() => Ok(None),
+        Next::Delete => settle(client.delete(key), revision, is_contended, deadline).await.map(|_receipt| None),
+        Next::Put(value) => {
+            let put = match (client.put(key, value.clone()), expiry.ttl) {
+                (put, _) if expiry.keeps && held.is_some() => put.keep_ttl(),
+                (put, Some(ttl)) => put.ttl(ttl),
+                (put, None) => put,
+            };
+            let receipt = settle(put, revision, is_contended, deadline).await?;
+            let revision = receipt.revision.ok_or_else(|| {
+                Error::not_applied(ErrorKind::Internal, "a sync write was answered before it was decided")
+                    .with_outcome(Outcome::Unknown)
+            })?;
+            Ok(Some(Entry { value, revision }))
+        }
+    }
+}
+
+async fn settle<What>(
+    change: Change<What>,
+    revision: Revision,
+    is_contended: bool,
+    deadline: Duration,
+) -> Result<Receipt> {
+    let change = change.if_revision(revision).durability(Durability::Sync).deadline(deadline);
+    // After a conflict, another is likely. It then includes the current entry, which saves a read. Before, the old
+    // value would only cost bytes.
+    if is_contended { change.return_previous().await } else { change.await }
+}
+
+/// Time to wait after this number of conflicts: none after the first, then a random time that grows, so that many
+/// concurrent updates of a key do not all return at once.
+pub(crate) fn pause(conflicts: u32) -> Duration {
+    match conflicts {
+        0 => Duration::ZERO,
+        _ => Duration::from_micros(fastrand::u64(..=PAUSE_MICROS_MAX.min(500 << conflicts.min(10)))),
+    }
+}
+
+const PAUSE_MICROS_MAX: u64 = 50_000;
+
+impl<E> fmt::Debug for Update<'_, E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Update").field("key", &self.key).field("deadline", &self.deadline).finish_non_exhaustive()
+    }
+}
+
+impl<'a, E: From<Error> + 'a> IntoFuture for Update<'a, E> {
+    type Output = Result<Option<Entry>, E>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send + 'a>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{Failure, Fault, MemoryKv};
+
+    fn number(entry: Option<&Entry>) -> u64 {
+        entry.map_or(0, |entry| std::str::from_utf8(&entry.value).unwrap().parse().unwrap())
+    }
+
+    #[tokio::test]
+    async fn updates_at_once_all_count() {
+        let client = MemoryKv::new().client();
+        let one_more = |old: Option<&Entry>| (number(old) + 1).to_string();
+        let updates = (0..50).map(|_| client.update("counter", one_more).into_future());
+        let mut told: Vec<_> = futures_util::future::join_all(updates)
+            .await
+            .into_iter()
+            .map(|entry| number(entry.unwrap().as_ref()))
+            .collect();
+        told.sort_unstable();
+        assert_eq!(told, (1..=50).collect::<Vec<_>>(), "each returned the entry that it had written");
+    }
+
+    #[tokio::test]
+    async fn a_key_can_be_kept_deleted_or_the_closure_can_fail() {
+        let kv = MemoryKv::new();
+        let client = kv.client();
+        assert_eq!(client.update("a", |_| Next::Keep).await.unwrap(), None);
+        assert_eq!(client.update("a", |_| Next::Delete).await.unwrap(), None);
+        let made = client.update("a", |old| if old.is_none() { "1" } else { "2" }).await.unwrap().unwrap();
+        assert_eq!(made.value, "1");
+        assert_eq!(client.update("a", |_| Next::Keep).await.unwrap(), Some(made));
+        #[derive(Debug, PartialEq)]
+        enum Failed {
+            Full,
+            Kv(ErrorKind),
+        }
+        impl From<Error> for Failed {
+            fn from(error: Error) -> Self {
+                Self::Kv(error.kind())
+            }
+        }
+        let full = client.try_update("a", |_| Err::<Next, _>(Failed::Full)).await;
+        assert_eq!(full, Err(Failed::Full));
+        kv.fail(Failure::new(ErrorKind::DiskFull));
+        assert_eq!(client.try_update("a", |_| Ok("3")).await, Err::<_, Failed>(Failed::Kv(ErrorKind::DiskFull)));
+        assert_eq!(client.get("a").await.unwrap().unwrap().value, "1");
+        assert_eq!(client.update("a", |_| Next::Delete).await.unwrap(), None);
+        assert_eq!(client.get("a").await.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn only_a_conflict_starts_another_round_and_the_deadline_ends_them() {
+        let kv = MemoryKv::new();
+        let client = kv.client();
+        let mut asked = 0;
+        kv.fail(Failure::new(ErrorKind::Conflict).writes().times(2));
+        let made = client.update("a", |_| {
+            asked += 1;
+            "1"
+        });
+        assert!(made.await.unwrap().is_some());
+        assert_eq!(asked, 3);
+
+        kv.fail(Failure::new(ErrorKind::Timeout).writes().after_the_fact());
+        let error = client.update("a", |_| "2").await.unwrap_err();
+        assert_eq!((error.kind(), error.outcome()), (ErrorKind::Timeout, Outcome::Unknown));
+        kv.fail_next(Fault::LoseRequest);
+        assert_eq!(client.update("a", |_| "3").await.unwrap_err().outcome(), Outcome::NotApplied, "it was the read");
+
+        kv.fail(Failure::new(ErrorKind::Conflict).writes().always());
+        let error = client.update("a", |_| "4").deadline(Duration::from_millis(20)).await.unwrap_err();
+        assert_eq!((error.kind(), error.outcome()), (ErrorKind::Timeout, Outcome::NotApplied), "{error}");
+    }
+}

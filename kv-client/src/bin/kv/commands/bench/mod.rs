@@ -1,0 +1,151 @@
+//! `bench`: runs a mix of puts and gets, with a fixed number outstanding or at a given rate, and reports throughput,
+//! latency and cost.
+//!
+//! All callers run on one thread, so that their CPU time can be reported beside that of the servers. *Caveat*: a closed
+//! loop sends fewer operations to a slow cluster, so its latencies leave out the operations that would have had to
+//! wait; `--rate` counts them.
+
+pub(crate) mod options;
+mod progress;
+mod remove;
+mod report;
+mod usage;
+
+use std::time::{Duration, Instant};
+
+use kv_client::{
+    Durability,
+    load::{self, Kv, Load, Plan, Window},
+};
+
+pub(crate) use options::Options;
+
+use crate::{
+    args::Common,
+    connect,
+    output::{Output, exit::Exit},
+};
+use progress::{LOOK_EVERY, Progress};
+use usage::{Reading, Usage};
+
+/// One measurement.
+#[derive(Debug)]
+struct Measured {
+    window: Window,
+    usage: Usage,
+}
+
+/// Runs the benchmark and prints the report. An interrupt ends it early, with a report of the operations until then.
+pub(crate) async fn run(common: &Common, options: Options, output: &Output) -> Result<(), Exit> {
+    let plan = options.plan();
+    plan.keys.check().map_err(Exit::Usage)?;
+    let targets = targets(common, &options).await?;
+    let mut keys_used = 0;
+    let measured = measure(&options, &targets, &plan, &mut keys_used).await;
+    let removed = if options.remove { remove::keys(&targets, &plan, keys_used).await } else { Ok(()) };
+    let (measured, last) = measured?;
+    report::write(&options, common, &measured, &last.status, output)?;
+    removed
+}
+
+/// Runs the load, and sets `keys_used` to the number of keys that may have been written, also if it fails.
+async fn measure(
+    options: &Options,
+    targets: &[Kv],
+    plan: &Plan,
+    keys_used: &mut u64,
+) -> Result<(Vec<Measured>, Reading), Exit> {
+    if options.fill {
+        *keys_used = plan.keys.count;
+        let filled = load::fill(targets, plan).await;
+        filled.map_err(|name| Exit::Failure(format!("the keys could not all be written: {name}")))?;
+    }
+    let before = Reading::take(&targets[0].client).await?;
+    let mut load = Load::start(targets.to_vec(), plan.clone()).map_err(Exit::Usage)?;
+    let measured = match options.count {
+        Some(count) => count_out(&targets[0], &mut load, before, count).await,
+        None => repeat(&targets[0], &mut load, options).await,
+    };
+    load.until_stopped().await;
+    *keys_used = load.keys_used().max(*keys_used);
+    measured
+}
+
+/// One client for each connection.
+async fn targets(common: &Common, options: &Options) -> Result<Vec<Kv>, Exit> {
+    let mut targets = Vec::new();
+    for _ in 0..options.connections {
+        let durability = options.is_async.then_some(Durability::Async);
+        targets.push(Kv { client: connect(common).await?, consistency: options.consistency, durability });
+    }
+    Ok(targets)
+}
+
+/// Runs the number of operations that the plan asks for, as one measurement.
+async fn count_out(
+    target: &Kv,
+    load: &mut Load,
+    before: Reading,
+    count: u64,
+) -> Result<(Vec<Measured>, Reading), Exit> {
+    let progress = Progress::of_operations(count);
+    progress.phase("measuring".to_owned());
+    let began = load.begin();
+    let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+    loop {
+        tokio::select! {
+            () = load.until_counted() => break,
+            _interrupted = &mut interrupt => break,
+            () = tokio::time::sleep(LOOK_EVERY) => {}
+        }
+        progress.show(began.elapsed(), load);
+    }
+    let window = load.end(began);
+    load.until_stopped().await;
+    progress.clear();
+    let after = Reading::take(&target.client).await?;
+    Ok((vec![Measured { window, usage: Usage::between(&before, &after) }], after))
+}
+
+/// Takes one measurement after another under the same load.
+async fn repeat(target: &Kv, load: &mut Load, options: &Options) -> Result<(Vec<Measured>, Reading), Exit> {
+    let warming = Progress::of_time(options.warm_up);
+    warming.phase("warming up".to_owned());
+    let mut goes_on = watch(load, options.warm_up, &warming).await.1;
+    warming.clear();
+    if !goes_on {
+        return Err(Exit::Failure("interrupted before anything was measured".to_owned()));
+    }
+    let mut before = Reading::take(&target.client).await?;
+    let mut measured = Vec::new();
+    let progress = Progress::of_time(options.duration);
+    for number in 1..=options.repeat {
+        progress.phase(format!("measuring {number}/{}", options.repeat));
+        let (window, uninterrupted) = watch(load, options.duration, &progress).await;
+        let after = Reading::take(&target.client).await?;
+        measured.push(Measured { window, usage: Usage::between(&before, &after) });
+        before = after;
+        goes_on &= uninterrupted;
+        if !goes_on {
+            break;
+        }
+    }
+    progress.clear();
+    load.until_stopped().await;
+    Ok((measured, before))
+}
+
+/// Measures one window. The flag is false if an interrupt ended it early.
+async fn watch(load: &Load, length: Duration, progress: &Progress) -> (Window, bool) {
+    let began = load.begin();
+    let until = began + length;
+    let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+    while Instant::now() < until {
+        tokio::select! {
+            _interrupted = &mut interrupt => return (load.end(began), false),
+            () = tokio::time::sleep(LOOK_EVERY.min(until.saturating_duration_since(Instant::now()))) => {}
+        }
+        progress.show(began.elapsed(), load);
+    }
+    (load.end(began), true)
+}

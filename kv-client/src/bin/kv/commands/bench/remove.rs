@@ -1,0 +1,34 @@
+//! `bench --remove`: deletes the keys of the load at the end.
+
+use std::future::IntoFuture;
+
+use futures_util::{StreamExt, stream};
+use kv_client::load::{Kv, Plan};
+
+use crate::output::exit::Exit;
+
+/// Deletes the keys of all numbers below `used`, with as many deletes outstanding as the load had operations.
+///
+/// # Errors
+/// At the first key that can't be deleted, and at an interrupt. The remaining keys are left.
+pub(super) async fn keys(targets: &[Kv], plan: &Plan, used: u64) -> Result<(), Exit> {
+    let clients = targets.iter().map(|target| &target.client).cycle();
+    let deletes = (0..used).zip(clients).map(|(number, client)| client.delete(plan.keys.key(number)).into_future());
+    let mut deletes = stream::iter(deletes).buffer_unordered(plan.out as usize);
+    let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+    loop {
+        let deleted = tokio::select! {
+            deleted = deletes.next() => deleted,
+            _interrupted = &mut interrupt => {
+                return Err(Exit::Failure("interrupted before all keys of the benchmark were deleted".to_owned()));
+            }
+        };
+        match deleted {
+            None => return Ok(()),
+            Some(Ok(_receipt)) => {}
+            Some(Err(error)) => {
+                return Err(Exit::Failure(format!("not all keys of the benchmark could be deleted: {error}")));
+            }
+        }
+    }
+}

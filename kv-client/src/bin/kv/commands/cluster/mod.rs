@@ -1,0 +1,7 @@
+//! Commands that show and change the nodes, shards and users of a cluster.
+
+pub(crate) mod nodes;
+mod notes;
+pub(crate) mod shards;
+pub(crate) mod status;
+pub(crate) mod users;

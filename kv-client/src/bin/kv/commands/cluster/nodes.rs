@@ -1,0 +1,314 @@
+//! `node`: lists the members of the cluster, drains and removes them.
+
+use std::{
+    io::{self, IsTerminal},
+    time::Duration,
+};
+
+use clap::Subcommand;
+use kv_client::{
+    NodeId,
+    admin::{Admin, Forecast, Layout, Node, Standing},
+};
+use serde_json::{Value, json};
+
+use super::notes::{lost_majorities, nodes_that, notes};
+use crate::{
+    args::{Common, Format},
+    connect, input,
+    options::typed,
+    output::{
+        Output, bytes,
+        exit::Exit,
+        progress::{Told, give, report},
+        table,
+    },
+};
+
+/// The subcommands of `node`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum NodeCommand {
+    /// Show all nodes: addresses, state, replicas, data, log, free space and version
+    List {
+        /// Show what the cluster does by itself: nodes that it replaces, and shards that it splits
+        #[arg(long)]
+        plan: bool,
+        /// Let it do so; a cluster that was upgraded from 0.1.0 waits for this once
+        #[arg(long, requires = "plan")]
+        accept: bool,
+    },
+    /// Let new nodes on a host join a cluster with TLS, for an hour
+    Invite {
+        /// The name or IP address in the new node's --peer
+        host: String,
+    },
+    /// Move all replicas and leaderships of a node to others; it stays a member
+    Drain {
+        /// The node, as in 2 or n2
+        #[arg(value_parser = typed::node)]
+        node: NodeId,
+        /// Wait until it holds no replica, at most this long, as in 10m
+        #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
+        wait: Option<Duration>,
+        /// End the draining: the node takes replicas again
+        #[arg(long)]
+        cancel: bool,
+    },
+    /// Remove nodes for good; their replicas are made anew on other nodes first, so they may be dead
+    Remove {
+        /// The nodes, as in 2 3
+        #[arg(required = true, value_name = "NODE", value_parser = typed::nodes)]
+        nodes: Vec<Vec<NodeId>>,
+        /// Do not ask before shards get fewer replicas
+        #[arg(short, long)]
+        yes: bool,
+        /// Take the removal back: the nodes keep the replicas that they still have, and take others again
+        #[arg(long)]
+        cancel: bool,
+        /// Wait until they are removed, at most this long, as in 1h30m
+        #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
+        wait: Option<Duration>,
+    },
+}
+
+/// Runs a subcommand.
+pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) -> Result<(), Exit> {
+    let admin = connect(common).await?.admin();
+    match command {
+        NodeCommand::List { plan: true, accept } => plan(&admin, accept, output).await,
+        NodeCommand::List { .. } => {
+            let layout = admin.layout().await?;
+            output.line(match output.format {
+                Format::Json => as_json(&layout).to_string(),
+                Format::Table | Format::Raw => as_table(&layout),
+            })
+        }
+        NodeCommand::Invite { host } => invite(&admin, &host, output).await,
+        NodeCommand::Drain { node, wait, cancel: false } => {
+            let (begun, done) =
+                (format!("node {node} is being drained"), format!("node {node} holds no replica any more"));
+            give(admin.drain(node), wait, Told { begun, done, look: "kv node list" }, output).await
+        }
+        NodeCommand::Drain { node, wait, cancel: true } => {
+            let done = format!("node {node} takes replicas again");
+            give(admin.cancel_drain(node), wait, Told { begun: done.clone(), done, look: "kv node list" }, output).await
+        }
+        NodeCommand::Remove { nodes, wait, cancel: true, .. } => keep(&admin, &nodes.concat(), wait, output).await,
+        NodeCommand::Remove { nodes, yes, wait, .. } => remove(&admin, nodes.concat(), yes, wait, output).await,
+    }
+}
+
+/// Takes removals back. A node that is drained or dead, and not being removed, stays as it is.
+async fn keep(admin: &Admin, nodes: &[NodeId], wait: Option<Duration>, output: &Output) -> Result<(), Exit> {
+    let layout = admin.layout().await?;
+    let (members, strangers): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().partition(|node| layout.node(**node).is_some());
+    let is_leaving = |node: &NodeId| layout.node(*node).is_some_and(|node| node.standing == Standing::Leaving);
+    let leaving: Vec<_> = members.iter().copied().filter(is_leaving).collect();
+    // All are taken back before any is waited for, and before the order for a stranger fails with its reason.
+    for node in leaving.iter().chain(&strangers) {
+        admin.cancel_drain(*node).await.map_err(Exit::Order)?;
+    }
+    let Some(nodes_stay) = nodes_that(leaving.iter().copied(), "stays, and takes", "stay, and take") else {
+        let nodes_are = nodes_that(members.into_iter(), "is", "are").unwrap_or_default();
+        return report(&format!("nothing to cancel: {nodes_are} not being removed"), true, output);
+    };
+    let done = format!("{nodes_stay} replicas again");
+    match leaving.last().filter(|_| wait.is_some()) {
+        // The cluster notes that nodes have their share only when no replica is moved any more.
+        Some(last) => {
+            give(admin.cancel_drain(*last), wait, Told { begun: done.clone(), done, look: "kv node list" }, output)
+                .await
+        }
+        None => report(&done, true, output),
+    }
+}
+
+async fn invite(admin: &Admin, host: &str, output: &Output) -> Result<(), Exit> {
+    let invitation = admin.invite(host).await.map_err(Exit::Order)?;
+    for (node, error) in &invitation.missed {
+        eprintln!("node {node} has not confirmed the invitation: {error}");
+    }
+    let ids: Vec<_> = invitation.through.iter().map(|node| node.0).collect();
+    let nodes_let = nodes_that(invitation.through.iter().copied(), "lets", "let").unwrap_or_default();
+    output.line(match output.format {
+        Format::Json => json!({ "host": host, "through": ids }).to_string(),
+        Format::Table | Format::Raw => format!("{nodes_let} {host} join within an hour"),
+    })
+}
+
+async fn plan(admin: &Admin, accept: bool, output: &Output) -> Result<(), Exit> {
+    let layout = admin.layout().await?;
+    let Some(plan) = layout.plan() else {
+        let cause = "there is no plan: the meta shard has no leader, or not all nodes are upgraded";
+        return Err(Exit::Failure(format!("{cause}{}", under_way(&layout))));
+    };
+    if accept {
+        admin.accept_plan().await.map_err(Exit::Order)?;
+    }
+    let is_accepted = accept || !layout.awaits_acceptance;
+    output.line(match output.format {
+        Format::Json => json!({ "plan": plan, "accepted": is_accepted }).to_string(),
+        _ if is_accepted => format!("{}\n\nthe cluster does this by itself", plan.join("\n")),
+        _ => format!("{}\n\nnone of this happens before `kv node list --plan --accept`", plan.join("\n")),
+    })
+}
+
+async fn remove(
+    admin: &Admin,
+    nodes: Vec<NodeId>,
+    yes: bool,
+    wait: Option<Duration>,
+    output: &Output,
+) -> Result<(), Exit> {
+    let mut removal = admin.remove(nodes);
+    let forecast = removal.forecast().await.map_err(Exit::Order)?;
+    if forecast.removed.is_empty() {
+        return report("removed already", true, output);
+    }
+    eprintln!("{forecast}");
+    if let Some(lost) = lost_majorities(&admin.layout().await?) {
+        eprintln!("{lost}");
+    }
+    if forecast.weakened().next().is_some() {
+        if !yes {
+            ask(&forecast)?;
+        }
+        removal = removal.allow_fewer_replicas();
+    }
+    let nodes_are = nodes_that(forecast.removed.iter().copied(), "is", "are").unwrap_or_default();
+    let told = Told {
+        begun: format!("{nodes_are} being removed"),
+        done: format!("{nodes_are} removed"),
+        look: "kv node list",
+    };
+    give(removal, wait, told, output).await
+}
+
+/// Asks whether to go on although shards will survive fewer failures.
+fn ask(forecast: &Forecast) -> Result<(), Exit> {
+    if !io::stdin().is_terminal() {
+        return Err(Exit::Usage(
+            "nothing was changed: add a node first, or accept fewer replicas with --yes".to_owned(),
+        ));
+    }
+    let them = if forecast.removed.len() == 1 { "it" } else { "them" };
+    let silent = nodes_that(forecast.silent.iter().copied(), "is", "are");
+    let although = silent.map_or_else(|| " all the same".to_owned(), |silent| format!(" although {silent} silent"));
+    match input::agrees(&format!("Remove {them}{although}?")) {
+        true => Ok(()),
+        false => Err(Exit::Failure("nothing was changed".to_owned())),
+    }
+}
+
+fn as_table(layout: &Layout) -> String {
+    let header = [
+        "NODE",
+        "CLIENTS",
+        "PEERS",
+        "ZONE",
+        "WEIGHT",
+        "STATE",
+        "REPLICAS",
+        "LEADS",
+        "DATA",
+        "LOG",
+        "DISK FREE",
+        "VERSION",
+    ];
+    let mut text = table(header, layout.nodes.iter().map(row).collect());
+    for node in &layout.nodes {
+        if let Err(reason) = &node.report {
+            let heard = match node.is_heard {
+                Some(true) => "; other nodes hear it",
+                Some(false) => "; other nodes do not hear it either",
+                None => "",
+            };
+            text += &format!("\n\nnode {} does not answer: {reason}{heard}", node.node);
+        }
+    }
+    text + &under_way(layout)
+}
+
+/// Paragraphs with the changes of replicas that are under way, and with the notes; empty if there are none.
+pub(crate) fn under_way(layout: &Layout) -> String {
+    paragraph(&layout.sentences()) + &paragraph(&notes(layout))
+}
+
+/// Sentences to go below a table, a line for each.
+pub(crate) fn paragraph(sentences: &[String]) -> String {
+    if sentences.is_empty() { String::new() } else { format!("\n\n{}", sentences.join("\n")) }
+}
+
+fn row(node: &Node) -> [String; 12] {
+    let standing = (node.standing != Standing::Active).then(|| node.standing.name());
+    let contact = match &node.report {
+        Err(_) => "silent",
+        Ok(_) if node.is_unreachable => "unreachable",
+        Ok(report) if report.ready => "ready",
+        Ok(_) => "not ready",
+    };
+    let state = standing.map_or_else(|| contact.to_owned(), |standing| format!("{contact}, {standing}"));
+    let report = node.report.as_ref().ok();
+    let of = |field: Option<String>| field.unwrap_or_else(|| "-".to_owned());
+    [
+        node.node.to_string(),
+        node.client_address.clone(),
+        node.peer_address.clone(),
+        node.zone.clone(),
+        node.weight.to_string(),
+        state,
+        node.replicas.to_string(),
+        node.leads.to_string(),
+        of(node.data_bytes.map(bytes)),
+        of(report.map(|report| bytes(report.log_bytes))),
+        of(report.map(|report| bytes(report.disk_free_bytes))),
+        of(report.map(|report| crate::commands::cluster::status::version(&report.version, node.commit.as_deref()))),
+    ]
+}
+
+fn as_json(layout: &Layout) -> Value {
+    let nodes = layout.nodes.iter().map(|node| {
+        let mut object = json!({
+            "node": node.node.0,
+            "client_address": node.client_address,
+            "peer_address": node.peer_address,
+            "asked_at": node.asked_at,
+            "zone": node.zone,
+            "weight": node.weight,
+            "standing": node.standing.name(),
+            "replicas": node.replicas,
+            "leads": node.leads,
+            "data_bytes": node.data_bytes,
+            "room_bytes": node.room_bytes,
+            "silent_minutes": layout.outlook.as_ref().and_then(|outlook| outlook.silent.get(&node.node)),
+            "heard_by_others": node.is_heard,
+            "unreachable": node.is_unreachable,
+            "unready_reason": node.unready_reason,
+        });
+        match &node.report {
+            Err(reason) => object["error"] = json!(reason),
+            Ok(report) => {
+                object["ready"] = json!(report.ready);
+                object["version"] = json!(report.version);
+                object["commit"] = json!(node.commit);
+                object["log_bytes"] = json!(report.log_bytes);
+                object["disk_free_bytes"] = json!(report.disk_free_bytes);
+            }
+        }
+        object
+    });
+    let links = layout.broken_links.iter().map(|link| {
+        let from: Vec<_> = link.from.iter().map(|node| node.0).collect();
+        json!({ "from": from, "to": link.to.0, "address": link.address, "reason": link.reason })
+    });
+    json!({
+        "broken_links": links.collect::<Vec<_>>(),
+        "map_version": layout.map_version.0,
+        "level": layout.level,
+        "awaits_acceptance": layout.awaits_acceptance,
+        "nodes": nodes.collect::<Vec<_>>(),
+        "removed": layout.removed.iter().map(|node| node.0).collect::<Vec<_>>(),
+        "under_way": layout.sentences(),
+        "notes": notes(layout),
+    })
+}

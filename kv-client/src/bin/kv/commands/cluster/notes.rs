@@ -1,0 +1,164 @@
+//! Sentences about the state of a cluster that are no step of a shard's change: the things that it lacks or waits for,
+//! and the next thing that a person can do.
+
+use kv_client::{
+    NodeId,
+    admin::{Layout, Node, Shard, Standing, Tolerance},
+};
+use kv_core::level::Level;
+
+use super::status::META;
+
+/// All notes, the gravest first. A healthy cluster at rest has none.
+pub(crate) fn notes(layout: &Layout) -> Vec<String> {
+    let links = layout
+        .broken_links
+        .iter()
+        .map(|link| format!("{link}\n    Check the address for peers of node {}, and firewalls.", link.to));
+    if let Some(lost) = lost_majorities(layout) {
+        return std::iter::once(lost).chain(links).collect();
+    }
+    let of_nodes = layout.nodes.iter().filter_map(|node| of_node(layout, node));
+    let of_shards = [single_copies(layout), pairs(layout), crowded(layout)].into_iter().flatten();
+    links.chain(upgrade(layout)).chain(of_shards).chain(of_nodes).collect()
+}
+
+/// "can lose now: 1 node, or 1 zone", with the number of shards that miss replicas.
+pub(crate) fn tolerance(layout: &Layout) -> String {
+    let Tolerance { node_failures, zone_failures, zones, shards_missing_replicas: missing, .. } = layout.tolerance;
+    let count = |number, what| format!("{number} {what}{}", if number == 1 { "" } else { "s" });
+    let mut text = format!("can lose now: {}", count(node_failures, "node"));
+    if zones > 0 {
+        text += &format!(", {}", count(zone_failures, "zone"));
+    }
+    if missing > 0 {
+        text += &format!("; {} with missing replicas", count(missing, "shard"));
+    }
+    text
+}
+
+/// "node 1 is", or "nodes 1, 2 and 3 are"; `None` if there are no nodes.
+pub(crate) fn nodes_that(nodes: impl Iterator<Item = NodeId>, one: &str, several: &str) -> Option<String> {
+    let numbers: Vec<_> = nodes.map(|node| node.to_string()).collect();
+    Some(match numbers.split_last()? {
+        (last, []) => format!("node {last} {one}"),
+        (last, others) => format!("nodes {} and {last} {several}", others.join(", ")),
+    })
+}
+
+/// "shard 7 has", or "12 shards and the meta shard have"; `None` if there are no such shards.
+pub(crate) fn shards_have(layout: &Layout, is_such: impl Fn(&Shard) -> bool) -> Option<String> {
+    let such: Vec<_> = layout.shards.iter().filter(|shard| is_such(shard)).map(|shard| shard.shard).collect();
+    Some(match such.as_slice() {
+        [] => return None,
+        [META] => "the meta shard has".to_owned(),
+        [shard] => format!("shard {shard} has"),
+        [META, shard] => format!("shard {shard} and the meta shard have"),
+        [META, shards @ ..] => format!("{} shards and the meta shard have", shards.len()),
+        shards => format!("{} shards have", shards.len()),
+    })
+}
+
+/// The note about shards that have lost their majority, if there are any.
+pub(crate) fn lost_majorities(layout: &Layout) -> Option<String> {
+    let is_lost = |shard: &Shard| {
+        let silent = shard.replicas.iter().filter(|replica| layout.node(replica.node).is_some_and(Node::is_silent));
+        shard.leader.is_none() && 2 * silent.count() >= shard.replicas.len()
+    };
+    let shards = shards_have(layout, is_lost)?;
+    let silent = nodes_that(layout.nodes.iter().filter(|node| node.is_silent()).map(|node| node.node), "is", "are")?;
+    Some(format!(
+        "{shards} no majority while {silent} silent\n    Bring silent nodes back. If they are lost for good, stop the \
+         others and run `kv-server recover` on their data directories."
+    ))
+}
+
+fn upgrade(layout: &Layout) -> Option<String> {
+    if layout.level >= Level::NEWEST.0 {
+        return None;
+    }
+    if layout.level >= Level::MEMBERS.0 {
+        let silent = layout.nodes.iter().filter(|node| node.report.is_err()).map(|node| node.node);
+        let silent = nodes_that(silent, "does not", "do not").map_or_else(String::new, |silent| format!(" ({silent})"));
+        return Some(format!(
+            "the cluster works at level {}; it rises to {} a minute after all nodes are upgraded and answer{silent}",
+            layout.level,
+            Level::NEWEST
+        ));
+    }
+    let nodes =
+        |is_too_old| layout.nodes.iter().filter(move |node| node.is_too_old == is_too_old).map(|node| node.node);
+    let old = nodes_that(nodes(Some(true)), "is upgraded", "are upgraded");
+    let silent = nodes_that(nodes(None), "answers or is removed", "answer or are removed");
+    let missing: Vec<_> = old.into_iter().chain(silent).collect();
+    Some(match missing.is_empty() {
+        true => "members can change once the nodes have agreed on their version, within about a minute".to_owned(),
+        false => format!("members can't change until {}", missing.join(", and ")),
+    })
+}
+
+fn single_copies(layout: &Layout) -> Option<String> {
+    let shards = shards_have(layout, |shard| shard.replicas.len() == 1)?;
+    let advice = match layout.replication {
+        Some(1) => "; the cluster was founded with `--replication 1`",
+        _ if layout.nodes.len() < 3 => "; `kv-server serve --join` adds a node",
+        _ => "",
+    };
+    Some(format!("{shards} only one replica: a single copy, which is lost with its disk{advice}"))
+}
+
+/// Nodes that all name one zone are not meant to survive it.
+fn crowded(layout: &Layout) -> Option<String> {
+    let is_crowded = |shard: &Shard| {
+        let crowding = layout.crowding(&shard.nodes());
+        crowding > 1 && 2 * crowding >= shard.replicas.len()
+    };
+    let nodes: Vec<_> = layout.nodes.iter().map(|node| node.node).collect();
+    let shards = shards_have(layout, is_crowded).filter(|_| layout.crowding(&nodes) < nodes.len())?;
+    let advice = if layout.level < Level::GENERATIONS.0 {
+        "Once all nodes are upgraded, the cluster spreads them as far as its zones allow."
+    } else {
+        "The cluster spreads them as far as its zones allow. Three replicas need three zones, and five need five nodes with at most two in a zone."
+    };
+    Some(format!("{shards} half of the replicas or more in one zone, and can't survive its loss\n    {advice}"))
+}
+
+fn pairs(layout: &Layout) -> Option<String> {
+    let shards = shards_have(layout, |shard| shard.planned_nodes().len() == 2)?;
+    let advice = if layout.nodes.len() < 3 { "; `kv-server serve --join` adds a node" } else { "" };
+    Some(format!("{shards} only two replicas, and both must run{advice}"))
+}
+
+fn of_node(layout: &Layout, node: &Node) -> Option<String> {
+    let id = node.node;
+    let takers = layout.nodes.iter().filter(|node| node.standing.takes_replicas()).count();
+    let is_planned = layout.shards.iter().any(|shard| shard.planned_nodes().contains(&id));
+    Some(match node.standing {
+        Standing::Dead if node.is_silent() => {
+            format!(
+                "node {id} was silent for so long that it counts as dead; `kv node remove {id}` removes it for good"
+            )
+        }
+        Standing::Dead => {
+            format!("node {id} is back, and gets replicas once it has answered for as long as it was away")
+        }
+        Standing::Leaving if node.replicas == 0 => {
+            format!("node {id} holds no replica any more, and leaves the cluster")
+        }
+        Standing::Leaving => format!("node {id} is being removed; `kv node remove {id} --cancel` takes that back"),
+        Standing::Draining if node.replicas == 0 => {
+            format!("node {id} is drained; `kv node drain {id} --cancel` gives it its share back")
+        }
+        Standing::Active | Standing::Filling if node.is_silent() => {
+            let has_room = layout.shards.iter().all(|shard| shard.shard == META || shard.replicas.len() < takers);
+            let first = if has_room { "" } else { "add a node with `kv-server serve --join`, and " };
+            format!("node {id} is silent. If it is lost for good, {first}run `kv node remove {id}`")
+        }
+        Standing::Filling if node.is_unreachable => format!("node {id} gets no replicas until its peers reach it"),
+        Standing::Filling if takers == 2 && !is_planned => {
+            format!("node {id} waits for a third node: two replicas bear no more failures than one")
+        }
+        Standing::Filling if takers > 1 => format!("node {id} is getting its share of the replicas and leaderships"),
+        _ => return None,
+    })
+}

@@ -1,0 +1,169 @@
+//! `shard`: lists the shards, splits them, and moves their replicas and leaderships.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use kv_client::{
+    NodeId, ShardId,
+    admin::{Layout, Shard},
+};
+use serde_json::{Value, json};
+
+use super::{nodes::paragraph, notes::notes, status::META};
+use crate::{
+    args::{Common, Format},
+    connect,
+    options::typed,
+    output::{
+        Output, bytes,
+        exit::Exit,
+        progress::{Told, give, report},
+        table,
+    },
+};
+
+/// The subcommands of `shard`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ShardCommand {
+    /// Show all shards: arc, size, leader, replicas, and what is being changed
+    List,
+    /// Move a replica from one node to another
+    Move {
+        /// The shard, as in 7
+        #[arg(value_parser = typed::shard)]
+        shard: ShardId,
+        /// The node that holds the replica now
+        #[arg(long, value_name = "NODE", value_parser = typed::node)]
+        from: NodeId,
+        /// The node that is to hold it
+        #[arg(long, value_name = "NODE", value_parser = typed::node)]
+        to: NodeId,
+        /// Wait until it is moved, at most this long, as in 10m
+        #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
+        wait: Option<Duration>,
+    },
+    /// Split a shard in two; reads and writes go on
+    Split {
+        /// The shard, as in 7
+        #[arg(value_parser = typed::shard)]
+        shard: ShardId,
+        /// Split it even if the cluster's last split was of this shard; without it such an order counts as repeated
+        #[arg(long)]
+        again: bool,
+        /// Split it only if it has never been split, so that a script may run any number of times
+        #[arg(long, conflicts_with = "again")]
+        once: bool,
+        /// Wait until it is split, at most this long, as in 10m
+        #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
+        wait: Option<Duration>,
+    },
+    /// Hand the leadership to another node with a replica
+    Transfer {
+        /// The shard, as in 7
+        #[arg(value_parser = typed::shard)]
+        shard: ShardId,
+        /// The node that is to lead
+        #[arg(long, value_name = "NODE", value_parser = typed::node)]
+        to: NodeId,
+        /// Wait until it leads, at most this long, as in 30s
+        #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
+        wait: Option<Duration>,
+    },
+}
+
+/// Runs a subcommand.
+pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output) -> Result<(), Exit> {
+    let admin = connect(common).await?.admin();
+    let look = "kv shard list";
+    match command {
+        ShardCommand::List => {
+            let layout = admin.layout().await?;
+            output.line(match output.format {
+                Format::Json => as_json(&layout).to_string(),
+                Format::Table | Format::Raw => as_table(&layout),
+            })
+        }
+        ShardCommand::Move { shard, from, to, wait } => {
+            let layout = admin.layout().await?;
+            if let Some(known) = layout.shard(shard).filter(|known| known.plan.is_none())
+                && !known.nodes().contains(&from)
+                && known.nodes().contains(&to)
+            {
+                let name = sentence_name(shard);
+                let message = format!("nothing to move: node {to} has a replica of {name}, and node {from} has none");
+                return report(&message, true, output);
+            }
+            let before = layout.shard(shard).map(Shard::planned_nodes).unwrap_or_default();
+            let after: Vec<_> = before.iter().map(|node| if *node == from { to } else { *node }).collect();
+            if !before.contains(&to) && layout.crowding(&after) > layout.crowding(&before) {
+                eprintln!("this puts more replicas into one zone; the cluster will spread them again");
+            }
+            let replica = format!("the replica of {}", sentence_name(shard));
+            let begun = format!("{replica} moves from node {from} to node {to}");
+            let done = format!("{replica} is on node {to}");
+            give(admin.move_replica(shard, from, to), wait, Told { begun, done, look }, output).await
+        }
+        ShardCommand::Split { shard, again, once, wait } => {
+            let (name, layout) = (sentence_name(shard), admin.layout().await?);
+            let is_over = layout.shard(shard).is_some_and(|known| known.splits_into.is_none());
+            let is_last = |half: &ShardId| layout.shards.last().is_some_and(|last| last.shard == *half);
+            if let Some(half) = layout.split_off(shard).filter(|half| is_over && !again && (once || is_last(half))) {
+                let message = format!(
+                    "{name} is split already, and shard {half} has its upper half; --again splits it once more"
+                );
+                return report(&message, true, output);
+            }
+            let (begun, done) = (format!("{name} is being split"), format!("{name} is split in two"));
+            give(admin.split(shard), wait, Told { begun, done, look }, output).await
+        }
+        ShardCommand::Transfer { shard, to, wait } => {
+            let name = sentence_name(shard);
+            let (begun, done) = (format!("node {to} is to lead {name}"), format!("node {to} leads {name}"));
+            give(admin.transfer_leadership(shard, to), wait, Told { begun, done, look }, output).await
+        }
+    }
+}
+
+fn sentence_name(shard: ShardId) -> String {
+    if shard == META { "the meta shard".to_owned() } else { format!("shard {shard}") }
+}
+
+fn as_table(layout: &Layout) -> String {
+    // The meta shard comes last, because it holds no keys.
+    let (meta, shards): (Vec<_>, Vec<_>) = layout.shards.iter().partition(|shard| shard.shard == META);
+    let rows = shards.iter().chain(&meta).map(|shard| row(shard)).collect();
+    table(["SHARD", "ARC", "EPOCH", "DATA", "LEADER", "REPLICAS ON", "TO BE ON", "UNDER WAY"], rows)
+        + &paragraph(&notes(layout))
+}
+
+fn row(shard: &Shard) -> [String; 8] {
+    let nodes = |nodes: Vec<NodeId>| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+    [
+        if shard.shard == META { "meta".to_owned() } else { shard.shard.to_string() },
+        shard.arc.as_ref().map_or_else(|| "-".to_owned(), |arc| format!("{:016x}-{:016x}", arc.start(), arc.end())),
+        shard.epoch.to_string(),
+        shard.data_bytes.map_or_else(|| "-".to_owned(), bytes),
+        shard.leader.map_or_else(|| "-".to_owned(), |leader| leader.to_string()),
+        nodes(shard.nodes()),
+        shard.plan.as_ref().map(|_| nodes(shard.planned_nodes())).unwrap_or_default(),
+        shard.reason.as_ref().map(ToString::to_string).unwrap_or_default(),
+    ]
+}
+
+fn as_json(layout: &Layout) -> Value {
+    let ids = |nodes: Vec<NodeId>| nodes.iter().map(|node| node.0).collect::<Vec<_>>();
+    let shards = layout.shards.iter().map(|shard| {
+        json!({
+            "shard": shard.shard.0,
+            "arc": shard.arc.as_ref().map(|arc| json!({ "first": arc.start(), "last": arc.end() })),
+            "epoch": shard.epoch.0,
+            "data_bytes": shard.data_bytes,
+            "leader": shard.leader.map(|leader| leader.0),
+            "nodes": ids(shard.nodes()),
+            "planned_nodes": shard.plan.as_ref().map(|_| ids(shard.planned_nodes())),
+            "splits_into": shard.splits_into.map(|into| into.0),
+            "under_way": shard.reason.as_ref().map(ToString::to_string),
+        })
+    });
+    json!({ "map_version": layout.map_version.0, "shards": shards.collect::<Vec<_>>() })
+}

@@ -1,0 +1,334 @@
+//! `status`: shows nodes, shards, leaders, terms and lag.
+
+use std::time::{Duration, Instant};
+
+use kv_client::{
+    ClusterDetail, NodeDetail, NodeId, NodeStatus, ReplicaStatus, Role, ShardId, ShardStatus,
+    admin::{Layout, Node, Reason, Shard, Standing},
+};
+use serde_json::{Value, json};
+
+use super::{
+    nodes::under_way,
+    notes::{nodes_that, notes, shards_have, tolerance},
+};
+use crate::{
+    args::{Common, Format, Status},
+    builder,
+    output::{Output, bytes, exit::Exit, progress::Display, table},
+};
+
+/// Time between two requests, with `--wait`.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+
+/// The meta shard, which holds the cluster's map and no keys.
+pub(crate) const META: ShardId = ShardId(0);
+
+/// Shows the cluster. With `--wait`, waits until every shard has a leader and all nodes have caught up, or until the
+/// time is up.
+pub(crate) async fn run(common: &Common, wanted: Status, output: &Output) -> Result<(), Exit> {
+    let mut display = wanted.wait.map(|_| Display::new("waiting"));
+    let detail = look(common, &wanted, display.as_mut()).await;
+    display.iter().for_each(Display::clear);
+    let detail = detail?;
+    let status = &detail.status;
+    match output.format {
+        Format::Json => output.line(as_json(&detail))?,
+        Format::Table | Format::Raw => output.line(as_table(&detail))?,
+    }
+    let leaderless: Vec<_> = status.shards.iter().filter(|shard| shard.leader.is_none()).map(shard_name).collect();
+    if !leaderless.is_empty() {
+        let message = format!("no leader: shard {}; a majority of its replicas must run", leaderless.join(", "));
+        return Err(Exit::NotReady { message, waited: wanted.wait.is_some() });
+    }
+    if let Some(wait) = wanted.wait
+        && let Some(awaited) = awaited(&detail, wanted.settled)
+    {
+        let lacks = match (status.is_whole(), detail.is_caught_up()) {
+            (_, true) => "the cluster had not settled",
+            (false, false) => "not every node was ready",
+            (true, false) => "not every node had caught up",
+        };
+        let message = format!("{lacks} after {}: {awaited}", humantime::format_duration(wait));
+        return Err(Exit::NotReady { message, waited: true });
+    }
+    Ok(())
+}
+
+/// Looks at the cluster until nothing is awaited any more, or the time is up.
+async fn look(common: &Common, wanted: &Status, mut display: Option<&mut Display>) -> Result<ClusterDetail, Exit> {
+    let began = Instant::now();
+    let wait = wanted.wait.unwrap_or_default();
+    let mut tell = |percent, awaited| {
+        if let Some(display) = &mut display {
+            display.tell(percent, awaited);
+        }
+    };
+    let mut connecting = std::pin::pin!(builder(common).deadline(wait.max(common.timeout)).connect());
+    let client = loop {
+        match tokio::time::timeout(LOOK_EVERY, &mut connecting).await {
+            Ok(client) => break client?,
+            Err(_) => tell(0, format!("no node at {} serves yet", common.endpoints)),
+        }
+    };
+    let mut most = 1;
+    loop {
+        let detail = client.detailed_status().await?;
+        let awaited = awaited(&detail, wanted.settled).filter(|_| began.elapsed() + LOOK_EVERY <= wait);
+        let Some(awaited) = awaited else { return Ok(detail) };
+        let left = steps_left(&detail, wanted.settled);
+        most = most.max(left);
+        tell((100 * (most - left) / most).min(99), awaited);
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+/// The things that `--wait` still waits for; `None` if it is done.
+fn awaited(detail: &ClusterDetail, settled: bool) -> Option<String> {
+    let layout = &detail.layout;
+    if detail.is_caught_up() {
+        return unsettled(layout).filter(|_| settled);
+    }
+    let nodes = |ready: Option<bool>| {
+        let such =
+            layout.nodes.iter().filter(move |node| node.report.as_ref().ok().map(|report| report.ready) == ready);
+        such.map(|node| node.node).filter(|node| !layout.can_spare(*node))
+    };
+    let is_behind = |node: &NodeId| detail.nodes.get(node).is_some_and(|node| node.caught_up == Some(false));
+    let has_to_go = |node: &NodeId| standing(layout, *node).is_some_and(|standing| !standing.takes_replicas());
+    let parts = [
+        nodes_that(nodes(None), "does not answer", "do not answer"),
+        nodes_that(nodes(None).filter(has_to_go), "still has", "still have")
+            .map(|nodes| format!("{nodes} replicas of shards that would stop with a further node")),
+        nodes_that(nodes(Some(false)), "is not ready", "are not ready"),
+        nodes_that(nodes(Some(true)).filter(is_behind), "is catching up", "are catching up"),
+        shards_have(layout, |shard| shard.leader.is_none()).map(|shards| format!("{shards} no leader")),
+    ];
+    let links = layout.broken_links.iter().map(ToString::to_string);
+    Some(parts.into_iter().flatten().chain(links).chain(layout.sentences()).collect::<Vec<_>>().join("; "))
+}
+
+/// The changes that `--settled` still waits for; `None` if there are none.
+fn unsettled(layout: &Layout) -> Option<String> {
+    // A single node has its share, whatever its standing.
+    let is_changing =
+        |standing| standing == Standing::Leaving || (standing == Standing::Filling && layout.nodes.len() > 1);
+    // Without another node for it the replica of a dead node stays where it is. A person has ordered all others.
+    let is_at_rest = |shard: &Shard| {
+        let drains = shard.nodes().into_iter().any(|node| standing(layout, node) == Some(Standing::Draining));
+        shard.reason.as_ref().is_none_or(|reason| *reason == Reason::NoRoom && !drains)
+    };
+    if !layout.shards.iter().all(is_at_rest) || layout.nodes.iter().any(|node| is_changing(node.standing)) {
+        return Some([layout.sentences(), notes(layout)].concat().join("; "));
+    }
+    // A node whose disk is full gives its leaderships away.
+    let can_lead = |node: &Node| node.standing.takes_replicas() && node.room_bytes != Some(0);
+    let awaits_leader = |shard: &Shard| {
+        let preferred = shard.replicas.first().map(|replica| replica.node);
+        shard.leader != preferred && preferred.and_then(|node| layout.node(node)).is_some_and(can_lead)
+    };
+    shards_have(layout, awaits_leader).map(|shards| format!("{shards} another leader than the preferred one"))
+}
+
+/// An estimate of the work that is left, for the bar: elections, and replicas that are to be loaded or moved.
+fn steps_left(detail: &ClusterDetail, settled: bool) -> usize {
+    let (shards, nodes) = (&detail.status.shards, &detail.layout.nodes);
+    let replicas = shards.iter().flat_map(|shard| &shard.replicas);
+    let loading = replicas.clone().filter(|replica| replica.report.as_ref().is_none_or(|report| !report.verified));
+    let takers = nodes.iter().filter(|node| node.standing.takes_replicas());
+    let (total, weights) = (replicas.count(), takers.map(|node| node.weight as usize).sum::<usize>().max(1));
+    let to_move = nodes.iter().filter(|_| settled).map(|node| match node.standing {
+        Standing::Active => 0,
+        Standing::Filling => (total * node.weight as usize / weights).saturating_sub(node.replicas),
+        _ => node.replicas,
+    });
+    shards.iter().filter(|shard| shard.leader.is_none()).count() + loading.count() + to_move.sum::<usize>()
+}
+
+fn as_table(detail: &ClusterDetail) -> String {
+    let status = &detail.status;
+    let nodes = status.nodes.iter().map(|node| node_row(detail, node)).collect();
+    // The meta shard comes last, because it holds no keys.
+    let (meta, shards): (Vec<_>, Vec<_>) = status.shards.iter().partition(|shard| shard.shard == META);
+    let rows = shards.iter().chain(&meta).map(|shard| shard_row(shard)).collect();
+    format!(
+        "cluster {}  map {}  {} nodes  {} shards\n\n{}\n\n{}\n\n{}{}",
+        status.cluster,
+        status.map_version,
+        status.nodes.len(),
+        shards.len(),
+        table(["NODE", "ADDRESS", "ZONE", "STATE", "LEADS", "UPTIME", "LOG", "DISK FREE", "VERSION"], nodes),
+        table(["SHARD", "PREFERRED", "LEADER", "TERM", "COMMIT", "REPLICAS (node: entries behind)"], rows),
+        tolerance(&detail.layout),
+        under_way(&detail.layout),
+    )
+}
+
+fn shard_name(shard: &ShardStatus) -> String {
+    if shard.shard == META { "meta".to_owned() } else { shard.shard.to_string() }
+}
+
+fn shard_row(shard: &ShardStatus) -> [String; 6] {
+    let node = |node: Option<NodeId>| node.map_or_else(|| "-".to_owned(), |node| node.to_string());
+    let replicas: Vec<_> = shard.replicas.iter().map(replica_text).collect();
+    let (term, commit) = (shard.term.to_string(), shard.commit.to_string());
+    [shard_name(shard), node(shard.owner), node(shard.leader), term, commit, replicas.join("  ")]
+}
+
+fn node_row(cluster: &ClusterDetail, node: &NodeStatus) -> [String; 9] {
+    let leads = |shard: &&ShardStatus| shard.leader == Some(node.node);
+    let shards = cluster.status.shards.iter().filter(leads);
+    let (meta, shards): (Vec<_>, Vec<_>) = shards.partition(|shard| shard.shard == META);
+    let leads = if meta.is_empty() { shards.len().to_string() } else { format!("{} + meta", shards.len()) };
+    let (id, address, zone) = (node.node.to_string(), node.address.clone(), node.zone.clone());
+    let standing = standing(&cluster.layout, node.node).filter(|standing| *standing != Standing::Active);
+    let state = |state: &str| standing.map_or_else(|| s(state), |standing| format!("{state}, {}", standing.name()));
+    match &node.report {
+        Err(reason) => [id, address, zone, state(reason), leads, s("-"), s("-"), s("-"), s("-")],
+        Ok(report) => {
+            let detail = cluster.nodes.get(&node.node);
+            let ready = match detail.and_then(|detail| detail.caught_up) {
+                _ if cluster.layout.node(node.node).is_some_and(|node| node.is_unreachable) => "unreachable",
+                _ if !report.ready => "not ready",
+                Some(false) => "catching up",
+                _ => "ready",
+            };
+            let uptime = humantime::format_duration(Duration::from_secs(report.uptime.as_secs())).to_string();
+            let (log, free) = (bytes(report.log_bytes), bytes(report.disk_free_bytes));
+            let version = version(&report.version, detail.and_then(|detail| detail.commit.as_deref()));
+            [id, address, zone, state(ready), leads, uptime, log, free, version]
+        }
+    }
+}
+
+fn standing(layout: &Layout, node: NodeId) -> Option<Standing> {
+    layout.node(node).map(|node| node.standing)
+}
+
+/// A version with the beginning of its commit.
+pub(crate) fn version(version: &str, commit: Option<&str>) -> String {
+    match commit {
+        Some(commit) => format!("{version} ({})", commit.get(..COMMIT_SHOWN).unwrap_or(commit)),
+        None => version.to_owned(),
+    }
+}
+
+/// Characters of a commit that are shown: enough to identify it in a repository.
+const COMMIT_SHOWN: usize = 10;
+
+fn s(text: &str) -> String {
+    text.to_owned()
+}
+
+fn replica_text(replica: &ReplicaStatus) -> String {
+    let node = replica.node;
+    let mut notes = Vec::new();
+    let behind = match &replica.report {
+        None => "?".to_owned(),
+        Some(report) if !report.trouble.is_empty() => report.trouble.clone(),
+        Some(report) => {
+            notes.extend((!report.verified).then_some("loading"));
+            report.lag.to_string()
+        }
+    };
+    if let Some(followed) = &replica.followed {
+        notes.extend((!followed.active).then_some("silent"));
+        notes.extend(followed.snapshot.then_some("snapshot"));
+    }
+    match notes.is_empty() {
+        true => format!("{node}: {behind}"),
+        false => format!("{node}: {behind} ({})", notes.join(", ")),
+    }
+}
+
+fn as_json(detail: &ClusterDetail) -> Value {
+    let status = &detail.status;
+    let nodes = status.nodes.iter().map(|node| {
+        let mut object = node_json(node, detail.nodes.get(&node.node));
+        object["standing"] = json!(standing(&detail.layout, node.node).map(Standing::name));
+        object
+    });
+    let shards: Vec<_> = status
+        .shards
+        .iter()
+        .map(|shard| {
+            json!({
+                "shard": shard.shard.0,
+                "owner": shard.owner.map(|node| node.0),
+                "leader": shard.leader.map(|node| node.0),
+                "term": shard.term,
+                "commit": shard.commit,
+                "under_way": detail.layout.shard(shard.shard).and_then(|shard| Some(shard.step()?.to_string())),
+                "replicas": shard.replicas.iter().map(replica_json).collect::<Vec<_>>(),
+            })
+        })
+        .collect();
+    json!({
+        "cluster": status.cluster.to_string(),
+        "map_version": status.map_version.0,
+        "whole": status.is_whole(),
+        "caught_up": detail.is_caught_up(),
+        "node_failures_tolerated": detail.layout.tolerance.node_failures,
+        "zone_failures_tolerated": detail.layout.tolerance.zone_failures,
+        "shards_missing_replicas": detail.layout.tolerance.shards_missing_replicas,
+        "nodes": nodes.collect::<Vec<_>>(),
+        "shards": shards,
+        "notes": notes(&detail.layout),
+    })
+}
+
+fn node_json(node: &NodeStatus, detail: Option<&NodeDetail>) -> Value {
+    let mut object = json!({ "node": node.node.0, "address": node.address, "zone": node.zone });
+    match &node.report {
+        Err(reason) => object["error"] = json!(reason),
+        Ok(report) => {
+            object["version"] = json!(report.version);
+            object["commit"] = json!(detail.and_then(|detail| detail.commit.as_deref()));
+            object["ready"] = json!(report.ready);
+            object["caught_up"] = json!(detail.and_then(|detail| detail.caught_up));
+            object["uptime_seconds"] = json!(report.uptime.as_secs());
+            object["log_bytes"] = json!(report.log_bytes);
+            object["disk_free_bytes"] = json!(report.disk_free_bytes);
+            object["requests_outstanding"] = json!(report.requests_outstanding);
+            object["log_syncs"] = json!(report.log_syncs);
+            object["log_written_bytes"] = json!(report.log_written_bytes);
+            if let Some(process) = &report.process {
+                object["process"] = json!({
+                    "id": process.process,
+                    "cpu_seconds": process.cpu.as_secs_f64(),
+                    "resident_bytes": process.resident_bytes,
+                    "voluntary_switches": process.voluntary_switches,
+                });
+            }
+        }
+    }
+    object
+}
+
+fn replica_json(replica: &ReplicaStatus) -> Value {
+    let mut object = json!({ "node": replica.node.0 });
+    if let Some(report) = &replica.report {
+        let role = match report.role {
+            Role::Leader => "leader",
+            Role::Follower => "follower",
+            Role::Learner => "learner",
+            Role::Candidate => "candidate",
+            Role::Quarantined => "quarantined",
+            _ => "unknown",
+        };
+        object["role"] = json!(role);
+        object["applied"] = json!(report.applied);
+        object["lag"] = json!(report.lag);
+        object["revision"] = json!(report.revision.0);
+        object["verified"] = json!(report.verified);
+        if !report.trouble.is_empty() {
+            object["trouble"] = json!(report.trouble);
+        }
+    }
+    if let Some(followed) = &replica.followed {
+        object["matched"] = json!(followed.matched);
+        object["active"] = json!(followed.active);
+        object["snapshot"] = json!(followed.snapshot);
+    }
+    object
+}

@@ -1,0 +1,255 @@
+//! `auth`, `user` and `audit`.
+//!
+//! Only a new token goes to standard output, so that a pipe can take it. The sentences of a change go to standard error.
+
+use std::{
+    ffi::OsString,
+    os::unix::ffi::OsStrExt,
+    time::{Duration, SystemTime},
+};
+
+use clap::{Subcommand, ValueEnum};
+use kv_client::{
+    NodeId,
+    admin::{Changed, Limits, NewToken, Rights, User, UserList},
+};
+use serde_json::{Value, json};
+
+use crate::{
+    args::{Common, Format},
+    connect,
+    options::typed,
+    output::{Output, exit::Exit, json_bytes, shown, table},
+};
+
+/// The subcommands of `auth`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum AuthCommand {
+    /// Switch authentication on for good, and show the token of the first administrator
+    Enable {
+        /// The administrator's name
+        #[arg(long, default_value = "admin", value_name = "NAME")]
+        administrator: String,
+        /// Users that stay, as in app,metrics; all others are removed
+        #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+        keep: Vec<String>,
+    },
+}
+
+/// The subcommands of `user`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum UserCommand {
+    /// Show all users with their rights and limits
+    List,
+    /// Add a user, and show its token once
+    Add(Grant),
+    /// Replace the rights of a user
+    Rights(Grant),
+    /// Remove a user, and end its open calls
+    Revoke {
+        /// The user
+        name: String,
+    },
+    /// Give a user a new token, and show it once
+    Rotate {
+        /// The user
+        name: String,
+        /// How long the present token stays valid; 0 ends it now
+        #[arg(long, default_value = "24h", value_name = "DURATION", value_parser = typed::waiting_time)]
+        overlap: Duration,
+    },
+    /// Limit a user at each node; 0 lifts a limit
+    #[command(group = clap::ArgGroup::new("limit").required(true).multiple(true))]
+    Limit {
+        /// The user
+        name: String,
+        /// Operations in a second
+        #[arg(long, group = "limit", value_name = "NUMBER")]
+        operations: Option<u32>,
+        /// Bytes of keys and values in a second
+        #[arg(long, group = "limit", value_name = "NUMBER")]
+        bytes: Option<u32>,
+        /// Open connections; a client needs up to two
+        #[arg(long, group = "limit", value_name = "NUMBER")]
+        connections: Option<u32>,
+    },
+}
+
+/// A user with rights.
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("right").required(true).multiple(true))]
+pub(crate) struct Grant {
+    /// The user
+    name: String,
+    /// It may read keys that begin with these bytes; can be repeated
+    #[arg(long, group = "right", value_name = "PREFIX")]
+    read: Vec<OsString>,
+    /// It may read and write keys that begin with these bytes; can be repeated
+    #[arg(long, group = "right", value_name = "PREFIX")]
+    write: Vec<OsString>,
+    /// It may read and write all keys, or only read them
+    #[arg(long, group = "right", value_name = "RIGHT", num_args = 0..=1, require_equals = true, default_missing_value = "write")]
+    all_keys: Option<KeyRight>,
+    /// It may see the status and the metrics
+    #[arg(long, group = "right")]
+    monitor: bool,
+    /// It may also change the cluster and its users
+    #[arg(long, group = "right")]
+    admin: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum KeyRight {
+    Read,
+    Write,
+}
+
+impl Grant {
+    fn rights(&self) -> Rights {
+        let rights = self.read.iter().fold(Rights::default(), |rights, prefix| rights.read(prefix.as_bytes()));
+        let mut rights = self.write.iter().fold(rights, |rights, prefix| rights.write(prefix.as_bytes()));
+        [rights.read_all, rights.write_all] =
+            [KeyRight::Read, KeyRight::Write].map(|right| self.all_keys == Some(right));
+        (rights.monitor, rights.admin) = (self.monitor, self.admin);
+        rights
+    }
+}
+
+/// Runs a subcommand of `auth`.
+pub(crate) async fn auth(common: &Common, command: AuthCommand, output: &Output) -> Result<(), Exit> {
+    let (AuthCommand::Enable { administrator, keep }, admin) = (command, connect(common).await?.admin());
+    let before = admin.users().await.map_err(Exit::Users)?.users;
+    let keep: Vec<_> = keep.iter().map(|name| name.trim()).collect();
+    if let Some(name) = keep.iter().find(|name| before.iter().all(|user| user.name != **name)) {
+        return Err(Exit::Usage(format!("there is no user {name:?} to keep; `kv user list` shows all")));
+    }
+    let made = admin.enable_authentication(&administrator, &keep).await.map_err(Exit::Users)?;
+    for User { name, rights, .. } in before.iter().filter(|user| user.name != administrator) {
+        eprintln!("user {name} {}: {rights}", if keep.contains(&name.as_str()) { "stays" } else { "is removed" });
+    }
+    report_token(&format!("authentication is on, and user {administrator} has all rights"), &made, output)
+}
+
+/// Runs a subcommand of `user`.
+pub(crate) async fn run(common: &Common, command: UserCommand, output: &Output) -> Result<(), Exit> {
+    let admin = connect(common).await?.admin();
+    let (changed, done) = match command {
+        UserCommand::List => return list(&admin.users().await.map_err(Exit::Users)?, output),
+        UserCommand::Add(grant) => {
+            let made = admin.add_user(&grant.name, grant.rights()).await.map_err(Exit::Users)?;
+            return report_token(&format!("user {} is added: {}", grant.name, grant.rights()), &made, output);
+        }
+        UserCommand::Rotate { name, overlap } => {
+            let made = admin.rotate_token(&name, overlap).await.map_err(Exit::Users)?;
+            let end = if overlap.as_secs() == 0 {
+                "has ended".to_owned()
+            } else {
+                format!("ends at {}", time(SystemTime::now() + overlap))
+            };
+            return report_token(&format!("the old token of user {name} {end}"), &made, output);
+        }
+        UserCommand::Rights(grant) => {
+            let done = format!("user {} has these rights now: {}", grant.name, grant.rights());
+            (admin.set_rights(&grant.name, grant.rights()).await, done)
+        }
+        UserCommand::Revoke { name } => (admin.revoke_user(&name).await, format!("user {name} is revoked")),
+        UserCommand::Limit { name, operations, bytes, connections } => {
+            let limits = Limits { operations, bytes, connections };
+            (admin.limit_user(&name, limits).await, format!("the limits of user {name} are set"))
+        }
+    };
+    report(&done, None, &changed.map_err(Exit::Users)?, output)
+}
+
+/// Shows the administrative acts.
+pub(crate) async fn audit(common: &Common, output: &Output) -> Result<(), Exit> {
+    let acts = connect(common).await?.admin().acts().await.map_err(Exit::Users)?;
+    if output.format == Format::Json {
+        let acts = acts.iter().map(|act| {
+            json!({
+                "number": act.number, "time": time(act.time), "node": act.node.0,
+                "user": act.user, "from": act.address, "what": act.what,
+            })
+        });
+        return output.line(json!({ "acts": acts.collect::<Vec<_>>() }));
+    }
+    let rows = acts.iter().map(|act| {
+        let [user, from, what] = [&act.user, &act.address, &act.what].map(|text| shown(text.as_bytes()));
+        [act.number.to_string(), time(act.time), act.node.to_string(), user, from, what]
+    });
+    output.line(table(["ACT", "TIME", "NODE", "USER", "FROM", "WHAT"], rows.collect()))
+}
+
+fn report_token(done: &str, made: &NewToken, output: &Output) -> Result<(), Exit> {
+    report(&format!("{done}; the new token is shown only now"), Some(made.token.reveal()), &made.changed, output)
+}
+
+fn report(done: &str, token: Option<&str>, changed: &Changed, output: &Output) -> Result<(), Exit> {
+    eprintln!("{done}");
+    if !changed.is_enabled {
+        eprintln!("{OFF}");
+    }
+    match (output.format, token) {
+        (Format::Json, _) => output.line(
+            json!({ "token": token, "enabled": changed.is_enabled, "unconfirmed": numbers(&changed.unconfirmed) }),
+        )?,
+        (_, Some(token)) => output.line(token)?,
+        (_, None) => {}
+    }
+    unconfirmed(&changed.unconfirmed).map_or(Ok(()), |message| Err(Exit::NotReady { message, waited: true }))
+}
+
+const OFF: &str = "authentication is off: rights and limits hold only after `kv auth enable --keep NAMES`";
+
+fn unconfirmed(nodes: &[NodeId]) -> Option<String> {
+    let names: Vec<_> = nodes.iter().map(|node| format!("node {node}")).collect();
+    let advice = "such a node decides as before until it hears another member, so stop it if clients reach it";
+    (!names.is_empty()).then(|| format!("not confirmed by {}; {advice}", names.join(", ")))
+}
+
+fn list(list: &UserList, output: &Output) -> Result<(), Exit> {
+    if output.format == Format::Json {
+        let users: Vec<_> = list.users.iter().map(as_json).collect();
+        return output
+            .line(json!({ "enabled": list.is_enabled, "users": users, "unconfirmed": numbers(&list.unconfirmed) }));
+    }
+    let rows = list.users.iter().map(|User { name, rights, limits, old_token_until, .. }| {
+        let named =
+            [(limits.operations, "operations/s"), (limits.bytes, "bytes/s"), (limits.connections, "connections")];
+        let limits =
+            named.iter().filter_map(|(limit, unit)| Some(format!("{} {unit}", limit.filter(|limit| *limit > 0)?)));
+        [
+            shown(name.as_bytes()),
+            rights.to_string(),
+            limits.collect::<Vec<_>>().join(", "),
+            old_token_until.map(time).unwrap_or_default(),
+        ]
+    });
+    output.line(table(["USER", "RIGHTS", "LIMITS", "OLD TOKEN ENDS"], rows.collect()))?;
+    if let Some(note) = if list.is_enabled { unconfirmed(&list.unconfirmed) } else { Some(OFF.to_owned()) } {
+        eprintln!("{note}");
+    }
+    Ok(())
+}
+
+fn as_json(User { name, rights, limits, old_token_until, .. }: &User) -> Value {
+    let prefix = |bytes: &bytes::Bytes| {
+        let mut object = json!({});
+        json_bytes(&mut object, "prefix", bytes);
+        object
+    };
+    let [read, write] = [&rights.read, &rights.write].map(|prefixes| prefixes.iter().map(prefix).collect::<Vec<_>>());
+    json!({
+        "name": name, "read": read, "write": write, "read_all": rights.read_all, "write_all": rights.write_all,
+        "monitor": rights.monitor, "admin": rights.admin, "old_token_until": old_token_until.map(time),
+        "limits": { "operations": limits.operations, "bytes": limits.bytes, "connections": limits.connections },
+    })
+}
+
+fn numbers(nodes: &[NodeId]) -> Vec<u64> {
+    nodes.iter().map(|node| node.0).collect()
+}
+
+fn time(time: SystemTime) -> String {
+    humantime::format_rfc3339_seconds(time).to_string()
+}

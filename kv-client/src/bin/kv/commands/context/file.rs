@@ -1,0 +1,161 @@
+//! The file of contexts, in TOML. It holds tokens, so only its owner may read it, and no message quotes it.
+//!
+//! The ids of clusters are in a second file beside it, because release 0.1.1 refuses contexts with anything new.
+
+use std::{
+    collections::BTreeMap,
+    env,
+    fs::{self, DirBuilder, File},
+    io::{self, ErrorKind, Write},
+    os::unix::fs::{DirBuilderExt, PermissionsExt},
+    path::{Path, PathBuf},
+};
+
+use kv_client::text;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tempfile::NamedTempFile;
+
+use crate::output::exit::Exit;
+
+/// Room for thousands of contexts. A longer file is refused.
+const FILE_BYTES_MAX: u64 = 1024 * 1024;
+
+/// All contexts.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Contexts {
+    /// The one that holds if no cluster is named.
+    pub(super) current: Option<String>,
+    pub(super) contexts: BTreeMap<String, Context>,
+    /// By the names of contexts.
+    #[serde(skip)]
+    pub(super) clusters: BTreeMap<String, Remembered>,
+}
+
+/// The cluster that has answered for a context. It counts while the context has these endpoints.
+#[derive(Deserialize, Serialize)]
+pub(super) struct Remembered {
+    pub(super) endpoints: String,
+    pub(super) cluster: String,
+}
+
+fn clusters_path(contexts: &Path) -> PathBuf {
+    let mut path = fs::canonicalize(contexts).unwrap_or_else(|_| contexts.to_owned()).into_os_string();
+    path.push(".clusters");
+    path.into()
+}
+
+/// A cluster, and a user of it.
+#[derive(Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Context {
+    pub(super) endpoints: String,
+    pub(super) token: Option<String>,
+}
+
+/// The path of the file; `None` for a process without a home.
+pub(super) fn path() -> Option<PathBuf> {
+    let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let settings = || variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")?.join(".config")));
+    variable("KV_CONTEXTS").or_else(|| Some(settings()?.join("kv/contexts.toml")))
+}
+
+impl Contexts {
+    /// Reads the file. A file that is absent, or in a home that is another user's, has no contexts.
+    pub(super) fn read() -> Result<Self, Exit> {
+        let Some((path, found)) = path().and_then(|path| fs::metadata(&path).ok().map(|found| (path, found))) else {
+            return Ok(Self::default());
+        };
+        let refused = |cause: &str| Exit::Usage(format!("{}: {cause}", path.display()));
+        if !found.is_file() || found.len() > FILE_BYTES_MAX {
+            return Err(refused("this is no file of at most 1 MiB"));
+        }
+        let bytes = fs::read(&path).map_err(|error| refused(&error.to_string()))?;
+        let mut contexts: Self = Self::parse(&bytes).map_err(|cause| refused(&cause))?;
+        let has_token =
+            contexts.contexts.values().any(|context| context.token.is_some() || super::has_token(&context.endpoints));
+        if has_token && found.permissions().mode() & 0o077 != 0 {
+            return Err(refused("it holds tokens, and is open to other users; run chmod 600 on it"));
+        }
+        let beside = clusters_path(&path);
+        let clusters = match fs::read(&beside) {
+            Ok(bytes) => Self::parse(&bytes),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeMap::new()),
+            Err(error) => Err(error.to_string()),
+        };
+        contexts.clusters = clusters.map_err(|cause| Exit::Usage(format!("{}: {cause}", beside.display())))?;
+        Ok(contexts)
+    }
+
+    fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+        let text = text::decode(bytes).map_err(|error| error.to_string())?;
+        toml::from_str(&text).map_err(|error| {
+            let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
+            let cause =
+                Some(error.message()).filter(|cause| !cause.contains("kv_")).unwrap_or("a token is out of place");
+            format!("line {}: {cause}", before.matches('\n').count() + 1)
+        })
+    }
+
+    /// Changes the file in one step. Other commands that change it wait meanwhile.
+    pub(super) fn change(change: impl FnOnce(&mut Self) -> Result<(), Exit>) -> Result<(), Exit> {
+        let path = path()
+            .ok_or_else(|| Exit::Usage("HOME is not set; name the file of contexts in KV_CONTEXTS".to_owned()))?;
+        let failed = |error: io::Error| Exit::Failure(format!("{}: {error}", path.display()));
+        // A link stays a link.
+        let real = fs::canonicalize(&path).or_else(|_| std::path::absolute(&path)).map_err(failed)?;
+        let directory = real.parent().ok_or_else(|| failed(ErrorKind::IsADirectory.into()))?;
+        DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(failed)?;
+        let lock = File::open(directory).map_err(failed)?;
+        let _not_on_every_file_system = lock.lock();
+        let mut contexts = Self::read()?;
+        change(&mut contexts)?;
+        contexts.clusters.retain(|name, _| contexts.contexts.contains_key(name));
+        Self::write(&contexts.clusters, directory, &clusters_path(&real)).map_err(failed)?;
+        Self::write(&contexts, directory, &real).and_then(|()| lock.sync_all()).map_err(failed)
+    }
+
+    fn write(contents: &impl Serialize, directory: &Path, path: &Path) -> io::Result<()> {
+        // It has mode 0600.
+        let mut file = NamedTempFile::new_in(directory)?;
+        file.write_all(toml::to_string(contents).map_err(io::Error::other)?.as_bytes())?;
+        file.as_file().sync_all()?;
+        Ok(file.persist(path).map(drop)?)
+    }
+
+    /// The address of a context, with the id of its cluster if that is remembered.
+    pub(super) fn address(&self, name: &str, endpoints: &str) -> String {
+        let joint = if endpoints.contains('?') { '&' } else { '?' };
+        match self.clusters.get(name).filter(|known| known.endpoints == endpoints) {
+            Some(known) => format!("{}{joint}cluster={}", endpoints.trim_end(), known.cluster),
+            None => endpoints.to_owned(),
+        }
+    }
+
+    /// Takes a context out.
+    pub(super) fn take(&mut self, name: &str) -> Result<Context, Exit> {
+        if super::shows_token(name) {
+            return Err(super::token_as_argument());
+        }
+        self.contexts
+            .remove(name)
+            .ok_or_else(|| Exit::Usage(format!("there is no context {name:?}; `kv context list` shows all")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_file_reads_as_people_save_it_and_no_mistake_shows_a_token() {
+        let text = "\u{feff}# mine\r\n\r\n[contexts.a]\r\nendpoints = 'h:1'\r\ntoken = 'kv_1'";
+        for bytes in [text.into(), text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()] {
+            assert_eq!(Contexts::parse::<Contexts>(&bytes).unwrap().contexts["a"].token.as_deref(), Some("kv_1"));
+        }
+        for wrong in ["[contexts.a]\ntoken = kv_1", "[contexts]\na = 'kv_1'", "\nkv_1 = 1"] {
+            let cause = Contexts::parse::<Contexts>(wrong.as_bytes()).err().unwrap();
+            assert!(cause.starts_with("line 2: ") && !cause.contains("kv_1"), "{cause}");
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! `context`: clusters and tokens under names, so that nobody types a token on a command line.
+//!
+//! Invariant: the token of a context goes only to the endpoints of that context.
+//!
+//! A context remembers the id of its cluster. Only `context add` and `context use` look it up, so that no other
+//! command writes the file.
+
+mod file;
+
+use std::io::{self, BufRead, IsTerminal, Read};
+
+use clap::{ArgMatches, Subcommand, parser::ValueSource};
+use kv_client::{Client, ClientBuilder, TOKEN_VARIABLE, text};
+use percent_encoding::percent_decode_str;
+use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
+use serde_json::json;
+
+use self::file::{Context, Contexts, Remembered};
+use crate::{
+    args::{Common, Format},
+    output::{
+        Output,
+        exit::{Exit, LOST_TOKEN},
+        shown, table,
+    },
+};
+
+/// Bytes of standard input that are read for a token.
+const INPUT_BYTES_MAX: u64 = 4_096;
+
+/// The subcommands of `context`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ContextCommand {
+    /// Add a context, or replace it; the first one becomes the current one
+    Add {
+        /// Its name
+        name: String,
+        /// Its nodes and certificates, as for --endpoints
+        address: String,
+        /// Read a token from standard input
+        #[arg(long)]
+        token_stdin: bool,
+    },
+    /// Show all contexts, without their tokens
+    List,
+    /// Make a context the current one
+    Use {
+        /// Its name
+        name: String,
+    },
+    /// Remove a context with its token
+    Remove {
+        /// Its name
+        name: String,
+    },
+}
+
+/// Runs a subcommand.
+pub(crate) async fn run(command: ContextCommand, common: &Common, output: &Output) -> Result<(), Exit> {
+    match command {
+        ContextCommand::List => list(&Contexts::read()?, output),
+        ContextCommand::Add { name, address, token_stdin } => {
+            refuse_token(&address)?;
+            let token = token_stdin.then(read_token).transpose()?;
+            add(&name, &address, token).inspect_err(|_| {
+                if token_stdin {
+                    eprintln!("kv: the token is not saved. {LOST_TOKEN}");
+                }
+            })?;
+            remember_cluster(&name, common).await
+        }
+        ContextCommand::Use { name } => {
+            Contexts::change(|all| {
+                let context = all.take(&name)?;
+                all.contexts.insert(name.clone(), context);
+                all.current = Some(name.clone());
+                Ok(())
+            })?;
+            remember_cluster(&name, common).await
+        }
+        ContextCommand::Remove { name } => Contexts::change(|all| {
+            all.current.take_if(|current| *current == name);
+            all.take(&name).map(drop)
+        }),
+    }
+}
+
+fn add(name: &str, address: &str, token: Option<String>) -> Result<(), Exit> {
+    // Only the syntax is checked: a token from a pipe is shown once, and must not be lost for a missing file.
+    let _parsed = Client::builder().url(address)?;
+    Contexts::change(|all| {
+        if token.is_none() && all.contexts.get(name).is_some_and(|known| known.token.is_some()) {
+            let path = file::path().unwrap_or_default();
+            return Err(Exit::Usage(format!(
+                "this would drop the context's token; edit {}, or remove the context first",
+                path.display()
+            )));
+        }
+        if all.contexts.is_empty() {
+            all.current = Some(name.to_owned());
+        }
+        all.clusters.remove(name);
+        all.contexts.insert(name.to_owned(), Context { endpoints: absolute(address), token });
+        Ok(())
+    })?;
+    eprintln!("context {} is saved in {}", shown(name.as_bytes()), file::path().unwrap_or_default().display());
+    Ok(())
+}
+
+/// Remembers the cluster's id for a context that lacks it, if the cluster answers.
+async fn remember_cluster(name: &str, common: &Common) -> Result<(), Exit> {
+    let mut all = Contexts::read()?;
+    let Context { endpoints, token } = all.take(name)?;
+    if has_parameter(&all.address(name, &endpoints), "cluster") {
+        return Ok(());
+    }
+    let builder = Client::builder().url(&endpoints)?.connect_timeout(common.connect_timeout);
+    let builder = token.into_iter().fold(builder, ClientBuilder::token).connect_deadline(common.connect_timeout);
+    match async { builder.connect().await?.cluster_id().await }.await {
+        Ok(cluster) => Contexts::change(|all| {
+            all.clusters.insert(name.to_owned(), Remembered { endpoints, cluster: cluster.to_string() });
+            Ok(())
+        }),
+        Err(error) => {
+            eprintln!(
+                "kv: {error}\n    The context takes any cluster at its addresses, until `kv context use` finds one."
+            );
+            Ok(())
+        }
+    }
+}
+
+fn has_parameter(address: &str, name: &str) -> bool {
+    let query = address.split_once('?').map_or("", |(_, query)| query);
+    query.split('&').any(|part| part.trim().split('=').next() == Some(name))
+}
+
+/// Settles the cluster and the token of a command. An option counts before a variable, and a variable before the current
+/// context. Afterwards `common.endpoints` has no token, and may be shown.
+pub(crate) fn settle(common: &mut Common, matches: &ArgMatches) -> Result<(), Exit> {
+    common.context.take_if(|name| name.is_empty());
+    let (endpoints, named) =
+        (matches.value_source("endpoints"), common.context.as_ref().and(matches.value_source("context")));
+    if endpoints == Some(ValueSource::CommandLine) {
+        refuse_token(&common.endpoints)?;
+    }
+    if named == endpoints {
+        return Err(Exit::Usage("both a context and endpoints are given; leave one of them out".to_owned()));
+    }
+    let (name, mut token) = (common.context.take(), None);
+    if named > endpoints || endpoints == Some(ValueSource::DefaultValue) {
+        let mut all = Contexts::read()?;
+        common.context = name.or(all.current.take());
+        if let Some(name) = &common.context {
+            Context { endpoints: common.endpoints, token } = all.take(name)?;
+            common.endpoints = all.address(name, &common.endpoints);
+        }
+    }
+    let builder = Client::builder().url(&common.endpoints)?;
+    let variable = std::env::var_os(TOKEN_VARIABLE).map(|token| token.to_string_lossy().into_owned());
+    let is_blank = |token: &str| token.trim_start_matches('\u{feff}').trim().is_empty();
+    common.cluster = Some(match (token, variable) {
+        (Some(saved), given) if given.is_none() || named == Some(ValueSource::CommandLine) => builder.token(saved),
+        // The command would run as the user of the context or of the certificate, who often has more rights.
+        (saved, Some(given)) if is_blank(&given) && (saved.is_some() || has_parameter(&common.endpoints, "tls")) => {
+            return Err(Exit::Usage("KV_TOKEN is empty; set it to a token, or unset it".to_owned()));
+        }
+        (Some(_), Some(given)) => builder.token(given),
+        _ => builder,
+    });
+    common.endpoints = without_token(&common.endpoints).to_owned();
+    Ok(())
+}
+
+fn without_token(address: &str) -> &str {
+    let list = address.split('?').next().unwrap_or_default();
+    &address[list.rfind('@').map_or(0, |at| at + 1)..]
+}
+
+/// Whether a text has a whole token in it.
+pub(crate) fn shows_token(text: &str) -> bool {
+    text.split("kv_").skip(1).any(|rest| rest.bytes().take_while(u8::is_ascii_hexdigit).count() >= 64)
+}
+
+fn has_token(address: &str) -> bool {
+    without_token(address) != address
+}
+
+/// The end of a command that has a token among its arguments.
+pub(crate) fn token_as_argument() -> Exit {
+    let message = "other users of this machine see arguments, so kv takes no token there; put it into KV_TOKEN, or pipe \
+                   it to `kv context add NAME ADDRESS --token-stdin`";
+    Exit::Usage(message.to_owned())
+}
+
+fn refuse_token(address: &str) -> Result<(), Exit> {
+    if has_token(address) { Err(token_as_argument()) } else { Ok(()) }
+}
+
+/// The address with absolute paths, so that it holds in every directory.
+fn absolute(address: &str) -> String {
+    let Some((list, query)) = address.split_once('?') else { return address.to_owned() };
+    let parts = query.split('&').filter_map(|part| part.trim().split_once('=')).map(|(name, file)| {
+        match std::path::absolute(&*percent_decode_str(file).decode_utf8_lossy()) {
+            Ok(path) if name != "cluster" => {
+                format!("{name}={}", path.display().to_string().replace('%', "%25").replace('&', "%26"))
+            }
+            _ => format!("{name}={file}"),
+        }
+    });
+    format!("{list}?{}", parts.collect::<Vec<_>>().join("&"))
+}
+
+fn read_token() -> Result<String, Exit> {
+    let (mut input, mut bytes) = (io::stdin().lock().take(INPUT_BYTES_MAX), Vec::new());
+    let read = if input.get_ref().is_terminal() {
+        eprint!("token: ");
+        without_echo(|| input.read_until(b'\n', &mut bytes))
+    } else {
+        input.read_to_end(&mut bytes)
+    };
+    read.map_err(|error| Exit::Failure(format!("standard input: {error}")))?;
+    let text = text::decode(&bytes).unwrap_or_default();
+    // With KV_OUTPUT=json a command prints its token in an object.
+    let object: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
+    match object["token"].as_str().unwrap_or(text.trim()) {
+        token if token.starts_with("kv_") && token.bytes().all(|byte| byte.is_ascii_graphic()) => Ok(token.to_owned()),
+        _ => Err(Exit::Usage("standard input must hold one token, which begins with kv_; nothing is saved".to_owned())),
+    }
+}
+
+fn without_echo(read: impl FnOnce() -> io::Result<usize>) -> io::Result<usize> {
+    let usual = tcgetattr(io::stdin())?;
+    let mut silent = usual.clone();
+    silent.local_modes = (silent.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
+    tcsetattr(io::stdin(), OptionalActions::Now, &silent)?;
+    let read = read();
+    tcsetattr(io::stdin(), OptionalActions::Now, &usual)?;
+    read
+}
+
+fn list(all: &Contexts, output: &Output) -> Result<(), Exit> {
+    let contexts = all.contexts.iter().map(|(name, Context { endpoints, token })| {
+        (name, token.is_some() || has_token(endpoints), without_token(endpoints))
+    });
+    if output.format == Format::Json {
+        let contexts = contexts
+            .map(|(name, token, endpoints)| json!({ "name": name, "has_token": token, "endpoints": endpoints }));
+        return output.line(json!({ "current": all.current, "contexts": contexts.collect::<Vec<_>>() }));
+    }
+    let yes = |is: bool| if is { "yes" } else { "no" }.to_owned();
+    let rows = contexts.map(|(name, token, endpoints)| {
+        [shown(name.as_bytes()), yes(all.current.as_ref() == Some(name)), yes(token), shown(endpoints.as_bytes())]
+    });
+    output.line(table(["CONTEXT", "CURRENT", "TOKEN", "ENDPOINTS"], rows.collect()))
+}

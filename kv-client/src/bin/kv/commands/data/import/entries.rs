@@ -1,0 +1,204 @@
+//! The entries of an input, each with the number of its line.
+
+use std::{io::Read, ops::Range, time::Duration};
+
+use bytes::Bytes;
+use kv_core::types::{Key, Value};
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::Deserializer;
+
+use super::objects::{Mistake, Object, Objects, Quotes};
+use crate::commands::data::record::{self, NO_VALUE, Record};
+
+/// One object of the input.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Entry {
+    /// The line in which it begins.
+    pub(super) line: u64,
+    /// The lowest line in which a later entry may begin.
+    pub(super) next_line: u64,
+    pub(super) key: Bytes,
+    pub(super) value: Bytes,
+    pub(super) ttl: Option<Duration>,
+}
+
+/// Hands the entries from a line on to `take`, until that returns false.
+pub(super) fn read(input: impl Read, from_line: u64, mut take: impl FnMut(Entry) -> bool) -> Result<(), Mistake> {
+    let mut objects = Objects::new(input, from_line)?;
+    while let Some(object) = objects.next()? {
+        if !take(parse(&object).map_err(|cause| Mistake { line: object.line, cause })?) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+fn parse(object: &Object) -> Result<Entry, String> {
+    let mut record: Record = serde_json::from_str(&object.text).map_err(|error| cause(object, &error))?;
+    if record.op.is_some() {
+        return Err("\"op\" belongs to a transaction; run the file with `kv txn`".to_owned());
+    }
+    let refused = |error: kv_core::error::Error| error.message().to_owned();
+    let key = Key::new(record.key()?).map_err(refused)?.as_bytes().clone();
+    let value = record.value().or_else(|cause| json_value(&object.text).map(Some).ok_or(cause))?;
+    let value = Value::new(value.ok_or(NO_VALUE)?).map_err(refused)?.as_bytes().clone();
+    Ok(Entry { line: object.line, next_line: object.next_line, key, value, ttl: record.ttl()? })
+}
+
+/// The cause of an error of the parser, with its place in the input.
+fn cause(object: &Object, error: &serde_json::Error) -> String {
+    let cause = record::cause(error);
+    match (error.line().saturating_sub(1) as u64, cause.split_once(": ")) {
+        (0, Some((_, what))) => format!("column {}: {what}", object.offset + error.column()),
+        (below, _) => format!("in line {}, {cause}", object.line + below),
+    }
+}
+
+/// The JSON text of an object's `value`, if that is its only value and no string. It is taken as it is written, without the
+/// white space between its parts: a parser would round numbers and sort fields.
+fn json_value(object: &str) -> Option<Vec<u8>> {
+    let (mut at, mut found) = (0, None);
+    while let Some((name, place)) = next_part::<String>(object, at) {
+        let (IgnoredAny, place) = next_part(object, place.end)?;
+        at = place.end;
+        match (name.as_str(), &object[place]) {
+            (_, "null") => {}
+            ("value64" | "value_hex", _) => return None,
+            ("value", text) => found = Some(text),
+            _ => {}
+        }
+    }
+    let mut quotes = Quotes::default();
+    Some(found?.bytes().filter(|byte| quotes.cover(*byte) || !byte.is_ascii_whitespace()).collect())
+}
+
+/// The name or value behind the next `{`, `:` or `,` of a valid object.
+fn next_part<T: DeserializeOwned>(object: &str, at: usize) -> Option<(T, Range<usize>)> {
+    let rest = object[at..].trim_start().strip_prefix(['{', ':', ','])?.trim_start();
+    let mut parts = Deserializer::from_str(rest).into_iter();
+    let (part, begin) = (parts.next()?.ok()?, object.len() - rest.len());
+    Some((part, begin..begin + parts.byte_offset()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::data::damaged;
+
+    const GOOD: &str = r#"{"key":"a","value":"1"}"#;
+
+    fn lines(text: &str, from_line: u64) -> Result<Vec<u64>, Mistake> {
+        let mut lines = Vec::new();
+        let take = |entry: Entry| {
+            lines.push(entry.line);
+            true
+        };
+        read(text.as_bytes(), from_line, take).map(|()| lines)
+    }
+
+    #[test]
+    fn blank_lines_count_and_skipped_lines_are_not_judged() {
+        let text = format!("wrong\n \t\n{GOOD}\r\n\r\n {GOOD} ");
+        assert_eq!([lines(&text, 2), lines(&text, 4), lines(&text, 6)], [Ok(vec![3, 5]), Ok(vec![5]), Ok(vec![])]);
+        assert!(lines(&text, 7).unwrap_err().cause.contains("before --from-line 7"));
+    }
+
+    #[test]
+    fn a_skipped_line_that_was_cut_short_hides_no_entry() {
+        for cut in 1..GOOD.len() {
+            let read = lines(&format!("{}\n{GOOD}\n{GOOD}", &GOOD[..cut]), 2);
+            let is_open_for_a_value = GOOD[..cut].ends_with(':');
+            assert!(if is_open_for_a_value { read.is_err() } else { read == Ok(vec![2, 3]) }, "{cut}: {read:?}");
+        }
+    }
+
+    #[test]
+    fn objects_may_stand_in_arrays_and_over_lines_and_an_import_can_go_on_behind_each() {
+        let spread = "{\n \"key\": \"}\\\"\",\n \"value\": [{},\n{}]\n}";
+        for (text, begins, goes_on) in [
+            (format!("\u{feff}[{GOOD},{GOOD}]"), [1, 1], [1, 2]),
+            (format!("[\n{GOOD},\n{GOOD}\n]\n"), [2, 3], [3, 4]),
+            (format!("[{spread}, {spread}]"), [1, 5], [5, 10]),
+            (format!("{spread}\n\u{a0}\n\u{feff}{spread}"), [1, 7], [6, 12]),
+        ] {
+            let mut entries = Vec::new();
+            let take = |entry: Entry| {
+                entries.push((entry.line, entry.next_line));
+                true
+            };
+            read(text.as_bytes(), 1, take).unwrap();
+            assert_eq!(entries, [(begins[0], goes_on[0]), (begins[1], goes_on[1])], "{text}");
+            assert_eq!(lines(&text, goes_on[0]).unwrap().last(), Some(&begins[1]), "{text}");
+            assert_eq!(lines(&text, goes_on[1]), Ok(vec![]), "{text}");
+        }
+        assert!(lines(&format!("[{GOOD},\n{GOOD}"), 1).unwrap_err().cause.contains("cut short"));
+        let endless = b"{\"key\":\"".chain(std::io::repeat(b'a'));
+        assert!(read(endless, 1, |_| true).unwrap_err().cause.contains("longer than 16 MiB"));
+    }
+
+    #[test]
+    fn a_value_that_is_no_string_is_stored_as_it_is_written() {
+        for (written, stored) in [
+            ("1.10", "1.10"),
+            ("123456789012345678901234567890", "123456789012345678901234567890"),
+            ("false", "false"),
+            ("{ \"z\": [1e3, null],\n \"value\": \"a \\\" b\" }", r#"{"z":[1e3,null],"value":"a \" b"}"#),
+        ] {
+            for text in
+                [format!(r#"{{"key":"value","value":{written}}}"#), format!(r#"{{ "value" : {written} , "key":"a"}}"#)]
+            {
+                let object = Object { line: 1, offset: 0, next_line: 2, text };
+                assert_eq!(parse(&object).unwrap().value, stored);
+            }
+        }
+    }
+
+    #[test]
+    fn a_mistake_gets_its_line_and_its_cause() {
+        for (wrong, cause) in [
+            ("a,1", "no JSON object"),
+            ("[1]", "no JSON object"),
+            ("{", "ends too early"),
+            (r#"{"key":"a","val"#, "ends too early"),
+            (r#"{"key":"a","value":"1"}x"#, "column 24: trailing characters"),
+            (r#"{"key":"a","value":"1","ttl":5}"#, "unknown field `ttl`"),
+            (r#"{"key":"a","value":"1","\u001b":5}"#, "unknown field `\\x1b`"),
+            (r#"{"key":"a","key":"b","value":"1"}"#, "duplicate field `key`"),
+            (r#"{"key":1,"value":1}"#, "put it in quotes"),
+            (r#"{"key":"a","value":1,"value64":""}"#, "both"),
+            (r#"  {"key":"a","value":01}"#, "column 23: invalid number"),
+            ("{\n\"key\": a}", "in line 4, column 8"),
+            (r#"{"key":"a","value":null}"#, "the value is missing"),
+            (r#"{"value":"1"}"#, "the key is missing"),
+            (r#"{"key":"","value":"1"}"#, "key"),
+            (r#"{"op":"del","key":"a","value":"1"}"#, "kv txn"),
+        ] {
+            let mistake = lines(&format!("{GOOD}\n\n{wrong}\n{GOOD}"), 1).unwrap_err();
+            assert!(mistake.line == 3 && mistake.cause.contains(cause), "{wrong}: {mistake:?}");
+        }
+    }
+
+    #[test]
+    fn damaged_input_is_read_up_to_the_line_that_it_names() {
+        let others =
+            [r#"{"key64":"/wA=","ttl_ms":30000,"value":"ü\n"}"#, r#"{"key_hex":"00ff","value64":"","revision":7}"#];
+        let text = [GOOD, others[0], others[1], GOOD].join("\n");
+        let mut refused = 0;
+        for (bytes, line) in damaged::in_one_line(&text) {
+            let mut taken = 0;
+            let take = |_| {
+                taken += 1;
+                true
+            };
+            let Err(Mistake { line: told, cause }) = read(&bytes[..], 1, take) else { continue };
+            assert_eq!((told, taken + 1), (line as u64, line), "{}: {cause}", bytes.escape_ascii());
+            refused += 1;
+        }
+        assert!(refused > 500, "{refused}");
+        for (bytes, lines) in damaged::anywhere(&text) {
+            let Err(Mistake { line, cause }) = read(&bytes[..], 1, |_| true) else { continue };
+            let is_plain = !cause.is_empty() && !cause.contains(['\x1b', '\0']);
+            assert!((1..=lines as u64).contains(&line) && is_plain, "{}: {line}: {cause:?}", bytes.escape_ascii());
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! `import`: writes the entries of a JSON text, many at once.
+//!
+//! * A key has at most one write under way, so its last line wins.
+//! * Answers are taken in the order of the lines. So all lines before the first failure are written, and an import from
+//!   that line on ends in the same state, whatever became of later lines.
+//! * Writes are sync, whatever the cluster's default is. A line that counts as written stays.
+//! * A file is checked whole before its first write. A pipe can be read only once: it is written up to its first mistake.
+
+mod entries;
+mod objects;
+mod text;
+
+use std::{
+    collections::HashSet,
+    fs::File,
+    io::{Seek, SeekFrom},
+    path::PathBuf,
+    pin::pin,
+    thread,
+};
+
+use futures_util::{StreamExt, stream::FuturesOrdered};
+use indicatif::ProgressBar;
+use kv_client::{Client, Durability, Error, console::counted};
+use serde_json::json;
+use tokio::sync::mpsc;
+
+use self::{entries::Entry, objects::Mistake};
+use crate::{
+    args::Format,
+    input,
+    output::{Output, exit::Exit, progress},
+};
+
+/// No further write begins while the keys and values under way have this many bytes.
+const UNDER_WAY_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Most entries that are read ahead of the writes. Then the reader waits.
+const READ_AHEAD: usize = 32;
+
+/// Writes the entries of a file.
+#[derive(Debug, clap::Args)]
+#[command(after_help = LINES)]
+pub(crate) struct Import {
+    /// The file; - reads standard input
+    file: PathBuf,
+    /// Begin at this line, counted from 1; an import that stops names it
+    #[arg(long, value_name = "N", default_value = "1", value_parser = clap::value_parser!(u64).range(1..))]
+    from_line: u64,
+    /// Most writes at once; take fewer if the user has a limit of operations
+    #[arg(long, value_name = "N", default_value = "256", value_parser = clap::value_parser!(u16).range(1..=4096))]
+    parallel: u16,
+}
+
+const LINES: &str = r#"The entries are JSON objects, as `kv export` writes them, or an array of such. key64 and value64 hold
+base64. A value that is no string is stored as its JSON text:
+  {"key":"a","value":"1"}
+  {"key":"b","ttl_ms":30000,"value64":"/wA="}
+  {"key":"c","value":{"price":1.50}}"#;
+
+/// An input that is open, and checked if it is a file.
+#[derive(Debug)]
+pub(crate) struct Source {
+    file: File,
+    name: String,
+    /// The number of its entries, if it is known.
+    total: Option<u64>,
+}
+
+/// The reason for which an import ends early.
+#[derive(Debug)]
+enum Stop {
+    Mistake(Mistake),
+    Failed(Error),
+    Interrupted,
+}
+
+/// Opens the input. A file is read once, for its mistakes and its number of entries.
+pub(crate) fn open(import: &Import) -> Result<Source, Exit> {
+    let (mut file, name) = input::open(&import.file)?;
+    if !file.metadata().is_ok_and(|metadata| metadata.is_file()) {
+        return Ok(Source { file, name, total: None });
+    }
+    let unreadable = |error| Exit::Failure(format!("{name}: {error}"));
+    let begin = file.stream_position().map_err(unreadable)?;
+    let bar = progress::bar("checking", None);
+    let count = |_| {
+        bar.inc(1);
+        true
+    };
+    entries::read(&file, import.from_line, count).map_err(|Mistake { line, cause }| {
+        Exit::Usage(format!("{name}: line {line}: {cause}\n    Nothing was written."))
+    })?;
+    file.seek(SeekFrom::Start(begin)).map_err(unreadable)?;
+    Ok(Source { file, name, total: Some(bar.position()) })
+}
+
+/// Writes the entries.
+pub(crate) async fn run(client: Client, import: Import, source: Source, output: &Output) -> Result<(), Exit> {
+    let Source { file, name, total } = source;
+    // A pipe may stall, and the writes must go on meanwhile. The thread ends with the process.
+    let (sender, read) = mpsc::channel(READ_AHEAD);
+    let reader = move || {
+        if let Err(mistake) = entries::read(file, import.from_line, |entry| sender.blocking_send(Ok(entry)).is_ok()) {
+            // Nobody listens if a write has failed before.
+            let _unheard = sender.blocking_send(Err(mistake));
+        }
+    };
+    thread::Builder::new()
+        .spawn(reader)
+        .map_err(|error| Exit::Failure(format!("no thread can be started: {error}")))?;
+    let bar = progress::bar("importing", total);
+    let mut next_line = import.from_line;
+    let written = write(&client, read, import.parallel.into(), &mut next_line, &bar, interrupted()).await;
+    let imported = bar.position();
+    bar.finish_and_clear();
+    if written.is_ok() && imported == 0 && import.from_line == 1 {
+        eprintln!("kv: {name} has no entry; if it is an export, that had no keys or has failed");
+    }
+    let resume = |line| format!("The lines before line {line} are written. Go on with --from-line {line}");
+    match (written, output.format) {
+        (Err(Stop::Mistake(Mistake { line, cause })), _) if imported == 0 => {
+            Err(Exit::Usage(format!("{name}: line {line}: {cause}\n    Nothing was written.")))
+        }
+        (Err(Stop::Mistake(Mistake { line, cause })), _) => {
+            Err(Exit::Usage(format!("{name}: line {line}: {cause}\n    {}", resume(line))))
+        }
+        (Err(Stop::Failed(error)), _) => Err(Exit::stopped(error, resume(next_line))),
+        (Err(Stop::Interrupted), _) => Err(Exit::Failure(format!("interrupted. {}", resume(next_line)))),
+        (Ok(()), Format::Json) => output.line(json!({ "imported": imported })),
+        (Ok(()), Format::Raw) => output.line(imported),
+        (Ok(()), Format::Table) => output.line(format!("OK  {} written", counted(imported))),
+    }
+}
+
+/// Waits for SIGINT or SIGTERM.
+async fn interrupted() {
+    match tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()) {
+        Ok(mut terminate) => tokio::select! {
+            Ok(()) = tokio::signal::ctrl_c() => {}
+            _ = terminate.recv() => {}
+        },
+        // Then the signals end the process.
+        Err(_) => std::future::pending().await,
+    }
+}
+
+/// Writes entries until the input ends or something stops it. In both cases it waits for the writes under way, so that
+/// none of them lands behind those of the next import. All lines before `next_line` are written.
+async fn write(
+    client: &Client,
+    mut read: mpsc::Receiver<Result<Entry, Mistake>>,
+    parallel: usize,
+    next_line: &mut u64,
+    bar: &ProgressBar,
+    interrupted: impl Future<Output = ()>,
+) -> Result<(), Stop> {
+    let mut interrupted = pin!(interrupted);
+    let (mut writes, mut keys, mut bytes) = (FuturesOrdered::new(), HashSet::new(), 0);
+    let mut waiting: Option<Entry> = None;
+    let mut end = None;
+    while end.is_none() || !writes.is_empty() {
+        let has_room = end.is_none() && writes.len() < parallel && bytes < UNDER_WAY_BYTES_MAX;
+        if let Some(entry) = waiting.take_if(|entry| has_room && !keys.contains(&entry.key)) {
+            keys.insert(entry.key.clone());
+            bytes += entry.key.len() + entry.value.len();
+            let put = client.put(&entry.key, entry.value.clone()).durability(Durability::Sync);
+            let put = if let Some(ttl) = entry.ttl { put.ttl(ttl) } else { put };
+            writes.push_back(async { (put.await, entry) });
+        }
+        tokio::select! {
+            biased;
+            () = &mut interrupted, if end.is_none() => end = Some(Err(Stop::Interrupted)),
+            Some((written, entry)) = writes.next() => {
+                keys.remove(&entry.key);
+                bytes -= entry.key.len() + entry.value.len();
+                if let Err(error) = written {
+                    *next_line = entry.line;
+                    writes.count().await;
+                    return Err(Stop::Failed(error));
+                }
+                *next_line = entry.next_line;
+                bar.inc(1);
+            }
+            next = read.recv(), if end.is_none() && waiting.is_none() => match next {
+                Some(Ok(entry)) => waiting = Some(entry),
+                Some(Err(mistake)) => end = Some(Err(Stop::Mistake(mistake))),
+                None => end = Some(Ok(())),
+            },
+        }
+    }
+    end.unwrap_or(Ok(()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kv_client::{
+        ErrorKind,
+        testing::{Failure, MemoryKv},
+    };
+
+    /// Imports lines 1, 3, 5 and so on, each with its number as the value. Returns the line from which to go on.
+    async fn import(client: &Client, keys: &[&'static str], from_line: u64) -> (u64, Result<(), Stop>) {
+        let (sender, read) = mpsc::channel(keys.len());
+        for (line, key) in (1..).step_by(2).zip(keys).filter(|(line, _)| *line >= from_line) {
+            sender
+                .try_send(Ok(Entry {
+                    line,
+                    next_line: line + 1,
+                    key: (*key).into(),
+                    value: line.to_string().into(),
+                    ttl: None,
+                }))
+                .unwrap();
+        }
+        drop(sender);
+        let mut next_line = from_line;
+        let written = write(client, read, 4, &mut next_line, &ProgressBar::hidden(), std::future::pending()).await;
+        (next_line, written)
+    }
+
+    #[tokio::test]
+    async fn an_import_goes_on_at_the_line_that_failed() {
+        let kv = MemoryKv::new();
+        let (client, keys) = (kv.client(), ["a", "b", "c", "a", "d", "c"]);
+        kv.fail(Failure::new(ErrorKind::Unavailable).puts().key("c"));
+        let (next_line, stopped) = import(&client, &keys, 1).await;
+        assert!(next_line == 5 && matches!(stopped, Err(Stop::Failed(_))), "{next_line} {stopped:?}");
+        assert_eq!(client.get("c").await.unwrap(), None, "no later line of the key overtakes it");
+        assert!(matches!(import(&client, &keys, next_line).await, (12, Ok(()))));
+        let values: Vec<_> = client.scan_prefix("").await.unwrap().into_iter().map(|entry| entry.value).collect();
+        assert_eq!(values, ["7", "3", "11", "9"]);
+    }
+}

@@ -1,0 +1,161 @@
+//! `get`, `put`, `del`, `ttl` and `incr`: commands on one key.
+
+use std::os::unix::ffi::OsStrExt;
+
+use kv_client::{
+    Client, Durability, Outcome, Previous, Receipt, Revision,
+    console::{
+        self,
+        options::{Incr, Ttl},
+    },
+};
+use serde_json::{Value, json};
+
+use crate::{
+    args::{Del, Format, Get, Put},
+    output::{Output, exit::Exit, json_bytes, shown, table},
+};
+
+/// Reads a key. In a pipe, the value is written without a trailing newline.
+pub(crate) async fn get(client: Client, get: Get, output: &Output) -> Result<(), Exit> {
+    let key = get.key.as_bytes();
+    let read = client.get(key).consistency(get.consistency).read().await?;
+    let entry = read.entry.ok_or(Exit::NotFound)?;
+    let age = read.age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+    match output.format {
+        Format::Raw => output.bytes(&entry.value),
+        Format::Json => {
+            let mut object = json!({ "revision": entry.revision.0, "age_ms": age });
+            json_bytes(&mut object, "key", key);
+            json_bytes(&mut object, "value", &entry.value);
+            output.line(object)
+        }
+        Format::Table => {
+            let row = [shown(key), entry.revision.to_string(), shown(&entry.value)];
+            output.line(table(["KEY", "REVISION", "VALUE"], vec![row]))
+        }
+    }
+}
+
+/// Writes a key.
+pub(crate) async fn put(client: Client, put: Put, value: Vec<u8>, output: &Output) -> Result<(), Exit> {
+    let mut call = client.put(put.key.as_bytes(), value);
+    if let Some(ttl) = put.ttl {
+        call = call.ttl(ttl);
+    }
+    if put.keep_ttl {
+        call = call.keep_ttl();
+    }
+    if put.if_absent {
+        call = call.if_absent();
+    }
+    if let Some(revision) = put.if_revision {
+        call = call.if_revision(Revision(revision));
+    }
+    if put.previous {
+        call = call.return_previous();
+    }
+    if put.is_async {
+        call = call.durability(Durability::Async);
+    }
+    report(&call.await?, output)
+}
+
+/// Deletes a key. Deleting an absent key succeeds.
+pub(crate) async fn del(client: Client, key: &[u8], del: &Del, output: &Output) -> Result<(), Exit> {
+    let mut call = client.delete(key);
+    if let Some(revision) = del.if_revision {
+        call = call.if_revision(Revision(revision));
+    }
+    if del.previous {
+        call = call.return_previous();
+    }
+    if del.is_async {
+        call = call.durability(Durability::Async);
+    }
+    report(&call.await?, output)
+}
+
+/// Shows, sets or removes the time that a key has left. In a pipe it is whole seconds, rounded up, or `none`.
+pub(crate) async fn ttl(client: Client, ttl: Ttl, output: &Output) -> Result<(), Exit> {
+    let (revision, left) = ttl.run(&client).await?.ok_or(Exit::NotFound)?;
+    let key = ttl.key.as_bytes();
+    match output.format {
+        Format::Raw => output.line(left.map_or("none".to_owned(), |left| console::seconds(left).to_string())),
+        Format::Json => {
+            let mut object = json!({ "revision": revision.0, "ttl_ms": left.map(console::millis) });
+            json_bytes(&mut object, "key", key);
+            output.line(object)
+        }
+        Format::Table => {
+            let row = [shown(key), revision.to_string(), console::time_left(left)];
+            output.line(table(["KEY", "REVISION", "TTL"], vec![row]))
+        }
+    }
+}
+
+/// Adds to a counter, and writes the new number.
+pub(crate) async fn incr(client: Client, incr: Incr, output: &Output) -> Result<(), Exit> {
+    let value = incr.run(&client).await.map_err(|error| match error.outcome() {
+        Outcome::Unknown => {
+            Exit::stopped(error, "The number was added once or not at all. `kv get` shows the counter.")
+        }
+        Outcome::NotApplied => error.into(),
+    })?;
+    match output.format {
+        Format::Json => output.line(json!({ "value": value })),
+        Format::Raw | Format::Table => output.line(value),
+    }
+}
+
+fn report(receipt: &Receipt, output: &Output) -> Result<(), Exit> {
+    let durability = match receipt.durability {
+        Durability::Sync => "sync",
+        Durability::Async => "async",
+    };
+    match output.format {
+        Format::Json => output.line(as_json(receipt, durability)),
+        Format::Raw => match (&receipt.previous, receipt.revision) {
+            (Previous::NotAsked, Some(revision)) => output.line(revision),
+            (Previous::NotAsked, None) => Ok(()),
+            (Previous::Entry(entry), _) => output.bytes(&entry.value),
+            (Previous::Absent | Previous::Unavailable, _) => Ok(()),
+        },
+        Format::Table => {
+            output.line(match receipt.revision {
+                None => format!("OK  accepted, not yet on disk ({durability})"),
+                Some(Revision(0)) => "OK  the key was absent, nothing changed".to_owned(),
+                Some(revision) => format!("OK  revision {revision} ({durability})"),
+            })?;
+            match &receipt.previous {
+                Previous::NotAsked => Ok(()),
+                Previous::Absent => output.line("before: absent"),
+                Previous::Unavailable => output.line("before: no longer remembered"),
+                Previous::Entry(entry) => {
+                    output.line(format!("before: {} (revision {})", shown(&entry.value), entry.revision))
+                }
+            }
+        }
+    }
+}
+
+fn as_json(receipt: &Receipt, durability: &str) -> Value {
+    let token =
+        receipt.token.map(|token| json!({ "shard": token.shard.0, "term": token.term.0, "index": token.index.0 }));
+    let mut object = json!({
+        "revision": receipt.revision.map(|revision| revision.0),
+        "durability": durability,
+        "token": token,
+    });
+    match &receipt.previous {
+        Previous::NotAsked => {}
+        Previous::Absent => object["previous"] = Value::Null,
+        Previous::Unavailable => object["previous_unavailable"] = json!(true),
+        Previous::Entry(entry) => {
+            let mut previous = json!({ "revision": entry.revision.0 });
+            json_bytes(&mut previous, "value", &entry.value);
+            object["previous"] = previous;
+        }
+    }
+    object
+}

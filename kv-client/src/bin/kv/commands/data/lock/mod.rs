@@ -1,0 +1,179 @@
+//! `lock`: runs a command while a lock is held.
+//!
+//! The command stays in the process group of `kv`. So it can use the terminal, and a signal to the group, such as Ctrl-Z
+//! or a supervisor's SIGKILL, never stops the renewals and leaves the command running.
+//!
+//! A shell that gets a signal ends without its children. So the lock outlasts a command that was stopped, until all
+//! processes that it has started have ended too.
+//!
+//! *Caveat*: a SIGKILL to `kv` alone leaves the command running. Only the fencing number protects against it.
+
+mod processes;
+
+use std::{ffi::OsString, io, pin::pin, process::Command, time::Duration};
+
+use futures_util::{Stream, StreamExt, stream};
+use kv_client::{Client, ErrorKind, LockGuard, console::options};
+use nix::sys::signal::Signal;
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    sync::Notify,
+    time::{Instant, sleep},
+};
+
+use self::processes::{Family, Fate};
+use crate::output::{exit::Exit, shown};
+
+/// The variable in which the command finds the fencing number.
+const TOKEN_VARIABLE: &str = "KV_LOCK_TOKEN";
+/// The time between SIGTERM and SIGKILL when the lock is lost.
+const GRACE: Duration = Duration::from_secs(2);
+/// Time between two looks at processes that are to end.
+const LOOK: Duration = Duration::from_millis(50);
+/// The signals that `kv` passes on to the command.
+const PASSED: [Signal; 6] =
+    [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM, Signal::SIGUSR1, Signal::SIGUSR2];
+
+/// Runs a command while a lock is held.
+#[derive(Debug, clap::Args)]
+#[command(after_help = ENDS)]
+#[group(skip)]
+pub(crate) struct Lock {
+    #[command(flatten)]
+    options: options::Lock,
+    /// The command and its arguments, behind --
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+const ENDS: &str = "\
+The command finds the fencing number in KV_LOCK_TOKEN; each later holder of the lock gets a greater one.
+kv exits with the command's status. It exits with 4 if it did not get the lock, and the command did not run.
+kv passes signals on. If one ends the command, its remaining processes get SIGTERM, and the lock is held until they end.
+If the lock is lost, the command gets SIGTERM, and SIGKILL 2 s later; kv then exits with 8.";
+
+/// Takes the lock, runs the command, and releases the lock.
+pub(crate) async fn run(client: Client, lock: Lock) -> Result<(), Exit> {
+    let name = shown(lock.options.name.as_encoded_bytes());
+    // From before the first attempt on: a signal that ended `kv` at once could leave the lock taken.
+    let mut signals = listen().map_err(|error| Exit::Failure(format!("signals can't be received: {error}")))?;
+    let guard = take(&client, &lock.options, &mut signals).await?;
+    let ended = supervise(&lock.command, &guard, &mut signals).await;
+    // The release finds a loss that no renewal has noticed yet.
+    let released = if guard.is_lost() { None } else { Some(guard.release().await) };
+    match released {
+        Some(Ok(())) => {}
+        Some(Err(error)) if error.kind() != ErrorKind::Conflict => {
+            eprintln!("kv: the lock \"{name}\" may stay until its time to live ends: {error}");
+        }
+        _ => {
+            let fate = if ended?.is_none() { "was ended" } else { "has run to its end" };
+            return Err(Exit::Status(8, Some(format!("the lock \"{name}\" was lost, and the command {fate}"))));
+        }
+    }
+    match ended?.map_or(1, Fate::code) {
+        0 => Ok(()),
+        code => Err(Exit::Status(code, None)),
+    }
+}
+
+/// The signals that are passed on. One that `kv` ignores, as under nohup, stays ignored by the command only if it gets no
+/// handler.
+fn listen() -> io::Result<impl Stream<Item = Signal> + Unpin> {
+    let mut signals = stream::SelectAll::new();
+    for kind in PASSED.into_iter().filter(|kind| !processes::is_ignored(*kind)) {
+        let mut received = signal(SignalKind::from_raw(kind as i32))?;
+        signals.push(stream::poll_fn(move |context| received.poll_recv(context).map(|_| Some(kind))));
+    }
+    Ok(signals.chain(stream::pending()))
+}
+
+/// Waits for the lock or a signal. After a signal, an attempt under way is completed and undone; a second one ends that too.
+async fn take(
+    client: &Client,
+    options: &options::Lock,
+    signals: &mut (impl Stream<Item = Signal> + Unpin),
+) -> Result<LockGuard, Exit> {
+    let (stop, mut code) = (Notify::new(), None);
+    let contender = client.lock(options.name.as_encoded_bytes()).ttl(options.ttl).wait(options.wait);
+    let mut taking = pin!(contender.value(processes::own_name()).unless(stop.notified()));
+    loop {
+        tokio::select! {
+            biased;
+            Some(kind) = signals.next() => match code.replace(Fate::Killed(kind as i32).code()) {
+                None => stop.notify_one(),
+                Some(code) => return Err(Exit::Status(code, None)),
+            },
+            taken = &mut taking => return match taken {
+                Ok(guard) => guard.ok_or(Exit::Status(code.unwrap_or(1), None)),
+                Err(error) if error.kind() == ErrorKind::Conflict => {
+                    let advice = "`kv get` of the lock's name shows its holder; --wait allows more time.";
+                    Err(Exit::stopped(error, format!("The command did not run. {advice}")))
+                }
+                Err(error) => Err(Exit::stopped(error, "The command did not run.")),
+            },
+        }
+    }
+}
+
+/// Runs the command to its end. `None` if it was ended because the lock is lost.
+async fn supervise(
+    command: &[OsString],
+    guard: &LockGuard,
+    signals: &mut (impl Stream<Item = Signal> + Unpin),
+) -> Result<Option<Fate>, Exit> {
+    let failure = |error: io::Error| Exit::Failure(format!("the command can't be watched: {error}"));
+    let mut children = signal(SignalKind::child()).map_err(failure)?;
+    let mut family = start(command, guard)?;
+    let (mut was_stopped, mut is_tidying) = (false, false);
+    loop {
+        if let Some(fate) = family.fate() {
+            // A command that ends by itself may leave a service behind on purpose.
+            if !(was_stopped || fate.is_by_signal()) || !family.lives() {
+                return Ok(Some(fate));
+            }
+            if !std::mem::replace(&mut is_tidying, true) {
+                family.send_to_all(Signal::SIGTERM);
+            }
+        }
+        tokio::select! {
+            biased;
+            () = guard.lost() => {
+                end(&mut family).await;
+                return Ok(None);
+            }
+            Some(kind) = signals.next() => {
+                was_stopped |= !matches!(kind, Signal::SIGUSR1 | Signal::SIGUSR2);
+                match kind {
+                    // The terminal has sent it to the command too, and many commands take a second one as "at once".
+                    Signal::SIGINT | Signal::SIGQUIT if processes::is_in_foreground() => {}
+                    _ if is_tidying => family.send_to_all(kind),
+                    _ => family.send_to_command(kind),
+                }
+            }
+            _ = children.recv() => {}
+            () = sleep(LOOK), if is_tidying => {}
+        }
+    }
+}
+
+fn start(command: &[OsString], guard: &LockGuard) -> Result<Family, Exit> {
+    let (program, arguments) = command.split_first().ok_or_else(|| Exit::Usage("the command is missing".to_owned()))?;
+    Family::start(Command::new(program).args(arguments).env(TOKEN_VARIABLE, guard.token().to_string())).map_err(
+        |error| {
+            // The codes of a shell.
+            let code = if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 };
+            Exit::Status(code, Some(format!("{} can't be run: {error}", shown(program.as_encoded_bytes()))))
+        },
+    )
+}
+
+/// Ends the command and the processes that it has started.
+async fn end(family: &mut Family) {
+    family.send_to_all(Signal::SIGTERM);
+    let until = Instant::now() + GRACE;
+    while family.lives() && Instant::now() < until {
+        sleep(LOOK).await;
+    }
+    family.send_to_all(Signal::SIGKILL);
+}

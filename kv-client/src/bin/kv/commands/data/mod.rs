@@ -1,0 +1,12 @@
+//! Commands that read and write keys.
+
+#[cfg(test)]
+mod damaged;
+pub(crate) mod export;
+pub(crate) mod import;
+pub(crate) mod keys;
+pub(crate) mod lock;
+mod record;
+pub(crate) mod scan;
+pub(crate) mod txn;
+pub(crate) mod watch;

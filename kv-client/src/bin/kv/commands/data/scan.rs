@@ -1,0 +1,139 @@
+//! `scan` and `del --prefix`: commands on ranges of keys.
+
+use std::io::{self, IsTerminal};
+
+use kv_client::{
+    Client, Entries, Error, KeyEntry,
+    console::{self, Listing, counted, millis},
+};
+use serde_json::json;
+
+use crate::{
+    args::{Format, Scan},
+    input,
+    output::{Output, exit::Exit, json_bytes, json_line, progress, shown},
+};
+
+/// Entries are written when they have this many bytes together, or at the end.
+const PART_BYTES: usize = 64 * 1024;
+
+/// Takes the entries of a scan part by part.
+///
+/// A scan asks for nothing between two parts. So no deadline passes while a slow reader, such as a pager, holds up the
+/// output.
+#[derive(Debug)]
+pub(crate) struct Parts {
+    entries: Entries,
+    /// The end of the scan, once it has come. The entries before an error are given out first.
+    end: Option<Result<(), Error>>,
+}
+
+impl Parts {
+    pub(crate) fn new(entries: Entries) -> Self {
+        Self { entries, end: None }
+    }
+
+    /// The next entries; `None` at the end.
+    pub(crate) async fn next(&mut self) -> Result<Option<Vec<KeyEntry>>, Error> {
+        let (mut part, mut bytes) = (Vec::new(), 0);
+        while self.end.is_none() && bytes < PART_BYTES {
+            match self.entries.next().await {
+                Some(Ok(entry)) => {
+                    bytes += size_of::<KeyEntry>() + entry.key.len() + entry.value.len();
+                    part.push(entry);
+                }
+                Some(Err(error)) => self.end = Some(Err(error)),
+                None => self.end = Some(Ok(())),
+            }
+        }
+        match &self.end {
+            Some(end) if part.is_empty() => end.clone().map(|()| None),
+            _ => Ok(Some(part)),
+        }
+    }
+}
+
+/// Lists keys.
+pub(crate) async fn scan(client: Client, scan: Scan, output: &Output) -> Result<(), Exit> {
+    let keys_only = scan.options.keys_only;
+    let mut parts = Parts::new(scan.options.call(&client).map_err(Exit::Usage)?.consistency(scan.consistency).stream());
+    let (mut listing, mut listed) = (Listing::new(keys_only), 0);
+    loop {
+        let part = match parts.next().await {
+            Ok(Some(part)) => part,
+            Ok(None) if listed == 0 && output.format == Format::Table => return output.line("no keys"),
+            Ok(None) => return Ok(()),
+            Err(error) if listed == 0 => return Err(error.into()),
+            Err(error) => return Err(Exit::stopped(error, format!("The list ends early, after {}.", counted(listed)))),
+        };
+        listed += part.len() as u64;
+        let mut text = Vec::new();
+        match output.format {
+            Format::Table => text.extend((listing.lines(&part).join("\n") + "\n").bytes()),
+            Format::Json => part.iter().for_each(|entry| json_line(&mut text, &as_json(entry, keys_only))),
+            Format::Raw => {
+                for entry in &part {
+                    output.raw_line(&mut text, &[&entry.key], (!keys_only).then_some(&entry.value));
+                }
+            }
+        }
+        output.part(text).await?;
+    }
+}
+
+fn as_json(entry: &KeyEntry, keys_only: bool) -> serde_json::Value {
+    // `import` reads this, and takes no time to live of 0.
+    let mut object = json!({ "revision": entry.revision.0, "ttl_ms": entry.ttl.map(|ttl| millis(ttl).max(1)) });
+    json_bytes(&mut object, "key", &entry.key);
+    if !keys_only {
+        json_bytes(&mut object, "value", &entry.value);
+    }
+    object
+}
+
+/// Checks that the keys of a prefix may be deleted, before a cluster is asked. `None` stands for `--all-keys`.
+pub(crate) fn check_delete(prefix: Option<&[u8]>, yes: bool) -> Result<(), Exit> {
+    let refusal = match prefix {
+        Some([]) => "the prefix is empty. To delete every key, write --all-keys",
+        _ if !yes && !io::stdin().is_terminal() => "there is no terminal to ask on. Confirm with --yes",
+        _ => return Ok(()),
+    };
+    Err(Exit::Usage(format!("nothing was deleted: {refusal}")))
+}
+
+/// Deletes the keys of a prefix, after a question unless `yes` answers it.
+pub(crate) async fn delete(client: Client, prefix: &[u8], yes: bool, output: &Output) -> Result<(), Exit> {
+    // Only the question and the bar need the number.
+    let mut total = None;
+    if !yes || io::stderr().is_terminal() {
+        let bar = progress::bar("counting", None);
+        total = Some(console::count_prefix(&client, prefix, || bar.inc(1)).await?);
+    }
+    if let Some(total @ 1..) = total.filter(|_| !yes) {
+        let which = match prefix {
+            [] => "every key of the cluster".to_owned(),
+            _ => format!("every key that begins with \"{}\"", shown(prefix)),
+        };
+        if !input::agrees(&format!("Delete {which} ({})?", counted(total))) {
+            return Err(Exit::Failure("nothing was deleted".to_owned()));
+        }
+    }
+    let bar = progress::bar("deleting", total);
+    // Without --yes, keys that have come since a count of 0 were not asked about.
+    if yes || total != Some(0) {
+        let rest = || format!("At least {} went. The same command deletes the rest.", counted(bar.position()));
+        tokio::select! {
+            done = console::delete_prefix(&client, prefix, || bar.inc(1)) => {
+                done.map_err(|error| Exit::stopped(error, rest()))?;
+            }
+            _interrupted = tokio::signal::ctrl_c() => return Err(Exit::Failure(format!("interrupted. {}", rest()))),
+        }
+    }
+    let deleted = bar.position();
+    bar.finish_and_clear();
+    match output.format {
+        Format::Json => output.line(json!({ "deleted": deleted })),
+        Format::Raw => output.line(deleted),
+        Format::Table => output.line(format!("OK  {} deleted", counted(deleted))),
+    }
+}

@@ -1,0 +1,252 @@
+//! `txn`: runs one transaction from a file or from standard input.
+//!
+//! The input is lines of [statements](kv_client::console::statement), or JSON: objects with `op` and the fields of a
+//! [`Record`], one after the other or in an array. All of it is read before anything is sent.
+
+use std::{
+    io::{self, IsTerminal, Read},
+    path::Path,
+};
+
+use kv_client::{
+    Client, Error, ErrorKind, Revision,
+    console::statement::{self, Done, FORMS, Statement, Verb},
+    text,
+};
+use serde_json::{Deserializer, json};
+
+use super::record::{self, NO_VALUE, Record};
+use crate::{
+    args::Format,
+    input,
+    output::{Output, exit::Exit, json_bytes, json_line, shown},
+};
+
+/// Most bytes of the input: room for the 2 MiB of a transaction, with every byte escaped. More are refused.
+const INPUT_BYTES_MAX: u64 = 32 * 1024 * 1024;
+
+/// The statements of a transaction.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Script {
+    statements: Vec<Statement>,
+    /// For each statement its place in the input: "line 3", or "element 2" of an array.
+    places: Vec<String>,
+}
+
+/// Reads the transaction from a file, or from standard input.
+pub(crate) fn read(path: Option<&Path>) -> Result<Script, Exit> {
+    let path = path.unwrap_or(Path::new("-"));
+    if path == Path::new("-") && io::stdin().is_terminal() {
+        eprintln!("Type one statement a line. Ctrl-D runs them, and Ctrl-C runs none.\n  {}", FORMS.join("\n  "));
+    }
+    let (file, name) = input::open(path)?;
+    let mut bytes = Vec::new();
+    file.take(INPUT_BYTES_MAX + 1)
+        .read_to_end(&mut bytes)
+        .map_err(|error| Exit::Failure(format!("{name}: {error}")))?;
+    if bytes.len() as u64 > INPUT_BYTES_MAX {
+        return Err(Exit::Usage(format!(
+            "{name} is longer than 32 MiB; a transaction has at most 2 MiB, so divide it"
+        )));
+    }
+    parse(&bytes).map_err(|why| Exit::Usage(format!("{name}: {why}\n    Nothing was changed.")))
+}
+
+fn parse(bytes: &[u8]) -> Result<Script, String> {
+    let text = text::decode(bytes).map_err(|error| error.to_string())?;
+    let mut script = Script::default();
+    let mut add = |place: String, statement: Result<Option<Statement>, String>| {
+        if let Some(statement) = statement.map_err(|why| format!("{place}: {why}"))? {
+            script.statements.push(statement);
+            script.places.push(place);
+        }
+        Ok::<_, String>(())
+    };
+    let no_json = |error: serde_json::Error| format!("line {}: {}", error.line(), record::cause(&error));
+    match text.trim_start().chars().next() {
+        Some('[') => {
+            for (number, record) in (1..).zip(serde_json::from_str::<Vec<Record>>(&text).map_err(no_json)?) {
+                add(format!("element {number}"), of_record(record).map(Some))?;
+            }
+        }
+        Some('{') => {
+            let mut records = Deserializer::from_str(&text).into_iter();
+            let (mut line, mut counted) = (1, 0);
+            loop {
+                let begin = text.len() - text[records.byte_offset()..].trim_start().len();
+                line += text[counted..begin].matches('\n').count();
+                counted = begin;
+                let Some(record) = records.next() else { break };
+                add(format!("line {line}"), of_record(record.map_err(no_json)?).map(Some))?;
+            }
+        }
+        _ => {
+            for (number, line) in (1..).zip(text.lines()) {
+                // Files that were joined keep their byte-order marks.
+                add(format!("line {number}"), Statement::parse(line.trim_start_matches('\u{feff}')))?;
+            }
+        }
+    }
+    if script.statements.is_empty() {
+        return Err(format!("there is no statement; write lines such as `{}`", FORMS[3]));
+    }
+    Ok(script)
+}
+
+fn of_record(mut record: Record) -> Result<Statement, String> {
+    let op = record.op.take().ok_or("\"op\" is missing; write require, require-absent, get, put or del")?;
+    let name = statement::form(&shown(op.as_bytes()))?.split(' ').next().unwrap_or_default();
+    let keeps = record.keep_ttl.take() == Some(true);
+    let verb = match (name, record.value()?, record.ttl()?, record.revision()?) {
+        ("put", Some(value), None, None) if keeps => Verb::PutKeepingTtl(value),
+        ("put", None, ..) => return Err(NO_VALUE.to_owned()),
+        _ if keeps => {
+            return Err("\"keep_ttl\" is only for a put without ttl_ms and revision".to_owned());
+        }
+        ("put", Some(value), ttl, None) => Verb::Put(value, ttl),
+        ("require", None, None, Some(revision)) => Verb::Require(Revision(revision)),
+        ("require", .., None) => return Err("\"revision\" is missing; require compares the key's revision".to_owned()),
+        ("require-absent", None, None, None) => Verb::Require(Revision(0)),
+        ("get", None, None, None) => Verb::Get,
+        ("del", None, None, None) => Verb::Delete,
+        _ => {
+            return Err(format!(
+                "{name} has a field too many; only put has a value and ttl_ms, only require a revision"
+            ));
+        }
+    };
+    Statement::new(record.key()?, verb)
+}
+
+/// Runs the transaction, and writes the result of each `get`, `put` and `del`.
+pub(crate) async fn run(client: Client, script: Script, output: &Output) -> Result<(), Exit> {
+    let transaction = statement::transaction(&script.statements);
+    let committed = client.transact(transaction).await.map_err(|error| script.failed(error))?;
+    let results = statement::results(&script.statements, &committed);
+    if results.iter().any(|done| done.revision.is_none()) {
+        eprintln!(
+            "kv: the transaction is committed, but its answer was lost, and the shard has forgotten what it read"
+        );
+    }
+    let mut text = Vec::new();
+    match output.format {
+        Format::Json => json_line(&mut text, &json!({ "results": results.iter().map(as_json).collect::<Vec<_>>() })),
+        Format::Table => {
+            text.extend(b"OK  committed\n");
+            results.iter().for_each(|done| text.extend((done.line() + "\n").bytes()));
+        }
+        Format::Raw => {
+            for done in &results {
+                let revision = done.revision.map_or("unknown".to_owned(), |revision| revision.to_string());
+                output.raw_line(&mut text, &[done.name.as_bytes(), done.key, revision.as_bytes()], done.value);
+            }
+        }
+    }
+    output.bytes(&text)
+}
+
+impl Script {
+    /// Names the requirement that did not hold.
+    fn failed(&self, error: Error) -> Exit {
+        let is_unmet = |(statement, _): &(&Statement, _)| {
+            error.kind() == ErrorKind::Conflict
+                && error.key().is_some_and(|key| key[..] == *statement.key())
+                && matches!(statement.verb(), Verb::Require(wanted) if *wanted != error.current().unwrap_or_default())
+        };
+        match self.statements.iter().zip(&self.places).find(is_unmet) {
+            Some((_, place)) => Exit::stopped(error, format!("The requirement is in {place}. Nothing was changed.")),
+            None => error.into(),
+        }
+    }
+}
+
+fn as_json(done: &Done) -> serde_json::Value {
+    let mut object = json!({ "op": done.name, "revision": done.revision.map(|revision| revision.0) });
+    json_bytes(&mut object, "key", done.key);
+    if let Some(value) = done.value {
+        json_bytes(&mut object, "value", value);
+    }
+    object
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::data::damaged;
+
+    const LINES: &str =
+        "# a move\nrequire {a}x 7\nrequire-absent {a}y\n\nget {a}x\nput {a}y \"ü\\n\" --ttl 1.5s\ndel {a}x";
+    const OBJECTS: [&str; 5] = [
+        r#"{"op":"require","key":"{a}x","revision":7}"#,
+        r#"{"op":"require-absent","key":"{a}y"}"#,
+        r#"{"op":"get","key64":"e2F9eA=="}"#,
+        r#"{"op":"put","key":"{a}y","value":"ü\n","ttl_ms":1500}"#,
+        r#"{"op":"del","key":"{a}x"}"#,
+    ];
+
+    #[test]
+    fn lines_and_json_read_the_same_however_they_are_saved() {
+        let expected = parse(LINES.as_bytes()).unwrap();
+        assert_eq!(expected.places, ["line 2", "line 3", "line 5", "line 6", "line 7"]);
+        assert_eq!(
+            expected.statements[3].verb(),
+            &Verb::Put("ü\n".into(), Some(std::time::Duration::from_millis(1_500)))
+        );
+        for text in [LINES.to_owned(), OBJECTS.join("\n\n"), format!("\n[{}]\n", OBJECTS.join(",\n"))] {
+            let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+            let wide: Vec<_> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            for bytes in [text.as_bytes(), windows.as_bytes(), &wide] {
+                assert_eq!(parse(bytes).unwrap().statements, expected.statements, "{text}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_mistake_gets_its_place_and_its_cause() {
+        let second = |object: &str| format!("{}\n\n{object}\n", OBJECTS[0]).into_bytes();
+        for (bytes, expected) in [
+            (b"get a\r\n\r\nput a".to_vec(), "line 3: a word is missing"),
+            (b"get a\nget \xfc".to_vec(), "line 2: the byte 0xfc"),
+            (b"# nothing\n".to_vec(), "there is no statement"),
+            (second(r#"{"key":"a"}"#), "line 3: \"op\" is missing"),
+            (second(r#"{"op":"put","key":"a","value":"b","revision":1}"#), "line 3: put has a field too many"),
+            (second(r#"{"op":"put","key":"a","value":"b","ttl":1}"#), "line 3: column 39: unknown field `ttl`"),
+            (
+                second(r#"{"op":"put","key":"a","value":"b","ttl_ms":1,"keep_ttl":true}"#),
+                "line 3: \"keep_ttl\" is only",
+            ),
+            (second(r#"{"op":"require","key":"a","value":"b"}"#), "line 3: \"revision\" is missing"),
+            (br#"[{"op":"get","key":"a"},{"op":"put","key":"a"}]"#.to_vec(), "element 2: the value is missing"),
+        ] {
+            let why = parse(&bytes).unwrap_err();
+            assert!(why.starts_with(expected), "{why}");
+        }
+    }
+
+    /// The number of the line or the element that the message for an input names; `None` if it has no wrong statement.
+    fn place(bytes: &[u8]) -> Option<usize> {
+        let why = parse(bytes).err().filter(|why| !why.starts_with("there is no statement"))?;
+        let rest = why.strip_prefix("line ").or_else(|| why.strip_prefix("element "));
+        let number = rest.and_then(|rest| rest.split_once(": ")?.0.parse().ok());
+        assert!(number > Some(0) && !why.contains(['\x1b', '\0']), "{}: {why:?}", bytes.escape_ascii());
+        number
+    }
+
+    #[test]
+    fn damaged_input_is_read_or_gets_its_place() {
+        let (objects, array) = (OBJECTS.join("\n"), format!("[{}]", OBJECTS.join(",\n")));
+        // JSON may go on in the next line, so its mistake may show later.
+        for (text, later) in [(LINES, 0), (&objects, OBJECTS.len()), (&array, OBJECTS.len())] {
+            let mut refused = 0;
+            for (bytes, line) in damaged::in_one_line(text) {
+                let Some(told) = place(&bytes) else { continue };
+                assert!((line..=line + later).contains(&told), "{told} for {line}: {}", bytes.escape_ascii());
+                refused += 1;
+            }
+            assert!(refused > 500, "{refused}");
+            for (bytes, lines) in damaged::anywhere(text) {
+                assert!(place(&bytes) <= Some(lines), "{}", bytes.escape_ascii());
+            }
+        }
+    }
+}

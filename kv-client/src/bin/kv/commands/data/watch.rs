@@ -1,0 +1,117 @@
+//! `watch`: writes the changes of keys as they happen.
+//!
+//! Invariant: the token that is told at the end covers only events that were written whole. If a signal comes while the
+//! reader holds up the output for over a second, a watch after that token repeats the events of the unfinished write, and misses none.
+
+use std::{pin::pin, time::Duration};
+
+use futures_util::FutureExt;
+use kv_client::{
+    Client, ErrorKind, WatchToken, Watching,
+    console::{Told, options::Watch},
+};
+use serde_json::json;
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    time::timeout,
+};
+
+use crate::{
+    args::Format,
+    output::{Output, exit::Exit, json_bytes, json_line},
+};
+
+/// Events that have come already are written together, up to about this many bytes.
+const PART_BYTES: usize = 64 * 1024;
+/// After a signal a write that is under way may take so long. Its reader may have all of it already.
+const LAST_WRITE_MAX: Duration = Duration::from_secs(1);
+
+/// Watches until a signal, a refusal or the end of the reader. It outlasts any outage.
+pub(crate) async fn run(client: Client, watch: Watch, output: &Output) -> Result<(), Exit> {
+    let mut watching = watch.start(&client).await?;
+    let listen = |kind| signal(kind).map_err(|error| Exit::Failure(format!("signals can't be received: {error}")));
+    let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let mut written = watching.token();
+    let signalled = async {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    };
+    let ended = follow(&mut watching, &mut written, watch.keys_only, output, signalled).await;
+    let resume = format!("To go on from here, watch the same keys with --after {written}");
+    match ended {
+        Ok(()) => {
+            eprintln!("{resume}");
+            Ok(())
+        }
+        Err(Exit::Error(error)) => Err(Exit::stopped(error, resume)),
+        Err(other) => Err(other),
+    }
+}
+
+async fn follow(
+    watching: &mut Watching,
+    written: &mut WatchToken,
+    keys_only: bool,
+    output: &Output,
+    signalled: impl Future<Output = ()>,
+) -> Result<(), Exit> {
+    let (mut text, mut signalled) = (Vec::new(), pin!(signalled));
+    match output.format {
+        Format::Json => json_line(&mut text, &json!({ "event": "started", "token": written.to_string() })),
+        Format::Table => eprintln!("watching; Ctrl-C ends it"),
+        Format::Raw => {}
+    }
+    loop {
+        let at_hand = if text.len() < PART_BYTES { watching.next().now_or_never() } else { None };
+        if !matches!(at_hand, Some(Some(Ok(_)))) {
+            let mut writing = pin!(output.part(std::mem::take(&mut text)));
+            tokio::select! {
+                result = &mut writing => result?,
+                () = &mut signalled => {
+                    if timeout(LAST_WRITE_MAX, writing).await.is_ok_and(|result| result.is_ok()) {
+                        *written = watching.token();
+                    }
+                    return Ok(());
+                }
+            }
+            *written = watching.token();
+        }
+        let next = match at_hand {
+            Some(next) => next,
+            None => tokio::select! {
+                next = watching.next() => next,
+                () = &mut signalled => return Ok(()),
+            },
+        };
+        let event = match next {
+            Some(Err(error)) if !matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Denied) => {
+                eprintln!("kv: {error}");
+                continue;
+            }
+            Some(event) => event?,
+            None => return Ok(()),
+        };
+        let told = Told::of(&event, keys_only);
+        match (output.format, told.key) {
+            (Format::Json, _) => json_line(&mut text, &as_json(&told, &watching.token())),
+            _ if told.is_progress() => {}
+            (Format::Table, _) => text.extend((told.line() + "\n").bytes()),
+            (Format::Raw, Some((key, _))) => output.raw_line(&mut text, &[told.kind.as_bytes(), key], told.value),
+            (Format::Raw, None) => output.raw_line(&mut text, &[told.kind.as_bytes()], None),
+        }
+    }
+}
+
+fn as_json(told: &Told, token: &WatchToken) -> serde_json::Value {
+    let mut object = json!({ "event": told.kind, "token": token.to_string() });
+    if let Some((key, revision)) = told.key {
+        json_bytes(&mut object, "key", key);
+        object["revision"] = json!(revision.0);
+    }
+    if let Some(value) = told.value {
+        json_bytes(&mut object, "value", value);
+    }
+    object
+}

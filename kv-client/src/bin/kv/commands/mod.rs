@@ -1,0 +1,6 @@
+//! The subcommands. Each has its options, calls the client, and writes its result.
+
+pub(crate) mod bench;
+pub(crate) mod cluster;
+pub(crate) mod context;
+pub(crate) mod data;

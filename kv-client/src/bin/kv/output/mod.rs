@@ -1,0 +1,171 @@
+//! Results on standard output: tables for people, JSON for programs, raw bytes for pipes.
+
+pub(crate) mod exit;
+pub(crate) mod progress;
+
+use std::{
+    cell::Cell,
+    io::{self, IsTerminal, Write},
+};
+
+use comfy_table::{Table, presets};
+pub(crate) use kv_client::console::shown;
+use serde_json::{Value, json};
+
+use self::exit::Exit;
+use crate::args::Format;
+
+/// Writes results to standard output.
+#[derive(Debug)]
+pub(crate) struct Output {
+    /// The format of the results.
+    pub(crate) format: Format,
+    is_terminal: bool,
+    /// Whether a raw line could be misread, and the user was told.
+    has_warned: Cell<bool>,
+}
+
+impl Output {
+    /// With the given format; by default a table on a terminal, and raw elsewhere.
+    pub(crate) fn new(format: Option<Format>) -> Self {
+        let is_terminal = io::stdout().is_terminal();
+        let usual = if is_terminal { Format::Table } else { Format::Raw };
+        Self { format: format.unwrap_or(usual), is_terminal, has_warned: Cell::new(false) }
+    }
+
+    /// Writes exactly these bytes.
+    ///
+    /// # Errors
+    /// If standard output can't be written, or its reader has closed it.
+    pub(crate) fn bytes(&self, bytes: &[u8]) -> Result<(), Exit> {
+        write(bytes)
+    }
+
+    /// Writes a part of a long result. Connections and signals are served while the reader holds it up.
+    ///
+    /// # Errors
+    /// As [`Output::bytes`].
+    pub(crate) async fn part(&self, bytes: Vec<u8>) -> Result<(), Exit> {
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        let written = tokio::task::spawn_blocking(move || write(&bytes)).await;
+        written.unwrap_or_else(|error| Err(Exit::Failure(format!("standard output: {error}"))))
+    }
+
+    /// Adds a raw line: the fields and the value, with tabs between them. They are exact in a pipe, and escaped on a
+    /// terminal. The first line that a reader would split wrongly brings a warning.
+    pub(crate) fn raw_line(&self, text: &mut Vec<u8>, fields: &[&[u8]], value: Option<&[u8]>) {
+        for field in fields.iter().chain(&value) {
+            match self.is_terminal {
+                true => text.extend_from_slice(shown(field).as_bytes()),
+                false => text.extend_from_slice(field),
+            }
+            text.push(b'\t');
+        }
+        text.pop();
+        text.push(b'\n');
+        let is_misread = fields.iter().any(|field| field.contains(&b'\t') || field.contains(&b'\n'))
+            || value.is_some_and(|value| value.contains(&b'\n'));
+        if is_misread && !self.is_terminal && !self.has_warned.replace(true) {
+            eprintln!(
+                "kv: a key has a tab or a line break, or a value a line break; only -o json keeps such entries apart"
+            );
+        }
+    }
+
+    /// Writes a line.
+    ///
+    /// # Errors
+    /// As [`Output::bytes`].
+    pub(crate) fn line(&self, line: impl std::fmt::Display) -> Result<(), Exit> {
+        self.bytes(format!("{line}\n").as_bytes())
+    }
+}
+
+fn write(bytes: &[u8]) -> Result<(), Exit> {
+    let mut out = io::stdout().lock();
+    out.write_all(bytes).and_then(|()| out.flush()).map_err(|error| match error.kind() {
+        io::ErrorKind::BrokenPipe => Exit::OutputClosed,
+        _ => Exit::Failure(format!("standard output: {error}")),
+    })
+}
+
+/// A table without borders: a header and rows.
+pub(crate) fn table<const COLUMNS: usize>(header: [&str; COLUMNS], rows: Vec<[String; COLUMNS]>) -> String {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_header(header.to_vec());
+    for row in rows {
+        table.add_row(row.to_vec());
+    }
+    for column in 0..COLUMNS {
+        if let Some(column) = table.column_mut(column) {
+            column.set_padding((0, 2));
+        }
+    }
+    table.trim_fmt()
+}
+
+/// Bytes in the greatest unit that gives at least 1.
+pub(crate) fn bytes(bytes: u64) -> String {
+    let units = ["B", "KiB", "MiB", "GiB", "TiB"];
+    let index = (0..units.len()).rev().find(|index| bytes >> (10 * index) > 0).unwrap_or(0);
+    format!("{} {}", bytes >> (10 * index), units[index])
+}
+
+/// Adds bytes to a JSON object: as text if they are valid UTF-8, otherwise as hexadecimal digits in `{name}_hex`.
+pub(crate) fn json_bytes(object: &mut Value, name: &str, bytes: &[u8]) {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => object[name] = json!(text),
+        Err(_) => {
+            let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+            object[format!("{name}_hex")] = json!(digits);
+        }
+    }
+}
+
+/// Adds a JSON object as a line. All control characters are escaped, also those that JSON allows and terminals obey.
+pub(crate) fn json_line(text: &mut Vec<u8>, object: &Value) {
+    let line = object.to_string();
+    let mut rest = line.as_str();
+    while let Some((at, control)) = rest.char_indices().find(|(_, character)| character.is_control()) {
+        text.extend_from_slice(format!("{}\\u{:04x}", &rest[..at], u32::from(control)).as_bytes());
+        rest = &rest[at + control.len_utf8()..];
+    }
+    text.extend_from_slice(rest.as_bytes());
+    text.push(b'\n');
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_that_are_no_text_stay_readable() {
+        let mut object = json!({});
+        json_bytes(&mut object, "value", "g\u{fc}n".as_bytes());
+        json_bytes(&mut object, "key", b"\xff\x00");
+        assert_eq!(object, json!({ "value": "g\u{fc}n", "key_hex": "ff00" }));
+        assert_eq!((shown("\u{fc}".as_bytes()), shown(b"a\n")), ("\u{fc}".to_owned(), "a\\n".to_owned()));
+    }
+
+    #[test]
+    fn a_terminal_gets_no_control_characters() {
+        let mut text = Vec::new();
+        json_line(&mut text, &json!("\u{1b}\u{7f}\u{9b}\u{fc}"));
+        let terminal = Output { is_terminal: true, ..Output::new(Some(Format::Raw)) };
+        terminal.raw_line(&mut text, &[b"a\tb"], Some(b"\x1b[2J"));
+        assert_eq!(String::from_utf8(text).unwrap(), "\"\\u001b\\u007f\\u009b\u{fc}\"\na\\tb\t\\x1b[2J\n");
+    }
+
+    #[test]
+    fn bytes_are_shown_in_the_greatest_unit() {
+        assert_eq!([bytes(0), bytes(1_023), bytes(1_024), bytes(5 << 30)], ["0 B", "1023 B", "1 KiB", "5 GiB"]);
+    }
+
+    #[test]
+    fn a_table_has_no_borders_and_no_trailing_space() {
+        let text = table(["NODE", "X"], vec![["1".into(), "yes".into()], ["12".into(), String::new()]]);
+        assert_eq!(text, "NODE  X\n1     yes\n12");
+    }
+}

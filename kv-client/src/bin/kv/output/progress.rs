@@ -1,0 +1,169 @@
+//! The progress of an order, for people: a bar on a terminal, else a line whenever there is news.
+
+use std::{
+    io::{IsTerminal, stderr},
+    time::{Duration, Instant},
+};
+
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use kv_client::admin::{Order, Progress, Reason, Removal, Step, Wait};
+
+use serde_json::json;
+
+use super::{Output, exit::Exit};
+use crate::args::Format;
+
+/// Time between two lines that differ only in how much was sent.
+const LINE_EVERY: Duration = Duration::from_secs(10);
+/// A wait that follows no order writes no line if it is shorter than this.
+const FIRST_LINE_AFTER: Duration = Duration::from_secs(3);
+
+/// An order that can be given with or without a wait.
+pub(crate) trait Given: IntoFuture<Output = kv_client::Result<()>> {
+    /// The order with a wait.
+    fn waited(self, time: Duration) -> Wait<'static>;
+}
+
+impl Given for Order {
+    fn waited(self, time: Duration) -> Wait<'static> {
+        self.wait(time)
+    }
+}
+
+impl Given for Removal {
+    fn waited(self, time: Duration) -> Wait<'static> {
+        self.wait(time)
+    }
+}
+
+/// The sentences about an order.
+#[derive(Debug)]
+pub(crate) struct Told {
+    /// While it is carried out, and if it is not waited for: "node 2 is being drained".
+    pub(crate) begun: String,
+    /// When it is carried out: "node 2 is drained".
+    pub(crate) done: String,
+    /// The command that shows how far it is.
+    pub(crate) look: &'static str,
+}
+
+/// Gives an order, and waits until it is carried out if there is a time for that.
+pub(crate) async fn give(order: impl Given, wait: Option<Duration>, told: Told, output: &Output) -> Result<(), Exit> {
+    let Told { begun, done, look } = told;
+    let Some(time) = wait else {
+        order.await.map_err(Exit::Order)?;
+        return report(&format!("{begun}; `{look}` shows how far it is"), false, output);
+    };
+    let mut display = Display::new(&begun);
+    let waited = order.waited(time).on_progress(|progress| display.show(progress)).into_future();
+    let progress = tokio::select! {
+        progress = waited => Some(progress),
+        _interrupted = tokio::signal::ctrl_c() => None,
+    };
+    display.clear();
+    match progress {
+        Some(Ok(progress)) if progress.is_done() => report(&done, true, output),
+        Some(Ok(progress)) => {
+            let time = humantime::format_duration(time);
+            let message =
+                format!("not done after {time}: {}\n    The cluster goes on; `{look}` shows how far it is.", progress);
+            Err(Exit::NotReady { message, waited: true })
+        }
+        Some(Err(error)) => Err(Exit::Order(error)),
+        None => Err(Exit::Failure(format!(
+            "interrupted. An order that was taken is carried out; `{look}` shows how far it is"
+        ))),
+    }
+}
+
+/// Tells what has become of an order.
+pub(crate) fn report(message: &str, is_done: bool, output: &Output) -> Result<(), Exit> {
+    match output.format {
+        Format::Json => output.line(json!({ "done": is_done, "message": message })),
+        Format::Table | Format::Raw => output.line(message),
+    }
+}
+
+/// A count of keys on standard error, with a bar if their number is known. It shows only on a terminal, and goes when
+/// it is dropped.
+pub(crate) fn bar(doing: &'static str, total: Option<u64>) -> ProgressBar {
+    let (bar, template) = match total {
+        Some(total) => (ProgressBar::new(total), "{prefix} [{bar:30}] {human_pos} of {human_len} keys, {eta} left"),
+        None => (ProgressBar::no_length(), "{prefix}: {human_pos} keys"),
+    };
+    let style = ProgressStyle::with_template(template).expect("the template is valid").progress_chars("=> ");
+    bar.with_style(style).with_prefix(doing).with_finish(ProgressFinish::AndClear)
+}
+
+/// Shows progress on standard error.
+#[derive(Debug)]
+pub(crate) struct Display {
+    /// `None` if standard error is no terminal.
+    bar: Option<ProgressBar>,
+    /// The last line, and when it was written.
+    last: Option<(News, Instant)>,
+    /// The earliest time for the next line of [`Display::tell`].
+    quiet_until: Instant,
+}
+
+/// A change in these makes a new line at once.
+type News = (usize, Vec<Step>);
+
+impl Display {
+    pub(crate) fn new(what: &str) -> Self {
+        let bar = stderr().is_terminal().then(|| {
+            let style = ProgressStyle::with_template("{prefix} [{bar:30}] {wide_msg}").expect("the template is valid");
+            let bar = ProgressBar::new(100).with_prefix(what.to_owned());
+            bar.set_style(style.progress_chars("=> "));
+            bar
+        });
+        Self { bar, last: None, quiet_until: Instant::now() + FIRST_LINE_AFTER }
+    }
+
+    /// Shows a wait that follows no order.
+    pub(crate) fn tell(&mut self, percent: usize, awaited: String) {
+        if let Some(bar) = &self.bar {
+            bar.set_position(percent as u64);
+            bar.set_message(awaited);
+        } else if Instant::now() >= self.quiet_until {
+            self.quiet_until = Instant::now() + LINE_EVERY;
+            eprintln!("waiting: {awaited}");
+        }
+    }
+
+    fn show(&mut self, progress: &Progress) {
+        if let Some(bar) = &self.bar {
+            bar.set_position(progress.percent().into());
+            bar.set_message(progress.to_string());
+            return;
+        }
+        if let Some(line) = self.line(progress, Instant::now()) {
+            eprintln!("{line}");
+        }
+    }
+
+    /// The next line, if there is news.
+    fn line(&mut self, progress: &Progress, now: Instant) -> Option<String> {
+        // How much was sent changes all the time.
+        let steady = |step: &Step| {
+            let mut step = step.clone();
+            if let Reason::Sending { percent: Some(percent), .. } = &mut step.reason {
+                *percent = 0;
+            }
+            step
+        };
+        let news = (progress.done, progress.steps.iter().map(steady).collect());
+        let is_old = |(last, at): &(News, Instant)| *last == news && now.duration_since(*at) < LINE_EVERY;
+        if progress.is_done() || progress.steps.is_empty() || self.last.as_ref().is_some_and(is_old) {
+            return None;
+        }
+        self.last = Some((news, now));
+        Some(progress.to_string())
+    }
+
+    pub(crate) fn clear(&self) {
+        if let Some(bar) = &self.bar {
+            bar.finish_and_clear();
+        }
+    }
+}

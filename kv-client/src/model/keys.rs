@@ -1,0 +1,130 @@
+//! The keys that a scan reads or a watch follows.
+
+use std::ops::{Bound, Range, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive};
+
+use bytes::Bytes;
+use kv_core::{
+    range::{KeyRange, successor},
+    types::Key,
+};
+
+use super::error::Result;
+
+/// A range of keys in byte order. Its bounds need not be keys that exist.
+///
+/// ```
+/// use kv_client::Keys;
+///
+/// let december = Keys::prefix("order/").from("order/2026-12").to("order/2027");
+/// assert_eq!(december, Keys::range("order/2026-12".."order/2027"));
+/// assert!(december.contains("order/2026-12-24") && !december.contains("order/2027"));
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[must_use]
+#[non_exhaustive]
+pub struct Keys {
+    range: KeyRange,
+}
+
+impl Keys {
+    /// All keys.
+    pub fn all() -> Self {
+        Self::default()
+    }
+
+    /// The keys that begin with these bytes.
+    pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
+        Self { range: KeyRange::prefix(prefix.as_ref()) }
+    }
+
+    /// A single key.
+    pub fn key(key: impl AsRef<[u8]>) -> Self {
+        Self::between(Bound::Included(&key), Bound::Included(&key))
+    }
+
+    /// The keys of a range, such as `"a".."c"`, `"a"..="c"` or `"a"..`.
+    pub fn range(range: impl Into<Self>) -> Self {
+        range.into()
+    }
+
+    /// Only those of these keys that are not below `first`.
+    pub fn from(self, first: impl AsRef<[u8]>) -> Self {
+        Self { range: self.range.and(Self::range(first..).range) }
+    }
+
+    /// Only those of these keys that are below `end`.
+    pub fn to(self, end: impl AsRef<[u8]>) -> Self {
+        Self { range: self.range.and(Self::range(..end).range) }
+    }
+
+    /// Whether the range has this key.
+    #[must_use]
+    pub fn contains(&self, key: impl AsRef<[u8]>) -> bool {
+        self.range.contains(key.as_ref())
+    }
+
+    /// The range, if its bounds are valid.
+    pub(crate) fn checked(self) -> Result<KeyRange> {
+        if self.range.is_single() {
+            Key::new(self.range.from.clone())?;
+        }
+        self.range.check()?;
+        Ok(self.range)
+    }
+
+    fn between<K: AsRef<[u8]>>(start: Bound<K>, end: Bound<K>) -> Self {
+        let from = match start {
+            Bound::Included(key) => Bytes::copy_from_slice(key.as_ref()),
+            Bound::Excluded(key) => successor(key.as_ref()),
+            Bound::Unbounded => Bytes::new(),
+        };
+        let to = match end {
+            Bound::Included(key) => Some(successor(key.as_ref())),
+            Bound::Excluded(key) => Some(Bytes::copy_from_slice(key.as_ref())),
+            Bound::Unbounded => None,
+        };
+        Self { range: KeyRange { from, to } }
+    }
+}
+
+impl<K: AsRef<[u8]>> From<(Bound<K>, Bound<K>)> for Keys {
+    fn from((start, end): (Bound<K>, Bound<K>)) -> Self {
+        Self::between(start, end)
+    }
+}
+
+impl<K: AsRef<[u8]>> From<Range<K>> for Keys {
+    fn from(range: Range<K>) -> Self {
+        Self::between(Bound::Included(range.start), Bound::Excluded(range.end))
+    }
+}
+
+impl<K: AsRef<[u8]>> From<RangeInclusive<K>> for Keys {
+    fn from(range: RangeInclusive<K>) -> Self {
+        Self::between(Bound::Included(range.start()), Bound::Included(range.end()))
+    }
+}
+
+impl<K: AsRef<[u8]>> From<RangeFrom<K>> for Keys {
+    fn from(range: RangeFrom<K>) -> Self {
+        Self::between(Bound::Included(range.start), Bound::Unbounded)
+    }
+}
+
+impl<K: AsRef<[u8]>> From<RangeTo<K>> for Keys {
+    fn from(range: RangeTo<K>) -> Self {
+        Self::between(Bound::Unbounded, Bound::Excluded(range.end))
+    }
+}
+
+impl<K: AsRef<[u8]>> From<RangeToInclusive<K>> for Keys {
+    fn from(range: RangeToInclusive<K>) -> Self {
+        Self::between(Bound::Unbounded, Bound::Included(range.end))
+    }
+}
+
+impl From<RangeFull> for Keys {
+    fn from(_: RangeFull) -> Self {
+        Self::all()
+    }
+}

@@ -1,0 +1,7 @@
+//! The types that all layers share: errors, arguments and results, and the operations that a backend runs. No IO.
+
+pub(crate) mod error;
+pub(crate) mod keys;
+pub(crate) mod operation;
+pub(crate) mod types;
+pub(crate) mod watch_token;

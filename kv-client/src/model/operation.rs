@@ -1,0 +1,87 @@
+//! Operations and answers, as the request builders exchange them with both backends: a cluster, and the store in
+//! memory.
+
+use kv_core::{
+    command::{Action, Condition, Transacted, Transaction},
+    scan::{Found, Page, PageRequest},
+    types::{Key, Token},
+};
+
+use super::types::{Consistency, Durability, Fate, Read, Receipt};
+
+/// An operation. Its key and value are within their bounds.
+#[derive(Clone, Debug)]
+pub(crate) enum Operation {
+    /// Reads a key.
+    Get {
+        /// The key.
+        key: Key,
+        /// The consistency of the read.
+        consistency: Consistency,
+    },
+    /// Reads a key with the time that it has left.
+    GetTtl {
+        /// The key.
+        key: Key,
+        /// The consistency of the read.
+        consistency: Consistency,
+    },
+    /// Reads the first keys of a range in one shard.
+    Page {
+        /// The range, and the size of the page.
+        request: Box<PageRequest>,
+        /// The consistency of the read.
+        consistency: Consistency,
+    },
+    /// Changes a key.
+    Write(Write),
+    /// Runs a transaction that [`Transaction::check`] has accepted.
+    Transact(Box<Transaction>),
+    /// Waits until an async write is durable or lost.
+    WaitDurable(Token),
+}
+
+impl Operation {
+    /// The key by which a write or a transaction finds its shard and its session; `None` for all other operations.
+    pub(crate) fn session_key(&self) -> Option<&Key> {
+        match self {
+            Self::Write(write) => Some(&write.key),
+            Self::Transact(transaction) => transaction.keys().next(),
+            Self::Get { .. } | Self::GetTtl { .. } | Self::Page { .. } | Self::WaitDurable(_) => None,
+        }
+    }
+}
+
+/// A change of one key.
+#[derive(Clone, Debug)]
+pub(crate) struct Write {
+    /// The key.
+    pub(crate) key: Key,
+    /// The change.
+    pub(crate) action: Action,
+    /// The write is done only if this condition holds.
+    pub(crate) condition: Condition,
+    /// Whether to return the key's previous entry.
+    pub(crate) return_previous: bool,
+    /// The durability; `None` for the cluster's default.
+    pub(crate) durability: Option<Durability>,
+}
+
+/// The answer to a successful operation.
+#[derive(Clone, Debug)]
+pub(crate) enum Answer {
+    /// To `Get`.
+    Read(Read),
+    /// To `GetTtl`.
+    Found(Option<Found>),
+    /// To `Page`.
+    Page(Page),
+    /// To `Write`, except for an increment.
+    Receipt(Receipt),
+    /// To an increment: the new number.
+    Counted(i64),
+    /// To `Transact`.
+    Transacted(Transacted),
+    /// To `WaitDurable`.
+    Fate(Fate),
+}

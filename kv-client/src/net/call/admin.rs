@@ -1,0 +1,171 @@
+//! Orders to the cluster: single calls to the node that leads a shard, with the same retries as operations on keys.
+//!
+//! Each call has a connection of its own, because orders come from operators and are rare.
+
+use kv_core::{
+    router::{Destination, OperationKind},
+    shard_map::Standing,
+    types::{Epoch, META_SHARD, NodeId, ShardId},
+};
+use kv_proto::v1::{self, cluster_client::ClusterClient};
+use tokio::time::{Instant, timeout_at};
+use tonic::{Code, Request, Status, transport::Channel};
+
+use super::{Execution, Failure, Next, Sending};
+use crate::{
+    model::error::{Error, ErrorKind, Result},
+    net::{cluster::Cluster, convert, dial::dialer::Dialer},
+};
+
+/// An order to the cluster. It does no harm if it is carried out twice.
+#[derive(Clone, Debug)]
+pub(crate) enum ClusterOrder {
+    /// Changes the standing of a node.
+    Stand { node: NodeId, standing: Standing },
+    /// Plans the replicas of a shard, on the basis of its row of this epoch. The preferred leader is the first.
+    Plan { shard: ShardId, epoch: Epoch, nodes: Vec<NodeId> },
+    /// Splits a shard whose row has this epoch.
+    Split { shard: ShardId, epoch: Epoch },
+    /// Lets the cluster change by itself.
+    Accept,
+    /// Hands the leadership of a shard to a node.
+    Lead { shard: ShardId, to: NodeId },
+}
+
+impl ClusterOrder {
+    /// The shard whose leader takes the order.
+    fn shard(&self) -> ShardId {
+        match self {
+            Self::Stand { .. } | Self::Plan { .. } | Self::Split { .. } | Self::Accept => META_SHARD,
+            Self::Lead { shard, .. } => *shard,
+        }
+    }
+
+    /// Sends the order. The node is told `until`, so that it does not carry out an order that its caller has given up.
+    async fn send(&self, dialer: &Dialer, channel: Channel, until: Instant) -> std::result::Result<(), Status> {
+        fn request<M>(dialer: &Dialer, message: M, until: Instant) -> Request<M> {
+            let mut request = dialer.request(message);
+            request.set_timeout(until.saturating_duration_since(Instant::now()));
+            request
+        }
+        let mut client = ClusterClient::new(channel);
+        match self {
+            Self::Stand { node, standing } => {
+                let standing = convert::standing_to_wire(*standing).into();
+                let message = v1::ChangeNodeRequest { node: node.0, standing, forwarded: false };
+                client.change_node(request(dialer, message, until)).await.map(drop)
+            }
+            Self::Plan { shard, epoch, nodes } => {
+                let nodes = nodes.iter().map(|node| node.0).collect();
+                let message = v1::PlanReplicasRequest { shard: shard.0, epoch: epoch.0, nodes, forwarded: false };
+                client.plan_replicas(request(dialer, message, until)).await.map(drop)
+            }
+            Self::Split { shard, epoch } => {
+                let message = v1::SplitShardRequest { shard: shard.0, epoch: epoch.0, forwarded: false };
+                client.split_shard(request(dialer, message, until)).await.map(drop)
+            }
+            Self::Accept => {
+                client.accept_plan(request(dialer, v1::AcceptPlanRequest::default(), until)).await.map(drop)
+            }
+            Self::Lead { shard, to } => {
+                let message = v1::TransferLeaderRequest { shard: shard.0, to: to.0 };
+                client.transfer_leader(request(dialer, message, until)).await.map(drop)
+            }
+        }
+    }
+}
+
+impl Cluster {
+    /// Gives an order again and again, until it is taken or refused for good, or the deadline has passed.
+    ///
+    /// # Errors
+    /// The error of the last attempt, with the outcome of the whole order; `Unsupported` if the version of the node does
+    /// not know the order.
+    pub(crate) async fn order(&self, order: &ClusterOrder, deadline: Instant) -> Result<()> {
+        let destination = Destination::Shard(order.shard());
+        // The kind of operation that may be sent twice, and that has an outcome.
+        let mut execution = Execution::new(self, OperationKind::SessionWrite, destination, deadline);
+        let mut refusal = None;
+        loop {
+            let next = execution.next().await.map_err(|error| with_refusal(error, refusal.as_deref()))?;
+            let Next::Send(sending) = next else {
+                return Err(execution.failure(ErrorKind::Internal, "the node asks for a session, and orders have none"));
+            };
+            if let Some(answer) = execution.give(order, &sending).await {
+                return answer;
+            }
+            if let Some(Failure::Refused(error)) = &execution.last {
+                refusal = Some(error.message().to_owned());
+            }
+        }
+    }
+}
+
+/// The error for a deadline, with the last refusal: an attempt that the deadline cut short explains nothing.
+fn with_refusal(error: Error, refusal: Option<&str>) -> Error {
+    match refusal {
+        Some(refusal) if error.passes() && !error.message().contains(refusal) => {
+            let message = format!("{}; before that: {refusal}", error.message());
+            Error::not_applied(error.kind(), message).with_outcome(error.outcome())
+        }
+        _ => error,
+    }
+}
+
+impl Execution<'_> {
+    /// Sends an order once. `None` if that did not settle it; then [`next`](Self::next) decides how to go on.
+    async fn give(&mut self, order: &ClusterOrder, sending: &Sending) -> Option<Result<()>> {
+        let node = sending.node;
+        let until = (Instant::now() + sending.answer_max).min(self.deadline);
+        let Some(address) = self.cluster.routing.address(node) else {
+            self.not_reached("it has not announced an address for clients yet".into());
+            return None;
+        };
+        let channel = match timeout_at(until, self.cluster.dialer.channel(&address)).await {
+            Ok(Ok(channel)) => channel,
+            Ok(Err(reason)) => {
+                let reason = format!("{address}: {reason}").into();
+                self.not_reached(self.cluster.could_not_reach(node, &address, reason));
+                return None;
+            }
+            // The time may only have been short.
+            Err(_) => {
+                self.last = Some(Failure::NotSent);
+                return None;
+            }
+        };
+        (self.unreachable, self.leaderless) = (None, None);
+        match timeout_at(until, order.send(&self.cluster.dialer, channel, until)).await {
+            Ok(Ok(())) => {
+                self.succeeded();
+                return Some(Ok(()));
+            }
+            Ok(Err(status)) if status.code() == Code::Unimplemented => {
+                let message = format!("node {node} runs an older version, which can't do this; upgrade it first");
+                return Some(Err(self.failure(ErrorKind::Unsupported, message)));
+            }
+            Ok(Err(status)) if convert::is_denial(&status) => {
+                return Some(Err(self.failure(ErrorKind::Denied, format!("{address}: {}", status.message()))));
+            }
+            Ok(Err(status)) if kv_proto::status::from_details(status.details()).is_some() => {
+                self.refused(convert::status(&status));
+            }
+            // The transport has made up these. It knows of the deadline too.
+            Ok(Err(status)) if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) => {
+                self.last = Some(Failure::NoAnswer);
+            }
+            Ok(Err(status)) => {
+                self.unreachable = Some(format!("{address}: {}", status.message()).into());
+                self.last = Some(Failure::ConnectionLost);
+            }
+            Err(_) => self.last = Some(Failure::NoAnswer),
+        }
+        None
+    }
+
+    fn not_reached(&mut self, reason: std::sync::Arc<str>) {
+        self.cluster.routing.map_wanted.notify_one();
+        (self.unreachable, self.leaderless) = (Some(reason), None);
+        self.last = Some(Failure::NodeDown);
+    }
+}

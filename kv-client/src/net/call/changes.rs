@@ -1,0 +1,54 @@
+//! Asks one shard for its revision, or for its changes, with the same retries as operations on keys.
+
+use std::time::Duration;
+
+use kv_core::{
+    error::ErrorKind,
+    router::{Destination, OperationKind},
+    watch::{Changes, ChangesRequest},
+};
+use tokio::time::Instant;
+
+use super::{Execution, Next};
+use crate::{
+    model::error::Result,
+    net::{cluster::Cluster, convert},
+};
+
+/// A replica without changes in the range answers after half of the deadline that it is told, in whole ticks. This one makes
+/// it answer at its next tick, if that has the default of 50 ms. The time doubles whenever a node misses it.
+const TOLD_FIRST: Duration = Duration::from_millis(190);
+
+impl Cluster {
+    /// The changes that the shard has now; it does not wait for later ones. `None` if the replica lacks the history.
+    ///
+    /// # Errors
+    /// The error of the last attempt.
+    pub(crate) async fn changes(&self, request: &ChangesRequest, deadline: Instant) -> Result<Option<Changes>> {
+        let mut execution =
+            Execution::new(self, OperationKind::Read, Destination::Position(request.arc.first), deadline);
+        let mut patience = TOLD_FIRST;
+        loop {
+            let Next::Send(sending) = execution.next().await? else { continue };
+            let told = if request.after.is_some() { deadline.min(Instant::now() + patience) } else { deadline };
+            let Some(result) = execution.send_telling(&sending, convert::changes_request(request), told).await else {
+                continue;
+            };
+            match convert::changes(request, result) {
+                Ok(changes) => {
+                    // Any replica tells its changes, so only the answer with the revision shows who leads.
+                    if request.after.is_none() {
+                        execution.succeeded();
+                    }
+                    return Ok(changes);
+                }
+                Err(error) => {
+                    if error.kind() == ErrorKind::Timeout && told < deadline {
+                        patience *= 2;
+                    }
+                    execution.refused(error);
+                }
+            }
+        }
+    }
+}

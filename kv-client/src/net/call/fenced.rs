@@ -1,0 +1,65 @@
+//! Sends an operation that relies on the tokens of locks: a fenced transaction, a renewal or a release. On a new stream each
+//! token is checked first, because the cluster may have been restored since the last one.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use kv_proto::v1;
+use tokio::time::Instant;
+
+use super::{Execution, Failure, Sending};
+use crate::{
+    api::operations::write::{key_of, misfit},
+    model::{
+        error::{ErrorKind, Outcome, Result},
+        operation::{Answer, Operation},
+        types::Consistency,
+    },
+    net::{claim::Claim, cluster::Cluster, link::Ordinal},
+};
+
+impl Cluster {
+    /// The same as [`Execution::send`].
+    ///
+    /// # Errors
+    /// If a restore has taken one of the locks, or the check fails.
+    pub(super) fn send_relying<'a>(
+        self: &'a Arc<Self>,
+        execution: &'a mut Execution<'_>,
+        sending: &'a Sending,
+        operation: v1::op::Operation,
+        claims: &'a [Arc<Claim>],
+    ) -> BoxFuture<'a, Result<Option<Option<v1::result::Result>>>> {
+        Box::pin(async move {
+            loop {
+                for claim in claims {
+                    let streams_max = claim.streams_max().map_err(|lost| match execution.outcome() {
+                        Outcome::NotApplied => lost,
+                        // A conflict would promise that nothing was written.
+                        Outcome::Unknown => execution.failure(ErrorKind::SessionExpired, lost.message().to_owned()),
+                    })?;
+                    execution.streams_max = execution.streams_max.min(streams_max);
+                }
+                let sent = execution.send(sending, operation.clone()).await;
+                execution.streams_max = Ordinal::ANY;
+                if execution.last.take_if(|last| matches!(last, Failure::NewStream)).is_none() {
+                    return Ok(sent);
+                }
+                for claim in claims {
+                    let checked = self.check(claim, execution.deadline).await;
+                    checked.map_err(|error| error.with_outcome(execution.outcome()))?;
+                }
+            }
+        })
+    }
+
+    async fn check(self: &Arc<Self>, claim: &Claim, deadline: Instant) -> Result<()> {
+        let newest = Ordinal::newest();
+        let get = Operation::Get { key: key_of(&claim.name)?, consistency: Consistency::Linearizable };
+        match self.run(&get, &[], deadline).await? {
+            Answer::Read(read) => claim.check(&read, newest),
+            other => return Err(misfit(&other)),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,133 @@
+//! The client's connection to a cluster: its links, its sessions, and its knowledge of the cluster.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use kv_core::{shard_map::ShardMap, types::NodeId};
+use tokio::{runtime::Handle, task::AbortHandle, time::Instant};
+
+use super::{
+    dial::dialer::Dialer,
+    link::Link,
+    sessions::Sessions,
+    topology::{discovery::discover, refresh::keep_fresh, routing::Routing},
+    watch::connections::Connections,
+};
+use crate::{
+    api::{builder::ClientBuilder, near_cache::NearCache},
+    model::error::Result,
+};
+
+/// A cluster, as its client sees it.
+#[derive(Debug)]
+pub(crate) struct Cluster {
+    pub(crate) routing: Arc<Routing>,
+    pub(crate) sessions: Sessions,
+    pub(crate) dialer: Arc<Dialer>,
+    pub(crate) watches: Connections,
+    pub(crate) near: Option<NearCache>,
+    /// The addresses that the application gave.
+    endpoints: Vec<String>,
+    links: Arc<Links>,
+    pub(crate) runtime: Handle,
+    refresh: AbortHandle,
+    tidy: AbortHandle,
+}
+
+/// Each link with the version of the addresses at which its own address was last checked.
+type Links = Mutex<BTreeMap<NodeId, (u64, Arc<Link>)>>;
+
+impl Cluster {
+    /// Finds the cluster.
+    ///
+    /// # Errors
+    /// Those of [`discover`].
+    pub(crate) async fn connect(settings: &ClientBuilder, deadline: Instant) -> Result<Self> {
+        let dialer = Dialer::new(settings)?;
+        let routing = Arc::new(discover(&settings.endpoints, settings.cluster, &dialer, deadline).await?);
+        let dialer = Arc::new(dialer.only_to(routing.cluster()));
+        let runtime = Handle::current();
+        let refresh = keep_fresh(routing.clone(), settings.endpoints.clone(), dialer.clone());
+        let refresh = runtime.spawn(refresh).abort_handle();
+        let links = Arc::new(Links::default());
+        let tidy = runtime.spawn(forget_former_nodes(routing.clone(), links.clone())).abort_handle();
+        let near = settings.near.as_ref();
+        let near = near.map(|near| NearCache::new(near, routing.router().map().unwrap_or(&ShardMap::default())));
+        Ok(Self {
+            routing,
+            sessions: Sessions::default(),
+            dialer,
+            watches: Connections::default(),
+            near,
+            endpoints: settings.endpoints.clone(),
+            links,
+            runtime,
+            refresh,
+            tidy,
+        })
+    }
+
+    /// Records that a node could not be reached at this address, so that another known address is tried next. Returns
+    /// the reason, with advice if the address is one that only the node itself has named.
+    pub(crate) fn could_not_reach(&self, node: NodeId, address: &str, reason: Arc<str>) -> Arc<str> {
+        self.routing.node_failed_at(node, address);
+        if self.endpoints.iter().any(|given| given == address) || self.routing.has_answered_at(node, address) {
+            return reason;
+        }
+        format!(
+            "{reason}; node {node} announces this address, and if clients can't reach it there, set --client-address on that node"
+        )
+        .into()
+    }
+
+    /// The link to a node, made when it is first used. A node that has moved gets a new one. `None` if the node's
+    /// address is not known.
+    pub(crate) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
+        // The version is read before the address: if the address changes in between, the next call checks it again.
+        let version = self.routing.addresses_version();
+        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, link)) = links.get(&node).filter(|(checked_at, _)| *checked_at == version) {
+            return Some(link.clone());
+        }
+        let address = self.routing.address(node)?;
+        if let Some((checked_at, link)) = links.get_mut(&node).filter(|(_, link)| link.address() == address) {
+            *checked_at = version;
+            return Some(link.clone());
+        }
+        let link = Arc::new(Link::open(
+            &self.runtime,
+            node,
+            address,
+            self.dialer.timeout,
+            self.dialer.clone(),
+            self.routing.clone(),
+        ));
+        links.insert(node, (version, link.clone()));
+        Some(link)
+    }
+}
+
+impl Cluster {
+    /// Stops the background tasks. Links are closed when their last user drops them.
+    pub(crate) fn close(&self) {
+        self.refresh.abort();
+        self.tidy.abort();
+        self.sessions.close();
+        self.near.iter().for_each(NearCache::close);
+    }
+}
+
+/// Whenever a map was taken, closes the links to nodes that are no members any more, and forgets their addresses. A link
+/// with calls under way is closed once the last one has ended. Runs until it is aborted.
+async fn forget_former_nodes(routing: Arc<Routing>, links: Arc<Links>) {
+    loop {
+        // From now on a change wakes this task, even while it reads the map.
+        let changed = routing.map_changed.notified();
+        let members = routing.members();
+        links.lock().unwrap_or_else(PoisonError::into_inner).retain(|node, _| members.contains(node));
+        routing.forget_addresses(&members);
+        changed.await;
+    }
+}

@@ -1,0 +1,5 @@
+//! Opens the connections of a client, with its certificates and its token.
+
+pub(crate) mod credential;
+pub(crate) mod dialer;
+pub(crate) mod tls;

@@ -1,0 +1,201 @@
+//! Forwards calls between servers. Applications do not need this module; they use [`Client`](crate::Client).
+//!
+//! A server that gets a call for a shard which another node leads hands the call on to that node. The calls of many
+//! callers share one batch stream to the node, as in the client itself, and with it messages, wake-ups and system
+//! calls. The server decides which node to ask and whether to ask again: this module never repeats or redirects a call.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    panic::AssertUnwindSafe,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use kv_core::{
+    error::{Error, ErrorKind},
+    types::{ClusterId, Entry, Epoch, NodeId, Revision, ShardId, UserId, Value},
+};
+use kv_proto::{
+    limits::{PEER_KEEPALIVE_INTERVAL, PEER_KEEPALIVE_WAIT},
+    v1,
+};
+use tokio::{runtime::Handle, time::Instant};
+
+use super::{
+    convert,
+    dial::dialer::{Dialer, Keepalive},
+    link::{CONGESTED_RETRY_MS, Host, Link, LinkError, Ordinal},
+    transport::Dial,
+};
+use crate::api::builder::CONNECT_TIMEOUT_DEFAULT;
+
+/// The streams to other nodes: one for each node that was named in a call, opened when there is something to send.
+pub struct Forwarder {
+    links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
+    dialer: AssertUnwindSafe<Arc<dyn Dial>>,
+}
+
+impl Default for Forwarder {
+    fn default() -> Self {
+        Self::with_dialer(Arc::new(Dialer::plain(CONNECT_TIMEOUT_DEFAULT, KEEPALIVE)))
+    }
+}
+
+impl fmt::Debug for Forwarder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Forwarder").field("links", &self.links).finish_non_exhaustive()
+    }
+}
+
+impl Forwarder {
+    /// A forwarder whose connections the server opens itself.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_dialer(dialer: Arc<dyn Dial>) -> Self {
+        Self { links: Mutex::default(), dialer: AssertUnwindSafe(dialer) }
+    }
+
+    /// Sends an operation to the node at this address, which must belong to the cluster, and waits at most `timeout`
+    /// for the answer.
+    ///
+    /// Must be called within a Tokio runtime. Dropping the future withdraws the operation if it has not been sent yet.
+    ///
+    /// # Errors
+    /// The node's own error; `NoQuorum` if the node can't be reached; `Timeout`; `Overloaded` if too many operations
+    /// wait for the node. The outcome is `Unknown` if the operation may have reached the node.
+    pub async fn call(
+        &self,
+        cluster: ClusterId,
+        (node, address): (NodeId, &str),
+        (shard, epoch): (ShardId, Epoch),
+        operation: v1::op::Operation,
+        timeout: Duration,
+    ) -> Result<v1::result::Result, Error> {
+        self.call_for(UserId::NOBODY, cluster, (node, address), (shard, epoch), operation, timeout).await
+    }
+
+    /// The same, for a user.
+    #[doc(hidden)]
+    pub async fn call_for(
+        &self,
+        user: UserId,
+        cluster: ClusterId,
+        (node, address): (NodeId, &str),
+        (shard, epoch): (ShardId, Epoch),
+        operation: v1::op::Operation,
+        timeout: Duration,
+    ) -> Result<v1::result::Result, Error> {
+        let link = self.link(cluster, node, address);
+        let deadline = Instant::now() + timeout;
+        match link.call(user, (shard, epoch), operation, Ordinal::ANY, deadline, deadline).await {
+            Ok(Some(v1::result::Result::Error(mut detail))) => {
+                let entry = detail.current_entry.take().and_then(entry);
+                let error = convert::error(detail);
+                Err(if entry.is_some() { error.with(|detail| detail.current_entry = entry) } else { error })
+            }
+            Ok(Some(result)) => Ok(result),
+            Ok(None) => Err(convert::mismatch()),
+            Err(failure) => Err(error(node, failure)),
+        }
+    }
+
+    /// Closes the streams to nodes of which this says false. A stream with calls under way is closed once the last one
+    /// has ended. A server calls this when nodes have left its cluster.
+    pub fn retain(&self, is_member: impl Fn(NodeId) -> bool) {
+        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        links.retain(|node, _| is_member(*node));
+    }
+
+    fn link(&self, cluster: ClusterId, node: NodeId, address: &str) -> Arc<Link> {
+        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(link) = links.get(&node).filter(|link| link.address() == address) {
+            return Arc::clone(link);
+        }
+        let (dialer, host) = (Arc::clone(&self.dialer.0), Arc::new(Member(cluster)));
+        let link = Link::open(&Handle::current(), node, address.to_owned(), CONNECT_TIMEOUT_DEFAULT, dialer, host);
+        let link = Arc::new(link);
+        links.insert(node, Arc::clone(&link));
+        link
+    }
+}
+
+/// The keepalive of connections to other nodes. It is as quick as that of the peer connections, so that after a
+/// partition no call is forwarded over a dead connection when the nodes have already found each other again.
+const KEEPALIVE: Keepalive = Keepalive { interval: PEER_KEEPALIVE_INTERVAL, timeout: PEER_KEEPALIVE_WAIT };
+
+/// The host of links between nodes. A node takes its map from its peers, not from these links.
+struct Member(ClusterId);
+
+impl Host for Member {
+    fn known(&self) -> (ClusterId, u64) {
+        // Claims a version that no map has, so that the other node sends none. Invariant: a request is counted once in
+        // a cluster, at the node that its client asked. The other node recognizes forwarded requests by this version.
+        (self.0, u64::MAX)
+    }
+
+    fn take_map(&self, _map: v1::ShardMap) {}
+}
+
+/// Converts a key's entry; `None` if the value is too long to come from a correct node.
+fn entry(entry: v1::Entry) -> Option<Entry> {
+    Some(Entry { revision: Revision(entry.revision), value: Value::new(entry.value).ok()? })
+}
+
+fn error(node: NodeId, failure: LinkError) -> Error {
+    match failure {
+        LinkError::NotSent(reason) | LinkError::TurnedAway(reason) => {
+            Error::not_applied(ErrorKind::NoQuorum, format!("node {node}, which leads, can't be reached: {reason}"))
+        }
+        LinkError::Broken(reason) => {
+            Error::unknown(ErrorKind::NoQuorum, format!("node {node} did not answer: {reason}"))
+        }
+        LinkError::Denied(reason) => Error::denied(reason.to_string()),
+        LinkError::TimedOut => Error::unknown(ErrorKind::Timeout, format!("node {node} did not answer in time")),
+        LinkError::Full | LinkError::Congested | LinkError::NewStream => {
+            Error::overloaded(format!("too many operations wait for node {node}, which leads"), CONGESTED_RETRY_MS)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kv_core::error::Outcome;
+
+    #[test]
+    fn only_an_operation_that_was_not_sent_is_not_applied() {
+        let told = |failure| error(NodeId(2), failure).outcome();
+        assert_eq!(told(LinkError::NotSent("refused".into())), Outcome::NotApplied);
+        assert_eq!(told(LinkError::Full), Outcome::NotApplied);
+        assert_eq!(told(LinkError::Congested), Outcome::NotApplied);
+        assert_eq!(told(LinkError::Broken("reset".into())), Outcome::Unknown);
+        assert_eq!(told(LinkError::TimedOut), Outcome::Unknown);
+    }
+
+    #[tokio::test]
+    async fn a_node_that_is_not_there_was_not_asked_and_one_that_moves_is_asked_at_its_new_address() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        drop(listener);
+        let forwarder = Forwarder::default();
+        let operation = v1::op::Operation::Get(v1::GetRequest::default());
+        let asked = forwarder.call(
+            ClusterId(1),
+            (NodeId(2), &address),
+            (ShardId(1), Epoch(1)),
+            operation,
+            Duration::from_secs(60),
+        );
+        let refused = asked.await.unwrap_err();
+        assert_eq!((refused.kind(), refused.outcome()), (ErrorKind::NoQuorum, Outcome::NotApplied));
+        let first = forwarder.link(ClusterId(1), NodeId(2), &address);
+        assert!(Arc::ptr_eq(&first, &forwarder.link(ClusterId(1), NodeId(2), &address)));
+        assert_eq!(forwarder.link(ClusterId(1), NodeId(2), "127.0.0.1:1").address(), "127.0.0.1:1");
+        forwarder.retain(|node| node != NodeId(2));
+        assert!(
+            !Arc::ptr_eq(&first, &forwarder.link(ClusterId(1), NodeId(2), &address)),
+            "the node left, and came back"
+        );
+    }
+}

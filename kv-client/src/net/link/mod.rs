@@ -1,0 +1,178 @@
+//! A link: one connection to one node, with a batch stream on it.
+//!
+//! Callers put operations into a queue ([`Link::call`]). When the transport can take another message, the sending side
+//! of the stream (`outgoing`) takes all operations that have queued, so that those of concurrent callers share a
+//! message. Sync writes of many callers are also held back until the node has sent something (`pacing`). The link's
+//! only task reads the results and completes the callers (`task`). No task is spawned for an operation.
+//!
+//! A link never sends an operation twice and never sends it to another node. It reports whether the operation may have
+//! left, and the caller decides. A link connects when there is something to send, not before.
+
+mod outgoing;
+mod pacing;
+mod shared;
+mod streams;
+mod task;
+
+use std::{sync::Arc, time::Duration};
+
+use kv_core::types::{ClusterId, Epoch, NodeId, ShardId, UserId};
+use kv_proto::v1;
+use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle, time::Instant};
+
+use super::transport::Dial;
+use shared::{Pending, Shared};
+pub(crate) use streams::{Ordinal, Streams};
+
+/// Most operations in the queue of one link, not counting those already sent. The next one is refused as overloaded.
+pub(crate) const QUEUE_OPERATIONS_MAX: usize = 65_536;
+
+/// Milliseconds after which an operation that a full queue held back is worth sending again.
+pub(crate) const CONGESTED_RETRY_MS: u64 = 20;
+
+/// The user of a link, which tells it about the cluster and is told what the link learns.
+pub(crate) trait Host: Send + Sync + 'static {
+    /// The cluster that the node must belong to, and the version of the known map.
+    fn known(&self) -> (ClusterId, u64);
+    /// Called when a node has sent its map.
+    fn take_map(&self, map: v1::ShardMap);
+    /// Called when any message has come from the node, even if no caller waits for it any more.
+    fn heard(&self, _node: NodeId) {}
+    /// Called before the first operation is sent on a stream.
+    fn stream_opened(&self, _stream: Ordinal) {}
+    /// Called at the end of a stream, whose last message came when `alive_at` was the newest.
+    fn stream_ended(&self, _stream: Ordinal, _alive_at: Ordinal) {}
+}
+
+/// Why a call on a link has no result.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum LinkError {
+    /// The operation was not sent.
+    NotSent(Arc<str>),
+    /// The stream broke before the result came. The operation may have reached the node.
+    Broken(Arc<str>),
+    /// The caller lacks the right. The operation was not run.
+    Denied(Arc<str>),
+    /// The node denies the stream to this caller. The operation was not sent.
+    TurnedAway(Arc<str>),
+    /// The queue is full. The operation was not sent.
+    Full,
+    /// The time was up. The operation may have reached the node.
+    TimedOut,
+    /// The time was up while the operation was still in the queue. It was not sent.
+    Congested,
+    /// The stream is newer than the caller allows. The operation was not sent.
+    NewStream,
+}
+
+/// One connection to one node.
+#[derive(Debug)]
+pub(crate) struct Link {
+    address: String,
+    shared: Arc<Shared>,
+    task: AbortHandle,
+}
+
+impl Link {
+    /// Makes a link to the node at this address. It connects when there is something to send.
+    ///
+    /// Its task lives on `runtime` until the link is dropped.
+    pub(crate) fn open(
+        runtime: &Handle,
+        node: NodeId,
+        address: String,
+        connect_timeout: Duration,
+        dialer: Arc<dyn Dial>,
+        host: Arc<dyn Host>,
+    ) -> Self {
+        let shared = Arc::new(Shared::new(runtime.runtime_flavor()));
+        let task = task::Task { node, address: address.clone(), connect_timeout, dialer, shared: shared.clone(), host };
+        let task = runtime.spawn(task.run()).abort_handle();
+        Self { address, shared, task }
+    }
+
+    /// The address of the node.
+    pub(crate) fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// Sends one operation and waits for its result until `until`. The node is told `deadline`. Only a member names a `user`.
+    /// It is sent on no stream that is newer than `streams_max`.
+    ///
+    /// Dropping the future takes the operation out of the queue, if it is still there.
+    ///
+    /// # Errors
+    /// If there is no result; the error says whether the operation may have reached the node.
+    pub(crate) async fn call(
+        &self,
+        user: UserId,
+        (shard, epoch): (ShardId, Epoch),
+        operation: v1::op::Operation,
+        streams_max: Ordinal,
+        deadline: Instant,
+        until: Instant,
+    ) -> Result<Option<v1::result::Result>, LinkError> {
+        let (reply, mut result) = oneshot::channel();
+        let (bytes, is_urgent) = (bytes_about(&operation), !is_sync_write(&operation));
+        let pending = Pending { user, shard, epoch, operation, deadline, streams_max, bytes, is_urgent, reply };
+        let number = self.shared.push(pending)?;
+        if let Ok(received) = tokio::time::timeout_at(until, &mut result).await {
+            return received.unwrap_or_else(|_| Err(LinkError::Broken("the client was closed".into())));
+        }
+        // The order matters: once the receiver is closed, the operation is no longer taken out of the queue.
+        result.close();
+        match result.try_recv() {
+            Ok(received) => received,
+            Err(_) => Err(match self.shared.was_sent(number) {
+                (true, _) => LinkError::TimedOut,
+                (false, true) => LinkError::Congested,
+                (false, false) => LinkError::NotSent(format!("{}: no connection in time", self.address).into()),
+            }),
+        }
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        self.task.abort();
+        self.shared.close("the client was closed");
+    }
+}
+
+/// Whether the operation waits for the disks of a majority. Then a short delay to fill the message costs it little.
+fn is_sync_write(operation: &v1::op::Operation) -> bool {
+    let durability = match operation {
+        v1::op::Operation::Put(put) => put.durability,
+        v1::op::Operation::Delete(delete) => delete.durability,
+        v1::op::Operation::PutWithTtl(timed) => timed.put.as_ref().map_or(0, |put| put.durability),
+        v1::op::Operation::Renew(_) | v1::op::Operation::Increment(_) | v1::op::Operation::Transact(_) => return true,
+        _ => return false,
+    };
+    durability != i32::from(v1::Durability::Async)
+}
+
+/// An estimate of an operation's bytes in a message, never too low.
+fn bytes_about(operation: &v1::op::Operation) -> usize {
+    use v1::op::Operation;
+    let range =
+        |range: Option<&v1::KeyRange>| range.map_or(0, |range| range.prefix.len() + range.from.len() + range.to.len());
+    128 + match operation {
+        Operation::Get(get) => get.key.len(),
+        Operation::Put(put) => put.key.len() + put.value.len(),
+        Operation::Delete(delete) => delete.key.len(),
+        Operation::OpenSession(_) | Operation::WaitDurable(_) => 0,
+        Operation::Transact(transaction) => {
+            let required = transaction.requirements.iter().map(|requirement| requirement.key.len());
+            let written = transaction.mutations.iter().map(|mutation| mutation.key.len() + mutation.value.len());
+            required.chain(written).chain(transaction.reads.iter().map(|key| key.len())).map(|bytes| 64 + bytes).sum()
+        }
+        Operation::GetTtl(get) => get.key.len(),
+        Operation::PutWithTtl(timed) => timed.put.as_ref().map_or(0, |put| put.key.len() + put.value.len()),
+        Operation::Renew(renew) => renew.key.len(),
+        Operation::Increment(increment) => increment.key.len(),
+        Operation::Page(page) => range(page.range.as_ref()),
+        Operation::Changes(changes) => {
+            range(changes.range.as_ref()) + changes.unlisted.as_ref().map_or(0, |key| key.len())
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! The task of a link. It waits until there is something to send, connects, reads results, and starts over when the
+//! stream breaks.
+
+use std::{sync::Arc, time::Duration};
+
+use kv_core::types::NodeId;
+use kv_proto::{
+    PROTOCOL,
+    limits::{MESSAGE_BYTES_MAX, OUTSTANDING_MAX},
+    v1::{self, batch_response_message::Message, kv_client::KvClient},
+};
+use tokio::time::timeout;
+use tonic::{Extensions, Request, Streaming};
+
+use super::{Host, Ordinal, outgoing::Outgoing, shared::Shared};
+use crate::net::{convert, dial::dialer::why_silent, transport::Dial};
+
+/// The data of a link's task.
+pub(super) struct Task {
+    pub(super) node: NodeId,
+    pub(super) address: String,
+    pub(super) connect_timeout: Duration,
+    pub(super) dialer: Arc<dyn Dial>,
+    pub(super) shared: Arc<Shared>,
+    pub(super) host: Arc<dyn Host>,
+}
+
+/// A stream that the node has welcomed. The host hears of its end, also if the task is aborted.
+struct Open<'a> {
+    incoming: Streaming<v1::BatchResponseMessage>,
+    host: &'a dyn Host,
+    ordinal: Ordinal,
+    alive_at: Ordinal,
+}
+
+impl Drop for Open<'_> {
+    fn drop(&mut self) {
+        self.host.stream_ended(self.ordinal, self.alive_at);
+    }
+}
+
+impl Task {
+    /// Runs until the link is dropped. There is no delay between attempts: the router sends no operations to a node
+    /// that has just failed, and without operations the task does not connect.
+    pub(super) async fn run(self) {
+        for stream in 1.. {
+            self.shared.demanded().await;
+            let reason = match timeout(self.connect_timeout, self.open(stream)).await {
+                Ok(Ok(open)) => self.read(open).await,
+                Ok(Err(reason)) => reason,
+                Err(_) => why_silent(&self.address, self.connect_timeout).await,
+            };
+            tracing::debug!(node = %self.node, address = self.address, reason, "no stream");
+            self.shared.broken(&format!("{}: {reason}", self.address));
+        }
+    }
+
+    /// Connects, opens the stream and waits for Welcome.
+    async fn open(&self, stream: u64) -> Result<Open<'_>, String> {
+        let channel = self.dialer.dial(self.node, &self.address).await.map_err(|reason| reason.to_string())?;
+        let (cluster, map_version) = self.host.known();
+        let cluster = cluster.0.to_be_bytes().to_vec().into();
+        let hello = v1::Hello { protocol: PROTOCOL, map_version, cluster, takes_map_changes: true };
+        self.shared.begin(stream);
+        let outgoing = Outgoing::new(hello, stream, self.shared.clone());
+        let mut client = KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let opened = client.batch(Request::from_parts(self.dialer.metadata(), Extensions::new(), outgoing)).await;
+        if let Some(denial) = opened.as_ref().err().filter(|status| convert::is_denial(status)) {
+            self.shared.denied(denial.message());
+        }
+        let mut incoming = opened.map_err(|status| describe(&status))?.into_inner();
+        let first = incoming.message().await.map_err(|status| describe(&status))?.and_then(|first| first.message);
+        let Some(Message::Welcome(welcome)) = first else {
+            return Err("it does not answer as a kv node does".to_owned());
+        };
+        if welcome.node != self.node.0 {
+            return Err(format!("node {} answers where node {} is expected", welcome.node, self.node));
+        }
+        self.host.heard(self.node);
+        if let Some(map) = welcome.map {
+            self.host.take_map(map);
+        }
+        let allowed = welcome.limits.map_or(OUTSTANDING_MAX, |limits| limits.outstanding_max as usize);
+        let ordinal = Ordinal::draw();
+        self.host.stream_opened(ordinal);
+        self.shared.opened(ordinal, allowed.clamp(1, OUTSTANDING_MAX));
+        Ok(Open { incoming, host: &*self.host, ordinal, alive_at: ordinal })
+    }
+
+    /// Reads results until the stream ends, and returns the reason.
+    async fn read(&self, mut open: Open<'_>) -> String {
+        loop {
+            match open.incoming.message().await {
+                Ok(Some(v1::BatchResponseMessage { message: Some(Message::Batch(batch)) })) => {
+                    open.alive_at = Ordinal::newest();
+                    self.host.heard(self.node);
+                    // The map first, so that callers that are redirected already find the newer one.
+                    if let Some(map) = batch.map {
+                        self.host.take_map(map);
+                    }
+                    self.shared.complete(batch.results);
+                }
+                Ok(Some(_)) => return "it sent an unexpected message".to_owned(),
+                Ok(None) => return "the node closed the stream".to_owned(),
+                Err(status) => return describe(&status),
+            }
+        }
+    }
+}
+
+fn describe(status: &tonic::Status) -> String {
+    let error = convert::status(status);
+    if error.message().is_empty() { status.code().description().to_owned() } else { error.message().to_owned() }
+}

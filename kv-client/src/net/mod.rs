@@ -1,0 +1,17 @@
+//! Runs operations on a cluster: finds it, connects to its nodes, and retries until there is an answer.
+//!
+//! From the bottom: [`transport`] and [`dial`] open connections, a [`link`] batches the operations for one node, [`topology`] keeps
+//! the shard map fresh, and [`sessions`] number the writes. [`cluster`] holds all of these. On top of it, [`call`] runs one operation
+//! with its retries, and [`watch`] follows one watch.
+
+pub(crate) mod call;
+pub(crate) mod claim;
+pub(crate) mod cluster;
+pub(crate) mod convert;
+pub(crate) mod dial;
+pub mod forward;
+pub(crate) mod link;
+pub(crate) mod sessions;
+pub(crate) mod topology;
+pub mod transport;
+pub(crate) mod watch;

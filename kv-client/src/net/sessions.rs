@@ -1,0 +1,251 @@
+//! The client's sessions, by which a write that is sent again runs at most once.
+//!
+//! There is one session for each shard, opened at the first write to it. The core's window records which sequences are
+//! open. This module shares the window among concurrent calls, and closes a sequence when its [`Stamp`] is dropped.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, Shared},
+};
+use kv_core::{
+    router::Window as Sequences,
+    types::{Sequence, ShardId},
+};
+use kv_proto::v1;
+use tokio::{runtime::Handle, sync::Notify, task::AbortHandle, time::Instant};
+
+use crate::model::error::{Error, ErrorKind, Result};
+
+/// The sessions of a client, by shard.
+#[derive(Debug, Default)]
+pub(crate) struct Sessions {
+    shards: Mutex<BTreeMap<ShardId, Arc<ShardSession>>>,
+}
+
+impl Sessions {
+    /// The session with this shard.
+    pub(crate) fn of(&self, shard: ShardId) -> Arc<ShardSession> {
+        lock(&self.shards).entry(shard).or_default().clone()
+    }
+
+    /// Aborts the openings under way.
+    pub(crate) fn close(&self) {
+        for opening in lock(&self.shards).values().filter_map(|session| lock(&session.opening).take()) {
+            opening.task.abort();
+        }
+    }
+}
+
+/// The session with one shard, if there is one.
+#[derive(Debug, Default)]
+pub(crate) struct ShardSession {
+    current: Mutex<Option<Arc<Window>>>,
+    /// The last opening that was begun. It may be complete.
+    opening: Mutex<Option<Opening>>,
+}
+
+/// The opening of a session. It runs in a task of its own, and any number of callers wait for it.
+#[derive(Clone, Debug)]
+pub(crate) struct Opening {
+    /// The time at which it ends at the latest.
+    pub(crate) deadline: Instant,
+    /// The result.
+    pub(crate) window: Shared<BoxFuture<'static, Result<Arc<Window>>>>,
+    /// The reason for the delay, for callers whose deadline passes first.
+    pub(crate) last_error: LastError,
+    task: AbortHandle,
+}
+
+/// Why a session is not open yet, if that is known.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LastError(Arc<Mutex<Option<Arc<str>>>>);
+
+impl LastError {
+    pub(crate) fn set(&self, reason: Option<Arc<str>>) {
+        *lock(&self.0) = reason;
+    }
+
+    pub(crate) fn get(&self) -> Option<Arc<str>> {
+        lock(&self.0).clone()
+    }
+}
+
+impl Opening {
+    /// Starts an opening, which must end by itself before `deadline`.
+    pub(crate) fn begin<F>(runtime: &Handle, deadline: Instant, open: impl FnOnce(LastError) -> F) -> Self
+    where
+        F: Future<Output = Result<Arc<Window>>> + Send + 'static,
+    {
+        let last_error = LastError::default();
+        let opening = runtime.spawn(open(last_error.clone()));
+        let task = opening.abort_handle();
+        let closed = |_| Err(Error::not_applied(ErrorKind::Unavailable, "the client was closed"));
+        Self {
+            deadline,
+            window: opening.map(move |opened| opened.unwrap_or_else(closed)).boxed().shared(),
+            last_error,
+            task,
+        }
+    }
+}
+
+impl ShardSession {
+    /// The session in use, unless the client has noticed more restores than when it was opened.
+    pub(crate) fn current(&self, restores: u64) -> Option<Arc<Window>> {
+        lock(&self.current).clone().filter(|window| window.restores >= restores)
+    }
+
+    /// The opening under way. Begins one if there is none.
+    pub(crate) fn opening(&self, begin: impl FnOnce() -> Opening) -> Opening {
+        let mut opening = lock(&self.opening);
+        match &*opening {
+            Some(under_way) if !under_way.task.is_finished() => under_way.clone(),
+            _ => opening.insert(begin()).clone(),
+        }
+    }
+
+    /// Makes a newly opened session the current one.
+    pub(crate) fn opened(&self, session: u64, restores: u64) -> Arc<Window> {
+        let window = Arc::new(Window { session, restores, sequences: Mutex::default(), room: Notify::new() });
+        *lock(&self.current) = Some(window.clone());
+        window
+    }
+
+    /// Forgets a session that the shard no longer knows, unless it has been replaced already.
+    pub(crate) fn expired(&self, session: u64) {
+        let mut current = lock(&self.current);
+        if current.as_ref().is_some_and(|window| window.session == session) {
+            *current = None;
+        }
+    }
+}
+
+/// A session and its open sequences.
+#[derive(Debug)]
+pub(crate) struct Window {
+    session: u64,
+    /// The restores that the client had noticed at its opening.
+    restores: u64,
+    sequences: Mutex<Sequences>,
+    room: Notify,
+}
+
+impl Window {
+    /// Takes the next sequence, if there is room.
+    pub(crate) fn take(self: &Arc<Self>) -> Option<Stamp> {
+        let sequence = lock(&self.sequences).take()?;
+        Some(Stamp { window: self.clone(), sequence })
+    }
+
+    /// Waits until there is room, and takes the next sequence.
+    pub(crate) async fn take_when_there_is_room(self: &Arc<Self>) -> Stamp {
+        loop {
+            let mut room = std::pin::pin!(self.room.notified());
+            room.as_mut().enable();
+            if let Some(stamp) = self.take() {
+                return stamp;
+            }
+            room.await;
+        }
+    }
+
+    fn close(&self, sequence: Sequence) {
+        let mut sequences = lock(&self.sequences);
+        let was_full = sequences.is_full();
+        sequences.close(sequence);
+        let has_room = was_full && !sequences.is_full();
+        drop(sequences);
+        if has_room {
+            self.room.notify_waiters();
+        }
+    }
+}
+
+/// A write's number in its session. Dropping the stamp closes the sequence.
+#[derive(Debug)]
+pub(crate) struct Stamp {
+    window: Arc<Window>,
+    sequence: Sequence,
+}
+
+impl Stamp {
+    /// The session.
+    pub(crate) fn session(&self) -> u64 {
+        self.window.session
+    }
+
+    /// Whether the session is from before the last of these restores.
+    pub(crate) fn is_before(&self, restores: u64) -> bool {
+        self.window.restores < restores
+    }
+
+    /// The stamp as a message. The floor is the current one, which may have risen since the last attempt.
+    pub(crate) fn to_wire(&self) -> v1::SessionStamp {
+        let floor = lock(&self.window.sequences).floor();
+        v1::SessionStamp { session: self.window.session, sequence: self.sequence.0, floor: floor.0 }
+    }
+}
+
+impl Drop for Stamp {
+    fn drop(&mut self) {
+        self.window.close(self.sequence);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // No code that holds one of these locks can panic in the middle of a change.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_core::router::WINDOW_MAX;
+
+    use super::*;
+
+    #[test]
+    fn a_place_that_is_dropped_is_closed() {
+        let window = ShardSession::default().opened(7, 0);
+        let stamps: Vec<_> = (0..4).map(|_| window.take().unwrap()).collect();
+        let [first, second, third, fourth] = <[Stamp; 4]>::try_from(stamps).unwrap();
+        assert_eq!(fourth.to_wire(), v1::SessionStamp { session: 7, sequence: 4, floor: 1 });
+        drop(second);
+        assert_eq!(fourth.to_wire().floor, 1);
+        drop(first);
+        assert_eq!(fourth.to_wire().floor, 3);
+        drop(third);
+        drop(fourth);
+        assert_eq!(window.take().unwrap().to_wire(), v1::SessionStamp { session: 7, sequence: 5, floor: 5 });
+    }
+
+    #[tokio::test]
+    async fn a_full_window_waits_for_its_floor() {
+        let window = ShardSession::default().opened(1, 0);
+        let first = window.take().unwrap();
+        let rest: Vec<_> = (1..WINDOW_MAX).map(|_| window.take().unwrap()).collect();
+        assert!(window.take().is_none());
+        drop(rest);
+        assert!(window.take().is_none(), "the floor has not moved");
+        let mut waiting = std::pin::pin!(window.take_when_there_is_room());
+        let context = &mut std::task::Context::from_waker(std::task::Waker::noop());
+        assert!(waiting.as_mut().poll(context).is_pending());
+        drop(first);
+        assert_eq!(waiting.await.to_wire().floor, WINDOW_MAX as u64 + 1);
+    }
+
+    #[test]
+    fn only_the_session_that_expired_is_given_up() {
+        let shard = ShardSession::default();
+        shard.opened(1, 0);
+        shard.expired(1);
+        assert!(shard.current(0).is_none());
+        shard.opened(2, 0);
+        shard.expired(1);
+        assert!(shard.current(0).is_some() && shard.current(1).is_none());
+    }
+}

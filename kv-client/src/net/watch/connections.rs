@@ -1,0 +1,76 @@
+//! The connections of a client's watches. They carry nothing else.
+//!
+//! Each watch is an HTTP/2 stream of its own, so flow control holds back exactly the watches that are not read.
+//!
+//! Invariant: the windows of all streams together are far below that of their connection. So a watch that is not read never
+//! stalls another.
+
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, Shared},
+};
+use kv_core::types::NodeId;
+use tonic::transport::Channel;
+
+use crate::net::{cluster::Cluster, transport::NotConnected};
+
+/// Most watches of one connection: half of the streams that a node allows. The next watch opens another connection.
+const WATCHES_MAX: usize = 128;
+/// Bytes that a node may send to one watch before the application has read them. Then it must wait.
+const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
+/// The same for a connection. It is never reached. h2 closes a connection whose unread frames would take half of this
+/// if each had 256 bytes, so it leaves room for streams that are full of the smallest responses.
+const CONNECTION_WINDOW_BYTES: u32 = 16 * WATCHES_MAX as u32 * STREAM_WINDOW_BYTES;
+
+/// The connections that watches use, and at most one that none used when the last watch began.
+#[derive(Debug, Default)]
+pub(crate) struct Connections(Mutex<Vec<Arc<Connection>>>);
+
+/// A connection. Each watch on it holds one reference.
+#[derive(Debug)]
+pub(super) struct Connection {
+    pub(super) node: NodeId,
+    pub(super) address: String,
+    /// Any watch that waits for the connection drives the attempt.
+    pub(super) channel: Shared<BoxFuture<'static, Result<Channel, NotConnected>>>,
+    is_broken: AtomicBool,
+}
+
+impl Connection {
+    /// No further watch will use it.
+    pub(super) fn broke(&self) {
+        self.is_broken.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Connections {
+    /// A connection with room for a watch, to a node that is not among `tried`. `None` if there is no such node.
+    pub(super) fn take(&self, cluster: &Cluster, tried: &BTreeSet<NodeId>) -> Option<Arc<Connection>> {
+        let members = cluster.routing.members();
+        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut has_idle = false;
+        open.retain(|connection| {
+            let is_sound = members.contains(&connection.node) && !connection.is_broken.load(Ordering::Relaxed);
+            is_sound && (Arc::strong_count(connection) > 1 || !std::mem::replace(&mut has_idle, true))
+        });
+        let has_room = |one: &&Arc<Connection>| !tried.contains(&one.node) && Arc::strong_count(one) <= WATCHES_MAX;
+        if let Some(connection) = open.iter().find(has_room) {
+            return Some(connection.clone());
+        }
+        let untried = members.difference(tried).filter_map(|node| Some((*node, cluster.routing.address(*node)?)));
+        let (node, address) = fastrand::choice(untried.collect::<Vec<_>>())?;
+        let (dialer, target) = (cluster.dialer.clone(), address.clone());
+        let channel = async move { dialer.channel_with(&target, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES).await };
+        let connection = Connection { node, address, channel: channel.boxed().shared(), is_broken: false.into() };
+        open.push(Arc::new(connection));
+        open.last().cloned()
+    }
+}

@@ -1,0 +1,269 @@
+//! A store in memory, for the tests of applications. [`MemoryKv::client`] gives an ordinary [`Client`] on it.
+//!
+//! The store behaves as a cluster of one shard that never fails by itself. [`MemoryKv::fail`] makes operations fail as
+//! they may in a real cluster, so that a test can check how the application handles conflicts, overload and unknown
+//! outcomes. Every write is durable at once, every read is linearizable, and the deadlines of calls never pass.
+//!
+//! Keys expire exactly on time, by Tokio's clock: a test can pause that, or call [`MemoryKv::advance`]. Watches have the
+//! last 16 MiB of changes, or those since [`MemoryKv::forget_history`].
+
+mod failure;
+mod store;
+mod watcher;
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use kv_core::watch::WatchToken;
+
+use self::{failure::Target, store::Store};
+use crate::{
+    api::{
+        client::Client,
+        operations::watch::{Feed, Subscription},
+    },
+    model::{
+        error::{Error, ErrorKind, Outcome, Result},
+        operation::{Answer, Operation},
+    },
+};
+
+pub use failure::Failure;
+
+/// A way for a call to fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// The call is refused, and has no effect.
+    Refuse(ErrorKind),
+    /// The request is lost: it has no effect, and the call ends as if its deadline had passed. The outcome of a write
+    /// is unknown.
+    LoseRequest,
+    /// The answer is lost: the operation takes effect, and the call ends as if its deadline had passed. The outcome of
+    /// a write is unknown.
+    LoseAnswer,
+}
+
+/// A store in memory.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+/// use kv_client::{Outcome, testing::{Fault, MemoryKv}};
+///
+/// let kv = MemoryKv::new();
+/// let client = kv.client();
+/// kv.fail_next(Fault::LoseAnswer);
+/// let error = client.put("hello", "world").await.unwrap_err();
+/// assert_eq!(error.outcome(), Outcome::Unknown);
+/// assert!(client.get("hello").await?.is_some(), "this write took effect");
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, Default)]
+pub struct MemoryKv {
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    store: Store,
+    faults: VecDeque<Fault>,
+    /// In the order in which the test added them. Used-up failures are removed.
+    failures: Vec<Failure>,
+}
+
+impl MemoryKv {
+    /// An empty store.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// A client of this store. All clients of a store see the same entries.
+    #[must_use]
+    pub fn client(&self) -> Client {
+        Client::memory(self.clone())
+    }
+
+    /// Makes chosen operations fail: see [`Failure`]. If several failures match an operation, the first one added
+    /// applies.
+    pub fn fail(&self, failure: Failure) {
+        self.lock().failures.push(failure);
+    }
+
+    /// Removes all failures and faults that have not occurred yet.
+    pub fn heal(&self) {
+        let mut state = self.lock();
+        state.failures.clear();
+        state.faults.clear();
+    }
+
+    /// Makes the next call fail, whatever its operation. Faults that were added earlier occur first, one for each call.
+    pub fn fail_next(&self, fault: Fault) {
+        self.lock().faults.push_back(fault);
+    }
+
+    /// Moves the store's clock forwards, so that keys expire without a wait. Tokio's clock stays as it is: the holder of a
+    /// lock that expires in this way learns of it at its next renewal, like a process that was paused.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// use std::time::Duration;
+    ///
+    /// let kv = kv_client::testing::MemoryKv::new();
+    /// kv.client().put("session/7", "ada").ttl(Duration::from_secs(3600)).await?;
+    /// kv.advance(Duration::from_secs(3600));
+    /// assert_eq!(kv.client().get("session/7").await?, None);
+    /// # Ok(()) }
+    /// ```
+    pub fn advance(&self, time: Duration) {
+        let store = &mut self.lock().store;
+        store.advanced = store.advanced.saturating_add(time);
+        store.expire();
+        store.changed.notify_waiters();
+    }
+
+    /// Forgets all changes so far. A watch that has not read up to here gets
+    /// [`Event::HistoryLost`](crate::Event::HistoryLost).
+    pub fn forget_history(&self) {
+        self.lock().store.forget_history();
+    }
+
+    pub(crate) fn run(&self, operation: Operation) -> Result<Answer> {
+        let mut state = self.lock();
+        match state.failure(Target::Operation(&operation)) {
+            None => state.store.apply(operation),
+            Some((error, happens)) => {
+                // The caller never sees this answer, not even an error.
+                let _answer = happens.then(|| state.store.apply(operation));
+                Err(error)
+            }
+        }
+    }
+
+    pub(crate) fn subscribe(&self, subscription: Subscription) -> Result<(WatchToken, Feed)> {
+        let mut state = self.lock();
+        match state.failure(Target::Watch(&subscription.range)) {
+            None => watcher::follow(self.clone(), &mut state.store, subscription),
+            Some((error, _)) => Err(error),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        // Another test thread may have panicked. The store can still be read.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    /// If this call has to fail, returns the error and whether the call takes effect.
+    fn failure(&mut self, target: Target<'_>) -> Option<(Error, bool)> {
+        let lost = |message: &'static str| {
+            let outcome = if target.is_write() { Outcome::Unknown } else { Outcome::NotApplied };
+            Error::not_applied(ErrorKind::Timeout, message).with_outcome(outcome)
+        };
+        match self.faults.pop_front() {
+            None => {
+                let struck = self.failures.iter_mut().find_map(|failure| failure.strike(target));
+                self.failures.retain(|failure| !failure.is_over());
+                struck
+            }
+            Some(Fault::Refuse(kind)) => Some((Error::not_applied(kind, "refused by a planned fault"), false)),
+            Some(Fault::LoseRequest) => Some((lost("the request was lost by a planned fault"), false)),
+            Some(Fault::LoseAnswer) => Some((lost("the answer was lost by a planned fault"), true)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::types::{Durability, Entry, Previous, Revision};
+
+    #[tokio::test]
+    async fn writes_are_conditional_and_versioned() {
+        let client = MemoryKv::new().client();
+        let born = client.put("b", "1").if_revision(Revision(0)).await.unwrap().revision.unwrap();
+        let error = client.put("b", "2").if_revision(Revision(0)).await.unwrap_err();
+        assert_eq!((error.kind(), error.current()), (ErrorKind::Conflict, Some(born)), "0 stands for an absent key");
+        let client = MemoryKv::new().client();
+        let first = client.put("a", "1").if_absent().return_previous().await.unwrap();
+        assert_eq!((first.revision, first.previous), (Some(Revision(1)), Previous::Absent));
+        let error = client.put("a", "2").if_revision(Revision(9)).await.unwrap_err();
+        assert_eq!((error.kind(), error.current()), (ErrorKind::Conflict, Some(Revision(1))));
+        let second = client.put("a", "2").if_revision(Revision(1)).await.unwrap();
+        assert_eq!(second.revision, Some(Revision(2)));
+        let gone = client.delete("a").return_previous().await.unwrap();
+        let previous = Previous::Entry(Entry { value: "2".into(), revision: Revision(2) });
+        assert_eq!((gone.revision, gone.previous), (Some(Revision(3)), previous));
+        assert_eq!(client.delete("a").await.unwrap().revision, Some(Revision(0)));
+        assert_eq!(client.get("a").await.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn planned_faults_come_in_order_and_then_no_more() {
+        let kv = MemoryKv::new();
+        let client = kv.client();
+        kv.fail_next(Fault::Refuse(ErrorKind::Overloaded));
+        kv.fail_next(Fault::LoseRequest);
+        let refused = client.put("a", "1").await.unwrap_err();
+        assert_eq!((refused.kind(), refused.is_retryable()), (ErrorKind::Overloaded, true));
+        let lost = client.put("a", "1").await.unwrap_err();
+        assert_eq!((lost.kind(), lost.outcome()), (ErrorKind::Timeout, Outcome::Unknown));
+        assert_eq!(client.get("a").await.unwrap(), None);
+        client.put("a", "1").await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn bounds_and_options_are_checked_before_anything_is_sent() {
+        let client = MemoryKv::new().client();
+        let kind = |error: Error| error.kind();
+        assert_eq!(client.get("").await.map_err(kind), Err(ErrorKind::Invalid));
+        assert_eq!(client.put("a", vec![0; 1024 * 1024 + 1]).await.map_err(kind), Err(ErrorKind::Invalid));
+        let both = client.put("a", "1").if_absent().durability(Durability::Async).await;
+        assert_eq!(both.map_err(kind), Err(ErrorKind::Invalid));
+        let many = client.get_many(["a", ""]).await;
+        assert!(many[0].is_ok() && many[1].is_err());
+    }
+
+    #[tokio::test]
+    async fn a_failure_applies_to_the_chosen_operations_the_given_number_of_times() {
+        let kv = MemoryKv::new();
+        let client = kv.client();
+        let told = |error: Error| (error.kind(), error.outcome());
+        kv.fail(Failure::new(ErrorKind::Overloaded).gets().key("a").times(2));
+        kv.fail(Failure::new(ErrorKind::Unavailable).puts().outcome(Outcome::Unknown));
+        kv.fail(Failure::new(ErrorKind::Timeout).deletes().after_the_fact());
+        client.get("b").await.unwrap();
+        for _ in 0..2 {
+            assert_eq!(client.get("a").await.map_err(told), Err((ErrorKind::Overloaded, Outcome::NotApplied)));
+        }
+        client.get("a").await.unwrap();
+        assert_eq!(client.put("a", "1").await.map_err(told), Err((ErrorKind::Unavailable, Outcome::Unknown)));
+        assert_eq!(client.get("a").await.unwrap(), None, "this write did not take effect");
+        client.put("a", "1").await.unwrap();
+        assert_eq!(client.delete("a").await.map_err(told), Err((ErrorKind::Timeout, Outcome::Unknown)));
+        assert_eq!(client.get("a").await.unwrap(), None, "this delete took effect");
+
+        kv.fail(Failure::new(ErrorKind::Unavailable).always());
+        for _ in 0..10 {
+            assert_eq!(client.get("a").await.map_err(told), Err((ErrorKind::Unavailable, Outcome::NotApplied)));
+        }
+        kv.heal();
+        client.get("a").await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_conflict_has_the_current_entry_if_the_write_asked_for_the_previous_one() {
+        let client = MemoryKv::new().client();
+        client.put_copy("a", String::from("1").as_str()).await.unwrap();
+        let unasked = client.put("a", "2").if_absent().await.unwrap_err();
+        assert_eq!(unasked.current_entry(), None);
+        let asked = client.put("a", "2").if_absent().return_previous().await.unwrap_err();
+        let entry = asked.current_entry().unwrap();
+        assert_eq!((&entry.value[..], Some(entry.revision)), (&b"1"[..], asked.current()));
+        let absent = client.put("b", "2").if_revision(Revision(1)).return_previous().await.unwrap_err();
+        assert_eq!((absent.current(), absent.current_entry()), (None, None));
+    }
+}

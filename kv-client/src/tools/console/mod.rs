@@ -1,0 +1,215 @@
+//! The parts that the command line `kv` and the prompt of `kv-server playground` have in common: the options of the
+//! commands on keys, the language of transactions, and the lines that people read.
+
+pub mod options;
+pub mod statement;
+pub mod words;
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt};
+use kv_core::types::Ttl;
+
+pub use crate::text::shown;
+use crate::{
+    api::{client::Client, operations::watch::Event},
+    model::{
+        error::Result,
+        types::{Durability, KeyEntry, Revision},
+    },
+    text,
+};
+
+/// Most deletes of [`delete_prefix`] that run at once. The next one begins when one is answered.
+const DELETES_AT_ONCE: usize = 256;
+/// The column of keys grows up to this many characters. A longer key shifts the rest of its own row only.
+const KEY_COLUMN_MAX: usize = 48;
+
+/// A number of keys, in words.
+#[must_use]
+pub fn counted(keys: u64) -> String {
+    if keys == 1 { "1 key".to_owned() } else { format!("{keys} keys") }
+}
+
+/// Reads a time to live.
+///
+/// # Errors
+/// If it is no time, or not one that a key can have.
+pub fn ttl(typed: &str) -> std::result::Result<Duration, String> {
+    let time = text::duration(typed)?;
+    Ttl::from_millis(millis(time)).map(|_| time).map_err(|error| error.message().to_owned())
+}
+
+/// The whole milliseconds of a time.
+#[must_use]
+pub fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The seconds of a time, rounded up.
+#[must_use]
+pub fn seconds(time: Duration) -> u64 {
+    millis(time).div_ceil(1_000)
+}
+
+/// The time that a key has left, rounded up to seconds, in a form that [`ttl`] reads.
+#[must_use]
+pub fn time_left(ttl: Option<Duration>) -> String {
+    let Some(all) = ttl.map(seconds) else { return "none".to_owned() };
+    let parts = [(all / 86_400, 'd'), (all / 3_600 % 24, 'h'), (all / 60 % 60, 'm'), (all % 60, 's')];
+    let parts = parts.iter().filter(|(count, unit)| *count > 0 || (all == 0 && *unit == 's'));
+    parts.map(|(count, unit)| format!("{count}{unit}")).collect()
+}
+
+/// The table of a scan, made part by part, so that its memory does not grow with the scan. Columns only get wider.
+#[derive(Debug)]
+pub struct Listing {
+    keys_only: bool,
+    has_header: bool,
+    widths: [usize; 3],
+}
+
+impl Listing {
+    /// A table with or without values.
+    #[must_use]
+    pub fn new(keys_only: bool) -> Self {
+        Self { keys_only, has_header: false, widths: [0; 3] }
+    }
+
+    /// The next lines. The header comes before the first entry.
+    pub fn lines(&mut self, entries: &[KeyEntry]) -> Vec<String> {
+        let mut rows = Vec::new();
+        if !self.has_header && !entries.is_empty() {
+            self.has_header = true;
+            rows.push(["KEY", "REVISION", "TTL", "VALUE"].map(str::to_owned));
+        }
+        for entry in entries {
+            let ttl = entry.ttl.map_or("-".to_owned(), |ttl| time_left(Some(ttl)));
+            rows.push([shown(&entry.key), entry.revision.to_string(), ttl, shown(&entry.value)]);
+        }
+        for row in &rows {
+            for (width, cell) in self.widths.iter_mut().zip(row) {
+                *width = cell.chars().count().min(KEY_COLUMN_MAX).max(*width);
+            }
+        }
+        let [first, second, third] = self.widths;
+        let line = |[key, revision, ttl, value]: &[String; 4]| match self.keys_only || value.is_empty() {
+            true => format!("{key:first$}  {revision:second$}  {ttl}"),
+            false => format!("{key:first$}  {revision:second$}  {ttl:third$}  {value}"),
+        };
+        rows.iter().map(line).collect()
+    }
+}
+
+/// An event of a watch, taken apart for output.
+#[derive(Debug)]
+pub struct Told<'a> {
+    /// The kind, as output names it.
+    pub kind: &'static str,
+    /// The key and its revision, if the event is about a key.
+    pub key: Option<(&'a [u8], Revision)>,
+    /// The value, if the key has one and the watch brings values.
+    pub value: Option<&'a [u8]>,
+}
+
+impl<'a> Told<'a> {
+    /// The parts of an event.
+    #[must_use]
+    pub fn of(event: &'a Event, keys_only: bool) -> Self {
+        let of_entry = |kind, entry: &'a KeyEntry| Self {
+            kind,
+            key: Some((&entry.key, entry.revision)),
+            value: (!keys_only).then_some(&entry.value),
+        };
+        let bare = |kind| Self { kind, key: None, value: None };
+        match event {
+            Event::Put(entry) => of_entry("put", entry),
+            Event::Exists(entry) => of_entry("exists", entry),
+            Event::Delete { key, revision } => Self { key: Some((key, *revision)), ..bare("delete") },
+            Event::Expired { key, revision } => Self { key: Some((key, *revision)), ..bare("expired") },
+            Event::Progress(_) => bare("progress"),
+            Event::HistoryLost => bare("history-lost"),
+            Event::Synced => bare("synced"),
+        }
+    }
+
+    /// Whether the event only brings a newer token.
+    #[must_use]
+    pub fn is_progress(&self) -> bool {
+        self.kind == "progress"
+    }
+
+    /// The line for people.
+    #[must_use]
+    pub fn line(&self) -> String {
+        let kind = self.kind;
+        let Some((key, revision)) = self.key else {
+            return match kind {
+                "history-lost" => format!("{kind}  changes were missed; all keys that exist follow"),
+                "synced" => format!("{kind:7}  all keys that exist are listed"),
+                _ => kind.to_owned(),
+            };
+        };
+        let value = self.value.map(|value| format!("  {}", shown(value))).unwrap_or_default();
+        format!("{kind:7}  {}  revision {revision}{value}", shown(key))
+    }
+}
+
+/// Counts the keys that begin with a prefix. `counted` hears of each.
+///
+/// # Errors
+/// Those of a scan.
+pub async fn count_prefix(client: &Client, prefix: &[u8], mut counted: impl FnMut()) -> Result<u64> {
+    let keys = client.scan_prefix(prefix).keys_only().stream();
+    keys.try_fold(0, |count, _| {
+        counted();
+        std::future::ready(Ok(count + 1))
+    })
+    .await
+}
+
+/// Deletes the keys that begin with a prefix, each by a sync write of its own. `deleted` hears of each.
+///
+/// # Errors
+/// The first of the scan or of a delete. Deletes that are under way then may still happen.
+pub async fn delete_prefix(client: &Client, prefix: &[u8], mut deleted: impl FnMut()) -> Result<()> {
+    let keys = client.scan_prefix(prefix).keys_only().stream();
+    let mut deletes = keys
+        .map_ok(|entry| client.delete(entry.key).durability(Durability::Sync).into_future())
+        .try_buffer_unordered(DELETES_AT_ONCE);
+    while let Some(receipt) = deletes.next().await {
+        // Revision 0: the key had gone since the scan.
+        if receipt?.revision != Some(Revision(0)) {
+            deleted();
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::MemoryKv;
+
+    #[test]
+    fn a_time_left_reads_back_as_a_time_to_live() {
+        for text in ["1s", "1m30s", "1h", "400d1s"] {
+            assert_eq!(time_left(Some(ttl(text).unwrap())), text);
+        }
+        let left = [None, Some(0), Some(29_001)].map(|millis| time_left(millis.map(Duration::from_millis)));
+        assert_eq!(left, ["none", "0s", "30s"]);
+        assert!(ttl("0").is_err() && ttl("40000d").is_err());
+    }
+
+    #[tokio::test]
+    async fn a_listing_has_one_header_and_no_control_characters() {
+        let client = MemoryKv::new().client();
+        client.put("a", "\x1b[2J").await.unwrap();
+        client.put("longer\n", "").await.unwrap();
+        let entries = client.scan_prefix("").await.unwrap();
+        let mut listing = Listing::new(false);
+        assert!(listing.lines(&[]).is_empty());
+        assert_eq!(listing.lines(&entries[..1]), ["KEY  REVISION  TTL  VALUE", "a    1         -    \\x1b[2J"]);
+        assert_eq!(listing.lines(&entries[1..]), ["longer\\n  2         -"]);
+    }
+}
