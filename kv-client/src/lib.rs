@@ -65,21 +65,34 @@ pub mod testing;
 mod tools;
 
 pub use admin::status::{
-    ClusterDetail, ClusterStatus, Followed, NodeDetail, NodeReport, NodeStatus, ProcessUsage, ReplicaReport,
-    ReplicaStatus, Role, ShardStatus,
+    ClusterDetail,
+    report::{
+        ClusterStatus, Followed, NodeDetail, NodeReport, NodeStatus, ProcessUsage, ReplicaReport, ReplicaStatus, Role,
+        ShardStatus,
+    },
 };
 pub use api::{
-    builder::{CONNECT_TIMEOUT_DEFAULT, ClientBuilder, DEADLINE_DEFAULT, ENDPOINTS_MAX},
+    backend::DEADLINE_DEFAULT,
+    builder::{ClientBuilder, ENDPOINTS_MAX},
     client::Client,
     near_cache::NearCacheStatistics,
     operations::{
+        Call,
         expiry::{GetTtl, Increment, Renew},
-        lock::{Election, LOCK_TTL_DEFAULT, Leaders, Lock, LockGuard},
+        get::{GET_MANY_AT_ONCE, Get, GetMany},
+        lock::{
+            LOCK_TTL_DEFAULT, Lock,
+            election::{Election, Leaders},
+            guard::LockGuard,
+        },
         scan::{Entries, Scan},
-        transaction::{Committed, Interactive, Transact, Transaction, Txn},
+        transaction::{
+            Committed, Transact, Transaction,
+            interactive::{Interactive, Txn},
+        },
         update::{Next, Update},
         watch::{Event, Watch, Watching},
-        write::{Call, Change, Delete, Deleting, GET_MANY_AT_ONCE, Get, GetMany, Put, Putting, WaitDurable},
+        write::{Change, Delete, Deleting, Put, Putting, WaitDurable},
     },
 };
 pub use kv_core::types::{ClusterId, Epoch, KEY_BYTES_MAX, LogIndex, MapVersion, Term, VALUE_BYTES_MAX};
@@ -87,17 +100,15 @@ pub use model::{
     error::{Error, ErrorKind, Outcome, Result},
     keys::Keys,
     types::{
-        Consistency, Durability, Entry, Fate, KeyEntry, NodeId, Previous, Read, Receipt, Revision, ShardId, Token,
+        Consistency, Durability, Entry, Fate, KeyEntry, NodeId, Previous, Read, Receipt, Revision, Secret, ShardId,
+        Token,
     },
     watch_token::WatchToken,
 };
 #[doc(hidden)] // For the server.
 pub use net::transport;
 pub use net::{
-    dial::{
-        credential::{Secret, TOKEN_VARIABLE},
-        tls::Tls,
-    },
+    dial::{credential::TOKEN_VARIABLE, settings::CONNECT_TIMEOUT_DEFAULT, tls::Tls},
     forward,
 };
 #[cfg(feature = "cli")]

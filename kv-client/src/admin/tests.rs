@@ -9,8 +9,9 @@ use super::{
         progress::{Aim, Following},
     },
     status::{
+        diagnosis::Group,
         layout::{Layout, Node, Plan, Replica, Shard, Standing},
-        reason::{Group, Reason},
+        reason::Reason,
     },
 };
 

@@ -4,31 +4,24 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv_core::{range::KeyRange, types::ClusterId, users::is_name};
-use kv_proto::limits;
 use percent_encoding::percent_decode_str;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    client::{Client, TIMEOUT_MAX},
+    backend::{Backend, Connected, DEADLINE_DEFAULT, Settings, TIMEOUT_MAX},
+    client::Client,
     near_cache,
 };
 use crate::{
     model::{
         error::{Error, ErrorKind, Result},
-        types::{Consistency, Durability},
+        types::{Consistency, Durability, Secret},
     },
     net::{
-        cluster::Cluster,
-        dial::{credential::Secret, dialer::Dialer, tls::Tls},
+        dial::{dialer::Dialer, tls::Tls},
         transport::resolve,
     },
 };
-
-/// Deadline of a call that sets none.
-pub const DEADLINE_DEFAULT: Duration = limits::DEADLINE_DEFAULT;
-
-/// Time to connect to a node, if not set otherwise.
-pub const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
 
 /// The greatest number of addresses that a client accepts. A longer list is refused as `Invalid`.
 pub const ENDPOINTS_MAX: usize = 100;
@@ -57,40 +50,37 @@ const CREDENTIAL: &str = "this is not an address; write kv://host:port or kv://u
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct ClientBuilder {
-    pub(crate) endpoints: Vec<String>,
-    pub(crate) cluster: Option<ClusterId>,
-    pub(crate) deadline: Duration,
-    pub(crate) connect_timeout: Duration,
+    settings: Settings,
     connect_deadline: Option<Duration>,
-    pub(crate) consistency: Consistency,
-    pub(crate) durability: Option<Durability>,
-    pub(crate) tls: Option<Tls>,
-    pub(crate) token: Option<Secret>,
-    /// The user whose token it must be.
-    pub(crate) user: Option<String>,
-    pub(crate) near: Option<near_cache::Settings>,
+}
+
+impl Client {
+    /// Connects to a cluster with default settings. See [`ClientBuilder`] for others.
+    ///
+    /// ```no_run
+    /// # async fn example() -> kv_client::Result<()> {
+    /// let client = kv_client::Client::connect("kv://127.0.0.1:7101,127.0.0.1:7102").await?;
+    /// client.put("hello", "world").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`ClientBuilder::url`] and [`ClientBuilder::connect`].
+    pub async fn connect(url: impl AsRef<str>) -> Result<Self> {
+        Self::builder().url(url.as_ref())?.connect().await
+    }
+
+    /// Configures a client with other settings than the defaults.
+    pub fn builder() -> ClientBuilder {
+        ClientBuilder { settings: Settings::default(), connect_deadline: None }
+    }
 }
 
 impl ClientBuilder {
-    pub(crate) fn new() -> Self {
-        Self {
-            endpoints: Vec::new(),
-            cluster: None,
-            deadline: DEADLINE_DEFAULT,
-            connect_timeout: CONNECT_TIMEOUT_DEFAULT,
-            connect_deadline: None,
-            consistency: Consistency::default(),
-            durability: None,
-            tls: None,
-            token: None,
-            user: None,
-            near: None,
-        }
-    }
-
     /// The first nodes to ask, as `host:port`. A single reachable node is enough: the client learns the others from it.
     pub fn endpoints<S: Into<String>>(mut self, endpoints: impl IntoIterator<Item = S>) -> Self {
-        self.endpoints.extend(endpoints.into_iter().map(Into::into));
+        self.settings.dial.endpoints.extend(endpoints.into_iter().map(Into::into));
         self
     }
 
@@ -103,6 +93,7 @@ impl ClientBuilder {
     /// # Errors
     /// `Invalid` if the text is not such a list.
     pub fn url(mut self, url: &str) -> Result<Self> {
+        let dial = &mut self.settings.dial;
         let (mut list, query) = url.split_once('?').map_or((url, None), |(list, query)| (list, Some(query)));
         if let Some((credential, rest)) = list.rsplit_once('@') {
             let credential =
@@ -110,42 +101,42 @@ impl ClientBuilder {
             let fits = |(user, token): &(&str, &str)| is_name(user) && !token.trim().is_empty() && !token.contains(':');
             let (user, token) =
                 credential.split_once(':').filter(fits).ok_or_else(|| invalid(CREDENTIAL.to_owned()))?;
-            (self.user, self.token, list) = (Some(user.to_owned()), Some(Secret(token.to_owned())), rest);
+            (dial.user, dial.token, list) = (Some(user.to_owned()), Some(Secret(token.to_owned())), rest);
         }
         let (tls, cluster) = query.map(parse_query).transpose()?.unwrap_or_default();
-        (self.tls, self.cluster) = (tls.or(self.tls), cluster.or(self.cluster));
+        (dial.tls, dial.cluster) = (tls.or(dial.tls.take()), cluster.or(dial.cluster));
         Ok(self.endpoints(parse(list)?))
     }
 
     /// The cluster's id, as `kv status` and [`Client::cluster_id`] show it. Nodes of other clusters are then ignored. Without
     /// it, the client refuses addresses of several clusters, but takes any cluster if that one alone answers in time.
     pub fn cluster(mut self, cluster: ClusterId) -> Self {
-        self.cluster = Some(cluster);
+        self.settings.dial.cluster = Some(cluster);
         self
     }
 
     /// The token of a user; an empty text for none. It counts before a certificate, and is sent only over TLS or to a loopback
     /// address. By default a client with [`Tls`] takes the token from the variable `KV_TOKEN`.
     pub fn token(mut self, token: impl Into<String>) -> Self {
-        (self.user, self.token) = (None, Some(Secret(token.into())));
+        (self.settings.dial.user, self.settings.dial.token) = (None, Some(Secret(token.into())));
         self
     }
 
     /// Encrypts all connections. The client never falls back to a connection without TLS.
     pub fn tls(mut self, tls: Tls) -> Self {
-        self.tls = Some(tls);
+        self.settings.dial.tls = Some(tls);
         self
     }
 
     /// Deadline of each call that sets none; 5 s by default. It includes all retries.
     pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.deadline = deadline;
+        self.settings.deadline = deadline;
         self
     }
 
     /// Time to connect to one node; 2 s by default.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
-        self.connect_timeout = timeout;
+        self.settings.dial.connect_timeout = timeout;
         self
     }
 
@@ -168,13 +159,13 @@ impl ClientBuilder {
 
     /// The consistency of reads that set none; linearizable by default.
     pub fn consistency(mut self, consistency: Consistency) -> Self {
-        self.consistency = consistency;
+        self.settings.consistency = consistency;
         self
     }
 
     /// The durability of writes that set none; by default the cluster decides.
     pub fn durability(mut self, durability: Durability) -> Self {
-        self.durability = Some(durability);
+        self.settings.durability = Some(durability);
         self
     }
 
@@ -202,7 +193,7 @@ impl ClientBuilder {
     /// # }
     /// ```
     pub fn near_cache(mut self, prefix: impl AsRef<[u8]>, bytes_max: usize) -> Self {
-        self.near = Some(near_cache::Settings { range: KeyRange::prefix(prefix.as_ref()), bytes_max });
+        self.settings.near_cache = Some(near_cache::Settings { range: KeyRange::prefix(prefix.as_ref()), bytes_max });
         self
     }
 
@@ -217,30 +208,36 @@ impl ClientBuilder {
     /// * `WrongCluster` if the nodes belong to more than one cluster, or all to others than the one that is named.
     pub async fn connect(self) -> Result<Client> {
         self.check()?;
-        let is_patient = self.connect_deadline.is_none() && self.deadline == DEADLINE_DEFAULT;
-        let (began, patience) = (Instant::now(), self.connect_deadline.unwrap_or(self.deadline).min(TIMEOUT_MAX));
+        let is_patient = self.connect_deadline.is_none() && self.settings.deadline == DEADLINE_DEFAULT;
+        let (began, patience) =
+            (Instant::now(), self.connect_deadline.unwrap_or(self.settings.deadline).min(TIMEOUT_MAX));
         let mut is_resolver_slow = false;
         let found = tokio::select! {
-            found = Cluster::connect(&self, began + patience) => found,
+            found = Connected::find(&self.settings, began + patience) => found,
             never = async {
-                is_resolver_slow = is_patient && !resolved(&self.endpoints, began + patience / 2).await;
+                is_resolver_slow = is_patient && !resolved(&self.settings.dial.endpoints, began + patience / 2).await;
                 std::future::pending().await
             } => never,
         };
         let found = match found {
             Err(error) if is_resolver_slow && error.kind() == ErrorKind::Unavailable => {
-                resolved(&self.endpoints, began + RESOLVER_WAIT_MAX).await;
-                Cluster::connect(&self, Instant::now() + patience).await?
+                resolved(&self.settings.dial.endpoints, began + RESOLVER_WAIT_MAX).await;
+                Connected::find(&self.settings, Instant::now() + patience).await?
             }
             found => found?,
         };
-        if is_patient || began.elapsed() > self.connect_timeout {
+        if is_patient || began.elapsed() > self.settings.dial.connect_timeout {
             // The first calls would spend their time on a slow resolver.
-            let addresses: Vec<_> =
-                found.routing.members().into_iter().filter_map(|node| found.routing.address(node)).collect();
+            let addresses: Vec<_> = found
+                .cluster
+                .routing
+                .members()
+                .into_iter()
+                .filter_map(|node| found.cluster.routing.address(node))
+                .collect();
             resolved(&addresses, if is_patient { Instant::now() + RESOLVER_WAIT_MAX } else { began + patience }).await;
         }
-        Ok(Client::of_cluster(self, Some(found)))
+        Ok(Client { backend: Backend::of_cluster(self.settings, Some(found)) })
     }
 
     /// Makes the client at once, without asking any node, so that an application can start before its cluster. The
@@ -263,19 +260,19 @@ impl ClientBuilder {
     pub fn connect_lazy(self) -> Result<Client> {
         self.check()?;
         // A mistake in the certificates shows now, and not at the first call.
-        Dialer::new(&self)?;
-        Ok(Client::of_cluster(self, None))
+        Dialer::new(&self.settings.dial)?;
+        Ok(Client { backend: Backend::of_cluster(self.settings, None) })
     }
 
     fn check(&self) -> Result<()> {
-        if self.endpoints.is_empty() || self.endpoints.len() > ENDPOINTS_MAX {
+        if self.settings.dial.endpoints.is_empty() || self.settings.dial.endpoints.len() > ENDPOINTS_MAX {
             return Err(invalid(format!(
                 "{} addresses are given; 1 to {ENDPOINTS_MAX} are allowed",
-                self.endpoints.len()
+                self.settings.dial.endpoints.len()
             )));
         }
-        self.near.iter().try_for_each(near_cache::Settings::check)?;
-        self.endpoints.iter().try_for_each(|endpoint| check(endpoint))
+        self.settings.near_cache.iter().try_for_each(near_cache::Settings::check)?;
+        self.settings.dial.endpoints.iter().try_for_each(|endpoint| check(endpoint))
     }
 }
 
@@ -358,11 +355,14 @@ fn invalid(message: String) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use kv_proto::{AUTHORIZATION, USER};
+
     use super::*;
+    use crate::net::dial::credential::metadata;
 
     #[test]
     fn an_address_may_name_certificates() {
-        let tls = |url| ClientBuilder::new().url(url).map(|builder| builder.tls);
+        let tls = |url| Client::builder().url(url).map(|builder| builder.settings.dial.tls);
         assert_eq!(tls("a:1").unwrap(), None);
         assert_eq!(tls("kv://a:1,b:2/?tls=/a%26b/c+d.pem").unwrap(), Some(Tls::new("/a&b/c+d.pem")));
         assert_eq!(tls("a:1?key=k&tls=t&cert=c").unwrap(), Some(Tls::new("t").certificate("c", "k")));
@@ -374,8 +374,11 @@ mod tests {
 
     #[test]
     fn an_address_may_name_its_cluster() {
-        let parsed =
-            |query: &str| ClientBuilder::new().url(&format!("a:1?{query}")).map(|built| (built.tls, built.cluster));
+        let parsed = |query: &str| {
+            Client::builder()
+                .url(&format!("a:1?{query}"))
+                .map(|built| (built.settings.dial.tls, built.settings.dial.cluster))
+        };
         let id = ClusterId(0xabc);
         assert_eq!(parsed(&format!("cluster={id}")).unwrap(), (None, Some(id)));
         assert_eq!(parsed(&format!("cluster={id}&tls=t")).unwrap(), (Some(Tls::new("t")), Some(id)));
@@ -394,6 +397,30 @@ mod tests {
         {
             let error = parse(wrong).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::Invalid, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_token_is_sent_only_where_it_is_safe_and_shown_nowhere() {
+        let sent =
+            |url| Client::builder().url(url).and_then(|builder| Ok((metadata(&builder.settings.dial)?, builder)));
+        for url in ["kv://a@b.c:kv_hidden@h:1?tls=x@y", "a%40b.c:kv_hidden@127.0.0.1:1,[::1]:2"] {
+            let (metadata, builder) = sent(url).unwrap();
+            assert_eq!([AUTHORIZATION, USER].map(|key| metadata.get(key).unwrap()), ["Bearer kv_hidden", "a@b.c"]);
+            assert!(!format!("{metadata:?} {builder:?}").contains("hidden"));
+        }
+        for url in [
+            "app:kv_hidden@h:1",
+            "app:kv_hidden@127.0.0.1:1,h:1",
+            "kv_hidden@h:1?tls=t",
+            "app:@h:1?tls=t",
+            "app:kv_hidden",
+            "app:kv_hidden x@h:1?tls=t",
+            "https://app:kv_hidden@h:1?tls=t",
+            "app:kv_hidden@h:1,app:kv_hidden@i:1?tls=t",
+        ] {
+            let error = sent(url).unwrap_err();
+            assert!(error.kind() == ErrorKind::Invalid && !format!("{error:?}").contains("hidden"), "{url}: {error}");
         }
     }
 }

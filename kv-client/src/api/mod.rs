@@ -1,5 +1,7 @@
-//! The API on keys: the [`client`], its [`builder`], and the [`operations`] that its methods return.
+//! The API on keys. The [`builder`] makes a [`client`], whose methods return [`operations`]. These run on the client's
+//! [`backend`], which may answer from its [`near_cache`].
 
+pub(crate) mod backend;
 pub(crate) mod builder;
 pub(crate) mod client;
 pub(crate) mod near_cache;

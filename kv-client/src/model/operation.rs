@@ -1,13 +1,22 @@
 //! Operations and answers, as the request builders exchange them with both backends: a cluster, and the store in
 //! memory.
 
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
 use kv_core::{
     command::{Action, Condition, Transacted, Transaction},
+    range::KeyRange,
     scan::{Found, Page, PageRequest},
-    types::{Key, Token},
+    types::{Key, Token, Ttl},
+    watch::{self, News, Start},
 };
 
-use super::types::{Consistency, Durability, Fate, Read, Receipt};
+use super::{
+    error::{Error, ErrorKind, Outcome, Result},
+    types::{Consistency, Durability, Fate, Read, Receipt},
+};
 
 /// An operation. Its key and value are within their bounds.
 #[derive(Clone, Debug)]
@@ -84,4 +93,35 @@ pub(crate) enum Answer {
     Transacted(Transacted),
     /// To `WaitDurable`.
     Fate(Fate),
+}
+
+/// The news of a watch that has started. It may go on after an error.
+pub(crate) type Feed = BoxStream<'static, Result<(News, watch::WatchToken)>>;
+
+/// The arguments of a watch, for both backends. The range is valid and not empty.
+#[derive(Clone, Debug)]
+pub(crate) struct Subscription {
+    pub(crate) range: KeyRange,
+    pub(crate) start: Start,
+    pub(crate) keys_only: bool,
+}
+
+/// A key, if it is within its bounds.
+pub(crate) fn key_of(key: &[u8]) -> Result<Key> {
+    Ok(Key::new(Bytes::copy_from_slice(key))?)
+}
+
+/// The error for an answer of the wrong kind. Neither backend gives one, unless it has a bug.
+pub(crate) fn unexpected_answer(answer: &Answer) -> Error {
+    Error::not_applied(ErrorKind::Internal, format!("the answer does not fit the request: {answer:?}"))
+        .with_outcome(Outcome::Unknown)
+}
+
+/// A time to live, rounded up to milliseconds so that no key goes early.
+pub(crate) fn ttl_of(ttl: Duration) -> Result<Ttl> {
+    Ok(Ttl::from_millis(millis_rounded_up(ttl))?)
+}
+
+pub(crate) fn millis_rounded_up(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }

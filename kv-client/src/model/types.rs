@@ -1,6 +1,6 @@
 //! The types of arguments and results.
 
-use std::time::Duration;
+use std::{fmt, time::Duration};
 
 use bytes::Bytes;
 use kv_core::scan::Found;
@@ -111,4 +111,22 @@ pub enum Fate {
     Lost,
     /// The write is too old: the cluster can no longer tell.
     Unknown,
+}
+
+/// A user's token. `Debug` does not show it.
+#[derive(Clone)]
+pub struct Secret(pub(crate) String);
+
+impl Secret {
+    /// The token itself.
+    #[must_use]
+    pub fn reveal(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(..)")
+    }
 }

@@ -5,20 +5,16 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use kv_core::{shard_map::ShardMap, types::NodeId};
+use kv_core::types::NodeId;
 use tokio::{runtime::Handle, task::AbortHandle, time::Instant};
 
 use super::{
-    dial::dialer::Dialer,
+    dial::{dialer::Dialer, settings::Settings},
     link::Link,
     sessions::Sessions,
     topology::{discovery::discover, refresh::keep_fresh, routing::Routing},
-    watch::connections::Connections,
 };
-use crate::{
-    api::{builder::ClientBuilder, near_cache::NearCache},
-    model::error::Result,
-};
+use crate::model::error::Result;
 
 /// A cluster, as its client sees it.
 #[derive(Debug)]
@@ -26,8 +22,6 @@ pub(crate) struct Cluster {
     pub(crate) routing: Arc<Routing>,
     pub(crate) sessions: Sessions,
     pub(crate) dialer: Arc<Dialer>,
-    pub(crate) watches: Connections,
-    pub(crate) near: Option<NearCache>,
     /// The addresses that the application gave.
     endpoints: Vec<String>,
     links: Arc<Links>,
@@ -44,7 +38,7 @@ impl Cluster {
     ///
     /// # Errors
     /// Those of [`discover`].
-    pub(crate) async fn connect(settings: &ClientBuilder, deadline: Instant) -> Result<Self> {
+    pub(crate) async fn connect(settings: &Settings, deadline: Instant) -> Result<Self> {
         let dialer = Dialer::new(settings)?;
         let routing = Arc::new(discover(&settings.endpoints, settings.cluster, &dialer, deadline).await?);
         let dialer = Arc::new(dialer.only_to(routing.cluster()));
@@ -53,14 +47,10 @@ impl Cluster {
         let refresh = runtime.spawn(refresh).abort_handle();
         let links = Arc::new(Links::default());
         let tidy = runtime.spawn(forget_former_nodes(routing.clone(), links.clone())).abort_handle();
-        let near = settings.near.as_ref();
-        let near = near.map(|near| NearCache::new(near, routing.router().map().unwrap_or(&ShardMap::default())));
         Ok(Self {
             routing,
             sessions: Sessions::default(),
             dialer,
-            watches: Connections::default(),
-            near,
             endpoints: settings.endpoints.clone(),
             links,
             runtime,
@@ -107,15 +97,12 @@ impl Cluster {
         links.insert(node, (version, link.clone()));
         Some(link)
     }
-}
 
-impl Cluster {
     /// Stops the background tasks. Links are closed when their last user drops them.
     pub(crate) fn close(&self) {
         self.refresh.abort();
         self.tidy.abort();
         self.sessions.close();
-        self.near.iter().for_each(NearCache::close);
     }
 }
 

@@ -24,11 +24,13 @@ use tokio::{runtime::Handle, time::Instant};
 
 use super::{
     convert,
-    dial::dialer::{Dialer, Keepalive},
+    dial::{
+        dialer::{Dialer, Keepalive},
+        settings::CONNECT_TIMEOUT_DEFAULT,
+    },
     link::{CONGESTED_RETRY_MS, Host, Link, LinkError, Ordinal},
     transport::Dial,
 };
-use crate::api::builder::CONNECT_TIMEOUT_DEFAULT;
 
 /// The streams to other nodes: one for each node that was named in a call, opened when there is something to send.
 pub struct Forwarder {

@@ -22,12 +22,12 @@ use kv_core::watch::WatchToken;
 use self::{failure::Target, store::Store};
 use crate::{
     api::{
+        backend::{Backend, LocalStore},
         client::Client,
-        operations::watch::{Feed, Subscription},
     },
     model::{
         error::{Error, ErrorKind, Outcome, Result},
-        operation::{Answer, Operation},
+        operation::{Answer, Feed, Operation, Subscription},
     },
 };
 
@@ -83,7 +83,7 @@ impl MemoryKv {
     /// A client of this store. All clients of a store see the same entries.
     #[must_use]
     pub fn client(&self) -> Client {
-        Client::memory(self.clone())
+        Client { backend: Backend::local(self.clone()) }
     }
 
     /// Makes chosen operations fail: see [`Failure`]. If several failures match an operation, the first one added
@@ -130,7 +130,14 @@ impl MemoryKv {
         self.lock().store.forget_history();
     }
 
-    pub(crate) fn run(&self, operation: Operation) -> Result<Answer> {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        // Another test thread may have panicked. The store can still be read.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl LocalStore for MemoryKv {
+    fn run(&self, operation: Operation) -> Result<Answer> {
         let mut state = self.lock();
         match state.failure(Target::Operation(&operation)) {
             None => state.store.apply(operation),
@@ -142,17 +149,12 @@ impl MemoryKv {
         }
     }
 
-    pub(crate) fn subscribe(&self, subscription: Subscription) -> Result<(WatchToken, Feed)> {
+    fn subscribe(&self, subscription: Subscription) -> Result<(WatchToken, Feed)> {
         let mut state = self.lock();
         match state.failure(Target::Watch(&subscription.range)) {
             None => watcher::follow(self.clone(), &mut state.store, subscription),
             Some((error, _)) => Err(error),
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Another test thread may have panicked. The store can still be read.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -20,13 +20,10 @@ use kv_core::{
 };
 use tokio::{sync::Notify, time::Instant};
 
-use crate::{
-    api::operations::expiry::millis_rounded_up,
-    model::{
-        error::{Error, Result},
-        operation::{Answer, Operation, Write},
-        types::{Durability, Entry, Fate, Previous, Read, Receipt, Revision, ShardId, Token},
-    },
+use crate::model::{
+    error::{Error, Result},
+    operation::{Answer, Operation, Write, millis_rounded_up},
+    types::{Durability, Entry, Fate, Previous, Read, Receipt, Revision, ShardId, Token},
 };
 
 /// Bytes of the changes that are kept for watches, with [`CHANGE_BYTES`] for each. Beyond it the oldest are forgotten.

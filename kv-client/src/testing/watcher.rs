@@ -13,9 +13,9 @@ use kv_core::{
 use tokio::time::{Instant, timeout};
 
 use super::{MemoryKv, store::Store};
-use crate::{
-    api::operations::watch::{Feed, Subscription},
-    model::error::Result,
+use crate::model::{
+    error::Result,
+    operation::{Feed, Subscription},
 };
 
 struct Watcher {

@@ -11,8 +11,8 @@ use super::{
     submit::{Giving, What},
 };
 use crate::{
-    admin::{Admin, status::ask_all},
-    api::{client::TIMEOUT_MAX, operations::write::Call},
+    admin::{handle::Admin, status::ask_all},
+    api::{backend::TIMEOUT_MAX, operations::Call},
     model::error::Result,
 };
 
@@ -46,8 +46,8 @@ impl Order {
     }
 
     async fn giving(&self) -> Result<Giving<'_>> {
-        let time = self.deadline.unwrap_or(self.admin.client.deadline()).min(TIMEOUT_MAX);
-        Ok(Giving { cluster: self.admin.client.cluster(Instant::now() + time).await?, time })
+        let time = self.deadline.unwrap_or(self.admin.backend.deadline()).min(TIMEOUT_MAX);
+        Ok(Giving { cluster: self.admin.backend.cluster(Instant::now() + time).await?, time })
     }
 }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt};
 
 use kv_core::types::NodeId;
 
-use super::NodeAnswer;
+use super::report::NodeAnswer;
 use crate::{admin::format::node_names, text::shown};
 
 /// A node that answers this client, and that some of its peers can't reach. Its text is a sentence.

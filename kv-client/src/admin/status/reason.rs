@@ -1,25 +1,11 @@
 //! Reasons why a change of a shard's replicas takes time.
-//!
-//! The shard's leader carries out a plan step by step: it has new replicas created and filled, gives them their votes,
-//! and removes former replicas. These reasons follow from what the leader says about its followers, by the same rules.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-};
+use std::fmt;
 
-use kv_core::types::{META_SHARD, NodeId, ShardId};
-use kv_proto::v1;
+use kv_core::types::{NodeId, ShardId};
 
-use super::{
-    NodeAnswer,
-    broken_links::BrokenLink,
-    layout::{Layout, Node, Plan, Replica, Shard, Standing},
-};
+use super::broken_links::BrokenLink;
 use crate::admin::format::{node_names, shard_names, size};
-
-/// A replica that lacks at most this many entries has caught up: under load a few are always on their way.
-const ENTRIES_BEHIND_MAX: u64 = 1_000;
 
 /// A step of a change, or the thing that it waits for. Its text is a phrase.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -209,134 +195,4 @@ fn sentence(shards: &[ShardId], reason: &Reason) -> String {
         _ => " wait",
     };
     format!("{}{verb}: {}", shard_names(shards), reason.phrase())
-}
-
-/// The group of a shard, by the words of its replicas.
-#[derive(Debug)]
-pub(crate) struct Group<'a> {
-    /// The node that leads, by the replica with the newest term.
-    pub(crate) leader: Option<NodeId>,
-    /// The leader's own words, if it answers.
-    pub(crate) leading: Option<&'a v1::ShardStatus>,
-}
-
-impl<'a> Group<'a> {
-    pub(crate) fn new(shard: ShardId, answers: &BTreeMap<NodeId, &'a NodeAnswer>) -> Self {
-        let said = answers.values().flat_map(|answer| &answer.status.shards).filter(|said| said.shard == shard.0);
-        let newest = said.clone().max_by_key(|said| (said.term, said.leader));
-        let leading = said.filter(|said| said.role() == v1::ReplicaRole::Leader).max_by_key(|said| said.term);
-        Self { leader: newest.filter(|said| said.leader != 0).map(|said| NodeId(said.leader)), leading }
-    }
-
-    /// The next step of a change of the shard, or the thing that it waits for. `None` if no change is due.
-    pub(crate) fn reason(&self, shard: &Shard, layout: &Layout) -> Option<Reason> {
-        let planned = shard.planned_nodes();
-        let has_to_go = |node: &NodeId| layout.node(*node).is_some_and(|node| !node.standing.takes_replicas());
-        if shard.plan.is_none() && shard.splits_into.is_none() && !planned.iter().any(has_to_go) {
-            return layout.is_spread_due(shard).then(|| unplanned(shard, layout));
-        }
-        if self.leader.is_none() {
-            let is_silent = |node: &NodeId| layout.node(*node).is_some_and(|node| node.report.is_err());
-            return Some(Reason::NoLeader { silent: shard.nodes().into_iter().filter(is_silent).collect() });
-        }
-        if let Some(into) = shard.splits_into {
-            let half = shard.data_bytes.unwrap_or(0) / 2;
-            let is_full =
-                |node: &NodeId| layout.node(*node).and_then(|node| node.room_bytes).is_some_and(|room| room <= half);
-            if !shard.copying.is_empty() && shard.copying.iter().all(is_full) {
-                return Some(Reason::DisksFull { nodes: shard.copying.clone() });
-            }
-            return Some(Reason::Splitting { into, copying: shard.copying.clone() });
-        }
-        let Some(plan) = &shard.plan else { return Some(unplanned(shard, layout)) };
-        Some(match (self.leading, self.leader) {
-            (Some(leading), _) => under_way(shard, plan, leading, layout),
-            (None, leader) => Reason::Silent { nodes: leader.into_iter().collect() },
-        })
-    }
-}
-
-/// The reason why the cluster has not planned a change that is due.
-fn unplanned(shard: &Shard, layout: &Layout) -> Reason {
-    let nodes = shard.nodes();
-    let others = layout.nodes.iter().filter(|node| node.standing.takes_replicas() && !nodes.contains(&node.node));
-    let (silent, takers): (Vec<&Node>, Vec<&Node>) = others.partition(|node| node.is_silent());
-    let ids = |nodes: &[&Node]| nodes.iter().map(|node| node.node).collect::<Vec<_>>();
-    // The leader of the meta shard plans replicas only on nodes that it reaches.
-    let planner = layout.shard(META_SHARD).and_then(|meta| meta.leader);
-    let reached: Vec<_> =
-        takers.iter().copied().filter(|node| unreachable(layout, planner, &[node.node]).is_none()).collect();
-    let is_dead = |node: &NodeId| layout.node(*node).is_some_and(|node| node.standing == Standing::Dead);
-    let can_shrink = shard.shard == META_SHARD && nodes.len() > 3 && layout.replication.is_some_and(|most| most <= 3);
-    if reached.iter().any(|node| node.has_room_for(shard)) {
-        Reason::Queued
-    } else if let Some(reason) = unreachable(layout, planner, &ids(&takers)) {
-        reason
-    } else if !takers.is_empty() {
-        Reason::DisksFull { nodes: ids(&takers) }
-    } else if !silent.is_empty() {
-        Reason::Silent { nodes: ids(&silent) }
-    } else if can_shrink && !nodes.iter().any(is_dead) {
-        Reason::Queued
-    } else {
-        Reason::NoRoom
-    }
-}
-
-/// The broken links between a leader and these nodes, if there are any.
-fn unreachable(layout: &Layout, leader: Option<NodeId>, nodes: &[NodeId]) -> Option<Reason> {
-    let leader = leader?;
-    let is_between = |link: &&BrokenLink| {
-        (nodes.contains(&link.to) && link.from.contains(&leader))
-            || (link.to == leader && link.from.iter().any(|from| nodes.contains(from)))
-    };
-    let links: Vec<_> = layout.broken_links.iter().filter(is_between).cloned().collect();
-    (!links.is_empty()).then_some(Reason::Unreachable { links })
-}
-
-/// The next step of a plan, by what the shard's leader says.
-fn under_way(shard: &Shard, plan: &Plan, leading: &v1::ShardStatus, layout: &Layout) -> Reason {
-    let follower = |replica: &Replica| leading.followers.iter().find(|follower| follower.replica == replica.id);
-    let is_silent = |replica: &&Replica| follower(replica).is_some_and(|follower| !follower.active);
-    let new = || plan.replicas.iter().filter(|replica| !shard.replicas.contains(replica));
-    for replica in new().filter(|replica| replica.id != leading.replica) {
-        let node = replica.node;
-        match follower(replica) {
-            None => return Reason::Creating { node },
-            Some(&v1::FollowerStatus {
-                snapshot_bytes: bytes @ 1..,
-                snapshot_sent_bytes: sent_bytes,
-                active: true,
-                ..
-            }) => return Reason::SendingFiles { node, sent_bytes, bytes },
-            Some(follower) if follower.snapshot => return Reason::Sending { node, percent: None },
-            Some(follower) if !follower.active => {
-                // A replica answers its leader for the first time once it has been created.
-                let is_new = follower.matched == 0 && layout.node(node).is_some_and(|node| node.report.is_ok());
-                let reason = if is_new { Reason::Creating { node } } else { Reason::Silent { nodes: vec![node] } };
-                return unreachable(layout, shard.leader, &[node]).unwrap_or(reason);
-            }
-            Some(follower) if follower.matched == 0 => return Reason::Sending { node, percent: None },
-            Some(follower) if leading.commit.saturating_sub(follower.matched) > ENTRIES_BEHIND_MAX => {
-                return Reason::Sending { node, percent: Some(percent(follower.matched, leading.commit)) };
-            }
-            Some(_) => {}
-        }
-    }
-    let nodes = |replicas: &mut dyn Iterator<Item = &Replica>| replicas.map(|replica| replica.node).collect::<Vec<_>>();
-    let silent = nodes(&mut plan.replicas.iter().filter(is_silent));
-    // The leader waits only if the group would have no majority, or fewer voters that answer than now.
-    let answering = plan.replicas.len() - silent.len();
-    let answering_now = shard.replicas.len() - shard.replicas.iter().filter(is_silent).count();
-    let is_smaller = plan.replicas.len() < shard.replicas.len();
-    if answering <= silent.len() || (!is_smaller && answering < answering_now) {
-        return unreachable(layout, shard.leader, &silent).unwrap_or(Reason::Silent { nodes: silent });
-    }
-    let joining = nodes(&mut new());
-    if !joining.is_empty() {
-        return Reason::Joining { nodes: joining };
-    }
-    let former = shard.replicas.iter().chain(&plan.others).filter(|replica| !plan.replicas.contains(replica));
-    let former: BTreeSet<_> = former.map(|replica| replica.node).collect();
-    if former.is_empty() { Reason::Queued } else { Reason::Removing { nodes: former.into_iter().collect() } }
 }

@@ -17,13 +17,16 @@ use tonic::{Code, Request, Response, Status, transport::Channel};
 
 use self::rights::{Limits, Rights};
 use super::{
-    Admin,
-    status::{ClusterStatus, ask_all},
+    handle::Admin,
+    status::{ask_all, report::ClusterStatus},
 };
 use crate::{
-    api::client::TIMEOUT_MAX,
-    model::error::{Error, ErrorKind, Outcome, Result},
-    net::{convert, dial::credential::Secret},
+    api::backend::TIMEOUT_MAX,
+    model::{
+        error::{Error, ErrorKind, Outcome, Result},
+        types::Secret,
+    },
+    net::convert,
 };
 
 /// Pause before the next node is asked.
@@ -209,8 +212,8 @@ impl Admin {
         changes: bool,
         call: impl Fn(AccessClient<Channel>, Request<M>) -> F,
     ) -> Result<A> {
-        let patience = self.client.deadline().min(TIMEOUT_MAX);
-        let cluster = self.client.cluster(Instant::now() + patience).await?;
+        let patience = self.backend.deadline().min(TIMEOUT_MAX);
+        let cluster = self.backend.cluster(Instant::now() + patience).await?;
         let nodes = match ask_all(cluster).await {
             Ok(detail) => nodes_to_ask(&detail.status),
             // The denial of the call itself names the right that it needs.

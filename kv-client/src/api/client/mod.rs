@@ -1,37 +1,27 @@
-//! The client that an application holds.
+//! The client that an application holds. Each method only makes the builder of an [operation](super::operations).
+//!
+//! This file has the operations on single keys, and [`multi_key`] those on several.
 
-use std::{
-    panic::{RefUnwindSafe, UnwindSafe},
-    sync::Arc,
-    time::Duration,
-};
+mod multi_key;
+
+use std::time::Duration;
 
 use bytes::Bytes;
-use kv_core::{shard_map::ShardMap, types::ClusterId, watch::WatchToken};
-use tokio::{sync::OnceCell, time::Instant};
+use kv_core::types::ClusterId;
 
 use super::{
-    builder::ClientBuilder,
+    backend::Backend,
     near_cache::{NearCache, NearCacheStatistics},
     operations::{
+        expiry::{GetTtl, Increment, Renew},
+        get::{Get, GetMany},
         update::{Next, Update},
-        watch::{Feed, Subscription},
-        write::{Delete, Get, GetMany, Put, WaitDurable},
+        write::{Delete, Put, WaitDurable},
     },
 };
-use crate::{
-    admin::{
-        Admin,
-        status::{self, ClusterDetail, ClusterStatus},
-    },
-    model::{
-        error::{Error, ErrorKind, Result},
-        operation::{Answer, Operation},
-        types::{Consistency, Durability, Entry, Token},
-    },
-    net::watch::follower::follow,
-    net::{claim::Claim, cluster::Cluster},
-    testing::MemoryKv,
+use crate::model::{
+    error::{Error, Result},
+    types::{Entry, Token},
 };
 
 /// A client of one cluster. It is cheap to clone, can be used from many tasks at once, and is closed when its last
@@ -46,61 +36,10 @@ use crate::{
 /// happens once or not at all, and the client does not report which.
 #[derive(Clone, Debug)]
 pub struct Client {
-    inner: Arc<Inner>,
-    /// The locks on whose tokens the operations of this handle rely. Handles of the application have none.
-    claims: Vec<Arc<Claim>>,
-}
-
-// A caller that panics leaves nothing half done: no code of a caller runs while the client changes its own state. The
-// cell in `Backend` would hide that.
-impl UnwindSafe for Client {}
-impl RefUnwindSafe for Client {}
-
-#[derive(Debug)]
-struct Inner {
-    backend: Backend,
-    settings: ClientBuilder,
-}
-
-#[derive(Debug)]
-enum Backend {
-    /// Empty until the cluster is found.
-    Cluster(OnceCell<Arc<Cluster>>),
-    Memory(MemoryKv),
-}
-
-impl Drop for Inner {
-    fn drop(&mut self) {
-        if let Backend::Cluster(found) = &self.backend
-            && let Some(cluster) = found.get()
-        {
-            cluster.close();
-        }
-    }
+    pub(crate) backend: Backend,
 }
 
 impl Client {
-    /// Connects to a cluster with default settings. See [`ClientBuilder`] for others.
-    ///
-    /// ```no_run
-    /// # async fn example() -> kv_client::Result<()> {
-    /// let client = kv_client::Client::connect("kv://127.0.0.1:7101,127.0.0.1:7102").await?;
-    /// client.put("hello", "world").await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    /// As [`ClientBuilder::url`] and [`ClientBuilder::connect`].
-    pub async fn connect(url: impl AsRef<str>) -> Result<Self> {
-        Self::builder().url(url.as_ref())?.connect().await
-    }
-
-    /// Configures a client with other settings than the defaults.
-    pub fn builder() -> ClientBuilder {
-        ClientBuilder::new()
-    }
-
     /// Reads a key. Returns `None` if the key is absent.
     ///
     /// ```
@@ -118,10 +57,10 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// `Invalid` if the key is empty or too long; otherwise see [`ErrorKind`]. The outcome of a read is always
-    /// `NotApplied`.
+    /// `Invalid` if the key is empty or too long; otherwise see [`ErrorKind`](crate::ErrorKind). The outcome of a read
+    /// is always `NotApplied`.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Get {
-        Get::new(self.clone(), key.as_ref())
+        Get::new(self.backend.clone(), key.as_ref())
     }
 
     /// Writes a key.
@@ -142,10 +81,10 @@ impl Client {
     ///
     /// # Errors
     /// `Invalid` if the key or the value is out of bounds, or if the options exclude each other; `Conflict` if a
-    /// condition did not hold; otherwise see [`ErrorKind`]. The write happens at most once; [`Error::outcome`] says
-    /// whether it may have happened.
+    /// condition did not hold; otherwise see [`ErrorKind`](crate::ErrorKind). The write happens at most once;
+    /// [`Error::outcome`] says whether it may have happened.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Put {
-        Put::new(self.clone(), key.as_ref(), value.into())
+        Put::new(self.backend.clone(), key.as_ref(), value.into())
     }
 
     /// Writes a key with a copy of the value, which may be borrowed. Otherwise the same as [`Client::put`].
@@ -203,7 +142,7 @@ impl Client {
         key: impl AsRef<[u8]>,
         mut decide: impl FnMut(Option<&Entry>) -> N + Send + 'a,
     ) -> Update<'a> {
-        Update::new(self.clone(), key.as_ref(), Box::new(move |held| Ok(decide(held).into())))
+        Update::new(self.backend.clone(), key.as_ref(), Box::new(move |held| Ok(decide(held).into())))
     }
 
     /// The same as [`Client::update`], with a closure that can fail. Its error ends the update, and nothing is written.
@@ -230,7 +169,7 @@ impl Client {
         key: impl AsRef<[u8]>,
         mut decide: impl FnMut(Option<&Entry>) -> std::result::Result<N, E> + Send + 'a,
     ) -> Update<'a, E> {
-        Update::new(self.clone(), key.as_ref(), Box::new(move |held| decide(held).map(Into::into)))
+        Update::new(self.backend.clone(), key.as_ref(), Box::new(move |held| decide(held).map(Into::into)))
     }
 
     /// Deletes a key. Deleting an absent key succeeds, changes nothing, and returns revision 0.
@@ -238,7 +177,7 @@ impl Client {
     /// # Errors
     /// As [`Client::put`].
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Delete {
-        Delete::new(self.clone(), key.as_ref())
+        Delete::new(self.backend.clone(), key.as_ref())
     }
 
     /// Reads many keys at once. The results are in the order of the keys. Each key is read separately, so together they
@@ -253,7 +192,7 @@ impl Client {
     /// ```
     pub fn get_many<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> GetMany {
         let keys = keys.into_iter().map(|key| Bytes::copy_from_slice(key.as_ref())).collect();
-        GetMany::new(self.clone(), keys)
+        GetMany::new(self.backend.clone(), keys)
     }
 
     /// Waits until an async write is durable or lost, and says which.
@@ -273,144 +212,77 @@ impl Client {
     /// # Errors
     /// As [`Client::get`].
     pub fn wait_durable(&self, token: Token) -> WaitDurable {
-        WaitDurable::new(self.clone(), token)
+        WaitDurable::new(self.backend.clone(), token)
     }
 
-    /// The state of all nodes and shards of the cluster. Asks every node; a node that does not answer is listed with
-    /// the reason.
+    /// Reads a key with the time that it has left. Returns `None` if the key is absent.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// use std::time::Duration;
+    ///
+    /// client.put("session/7", "ada").ttl(Duration::from_secs(60)).await?;
+    /// client.renew("session/7", Duration::from_secs(3600)).await?;
+    /// let entry = client.ttl("session/7").await?.expect("it is there");
+    /// assert!(entry.ttl > Some(Duration::from_secs(60)));
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
-    /// `Invalid` for a client in memory; after [`ClientBuilder::connect_lazy`], those of [`ClientBuilder::connect`].
-    pub async fn status(&self) -> Result<ClusterStatus> {
-        Ok(self.detailed_status().await?.status)
+    /// As [`Client::get`].
+    pub fn ttl(&self, key: impl AsRef<[u8]>) -> GetTtl {
+        GetTtl::new(self.backend.clone(), key.as_ref())
     }
 
-    /// The same as [`Client::status`], with more about each node: the commit that it was built from, and whether it has
-    /// caught up.
+    /// Gives a key a new time to live, counted from now. Its value and its revision stay, so watches are not told. The
+    /// write is always sync.
     ///
     /// # Errors
-    /// As [`Client::status`].
-    pub async fn detailed_status(&self) -> Result<ClusterDetail> {
-        let deadline = Instant::now() + self.inner.settings.deadline.min(TIMEOUT_MAX);
-        status::ask_all(self.cluster(deadline).await?).await
+    /// `Conflict` if the key is absent; otherwise as [`Client::put`].
+    pub fn renew(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Renew {
+        Renew::new(self.backend.clone(), key.as_ref(), Some(ttl))
     }
 
-    /// The id of the cluster, for [`ClientBuilder::cluster`].
+    /// Removes a key's deadline, so that it lives for ever. Its value and its revision stay, so watches are not told. The write
+    /// is always sync. The cluster must have level 3.
+    ///
+    /// # Errors
+    /// As [`Client::renew`].
+    pub fn remove_ttl(&self, key: impl AsRef<[u8]>) -> Renew {
+        Renew::new(self.backend.clone(), key.as_ref(), None)
+    }
+
+    /// Adds to the number that a key holds, and returns the sum. A number is the shortest decimal text of an `i64`, and an
+    /// absent key counts as 0. The key keeps its time to live. The write is always sync.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// assert_eq!(client.increment("stock", 10).await?, 10);
+    /// assert_eq!(client.increment("stock", -3).await?, 7);
+    /// assert_eq!(client.get("stock").await?.expect("it is there").value, "7");
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// `Invalid` if the value is no number, or the sum overflows; the key is unchanged then. Otherwise as
+    /// [`Client::put`].
+    pub fn increment(&self, key: impl AsRef<[u8]>, by: i64) -> Increment {
+        Increment::new(self.backend.clone(), key.as_ref(), by)
+    }
+
+    /// The id of the cluster, for [`ClientBuilder::cluster`](crate::ClientBuilder::cluster).
     ///
     /// # Errors
     /// As [`Client::status`].
     pub async fn cluster_id(&self) -> Result<ClusterId> {
-        Ok(self.cluster(self.instant(None)).await?.routing.cluster())
+        Ok(self.backend.cluster(self.backend.end_of_call(None)).await?.routing.cluster())
     }
 
-    /// A handle to look at the members of the cluster and to change them: to drain and remove nodes, and to move
-    /// replicas and leaderships. See [`admin`](crate::admin).
-    #[must_use]
-    pub fn admin(&self) -> Admin {
-        Admin::new(self.clone())
-    }
-
-    /// The counts and the size of the [near-cache](ClientBuilder::near_cache). All are 0 for a client without one.
+    /// The counts and the size of the [near-cache](crate::ClientBuilder::near_cache). All are 0 for a client without one.
     #[must_use]
     pub fn near_cache_statistics(&self) -> NearCacheStatistics {
-        let Backend::Cluster(found) = &self.inner.backend else { return NearCacheStatistics::default() };
-        found.get().and_then(|cluster| cluster.near.as_ref()).map(NearCache::statistics).unwrap_or_default()
-    }
-
-    /// A client of a cluster. If the cluster is not found yet, the first call looks for it.
-    pub(crate) fn of_cluster(settings: ClientBuilder, found: Option<Cluster>) -> Self {
-        let backend = Backend::Cluster(OnceCell::new_with(found.map(Arc::new)));
-        Self { inner: Arc::new(Inner { backend, settings }), claims: Vec::new() }
-    }
-
-    pub(crate) fn memory(memory: MemoryKv) -> Self {
-        let inner = Arc::new(Inner { backend: Backend::Memory(memory), settings: ClientBuilder::new() });
-        Self { inner, claims: Vec::new() }
-    }
-
-    /// A handle whose operations fail if a restore has made the token of one of these locks void.
-    pub(crate) fn relying_on(&self, claims: &[Arc<Claim>]) -> Self {
-        Self { inner: self.inner.clone(), claims: claims.to_vec() }
-    }
-
-    pub(crate) fn consistency(&self) -> Consistency {
-        self.inner.settings.consistency
-    }
-
-    pub(crate) fn durability(&self) -> Option<Durability> {
-        self.inner.settings.durability
-    }
-
-    pub(crate) fn deadline(&self) -> Duration {
-        self.inner.settings.deadline
-    }
-
-    pub(crate) async fn run(&self, operation: Operation, deadline: Option<Duration>) -> Result<Answer> {
-        match &self.inner.backend {
-            Backend::Cluster(found) => {
-                let deadline = self.instant(deadline);
-                let cluster = self.found(found, deadline).await?;
-                match &cluster.near {
-                    Some(near) => near.run(cluster, &operation, &self.claims, deadline).await,
-                    None => cluster.run(&operation, &self.claims, deadline).await,
-                }
-            }
-            Backend::Memory(memory) => memory.run(operation),
-        }
-    }
-
-    /// Starts a watch. Returns its first token, and its news from there on.
-    pub(crate) async fn subscribe(
-        &self,
-        watch: Subscription,
-        deadline: Option<Duration>,
-    ) -> Result<(WatchToken, Feed)> {
-        match &self.inner.backend {
-            Backend::Cluster(found) => {
-                let deadline = self.instant(deadline);
-                follow(self.found(found, deadline).await?.clone(), watch, deadline).await
-            }
-            Backend::Memory(memory) => memory.subscribe(watch),
-        }
-    }
-
-    /// Looks at the map of the shards. That of a store in memory is empty.
-    pub(crate) async fn with_map<T>(&self, deadline: Option<Duration>, look: impl FnOnce(&ShardMap) -> T) -> Result<T> {
-        let router = match &self.inner.backend {
-            Backend::Cluster(found) => Some(self.found(found, self.instant(deadline)).await?.routing.router()),
-            Backend::Memory(_) => None,
-        };
-        Ok(look(router.as_ref().and_then(|router| router.map()).unwrap_or(&ShardMap::default())))
-    }
-
-    /// The end of a call that begins now.
-    fn instant(&self, deadline: Option<Duration>) -> Instant {
-        Instant::now() + deadline.unwrap_or(self.inner.settings.deadline).min(TIMEOUT_MAX)
-    }
-
-    /// The cluster.
-    ///
-    /// # Errors
-    /// `Invalid` for a client in memory; else those of [`ClientBuilder::connect`].
-    pub(crate) async fn cluster(&self, deadline: Instant) -> Result<&Arc<Cluster>> {
-        match &self.inner.backend {
-            Backend::Cluster(found) => self.found(found, deadline).await,
-            Backend::Memory(_) => Err(Error::not_applied(ErrorKind::Invalid, "a client in memory has no cluster")),
-        }
-    }
-
-    /// The cluster. The first caller looks for it; if its deadline passes before, the next caller goes on.
-    async fn found<'a>(&self, found: &'a OnceCell<Arc<Cluster>>, deadline: Instant) -> Result<&'a Arc<Cluster>> {
-        if let Some(cluster) = found.get() {
-            return Ok(cluster);
-        }
-        let looked_for =
-            found.get_or_try_init(async || Ok(Arc::new(Cluster::connect(&self.inner.settings, deadline).await?)));
-        tokio::time::timeout_at(deadline, looked_for).await.unwrap_or_else(|_| {
-            Err(Error::not_applied(ErrorKind::Unavailable, "the cluster was not found before the deadline"))
-        })
+        self.backend.near_cache().map(NearCache::statistics).unwrap_or_default()
     }
 }
-
-/// The longest deadline of a call. A longer one is shortened to this.
-pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);

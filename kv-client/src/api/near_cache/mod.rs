@@ -23,16 +23,17 @@ use kv_core::{
     types::{Key, Position},
     watch::ChangesRequest,
 };
+use kv_proto::limits::DEADLINE_DEFAULT;
 use tokio::{
     task::{JoinSet, coop::consume_budget},
     time::{Instant, sleep},
 };
 
+pub use self::state::NearCacheStatistics;
 use self::{
     clock::Clock,
     state::{ENTRY_BYTES, Question, Reply, State, Step},
 };
-use super::builder::DEADLINE_DEFAULT;
 use crate::{
     model::{
         error::{Error, ErrorKind, Result},
@@ -44,29 +45,6 @@ use crate::{
 
 /// Reads with a lower bound go to the cluster. A round on a busy shard waits for a tick of its leader, so it would come too late.
 const BOUND_MIN: Duration = Duration::from_millis(100);
-
-/// The counts of a [near-cache](crate::ClientBuilder::near_cache) since its client was made, and its present size.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct NearCacheStatistics {
-    /// Gets that it has answered.
-    pub hits: u64,
-    /// Gets that went to the cluster, because it lacked the key or a recent proof. Gets that never use it don't count.
-    pub misses: u64,
-    /// Keys that it holds, absent ones included.
-    pub entries: usize,
-    /// Bytes of their keys and values, and 192 more for each.
-    pub bytes: usize,
-    /// Entries that were dropped to make room.
-    pub evictions: u64,
-    /// Entries that were dropped because their key was written, deleted or has expired.
-    pub invalidations: u64,
-    /// Times that it could not get the changes of a shard, as after some splits or the loss of all connections, and gave up entries. These count as
-    /// `entries` until they are read again or evicted.
-    pub resets: u64,
-    /// Questions for a proof that have failed. The client logs each reason with `tracing`.
-    pub failures: u64,
-}
 
 /// The settings of a near-cache.
 #[derive(Clone, Debug)]
@@ -93,6 +71,7 @@ impl Settings {
 
 /// The near-cache of a client.
 pub(crate) struct NearCache {
+    cluster: Arc<Cluster>,
     range: KeyRange,
     guarded: Mutex<Guarded>,
 }
@@ -102,15 +81,16 @@ struct Guarded {
     clock: Clock,
     /// At most one for each arc.
     tasks: JoinSet<()>,
-    /// The [gaps](crate::routing::Routing::gaps) that `state` is from.
+    /// The [gaps](crate::net::topology::routing::Routing::gaps) that `state` is from.
     gaps: u64,
 }
 
 impl NearCache {
-    pub(crate) fn new(settings: &Settings, map: &ShardMap) -> Self {
-        let state = State::new(&settings.range.arcs(map), settings.bytes_max);
+    pub(crate) fn new(settings: &Settings, cluster: Arc<Cluster>) -> Self {
+        let arcs = settings.range.arcs(cluster.routing.router().map().unwrap_or(&ShardMap::default()));
+        let state = State::new(&arcs, settings.bytes_max);
         let guarded = Mutex::new(Guarded { state, clock: Clock::new(), tasks: JoinSet::new(), gaps: 0 });
-        Self { range: settings.range.clone(), guarded }
+        Self { cluster, range: settings.range.clone(), guarded }
     }
 
     pub(crate) fn statistics(&self) -> NearCacheStatistics {
@@ -124,8 +104,7 @@ impl NearCache {
 
     /// Runs an operation: from memory if it can, and otherwise at the cluster.
     pub(crate) async fn run(
-        &self,
-        cluster: &Arc<Cluster>,
+        self: &Arc<Self>,
         operation: &Operation,
         claims: &[Arc<Claim>],
         deadline: Instant,
@@ -139,15 +118,15 @@ impl NearCache {
         if let Some((key, bound)) = cached {
             // A loop of hits must leave time to other tasks, among them those that bring the proofs.
             consume_budget().await;
-            if let Some(read) = self.read(cluster, key, bound) {
+            if let Some(read) = self.read(key, bound) {
                 return Ok(Answer::Read(read));
             }
         }
-        let gaps = cluster.routing.gaps();
-        let answer = cluster.run(operation, claims, deadline).await;
+        let gaps = self.cluster.routing.gaps();
+        let answer = self.cluster.run(operation, claims, deadline).await;
         match (operation, cached, &answer) {
             (_, Some((key, _)), Ok(Answer::Read(read))) => {
-                let mut guarded = self.current(cluster);
+                let mut guarded = self.current();
                 if guarded.gaps == gaps {
                     guarded.state.fill(key.as_bytes(), read);
                 }
@@ -159,13 +138,13 @@ impl NearCache {
         answer
     }
 
-    fn read(&self, cluster: &Arc<Cluster>, key: &Key, bound: Duration) -> Option<Read> {
+    fn read(self: &Arc<Self>, key: &Key, bound: Duration) -> Option<Read> {
         let (key, bound_micros) = (key.as_bytes(), u64::try_from(bound.as_micros()).unwrap_or(u64::MAX));
-        let Guarded { state, clock, tasks, .. } = &mut *self.current(cluster);
+        let Guarded { state, clock, tasks, .. } = &mut *self.current();
         let now = clock.now();
         if let Some(first) = state.want(key, bound_micros, now) {
             while tasks.try_join_next().is_some() {}
-            tasks.spawn_on(follow(cluster.clone(), first), &cluster.runtime);
+            tasks.spawn_on(follow(self.clone(), first), &self.cluster.runtime);
         }
         state.read(key, bound_micros, now)
     }
@@ -177,10 +156,10 @@ impl NearCache {
         }
     }
 
-    async fn ask(&self, cluster: &Cluster, Question { arc, after, .. }: Question) -> Reply {
+    async fn ask(&self, Question { arc, after, .. }: Question) -> Reply {
         let request =
             ChangesRequest { range: self.range.clone(), arc, after, generation: None, unlisted: None, keys_only: true };
-        match cluster.changes(&request, Instant::now() + DEADLINE_DEFAULT).await {
+        match self.cluster.changes(&request, Instant::now() + DEADLINE_DEFAULT).await {
             Ok(Some(changes)) => Reply::Changes(changes),
             Ok(None) => Reply::HistoryLost,
             Err(error) if error.kind() == ErrorKind::Denied => {
@@ -195,9 +174,9 @@ impl NearCache {
     }
 
     /// Locks the cache, and empties it if the cluster may have been restored.
-    fn current(&self, cluster: &Cluster) -> MutexGuard<'_, Guarded> {
+    fn current(&self) -> MutexGuard<'_, Guarded> {
         let mut guarded = self.lock();
-        let gaps = cluster.routing.gaps();
+        let gaps = self.cluster.routing.gaps();
         if std::mem::replace(&mut guarded.gaps, gaps) != gaps {
             guarded.state.start_over();
         }
@@ -217,17 +196,16 @@ impl fmt::Debug for NearCache {
 }
 
 /// Asks the questions of the arc that begins here, as long as its keys are read.
-async fn follow(cluster: Arc<Cluster>, first: Position) {
-    let Some(near) = &cluster.near else { return };
+async fn follow(near: Arc<NearCache>, first: Position) {
     loop {
         let (step, gaps_before) = {
-            let Guarded { state, clock, gaps, .. } = &mut *near.current(&cluster);
+            let Guarded { state, clock, gaps, .. } = &mut *near.current();
             (state.next(first, clock.now()), *gaps)
         };
         match step {
             Step::Ask(question) => {
-                let reply = near.ask(&cluster, question).await;
-                let Guarded { state, clock, gaps, .. } = &mut *near.current(&cluster);
+                let reply = near.ask(question).await;
+                let Guarded { state, clock, gaps, .. } = &mut *near.current();
                 if *gaps == gaps_before {
                     state.answered(question, reply, clock.now());
                 }

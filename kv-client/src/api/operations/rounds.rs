@@ -21,7 +21,7 @@ pub(crate) struct Rounds {
 impl Rounds {
     /// A call that begins now.
     pub(crate) fn within(whole: Duration) -> Self {
-        let whole = whole.min(crate::api::client::TIMEOUT_MAX);
+        let whole = whole.min(crate::api::backend::TIMEOUT_MAX);
         Self { deadline: Instant::now() + whole, whole, slowest: Duration::ZERO }
     }
 
@@ -44,6 +44,17 @@ impl Rounds {
         (3 * self.slowest).clamp((self.whole / 4).min(RESERVE_PLAIN_MAX), self.whole / 2)
     }
 }
+
+/// Time to wait after this number of conflicts: none after the first, then a random time that grows, so that many
+/// concurrent updates of a key do not all return at once.
+pub(crate) fn pause(conflicts: u32) -> Duration {
+    match conflicts {
+        0 => Duration::ZERO,
+        _ => Duration::from_micros(fastrand::u64(..=PAUSE_MICROS_MAX.min(500 << conflicts.min(10)))),
+    }
+}
+
+const PAUSE_MICROS_MAX: u64 = 50_000;
 
 #[cfg(test)]
 mod tests {

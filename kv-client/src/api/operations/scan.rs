@@ -20,13 +20,13 @@ use futures_util::{
 };
 use kv_core::scan::{self, Found, Merge, Page, PageRequest};
 
-use super::write::{Call, misfit};
+use super::Call;
 use crate::{
-    api::client::Client,
+    api::backend::Backend,
     model::{
         error::{Error, ErrorKind, Result},
         keys::Keys,
-        operation::{Answer, Operation},
+        operation::{Answer, Operation, unexpected_answer},
         types::{Consistency, KeyEntry},
     },
 };
@@ -34,56 +34,11 @@ use crate::{
 /// Most requests of one scan that run at once. The next one begins when one is answered.
 const REQUESTS_AT_ONCE: usize = 64;
 
-impl Client {
-    /// Reads a range of keys in byte order. `.await` collects all entries; [`Scan::stream`] gives them one by one, in
-    /// bounded memory.
-    ///
-    /// A key that exists during the whole scan comes exactly once. Each entry was current at some moment of the scan, but
-    /// not all at the same moment. A range within one hash tag asks one shard, and every other range asks all.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
-    /// # let client = kv_client::testing::MemoryKv::new().client();
-    /// for key in ["a", "b", "c", "d"] {
-    ///     client.put(key, "1").await?;
-    /// }
-    /// let last = client.scan("a".."d").reverse().limit(2).await?;
-    /// assert_eq!(last.iter().map(|entry| &entry.key).collect::<Vec<_>>(), ["c", "b"]);
-    ///
-    /// let mut entries = client.scan(..).stream();
-    /// while let Some(entry) = entries.next().await {
-    ///     println!("{:?}", entry?.key);
-    /// }
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// As [`Client::get`]. A shard that does not answer is an error, never a shorter scan. To go on after an error, scan
-    /// again [after](Scan::after) the last key that came.
-    pub fn scan(&self, keys: impl Into<Keys>) -> Scan {
-        Scan {
-            client: self.clone(),
-            keys: keys.into(),
-            after: None,
-            reverse: false,
-            keys_only: false,
-            limit: None,
-            consistency: self.consistency(),
-            deadline: None,
-        }
-    }
-
-    /// Reads the keys that begin with these bytes. Otherwise the same as [`Client::scan`].
-    pub fn scan_prefix(&self, prefix: impl AsRef<[u8]>) -> Scan {
-        self.scan(Keys::prefix(prefix))
-    }
-}
-
-/// A read of a range of keys; made by [`Client::scan`].
+/// A read of a range of keys; made by [`Client::scan`](crate::Client::scan).
 #[derive(Clone, Debug)]
 #[must_use = "nothing is read until it is awaited, or its stream is read"]
 pub struct Scan {
-    client: Client,
+    backend: Backend,
     keys: Keys,
     after: Option<Bytes>,
     reverse: bool,
@@ -94,6 +49,19 @@ pub struct Scan {
 }
 
 impl Scan {
+    pub(crate) fn new(backend: Backend, keys: Keys) -> Self {
+        Self {
+            keys,
+            after: None,
+            reverse: false,
+            keys_only: false,
+            limit: None,
+            consistency: backend.consistency(),
+            deadline: None,
+            backend,
+        }
+    }
+
     /// Gives the highest key first.
     pub fn reverse(mut self) -> Self {
         self.reverse = true;
@@ -144,7 +112,7 @@ impl Scan {
             range.check()?;
         }
         let scan = scan::Scan { range, reverse: self.reverse, keys_only: self.keys_only };
-        let merge = self.client.with_map(self.deadline, |map| Merge::new(scan, self.limit, map)).await?;
+        let merge = self.backend.with_map(self.deadline, |map| Merge::new(scan, self.limit, map)).await?;
         Ok((self, merge))
     }
 
@@ -168,9 +136,9 @@ impl Scan {
 
     async fn ask(&self, request: PageRequest) -> Result<Page> {
         let operation = Operation::Page { request: Box::new(request), consistency: self.consistency };
-        match self.client.run(operation, self.deadline).await? {
+        match self.backend.run(operation, self.deadline).await? {
             Answer::Page(page) => Ok(page),
-            other => Err(misfit(&other)),
+            other => Err(unexpected_answer(&other)),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! [`Client::update`]: reads an entry, lets the application decide, and writes the result if no other writer has come
-//! between.
+//! [`Client::update`](crate::Client::update): reads an entry, lets the application decide, and writes the result if no
+//! other writer has come between.
 //!
 //! Each write is conditional on the revision that the decision was based on, so no other writer's change is lost. Only
 //! a conflict starts another round, because it proves that the write had no effect. A write with an unknown outcome
@@ -15,16 +15,20 @@ use std::{
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{rounds::Rounds, write::Change};
+use super::{
+    get::Get,
+    rounds::{Rounds, pause},
+    write::{Change, Delete, Put},
+};
 use crate::{
-    api::client::Client,
+    api::backend::Backend,
     model::{
         error::{Error, ErrorKind, Outcome},
         types::{Consistency, Durability, Entry, Receipt, Revision},
     },
 };
 
-/// The decision of an update's closure. Any value that [`Client::put`] takes converts into `Next::Put`.
+/// The decision of an update's closure. Any value that [`Client::put`](crate::Client::put) takes converts into `Next::Put`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Next {
@@ -42,13 +46,13 @@ impl<T: Into<Bytes>> From<T> for Next {
     }
 }
 
-/// A change that depends on the key's current entry; made by [`Client::update`] and [`Client::try_update`]. `E` is the
-/// type of its error.
+/// A change that depends on the key's current entry; made by [`Client::update`](crate::Client::update) and
+/// [`Client::try_update`](crate::Client::try_update). `E` is the type of its error.
 ///
 /// The new value is written like a put: the key becomes permanent, unless [`ttl`](Self::ttl) or [`keep_ttl`](Self::keep_ttl) is set.
 #[must_use = "nothing is read or written until it is awaited"]
 pub struct Update<'a, E = Error> {
-    client: Client,
+    backend: Backend,
     key: Bytes,
     decide: Decide<'a, E>,
     deadline: Option<Duration>,
@@ -67,8 +71,8 @@ type Result<T, E = Error> = std::result::Result<T, E>;
 type Decide<'a, E> = Box<dyn FnMut(Option<&Entry>) -> Result<Next, E> + Send + 'a>;
 
 impl<'a, E: From<Error>> Update<'a, E> {
-    pub(crate) fn new(client: Client, key: &[u8], decide: Decide<'a, E>) -> Self {
-        Self { client, key: Bytes::copy_from_slice(key), decide, deadline: None, expiry: Expiry::default() }
+    pub(crate) fn new(backend: Backend, key: &[u8], decide: Decide<'a, E>) -> Self {
+        Self { backend, key: Bytes::copy_from_slice(key), decide, deadline: None, expiry: Expiry::default() }
     }
 
     /// Gives a new value this time to live, as [`Put::ttl`](crate::Put::ttl) does. Together with [`keep_ttl`](Self::keep_ttl)
@@ -92,19 +96,20 @@ impl<'a, E: From<Error>> Update<'a, E> {
     }
 
     async fn run(self) -> Result<Option<Entry>, E> {
-        let Self { client, key, mut decide, deadline, expiry } = self;
-        let deadline = deadline.unwrap_or(client.deadline());
+        let Self { backend, key, mut decide, deadline, expiry } = self;
+        let deadline = deadline.unwrap_or(backend.deadline());
         let began = Instant::now();
         let left = || deadline.saturating_sub(began.elapsed());
         // Linearizable whatever the client's default is, because the decision to keep an entry is not checked by any
         // write.
-        let read = || client.get(&key).consistency(Consistency::Linearizable).deadline(left()).into_future();
+        let read =
+            || Get::new(backend.clone(), &key).consistency(Consistency::Linearizable).deadline(left()).into_future();
         let mut held = read().await?;
         let (mut rounds, mut conflicts) = (Rounds::within(left()), 0);
         loop {
             let next = decide(held.as_ref())?;
             let sent = Instant::now();
-            let conflict = match write(&client, &key, (next, expiry), held, conflicts > 0, left()).await {
+            let conflict = match write(&backend, &key, (next, expiry), held, conflicts > 0, left()).await {
                 Ok(holds) => return Ok(holds),
                 Err(error) if error.kind() == ErrorKind::Conflict => error,
                 Err(error) => return Err(error.into()),
@@ -127,7 +132,7 @@ impl<'a, E: From<Error>> Update<'a, E> {
 
 /// Carries out a decision that was based on `held`, and returns the key's entry after it.
 async fn write(
-    client: &Client,
+    backend: &Backend,
     key: &[u8],
     (next, expiry): (Next, Expiry),
     held: Option<Entry>,
@@ -138,9 +143,11 @@ async fn write(
     match next {
         Next::Keep => Ok(held),
         Next::Delete if held.is_none() => Ok(None),
-        Next::Delete => settle(client.delete(key), revision, is_contended, deadline).await.map(|_receipt| None),
+        Next::Delete => {
+            settle(Delete::new(backend.clone(), key), revision, is_contended, deadline).await.map(|_receipt| None)
+        }
         Next::Put(value) => {
-            let put = match (client.put(key, value.clone()), expiry.ttl) {
+            let put = match (Put::new(backend.clone(), key, value.clone()), expiry.ttl) {
                 (put, _) if expiry.keeps && held.is_some() => put.keep_ttl(),
                 (put, Some(ttl)) => put.ttl(ttl),
                 (put, None) => put,
@@ -166,17 +173,6 @@ async fn settle<What>(
     // value would only cost bytes.
     if is_contended { change.return_previous().await } else { change.await }
 }
-
-/// Time to wait after this number of conflicts: none after the first, then a random time that grows, so that many
-/// concurrent updates of a key do not all return at once.
-pub(crate) fn pause(conflicts: u32) -> Duration {
-    match conflicts {
-        0 => Duration::ZERO,
-        _ => Duration::from_micros(fastrand::u64(..=PAUSE_MICROS_MAX.min(500 << conflicts.min(10)))),
-    }
-}
-
-const PAUSE_MICROS_MAX: u64 = 50_000;
 
 impl<E> fmt::Debug for Update<'_, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

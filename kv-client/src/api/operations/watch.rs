@@ -1,6 +1,7 @@
 //! Watches: the changes of a range of keys, each once and in order.
 //!
-//! A backend gives a [`Feed`] of news, each with the token behind it: [`remote`] for a cluster, and the store in memory.
+//! A backend gives a [`Feed`] of news, each with the token behind it: that of a cluster comes from a
+//! [follower](crate::net::watch::follower).
 //! [`Watching`] gives out the events one by one, and moves its own token behind each.
 //!
 //! Invariant: the feed is read only when all events of the news before were given out. So a feed that resumes behind its
@@ -16,80 +17,26 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt, stream::BoxStream};
-use kv_core::{
-    range::KeyRange,
-    watch::{self, EventKind, News, Start},
-};
+use futures_util::{Stream, StreamExt};
+use kv_core::watch::{self, EventKind, News, Start};
 
-use super::write::Call;
+use super::Call;
 use crate::{
-    api::client::Client,
-    model::watch_token::WatchToken,
+    api::backend::Backend,
     model::{
         error::{Error, ErrorKind, Result},
         keys::Keys,
+        operation::{Feed, Subscription},
         types::{KeyEntry, Revision},
+        watch_token::WatchToken,
     },
 };
 
-/// The news of a watch that has started. It may go on after an error.
-pub(crate) type Feed = BoxStream<'static, Result<(News, watch::WatchToken)>>;
-
-/// The arguments of a watch, for both backends. The range is valid and not empty.
-#[derive(Clone, Debug)]
-pub(crate) struct Subscription {
-    pub(crate) range: KeyRange,
-    pub(crate) start: Start,
-    pub(crate) keys_only: bool,
-}
-
-impl Client {
-    /// Follows the changes of a range of keys. `.await` returns once the watch has started: every later change will come.
-    ///
-    /// Each change of a key comes once and in order, also over failures of nodes, moves and splits. Changes of different
-    /// shards are not ordered against each other. If the cluster no longer has the changes that the watch needs,
-    /// [`Event::HistoryLost`] says so.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
-    /// # let client = kv_client::testing::MemoryKv::new().client();
-    /// use kv_client::Event;
-    ///
-    /// let mut watching = client.watch_prefix("config/").await?;
-    /// client.put("config/colour", "green").await?;
-    /// while let Some(event) = watching.next().await {
-    ///     match event {
-    ///         Ok(Event::Put(entry)) if entry.value == "green" => break,
-    ///         Ok(_) => {}
-    ///         // Not `?`: the watch goes on after an outage, and the loop ends if it can't.
-    ///         Err(error) => eprintln!("{error}"),
-    ///     }
-    /// }
-    /// // Store the token to go on later, also in another process.
-    /// let saved = watching.token().to_string();
-    /// let watching = client.watch_prefix("config/").after(saved.parse()?).await?;
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// `Invalid` if the range is empty, or the token is that of other keys or another cluster; otherwise as
-    /// [`Client::get`]. [`Watching`] describes the errors after the start.
-    pub fn watch(&self, keys: impl Into<Keys>) -> Watch {
-        Watch { client: self.clone(), keys: keys.into(), after: None, initial: false, keys_only: false, deadline: None }
-    }
-
-    /// Follows the keys that begin with these bytes. Otherwise the same as [`Client::watch`].
-    pub fn watch_prefix(&self, prefix: impl AsRef<[u8]>) -> Watch {
-        self.watch(Keys::prefix(prefix))
-    }
-}
-
-/// A watch that has not started yet; made by [`Client::watch`].
+/// A watch that has not started yet; made by [`Client::watch`](crate::Client::watch).
 #[derive(Clone, Debug)]
 #[must_use = "nothing is watched until it is awaited"]
 pub struct Watch {
-    client: Client,
+    backend: Backend,
     keys: Keys,
     after: Option<WatchToken>,
     initial: bool,
@@ -98,6 +45,10 @@ pub struct Watch {
 }
 
 impl Watch {
+    pub(crate) fn new(backend: Backend, keys: Keys) -> Self {
+        Self { backend, keys, after: None, initial: false, keys_only: false, deadline: None }
+    }
+
     /// Begins with an [`Event::Exists`] for each key that exists, and then [`Event::Synced`]. Ignored with
     /// [`Watch::after`].
     pub fn initial(mut self) -> Self {
@@ -137,8 +88,8 @@ impl Watch {
             None => Start::Now,
         };
         let subscription = Subscription { range, start, keys_only: self.keys_only };
-        let (place, feed) = self.client.subscribe(subscription, self.deadline).await?;
-        Ok(Watching { _client: self.client, feed: feed.fuse().boxed(), place, events: VecDeque::new(), behind: None })
+        let (place, feed) = self.backend.subscribe(subscription, self.deadline).await?;
+        Ok(Watching { _backend: self.backend, feed: feed.fuse().boxed(), place, events: VecDeque::new(), behind: None })
     }
 }
 
@@ -204,7 +155,7 @@ impl From<watch::Event> for Event {
 #[must_use = "the watch ends when it is dropped"]
 pub struct Watching {
     /// Keeps the client's map fresh.
-    _client: Client,
+    _backend: Backend,
     feed: Feed,
     /// Behind all events that were given out.
     place: watch::WatchToken,

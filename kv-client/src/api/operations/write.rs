@@ -1,90 +1,28 @@
-//! Builders of single operations: set options first, then `.await`.
+//! Puts and deletes, and the wait for the fate of an async one.
 
-use std::{
-    future::{Future, IntoFuture},
-    marker::PhantomData,
-    pin::Pin,
-    time::Duration,
-};
+use std::{marker::PhantomData, time::Duration};
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
 use kv_core::{
     command::{Action, Condition},
-    types::{Key, Value},
+    types::Value,
 };
 
-use super::expiry::ttl_of;
+use super::Call;
 use crate::{
-    api::client::Client,
+    api::backend::Backend,
     model::{
         error::{Error, ErrorKind, Result},
-        operation::{Answer, Operation, Write},
-        types::{Consistency, Durability, Entry, Fate, Read, Receipt, Revision, Token},
+        operation::{Answer, Operation, Write, key_of, ttl_of, unexpected_answer},
+        types::{Durability, Fate, Receipt, Revision, Token},
     },
 };
-
-/// The future of a request, into which `.await` turns the builder.
-pub type Call<T> = Pin<Box<dyn Future<Output = T> + Send>>;
-
-/// Most gets of one [`GetMany`] that run at once. The next one begins when one is answered.
-pub const GET_MANY_AT_ONCE: usize = 1_024;
-
-/// A read of one key; made by [`Client::get`].
-#[derive(Debug)]
-#[must_use = "nothing is read until it is awaited"]
-pub struct Get {
-    client: Client,
-    key: Result<Key>,
-    consistency: Option<Consistency>,
-    deadline: Option<Duration>,
-}
-
-impl Get {
-    pub(crate) fn new(client: Client, key: &[u8]) -> Self {
-        Self { client, key: key_of(key), consistency: None, deadline: None }
-    }
-
-    /// Sets how fresh the answer must be.
-    pub fn consistency(mut self, consistency: Consistency) -> Self {
-        self.consistency = Some(consistency);
-        self
-    }
-
-    /// Sets the deadline of the call.
-    pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.deadline = Some(deadline);
-        self
-    }
-
-    /// Runs the read, and returns the entry together with its age and the shard's revision.
-    ///
-    /// # Errors
-    /// Those of [`Client::get`].
-    pub async fn read(self) -> Result<Read> {
-        let consistency = self.consistency.unwrap_or(self.client.consistency());
-        let operation = Operation::Get { key: self.key?, consistency };
-        match self.client.run(operation, self.deadline).await? {
-            Answer::Read(read) => Ok(read),
-            other => Err(misfit(&other)),
-        }
-    }
-}
-
-impl IntoFuture for Get {
-    type Output = Result<Option<Entry>>;
-    type IntoFuture = Call<Self::Output>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async { Ok(self.read().await?.entry) })
-    }
-}
 
 /// A write of one key. `What` is [`Putting`] or [`Deleting`]: see [`Put`] and [`Delete`].
 #[derive(Debug)]
 #[must_use = "nothing is written until it is awaited"]
 pub struct Change<What> {
-    client: Client,
+    backend: Backend,
     write: Result<Write>,
     deadline: Option<Duration>,
     what: PhantomData<fn() -> What>,
@@ -98,18 +36,18 @@ pub enum Putting {}
 #[derive(Debug)]
 pub enum Deleting {}
 
-/// A put of one key; made by [`Client::put`].
+/// A put of one key; made by [`Client::put`](crate::Client::put).
 pub type Put = Change<Putting>;
 
-/// A delete of one key; made by [`Client::delete`].
+/// A delete of one key; made by [`Client::delete`](crate::Client::delete).
 pub type Delete = Change<Deleting>;
 
 impl<What> Change<What> {
-    fn of(client: Client, key: &[u8], action: Result<Action>) -> Self {
+    fn of(backend: Backend, key: &[u8], action: Result<Action>) -> Self {
         let write = key_of(key).and_then(|key| {
             Ok(Write { key, action: action?, condition: Condition::Always, return_previous: false, durability: None })
         });
-        Self { client, write, deadline: None, what: PhantomData }
+        Self { backend, write, deadline: None, what: PhantomData }
     }
 
     /// Writes only if the key is at this revision; 0 stands for an absent key. Otherwise the call fails with
@@ -143,8 +81,8 @@ impl<What> Change<What> {
 }
 
 impl Put {
-    pub(crate) fn new(client: Client, key: &[u8], value: Bytes) -> Self {
-        Self::of(client, key, Value::new(value).map(Action::Put).map_err(Error::from))
+    pub(crate) fn new(backend: Backend, key: &[u8], value: Bytes) -> Self {
+        Self::of(backend, key, Value::new(value).map(Action::Put).map_err(Error::from))
     }
 
     /// Writes only if the key is absent. Otherwise the call fails with `Conflict`.
@@ -172,8 +110,8 @@ impl Put {
 }
 
 impl Delete {
-    pub(crate) fn new(client: Client, key: &[u8]) -> Self {
-        Self::of(client, key, Ok(Action::Delete))
+    pub(crate) fn new(backend: Backend, key: &[u8]) -> Self {
+        Self::of(backend, key, Ok(Action::Delete))
     }
 }
 
@@ -182,64 +120,22 @@ impl<What> IntoFuture for Change<What> {
     type IntoFuture = Call<Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(run_write(self.client, self.write, self.deadline))
+        Box::pin(run_write(self.backend, self.write, self.deadline))
     }
 }
 
-/// Reads of many keys, each on its own; made by [`Client::get_many`].
-#[derive(Debug)]
-#[must_use = "nothing is read until it is awaited"]
-pub struct GetMany {
-    client: Client,
-    keys: Vec<Bytes>,
-    consistency: Option<Consistency>,
-    deadline: Option<Duration>,
-}
-
-impl GetMany {
-    pub(crate) fn new(client: Client, keys: Vec<Bytes>) -> Self {
-        Self { client, keys, consistency: None, deadline: None }
-    }
-
-    /// Sets how fresh the answers must be.
-    pub fn consistency(mut self, consistency: Consistency) -> Self {
-        self.consistency = Some(consistency);
-        self
-    }
-
-    /// Sets the deadline of each get.
-    pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.deadline = Some(deadline);
-        self
-    }
-}
-
-impl IntoFuture for GetMany {
-    type Output = Vec<Result<Option<Entry>>>;
-    type IntoFuture = Call<Self::Output>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        let Self { client, keys, consistency, deadline } = self;
-        let gets = keys.into_iter().map(move |key| {
-            let get = Get { consistency, deadline, ..Get::new(client.clone(), &key) };
-            async { Ok(get.read().await?.entry) }
-        });
-        Box::pin(stream::iter(gets).buffered(GET_MANY_AT_ONCE).collect())
-    }
-}
-
-/// A wait for the fate of an async write; made by [`Client::wait_durable`].
+/// A wait for the fate of an async write; made by [`Client::wait_durable`](crate::Client::wait_durable).
 #[derive(Debug)]
 #[must_use = "nothing is asked until it is awaited"]
 pub struct WaitDurable {
-    client: Client,
+    backend: Backend,
     token: Token,
     deadline: Option<Duration>,
 }
 
 impl WaitDurable {
-    pub(crate) fn new(client: Client, token: Token) -> Self {
-        Self { client, token, deadline: None }
+    pub(crate) fn new(backend: Backend, token: Token) -> Self {
+        Self { backend, token, deadline: None }
     }
 
     /// Sets the deadline of the call.
@@ -255,34 +151,24 @@ impl IntoFuture for WaitDurable {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            match self.client.run(Operation::WaitDurable(self.token), self.deadline).await? {
+            match self.backend.run(Operation::WaitDurable(self.token), self.deadline).await? {
                 Answer::Fate(fate) => Ok(fate),
-                other => Err(misfit(&other)),
+                other => Err(unexpected_answer(&other)),
             }
         })
     }
 }
 
-async fn run_write(client: Client, write: Result<Write>, deadline: Option<Duration>) -> Result<Receipt> {
+async fn run_write(backend: Backend, write: Result<Write>, deadline: Option<Duration>) -> Result<Receipt> {
     let mut write = write?;
-    write.durability = write.durability.or(client.durability());
+    write.durability = write.durability.or(backend.durability());
     let special = write.condition != Condition::Always || write.return_previous;
     if special && write.durability == Some(Durability::Async) {
         let message = "async is for unconditional writes that don't ask for the previous entry; use sync";
         return Err(Error::not_applied(ErrorKind::Invalid, message));
     }
-    match client.run(Operation::Write(write), deadline).await? {
+    match backend.run(Operation::Write(write), deadline).await? {
         Answer::Receipt(receipt) => Ok(receipt),
-        other => Err(misfit(&other)),
+        other => Err(unexpected_answer(&other)),
     }
-}
-
-pub(crate) fn key_of(key: &[u8]) -> Result<Key> {
-    Ok(Key::new(Bytes::copy_from_slice(key))?)
-}
-
-/// The error for an answer of the wrong kind. Neither backend gives one, unless it has a bug.
-pub(crate) fn misfit(answer: &Answer) -> Error {
-    Error::not_applied(ErrorKind::Internal, format!("the answer does not fit the request: {answer:?}"))
-        .with_outcome(crate::model::error::Outcome::Unknown)
 }

@@ -9,9 +9,8 @@ mod options;
 mod output;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
-use kv_client::{Client, ClientBuilder};
 
-use args::{Args, Command, Common};
+use args::{Args, Command};
 use commands::{
     bench,
     cluster::{nodes, shards, status, users},
@@ -48,33 +47,33 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
     }
     let output = Output::new(args.common.output);
     match args.command {
-        Command::Get(get) => keys::get(connect(&args.common).await?, get, &output).await,
+        Command::Get(get) => keys::get(args.common.connect().await?, get, &output).await,
         // The value is read first, so that a mistake in it is reported without waiting for a cluster.
         Command::Put(put) => {
             let value = input::value(put.value.as_deref(), put.file.as_deref())?;
-            keys::put(connect(&args.common).await?, put, value, &output).await
+            keys::put(args.common.connect().await?, put, value, &output).await
         }
         Command::Del(del) => match &del.key {
-            Some(key) => keys::del(connect(&args.common).await?, key.as_encoded_bytes(), &del, &output).await,
+            Some(key) => keys::del(args.common.connect().await?, key.as_encoded_bytes(), &del, &output).await,
             None => {
                 let prefix = del.prefix.as_ref().map(|prefix| prefix.as_encoded_bytes());
                 scan::check_delete(prefix, del.yes)?;
-                scan::delete(connect(&args.common).await?, prefix.unwrap_or_default(), del.yes, &output).await
+                scan::delete(args.common.connect().await?, prefix.unwrap_or_default(), del.yes, &output).await
             }
         },
-        Command::Scan(wanted) => scan::scan(connect(&args.common).await?, wanted, &output).await,
-        Command::Ttl(ttl) => keys::ttl(connect(&args.common).await?, ttl, &output).await,
-        Command::Incr(incr) => keys::incr(connect(&args.common).await?, incr, &output).await,
+        Command::Scan(wanted) => scan::scan(args.common.connect().await?, wanted, &output).await,
+        Command::Ttl(ttl) => keys::ttl(args.common.connect().await?, ttl, &output).await,
+        Command::Incr(incr) => keys::incr(args.common.connect().await?, incr, &output).await,
         Command::Txn { file } => {
             let script = txn::read(file.as_deref())?;
-            txn::run(connect(&args.common).await?, script, &output).await
+            txn::run(args.common.connect().await?, script, &output).await
         }
-        Command::Watch(wanted) => watch::run(connect(&args.common).await?, wanted, &output).await,
-        Command::Lock(wanted) => lock::run(connect(&args.common).await?, wanted).await,
-        Command::Export(range) => export::run(connect(&args.common).await?, range, &output).await,
+        Command::Watch(wanted) => watch::run(args.common.connect().await?, wanted, &output).await,
+        Command::Lock(wanted) => lock::run(args.common.connect().await?, wanted).await,
+        Command::Export(range) => export::run(args.common.connect().await?, range, &output).await,
         Command::Import(wanted) => {
             let source = import::open(&wanted)?;
-            import::run(connect(&args.common).await?, wanted, source, &output).await
+            import::run(args.common.connect().await?, wanted, source, &output).await
         }
         Command::Status(wanted) => status::run(&args.common, wanted, &output).await,
         Command::Node(command) => nodes::run(&args.common, command, &output).await,
@@ -90,13 +89,4 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
             output.bytes(&script)
         }
     }
-}
-
-fn builder(common: &Common) -> ClientBuilder {
-    let builder = common.cluster.clone().unwrap_or_else(Client::builder);
-    builder.deadline(common.timeout).connect_timeout(common.connect_timeout)
-}
-
-async fn connect(common: &Common) -> Result<Client, Exit> {
-    Ok(builder(common).connect().await?)
 }

@@ -9,10 +9,9 @@ use tokio::time::Instant;
 
 use super::{Execution, Failure, Sending};
 use crate::{
-    api::operations::write::{key_of, misfit},
     model::{
         error::{ErrorKind, Outcome, Result},
-        operation::{Answer, Operation},
+        operation::{Answer, Operation, key_of, unexpected_answer},
         types::Consistency,
     },
     net::{claim::Claim, cluster::Cluster, link::Ordinal},
@@ -58,7 +57,7 @@ impl Cluster {
         let get = Operation::Get { key: key_of(&claim.name)?, consistency: Consistency::Linearizable };
         match self.run(&get, &[], deadline).await? {
             Answer::Read(read) => claim.check(&read, newest),
-            other => return Err(misfit(&other)),
+            other => return Err(unexpected_answer(&other)),
         }
         Ok(())
     }

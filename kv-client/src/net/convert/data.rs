@@ -13,7 +13,7 @@ use kv_core::{
 use kv_proto::v1;
 
 use super::{consistency_to_wire, error, mismatch};
-use crate::{api::operations::watch::Subscription, model::types::Consistency};
+use crate::model::{operation::Subscription, types::Consistency};
 
 /// A range that is not empty. On the wire, an empty upper bound means none.
 fn range_to_wire(range: &KeyRange) -> v1::KeyRange {
@@ -123,11 +123,11 @@ pub(crate) fn watch_request(subscription: &Subscription) -> v1::WatchRequest {
 /// # Errors
 /// The reason for which the node has ended the watch; `Internal` if any part of the response can't be read.
 pub(crate) fn news(response: v1::WatchResponse) -> Result<(News, WatchToken), CoreError> {
-    let misfit = || mismatch().with_outcome(Outcome::NotApplied);
+    let unexpected_answer = || mismatch().with_outcome(Outcome::NotApplied);
     let news = match response.news() {
         v1::WatchNews::Started => News::Started,
         v1::WatchNews::Events => {
-            News::Events(response.events.into_iter().map(event).collect::<Option<_>>().ok_or_else(misfit)?)
+            News::Events(response.events.into_iter().map(event).collect::<Option<_>>().ok_or_else(unexpected_answer)?)
         }
         v1::WatchNews::HistoryLost => News::HistoryLost,
         v1::WatchNews::Synced => News::Synced,
@@ -135,11 +135,11 @@ pub(crate) fn news(response: v1::WatchResponse) -> Result<(News, WatchToken), Co
             return Err(match response.error {
                 Some(detail) if response.denied => CoreError::denied(detail.message),
                 Some(detail) => error(detail).with_outcome(Outcome::NotApplied),
-                None => misfit(),
+                None => unexpected_answer(),
             });
         }
     };
-    Ok((news, WatchToken::decode(&response.token).map_err(|_| misfit())?))
+    Ok((news, WatchToken::decode(&response.token).map_err(|_| unexpected_answer())?))
 }
 
 /// The operation that asks one shard for changes.

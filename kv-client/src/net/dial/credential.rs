@@ -2,13 +2,13 @@
 //!
 //! Invariant: it is sent only over TLS or to a loopback address, and no error or `Debug` shows it.
 
-use std::{fmt, net::IpAddr};
+use std::net::IpAddr;
 
 use kv_proto::{AUTHORIZATION, USER};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
+use super::settings::Settings;
 use crate::{
-    api::builder::ClientBuilder,
     model::error::{Error, ErrorKind, Result},
     net::transport::host_of,
 };
@@ -18,26 +18,8 @@ pub const TOKEN_VARIABLE: &str = "KV_TOKEN";
 /// Far longer than any token. A longer text is refused.
 const TOKEN_BYTES_MAX: usize = 256;
 
-/// A user's token. `Debug` does not show it.
-#[derive(Clone)]
-pub struct Secret(pub(crate) String);
-
-impl Secret {
-    /// The token itself.
-    #[must_use]
-    pub fn reveal(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(..)")
-    }
-}
-
 /// The metadata of each call of a client; empty if it has no token.
-pub(crate) fn metadata(settings: &ClientBuilder) -> Result<MetadataMap> {
+pub(crate) fn metadata(settings: &Settings) -> Result<MetadataMap> {
     let invalid = |message| Error::not_applied(ErrorKind::Invalid, message);
     let token = match (&settings.token, &settings.tls) {
         (Some(token), _) => token.0.clone(),
@@ -69,33 +51,4 @@ pub(crate) const NEEDS_TLS: &str = "a token goes to another machine only over TL
 pub(crate) fn is_loopback(address: &str) -> bool {
     let host = host_of(address);
     host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::api::client::Client;
-
-    #[test]
-    fn a_token_is_sent_only_where_it_is_safe_and_shown_nowhere() {
-        let sent = |url| Client::builder().url(url).and_then(|builder| Ok((metadata(&builder)?, builder)));
-        for url in ["kv://a@b.c:kv_hidden@h:1?tls=x@y", "a%40b.c:kv_hidden@127.0.0.1:1,[::1]:2"] {
-            let (metadata, builder) = sent(url).unwrap();
-            assert_eq!([AUTHORIZATION, USER].map(|key| metadata.get(key).unwrap()), ["Bearer kv_hidden", "a@b.c"]);
-            assert!(!format!("{metadata:?} {builder:?}").contains("hidden"));
-        }
-        for url in [
-            "app:kv_hidden@h:1",
-            "app:kv_hidden@127.0.0.1:1,h:1",
-            "kv_hidden@h:1?tls=t",
-            "app:@h:1?tls=t",
-            "app:kv_hidden",
-            "app:kv_hidden x@h:1?tls=t",
-            "https://app:kv_hidden@h:1?tls=t",
-            "app:kv_hidden@h:1,app:kv_hidden@i:1?tls=t",
-        ] {
-            let error = sent(url).unwrap_err();
-            assert!(error.kind() == ErrorKind::Invalid && !format!("{error:?}").contains("hidden"), "{url}: {error}");
-        }
-    }
 }

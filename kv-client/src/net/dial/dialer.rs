@@ -17,10 +17,10 @@ use tonic::{Extensions, Request, metadata::MetadataMap, transport::Channel};
 
 use super::{
     credential::{self, NEEDS_TLS, is_loopback},
+    settings::Settings,
     tls::Tls,
 };
 use crate::{
-    api::builder::ClientBuilder,
     model::error::{Error, ErrorKind},
     net::{
         convert,
@@ -68,7 +68,7 @@ impl Dialer {
     ///
     /// # Errors
     /// `Invalid` if its certificates or its token can't be used.
-    pub(crate) fn new(settings: &ClientBuilder) -> Result<Self, Error> {
+    pub(crate) fn new(settings: &Settings) -> Result<Self, Error> {
         let tls = settings.tls.as_ref().map(|tls| tls.load().map(|config| (tls.clone(), Mutex::new(config))));
         let tls = tls.transpose().map_err(|reason| Error::not_applied(ErrorKind::Invalid, reason))?;
         Ok(Self {

@@ -2,4 +2,5 @@
 
 pub(crate) mod credential;
 pub(crate) mod dialer;
+pub(crate) mod settings;
 pub(crate) mod tls;

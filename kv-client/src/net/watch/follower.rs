@@ -17,10 +17,12 @@ use kv_proto::{
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Code, Status, Streaming};
 
-use super::connections::Connection;
+use super::connections::{Connection, Connections};
 use crate::{
-    api::operations::watch::{Feed, Subscription},
-    model::error::{Error, ErrorKind, Result},
+    model::{
+        error::{Error, ErrorKind, Result},
+        operation::{Feed, Subscription},
+    },
     net::{cluster::Cluster, convert, transport::NotConnected},
 };
 
@@ -41,13 +43,15 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// The last failure before the deadline, or one that no other node would mend.
 pub(crate) async fn follow(
     cluster: Arc<Cluster>,
+    connections: Arc<Connections>,
     subscription: Subscription,
     deadline: Instant,
 ) -> Result<(WatchToken, Feed)> {
     if let Start::After(token) = &subscription.start {
         token.check(cluster.routing.cluster(), &subscription.range)?;
     }
-    let mut follower = Follower { cluster, subscription, call: None, has_started: false, trouble: Trouble::default() };
+    let mut follower =
+        Follower { cluster, connections, subscription, call: None, has_started: false, trouble: Trouble::default() };
     let Ok(started) = timeout_at(deadline, follower.next()).await else {
         let message = "the watch did not start before the deadline";
         return Err(match follower.trouble.last {
@@ -78,6 +82,7 @@ fn told(message: &str, last: &Error) -> Error {
 
 struct Follower {
     cluster: Arc<Cluster>,
+    connections: Arc<Connections>,
     /// Its start is behind the last news.
     subscription: Subscription,
     call: Option<Call>,
@@ -159,7 +164,7 @@ impl Follower {
     /// A connection to the next node. Waits first if all nodes have failed.
     async fn connection(&mut self) -> Result<Arc<Connection>> {
         loop {
-            if let Some(connection) = self.cluster.watches.take(&self.cluster, &self.trouble.tried) {
+            if let Some(connection) = self.connections.take(&self.cluster, &self.trouble.tried) {
                 return Ok(connection);
             }
             if let Some(last) = self.trouble.last.as_ref().filter(|_| !self.has_started && !self.trouble.is_supported) {

@@ -222,7 +222,11 @@ impl Lock {
     ///
     /// # Errors
     /// Those of [`Client::lock`].
-    pub async fn take(&self, client: &Client, holder: String) -> Result<crate::api::operations::lock::LockGuard> {
+    pub async fn take(
+        &self,
+        client: &Client,
+        holder: String,
+    ) -> Result<crate::api::operations::lock::guard::LockGuard> {
         client.lock(self.name.as_encoded_bytes()).ttl(self.ttl).wait(self.wait).value(holder).await
     }
 }

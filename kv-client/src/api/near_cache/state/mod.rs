@@ -20,7 +20,6 @@ use kv_core::{
 };
 use lru::LruCache;
 
-use super::NearCacheStatistics;
 use crate::model::types::{Entry, Read, Revision};
 
 /// Bytes that an entry counts for beside its key and its value: its node in the list, its slot, and its allocations.
@@ -38,6 +37,29 @@ const LINGER_ROUNDS: u64 = 30;
 const PAUSE_MICROS: (u64, u64) = (200_000, 5_000_000);
 /// An arc that is more revisions behind than this begins anew, because its changes would take too long to fetch.
 const BEHIND_MAX: u64 = 1 << 20;
+
+/// The counts of a [near-cache](crate::ClientBuilder::near_cache) since its client was made, and its present size.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NearCacheStatistics {
+    /// Gets that it has answered.
+    pub hits: u64,
+    /// Gets that went to the cluster, because it lacked the key or a recent proof. Gets that never use it don't count.
+    pub misses: u64,
+    /// Keys that it holds, absent ones included.
+    pub entries: usize,
+    /// Bytes of their keys and values, and 192 more for each.
+    pub bytes: usize,
+    /// Entries that were dropped to make room.
+    pub evictions: u64,
+    /// Entries that were dropped because their key was written, deleted or has expired.
+    pub invalidations: u64,
+    /// Times that it could not get the changes of a shard, as after some splits or the loss of all connections, and gave up entries. These count as
+    /// `entries` until they are read again or evicted.
+    pub resets: u64,
+    /// Questions for a proof that have failed. The client logs each reason with `tracing`.
+    pub failures: u64,
+}
 
 /// The entries, and the knowledge of their age.
 pub(super) struct State {

@@ -11,10 +11,10 @@ use futures_util::{Stream, StreamExt};
 use super::Lock;
 use crate::{
     api::{
-        client::Client,
+        backend::Backend,
         operations::{
-            watch::{Event, Watching},
-            write::Get,
+            get::Get,
+            watch::{Event, Watch, Watching},
         },
     },
     model::{
@@ -24,56 +24,42 @@ use crate::{
     },
 };
 
-impl Client {
-    /// The election with this name. It is the [lock](Client::lock) of that name, and the leader is the lock's holder.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
-    /// # let client = kv_client::testing::MemoryKv::new().client();
-    /// let election = client.election("scheduler");
-    /// let leadership = election.campaign("host1:8080").await?;
-    /// assert_eq!(election.leader().await?.expect("there is one").value, "host1:8080");
-    /// leadership.release().await?;
-    /// assert_eq!(election.leader().await?, None);
-    /// # Ok(()) }
-    /// ```
-    pub fn election(&self, name: impl AsRef<[u8]>) -> Election {
-        Election { client: self.clone(), name: Bytes::copy_from_slice(name.as_ref()) }
-    }
-}
-
-/// An election; made by [`Client::election`].
+/// An election; made by [`Client::election`](crate::Client::election).
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Election {
-    client: Client,
+    backend: Backend,
     name: Bytes,
 }
 
 impl Election {
+    pub(crate) fn new(backend: Backend, name: &[u8]) -> Self {
+        Self { backend, name: Bytes::copy_from_slice(name) }
+    }
+
     /// Waits until this candidate leads. Others see `value`, such as its address. It leads until its guard is released,
     /// dropped or [lost](crate::LockGuard::lost).
     ///
     /// # Errors
-    /// As [`Client::lock`].
+    /// As [`Client::lock`](crate::Client::lock).
     pub fn campaign(&self, value: impl Into<Bytes>) -> Lock {
-        self.client.lock(&self.name).value(value)
+        Lock::new(self.backend.clone(), &self.name).value(value)
     }
 
     /// Reads the leader's value, with its token as the revision. Returns `None` if there is no leader.
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// As [`Client::get`](crate::Client::get).
     pub fn leader(&self) -> Get {
-        self.client.get(&self.name).consistency(Consistency::Linearizable)
+        Get::new(self.backend.clone(), &self.name).consistency(Consistency::Linearizable)
     }
 
     /// Follows the election: first the present leader, then each change.
     ///
     /// # Errors
-    /// As [`Client::watch`].
+    /// As [`Client::watch`](crate::Client::watch).
     pub async fn observe(&self) -> Result<Leaders> {
-        let watching = self.client.watch(Keys::key(&self.name)).initial().await?;
+        let watching = Watch::new(self.backend.clone(), Keys::key(&self.name)).initial().await?;
         Ok(Leaders { watching, told: None, is_named: false })
     }
 }

@@ -5,7 +5,10 @@ use std::{future::Future, slice, sync::Arc, time::Duration};
 use tokio::{runtime::Handle, task::AbortHandle, time::sleep};
 
 use crate::{
-    api::{client::Client, operations::write::Delete},
+    api::{
+        backend::Backend,
+        operations::{expiry::Renew, write::Delete},
+    },
     model::{
         error::{Error, ErrorKind, Result, shown},
         types::{Durability, Revision},
@@ -16,13 +19,13 @@ use crate::{
 /// The longest pause after a renewal that failed.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// A lock that is held; made by [`Client::lock`]. Dropping it releases the lock in the background. A process that ends right
-/// afterwards should call [`LockGuard::release`], or the lock stays for its time to live.
+/// A lock that is held; made by [`Client::lock`](crate::Client::lock). Dropping it releases the lock in the background.
+/// A process that ends right afterwards should call [`LockGuard::release`], or the lock stays for its time to live.
 #[derive(Debug)]
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {
     /// It relies on the claim.
-    client: Client,
+    backend: Backend,
     claim: Arc<Claim>,
     runtime: Handle,
     renewals: AbortHandle,
@@ -31,10 +34,10 @@ pub struct LockGuard {
 
 impl LockGuard {
     /// The guard of a lock whose time to live was set by a write that left at `sent`.
-    pub(super) fn new(client: &Client, claim: Arc<Claim>, sent: Moment) -> Self {
-        let (client, runtime) = (client.relying_on(slice::from_ref(&claim)), Handle::current());
-        let renewals = runtime.spawn(keep(client.clone(), claim.clone(), sent)).abort_handle();
-        Self { client, claim, runtime, renewals, is_released: false }
+    pub(super) fn new(backend: &Backend, claim: Arc<Claim>, sent: Moment) -> Self {
+        let (backend, runtime) = (backend.relying_on(slice::from_ref(&claim)), Handle::current());
+        let renewals = runtime.spawn(keep(backend.clone(), claim.clone(), sent)).abort_handle();
+        Self { backend, claim, runtime, renewals, is_released: false }
     }
 
     pub(crate) fn claim(&self) -> Arc<Claim> {
@@ -84,8 +87,8 @@ impl LockGuard {
     /// Releases the lock, and waits until the store has done so. It never touches the lock of a later holder.
     ///
     /// # Errors
-    /// `Conflict` if the store no longer had the lock for this guard; otherwise as [`Client::delete`]. In any case the
-    /// renewals end, so the lock is free after its time to live.
+    /// `Conflict` if the store no longer had the lock for this guard; otherwise as
+    /// [`Client::delete`](crate::Client::delete). In any case the renewals end, so the lock is free after its time to live.
     pub async fn release(mut self) -> Result<()> {
         let deleted = self.give_up().await;
         self.is_released = true;
@@ -102,7 +105,7 @@ impl LockGuard {
     fn give_up(&self) -> Delete {
         self.renewals.abort();
         self.claim.end();
-        self.client.delete(self.name()).if_revision(self.token()).durability(Durability::Sync)
+        Delete::new(self.backend.clone(), self.name()).if_revision(self.token()).durability(Durability::Sync)
     }
 }
 
@@ -115,12 +118,12 @@ impl Drop for LockGuard {
 }
 
 /// Renews the lock until it is lost.
-async fn keep(client: Client, claim: Arc<Claim>, mut sent: Moment) {
+async fn keep(backend: Backend, claim: Arc<Claim>, mut sent: Moment) {
     loop {
         sent.until(claim.ttl / 3).await;
         let Some(left) = claim.left() else { break };
         let now = Moment::now();
-        match client.renew(&claim.name, claim.ttl).if_revision(claim.token).deadline(left).await {
+        match Renew::new(backend.clone(), &claim.name, Some(claim.ttl)).if_revision(claim.token).deadline(left).await {
             Ok(_) => {
                 sent = now;
                 claim.renew(sent);

@@ -6,8 +6,8 @@
 //! A put with an unknown outcome may have taken the lock. If the value is unique, a read shows that, and the contender goes
 //! on as the holder. Otherwise it waits like all others until the time to live has ended.
 
-mod election;
-mod guard;
+pub(crate) mod election;
+pub(crate) mod guard;
 
 use std::{future::IntoFuture, pin::pin, slice, sync::Arc, time::Duration};
 
@@ -15,16 +15,16 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, timeout};
 
-pub use self::{
-    election::{Election, Leaders},
-    guard::LockGuard,
-};
+use self::guard::LockGuard;
 use super::{
-    watch::{Event, Watching},
-    write::Call,
+    Call,
+    expiry::Renew,
+    get::Get,
+    watch::{Event, Watch, Watching},
+    write::Put,
 };
 use crate::{
-    api::client::Client,
+    api::backend::Backend,
     model::{
         error::{Error, ErrorKind, Outcome, Result, shown},
         keys::Keys,
@@ -39,43 +39,6 @@ pub const LOCK_TTL_DEFAULT: Duration = Duration::from_secs(15);
 /// The longest pause of a contender after a failure.
 const PAUSE_MILLIS_MAX: u64 = 400;
 
-impl Client {
-    /// Takes a lock, and waits as long as another holds it. The lock is the key `name`. A task of the client renews it until
-    /// the guard is released or dropped. If the holder dies, the lock is free after its time to live. Waiters are not served
-    /// in any order, and a holder that asks again waits for itself.
-    ///
-    /// **A lock alone is advice.** A holder may be paused until its lock has gone to another, and write afterwards. With
-    /// [`Transaction::fence`](crate::Transaction::fence) the store refuses such a write. Other systems can compare the
-    /// [token](LockGuard::token).
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
-    /// # let client = kv_client::testing::MemoryKv::new().client();
-    /// use kv_client::Transaction;
-    /// use std::time::Duration;
-    ///
-    /// let guard = client.lock("{report}.lock").wait(Duration::from_secs(60)).await?;
-    /// client.transact(Transaction::new().fence(&guard).put("{report}.text", "all is well")).await?;
-    /// guard.release().await?;
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// `Conflict` if another still holds the lock when the [wait](Lock::wait) ends. Failures that may pass are retried
-    /// during the wait, and the last one is returned at its end. After an unknown outcome the lock may be taken for its time
-    /// to live, without a holder. Otherwise as [`Client::put`].
-    pub fn lock(&self, name: impl AsRef<[u8]>) -> Lock {
-        Lock {
-            client: self.clone(),
-            name: Bytes::copy_from_slice(name.as_ref()),
-            value: format!("{:032x}", unique()).into(),
-            is_unique: true,
-            ttl: LOCK_TTL_DEFAULT,
-            wait: Duration::MAX,
-        }
-    }
-}
-
 /// A number that no other contender has. An application may seed `fastrand` alike in all its processes; the standard
 /// library's hash keys come from the operating system.
 fn unique() -> u128 {
@@ -83,11 +46,12 @@ fn unique() -> u128 {
     u128::from(RandomState::new().hash_one(0)) << 64 | u128::from(RandomState::new().hash_one(1))
 }
 
-/// A contender for a lock; made by [`Client::lock`] and [`Election::campaign`].
+/// A contender for a lock; made by [`Client::lock`](crate::Client::lock) and
+/// [`Election::campaign`](crate::Election::campaign).
 #[derive(Debug)]
 #[must_use = "nothing is locked until it is awaited"]
 pub struct Lock {
-    client: Client,
+    backend: Backend,
     name: Bytes,
     value: Bytes,
     /// Whether no other contender can have this value.
@@ -97,6 +61,17 @@ pub struct Lock {
 }
 
 impl Lock {
+    pub(crate) fn new(backend: Backend, name: &[u8]) -> Self {
+        Self {
+            backend,
+            name: Bytes::copy_from_slice(name),
+            value: format!("{:032x}", unique()).into(),
+            is_unique: true,
+            ttl: LOCK_TTL_DEFAULT,
+            wait: Duration::MAX,
+        }
+    }
+
     /// Sets how long the lock outlives a holder that has died or is cut off; [`LOCK_TTL_DEFAULT`] if it is not set. A holder
     /// keeps its lock through an outage of up to about two thirds of this.
     pub fn ttl(mut self, ttl: Duration) -> Self {
@@ -124,7 +99,7 @@ impl Lock {
     /// background, which is too late for a process that ends.
     ///
     /// # Errors
-    /// As [`Client::lock`] and [`LockGuard::release`].
+    /// As [`Client::lock`](crate::Client::lock) and [`LockGuard::release`].
     pub async fn unless(self, stop: impl Future<Output = ()>) -> Result<Option<LockGuard>> {
         let stop = stop.shared();
         let acquired = self.acquire(stop.clone()).await;
@@ -183,11 +158,13 @@ impl Lock {
     /// Tries once. `is_uncertain` says whether an earlier attempt may have taken the lock.
     async fn attempt(&self, is_uncertain: bool) -> Result<LockGuard> {
         let sent = Moment::now();
-        let put =
-            self.client.put(&self.name, self.value.clone()).if_absent().ttl(self.ttl).durability(Durability::Sync);
+        let put = Put::new(self.backend.clone(), &self.name, self.value.clone())
+            .if_absent()
+            .ttl(self.ttl)
+            .durability(Durability::Sync);
         let error = match put.await.map(|receipt| receipt.revision) {
             Ok(Some(token)) if sent.elapsed() < self.ttl / 3 => {
-                return Ok(LockGuard::new(&self.client, self.claim(token, sent), sent));
+                return Ok(LockGuard::new(&self.backend, self.claim(token, sent), sent));
             }
             Ok(Some(token)) => return self.confirm(token).await,
             Ok(None) => Error::not_applied(ErrorKind::Internal, "a sync write was answered before it was decided")
@@ -197,7 +174,8 @@ impl Lock {
         let may_be_ours = error.outcome() == Outcome::Unknown || (is_uncertain && error.kind() == ErrorKind::Conflict);
         if self.is_unique
             && may_be_ours
-            && let Ok(Some(entry)) = self.client.get(&self.name).consistency(Consistency::Linearizable).await
+            && let Ok(Some(entry)) =
+                Get::new(self.backend.clone(), &self.name).consistency(Consistency::Linearizable).await
             && entry.value == self.value
         {
             return self.confirm(entry.revision).await;
@@ -209,13 +187,14 @@ impl Lock {
     async fn confirm(&self, token: Revision) -> Result<LockGuard> {
         let sent = Moment::now();
         let claim = self.claim(token, sent);
-        let renewed =
-            self.client.relying_on(slice::from_ref(&claim)).renew(&self.name, self.ttl).if_revision(token).await;
+        let renewed = Renew::new(self.backend.relying_on(slice::from_ref(&claim)), &self.name, Some(self.ttl))
+            .if_revision(token)
+            .await;
         // Whatever the renewal did, the put has happened.
         renewed.map_err(|error| {
             if error.kind() == ErrorKind::Conflict { error } else { error.with_outcome(Outcome::Unknown) }
         })?;
-        let guard = LockGuard::new(&self.client, claim, sent);
+        let guard = LockGuard::new(&self.backend, claim, sent);
         if guard.is_lost() {
             let message = "the cluster answers more slowly than the lock's time to live; set a longer one";
             return Err(Error::not_applied(ErrorKind::Timeout, message).with_outcome(Outcome::Unknown));
@@ -237,9 +216,10 @@ impl Lock {
         let waited = match (failure.current(), watching.as_mut()) {
             (Some(held), Some(watching)) => until_gone(watching, held).await,
             // The lock may be released before the watch has started, so another attempt follows at once.
-            (Some(_), None) => {
-                self.client.watch(Keys::key(&self.name)).keys_only().await.map(|started| *watching = Some(started))
-            }
+            (Some(_), None) => Watch::new(self.backend.clone(), Keys::key(&self.name))
+                .keys_only()
+                .await
+                .map(|started| *watching = Some(started)),
             (None, _) => Err(failure.clone()),
         };
         match waited {

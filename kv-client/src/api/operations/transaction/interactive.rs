@@ -1,4 +1,4 @@
-//! [`Client::transaction`]: a closure reads and writes, and one request commits the result.
+//! [`Client::transaction`](crate::Client::transaction): a closure reads and writes, and one request commits the result.
 //!
 //! Writes wait in the client. The commit requires every key that was read at the revision that the closure saw. So the
 //! transaction takes effect as if it ran at the moment of its commit.
@@ -8,13 +8,13 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    future::{Future, IntoFuture},
+    future::IntoFuture,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use bytes::Bytes;
-use futures_util::{FutureExt, future::BoxFuture};
+use futures_util::future::BoxFuture;
 use kv_core::{
     command::{Lifetime, transaction::TRANSACTION_KEYS_MAX},
     types::Key,
@@ -24,93 +24,38 @@ use tokio::time::Instant;
 use super::{Transaction, mutation};
 use crate::{
     api::{
-        client::Client,
-        operations::{expiry::ttl_of, lock::LockGuard, rounds::Rounds, update::pause, write::key_of},
+        backend::Backend,
+        operations::{
+            get::Get,
+            lock::guard::LockGuard,
+            rounds::{Rounds, pause},
+        },
     },
     model::{
         error::{Error, ErrorKind, Outcome},
+        operation::{key_of, ttl_of},
         types::{Consistency, Entry, Revision},
     },
 };
 
 type Result<T, E = Error> = std::result::Result<T, E>;
 
-impl Client {
-    /// Runs a closure as a transaction, and returns its result. The closure reads and writes through its [`Txn`]. All writes
-    /// take effect at one moment, and only if no key that it read has changed. Otherwise the closure runs again after a
-    /// random pause, until the deadline. The keys keep to the rules of [`Transaction`].
-    ///
-    /// The closure may run several times and should have no side effects. A run that will be repeated may see keys of
-    /// different moments. Write it as `async |txn| ..`, without `move`: each run borrows what it needs. For a closure with
-    /// errors of its own, use [`Client::try_transaction`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
-    /// # let client = kv_client::testing::MemoryKv::new().client();
-    /// client.put("{docs}/draft", "text").await?;
-    /// let was_moved = client.transaction(async |txn| {
-    ///     let Some(draft) = txn.get("{docs}/draft").await? else { return Ok(false) };
-    ///     txn.put("{docs}/final", draft.value);
-    ///     txn.delete("{docs}/draft");
-    ///     Ok(true)
-    /// });
-    /// assert!(was_moved.await?);
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// Those of the closure and of [`Client::transact`]. `Conflict` only if the lock of a [fence](Txn::fence) is lost. If
-    /// other writers win every time until the deadline, the error is `Timeout`, and nothing was written. After a commit with
-    /// an unknown outcome the closure does not run again.
-    pub fn transaction<'a, T, Run>(&self, body: impl FnMut(Txn) -> Run + Send + 'a) -> Interactive<'a, T>
-    where
-        Run: Future<Output = Result<T>> + Send + 'a,
-    {
-        self.try_transaction(body)
-    }
-
-    /// The same as [`Client::transaction`], with the closure's own error type. Errors of the client are converted to it, as
-    /// by `?`. The closure's error ends the transaction, and nothing is written. But if the closure has read several keys
-    /// and one has changed meanwhile, the closure runs again: its error may stem from a state that never existed.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() {
-    /// # let client = kv_client::testing::MemoryKv::new().client();
-    /// type Failed = Box<dyn std::error::Error + Send + Sync>;
-    ///
-    /// let sold = client.try_transaction(async |txn| {
-    ///     let seat = txn.get("{show}/free/12").await?.ok_or("the seat is taken")?;
-    ///     txn.delete("{show}/free/12");
-    ///     txn.put("{show}/sold/12", seat.value);
-    ///     Ok::<_, Failed>(())
-    /// });
-    /// assert_eq!(sold.await.unwrap_err().to_string(), "the seat is taken");
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    /// As [`Client::transaction`].
-    pub fn try_transaction<'a, T, E, Run>(&self, mut body: impl FnMut(Txn) -> Run + Send + 'a) -> Interactive<'a, T, E>
-    where
-        E: From<Error>,
-        Run: Future<Output = Result<T, E>> + Send + 'a,
-    {
-        Interactive { client: self.clone(), body: Box::new(move |txn| body(txn).boxed()), deadline: None }
-    }
-}
-
-/// A transaction that a closure decides; made by [`Client::transaction`] and [`Client::try_transaction`]. `T` is the type
-/// of its result, and `E` that of its error.
+/// A transaction that a closure decides; made by [`Client::transaction`](crate::Client::transaction) and
+/// [`Client::try_transaction`](crate::Client::try_transaction). `T` is the type of its result, and `E` that of its error.
 #[must_use = "nothing is read or written until it is awaited"]
 pub struct Interactive<'a, T, E = Error> {
-    client: Client,
+    backend: Backend,
     body: Body<'a, T, E>,
     deadline: Option<Duration>,
 }
 
 type Body<'a, T, E> = Box<dyn FnMut(Txn) -> BoxFuture<'a, Result<T, E>> + Send + 'a>;
 
-impl<T, E: From<Error>> Interactive<'_, T, E> {
+impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
+    pub(crate) fn new(backend: Backend, body: Body<'a, T, E>) -> Self {
+        Self { backend, body, deadline: None }
+    }
+
     /// Sets the deadline of all reads and commits, over all rounds. It does not interrupt the closure's other work.
     ///
     /// No commit begins in the last half second (the last eighth of a short deadline), or earlier if commits have been slow:
@@ -121,19 +66,19 @@ impl<T, E: From<Error>> Interactive<'_, T, E> {
     }
 
     async fn run(self) -> Result<T, E> {
-        let Self { client, mut body, deadline } = self;
-        let mut rounds = Rounds::within(deadline.unwrap_or(client.deadline()));
+        let Self { backend, mut body, deadline } = self;
+        let mut rounds = Rounds::within(deadline.unwrap_or(backend.deadline()));
         let (deadline, mut conflicts) = (rounds.deadline, 0);
         loop {
             let notes = Arc::new(Mutex::new(Notes::default()));
-            let result = body(Txn { client: client.clone(), deadline, notes: notes.clone() }).await;
+            let result = body(Txn { backend: backend.clone(), deadline, notes: notes.clone() }).await;
             let commit = std::mem::take(&mut *lock(&notes)).into_commit(result.is_ok());
             let Some(commit) = commit else { return result };
             if !commit.steps.mutations.is_empty() && !rounds.has_time_to_write() {
                 let message = "too little time was left to commit the transaction; set a longer deadline";
                 return Err(Error::not_applied(ErrorKind::Timeout, message).into());
             }
-            match commit.run(&client, &mut rounds).await {
+            match commit.run(&backend, &mut rounds).await {
                 Ok(_) => return result,
                 Err(error) if is_race(&error, &commit) => {}
                 // The closure's own error is not given out either: its reads may have been of different moments.
@@ -182,7 +127,7 @@ impl<T, E> fmt::Debug for Interactive<'_, T, E> {
 /// value or a time to live that is out of bounds fails the commit as `Invalid`.
 #[derive(Debug)]
 pub struct Txn {
-    client: Client,
+    backend: Backend,
     deadline: Instant,
     notes: Arc<Mutex<Notes>>,
 }
@@ -200,13 +145,13 @@ impl Txn {
     /// the written value, with revision 0.
     ///
     /// # Errors
-    /// `Invalid` if the run reads more than 128 keys; otherwise as [`Client::get`].
+    /// `Invalid` if the run reads more than 128 keys; otherwise as [`Client::get`](crate::Client::get).
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
         let key = key_of(key.as_ref())?;
         if let Some(known) = lock(&self.notes).known(&key) {
             return Ok(known);
         }
-        let get = self.client.get(key.as_bytes()).consistency(Consistency::Linearizable);
+        let get = Get::new(self.backend.clone(), key.as_bytes()).consistency(Consistency::Linearizable);
         let entry = get.deadline(left(self.deadline)).await?;
         let mut notes = lock(&self.notes);
         if notes.reads.len() >= TRANSACTION_KEYS_MAX && !notes.reads.contains_key(&key) {

@@ -4,7 +4,7 @@
 //! cluster aborts it, it goes on under a new stamp.
 //! [`interactive`] builds such requests from what a closure reads and writes.
 
-mod interactive;
+pub(crate) mod interactive;
 
 use std::{future::IntoFuture, sync::Arc, time::Duration};
 
@@ -15,49 +15,18 @@ use kv_core::{
 };
 use tokio::time::Instant;
 
-pub use self::interactive::{Interactive, Txn};
-use super::{
-    expiry::ttl_of,
-    lock::LockGuard,
-    rounds::Rounds,
-    write::{Call, key_of, misfit},
-};
+use super::{Call, lock::guard::LockGuard, rounds::Rounds};
 use crate::{
-    api::client::Client,
+    api::backend::Backend,
     model::{
         error::{Error, ErrorKind, Outcome, Result, shown},
-        operation::{Answer, Operation},
+        operation::{Answer, Operation, key_of, ttl_of, unexpected_answer},
         types::{Entry, Revision},
     },
     net::claim::Claim,
 };
 
-impl Client {
-    /// Runs a transaction in one request. If all its requirements hold, its keys are read and then written, at one moment.
-    /// Otherwise nothing happens. It is always sync.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
-    /// # let client = kv_client::testing::MemoryKv::new().client();
-    /// use kv_client::{ErrorKind, Transaction};
-    ///
-    /// let sign_up = Transaction::new().require_absent("{ada}.name").put("{ada}.name", "Ada").put("{ada}.plan", "free");
-    /// assert_eq!(client.transact(sign_up.clone()).await?.revisions.len(), 2);
-    /// let error = client.transact(sign_up).await.unwrap_err();
-    /// assert_eq!((error.kind(), error.key()), (ErrorKind::Conflict, Some(&b"{ada}.name"[..])));
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// `Conflict` if a requirement does not hold: [`Error::key`] and [`Error::current`] describe such a one.
-    /// `Timeout` if other transactions hold its keys until the deadline.
-    /// `Invalid` if the transaction breaks a rule of [`Transaction`]. Otherwise as [`Client::put`].
-    pub fn transact(&self, transaction: Transaction) -> Transact {
-        Transact { client: self.clone(), transaction, deadline: None }
-    }
-}
-
-/// Requirements, reads and writes for [`Client::transact`].
+/// Requirements, reads and writes for [`Client::transact`](crate::Client::transact).
 ///
 /// A transaction has at most 128 keys, and 2 MiB of keys and values, those that it reads included. It writes each key at most
 /// once.
@@ -167,12 +136,12 @@ impl Transaction {
         Error::not_applied(ErrorKind::Conflict, message).with_current(Some(current)).with_key(key.as_bytes())
     }
 
-    async fn run(&self, client: &Client, rounds: &mut Rounds) -> Result<Committed> {
+    async fn run(&self, backend: &Backend, rounds: &mut Rounds) -> Result<Committed> {
         self.check()?;
         let (is_read_only, mut aborts) = (self.steps.mutations.is_empty(), 0);
         loop {
             let began = Instant::now();
-            let sent = self.send(client, rounds.deadline.saturating_duration_since(began)).await;
+            let sent = self.send(backend, rounds.deadline.saturating_duration_since(began)).await;
             rounds.wrote(began);
             match sent {
                 // Without writes it has no effect, so it can run anew if the shard has forgotten its reads.
@@ -197,9 +166,9 @@ impl Transaction {
     }
 
     /// `None` if the cluster has aborted it.
-    async fn send(&self, client: &Client, deadline: Duration) -> Result<Option<Committed>> {
-        let client = client.relying_on(&self.claims);
-        match client.run(Operation::Transact(Box::new(self.steps.clone())), Some(deadline)).await? {
+    async fn send(&self, backend: &Backend, deadline: Duration) -> Result<Option<Committed>> {
+        let backend = backend.relying_on(&self.claims);
+        match backend.run(Operation::Transact(Box::new(self.steps.clone())), Some(deadline)).await? {
             Answer::Transacted(Transacted::Committed { revisions, reads }) => {
                 let entry = |read: Option<kv_core::types::Entry>| {
                     read.map(|entry| Entry { value: entry.value.as_bytes().clone(), revision: entry.revision })
@@ -208,7 +177,7 @@ impl Transaction {
             }
             Answer::Transacted(Transacted::Unmet { requirement, current }) => Err(self.unmet(requirement, current)),
             Answer::Transacted(Transacted::Aborted) => Ok(None),
-            other => Err(misfit(&other)),
+            other => Err(unexpected_answer(&other)),
         }
     }
 }
@@ -239,16 +208,20 @@ pub struct Committed {
     pub reads: Option<Vec<Option<Entry>>>,
 }
 
-/// The run of a [`Transaction`]; made by [`Client::transact`].
+/// The run of a [`Transaction`]; made by [`Client::transact`](crate::Client::transact).
 #[derive(Debug)]
 #[must_use = "nothing is read or written until it is awaited"]
 pub struct Transact {
-    client: Client,
+    backend: Backend,
     transaction: Transaction,
     deadline: Option<Duration>,
 }
 
 impl Transact {
+    pub(crate) fn new(backend: Backend, transaction: Transaction) -> Self {
+        Self { backend, transaction, deadline: None }
+    }
+
     /// Sets the deadline of the call.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
@@ -262,8 +235,8 @@ impl IntoFuture for Transact {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let mut rounds = Rounds::within(self.deadline.unwrap_or(self.client.deadline()));
-            self.transaction.run(&self.client, &mut rounds).await
+            let mut rounds = Rounds::within(self.deadline.unwrap_or(self.backend.deadline()));
+            self.transaction.run(&self.backend, &mut rounds).await
         })
     }
 }

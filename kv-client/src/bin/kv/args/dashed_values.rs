@@ -105,7 +105,11 @@ fn is_dashed(word: &OsStr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::{Args, Command as Wanted, Format, Put};
+    use crate::{
+        args::{Args, Command as Wanted},
+        commands::data::keys::Put,
+        output::Format,
+    };
     use clap::{CommandFactory, Parser, error::ErrorKind};
 
     fn parsed(words: &[&str]) -> Result<Args, ErrorKind> {

@@ -13,7 +13,17 @@ pub(crate) use kv_client::console::shown;
 use serde_json::{Value, json};
 
 use self::exit::Exit;
-use crate::args::Format;
+
+/// The format of the results.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Format {
+    /// For people
+    Table,
+    /// One JSON object; scan and watch write one a line
+    Json,
+    /// The value's exact bytes, the bare number, or lines with tabs between their fields
+    Raw,
+}
 
 /// Writes results to standard output.
 #[derive(Debug)]

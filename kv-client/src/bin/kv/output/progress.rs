@@ -10,8 +10,7 @@ use kv_client::admin::{Order, Progress, Reason, Removal, Step, Wait};
 
 use serde_json::json;
 
-use super::{Output, exit::Exit};
-use crate::args::Format;
+use super::{Format, Output, exit::Exit};
 
 /// Time between two lines that differ only in how much was sent.
 const LINE_EVERY: Duration = Duration::from_secs(10);

@@ -21,8 +21,7 @@ use kv_client::{
 pub(crate) use options::Options;
 
 use crate::{
-    args::Common,
-    connect,
+    options::Common,
     output::{Output, exit::Exit},
 };
 use progress::{LOOK_EVERY, Progress};
@@ -76,7 +75,7 @@ async fn targets(common: &Common, options: &Options) -> Result<Vec<Kv>, Exit> {
     let mut targets = Vec::new();
     for _ in 0..options.connections {
         let durability = options.is_async.then_some(Durability::Async);
-        targets.push(Kv { client: connect(common).await?, consistency: options.consistency, durability });
+        targets.push(Kv { client: common.connect().await?, consistency: options.consistency, durability });
     }
     Ok(targets)
 }

@@ -7,10 +7,7 @@ use kv_client::{
     load::{Choice, Keys, Pace, Plan},
 };
 
-use crate::{
-    args::{Common, consistency, consistency_text},
-    options::typed,
-};
+use crate::options::{Common, consistency, consistency_text, typed};
 
 /// Measures the cluster.
 #[derive(Clone, Debug, clap::Args)]

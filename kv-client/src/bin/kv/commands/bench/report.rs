@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use super::{Measured, Options, usage::ProcessDelta};
 use crate::{
-    args::{Common, Format},
-    output::{Output, exit::Exit, table},
+    options::Common,
+    output::{Format, Output, exit::Exit, table},
 };
 
 const QUANTILES: [(&str, f64); 5] = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999), ("max", 1.0)];

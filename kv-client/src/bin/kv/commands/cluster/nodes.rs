@@ -12,13 +12,12 @@ use kv_client::{
 };
 use serde_json::{Value, json};
 
-use super::notes::{lost_majorities, nodes_that, notes};
+use super::notes::{lost_majorities, nodes_that, notes, under_way, version};
 use crate::{
-    args::{Common, Format},
-    connect, input,
-    options::typed,
+    input,
+    options::{Common, typed},
     output::{
-        Output, bytes,
+        Format, Output, bytes,
         exit::Exit,
         progress::{Told, give, report},
         table,
@@ -73,7 +72,7 @@ pub(crate) enum NodeCommand {
 
 /// Runs a subcommand.
 pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) -> Result<(), Exit> {
-    let admin = connect(common).await?.admin();
+    let admin = common.connect().await?.admin();
     match command {
         NodeCommand::List { plan: true, accept } => plan(&admin, accept, output).await,
         NodeCommand::List { .. } => {
@@ -229,16 +228,6 @@ fn as_table(layout: &Layout) -> String {
     text + &under_way(layout)
 }
 
-/// Paragraphs with the changes of replicas that are under way, and with the notes; empty if there are none.
-pub(crate) fn under_way(layout: &Layout) -> String {
-    paragraph(&layout.sentences()) + &paragraph(&notes(layout))
-}
-
-/// Sentences to go below a table, a line for each.
-pub(crate) fn paragraph(sentences: &[String]) -> String {
-    if sentences.is_empty() { String::new() } else { format!("\n\n{}", sentences.join("\n")) }
-}
-
 fn row(node: &Node) -> [String; 12] {
     let standing = (node.standing != Standing::Active).then(|| node.standing.name());
     let contact = match &node.report {
@@ -262,7 +251,7 @@ fn row(node: &Node) -> [String; 12] {
         of(node.data_bytes.map(bytes)),
         of(report.map(|report| bytes(report.log_bytes))),
         of(report.map(|report| bytes(report.disk_free_bytes))),
-        of(report.map(|report| crate::commands::cluster::status::version(&report.version, node.commit.as_deref()))),
+        of(report.map(|report| version(&report.version, node.commit.as_deref()))),
     ]
 }
 

@@ -1,13 +1,17 @@
 //! Sentences about the state of a cluster that are no step of a shard's change: the things that it lacks or waits for,
-//! and the next thing that a person can do.
+//! and the next thing that a person can do. Also the pieces of text that several commands share.
 
 use kv_client::{
-    NodeId,
+    NodeId, ShardId,
     admin::{Layout, Node, Shard, Standing, Tolerance},
 };
 use kv_core::level::Level;
 
-use super::status::META;
+/// The meta shard, which holds the cluster's map and no keys.
+pub(crate) const META: ShardId = ShardId(0);
+
+/// Characters of a commit that are shown: enough to identify it in a repository.
+const COMMIT_SHOWN: usize = 10;
 
 /// All notes, the gravest first. A healthy cluster at rest has none.
 pub(crate) fn notes(layout: &Layout) -> Vec<String> {
@@ -161,4 +165,22 @@ fn of_node(layout: &Layout, node: &Node) -> Option<String> {
         Standing::Filling if takers > 1 => format!("node {id} is getting its share of the replicas and leaderships"),
         _ => return None,
     })
+}
+
+/// Paragraphs with the changes of replicas that are under way, and with the notes; empty if there are none.
+pub(crate) fn under_way(layout: &Layout) -> String {
+    paragraph(&layout.sentences()) + &paragraph(&notes(layout))
+}
+
+/// Sentences to go below a table, a line for each.
+pub(crate) fn paragraph(sentences: &[String]) -> String {
+    if sentences.is_empty() { String::new() } else { format!("\n\n{}", sentences.join("\n")) }
+}
+
+/// A version with the beginning of its commit.
+pub(crate) fn version(version: &str, commit: Option<&str>) -> String {
+    match commit {
+        Some(commit) => format!("{version} ({})", commit.get(..COMMIT_SHOWN).unwrap_or(commit)),
+        None => version.to_owned(),
+    }
 }

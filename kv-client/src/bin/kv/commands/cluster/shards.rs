@@ -9,13 +9,11 @@ use kv_client::{
 };
 use serde_json::{Value, json};
 
-use super::{nodes::paragraph, notes::notes, status::META};
+use super::notes::{META, notes, paragraph};
 use crate::{
-    args::{Common, Format},
-    connect,
-    options::typed,
+    options::{Common, typed},
     output::{
-        Output, bytes,
+        Format, Output, bytes,
         exit::Exit,
         progress::{Told, give, report},
         table,
@@ -73,7 +71,7 @@ pub(crate) enum ShardCommand {
 
 /// Runs a subcommand.
 pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output) -> Result<(), Exit> {
-    let admin = connect(common).await?.admin();
+    let admin = common.connect().await?.admin();
     let look = "kv shard list";
     match command {
         ShardCommand::List => {

@@ -3,26 +3,30 @@
 use std::time::{Duration, Instant};
 
 use kv_client::{
-    ClusterDetail, NodeDetail, NodeId, NodeStatus, ReplicaStatus, Role, ShardId, ShardStatus,
+    ClusterDetail, NodeDetail, NodeId, NodeStatus, ReplicaStatus, Role, ShardStatus,
     admin::{Layout, Node, Reason, Shard, Standing},
 };
 use serde_json::{Value, json};
 
-use super::{
-    nodes::under_way,
-    notes::{nodes_that, notes, shards_have, tolerance},
-};
+use super::notes::{META, nodes_that, notes, shards_have, tolerance, under_way, version};
 use crate::{
-    args::{Common, Format, Status},
-    builder,
-    output::{Output, bytes, exit::Exit, progress::Display, table},
+    options::{Common, typed},
+    output::{Format, Output, bytes, exit::Exit, progress::Display, table},
 };
+
+/// Shows the cluster.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Status {
+    /// Wait at most this long for every shard to have a leader and every node that is needed to be ready and to have caught up
+    #[arg(long, value_name = "DURATION", value_parser = typed::duration)]
+    pub(crate) wait: Option<Duration>,
+    /// Also wait until no replica is moved and no shard is split any more, and the preferred leaders lead
+    #[arg(long, requires = "wait")]
+    pub(crate) settled: bool,
+}
 
 /// Time between two requests, with `--wait`.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-
-/// The meta shard, which holds the cluster's map and no keys.
-pub(crate) const META: ShardId = ShardId(0);
 
 /// Shows the cluster. With `--wait`, waits until every shard has a leader and all nodes have caught up, or until the
 /// time is up.
@@ -64,7 +68,7 @@ async fn look(common: &Common, wanted: &Status, mut display: Option<&mut Display
             display.tell(percent, awaited);
         }
     };
-    let mut connecting = std::pin::pin!(builder(common).deadline(wait.max(common.timeout)).connect());
+    let mut connecting = std::pin::pin!(common.builder().deadline(wait.max(common.timeout)).connect());
     let client = loop {
         match tokio::time::timeout(LOOK_EVERY, &mut connecting).await {
             Ok(client) => break client?,
@@ -204,17 +208,6 @@ fn node_row(cluster: &ClusterDetail, node: &NodeStatus) -> [String; 9] {
 fn standing(layout: &Layout, node: NodeId) -> Option<Standing> {
     layout.node(node).map(|node| node.standing)
 }
-
-/// A version with the beginning of its commit.
-pub(crate) fn version(version: &str, commit: Option<&str>) -> String {
-    match commit {
-        Some(commit) => format!("{version} ({})", commit.get(..COMMIT_SHOWN).unwrap_or(commit)),
-        None => version.to_owned(),
-    }
-}
-
-/// Characters of a commit that are shown: enough to identify it in a repository.
-const COMMIT_SHOWN: usize = 10;
 
 fn s(text: &str) -> String {
     text.to_owned()

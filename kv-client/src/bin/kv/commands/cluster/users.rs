@@ -16,10 +16,8 @@ use kv_client::{
 use serde_json::{Value, json};
 
 use crate::{
-    args::{Common, Format},
-    connect,
-    options::typed,
-    output::{Output, exit::Exit, json_bytes, shown, table},
+    options::{Common, typed},
+    output::{Format, Output, exit::Exit, json_bytes, shown, table},
 };
 
 /// The subcommands of `auth`.
@@ -117,7 +115,7 @@ impl Grant {
 
 /// Runs a subcommand of `auth`.
 pub(crate) async fn auth(common: &Common, command: AuthCommand, output: &Output) -> Result<(), Exit> {
-    let (AuthCommand::Enable { administrator, keep }, admin) = (command, connect(common).await?.admin());
+    let (AuthCommand::Enable { administrator, keep }, admin) = (command, common.connect().await?.admin());
     let before = admin.users().await.map_err(Exit::Users)?.users;
     let keep: Vec<_> = keep.iter().map(|name| name.trim()).collect();
     if let Some(name) = keep.iter().find(|name| before.iter().all(|user| user.name != **name)) {
@@ -132,7 +130,7 @@ pub(crate) async fn auth(common: &Common, command: AuthCommand, output: &Output)
 
 /// Runs a subcommand of `user`.
 pub(crate) async fn run(common: &Common, command: UserCommand, output: &Output) -> Result<(), Exit> {
-    let admin = connect(common).await?.admin();
+    let admin = common.connect().await?.admin();
     let (changed, done) = match command {
         UserCommand::List => return list(&admin.users().await.map_err(Exit::Users)?, output),
         UserCommand::Add(grant) => {
@@ -163,7 +161,7 @@ pub(crate) async fn run(common: &Common, command: UserCommand, output: &Output) 
 
 /// Shows the administrative acts.
 pub(crate) async fn audit(common: &Common, output: &Output) -> Result<(), Exit> {
-    let acts = connect(common).await?.admin().acts().await.map_err(Exit::Users)?;
+    let acts = common.connect().await?.admin().acts().await.map_err(Exit::Users)?;
     if output.format == Format::Json {
         let acts = acts.iter().map(|act| {
             json!({

@@ -17,9 +17,9 @@ use serde_json::json;
 
 use self::file::{Context, Contexts, Remembered};
 use crate::{
-    args::{Common, Format},
+    options::Common,
     output::{
-        Output,
+        Format, Output,
         exit::{Exit, LOST_TOKEN},
         shown, table,
     },

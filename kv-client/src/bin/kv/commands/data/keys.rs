@@ -1,9 +1,9 @@
 //! `get`, `put`, `del`, `ttl` and `incr`: commands on one key.
 
-use std::os::unix::ffi::OsStrExt;
+use std::{ffi::OsString, os::unix::ffi::OsStrExt, path::PathBuf, time::Duration};
 
 use kv_client::{
-    Client, Durability, Outcome, Previous, Receipt, Revision,
+    Client, Consistency, Durability, Outcome, Previous, Receipt, Revision,
     console::{
         self,
         options::{Incr, Ttl},
@@ -12,9 +12,84 @@ use kv_client::{
 use serde_json::{Value, json};
 
 use crate::{
-    args::{Del, Format, Get, Put},
-    output::{Output, exit::Exit, json_bytes, shown, table},
+    options::consistency,
+    output::{Format, Output, exit::Exit, json_bytes, shown, table},
 };
+
+/// Reads a key.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Get {
+    /// The key
+    pub(crate) key: OsString,
+    /// How fresh the answer must be: linearizable, stale, or bounded=AGE as in bounded=500ms
+    #[arg(long, default_value = "linearizable", value_parser = consistency)]
+    pub(crate) consistency: Consistency,
+}
+
+/// Writes a key.
+#[derive(Debug, clap::Args)]
+#[command(after_help = VALUES)]
+pub(crate) struct Put {
+    /// The key
+    pub(crate) key: OsString,
+    /// The value; - reads it from standard input
+    #[arg(conflicts_with = "file", required_unless_present = "file")]
+    pub(crate) value: Option<OsString>,
+    /// Read the value from a file
+    #[arg(long, value_name = "PATH")]
+    pub(crate) file: Option<PathBuf>,
+    /// Delete the key after this time, as in 30s, 1h30m or 7d; without this or --keep-ttl the key becomes permanent
+    #[arg(long, value_name = "DURATION", value_parser = console::ttl)]
+    pub(crate) ttl: Option<Duration>,
+    /// Keep the deadline that the key has; a new key gets none
+    #[arg(long, conflicts_with = "ttl")]
+    pub(crate) keep_ttl: bool,
+    /// Only if the key is absent
+    #[arg(long, conflicts_with = "if_revision")]
+    pub(crate) if_absent: bool,
+    /// Only if the key is at this revision; 0 = absent
+    #[arg(long, value_name = "REVISION")]
+    pub(crate) if_revision: Option<u64>,
+    /// Show what the key held before
+    #[arg(long)]
+    pub(crate) previous: bool,
+    /// Do not wait for the disks; the write may be lost if its leader loses its leadership
+    #[arg(long = "async", conflicts_with_all = ["if_absent", "if_revision", "previous"])]
+    pub(crate) is_async: bool,
+}
+
+const VALUES: &str = "\
+After the key, each word that is no option of put is the value, also if it begins with - as -5, -h and --help do.
+Write -- before a key that begins with -, and before a value that is the name of an option:
+  kv put -- -key value
+  kv put key -- --file";
+
+/// Deletes a key, or many.
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("many").conflicts_with_all(["key", "if_revision", "previous", "is_async"]))]
+pub(crate) struct Del {
+    /// The key
+    #[arg(required_unless_present = "many")]
+    pub(crate) key: Option<OsString>,
+    /// Delete all keys that begin with this, one by one, after a question
+    #[arg(long, group = "many")]
+    pub(crate) prefix: Option<OsString>,
+    /// Delete all keys of the cluster, after a question
+    #[arg(long, group = "many")]
+    pub(crate) all_keys: bool,
+    /// Do not ask
+    #[arg(short, long, conflicts_with = "key")]
+    pub(crate) yes: bool,
+    /// Only if the key is at this revision; 0 = absent
+    #[arg(long, value_name = "REVISION")]
+    pub(crate) if_revision: Option<u64>,
+    /// Show what the key held before
+    #[arg(long)]
+    pub(crate) previous: bool,
+    /// Do not wait for the disks; the delete may be lost if its leader loses its leadership
+    #[arg(long = "async", conflicts_with_all = ["if_revision", "previous"])]
+    pub(crate) is_async: bool,
+}
 
 /// Reads a key. In a pipe, the value is written without a trailing newline.
 pub(crate) async fn get(client: Client, get: Get, output: &Output) -> Result<(), Exit> {

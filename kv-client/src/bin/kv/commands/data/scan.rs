@@ -3,16 +3,27 @@
 use std::io::{self, IsTerminal};
 
 use kv_client::{
-    Client, Entries, Error, KeyEntry,
-    console::{self, Listing, counted, millis},
+    Client, Consistency, Entries, Error, KeyEntry,
+    console::{self, Listing, counted, millis, options},
 };
 use serde_json::json;
 
 use crate::{
-    args::{Format, Scan},
     input,
-    output::{Output, exit::Exit, json_bytes, json_line, progress, shown},
+    options::consistency,
+    output::{Format, Output, exit::Exit, json_bytes, json_line, progress, shown},
 };
+
+/// Lists keys.
+#[derive(Debug, clap::Args)]
+#[group(skip)]
+pub(crate) struct Scan {
+    #[command(flatten)]
+    pub(crate) options: options::Scan,
+    /// How fresh the entries must be: linearizable, stale, or bounded=AGE as in bounded=500ms
+    #[arg(long, default_value = "linearizable", value_parser = consistency)]
+    pub(crate) consistency: Consistency,
+}
 
 /// Entries are written when they have this many bytes together, or at the end.
 const PART_BYTES: usize = 64 * 1024;

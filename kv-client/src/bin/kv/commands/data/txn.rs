@@ -17,10 +17,21 @@ use serde_json::{Deserializer, json};
 
 use super::record::{self, NO_VALUE, Record};
 use crate::{
-    args::Format,
     input,
-    output::{Output, exit::Exit, json_bytes, json_line, shown},
+    output::{Format, Output, exit::Exit, json_bytes, json_line, shown},
 };
+
+/// The help on the language of the statements.
+pub(crate) const STATEMENTS: &str = r#"One statement a line. Each get sees the state before the writes:
+  require KEY REVISION
+  require-absent KEY
+  get KEY
+  put KEY VALUE [--ttl DURATION | --keep-ttl]
+  del KEY
+The keys may lie in any shards. # and a space begin a comment.
+'Single quotes' keep text as it is; "double quotes" know \n \r \t \0 \\ \" \xff \u{20ac}.
+The same in JSON, one object after the other or in an array:
+  {"op":"require","key":"a","revision":7} {"op":"put","key":"a","value":"1","ttl_ms":30000}"#;
 
 /// Most bytes of the input: room for the 2 MiB of a transaction, with every byte escaped. More are refused.
 const INPUT_BYTES_MAX: u64 = 32 * 1024 * 1024;

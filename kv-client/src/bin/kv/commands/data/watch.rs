@@ -16,10 +16,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{
-    args::Format,
-    output::{Output, exit::Exit, json_bytes, json_line},
-};
+use crate::output::{Format, Output, exit::Exit, json_bytes, json_line};
 
 /// Events that have come already are written together, up to about this many bytes.
 const PART_BYTES: usize = 64 * 1024;

@@ -27,9 +27,8 @@ use tokio::sync::mpsc;
 
 use self::{entries::Entry, objects::Mistake};
 use crate::{
-    args::Format,
     input,
-    output::{Output, exit::Exit, progress},
+    output::{Format, Output, exit::Exit, progress},
 };
 
 /// No further write begins while the keys and values under way have this many bytes.

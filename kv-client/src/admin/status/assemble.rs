@@ -1,0 +1,142 @@
+//! Puts a [`Layout`] together from the shard map and the answers of the nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kv_core::{
+    placement::Tolerance,
+    shard_map::{self, ReplicaPlace, ShardMap, ShardRow},
+    types::{META_SHARD, NodeId, ShardId},
+};
+use kv_proto::v1;
+
+use super::{
+    broken_links::{BrokenLink, is_unreachable},
+    diagnosis::Group,
+    layout::{Layout, Node, Plan, Replica, Shard, Standing},
+    outlook::Outlook,
+    report::{NodeAnswer, Told, report},
+};
+use crate::text::shown;
+
+impl Layout {
+    /// The layout by this map and these answers.
+    pub(crate) fn new(map: &ShardMap, told: &BTreeMap<NodeId, Told>) -> Self {
+        let answers: BTreeMap<_, _> =
+            told.iter().filter_map(|(node, told)| Some((*node, told.answer.as_ref().ok()?))).collect();
+        let groups: BTreeMap<_, _> =
+            map.shards.iter().map(|row| (row.shard, Group::new(row.shard, &answers))).collect();
+        let nodes = map.nodes.iter().map(|node| {
+            let answer = answers.get(&node.node);
+            let report = match told.get(&node.node).map(|told| &told.answer) {
+                Some(Ok(answer)) => Ok(report(&answer.status)),
+                Some(Err(reason)) => Err(reason.clone()),
+                None => Err("the cluster has changed too often to ask it".to_owned()),
+            };
+            Node {
+                node: node.node,
+                client_address: node.client_address.clone(),
+                peer_address: node.peer_address.clone(),
+                zone: node.zone.clone(),
+                weight: node.weight,
+                standing: standing(map, node.node),
+                replicas: map.shards.iter().filter(|row| row.replica_on(node.node).is_some()).count(),
+                leads: groups.values().filter(|group| group.leader == Some(node.node)).count(),
+                asked_at: told.get(&node.node).map(|told| told.address.clone()).unwrap_or_default(),
+                report,
+                commit: answer.map(|answer| answer.status.commit.clone()).filter(|commit| !commit.is_empty()),
+                is_heard: is_heard(node.node, groups.values()),
+                is_unreachable: is_unreachable(node.node, &answers),
+                unready_reason: answer
+                    .map(|answer| shown(answer.status.unready_reason.as_bytes()))
+                    .filter(|reason| !reason.is_empty()),
+                data_bytes: answer.and_then(|answer| {
+                    answer
+                        .status
+                        .shards
+                        .iter()
+                        .try_fold(0_u64, |sum, shard| Some(sum.saturating_add(shard.data_bytes?)))
+                }),
+                room_bytes: answer.and_then(|answer| answer.status.room_bytes),
+                // A version that knows of levels always tells one.
+                is_too_old: answer.and_then(|answer| Some(answer.map.as_ref()?.level == 0)),
+            }
+        });
+        let removed = map.members.standings.iter().filter(|(_, standing)| **standing == shard_map::Standing::Removed);
+        let leader = groups.get(&META_SHARD).and_then(|group| answers.get(&group.leader?));
+        let founding = answers.values().map(|answer| &answer.status).find(|status| status.replication > 0);
+        let mut layout = Self {
+            replication: founding.map(|status| status.replication as usize),
+            founded_shards: founding.map(|status| status.founded_shards),
+            tolerance: Tolerance::default(),
+            broken_links: BrokenLink::all(&answers),
+            awaits_acceptance: map.members.awaits_acceptance,
+            outlook: leader.and_then(|leader| leader.status.outlook.as_ref()).map(Outlook::new),
+            map_version: map.version,
+            level: map.members.level.0,
+            nodes: nodes.collect(),
+            removed: removed.map(|(node, _)| *node).collect(),
+            shards: map.shards.iter().map(|row| shard(row, map, groups.get(&row.shard))).collect(),
+        };
+        layout.tolerance = layout.tolerance_by(map, &answers);
+        let reasons: Vec<_> =
+            layout.shards.iter().map(|shard| groups.get(&shard.shard)?.reason(shard, &layout)).collect();
+        for (shard, reason) in layout.shards.iter_mut().zip(reasons) {
+            shard.reason = reason;
+        }
+        layout
+    }
+
+    /// A replica is live if its node takes part in the cluster, and tells of no trouble with it.
+    fn tolerance_by(&self, map: &ShardMap, answers: &BTreeMap<NodeId, &NodeAnswer>) -> Tolerance {
+        let troubled = answers.iter().flat_map(|(node, answer)| {
+            let shards = answer.status.shards.iter().filter(|shard| !shard.trouble.is_empty());
+            shards.map(|shard| (ShardId(shard.shard), *node))
+        });
+        let troubled: BTreeSet<_> = troubled.collect();
+        Tolerance::new(map, self.replication.unwrap_or(0), |shard, node| {
+            self.node(node).is_some_and(|node| !node.is_silent() && !node.is_unreachable)
+                && !troubled.contains(&(shard, node))
+        })
+    }
+}
+
+fn standing(map: &ShardMap, node: NodeId) -> Standing {
+    match map.members.standing(node) {
+        shard_map::Standing::Active => Standing::Active,
+        shard_map::Standing::Filling => Standing::Filling,
+        shard_map::Standing::Draining => Standing::Draining,
+        shard_map::Standing::Dead => Standing::Dead,
+        shard_map::Standing::Leaving | shard_map::Standing::Removed => Standing::Leaving,
+    }
+}
+
+/// Whether any leader that answers hears the node.
+fn is_heard<'a>(node: NodeId, groups: impl Iterator<Item = &'a Group<'a>>) -> Option<bool> {
+    let followers = groups.filter_map(|group| group.leading).flat_map(|leading| &leading.followers);
+    followers.filter(|follower: &&v1::FollowerStatus| follower.node == node.0).map(|follower| follower.active).max()
+}
+
+fn shard(row: &ShardRow, map: &ShardMap, group: Option<&Group<'_>>) -> Shard {
+    let replicas = |places: &[ReplicaPlace]| {
+        places.iter().map(|place| Replica { id: place.replica.0, node: place.node }).collect::<Vec<_>>()
+    };
+    let plan = map.members.plans.get(&row.shard);
+    let split = map.members.splits.get(&row.shard);
+    let is_cut = split.is_none_or(|split| row.arc.is_none_or(|arc| !arc.contains(split.cut)));
+    let copying = split.filter(|_| !is_cut).map_or(Vec::new(), |split| {
+        let nodes = split.replicas.iter().map(|place| place.node);
+        nodes.filter(|node| !split.ready.contains(node)).collect()
+    });
+    Shard {
+        shard: row.shard,
+        arc: row.arc.map(|arc| arc.first.0..=arc.last.0),
+        epoch: row.epoch,
+        data_bytes: group.and_then(|group| group.leading?.data_bytes),
+        leader: group.and_then(|group| group.leader),
+        replicas: replicas(&row.replicas),
+        plan: plan.map(|plan| Plan { replicas: replicas(&plan.replicas), others: replicas(&plan.others) }),
+        splits_into: split.map(|split| split.child),
+        copying,
+        reason: None,
+    }
+}

@@ -1,0 +1,225 @@
+//! The place where a client's operations run: a cluster with the client's near-cache before it, or a store in this process.
+
+use std::{
+    fmt::Debug,
+    panic::{RefUnwindSafe, UnwindSafe},
+    sync::Arc,
+    time::Duration,
+};
+
+use kv_core::{shard_map::ShardMap, watch::WatchToken};
+use kv_proto::limits;
+use tokio::{sync::OnceCell, time::Instant};
+
+use super::near_cache::{self, NearCache};
+use crate::{
+    model::{
+        error::{Error, ErrorKind, Result},
+        operation::{Answer, Feed, Operation, Subscription},
+        types::{Consistency, Durability},
+    },
+    net::{
+        claim::Claim,
+        cluster::Cluster,
+        dial,
+        watch::{connections::Connections, follower::follow},
+    },
+};
+
+/// Deadline of a call that sets none.
+pub const DEADLINE_DEFAULT: Duration = limits::DEADLINE_DEFAULT;
+
+/// The longest deadline of a call. A longer one is shortened to this.
+pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// The settings of a client.
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    pub(crate) dial: dial::settings::Settings,
+    pub(crate) near_cache: Option<near_cache::Settings>,
+    // The defaults of operations that set none.
+    pub(crate) deadline: Duration,
+    pub(crate) consistency: Consistency,
+    pub(crate) durability: Option<Durability>,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            dial: dial::settings::Settings::default(),
+            near_cache: None,
+            deadline: DEADLINE_DEFAULT,
+            consistency: Consistency::default(),
+            durability: None,
+        }
+    }
+}
+
+/// A store in this process, which answers at once. [`MemoryKv`](crate::testing::MemoryKv) is the only one.
+pub(crate) trait LocalStore: Debug + Send + Sync {
+    /// Runs an operation.
+    fn run(&self, operation: Operation) -> Result<Answer>;
+
+    /// Starts a watch. Returns its first token, and its news from there on.
+    fn subscribe(&self, subscription: Subscription) -> Result<(WatchToken, Feed)>;
+}
+
+/// A cluster that the client has found, with the parts of the client that depend on it.
+#[derive(Debug)]
+pub(super) struct Connected {
+    pub(super) cluster: Arc<Cluster>,
+    watches: Arc<Connections>,
+    near_cache: Option<Arc<NearCache>>,
+}
+
+impl Connected {
+    /// Finds the cluster.
+    ///
+    /// # Errors
+    /// Those of [`Cluster::connect`].
+    pub(super) async fn find(settings: &Settings, deadline: Instant) -> Result<Self> {
+        let cluster = Arc::new(Cluster::connect(&settings.dial, deadline).await?);
+        let near_cache = settings.near_cache.as_ref().map(|near| Arc::new(NearCache::new(near, cluster.clone())));
+        Ok(Self { cluster, watches: Arc::default(), near_cache })
+    }
+}
+
+/// Background tasks hold the cluster and the cache, so these would never be dropped by themselves.
+impl Drop for Connected {
+    fn drop(&mut self) {
+        self.cluster.close();
+        self.near_cache.iter().for_each(|near_cache| near_cache.close());
+    }
+}
+
+/// Runs operations. A client, its clones and the builders of their operations share one; the last of them closes it.
+#[derive(Clone, Debug)]
+pub(crate) struct Backend {
+    shared: Arc<Shared>,
+    /// The locks on whose tokens the operations of this clone rely. That of a [`Client`](crate::Client) has none.
+    claims: Vec<Arc<Claim>>,
+}
+
+// A caller that panics leaves nothing half done: no code of a caller runs while the client changes its own state. The
+// cell in `Store` would hide that.
+impl UnwindSafe for Backend {}
+impl RefUnwindSafe for Backend {}
+
+#[derive(Debug)]
+struct Shared {
+    store: Store,
+    settings: Settings,
+}
+
+#[derive(Debug)]
+enum Store {
+    /// Empty until the cluster is found.
+    Cluster(OnceCell<Connected>),
+    Local(Box<dyn LocalStore>),
+}
+
+impl Backend {
+    /// A cluster. If it is not found yet, the first call looks for it.
+    pub(super) fn of_cluster(settings: Settings, connected: Option<Connected>) -> Self {
+        Self::new(Store::Cluster(OnceCell::new_with(connected)), settings)
+    }
+
+    pub(crate) fn local(store: impl LocalStore + 'static) -> Self {
+        Self::new(Store::Local(Box::new(store)), Settings::default())
+    }
+
+    fn new(store: Store, settings: Settings) -> Self {
+        Self { shared: Arc::new(Shared { store, settings }), claims: Vec::new() }
+    }
+
+    /// A clone whose operations fail if a restore has made the token of one of these locks void.
+    pub(super) fn relying_on(&self, claims: &[Arc<Claim>]) -> Self {
+        Self { shared: self.shared.clone(), claims: claims.to_vec() }
+    }
+
+    pub(super) fn consistency(&self) -> Consistency {
+        self.shared.settings.consistency
+    }
+
+    pub(super) fn durability(&self) -> Option<Durability> {
+        self.shared.settings.durability
+    }
+
+    pub(crate) fn deadline(&self) -> Duration {
+        self.shared.settings.deadline
+    }
+
+    /// The end of a call that begins now, and has this deadline or the default.
+    pub(crate) fn end_of_call(&self, deadline: Option<Duration>) -> Instant {
+        Instant::now() + deadline.unwrap_or(self.deadline()).min(TIMEOUT_MAX)
+    }
+
+    /// The near-cache, if the client has one and has found its cluster.
+    pub(super) fn near_cache(&self) -> Option<&NearCache> {
+        let Store::Cluster(cell) = &self.shared.store else { return None };
+        cell.get()?.near_cache.as_deref()
+    }
+
+    pub(super) async fn run(&self, operation: Operation, deadline: Option<Duration>) -> Result<Answer> {
+        match &self.shared.store {
+            Store::Cluster(cell) => {
+                let deadline = self.end_of_call(deadline);
+                let connected = self.connected(cell, deadline).await?;
+                match &connected.near_cache {
+                    Some(near_cache) => near_cache.run(&operation, &self.claims, deadline).await,
+                    None => connected.cluster.run(&operation, &self.claims, deadline).await,
+                }
+            }
+            Store::Local(store) => store.run(operation),
+        }
+    }
+
+    /// Starts a watch. Returns its first token, and its news from there on.
+    pub(super) async fn subscribe(
+        &self,
+        watch: Subscription,
+        deadline: Option<Duration>,
+    ) -> Result<(WatchToken, Feed)> {
+        match &self.shared.store {
+            Store::Cluster(cell) => {
+                let deadline = self.end_of_call(deadline);
+                let connected = self.connected(cell, deadline).await?;
+                follow(connected.cluster.clone(), connected.watches.clone(), watch, deadline).await
+            }
+            Store::Local(store) => store.subscribe(watch),
+        }
+    }
+
+    /// Looks at the map of the shards. That of a local store is empty.
+    pub(super) async fn with_map<T>(&self, deadline: Option<Duration>, look: impl FnOnce(&ShardMap) -> T) -> Result<T> {
+        let router = match &self.shared.store {
+            Store::Cluster(cell) => {
+                Some(self.connected(cell, self.end_of_call(deadline)).await?.cluster.routing.router())
+            }
+            Store::Local(_) => None,
+        };
+        Ok(look(router.as_ref().and_then(|router| router.map()).unwrap_or(&ShardMap::default())))
+    }
+
+    /// The cluster.
+    ///
+    /// # Errors
+    /// `Invalid` for a local store; else those of [`Cluster::connect`].
+    pub(crate) async fn cluster(&self, deadline: Instant) -> Result<&Arc<Cluster>> {
+        match &self.shared.store {
+            Store::Cluster(cell) => Ok(&self.connected(cell, deadline).await?.cluster),
+            Store::Local(_) => Err(Error::not_applied(ErrorKind::Invalid, "a client in memory has no cluster")),
+        }
+    }
+
+    /// The first caller looks for the cluster; if its deadline passes before, the next caller goes on.
+    async fn connected<'a>(&self, cell: &'a OnceCell<Connected>, deadline: Instant) -> Result<&'a Connected> {
+        if let Some(connected) = cell.get() {
+            return Ok(connected);
+        }
+        let looked_for = cell.get_or_try_init(|| Connected::find(&self.shared.settings, deadline));
+        tokio::time::timeout_at(deadline, looked_for).await.unwrap_or_else(|_| {
+            Err(Error::not_applied(ErrorKind::Unavailable, "the cluster was not found before the deadline"))
+        })
+    }
+}
