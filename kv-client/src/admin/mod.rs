@@ -1,6 +1,6 @@
-//! Members of a cluster, the places of its replicas, and its users: the orders of an operator.
+//! Members of a cluster, the places of its replicas, and its users: the operations of an administrator.
 //!
-//! [`Client::admin`](crate::Client::admin) gives a handle. An order returns once the cluster has recorded it, and the
+//! [`Client::admin`](crate::Client::admin) gives a handle. An operation returns once the cluster has recorded it, and the
 //! cluster then carries it out by itself, even if this client ends. [`Order::wait`] follows it.
 //!
 //! ```no_run
@@ -23,7 +23,7 @@
 //!
 //! # Errors
 //! A mistake is `Invalid`, with a message that says what there is. `Unsupported` names the nodes that must be upgraded
-//! first. `Conflict` says that a later order has replaced the one that was waited for. With a client in memory, each call
+//! first. `Conflict` says that a later operation has replaced the one that was waited for. With a client in memory, each call
 //! fails with `Invalid`.
 
 mod format;

@@ -27,7 +27,7 @@ pub enum ErrorKind {
     SessionExpired,
     /// Read the key again and decide. The condition of a write or a requirement of a transaction did not hold, or another
     /// holds the lock. [`Error::current`] has the key's revision.
-    /// An order to the cluster ([`admin`](crate::admin)) fails with this if a later order has replaced it.
+    /// An [admin operation](crate::admin) fails with this if a later one has replaced it.
     Conflict,
     /// Correct the request. It can never succeed as it is.
     Invalid,
@@ -83,11 +83,11 @@ impl Error {
     /// itself has already retried as often as the deadline allowed.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
-        self.passes() && self.outcome == Outcome::NotApplied
+        self.is_transient() && self.outcome == Outcome::NotApplied
     }
 
     /// Whether the cause may go away with time.
-    pub(crate) fn passes(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         matches!(self.kind, ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::DiskFull | ErrorKind::Timeout)
     }
 

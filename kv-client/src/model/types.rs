@@ -91,7 +91,7 @@ pub enum Previous {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
     /// The revision of the write; 0 if it changed nothing (the delete of an absent key); `None` for an async write,
-    /// whose revision is not decided yet.
+    /// whose entry is not committed yet.
     pub revision: Option<Revision>,
     /// The key's state before the write, if the write asked for it.
     pub previous: Previous,

@@ -183,7 +183,7 @@ impl Failure {
     }
 
     /// If this operation has to fail, counts it, and returns the error and whether the operation takes effect.
-    pub(super) fn strike(&mut self, target: Target<'_>) -> Option<(Error, bool)> {
+    pub(super) fn trigger(&mut self, target: Target<'_>) -> Option<(Error, bool)> {
         let fits = match self.which {
             Which::All => true,
             Which::Writes => target.is_write(),

@@ -167,9 +167,9 @@ impl State {
         };
         match self.faults.pop_front() {
             None => {
-                let struck = self.failures.iter_mut().find_map(|failure| failure.strike(target));
+                let triggered = self.failures.iter_mut().find_map(|failure| failure.trigger(target));
                 self.failures.retain(|failure| !failure.is_over());
-                struck
+                triggered
             }
             Some(Fault::Refuse(kind)) => Some((Error::not_applied(kind, "refused by a planned fault"), false)),
             Some(Fault::LoseRequest) => Some((lost("the request was lost by a planned fault"), false)),

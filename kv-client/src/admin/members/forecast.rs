@@ -17,7 +17,7 @@ use crate::{
 
 /// The future of the replicas of nodes that are removed; made by [`Removal::forecast`](crate::admin::Removal::forecast).
 ///
-/// The cluster chooses the nodes when it carries out the order. Where several could take a replica, it may choose others
+/// The cluster chooses the nodes when it carries out the operation. Where several could take a replica, it may choose others
 /// than these.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]

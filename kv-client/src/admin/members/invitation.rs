@@ -36,7 +36,7 @@ pub(crate) async fn invite(cluster: &Cluster, host: &str, deadline: Instant) -> 
         }
     }
     // An unknown outcome counts before a refusal, and a refusal before a node that is down.
-    match invitation.missed.values().min_by_key(|error| (error.outcome() != Outcome::Unknown, error.passes())) {
+    match invitation.missed.values().min_by_key(|error| (error.outcome() != Outcome::Unknown, error.is_transient())) {
         Some(error) if invitation.through.is_empty() => Err(error.clone()),
         _ => Ok(invitation),
     }

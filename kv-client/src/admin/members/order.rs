@@ -1,4 +1,4 @@
-//! Builders of orders: set options first, then `.await`.
+//! Builders of operations: set options first, then `.await`.
 
 use std::{fmt, future::IntoFuture, pin::Pin, time::Duration};
 
@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::{
     forecast::Forecast,
     progress::{Following, Progress},
-    submit::{Giving, What},
+    submit::{Request, Submitter},
 };
 use crate::{
     admin::{handle::Admin, status::ask_all},
@@ -19,35 +19,35 @@ use crate::{
 /// Time between two looks at the cluster.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// An order to the cluster; made by the methods of [`Admin`]. `.await` returns once the cluster has recorded it, and
-/// [`Order::wait`] once it is carried out. To give an order again changes nothing.
+/// An admin operation; made by the methods of [`Admin`]. `.await` returns once the cluster has recorded it, and
+/// [`Order::wait`] once it is carried out. To submit it again changes nothing.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is ordered until it is awaited"]
 pub struct Order {
     admin: Admin,
-    what: What,
+    what: Request,
     deadline: Option<Duration>,
 }
 
 impl Order {
-    pub(crate) fn new(admin: &Admin, what: What) -> Self {
+    pub(crate) fn new(admin: &Admin, what: Request) -> Self {
         Self { admin: admin.clone(), what, deadline: None }
     }
 
-    /// Sets the time within which the cluster must take the order; by default that of the client's other calls.
+    /// Sets the time within which the cluster must take the operation; by default that of the client's other calls.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
     }
 
-    /// Waits until the order is carried out, but at most for this time. The order stands if the time is too short.
+    /// Waits until the operation is carried out, but at most for this time. The operation stands if the time is too short.
     pub fn wait(self, time: Duration) -> Wait<'static> {
         Wait { order: self, time, tell: None }
     }
 
-    async fn giving(&self) -> Result<Giving<'_>> {
+    async fn submitter(&self) -> Result<Submitter<'_>> {
         let time = self.deadline.unwrap_or(self.admin.backend.deadline()).min(TIMEOUT_MAX);
-        Ok(Giving { cluster: self.admin.backend.cluster(Instant::now() + time).await?, time })
+        Ok(Submitter { cluster: self.admin.backend.cluster(Instant::now() + time).await?, time })
     }
 }
 
@@ -56,11 +56,11 @@ impl IntoFuture for Order {
     type IntoFuture = Call<Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { self.giving().await?.give(&self.what).await.map(drop) })
+        Box::pin(async move { self.submitter().await?.submit(&self.what).await.map(drop) })
     }
 }
 
-/// An order to remove nodes for good; made by [`Admin::remove`].
+/// An operation that removes nodes for good; made by [`Admin::remove`].
 #[derive(Clone, Debug)]
 #[must_use = "nothing is ordered until it is awaited"]
 pub struct Removal {
@@ -70,11 +70,11 @@ pub struct Removal {
 
 impl Removal {
     pub(crate) fn new(admin: &Admin, nodes: Vec<NodeId>) -> Self {
-        let what = What::Remove { nodes: nodes.clone(), allows_fewer: false };
+        let what = Request::Remove { nodes: nodes.clone(), allows_fewer: false };
         Self { order: Order::new(admin, what), nodes }
     }
 
-    /// Tells which nodes will get the replicas, and which shards will have fewer. Orders nothing.
+    /// Tells which nodes will get the replicas, and which shards will have fewer. Changes nothing.
     ///
     /// # Errors
     /// `Invalid` if a node is no member, or a shard would lose all its replicas.
@@ -83,10 +83,10 @@ impl Removal {
         Forecast::new(&layout, &layout.members(&self.nodes)?)
     }
 
-    /// Removes the nodes even if shards then survive fewer failures ([`Forecast::weakened`]). Otherwise such an order is
+    /// Removes the nodes even if shards then survive fewer failures ([`Forecast::weakened`]). Otherwise such an operation is
     /// refused as `Invalid`.
     pub fn allow_fewer_replicas(mut self) -> Self {
-        self.order.what = What::Remove { nodes: self.nodes.clone(), allows_fewer: true };
+        self.order.what = Request::Remove { nodes: self.nodes.clone(), allows_fewer: true };
         self
     }
 
@@ -111,10 +111,10 @@ impl IntoFuture for Removal {
     }
 }
 
-/// An order that is followed until it is carried out; made by [`Order::wait`].
+/// An operation that is followed until it is carried out; made by [`Order::wait`].
 ///
 /// `.await` returns how far it has come. If the time was too short, [`Progress::is_done`] is false, and the cluster goes
-/// on with the order. An order that the cluster can't take yet is given again.
+/// on with the operation. An operation that the cluster can't take yet is submitted again.
 #[must_use = "nothing is ordered until it is awaited"]
 pub struct Wait<'a> {
     order: Order,
@@ -144,24 +144,24 @@ impl Wait<'_> {
                 tell(progress);
             }
         };
-        let (giving, aim) = loop {
+        let (submitter, goal) = loop {
             let given = async {
-                let giving = self.order.giving().await?;
-                let aim = giving.give(&self.order.what).await?;
-                Result::Ok((giving, aim))
+                let submitter = self.order.submitter().await?;
+                let goal = submitter.submit(&self.order.what).await?;
+                Result::Ok((submitter, goal))
             };
             match given.await {
                 Ok(given) => break given,
-                Err(error) if error.passes() && has_time() && self.order.what.may_repeat(&error) => {
+                Err(error) if error.is_transient() && has_time() && self.order.what.may_repeat(&error) => {
                     tell(&Progress::not_taken(&error));
                 }
                 Err(error) => return Err(error),
             }
             tokio::time::sleep(LOOK_EVERY).await;
         };
-        let mut following = Following::new(aim);
+        let mut following = Following::new(goal);
         loop {
-            let progress = following.look(&ask_all(giving.cluster).await?.layout)?;
+            let progress = following.look(&ask_all(submitter.cluster).await?.layout)?;
             tell(&progress);
             if progress.is_done() || !has_time() {
                 return Ok(progress);

@@ -1,4 +1,4 @@
-//! Follows an order until it is carried out, by one look at the cluster after another.
+//! Follows an operation until it is carried out, by one look at the cluster after another.
 
 use std::{fmt, ops::RangeInclusive};
 
@@ -15,13 +15,13 @@ use crate::{
     model::error::{Error, ErrorKind, Result},
 };
 
-/// How far an order is carried out.
+/// How far an operation is carried out.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Progress {
     /// Number of shards that are done.
     pub done: usize,
-    /// Number of shards that the order changes.
+    /// Number of shards that the operation changes.
     pub total: usize,
     /// The steps that are being taken, or that wait.
     pub steps: Vec<Step>,
@@ -29,7 +29,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Whether the order is carried out.
+    /// Whether the operation is carried out.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.is_done
@@ -51,7 +51,7 @@ impl Progress {
         u8::try_from(percent).unwrap_or(99).min(99)
     }
 
-    /// The order was not taken yet.
+    /// The operation was not taken yet.
     pub(crate) fn not_taken(error: &Error) -> Self {
         let step = Step { shard: None, reason: Reason::NotTaken(error.message().to_owned()) };
         Self { steps: vec![step], ..Self::default() }
@@ -71,9 +71,9 @@ impl fmt::Display for Progress {
     }
 }
 
-/// The state to which an order leads.
+/// The state to which an operation leads.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Aim {
+pub(crate) enum Goal {
     /// The cluster changes by itself.
     Accepted,
     /// The node takes replicas.
@@ -90,33 +90,33 @@ pub(crate) enum Aim {
     Led(ShardId, NodeId),
 }
 
-/// An order that is followed.
+/// An operation that is followed.
 #[derive(Debug)]
 pub(crate) struct Following {
-    aim: Aim,
+    goal: Goal,
     total: usize,
-    /// Whether the map has shown the order. Until then it may be a map from before it.
+    /// Whether the map has shown the operation. Until then it may be a map from before it.
     has_begun: bool,
 }
 
 impl Following {
-    pub(crate) fn new(aim: Aim) -> Self {
-        Self { aim, total: 0, has_begun: false }
+    pub(crate) fn new(goal: Goal) -> Self {
+        Self { goal, total: 0, has_begun: false }
     }
 
-    /// How far the order is carried out.
+    /// How far the operation is carried out.
     ///
     /// # Errors
-    /// `Conflict` if a later order has replaced it.
+    /// `Conflict` if a later operation has replaced it.
     pub(crate) fn look(&mut self, layout: &Layout) -> Result<Progress> {
-        let (is_done, steps) = match self.aim.clone() {
-            Aim::Active(node) => {
+        let (is_done, steps) = match self.goal.clone() {
+            Goal::Active(node) => {
                 let steps = layout.shards.iter().filter(|shard| shard.names(node)).filter_map(Shard::step);
                 (layout.node(node).is_none_or(|node| node.standing == Standing::Active), steps.collect())
             }
-            Aim::Accepted => (!layout.awaits_acceptance, Vec::new()),
-            Aim::Drained(node) => self.emptied(&[node], layout)?,
-            Aim::Removed(nodes) => {
+            Goal::Accepted => (!layout.awaits_acceptance, Vec::new()),
+            Goal::Drained(node) => self.emptied(&[node], layout)?,
+            Goal::Removed(nodes) => {
                 let members: Vec<_> = nodes.into_iter().filter(|node| layout.node(*node).is_some()).collect();
                 let (is_empty, mut steps) = self.emptied(&members, layout)?;
                 if is_empty && !members.is_empty() {
@@ -124,8 +124,8 @@ impl Following {
                 }
                 (members.is_empty(), steps)
             }
-            Aim::Placed(shard, nodes) => self.placed(layout.known_shard(shard)?, &nodes)?,
-            Aim::Split(shard, into, arc) => {
+            Goal::Placed(shard, nodes) => self.placed(layout.known_shard(shard)?, &nodes)?,
+            Goal::Split(shard, into, arc) => {
                 let shard = layout.known_shard(shard)?;
                 let is_cut = shard.arc != arc || into.is_some_and(|into| layout.shard(into).is_some());
                 if !is_cut && shard.splits_into.is_none() && (self.has_begun || shard.plan.is_some()) {
@@ -135,7 +135,7 @@ impl Following {
                 let is_done = is_cut && shard.splits_into.is_none();
                 (is_done, if is_done { Vec::new() } else { vec![step(shard)] })
             }
-            Aim::Led(shard, to) => led(layout.known_shard(shard)?, to),
+            Goal::Led(shard, to) => led(layout.known_shard(shard)?, to),
         };
         let left = steps.iter().filter(|step| step.shard.is_some()).count();
         self.total = self.total.max(left);

@@ -1,6 +1,6 @@
-//! Gives orders to the cluster.
+//! Submits admin operations to the cluster.
 //!
-//! Each order is first checked against the cluster as it is, so that a mistake gets a sentence that names its cause. The
+//! Each operation is first checked against the cluster as it is, so that a mistake gets a sentence that names its cause. The
 //! cluster checks it again when it records it.
 
 use std::{sync::Arc, time::Duration};
@@ -12,7 +12,7 @@ use kv_core::{
 };
 use tokio::time::Instant;
 
-use super::{forecast::Forecast, progress::Aim};
+use super::{forecast::Forecast, progress::Goal};
 use crate::{
     admin::{
         format::{node_names, shard_names},
@@ -22,15 +22,15 @@ use crate::{
         },
     },
     model::error::{Error, ErrorKind, Outcome, Result},
-    net::{call::ClusterOrder, cluster::Cluster},
+    net::{call::AdminOperation, cluster::Cluster},
 };
 
 /// How often a plan is made anew because the shard's replicas have changed meanwhile.
 const PLANS_MAX: usize = 4;
 
-/// The content of an order.
+/// The content of an operation.
 #[derive(Clone, Debug)]
-pub(crate) enum What {
+pub(crate) enum Request {
     Accept,
     Drain(NodeId),
     CancelDrain(NodeId),
@@ -41,33 +41,33 @@ pub(crate) enum What {
     Lead { shard: ShardId, to: NodeId },
 }
 
-impl What {
-    /// Whether the order may be given again after this error. A shard could be split twice.
+impl Request {
+    /// Whether the operation may be submitted again after this error. A shard could be split twice.
     pub(crate) fn may_repeat(&self, error: &Error) -> bool {
         !matches!(self, Self::Split(_)) || error.outcome() == Outcome::NotApplied
     }
 }
 
-/// The cluster that gets an order, and the time within which it must take it.
+/// The cluster that gets an operation, and the time within which it must take it.
 ///
-/// The time counts from when the order is sent. A look at the cluster before that waits for silent nodes, which are often
-/// the reason for the order.
+/// The time counts from when the operation is sent. A look at the cluster before that waits for silent nodes, which are often
+/// the reason for the operation.
 #[derive(Debug)]
-pub(crate) struct Giving<'a> {
+pub(crate) struct Submitter<'a> {
     pub(crate) cluster: &'a Arc<Cluster>,
     pub(crate) time: Duration,
 }
 
-impl Giving<'_> {
-    /// Gives an order. Returns the state to which it leads.
-    pub(crate) async fn give(&self, what: &What) -> Result<Aim> {
+impl Submitter<'_> {
+    /// Submits an operation. Returns the state to which it leads.
+    pub(crate) async fn submit(&self, what: &Request) -> Result<Goal> {
         let layout = ask_all(self.cluster).await?.layout;
         // Every version hands leaderships over.
-        if !matches!(what, What::Lead { .. }) {
+        if !matches!(what, Request::Lead { .. }) {
             layout.check_level()?;
         }
         self.give_by(&layout, what).await.map_err(|error| {
-            if !error.passes() || layout.can_change() || matches!(what, What::Lead { .. }) {
+            if !error.is_transient() || layout.can_change() || matches!(what, Request::Lead { .. }) {
                 return error;
             }
             let cause = "the nodes have not agreed on their version yet, which takes a minute after an upgrade";
@@ -75,45 +75,45 @@ impl Giving<'_> {
         })
     }
 
-    async fn give_by(&self, layout: &Layout, what: &What) -> Result<Aim> {
+    async fn give_by(&self, layout: &Layout, what: &Request) -> Result<Goal> {
         match what {
-            What::Accept => self.order(&ClusterOrder::Accept).await.map(|()| Aim::Accepted),
-            What::Drain(node) => {
+            Request::Accept => self.send(&AdminOperation::Accept).await.map(|()| Goal::Accepted),
+            Request::Drain(node) => {
                 if layout.member(*node)?.standing == Standing::Leaving {
                     return Err(invalid(format!("node {node} is being removed, and gives up its replicas anyway")));
                 }
                 self.stand(*node, Wanted::Draining).await?;
-                Ok(Aim::Drained(*node))
+                Ok(Goal::Drained(*node))
             }
-            What::CancelDrain(node) => self.take_back(layout, *node).await,
-            What::Remove { nodes, allows_fewer } => self.remove(layout, nodes, *allows_fewer).await,
-            What::Move { shard, from, to } => {
+            Request::CancelDrain(node) => self.take_back(layout, *node).await,
+            Request::Remove { nodes, allows_fewer } => self.remove(layout, nodes, *allows_fewer).await,
+            Request::Move { shard, from, to } => {
                 takes_replica(layout, *shard, *to)?;
                 let nodes = self.place(layout, *shard, |shard| moved(shard, *from, *to)).await?;
-                Ok(Aim::Placed(*shard, nodes))
+                Ok(Goal::Placed(*shard, nodes))
             }
-            What::Place { shard, nodes } => {
+            Request::Place { shard, nodes } => {
                 let known = layout.known_shard(*shard)?.planned_nodes();
                 let new = nodes.iter().filter(|node| !known.contains(node));
                 new.copied().try_for_each(|node| takes_replica(layout, *shard, node))?;
                 check_once(nodes)?;
                 let nodes = self.place(layout, *shard, |_| Ok(nodes.clone())).await?;
-                Ok(Aim::Placed(*shard, nodes))
+                Ok(Goal::Placed(*shard, nodes))
             }
-            What::Split(shard) => self.split(layout.known_shard(*shard)?).await,
-            What::Lead { shard, to } => self.lead(layout, *shard, *to).await,
+            Request::Split(shard) => self.split(layout.known_shard(*shard)?).await,
+            Request::Lead { shard, to } => self.lead(layout, *shard, *to).await,
         }
     }
 
-    async fn order(&self, order: &ClusterOrder) -> Result<()> {
-        self.cluster.order(order, Instant::now() + self.time).await
+    async fn send(&self, operation: &AdminOperation) -> Result<()> {
+        self.cluster.administer(operation, Instant::now() + self.time).await
     }
 
     async fn stand(&self, node: NodeId, standing: Wanted) -> Result<()> {
-        self.order(&ClusterOrder::Stand { node, standing }).await
+        self.send(&AdminOperation::Stand { node, standing }).await
     }
 
-    async fn take_back(&self, layout: &Layout, node: NodeId) -> Result<Aim> {
+    async fn take_back(&self, layout: &Layout, node: NodeId) -> Result<Goal> {
         let was_to_go = matches!(layout.member(node)?.standing, Standing::Draining | Standing::Leaving);
         self.stand(node, Wanted::Active).await?;
         // From level 3 on the cluster withdraws these plans by itself, in the same entry.
@@ -125,10 +125,10 @@ impl Giving<'_> {
                 self.place(&layout, shard.shard, nodes_of).await?;
             }
         }
-        Ok(Aim::Active(node))
+        Ok(Goal::Active(node))
     }
 
-    async fn remove(&self, layout: &Layout, nodes: &[NodeId], allows_fewer: bool) -> Result<Aim> {
+    async fn remove(&self, layout: &Layout, nodes: &[NodeId], allows_fewer: bool) -> Result<Goal> {
         let nodes = layout.members(nodes)?;
         let forecast = Forecast::new(layout, &nodes)?;
         if !allows_fewer && forecast.weakened().next().is_some() {
@@ -146,7 +146,7 @@ impl Giving<'_> {
             })
             .await?;
         }
-        Ok(Aim::Removed(nodes))
+        Ok(Goal::Removed(nodes))
     }
 
     /// Plans the replicas of a shard. `nodes_of` says on which nodes they are to be, and is asked again if the shard has
@@ -164,8 +164,8 @@ impl Giving<'_> {
             if known.planned_nodes() == nodes {
                 return Ok(nodes);
             }
-            let order = ClusterOrder::Plan { shard, epoch: known.epoch, nodes: nodes.clone() };
-            let refused = match self.order(&order).await {
+            let operation = AdminOperation::Plan { shard, epoch: known.epoch, nodes: nodes.clone() };
+            let refused = match self.send(&operation).await {
                 Ok(()) => return Ok(nodes),
                 Err(error) if error.kind() == ErrorKind::Invalid => error,
                 Err(error) => return Err(error),
@@ -179,7 +179,7 @@ impl Giving<'_> {
         }
     }
 
-    async fn split(&self, known: &Shard) -> Result<Aim> {
+    async fn split(&self, known: &Shard) -> Result<Goal> {
         let (shard, epoch) = (known.shard, known.epoch);
         if known.arc.is_none() {
             return Err(invalid("the meta shard holds no keys, and can't be split".to_owned()));
@@ -188,24 +188,24 @@ impl Giving<'_> {
             let message = format!("replicas of {} are being moved; it can be split afterwards", shard_names(&[shard]));
             return Err(Error::not_applied(ErrorKind::Unavailable, message));
         }
-        let aim = Aim::Split(shard, known.splits_into, known.arc.clone());
+        let goal = Goal::Split(shard, known.splits_into, known.arc.clone());
         if known.splits_into.is_some() {
-            return Ok(aim);
+            return Ok(goal);
         }
-        match self.order(&ClusterOrder::Split { shard, epoch }).await {
+        match self.send(&AdminOperation::Split { shard, epoch }).await {
             // A second attempt is refused if the first was taken, though its answer was lost.
             Err(error) if error.outcome() == Outcome::Unknown => {
                 let layout = ask_all(self.cluster).await?.layout;
                 let now = layout.known_shard(shard)?;
-                if now.splits_into.is_some() || now.arc != known.arc { Ok(aim) } else { Err(error) }
+                if now.splits_into.is_some() || now.arc != known.arc { Ok(goal) } else { Err(error) }
             }
-            ordered => ordered.map(|()| aim),
+            ordered => ordered.map(|()| goal),
         }
     }
 
     /// Hands a leadership over, and makes the node the preferred leader: the others would give the leadership back to the
     /// present one. In a cluster of an older version that can't be changed.
-    async fn lead(&self, layout: &Layout, shard: ShardId, to: NodeId) -> Result<Aim> {
+    async fn lead(&self, layout: &Layout, shard: ShardId, to: NodeId) -> Result<Goal> {
         let known = layout.known_shard(shard)?;
         let standing = layout.member(to)?.standing;
         if !known.nodes().contains(&to) || !known.planned_nodes().contains(&to) {
@@ -222,8 +222,8 @@ impl Giving<'_> {
             })
             .await?;
         }
-        self.order(&ClusterOrder::Lead { shard, to }).await?;
-        Ok(Aim::Led(shard, to))
+        self.send(&AdminOperation::Lead { shard, to }).await?;
+        Ok(Goal::Led(shard, to))
     }
 }
 
@@ -231,7 +231,7 @@ impl Giving<'_> {
 fn moved(shard: &Shard, from: NodeId, to: NodeId) -> Result<Vec<NodeId>> {
     let mut nodes = shard.planned_nodes();
     match (nodes.iter().position(|node| *node == from), nodes.contains(&to)) {
-        // The order was given before.
+        // The operation was submitted before.
         (None, true) => {}
         (None, false) => return Err(no_replica(shard, from)),
         (Some(_), true) => {

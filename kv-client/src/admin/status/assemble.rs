@@ -14,13 +14,13 @@ use super::{
     diagnosis::Group,
     layout::{Layout, Node, Plan, Replica, Shard, Standing},
     outlook::Outlook,
-    report::{NodeAnswer, Told, report},
+    report::{Asked, NodeAnswer, report},
 };
 use crate::text::shown;
 
 impl Layout {
     /// The layout by this map and these answers.
-    pub(crate) fn new(map: &ShardMap, told: &BTreeMap<NodeId, Told>) -> Self {
+    pub(crate) fn new(map: &ShardMap, told: &BTreeMap<NodeId, Asked>) -> Self {
         let answers: BTreeMap<_, _> =
             told.iter().filter_map(|(node, told)| Some((*node, told.answer.as_ref().ok()?))).collect();
         let groups: BTreeMap<_, _> =

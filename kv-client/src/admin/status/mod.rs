@@ -25,8 +25,8 @@ use tokio::time::timeout;
 use self::{
     layout::Layout,
     report::{
-        ClusterStatus, Followed, NodeAnswer, NodeDetail, NodeStatus, ReplicaReport, ReplicaStatus, Role, ShardStatus,
-        Told, report,
+        Asked, ClusterStatus, Followed, NodeAnswer, NodeDetail, NodeStatus, ReplicaReport, ReplicaStatus, Role,
+        ShardStatus, report,
     },
 };
 use crate::{
@@ -92,22 +92,22 @@ pub(crate) async fn ask_all(cluster: &Cluster) -> Result<ClusterDetail, Error> {
 }
 
 /// Asks the nodes of a map that were not asked yet, or did not answer at another address than their present one.
-async fn ask_nodes(cluster: &Cluster, map: &ShardMap, told: &mut BTreeMap<NodeId, Told>) {
+async fn ask_nodes(cluster: &Cluster, map: &ShardMap, told: &mut BTreeMap<NodeId, Asked>) {
     let addresses = map.nodes.iter().map(|node| (node.node, cluster.routing.address(node.node).unwrap_or_default()));
     let is_known = |node: &NodeId, address: &str| {
-        told.get(node).is_some_and(|told: &Told| told.answer.is_ok() || told.address == address)
+        told.get(node).is_some_and(|told: &Asked| told.answer.is_ok() || told.address == address)
     };
     let asked = addresses.filter(|(node, address)| !is_known(node, address)).map(|(node, address)| async move {
         let answer = ask(&address, &cluster.dialer).await;
         let is_denied = matches!(answer, Err(NotConnected::Denied(_)));
-        (node, Told { address, answer: answer.map_err(|reason| reason.to_string()), is_denied })
+        (node, Asked { address, answer: answer.map_err(|reason| reason.to_string()), is_denied })
     });
     let answers = join_all(asked).await;
     told.extend(answers);
 }
 
 /// The state of the cluster by this map and these answers.
-fn detail(cluster: &Cluster, map: &ShardMap, told: &BTreeMap<NodeId, Told>) -> ClusterDetail {
+fn detail(cluster: &Cluster, map: &ShardMap, told: &BTreeMap<NodeId, Asked>) -> ClusterDetail {
     let mut replicas: BTreeMap<(ShardId, NodeId), &v1::ShardStatus> = BTreeMap::new();
     let (mut nodes, mut details) = (Vec::with_capacity(map.nodes.len()), BTreeMap::new());
     for (node, told) in map.nodes.iter().filter_map(|node| Some((node, told.get(&node.node)?))) {

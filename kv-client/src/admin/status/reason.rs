@@ -11,7 +11,7 @@ use crate::admin::format::{node_names, shard_names, size};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reason {
-    /// The cluster has not taken the order yet, for this reason.
+    /// The cluster has not taken the operation yet, for this reason.
     NotTaken(String),
     /// The cluster has not planned the change yet.
     Queued,

@@ -165,7 +165,7 @@ pub enum Role {
 
 /// A node's answer, and the address at which it was asked.
 #[derive(Debug)]
-pub(crate) struct Told {
+pub(crate) struct Asked {
     /// The address at which it was asked; empty if none is known.
     pub(crate) address: String,
     /// Its answer, or the reason why there is none.

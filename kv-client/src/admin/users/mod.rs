@@ -1,4 +1,4 @@
-//! Users and the record of administrative acts.
+//! Users and the record of audit events.
 //!
 //! A change is sent again only while it is certain that it was not made. It may take 10 s longer than the client's deadline,
 //! because the node waits for all members to confirm it.
@@ -78,7 +78,7 @@ pub struct User {
     pub old_token_until: Option<SystemTime>,
 }
 
-/// A change of users that was made, or an order to the cluster that was given.
+/// A change of users that was made, or an admin operation that was submitted.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Act {
@@ -178,7 +178,7 @@ impl Admin {
         Ok(UserList { is_enabled: list.enabled, users: users.collect(), unconfirmed })
     }
 
-    /// The last 2,048 administrative acts, the oldest first.
+    /// The last 2,048 audit events, the oldest first.
     ///
     /// # Errors
     /// `Invalid` if the cluster does not require TLS.

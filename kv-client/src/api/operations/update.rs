@@ -154,7 +154,7 @@ async fn write(
             };
             let receipt = settle(put, revision, is_contended, deadline).await?;
             let revision = receipt.revision.ok_or_else(|| {
-                Error::not_applied(ErrorKind::Internal, "a sync write was answered before it was decided")
+                Error::not_applied(ErrorKind::Internal, "a sync write was answered before it was committed")
                     .with_outcome(Outcome::Unknown)
             })?;
             Ok(Some(Entry { value, revision }))

@@ -1,6 +1,6 @@
-//! Orders to the cluster: single calls to the node that leads a shard, with the same retries as operations on keys.
+//! Admin operations: single calls to the node that leads a shard, with the same retries as operations on keys.
 //!
-//! Each call has a connection of its own, because orders come from operators and are rare.
+//! Each call has a connection of its own, because these operations are rare.
 
 use kv_core::{
     router::{Destination, OperationKind},
@@ -17,9 +17,9 @@ use crate::{
     net::{cluster::Cluster, convert, dial::dialer::Dialer},
 };
 
-/// An order to the cluster. It does no harm if it is carried out twice.
+/// An admin operation. It does no harm if it is carried out twice.
 #[derive(Clone, Debug)]
-pub(crate) enum ClusterOrder {
+pub(crate) enum AdminOperation {
     /// Changes the standing of a node.
     Stand { node: NodeId, standing: Standing },
     /// Plans the replicas of a shard, on the basis of its row of this epoch. The preferred leader is the first.
@@ -32,8 +32,8 @@ pub(crate) enum ClusterOrder {
     Lead { shard: ShardId, to: NodeId },
 }
 
-impl ClusterOrder {
-    /// The shard whose leader takes the order.
+impl AdminOperation {
+    /// The shard whose leader takes the operation.
     fn shard(&self) -> ShardId {
         match self {
             Self::Stand { .. } | Self::Plan { .. } | Self::Split { .. } | Self::Accept => META_SHARD,
@@ -41,7 +41,7 @@ impl ClusterOrder {
         }
     }
 
-    /// Sends the order. The node is told `until`, so that it does not carry out an order that its caller has given up.
+    /// Sends the operation. The node is told `until`, so that it does not carry out an operation that its caller has given up.
     async fn send(&self, dialer: &Dialer, channel: Channel, until: Instant) -> std::result::Result<(), Status> {
         fn request<M>(dialer: &Dialer, message: M, until: Instant) -> Request<M> {
             let mut request = dialer.request(message);
@@ -76,13 +76,13 @@ impl ClusterOrder {
 }
 
 impl Cluster {
-    /// Gives an order again and again, until it is taken or refused for good, or the deadline has passed.
+    /// Submits an operation again and again, until it is taken or refused for good, or the deadline has passed.
     ///
     /// # Errors
-    /// The error of the last attempt, with the outcome of the whole order; `Unsupported` if the version of the node does
-    /// not know the order.
-    pub(crate) async fn order(&self, order: &ClusterOrder, deadline: Instant) -> Result<()> {
-        let destination = Destination::Shard(order.shard());
+    /// The error of the last attempt, with the outcome of the whole operation; `Unsupported` if the version of the node does
+    /// not know the operation.
+    pub(crate) async fn administer(&self, operation: &AdminOperation, deadline: Instant) -> Result<()> {
+        let destination = Destination::Shard(operation.shard());
         // The kind of operation that may be sent twice, and that has an outcome.
         let mut execution = Execution::new(self, OperationKind::SessionWrite, destination, deadline);
         let mut refusal = None;
@@ -91,7 +91,7 @@ impl Cluster {
             let Next::Send(sending) = next else {
                 return Err(execution.failure(ErrorKind::Internal, "the node asks for a session, and orders have none"));
             };
-            if let Some(answer) = execution.give(order, &sending).await {
+            if let Some(answer) = execution.submit(operation, &sending).await {
                 return answer;
             }
             if let Some(Failure::Refused(error)) = &execution.last {
@@ -104,7 +104,7 @@ impl Cluster {
 /// The error for a deadline, with the last refusal: an attempt that the deadline cut short explains nothing.
 fn with_refusal(error: Error, refusal: Option<&str>) -> Error {
     match refusal {
-        Some(refusal) if error.passes() && !error.message().contains(refusal) => {
+        Some(refusal) if error.is_transient() && !error.message().contains(refusal) => {
             let message = format!("{}; before that: {refusal}", error.message());
             Error::not_applied(error.kind(), message).with_outcome(error.outcome())
         }
@@ -113,8 +113,8 @@ fn with_refusal(error: Error, refusal: Option<&str>) -> Error {
 }
 
 impl Execution<'_> {
-    /// Sends an order once. `None` if that did not settle it; then [`next`](Self::next) decides how to go on.
-    async fn give(&mut self, order: &ClusterOrder, sending: &Sending) -> Option<Result<()>> {
+    /// Sends an operation once. `None` if that did not settle it; then [`next`](Self::next) decides how to go on.
+    async fn submit(&mut self, operation: &AdminOperation, sending: &Sending) -> Option<Result<()>> {
         let node = sending.node;
         let until = (Instant::now() + sending.answer_max).min(self.deadline);
         let Some(address) = self.cluster.routing.address(node) else {
@@ -135,7 +135,7 @@ impl Execution<'_> {
             }
         };
         (self.unreachable, self.leaderless) = (None, None);
-        match timeout_at(until, order.send(&self.cluster.dialer, channel, until)).await {
+        match timeout_at(until, operation.send(&self.cluster.dialer, channel, until)).await {
             Ok(Ok(())) => {
                 self.succeeded();
                 return Some(Ok(()));

@@ -9,7 +9,7 @@ mod admin;
 mod changes;
 mod fenced;
 
-pub(crate) use admin::ClusterOrder;
+pub(crate) use admin::AdminOperation;
 
 use std::{sync::Arc, time::Duration};
 
@@ -145,7 +145,7 @@ impl Cluster {
             match opened {
                 Ok(window) => return Ok(window),
                 // The session was being opened for a caller with an earlier deadline: try again.
-                Err(error) if has_less_time && error.passes() => {}
+                Err(error) if has_less_time && error.is_transient() => {}
                 // The caller asks about the write, not about the session. The write has not been sent, or is as
                 // uncertain as before.
                 Err(error) => return Err(error.with_outcome(execution.outcome())),
@@ -273,8 +273,8 @@ impl<'a> Execution<'a> {
                 };
                 let decision = self.attempt.next(&mut router, last, routing.time(Instant::now()), fastrand::u64(..));
                 // No node may lead the shard because the cluster was restored, and has it elsewhere or not at all.
-                let is_astray = self.leaderless.is_some() && !matches!(decision, Decision::Send { .. });
-                if router.map_wanted() || is_astray {
+                let is_map_suspect = self.leaderless.is_some() && !matches!(decision, Decision::Send { .. });
+                if router.map_wanted() || is_map_suspect {
                     routing.map_wanted.notify_one();
                 }
                 decision

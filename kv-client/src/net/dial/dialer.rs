@@ -95,7 +95,7 @@ impl Dialer {
         Request::from_parts(self.metadata(), Extensions::new(), message)
     }
 
-    /// Connects to an address, unless a node of another cluster has it now. Orders and watches don't name their cluster.
+    /// Connects to an address, unless a node of another cluster has it now. Admin operations and watches don't name their cluster.
     pub(crate) async fn channel(&self, address: &str) -> Result<Channel, NotConnected> {
         self.channel_with(address, WINDOW_BYTES, WINDOW_BYTES).await
     }

@@ -40,7 +40,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Starts a watch. Returns its first token, and its news from there on.
 ///
 /// # Errors
-/// The last failure before the deadline, or one that no other node would mend.
+/// The last failure before the deadline, or one that no other node would fix.
 pub(crate) async fn follow(
     cluster: Arc<Cluster>,
     connections: Arc<Connections>,

@@ -132,7 +132,7 @@ impl Lock {
             let error = match attempt.await {
                 Ok(Ok(guard)) => return Ok(guard),
                 Ok(Err(error)) if error.kind() == ErrorKind::Conflict => lock.held(&error),
-                Ok(Err(error)) if error.passes() || error.kind() == ErrorKind::SessionExpired => error,
+                Ok(Err(error)) if error.is_transient() || error.kind() == ErrorKind::SessionExpired => error,
                 Ok(Err(error)) => return Err(error),
                 Err(_) => {
                     let closed = Error::not_applied(ErrorKind::Unavailable, "the client was closed");
@@ -167,7 +167,7 @@ impl Lock {
                 return Ok(LockGuard::new(&self.backend, self.claim(token, sent), sent));
             }
             Ok(Some(token)) => return self.confirm(token).await,
-            Ok(None) => Error::not_applied(ErrorKind::Internal, "a sync write was answered before it was decided")
+            Ok(None) => Error::not_applied(ErrorKind::Internal, "a sync write was answered before it was committed")
                 .with_outcome(Outcome::Unknown),
             Err(error) => error,
         };

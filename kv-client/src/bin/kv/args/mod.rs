@@ -85,7 +85,7 @@ pub(crate) enum Command {
     /// List, add, limit and revoke users, and rotate their tokens
     #[command(subcommand)]
     User(UserCommand),
-    /// Show the last administrative acts
+    /// Show the last audit events: changes of users, members and shards
     Audit,
     /// Save clusters and tokens under names
     #[command(subcommand)]

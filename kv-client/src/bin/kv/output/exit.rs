@@ -30,7 +30,7 @@ pub(crate) enum Exit {
     Stopped(Error, String),
     /// A code of another program, or one that stands for its fate, with a message if that program gave none.
     Status(u8, Option<String>),
-    /// A failed order to the cluster, with the same codes.
+    /// A failed admin operation, with the same codes.
     Order(Error),
     /// A failed call about users, with the same codes.
     Users(Error),
@@ -103,7 +103,7 @@ impl From<Error> for Exit {
     }
 }
 
-/// Advice on how to go on after an order has failed. Refusals say so themselves.
+/// Advice on how to go on after an operation has failed. Refusals say so themselves.
 fn advice_on_order(error: &Error) -> Option<&'static str> {
     match error.kind() {
         _ if error.outcome() == Outcome::Unknown => {

@@ -1,4 +1,4 @@
-//! The progress of an order, for people: a bar on a terminal, else a line whenever there is news.
+//! The progress of an operation, for people: a bar on a terminal, else a line whenever there is news.
 
 use std::{
     io::{IsTerminal, stderr},
@@ -14,30 +14,30 @@ use super::{Format, Output, exit::Exit};
 
 /// Time between two lines that differ only in how much was sent.
 const LINE_EVERY: Duration = Duration::from_secs(10);
-/// A wait that follows no order writes no line if it is shorter than this.
+/// A wait that follows no operation writes no line if it is shorter than this.
 const FIRST_LINE_AFTER: Duration = Duration::from_secs(3);
 
-/// An order that can be given with or without a wait.
-pub(crate) trait Given: IntoFuture<Output = kv_client::Result<()>> {
-    /// The order with a wait.
+/// An operation that can be submitted with or without a wait.
+pub(crate) trait Submittable: IntoFuture<Output = kv_client::Result<()>> {
+    /// The operation with a wait.
     fn waited(self, time: Duration) -> Wait<'static>;
 }
 
-impl Given for Order {
+impl Submittable for Order {
     fn waited(self, time: Duration) -> Wait<'static> {
         self.wait(time)
     }
 }
 
-impl Given for Removal {
+impl Submittable for Removal {
     fn waited(self, time: Duration) -> Wait<'static> {
         self.wait(time)
     }
 }
 
-/// The sentences about an order.
+/// The sentences about an operation.
 #[derive(Debug)]
-pub(crate) struct Told {
+pub(crate) struct Sentences {
     /// While it is carried out, and if it is not waited for: "node 2 is being drained".
     pub(crate) begun: String,
     /// When it is carried out: "node 2 is drained".
@@ -46,9 +46,14 @@ pub(crate) struct Told {
     pub(crate) look: &'static str,
 }
 
-/// Gives an order, and waits until it is carried out if there is a time for that.
-pub(crate) async fn give(order: impl Given, wait: Option<Duration>, told: Told, output: &Output) -> Result<(), Exit> {
-    let Told { begun, done, look } = told;
+/// Submits an operation, and waits until it is carried out if there is a time for that.
+pub(crate) async fn submit(
+    order: impl Submittable,
+    wait: Option<Duration>,
+    told: Sentences,
+    output: &Output,
+) -> Result<(), Exit> {
+    let Sentences { begun, done, look } = told;
     let Some(time) = wait else {
         order.await.map_err(Exit::Order)?;
         return report(&format!("{begun}; `{look}` shows how far it is"), false, output);
@@ -75,7 +80,7 @@ pub(crate) async fn give(order: impl Given, wait: Option<Duration>, told: Told, 
     }
 }
 
-/// Tells what has become of an order.
+/// Tells what has become of an operation.
 pub(crate) fn report(message: &str, is_done: bool, output: &Output) -> Result<(), Exit> {
     match output.format {
         Format::Json => output.line(json!({ "done": is_done, "message": message })),
@@ -119,7 +124,7 @@ impl Display {
         Self { bar, last: None, quiet_until: Instant::now() + FIRST_LINE_AFTER }
     }
 
-    /// Shows a wait that follows no order.
+    /// Shows a wait that follows no operation.
     pub(crate) fn tell(&mut self, percent: usize, awaited: String) {
         if let Some(bar) = &self.bar {
             bar.set_position(percent as u64);

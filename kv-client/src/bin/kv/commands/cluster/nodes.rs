@@ -19,7 +19,7 @@ use crate::{
     output::{
         Format, Output, bytes,
         exit::Exit,
-        progress::{Told, give, report},
+        progress::{Sentences, report, submit},
         table,
     },
 };
@@ -86,11 +86,17 @@ pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) 
         NodeCommand::Drain { node, wait, cancel: false } => {
             let (begun, done) =
                 (format!("node {node} is being drained"), format!("node {node} holds no replica any more"));
-            give(admin.drain(node), wait, Told { begun, done, look: "kv node list" }, output).await
+            submit(admin.drain(node), wait, Sentences { begun, done, look: "kv node list" }, output).await
         }
         NodeCommand::Drain { node, wait, cancel: true } => {
             let done = format!("node {node} takes replicas again");
-            give(admin.cancel_drain(node), wait, Told { begun: done.clone(), done, look: "kv node list" }, output).await
+            submit(
+                admin.cancel_drain(node),
+                wait,
+                Sentences { begun: done.clone(), done, look: "kv node list" },
+                output,
+            )
+            .await
         }
         NodeCommand::Remove { nodes, wait, cancel: true, .. } => keep(&admin, &nodes.concat(), wait, output).await,
         NodeCommand::Remove { nodes, yes, wait, .. } => remove(&admin, nodes.concat(), yes, wait, output).await,
@@ -103,7 +109,7 @@ async fn keep(admin: &Admin, nodes: &[NodeId], wait: Option<Duration>, output: &
     let (members, strangers): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().partition(|node| layout.node(**node).is_some());
     let is_leaving = |node: &NodeId| layout.node(*node).is_some_and(|node| node.standing == Standing::Leaving);
     let leaving: Vec<_> = members.iter().copied().filter(is_leaving).collect();
-    // All are taken back before any is waited for, and before the order for a stranger fails with its reason.
+    // All are taken back before any is waited for, and before the operation for a stranger fails with its reason.
     for node in leaving.iter().chain(&strangers) {
         admin.cancel_drain(*node).await.map_err(Exit::Order)?;
     }
@@ -115,8 +121,13 @@ async fn keep(admin: &Admin, nodes: &[NodeId], wait: Option<Duration>, output: &
     match leaving.last().filter(|_| wait.is_some()) {
         // The cluster notes that nodes have their share only when no replica is moved any more.
         Some(last) => {
-            give(admin.cancel_drain(*last), wait, Told { begun: done.clone(), done, look: "kv node list" }, output)
-                .await
+            submit(
+                admin.cancel_drain(*last),
+                wait,
+                Sentences { begun: done.clone(), done, look: "kv node list" },
+                output,
+            )
+            .await
         }
         None => report(&done, true, output),
     }
@@ -175,12 +186,12 @@ async fn remove(
         removal = removal.allow_fewer_replicas();
     }
     let nodes_are = nodes_that(forecast.removed.iter().copied(), "is", "are").unwrap_or_default();
-    let told = Told {
+    let told = Sentences {
         begun: format!("{nodes_are} being removed"),
         done: format!("{nodes_are} removed"),
         look: "kv node list",
     };
-    give(removal, wait, told, output).await
+    submit(removal, wait, told, output).await
 }
 
 /// Asks whether to go on although shards will survive fewer failures.

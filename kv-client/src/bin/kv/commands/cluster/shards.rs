@@ -15,7 +15,7 @@ use crate::{
     output::{
         Format, Output, bytes,
         exit::Exit,
-        progress::{Told, give, report},
+        progress::{Sentences, report, submit},
         table,
     },
 };
@@ -99,7 +99,7 @@ pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output)
             let replica = format!("the replica of {}", sentence_name(shard));
             let begun = format!("{replica} moves from node {from} to node {to}");
             let done = format!("{replica} is on node {to}");
-            give(admin.move_replica(shard, from, to), wait, Told { begun, done, look }, output).await
+            submit(admin.move_replica(shard, from, to), wait, Sentences { begun, done, look }, output).await
         }
         ShardCommand::Split { shard, again, once, wait } => {
             let (name, layout) = (sentence_name(shard), admin.layout().await?);
@@ -112,12 +112,12 @@ pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output)
                 return report(&message, true, output);
             }
             let (begun, done) = (format!("{name} is being split"), format!("{name} is split in two"));
-            give(admin.split(shard), wait, Told { begun, done, look }, output).await
+            submit(admin.split(shard), wait, Sentences { begun, done, look }, output).await
         }
         ShardCommand::Transfer { shard, to, wait } => {
             let name = sentence_name(shard);
             let (begun, done) = (format!("node {to} is to lead {name}"), format!("node {to} leads {name}"));
-            give(admin.transfer_leadership(shard, to), wait, Told { begun, done, look }, output).await
+            submit(admin.transfer_leadership(shard, to), wait, Sentences { begun, done, look }, output).await
         }
     }
 }

@@ -159,7 +159,7 @@ pub(crate) async fn run(common: &Common, command: UserCommand, output: &Output) 
     report(&done, None, &changed.map_err(Exit::Users)?, output)
 }
 
-/// Shows the administrative acts.
+/// Shows the audit events.
 pub(crate) async fn audit(common: &Common, output: &Output) -> Result<(), Exit> {
     let acts = common.connect().await?.admin().acts().await.map_err(Exit::Users)?;
     if output.format == Format::Json {
