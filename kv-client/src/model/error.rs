@@ -3,7 +3,7 @@
 //! Check [`Error::outcome`] first. After `NotApplied` a write did not happen and never will. After `Unknown` it may
 //! have happened, or may still happen. [`Error::kind`] says what to do next.
 
-use std::{borrow::Cow, fmt, time::Duration};
+use std::{borrow::Cow, time::Duration};
 
 use super::types::{Entry, Revision};
 
@@ -54,8 +54,19 @@ pub enum Outcome {
     Unknown,
 }
 
+impl Outcome {
+    /// The end of an error's text.
+    fn remark(self) -> &'static str {
+        match self {
+            Self::NotApplied => "",
+            Self::Unknown => " (it is not known whether the operation took effect)",
+        }
+    }
+}
+
 /// A failed call.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}{}", .outcome.remark())]
 pub struct Error {
     kind: ErrorKind,
     outcome: Outcome,
@@ -177,18 +188,6 @@ impl Error {
 pub(crate) fn shown(key: &[u8]) -> String {
     format!("\"{}\"", key[..key.len().min(64)].escape_ascii())
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)?;
-        match self.outcome {
-            Outcome::NotApplied => Ok(()),
-            Outcome::Unknown => f.write_str(" (it is not known whether the operation took effect)"),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
 
 /// The core's errors, with `NotLeader`, `StaleEpoch` and `NoQuorum` as `Unavailable`: the client handles redirects
 /// itself.

@@ -11,7 +11,7 @@
 
 use std::{
     panic::{RefUnwindSafe, UnwindSafe},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, SystemTime},
 };
 
@@ -24,6 +24,7 @@ use tokio::{
 use super::link::Ordinal;
 use crate::model::{
     error::{Error, ErrorKind, Result, shown},
+    poison::lock,
     types::{Read, Revision},
 };
 
@@ -120,7 +121,7 @@ impl Claim {
     /// # Errors
     /// `Conflict` if a restore has taken the lock.
     pub(crate) fn streams_max(&self) -> Result<Ordinal> {
-        self.checked.lock().unwrap_or_else(PoisonError::into_inner).ok_or_else(|| {
+        lock(&self.checked).ok_or_else(|| {
             let message =
                 format!("the lock {} is no longer held: the cluster was restored from a copy", shown(&self.name));
             Error::not_applied(ErrorKind::Conflict, message).with_key(&self.name)
@@ -134,7 +135,7 @@ impl Claim {
     pub(crate) fn check(&self, read: &Read, newest: Ordinal) {
         let is_anothers =
             read.entry.as_ref().is_some_and(|held| held.revision == self.token && held.value != self.value);
-        let mut checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut checked = lock(&self.checked);
         if is_anothers || read.revision < self.token {
             *checked = None;
             self.end();

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use kv_core::types::NodeId;
@@ -14,7 +14,7 @@ use super::{
     sessions::Sessions,
     topology::{discovery::discover, refresh::keep_fresh, routing::Routing},
 };
-use crate::model::error::Result;
+use crate::model::{error::Result, poison::lock};
 
 /// A cluster, as its client sees it.
 #[derive(Debug)]
@@ -77,7 +77,7 @@ impl Cluster {
     pub(crate) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
         // The version is read before the address: if the address changes in between, the next call checks it again.
         let version = self.routing.addresses_version();
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = lock(&self.links);
         if let Some((_, link)) = links.get(&node).filter(|(checked_at, _)| *checked_at == version) {
             return Some(link.clone());
         }
@@ -113,7 +113,7 @@ async fn forget_former_nodes(routing: Arc<Routing>, links: Arc<Links>) {
         // From now on a change wakes this task, even while it reads the map.
         let changed = routing.map_changed.notified();
         let members = routing.members();
-        links.lock().unwrap_or_else(PoisonError::into_inner).retain(|node, _| members.contains(node));
+        lock(&links).retain(|node, _| members.contains(node));
         routing.forget_addresses(&members);
         changed.await;
     }

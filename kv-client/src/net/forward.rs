@@ -8,7 +8,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     panic::AssertUnwindSafe,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -31,6 +31,7 @@ use super::{
     link::{CONGESTED_RETRY_MS, Host, Link, LinkError, Ordinal},
     transport::Dial,
 };
+use crate::model::poison::lock;
 
 /// The streams to other nodes: one for each node that was named in a call, opened when there is something to send.
 pub struct Forwarder {
@@ -105,12 +106,12 @@ impl Forwarder {
     /// Closes the streams to nodes of which this says false. A stream with calls under way is closed once the last one
     /// has ended. A server calls this when nodes have left its cluster.
     pub fn retain(&self, is_member: impl Fn(NodeId) -> bool) {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = lock(&self.links);
         links.retain(|node, _| is_member(*node));
     }
 
     fn link(&self, cluster: ClusterId, node: NodeId, address: &str) -> Arc<Link> {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = lock(&self.links);
         if let Some(link) = links.get(&node).filter(|link| link.address() == address) {
             return Arc::clone(link);
         }

@@ -5,7 +5,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use futures_util::{
@@ -19,7 +19,10 @@ use kv_core::{
 use kv_proto::v1;
 use tokio::{runtime::Handle, sync::Notify, task::AbortHandle, time::Instant};
 
-use crate::model::error::{Error, ErrorKind, Result};
+use crate::model::{
+    error::{Error, ErrorKind, Result},
+    poison::lock,
+};
 
 /// The sessions of a client, by shard.
 #[derive(Debug, Default)]
@@ -195,11 +198,6 @@ impl Drop for Stamp {
     fn drop(&mut self) {
         self.window.close(self.sequence);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No code that holds one of these locks can panic in the middle of a change.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

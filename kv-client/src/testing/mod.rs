@@ -13,7 +13,7 @@ mod watcher;
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -28,6 +28,7 @@ use crate::{
     model::{
         error::{Error, ErrorKind, Outcome, Result},
         operation::{Answer, Feed, Operation, Subscription},
+        poison::lock,
     },
 };
 
@@ -131,8 +132,7 @@ impl MemoryKv {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Another test thread may have panicked. The store can still be read.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

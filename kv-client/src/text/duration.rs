@@ -4,30 +4,60 @@ use std::time::Duration;
 
 const SECOND: u128 = 1_000_000_000;
 
-/// The names of each unit, and its nanoseconds.
-const UNITS: [(&[&str], u128); 8] = [
-    (&["ns", "nsec"], 1),
+/// The names of a unit, and its nanoseconds.
+type Unit = (&'static [&'static str], u128);
+
+const UNITS: [Unit; 8] = [
+    (&["ns", "nsec", "nanos"], 1),
     (&["us", "µs", "usec"], 1_000),
     (&["ms", "msec", "millis", "millisecond", "milliseconds"], 1_000_000),
     (&["s", "sec", "secs", "second", "seconds"], SECOND),
     (&["m", "min", "mins", "minute", "minutes"], 60 * SECOND),
     (&["h", "hr", "hrs", "hour", "hours"], 3_600 * SECOND),
     (&["d", "day", "days"], 86_400 * SECOND),
-    (&["w", "week", "weeks"], 604_800 * SECOND),
+    (&["w", "wk", "wks", "week", "weeks"], 604_800 * SECOND),
 ];
+
+/// Average months and years, which only [`loose_duration`] reads.
+const CALENDAR_UNITS: [Unit; 2] =
+    [(&["M", "month", "months"], 2_630_016 * SECOND), (&["y", "yr", "yrs", "year", "years"], 31_557_600 * SECOND)];
 
 /// Reads a time: `30s`, `250ms`, `1h30m`, `1.5h`, `7d`, or `90` for seconds.
 ///
 /// # Errors
 /// The reason, for people.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let nanos =
-        nanos(text.trim()).map_err(|reason| format!("{reason}; write a time as in 30s, 250ms, 1.5h or 1h30m"))?;
+    parse(text, &[])
+}
+
+/// The same as [`duration`], but it also reads what is more often a typing error: months (`1M`), years, and spaces within a
+/// number. It is for the options that released versions read in this way.
+///
+/// # Errors
+/// The reason, for people.
+pub fn loose_duration(text: &str) -> Result<Duration, String> {
+    let mut joined = String::new();
+    for word in text.split_whitespace() {
+        if !joined.ends_with(is_of_number) {
+            joined.push(' ');
+        }
+        joined.push_str(word);
+    }
+    parse(&joined, &CALENDAR_UNITS)
+}
+
+fn parse(text: &str, more_units: &[Unit]) -> Result<Duration, String> {
+    let nanos = nanos(text.trim(), more_units)
+        .map_err(|reason| format!("{reason}; write a time as in 30s, 250ms, 1.5h or 1h30m"))?;
     let seconds = u64::try_from(nanos / SECOND).map_err(|_| "the time is too long".to_owned())?;
     Ok(Duration::new(seconds, (nanos % SECOND) as u32))
 }
 
-fn nanos(text: &str) -> Result<u128, String> {
+fn is_of_number(character: char) -> bool {
+    character.is_ascii_digit() || character == '.'
+}
+
+fn nanos(text: &str, more_units: &[Unit]) -> Result<u128, String> {
     if text.is_empty() {
         return Err("the time is empty".to_owned());
     }
@@ -37,7 +67,6 @@ fn nanos(text: &str) -> Result<u128, String> {
     if text.contains(',') {
         return Err("a time has no comma, and a fraction follows a point".to_owned());
     }
-    let is_of_number = |character: char| character.is_ascii_digit() || character == '.';
     let (mut rest, mut sum) = (text, 0_u128);
     while !rest.is_empty() {
         let (number, tail) = split(rest, is_of_number);
@@ -46,7 +75,7 @@ fn nanos(text: &str) -> Result<u128, String> {
             ("", _) => return Err(format!("{unit:?} has no number before it")),
             (_, "") if number == text => SECOND,
             (_, "") => return Err(format!("{number} has no unit")),
-            _ => unit_nanos(unit)?,
+            _ => unit_nanos(unit, more_units)?,
         };
         sum = sum.saturating_add(times(number, unit).ok_or_else(|| format!("{number} is no number"))?);
         rest = tail;
@@ -60,8 +89,9 @@ fn split(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
     (head, tail.trim_start())
 }
 
-fn unit_nanos(unit: &str) -> Result<u128, String> {
-    let find = |unit: &str| UNITS.iter().find(|(names, _)| names.contains(&unit)).map(|(_, nanos)| *nanos);
+fn unit_nanos(unit: &str, more_units: &[Unit]) -> Result<u128, String> {
+    let find =
+        |unit: &str| UNITS.iter().chain(more_units).find(|(names, _)| names.contains(&unit)).map(|(_, nanos)| *nanos);
     find(unit).ok_or_else(|| match find(&unit.to_lowercase()) {
         Some(_) => format!("{unit:?} is no unit: units are in lower case, and m stands for minutes"),
         None => format!("{unit:?} is no unit: the units are ms, s, m, h, d and w"),
@@ -102,6 +132,24 @@ mod tests {
             assert_eq!(duration(text), Ok(Duration::from_millis(millis)), "{text:?}");
         }
         assert_eq!(duration("0.0000000000000000000000000000000000000000001s"), Ok(Duration::from_nanos(1)));
+    }
+
+    #[cfg(feature = "cli")]
+    #[test]
+    fn loose_times_are_read_as_the_released_versions_read_them_with_humantime() {
+        let units = "nanos nsec ns usec us µs millis msec ms seconds second secs sec s minutes minute min mins m hours hour \
+                     hr hrs h days day d weeks week wk wks w months month M years year yr yrs y";
+        let mut compared = 0;
+        for unit in units.split(' ') {
+            for number in ["0", "7", " 1 000 ", "1.5", "1 . 2 5", "2h 3", "2h3"] {
+                let text = format!("{number}{unit}");
+                if let Ok(released) = humantime::parse_duration(&text) {
+                    assert_eq!(loose_duration(&text), Ok(released), "{text:?}");
+                    compared += 1;
+                }
+            }
+        }
+        assert!(compared > 250, "{compared}");
     }
 
     #[test]

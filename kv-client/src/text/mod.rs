@@ -4,11 +4,14 @@
 //! old tools end them with CR alone. All of these decode to the same text. Other encodings can't be recognized from
 //! their bytes: such a file is refused, with the line and the byte.
 
+mod decoder;
 mod duration;
 
-use std::fmt;
-
-pub use self::duration::duration;
+use self::decoder::Unit;
+pub use self::{
+    decoder::Decoder,
+    duration::{duration, loose_duration},
+};
 
 /// Bytes for people: escaped if they contain anything unprintable.
 #[must_use]
@@ -20,72 +23,32 @@ pub fn shown(bytes: &[u8]) -> String {
 }
 
 /// The error for bytes that are neither UTF-8 nor UTF-16.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}: {what}; save the file as UTF-8")]
 pub struct NotText {
     /// The line of the first wrong byte, from 1.
     line: usize,
     what: String,
 }
 
-impl fmt::Display for NotText {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "line {}: {}; save the file as UTF-8", self.line, self.what)
-    }
-}
-
-impl std::error::Error for NotText {}
-
 /// Decodes a text file. The result has no byte-order mark, and all its lines end with a line feed.
 ///
 /// # Errors
 /// If it is neither UTF-8 nor UTF-16.
 pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
-    let text = match bytes {
-        [0xef, 0xbb, 0xbf, rest @ ..] => from_utf8(rest)?,
-        [0xff, 0xfe, rest @ ..] => from_utf16(rest, u16::from_le_bytes)?,
-        [0xfe, 0xff, rest @ ..] => from_utf16(rest, u16::from_be_bytes)?,
-        // Without a byte-order mark: our files begin with an ASCII character, which takes a zero byte in UTF-16.
-        [first, 0, ..] if *first != 0 => from_utf16(bytes, u16::from_le_bytes)?,
-        [0, second, ..] if *second != 0 => from_utf16(bytes, u16::from_be_bytes)?,
-        _ => from_utf8(bytes)?,
-    };
-    Ok(if text.contains('\r') { text.replace("\r\n", "\n").replace('\r', "\n") } else { text })
-}
-
-fn from_utf8(bytes: &[u8]) -> Result<String, NotText> {
-    std::str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
-        let (good, bad) = bytes.split_at(error.valid_up_to());
-        let byte = bad.first().copied().unwrap_or_default();
-        NotText { line: line_of(good), what: format!("the byte 0x{byte:02x} is no UTF-8") }
-    })
-}
-
-fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, NotText> {
-    let (units, rest) = bytes.as_chunks::<2>();
-    let mut text = String::with_capacity(units.len());
-    for character in char::decode_utf16(units.iter().map(|bytes| unit(*bytes))) {
-        match character {
-            Ok(character) => text.push(character),
-            Err(error) => {
-                let what = format!("the unit 0x{:04x} is no UTF-16", error.unpaired_surrogate());
-                return Err(NotText { line: line_of(text.as_bytes()), what });
-            }
-        }
-    }
-    if rest.is_empty() {
-        Ok(text)
-    } else {
-        Err(NotText { line: line_of(text.as_bytes()), what: "it is UTF-16 that ends with half a character".to_owned() })
-    }
-}
-
-/// The number of the line that follows these bytes.
-fn line_of(before: &[u8]) -> usize {
-    let ends = before
-        .iter()
-        .enumerate()
-        .filter(|(at, byte)| **byte == b'\n' || (**byte == b'\r' && before.get(at + 1) != Some(&b'\n')));
-    ends.count() + 1
+    let (first, rest) = bytes.split_at(bytes.len().min(2));
+    let mut decoder = Decoder::new(first.to_vec(), rest);
+    let decoded: Vec<u8> = std::iter::from_fn(|| decoder.next_byte().expect("a slice can be read")).collect();
+    let text = std::str::from_utf8(&decoded).map_err(|error| {
+        let (good, bad) = decoded.split_at(error.valid_up_to());
+        let what = match decoder.first_wrong {
+            None => format!("the byte 0x{:02x} is no UTF-8", bad[0]),
+            Some(Unit::Whole(unit)) => format!("the unit 0x{unit:04x} is no UTF-16"),
+            Some(Unit::Half) => "it is UTF-16 that ends with half a character".to_owned(),
+        };
+        NotText { line: good.iter().filter(|byte| **byte == b'\n').count() + 1, what }
+    })?;
+    Ok(text.strip_prefix('\u{feff}').unwrap_or(text).to_owned())
 }
 
 #[cfg(test)]

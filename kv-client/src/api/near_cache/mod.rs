@@ -13,7 +13,7 @@ mod state;
 
 use std::{
     fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -38,6 +38,7 @@ use crate::{
     model::{
         error::{Error, ErrorKind, Result},
         operation::{Answer, Operation},
+        poison::lock,
         types::{Consistency, Read},
     },
     net::{claim::Claim, cluster::Cluster},
@@ -184,8 +185,7 @@ impl NearCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, Guarded> {
-        // No code of a caller runs under the lock.
-        self.guarded.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.guarded)
     }
 }
 

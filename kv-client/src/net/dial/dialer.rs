@@ -1,7 +1,7 @@
 //! Opens the connections of a client, with or without TLS.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -21,7 +21,10 @@ use super::{
     tls::Tls,
 };
 use crate::{
-    model::error::{Error, ErrorKind},
+    model::{
+        error::{Error, ErrorKind},
+        poison::lock,
+    },
     net::{
         convert,
         transport::{self, Dial, NotConnected},
@@ -173,7 +176,7 @@ pub(crate) fn foreign(found: ClusterId, expected: ClusterId) -> NotConnected {
 /// Reads the certificates again. Their files may be in the middle of being replaced.
 async fn newest(tls: Tls, last: &Mutex<Arc<ClientConfig>>) -> Arc<ClientConfig> {
     let loaded = spawn_blocking(move || tls.load()).await.unwrap_or_else(|error| Err(error.to_string()));
-    let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut last = lock(last);
     match loaded {
         Ok(config) => *last = config,
         Err(reason) => tracing::warn!(reason, "the client goes on with the certificates that it read last"),

@@ -6,7 +6,7 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
     task::{Context, Waker},
 };
 
@@ -20,6 +20,7 @@ use tokio::{
 };
 
 use super::{LinkError, Ordinal, QUEUE_OPERATIONS_MAX, pacing::Pacing};
+use crate::model::poison::lock;
 
 /// The channel that completes a caller.
 pub(super) type Reply = oneshot::Sender<Result<Option<v1::result::Result>, LinkError>>;
@@ -258,7 +259,7 @@ impl Shared {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // No code that holds the lock can panic in the middle of a change.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeSet,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex, MutexGuard,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
@@ -18,9 +18,12 @@ use kv_proto::v1;
 use tokio::{sync::Notify, time::Instant};
 
 use super::addresses::NodeAddresses;
-use crate::net::{
-    convert,
-    link::{Host, Ordinal, Streams},
+use crate::{
+    model::poison::lock,
+    net::{
+        convert,
+        link::{Host, Ordinal, Streams},
+    },
 };
 
 /// The router of a client, shared by its calls and its links.
@@ -72,7 +75,7 @@ impl Routing {
     /// The router. Lock it for one call at a time, never across an await.
     pub(crate) fn router(&self) -> MutexGuard<'_, Router> {
         // All that the router knows are hints, so a change that a panic interrupted does no harm.
-        self.router.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.router)
     }
 
     /// Converts an instant to the router's clock.
@@ -215,7 +218,7 @@ impl Routing {
     }
 
     fn addresses(&self) -> MutexGuard<'_, NodeAddresses> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.addresses)
     }
 }
 

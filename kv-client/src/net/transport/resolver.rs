@@ -7,7 +7,7 @@ use std::{
     collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr, ToSocketAddrs},
-    sync::{Arc, LazyLock, Mutex, PoisonError},
+    sync::{Arc, LazyLock, Mutex},
     thread,
     time::{Duration, Instant},
 };
@@ -15,6 +15,7 @@ use std::{
 use tokio::{sync::watch, time::timeout};
 
 use super::{NotConnected, host_of};
+use crate::model::poison::lock;
 
 /// Names whose answers are kept. For a further one, the name that was used least recently is forgotten.
 const NAMES_MAX: usize = 1_024;
@@ -110,7 +111,7 @@ impl Resolver {
     }
 
     fn name(&self, host: &str) -> watch::Sender<Name> {
-        let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut names = lock(&self.names);
         if names.len() >= NAMES_MAX && !names.contains_key(host) {
             let oldest = names.iter().min_by_key(|(_, (_, used))| *used).map(|(host, _)| host.clone());
             names.remove(&oldest.unwrap_or_default());

@@ -8,7 +8,7 @@
 use std::{
     collections::BTreeSet,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -20,7 +20,10 @@ use futures_util::{
 use kv_core::types::NodeId;
 use tonic::transport::Channel;
 
-use crate::net::{cluster::Cluster, transport::NotConnected};
+use crate::{
+    model::poison::lock,
+    net::{cluster::Cluster, transport::NotConnected},
+};
 
 /// Most watches of one connection: half of the streams that a node allows. The next watch opens another connection.
 const WATCHES_MAX: usize = 128;
@@ -55,7 +58,7 @@ impl Connections {
     /// A connection with room for a watch, to a node that is not among `tried`. `None` if there is no such node.
     pub(super) fn take(&self, cluster: &Cluster, tried: &BTreeSet<NodeId>) -> Option<Arc<Connection>> {
         let members = cluster.routing.members();
-        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = lock(&self.0);
         let mut has_idle = false;
         open.retain(|connection| {
             let is_sound = members.contains(&connection.node) && !connection.is_broken.load(Ordering::Relaxed);

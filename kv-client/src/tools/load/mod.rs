@@ -28,7 +28,7 @@ mod schedule;
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, Ordering},
     },
     time::{Duration, Instant},
@@ -43,6 +43,8 @@ pub use record::{Kind, LATENCY_MICROS_MAX, Record, Side};
 
 use keys::Chooser;
 use schedule::Schedule;
+
+use crate::model::poison::lock;
 
 /// A store under load.
 pub trait Target: Clone + Send + Sync + 'static {
@@ -245,7 +247,7 @@ impl Load {
 
 impl Shared {
     fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.seen)
     }
 
     async fn call<T: Target>(self: Arc<Self>, target: T, caller: u64) {

@@ -9,7 +9,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     future::IntoFuture,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -34,6 +34,7 @@ use crate::{
     model::{
         error::{Error, ErrorKind, Outcome},
         operation::{key_of, ttl_of},
+        poison::lock,
         types::{Consistency, Entry, Revision},
     },
 };
@@ -225,9 +226,4 @@ impl Notes {
             commit.require(key.as_bytes(), entry.map_or(Revision(0), |entry| entry.revision))
         }))
     }
-}
-
-fn lock(notes: &Mutex<Notes>) -> MutexGuard<'_, Notes> {
-    // No code of the application runs under this lock.
-    notes.lock().unwrap_or_else(PoisonError::into_inner)
 }

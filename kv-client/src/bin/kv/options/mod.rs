@@ -57,7 +57,12 @@ pub(crate) fn consistency(text: &str) -> Result<Consistency, String> {
     match text {
         "linearizable" => Ok(Consistency::Linearizable),
         "stale" => Ok(Consistency::Stale),
-        _ => match text.strip_prefix("bounded=").map(humantime::parse_duration) {
+        // An age needs its unit: 500 is more likely meant as milliseconds than as seconds.
+        _ => match text
+            .strip_prefix("bounded=")
+            .filter(|age| *age == "0" || age.contains(char::is_alphabetic))
+            .map(typed::duration)
+        {
             Some(Ok(age)) => Ok(Consistency::Bounded(age)),
             _ => Err("write linearizable, stale, or bounded=AGE as in bounded=500ms".to_owned()),
         },
@@ -84,6 +89,6 @@ mod tests {
         for text in ["linearizable", "stale", "bounded=500ms", "bounded=1m30s"] {
             assert_eq!(consistency_text(consistency(text).unwrap()), text);
         }
-        assert!(consistency("bounded=").is_err() && consistency("fresh").is_err());
+        assert!(["bounded=", "bounded=500", "fresh"].iter().all(|text| consistency(text).is_err()));
     }
 }

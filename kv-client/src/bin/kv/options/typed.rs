@@ -2,6 +2,7 @@
 
 use std::{ffi::OsString, time::Duration};
 
+pub(crate) use kv_client::text::loose_duration as duration;
 use kv_client::{NodeId, ShardId};
 
 /// The words before a number, and the first letters that may stand for them.
@@ -76,15 +77,6 @@ fn number(text: &str, kinds: &[&str]) -> Result<u64, String> {
         return Err("this is no number".to_owned());
     }
     digits.parse().map_err(|_| "this number is too great".to_owned())
-}
-
-/// Reads a time. A number without a unit counts seconds.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let text = text.trim();
-    if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
-        return text.parse().map(Duration::from_secs).map_err(|_| "this number is too great".to_owned());
-    }
-    humantime::parse_duration(text).map_err(|error| format!("{error}; write a time as in 90s, 10m or 1h30m"))
 }
 
 /// Reads the time for which a person waits.
