@@ -2,11 +2,13 @@
 //!
 //! The protos are under `kv/v1/`. The code generated from them is committed, so that a build needs no protoc; a test
 //! fails if the two differ. Every `bytes` field is a [`bytes::Bytes`], so that a value is not copied between the socket
-//! and the store. This crate checks only the length of long lists ([`frame`]). All other validation happens where
-//! messages are converted to the types of kv-core.
+//! and the store. [`frame`] bounds the length of lists before a message is decoded. [`convert`] checks all else, and turns
+//! messages into the types of kv-core, for client and server alike. [`methods`] is the table of all methods.
 
+pub mod convert;
 pub mod frame;
 pub mod limits;
+pub mod methods;
 pub mod status;
 
 /// Version 1 of the protocol.

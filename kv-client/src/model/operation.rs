@@ -27,13 +27,8 @@ pub(crate) enum Operation {
         key: Key,
         /// The consistency of the read.
         consistency: Consistency,
-    },
-    /// Reads a key with the time that it has left.
-    GetTtl {
-        /// The key.
-        key: Key,
-        /// The consistency of the read.
-        consistency: Consistency,
+        /// The parts of the key to read.
+        read: KeyRead,
     },
     /// Reads the first keys of a range in one shard.
     Page {
@@ -50,13 +45,22 @@ pub(crate) enum Operation {
     WaitDurable(Token),
 }
 
+/// The kinds of reads of one key. All are routed, retried and made to fail alike.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum KeyRead {
+    /// Its entry.
+    Entry,
+    /// Its entry, and the time that it has left.
+    Ttl,
+}
+
 impl Operation {
     /// The key by which a write or a transaction finds its shard and its session; `None` for all other operations.
     pub(crate) fn session_key(&self) -> Option<&Key> {
         match self {
             Self::Write(write) => Some(&write.key),
             Self::Transact(transaction) => transaction.keys().next(),
-            Self::Get { .. } | Self::GetTtl { .. } | Self::Page { .. } | Self::WaitDurable(_) => None,
+            Self::Get { .. } | Self::Page { .. } | Self::WaitDurable(_) => None,
         }
     }
 }
@@ -79,9 +83,9 @@ pub(crate) struct Write {
 /// The answer to a successful operation.
 #[derive(Clone, Debug)]
 pub(crate) enum Answer {
-    /// To `Get`.
+    /// To a `Get` of an entry.
     Read(Read),
-    /// To `GetTtl`.
+    /// To a `Get` with the time to live.
     Found(Option<Found>),
     /// To `Page`.
     Page(Page),

@@ -16,6 +16,12 @@ pub struct Entry {
     pub revision: Revision,
 }
 
+impl Entry {
+    pub(crate) fn of(entry: kv_core::types::Entry) -> Self {
+        Self { value: entry.value.as_bytes().clone(), revision: entry.revision }
+    }
+}
+
 /// An entry with its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

@@ -14,9 +14,10 @@ use std::{
 
 use kv_core::{
     error::{Error, ErrorKind},
-    types::{ClusterId, Entry, Epoch, NodeId, Revision, ShardId, UserId, Value},
+    types::{ClusterId, Epoch, NodeId, ShardId, UserId},
 };
 use kv_proto::{
+    convert::error_from_wire,
     limits::{PEER_KEEPALIVE_INTERVAL, PEER_KEEPALIVE_WAIT},
     v1,
 };
@@ -92,11 +93,7 @@ impl Forwarder {
         let link = self.link(cluster, node, address);
         let deadline = Instant::now() + timeout;
         match link.call(user, (shard, epoch), operation, Ordinal::ANY, deadline, deadline).await {
-            Ok(Some(v1::result::Result::Error(mut detail))) => {
-                let entry = detail.current_entry.take().and_then(entry);
-                let error = convert::error(detail);
-                Err(if entry.is_some() { error.with(|detail| detail.current_entry = entry) } else { error })
-            }
+            Ok(Some(v1::result::Result::Error(detail))) => Err(error_from_wire(detail)),
             Ok(Some(result)) => Ok(result),
             Ok(None) => Err(convert::mismatch()),
             Err(failure) => Err(error(node, failure)),
@@ -138,11 +135,6 @@ impl Host for Member {
     }
 
     fn take_map(&self, _map: v1::ShardMap) {}
-}
-
-/// Converts a key's entry; `None` if the value is too long to come from a correct node.
-fn entry(entry: v1::Entry) -> Option<Entry> {
-    Some(Entry { revision: Revision(entry.revision), value: Value::new(entry.value).ok()? })
 }
 
 fn error(node: NodeId, failure: LinkError) -> Error {

@@ -68,7 +68,7 @@ impl Target<'_> {
     /// The narrowest choice that includes it.
     fn which(self) -> Which {
         match self {
-            Self::Operation(Operation::Get { .. } | Operation::GetTtl { .. }) => Which::Gets,
+            Self::Operation(Operation::Get { .. }) => Which::Gets,
             Self::Operation(Operation::Write(Write { action, .. })) => match action {
                 Action::Put(_) | Action::PutWithTtl(..) | Action::PutKeepingTtl(_) => Which::Puts,
                 Action::Delete => Which::Deletes,
@@ -84,9 +84,9 @@ impl Target<'_> {
 
     fn has_key(self, wanted: &Bytes) -> bool {
         match self {
-            Self::Operation(
-                Operation::Get { key, .. } | Operation::GetTtl { key, .. } | Operation::Write(Write { key, .. }),
-            ) => key.as_bytes() == wanted,
+            Self::Operation(Operation::Get { key, .. } | Operation::Write(Write { key, .. })) => {
+                key.as_bytes() == wanted
+            }
             Self::Operation(Operation::Transact(transaction)) => transaction.keys().any(|key| key.as_bytes() == wanted),
             Self::Operation(Operation::Page { request, .. }) => request.scan.range.contains(wanted),
             Self::Operation(Operation::WaitDurable(_)) => false,

@@ -22,7 +22,7 @@ use tokio::{sync::Notify, time::Instant};
 
 use crate::model::{
     error::{Error, Result},
-    operation::{Answer, Operation, Write, millis_rounded_up},
+    operation::{Answer, KeyRead, Operation, Write, millis_rounded_up},
     types::{Durability, Entry, Fate, Previous, Read, Receipt, Revision, ShardId, Token},
 };
 
@@ -74,10 +74,12 @@ impl Store {
     pub(super) fn apply(&mut self, operation: Operation) -> Result<Answer> {
         self.expire();
         match operation {
-            Operation::Get { key, .. } => {
+            Operation::Get { key, read: KeyRead::Entry, .. } => {
                 Ok(Answer::Read(Read { entry: self.entry(&key), revision: self.revision, age: Some(Duration::ZERO) }))
             }
-            Operation::GetTtl { key, .. } => Ok(Answer::Found(self.held(&key).map(|held| self.found(held, false)))),
+            Operation::Get { key, read: KeyRead::Ttl, .. } => {
+                Ok(Answer::Found(self.held(&key).map(|held| self.found(held, false))))
+            }
             Operation::Page { request, .. } => Ok(Answer::Page(self.page(&request))),
             Operation::Write(write) => self.write(write),
             Operation::Transact(transaction) => self.transact(*transaction).map(Answer::Transacted),

@@ -218,7 +218,11 @@ impl Operation {
             Self::Page { request, .. } => request.scan.range.bytes(),
             Self::Changes(request) => request.range.bytes(),
             Self::Transact(transaction) => transaction.bytes(),
-            _ => 0,
+            Self::Step(_)
+            | Self::OpenSession(..)
+            | Self::WaitDurable { .. }
+            | Self::ChangeCluster(_)
+            | Self::TransferLeader { .. } => 0,
         }
     }
 

@@ -4,13 +4,13 @@
 //! |---|---|---|
 //! | clients, HTTP | health checks | nothing |
 //! | clients, HTTP | all others, while authentication is off | a client's certificate, unless the settings waive it; never a node's |
-//! | clients, HTTP | all others, once it is on | to be a user with the right that [`need_of`] names |
+//! | clients, HTTP | all others, once it is on | to be a user with the right that the [table of methods](kv_proto::methods) names |
 //! | any | an operation on a key | the right that the decoded operation names ([`Admission::admit`]) |
 //! | peers | a greeting as node N | a node's certificate with the host of N |
 //! | peers | a request to join | a node's certificate with the new node's host, and an invitation for it |
 //! | peers | calls that a node passes on | a node's certificate with the host of any member |
 //!
-//! Invariant: [`guard`] wraps all routes of a port, so a new method is for administrators only from its first day.
+//! Invariant: [`guard`] wraps all routes of a port, so a call that the table lacks is for administrators only.
 
 mod caller;
 mod operations;
@@ -35,10 +35,13 @@ use kv_core::{
     types::NodeId,
     users::{Need, Proof},
 };
-use kv_proto::v1;
+use kv_proto::{
+    methods::{KV_SERVICE, Method, Peers},
+    v1,
+};
 use tonic::{Code, Extensions, Status};
 
-use self::peers::{PEER, allowed_to_node};
+use self::peers::{JOIN, allowed_to_node, peers_of};
 pub(crate) use self::{operations::Admission, peers::EXCHANGE};
 pub(crate) use crate::access::caller::Caller;
 use crate::{
@@ -61,23 +64,9 @@ pub(crate) const HTTP_DATA: &str = "/v1/";
 /// The right that a call needs before its body is read.
 fn need_of(path: &str) -> Need<'static> {
     match path {
-        "/kv.v1.Kv/Batch"
-        | "/kv.v1.Kv/Get"
-        | "/kv.v1.Kv/Put"
-        | "/kv.v1.Kv/Delete"
-        | "/kv.v1.Kv/OpenSession"
-        | "/kv.v1.Kv/Scan"
-        | "/kv.v1.Kv/PutWithTtl"
-        | "/kv.v1.Kv/Renew"
-        | "/kv.v1.Kv/GetTtl"
-        | "/kv.v1.Kv/Increment"
-        | "/kv.v1.Kv/Transact"
-        | "/kv.v1.Kv/Watch"
-        | "/kv.v1.Cluster/Topology"
-        | "/kv.v1.Cluster/WatchTopology" => Need::Any,
-        "/kv.v1.Cluster/Status" | "/metrics" => Need::Monitor,
+        "/metrics" => Need::Monitor,
         _ if path.starts_with(HTTP_DATA) => Need::Any,
-        _ => Need::Admin,
+        _ => Method::of_path(path).unwrap_or(Method::Other).need(),
     }
 }
 
@@ -201,7 +190,7 @@ fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &Head
         note_denial(shared, port, line(), &reason);
         return Err(denied(&reason));
     }
-    let is_on_keys = path.starts_with("/kv.v1.Kv/") || path.starts_with(HTTP_DATA);
+    let is_on_keys = path.starts_with(KV_SERVICE) || path.starts_with(HTTP_DATA);
     // No limit keeps an administrator from lifting it.
     if let (Some(meter), Some(connection)) =
         (shared.users.meter(user.id).filter(|_| is_on_keys || !user.rights.admin), &caller.origin.0)
@@ -231,8 +220,8 @@ pub(crate) fn check(shared: &Shared, origin: &Origin, act: Act<'_>) -> Result<()
 fn turn_away(shared: &Shared, origin: &Origin, act: Act<'_>, refusal: &Status) {
     let (port, what) = match act {
         Act::Call(port, path) => (port, path),
-        Act::Greet(_) => (Port::Peers, PEER[0]),
-        Act::Join(_) => (Port::Peers, PEER[1]),
+        Act::Greet(_) => (Port::Peers, EXCHANGE),
+        Act::Join(_) => (Port::Peers, JOIN),
     };
     note_denial(shared, port, Line::new("", origin.address(), what), refusal.message());
     if let Some(connection) = &origin.0 {
@@ -291,7 +280,7 @@ fn allowed(shared: &Shared, credentials: &Credentials, act: Act<'_>) -> Result<(
         (Credentials::Plain, _) if tls.mode == TlsMode::Require => {
             Err(unauthenticated("this node requires TLS, and the connection has none"))
         }
-        (Credentials::Plain, Act::Call(Port::Peers, path)) if !PEER.contains(&path) => Err(unknown_call()),
+        (Credentials::Plain, Act::Call(Port::Peers, path)) if peers_of(path) != Peers::AnyNode => Err(unknown_call()),
         (Credentials::Plain, _) => Ok(()),
         _ if act.is_health_check() => Ok(()),
         (Credentials::Invalid(reason), _) => Err(unauthenticated(reason)),
@@ -303,10 +292,12 @@ fn allowed(shared: &Shared, credentials: &Credentials, act: Act<'_>) -> Result<(
         (Credentials::Client(_), _) => Err(denied(&format!(
             "this is the port for peers, and the caller's certificate lacks the name {NODE_NAME}; clients have another port"
         ))),
-        (Credentials::Node(_), Act::Call(Port::Clients, path)) if PEER.contains(&path) => Err(denied(&format!(
-            "this is the port for clients; --join and --cluster need the address for peers, which is {}",
-            shared.addresses.own
-        ))),
+        (Credentials::Node(_), Act::Call(Port::Clients, path)) if peers_of(path) == Peers::AnyNode => {
+            Err(denied(&format!(
+                "this is the port for clients; --join and --cluster need the address for peers, which is {}",
+                shared.addresses.own
+            )))
+        }
         (Credentials::Node(_), _) if is_for_clients => {
             Err(denied("a node's certificate has no rights at this port; use that of a user"))
         }

@@ -14,6 +14,7 @@ use kv_core::{
 
 use super::{Caller, lacks, note_denial, unknown};
 use crate::{
+    convert::method_of,
     net::{limits::meter::Meter, replies::pending_charge::PendingCharge},
     shared::Shared,
     telemetry::{
@@ -117,9 +118,9 @@ impl<'a> Admission<'a> {
     }
 
     fn line(&self, user: Option<&Arc<User>>, operation: &Operation) -> Line {
-        let what = match Method::of(operation) {
+        let what = match method_of(operation) {
             Method::Other => "order",
-            method => method.name(),
+            method => method.label(),
         };
         let key = match operation.need() {
             Need::ReadRange(range) => return self.range_line(user, what, range),

@@ -5,6 +5,7 @@ use kv_core::{
     error::{Error, ErrorKind},
     types::NodeId,
 };
+use kv_proto::methods::{Method, Peers};
 use rustls::pki_types::CertificateDer;
 use tonic::Status;
 
@@ -16,26 +17,21 @@ use crate::{
 };
 
 /// The call on which a peer sends its messages. A connection for frames needs the same right.
-pub(crate) const EXCHANGE: &str = "/kv.v1.Peer/Exchange";
-/// Their handlers ask again once they have decoded for which node the caller speaks.
-pub(super) const PEER: [&str; 2] = [EXCHANGE, "/kv.v1.Peer/Join"];
-const FORWARDED: [&str; 7] = [
-    "/kv.v1.PeerAccess/Apply",
-    "/kv.v1.PeerAccess/Confirm",
-    "/kv.v1.Kv/Batch",
-    "/kv.v1.Cluster/AcceptPlan",
-    "/kv.v1.Cluster/ChangeNode",
-    "/kv.v1.Cluster/PlanReplicas",
-    "/kv.v1.Cluster/SplitShard",
-];
+pub(crate) const EXCHANGE: &str = Method::Exchange.path().expect("it is a call");
+pub(super) const JOIN: &str = Method::Join.path().expect("it is a call");
+
+/// Which nodes may make the call with this path.
+pub(super) fn peers_of(path: &str) -> Peers {
+    Method::of_path(path).unwrap_or(Method::Other).peers()
+}
 
 pub(super) fn allowed_to_node(shared: &Shared, certificate: &CertificateDer<'_>, act: Act<'_>) -> Result<(), Status> {
     let map = shared.known_map().ok();
     let members = map.as_ref().map_or(&[][..], |map| &map.map().nodes);
     let is = |node| is_of(shared, certificate, node);
     match act {
-        Act::Call(_, path) if PEER.contains(&path) => Ok(()),
-        Act::Call(_, path) if !FORWARDED.contains(&path) => Err(unknown_call()),
+        Act::Call(_, path) if peers_of(path) == Peers::AnyNode => Ok(()),
+        Act::Call(_, path) if peers_of(path) == Peers::Never => Err(unknown_call()),
         // The port for peers closes later than that for clients.
         Act::Call(..) if shared.closing.is_cancelled() => {
             Err(error_to_status(&Error::not_applied(ErrorKind::NoQuorum, "the node stops; ask another")))

@@ -34,8 +34,8 @@ use tonic::{Status, transport::Channel};
 
 use crate::{
     convert::{
-        UNKNOWN_CALL, act_to_wire, error_from_status, id_from_wire, map_from_wire, map_to_wire, standing_from_wire,
-        user_to_wire,
+        UNKNOWN_CALL, act_to_wire, checked_map_from_wire, error_from_status, id_from_wire, map_to_wire,
+        standing_from_wire, user_to_wire,
     },
     net::dial::{self, Pings},
     shared::Shared,
@@ -360,7 +360,7 @@ pub(crate) fn admittance(response: v1::JoinResponse, incarnation: Incarnation) -
     let unusable = |what: &str| Error::unknown(ErrorKind::Internal, format!("its answer can't be used: {what}"));
     let record = FoundingRecord::decode(&response.record).map_err(|error| unusable(&error.to_string()))?;
     let map = response.map.ok_or_else(|| unusable("it has no map"))?;
-    let map = map_from_wire(map).map_err(|error| unusable(error.message()))?;
+    let map = checked_map_from_wire(map).map_err(|error| unusable(error.message()))?;
     let admittance = Admittance { node: NodeId(response.node), record, map };
     if admittance.is_for(incarnation) { Ok(admittance) } else { Err(unusable("its map lacks this node")) }
 }

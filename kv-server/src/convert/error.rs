@@ -1,43 +1,21 @@
-//! Encodes errors: in a result of a stream, and in the status of a single call.
+//! Converts between errors and the status of a single call.
 //!
 //! Libraries, proxies and meshes retry a call because of its gRPC code alone.
 //!
 //! Invariant: an operation that may have taken effect fails with a code that is not retried by default, and with a
 //! trailer that forbids it to clients that would.
 
-use kv_core::{
-    error::{Error, ErrorKind, Outcome},
-    types::NodeId,
-};
+use kv_core::error::{Error, ErrorKind, Outcome};
 use kv_proto::{
+    convert::{error_from_wire, error_to_wire},
     status::{self, PUSHBACK},
     v1,
 };
 use tonic::{Code, Status, metadata::MetadataMap};
 
-use super::{answer::entry_to_wire, cluster::row_to_wire};
-
 /// Longest value in the status of a single call, in bytes. A longer one is omitted, because the status travels in a
 /// header, and gRPC libraries accept 8 KiB of headers by default.
 const STATUS_VALUE_BYTES_MAX: usize = 4 * 1024;
-
-/// Encodes an error.
-pub(crate) fn error_to_wire(error: &Error) -> v1::ErrorDetail {
-    v1::ErrorDetail {
-        kind: kind_to_wire(error.kind()).into(),
-        outcome: match error.outcome() {
-            Outcome::NotApplied => v1::Outcome::NotApplied,
-            Outcome::Unknown => v1::Outcome::Unknown,
-        }
-        .into(),
-        message: error.message().to_owned(),
-        row: error.row().map(row_to_wire),
-        leader: error.leader().map_or(0, |node| node.0),
-        retry_after_ms: error.retry_after_ms(),
-        current: error.current().map(|revision| revision.0),
-        current_entry: error.current_entry().cloned().map(entry_to_wire),
-    }
-}
 
 /// Encodes an error as the status of a single call, with the detail in `grpc-status-details-bin`.
 pub(crate) fn error_to_status(error: &Error) -> Status {
@@ -84,16 +62,8 @@ pub(crate) fn error_from_status(status: &Status) -> Error {
     let Some(detail) = status::from_details(status.details()) else {
         return Error::unknown(ErrorKind::NoQuorum, status.message().to_owned());
     };
-    let kind = ErrorKind::ALL.into_iter().find(|kind| kind_to_wire(*kind) == detail.kind());
-    let kind = kind.unwrap_or(ErrorKind::Internal);
-    let error = match detail.outcome() {
-        v1::Outcome::NotApplied => Error::not_applied(kind, detail.message),
-        _ => Error::unknown(kind, detail.message),
-    };
-    error.with(|own| {
-        own.leader = Some(NodeId(detail.leader)).filter(|leader| *leader != NodeId(0));
-        own.retry_after_ms = detail.retry_after_ms;
-    })
+    // These calls are admin operations and joins, whose callers have no use for a row or a revision.
+    error_from_wire(v1::ErrorDetail { row: None, current: None, current_entry: None, ..detail })
 }
 
 /// The pause before an automatic retry in milliseconds; -1 forbids it.
@@ -101,23 +71,6 @@ fn pushback_ms(error: &Error) -> Option<i32> {
     match error.outcome() {
         Outcome::Unknown => Some(-1),
         Outcome::NotApplied => error.retry_after_ms().map(|pause_ms| i32::try_from(pause_ms).unwrap_or(i32::MAX)),
-    }
-}
-
-fn kind_to_wire(kind: ErrorKind) -> v1::ErrorKind {
-    match kind {
-        ErrorKind::NotLeader => v1::ErrorKind::NotOwner,
-        ErrorKind::StaleEpoch => v1::ErrorKind::StaleEpoch,
-        ErrorKind::NoQuorum => v1::ErrorKind::NoQuorum,
-        ErrorKind::Overloaded => v1::ErrorKind::Overloaded,
-        ErrorKind::DiskFull => v1::ErrorKind::DiskFull,
-        ErrorKind::Timeout => v1::ErrorKind::Timeout,
-        ErrorKind::SessionExpired => v1::ErrorKind::SessionExpired,
-        ErrorKind::Conflict => v1::ErrorKind::Conflict,
-        ErrorKind::Invalid => v1::ErrorKind::Invalid,
-        ErrorKind::WrongCluster => v1::ErrorKind::WrongCluster,
-        ErrorKind::Corrupt => v1::ErrorKind::Corrupt,
-        _ => v1::ErrorKind::Internal,
     }
 }
 
@@ -160,7 +113,7 @@ mod tests {
 
     #[test]
     fn an_operation_that_may_have_taken_effect_is_never_retried_automatically() {
-        let told: BTreeSet<i32> = ErrorKind::ALL.map(|kind| kind_to_wire(kind).into()).into();
+        let told: BTreeSet<i32> = ErrorKind::ALL.map(|kind| error_to_wire(&Error::unknown(kind, "so")).kind).into();
         let on_the_wire = (1..).map_while(|number| v1::ErrorKind::try_from(number).ok()).map(i32::from);
         assert_eq!(told, on_the_wire.collect(), "a kind is missing here");
         for error in errors().filter(|error| error.outcome() == Outcome::Unknown) {

@@ -14,21 +14,22 @@ use kv_core::{
         CHUNK_BYTES_MAX, ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, MARKS_TOLD_MAX, MarkDigest, MarkReport,
         PeerMessage, TimeReport,
     },
+    planner::{DiskUsage, ShardSize},
     shard_map::MapChanges,
     types::{Digest, LogIndex, LogTime, MapVersion, NodeId, ReplicaId, ShardId, Term},
     users::Users,
 };
 use kv_proto::{
+    convert::{
+        arc_from_wire, arc_to_wire, checked_map_from_wire, checked_node_from_wire, id_from_wire, id_to_wire,
+        map_changes_to_wire, map_to_wire, node_to_wire,
+    },
     frame::MESSAGES_MAX,
     v1::{self, peer_message::Body},
 };
 
 use super::{
-    cluster::{
-        changes_to_wire, map_from_wire, map_to_wire, node_from_wire, node_to_wire, usage_from_wire, usage_to_wire,
-    },
     heartbeats::{HeartbeatRow, heartbeats_from_wire},
-    id_from_wire, id_to_wire,
     raft::{configuration_from_wire, configuration_to_wire, raft_from_wire, raft_to_wire},
 };
 
@@ -88,7 +89,7 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
         PeerMessage::Marks { report, .. } => Body::Marks(marks_to_wire(report)),
         PeerMessage::MapAsk { have } => Body::MapAsk(v1::MapAsk { map_version: have.0 }),
         PeerMessage::MapTell(map) => Body::MapTell(map_to_wire(&map)),
-        PeerMessage::MapChanges(changes) => Body::MapTell(changes_to_wire(&changes)),
+        PeerMessage::MapChanges(changes) => Body::MapTell(map_changes_to_wire(&changes)),
         PeerMessage::DescribeNode(node) => Body::DescribeNode(node_to_wire(&node)),
         PeerMessage::CreateReplica { replica, configuration, .. } => Body::CreateReplica(v1::CreateReplica {
             replica: replica.0,
@@ -198,13 +199,13 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
         Body::SnapshotEnd(end) => PeerMessage::SnapshotEnd { shard, stream: end.stream, complete: end.complete },
         Body::Marks(report) => PeerMessage::Marks { shard, report: marks_from_wire(report)? },
         Body::MapAsk(ask) => PeerMessage::MapAsk { have: MapVersion(ask.map_version) },
-        Body::MapTell(map) => match (map.base, map_from_wire(map)?) {
+        Body::MapTell(map) => match (map.base, checked_map_from_wire(map)?) {
             (Some(v1::MapBase { since, nodes_hash }), changed) => {
                 PeerMessage::MapChanges(Box::new(MapChanges { since: MapVersion(since), changed, nodes_hash }))
             }
             (None, map) => PeerMessage::MapTell(map),
         },
-        Body::DescribeNode(node) => PeerMessage::DescribeNode(node_from_wire(node)?),
+        Body::DescribeNode(node) => PeerMessage::DescribeNode(checked_node_from_wire(node)?),
         Body::CreateReplica(order) => {
             let configuration =
                 order.configuration.ok_or_else(|| Error::invalid("an order without a configuration"))?;
@@ -310,4 +311,20 @@ fn manifest_from_wire(manifest: v1::Manifest) -> Result<Manifest, Error> {
         term: Term(manifest.term),
         digest: Digest(id_from_wire(&manifest.digest, "a digest")?),
     })
+}
+
+fn usage_to_wire(usage: DiskUsage) -> v1::DiskUsage {
+    let size = |(shard, size): (ShardId, ShardSize)| v1::ShardSize {
+        shard: shard.0,
+        data_bytes: size.bytes,
+        arc: size.arc.map(arc_to_wire),
+    };
+    v1::DiskUsage { room_bytes: usage.room_bytes, shards: usage.shards.into_iter().map(size).collect() }
+}
+
+fn usage_from_wire(usage: v1::DiskUsage) -> DiskUsage {
+    let size = |size: v1::ShardSize| {
+        (ShardId(size.shard), ShardSize { bytes: size.data_bytes, arc: size.arc.map(arc_from_wire) })
+    };
+    DiskUsage { room_bytes: usage.room_bytes, shards: usage.shards.into_iter().map(size).collect() }
 }

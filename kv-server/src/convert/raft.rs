@@ -10,11 +10,9 @@ use kv_core::{
     shard_map::ReplicaPlace,
     types::{LogIndex, MapVersion, ReplicaId, Term},
 };
-use kv_proto::v1;
-
-use super::{
-    cluster::{place_from_wire, place_to_wire},
-    compact,
+use kv_proto::{
+    convert::{compact, place_from_wire, place_to_wire},
+    v1,
 };
 
 pub(super) fn raft_to_wire(message: RaftMessage) -> v1::RaftMessage {

@@ -26,7 +26,7 @@ impl SlowRequests {
             return;
         }
         let Some(unnamed) = self.log_limit.check() else { return };
-        let (what, shard, took_ms) = (pending.method.name(), pending.shard, took / 1_000);
+        let (what, shard, took_ms) = (pending.method.label(), pending.shard, took / 1_000);
         tracing::warn!(what, %shard, took_ms, succeeded, unnamed, "a request was slow");
     }
 }

@@ -121,17 +121,17 @@ pub struct User {
     #[prost(uint64, tag = "4")]
     pub old_token_until: u64,
 }
-/// Asks for the administrative acts.
+/// Asks for the audit events.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListActsRequest {}
-/// Administrative acts.
+/// Audit events.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListActsResponse {
-    /// The acts, the oldest first.
+    /// The audit events, the oldest first.
     #[prost(message, repeated, tag = "1")]
     pub acts: ::prost::alloc::vec::Vec<Act>,
 }
-/// A change of users that was made, or an order to the cluster that was given.
+/// A change of users that was made, or an admin operation that was submitted.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Act {
     /// Its number; starts at 1.
@@ -292,7 +292,7 @@ pub mod access_client {
             req.extensions_mut().insert(GrpcMethod::new("kv.v1.Access", "ListUsers"));
             self.inner.unary(req, path, codec).await
         }
-        /// The last 2,048 administrative acts.
+        /// The last 2,048 audit events.
         pub async fn list_acts(
             &mut self,
             request: impl tonic::IntoRequest<super::ListActsRequest>,
@@ -345,7 +345,7 @@ pub mod access_server {
             tonic::Response<super::ListUsersResponse>,
             tonic::Status,
         >;
-        /// The last 2,048 administrative acts.
+        /// The last 2,048 audit events.
         async fn list_acts(
             &self,
             request: tonic::Request<super::ListActsRequest>,
@@ -1032,11 +1032,11 @@ pub struct ChangeNodeRequest {
     /// The new standing: STANDING_ACTIVE, STANDING_DRAINING or STANDING_LEAVING.
     #[prost(enumeration = "Standing", tag = "2")]
     pub standing: i32,
-    /// Set by a node that passes the order on, which happens once.
+    /// Set by a node that passes the request on, which happens once.
     #[prost(bool, tag = "3")]
     pub forwarded: bool,
 }
-/// The order is recorded. The map shows how far it is carried out.
+/// The operation is recorded. The map shows how far it is carried out.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeNodeResponse {}
 /// Asks to plan the replicas of a shard.
@@ -1051,7 +1051,7 @@ pub struct PlanReplicasRequest {
     /// The nodes that are to have a replica, the preferred leader first.
     #[prost(uint64, repeated, tag = "3")]
     pub nodes: ::prost::alloc::vec::Vec<u64>,
-    /// Set by a node that passes the order on, which happens once.
+    /// Set by a node that passes the request on, which happens once.
     #[prost(bool, tag = "4")]
     pub forwarded: bool,
 }
@@ -1067,7 +1067,7 @@ pub struct SplitShardRequest {
     /// The epoch of the shard's row. If the row has changed since, the shard is not split.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// Set by a node that passes the order on, which happens once.
+    /// Set by a node that passes the request on, which happens once.
     #[prost(bool, tag = "3")]
     pub forwarded: bool,
 }
@@ -1077,11 +1077,11 @@ pub struct SplitShardResponse {}
 /// Asks the cluster to replace nodes and split shards by itself from now on.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AcceptPlanRequest {
-    /// Set by a node that passes the order on, which happens once.
+    /// Set by a node that passes the request on, which happens once.
     #[prost(bool, tag = "1")]
     pub forwarded: bool,
 }
-/// The order is recorded.
+/// The operation is recorded.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AcceptPlanResponse {}
 /// Names a host on which new nodes may join.
@@ -1437,7 +1437,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("kv.v1.Cluster", "TransferLeader"));
             self.inner.unary(req, path, codec).await
         }
-        /// Changes the standing of a node: drains it, ends that, or removes the node. Any node takes the order.
+        /// Changes the standing of a node: drains it, ends that, or removes the node. Any node takes the request.
         pub async fn change_node(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangeNodeRequest>,
@@ -1459,7 +1459,7 @@ pub mod cluster_client {
             req.extensions_mut().insert(GrpcMethod::new("kv.v1.Cluster", "ChangeNode"));
             self.inner.unary(req, path, codec).await
         }
-        /// Plans on which nodes a shard is to have its replicas. Any node takes the order. The map shows when it is carried out.
+        /// Plans on which nodes a shard is to have its replicas. Any node takes the request. The map shows when it is carried out.
         pub async fn plan_replicas(
             &mut self,
             request: impl tonic::IntoRequest<super::PlanReplicasRequest>,
@@ -1484,7 +1484,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("kv.v1.Cluster", "PlanReplicas"));
             self.inner.unary(req, path, codec).await
         }
-        /// Splits a shard in the middle of its arc. Any node takes the order. The map shows when it is carried out.
+        /// Splits a shard in the middle of its arc. Any node takes the request. The map shows when it is carried out.
         pub async fn split_shard(
             &mut self,
             request: impl tonic::IntoRequest<super::SplitShardRequest>,
@@ -1506,7 +1506,7 @@ pub mod cluster_client {
             req.extensions_mut().insert(GrpcMethod::new("kv.v1.Cluster", "SplitShard"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lets a cluster that was upgraded from release 0.1.0 replace nodes and split shards by itself. Any node takes the order.
+        /// Lets a cluster that was upgraded from release 0.1.0 replace nodes and split shards by itself. Any node takes the request.
         pub async fn accept_plan(
             &mut self,
             request: impl tonic::IntoRequest<super::AcceptPlanRequest>,
@@ -1597,7 +1597,7 @@ pub mod cluster_server {
             tonic::Response<super::TransferLeaderResponse>,
             tonic::Status,
         >;
-        /// Changes the standing of a node: drains it, ends that, or removes the node. Any node takes the order.
+        /// Changes the standing of a node: drains it, ends that, or removes the node. Any node takes the request.
         async fn change_node(
             &self,
             request: tonic::Request<super::ChangeNodeRequest>,
@@ -1605,7 +1605,7 @@ pub mod cluster_server {
             tonic::Response<super::ChangeNodeResponse>,
             tonic::Status,
         >;
-        /// Plans on which nodes a shard is to have its replicas. Any node takes the order. The map shows when it is carried out.
+        /// Plans on which nodes a shard is to have its replicas. Any node takes the request. The map shows when it is carried out.
         async fn plan_replicas(
             &self,
             request: tonic::Request<super::PlanReplicasRequest>,
@@ -1613,7 +1613,7 @@ pub mod cluster_server {
             tonic::Response<super::PlanReplicasResponse>,
             tonic::Status,
         >;
-        /// Splits a shard in the middle of its arc. Any node takes the order. The map shows when it is carried out.
+        /// Splits a shard in the middle of its arc. Any node takes the request. The map shows when it is carried out.
         async fn split_shard(
             &self,
             request: tonic::Request<super::SplitShardRequest>,
@@ -1621,7 +1621,7 @@ pub mod cluster_server {
             tonic::Response<super::SplitShardResponse>,
             tonic::Status,
         >;
-        /// Lets a cluster that was upgraded from release 0.1.0 replace nodes and split shards by itself. Any node takes the order.
+        /// Lets a cluster that was upgraded from release 0.1.0 replace nodes and split shards by itself. Any node takes the request.
         async fn accept_plan(
             &self,
             request: tonic::Request<super::AcceptPlanRequest>,
@@ -2501,7 +2501,7 @@ pub struct SessionStamp {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WriteResponse {
     /// The revision of the write; 0 if it changed nothing (the delete of an absent key). Not set for an async write, whose
-    /// revision is not decided yet.
+    /// entry is not committed yet.
     #[prost(uint64, optional, tag = "1")]
     pub revision: ::core::option::Option<u64>,
     /// The key's previous entry, if the write asked for it.
@@ -4471,17 +4471,17 @@ pub struct UsersTell {
     #[prost(bool, tag = "2")]
     pub is_current: bool,
 }
-/// A command for the ledger.
+/// A command for the user store.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LedgerRequest {
     /// The command, in kv-core's own encoding.
     #[prost(bytes = "bytes", tag = "1")]
     pub command: ::prost::bytes::Bytes,
-    /// Whether the answer is to have the acts.
+    /// Whether the answer is to have the audit events.
     #[prost(bool, tag = "2")]
     pub wants_acts: bool,
 }
-/// The ledger after a command.
+/// The user store after a command.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LedgerResponse {
     /// The version of the users.
@@ -4493,10 +4493,10 @@ pub struct LedgerResponse {
     /// The members of the cluster.
     #[prost(uint64, repeated, tag = "3")]
     pub members: ::prost::alloc::vec::Vec<u64>,
-    /// The users, unless the acts were wanted.
+    /// The users, unless the audit events were wanted.
     #[prost(message, repeated, tag = "4")]
     pub users: ::prost::alloc::vec::Vec<User>,
-    /// The acts, if they were wanted.
+    /// The audit events, if they were wanted.
     #[prost(message, repeated, tag = "5")]
     pub acts: ::prost::alloc::vec::Vec<Act>,
 }
@@ -4550,10 +4550,10 @@ pub struct JoinResponse {
     /// The map, which has the node.
     #[prost(message, optional, tag = "3")]
     pub map: ::core::option::Option<ShardMap>,
-    /// The life of the cluster, as in PeerHello.
+    /// The incarnation of the cluster, as in PeerHello.
     #[prost(uint64, tag = "4")]
     pub life: u64,
-    /// The random number of this life.
+    /// The random number of this incarnation.
     #[prost(fixed64, tag = "5")]
     pub life_run: u64,
     /// The table of users in kv-core's own encoding; empty while authentication is off.
@@ -4619,10 +4619,10 @@ pub struct PeerHello {
     /// The level of the caller's build; 0 = absent: 1.
     #[prost(uint32, tag = "10")]
     pub level: u32,
-    /// The life of the caller's cluster: how often it was recovered from the loss of a majority; 0 = absent: never.
+    /// The incarnation of the caller's cluster: how often it was recovered from the loss of a majority; 0 = absent: never.
     #[prost(uint64, tag = "11")]
     pub life: u64,
-    /// The random number of this life; 0 in the first one.
+    /// The random number of this incarnation; 0 in the first one.
     #[prost(fixed64, tag = "12")]
     pub life_run: u64,
     /// The caller's address for peers; empty = absent: its build does not tell.
@@ -5835,7 +5835,7 @@ pub mod peer_access_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Has the leader of the meta shard apply a command for the ledger. Another node refuses it.
+        /// Has the leader of the meta shard apply a command for the user store. Another node refuses it.
         pub async fn apply(
             &mut self,
             request: impl tonic::IntoRequest<super::LedgerRequest>,
@@ -5891,7 +5891,7 @@ pub mod peer_access_server {
     /// Generated trait containing gRPC methods that should be implemented for use with PeerAccessServer.
     #[async_trait]
     pub trait PeerAccess: std::marker::Send + std::marker::Sync + 'static {
-        /// Has the leader of the meta shard apply a command for the ledger. Another node refuses it.
+        /// Has the leader of the meta shard apply a command for the user store. Another node refuses it.
         async fn apply(
             &self,
             request: tonic::Request<super::LedgerRequest>,

@@ -17,6 +17,7 @@ use kv_core::{
     types::{NodeId, Revision, ShardId},
 };
 use kv_proto::{
+    convert::map_from_wire,
     limits::MESSAGE_BYTES_MAX,
     v1::{self, StatusRequest, TopologyRequest, cluster_client::ClusterClient},
 };
@@ -31,7 +32,7 @@ use self::{
 };
 use crate::{
     model::error::{Error, ErrorKind},
-    net::{cluster::Cluster, convert, dial::dialer::Dialer, topology::refresh::describe, transport::NotConnected},
+    net::{cluster::Cluster, dial::dialer::Dialer, topology::refresh::describe, transport::NotConnected},
 };
 
 /// The state of a cluster with further details; made by [`Client::detailed_status`](crate::Client::detailed_status).
@@ -81,7 +82,7 @@ pub(crate) async fn ask_all(cluster: &Cluster) -> Result<ClusterDetail, Error> {
             tracing::warn!(error, "a node sent a map that can't be used");
             break;
         }
-        map = convert::map(newer);
+        map = map_from_wire(newer);
     }
     match told.values().find(|told| told.is_denied).map(|told| &told.answer) {
         Some(Err(reason)) if told.values().all(|told| told.answer.is_err()) => {

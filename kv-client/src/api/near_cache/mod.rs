@@ -37,7 +37,7 @@ use self::{
 use crate::{
     model::{
         error::{Error, ErrorKind, Result},
-        operation::{Answer, Operation},
+        operation::{Answer, KeyRead, Operation},
         poison::lock,
         types::{Consistency, Read},
     },
@@ -111,7 +111,9 @@ impl NearCache {
         deadline: Instant,
     ) -> Result<Answer> {
         let cached = match operation {
-            Operation::Get { key, consistency: Consistency::Bounded(bound) } if *bound >= BOUND_MIN => {
+            Operation::Get { key, consistency: Consistency::Bounded(bound), read: KeyRead::Entry }
+                if *bound >= BOUND_MIN =>
+            {
                 Some((key, *bound)).filter(|_| self.range.contains(key.as_bytes()))
             }
             _ => None,

@@ -12,7 +12,7 @@ use crate::{
     api::backend::Backend,
     model::{
         error::{Error, ErrorKind, Result},
-        operation::{Answer, Operation, Write, key_of, ttl_of, unexpected_answer},
+        operation::{Answer, KeyRead, Operation, Write, key_of, ttl_of, unexpected_answer},
         types::{Consistency, Durability, KeyEntry, Receipt, Revision},
     },
 };
@@ -51,7 +51,7 @@ impl IntoFuture for GetTtl {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let operation = Operation::GetTtl { key: self.key?, consistency: self.consistency };
+            let operation = Operation::Get { key: self.key?, consistency: self.consistency, read: KeyRead::Ttl };
             match self.backend.run(operation, self.deadline).await? {
                 Answer::Found(found) => Ok(found.map(Into::into)),
                 other => Err(unexpected_answer(&other)),

@@ -11,7 +11,7 @@ use crate::{
     api::backend::Backend,
     model::{
         error::Result,
-        operation::{Answer, Operation, key_of, unexpected_answer},
+        operation::{Answer, KeyRead, Operation, key_of, unexpected_answer},
         types::{Consistency, Entry, Read},
     },
 };
@@ -52,7 +52,7 @@ impl Get {
     /// Those of [`Client::get`](crate::Client::get).
     pub async fn read(self) -> Result<Read> {
         let consistency = self.consistency.unwrap_or(self.backend.consistency());
-        let operation = Operation::Get { key: self.key?, consistency };
+        let operation = Operation::Get { key: self.key?, consistency, read: KeyRead::Entry };
         match self.backend.run(operation, self.deadline).await? {
             Answer::Read(read) => Ok(read),
             other => Err(unexpected_answer(&other)),

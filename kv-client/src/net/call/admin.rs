@@ -7,7 +7,10 @@ use kv_core::{
     shard_map::Standing,
     types::{Epoch, META_SHARD, NodeId, ShardId},
 };
-use kv_proto::v1::{self, cluster_client::ClusterClient};
+use kv_proto::{
+    convert::standing_to_wire,
+    v1::{self, cluster_client::ClusterClient},
+};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Status, transport::Channel};
 
@@ -51,7 +54,7 @@ impl AdminOperation {
         let mut client = ClusterClient::new(channel);
         match self {
             Self::Stand { node, standing } => {
-                let standing = convert::standing_to_wire(*standing).into();
+                let standing = standing_to_wire(*standing).into();
                 let message = v1::ChangeNodeRequest { node: node.0, standing, forwarded: false };
                 client.change_node(request(dialer, message, until)).await.map(drop)
             }

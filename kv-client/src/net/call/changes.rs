@@ -7,6 +7,7 @@ use kv_core::{
     router::{Destination, OperationKind},
     watch::{Changes, ChangesRequest},
 };
+use kv_proto::{convert::changes_request_to_wire, v1};
 use tokio::time::Instant;
 
 use super::{Execution, Next};
@@ -31,7 +32,8 @@ impl Cluster {
         loop {
             let Next::Send(sending) = execution.next().await? else { continue };
             let told = if request.after.is_some() { deadline.min(Instant::now() + patience) } else { deadline };
-            let Some(result) = execution.send_telling(&sending, convert::changes_request(request), told).await else {
+            let operation = v1::op::Operation::Changes(changes_request_to_wire(request.clone()));
+            let Some(result) = execution.send_telling(&sending, operation, told).await else {
                 continue;
             };
             match convert::changes(request, result) {

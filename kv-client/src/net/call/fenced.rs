@@ -11,7 +11,7 @@ use super::{Execution, Failure, Sending};
 use crate::{
     model::{
         error::{ErrorKind, Outcome, Result},
-        operation::{Answer, Operation, key_of, unexpected_answer},
+        operation::{Answer, KeyRead, Operation, key_of, unexpected_answer},
         types::Consistency,
     },
     net::{claim::Claim, cluster::Cluster, link::Ordinal},
@@ -54,7 +54,8 @@ impl Cluster {
 
     async fn check(self: &Arc<Self>, claim: &Claim, deadline: Instant) -> Result<()> {
         let newest = Ordinal::newest();
-        let get = Operation::Get { key: key_of(&claim.name)?, consistency: Consistency::Linearizable };
+        let get =
+            Operation::Get { key: key_of(&claim.name)?, consistency: Consistency::Linearizable, read: KeyRead::Entry };
         match self.run(&get, &[], deadline).await? {
             Answer::Read(read) => claim.check(&read, newest),
             other => return Err(unexpected_answer(&other)),

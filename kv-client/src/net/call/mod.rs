@@ -88,7 +88,6 @@ impl Cluster {
                 _ => self.send_relying(&mut execution, &sending, convert::operation(operation, stamp), claims).await?,
             };
             let Some(result) = sent else { continue };
-            execution.current_entry = convert::current_entry(result.as_ref());
             match convert::answer(operation, result) {
                 Ok(answer) => {
                     execution.succeeded();
@@ -98,6 +97,7 @@ impl Cluster {
                     if let (CoreKind::SessionExpired, Some((shard, stamp))) = (error.kind(), &stamped) {
                         self.sessions.of(*shard).expired(stamp.session());
                     }
+                    execution.current_entry = error.current_entry().cloned().map(Entry::of);
                     execution.refused(error);
                 }
             }
@@ -180,7 +180,7 @@ fn route(operation: &Operation) -> (OperationKind, Destination) {
         Consistency::Bounded(_) | Consistency::Stale => OperationKind::ReadAnywhere,
     };
     match operation {
-        Operation::Get { key, consistency } | Operation::GetTtl { key, consistency } => (read(consistency), key.into()),
+        Operation::Get { key, consistency, .. } => (read(consistency), key.into()),
         Operation::Page { request, consistency } => (read(consistency), Destination::Position(request.arc.first)),
         Operation::Write(write) => (OperationKind::SessionWrite, (&write.key).into()),
         Operation::Transact(transaction) => {

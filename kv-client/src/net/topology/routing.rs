@@ -14,16 +14,13 @@ use kv_core::{
     shard_map::MapChanges,
     types::{ClusterId, MapVersion, NodeId, Time},
 };
-use kv_proto::v1;
+use kv_proto::{convert::map_from_wire, v1};
 use tokio::{sync::Notify, time::Instant};
 
 use super::addresses::NodeAddresses;
 use crate::{
     model::poison::lock,
-    net::{
-        convert,
-        link::{Host, Ordinal, Streams},
-    },
+    net::link::{Host, Ordinal, Streams},
 };
 
 /// The router of a client, shared by its calls and its links.
@@ -179,7 +176,7 @@ impl Routing {
             return self.take(map);
         }
         let mut router = self.router();
-        let taken = router.hear_map(node, &convert::map(map), self.time(Instant::now()));
+        let taken = router.hear_map(node, &map_from_wire(map), self.time(Instant::now()));
         let restores = router.restores();
         if self.restores.swap(restores, Ordering::AcqRel) != restores {
             tracing::warn!(
@@ -196,7 +193,7 @@ impl Routing {
     /// # Errors
     /// A description for people, if the map can't be right. Nothing of it is taken.
     pub(crate) fn take(&self, map: v1::ShardMap) -> Result<(), String> {
-        let taken = match (map.base, convert::map(map)) {
+        let taken = match (map.base, map_from_wire(map)) {
             (Some(v1::MapBase { since, nodes_hash }), changed) => {
                 let changes = MapChanges { since: MapVersion(since), changed, nodes_hash };
                 self.router().take_changes(&changes).unwrap_or_else(|_| {

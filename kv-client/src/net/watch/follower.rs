@@ -11,6 +11,7 @@ use kv_core::{
     watch::{News, Start, WatchToken},
 };
 use kv_proto::{
+    convert::watch_to_wire,
     limits::MESSAGE_BYTES_MAX,
     v1::{self, kv_client::KvClient},
 };
@@ -184,7 +185,8 @@ impl Follower {
 
     async fn begin(&mut self, connection: Arc<Connection>) -> Result<(News, WatchToken)> {
         let channel = connection.channel.clone().await.map_err(|reason| self.not_connected(&connection, &reason))?;
-        let request = self.cluster.dialer.request(stream::iter([convert::watch_request(&self.subscription)]));
+        let Subscription { range, start, keys_only } = &self.subscription;
+        let request = self.cluster.dialer.request(stream::iter([watch_to_wire(range, start, *keys_only)]));
         let opened = KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX).watch(request).await;
         let responses = opened.map_err(|status| refused(&connection, &status))?.into_inner();
         let (news, token) =

@@ -9,11 +9,10 @@ use kv_client::forward::Forwarder;
 use kv_core::{
     command::explain_older_refusal,
     error::{Error, ErrorKind, Outcome},
-    io::{Answer, Consistency, Operation},
-    ring::position,
+    io::{Answer, Operation},
     router::{Further, OperationKind, Relay},
     shard_map::ShardRow,
-    types::{Durability, Key, NodeId, Position, RequestId, Time, UserId},
+    types::{NodeId, Position, RequestId, Time, UserId},
 };
 use kv_proto::{limits::DEADLINE_MAX, v1};
 use tokio::time::sleep;
@@ -21,7 +20,7 @@ use tokio::time::sleep;
 use super::{Gateway, Parcel, reader::revoked_with, session_token};
 use crate::{
     access::{Admission, Caller},
-    convert::{answer_to_wire, operation_from_wire},
+    convert::{answer_to_wire, kind_of, make_sync, operation_from_wire, position_of},
     shared::Shared,
     support::clock,
 };
@@ -158,68 +157,6 @@ impl<'a> Route<'a> {
             operation,
         };
         self.shared.inbox.call(request).await
-    }
-}
-
-/// The position of the key of a single call. Decoding refuses a call whose key is missing.
-fn position_of(call: &v1::op::Operation) -> Result<Position, Error> {
-    use v1::op::Operation as Call;
-    let key = match call {
-        Call::Get(get) | Call::GetTtl(get) => Some(&get.key),
-        Call::Put(put) => Some(&put.key),
-        Call::Delete(delete) => Some(&delete.key),
-        Call::PutWithTtl(request) => request.put.as_ref().map(|put| &put.key),
-        Call::Renew(renew) => Some(&renew.key),
-        Call::Increment(increment) => Some(&increment.key),
-        Call::Transact(request) => {
-            let required = request.requirements.first().map(|requirement| &requirement.key);
-            let written =
-                request.mutations.first().map(|one| if one.key.is_empty() { &one.key_keeping_ttl } else { &one.key });
-            written.or(required).or(request.reads.first())
-        }
-        Call::OpenSession(open) => Key::new(open.key.clone()).map(|_| Some(&open.key))?,
-        Call::WaitDurable(_) | Call::Page(_) | Call::Changes(_) => {
-            return Err(Error::invalid("this operation is no single call; send it on a batch stream"));
-        }
-    };
-    Ok(key.map(|key| position(key)).unwrap_or_default())
-}
-
-/// Which nodes may run an operation, and whether it may run twice.
-fn kind_of(operation: &Operation) -> OperationKind {
-    match operation {
-        Operation::Get { consistency, .. }
-        | Operation::GetTtl { consistency, .. }
-        | Operation::Page { consistency, .. } => {
-            if *consistency == Consistency::Linearizable {
-                OperationKind::Read
-            } else {
-                OperationKind::ReadAnywhere
-            }
-        }
-        Operation::Write { write, .. } if write.session.is_none() => OperationKind::Write,
-        Operation::Transact(transaction) if transaction.session.is_none() => {
-            if transaction.mutations.is_empty() {
-                OperationKind::Read
-            } else {
-                OperationKind::Write
-            }
-        }
-        _ => OperationKind::SessionWrite,
-    }
-}
-
-/// Makes a write wait until it is committed, whatever durability its caller requested.
-fn make_sync(call: &mut v1::op::Operation, operation: &mut Operation) {
-    match call {
-        v1::op::Operation::Put(put) | v1::op::Operation::PutWithTtl(v1::PutWithTtlRequest { put: Some(put), .. }) => {
-            put.durability = v1::Durability::Sync.into()
-        }
-        v1::op::Operation::Delete(delete) => delete.durability = v1::Durability::Sync.into(),
-        _ => {}
-    }
-    if let Operation::Write { durability, .. } = operation {
-        *durability = Some(Durability::Sync);
     }
 }
 

@@ -20,6 +20,8 @@ use kv_core::{
 };
 use kv_proto::v1::{op::Operation, result};
 
+use crate::convert::stamp_of;
+
 /// The shard that had a position at the founding of a cluster with so many shards.
 pub(super) fn founding_shard(position: Position, founded_shards: u32) -> ShardId {
     ShardId(((u128::from(position.0) * u128::from(founded_shards)) >> 64) as u64 + 1)
@@ -40,22 +42,8 @@ pub(super) fn add_shard(answer: &mut result::Result, shard: ShardId) {
 /// # Errors
 /// If the session was opened in another shard.
 pub(super) fn take_shard(call: &mut Operation, shard: ShardId, founded_shards: u32) -> Result<(), Error> {
-    let stamp = match call {
-        Operation::Put(put) => put.session.as_mut(),
-        Operation::Delete(delete) => delete.session.as_mut(),
-        Operation::PutWithTtl(request) => request.put.as_mut().and_then(|put| put.session.as_mut()),
-        Operation::Renew(renew) => renew.session.as_mut(),
-        Operation::Increment(increment) => increment.session.as_mut(),
-        Operation::Transact(transaction) => transaction.session.as_mut(),
-        Operation::Get(_)
-        | Operation::GetTtl(_)
-        | Operation::Page(_)
-        | Operation::Changes(_)
-        | Operation::OpenSession(_)
-        | Operation::WaitDurable(_) => None,
-    };
     if let Some(stamp) =
-        stamp.filter(|stamp| (1..=u64::from(founded_shards)).contains(&(stamp.session >> SESSION_BITS)))
+        stamp_of(call).filter(|stamp| (1..=u64::from(founded_shards)).contains(&(stamp.session >> SESSION_BITS)))
     {
         if stamp.session >> SESSION_BITS != shard.0 {
             return Err(Error::invalid(

@@ -23,7 +23,9 @@ use tonic::{Status, Streaming};
 use crate::{
     access::{Admission, Caller},
     api::gateway::{Gateway, Parcel, passed_on_to},
-    convert::{error_to_status, id_from_wire, id_to_wire, map_to_wire, map_to_wire_since, operation_from_wire},
+    convert::{
+        error_to_status, id_from_wire, id_to_wire, map_to_wire, map_to_wire_since, method_of, operation_from_wire,
+    },
     net::{
         limits::connection_state::ConnectionState,
         replies::{
@@ -219,7 +221,7 @@ impl StreamReader {
                     if let Some(charge) = charge {
                         charge.answered(&Err(self.shared.inbox.overloaded()));
                     }
-                    self.refuse(id, Method::of(&request.operation), self.shared.inbox.overloaded());
+                    self.refuse(id, method_of(&request.operation), self.shared.inbox.overloaded());
                 }
             }
         }

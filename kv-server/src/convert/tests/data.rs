@@ -130,11 +130,14 @@ fn an_answer_that_does_not_fit_its_request_is_refused() {
     for change in changed {
         let mut asked = page_request();
         change(&mut asked);
-        assert_eq!(page_from_wire(sent.clone(), &asked), Err(misfit()), "{asked:?}");
+        assert_eq!(page_from_wire(sent.clone(), &asked), Err(unexpected_answer()), "{asked:?}");
     }
     let result::Result::Changes(sent) = answer(Answer::Changes(Some(changes()))) else { panic!("changes") };
-    assert_eq!(changes_from_wire(sent.clone(), &KeyRange::prefix(b"b")), Err(misfit()));
-    assert_eq!(changes_from_wire(v1::ChangesResponse { revision: 2, ..sent }, &KeyRange::default()), Err(misfit()));
+    assert_eq!(changes_from_wire(sent.clone(), &KeyRange::prefix(b"b")), Err(unexpected_answer()));
+    assert_eq!(
+        changes_from_wire(v1::ChangesResponse { revision: 2, ..sent }, &KeyRange::default()),
+        Err(unexpected_answer())
+    );
 }
 
 #[test]

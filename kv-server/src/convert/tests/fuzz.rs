@@ -24,8 +24,9 @@ use tonic::Status;
 
 use super::{
     super::{
-        FromPeer, batch_from_wire, id_to_wire, map_to_wire, message_to_wire, operation_from_wire,
-        request::{delete_from_wire, get_from_wire, put_from_wire},
+        FromPeer, batch_from_wire, id_to_wire, map_to_wire, message_to_wire,
+        operation::{delete_from_wire, get_from_wire, put_from_wire},
+        operation_from_wire,
     },
     data, peers,
 };

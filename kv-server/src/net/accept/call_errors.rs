@@ -13,6 +13,7 @@ use std::{sync::Arc, time::Duration};
 use kv_core::error::{Error, ErrorKind, Outcome};
 use kv_proto::{
     limits::DEADLINE_MAX,
+    methods::{CLIENT_SERVICES, Effect, Method},
     status::{PUSHBACK, to_details},
     v1,
 };
@@ -29,11 +30,6 @@ use crate::{
     net::limits::{connection_state::OpenCall, eviction::CLOSE_WAIT},
 };
 
-/// Services whose errors carry a detail.
-const SERVICES: [&str; 3] = ["/kv.v1.Kv/", "/kv.v1.Access/", "/kv.v1.Cluster/"];
-/// Their methods that change nothing.
-const READS: [&str; 9] =
-    ["Get", "GetTtl", "Scan", "Watch", "ListUsers", "ListActs", "Topology", "WatchTopology", "Status"];
 const TIMEOUT: &str = "grpc-timeout";
 /// A call is answered at least this long before its deadline, or a tenth of its time if that is less, so that the
 /// response still reaches a distant client. The node gets a deadline that is earlier by as much again, two ticks,
@@ -55,8 +51,10 @@ impl CallMonitor {
     /// Watches a call of one of our services, and shortens the deadline that the node sees.
     pub(crate) fn new(closing: &CancellationToken, call: &Arc<OpenCall>, request: &mut Request<Body>) -> Option<Self> {
         let path = request.uri().path();
-        let method = SERVICES.iter().find_map(|service| path.strip_prefix(service))?;
-        let is_read = READS.contains(&method);
+        if !CLIENT_SERVICES.iter().any(|service| path.starts_with(service)) {
+            return None;
+        }
+        let is_read = Method::of_path(path).is_some_and(|method| method.effect() == Effect::Read);
         let answer_by = shorten(request.headers_mut()).map(|left| Instant::now() + left);
         Some(Self { closing: closing.clone(), call: Arc::clone(call), is_read, answer_by })
     }
@@ -251,7 +249,7 @@ mod tests {
             assert_eq!((told(&headers).0, told(&headers).2), (told_as, v1::Outcome::Unknown));
             assert_eq!(headers[PUSHBACK], "-1");
         }
-        let own = error_to_status(&Error::invalid("mend it"));
+        let own = error_to_status(&Error::invalid("fix it"));
         assert_eq!(told(&failed(&own)), (Code::InvalidArgument, v1::ErrorKind::Invalid, v1::Outcome::NotApplied));
         assert!(!failed(&Status::ok("")).contains_key(Status::GRPC_STATUS_DETAILS));
     }

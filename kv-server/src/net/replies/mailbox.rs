@@ -33,7 +33,7 @@ use kv_core::{
 use metrics::{Counter, Gauge};
 
 use crate::{
-    convert::misfit,
+    convert::unexpected_answer,
     net::limits::connection_state::{ConnectionState, Unread},
     telemetry::metrics::Metrics,
 };
@@ -316,7 +316,7 @@ impl Poll {
         }
         let result = result.and_then(|answer| match answer {
             Answer::Changes(changes) => Ok(changes),
-            _ => Err(misfit()),
+            _ => Err(unexpected_answer()),
         });
         let events = result.iter().flatten().flat_map(|changes| changes.changes.iter().chain(&changes.listed));
         let mailbox = Arc::clone(&self.mailbox);

@@ -6,9 +6,9 @@ use kv_core::{
     error::{Error, ErrorKind},
     types::Revision,
 };
-use kv_proto::v1::{self, previous::State, result::Result as Answered, transact_response::Outcome};
+use kv_proto::v1::{self, result::Result as Answered, transact_response::Outcome};
 
-use crate::{net::limits::meter::Meter, telemetry::audit::OpenLine};
+use crate::{convert::read_bytes, net::limits::meter::Meter, telemetry::audit::OpenLine};
 
 /// Goes with an operation whose user has limits, or that is audited.
 pub(crate) struct PendingCharge {
@@ -41,30 +41,5 @@ impl PendingCharge {
             _ => None,
         };
         self.lines.into_iter().for_each(|line| line.end(result.as_ref().err().or(not_done.as_ref())));
-    }
-}
-
-/// Bytes of the keys and values in an answer.
-fn read_bytes(answer: &Answered) -> usize {
-    let value_bytes = |entry: &Option<v1::Entry>| entry.as_ref().map_or(0, |entry| entry.value.len());
-    match answer {
-        Answered::Get(got) => value_bytes(&got.entry),
-        Answered::GetTtl(got) => value_bytes(&got.entry),
-        Answered::Write(written) => match written.previous.as_ref().and_then(|previous| previous.state.as_ref()) {
-            Some(State::Entry(entry)) => entry.value.len(),
-            _ => 0,
-        },
-        Answered::Page(page) => page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum(),
-        Answered::Changes(found) => {
-            found.changes.iter().chain(&found.listed).map(|event| event.key.len() + event.value.len()).sum()
-        }
-        Answered::Transact(v1::TransactResponse { outcome: Some(Outcome::Committed(committed)) }) => {
-            committed.reads.iter().map(|read| value_bytes(&read.entry)).sum()
-        }
-        Answered::Transact(_)
-        | Answered::Increment(_)
-        | Answered::OpenSession(_)
-        | Answered::WaitDurable(_)
-        | Answered::Error(_) => 0,
     }
 }

@@ -29,7 +29,7 @@ use kv_core::{
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::{
-    convert::{FromPeer, answer_to_wire},
+    convert::{FromPeer, answer_to_wire, method_of},
     disk::KeyIndex,
     net::replies::{
         call_backlog::CallBacklog,
@@ -491,7 +491,7 @@ impl EventLoop {
 
 /// The record of a request that has been waiting since `since`.
 fn pending(reply_to: ReplyTo, request: &Request, since: Time) -> Pending {
-    Pending { reply_to, method: Method::of(&request.operation), shard: request.shard, since }
+    Pending { reply_to, method: method_of(&request.operation), shard: request.shard, since }
 }
 
 /// Whether this node has a voting replica of the shard, as far as the map says. The others are not awaited: they are

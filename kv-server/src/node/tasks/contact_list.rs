@@ -19,7 +19,7 @@ use tokio::time::sleep;
 
 use crate::{
     admin::membership,
-    convert::{id_to_wire, map_from_wire},
+    convert::{checked_map_from_wire, id_to_wire},
     shared::{Shared, inbox::Event},
     support::stop::Trouble,
 };
@@ -48,7 +48,7 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
         }
         match membership::send_join(&shared, contact, request.clone(), ANSWER_WAIT).await {
             Ok(response) => {
-                if let Some(Ok(map)) = response.map.map(map_from_wire) {
+                if let Some(Ok(map)) = response.map.map(checked_map_from_wire) {
                     tracing::info!(%contact, "no known peer answers; the node takes the map from a configured address");
                     // A person vouches for it, so it counts as that of a node that can change the map anyway.
                     let message = PeerMessage::MapTell(map);

@@ -26,10 +26,9 @@ use self::{
     registry::{Registry, handle},
     security::Security,
 };
-pub(crate) use self::{
-    requests::{Method, Requests},
-    security::SocketCounters,
-};
+pub(crate) use kv_proto::methods::Method;
+
+pub(crate) use self::{requests::Requests, security::SocketCounters};
 use crate::telemetry::status::Report;
 
 /// In seconds, from the sync of a fast disk to a delay that stops a node.

@@ -9,12 +9,8 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::{
-    command::Action,
-    error::{Error, ErrorKind, Outcome},
-    io::Operation,
-};
-use kv_proto::v1::op;
+use kv_core::error::{Error, ErrorKind, Outcome};
+use kv_proto::methods::{Effect, Method};
 use prometheus::{Histogram, IntCounter};
 
 use super::registry::Registry;
@@ -26,122 +22,6 @@ const BUCKETS: [f64; 17] = [
 
 /// The beginning of each refusal by the limits of a user. Their kind is `Overloaded`, which every client knows.
 const AT_LIMIT: &str = "the user is at its limit";
-
-/// The kind of request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Method {
-    /// Reads a key.
-    Get,
-    /// Sets a key.
-    Put,
-    /// Deletes a key.
-    Delete,
-    /// Opens a session.
-    OpenSession,
-    /// Waits until a write is durable.
-    WaitDurable,
-    /// Sets a key for a time.
-    PutWithTtl,
-    /// Gives a key a new time to live.
-    Renew,
-    /// Reads a key with its time to live.
-    GetTtl,
-    /// Adds to a number.
-    Increment,
-    /// Runs a transaction.
-    Transact,
-    /// Reads a page of one shard.
-    Page,
-    /// Waits for changes of one shard.
-    Changes,
-    /// Makes a page of a scan over all shards.
-    Scan,
-    /// Begins a watch.
-    Watch,
-    /// Transfers a leadership, changes the cluster, or is unknown to this version.
-    Other,
-}
-
-impl Method {
-    const ALL: [Self; 15] = [
-        Self::Get,
-        Self::Put,
-        Self::Delete,
-        Self::OpenSession,
-        Self::WaitDurable,
-        Self::PutWithTtl,
-        Self::Renew,
-        Self::GetTtl,
-        Self::Increment,
-        Self::Transact,
-        Self::Page,
-        Self::Changes,
-        Self::Scan,
-        Self::Watch,
-        Self::Other,
-    ];
-
-    /// Name in metrics and in the log.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Get => "get",
-            Self::Put => "put",
-            Self::Delete => "delete",
-            Self::OpenSession => "open_session",
-            Self::WaitDurable => "wait_durable",
-            Self::PutWithTtl => "put_with_ttl",
-            Self::Renew => "renew",
-            Self::GetTtl => "get_ttl",
-            Self::Increment => "increment",
-            Self::Transact => "transact",
-            Self::Page => "page",
-            Self::Changes => "changes",
-            Self::Scan => "scan",
-            Self::Watch => "watch",
-            Self::Other => "other",
-        }
-    }
-
-    /// The method of an operation.
-    pub(crate) fn of(operation: &Operation) -> Self {
-        match operation {
-            Operation::Get { .. } => Self::Get,
-            Operation::Write { write, .. } => match write.action {
-                Action::Put(_) => Self::Put,
-                Action::Delete => Self::Delete,
-                Action::PutWithTtl(..) | Action::PutKeepingTtl(_) => Self::PutWithTtl,
-                Action::Renew(_) | Action::Persist => Self::Renew,
-                Action::Increment(..) => Self::Increment,
-            },
-            Operation::GetTtl { .. } => Self::GetTtl,
-            Operation::Transact(_) => Self::Transact,
-            Operation::Page { .. } => Self::Page,
-            Operation::Changes(_) => Self::Changes,
-            Operation::OpenSession(..) => Self::OpenSession,
-            Operation::WaitDurable { .. } => Self::WaitDurable,
-            Operation::Step(_) | Operation::ChangeCluster(_) | Operation::TransferLeader { .. } => Self::Other,
-        }
-    }
-
-    /// The method of an operation as received, which may be missing.
-    pub(crate) fn of_wire(operation: Option<&op::Operation>) -> Self {
-        match operation {
-            Some(op::Operation::Get(_)) => Self::Get,
-            Some(op::Operation::Put(_)) => Self::Put,
-            Some(op::Operation::Delete(_)) => Self::Delete,
-            Some(op::Operation::OpenSession(_)) => Self::OpenSession,
-            Some(op::Operation::WaitDurable(_)) => Self::WaitDurable,
-            Some(op::Operation::PutWithTtl(_)) => Self::PutWithTtl,
-            Some(op::Operation::Renew(_)) => Self::Renew,
-            Some(op::Operation::GetTtl(_)) => Self::GetTtl,
-            Some(op::Operation::Increment(_)) => Self::Increment,
-            Some(op::Operation::Transact(_)) => Self::Transact,
-            Some(op::Operation::Page(_)) => Self::Page,
-            Some(op::Operation::Changes(_)) => Self::Changes,
-            None => Self::Other,
-        }
-    }
-}
 
 /// Outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -171,13 +51,10 @@ impl End {
     /// The value of the label. Only writes have conditions, and only requests that change something can have an unknown
     /// outcome.
     fn name(self, method: Method) -> &'static str {
-        let writes = matches!(method, Method::Put | Method::Delete | Method::PutWithTtl | Method::Renew);
-        let changes =
-            writes || matches!(method, Method::Increment | Method::Transact | Method::OpenSession | Method::Other);
         match self {
             Self::Ok => "ok",
-            Self::Conflict if writes => "conflict",
-            Self::Unknown if changes => "unknown",
+            Self::Conflict if method.effect() == Effect::ConditionalWrite => "conflict",
+            Self::Unknown if method.effect() != Effect::Read => "unknown",
             _ => "refused",
         }
     }
@@ -190,7 +67,7 @@ pub(crate) struct Requests {
     limited: IntCounter,
     /// In the order of [`ErrorKind::ALL`]. Each kind has a counter from the start.
     failed: [IntCounter; ErrorKind::ALL.len()],
-    /// In the order of [`Method::ALL`] and [`End::ALL`].
+    /// In the order of [`Method::ALL`] and [`End::ALL`]. Entries with the same labels are one histogram.
     seconds: [[Histogram; End::ALL.len()]; Method::ALL.len()],
 }
 
@@ -213,7 +90,7 @@ impl Requests {
             ),
             failed: ErrorKind::ALL.map(|kind| failed.with_label_values(&[kind.name()])),
             seconds: Method::ALL
-                .map(|method| End::ALL.map(|end| seconds.with_label_values(&[method.name(), end.name(method)]))),
+                .map(|method| End::ALL.map(|end| seconds.with_label_values(&[method.label(), end.name(method)]))),
         }
     }
 

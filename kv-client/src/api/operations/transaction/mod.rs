@@ -170,9 +170,7 @@ impl Transaction {
         let backend = backend.relying_on(&self.claims);
         match backend.run(Operation::Transact(Box::new(self.steps.clone())), Some(deadline)).await? {
             Answer::Transacted(Transacted::Committed { revisions, reads }) => {
-                let entry = |read: Option<kv_core::types::Entry>| {
-                    read.map(|entry| Entry { value: entry.value.as_bytes().clone(), revision: entry.revision })
-                };
+                let entry = |read: Option<_>| read.map(Entry::of);
                 Ok(Some(Committed { revisions, reads: reads.map(|reads| reads.into_iter().map(entry).collect()) }))
             }
             Answer::Transacted(Transacted::Unmet { requirement, current }) => Err(self.unmet(requirement, current)),

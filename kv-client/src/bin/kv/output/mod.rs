@@ -127,10 +127,7 @@ pub(crate) fn bytes(bytes: u64) -> String {
 pub(crate) fn json_bytes(object: &mut Value, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object[name] = json!(text),
-        Err(_) => {
-            let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-            object[format!("{name}_hex")] = json!(digits);
-        }
+        Err(_) => object[format!("{name}_hex")] = json!(kv_core::codec::hex(bytes)),
     }
 }
 

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     access::Caller,
-    convert::{found_to_wire, misfit, page_from_wire, page_request_to_wire, scan_from_wire},
+    convert::{found_to_wire, page_from_wire, page_request_to_wire, scan_from_wire, unexpected_answer},
     net::limits::connection_state::Unread,
     telemetry::{audit::OpenLine, metrics::Method},
 };
@@ -58,7 +58,7 @@ pub(super) fn open(
 ) -> Result<BoxStream<'static, Result<v1::ScanResponse, Error>>, Error> {
     let limit = request.limit;
     let ((scan, consistency), map) = (scan_from_wire(request)?, gateway.shared().known_map()?);
-    let (reader, revoked, line) = Reader::admit(gateway, caller, Method::Scan.name(), scan.range.clone())?;
+    let (reader, revoked, line) = Reader::admit(gateway, caller, Method::Scan.label(), scan.range.clone())?;
     let ahead_bytes = gateway.shared().client_memory.bytes_max() / AHEAD_DIVISOR;
     let merge = Merge::new(scan, limit, map.map()).fetching_ahead(ahead_bytes);
     let unread = Unread::new(reader.caller.connection(), 0);
@@ -135,7 +135,7 @@ async fn page(gateway: Gateway, user: UserId, request: PageRequest, consistency:
         let error = match route.ask(request.arc.first, &call, &operation).await {
             Ok(Reply::Here(Answer::Page(page))) => return Ok(*page),
             Ok(Reply::There(v1::result::Result::Page(page))) => return page_from_wire(page, &request),
-            Ok(_) => return Err(misfit()),
+            Ok(_) => return Err(unexpected_answer()),
             Err(error) => error,
         };
         let pause = Duration::from_millis(error.retry_after_ms().unwrap_or(OVERLOAD_PAUSE_MILLIS).clamp(1, 1_000));

@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{
     access::Caller,
-    convert::{changes_from_wire, changes_request_to_wire, misfit, news_to_wire, watch_from_wire},
+    convert::{changes_from_wire, changes_request_to_wire, news_to_wire, unexpected_answer, watch_from_wire},
     net::replies::mailbox::{Backlog, Kept, Mail, Mailbox, Poll},
     support::{clock, stop::stopping},
     telemetry::metrics::Method,
@@ -74,7 +74,7 @@ pub(super) fn open(
     let (shared, id, keys_only, token_bytes) = (gateway.shared(), request.id, request.keys_only, request.after.len());
     let has_generations = request.generations;
     let ((range, start), map) = (watch_from_wire(request)?, shared.known_map()?);
-    let (reader, revoked, line) = Reader::admit(gateway, caller, Method::Watch.name(), range.clone())?;
+    let (reader, revoked, line) = Reader::admit(gateway, caller, Method::Watch.label(), range.clone())?;
     // A watch has a request under way for each arc of its token, and a caller can make a token with any number of them.
     let in_token = if let Start::After(token) = &start { token.arcs() } else { 0 };
     let arcs = range.arcs(map.map());
@@ -303,6 +303,6 @@ async fn ask_there(gateway: &Gateway, user: UserId, poll: &Poll) -> Result<Answe
     };
     match sent? {
         v1::result::Result::Changes(changes) => changes_from_wire(changes, &poll.mailbox.range).map(Answer::Changes),
-        _ => Err(misfit()),
+        _ => Err(unexpected_answer()),
     }
 }

@@ -1,22 +1,39 @@
 //! Converts watches, their news, and the changes of single shards.
 
+use bytes::Bytes;
 use kv_core::{
-    error::Error,
+    error::{Error, Outcome},
     range::KeyRange,
     types::{Generation, Key, Revision, ShardId, Value},
     watch::{Changes, ChangesRequest, Event, EventKind, News, Start, WatchToken},
 };
-use kv_proto::v1;
 
 use super::{
-    cluster::arc_to_wire,
-    compact,
-    error::error_to_wire,
-    ranges::{bound_from_wire, misfit, positions_from_wire, range_from_wire, range_to_wire},
+    error::{error_from_wire, error_to_wire, unexpected_answer},
+    map::arc_to_wire,
+    scan::{bound_from_wire, positions_from_wire, range_from_wire, range_to_wire},
+    values::compact,
 };
+use crate::v1;
+
+/// Encodes a watch that is the only one of its call.
+pub fn watch_to_wire(range: &KeyRange, start: &Start, keys_only: bool) -> v1::WatchRequest {
+    v1::WatchRequest {
+        generations: true,
+        id: 1,
+        cancel: false,
+        range: Some(range_to_wire(range)),
+        after: match start {
+            Start::After(token) => token.encode(),
+            Start::Now | Start::Initial => Bytes::new(),
+        },
+        initial: *start == Start::Initial,
+        keys_only,
+    }
+}
 
 /// Decodes the keys of a watch, and its beginning.
-pub(crate) fn watch_from_wire(watch: v1::WatchRequest) -> Result<(KeyRange, Start), Error> {
+pub fn watch_from_wire(watch: v1::WatchRequest) -> Result<(KeyRange, Start), Error> {
     let start = match (watch.after.is_empty(), watch.initial) {
         (false, _) => Start::After(WatchToken::decode(&compact(watch.after))?),
         (true, true) => Start::Initial,
@@ -26,7 +43,7 @@ pub(crate) fn watch_from_wire(watch: v1::WatchRequest) -> Result<(KeyRange, Star
 }
 
 /// Encodes news of the watch with this id.
-pub(crate) fn news_to_wire(id: u64, news: News, token: &WatchToken) -> v1::WatchResponse {
+pub fn news_to_wire(id: u64, news: News, token: &WatchToken) -> v1::WatchResponse {
     let (news, events) = match news {
         News::Started => (v1::WatchNews::Started, Vec::new()),
         News::Events(events) => (v1::WatchNews::Events, events_to_wire(events)),
@@ -37,25 +54,31 @@ pub(crate) fn news_to_wire(id: u64, news: News, token: &WatchToken) -> v1::Watch
 }
 
 /// Encodes the end of the watch with this id.
-pub(crate) fn failure_to_wire(id: u64, error: &Error) -> v1::WatchResponse {
+pub fn failure_to_wire(id: u64, error: &Error) -> v1::WatchResponse {
     let (news, denied) = (v1::WatchNews::Failed.into(), error.is_denial());
     v1::WatchResponse { id, news, error: Some(error_to_wire(error)), denied, ..Default::default() }
 }
 
-/// Decodes the request for the changes of one shard.
-pub(super) fn changes_request_from_wire(request: v1::ChangesRequest) -> Result<ChangesRequest, Error> {
-    Ok(ChangesRequest {
-        range: range_from_wire(request.range)?,
-        arc: positions_from_wire(request.arc)?,
-        after: request.after.map(Revision),
-        generation: Generation::of(request.generation),
-        unlisted: request.unlisted.map(bound_from_wire).transpose()?,
-        keys_only: request.keys_only,
-    })
+/// Decodes news with the token behind it, or the reason for which the node has ended the watch. `None` if any part of the
+/// response can't be read.
+pub fn news_from_wire(response: v1::WatchResponse) -> Option<Result<(News, WatchToken), Error>> {
+    let news = match response.news() {
+        v1::WatchNews::Started => News::Started,
+        v1::WatchNews::Events => News::Events(response.events.into_iter().map(event_from_wire).collect::<Option<_>>()?),
+        v1::WatchNews::HistoryLost => News::HistoryLost,
+        v1::WatchNews::Synced => News::Synced,
+        v1::WatchNews::Failed | v1::WatchNews::Unspecified => {
+            return Some(Err(match response.error? {
+                detail if response.denied => Error::denied(detail.message),
+                detail => error_from_wire(detail).with_outcome(Outcome::NotApplied),
+            }));
+        }
+    };
+    Some(Ok((news, WatchToken::decode(&response.token).ok()?)))
 }
 
 /// Encodes the request for the changes of one shard.
-pub(crate) fn changes_request_to_wire(request: ChangesRequest) -> v1::ChangesRequest {
+pub fn changes_request_to_wire(request: ChangesRequest) -> v1::ChangesRequest {
     v1::ChangesRequest {
         range: Some(range_to_wire(&request.range)),
         arc: Some(arc_to_wire(request.arc)),
@@ -66,8 +89,20 @@ pub(crate) fn changes_request_to_wire(request: ChangesRequest) -> v1::ChangesReq
     }
 }
 
+/// Decodes the request for the changes of one shard.
+pub fn changes_request_from_wire(request: v1::ChangesRequest) -> Result<ChangesRequest, Error> {
+    Ok(ChangesRequest {
+        range: range_from_wire(request.range)?,
+        arc: positions_from_wire(request.arc)?,
+        after: request.after.map(Revision),
+        generation: Generation::of(request.generation),
+        unlisted: request.unlisted.map(bound_from_wire).transpose()?,
+        keys_only: request.keys_only,
+    })
+}
+
 /// Encodes the changes of one shard, or that the replica lacks them.
-pub(super) fn changes_to_wire(changes: Option<Box<Changes>>) -> v1::ChangesResponse {
+pub fn changes_to_wire(changes: Option<Box<Changes>>) -> v1::ChangesResponse {
     let Some(changes) = changes else { return v1::ChangesResponse { lost: true, ..Default::default() } };
     v1::ChangesResponse {
         lost: false,
@@ -81,11 +116,8 @@ pub(super) fn changes_to_wire(changes: Option<Box<Changes>>) -> v1::ChangesRespo
     }
 }
 
-/// Decodes the changes with which another node has answered a request for this range.
-pub(crate) fn changes_from_wire(
-    response: v1::ChangesResponse,
-    range: &KeyRange,
-) -> Result<Option<Box<Changes>>, Error> {
+/// Decodes the changes of one shard, unless they can't be the answer for this range. `None` if the replica lacks them.
+pub fn changes_from_wire(response: v1::ChangesResponse, range: &KeyRange) -> Result<Option<Box<Changes>>, Error> {
     if response.lost {
         return Ok(None);
     }
@@ -95,16 +127,20 @@ pub(crate) fn changes_from_wire(
                 && event.revision.0 <= response.revision
                 && (event.kind == EventKind::Exists) == are_listed
         };
-        events.into_iter().map(|event| event_from_wire(event).filter(fits)).collect::<Option<_>>().ok_or_else(misfit)
+        events
+            .into_iter()
+            .map(|event| event_from_wire(event).filter(fits))
+            .collect::<Option<_>>()
+            .ok_or_else(unexpected_answer)
     };
     Ok(Some(Box::new(Changes {
-        arc: positions_from_wire(response.arc).map_err(|_| misfit())?,
+        arc: positions_from_wire(response.arc).map_err(|_| unexpected_answer())?,
         shard: ShardId(response.shard),
         revision: Revision(response.revision),
         generation: Generation::of(response.generation),
         changes: events(response.changes, false)?,
         listed: events(response.listed, true)?,
-        unlisted: response.unlisted.map(bound_from_wire).transpose().map_err(|_| misfit())?,
+        unlisted: response.unlisted.map(bound_from_wire).transpose().map_err(|_| unexpected_answer())?,
     })))
 }
 

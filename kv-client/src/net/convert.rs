@@ -1,0 +1,253 @@
+//! Converts between the protocol's messages and the client's own types. [`kv_proto::convert`] does the parts that the server
+//! needs too.
+//!
+//! The messages of a node are not trusted: one that lacks a part becomes an error, never a panic.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_core::{
+    command::{Action, Condition, explain_older_refusal},
+    error::{Error as CoreError, ErrorKind as CoreKind, Outcome},
+    scan::Found,
+    types::{ClusterId, Revision, Ttl, Value},
+    watch::{Changes, ChangesRequest, News, WatchToken},
+};
+use kv_proto::{
+    convert::{
+        changes_from_wire, entry_from_wire, error_from_wire, id_from_wire, news_from_wire, page_from_wire,
+        page_request_to_wire, token_from_wire, token_to_wire, transacted_from_wire, transaction_to_wire,
+    },
+    v1,
+};
+
+use crate::model::{
+    operation::{Answer, KeyRead, Operation, Write},
+    types::{Consistency, Durability, Entry, Fate, Previous, Read, Receipt},
+};
+
+/// The message for an operation. A write carries its stamp.
+pub(crate) fn operation(operation: &Operation, stamp: Option<v1::SessionStamp>) -> v1::op::Operation {
+    match operation {
+        Operation::Get { key, consistency, read } => {
+            let (consistency, age_ms_max) = consistency_to_wire(*consistency);
+            let request = v1::GetRequest { key: key.as_bytes().clone(), consistency, age_ms_max };
+            match read {
+                KeyRead::Entry => v1::op::Operation::Get(request),
+                KeyRead::Ttl => v1::op::Operation::GetTtl(request),
+            }
+        }
+        Operation::Page { request, consistency } => {
+            let (consistency, age_ms_max) = consistency_to_wire(*consistency);
+            v1::op::Operation::Page(v1::PageRequest { consistency, age_ms_max, ..page_request_to_wire(request) })
+        }
+        Operation::Transact(transaction) => v1::op::Operation::Transact(transaction_to_wire(transaction, stamp)),
+        Operation::Write(write) => write_operation(write, stamp),
+        Operation::WaitDurable(token) => {
+            v1::op::Operation::WaitDurable(v1::WaitDurableRequest { token: Some(token_to_wire(*token)) })
+        }
+    }
+}
+
+/// The fields `consistency` and `age_ms_max` of a read.
+fn consistency_to_wire(consistency: Consistency) -> (i32, u64) {
+    match consistency {
+        Consistency::Linearizable => (v1::Consistency::Linearizable.into(), 0),
+        Consistency::Bounded(age) => {
+            (v1::Consistency::Bounded.into(), u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
+        }
+        Consistency::Stale => (v1::Consistency::Stale.into(), 0),
+    }
+}
+
+fn write_operation(write: &Write, session: Option<v1::SessionStamp>) -> v1::op::Operation {
+    let key = write.key.as_bytes().clone();
+    let return_previous = write.return_previous;
+    let durability = match write.durability {
+        None => v1::Durability::Unspecified,
+        Some(Durability::Sync) => v1::Durability::Sync,
+        Some(Durability::Async) => v1::Durability::Async,
+    }
+    .into();
+    let put = |key, value: &Value| {
+        use v1::put_request::Condition as Wire;
+        let condition = match write.condition {
+            Condition::Always => None,
+            Condition::Absent => Some(Wire::IfAbsent(true)),
+            Condition::RevisionIs(revision) => Some(Wire::IfRevision(revision.0)),
+        };
+        v1::PutRequest { key, value: value.as_bytes().clone(), return_previous, durability, session, condition }
+    };
+    let ttl_ms = write.action.ttl().map_or(0, Ttl::millis);
+    match &write.action {
+        Action::Put(value) => v1::op::Operation::Put(put(key, value)),
+        Action::PutWithTtl(value, _) | Action::PutKeepingTtl(value) => {
+            v1::op::Operation::PutWithTtl(v1::PutWithTtlRequest {
+                put: Some(put(key, value)),
+                ttl_ms,
+                keep_ttl: ttl_ms == 0,
+            })
+        }
+        Action::Renew(_) | Action::Persist => {
+            let if_revision = if let Condition::RevisionIs(revision) = write.condition { revision.0 } else { 0 };
+            v1::op::Operation::Renew(v1::RenewRequest { key, ttl_ms, if_revision, session, remove_ttl: ttl_ms == 0 })
+        }
+        Action::Increment(by, _) => {
+            v1::op::Operation::Increment(v1::IncrementRequest { key, by: *by, ttl_ms, session })
+        }
+        Action::Delete => {
+            use v1::delete_request::Condition as Wire;
+            let condition = match write.condition {
+                Condition::Always => None,
+                Condition::Absent => Some(Wire::IfAbsent(true)),
+                Condition::RevisionIs(revision) => Some(Wire::IfRevision(revision.0)),
+            };
+            v1::op::Operation::Delete(v1::DeleteRequest { key, return_previous, durability, session, condition })
+        }
+    }
+}
+
+/// Converts a node's answer to the operation `asked`.
+///
+/// # Errors
+/// The node's own error; `Internal` with an unknown outcome if the answer does not fit the operation.
+pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> Result<Answer, CoreError> {
+    use v1::result::Result as Wire;
+    let answer = match (result.ok_or_else(mismatch)?, asked) {
+        // The client has checked keys and times itself.
+        (Wire::Error(detail), _) => return Err(explain_older_refusal(error_from_wire(detail))),
+        (Wire::Get(response), Operation::Get { read: KeyRead::Entry, .. }) => Some(Answer::Read(Read {
+            entry: response.entry.map(entry),
+            revision: Revision(response.revision),
+            age: response.age_ms.map(Duration::from_millis),
+        })),
+        (Wire::GetTtl(response), Operation::Get { key, read: KeyRead::Ttl, .. }) => {
+            let entry = response.entry.map(entry_from_wire).transpose().map_err(|_| mismatch())?;
+            Some(Answer::Found(entry.map(|entry| Found { key: key.clone(), entry, ttl_millis: response.ttl_ms })))
+        }
+        (Wire::Page(response), Operation::Page { request, .. }) => {
+            page_from_wire(response, request).ok().map(Answer::Page)
+        }
+        (Wire::Transact(response), Operation::Transact(transaction)) => {
+            transacted_from_wire(response, transaction).map(Answer::Transacted)
+        }
+        (Wire::Increment(response), Operation::Write(_)) => Some(Answer::Counted(response.value)),
+        (Wire::Write(response), Operation::Write(_)) => Some(Answer::Receipt(receipt(response))),
+        (Wire::WaitDurable(response), Operation::WaitDurable(_)) => Some(Answer::Fate(match response.fate() {
+            v1::Fate::Durable => Fate::Durable,
+            v1::Fate::Lost => Fate::Lost,
+            v1::Fate::Unknown | v1::Fate::Unspecified => Fate::Unknown,
+        })),
+        // No wildcard, so that a new kind of result does not compile before it has its arm.
+        (
+            Wire::Get(_)
+            | Wire::GetTtl(_)
+            | Wire::Page(_)
+            | Wire::Transact(_)
+            | Wire::Increment(_)
+            | Wire::Write(_)
+            | Wire::WaitDurable(_)
+            | Wire::OpenSession(_)
+            | Wire::Changes(_),
+            _,
+        ) => None,
+    };
+    answer.ok_or_else(mismatch)
+}
+
+/// The news of a watch, with the token behind it.
+///
+/// # Errors
+/// The reason for which the node has ended the watch; `Internal` if any part of the response can't be read.
+pub(crate) fn news(response: v1::WatchResponse) -> Result<(News, WatchToken), CoreError> {
+    news_from_wire(response).unwrap_or_else(|| Err(mismatch().with_outcome(Outcome::NotApplied)))
+}
+
+/// The changes in a shard's answer; `None` if the replica lacks them.
+///
+/// # Errors
+/// As [`answer`].
+pub(crate) fn changes(
+    asked: &ChangesRequest,
+    result: Option<v1::result::Result>,
+) -> Result<Option<Changes>, CoreError> {
+    let changes = match result {
+        Some(v1::result::Result::Changes(response)) => {
+            changes_from_wire(response, &asked.range).map_err(|_| mismatch())?
+        }
+        Some(v1::result::Result::Error(detail)) => return Err(error_from_wire(detail)),
+        _ => return Err(mismatch()),
+    };
+    match changes {
+        None if asked.after.is_some() => Ok(None),
+        Some(changes) if asked.arc.begins_with(changes.arc) && Some(changes.revision) >= asked.after => {
+            Ok(Some(*changes))
+        }
+        _ => Err(mismatch()),
+    }
+}
+
+/// The number of an opened session.
+///
+/// # Errors
+/// As [`answer`].
+pub(crate) fn session(result: Option<v1::result::Result>) -> Result<u64, CoreError> {
+    match result {
+        Some(v1::result::Result::OpenSession(response)) => Ok(response.session),
+        Some(v1::result::Result::Error(detail)) => Err(error_from_wire(detail)),
+        _ => Err(mismatch()),
+    }
+}
+
+/// The error for an answer that does not fit the operation.
+pub(crate) fn mismatch() -> CoreError {
+    CoreError::unknown(
+        CoreKind::Internal,
+        "the node's answer does not fit the request; client and node may differ in version",
+    )
+}
+
+fn entry(entry: v1::Entry) -> Entry {
+    Entry { value: entry.value, revision: Revision(entry.revision) }
+}
+
+fn receipt(response: v1::WriteResponse) -> Receipt {
+    use v1::previous::State;
+    let durability = match response.durability() {
+        v1::Durability::Async => Durability::Async,
+        v1::Durability::Sync | v1::Durability::Unspecified => Durability::Sync,
+    };
+    let previous = match response.previous.map(|previous| previous.state) {
+        None => Previous::NotAsked,
+        Some(Some(State::Entry(held))) => Previous::Entry(entry(held)),
+        Some(Some(State::Absent(true))) => Previous::Absent,
+        Some(_) => Previous::Unavailable,
+    };
+    let token = response.token.map(token_from_wire);
+    Receipt { revision: response.revision.map(Revision), previous, token, durability }
+}
+
+/// Whether the node refused a call because of the caller.
+pub(crate) fn is_denial(status: &tonic::Status) -> bool {
+    matches!(status.code(), tonic::Code::Unauthenticated | tonic::Code::PermissionDenied)
+}
+
+/// The error of a failed unary call: from its detail if there is one, otherwise from the gRPC code and message.
+pub(crate) fn status(status: &tonic::Status) -> CoreError {
+    if let Some(detail) = kv_proto::status::from_details(status.details()) {
+        return error_from_wire(detail);
+    }
+    let kind = match status.code() {
+        tonic::Code::DeadlineExceeded | tonic::Code::Cancelled => CoreKind::Timeout,
+        tonic::Code::InvalidArgument => CoreKind::Invalid,
+        tonic::Code::ResourceExhausted => CoreKind::Overloaded,
+        tonic::Code::Unimplemented | tonic::Code::Internal => CoreKind::Internal,
+        _ => CoreKind::NoQuorum,
+    };
+    CoreError::unknown(kind, status.message().to_owned())
+}
+
+/// The cluster's id; `None` if it does not have 16 bytes.
+pub(crate) fn cluster(bytes: &Bytes) -> Option<ClusterId> {
+    id_from_wire(bytes, "the id of a cluster").ok().map(ClusterId)
+}

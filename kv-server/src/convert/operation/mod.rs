@@ -1,0 +1,373 @@
+//! All that the server knows of each operation on keys: how its request is decoded, how it is routed and counted, and how its
+//! answer is encoded. Requests that can never succeed are refused here with a message.
+//!
+//! Invariant: each match over all operations or answers names every one, so a new one does not compile before it has its arms.
+
+#[cfg(test)]
+mod tests;
+
+use kv_core::{
+    command::{Action, Condition, Previous, Write},
+    error::{Error, ErrorKind},
+    io::{Answer, Consistency, Operation},
+    ring::position,
+    router::OperationKind,
+    types::{Durability, Key, Position, Revision, Ttl, UserId, Value},
+};
+use kv_proto::{
+    convert::{
+        changes_request_from_wire, changes_to_wire, durability_from_wire, entry_to_wire, error_to_wire,
+        page_request_from_wire, page_to_wire, session_from_wire, token_from_wire, token_to_wire, transacted_to_wire,
+        transaction_from_wire, ttl_if_set,
+    },
+    methods::Method,
+    v1::{self, op, previous, result},
+};
+
+use super::read::consistency_from_wire;
+
+/// Decodes an operation of a stream.
+pub(crate) fn operation_from_wire(operation: Option<op::Operation>) -> Result<Operation, Error> {
+    match operation {
+        Some(op::Operation::Get(get)) => get_from_wire(get),
+        Some(op::Operation::Put(put)) => put_from_wire(put),
+        Some(op::Operation::Delete(delete)) => delete_from_wire(delete),
+        Some(op::Operation::OpenSession(open)) => Ok(Operation::OpenSession(UserId::NOBODY, Key::new(open.key).ok())),
+        Some(op::Operation::WaitDurable(wait)) => match wait.token {
+            Some(token) => Ok(Operation::WaitDurable { token: token_from_wire(token) }),
+            None => Err(Error::invalid("wait_durable without a token; give the token that the write returned")),
+        },
+        Some(op::Operation::Page(page)) => {
+            let (consistency, age_ms_max) = (page.consistency, page.age_ms_max);
+            let request = Box::new(page_request_from_wire(page)?);
+            Ok(Operation::Page { request, consistency: consistency_from_wire(consistency, age_ms_max)? })
+        }
+        Some(op::Operation::PutWithTtl(put)) => put_with_ttl_from_wire(put),
+        Some(op::Operation::Renew(renew)) => {
+            let condition = if renew.if_revision == 0 { Condition::Always } else { condition_on(renew.if_revision) };
+            let action =
+                ttl_unless(("remove_ttl", renew.remove_ttl), renew.ttl_ms)?.map_or(Action::Persist, Action::Renew);
+            sync_write(Key::new(renew.key)?, action, condition, renew.session)
+        }
+        Some(op::Operation::GetTtl(get)) => {
+            let consistency = consistency_from_wire(get.consistency, get.age_ms_max)?;
+            Ok(Operation::GetTtl { key: Key::new(get.key)?, consistency })
+        }
+        Some(op::Operation::Increment(add)) => sync_write(
+            Key::new(add.key)?,
+            Action::Increment(add.by, ttl_if_set(add.ttl_ms)?),
+            Condition::Always,
+            add.session,
+        ),
+        Some(op::Operation::Transact(request)) => Ok(Operation::Transact(Box::new(transaction_from_wire(request)?))),
+        Some(op::Operation::Changes(request)) => Ok(Operation::Changes(Box::new(changes_request_from_wire(request)?))),
+        None => Err(Error::invalid(
+            "an unknown operation; this version knows get, put, delete, open_session, wait_durable, page, put_with_ttl, \
+             renew, get_ttl, increment, transact and changes",
+        )),
+    }
+}
+
+/// Decodes a get.
+pub(crate) fn get_from_wire(get: v1::GetRequest) -> Result<Operation, Error> {
+    let consistency = consistency_from_wire(get.consistency, get.age_ms_max)?;
+    Ok(Operation::Get { key: Key::new(get.key)?, consistency })
+}
+
+/// Decodes a put.
+pub(crate) fn put_from_wire(put: v1::PutRequest) -> Result<Operation, Error> {
+    put_as(put, Action::Put)
+}
+
+fn put_with_ttl_from_wire(request: v1::PutWithTtlRequest) -> Result<Operation, Error> {
+    let put =
+        request.put.ok_or_else(|| Error::invalid("put_with_ttl without a put; give the key and the value in `put`"))?;
+    match ttl_unless(("keep_ttl", request.keep_ttl), request.ttl_ms)? {
+        Some(ttl) => put_as(put, |value| Action::PutWithTtl(value, ttl)),
+        None => put_as(put, Action::PutKeepingTtl),
+    }
+}
+
+/// Decodes a time to live that must be given, unless a flag takes its place.
+fn ttl_unless((flag, is_set): (&str, bool), millis: u64) -> Result<Option<Ttl>, Error> {
+    match (is_set, millis) {
+        (false, _) => Ttl::from_millis(millis).map(Some),
+        (true, 0) => Ok(None),
+        (true, _) => Err(Error::invalid(format!("the request has both ttl_ms and {flag}; leave one out"))),
+    }
+}
+
+fn put_as(put: v1::PutRequest, action: impl FnOnce(Value) -> Action) -> Result<Operation, Error> {
+    let condition = match put.condition {
+        None | Some(v1::put_request::Condition::IfAbsent(false)) => Condition::Always,
+        Some(v1::put_request::Condition::IfAbsent(true)) => Condition::Absent,
+        Some(v1::put_request::Condition::IfRevision(revision)) => condition_on(revision),
+    };
+    let write = Write {
+        key: Key::new(put.key)?,
+        action: action(Value::new(put.value)?),
+        condition,
+        return_previous: put.return_previous,
+        session: session_from_wire(put.session)?,
+    };
+    Ok(Operation::Write { write, durability: durability_from_wire(put.durability)? })
+}
+
+/// Decodes a delete.
+pub(crate) fn delete_from_wire(delete: v1::DeleteRequest) -> Result<Operation, Error> {
+    let condition = match delete.condition {
+        None | Some(v1::delete_request::Condition::IfAbsent(false)) => Condition::Always,
+        Some(v1::delete_request::Condition::IfAbsent(true)) => Condition::Absent,
+        Some(v1::delete_request::Condition::IfRevision(revision)) => condition_on(revision),
+    };
+    let write = Write {
+        key: Key::new(delete.key)?,
+        action: Action::Delete,
+        condition,
+        return_previous: delete.return_previous,
+        session: session_from_wire(delete.session)?,
+    };
+    Ok(Operation::Write { write, durability: durability_from_wire(delete.durability)? })
+}
+
+/// A write that is sync whatever the cluster's default is.
+fn sync_write(
+    key: Key,
+    action: Action,
+    condition: Condition,
+    session: Option<v1::SessionStamp>,
+) -> Result<Operation, Error> {
+    let write = Write { key, action, condition, return_previous: false, session: session_from_wire(session)? };
+    Ok(Operation::Write { write, durability: Some(Durability::Sync) })
+}
+
+/// Revision 0 stands for an absent key, here as everywhere.
+fn condition_on(revision: u64) -> Condition {
+    if revision == 0 { Condition::Absent } else { Condition::RevisionIs(Revision(revision)) }
+}
+
+/// The method of an operation.
+pub(crate) fn method_of(operation: &Operation) -> Method {
+    match operation {
+        Operation::Get { .. } => Method::Get,
+        Operation::Write { write, .. } => match write.action {
+            Action::Put(_) => Method::Put,
+            Action::Delete => Method::Delete,
+            Action::PutWithTtl(..) | Action::PutKeepingTtl(_) => Method::PutWithTtl,
+            Action::Renew(_) | Action::Persist => Method::Renew,
+            Action::Increment(..) => Method::Increment,
+        },
+        Operation::GetTtl { .. } => Method::GetTtl,
+        Operation::Transact(_) => Method::Transact,
+        Operation::Page { .. } => Method::Page,
+        Operation::Changes(_) => Method::Changes,
+        Operation::OpenSession(..) => Method::OpenSession,
+        Operation::WaitDurable { .. } => Method::WaitDurable,
+        Operation::Step(_) | Operation::ChangeCluster(_) | Operation::TransferLeader { .. } => Method::Other,
+    }
+}
+
+/// Which nodes may run an operation, and whether it may run twice.
+pub(crate) fn kind_of(operation: &Operation) -> OperationKind {
+    match operation {
+        Operation::Get { consistency, .. }
+        | Operation::GetTtl { consistency, .. }
+        | Operation::Page { consistency, .. } => {
+            if *consistency == Consistency::Linearizable {
+                OperationKind::Read
+            } else {
+                OperationKind::ReadAnywhere
+            }
+        }
+        Operation::Write { write, .. } if write.session.is_none() => OperationKind::Write,
+        Operation::Transact(transaction) if transaction.session.is_none() => {
+            if transaction.mutations.is_empty() {
+                OperationKind::Read
+            } else {
+                OperationKind::Write
+            }
+        }
+        Operation::Write { .. }
+        | Operation::Transact(_)
+        | Operation::Changes(_)
+        | Operation::OpenSession(..)
+        | Operation::WaitDurable { .. }
+        | Operation::Step(_)
+        | Operation::ChangeCluster(_)
+        | Operation::TransferLeader { .. } => OperationKind::SessionWrite,
+    }
+}
+
+/// The position of the key of a single call. Decoding refuses a call whose key is missing.
+pub(crate) fn position_of(call: &op::Operation) -> Result<Position, Error> {
+    use op::Operation as Call;
+    let key = match call {
+        Call::Get(get) | Call::GetTtl(get) => Some(&get.key),
+        Call::Put(put) => Some(&put.key),
+        Call::Delete(delete) => Some(&delete.key),
+        Call::PutWithTtl(request) => request.put.as_ref().map(|put| &put.key),
+        Call::Renew(renew) => Some(&renew.key),
+        Call::Increment(increment) => Some(&increment.key),
+        Call::Transact(request) => {
+            let required = request.requirements.first().map(|requirement| &requirement.key);
+            let written =
+                request.mutations.first().map(|one| if one.key.is_empty() { &one.key_keeping_ttl } else { &one.key });
+            written.or(required).or(request.reads.first())
+        }
+        Call::OpenSession(open) => Key::new(open.key.clone()).map(|_| Some(&open.key))?,
+        Call::WaitDurable(_) | Call::Page(_) | Call::Changes(_) => {
+            return Err(Error::invalid("this operation is no single call; send it on a batch stream"));
+        }
+    };
+    Ok(key.map(|key| position(key)).unwrap_or_default())
+}
+
+/// The session stamp of a write.
+pub(crate) fn stamp_of(call: &mut op::Operation) -> Option<&mut v1::SessionStamp> {
+    match call {
+        op::Operation::Put(put) => put.session.as_mut(),
+        op::Operation::Delete(delete) => delete.session.as_mut(),
+        op::Operation::PutWithTtl(request) => request.put.as_mut().and_then(|put| put.session.as_mut()),
+        op::Operation::Renew(renew) => renew.session.as_mut(),
+        op::Operation::Increment(increment) => increment.session.as_mut(),
+        op::Operation::Transact(transaction) => transaction.session.as_mut(),
+        op::Operation::Get(_)
+        | op::Operation::GetTtl(_)
+        | op::Operation::Page(_)
+        | op::Operation::Changes(_)
+        | op::Operation::OpenSession(_)
+        | op::Operation::WaitDurable(_) => None,
+    }
+}
+
+/// Makes a write wait until it is committed, whatever durability its caller requested.
+pub(crate) fn make_sync(call: &mut op::Operation, operation: &mut Operation) {
+    match call {
+        op::Operation::Put(put) | op::Operation::PutWithTtl(v1::PutWithTtlRequest { put: Some(put), .. }) => {
+            put.durability = v1::Durability::Sync.into()
+        }
+        op::Operation::Delete(delete) => delete.durability = v1::Durability::Sync.into(),
+        // These are always sync, or are refused.
+        op::Operation::PutWithTtl(_)
+        | op::Operation::Renew(_)
+        | op::Operation::Increment(_)
+        | op::Operation::Transact(_) => {}
+        op::Operation::Get(_)
+        | op::Operation::GetTtl(_)
+        | op::Operation::Page(_)
+        | op::Operation::Changes(_)
+        | op::Operation::OpenSession(_)
+        | op::Operation::WaitDurable(_) => {}
+    }
+    if let Operation::Write { durability, .. } = operation {
+        *durability = Some(Durability::Sync);
+    }
+}
+
+/// Bytes of the keys and values in an answer.
+pub(crate) fn read_bytes(answer: &result::Result) -> usize {
+    let value_bytes = |entry: &Option<v1::Entry>| entry.as_ref().map_or(0, |entry| entry.value.len());
+    match answer {
+        result::Result::Get(got) => value_bytes(&got.entry),
+        result::Result::GetTtl(got) => value_bytes(&got.entry),
+        result::Result::Write(written) => {
+            match written.previous.as_ref().and_then(|previous| previous.state.as_ref()) {
+                Some(previous::State::Entry(entry)) => entry.value.len(),
+                _ => 0,
+            }
+        }
+        result::Result::Page(page) => page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum(),
+        result::Result::Changes(found) => {
+            found.changes.iter().chain(&found.listed).map(|event| event.key.len() + event.value.len()).sum()
+        }
+        result::Result::Transact(v1::TransactResponse {
+            outcome: Some(v1::transact_response::Outcome::Committed(committed)),
+        }) => committed.reads.iter().map(|read| value_bytes(&read.entry)).sum(),
+        result::Result::Transact(_)
+        | result::Result::Increment(_)
+        | result::Result::OpenSession(_)
+        | result::Result::WaitDurable(_)
+        | result::Result::Error(_) => 0,
+    }
+}
+
+/// A result in a stream.
+pub(crate) fn answer_to_result(id: u64, result: Result<Answer, Error>) -> v1::Result {
+    let result = result.and_then(answer_to_wire);
+    let denied = result.as_ref().is_err_and(Error::is_denial);
+    v1::Result { id, denied, result: Some(result.unwrap_or_else(|error| result::Result::Error(error_to_wire(&error)))) }
+}
+
+/// A result of a stream or of a single call.
+pub(crate) fn answer_to_wire(answer: Answer) -> Result<result::Result, Error> {
+    match answer {
+        Answer::Got { .. } => answer_to_get(answer).map(result::Result::Get),
+        Answer::Written { .. } | Answer::Accepted { .. } => answer_to_write(answer).map(result::Result::Write),
+        Answer::SessionOpened(session) => {
+            Ok(result::Result::OpenSession(v1::OpenSessionResponse { session: session.0 }))
+        }
+        Answer::GotTtl { entry, ttl_millis } => {
+            Ok(result::Result::GetTtl(v1::GetTtlResponse { entry: entry.map(entry_to_wire), ttl_ms: ttl_millis }))
+        }
+        Answer::Counted { revision, number } => {
+            Ok(result::Result::Increment(v1::IncrementResponse { value: number, revision: revision.0 }))
+        }
+        Answer::Transacted(transacted) => Ok(result::Result::Transact(transacted_to_wire(*transacted))),
+        Answer::Page(page) => Ok(result::Result::Page(page_to_wire(*page))),
+        Answer::Changes(changes) => Ok(result::Result::Changes(changes_to_wire(changes))),
+        Answer::Durable => Ok(fate(v1::Fate::Durable)),
+        Answer::Lost => Ok(fate(v1::Fate::Lost)),
+        Answer::Forgotten => Ok(fate(v1::Fate::Unknown)),
+        other @ (Answer::Stepped(_) | Answer::ClusterChanged(_) | Answer::TransferBegun) => Err(mismatch(&other)),
+    }
+}
+
+/// The result of a get.
+fn answer_to_get(answer: Answer) -> Result<v1::GetResponse, Error> {
+    match answer {
+        Answer::Got { entry, revision, age_micros } => Ok(v1::GetResponse {
+            entry: entry.map(entry_to_wire),
+            revision: revision.0,
+            // Rounded up, so that the entry is never older than stated.
+            age_ms: age_micros.map(|micros| micros.div_ceil(1_000)),
+        }),
+        other => Err(mismatch(&other)),
+    }
+}
+
+/// The result of a put or a delete.
+fn answer_to_write(answer: Answer) -> Result<v1::WriteResponse, Error> {
+    match answer {
+        Answer::Written { revision, previous, token } => Ok(v1::WriteResponse {
+            revision: Some(revision.0),
+            previous: previous_to_wire(previous),
+            token: token.map(token_to_wire),
+            durability: v1::Durability::Sync.into(),
+        }),
+        Answer::Accepted { token } => Ok(v1::WriteResponse {
+            revision: None,
+            previous: None,
+            token: Some(token_to_wire(token)),
+            durability: v1::Durability::Async.into(),
+        }),
+        other => Err(mismatch(&other)),
+    }
+}
+
+fn fate(fate: v1::Fate) -> result::Result {
+    result::Result::WaitDurable(v1::WaitDurableResponse { fate: fate.into() })
+}
+
+fn previous_to_wire(previous: Previous) -> Option<v1::Previous> {
+    let state = match previous {
+        Previous::NotAsked => return None,
+        Previous::Absent => previous::State::Absent(true),
+        Previous::Entry(entry) => previous::State::Entry(entry_to_wire(entry)),
+        Previous::Unavailable => previous::State::Unavailable(true),
+    };
+    Some(v1::Previous { state: Some(state) })
+}
+
+fn mismatch(answer: &Answer) -> Error {
+    Error::unknown(ErrorKind::Internal, format!("an answer that does not belong to the request: {answer:?}"))
+}

@@ -1,0 +1,98 @@
+//! Converts transactions and their outcomes.
+
+use kv_core::{
+    command::{Lifetime, Mutation, Transacted, Transaction},
+    error::Error,
+    types::{Key, Revision, Ttl, Value},
+};
+
+use super::values::{entry_from_wire, entry_to_wire, session_from_wire, ttl_if_set};
+use crate::v1::{self, transact_response::Outcome};
+
+/// Encodes a transaction, with this stamp in place of its own.
+pub fn transaction_to_wire(transaction: &Transaction, session: Option<v1::SessionStamp>) -> v1::TransactRequest {
+    let requirement =
+        |(key, revision): &(Key, Revision)| v1::Requirement { key: key.as_bytes().clone(), revision: revision.0 };
+    let mutation = |Mutation { key, put }: &Mutation| {
+        let (key, rest) = (key.as_bytes().clone(), v1::Mutation::default());
+        match put.as_ref().map(|(value, lifetime)| (value.as_bytes().clone(), *lifetime)) {
+            None => v1::Mutation { key, delete: true, ..rest },
+            Some((value, Lifetime::Kept)) => v1::Mutation { key_keeping_ttl: key, value, ..rest },
+            Some((value, lifetime)) => {
+                v1::Mutation { key, value, ttl_ms: lifetime.ttl().map_or(0, Ttl::millis), ..rest }
+            }
+        }
+    };
+    v1::TransactRequest {
+        requirements: transaction.requirements.iter().map(requirement).collect(),
+        reads: transaction.reads.iter().map(|key| key.as_bytes().clone()).collect(),
+        mutations: transaction.mutations.iter().map(mutation).collect(),
+        session,
+    }
+}
+
+/// Decodes a transaction, and checks all that does not depend on the state.
+pub fn transaction_from_wire(request: v1::TransactRequest) -> Result<Transaction, Error> {
+    let requirement = |required: v1::Requirement| Ok((Key::new(required.key)?, Revision(required.revision)));
+    let transaction = Transaction {
+        requirements: request.requirements.into_iter().map(requirement).collect::<Result<_, Error>>()?,
+        reads: request.reads.into_iter().map(Key::new).collect::<Result<_, _>>()?,
+        mutations: request.mutations.into_iter().map(mutation_from_wire).collect::<Result<_, _>>()?,
+        session: session_from_wire(request.session)?,
+    };
+    transaction.check().map(|()| transaction)
+}
+
+fn mutation_from_wire(mutation: v1::Mutation) -> Result<Mutation, Error> {
+    if !mutation.key_keeping_ttl.is_empty() {
+        if !mutation.key.is_empty() || mutation.delete || mutation.ttl_ms != 0 {
+            return Err(Error::invalid(
+                "a mutation with key_keeping_ttl has only a value; leave key, delete and ttl_ms out",
+            ));
+        }
+        let put = Some((Value::new(mutation.value)?, Lifetime::Kept));
+        return Ok(Mutation { key: Key::new(mutation.key_keeping_ttl)?, put });
+    }
+    let put = match mutation.delete {
+        false => Some((Value::new(mutation.value)?, ttl_if_set(mutation.ttl_ms)?.into())),
+        true if mutation.value.is_empty() && mutation.ttl_ms == 0 => None,
+        true => return Err(Error::invalid("a mutation that deletes has a value or a time to live; leave both out")),
+    };
+    Ok(Mutation { key: Key::new(mutation.key)?, put })
+}
+
+/// Encodes the outcome of a transaction.
+pub fn transacted_to_wire(transacted: Transacted) -> v1::TransactResponse {
+    let outcome = match transacted {
+        Transacted::Committed { revisions, reads } => Outcome::Committed(v1::Committed {
+            revisions: revisions.into_iter().map(|revision| revision.0).collect(),
+            reads_forgotten: reads.is_none(),
+            reads: reads.into_iter().flatten().map(|read| v1::ReadResult { entry: read.map(entry_to_wire) }).collect(),
+        }),
+        Transacted::Aborted => Outcome::Aborted(v1::Aborted {}),
+        Transacted::Unmet { requirement, current } => {
+            Outcome::Unmet(v1::Unmet { requirement: requirement as u32, current: current.0 })
+        }
+    };
+    v1::TransactResponse { outcome: Some(outcome) }
+}
+
+/// Decodes the outcome of a transaction; `None` if it can't be the answer to this one.
+pub fn transacted_from_wire(response: v1::TransactResponse, asked: &Transaction) -> Option<Transacted> {
+    match response.outcome? {
+        Outcome::Aborted(_) => Some(Transacted::Aborted),
+        Outcome::Unmet(unmet) => {
+            let requirement = usize::try_from(unmet.requirement).ok().filter(|at| *at < asked.requirements.len())?;
+            Some(Transacted::Unmet { requirement, current: Revision(unmet.current) })
+        }
+        Outcome::Committed(v1::Committed { revisions, reads, reads_forgotten }) => {
+            if revisions.len() != asked.mutations.len() || !(reads_forgotten || reads.len() == asked.reads.len()) {
+                return None;
+            }
+            let reads = reads.into_iter().map(|read| read.entry.map(entry_from_wire).transpose());
+            let reads: Vec<_> = reads.collect::<Result<_, _>>().ok()?;
+            let reads = Some(reads).filter(|reads| reads.len() == asked.reads.len());
+            Some(Transacted::Committed { revisions: revisions.into_iter().map(Revision).collect(), reads })
+        }
+    }
+}
