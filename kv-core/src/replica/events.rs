@@ -1,11 +1,13 @@
 //! Events for one replica: messages of peers, and reports of the checkpoint thread on its jobs.
 
-use super::Replica;
+use super::{
+    Replica,
+    machine::{Fault, LoadedState},
+};
 use crate::{
     checkpoint::job::CheckpointEvent,
     membership::planner::ShardSize,
     model::types::{LogIndex, NodeId},
-    replica::machine::{Fault, LoadedState},
     state::record::Footer,
     storage::disk::StateStore,
     turn::{Context, message::PeerMessage},

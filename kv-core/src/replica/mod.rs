@@ -29,6 +29,11 @@ mod transactions;
 use std::collections::BTreeSet;
 
 pub use self::status::{Role, ShardStatus};
+use self::{
+    consensus::{BadLog, Consensus},
+    machine::{Fault, Machine},
+    requests::Requests,
+};
 use crate::{
     membership::planner::ShardSize,
     model::{
@@ -37,11 +42,6 @@ use crate::{
         level::Level,
         shard_map::{CheckedMap, ReplicaPlace, Split},
         types::{BatchNumber, LogIndex, NodeId, ReplicaId, ShardId, Term, Time},
-    },
-    replica::{
-        consensus::{BadLog, Consensus},
-        machine::{Fault, Machine},
-        requests::Requests,
     },
     state::{ShardState, record::StateHeader},
     storage::{

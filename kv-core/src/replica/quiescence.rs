@@ -9,8 +9,8 @@
 //! tick and every message. `node::tests::quiescence` runs the same cluster with all replicas woken before each turn,
 //! and compares every turn.
 
-use super::Replica;
-use crate::{replica::consensus::heartbeats::Heartbeats, state::ShardState, storage::disk::StateStore, turn::Context};
+use super::{Replica, consensus::heartbeats::Heartbeats};
+use crate::{state::ShardState, storage::disk::StateStore, turn::Context};
 
 /// Stands in for a quiescent replica: the little that a node needs of it.
 #[derive(Clone, Debug)]
@@ -55,7 +55,7 @@ impl Replica {
     /// Leaves a quiescence in place of the replica, if it has nothing to do but to count ticks. Called after
     /// [`Self::checkpoint_if_due`], which may give it work.
     pub(crate) fn quiesce<S: StateStore>(&self, cx: &Context<'_, S>) -> Option<Quiescence> {
-        if cx.is_unfit_to_lead() || !self.has_no_work(cx) {
+        if cx.pressure.is_unfit_to_lead() || !self.has_no_work(cx) {
             return None;
         }
         let visit_due = self.machine.quiesce(&self.consensus, cx)?;

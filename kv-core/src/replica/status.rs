@@ -2,13 +2,10 @@
 
 use raft::StateRole;
 
-use super::Replica;
-use crate::{
-    model::{
-        shard_map::Arc,
-        types::{Digest, Epoch, LogIndex, NodeId, ReplicaId, Revision, ShardId, Term},
-    },
-    replica::{consensus::FollowerStatus, machine::Phase},
+use super::{Replica, consensus::FollowerStatus, machine::Phase};
+use crate::model::{
+    shard_map::Arc,
+    types::{Digest, Epoch, LogIndex, NodeId, ReplicaId, Revision, ShardId, Term},
 };
 
 /// A replica's role in its group.

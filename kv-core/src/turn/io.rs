@@ -5,6 +5,9 @@
 
 use std::sync::Arc;
 
+use super::message::PeerMessage;
+pub use crate::model::types::Durability;
+pub use crate::storage::log::record::LogReport;
 use crate::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
     model::{
@@ -23,11 +26,7 @@ use crate::{
         watch::{Changes, ChangesRequest},
     },
     storage::log::record::LogBatch,
-    turn::message::PeerMessage,
 };
-
-pub use crate::model::types::Durability;
-pub use crate::storage::log::record::LogReport;
 
 /// An input of `Node::turn`.
 #[derive(Clone, Debug)]

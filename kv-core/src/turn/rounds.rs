@@ -24,13 +24,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::{
-    model::types::{NodeId, Time},
-    turn::{
-        io::Output,
-        message::{ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, PeerMessage},
-    },
+use super::{
+    io::Output,
+    message::{ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, PeerMessage},
 };
+use crate::model::types::{NodeId, Time};
 
 /// The questions of one turn to the peers.
 #[derive(Debug)]

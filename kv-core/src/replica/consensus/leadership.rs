@@ -6,7 +6,7 @@
 
 use raft::StateRole;
 
-use super::{Consensus, Verdict, convert::message_to_raft, election::Eagerness};
+use super::{Consensus, convert::message_to_raft, election::Eagerness, validate::Verdict};
 use crate::{
     model::{
         command::{Command, encode_batch},
@@ -16,7 +16,6 @@ use crate::{
     storage::disk::StateStore,
     turn::{
         Context,
-        io::Notice,
         message::{RaftMessage, RaftMessageKind},
     },
 };
@@ -140,7 +139,7 @@ impl Consensus {
     /// pre-votes change nothing.
     pub(crate) fn campaign_when_proven<S: StateStore>(&mut self, cx: &Context<'_, S>) {
         let is_preferred = cx.map.row(self.shard).and_then(ShardRow::preferred_leader) == Some(cx.node);
-        if is_preferred && self.raft.raft.leader_id == 0 && !cx.is_unfit_to_lead() {
+        if is_preferred && self.raft.raft.leader_id == 0 && !cx.pressure.is_unfit_to_lead() {
             point!(PreferredLeaderCampaigned);
             self.campaign_first(cx.steady);
         }
@@ -153,7 +152,7 @@ impl Consensus {
         }
         // A new shard's replica may lead before its state is proven; but not where it would have to hand the leadership
         // over at once.
-        let goes_on = self.raft.raft.leader_id == 0 && !cx.is_unfit_to_lead();
+        let goes_on = self.raft.raft.leader_id == 0 && !cx.pressure.is_unfit_to_lead();
         let ticks = if goes_on { self.leadership.eager_ticks - 1 } else { 0 };
         self.leadership.eager_ticks = ticks;
         if ticks % 2 == 1 && self.may_campaign_early(cx.steady) {
@@ -205,8 +204,11 @@ impl Consensus {
     /// `is_current` says that the state was once proven to be current.
     pub(crate) fn tick<S: StateStore>(&mut self, applied: Option<LogIndex>, is_current: bool, cx: &mut Context<'_, S>) {
         let (role, term) = (self.raft.raft.state, self.raft.raft.term);
-        let timeout =
-            self.election.timeout(role, term, self.eagerness(applied.is_some() && !cx.stands_aside, cx.steady));
+        let timeout = self.election.timeout(
+            role,
+            term,
+            self.eagerness(applied.is_some() && !cx.pressure.stands_aside(), cx.steady),
+        );
         self.raft.raft.set_randomized_election_timeout(timeout);
         self.tick_followers();
         point!(TimeoutWhileInstalling if self.is_installing() && self.raft.raft.election_elapsed as u64 >= 2 * cx.settings.election_ticks);
@@ -216,7 +218,7 @@ impl Consensus {
         }
         self.campaign_again(cx);
         self.tick_catch_up(applied, is_current);
-        let (is_fit, leads) = (applied.is_some() && !cx.is_unfit_to_lead(), self.leads());
+        let (is_fit, leads) = (applied.is_some() && !cx.pressure.is_unfit_to_lead(), self.leads());
         self.leadership.note_fitness(is_fit, leads, cx.settings.election_ticks);
         if leads {
             self.seek_fit_leader(applied.is_some(), cx);
@@ -248,14 +250,14 @@ impl Consensus {
             Verdict::Step => {}
             Verdict::Drop => return Ok(()),
             Verdict::Refuse(reason) => {
-                cx.notice(Notice::Refused { from, shard: Some(self.shard), reason });
+                cx.refuse_message(from, self.shard, reason);
                 return Ok(());
             }
             Verdict::Quarantine(reason) => return Err(reason),
         }
         point!(PreVoteRefused if message.reject && message.kind == RaftMessageKind::RequestPreVoteResponse);
         point!(VoteRefused if message.reject && message.kind == RaftMessageKind::RequestVoteResponse);
-        if message.kind == RaftMessageKind::TimeoutNow && (self.leadership.is_stopping || cx.stands_aside) {
+        if message.kind == RaftMessageKind::TimeoutNow && (self.leadership.is_stopping || cx.pressure.stands_aside()) {
             point!(HandOverRefused);
             return Ok(());
         }
@@ -338,7 +340,7 @@ impl Consensus {
             self.leadership.is_hopeless = true;
             return;
         }
-        if !has_state || cx.is_unfit_to_lead() {
+        if !has_state || cx.pressure.is_unfit_to_lead() {
             return self.hand_to_any(has_state, cx);
         }
         let Some(preferred) = self.preferred_leader(cx).filter(|preferred| *preferred != self.id) else { return };
@@ -373,7 +375,7 @@ impl Consensus {
     /// it does not do so as soon as it leads, waits longer each time that the leadership comes back, and chooses
     /// another replica in each term: the leadership comes to rest at one that is fit.
     fn hand_to_any<S: StateStore>(&mut self, has_state: bool, cx: &Context<'_, S>) {
-        let waits = match (cx.leaving, cx.stands_aside) {
+        let waits = match (cx.pressure.is_leaving(), cx.pressure.stands_aside()) {
             (true, _) => false,
             (false, true) => self.pauses_aside(cx.settings.election_ticks),
             (false, false) => {
@@ -387,15 +389,15 @@ impl Consensus {
             point!(HandOverToNobody);
             return;
         };
-        point!(HandOverLeaving if cx.leaving);
-        point!(HandOverDiskFull if cx.disk_full);
-        point!(HandOverLogFull if cx.log_full);
+        point!(HandOverLeaving if cx.pressure.is_leaving());
+        point!(HandOverDiskFull if cx.pressure.is_disk_full());
+        point!(HandOverLogFull if cx.pressure.is_log_full());
         point!(HandOverUnproven if !has_state);
         point!(HandOverOnceMore if self.leadership.unfit_hand_overs > 0);
         self.leadership.is_handing_over = true;
         self.leadership.unfit_hand_overs = self.leadership.unfit_hand_overs.saturating_add(1);
         self.leadership.offers += 1;
-        if cx.stands_aside {
+        if cx.pressure.stands_aside() {
             self.leadership.since_hand_over_ticks = 0;
         }
         self.transfer_leadership(other);

@@ -94,7 +94,7 @@ impl Consensus {
             _ => None,
         });
         if let Some(snapshot) = self.snapshot.as_ref().filter(|_| install.is_some()) {
-            cx.batcher.need_level(snapshot.level);
+            cx.outbox.batcher.need_level(snapshot.level);
         }
         // raft must know the new configuration before it hears below that the entry is applied.
         self.hand_out_changes(ready.committed_entries());
@@ -108,7 +108,7 @@ impl Consensus {
                 late => messages.extend(late),
             }
         }
-        let batch = if records.is_empty() { None } else { Some(cx.batcher.push(records)) };
+        let batch = if records.is_empty() { None } else { Some(cx.outbox.batcher.push(records)) };
         point!(ReadyWaitedForEarlier if batch.is_none() && !self.flights.is_empty());
         let snapshot = install.as_ref().map(|install| install.index);
         self.flights.push_back(Flight { ready: ready.number(), batch, messages, snapshot, term });

@@ -45,7 +45,7 @@ impl Machine {
         if index > consensus.handed_out() {
             return Ok(None);
         }
-        if !is_first && *cx.apply_bytes_left == 0 {
+        if !is_first && !cx.budget.may_apply() {
             point!(ApplyCut);
             return Ok(None);
         }
@@ -56,15 +56,15 @@ impl Machine {
             let change =
                 change.ok_or(Fault::BadLog("an entry changes the configuration in a way that is not known"))?;
             let _changes_nothing_if_not_admitted = state.apply_configuration(index, term, &change);
-            let applied = AppliedEntry {
-                shard: self.shard,
+            let (shard, kind) = (self.shard, entry.kind);
+            cx.outbox.applied.record(|| AppliedEntry {
+                shard,
                 index,
                 term,
-                kind: entry.kind,
+                kind,
                 data: entry.context,
                 outcomes: Vec::new(),
-            };
-            cx.watched.iter_mut().for_each(|watched| watched.push(applied.clone()));
+            });
             return Ok(Some(Applied { index, term, commands: Vec::new(), outcomes: Vec::new() }));
         }
         if level_of(&entry.data) > cx.settings.level {
@@ -73,10 +73,10 @@ impl Machine {
         let commands = decode_batch(&entry.data).map_err(|error| Fault::BadLog(error.0))?;
         let holds_values = || commands.iter().any(|command| command.held_bytes_max() > 0);
         // Otherwise the first entries of many shards would add up.
-        if *cx.apply_bytes_left == 0 && *cx.answer_bytes_left == 0 && holds_values() {
+        if !cx.budget.may_apply() && !cx.budget.may_answer() && holds_values() {
             return Ok(None);
         }
-        let is_awaited = awaited.is_some_and(|awaited| awaited <= index) || cx.watched.is_some();
+        let is_awaited = awaited.is_some_and(|awaited| awaited <= index) || cx.outbox.applied.is_watched();
         let mut outcomes = Vec::with_capacity(commands.len());
         let before = state.revision();
 
@@ -90,27 +90,32 @@ impl Machine {
         }
         let read_bytes = state.take_read_bytes();
         if read_bytes > 0 && holds_values() {
-            *cx.answer_bytes_left = cx.answer_bytes_left.saturating_sub(read_bytes);
+            cx.budget.take_answer_bytes(read_bytes);
         }
         self.checkpointing.applied_bytes(entry.data.len());
-        *cx.apply_bytes_left = cx.apply_bytes_left.saturating_sub(ENTRY_BYTES + entry.data.len() + read_bytes);
-        if let Some(watched) = cx.watched {
-            let (shard, kind, outcomes) = (self.shard, EntryKind::Commands, outcomes.clone());
-            watched.push(AppliedEntry { shard, index, term, kind, data: entry.data, outcomes });
-        }
+        cx.budget.take_apply_bytes(ENTRY_BYTES + entry.data.len() + read_bytes);
+        let (shard, kind) = (self.shard, EntryKind::Commands);
+        cx.outbox.applied.record(|| AppliedEntry {
+            shard,
+            index,
+            term,
+            kind,
+            data: entry.data,
+            outcomes: outcomes.clone(),
+        });
         Ok(Some(Applied { index, term, commands, outcomes }))
     }
 
     /// Whether the node's tables have room. If not, the replica applies nothing until a checkpoint has taken a table
     /// over; its log goes on.
     pub(crate) fn may_apply<S: StateStore>(cx: &Context<'_, S>) -> bool {
-        point!(TablesFull if cx.tables_bytes >= cx.settings.tables_bytes_max);
-        cx.tables_bytes < cx.settings.tables_bytes_max
+        point!(TablesFull if cx.pressure.are_memtables_full());
+        !cx.pressure.are_memtables_full()
     }
 
     /// Whether decided entries are left that only the bound of this turn kept from being applied.
     pub(crate) fn has_more_to_apply<S: StateStore>(&self, consensus: &Consensus, cx: &Context<'_, S>) -> bool {
         let is_behind = self.applied().is_some_and(|applied| applied < consensus.handed_out());
-        is_behind && cx.tables_bytes < cx.settings.tables_bytes_max
+        is_behind && !cx.pressure.are_memtables_full()
     }
 }

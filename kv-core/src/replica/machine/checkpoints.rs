@@ -29,7 +29,7 @@ use crate::{
         disk::StateStore,
         log::record::{Boundary, Install, Record, StagingId},
     },
-    turn::{Context, io::Output},
+    turn::Context,
 };
 
 /// A checkpoint for which there was no room is tried again after so many ticks.
@@ -239,7 +239,7 @@ impl Machine {
         if let Phase::Live(state) = &mut self.phase
             && let Some(table) = state.drop_frozen(index)
         {
-            cx.outputs.push(Output::Checkpoint(Box::new(CheckpointJob::Free { table })));
+            cx.start_job(CheckpointJob::Free { table });
         }
     }
 
@@ -264,7 +264,7 @@ impl Machine {
 
     fn write_checkpoint<S: StateStore>(&self, table: FrozenTable, header: StateHeader, cx: &mut Context<'_, S>) {
         let (shard, replica) = (self.shard, self.replica);
-        cx.outputs.push(Output::Checkpoint(Box::new(CheckpointJob::Write { shard, replica, table, header })));
+        cx.start_job(CheckpointJob::Write { shard, replica, table, header });
     }
 
     /// Each tick, and when something asks for a checkpoint: seeks a mark if one is due, and begins a checkpoint without
@@ -290,14 +290,14 @@ impl Machine {
         let (active, log_bytes) = (state.active_bytes(), self.checkpointing.log_bytes);
         let share = |bytes_max: usize| bytes_max * settings.checkpoint_percent / 100;
         let is_due = active >= share(settings.active_bytes_max)
-            || cx.tables_bytes >= settings.tables_bytes_max / 2
+            || cx.pressure.needs_checkpoints()
             || log_bytes >= share(settings.kept_bytes_max)
             || self.checkpointing.ticks >= settings.checkpoint_ticks;
         let is_changed = state.is_changed();
         let is_due = (is_due && is_changed) || self.checkpointing.is_wanted || holds_up_writes;
         let is_full = active >= settings.active_bytes_max || log_bytes >= settings.kept_bytes_max;
         // The replica applies nothing any more, so no mark would reach its state.
-        let is_stopped = cx.tables_bytes >= settings.tables_bytes_max;
+        let is_stopped = cx.pressure.are_memtables_full();
         let is_overdue = self.consistency.is_mark_overdue(is_full, is_tick);
         self.checkpointing.is_due = is_due || is_full;
         if self.is_busy() {
@@ -365,7 +365,7 @@ impl Machine {
             point!(LogPinned if self.checkpointing.is_pinned);
             self.checkpointing.is_pinned = false;
             state.forget_configurations_before(boundary.index);
-            cx.batcher.push(vec![Record::Boundary { shard: self.shard, boundary }]);
+            cx.outbox.batcher.push(vec![Record::Boundary { shard: self.shard, boundary }]);
         }
     }
 

@@ -7,7 +7,7 @@
 //! The checkpoint thread reads and proves; it answers by [`LoadedState`], or that no checkpoint is of use. The log
 //! above the checkpoint is then applied to the state as if it had just been decided.
 
-use super::{Fault, History, Machine, Phase, clock::ShardClock};
+use super::{Fault, Machine, Phase, clock::ShardClock, history::History};
 use crate::{
     checkpoint::job::CheckpointJob,
     model::types::{Digest, LogIndex, SessionId},
@@ -17,10 +17,7 @@ use crate::{
         record::{Footer, StateHeader},
     },
     storage::{disk::StateStore, log::record::Install},
-    turn::{
-        Context,
-        io::{Notice, Output},
-    },
+    turn::{Context, io::Notice},
 };
 
 /// The checkpoint thread's account of a replica's whole state.
@@ -60,13 +57,13 @@ impl Machine {
         // The initial state stands for the log's beginning: it is of use while all of the log is here.
         let initial = self.initial.clone().filter(|header| header.index >= boundary.index);
 
-        cx.outputs.push(Output::Checkpoint(Box::new(CheckpointJob::Load {
+        cx.start_job(CheckpointJob::Load {
             shard: self.shard,
             replica: self.replica,
             at_least: boundary.index,
             install: self.checkpointing.begin_load(),
             initial,
-        })));
+        });
     }
 
     /// The state can't be trusted any more: it is loaded again, and the log applied to it.
@@ -157,7 +154,7 @@ impl Machine {
 
     /// Has the replica's checkpoints deleted.
     pub(crate) fn delete_files<S: StateStore>(&self, cx: &mut Context<'_, S>) {
-        cx.outputs.push(Output::Checkpoint(Box::new(CheckpointJob::Forget { replica: self.replica })));
+        cx.start_job(CheckpointJob::Forget { replica: self.replica });
     }
 
     /// The state can't be loaded for now, since the disk has no room or the system no open files left.

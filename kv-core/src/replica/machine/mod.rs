@@ -32,9 +32,9 @@ use self::{
     consistency::Consistency,
     transfer::{PartialTransfer, Transfer},
 };
+use super::consensus::Consensus;
 use crate::{
     model::types::{Digest, LogIndex, ReplicaId, ShardId},
-    replica::consensus::Consensus,
     state::{ShardState, record::StateHeader},
     storage::{
         disk::{StateStore, StoreError},
@@ -188,7 +188,7 @@ impl Machine {
     /// checkpoint is asked for.
     pub(crate) fn is_idle<S: StateStore>(&self, consensus: &Consensus, cx: &Context<'_, S>) -> bool {
         // The node's tables make checkpoints due by their size together.
-        let is_table_due = cx.tables_bytes >= cx.settings.tables_bytes_max / 2;
+        let is_table_due = cx.pressure.needs_checkpoints();
         let has_applied_all = match &self.phase {
             Phase::Live(state) => state.applied().0 >= consensus.handed_out(),
             Phase::Quarantined(_) | Phase::Removed => false,

@@ -29,7 +29,6 @@ use crate::{
     },
     turn::{
         Context,
-        io::{Notice, Output},
         message::{KEEP_STREAM, PeerMessage, RaftMessage, SnapshotMark},
     },
 };
@@ -92,7 +91,7 @@ impl Machine {
             Verdict::Step | Verdict::Drop => {}
             Verdict::Refuse(reason) => {
                 point!(OfferRefused);
-                cx.notice(Notice::Refused { from, shard: Some(self.shard), reason });
+                cx.refuse_message(from, self.shard, reason);
                 self.end_stream(from, stream, false, cx);
                 return Ok(());
             }
@@ -192,7 +191,7 @@ impl Machine {
         // The checkpoint thread copies from it what these files share with it, and throws the rest away.
         self.partial = None;
         let job = CheckpointJob::Stage { replica: self.replica, manifest: manifest.clone() };
-        cx.outputs.push(Output::Checkpoint(Box::new(job)));
+        cx.start_job(job);
         let step = Step::Staging;
         self.transfer = Some(Transfer { from, stream, manifest, staging, message, step, quiet_ticks: 0, ticks: 0 });
     }
@@ -239,7 +238,7 @@ impl Machine {
         *writing = true;
         transfer.quiet_ticks = 0;
         let job = CheckpointJob::WritePiece { replica, staging, file, offset, bytes };
-        cx.outputs.push(Output::Checkpoint(Box::new(job)));
+        cx.start_job(job);
     }
 
     /// A piece is in staging.
@@ -274,7 +273,7 @@ impl Machine {
             None => {
                 transfer.step = Step::Verifying;
                 let job = CheckpointJob::Verify { replica: self.replica, staging: transfer.staging };
-                cx.outputs.push(Output::Checkpoint(Box::new(job)));
+                cx.start_job(job);
             }
         }
     }
@@ -438,10 +437,10 @@ impl Machine {
     fn tick_partial<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
         let Some(partial) = &mut self.partial else { return };
         partial.ticks += 1;
-        if partial.ticks > cx.settings.stream_ticks_max || cx.disk_full {
+        if partial.ticks > cx.settings.stream_ticks_max || cx.pressure.is_disk_full() {
             point!(StagingLeftTooLong);
             let job = CheckpointJob::Discard { replica: self.replica, staging: partial.staging };
-            cx.outputs.push(Output::Checkpoint(Box::new(job)));
+            cx.start_job(job);
             self.partial = None;
         }
     }
@@ -449,7 +448,7 @@ impl Machine {
     fn drop_transfer<S: StateStore>(&mut self, complete: bool, cx: &mut Context<'_, S>) {
         let Some(transfer) = self.transfer.take() else { return };
         let job = CheckpointJob::Discard { replica: self.replica, staging: transfer.staging };
-        cx.outputs.push(Output::Checkpoint(Box::new(job)));
+        cx.start_job(job);
         self.end_stream(transfer.from, transfer.stream, complete, cx);
     }
 

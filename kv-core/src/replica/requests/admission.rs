@@ -5,7 +5,7 @@ use super::{
     answers::too_many_answers,
     proposals::{Queued, Waiting, check_async},
     reads::{Read, Target, Waiter},
-    refusals::{NO_LEADER_RETRY_MS, check_row, not_leading, not_serving},
+    refusals::{check_row, not_leading, not_serving},
 };
 use crate::{
     model::{
@@ -23,7 +23,7 @@ use crate::{
     state::Tree,
     storage::disk::{StateStore, StoreError},
     turn::{
-        Context,
+        Context, ShardPressure, WriteKind,
         io::{Answer, Consistency, Durability, Operation, Request},
     },
 };
@@ -158,7 +158,7 @@ impl Requests {
             Operation::OpenSession(_, key) => self.check_open_session(key.as_ref(), consensus, machine, cx),
             Operation::ChangeCluster(_) => {
                 check_leading(consensus, machine, cx)?;
-                self.check_room(true, consensus, machine, cx)
+                self.check_room(WriteKind::Essential, consensus, machine, cx)
             }
         }
     }
@@ -176,7 +176,7 @@ impl Requests {
         cx: &mut Context<'_, S>,
     ) -> Result<bool, StoreError> {
         let (keys, state) = match (&request.operation, machine.state()) {
-            _ if *cx.answer_bytes_left == 0 => {
+            _ if !cx.budget.may_answer() => {
                 cx.reply(request.id, Err(too_many_answers()));
                 return Ok(false);
             }
@@ -192,7 +192,7 @@ impl Requests {
                 break;
             }
         }
-        *cx.answer_bytes_left = cx.answer_bytes_left.saturating_sub(bytes);
+        cx.budget.take_answer_bytes(bytes);
         Ok(true)
     }
 
@@ -272,13 +272,12 @@ impl Requests {
         }
         check_leading(consensus, machine, cx)?;
 
-        // A lock must not be lost because the disk is nearly full.
-        self.check_room(
-            matches!(write.action, Action::Delete | Action::Renew(_) | Action::Persist),
-            consensus,
-            machine,
-            cx,
-        )?;
+        let kind = match write.action {
+            // Renewals too: a client must not lose its lock because the disk is nearly full.
+            Action::Delete | Action::Renew(_) | Action::Persist => WriteKind::Essential,
+            _ => WriteKind::Grows,
+        };
+        self.check_room(kind, consensus, machine, cx)?;
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
         if write.action.is_extended() {
             check_extended(machine, write.action.level(), write.action.ttl().is_some(), consensus)?;
@@ -295,7 +294,7 @@ impl Requests {
         cx: &Context<'_, S>,
     ) -> Result<(), Error> {
         check_leading(consensus, machine, cx)?;
-        self.check_room(only_frees(transaction), consensus, machine, cx)?;
+        self.check_room(kind_of(transaction), consensus, machine, cx)?;
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
         check_extended(machine, transaction.level(), transaction.has_ttl(), consensus)?;
         transaction.keys().take(1).try_for_each(|key| check_row(state, epoch, key, consensus, cx))
@@ -316,7 +315,7 @@ impl Requests {
             return Err(Error::not_applied(ErrorKind::StaleEpoch, "a key is not in this shard's arc"));
         }
         match step.transaction() {
-            Some(transaction) => self.check_room(only_frees(transaction), consensus, machine, cx)?,
+            Some(transaction) => self.check_room(kind_of(transaction), consensus, machine, cx)?,
             None if self.proposals.has_room() => {}
             None => return Err(Error::overloaded("the shard's leadership is being handed over", 50)),
         }
@@ -350,9 +349,9 @@ impl Requests {
     ) -> Result<(), Error> {
         check_leading(consensus, machine, cx)?;
         // A delete may need one.
-        self.check_room(true, consensus, machine, cx)?;
+        self.check_room(WriteKind::Essential, consensus, machine, cx)?;
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
-        if state.level() < Level::GENERATIONS && cx.sessions_bytes >= cx.settings.node_sessions_bytes_max() {
+        if state.level() < Level::GENERATIONS && cx.pressure.sessions_bytes() >= cx.settings.node_sessions_bytes_max() {
             let message = "the node holds as many sessions as it may; upgrade all nodes, so that they drop old ones";
             return Err(Error::overloaded(message, 1_000));
         }
@@ -367,48 +366,20 @@ impl Requests {
         Ok(())
     }
 
-    /// Whether the node has room for another command. A command by which space is freed may use a part of the disk that
-    /// others may not.
+    /// Checks that the node and this shard have room for another command.
     fn check_room<S: StateStore>(
         &self,
-        frees: bool,
+        kind: WriteKind,
         consensus: &Consensus,
         machine: &Machine,
         cx: &Context<'_, S>,
     ) -> Result<(), Error> {
-        if cx.disk_spent || (cx.disk_full && !frees) {
-            point!(RefusedForDisk);
-            let message = if cx.disk_spent {
-                "the node's disk is full: it takes no writes and no deletes until space is freed by other means"
-            } else {
-                "the node's disk is nearly full: until space is freed it takes deletes only"
-            };
-            return Err(
-                Error::not_applied(ErrorKind::DiskFull, message).with(|detail| detail.retry_after_ms = Some(1_000))
-            );
-        }
-        let tables_full = cx.tables_bytes >= cx.settings.tables_bytes_max;
-        let log_full = machine.is_log_full(consensus, cx);
-        let unconfirmed_full = cx.kept_full || machine.is_unconfirmed_full();
-        if tables_full || cx.log_full || log_full || unconfirmed_full {
-            point!(RefusedForTables if tables_full);
-            point!(RefusedForLogFiles if cx.log_full);
-            point!(RefusedForLog if log_full);
-            point!(RefusedUnconfirmed if unconfirmed_full);
-            return Err(Error::overloaded("the node waits for checkpoints to free its tables and its log", 100));
-        }
-        if !self.proposals.has_room() {
-            return Err(Error::overloaded(
-                "the shard's leadership is being handed over, and enough waits for its end",
-                50,
-            ));
-        }
-        if cx.leaving {
-            point!(RefusedForLeaving);
-            return Err(Error::not_applied(ErrorKind::NoQuorum, "the node is handing its leaderships over")
-                .with(|detail| detail.retry_after_ms = Some(NO_LEADER_RETRY_MS)));
-        }
-        Ok(())
+        let shard = ShardPressure {
+            is_log_full: machine.is_log_full(consensus, cx),
+            is_unconfirmed_full: machine.is_unconfirmed_full(),
+            is_queue_full: !self.proposals.has_room(),
+        };
+        cx.pressure.admit(kind, shard)
     }
 }
 
@@ -421,8 +392,12 @@ fn returns_values(operation: &Operation) -> bool {
     }
 }
 
-fn only_frees(transaction: &Transaction) -> bool {
-    transaction.mutations.iter().all(|mutation| mutation.put.is_none())
+fn kind_of(transaction: &Transaction) -> WriteKind {
+    if transaction.mutations.iter().any(|mutation| mutation.put.is_some()) {
+        WriteKind::Grows
+    } else {
+        WriteKind::Essential
+    }
 }
 
 fn check_leading<S: StateStore>(consensus: &Consensus, machine: &Machine, cx: &Context<'_, S>) -> Result<(), Error> {

@@ -102,13 +102,13 @@ impl Requests {
         cx: &mut Context<'_, S>,
     ) -> Result<Option<Entry>, StoreError> {
         let (Command::Write(write), Some(state)) = (command, machine.state()) else { return Ok(None) };
-        if !write.return_previous || current == Revision(0) || *cx.answer_bytes_left == 0 {
+        if !write.return_previous || current == Revision(0) || !cx.budget.may_answer() {
             return Ok(None);
         }
         let entry = state.get(&Tree::new(cx.store, self.replica), &write.key)?;
         let entry = entry.filter(|entry| entry.revision == current);
         let bytes = entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
-        *cx.answer_bytes_left = cx.answer_bytes_left.saturating_sub(bytes);
+        cx.budget.take_answer_bytes(bytes);
         Ok(entry)
     }
 
@@ -247,7 +247,7 @@ impl Requests {
         };
         let result = match check_row(state, read.epoch, key, consensus, cx) {
             Err(error) => Err(error),
-            Ok(()) if *cx.answer_bytes_left == 0 => Err(too_many_answers()),
+            Ok(()) if !cx.budget.may_answer() => Err(too_many_answers()),
             Ok(()) => {
                 let stored = state.stored(&Tree::new(cx.store, self.replica), key)?;
                 let ttl_millis = stored
@@ -256,7 +256,7 @@ impl Requests {
                 // A key that is due exists until an entry of the log expires it, so that all replicas agree.
                 let entry = stored.map(|stored| stored.entry);
                 let bytes = entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
-                *cx.answer_bytes_left = cx.answer_bytes_left.saturating_sub(bytes);
+                cx.budget.take_answer_bytes(bytes);
                 Ok(match (&read.target, state.lock_of(key).filter(|lock| lock.intent != Intent::Keep)) {
                     (Target::Ttl(_), _) => Answer::GotTtl { entry, ttl_millis },
                     // The entry is from before the lock's write. A stale read can't know since when that is committed.

@@ -32,14 +32,14 @@ use self::{
     refusals::{not_leading, not_serving},
     watches::Watches,
 };
+use super::{
+    consensus::{Consensus, RoleChange},
+    machine::Machine,
+};
 use crate::{
     model::{
         error::{Error, ErrorKind, Outcome},
         types::{LogIndex, META_SHARD, ReplicaId, RequestId, ShardId, Term, Time, Token},
-    },
-    replica::{
-        consensus::{Consensus, RoleChange},
-        machine::Machine,
     },
     storage::disk::StateStore,
     turn::{Context, io::Consistency},

@@ -21,7 +21,7 @@ use crate::{
         machine::Machine,
     },
     storage::disk::StateStore,
-    turn::{Context, io::Notice, message::PeerMessage},
+    turn::{Context, message::PeerMessage},
 };
 
 /// Reads of bounded age at a replica that does not lead.
@@ -132,14 +132,14 @@ impl Requests {
         cx: &mut Context<'_, S>,
     ) {
         if index.is_some_and(|index| index.0 > INDEX_MAX) {
-            return self.refuse(from, OUT_OF_RANGE, cx);
+            return cx.refuse_message(from, self.shard, OUT_OF_RANGE);
         }
         let Some(probe) = self.reads.follower.probe.as_mut().filter(|probe| probe.number == number) else {
             point!(ProbeAnsweredLate);
             return;
         };
         if probe.of != from {
-            return self.refuse(from, "it answers what another was asked", cx);
+            return cx.refuse_message(from, self.shard, "it answers what another was asked");
         }
         match index {
             Some(index) => probe.index = Some(index),
@@ -148,9 +148,5 @@ impl Requests {
                 probe.in_vain = true;
             }
         }
-    }
-
-    fn refuse<S: StateStore>(&self, from: NodeId, reason: &'static str, cx: &mut Context<'_, S>) {
-        cx.notice(Notice::Refused { from, shard: Some(self.shard), reason });
     }
 }

@@ -76,15 +76,15 @@ impl Requests {
     ) -> Result<(), StoreError> {
         self.wake_watches(machine);
         if self.starved_ticks >= STARVED_TICKS {
-            *cx.scan_bytes_left = (*cx.scan_bytes_left).max(1);
+            cx.budget.allow_one_scan();
         }
-        while self.has_ranges_to_read(machine) && *cx.scan_bytes_left > 0 {
+        while self.has_ranges_to_read(machine) && cx.budget.may_scan() {
             self.starved_ticks = 0;
             let needs_order = self.ranges.front().is_some_and(|range| match &range.read.target {
                 Target::Changes(request) => request.unlisted.is_some() && request.after.is_some(),
                 _ => true,
             });
-            if needs_order && !machine.order(cx.scan_bytes_left) {
+            if needs_order && !machine.order(cx.budget.scan_bytes_mut()) {
                 break;
             }
             let (Some(state), Some(range)) = (machine.state(), self.ranges.pop_front()) else { break };
@@ -126,7 +126,7 @@ impl Requests {
             Target::Page(request) => {
                 let Some(arc) = own(request.arc) else { return refusal(request.arc, cx) };
                 let (page, cost) = state.page(&Tree::new(cx.store, self.replica), request, arc, machine.time(cx))?;
-                *cx.scan_bytes_left = cx.scan_bytes_left.saturating_sub(cost + RECORD_COST_BYTES);
+                cx.budget.take_scan_bytes(cost + RECORD_COST_BYTES);
                 return Ok(Some(Ok(Answer::Page(Box::new(page)))));
             }
             Target::Changes(request) => request,
@@ -149,7 +149,8 @@ impl Requests {
             if fit == Fit::NotYet && range.proof != Proof::Given {
                 return Ok(None);
             }
-            if fit != Fit::Yes || !add_changes(&mut told, request, &machine.history, after, cx.scan_bytes_left) {
+            if fit != Fit::Yes || !add_changes(&mut told, request, &machine.history, after, cx.budget.scan_bytes_mut())
+            {
                 return Ok(Some(Ok(Answer::Changes(None))));
             }
             let is_at_end = told.revision == revision;
@@ -180,7 +181,7 @@ impl Requests {
         let (count_max, bytes_max) = LISTED_MAX;
         let request = PageRequest { scan, arc: told.arc, count_max, bytes_max, entry_bytes_max: None };
         let (page, cost) = state.page(&Tree::new(cx.store, self.replica), &request, told.arc, state.time())?;
-        *cx.scan_bytes_left = cx.scan_bytes_left.saturating_sub(cost);
+        cx.budget.take_scan_bytes(cost);
         let event = |Found { key, entry, .. }| Event {
             kind: EventKind::Exists,
             key,

@@ -237,10 +237,10 @@ impl Requests {
             let probes = std::mem::take(&mut self.reads.probes);
             waiters.extend(probes.into_iter().map(|(from, probe)| Waiter::Probe { from, probe }));
         }
-        let left = self.reads.lease.left(cx.steady, cx.rounds.awake_since(), consensus);
+        let left = self.reads.lease.left(cx.steady, cx.outbox.rounds.awake_since(), consensus);
         if left != Left::Nothing && consensus.term() == self.reads.term {
             point!(ReadByLease);
-            cx.rounds.count_leased(waiters.len());
+            cx.outbox.rounds.count_leased(waiters.len());
             self.prove(consensus.commit(), cx.now, std::mem::take(&mut waiters));
             if left == Left::Much || !self.reads.rounds.is_empty() {
                 return;
@@ -248,7 +248,7 @@ impl Requests {
             point!(LeaseRenewed);
         }
         // The reads get a round of their own. One that began before they came says nothing of writes since then.
-        let (number, index) = (cx.rounds.next(), consensus.commit());
+        let (number, index) = (cx.outbox.rounds.next(), consensus.commit());
         let round = Round { number, began_at: cx.now, began_steady: cx.steady, index, waiters };
         self.reads.term = consensus.term();
         self.reads.rounds.push_back(round);
@@ -263,7 +263,7 @@ impl Requests {
         (self.reads.ask_again, self.reads.unanswered_ticks) = (false, 0);
         let (shard, term) = (self.shard, consensus.term());
         for (replica, node) in consensus.configuration().nodes.iter().filter(|(replica, _)| **replica != self.replica) {
-            cx.rounds.ask(*node, ClaimedLeadership { shard, replica: *replica, term });
+            cx.outbox.rounds.ask(*node, ClaimedLeadership { shard, replica: *replica, term });
         }
     }
 

@@ -70,7 +70,7 @@ use crate::{
     storage::disk::StateStore,
     turn::{
         Context,
-        io::{Notice, Output},
+        io::Notice,
         message::{MARKS_TOLD_MAX, MarkReport, PeerMessage},
     },
 };
@@ -211,7 +211,7 @@ impl Machine {
             } else {
                 NO_MEMBER
             };
-            cx.notice(Notice::Refused { from, shard: Some(self.shard), reason });
+            cx.refuse_message(from, self.shard, reason);
             return Ok(());
         };
         // Numbers count up from a random one at each start of a node: a number far away is of another start, one close
@@ -345,7 +345,7 @@ impl Machine {
         let noting = self.consistency.noting;
         if let Some(own) = self.consistency.own.iter().find(|own| Some(own.place.index) == noting) {
             let (shard, replica, index, digest) = (self.shard, self.replica, own.place.index, own.digest);
-            cx.outputs.push(Output::Checkpoint(Box::new(CheckpointJob::Confirmed { shard, replica, index, digest })));
+            cx.start_job(CheckpointJob::Confirmed { shard, replica, index, digest });
         }
     }
 

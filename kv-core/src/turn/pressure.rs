@@ -1,0 +1,247 @@
+//! The reasons for which a node refuses writes or gives leaderships away: a full disk, a full or stalled log, full
+//! memtables, and a stop.
+//!
+//! The node notes what it measures, and every replica asks here before it queues a write.
+
+use super::{batcher::Batcher, io::Notice, settings::Settings};
+use crate::model::error::{Error, ErrorKind};
+
+/// One part in so many of `disk_reserve_bytes` is for deletes and for the sessions that they need. Other writes are
+/// refused when the reserve is reached, so that a store that has filled its disk can still be emptied.
+const RESERVE_PARTS_FOR_DELETES: u64 = 2;
+
+/// The content of memtables goes to the disk twice, to a checkpoint's file and to the key index.
+const MEMTABLE_COPIES: u64 = 2;
+
+/// An empty block is written so many ticks after the last one, while the log is past its bound.
+const LOG_FULL_TICKS: u64 = 20;
+
+/// How close a node is to its bounds.
+#[derive(Debug, Default)]
+pub(crate) struct WritePressure {
+    /// `None` until the first report.
+    disk_free_bytes: Option<u64>,
+    disk: DiskRoom,
+    /// The log's segments are past `log_bytes_max`.
+    is_log_full: bool,
+    /// Ticks since the log last said how large it is, while it is past its bound.
+    log_full_ticks: u64,
+    /// The log's disk has been silent for an election timeout.
+    is_log_stalled: bool,
+    /// The node keeps as many entries in memory as it may, until marks are confirmed. Other nodes keep as many, so a
+    /// hand-over would not help.
+    is_kept_full: bool,
+    is_stopping: bool,
+    /// No client can connect to the node: it gives leaderships away, but takes writes while it has them.
+    stands_aside: bool,
+    /// Bytes of the memtables of all shards, as of the start of the turn.
+    tables_bytes: usize,
+    memtables: MemtableRoom,
+    /// Bytes of the sessions of all shards, as of the last tick.
+    sessions_bytes: usize,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum DiskRoom {
+    #[default]
+    Enough,
+    ForDeletes,
+    Spent,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum MemtableRoom {
+    #[default]
+    Enough,
+    LessThanHalf,
+    Spent,
+}
+
+/// Whether a command may use the part of the disk's reserve that is kept for deletes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WriteKind {
+    /// It stores a value.
+    Grows,
+    /// It frees space, or must go on where space is short: a delete, a renewal, a new session, a change of the cluster.
+    Essential,
+}
+
+/// The bounds that one shard has reached, beside those of its node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ShardPressure {
+    /// Its checkpoints don't keep up with its log.
+    pub(crate) is_log_full: bool,
+    /// Too much of its log lies above the last confirmed checkpoint.
+    pub(crate) is_unconfirmed_full: bool,
+    /// Too many commands wait for the end of a hand-over.
+    pub(crate) is_queue_full: bool,
+}
+
+impl WritePressure {
+    /// Decides whether a leader on this node may queue another command.
+    ///
+    /// # Errors
+    /// The refusal, which says when to retry.
+    #[inline]
+    pub(crate) fn admit(&self, kind: WriteKind, shard: ShardPressure) -> Result<(), Error> {
+        match (self.disk, kind) {
+            (DiskRoom::Enough, _) | (DiskRoom::ForDeletes, WriteKind::Essential) => {}
+            (DiskRoom::ForDeletes, WriteKind::Grows) => {
+                return Err(no_disk("the node's disk is nearly full: until space is freed it takes deletes only"));
+            }
+            (DiskRoom::Spent, _) => {
+                return Err(no_disk(
+                    "the node's disk is full: it takes no writes and no deletes until space is freed by other means",
+                ));
+            }
+        }
+        let is_unconfirmed_full = self.is_kept_full || shard.is_unconfirmed_full;
+        if self.are_memtables_full() || self.is_log_full || shard.is_log_full || is_unconfirmed_full {
+            point!(RefusedForTables if self.are_memtables_full());
+            point!(RefusedForLogFiles if self.is_log_full);
+            point!(RefusedForLog if shard.is_log_full);
+            point!(RefusedUnconfirmed if is_unconfirmed_full);
+            let message = "the node waits for checkpoints to free its tables and its log";
+            return Err(Error::overloaded(message, 100));
+        }
+        if shard.is_queue_full {
+            let message = "the shard's leadership is being handed over, and enough waits for its end";
+            return Err(Error::overloaded(message, 50));
+        }
+        if self.is_leaving() {
+            point!(RefusedForLeaving);
+            return Err(Error::not_applied(ErrorKind::NoQuorum, "the node is handing its leaderships over")
+                .with(|detail| detail.retry_after_ms = Some(50)));
+        }
+        Ok(())
+    }
+
+    /// Notes the bytes of all memtables. They hold for the whole turn, so that all shards of a turn are treated alike.
+    pub(crate) fn begin_turn(&mut self, tables_bytes: usize, settings: &Settings) {
+        self.tables_bytes = tables_bytes;
+        self.memtables = match tables_bytes {
+            bytes if bytes < settings.tables_bytes_max / 2 => MemtableRoom::Enough,
+            bytes if bytes < settings.tables_bytes_max => MemtableRoom::LessThanHalf,
+            _ => MemtableRoom::Spent,
+        };
+    }
+
+    /// Notes the free space on the disk. Returns a notice if that ends puts, or allows them again.
+    pub(crate) fn note_disk_free(&mut self, free_bytes: u64, settings: &Settings) -> Option<Notice> {
+        let was_full = self.is_disk_full();
+        // Writes that were accepted must still find room.
+        let unwritten_bytes = (self.tables_bytes as u64).saturating_mul(MEMTABLE_COPIES);
+        self.disk_free_bytes = Some(free_bytes);
+        self.disk = match free_bytes {
+            bytes if bytes < settings.disk_reserve_bytes / RESERVE_PARTS_FOR_DELETES => DiskRoom::Spent,
+            bytes if bytes < settings.disk_reserve_bytes.saturating_add(unwritten_bytes) => DiskRoom::ForDeletes,
+            _ => DiskRoom::Enough,
+        };
+        match (was_full, self.is_disk_full()) {
+            (false, true) => Some(Notice::DiskLow { free_bytes }),
+            (true, false) => Some(Notice::DiskEnough { free_bytes }),
+            _ => None,
+        }
+    }
+
+    /// Notes for how many ticks the log has owed a sync. Returns a notice if a stall begins or ends.
+    pub(crate) fn note_log_silence(&mut self, ticks: u64, settings: &Settings) -> Option<Notice> {
+        let is_stalled = ticks >= settings.election_ticks;
+        let was_stalled = std::mem::replace(&mut self.is_log_stalled, is_stalled);
+        (was_stalled != is_stalled).then_some(if is_stalled { Notice::LogStalled } else { Notice::LogAnswers })
+    }
+
+    /// Notes the size of the log on disk, which the log reports with each sync.
+    pub(crate) fn note_log_bytes(&mut self, bytes: u64, settings: &Settings) {
+        self.is_log_full = bytes > settings.log_bytes_max;
+        self.log_full_ticks = 0;
+    }
+
+    /// Each tick: has an empty block written now and then while the log is past its bound.
+    ///
+    /// A log must be written to in order to shrink: a segment goes when a later block has said so, and the shards that
+    /// pin the oldest one are reported with a block. While writes are refused there may be nothing else to write.
+    pub(crate) fn tick_full_log(&mut self, batcher: &mut Batcher) {
+        self.log_full_ticks += u64::from(self.is_log_full);
+        if self.log_full_ticks >= LOG_FULL_TICKS && batcher.is_idle() {
+            point!(LogWrittenToShrink);
+            self.log_full_ticks = 0;
+            batcher.push(Vec::new());
+        }
+    }
+
+    /// Notes the bytes of the entries that all replicas keep in memory.
+    pub(crate) fn note_kept_bytes(&mut self, bytes: usize, settings: &Settings) {
+        self.is_kept_full = bytes > settings.kept_node_bytes_max;
+    }
+
+    pub(crate) fn note_sessions_bytes(&mut self, bytes: usize) {
+        self.sessions_bytes = bytes;
+    }
+
+    /// Notes whether clients are unable to connect to the node.
+    pub(crate) fn stand_aside(&mut self, stands_aside: bool) {
+        self.stands_aside = stands_aside;
+    }
+
+    /// Notes that the node is about to stop.
+    pub(crate) fn stop(&mut self) {
+        self.is_stopping = true;
+    }
+
+    /// Whether no replica of the node should lead, if another can: the node takes no writes, or no new clients.
+    pub(crate) fn is_unfit_to_lead(&self) -> bool {
+        self.is_leaving() || self.stands_aside || self.is_disk_full() || self.is_log_full
+    }
+
+    /// Whether quiescent replicas may stay so: none has to hand its leadership over, or to make a checkpoint.
+    pub(crate) fn lets_replicas_rest(&self) -> bool {
+        !self.is_unfit_to_lead() && !self.needs_checkpoints()
+    }
+
+    /// Whether the node gives its leaderships away without delay: it is about to stop, or its log is stalled.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.is_stopping || self.is_log_stalled
+    }
+
+    /// Whether the memtables take half of their bound, so that a checkpoint is due for every shard that has changed.
+    pub(crate) fn needs_checkpoints(&self) -> bool {
+        self.memtables != MemtableRoom::Enough
+    }
+
+    /// Whether the memtables are at their bound. No replica applies entries then, until a checkpoint has freed one.
+    pub(crate) fn are_memtables_full(&self) -> bool {
+        self.memtables == MemtableRoom::Spent
+    }
+
+    /// Whether the disk has no room for puts.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.disk != DiskRoom::Enough
+    }
+
+    pub(crate) fn is_log_full(&self) -> bool {
+        self.is_log_full
+    }
+
+    pub(crate) fn is_log_stalled(&self) -> bool {
+        self.is_log_stalled
+    }
+
+    pub(crate) fn stands_aside(&self) -> bool {
+        self.stands_aside
+    }
+
+    /// The free space on the disk; unlimited until it was reported.
+    pub(crate) fn disk_free_bytes(&self) -> u64 {
+        self.disk_free_bytes.unwrap_or(u64::MAX)
+    }
+
+    pub(crate) fn sessions_bytes(&self) -> usize {
+        self.sessions_bytes
+    }
+}
+
+fn no_disk(message: &'static str) -> Error {
+    point!(RefusedForDisk);
+    Error::not_applied(ErrorKind::DiskFull, message).with(|detail| detail.retry_after_ms = Some(1_000))
+}
