@@ -7,44 +7,26 @@
 //! acknowledged, and does not say which node. An operator who has lost that one small file must not lose the rest of
 //! the data for it. Only an empty log may stand alone: an interrupted first start leaves one.
 
-use std::fmt;
-
 use crate::storage::{
     disk::{DiskError, LogDisk},
     log::{Log, LogError, LogSettings, record::Recovered},
 };
 
 /// Why a log is not opened.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenLogError {
     /// The log itself is the reason.
-    Log(LogError),
+    #[error(transparent)]
+    Log(#[from] LogError),
     /// There is no identity, but something that needs one: `what`, for people.
+    #[error(
+        "the data directory holds {what} but its file `identity` is missing; if the file was moved away, put that very \
+         file back"
+    )]
     WithoutIdentity {
         /// The files that are there.
         what: &'static str,
     },
-}
-
-impl fmt::Display for OpenLogError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Log(error) => error.fmt(f),
-            Self::WithoutIdentity { what } => write!(
-                f,
-                "the data directory holds {what} but its file `identity` is missing; if the file was moved away, put that \
-                 very file back"
-            ),
-        }
-    }
-}
-
-impl std::error::Error for OpenLogError {}
-
-impl From<LogError> for OpenLogError {
-    fn from(error: LogError) -> Self {
-        Self::Log(error)
-    }
 }
 
 impl From<DiskError> for OpenLogError {

@@ -4,9 +4,20 @@
 //! IO; the only calls out of it read the key index ([`StateStore::get`], [`StateStore::scan`]).
 //!
 //! A turn, in order: inputs go to their replicas; writes are proposed, all reads share a round; raft's Readies are
-//! taken until no replica has one; decided entries are applied and answered; checkpoints begin where they are due; the
+//! taken until no replica has one; committed entries are applied and answered; checkpoints begin where they are due; the
 //! records of all shards leave as one block. Messages that need no sync come out before that block, so that followers
 //! write while the leader does.
+//!
+//! [`Node`] only says in which order its parts work: [`open`] makes them, [`dispatch`] gives each input to one of them,
+//! and [`status`] reads them. Each part owns its state and borrows the rest. In this list each imports only those above:
+//!
+//! - [`surroundings`]: settings, clocks, map and log, which the node lends to all others.
+//! - [`replicas`]: the replicas, the loops over them, read rounds, and snapshots on their way out.
+//! - [`members`]: peers, the map, users, replicas that come and go, repair and planning.
+//! - [`splits`]: this node's steps in the split of a shard.
+//! - [`local_shards`] and [`coordinator`]: requests, and transactions over shards.
+//!
+//! [`recovery`] stands apart: it works on the directories of nodes that do not run.
 //!
 //! Invariant: effects leave a turn only as its outputs. The core has no channel, callback, lock or async function.
 //!
@@ -16,52 +27,45 @@
 mod coordinator;
 mod dispatch;
 mod first_start;
-mod map;
+mod local_shards;
 mod members;
 mod open;
-mod planning;
-#[cfg(kv_mutants)]
-mod planted;
 pub mod recovery;
-mod repair;
-mod replica_loops;
 mod replicas;
-mod rounds;
-mod sessions;
-mod snapshot_sender;
 mod splits;
+mod status;
+mod surroundings;
 #[cfg(test)]
 mod tests;
-mod users;
 
+use self::{
+    coordinator::Coordinator,
+    local_shards::LocalShards,
+    members::{
+        levels::Levels, lifecycle::Lifecycle, map_sync::MapSync, peers::Peers, planning::Planning, repair::Repair,
+        user_sync::UserSync,
+    },
+    replicas::{
+        Replicas,
+        snapshot_sender::SnapshotSender,
+        upkeep::{self, Upkeep},
+    },
+    splits::{SplitScope, Splits},
+    surroundings::Surroundings,
+};
 pub use self::{
     first_start::{OpenLogError, open_log},
+    members::{planning::Outlook, repair::RepairHold},
     open::{OpenError, Opening},
-    planning::Outlook,
-    repair::RepairHold,
-};
-use self::{
-    map::MapKeeper, members::MemberKeeper, planning::PlanKeeper, repair::RepairKeeper, replicas::Replicas,
-    splits::SplitKeeper, users::UserKeeper,
+    status::NodeStatus,
+    surroundings::clock::STEADY_STEP_MICROS_MAX,
 };
 use crate::{
-    model::{
-        shard_map::ShardMap,
-        types::{Digest, Durability, LogIndex, NodeId, ShardId, Time},
-    },
-    node::{coordinator::Transactions, snapshot_sender::Streams},
-    replica::Replica,
-    state::Tree,
-    storage::{
-        disk::{StateStore, StoreError},
-        log::record::LogEntry,
-    },
+    model::types::Time,
+    storage::disk::StateStore,
     turn::{
-        Unique,
-        batcher::Batcher,
-        io::{Input, Notice, Output},
-        rounds::LeadershipRounds,
-        settings::Settings,
+        Context,
+        io::{Input, Output},
     },
 };
 pub use crate::{
@@ -69,87 +73,24 @@ pub use crate::{
     turn::AppliedEntry,
 };
 
-/// The steady clock moves by at most this between two turns. So a clock that jumps, or a machine that was suspended, makes
-/// no key due.
-pub const STEADY_STEP_MICROS_MAX: u64 = 1_000_000;
+/// A turn goes on so many times with the replies that it has made itself. The next turn takes the rest.
+const REPLY_ROUNDS_MAX: usize = 4;
 
 /// A node of a cluster. `S` is its key index.
 pub struct Node<S> {
-    id: NodeId,
-    settings: Settings,
-    durability: Durability,
-    /// The number of replicas that a shard should have.
-    replication: usize,
-    store: S,
+    surroundings: Surroundings<S>,
     replicas: Replicas,
-    batcher: Batcher,
-    rounds: LeadershipRounds,
-    unique: Unique,
-    streams: Streams,
-    keeper: MapKeeper,
-    members: MemberKeeper,
-    planning: PlanKeeper,
-    repair: RepairKeeper,
-    splits: SplitKeeper,
-    users: UserKeeper,
-    transactions: Transactions,
-    seed: u64,
-    disk_free_bytes: u64,
-    disk_full: bool,
-    disk_spent: bool,
-    log_full: bool,
-    /// Ticks since the log last said how large it is, while it is past its bound.
-    log_full_ticks: u64,
-    /// The shard whose replica was scrubbed last, and the ticks since.
-    scrubbed: (ShardId, u64),
-    /// Kept entries are past the node's bound, and none of them may be given up yet.
-    kept_full: bool,
-    log_stalled: bool,
-    stopping: bool,
-    /// No client can connect to this node.
-    stands_aside: bool,
-    /// The time of the last turn.
-    last_turn: Time,
-    /// The clock by which the times of shards go on: see [`STEADY_STEP_MICROS_MAX`].
-    steady: Time,
-    /// Whether entries were applied since the histories were last held to their bound.
-    has_applied: bool,
-    /// Bytes of all replicas' tables when the turn began, and as they are by now: every change of a replica adds to
-    /// them.
-    tables_bytes: usize,
-    tables_bytes_now: usize,
-    sessions_bytes: usize,
-    /// Bytes of entries that this turn may still apply.
-    apply_bytes_left: usize,
-    /// Bytes of values that this turn may still read for its answers.
-    answer_bytes_left: usize,
-    /// Bytes of work that this turn may still do for scans and watches.
-    scan_bytes_left: usize,
-    /// Replicas that this turn has touched. They are in no order, and some are there more than once, until the passes.
-    dirty: Vec<ShardId>,
-    /// Replicas that have more to apply than the last turn did.
-    unfinished: Vec<ShardId>,
-    changed: Vec<ShardId>,
-    watched: Option<Vec<AppliedEntry>>,
-}
-
-/// A node at the end of a turn.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeStatus {
-    /// The node.
-    pub node: NodeId,
-    /// Its replicas, ascending by shard.
-    pub shards: Vec<ShardStatus>,
-    /// Whether it refuses client writes because little disk is left.
-    pub disk_full: bool,
-    /// Bytes of data for which its disk has room.
-    pub room_bytes: u64,
-    /// Whether its log's disk has been silent for an election timeout.
-    pub log_stalled: bool,
-    /// Whether acknowledged async writes are not decided yet.
-    pub has_undecided: bool,
-    /// How many reads its leaders have answered on a lease since the start, with those for followers.
-    pub leased_reads: u64,
+    upkeep: Upkeep,
+    snapshot_sender: SnapshotSender,
+    peers: Peers,
+    map_sync: MapSync,
+    user_sync: UserSync,
+    levels: Levels,
+    lifecycle: Lifecycle,
+    repair: Repair,
+    planning: Planning,
+    splits: Splits,
+    coordinator: Coordinator,
 }
 
 impl<S: StateStore> Node<S> {
@@ -158,222 +99,118 @@ impl<S: StateStore> Node<S> {
     /// `now` should never go back.
     ///
     /// Invariant: no answer is wrong for a step of the clock that a turn can see. After a step back all ages are
-    /// unknown, those of undecided async writes included, and deadlines are as far away as they were. A jump forward
+    /// unknown, those of uncommitted async writes included, and deadlines are as far away as they were. A jump forward
     /// makes states old and deadlines past. A step back that hides behind the time since the last turn is not seen, and
     /// makes ages too small by as much. Ages are measured on this node's clock alone, and elections go by ticks.
     ///
-    /// A turn takes at most 4,096 inputs or 4 MiB of them: the caller cuts. It applies a bounded part of the decided
+    /// A turn takes at most 4,096 inputs or 4 MiB of them: the caller cuts. It applies a bounded part of the committed
     /// entries; if [`Node::has_more`] afterwards, the caller takes another turn.
     pub fn turn(&mut self, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
-        #[cfg(kv_mutants)]
-        crate::mutants::set_clock(now.0);
-        self.changed.clear();
-        if now < self.last_turn {
-            point!(ClockWentBack);
-            self.clock_went_back(self.last_turn.micros_since(now));
+        if now < self.surroundings.clock.now() {
+            self.clock_went_back(self.surroundings.clock.now().micros_since(now));
         }
-        let step_max = if mutant!("GE7") { u64::MAX } else { STEADY_STEP_MICROS_MAX };
-        self.steady = self.steady.plus_micros(now.micros_since(self.last_turn).min(step_max));
-        // The steady clock loses no time between two such pauses, so that leases can go by it.
-        if now.micros_since(self.last_turn) > (self.settings.lease_micros() / 2).min(STEADY_STEP_MICROS_MAX) {
-            self.rounds.note_pause(self.steady);
-        }
-        self.last_turn = now;
-        self.scan_bytes_left = self.settings.apply_bytes_max;
-        self.apply_bytes_left = self.settings.apply_bytes_max;
-        self.answer_bytes_left = self.settings.answer_bytes_max;
-        self.dirty.append(&mut self.unfinished);
-        debug_assert_eq!(
-            self.replicas.values().map(Replica::table_bytes).sum::<usize>(),
-            self.tables_bytes_now,
-            "a replica was changed and its tables not added up"
-        );
-        self.tables_bytes = self.tables_bytes_now;
-        let (mut tick, first_output) = (false, outputs.len());
+        self.surroundings.begin_turn(now, self.replicas.begin_turn());
+        let (mut has_ticked, first_output) = (false, outputs.len());
         for input in inputs.drain(..) {
-            tick |= matches!(input, Input::Tick);
-            self.take(now, input, outputs);
+            has_ticked |= matches!(input, Input::Tick);
+            self.take(input, outputs);
         }
-        self.flush(now, outputs);
-        self.go_on_with_replies(first_output, now, outputs);
-        self.rounds.emit(outputs);
-        self.begin_checkpoints(now, tick, outputs);
-        self.has_applied |= self.apply_bytes_left < self.settings.apply_bytes_max;
-        if tick && std::mem::take(&mut self.has_applied) {
-            self.keep_histories_within_bound();
+        self.advance_replicas(outputs);
+        self.go_on_with_replies(first_output, outputs);
+        self.surroundings.outbox.rounds.emit(outputs);
+        if self.surroundings.budget.has_applied(&self.surroundings.settings) {
+            self.upkeep.note_applied();
         }
-        self.map_from_meta(outputs);
-        self.users_from_meta(outputs);
-        self.require_level(outputs);
-        if let Some(batch) = self.batcher.emit() {
-            outputs.push(Output::LogBatch(batch));
+        if has_ticked {
+            self.checkpoint_and_trim(outputs);
+        } else {
+            self.replicas.checkpoint_touched(&mut self.surroundings.lend(outputs));
         }
-        self.transactions.take_replies(first_output, outputs);
-        in_order(&mut self.dirty);
-        self.changed.append(&mut self.dirty);
+        self.follow_meta(outputs);
+        // The level is required first: the block may hold entries that older builds must not be sent.
+        self.levels.require(&self.surroundings.map, &self.surroundings.outbox.batcher, outputs);
+        if let Some(block) = self.surroundings.outbox.batcher.emit() {
+            outputs.push(Output::LogBatch(block));
+        }
+        self.coordinator.take_replies(first_output, outputs);
+        self.replicas.end_turn();
     }
 
     fn clock_went_back(&mut self, micros: u64) {
-        self.replicas.slots().for_each(|slot| slot.awake().clock_went_back(micros));
-        self.transactions.clock_went_back(micros);
+        point!(ClockWentBack);
+        self.replicas.wake_all(|replica| replica.clock_went_back(micros));
+        self.coordinator.clock_went_back(micros);
     }
 
-    /// Past the node's bound of kept entries, of which it has so many bytes, the shards with the most of them give up
-    /// what is behind their checkpoints.
-    fn keep_logs_within_bound(&mut self, mut total: usize, now: Time, outputs: &mut Vec<Output>) {
-        self.kept_full = false;
-        if total <= self.settings.kept_node_bytes_max {
-            return;
-        }
-        let mut sizes: Vec<_> = self.replicas.values().map(|replica| (replica.log_bytes(), replica.shard())).collect();
-        sizes.sort_unstable();
-        while let Some((bytes, shard)) = sizes.pop()
-            && total > self.settings.kept_node_bytes_max
-        {
-            self.with_replica(shard, now, outputs, |replica, cx| replica.relieve_log(cx));
-            point!(NodeHeldTooMuchLog);
-            self.dirty(shard);
-            total -= bytes - self.replicas.get(shard).map_or(0, Replica::log_bytes).min(bytes);
-        }
-        // The rest waits for marks to be confirmed.
-        self.kept_full = total > self.settings.kept_node_bytes_max;
+    /// The pass over the replicas that were touched.
+    fn advance_replicas(&mut self, outputs: &mut Vec<Output>) {
+        self.replicas.advance(&mut self.surroundings.lend(outputs), |shard, message, replicas, cx| {
+            self.snapshot_sender.send_snapshot(shard, message, replicas, cx);
+        });
     }
 
-    /// Past the node's bound, the shards with the longest histories forget their oldest changes.
-    fn keep_histories_within_bound(&mut self) {
-        let mut left = self.settings.watch_history_bytes;
-        if self.history_bytes() <= left {
-            return;
-        }
-        let mut sizes: Vec<_> = self.replicas.values().map(Replica::history_bytes).collect();
-        sizes.sort_unstable_by(|a, b| b.cmp(a));
-        while let Some(bytes) = sizes.last().copied().filter(|bytes| *bytes <= left / sizes.len()) {
-            left -= bytes;
-            sizes.pop();
-        }
-        let share = left / sizes.len().max(1);
-        self.replicas.slots().for_each(|slot| slot.replica.cut_history_to(share));
-    }
-
-    fn dirty(&mut self, shard: ShardId) {
-        self.dirty.push(shard);
-    }
-
-    /// The node's number.
-    #[must_use]
-    pub fn id(&self) -> NodeId {
-        self.id
-    }
-
-    /// The node's map of the cluster.
-    #[must_use]
-    pub fn map(&self) -> &ShardMap {
-        self.keeper.map()
-    }
-
-    /// The node as it stands.
-    #[must_use]
-    pub fn status(&self) -> NodeStatus {
-        NodeStatus {
-            node: self.id,
-            shards: self.replicas.values().map(|replica| self.status_of(replica)).collect(),
-            disk_full: self.disk_full,
-            room_bytes: self.room_bytes(),
-            log_stalled: self.log_stalled,
-            has_undecided: self.has_undecided(),
-            leased_reads: self.rounds.leased(),
+    /// Lets the coordinator go on with the replies of this turn, whose outputs begin at `first`. So the next step of a
+    /// transaction shares the turn's block.
+    #[inline]
+    fn go_on_with_replies(&mut self, first: usize, outputs: &mut Vec<Output>) {
+        for _ in 0..REPLY_ROUNDS_MAX {
+            self.coordinator.take_replies(first, outputs);
+            if !self.coordinator.has_replies() {
+                return;
+            }
+            let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
+            if coordinator.handle_replies(&mut shards, &mut cx) {
+                self.advance_replicas(outputs);
+            }
         }
     }
 
-    /// Bytes of the changes that its replicas keep for watches.
-    #[must_use]
-    pub fn history_bytes(&self) -> usize {
-        self.replicas.values().map(Replica::history_bytes).sum()
+    /// After a tick: begins the checkpoints that are due, and holds logs and histories to the node's bounds.
+    fn checkpoint_and_trim(&mut self, outputs: &mut Vec<Output>) {
+        let cx = &mut self.surroundings.lend(outputs);
+        let kept_bytes = self.replicas.checkpoint_all(cx);
+        let kept_bytes = upkeep::trim_logs(kept_bytes, &mut self.replicas, cx);
+        self.surroundings.pressure.note_kept_bytes(kept_bytes, &self.surroundings.settings);
+        self.upkeep.trim_histories(&mut self.replicas, &self.surroundings.settings);
     }
 
-    /// One replica as it stands.
-    #[must_use]
-    pub fn shard_status(&self, shard: ShardId) -> Option<ShardStatus> {
-        self.replicas.get(shard).map(|replica| self.status_of(replica))
+    /// Takes the map and the users that a replica of the meta shard here has applied.
+    #[inline]
+    fn follow_meta(&mut self, outputs: &mut Vec<Output>) {
+        if self.map_sync.follow_meta(&self.replicas, &mut self.surroundings.map) {
+            self.map_changed(outputs);
+        }
+        if let Some(users) = self.user_sync.newer_in_meta(&self.replicas) {
+            self.user_sync.take_from_meta(
+                users,
+                &self.replicas,
+                &mut self.levels,
+                &mut self.surroundings.lend(outputs),
+            );
+        }
     }
 
-    /// The shards that the last turn passed over, ascending. The status of no other has changed, except for the
-    /// followers that a leader has heard.
-    #[must_use]
-    pub fn changed_shards(&self) -> &[ShardId] {
-        &self.changed
+    fn map_changed(&mut self, outputs: &mut Vec<Output>) {
+        outputs.push(Output::MapChanged(self.map().clone()));
+        self.levels.require(&self.surroundings.map, &self.surroundings.outbox.batcher, outputs);
+        // A quiescent replica does not look at the map.
+        self.replicas.wake_all(|_| {});
     }
 
-    /// An entry of a shard's log as it stands in memory, for checks from outside.
-    #[must_use]
-    pub fn entry(&self, shard: ShardId, index: LogIndex) -> Option<LogEntry> {
-        self.replicas.get(shard)?.entry(index)
+    /// The coordinator, and what it borrows.
+    #[inline]
+    fn lend_to_coordinator<'a>(
+        &'a mut self,
+        outputs: &'a mut Vec<Output>,
+    ) -> (&'a mut Coordinator, LocalShards<'a>, Context<'a, S>) {
+        let shards = LocalShards { replicas: &mut self.replicas, peers: &self.peers, map_sync: &mut self.map_sync };
+        (&mut self.coordinator, shards, self.surroundings.lend(outputs))
     }
 
-    /// From now on [`Node::take_applied`] tells what is applied.
-    pub fn watch_applied(&mut self) {
-        self.watched.get_or_insert_default();
+    /// The splits, and what they borrow.
+    fn lend_to_splits<'a>(&'a mut self, outputs: &'a mut Vec<Output>) -> (&'a mut Splits, SplitScope<'a>) {
+        let (view, room_bytes) = (self.surroundings.view(), self.surroundings.room_bytes());
+        let (replicas, lifecycle) = (&mut self.replicas, &mut self.lifecycle);
+        (&mut self.splits, SplitScope { view, replicas, lifecycle, room_bytes, outputs })
     }
-
-    /// The entries that were applied since the last call; none unless they are watched. They are kept until the caller
-    /// takes them.
-    #[must_use]
-    pub fn take_applied(&mut self) -> Vec<AppliedEntry> {
-        self.watched.as_mut().map(std::mem::take).unwrap_or_default()
-    }
-
-    /// The digest of a replica's whole state at its applied index, from a scan of all its records; `None` while the
-    /// state is not proven. For checks from outside: it takes as long as the state is large.
-    ///
-    /// # Errors
-    /// If the key index fails.
-    pub fn state_digest(&self, shard: ShardId) -> Result<Option<Digest>, StoreError> {
-        let Some(replica) = self.replicas.get(shard) else { return Ok(None) };
-        let tree = Tree::new(&self.store, replica.id());
-        replica.state().map(|state| state.digest_of_all(&tree)).transpose()
-    }
-
-    /// Damages a replica's state without an entry in its log; false if it has no proven state. For the simulator
-    /// alone.
-    #[doc(hidden)]
-    pub fn damage_state(&mut self, shard: ShardId, random: u64) -> bool {
-        self.replicas.get_mut(shard).is_some_and(|replica| replica.damage_state(random))
-    }
-
-    /// Whether the last turn left something to be applied or sent: another one should follow soon, with inputs or without.
-    #[must_use]
-    pub fn has_more(&self) -> bool {
-        !self.unfinished.is_empty() || self.transactions.has_replies()
-    }
-
-    /// Whether the node may stop, and no client would gain if it waited: it leads no shard, or no other node takes its
-    /// leaderships, no write that was acknowledged early is undecided, and it leaves no locks behind.
-    #[must_use]
-    pub fn is_idle(&self) -> bool {
-        self.transactions.is_idle()
-            && !self.replicas.values().any(|replica| replica.has_to_hand_over() || replica.has_undecided())
-    }
-
-    /// The first of the node's shards whose replica has not applied yet what was decided when the node came back, or
-    /// what was decided an election timeout ago; `None` if all have caught up.
-    #[must_use]
-    pub fn lagging_shard(&self) -> Option<ShardId> {
-        self.replicas.values().find(|replica| !replica.has_caught_up()).map(Replica::shard)
-    }
-
-    /// Whether writes that were acknowledged early are still undecided.
-    #[must_use]
-    pub fn has_undecided(&self) -> bool {
-        self.replicas.values().any(Replica::has_undecided)
-    }
-
-    fn refuse(from: NodeId, shard: Option<ShardId>, reason: &'static str, outputs: &mut Vec<Output>) {
-        outputs.push(Output::Notice(Notice::Refused { from, shard, reason }));
-    }
-}
-
-/// Ascending, each once.
-fn in_order(shards: &mut Vec<ShardId>) {
-    shards.sort_unstable();
-    shards.dedup();
 }

@@ -3,17 +3,22 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{
-    Node, map::MapKeeper, members::MemberKeeper, planning::PlanKeeper, repair::RepairKeeper,
-    replica_loops::replica_seed, replicas::Replicas, snapshot_sender::Streams, splits::SplitKeeper, users::UserKeeper,
+    Node,
+    coordinator::Coordinator,
+    members::{
+        levels::Levels, lifecycle::Lifecycle, map_sync::MapSync, peers::Peers, planning::Planning, repair::Repair,
+        user_sync::UserSync,
+    },
+    replicas::{Replicas, replica_seed, snapshot_sender::SnapshotSender, upkeep::Upkeep},
+    splits::Splits,
+    surroundings::{Surroundings, clock::Clock},
 };
 use crate::{
-    checkpoint::job::CheckpointJob,
     membership::founding::{FoundingRecord, configuration},
     model::{
-        configuration::Configuration,
         level::Level,
         shard_map::{ShardMap, ShardRow},
-        types::{LogIndex, NodeId, ReplicaId, ShardId, Term, Time},
+        types::{LogIndex, META_SHARD, NodeId, ReplicaId, ShardId, Term, Time},
         users::Users,
     },
     replica::{Replica, ReplicaOpening},
@@ -22,7 +27,7 @@ use crate::{
         disk::StateStore,
         log::record::{Boundary, HardState, Record, Recovered, RecoveredShard},
     },
-    turn::{Unique, batcher::Batcher, io::Output, rounds::LeadershipRounds, settings::Settings},
+    turn::{Context, Outbox, TurnBudget, Unique, WritePressure, batcher::Batcher, io::Output, settings::Settings},
 };
 
 /// All that a node needs to start.
@@ -72,27 +77,18 @@ impl Opening {
 }
 
 /// A node can't begin.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// Log and checkpoints contradict each other: something that was synced is gone. The node must not take part.
+    #[error("log and checkpoints contradict each other: {what}")]
     Damaged {
         /// The damage, in words.
         what: String,
     },
     /// Neither the founding record nor the map names the node.
+    #[error("the cluster does not know this node")]
     NotMember,
 }
-
-impl std::fmt::Display for OpenError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Damaged { what } => write!(f, "log and checkpoints contradict each other: {what}"),
-            Self::NotMember => f.write_str("the cluster does not know this node"),
-        }
-    }
-}
-
-impl std::error::Error for OpenError {}
 
 impl<S: StateStore> Node<S> {
     /// A node ready for its first turn, and the first outputs of that turn.
@@ -105,116 +101,104 @@ impl<S: StateStore> Node<S> {
         if record.member(node).is_none() && !stored.as_ref().is_some_and(is_in_map) {
             return Err(OpenError::NotMember);
         }
-        let map = record.layout();
-        let repair = RepairKeeper::default();
-        let is_first_start = recovered.shards.is_empty();
-        let members =
-            MemberKeeper::new(is_first_start, recovered.level, recovered.tombstones.keys().copied().collect());
-        for replica in recovered.tombstones.keys() {
-            // A crash may have left some of its files.
-            outputs.push(Output::Checkpoint(Box::new(CheckpointJob::Destroy { replica: *replica })));
-        }
-        let mut batcher = Batcher::new(settings.block_bytes_max);
-        let mut replicas = BTreeMap::new();
-        let mut first = Vec::new();
-        for row in &map.shards {
-            let Some(replica) = row.replica_on(node) else { continue };
-            let is_removed = recovered.tombstones.contains_key(&replica) && !mutant!("B33");
-            if is_removed || recovered.shards.contains_key(&row.shard) {
-                continue;
-            }
-            let shard = founded_shard(row, replica);
-            batcher.push(vec![Record::Create {
-                shard: row.shard,
-                replica,
-                hard_state: shard.hard_state,
-                boundary: shard.boundary.clone(),
-            }]);
-            if row.preferred_leader() == Some(node) {
-                first.push(row.shard);
-            }
-            recovered.shards.insert(row.shard, shard);
-        }
-        for (shard, recovered_shard) in recovered.shards {
-            let replica = recovered_shard.replica;
-            let row = map.shards.iter().find(|row| row.shard == shard);
-            let founded = row.filter(|row| row.replica_on(node) == Some(replica));
-            if founded.is_none() && recovered.level < Level::MEMBERS {
-                let what =
-                    format!("shard {shard} is logged as replica {replica}, which the founding did not place here");
-                return Err(OpenError::Damaged { what });
-            }
-            let opening = ReplicaOpening {
-                shard,
-                recovered: recovered_shard,
-                checkpoint: footers.get(&replica).and_then(place_of),
-                initial: founded.map(founded_header),
-                seed: replica_seed(seed, shard),
-            };
-            let opened = Replica::open(opening, &settings).map_err(|bad| OpenError::Damaged { what: bad.0 })?;
-            replicas.insert(shard, opened);
-        }
+        let founding = record.layout();
+        let (levels, lifecycle) = (Levels::new(&recovered), Lifecycle::open(&recovered, outputs));
+        let mut outbox = Outbox::new(run, &settings);
+        let campaigning = create_founded(node, &founding, &mut recovered, &mut outbox.batcher);
+        let replicas = open_replicas(node, &founding, recovered, &footers, &settings, seed)?;
+        let (map_sync, map) = MapSync::open(founding, stored);
         let mut opened = Self {
-            id: node,
-            settings,
-            durability: record.durability,
-            replication: record.replication as usize,
-            store,
-            replicas: Replicas::new(replicas),
-            batcher,
-            rounds: LeadershipRounds::new(run),
-            unique: Unique::new(run),
-            streams: Streams::default(),
-            keeper: MapKeeper::new(map, stored),
-            members,
-            planning: PlanKeeper::new(record.members.len()),
-            repair,
-            splits: SplitKeeper::default(),
-            users: UserKeeper::new(users),
-            transactions: Default::default(),
-            seed,
-            disk_free_bytes: u64::MAX,
-            disk_full: false,
-            disk_spent: false,
-            log_full: false,
-            log_full_ticks: 0,
-            steady: Time(0),
-            scan_bytes_left: 0,
-            has_applied: false,
-            scrubbed: (ShardId(0), 0),
-            kept_full: false,
-            log_stalled: false,
-            stopping: false,
-            stands_aside: false,
-            last_turn: now,
-            tables_bytes: 0,
-            tables_bytes_now: 0,
-            sessions_bytes: 0,
-            apply_bytes_left: 0,
-            answer_bytes_left: 0,
-            dirty: Vec::new(),
-            unfinished: Vec::new(),
-            changed: Vec::new(),
-            watched: None,
+            surroundings: Surroundings {
+                node,
+                settings,
+                clock: Clock::new(now),
+                map,
+                store,
+                unique: Unique::new(run),
+                pressure: WritePressure::default(),
+                budget: TurnBudget::default(),
+                outbox,
+            },
+            replicas: Replicas::new(replicas, record.durability, seed),
+            upkeep: Upkeep::default(),
+            snapshot_sender: SnapshotSender::default(),
+            peers: Peers::new(node),
+            map_sync,
+            user_sync: UserSync::new(users),
+            levels,
+            lifecycle,
+            repair: Repair::default(),
+            planning: Planning::new(&record),
+            splits: Splits::default(),
+            coordinator: Coordinator::default(),
         };
-        opened.begin(&first, now, outputs);
+        start_replicas(&campaigning, &mut opened.replicas, &mut opened.surroundings.lend(outputs));
         Ok(opened)
     }
+}
 
-    /// Has all states loaded, first that of the meta shard and of shards whose preferred leader this node is. The
-    /// preferred leaders of new shards campaign.
-    fn begin(&mut self, first: &[ShardId], now: Time, outputs: &mut Vec<Output>) {
-        let map = self.keeper.checked();
-        let is_other = |shard: ShardId| map.row(shard).and_then(ShardRow::preferred_leader) != Some(self.id);
-        let mut order: Vec<_> = self.replicas.shards().iter().map(|shard| (is_other(*shard), *shard)).collect();
-        order.sort_unstable_by_key(|(other, shard)| (*other && *shard != crate::model::types::META_SHARD, *shard));
-        for (_, shard) in order {
-            self.with_replica(shard, now, outputs, |replica, cx| replica.load(cx));
-            self.dirty(shard);
+/// Logs the creation of the replicas that the founding has placed on this node and that its log does not have yet. Returns
+/// the shards among them whose preferred leader this node is.
+fn create_founded(node: NodeId, founding: &ShardMap, log: &mut Recovered, batcher: &mut Batcher) -> Vec<ShardId> {
+    let mut preferred = Vec::new();
+    for row in &founding.shards {
+        let Some(replica) = row.replica_on(node) else { continue };
+        // The founding record names a replica for ever. One that was removed must not come back without its votes.
+        if log.tombstones.contains_key(&replica) || log.shards.contains_key(&row.shard) {
+            continue;
         }
-        for shard in first {
-            self.with_replica(*shard, now, outputs, |replica, cx| replica.campaign_first(cx.steady));
+        let founded = founded_shard(row, replica);
+        let (hard_state, boundary) = (founded.hard_state, founded.boundary.clone());
+        batcher.push(vec![Record::Create { shard: row.shard, replica, hard_state, boundary }]);
+        if row.preferred_leader() == Some(node) {
+            preferred.push(row.shard);
         }
+        log.shards.insert(row.shard, founded);
+    }
+    preferred
+}
+
+/// Opens each replica that the log has, from its newest checkpoint.
+fn open_replicas(
+    node: NodeId,
+    founding: &ShardMap,
+    log: Recovered,
+    footers: &BTreeMap<ReplicaId, Footer>,
+    settings: &Settings,
+    seed: u64,
+) -> Result<BTreeMap<ShardId, Replica>, OpenError> {
+    let mut replicas = BTreeMap::new();
+    for (shard, recovered) in log.shards {
+        let replica = recovered.replica;
+        let row = founding.shards.iter().find(|row| row.shard == shard);
+        let founded = row.filter(|row| row.replica_on(node) == Some(replica));
+        if founded.is_none() && log.level < Level::MEMBERS {
+            let what = format!("shard {shard} is logged as replica {replica}, which the founding did not place here");
+            return Err(OpenError::Damaged { what });
+        }
+        let opening = ReplicaOpening {
+            shard,
+            recovered,
+            checkpoint: footers.get(&replica).and_then(place_of),
+            initial: founded.map(founded_header),
+            seed: replica_seed(seed, shard),
+        };
+        replicas.insert(shard, Replica::open(opening, settings).map_err(|bad| OpenError::Damaged { what: bad.0 })?);
+    }
+    Ok(replicas)
+}
+
+/// Has all states loaded, first that of the meta shard and of shards whose preferred leader this node is. The replicas of
+/// the new shards in `campaigning` campaign at once.
+fn start_replicas<S: StateStore>(campaigning: &[ShardId], replicas: &mut Replicas, cx: &mut Context<'_, S>) {
+    let is_preferred = |shard: ShardId| cx.map.row(shard).and_then(ShardRow::preferred_leader) == Some(cx.node);
+    let mut order = replicas.shards().to_vec();
+    order.sort_unstable_by_key(|shard| (!is_preferred(*shard) && *shard != META_SHARD, *shard));
+    for shard in order {
+        replicas.work_on(shard, cx, |replica, cx| replica.load(cx));
+    }
+    for shard in campaigning {
+        replicas.work_on(*shard, cx, |replica, cx| replica.campaign_first(cx.steady));
     }
 }
 
@@ -231,13 +215,9 @@ fn founded_shard(row: &ShardRow, replica: ReplicaId) -> RecoveredShard {
     RecoveredShard {
         replica,
         hard_state: HardState { term, vote: ReplicaId(0), commit: index },
-        boundary: Boundary { index, term, configuration: founded_configuration(row) },
+        boundary: Boundary { index, term, configuration: configuration(row) },
         ..RecoveredShard::default()
     }
-}
-
-fn founded_configuration(row: &ShardRow) -> Configuration {
-    configuration(row)
 }
 
 /// The state of a shard of a cluster that was just founded.
@@ -248,7 +228,7 @@ fn founded_header(row: &ShardRow) -> StateHeader {
         arc: row.arc,
         epoch: row.epoch,
         terms: vec![(Term(1), LogIndex(1))],
-        configurations: vec![(LogIndex(1), founded_configuration(row))],
+        configurations: vec![(LogIndex(1), configuration(row))],
         ..StateHeader::default()
     }
 }

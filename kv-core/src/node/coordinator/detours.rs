@@ -5,60 +5,77 @@
 
 use std::collections::BTreeMap;
 
-use super::SERVED_MICROS;
+use super::own_requests::SERVED_MICROS;
 use crate::{
     model::{
         command::two_phase::{Step, StepAnswer, StepFailure},
         level::Level,
         types::{NodeId, ShardId, Time},
     },
-    node::Node,
+    node::{members::peers::Peers, replicas::Replicas, surroundings::view::NodeView},
+    replica::Replica,
     storage::disk::StateStore,
-    turn::{io::Output, message::PeerMessage},
+    turn::{Context, io::Output, message::PeerMessage},
 };
 
 /// The mark. No shard has an id with this bit.
 const PASS_ON: u64 = 1 << 63;
 
-/// The steps that this node has passed on, by its own numbers: their senders, their numbers there, and when they are forgotten.
+/// The steps that this node has passed on, by its own numbers for them.
 #[derive(Default)]
-pub(super) struct Detours(BTreeMap<u64, (NodeId, u64, Time)>);
+pub(super) struct Detours(BTreeMap<u64, PassedOn>);
+
+struct PassedOn {
+    sender: NodeId,
+    /// The sender's number for the step.
+    number: u64,
+    /// The time of the steady clock at which this node forgets it.
+    until: Time,
+}
 
 impl Detours {
-    /// Forgets the steps that got no answer in time.
-    pub(super) fn tick(&mut self, steady: Time) {
-        self.0.retain(|_, (.., until)| steady < *until);
+    /// The marked id under which to send a step again, if the node `from` has named a leader that this one does not hear.
+    pub(super) fn marked(
+        shard: ShardId,
+        from: NodeId,
+        leader: Option<NodeId>,
+        peers: &Peers,
+        view: NodeView<'_>,
+    ) -> Option<ShardId> {
+        let is_cut_off = from != view.node && leader.is_some_and(|leader| !peers.hears(leader));
+        (is_cut_off && view.level() >= Level::GENERATIONS).then_some(ShardId(shard.0 | PASS_ON))
+    }
+
+    /// Passes a marked step on to another leader. Gives back a step that is for the replica here.
+    pub(super) fn pass_on<S: StateStore>(
+        &mut self,
+        sender: NodeId,
+        number: u64,
+        marked: ShardId,
+        step: Box<Step>,
+        replicas: &Replicas,
+        cx: &mut Context<'_, S>,
+    ) -> Option<(ShardId, Box<Step>)> {
+        let shard = ShardId(marked.0 & !PASS_ON);
+        let leader = replicas.get(shard).filter(|_| shard != marked).and_then(Replica::leader);
+        let Some(to) = leader.filter(|leader| *leader != cx.node) else { return Some((shard, step)) };
+        let own = cx.unique.next_number();
+        self.0.insert(own, PassedOn { sender, number, until: cx.steady.plus_micros(SERVED_MICROS) });
+        // The step goes on without the mark, so it is passed on at most once.
+        cx.send(to, PeerMessage::Step { shard, number: own, step });
+        None
     }
 
     /// Passes a leader's answer back, if it is for such a step.
     pub(super) fn answered(&mut self, own: u64, result: Result<StepAnswer, StepFailure>, outputs: &mut Vec<Output>) {
-        if let Some((to, number, _)) = self.0.remove(&own) {
-            outputs.push(Output::Send { to, message: PeerMessage::StepAnswer { number, result: Box::new(result) } });
+        if let Some(PassedOn { sender, number, .. }) = self.0.remove(&own) {
+            let message = PeerMessage::StepAnswer { number, result: Box::new(result) };
+            outputs.push(Output::Send { to: sender, message });
         }
     }
-}
 
-impl<S: StateStore> Node<S> {
-    /// The marked id under which to ask again, if another node has named a leader that this one does not hear.
-    pub(super) fn detour(&self, from: NodeId, shard: ShardId, leader: Option<NodeId>) -> Option<ShardId> {
-        let is_cut_off = from != self.id && leader.is_some_and(|leader| !self.hears(leader));
-        (is_cut_off && self.keeper.map().members.level >= Level::GENERATIONS).then_some(ShardId(shard.0 | PASS_ON))
-    }
-
-    /// Passes a marked step on to another leader. Gives back a step that is for the replica here.
-    pub(super) fn pass_on(
-        &mut self,
-        (from, number): (NodeId, u64),
-        marked: ShardId,
-        step: Box<Step>,
-        outputs: &mut Vec<Output>,
-    ) -> Option<(ShardId, Box<Step>)> {
-        let shard = ShardId(marked.0 & !PASS_ON);
-        let leader = self.replicas.get(shard).filter(|_| shard != marked).and_then(|replica| replica.leader());
-        let Some(to) = leader.filter(|leader| *leader != self.id) else { return Some((shard, step)) };
-        let own = self.unique.next_number();
-        self.transactions.detours.0.insert(own, (from, number, self.steady.plus_micros(SERVED_MICROS)));
-        outputs.push(Output::Send { to, message: PeerMessage::Step { shard, number: own, step } });
-        None
+    /// Forgets the steps that got no answer in time.
+    pub(super) fn tick(&mut self, steady: Time) {
+        self.0.retain(|_, passed| steady < passed.until);
     }
 }

@@ -1,176 +1,234 @@
-//! Transactions over shards: the node sends their [steps](crate::model::command::two_phase), and runs those of other nodes.
+//! Coordinates transactions over shards by two-phase commit, and runs the steps that other coordinators send.
 //!
-//! - [`runs`]: the leader of the primary shard coordinates a client's transaction, and answers it.
-//! - [`readers`]: transactions that only read take turns, and give way to writers.
-//! - [`errands`]: a step finds the leader of its shard, here or at a peer. [`detours`] lead to one that is cut off.
-//! - [`recovery`]: each leader ends what has stood in its state for too long.
+//! [`Step`] defines what each step does to a shard. This page tells who sends the steps, in which order, and why the
+//! sender may crash at any moment.
 //!
-//! A step reaches a replica of this node as a request with a number of the node's own. The turn takes the replies to such
-//! requests out of its outputs.
+//! # The protocol
 //!
-//! Invariant: nothing here has to outlive the process. The locks and lists in the shards say all that is left to do.
+//! The shard of a transaction's first key is its *primary shard*, and the node that leads it is the coordinator. Every
+//! step is an entry in the Raft log of one shard, so a step that was answered survives the loss of any minority.
+//!
+//! ```text
+//! client           coordinator          primary shard          other shards
+//!   |-- transaction -->|                      |                      |
+//!   |                  |-- Prepare --------------------------------->|  lock, check, read
+//!   |                  |<-------------------------------- Granted ---|
+//!   |                  |-- Decide ----------->|                      |  THE COMMIT: own writes,
+//!   |                  |<-- decision, list ---|                      |  outcome, list of locks
+//!   |<---- answer -----|-- Finish ---------------------------------->|  write, unlock
+//!   |                  |<----------------------------------- Done ---|
+//!   |                  |-- Forget ----------->|                      |  locks leave the list
+//! ```
+//!
+//! If a `Prepare` fails, the coordinator sends `Resolve` in place of `Decide`. `Resolve` aborts a transaction unless it
+//! has an outcome already, and answers with the outcome that holds.
+//!
+//! Textbook two-phase commit blocks while its coordinator is down, because only the coordinator's log has the decision.
+//! Here the coordinator has no log. The decision is whichever of `Decide` and `Resolve` stands first in the log of the
+//! primary shard, and anybody may ask for it. Each lock names its transaction, and so leads to that shard.
+//!
+//! # If the coordinator crashes
+//!
+//! | when | what is left | who ends it |
+//! |---|---|---|
+//! | before `Decide` | locks, no outcome | The leader of a locked shard sends `Resolve`, which aborts, and frees the locks. |
+//! | `Decide` is under way | locks, perhaps an outcome | The same `Resolve` races with the `Decide`. The log orders the two, and the second only reads the outcome of the first. |
+//! | before `Finish` | locks, and the list that names them | Either leader sends `Finish`. It does the write of each lock on the list. |
+//! | before `Forget` | the list | The primary's leader sends `Finish` again, which finds no lock and does nothing, and then `Forget`. |
+//!
+//! A coordinator that is only slow or cut off looks the same to the others. That is safe too: its late `Decide` reads
+//! the abort, and a late `Prepare` makes a new lock, which is on no list and is freed without a write. A client that
+//! retries at a new leader gives the transaction a second coordinator; both use the client's session and sequence, so
+//! both read the one outcome.
+//!
+//! Three rules follow for the code here:
+//!
+//! - A coordinator may give up, but never tells its caller of an abort that the primary shard has not recorded.
+//! - Only the list commits a lock, not the outcome. A session forgets outcomes, while the list stays until every write
+//!   is done.
+//! - Nothing here has to outlive the process. The locks and lists in the shards say all that is left to do.
+//!
+//! # The parts
+//!
+//! - [`transactions`] takes a client's transaction to its answer, by one [`attempt`] or several. [`sessions`] gives a
+//!   session to callers without one, and [`readers`] lets transactions that only read take turns.
+//! - [`step_sender`] gets a step to the leader of its shard: by [`own_requests`] if that is here, and by [`detours`] if
+//!   it is cut off from this node.
+//! - [`lock_recovery`] ends what other coordinators have left.
 
+mod attempt;
 mod detours;
+mod lock_recovery;
+mod own_requests;
 mod readers;
-mod recovery;
-mod runs;
+mod sessions;
 mod step_sender;
-
-use std::collections::BTreeMap;
+mod transactions;
 
 use self::{
-    detours::Detours,
-    readers::Readers,
-    recovery::Standing,
-    runs::{OwnSession, Run},
+    lock_recovery::LockRecovery,
+    own_requests::{Asker, SERVED_MICROS},
+    step_sender::{EndedStep, Purpose, StepSender},
+    transactions::Transactions,
 };
-use super::{Node, coordinator::step_sender::SentStep};
 use crate::{
     model::{
-        command::two_phase::{LockId, Step, StepFailure},
+        command::{
+            Transaction,
+            two_phase::{Step, StepAnswer, StepFailure},
+        },
         error::{Error, ErrorKind},
-        types::{NodeId, Position, RequestId, ShardId, Time},
+        types::{NodeId, ShardId},
     },
+    node::local_shards::LocalShards,
     storage::disk::StateStore,
     turn::{
+        Context,
         io::{Answer, Operation, Output, Request},
         message::PeerMessage,
     },
 };
 
-/// A replica has so many microseconds for the step of another node.
-const SERVED_MICROS: u64 = 5_000_000;
-/// A turn goes on so many times with the replies that it has made itself. The next turn takes the rest.
-const REPLY_ROUNDS_MAX: usize = 4;
-
 /// A node's part in transactions over shards.
 #[derive(Default)]
-pub(super) struct Transactions {
-    runs: BTreeMap<u64, Run>,
-    /// Bytes of all runs.
-    bytes: usize,
-    /// The sessions for callers that have none.
-    sessions: BTreeMap<ShardId, OwnSession>,
-    readers: Readers,
-    errands: BTreeMap<u64, SentStep>,
-    detours: Detours,
-    /// The node to ask first for each shard without a replica here: the one that answered last, or the next behind a silent one.
-    leaders: BTreeMap<ShardId, NodeId>,
-    /// Finished locks that the next tick strikes off their lists.
-    finished: Vec<(Position, LockId)>,
-    standing: Standing,
-    /// The requests to replicas of this node.
-    asked: BTreeMap<RequestId, Asker>,
-    last_asked: u64,
-    replies: Vec<(Asker, Result<Answer, Error>)>,
+pub(super) struct Coordinator {
+    transactions: Transactions,
+    sender: StepSender,
+    recovery: LockRecovery,
 }
 
-/// The party that waits for the reply of a replica here.
-#[derive(Clone, Copy)]
-enum Asker {
-    SentStep(u64),
-    Peer(NodeId, u64),
-    Session(ShardId),
-}
-
-impl Transactions {
-    /// Whether no step is under way.
-    pub(super) fn is_idle(&self) -> bool {
-        self.errands.is_empty()
-    }
-
-    /// Whether the last turn has left replies.
-    pub(super) fn has_replies(&self) -> bool {
-        !self.replies.is_empty()
-    }
-
-    /// Takes the replies to the node's own requests out of the outputs, from this one on.
-    #[inline]
-    pub(super) fn take_replies(&mut self, first: usize, outputs: &mut Vec<Output>) {
-        if self.asked.is_empty() {
-            return;
-        }
-        let is_own = |output: &mut Output| matches!(output, Output::Reply { request, .. } if request.is_of_node());
-        for output in outputs.extract_if(first.., is_own) {
-            if let Output::Reply { request, result } = output {
-                self.replies.extend(self.asked.remove(&request).map(|asker| (asker, result)));
-            }
-        }
-    }
-
-    /// The node's clock went back by so much. Sent steps go by the steady clock.
-    pub(super) fn clock_went_back(&mut self, micros: u64) {
-        self.runs.values_mut().for_each(|run| run.deadline = run.deadline.minus_micros(micros));
-    }
-}
-
-impl<S: StateStore> Node<S> {
-    /// Goes on with the replies of this turn, whose outputs begin at `first`. So the next step shares the turn's block.
-    #[inline]
-    pub(super) fn go_on_with_replies(&mut self, first: usize, now: Time, outputs: &mut Vec<Output>) {
-        for _ in 0..REPLY_ROUNDS_MAX {
-            self.transactions.take_replies(first, outputs);
-            if !self.transactions.has_replies() {
-                return;
-            }
-            let asked = self.transactions.last_asked;
-            for (asker, result) in std::mem::take(&mut self.transactions.replies) {
-                self.replied(asker, result, now, outputs);
-            }
-            if self.transactions.last_asked > asked {
-                self.flush(now, outputs);
-            }
-        }
-    }
-
-    fn replied(&mut self, asker: Asker, result: Result<Answer, Error>, now: Time, outputs: &mut Vec<Output>) {
-        let stepped = |result| match result {
-            Ok(Answer::Stepped(answer)) => Ok(*answer),
-            Ok(_) => Err(StepFailure { kind: ErrorKind::Internal, leader: None }),
-            Err::<_, Error>(error) => Err(StepFailure { kind: error.kind(), leader: error.leader() }),
-        };
-        match asker {
-            Asker::SentStep(number) => self.step_answered(self.id, number, stepped(result), now, outputs),
-            Asker::Peer(to, number) => {
-                let message = PeerMessage::StepAnswer { number, result: Box::new(stepped(result)) };
-                outputs.push(Output::Send { to, message });
-            }
-            Asker::Session(shard) => self.session_opened(shard, result, now, outputs),
-        }
-    }
-
-    /// A peer sends a step. It need not hold the shard.
-    pub(super) fn step_asked(
+impl Coordinator {
+    /// Takes a transaction whose keys have several hash tags. It is answered now, or later, exactly once.
+    pub(super) fn coordinate<S: StateStore>(
         &mut self,
-        (from, number): (NodeId, u64),
+        request: &Request,
+        transaction: Transaction,
+        shards: &mut LocalShards<'_>,
+        cx: &mut Context<'_, S>,
+    ) {
+        debug_assert!(transaction.is_spread(), "a transaction with one hash tag is a single command");
+        debug_assert!(shards.replicas.get(request.shard).is_some(), "the coordinator holds the primary shard");
+        match self.transactions.admit(request, transaction, cx) {
+            Ok(number) => self.transactions.begin_attempt(number, &mut self.sender, shards, cx),
+            Err(error) => cx.reply(request.id, Err(error)),
+        }
+    }
+
+    /// A peer sends a step, under a number of its own. The peer need not hold the shard.
+    pub(super) fn step_asked<S: StateStore>(
+        &mut self,
+        from: NodeId,
+        number: u64,
         shard: ShardId,
         step: Box<Step>,
-        now: Time,
-        outputs: &mut Vec<Output>,
+        shards: &mut LocalShards<'_>,
+        cx: &mut Context<'_, S>,
     ) {
-        let Some((shard, step)) = self.pass_on((from, number), shard, step, outputs) else { return };
-        self.ask_replica(Asker::Peer(from, number), (shard, Operation::Step(step)), SERVED_MICROS, now, outputs);
+        if let Some((shard, step)) = self.sender.detours.pass_on(from, number, shard, step, shards.replicas, cx) {
+            let asker = Asker::Peer(from, number);
+            self.sender.own_requests.submit(asker, shard, Operation::Step(step), SERVED_MICROS, shards, cx);
+        }
     }
 
-    /// Gives a replica here a request, which it must answer within so many microseconds.
-    fn ask_replica(
+    /// The result of a step comes, from a peer or from a replica here.
+    pub(super) fn step_answered<S: StateStore>(
         &mut self,
-        asker: Asker,
-        (shard, operation): (ShardId, Operation),
-        micros: u64,
-        now: Time,
-        outputs: &mut Vec<Output>,
+        from: NodeId,
+        number: u64,
+        result: Result<StepAnswer, StepFailure>,
+        shards: &mut LocalShards<'_>,
+        cx: &mut Context<'_, S>,
     ) {
-        self.transactions.last_asked += 1;
-        let id = RequestId::of_node(self.transactions.last_asked);
-        self.transactions.asked.insert(id, asker);
-        self.request(Request { id, shard, epoch: None, deadline: now.plus_micros(micros), operation }, now, outputs);
+        if let Some(ended) = self.sender.answered(from, number, result, shards, cx) {
+            self.step_ended(ended, shards, cx);
+        }
     }
 
-    pub(super) fn tick_transactions(&mut self, now: Time, outputs: &mut Vec<Output>) {
-        self.transactions.detours.tick(self.steady);
-        self.tick_errands(now, outputs);
-        self.tick_runs(now, outputs);
-        self.tick_recovery(now, outputs);
+    /// Goes on from a step that has its answer, or was given up: each arm is an arrow of the protocol.
+    fn step_ended<S: StateStore>(&mut self, ended: EndedStep, shards: &mut LocalShards<'_>, cx: &mut Context<'_, S>) {
+        let Self { transactions, sender, recovery } = self;
+        match (ended.purpose, ended.step, ended.result) {
+            (Purpose::Transaction(number), Step::Prepare(prepare), result) => {
+                if let Some(step) = transactions.prepared(number, &prepare, result, cx) {
+                    sender.send(step, Purpose::Transaction(number), shards, cx);
+                }
+            }
+            (Purpose::Transaction(number), step, result) => {
+                transactions.decided(number, &step, result, sender, shards, cx);
+                transactions.begin_readers(sender, shards, cx);
+            }
+            (Purpose::Unlock(primary), Step::Resolve(resolve), Ok(StepAnswer::Decided(_, listed))) => {
+                point!(LockRecoveredAsCommitted if !listed.is_empty());
+                sender.finish(primary, resolve.locks, &listed, shards, cx);
+            }
+            // Only now may the locks leave the list: until their writes are done, it is the only proof of the commit.
+            (Purpose::Unlock(primary), Step::Finish(locks), Ok(StepAnswer::Done)) => {
+                let committed = locks.into_iter().filter(|(_, commits)| *commits);
+                recovery.forget_soon(primary, committed.map(|(lock, _)| lock));
+            }
+            // Nobody waits for these. What they have failed to do, lock recovery finds again.
+            _ => {}
+        }
+    }
+
+    /// Takes the replies to the node's own requests out of the outputs, from the output `first` on.
+    #[inline]
+    pub(super) fn take_replies(&mut self, first: usize, outputs: &mut Vec<Output>) {
+        self.sender.own_requests.take_replies(first, outputs);
+    }
+
+    /// Whether replies were taken and not yet handled.
+    pub(super) fn has_replies(&self) -> bool {
+        self.sender.own_requests.has_replies()
+    }
+
+    /// Goes on with the replies that were taken. Returns whether that has given replicas here new requests.
+    pub(super) fn handle_replies<S: StateStore>(
+        &mut self,
+        shards: &mut LocalShards<'_>,
+        cx: &mut Context<'_, S>,
+    ) -> bool {
+        let submitted = self.sender.own_requests.submitted();
+        for (asker, result) in self.sender.own_requests.drain_replies() {
+            match asker {
+                Asker::Step(number) => self.step_answered(cx.node, number, step_result(result), shards, cx),
+                Asker::Peer(to, number) => {
+                    cx.send(to, PeerMessage::StepAnswer { number, result: Box::new(step_result(result)) });
+                }
+                Asker::Session(shard) => self.transactions.session_opened(shard, &result, &mut self.sender, shards, cx),
+            }
+        }
+        self.sender.own_requests.submitted() > submitted
+    }
+
+    /// Retries steps, answers callers whose deadline has passed, and looks for locks that were left behind.
+    pub(super) fn tick<S: StateStore>(&mut self, shards: &mut LocalShards<'_>, cx: &mut Context<'_, S>) {
+        self.sender.detours.tick(cx.steady);
+        for number in self.sender.due(cx.steady) {
+            if let Some(ended) = self.sender.time_out(number, shards, cx) {
+                self.step_ended(ended, shards, cx);
+            }
+        }
+        self.transactions.tick(&mut self.sender, shards, cx);
+        self.recovery.tick(&mut self.sender, shards, cx);
+    }
+
+    /// The node's clock went back by so much. Only the deadlines of callers go by it; steps go by the steady clock.
+    pub(super) fn clock_went_back(&mut self, micros: u64) {
+        self.transactions.clock_went_back(micros);
+    }
+
+    /// Whether no step is under way.
+    pub(super) fn is_idle(&self) -> bool {
+        self.sender.pending_count() == 0
+    }
+}
+
+/// The reply of a replica here to a step, as a peer would send it.
+fn step_result(reply: Result<Answer, Error>) -> Result<StepAnswer, StepFailure> {
+    match reply {
+        Ok(Answer::Stepped(answer)) => Ok(*answer),
+        Ok(_) => Err(StepFailure { kind: ErrorKind::Internal, leader: None }),
+        Err(error) => Err(StepFailure { kind: error.kind(), leader: error.leader() }),
     }
 }

@@ -1,16 +1,25 @@
-//! The order in which this node's read-only runs get the keys that they must lock.
+//! The order in which this node's read-only transactions get the keys that they must lock.
 //!
 //! Locks are exclusive, so readers of one key would abort each other: they take turns here. When a key's leader says that writers
 //! have it for a while, its readers wait here too. If they tried meanwhile, they would lock their other keys for nothing, and the
 //! writers of those would close them in turn.
 //!
-//! Invariant: this only delays tries. It holds the keys of runs, which are bounded, and those that writers have, for up to a second.
+//! Invariant: this only delays attempts. It holds the keys of open transactions, which are bounded, and those that writers have,
+//! for up to a second.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::model::types::{Key, Time};
+use crate::{
+    model::{
+        command::Transaction,
+        level::Level,
+        ring,
+        types::{Key, Time},
+    },
+    state::ShardState,
+};
 
-/// Longest wait on the word of a key's leader.
+/// Longest wait that a key's leader can demand.
 const CLOSED_MICROS_MAX: u64 = 1_000_000;
 
 /// The keys that readers have or wait for. Its times are those of the node's steady clock.
@@ -25,7 +34,7 @@ pub(super) struct Readers {
 struct Turns {
     is_taken: bool,
     closed_until: Option<Time>,
-    /// Numbers of runs, the oldest first.
+    /// Numbers of transactions, the oldest first.
     waiting: VecDeque<u64>,
 }
 
@@ -36,48 +45,62 @@ impl Turns {
 }
 
 impl Readers {
-    /// Whether all keys of a run are free. If not, the run waits for one of them.
-    pub(super) fn admit(&mut self, run: u64, keys: &BTreeSet<Key>) -> bool {
+    /// The keys for which a transaction needs its turn: those that it must lock, if it only reads. Below level 3 no leader
+    /// would tell it to give way, and readers that take turns would hold a key all the time.
+    pub(super) fn turns_of(transaction: &Transaction, primary: Option<&ShardState>) -> BTreeSet<Key> {
+        let takes_turns = |state: &&ShardState| transaction.mutations.is_empty() && state.level() >= Level::GENERATIONS;
+        let Some(arc) = primary.filter(takes_turns).and_then(ShardState::arc) else { return BTreeSet::new() };
+        transaction.keys().filter(|key| !arc.contains(ring::position(key.as_bytes()))).cloned().collect()
+    }
+
+    /// Whether all keys of a transaction are free. If not, it waits for one of them.
+    pub(super) fn admit(&mut self, transaction: u64, keys: &BTreeSet<Key>) -> bool {
         let busy = keys.iter().find(|key| self.keys.get(key).is_some_and(|turns| !turns.is_free()));
-        busy.and_then(|key| self.keys.get_mut(key)).map(|turns| turns.waiting.push_back(run)).is_none()
+        busy.and_then(|key| self.keys.get_mut(key)).map(|turns| turns.waiting.push_back(transaction)).is_none()
     }
 
-    /// A try begins.
+    /// An attempt begins.
     pub(super) fn take(&mut self, keys: &BTreeSet<Key>) {
-        keys.iter().for_each(|key| self.keys.entry(key.clone()).or_default().is_taken = true);
+        for key in keys {
+            let turns = self.keys.entry(key.clone()).or_default();
+            debug_assert!(turns.is_free(), "a reader takes only keys that are free");
+            turns.is_taken = true;
+        }
     }
 
-    /// A try has ended.
+    /// An attempt has ended.
     pub(super) fn give_back(&mut self, keys: BTreeSet<Key>) {
         for key in keys {
-            self.keys.entry(key.clone()).or_default().is_taken = false;
+            let turns = self.keys.entry(key.clone()).or_default();
+            debug_assert!(turns.is_taken, "a reader keeps its keys until its attempt ends");
+            turns.is_taken = false;
             self.freed.push(key);
         }
     }
 
-    /// Writers have a key of a try for so many microseconds.
+    /// Writers have a key of an attempt for so many microseconds.
     pub(super) fn close(&mut self, key: &Key, micros: u64, steady: Time) {
         if let Some(turns) = self.keys.get_mut(key) {
             turns.closed_until = Some(steady.plus_micros(micros.min(CLOSED_MICROS_MAX)));
         }
     }
 
-    /// Opens the keys whose time has come, and forgets the runs that wait no longer.
+    /// Opens the keys whose time has come, and forgets the transactions that wait no longer.
     pub(super) fn tick(&mut self, steady: Time, waits: impl Fn(u64) -> bool) {
         for (key, turns) in &mut self.keys {
-            turns.waiting.retain(|run| waits(*run));
+            turns.waiting.retain(|transaction| waits(*transaction));
             if turns.closed_until.take_if(|until| *until <= steady).is_some() {
                 self.freed.push(key.clone());
             }
         }
     }
 
-    /// The next run that has waited for a key which is free now.
+    /// The next transaction that has waited for a key which is free now.
     pub(super) fn next(&mut self) -> Option<u64> {
         while let Some(key) = self.freed.last() {
             if let Some(turns) = self.keys.get_mut(key).filter(|turns| turns.is_free()) {
-                if let Some(run) = turns.waiting.pop_front() {
-                    return Some(run);
+                if let Some(transaction) = turns.waiting.pop_front() {
+                    return Some(transaction);
                 }
                 self.keys.remove(key);
             }

@@ -1,22 +1,26 @@
-//! The step sender: a step on its way to the leader of its shard.
+//! Gets a step to the leader of its shard, here or at a peer.
 //!
-//! An errand is sent again until it has an answer, or until its [`Relay`] gives up. Before each sending the map divides it, so
-//! it follows a split. An errand that is given up does no harm: recovery ends what it has left.
+//! The sender repeats a step until it has an answer, or until its [`Relay`] gives up. Before each sending it divides the
+//! step by the map, so that the step follows a split. A step that is given up does no harm: lock recovery ends what it
+//! has left.
 
-use super::Asker;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    detours::Detours,
+    own_requests::{Asker, OwnRequests},
+};
 use crate::{
     model::{
-        command::two_phase::{Decision, LockId, Step, StepAnswer, StepFailure},
+        command::two_phase::{LockId, Step, StepAnswer, StepFailure},
         error::{Error, ErrorKind},
+        shard_map::CheckedMap,
         types::{NodeId, Position, ShardId, Time},
     },
-    node::Node,
+    node::{local_shards::LocalShards, replicas::Replicas, surroundings::view::NodeView},
     routing::router::{Further, OperationKind, Relay},
     storage::disk::StateStore,
-    turn::{
-        io::{Operation, Output},
-        message::PeerMessage,
-    },
+    turn::{Context, io::Operation, message::PeerMessage},
 };
 
 /// A `Prepare` is given up after so many microseconds, because the transaction holds other locks meanwhile.
@@ -24,216 +28,299 @@ const PREPARE_MICROS: u64 = 2_000_000;
 /// All other steps are given up after so many microseconds.
 const STEP_MICROS: u64 = 10_000_000;
 
+/// The steps that this node has under way, and the three ways that they take.
+#[derive(Default)]
+pub(super) struct StepSender {
+    pending: BTreeMap<u64, PendingStep>,
+    /// The node to try first for each shard without a replica here: the one that answered last, or the next behind a
+    /// silent one.
+    leaders: BTreeMap<ShardId, NodeId>,
+    pub(super) own_requests: OwnRequests,
+    pub(super) detours: Detours,
+}
+
 /// A step under way. Its times are those of the node's steady clock.
-pub(super) struct SentStep {
-    pub(super) step: Step,
+struct PendingStep {
+    step: Step,
     purpose: Purpose,
     deadline: Time,
     /// Made at the first sending.
     relay: Option<Relay>,
     /// The node and the shard whose answer it waits for; `None` in a pause.
-    asked: Option<(NodeId, ShardId)>,
+    sent_to: Option<(NodeId, ShardId)>,
     /// The end of that wait or pause.
     due: Time,
-    /// The node that it waits for was asked to pass it on.
+    /// The node that it waits for was told to pass it on.
     is_on_detour: bool,
 }
 
-/// The reason for an errand.
+/// The reason for sending a step.
 #[derive(Clone, Copy)]
 pub(super) enum Purpose {
-    /// The run with this number waits for it.
-    Run(u64),
-    /// It frees locks of this primary shard.
-    Free(Position),
-    /// It strikes locks off lists.
-    Strike,
+    /// The transaction with this number waits for it.
+    Transaction(u64),
+    /// It frees locks of transactions whose first key is at this position.
+    Unlock(Position),
+    /// It takes finished locks off lists.
+    Forget,
 }
 
-impl<S: StateStore> Node<S> {
-    /// Sends a step, in as many parts as it has shards.
-    pub(super) fn send_step(&mut self, step: Step, purpose: Purpose, now: Time, outputs: &mut Vec<Output>) {
-        let micros = if matches!(step, Step::Prepare(_)) { PREPARE_MICROS } else { STEP_MICROS };
-        let deadline = self.steady.plus_micros(micros);
-        let errand = SentStep { step, purpose, deadline, relay: None, asked: None, due: deadline, is_on_detour: false };
-        self.send_errand(None, errand, now, outputs);
+/// A step that has its answer, or was given up. One that was given up may be applied all the same.
+pub(super) struct EndedStep {
+    pub(super) step: Step,
+    pub(super) purpose: Purpose,
+    pub(super) result: Result<StepAnswer, ErrorKind>,
+}
+
+impl Purpose {
+    fn fits(self, step: &Step) -> bool {
+        match self {
+            Self::Transaction(_) => matches!(step, Step::Prepare(_) | Step::Decide(_) | Step::Resolve(_)),
+            Self::Unlock(_) => matches!(step, Step::Resolve(_) | Step::Finish(_)),
+            Self::Forget => matches!(step, Step::Forget(_)),
+        }
+    }
+}
+
+impl PendingStep {
+    fn new(step: Step, purpose: Purpose, deadline: Time, relay: Option<Relay>, due: Time) -> Self {
+        Self { step, purpose, deadline, relay, sent_to: None, due, is_on_detour: false }
     }
 
-    /// An errand that stays whole keeps its number, so that a late answer to an earlier sending counts.
-    fn send_errand(&mut self, number: Option<u64>, errand: SentStep, now: Time, outputs: &mut Vec<Output>) {
-        let SentStep { step, purpose, deadline, relay, .. } = errand;
-        let parts = step.divide(|position| self.keeper.checked().row_at(position).map(|row| row.shard));
+    fn end(self, result: Result<StepAnswer, ErrorKind>) -> EndedStep {
+        EndedStep { step: self.step, purpose: self.purpose, result }
+    }
+}
+
+impl StepSender {
+    /// Sends a step, in as many parts as it has shards. Each part ends by itself.
+    pub(super) fn send<S: StateStore>(
+        &mut self,
+        step: Step,
+        purpose: Purpose,
+        shards: &mut LocalShards<'_>,
+        cx: &mut Context<'_, S>,
+    ) {
+        debug_assert!(purpose.fits(&step), "a step is sent only for a purpose that can go on from its answer");
+        let micros = if matches!(step, Step::Prepare(_)) { PREPARE_MICROS } else { STEP_MICROS };
+        let deadline = cx.steady.plus_micros(micros);
+        self.send_parts(None, PendingStep::new(step, purpose, deadline, None, deadline), shards, cx);
+    }
+
+    /// Frees locks, given those of them that the primary shard has `listed`.
+    ///
+    /// Only the list commits a lock, whatever the decision says. A committed transaction may have a lock that is not
+    /// listed: a late `Prepare` has locked the key again after the `Finish`. And a forgotten one may have a lock that is.
+    pub(super) fn finish<S: StateStore>(
+        &mut self,
+        primary: Position,
+        locks: Vec<LockId>,
+        listed: &[LockId],
+        shards: &mut LocalShards<'_>,
+        cx: &mut Context<'_, S>,
+    ) {
+        let locks = locks.into_iter().map(|lock| (lock, listed.contains(&lock))).collect();
+        self.send(Step::Finish(locks), Purpose::Unlock(primary), shards, cx);
+    }
+
+    /// A step that stays whole keeps its number, so that a late answer to an earlier sending counts.
+    fn send_parts<S: StateStore>(
+        &mut self,
+        number: Option<u64>,
+        whole: PendingStep,
+        shards: &mut LocalShards<'_>,
+        cx: &mut Context<'_, S>,
+    ) {
+        let PendingStep { step, purpose, deadline, relay, .. } = whole;
+        let parts = step.divide(|position| cx.map.row_at(position).map(|row| row.shard));
         let (number, relay) = if parts.len() == 1 { (number, relay) } else { (None, None) };
         for (shard, step) in parts {
-            let number = number.unwrap_or_else(|| self.unique.next_number());
-            let mut errand = SentStep {
-                step,
-                purpose,
-                deadline,
-                relay: relay.clone(),
-                asked: None,
-                due: self.steady,
-                is_on_detour: false,
-            };
-            let asked = shard.and_then(|shard| self.aim(&mut errand, shard));
-            let step = Box::new(errand.step.clone());
-            self.transactions.errands.insert(number, errand);
-            match asked {
-                Some((node, shard)) if node == self.id => {
-                    let micros = deadline.micros_since(self.steady);
-                    self.ask_replica(Asker::SentStep(number), (shard, Operation::Step(step)), micros, now, outputs);
+            let number = number.unwrap_or_else(|| cx.unique.next_number());
+            let mut part = PendingStep::new(step, purpose, deadline, relay.clone(), cx.steady);
+            let receiver = shard.and_then(|shard| self.choose_receiver(&mut part, shard, shards.replicas, cx));
+            let step = Box::new(part.step.clone());
+            self.keep(number, part);
+            match receiver {
+                Some((node, shard)) if node == cx.node => {
+                    let micros = deadline.micros_since(cx.steady);
+                    self.own_requests.submit(Asker::Step(number), shard, Operation::Step(step), micros, shards, cx);
                 }
-                Some((to, shard)) => {
-                    outputs.push(Output::Send { to, message: PeerMessage::Step { shard, number, step } })
-                }
-                None => self.keeper.ask_soon(),
+                Some((to, shard)) => cx.send(to, PeerMessage::Step { shard, number, step }),
+                None => shards.map_sync.fetch_soon(),
             }
         }
     }
 
-    /// Chooses the node that an errand goes to.
-    fn aim(&self, errand: &mut SentStep, shard: ShardId) -> Option<(NodeId, ShardId)> {
-        let row = self.keeper.checked().row(shard)?;
-        let relay = errand.relay.get_or_insert_with(|| {
-            let leader = match self.replicas.get(shard) {
-                Some(replica) => replica.leader(),
-                None => self.transactions.leaders.get(&shard).copied(),
-            };
-            Relay::new(self.id, errand.deadline, OperationKind::SessionWrite, false).toward(leader)
-        });
-        let (node, micros) = relay.next(row, self.steady);
-        // A replica of this node always answers.
-        errand.due = if node == self.id { Time(u64::MAX) } else { self.steady.plus_micros(micros) };
-        errand.asked = Some((node, shard));
-        errand.asked
+    fn keep(&mut self, number: u64, pending: PendingStep) {
+        let replaced = self.pending.insert(number, pending);
+        debug_assert!(replaced.is_none(), "no two steps under way have one number");
     }
 
-    /// The result of a step comes, from a peer or from a replica here.
-    pub(in crate::node) fn step_answered(
+    /// Chooses the node that a step goes to, and how long to wait for it.
+    fn choose_receiver<S>(
+        &self,
+        pending: &mut PendingStep,
+        shard: ShardId,
+        replicas: &Replicas,
+        cx: &Context<'_, S>,
+    ) -> Option<(NodeId, ShardId)> {
+        let row = cx.map.row(shard)?;
+        let relay = pending.relay.get_or_insert_with(|| {
+            let leader = match replicas.get(shard) {
+                Some(replica) => replica.leader(),
+                None => self.leaders.get(&shard).copied(),
+            };
+            Relay::new(cx.node, pending.deadline, OperationKind::SessionWrite, false).toward(leader)
+        });
+        let (node, micros) = relay.next(row, cx.steady);
+        // A replica of this node always answers.
+        pending.due = if node == cx.node { Time(u64::MAX) } else { cx.steady.plus_micros(micros) };
+        pending.sent_to = Some((node, shard));
+        pending.sent_to
+    }
+
+    /// Takes the result of a step. Returns the step if it has ended, and `None` if it goes on.
+    pub(super) fn answered<S: StateStore>(
         &mut self,
         from: NodeId,
         number: u64,
         result: Result<StepAnswer, StepFailure>,
-        now: Time,
-        outputs: &mut Vec<Output>,
-    ) {
-        let Some(mut errand) = self.transactions.errands.remove(&number) else {
-            return self.transactions.detours.answered(number, result, outputs);
+        shards: &mut LocalShards<'_>,
+        cx: &mut Context<'_, S>,
+    ) -> Option<EndedStep> {
+        let Some(mut pending) = self.pending.remove(&number) else {
+            self.detours.answered(number, result, cx.outputs);
+            return None;
         };
-        let asked = errand.asked.filter(|(node, _)| *node == from);
-        let (failure, shard) = match (result, asked) {
+        let awaited = pending.sent_to.filter(|(node, _)| *node == from).map(|(_, shard)| shard);
+        match (result, awaited) {
+            // An answer comes from the shard's log, so it holds whichever sending it belongs to.
             (Ok(answer), _) => {
-                if let Some((node, shard)) = asked.filter(|(_, shard)| self.replicas.get(*shard).is_none()) {
-                    self.transactions.leaders.insert(shard, node);
+                if let Some(shard) = awaited.filter(|shard| shards.replicas.get(*shard).is_none()) {
+                    self.leaders.insert(shard, from);
                 }
-                return self.errand_ended(errand, Ok(answer), now, outputs);
+                return Some(pending.end(Ok(answer)));
             }
-            (Err(failure), Some((_, shard))) => (failure, shard),
-            (Err(_), None) => return drop(self.transactions.errands.insert(number, errand)),
-        };
-        if let Some(shard) = self.detour(from, shard, failure.leader).filter(|_| !errand.is_on_detour) {
-            let step = Box::new(errand.step.clone());
-            outputs.push(Output::Send { to: from, message: PeerMessage::Step { shard, number, step } });
-            errand.is_on_detour = true;
-            return drop(self.transactions.errands.insert(number, errand));
+            (Err(failure), Some(shard)) => {
+                let detour = Detours::marked(shard, from, failure.leader, shards.peers, NodeView::of(cx));
+                let Some(marked) = detour.filter(|_| !pending.is_on_detour) else {
+                    let retry = self.judge_failure(&mut pending, (from, shard), failure, shards, cx);
+                    return self.retry(number, pending, retry, failure.kind, shards, cx);
+                };
+                cx.send(from, PeerMessage::Step { shard: marked, number, step: Box::new(pending.step.clone()) });
+                pending.is_on_detour = true;
+            }
+            // The failure of an earlier sending says nothing about the present one.
+            (Err(_), None) => {}
         }
-        self.transactions.leaders.remove(&shard);
-        let is_silent = failure.kind == ErrorKind::Timeout && self.replicas.get(shard).is_none();
-        let next = if is_silent { self.node_behind(shard, from) } else { None };
-        self.transactions.leaders.extend(next.map(|next| (shard, next)));
-        if failure.kind == ErrorKind::StaleEpoch || self.replicas.get(shard).is_none() {
+        self.keep(number, pending);
+        None
+    }
+
+    /// Learns what a failure says about the shard's leader and the map, and whether to send the step again.
+    fn judge_failure<S>(
+        &mut self,
+        pending: &mut PendingStep,
+        (from, shard): (NodeId, ShardId),
+        failure: StepFailure,
+        shards: &mut LocalShards<'_>,
+        cx: &Context<'_, S>,
+    ) -> Further {
+        let is_elsewhere = shards.replicas.get(shard).is_none();
+        let is_silent = failure.kind == ErrorKind::Timeout && is_elsewhere;
+        let next = if is_silent { node_behind(from, shard, cx.map) } else { None };
+        self.leaders.remove(&shard);
+        self.leaders.extend(next.map(|next| (shard, next)));
+        if failure.kind == ErrorKind::StaleEpoch || is_elsewhere {
             point!(StepMetASplit if failure.kind == ErrorKind::StaleEpoch);
-            self.keeper.ask_soon();
+            shards.map_sync.fetch_soon();
         }
-        let leader = failure.leader.filter(|leader| self.keeper.checked().node(*leader).is_some());
-        // A step that frees locks is sent again under overload.
-        let is_patient = failure.kind == ErrorKind::Overloaded && errand.step.transaction().is_none();
+        let leader = failure.leader.filter(|leader| cx.map.node(*leader).is_some());
+        // A step that frees locks is sent again under overload: locks that stay would add to the load.
+        let is_patient = failure.kind == ErrorKind::Overloaded && pending.step.transaction().is_none();
         let kind = if is_patient { ErrorKind::NoQuorum } else { failure.kind };
         let error = Error::unknown(kind, "a step has failed").with(|detail| detail.leader = leader);
-        let gives_up = mutant!("GC1" | "GC5") && matches!(errand.step, Step::Decide(_));
-        let relay = errand.relay.as_mut().filter(|_| !gives_up);
-        let further = relay.map_or(Further::No, |relay| relay.failed(from, &error, self.steady));
+        debug_assert!(pending.relay.is_some(), "a step that was sent has a relay");
+        let retry = pending.relay.as_mut().map_or(Further::No, |relay| relay.failed(from, &error, cx.steady));
         if next.is_some() {
-            errand.relay = errand.relay.map(|relay| relay.toward(leader.or(next)));
+            pending.relay = pending.relay.take().map(|relay| relay.toward(leader.or(next)));
         }
-        match further {
-            Further::AtOnce => self.send_errand(Some(number), errand, now, outputs),
+        retry
+    }
+
+    fn retry<S: StateStore>(
+        &mut self,
+        number: u64,
+        mut pending: PendingStep,
+        retry: Further,
+        failure: ErrorKind,
+        shards: &mut LocalShards<'_>,
+        cx: &mut Context<'_, S>,
+    ) -> Option<EndedStep> {
+        match retry {
+            Further::AtOnce => self.send_parts(Some(number), pending, shards, cx),
             Further::AfterPause(micros) => {
-                (errand.asked, errand.due) = (None, self.steady.plus_micros(micros));
-                self.transactions.errands.insert(number, errand);
+                (pending.sent_to, pending.due) = (None, cx.steady.plus_micros(micros));
+                self.keep(number, pending);
             }
-            Further::No => self.errand_ended(errand, Err(failure.kind), now, outputs),
+            Further::No => return Some(pending.end(Err(failure))),
         }
+        None
     }
 
-    /// The node behind a silent one in a shard's row. The next attempt goes there, and so does the next errand. A `Prepare` has
-    /// time for only two silent nodes, and would not get past them if it began anew.
-    fn node_behind(&self, shard: ShardId, silent: NodeId) -> Option<NodeId> {
-        let replicas = &self.keeper.checked().row(shard)?.replicas;
-        let at = replicas.iter().position(|place| place.node == silent)?;
-        Some(replicas[(at + 1) % replicas.len()].node)
+    /// The numbers of the steps whose wait or pause is over.
+    pub(super) fn due(&self, steady: Time) -> Vec<u64> {
+        self.pending.iter().filter(|(_, pending)| pending.due <= steady).map(|(number, _)| *number).collect()
     }
 
-    /// Sends the errands again whose wait or pause is over.
-    pub(super) fn tick_errands(&mut self, now: Time, outputs: &mut Vec<Output>) {
-        let due = self.transactions.errands.iter().filter(|(_, errand)| errand.due <= self.steady);
-        for (number, asked) in due.map(|(number, errand)| (*number, errand.asked)).collect::<Vec<_>>() {
-            if let Some((node, _)) = asked {
-                let silence = StepFailure { kind: ErrorKind::Timeout, leader: None };
-                self.step_answered(node, number, Err(silence), now, outputs);
-            } else if let Some(errand) = self.transactions.errands.remove(&number) {
-                if errand.deadline > self.steady {
-                    self.send_errand(Some(number), errand, now, outputs);
-                } else {
-                    self.errand_ended(errand, Err(ErrorKind::Timeout), now, outputs);
-                }
-            }
-        }
-    }
-
-    fn errand_ended(
+    /// Ends the wait or pause of a step that is [due](Self::due). Returns the step if it is given up.
+    pub(super) fn time_out<S: StateStore>(
         &mut self,
-        SentStep { step, purpose, .. }: SentStep,
-        result: Result<StepAnswer, ErrorKind>,
-        now: Time,
-        outputs: &mut Vec<Output>,
-    ) {
-        match (purpose, step, result) {
-            (Purpose::Run(run), Step::Prepare(prepare), result) => self.prepared(run, &prepare, result, now, outputs),
-            (Purpose::Run(run), step, result) => {
-                self.ruled(run, &step, result, now, outputs);
-                self.begin_readers(now, outputs);
-            }
-            (Purpose::Free(primary), Step::Resolve(resolve), Ok(StepAnswer::Decided(decision, listed))) => {
-                point!(LockRecoveredAsCommitted if !listed.is_empty());
-                if !(mutant!("GC8") && decision == Decision::Forgotten) {
-                    self.finish(primary, resolve.locks, (&decision, &listed), now, outputs);
-                }
-            }
-            (Purpose::Free(primary), Step::Finish(locks), Ok(StepAnswer::Done)) => {
-                let committed = locks.into_iter().filter(|(_, commits)| *commits);
-                self.transactions.finished.extend(committed.map(|(lock, _)| (primary, lock)));
-            }
-            _ => {}
+        number: u64,
+        shards: &mut LocalShards<'_>,
+        cx: &mut Context<'_, S>,
+    ) -> Option<EndedStep> {
+        if let Some((node, _)) = self.pending.get(&number)?.sent_to {
+            debug_assert_ne!(node, cx.node, "a step for a replica here waits for its reply, however long");
+            let silence = StepFailure { kind: ErrorKind::Timeout, leader: None };
+            return self.answered(node, number, Err(silence), shards, cx);
         }
+        let paused = self.pending.remove(&number)?;
+        if paused.deadline <= cx.steady {
+            return Some(paused.end(Err(ErrorKind::Timeout)));
+        }
+        self.send_parts(Some(number), paused, shards, cx);
+        None
     }
 
-    /// Frees locks by the primary shard's word. Only its list commits one: a late `Prepare` may have locked a key again after the
-    /// transaction was finished, and the list outlives the outcome.
-    pub(super) fn finish(
-        &mut self,
-        primary: Position,
-        locks: Vec<LockId>,
-        (decision, listed): (&Decision, &[LockId]),
-        now: Time,
-        outputs: &mut Vec<Output>,
-    ) {
-        let commits = |lock: &LockId| match decision {
-            Decision::Forgotten if mutant!("GC3") => false,
-            Decision::Committed { .. } if mutant!("GC4") => true,
-            _ => listed.contains(lock),
-        };
-        let locks = locks.into_iter().map(|lock| (lock, commits(&lock))).collect();
-        self.send_step(Step::Finish(locks), Purpose::Free(primary), now, outputs);
+    pub(super) fn pending_count(&self) -> usize {
+        self.pending.len()
     }
+
+    /// Whether a step is under way for the transaction with this number.
+    pub(super) fn works_for(&self, transaction: u64) -> bool {
+        self.pending.values().any(|pending| matches!(pending.purpose, Purpose::Transaction(of) if of == transaction))
+    }
+
+    /// The locks that steps under way resolve, finish or forget.
+    pub(super) fn locks_being_freed(&self) -> BTreeSet<LockId> {
+        let mut freed = BTreeSet::new();
+        for pending in self.pending.values() {
+            match &pending.step {
+                Step::Resolve(resolve) => freed.extend(&resolve.locks),
+                Step::Finish(locks) => freed.extend(locks.iter().map(|(lock, _)| lock)),
+                Step::Forget(locks) => freed.extend(locks.iter().map(|(_, lock)| lock)),
+                Step::Prepare(_) | Step::Decide(_) => {}
+            }
+        }
+        freed
+    }
+}
+
+/// The node behind a silent one in a shard's row. The next sending goes there, and so does the next step. A `Prepare` has
+/// time for only two silent nodes, and would not get past them if it began anew.
+fn node_behind(silent: NodeId, shard: ShardId, map: &CheckedMap) -> Option<NodeId> {
+    let replicas = &map.row(shard)?.replicas;
+    let at = replicas.iter().position(|place| place.node == silent)?;
+    Some(replicas[(at + 1) % replicas.len()].node)
 }

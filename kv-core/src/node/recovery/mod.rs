@@ -6,11 +6,11 @@
 //! the cluster makes new ones once it runs. A shard of which nothing is left begins anew, empty.
 //! [`arcs`] settles the splits that were under way.
 //!
-//! All that was decided without the replica that is kept can be lost. Entries can come back that stand at the end of its
-//! log that were never decided are decided now, among them writes whose callers were told that they did not happen.
+//! All that was committed without the replica that is kept can be lost. And the uncommitted entries at the end of its log are
+//! committed now, among them writes whose callers were told that they did not happen.
 //!
 //! Invariant: nothing is lost of a shard of which a majority of the voters is left. The newest log of a majority has all
-//! that was decided. Older copies of directories don't count for that.
+//! that was committed. Older copies of directories don't count for that.
 //!
 //! [`carry_out`] does it on the disks, so that it can be interrupted at any time.
 
@@ -41,7 +41,7 @@ use crate::{
 /// be behind.
 const TERMS_LEAP: u64 = 1 << 24;
 /// Without a clock, a lost shard begins anew at so many revisions for each recovery. Nobody knows how far that one had come.
-const REVISIONS_OF_A_LIFE: u64 = 1 << 48;
+const REVISIONS_PER_RECOVERY: u64 = 1 << 48;
 
 /// The shard in the tombstones of replicas whose shard nobody knows any more.
 const FORGOTTEN_SHARD: ShardId = ShardId(u32::MAX as u64);
@@ -90,16 +90,16 @@ pub struct ShardRecovery {
 /// The remains of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Left {
-    /// All that was ever decided.
+    /// All that was ever committed.
     Everything {
-        /// Entries that may not have been decided, and are now.
+        /// Entries that may not have been committed, and are now.
         undecided: u64,
     },
-    /// All up to the last entry of the replica that is kept. Later entries may have been decided without it.
+    /// All up to the last entry of the replica that is kept. Later entries may have been committed without it.
     UpTo {
         /// The last entry.
         last: LogIndex,
-        /// Entries that may not have been decided, and are now.
+        /// Entries that may not have been committed, and are now.
         undecided: u64,
         /// How many voters are left.
         voters_left: usize,
@@ -122,9 +122,10 @@ struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    /// The candidate with the highest rank goes on.
+    /// The candidate with the highest rank goes on. As in an election, the newest log wins and not the longest: a long one of
+    /// an old term may hold entries that a later leader has replaced.
     fn rank(&self) -> (Term, LogIndex) {
-        (if crate::mutant!("L1") { Term(0) } else { self.last.0 }, self.last.1)
+        self.last
     }
 }
 
@@ -144,19 +145,19 @@ impl Recovery {
         let mut next_replica = highest_replica(newest, remains).0 + RECOVERY_LEAP / 2;
         let mut held: BTreeMap<NodeId, usize> = remains.iter().map(|left| (left.node, 0)).collect();
         let mut shards: Vec<ShardRecovery> = Vec::new();
-        let logged = remains.iter().flat_map(|left| left.recovered.shards.keys().copied());
-        let is_seen = |shard: &ShardId| newest.row(*shard).is_some() || !crate::mutant!("L2");
-        let logged: BTreeSet<ShardId> = logged.filter(is_seen).collect();
+        // The logs say which shards exist, not the map: it may be from before a split.
+        let logged: BTreeSet<ShardId> = remains.iter().flat_map(|left| left.recovered.shards.keys().copied()).collect();
         let candidates: BTreeMap<_, _> =
             logged.iter().map(|shard| (*shard, candidates(*shard, &founding, remains))).collect();
         let best = |shard: ShardId| candidates.get(&shard)?.iter().max_by_key(|candidate| candidate.rank());
         let extents = logged.iter().filter_map(|shard| Some((*shard, best(*shard)?.extent.as_ref()?)));
         // An older copy of a directory may have a shard whose arc another one took back in an earlier recovery.
-        let life = |shard: ShardId| best(shard).map(|best| best.last.0.0 / TERMS_LEAP);
+        let incarnation = |shard: ShardId| best(shard).map(|best| best.last.0.0 / TERMS_LEAP);
         let all: Vec<_> = extents.collect();
         let extents = all.iter().copied().filter(|(shard, own)| {
             !all.iter().any(|(other, extent)| {
-                (extent.arc.first..=extent.reach()).contains(&own.arc.first) && life(*other) > life(*shard)
+                (extent.arc.first..=extent.reach()).contains(&own.arc.first)
+                    && incarnation(*other) > incarnation(*shard)
             })
         });
         let splits = extents.clone().flat_map(|(_, extent)| &extent.splits).chain(newest.members.splits.values());
@@ -204,11 +205,11 @@ impl Recovery {
         anew.map(|shard| (shard.place.replica, self.first_state(shard))).collect()
     }
 
-    /// The state of a shard that begins anew. Its terms are above those of all earlier lives. Its first command lets the
+    /// The state of a shard that begins anew. Its terms are above those of all earlier incarnations. Its first command lets the
     /// revisions leap.
     #[must_use]
     pub fn first_state(&self, &ShardRecovery { shard, place, .. }: &ShardRecovery) -> StateHeader {
-        let first = first_boundary(place, self.lives());
+        let first = first_boundary(place, self.recoveries());
         let is_split_off = shard.0 > u64::from(self.founded_shards);
         let sessions_from = if is_split_off { shard.0 << SESSION_BITS } else { 0 };
         StateHeader {
@@ -225,19 +226,19 @@ impl Recovery {
     }
 
     /// The number of recoveries, with this one.
-    fn lives(&self) -> u64 {
-        lives_of(&self.map)
+    fn recoveries(&self) -> u64 {
+        recoveries_of(&self.map)
     }
 
     /// The leap of a shard's revisions. `term` is the last one that its replica knew.
     fn leap_of(&self, shard: ShardId, term: Term) -> Leap {
         let Leap { floor, step } = Leap::behind(self.map.version.0);
         if floor == 0 && self.shards.iter().any(|kept| kept.shard == shard && kept.left == Left::Nothing) {
-            return Leap { floor: REVISIONS_OF_A_LIFE.saturating_mul(self.lives()), step };
+            return Leap { floor: REVISIONS_PER_RECOVERY.saturating_mul(self.recoveries()), step };
         }
         // Without a clock, an older copy of a directory makes up for the recoveries that it has missed.
-        let missed = self.lives().saturating_sub(term.0 / TERMS_LEAP + 1);
-        Leap { floor: if crate::mutant!("N4") { 0 } else { floor }, step: step + missed * RECOVERY_LEAP }
+        let missed = self.recoveries().saturating_sub(term.0 / TERMS_LEAP + 1);
+        Leap { floor, step: step + missed * RECOVERY_LEAP }
     }
 
     /// The arc of a shard; `None` for the meta shard.
@@ -271,16 +272,16 @@ impl Recovery {
         };
         for (place, shard) in self.placed.iter().filter(|(place, shard)| is_unwritten(**shard, **place)) {
             removed.push(vec![
-                created(*shard, *place, self.lives()),
+                created(*shard, *place, self.recoveries()),
                 Record::Tombstone { shard: *shard, replica: place.replica },
             ]);
         }
         let anew = self.shards.iter().filter(|shard| shard.place.node == remains.node && shard.left == Left::Nothing);
         for shard in anew {
-            let (replica, boundary) = (shard.place.replica, first_boundary(shard.place, self.lives()));
+            let (replica, boundary) = (shard.place.replica, first_boundary(shard.place, self.recoveries()));
             let hard_state = first_hard_state(&boundary);
             let begun = RecoveredShard { replica, hard_state, boundary, ..RecoveredShard::default() };
-            let mut records = vec![created(shard.shard, shard.place, self.lives())];
+            let mut records = vec![created(shard.shard, shard.place, self.recoveries())];
             records.append(&mut self.go_on(shard.shard, &begun, remains.node));
             // A replica without a usable state may still be there.
             removed.push(records);
@@ -294,9 +295,10 @@ impl Recovery {
         let known = recovered.hard_state.term.max(last.0);
         // The random part keeps two recoveries of one copy from giving the same tokens to writes.
         let term = Term(
-            self.lives().max(known.0 / TERMS_LEAP + 1) * TERMS_LEAP
+            self.recoveries().max(known.0 / TERMS_LEAP + 1) * TERMS_LEAP
                 + Leap::behind(self.map.version.0).step % (TERMS_LEAP / 2),
         );
+        debug_assert!(term > known, "the entries of a recovery have a term of their own");
         let mut index = last.1;
         let batch = match self.arc(shard) {
             None => vec![Command::Cluster(Box::new(ClusterCommand::Recover(self.map.clone())))],
@@ -365,8 +367,8 @@ fn is_older_copy(left: &Remains, remains: &[Remains]) -> bool {
 }
 
 fn left_of(best: &Candidate<'_>, arc: Option<&Arc>, candidates: &[Candidate<'_>], copies: &[NodeId]) -> Left {
-    let decided = candidates.iter().map(|candidate| candidate.recovered.hard_state.commit).max().unwrap_or_default();
-    let undecided = best.last.1.0.saturating_sub(decided.0);
+    let committed = candidates.iter().map(|candidate| candidate.recovered.hard_state.commit).max().unwrap_or_default();
+    let undecided = best.last.1.0.saturating_sub(committed.0);
     let has_all = |place: ReplicaPlace| !copies.contains(&place.node);
     let is_left = |replica: ReplicaId| {
         candidates.iter().any(|candidate| candidate.place.replica == replica && has_all(candidate.place))
@@ -409,14 +411,14 @@ fn changes(mut present: Configuration, kept: ReplicaPlace) -> Vec<ConfigurationC
 }
 
 /// The start of the log of a replica that begins anew, as if it had a snapshot there.
-fn first_boundary(place: ReplicaPlace, lives: u64) -> Boundary {
+fn first_boundary(place: ReplicaPlace, recoveries: u64) -> Boundary {
     let configuration = Configuration {
         voters: vec![place.replica],
         nodes: BTreeMap::from([(place.replica, place.node)]),
         ..Configuration::default()
     };
     // Tokens of the lost shard are those of lower terms.
-    Boundary { index: LogIndex(1), term: Term(lives * TERMS_LEAP), configuration }
+    Boundary { index: LogIndex(1), term: Term(recoveries * TERMS_LEAP), configuration }
 }
 
 fn first_hard_state(first: &Boundary) -> HardState {
@@ -424,8 +426,8 @@ fn first_hard_state(first: &Boundary) -> HardState {
 }
 
 /// The record of a replica that begins anew.
-fn created(shard: ShardId, place: ReplicaPlace, lives: u64) -> Record {
-    let boundary = first_boundary(place, lives);
+fn created(shard: ShardId, place: ReplicaPlace, recoveries: u64) -> Record {
+    let boundary = first_boundary(place, recoveries);
     Record::Create { shard, replica: place.replica, hard_state: first_hard_state(&boundary), boundary }
 }
 
@@ -441,7 +443,7 @@ fn highest_replica(map: &ShardMap, remains: &[Remains]) -> ReplicaId {
 }
 
 /// The number of recoveries that a map has behind it. Epochs count them, since the version leaps with the clock.
-fn lives_of(map: &ShardMap) -> u64 {
+fn recoveries_of(map: &ShardMap) -> u64 {
     map.shards.iter().map(|row| row.epoch.0).max().unwrap_or(0) / RECOVERY_LEAP
 }
 
@@ -456,7 +458,7 @@ fn map_after(
     map.version = MapVersion(map.version.0 + RECOVERY_LEAP);
     let lost: Vec<NodeId> = map.nodes.iter().map(|node| node.node).filter(|node| !is_left(*node)).collect();
     map.nodes.retain(|node| is_left(node.node));
-    let epoch = Epoch((lives_of(newest) + 1) * RECOVERY_LEAP);
+    let epoch = Epoch((recoveries_of(newest) + 1) * RECOVERY_LEAP);
     let row = |&ShardRecovery { shard, place, .. }| ShardRow {
         shard,
         arc: arcs.get(&shard).copied(),

@@ -1,14 +1,12 @@
 //! The steps of a recovery on the disks of the nodes that are left.
 //!
-//! 1. Every directory is marked with the new life, and as one that is being recovered: no node starts from it.
+//! 1. Every directory is marked with the new incarnation, and as one that is being recovered: no node starts from it.
 //! 2. The kept replicas get their last entries, in every directory.
 //! 3. All other replicas get tombstones, and shards of which nothing is left begin anew.
 //! 4. Every directory gets the map from which the cluster goes on and the newest table of users, and loses the mark.
 //!
 //! After an interruption a new recovery from the same directories comes to the same replicas: nothing that is kept is
 //! removed, and nothing is removed anywhere before all that is kept is synced.
-
-use std::fmt;
 
 use bytes::Bytes;
 
@@ -51,38 +49,23 @@ pub struct Disks<F, L> {
 }
 
 /// Why a recovery can't go on.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
     /// A log is damaged, or its disk fails.
-    Log(LogError),
+    #[error(transparent)]
+    Log(#[from] LogError),
     /// A disk fails.
-    Disk(DiskError),
+    #[error(transparent)]
+    Disk(#[from] DiskError),
     /// The starts of a directory are damaged.
+    #[error("{}", describe_starts(.0))]
     Starts(IdentityError),
 }
 
-impl fmt::Display for RecoveryError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Log(error) => error.fmt(f),
-            Self::Disk(error) => error.fmt(f),
-            Self::Starts(IdentityError::Damaged) => f.write_str("the file `starts` is damaged"),
-            Self::Starts(error) => error.fmt(f),
-        }
-    }
-}
-
-impl std::error::Error for RecoveryError {}
-
-impl From<LogError> for RecoveryError {
-    fn from(error: LogError) -> Self {
-        Self::Log(error)
-    }
-}
-
-impl From<DiskError> for RecoveryError {
-    fn from(error: DiskError) -> Self {
-        Self::Disk(error)
+fn describe_starts(error: &IdentityError) -> String {
+    match error {
+        IdentityError::Damaged => "the file `starts` is damaged".to_owned(),
+        other => other.to_string(),
     }
 }
 
@@ -115,20 +98,20 @@ pub fn read_remains<F: FileDisk, L: LogDisk>(
     Ok(Remains { node: disks.node, recovered, checkpoints, starts })
 }
 
-/// Carries a recovery out. `life` is the new life of the cluster.
+/// Carries a recovery out. `incarnation` is the new incarnation of the cluster.
 ///
 /// # Errors
 /// If a disk fails. Then no node starts from these directories before another recovery.
 pub fn carry_out<F: FileDisk, L: LogDisk>(
     recovery: &Recovery,
-    (cluster, life): (ClusterId, Life),
+    (cluster, incarnation): (ClusterId, Life),
     directories: Vec<(Remains, Disks<F, L>)>,
     settings: &LogSettings,
 ) -> Result<(), RecoveryError> {
     let (mut begun, mut tables) = (Vec::new(), Vec::new());
     for (remains, mut disks) in directories {
         let mut starts = Starts::load(&mut disks.files)?.unwrap_or_default();
-        starts.begin_recovery(life);
+        starts.begin_recovery(incarnation);
         starts.store(&mut disks.files)?;
         tables.extend(load_users(&mut disks.files)?);
         begun.push((remains, disks, starts));

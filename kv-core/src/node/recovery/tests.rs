@@ -144,6 +144,6 @@ fn without_a_clock_a_recovery_leaps_over_the_earlier_ones_that_its_map_knows() {
         let second = Recovery::plan(&record, Some(&first.map), copy).at(NO_CLOCK);
         let (before, after) = (goes_on_at(&first, &remains), goes_on_at(&second, &remains));
         assert!(before.0 < after.0 && before.1 + (1 << 31) <= after.1, "{before:?}, then {after:?}");
-        assert_eq!((first.lives(), second.lives()), (1, 2));
+        assert_eq!((first.recoveries(), second.recoveries()), (1, 2));
     }
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_node_that_was_away_has_caught_up_once_it_has_applied_what_was_decided_without_it() {
+fn a_node_that_was_away_has_caught_up_once_it_has_applied_what_was_committed_without_it() {
     // It applies one entry a turn, so that there is a time in which it serves and lags.
     let settings = Settings { apply_bytes_max: 1, ..Settings::default() };
     let away = NodeId(3);
@@ -17,18 +17,18 @@ fn a_node_that_was_away_has_caught_up_once_it_has_applied_what_was_decided_witho
     assert_eq!(cluster.nodes[&leader].lagging_shard(), None);
 
     cluster.silent = None;
-    let decided = status(&cluster, leader).commit;
+    let committed = status(&cluster, leader).commit;
     let mut ticks_behind = 0;
     while cluster.nodes[&away].lagging_shard().is_some() {
         ticks_behind += u64::from(status(&cluster, away).leader.is_some());
         cluster.run_ticks(1);
         assert!(ticks_behind < 1_000, "{:?}", status(&cluster, away));
     }
-    assert!(status(&cluster, away).applied >= decided);
+    assert!(status(&cluster, away).applied >= committed);
     assert!(ticks_behind > settings.election_ticks, "it took a while: {ticks_behind}");
     cluster.run_ticks(200);
     assert!(cluster.nodes.values().all(|node| node.lagging_shard().is_none()));
-    assert!(cluster.nodes[&away].replicas.quiescent() > 0, "a replica that has caught up may be quiescent");
+    assert!(!cluster.nodes[&away].replicas.quiescent().is_empty(), "a replica that has caught up may be quiescent");
 }
 
 #[test]
@@ -43,10 +43,10 @@ fn a_node_that_was_cut_off_for_a_while_lags_until_it_has_applied_what_it_missed(
         cluster.answer(leader, shard, put(write("a", &round.to_string()), Durability::Sync)).unwrap();
     }
     cluster.silent = None;
-    let decided = cluster.nodes[&leader].shard_status(shard).unwrap().commit;
+    let committed = cluster.nodes[&leader].shard_status(shard).unwrap().commit;
     cluster.run_ticks(2 * settings.election_ticks);
     assert_eq!(cluster.nodes[&away].lagging_shard(), Some(shard));
     cluster.run_ticks(200);
     assert_eq!(cluster.nodes[&away].lagging_shard(), None);
-    assert!(cluster.nodes[&away].shard_status(shard).unwrap().applied >= decided);
+    assert!(cluster.nodes[&away].shard_status(shard).unwrap().applied >= committed);
 }

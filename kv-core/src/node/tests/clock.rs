@@ -28,10 +28,10 @@ fn a_clock_that_goes_back_makes_no_state_look_young_and_no_deadline_far() {
 }
 
 #[test]
-fn a_clock_that_goes_back_to_its_zero_makes_no_undecided_write_look_young() {
+fn a_clock_that_goes_back_to_its_zero_makes_no_uncommitted_write_look_young() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.place(&key("a"));
-    // No follower hears it, so that nothing is decided.
+    // No follower hears it, so that nothing is committed.
     cluster.silent = Some(leader);
     let early = cluster.ask(leader, shard, put(write("a", "1"), Durability::Async));
     cluster.settle();

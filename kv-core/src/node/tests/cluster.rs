@@ -284,7 +284,7 @@ impl Cluster {
 
     pub(super) fn place(&self, key: &Key) -> (ShardId, NodeId) {
         let shard =
-            self.nodes[&NodeId(1)].keeper.checked().row_at(crate::model::ring::position(key.as_bytes())).unwrap().shard;
+            self.nodes[&NodeId(1)].surroundings.map.row_at(crate::model::ring::position(key.as_bytes())).unwrap().shard;
         (shard, self.leader(shard))
     }
 }

@@ -54,7 +54,7 @@ fn whoever_waits_is_answered_when_the_state_goes() {
     // Something is applied behind the newest mark.
     cluster.ask(leader, shard, put(write("a", "1b"), Durability::Sync));
     cluster.settle();
-    // Its messages are lost from here on: what is proposed stays undecided.
+    // Its messages are lost from here on: what is proposed stays uncommitted.
     cluster.silent = Some(leader);
     cluster.answer(leader, shard, put(write("b", "1"), Durability::Async)).unwrap();
     let proposed = cluster.ask(leader, shard, put(write("a", "2"), Durability::Sync));
@@ -87,7 +87,7 @@ fn whoever_waits_is_answered_when_the_state_goes() {
     cluster.settle();
     assert_eq!(outcome(&cluster, refused), (ErrorKind::NoQuorum, Outcome::NotApplied), "it would wait in vain");
     let waiting = cluster.nodes[&leader].shard_status(shard).unwrap().waiting;
-    assert!(waiting >= 3, "the books on what is undecided stay: {waiting}");
+    assert!(waiting >= 3, "the records of uncommitted writes stay: {waiting}");
 }
 
 /// A replica has a checkpoint of all that it has applied, and no other has confirmed it yet.

@@ -34,7 +34,7 @@ fn a_turn_applies_a_bounded_part_and_the_next_ones_the_rest() {
         let (applied, has_more) = (host.take_applied().len(), host.has_more());
         (outputs, applied, has_more)
     };
-    // One entry each; no block is reported meanwhile, so that none of them is decided.
+    // One entry each; no block is reported meanwhile, so that none of them is committed.
     let mut held = Vec::new();
     let asked: Vec<_> = (0..5)
         .map(|_| {

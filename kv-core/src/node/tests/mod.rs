@@ -11,15 +11,19 @@ use crate::{
         command::{Action, Condition, Previous, SessionStamp, Write},
         error::{Error, ErrorKind, Outcome},
         types::{
-            Digest, Entry, Key, META_SHARD, ReplicaId, RequestId, Revision, Sequence, SessionId, Term, Token, UserId,
-            Value,
+            Digest, Durability, Entry, Key, LogIndex, META_SHARD, NodeId, ReplicaId, RequestId, Revision, Sequence,
+            SessionId, ShardId, Term, Token, UserId, Value,
         },
     },
     state::record::{Footer, StateHeader},
-    storage::{disk::StoreError, log::record::Recovered},
+    storage::{
+        disk::StoreError,
+        log::record::{LogEntry, Recovered},
+    },
     turn::{
-        io::{Answer, Consistency, LogReport, Operation, Request},
+        io::{Answer, Consistency, LogReport, Notice, Operation, Request},
         message::{PeerMessage, RaftMessageKind},
+        settings::Settings,
     },
 };
 
@@ -29,7 +33,6 @@ mod cluster;
 mod conflicts;
 mod consistency;
 mod cut;
-mod errands;
 mod full_disk;
 mod hand_over;
 mod leases;
@@ -41,6 +44,7 @@ mod probes;
 mod quiescence;
 mod rounds;
 mod sessions;
+mod step_sender;
 mod stopping;
 mod users;
 
@@ -110,7 +114,7 @@ fn a_write_is_read_at_the_leader_and_at_followers() {
 }
 
 #[test]
-fn an_async_write_is_acknowledged_before_any_disk_and_read_once_it_is_decided() {
+fn an_async_write_is_acknowledged_before_any_disk_and_read_once_it_is_committed() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.place(&key("a"));
     let id = cluster.ask(leader, shard, put(write("a", "1"), Durability::Async));

@@ -103,7 +103,7 @@ fn a_snapshot_that_differs_from_what_is_committed_takes_the_replica_out_of_servi
         let (mut cluster, leader, follower) = cluster();
         let here = status(&cluster, follower);
         let at = LogIndex(here.commit.0 - below);
-        // Raft would put the one at the commit index in place of entries that are decided and applied.
+        // Raft would put the one at the commit index in place of entries that are committed and applied.
         let offer = offer(&cluster, leader, follower, (at, Term(here.last_term.0 + 1)), Term(here.term.0 + 1));
         let outputs = take(&mut cluster, follower, offer);
         assert!(quarantined(&outputs).is_some_and(|reason| reason.contains("committed here")), "{outputs:?}");
@@ -124,7 +124,7 @@ fn a_snapshot_that_differs_from_what_was_committed_while_its_files_came_does_too
     let outputs = take(&mut cluster, follower, offer);
     assert!(stages(&outputs), "{outputs:?}");
 
-    // Meanwhile that index is decided, with an entry of another term.
+    // Meanwhile that index is committed, with an entry of another term.
     let header = header(&cluster, leader);
     cluster.perform(follower, outputs);
     cluster.other_jobs.clear();

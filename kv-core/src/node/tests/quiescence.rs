@@ -44,12 +44,12 @@ impl Run {
         }
         let node = self.cluster.nodes.get_mut(&id).unwrap();
         if self.wakes {
-            node.replicas.slots().for_each(|slot| _ = slot.awake());
+            node.replicas.wake_all(|_| {});
         }
         let mut outputs = Vec::new();
         self.cluster.now = self.cluster.now.plus_micros(10);
         node.turn(self.cluster.now, &mut inputs, &mut outputs);
-        self.rested += node.replicas.quiescent();
+        self.rested += node.replicas.quiescent().len();
         let is_role = |output: &&Output| matches!(output, Output::Notice(Notice::Role { .. }));
         self.roles += outputs.iter().filter(is_role).count();
         self.said.push(format!("{id} {outputs:?}"));
@@ -95,7 +95,7 @@ impl Run {
     }
 
     fn shard_of(&self, name: &str) -> ShardId {
-        let checked = self.cluster.nodes[&NodeId(1)].keeper.checked();
+        let checked = &self.cluster.nodes[&NodeId(1)].surroundings.map;
         checked.row_at(crate::model::ring::position(name.as_bytes())).unwrap().shard
     }
 }
@@ -138,7 +138,7 @@ fn a_quiescent_leader_that_is_asked_for_a_newer_state_proposes_a_mark_at_its_nex
     cluster.run_ticks(40);
     let asker = NodeId(leader.0 % 3 + 1);
     let node = cluster.nodes.get_mut(&leader).unwrap();
-    assert!(node.replicas.quiescence(shard).is_some(), "it is quiescent");
+    assert!(node.replicas.quiescent().contains(&shard), "it is quiescent");
     let last = node.shard_status(shard).unwrap().last_index;
     let mut turn = |input| {
         let mut outputs = Vec::new();

@@ -25,7 +25,7 @@ fn sessions_of_ended_clients_make_room_for_new_ones() {
     }
     cluster.run_ticks(10);
     for node in cluster.nodes.values() {
-        let memory: usize = node.replicas.values().filter_map(|own| Some(own.state()?.sessions_memory())).sum();
+        let memory: usize = node.replicas.iter().filter_map(|own| Some(own.state()?.sessions_memory())).sum();
         assert!((1..=settings.node_sessions_bytes_max() / 4 * 3).contains(&memory), "{memory}");
     }
 }
@@ -46,7 +46,7 @@ fn a_session_for_a_key_is_not_opened_behind_the_split_that_takes_the_key() {
     let (taken, kept) = (open(keys().find(is_taken)), open(keys().find(|key| !is_taken(key))));
     let node = cluster.nodes.get_mut(&leader).unwrap();
     node.replicas.get_mut(shard).unwrap().queue_own(crate::model::command::Command::Split(Box::new(split.clone())));
-    node.dirty(shard);
+    node.replicas.touch(shard);
     let meanwhile = cluster.answer(leader, shard, taken.clone()).unwrap_err();
     assert_eq!((meanwhile.kind(), meanwhile.outcome()), (ErrorKind::NoQuorum, Outcome::NotApplied));
     let later = cluster.answer(leader, shard, taken).unwrap_err();

@@ -1,7 +1,7 @@
 //! Finds nodes that are silent for good, so that their replicas are made anew on others.
 //!
-//! Each node tells the leader of the meta shard which members it doesn't hear. Silent is a node that a majority of those
-//! that answer doesn't hear: so a single bad link kills nobody. The leader notes each minute in the meta shard's state, and
+//! Each node tells the leader of the meta shard which members it doesn't hear. A node counts as silent if a majority of those
+//! that answer doesn't hear it: so a single bad link kills nobody. The leader notes each minute in the meta shard's state, and
 //! the next leader goes on counting.
 //!
 //! A node that has been silent for 10 minutes of the last hour is dead. But nothing is done while so many nodes are silent
@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Node;
+use super::{meta, peers::Peers};
 use crate::{
     model::{
         command::ClusterCommand,
@@ -17,28 +17,27 @@ use crate::{
         shard_map::{NodeDescription, ShardMap, ShardRow, Standing},
         types::NodeId,
     },
-    state::meta::silence::Silence,
-    storage::disk::StateStore,
+    node::{replicas::Replicas, surroundings::view::NodeView},
     turn::{io::Output, message::PeerMessage},
 };
 
-/// Ticks between two looks at who is silent.
-const LOOK_TICKS: u64 = 20;
-/// Ticks for which a peer's word about others counts.
-const WORD_TICKS: u64 = 5 * LOOK_TICKS;
+/// Ticks between two checks of who is silent.
+const CHECK_TICKS: u64 = 20;
+/// Ticks for which a peer's report about others counts.
+const REPORT_TICKS: u64 = 5 * CHECK_TICKS;
 
 /// All that the leader of the meta shard has heard about silent nodes.
 #[derive(Debug, Default)]
-pub(super) struct RepairKeeper {
+pub(crate) struct Repair {
     ticks: u64,
-    /// The members that a peer doesn't hear, and when it said so.
-    words: BTreeMap<NodeId, (u64, Vec<NodeId>)>,
-    /// Looks since the last minute was noted.
-    looks: u32,
+    /// For each peer: the tick of its last report, and the members that it doesn't hear.
+    reports: BTreeMap<NodeId, (u64, Vec<NodeId>)>,
+    /// Checks since the last minute was noted.
+    checks: u32,
     /// In how many of them a node was silent.
-    silent_looks: BTreeMap<NodeId, u32>,
-    /// The hold at the last look.
-    pub(super) hold: Option<RepairHold>,
+    silent_checks: BTreeMap<NodeId, u32>,
+    /// The hold at the last check.
+    hold: Option<RepairHold>,
 }
 
 /// The reason why no silent node is declared dead for now.
@@ -52,94 +51,93 @@ pub enum RepairHold {
     ManySilent,
 }
 
-impl<S: StateStore> Node<S> {
-    /// Each tick.
-    pub(super) fn tick_repair(&mut self, outputs: &mut Vec<Output>) {
-        self.repair.ticks += 1;
-        if !self.repair.ticks.is_multiple_of(LOOK_TICKS) || self.keeper.map().members.level < Level::MEMBERS {
+impl Repair {
+    /// Reports the members that this node doesn't hear, when that is due. At the leader of the meta shard, judges them.
+    pub(crate) fn tick(
+        &mut self,
+        peers: &Peers,
+        replicas: &mut Replicas,
+        view: NodeView<'_>,
+        outputs: &mut Vec<Output>,
+    ) {
+        self.ticks += 1;
+        if !self.ticks.is_multiple_of(CHECK_TICKS) || view.level() < Level::MEMBERS {
             return;
         }
-        let unheard: Vec<NodeId> =
-            self.keeper.map().nodes.iter().map(|node| node.node).filter(|node| !self.hears(*node)).collect();
-        if !self.leads_cluster() {
-            self.repair = RepairKeeper { ticks: self.repair.ticks, ..RepairKeeper::default() };
+        let unheard: Vec<NodeId> = view.nodes().filter(|node| !peers.hears(*node)).collect();
+        if !meta::is_led_here(replicas) {
+            *self = Self { ticks: self.ticks, ..Self::default() };
             if !unheard.is_empty() {
-                let to = self.cluster_leaders();
-                let message = PeerMessage::Unheard { nodes: unheard };
-                outputs.extend(to.into_iter().map(|to| Output::Send { to, message: message.clone() }));
+                meta::send_to_leader(&PeerMessage::Unheard { nodes: unheard }, replicas, view, outputs);
             }
             return;
         }
-        let silent = self.silent(&unheard);
-        self.repair.looks += 1;
+        let silent = self.silent(&unheard, view.map.map());
+        debug_assert!(!silent.contains(&view.node), "the leader does not hold itself to be silent");
+        self.checks += 1;
         for node in &silent {
-            *self.repair.silent_looks.entry(*node).or_default() += 1;
+            *self.silent_checks.entry(*node).or_default() += 1;
         }
-        if u64::from(self.repair.looks) * LOOK_TICKS >= self.settings.silence_ticks {
-            self.note_minute();
+        if u64::from(self.checks) * CHECK_TICKS >= view.settings.silence_ticks {
+            self.note_minute(replicas);
         }
-        self.change_standings(&silent);
+        self.change_standings(&silent, peers, replicas, view.map.map());
     }
 
     /// A peer tells which members it doesn't hear.
-    pub(super) fn unheard_told(&mut self, from: NodeId, nodes: Vec<NodeId>) {
-        if self.leads_cluster() {
-            self.repair.words.insert(from, (self.repair.ticks, nodes));
+    pub(crate) fn unheard_told(&mut self, from: NodeId, nodes: Vec<NodeId>, replicas: &Replicas) {
+        if meta::is_led_here(replicas) {
+            self.reports.insert(from, (self.ticks, nodes));
         }
     }
 
-    /// The nodes that a majority of those that answer doesn't hear.
-    fn silent(&mut self, unheard: &[NodeId]) -> BTreeSet<NodeId> {
-        let now = self.repair.ticks;
-        self.repair.words.retain(|_, (at, _)| now - *at <= WORD_TICKS);
-        let answering = self.keeper.map().nodes.len() - unheard.len();
-        let words = |node: NodeId| {
-            let others = self.repair.words.iter().filter(|(by, _)| !unheard.contains(by));
+    pub(crate) fn hold(&self) -> Option<RepairHold> {
+        self.hold
+    }
+
+    /// Those of the nodes that this one doesn't hear which a majority of the others doesn't hear either.
+    fn silent(&mut self, unheard: &[NodeId], map: &ShardMap) -> BTreeSet<NodeId> {
+        self.reports.retain(|_, (at, _)| self.ticks - *at <= REPORT_TICKS);
+        let answering = map.nodes.len() - unheard.len();
+        let witnesses = |node: NodeId| {
+            let others = self.reports.iter().filter(|(by, _)| !unheard.contains(by));
             1 + others.filter(|(_, (_, nodes))| nodes.contains(&node)).count()
         };
-        unheard.iter().copied().filter(|node| 2 * words(*node) > answering).collect()
+        unheard.iter().copied().filter(|node| 2 * witnesses(*node) > answering).collect()
     }
 
     /// Has the meta shard note which nodes were silent for most of the last minute, if any was in the last hour.
-    fn note_minute(&mut self) {
-        let looks = std::mem::take(&mut self.repair.looks);
-        let silent_looks = std::mem::take(&mut self.repair.silent_looks);
+    fn note_minute(&mut self, replicas: &mut Replicas) {
+        let (checks, silent_checks) = (std::mem::take(&mut self.checks), std::mem::take(&mut self.silent_checks));
+        debug_assert!(silent_checks.values().all(|silent| *silent <= checks), "a node is counted once in a check");
         let silent: Vec<NodeId> =
-            silent_looks.into_iter().filter(|(_, silent)| 2 * silent > looks).map(|(node, _)| node).collect();
-        if !silent.is_empty() || !self.silences().is_empty() {
-            self.change_cluster(ClusterCommand::Minute { silent });
+            silent_checks.into_iter().filter(|(_, silent)| 2 * silent > checks).map(|(node, _)| node).collect();
+        if !silent.is_empty() || !meta::silences(replicas).is_empty() {
+            meta::propose(ClusterCommand::Minute { silent }, replicas);
         }
     }
 
-    pub(super) fn silences(&self) -> BTreeMap<NodeId, Silence> {
-        let meta = self.replicas.get(crate::model::types::META_SHARD);
-        meta.and_then(|replica| replica.state()).map(|state| state.silences().clone()).unwrap_or_default()
-    }
-
     /// Declares a node dead, or back.
-    fn change_standings(&mut self, silent: &BTreeSet<NodeId>) {
-        let silences = self.silences();
+    fn change_standings(&mut self, silent: &BTreeSet<NodeId>, peers: &Peers, replicas: &mut Replicas, map: &ShardMap) {
+        let silences = meta::silences(replicas);
         let silence = |node: NodeId| silences.get(&node).copied().unwrap_or_default();
-        let map = self.keeper.map();
-        let standing = |node: &NodeDescription| map.members.standing(node.node);
-        let back = map
-            .nodes
-            .iter()
-            .find(|node| standing(node) == Standing::Dead && self.hears(node.node) && silence(node.node).is_back());
-        let dead = map.nodes.iter().find(|node| {
-            standing(node).takes_replicas() && silent.contains(&node.node) && silence(node.node).is_dead()
-        });
-        self.repair.hold = if silent.is_empty() || mutant!("GA14") { None } else { hold(map, silent) };
+        let standing = |node: NodeId| map.members.standing(node);
+        let nodes = || map.nodes.iter().map(|node| node.node);
+        let back =
+            nodes().find(|node| standing(*node) == Standing::Dead && peers.hears(*node) && silence(*node).is_back());
+        let dead =
+            nodes().find(|node| standing(*node).takes_replicas() && silent.contains(node) && silence(*node).is_dead());
+        self.hold = if silent.is_empty() { None } else { hold(map, silent) };
         let change = match (back, dead) {
-            (Some(back), _) => ClusterCommand::Back { node: back.node },
-            (None, Some(dead)) if self.repair.hold.is_none() && !map.members.awaits_acceptance => {
-                ClusterCommand::Stand { node: dead.node, standing: Standing::Dead }
+            (Some(node), _) => ClusterCommand::Back { node },
+            (None, Some(node)) if self.hold.is_none() && !map.members.awaits_acceptance => {
+                ClusterCommand::Stand { node, standing: Standing::Dead }
             }
             _ => return,
         };
         point!(NodeDeclaredDead if matches!(change, ClusterCommand::Stand { .. }));
         point!(NodeDeclaredBack if matches!(change, ClusterCommand::Back { .. }));
-        self.change_cluster(change);
+        meta::propose(change, replicas);
     }
 }
 

@@ -1,0 +1,25 @@
+//! The node as a member of its cluster: what it learns from the meta shard, and what it reports there.
+//!
+//! The meta shard is the cluster's record of nodes, shards and users. Every node follows that record, and reports the
+//! facts that only it can know. The node that leads the meta shard also plans the next changes.
+//!
+//! | at every node | |
+//! |---|---|
+//! | [`peers`] | which nodes it hears, and the levels of their builds |
+//! | [`meta`] | the way to the meta shard |
+//! | [`map_sync`] | its map |
+//! | [`user_sync`] | its table of users |
+//! | [`levels`] | the level of the cluster, of its shards and of its connections |
+//! | [`lifecycle`] | the replicas that come and go |
+//! | **at the leader of the meta shard** | |
+//! | [`repair`] | which nodes are silent for good |
+//! | [`planning`] | which replicas move, and which shards split |
+
+pub(super) mod levels;
+pub(super) mod lifecycle;
+pub(super) mod map_sync;
+pub(super) mod meta;
+pub(super) mod peers;
+pub(super) mod planning;
+pub(super) mod repair;
+pub(super) mod user_sync;

@@ -1,0 +1,168 @@
+//! Gathers the facts for the planner at the leader of the meta shard, and proposes the changes that [`next_orders`] finds.
+//!
+//! Each second every node tells how much room it has, and the sizes of the shards that it leads. No log has these facts: a
+//! new leader has heard them all a second later. Until then it plans no data on a node that has not told its room.
+//!
+//! Invariant: a shard is split for its size only if it has been too large for a minute, and only by a size that was
+//! measured for its present arc. A split can't be undone.
+
+use std::collections::BTreeMap;
+
+use super::{meta, peers::Peers, repair::RepairHold};
+use crate::{
+    membership::{
+        founding::FoundingRecord,
+        placement::Tolerance,
+        planner::{DiskUsage, PlannerInput, ShardSize, Situation, next_orders},
+    },
+    model::{
+        level::Level,
+        shard_map::{CheckedMap, ShardMap},
+        types::{NodeId, ShardId},
+    },
+    node::{replicas::Replicas, surroundings::view::NodeView},
+    turn::{io::Output, message::PeerMessage},
+};
+
+/// Ticks between two reports of a node, and between two runs of the planner.
+const PLAN_TICKS: u64 = 20;
+
+/// The reports of the nodes, at the leader of the meta shard.
+#[derive(Debug, Default)]
+pub(crate) struct Planning {
+    ticks: u64,
+    /// The number of nodes at the founding.
+    founders: usize,
+    /// The number of replicas that a shard should have.
+    replication: usize,
+    room: BTreeMap<NodeId, u64>,
+    sizes: BTreeMap<ShardId, ShardSize>,
+    /// Shards that are too large, with the tick since which they are.
+    oversized: BTreeMap<ShardId, u64>,
+}
+
+/// The changes that the cluster is about to make by itself, as the leader of the meta shard sees them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Outlook {
+    /// The nodes that the leader does not hear, with their silent minutes within the last hour.
+    pub silent: Vec<(NodeId, u32)>,
+    /// The reason why no silent node is replaced for now.
+    pub hold: Option<RepairHold>,
+    /// The size beyond which a shard is split; 0 for never.
+    pub split_bytes: u64,
+    /// The shards that are larger.
+    pub oversized: Vec<ShardId>,
+    /// Shards are split until there are so many.
+    pub shards_min: usize,
+}
+
+impl Planning {
+    pub(crate) fn new(record: &FoundingRecord) -> Self {
+        Self { founders: record.members.len(), replication: record.replication as usize, ..Self::default() }
+    }
+
+    /// Reports this node's room and shards when that is due. At the leader of the meta shard, also runs the planner.
+    pub(crate) fn tick(
+        &mut self,
+        room_bytes: u64,
+        peers: &Peers,
+        replicas: &mut Replicas,
+        view: NodeView<'_>,
+        outputs: &mut Vec<Output>,
+    ) {
+        self.ticks += 1;
+        if !self.ticks.is_multiple_of(PLAN_TICKS) || view.level() < Level::MEMBERS {
+            return;
+        }
+        let led = replicas.iter().filter(|replica| replica.leads() && replica.state().is_some());
+        let usage = DiskUsage { room_bytes, shards: led.map(|replica| (replica.shard(), replica.size())).collect() };
+        if !meta::is_led_here(replicas) {
+            // What a former leader has heard is outdated by the time it leads again.
+            *self = Self { founders: self.founders, replication: self.replication, ..Self::default() };
+            return meta::send_to_leader(&PeerMessage::DiskUsage(usage), replicas, view, outputs);
+        }
+        self.usage_told(view.node, &usage, replicas, view.map);
+        self.note_oversized(view);
+        let (map, planner_input) = (view.map.map(), &self.planner_input(peers, replicas, view));
+        let is_reached = |node: NodeId| peers.hears(node);
+        for command in next_orders(&Situation { map, replication: self.replication, is_reached, planner_input }) {
+            meta::propose(command, replicas);
+        }
+    }
+
+    /// Takes the report of a node. It counts only for shards of which the node has a replica.
+    pub(crate) fn usage_told(&mut self, from: NodeId, usage: &DiskUsage, replicas: &Replicas, map: &CheckedMap) {
+        if !meta::is_led_here(replicas) || map.node(from).is_none() {
+            return;
+        }
+        self.room.insert(from, usage.room_bytes);
+        let held = usage.shards.iter().filter(|(shard, _)| map.replicas_of(*shard).any(|place| place.node == from));
+        self.sizes.extend(held.copied());
+    }
+
+    fn note_oversized(&mut self, view: NodeView<'_>) {
+        let limit = view.settings.split_bytes;
+        let is_oversized = |(shard, size): &(&ShardId, &ShardSize)| {
+            // A size from before the last split is that of both halves.
+            let is_present = view.map.row(**shard).is_some_and(|row| row.arc == size.arc);
+            limit > 0 && size.bytes > limit && is_present
+        };
+        let since = |(shard, _): (&ShardId, _)| (*shard, self.oversized.get(shard).copied().unwrap_or(self.ticks));
+        self.oversized = self.sizes.iter().filter(is_oversized).map(since).collect();
+    }
+
+    fn planner_input(&self, peers: &Peers, replicas: &Replicas, view: NodeView<'_>) -> PlannerInput {
+        debug_assert!(self.oversized.values().all(|since| *since <= self.ticks), "sizes are forgotten with the ticks");
+        let has_lasted = |since: u64| self.ticks - since >= view.settings.silence_ticks;
+        let silences = meta::silences(replicas);
+        PlannerInput {
+            room: view.nodes().map(|node| (node, self.room.get(&node).copied().unwrap_or(0))).collect(),
+            bytes: self.sizes.iter().map(|(shard, size)| (*shard, size.bytes)).collect(),
+            oversized: self
+                .oversized
+                .iter()
+                .filter(|(_, since)| has_lasted(**since))
+                .map(|(shard, _)| *shard)
+                .collect(),
+            long_silent: silences.iter().filter(|(_, silence)| silence.is_dead()).map(|(node, _)| *node).collect(),
+            shards_min: self.shards_min(peers, view),
+            shards_max: view.settings.shards_max,
+        }
+    }
+
+    /// The number of shards that the nodes call for. A person has chosen the number for the nodes of the founding, and a
+    /// node that replaces a silent one adds nothing.
+    fn shards_min(&self, peers: &Peers, view: NodeView<'_>) -> usize {
+        let serves = |node: &NodeId| view.members().standing(*node).takes_replicas() && peers.hears(*node);
+        let nodes = view.nodes().filter(serves).count();
+        let wanted = nodes.saturating_mul(view.settings.shards_per_node).min(view.settings.shards_max);
+        if nodes > self.founders { wanted } else { 0 }
+    }
+
+    /// The failures that the cluster can bear, with the nodes that this one hears.
+    pub(crate) fn tolerance(&self, peers: &Peers, map: &ShardMap) -> Tolerance {
+        Tolerance::new(map, self.replication, |_, node| peers.hears(node))
+    }
+
+    /// `None` unless this node leads a cluster that can change.
+    pub(crate) fn status(
+        &self,
+        hold: Option<RepairHold>,
+        peers: &Peers,
+        replicas: &Replicas,
+        view: NodeView<'_>,
+    ) -> Option<Outlook> {
+        if !meta::is_led_here(replicas) || view.level() < Level::MEMBERS {
+            return None;
+        }
+        let silences = meta::silences(replicas);
+        let unheard = view.nodes().filter(|node| !peers.hears(*node));
+        Some(Outlook {
+            silent: unheard.map(|node| (node, silences.get(&node).map_or(0, |silence| silence.minutes()))).collect(),
+            hold,
+            split_bytes: view.settings.split_bytes,
+            oversized: self.oversized.keys().copied().collect(),
+            shards_min: self.shards_min(peers, view),
+        })
+    }
+}

@@ -1,0 +1,180 @@
+//! Loops over the replicas: over all of them at a tick, over those that a turn has touched, and over those that may
+//! have a checkpoint to begin.
+//!
+//! There may be a thousand replicas, visited twenty times a second, and most of them are quiescent. So a visit of all
+//! is one walk, which touches only replicas for which a pass could do anything.
+
+use super::{Replicas, in_order, slots::Slot};
+use crate::{
+    model::types::{BatchNumber, NodeId, ShardId},
+    replica::{Replica, consensus::heartbeats::TickWork},
+    state::ShardState,
+    storage::disk::StateStore,
+    turn::{
+        Context,
+        message::{Heartbeat, RaftMessage},
+    },
+};
+
+impl Replicas {
+    /// A tick for every replica; returns the bytes of all sessions.
+    pub(crate) fn tick<S: StateStore>(&mut self, cx: &mut Context<'_, S>) -> usize {
+        let may_rest = cx.pressure.lets_replicas_rest();
+        let mut sessions_bytes = 0;
+        for slot in self.slots.all() {
+            let shard = slot.shard;
+            if may_rest && let Some(quiescence) = slot.quiescence {
+                sessions_bytes += quiescence.sessions_bytes;
+                match quiescence.heartbeats.tick() {
+                    TickWork::None => continue,
+                    TickWork::SendHeartbeats => {
+                        self.touched.push(shard);
+                        continue;
+                    }
+                    TickWork::Wake => {}
+                }
+            } else {
+                sessions_bytes += slot.replica.state().map_or(0, ShardState::sessions_bytes);
+            }
+            let needs_pass = slot.guarded(&mut self.tables_bytes, cx, |replica, cx| {
+                replica.tick(cx);
+                replica.needs_pass(cx)
+            });
+            if needs_pass != Some(false) {
+                self.touched.push(shard);
+            }
+        }
+        sessions_bytes
+    }
+
+    /// Takes a message of raft's in place of a quiescent replica, which knows its peers; false if it is for the replica
+    /// to judge.
+    #[inline]
+    pub(crate) fn hear_heartbeat(&mut self, from: NodeId, shard: ShardId, message: &RaftMessage) -> bool {
+        let Some(quiescence) = self.slots.quiescence(shard) else { return false };
+        let is_heard = quiescence.heartbeats.hear(from, message);
+        if is_heard && quiescence.heartbeats.has_unsent() {
+            self.touched.push(shard);
+        }
+        is_heard
+    }
+
+    /// Gives a replica a message of raft's.
+    #[inline]
+    pub(crate) fn step<S: StateStore>(
+        &mut self,
+        from: NodeId,
+        shard: ShardId,
+        message: &RaftMessage,
+        cx: &mut Context<'_, S>,
+    ) {
+        let needs_pass = self.run(shard, cx, |replica, cx| {
+            replica.step(from, message, cx);
+            Heartbeat::of(message).is_none() || replica.needs_pass(cx)
+        });
+        if needs_pass != Some(false) {
+            self.touch(shard);
+        }
+    }
+
+    /// A message to a node did not arrive: one of this shard, or any.
+    pub(crate) fn undelivered<S: StateStore>(&mut self, to: NodeId, shard: Option<ShardId>, cx: &mut Context<'_, S>) {
+        for shard in shard.map_or_else(|| self.shards().to_vec(), |shard| vec![shard]) {
+            self.work_on(shard, cx, |replica, _| {
+                if let Some(peer) = replica.replica_on(to) {
+                    replica.undelivered(peer);
+                }
+            });
+        }
+    }
+
+    /// The log has synced a block: the replicas that have waited for it go on. `send_snapshot` gets raft's messages with
+    /// snapshots.
+    pub(crate) fn synced<S: StateStore>(
+        &mut self,
+        block: BatchNumber,
+        cx: &mut Context<'_, S>,
+        mut send_snapshot: impl FnMut(ShardId, RaftMessage, &mut Self, &mut Context<'_, S>),
+    ) {
+        let waiting: Vec<ShardId> = self.iter().filter(|replica| replica.waits_for_log()).map(Replica::shard).collect();
+        for shard in waiting {
+            for message in self.work_on(shard, cx, |replica, cx| replica.synced(block, cx)).unwrap_or_default() {
+                send_snapshot(shard, message, self, cx);
+            }
+        }
+    }
+
+    /// The pass over all replicas that were touched: each proposes, syncs, applies and answers. `send_snapshot` gets
+    /// raft's messages with snapshots.
+    pub(crate) fn advance<S: StateStore>(
+        &mut self,
+        cx: &mut Context<'_, S>,
+        mut send_snapshot: impl FnMut(ShardId, RaftMessage, &mut Self, &mut Context<'_, S>),
+    ) {
+        let mut touched = std::mem::take(&mut self.touched);
+        in_order(&mut touched);
+        // Replicas that have only sent heartbeats leave the list: their status has not changed.
+        touched.retain(|shard| {
+            if let Some(quiescence) = self.slots.quiescence(*shard) {
+                quiescence.heartbeats.send(*shard, cx.outputs);
+                return false;
+            }
+            let advanced = self.run(*shard, cx, |replica, cx| {
+                if replica.pass_heartbeats(cx) {
+                    return None;
+                }
+                let snapshots = replica.advance(cx);
+                Some((snapshots, replica.has_more_work(cx)))
+            });
+            match advanced {
+                Some(None) => return false,
+                Some(Some((snapshots, is_unfinished))) => {
+                    if is_unfinished {
+                        self.unfinished.push(*shard);
+                    }
+                    for message in snapshots {
+                        send_snapshot(*shard, message, self, cx);
+                    }
+                }
+                None => {}
+            }
+            true
+        });
+        touched.append(&mut self.touched);
+        self.touched = touched;
+    }
+
+    /// In a turn without a tick: has the replicas that were touched begin the checkpoints that are due.
+    pub(crate) fn checkpoint_touched<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+        in_order(&mut self.touched);
+        for shard in &self.touched {
+            if let Some(slot) = self.slots.slot(*shard) {
+                slot.guarded(&mut self.tables_bytes, cx, |replica, cx| replica.checkpoint_if_due(false, cx));
+            }
+        }
+    }
+
+    /// In a turn with a tick: has all replicas begin the checkpoints that are due, and lets those without work become
+    /// quiescent. Returns the bytes of the entries that all keep.
+    pub(crate) fn checkpoint_all<S: StateStore>(&mut self, cx: &mut Context<'_, S>) -> usize {
+        let may_rest = cx.pressure.lets_replicas_rest();
+        let mut log_bytes = 0;
+        for Slot { shard, quiescence, replica } in self.slots.all() {
+            if let Some(quiescence) = quiescence.as_mut().filter(|_| may_rest)
+                && quiescence.visit()
+            {
+                log_bytes += quiescence.log_bytes;
+                continue;
+            }
+            self.touched.push(shard);
+            let slot = Slot { shard, quiescence: &mut *quiescence, replica: &mut *replica };
+            let next = slot.guarded(&mut self.tables_bytes, cx, |replica, cx| {
+                replica.checkpoint_if_due(true, cx);
+                replica.quiesce(cx)
+            });
+            log_bytes += replica.log_bytes();
+            *quiescence = next.flatten();
+        }
+        log_bytes
+    }
+}

@@ -1,0 +1,362 @@
+//! Sends checkpoints to other replicas, each as a stream of pieces.
+//!
+//! The receiver asks for one piece at a time, so nothing queues here. At most [`STREAMS_MAX`] streams leave a node, and
+//! one a shard; raft always hears how a snapshot that it wanted sent has ended, or it would wait for ever.
+//!
+//! Streams to new replicas share the rate `move_bytes_per_second`. A request for a piece waits for the next tick while the
+//! node has sent more than that.
+//!
+//! Invariant: however often a receiver asks, the node has one piece read at a time for each stream.
+
+use std::{collections::BTreeMap, ops::RangeInclusive};
+
+use bytes::Bytes;
+
+use super::Replicas;
+use crate::{
+    checkpoint::job::{CheckpointEvent, CheckpointJob, Manifest},
+    model::types::{LogIndex, NodeId, ReplicaId, ShardId},
+    replica::{Replica, ShardStatus},
+    state::record::StateHeader,
+    storage::disk::StateStore,
+    turn::{
+        Context,
+        io::Output,
+        message::{KEEP_STREAM, PeerMessage, RaftMessage, SnapshotMark},
+        settings::Settings,
+    },
+};
+
+/// Streams out of a node at a time; a further one is refused, and raft asks again.
+const STREAMS_MAX: usize = 2;
+/// Ticks without a request of the receiver's after which a stream is given up.
+const QUIET_TICKS_MAX: u64 = 400;
+
+/// The streams out of this node, by their numbers.
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotSender {
+    streams: BTreeMap<u64, Stream>,
+    /// Bytes that were sent to new replicas and that no tick has paid for yet.
+    owed_bytes: u64,
+}
+
+#[derive(Debug)]
+struct Stream {
+    shard: ShardId,
+    to: NodeId,
+    demand: Demand,
+    quiet_ticks: u64,
+    ticks: u64,
+    /// A piece is being read. Requests for others are ignored meanwhile, so that a receiver can't queue them without
+    /// end.
+    is_reading: bool,
+    /// Whether the receiver is a new replica, so that the rate holds.
+    is_paced: bool,
+    /// The file and offset of a piece that waits for the rate.
+    delayed: Option<(u32, u64)>,
+    /// Bytes of each file.
+    files: Vec<u64>,
+    /// Bytes of all files up to the end of the last piece.
+    sent_bytes: u64,
+    /// The receiver has its pieces, and asks only to keep the stream.
+    is_verifying: bool,
+}
+
+/// The reason for a stream.
+#[derive(Debug)]
+enum Demand {
+    /// Raft wants a follower to have a snapshot.
+    Snapshot { replica: ReplicaId, message: Box<RaftMessage> },
+    /// A replica lost its own checkpoint; one at these indexes is of use to it.
+    State(RangeInclusive<LogIndex>),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ending {
+    Complete,
+    GivenUp,
+}
+
+impl SnapshotSender {
+    /// Raft wants a snapshot sent.
+    pub(crate) fn send_snapshot<S: StateStore>(
+        &mut self,
+        shard: ShardId,
+        message: RaftMessage,
+        replicas: &mut Replicas,
+        cx: &mut Context<'_, S>,
+    ) {
+        debug_assert!(message.snapshot.is_some(), "all other messages of raft leave at once");
+        let (replica, index) = (message.to, wanted_index(&message));
+        let to = replicas.run(shard, cx, |own, _| own.node_of(replica)).flatten();
+        let is_begun = to.is_some_and(|to| {
+            self.forget_streams(shard, to, cx.outputs);
+            self.open(shard, to, Demand::Snapshot { replica, message: Box::new(message) }, replicas, cx)
+        });
+        replicas.work_on(shard, cx, |own, cx| {
+            if is_begun {
+                own.retain_log_for(replica, index, cx.settings.stream_ticks_max);
+            } else {
+                own.snapshot_sent(replica, false);
+            }
+        });
+    }
+
+    /// A peer without a readable checkpoint asks for one at these indexes.
+    pub(crate) fn state_asked<S: StateStore>(
+        &mut self,
+        from: NodeId,
+        shard: ShardId,
+        useful: RangeInclusive<LogIndex>,
+        replicas: &mut Replicas,
+        cx: &mut Context<'_, S>,
+    ) {
+        // The checkpoint may be begun in this turn, whether the replica was quiescent or not.
+        replicas.touch(shard);
+        let Some(replica) = replicas.get_mut(shard) else { return };
+        let serves = replica.state().is_some();
+        match replica.confirmed_index() {
+            Some(index) if serves && useful.contains(&index) => {
+                self.open(shard, from, Demand::State(useful), replicas, cx);
+            }
+            // The peer's log goes on from where this one's checkpoint does not reach yet.
+            index if index.is_none_or(|index| index < *useful.start()) => {
+                point!(StateTooOldToGive);
+                replica.want_checkpoint();
+            }
+            // Nor does the peer's log reach this checkpoint. The leader gives up its log up to there, so that raft has
+            // no choice but a snapshot.
+            Some(_) if serves && replica.leads() => {
+                point!(StateTooNewToGive);
+                replicas.run(shard, cx, |replica, cx| replica.unpin_log(cx));
+            }
+            _ => {}
+        }
+    }
+
+    /// Has the checkpoint thread choose a checkpoint for a new stream; false if there is no room for one.
+    fn open<S>(
+        &mut self,
+        shard: ShardId,
+        to: NodeId,
+        demand: Demand,
+        replicas: &Replicas,
+        cx: &mut Context<'_, S>,
+    ) -> bool {
+        debug_assert!(self.streams.len() <= STREAMS_MAX, "the streams stay within their bound");
+        let is_new = cx.map.row(shard).is_some_and(|row| row.replica_on(to).is_none());
+        if self.streams.len() >= STREAMS_MAX || self.streams.values().any(|other| other.shard == shard) {
+            point!(StreamRefused);
+            // A majority may depend on a voter, so the streams before it hurry.
+            self.streams.values_mut().for_each(|other| other.is_paced &= is_new);
+            return false;
+        }
+        let Some(replica) = replicas.get(shard).map(Replica::id) else { return false };
+        let number = cx.unique.next_number();
+        cx.outputs.push(job(CheckpointJob::Offer { shard, replica, stream: number }));
+        let stream = Stream {
+            shard,
+            to,
+            demand,
+            quiet_ticks: 0,
+            ticks: 0,
+            is_reading: false,
+            is_paced: is_new && cx.settings.move_bytes_per_second > 0,
+            delayed: None,
+            files: Vec::new(),
+            sent_bytes: 0,
+            is_verifying: false,
+        };
+        self.streams.insert(number, stream);
+        true
+    }
+
+    /// Takes the checkpoint thread's report on a checkpoint that is being sent.
+    pub(crate) fn checkpoint_event<S: StateStore>(
+        &mut self,
+        event: CheckpointEvent,
+        replicas: &mut Replicas,
+        cx: &mut Context<'_, S>,
+    ) {
+        match event {
+            CheckpointEvent::Offered { stream, manifest, header } => {
+                self.offer(stream, manifest, &header, replicas, cx)
+            }
+            CheckpointEvent::OfferFailed { stream } => self.end(stream, Ending::GivenUp, replicas, cx),
+            CheckpointEvent::PieceRead { stream, file, offset, bytes } => {
+                self.piece_read(stream, file, offset, bytes, cx.outputs);
+            }
+            _ => debug_assert!(false, "the node gives the snapshot sender only its own events"),
+        }
+    }
+
+    /// The checkpoint to send is known: the receiver is offered it, if it is of use.
+    fn offer<S: StateStore>(
+        &mut self,
+        number: u64,
+        manifest: Manifest,
+        header: &StateHeader,
+        replicas: &mut Replicas,
+        cx: &mut Context<'_, S>,
+    ) {
+        let Some(stream) = self.streams.get_mut(&number) else {
+            return cx.outputs.push(job(CheckpointJob::Release { stream: number }));
+        };
+        let shard = stream.shard;
+        let configuration = header.configurations.iter().rev().find(|(from, _)| *from <= header.index);
+        let message = match &mut stream.demand {
+            Demand::State(useful) if useful.contains(&manifest.index) => None,
+            Demand::State(_) => return self.end(number, Ending::GivenUp, replicas, cx),
+            Demand::Snapshot { message, .. } => {
+                let Some((_, configuration)) = configuration.filter(|_| manifest.index >= wanted_index(message)) else {
+                    self.end(number, Ending::GivenUp, replicas, cx);
+                    if let Some(replica) = replicas.get_mut(shard) {
+                        replica.want_checkpoint();
+                    }
+                    return;
+                };
+                let (index, term) = (manifest.index, manifest.term);
+                message.snapshot = Some(Box::new(SnapshotMark { index, term, configuration: configuration.clone() }));
+                Some(message.clone())
+            }
+        };
+        stream.files = manifest.files.iter().map(|file| file.bytes).collect();
+        cx.send(stream.to, PeerMessage::SnapshotOffer { shard, stream: number, manifest, message });
+    }
+
+    /// The receiver asks for a piece.
+    pub(crate) fn piece_wanted(
+        &mut self,
+        from: NodeId,
+        number: u64,
+        file: u32,
+        offset: u64,
+        settings: &Settings,
+        outputs: &mut Vec<Output>,
+    ) {
+        let Some(stream) = self.streams.get_mut(&number).filter(|stream| stream.to == from) else { return };
+        stream.quiet_ticks = 0;
+        stream.is_verifying = file == KEEP_STREAM && stream.sent_bytes > 0;
+        point!(PieceAskedTwice if stream.is_reading && file != KEEP_STREAM);
+        if file == KEEP_STREAM || stream.is_reading {
+            return;
+        }
+        debug_assert!(stream.delayed.is_none(), "a piece that waits for the rate counts as being read");
+        stream.is_reading = true;
+        if stream.is_paced && self.owed_bytes >= move_bytes_per_tick(settings) {
+            point!(PieceWaitedForTheRate);
+            stream.delayed = Some((file, offset));
+        } else {
+            outputs.push(job(CheckpointJob::ReadPiece { stream: number, file, offset }));
+        }
+    }
+
+    fn piece_read(&mut self, number: u64, file: u32, offset: u64, bytes: Bytes, outputs: &mut Vec<Output>) {
+        let Some(stream) = self.streams.get_mut(&number) else { return };
+        debug_assert!(stream.is_reading && stream.delayed.is_none(), "one piece of a stream is read at a time");
+        stream.is_reading = false;
+        let before: u64 = stream.files.iter().take(file as usize).sum();
+        stream.sent_bytes = offset.saturating_add(before + bytes.len() as u64);
+        if stream.is_paced {
+            self.owed_bytes += bytes.len() as u64;
+        }
+        let message = PeerMessage::SnapshotChunk { shard: stream.shard, stream: number, file, offset, bytes };
+        outputs.push(Output::Send { to: stream.to, message });
+    }
+
+    /// The receiver is done.
+    pub(crate) fn receiver_ended<S: StateStore>(
+        &mut self,
+        from: NodeId,
+        number: u64,
+        is_complete: bool,
+        replicas: &mut Replicas,
+        cx: &mut Context<'_, S>,
+    ) {
+        if self.streams.get(&number).is_some_and(|stream| stream.to == from) {
+            self.end(number, if is_complete { Ending::Complete } else { Ending::GivenUp }, replicas, cx);
+        }
+    }
+
+    /// Ends a stream, and tells raft.
+    fn end<S: StateStore>(&mut self, number: u64, ending: Ending, replicas: &mut Replicas, cx: &mut Context<'_, S>) {
+        let Some(stream) = self.streams.remove(&number) else { return };
+        cx.outputs.push(job(CheckpointJob::Release { stream: number }));
+        if let Demand::Snapshot { replica, .. } = stream.demand {
+            replicas.work_on(stream.shard, cx, |own, _| own.snapshot_sent(replica, ending == Ending::Complete));
+        }
+    }
+
+    /// Forgets streams to a replica without telling raft: they are for an earlier snapshot that raft wanted sent, and
+    /// their end must not be taken for that of the new one.
+    fn forget_streams(&mut self, shard: ShardId, to: NodeId, outputs: &mut Vec<Output>) {
+        self.streams.retain(|number, stream| {
+            let is_old = stream.shard == shard && stream.to == to;
+            if is_old {
+                point!(StreamForgotten);
+                outputs.push(job(CheckpointJob::Release { stream: *number }));
+            }
+            !is_old
+        });
+    }
+
+    /// Has the pieces read that have waited for the rate. Gives up streams whose receiver asks for nothing, that take too
+    /// long, or whose replica no longer leads.
+    pub(crate) fn tick<S: StateStore>(&mut self, replicas: &mut Replicas, cx: &mut Context<'_, S>) {
+        self.pace(cx.settings, cx.outputs);
+        let mut over = Vec::new();
+        for (number, stream) in &mut self.streams {
+            stream.ticks += 1;
+            stream.quiet_ticks += 1;
+            let is_too_slow = stream.ticks > cx.settings.stream_ticks(stream.is_verifying);
+            let is_deposed =
+                matches!(stream.demand, Demand::Snapshot { .. }) && replicas.leading(stream.shard).is_none();
+            point!(StreamOfTheDeposed if is_deposed);
+            point!(StreamUnasked if stream.quiet_ticks > QUIET_TICKS_MAX);
+            if stream.quiet_ticks > QUIET_TICKS_MAX || is_too_slow || is_deposed {
+                over.push(*number);
+            }
+        }
+        for number in over {
+            self.end(number, Ending::GivenUp, replicas, cx);
+        }
+    }
+
+    fn pace(&mut self, settings: &Settings, outputs: &mut Vec<Output>) {
+        let allowed = move_bytes_per_tick(settings);
+        self.owed_bytes = self.owed_bytes.saturating_sub(allowed);
+        if self.owed_bytes >= allowed {
+            return;
+        }
+        for (number, stream) in &mut self.streams {
+            if let Some((file, offset)) = stream.delayed.take() {
+                outputs.push(job(CheckpointJob::ReadPiece { stream: *number, file, offset }));
+            }
+        }
+    }
+
+    /// The status of a replica, with the progress of the snapshot that it sends.
+    pub(crate) fn status_of(&self, replica: &Replica) -> ShardStatus {
+        let mut status = replica.status();
+        for stream in self.streams.values().filter(|stream| stream.shard == status.shard) {
+            if let Some(follower) = status.followers.iter_mut().find(|follower| follower.node == stream.to) {
+                follower.snapshot_bytes = stream.files.iter().sum();
+                follower.snapshot_sent_bytes = stream.sent_bytes.min(follower.snapshot_bytes);
+            }
+        }
+        status
+    }
+}
+
+/// The lowest index of a checkpoint that serves as the snapshot of this message.
+fn wanted_index(message: &RaftMessage) -> LogIndex {
+    message.snapshot.as_ref().map_or(LogIndex(0), |mark| mark.index)
+}
+
+fn move_bytes_per_tick(settings: &Settings) -> u64 {
+    settings.move_bytes_per_second.saturating_mul(settings.tick_micros).div_ceil(1_000_000)
+}
+
+fn job(job: CheckpointJob) -> Output {
+    Output::Checkpoint(Box::new(job))
+}

@@ -1,0 +1,174 @@
+//! What the shell, the simulator and tests read of a node between two turns.
+
+use std::sync::Arc;
+
+use super::{Node, members::planning::Outlook, surroundings::Surroundings};
+use crate::{
+    membership::placement::Tolerance,
+    model::{
+        shard_map::ShardMap,
+        types::{Digest, LogIndex, META_SHARD, NodeId, ShardId},
+        users::{Ledger, Users},
+    },
+    replica::{Replica, ShardStatus},
+    state::{ShardState, Tree},
+    storage::{
+        disk::{StateStore, StoreError},
+        log::record::LogEntry,
+    },
+    turn::AppliedEntry,
+};
+
+/// A node at the end of a turn.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeStatus {
+    /// The node.
+    pub node: NodeId,
+    /// Its replicas, ascending by shard.
+    pub shards: Vec<ShardStatus>,
+    /// Whether it refuses client writes because little disk is left.
+    pub disk_full: bool,
+    /// Bytes of data for which its disk has room.
+    pub room_bytes: u64,
+    /// Whether its log's disk has been silent for an election timeout.
+    pub log_stalled: bool,
+    /// Whether acknowledged async writes are not committed yet.
+    pub has_undecided: bool,
+    /// How many reads its leaders have answered on a lease since the start, with those for followers.
+    pub leased_reads: u64,
+}
+
+impl<S: StateStore> Node<S> {
+    /// The node's number.
+    #[must_use]
+    pub fn id(&self) -> NodeId {
+        self.surroundings.node
+    }
+
+    /// The node's map of the cluster.
+    #[must_use]
+    pub fn map(&self) -> &ShardMap {
+        self.surroundings.map.map()
+    }
+
+    /// The table by which the node decides; `None` while authentication is off.
+    #[must_use]
+    pub fn users(&self) -> Option<&Arc<Users>> {
+        self.user_sync.users()
+    }
+
+    /// The record of users, as far as a replica of the meta shard here has applied it.
+    #[must_use]
+    pub fn ledger(&self) -> Option<&Arc<Ledger>> {
+        self.replicas.state(META_SHARD).map(ShardState::ledger)
+    }
+
+    /// The node as it stands.
+    #[must_use]
+    pub fn status(&self) -> NodeStatus {
+        let Surroundings { pressure, outbox, .. } = &self.surroundings;
+        NodeStatus {
+            node: self.id(),
+            shards: self.replicas.iter().map(|replica| self.snapshot_sender.status_of(replica)).collect(),
+            disk_full: pressure.is_disk_full(),
+            room_bytes: self.surroundings.room_bytes(),
+            log_stalled: pressure.is_log_stalled(),
+            has_undecided: self.has_undecided(),
+            leased_reads: outbox.rounds.leased(),
+        }
+    }
+
+    /// One replica as it stands.
+    #[must_use]
+    pub fn shard_status(&self, shard: ShardId) -> Option<ShardStatus> {
+        self.replicas.get(shard).map(|replica| self.snapshot_sender.status_of(replica))
+    }
+
+    /// The shards that the last turn passed over, ascending. The status of no other has changed, except for the
+    /// followers that a leader has heard.
+    #[must_use]
+    pub fn changed_shards(&self) -> &[ShardId] {
+        self.replicas.changed()
+    }
+
+    /// Bytes of the changes that its replicas keep for watches.
+    #[must_use]
+    pub fn history_bytes(&self) -> usize {
+        self.replicas.history_bytes()
+    }
+
+    /// The failures that the cluster can bear, with the nodes that this one hears.
+    #[must_use]
+    pub fn tolerance(&self) -> Tolerance {
+        self.planning.tolerance(&self.peers, self.map())
+    }
+
+    /// The changes that the cluster is about to make by itself; `None` unless this node leads a cluster that can change.
+    #[must_use]
+    pub fn outlook(&self) -> Option<Outlook> {
+        self.planning.status(self.repair.hold(), &self.peers, &self.replicas, self.surroundings.view())
+    }
+
+    /// Whether the last turn left something to be applied or sent: another one should follow soon, with inputs or without.
+    #[must_use]
+    pub fn has_more(&self) -> bool {
+        self.replicas.has_unfinished() || self.coordinator.has_replies()
+    }
+
+    /// Whether the node may stop, and no client would gain if it waited: it leads no shard, or no other node takes its
+    /// leaderships, all writes that were acknowledged early are committed, and it leaves no locks behind.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.coordinator.is_idle()
+            && !self.replicas.iter().any(|replica| replica.has_to_hand_over() || replica.has_undecided())
+    }
+
+    /// The first of the node's shards whose replica has not applied yet what was committed when the node came back, or
+    /// what was committed an election timeout ago; `None` if all have caught up.
+    #[must_use]
+    pub fn lagging_shard(&self) -> Option<ShardId> {
+        self.replicas.iter().find(|replica| !replica.has_caught_up()).map(Replica::shard)
+    }
+
+    /// Whether writes that were acknowledged early are not committed yet.
+    #[must_use]
+    pub fn has_undecided(&self) -> bool {
+        self.replicas.iter().any(Replica::has_undecided)
+    }
+
+    /// An entry of a shard's log as it stands in memory, for checks from outside.
+    #[must_use]
+    pub fn entry(&self, shard: ShardId, index: LogIndex) -> Option<LogEntry> {
+        self.replicas.get(shard)?.entry(index)
+    }
+
+    /// From now on [`Node::take_applied`] tells what is applied.
+    pub fn watch_applied(&mut self) {
+        self.surroundings.outbox.applied.watch();
+    }
+
+    /// The entries that were applied since the last call; none unless they are watched. They are kept until the caller
+    /// takes them.
+    #[must_use]
+    pub fn take_applied(&mut self) -> Vec<AppliedEntry> {
+        self.surroundings.outbox.applied.take()
+    }
+
+    /// The digest of a replica's whole state at its applied index, from a scan of all its records; `None` while the
+    /// state is not proven. For checks from outside: it takes as long as the state is large.
+    ///
+    /// # Errors
+    /// If the key index fails.
+    pub fn state_digest(&self, shard: ShardId) -> Result<Option<Digest>, StoreError> {
+        let Some(replica) = self.replicas.get(shard) else { return Ok(None) };
+        let tree = Tree::new(&self.surroundings.store, replica.id());
+        replica.state().map(|state| state.digest_of_all(&tree)).transpose()
+    }
+
+    /// Damages a replica's state without an entry in its log; false if it has no proven state. For the simulator
+    /// alone.
+    #[doc(hidden)]
+    pub fn damage_state(&mut self, shard: ShardId, random: u64) -> bool {
+        self.replicas.get_mut(shard).is_some_and(|replica| replica.damage_state(random))
+    }
+}

@@ -1,0 +1,79 @@
+//! What a node lends to its parts: its identity and settings, its clocks, its map, its key index, and the way to its log.
+//!
+//! A part that runs a replica or writes to the log borrows a [`Context`], as the replicas do. All others borrow a
+//! [`NodeView`], through which they can change nothing.
+
+pub(super) mod clock;
+pub(super) mod refusal;
+pub(super) mod view;
+
+use self::{
+    clock::{Clock, STEADY_STEP_MICROS_MAX},
+    view::NodeView,
+};
+use crate::{
+    model::{
+        shard_map::CheckedMap,
+        types::{NodeId, Time},
+    },
+    turn::{Context, Outbox, TurnBudget, Unique, WritePressure, io::Output, settings::Settings},
+};
+
+/// Bytes on a disk for a byte of data: checkpoint files, the key index, and a merge of the files.
+const DISK_BYTES_PER_BYTE: u64 = 4;
+
+/// The owner of all that a [`Context`] refers to.
+pub(super) struct Surroundings<S> {
+    pub(super) node: NodeId,
+    pub(super) settings: Settings,
+    pub(super) clock: Clock,
+    pub(super) map: CheckedMap,
+    pub(super) store: S,
+    pub(super) unique: Unique,
+    pub(super) pressure: WritePressure,
+    pub(super) budget: TurnBudget,
+    pub(super) outbox: Outbox,
+}
+
+impl<S> Surroundings<S> {
+    #[inline]
+    pub(super) fn lend<'a>(&'a mut self, outputs: &'a mut Vec<Output>) -> Context<'a, S> {
+        Context {
+            now: self.clock.now(),
+            steady: self.clock.steady(),
+            node: self.node,
+            settings: &self.settings,
+            store: &self.store,
+            map: &self.map,
+            unique: &mut self.unique,
+            pressure: &self.pressure,
+            budget: &mut self.budget,
+            outbox: &mut self.outbox,
+            outputs,
+        }
+    }
+
+    pub(super) fn view(&self) -> NodeView<'_> {
+        NodeView { node: self.node, settings: &self.settings, map: &self.map }
+    }
+
+    /// Begins a turn at this time, with so many bytes in all memtables.
+    #[inline]
+    pub(super) fn begin_turn(&mut self, now: Time, tables_bytes: usize) {
+        let elapsed_micros = self.clock.advance(now);
+        // The steady clock loses no time between two such pauses, so that leases can go by it.
+        if elapsed_micros > (self.settings.lease_micros() / 2).min(STEADY_STEP_MICROS_MAX) {
+            self.outbox.rounds.note_pause(self.clock.steady());
+        }
+        self.budget = TurnBudget::new(&self.settings);
+        self.pressure.begin_turn(tables_bytes, &self.settings);
+    }
+
+    /// Bytes of data for which the disk has room above its reserve.
+    pub(super) fn room_bytes(&self) -> u64 {
+        if self.pressure.is_disk_full() {
+            return 0;
+        }
+        self.pressure.disk_free_bytes().saturating_sub(self.settings.disk_reserve_bytes) / DISK_BYTES_PER_BYTE
+    }
+}
