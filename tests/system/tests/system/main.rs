@@ -3,7 +3,6 @@
 
 mod e2e;
 mod layers;
-mod readme;
+mod manual;
 mod releases;
-mod reliability;
 mod supply_chain;
