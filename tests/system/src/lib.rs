@@ -7,3 +7,8 @@ pub mod workloads;
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/rust-client.md")]
 pub struct RustClient;
+
+/// Compiles the program of the tutorial.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/tutorial.md")]
+pub struct Tutorial;

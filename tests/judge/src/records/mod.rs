@@ -1,4 +1,4 @@
-//! The books: committed files that record all long runs, and the tables that docs/reliability.md makes of them.
+//! The records: committed files with the results of all long runs, and the figures that docs/reliability.md takes from them.
 //!
 //! | File | Written by | A line is |
 //! |---|---|---|
@@ -8,7 +8,7 @@
 //! | `tests/records/proofs.jsonl` | `.ci/long` | a command, its commit, and its last output |
 //!
 //! Lines are added and never changed, except for the mutants, which are always run as a whole. A test checks that
-//! docs/reliability.md agrees with the books, and writes its tables with `KV_REGENERATE=1`.
+//! docs/reliability.md agrees with the records, and writes its figures with `KV_REGENERATE=1`.
 
 pub mod chaos;
 pub mod matrix;

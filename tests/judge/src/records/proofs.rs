@@ -1,4 +1,4 @@
-//! Runs of the long commands that have no book of their own: the command, the day, and its last output. `.ci/long`
+//! Runs of the long commands that have no file of their own: the command, the day, and its last output. `.ci/long`
 //! writes them.
 
 use serde::{Deserialize, Serialize};
@@ -14,13 +14,21 @@ pub struct Proof {
     pub what: String,
     /// The summary that it printed.
     pub said: String,
-    /// The commit that was run. The first lines of the book, which were typed, have none.
+    /// The commit that was run. The oldest records have none.
     pub commit: Option<String>,
     /// Cargo's profile, if the line has a commit.
     pub profile: Option<String>,
 }
 
-/// The last run for each claim, in the order of the book.
+impl Proof {
+    /// Whether the command failed. `.ci/long` begins the summary with this word then.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.said.starts_with("FAILED")
+    }
+}
+
+/// The last run for each claim, in the order of the file.
 pub fn latest(proofs: &[Proof]) -> impl Iterator<Item = &Proof> {
     let is_last = move |(at, proof): &(usize, &Proof)| proofs[at + 1..].iter().all(|later| later.what != proof.what);
     proofs.iter().enumerate().filter(is_last).map(|(_, proof)| proof)

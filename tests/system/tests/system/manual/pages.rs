@@ -1,8 +1,4 @@
-//! The commands of the README, of the pages of docs/ and of the guide to the tests exist, their links lead somewhere, and the README lists
-//! every page.
-//!
-//! The Rust code of docs/rust-client.md is compiled as a doctest of this crate, and the samples of the playground are compared with a
-//! real run by kv-server's own tests.
+//! The commands of all pages exist, their links lead somewhere, and the README lists every page.
 
 use std::{
     fs,
@@ -10,9 +6,7 @@ use std::{
     process::Command,
 };
 
-fn root() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..")
-}
+use super::{read, root};
 
 /// A page of the manual.
 struct Page {
@@ -30,10 +24,6 @@ fn pages() -> Vec<Page> {
     };
     let paths = [markdown(""), markdown("docs"), vec![PathBuf::from("tests/README.md")]].concat();
     paths.into_iter().map(|path| Page { text: fs::read_to_string(root().join(&path)).unwrap(), path }).collect()
-}
-
-fn page(path: &str) -> String {
-    fs::read_to_string(root().join(path)).unwrap()
 }
 
 impl Page {
@@ -93,7 +83,7 @@ fn links_lead_to_files_and_headings() {
 
 #[test]
 fn the_readme_lists_every_page() {
-    let readme = page("README.md");
+    let readme = read("README.md");
     for page in pages().iter().filter(|page| !page.path.ends_with("README.md")) {
         assert!(readme.contains(&format!("]({})", page.path.display())), "{}", page.path.display());
     }
@@ -101,7 +91,7 @@ fn the_readme_lists_every_page() {
 
 #[test]
 fn the_first_screen_runs_and_tests_it() {
-    let readme = page("README.md");
+    let readme = read("README.md");
     let screen: Vec<_> = readme.lines().take(24).collect();
     let commands = screen.iter().filter(|line| line.starts_with("cargo ")).count();
     assert_eq!(commands, 2, "{screen:?}");
@@ -113,7 +103,7 @@ fn is_variable(word: &str) -> bool {
 
 #[test]
 fn every_command_is_one_that_exists() {
-    let ci = page(".ci/run").replace(" --locked", "").replace(" -q ", " ");
+    let ci = read(".ci/run").replace(" --locked", "").replace(" -q ", " ");
     let metadata = cargo_metadata::MetadataCommand::new().manifest_path(root().join("Cargo.toml")).no_deps().exec();
     let metadata = metadata.unwrap();
     let binaries = |package: &str| {
@@ -126,7 +116,9 @@ fn every_command_is_one_that_exists() {
         targets.any(|target| target.name == name && (target.is_test() || target.is_bench()))
     };
     let mut checked = 0;
-    for line in pages().iter().filter(|page| !page.path.ends_with("benchmarks.md")).flat_map(|page| page.blocks("sh")) {
+    // The tutorial's own test runs its commands.
+    let is_checked = |page: &&Page| !page.path.ends_with("benchmarks.md") && !page.path.ends_with("tutorial.md");
+    for line in pages().iter().filter(is_checked).flat_map(|page| page.blocks("sh")) {
         // A variable before the command is not part of it.
         let words: Vec<_> = line.split_whitespace().skip_while(|word| is_variable(word)).collect();
         let after = |flag: &str| words.iter().position(|word| *word == flag).map(|at| words[at + 1]);

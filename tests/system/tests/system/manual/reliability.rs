@@ -1,35 +1,40 @@
-//! docs/reliability.md agrees with the books. `just reliability` writes its tables anew.
+//! docs/reliability.md agrees with the records. `just reliability` writes its figures anew.
 
-use std::{fs, path::Path};
+use std::{env, fs};
 
 use kv_judge::records::{
     chaos, matrix,
-    page::{Books, filled},
+    page::{Records, filled},
 };
 
+use super::{read, root};
+
+const PAGE: &str = "docs/reliability.md";
+
+fn record(name: &str) -> String {
+    read(&format!("tests/records/{name}"))
+}
+
 #[test]
-fn its_tables_are_those_of_the_books() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../records");
-    let read = |name: &str| fs::read_to_string(root.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"));
-    let [simulated, chaos, mutants, proofs] = ["simulated.txt", "chaos.jsonl", "mutants.md", "proofs.jsonl"].map(read);
-    let books = Books { simulated: &simulated, chaos: &chaos, mutants: &mutants, proofs: &proofs };
-    let page = read("../../docs/reliability.md");
-    for name in ["simulated", "chaos", "failover", "mutants", "proofs", "matrix"] {
-        assert!(page.contains(&format!("<!-- books: {name} -->")), "{name} is not shown");
+fn its_figures_are_those_of_the_records() {
+    let [simulated, chaos, mutants, proofs] =
+        ["simulated.txt", "chaos.jsonl", "mutants.md", "proofs.jsonl"].map(record);
+    let records = Records { simulated: &simulated, chaos: &chaos, mutants: &mutants, proofs: &proofs };
+    let page = read(PAGE);
+    for name in ["totals", "matrix"] {
+        assert!(page.contains(&format!("<!-- records: {name} -->")), "{name} is not shown");
     }
-    let now = filled(&page, &books).unwrap();
-    if std::env::var_os("KV_REGENERATE").is_some() {
-        fs::write(root.join("../../docs/reliability.md"), now).unwrap();
+    let now = filled(&page, &records).unwrap();
+    if env::var_os("KV_REGENERATE").is_some() {
+        fs::write(root().join(PAGE), now).unwrap();
     } else {
-        assert!(page == now, "the books say something else now: KV_REGENERATE=1 writes it");
+        assert!(page == now, "the records say something else now: KV_REGENERATE=1 writes it");
     }
 }
 
-/// The matrix contains every fault that was made on real processes.
 #[test]
-fn every_nemesis_of_the_books_stands_in_the_matrix() {
-    let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../records/chaos.jsonl")).unwrap();
-    let sum = chaos::Sum::of(&chaos::read_all(&text).unwrap());
+fn every_fault_on_real_processes_stands_in_the_matrix() {
+    let sum = chaos::Sum::of(&chaos::read_all(&record("chaos.jsonl")).unwrap());
     assert!(sum.faults.len() > 10, "{:?}", sum.faults);
     for kind in sum.faults.keys() {
         assert_eq!(matrix::ROWS.iter().filter(|row| row.real.contains(&kind.as_str())).count(), 1, "{kind}");

@@ -1,0 +1,95 @@
+//! Runs the commands of docs/tutorial.md in one shell, on free ports, and compares their output with the page.
+//!
+//! The page's Rust program is compiled as a doctest. The commands that make a project for it are skipped, because they
+//! would build every dependency again.
+
+use std::{env, path::PathBuf, process::Command};
+
+use kv_tests::harness::free_ports;
+
+use super::{read, root};
+
+/// The ports that the page uses.
+const PORTS: [u16; 8] = [7101, 7102, 7103, 7104, 7201, 7202, 7203, 7204];
+/// The line that the script prints after each step.
+const STEP_END: &str = "-- end of step --";
+
+/// A block of commands, and the output that the page shows for it.
+struct Step {
+    commands: String,
+    shown: String,
+}
+
+fn steps(page: &str) -> Vec<Step> {
+    let mut steps = Vec::new();
+    for block in page.split("```").skip(1).step_by(2) {
+        match block.split_once('\n').unwrap() {
+            ("sh", commands) => steps.push(Step { commands: commands.to_owned(), shown: String::new() }),
+            ("text", shown) => shown.clone_into(&mut steps.last_mut().unwrap().shown),
+            _ => {}
+        }
+    }
+    steps
+}
+
+/// Runs the page's build command, and returns the directory of the programs.
+fn build(command: &str) -> PathBuf {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(command.strip_prefix("cargo ").unwrap().split(' ')).current_dir(root());
+    // Some build scripts watch the variables that cargo sets for a test, and would run again.
+    for (name, _) in env::vars_os() {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            cargo.env_remove(name);
+        }
+    }
+    let built = cargo.output().unwrap();
+    assert!(built.status.success(), "{command}: {}", String::from_utf8_lossy(&built.stderr));
+    let metadata = cargo_metadata::MetadataCommand::new().current_dir(root()).no_deps().exec().unwrap();
+    metadata.target_directory.join("debug").into()
+}
+
+/// Whether the line is the one shown, in which `...` stands for any text. The width of columns does not count.
+fn is_shown_as(line: &str, shown: &str) -> bool {
+    let narrow = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let (line, shown) = (narrow(line), narrow(shown));
+    let mut parts = shown.split("...");
+    let rest = line.strip_prefix(parts.next().unwrap());
+    let rest = rest.and_then(|rest| parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1)));
+    rest.is_some_and(|rest| rest.is_empty() || shown.ends_with("..."))
+}
+
+#[test]
+fn the_commands_print_what_the_page_shows() {
+    let mut page = read("docs/tutorial.md");
+    for (shown, free) in PORTS.into_iter().zip(free_ports::<8>().unwrap()) {
+        page = page.replace(&format!(":{shown}"), &format!(":{free}"));
+    }
+    let mut steps = steps(&page);
+    let programs = build(steps.remove(0).commands.lines().next().unwrap());
+    steps.retain(|step| !step.commands.starts_with("cargo "));
+    assert!(steps.iter().filter(|step| !step.shown.is_empty()).count() >= 6);
+
+    let mut script = "exec 2>&1; set -e; trap 'kill -9 $(jobs -p) 2>/dev/null || true' EXIT\n".to_owned();
+    script.extend(steps.iter().map(|step| format!("{}echo '{STEP_END}'\n", step.commands)));
+    let directory = tempfile::tempdir().unwrap();
+    let mut shell = Command::new("bash");
+    shell.args(["-c", &script]).current_dir(directory.path()).env_clear().env("HOME", directory.path());
+    shell.env("PATH", format!("{}:{}", programs.display(), env::var("PATH").unwrap()));
+    // Tables as on a terminal, and a deadline that holds on a busy machine.
+    let ran = shell.env("KV_OUTPUT", "table").env("KV_TIMEOUT", "60s").output().unwrap();
+    let output = String::from_utf8_lossy(&ran.stdout);
+    assert!(ran.status.success(), "{output}");
+
+    for (step, printed) in steps.iter().zip(output.split(STEP_END)) {
+        let mut lines = printed.lines();
+        for shown in step.shown.lines().filter(|line| !["", "..."].contains(line)) {
+            assert!(lines.any(|line| is_shown_as(line, shown)), "{}printed no `{shown}`:{printed}", step.commands);
+        }
+    }
+}
+
+#[test]
+fn only_dots_and_widths_may_differ() {
+    assert!(is_shown_as("a   12 b", "a ... b") && is_shown_as("a b c", "a  ..."));
+    assert!(!is_shown_as("a 12 c", "a ... b") && !is_shown_as("a b c", "a b") && !is_shown_as("b a", "a ..."));
+}
