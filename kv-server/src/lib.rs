@@ -22,9 +22,6 @@
 //! * `node`: the event loop, the threads, and [`Server`].
 //! * [`testing`]: a cluster in one process.
 
-#[cfg(kv_mutants)]
-compile_error!("planted bugs are for the simulator only: build the server without --cfg kv_mutants");
-
 mod access;
 mod admin;
 mod api;

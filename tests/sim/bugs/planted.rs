@@ -1,10 +1,9 @@
 //! The switches of the planted bugs. `sim --mutants` adds this module to its copy of kv-core.
 //!
-//! A bug is switched on for the calling thread only: a simulation runs on one thread, so tests beside each other don't
-//! disturb each other. The other cells give some bugs what the core rightly lacks: a global clock, a counter, and a
-//! view from the history of a shard to its watches.
+//! The environment variable `KV_PLANTED` names the bug that is on. The cells give some bugs what the core rightly lacks:
+//! a global clock, a counter, and a view from the history of a shard to its watches.
 
-use std::cell::{Cell, RefCell};
+use std::{cell::Cell, env, sync::LazyLock};
 
 use crate::model::types::Revision;
 
@@ -17,22 +16,15 @@ macro_rules! planted {
 }
 
 thread_local! {
-    static ON: RefCell<String> = const { RefCell::new(String::new()) };
     static NOW_MICROS: Cell<u64> = const { Cell::new(0) };
     static WATCHED: Cell<Option<Revision>> = const { Cell::new(None) };
     static DRAWN: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Switches a bug on, and the one before it off. The empty name switches none on.
-pub fn switch_on(bug: &str) {
-    ON.set(bug.to_owned());
-    DRAWN.set(0);
-    WATCHED.set(None);
-}
-
 /// Whether a bug is switched on.
 pub fn is_on(bug: &str) -> bool {
-    ON.with_borrow(|on| on == bug)
+    static ON: LazyLock<String> = LazyLock::new(|| env::var("KV_PLANTED").unwrap_or_default());
+    *ON == bug
 }
 
 /// Notes the clock of the node whose turn begins.

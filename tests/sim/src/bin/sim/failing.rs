@@ -62,10 +62,10 @@ pub(crate) fn save(name: &str, why: &str, plan: &Plan) {
 
 /// The command that runs a plan again and writes its trace.
 fn command(arguments: &Arguments, plan: &Plan) -> String {
-    let mut command = match &arguments.mutant {
-        Some(mutant) => format!("target/mutants/release/sim --mutant {mutant}"),
-        None => "cargo run --release -p kv-sim --bin sim --".to_owned(),
-    };
+    let mut command = "cargo run --profile sim -p kv-sim --".to_owned();
+    if let Some(bug) = &arguments.mutant {
+        command += &format!(" --mutant {bug}");
+    }
     let options = Options { light: arguments.light, ..Options::default() };
     command += &format!(" --seed {}", plan.seed);
     if options.light {

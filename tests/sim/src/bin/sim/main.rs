@@ -2,10 +2,9 @@
 //!
 //! `sim --seed 1 --runs 100` runs the seeds 1 to 100. A run depends on its seed alone. If one fails, `sim` shrinks it,
 //! explains it (the promise, the smallest history, the nodes' timeline, the command that repeats it), and exits with
-//! status 1. `sim --mutants` builds a variant of itself with planted bugs and shows that each is found. `sim
+//! status 1. `sim --mutants` builds a copy of itself with planted bugs and shows that each is found. `sim
 //! --campaign` adds up long series of runs in a file.
 
-mod bugs;
 mod campaign;
 mod crash_points;
 mod failing;
@@ -99,13 +98,13 @@ struct Arguments {
     /// With `--crash-points`: the approximate number of disk states to visit.
     #[arg(long, default_value_t = 100_000)]
     states: u64,
-    /// Builds the variant with planted bugs, and searches for each of them.
+    /// Builds a copy of the sources with all planted bugs, and searches for each of them.
     #[arg(long)]
     mutants: bool,
-    /// With `--mutants`: only these bugs, as `B1,B9`.
+    /// With `--mutants`: only these bugs, as `vote-before-sync,failed-sync-ignored`.
     #[arg(long, value_name = "BUGS", value_delimiter = ',')]
     only: Vec<String>,
-    /// Plants one bug; possible only in the variant that `--mutants` builds.
+    /// Runs with one bug of tests/sim/bugs, in the copy that `--mutants` builds.
     #[arg(long, value_name = "BUG")]
     mutant: Option<String>,
     /// Runs a cluster under every directed network of five nodes: safe in all, live wherever a node reaches a majority.
@@ -144,13 +143,13 @@ struct Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     if arguments.mutants {
-        return mutants::find_all(&arguments.only);
+        return mutants::find_all(&arguments.only).unwrap_or_else(|reason| refuse(&reason));
     }
-    if let Some(mutant) = &arguments.mutant
-        && let Err(reason) = mutants::switch_on(mutant)
-    {
-        eprintln!("{reason}");
-        return ExitCode::from(2);
+    match &arguments.mutant {
+        _ if mutants::is_planted() => {}
+        Some(bug) => return mutants::run_with(bug).unwrap_or_else(|reason| refuse(&reason)),
+        None if cfg!(debug_assertions) => {}
+        None => eprintln!("this build does not check the core's assertions: build it with `--profile sim`"),
     }
     if arguments.crash_points {
         let Arguments { seed, runs, states, keep_going, .. } = arguments;
@@ -189,12 +188,7 @@ fn run_all(arguments: &Arguments) -> ExitCode {
     let reach = Reach::default();
     let mut told = Told { campaign, failed: 0, simulated_micros: 0, reach, began: cpu_seconds() };
     let jobs = if arguments.trace.is_some() { 1 } else { arguments.jobs };
-    let begin = || {
-        if let Some(mutant) = &arguments.mutant {
-            mutants::switch_on(mutant).expect("main has just done it on its own thread");
-        }
-    };
-    seeds::run_each(jobs, plans, || trace(arguments), begin, |run| told.take(arguments, run));
+    seeds::run_each(jobs, plans, || trace(arguments), |run| told.take(arguments, run));
     told.end(arguments)
 }
 

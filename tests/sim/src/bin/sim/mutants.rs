@@ -1,255 +1,166 @@
-//! Shows that the simulator finds bugs: builds a variant with planted bugs, and runs it with each of them.
+//! Shows that the simulator finds bugs: builds a copy of itself with the [planted](kv_sim::planted) bugs, and runs it with
+//! each of them.
 //!
-//! The bugs of the catalogue once shipped in other stores; the others break promises that only this store makes. The
-//! simulator runs seeds from 1 on until one fails, for at most a minute of CPU time for each bug. Most bugs get plain seeds;
-//! [`crate::bugs`] names those that get another kind of run, or a hint. The seed that has failed must hold without the bug,
-//! and so must some control runs. The result is a Markdown table, ready to be pasted; the standard output has nothing else.
-//! `.ci/long mutants` puts the table into the books; `.ci/long canary` plants only one bug, and builds less.
+//! The copy runs seeds from 1 on until one fails, for at most a minute of CPU time for each bug. That seed must hold
+//! without the bug, and so must some control runs. The standard output gets a Markdown table and nothing else.
 //!
-//! The bugs exist only in builds with `--cfg kv_mutants`. This is a cfg and not a Cargo feature, because a build of the
-//! whole workspace would unify a feature into the server. kv-server does not compile with the cfg.
+//! The copy has no assertions: a check that watches the core from outside must find each bug.
 
 use std::{
+    env,
     path::{Path, PathBuf},
     process::{Command, ExitCode, Stdio},
 };
 
-use kv_sim::simulator::scenarios::{changes, limits};
-
-use super::{
-    bugs::{
-        BUGS, HINTS, IN_CHANGES, IN_DATA, IN_LEASES, IN_LIMITS, IN_RECOVERIES, IN_TRANSACTIONS, LEFT_OUT, UNDER_LOAD,
-    },
-    out::say,
+use kv_sim::{
+    planted::{self, Bug, SEARCHES, VARIABLE},
+    simulator::scenarios::{changes, limits},
 };
+
+use super::out::say;
 
 /// A bug that is not found within so many CPU seconds counts as missed.
 const CPU_SECS_MAX: u64 = 60;
 
-/// The number of seeds in the control runs without a bug.
+/// The number of seeds in a control run without a bug.
 const CONTROL_RUNS: u64 = 5;
 
-/// Plants a bug for the simulations of this thread.
-#[cfg(kv_mutants)]
-pub(crate) fn switch_on(bug: &str) -> Result<(), String> {
-    kv_core::mutants::switch_on(bug);
-    Ok(())
-}
-
-/// Reports that this build has no bugs to plant, and how to build the variant that has.
-#[cfg(not(kv_mutants))]
-pub(crate) fn switch_on(bug: &str) -> Result<(), String> {
-    Err(format!(
-        "{bug} is not in this build; `cargo run --release -p kv-sim --bin sim -- --mutants` builds the variant that has \
-         planted bugs, and runs it"
-    ))
-}
-
-/// Builds the variant and searches for each bug. Succeeds only if all are found and the control runs hold.
-pub(crate) fn find_all(only: &[String]) -> ExitCode {
-    let root = workspace();
-    let binary = match build(&root) {
-        Ok(binary) => binary,
-        Err(reason) => {
-            eprintln!("{reason}");
-            return ExitCode::from(2);
-        }
-    };
-    row("bug", "what is planted", "found", "CPU s", "seed", "by which check");
-    row("---", "---", "---", "---:", "---:", "---");
-    let mut missed = 0;
-    if only.is_empty() {
-        for (control, how) in [
-            ("no bug, the first seeds", How::Seeds),
-            ("no bug, under ten times the load", How::Load),
-            ("no bug, faults aimed at moves and splits", How::Changes),
-            ("no bug, runs of scans, watches, expiry and transactions", How::Data),
-            ("no bug, runs of transactions over shards", How::Transactions),
-            ("no bug, the scenarios of limits", How::Limits),
-            ("no bug, runs with read leases", How::Leases),
-        ] {
-            let looked = search(&binary, None, how);
-            let holds = looked.as_ref().is_some_and(|looked| looked.by.is_none());
-            missed += u32::from(!holds);
-            let seconds = looked.map(|looked| looked.seconds).unwrap_or_default();
-            row("-", control, if holds { "no" } else { "FAILS WITHOUT A BUG" }, &seconds, "", "");
-        }
-    }
-    let asked = |bug: &str| only.is_empty() || only.iter().any(|other| other == bug);
-    let all = [BUGS, IN_LEASES, IN_CHANGES, IN_DATA, IN_TRANSACTIONS].into_iter().flatten();
-    let bugs: Vec<_> = all.filter(|(bug, _)| asked(bug)).collect();
-    for (bug, what) in &bugs {
-        let how = match bug {
-            bug if UNDER_LOAD.contains(bug) => How::Load,
-            bug if IN_RECOVERIES.contains(bug) => How::Recoveries,
-            bug if IN_LIMITS.contains(bug) => How::Limits,
-            bug if IN_CHANGES.iter().any(|(other, _)| other == bug) => How::Changes,
-            bug if IN_DATA.iter().any(|(other, _)| other == bug) => How::Data,
-            bug if IN_TRANSACTIONS.iter().any(|(other, _)| other == bug) => How::Transactions,
-            bug if IN_LEASES.iter().any(|(other, _)| other == bug) => How::Leases,
-            _ => How::Seeds,
-        };
-        match search(&binary, Some(bug), how) {
-            Some(Looked { by: Some(by), seed, seconds }) if holds_without(&binary, bug, how, &seed) => {
-                row(bug, what, if hint(bug).is_empty() { "yes" } else { "hinted" }, &seconds, &seed, &by);
-            }
-            Some(Looked { by: Some(by), seed, seconds }) => {
-                missed += 1;
-                row(bug, what, "FAILS WITHOUT THE BUG", &seconds, &seed, &by);
-            }
-            looked => {
-                missed += 1;
-                row(bug, what, "NO", &looked.map(|looked| looked.seconds).unwrap_or_default(), "", "");
-            }
-        }
-    }
-    if only.is_empty() {
-        let found = canaries(&root);
-        missed += u32::from(!found);
-        row(
-            "-",
-            "the canaries of log and checkpoints",
-            if found { "yes" } else { "NO" },
-            "",
-            "",
-            "each by a test of its own",
-        );
-        for (bug, what, why) in LEFT_OUT {
-            row(bug, what, "left out", "", "", why);
-        }
-    }
-    say(format_args!("\n{} bugs looked for, {missed} failed, {} left out", bugs.len(), LEFT_OUT.len()));
-    if missed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-/// Prints a row of the table.
-fn row(bug: &str, what: &str, found: &str, seconds: &str, seed: &str, by: &str) {
-    say(format_args!("| {bug:<4} | {what:<83} | {found:<8} | {seconds:>5} | {seed:>4} | {by} |"));
-}
-
-/// Runs the tests of log and checkpoints that plant bugs of their own; returns whether all of these are found.
-fn canaries(root: &Path) -> bool {
-    let mut cargo = cargo_with_bugs(root);
-    cargo.args(["test", "--quiet", "--release", "-p", "kv-sim", "--test", "sim", "canaries"]);
-    let ended = cargo.stderr(Stdio::inherit()).output();
-    ended.is_ok_and(|ended| ended.status.success())
-}
-
-/// The way in which a bug is searched for.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum How {
-    /// Runs one seed after the other.
-    Seeds,
-    /// Offers ten times the load that a cluster can serve.
-    Load,
-    /// Recovers clusters that have lost a majority.
-    Recoveries,
-    /// Aims faults at single steps of moves and splits.
-    Changes,
-    /// Runs one seed after the other, each mostly of scans, watches, expiry and transactions.
-    Data,
-    /// Seeds that are aimed at transactions over shards.
-    Transactions,
-    /// Judges limits on time and work.
-    Limits,
-    /// Seeds that are aimed at read leases.
-    Leases,
+/// The copy of the workspace that has the bugs.
+struct Variant {
+    /// Holds the sources and their build.
+    folder: PathBuf,
+    bugs: Vec<Bug>,
 }
 
 /// The result of a search.
-struct Looked {
+#[derive(Default)]
+struct Searched {
     /// The property that did not hold, if any.
     by: Option<String>,
     seed: String,
     seconds: String,
 }
 
-/// The root of the workspace: two directories above this package's according to cargo, or else the current one.
-fn workspace() -> PathBuf {
-    let manifest = std::env::var("CARGO_MANIFEST_DIR").map(PathBuf::from);
-    manifest
-        .ok()
-        .and_then(|manifest| manifest.ancestors().nth(2).map(Path::to_owned))
-        .unwrap_or_else(|| PathBuf::from("."))
+/// Whether this process is the copy, with a bug switched on.
+pub(crate) fn is_planted() -> bool {
+    env::var_os(VARIABLE).is_some()
 }
 
-/// The directory in which the variant is built.
-const TARGET: &str = "target/mutants";
-
-fn cargo_with_bugs(root: &Path) -> Command {
-    let mut cargo = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned()));
-    cargo.current_dir(root).env("RUSTFLAGS", "--cfg kv_mutants").env("CARGO_TARGET_DIR", TARGET);
-    cargo
+/// Runs this process's command line in the copy, with one bug switched on.
+pub(crate) fn run_with(bug: &str) -> Result<ExitCode, String> {
+    let variant = Variant::build(&[bug.to_owned()])?;
+    let status = variant.sim(Some(bug)).args(env::args_os().skip(1)).status();
+    let code = status.map_err(|error| format!("the copy can't be run: {error}"))?.code();
+    Ok(code.and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
-fn build(root: &Path) -> Result<PathBuf, String> {
-    if cfg!(kv_mutants) {
-        return std::env::current_exe().map_err(|error| format!("the variant can't be found: {error}"));
+/// Searches for the named bugs, or for all. Succeeds only if each is found and the control runs hold.
+pub(crate) fn find_all(only: &[String]) -> Result<ExitCode, String> {
+    let variant = Variant::build(only)?;
+    let bugs: Vec<_> = variant.bugs.iter().filter(|bug| only.is_empty() || only.contains(&bug.name)).collect();
+    row(["bug", "what is planted", "found", "CPU s", "seed", "by which check"]);
+    row(["---", "---", "---", "---:", "---:", "---"]);
+    let mut failed = 0;
+    if only.is_empty() {
+        for search in SEARCHES {
+            let searched = variant.search(search, None);
+            let holds = searched.as_ref().is_some_and(|searched| searched.by.is_none());
+            failed += u32::from(!holds);
+            let found = if holds { "no" } else { "FAILS WITHOUT A BUG" };
+            row(["-", &format!("no bug, in runs of `{search}`"), found, &searched.unwrap_or_default().seconds, "", ""]);
+        }
     }
-    let mut cargo = cargo_with_bugs(root);
-    let status = cargo
-        .args(["build", "--release", "-p", "kv-sim", "--bin", "sim"])
-        .status()
-        .map_err(|error| format!("cargo can't be run: {error}"))?;
-    if !status.success() {
-        return Err("the variant with planted bugs could not be built".to_owned());
+    for bug in &bugs {
+        let Searched { by, seed, seconds } = variant.search(&bug.search, Some(bug)).unwrap_or_default();
+        let found = match &bug.tests {
+            _ if by.is_none() => Err("NO"),
+            _ if !variant.holds_without(bug, &seed) => Err("FAILS WITHOUT THE BUG"),
+            Some(tests) if !variant.tests_pass(tests, None) => Err("ITS TESTS FAIL WITHOUT THE BUG"),
+            Some(tests) if variant.tests_pass(tests, Some(&bug.name)) => Err("NOT BY ITS TESTS"),
+            _ => Ok(if bug.hint.is_empty() { "yes" } else { "hinted" }),
+        };
+        failed += u32::from(found.is_err());
+        let name = format!("[{0}](../sim/bugs/{1}/{0}.bug)", bug.name, bug.area);
+        row([&name, &bug.what, found.unwrap_or_else(|why| why), &seconds, &seed, &by.unwrap_or_default()]);
     }
-    root.join(TARGET).join("release/sim").canonicalize().map_err(|error| format!("the variant can't be found: {error}"))
+    say(format_args!("\n{} bugs looked for, {failed} failed", bugs.len()));
+    Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// The choices that a search for this bug overrides.
-fn hint(bug: &str) -> &'static str {
-    HINTS.iter().find(|(other, _)| *other == bug).map_or("", |(_, choices)| choices)
+fn row(cells: [&str; 6]) {
+    say(format_args!("| {} |", cells.join(" | ")));
 }
 
-/// The command for runs of this kind, with the hint for a bug. It plants none.
-fn runs(binary: &Path, how: How, bug: Option<&str>) -> Command {
-    let mut command = Command::new(binary);
-    command.args(["--brief", "--shrink-secs", "0"]).args(match how {
-        How::Seeds => None,
-        How::Load => Some("--overload"),
-        How::Recoveries => Some("--recoveries"),
-        How::Changes => Some("--changes"),
-        How::Data => Some("--data"),
-        How::Transactions => Some("--transactions"),
-        How::Limits => Some("--limits"),
-        How::Leases => Some("--leases"),
-    });
-    command.args(bug.map_or("", hint).split_whitespace().flat_map(|choice| ["--set", choice]));
-    command
-}
+impl Variant {
+    /// Plants all bugs and builds the copy, unless one of `wanted` is no bug.
+    fn build(wanted: &[String]) -> Result<Self, String> {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let variant = Self { folder: root.join("target/mutants"), bugs: planted::read_all(&root)? };
+        if let Some(name) = wanted.iter().find(|name| variant.bugs.iter().all(|bug| bug.name != **name)) {
+            return Err(format!("no bug is named {name}: use the name of a file in tests/sim/bugs, without `.bug`"));
+        }
+        planted::plant(&root, &variant.bugs, &variant.folder.join("sources"))?;
+        match variant.cargo("build").args(["--bin", "sim"]).status() {
+            Ok(status) if status.success() => Ok(variant),
+            Ok(_) => Err("the copy with the planted bugs does not compile: fix the edit in tests/sim/bugs".to_owned()),
+            Err(error) => Err(format!("cargo can't be run: {error}")),
+        }
+    }
 
-/// Whether the seed that has found a bug holds without it. The run under load has no seed, and is a control run itself.
-fn holds_without(binary: &Path, bug: &str, how: How, seed: &str) -> bool {
-    how == How::Load
-        || runs(binary, how, Some(bug)).args(["--seed", seed]).output().is_ok_and(|ended| ended.status.success())
-}
+    fn cargo(&self, verb: &str) -> Command {
+        let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+        cargo.current_dir(self.folder.join("sources")).env("CARGO_TARGET_DIR", &self.folder);
+        cargo.args([verb, "--locked", "--release", "-p", "kv-sim"]);
+        cargo
+    }
 
-/// Searches for a bug, or does the control runs; `None` if the variant could not be run or failed in another way.
-fn search(binary: &Path, bug: Option<&str>, how: How) -> Option<Looked> {
-    let mut command = runs(binary, how, bug);
-    match (how, bug) {
-        (How::Load, _) => &mut command,
-        (_, Some(_)) => command.args(["--runs", "1000000", "--cpu-secs", &CPU_SECS_MAX.to_string()]),
-        (How::Changes, None) => command.args(["--runs", &(CONTROL_RUNS * changes::SEEDS_FOR_ALL).to_string()]),
-        (How::Limits, None) => command.args(["--runs", &(CONTROL_RUNS * limits::SEEDS_FOR_ALL).to_string()]),
-        (_, None) => command.args(["--runs", &CONTROL_RUNS.to_string()]),
-    };
-    command.args(bug.into_iter().flat_map(|bug| ["--mutant", bug]));
-    let output = command.stderr(Stdio::inherit()).output().ok()?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    let last = text.lines().last()?;
-    let seconds = last.split(" s of CPU").next()?.rsplit(' ').next()?.to_owned();
-    let (by, seed) = match how {
-        How::Load => (text.lines().find_map(|line| line.strip_prefix("FAILED: ")).map(str::to_owned), None),
-        _ => failed_seed(&text).unzip(),
-    };
-    // Status 3 means that the time was over before a seed failed.
-    (by.is_some() || matches!(output.status.code(), Some(0 | 3))).then(|| Looked {
-        by,
-        seed: seed.unwrap_or_default(),
-        seconds,
-    })
+    fn sim(&self, bug: Option<&str>) -> Command {
+        let mut sim = Command::new(self.folder.join("release/sim"));
+        sim.env(VARIABLE, bug.unwrap_or_default());
+        sim
+    }
+
+    /// Runs of one kind, with the hint of `bug`.
+    fn runs(&self, search: &str, bug: Option<&Bug>, is_on: bool) -> Command {
+        let mut sim = self.sim(bug.filter(|_| is_on).map(|bug| bug.name.as_str()));
+        sim.args(["--brief", "--shrink-secs", "0"]).args((search != "seeds").then(|| format!("--{search}")));
+        sim.args(bug.iter().flat_map(|bug| bug.hint.split_whitespace()).flat_map(|choice| ["--set", choice]));
+        sim
+    }
+
+    /// Whether the seed that has found a bug holds without it. The run under load has no seed, and is a control run itself.
+    fn holds_without(&self, bug: &Bug, seed: &str) -> bool {
+        let mut run = self.runs(&bug.search, Some(bug), false);
+        bug.search == "overload" || run.args(["--seed", seed]).output().is_ok_and(|ended| ended.status.success())
+    }
+
+    fn tests_pass(&self, filter: &str, bug: Option<&str>) -> bool {
+        let mut tests = self.cargo("test");
+        tests.env(VARIABLE, bug.unwrap_or_default()).args(["--test", "sim", filter]);
+        tests.output().is_ok_and(|ended| ended.status.success())
+    }
+
+    /// Searches for a bug, or does a control run; `None` if the copy could not be run or failed in another way.
+    fn search(&self, search: &str, bug: Option<&Bug>) -> Option<Searched> {
+        let mut command = self.runs(search, bug, true);
+        match (search, bug) {
+            ("overload", _) => &mut command,
+            (_, Some(_)) => command.args(["--runs", "1000000", "--cpu-secs", &CPU_SECS_MAX.to_string()]),
+            ("changes", None) => command.args(["--runs", &(CONTROL_RUNS * changes::SEEDS_FOR_ALL).to_string()]),
+            ("limits", None) => command.args(["--runs", &(CONTROL_RUNS * limits::SEEDS_FOR_ALL).to_string()]),
+            (_, None) => command.args(["--runs", &CONTROL_RUNS.to_string()]),
+        };
+        let output = command.stderr(Stdio::inherit()).output().ok()?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        let seconds = text.lines().last()?.split(" s of CPU").next()?.rsplit(' ').next()?.to_owned();
+        let (by, seed) = match search {
+            "overload" => (text.lines().find_map(|line| line.strip_prefix("FAILED: ")).map(str::to_owned), None),
+            _ => failed_seed(&text).unzip(),
+        };
+        // Status 3 means that the time was over before a seed failed.
+        let is_verdict = by.is_some() || matches!(output.status.code(), Some(0 | 3));
+        is_verdict.then(|| Searched { by, seed: seed.unwrap_or_default(), seconds })
+    }
 }
 
 /// The property that did not hold in the first failed seed, and that seed.

@@ -35,11 +35,9 @@ pub(crate) fn run_each(
     jobs: usize,
     plans: impl Fn(u64) -> Option<Plan> + Sync,
     trace: impl Fn() -> Trace,
-    begin: impl Fn() + Sync,
     mut take: impl FnMut(Ended) -> bool,
 ) {
     if jobs <= 1 {
-        begin();
         (0..).map_while(&plans).all(|plan| take(run_one(plan, trace())));
         return;
     }
@@ -47,9 +45,8 @@ pub(crate) fn run_each(
     thread::scope(|scope| {
         let (tell, ended) = mpsc::sync_channel(ENDED_WAITING_MAX);
         for _ in 0..jobs {
-            let (tell, next, stop, plans, begin) = (tell.clone(), &next, &stop, &plans, &begin);
+            let (tell, next, stop, plans) = (tell.clone(), &next, &stop, &plans);
             scope.spawn(move || {
-                begin();
                 while !stop.load(Ordering::Relaxed) {
                     let number = next.fetch_add(1, Ordering::Relaxed);
                     let Some(plan) = plans(number) else { return };

@@ -7,10 +7,7 @@ use kv_core::{
 };
 use kv_judge::history::Moment;
 
-use crate::{
-    invariants::facts::versions::{Versions, count_before},
-    planted::is_planted,
-};
+use crate::invariants::facts::versions::{Versions, count_before};
 
 /// The name of the property.
 pub const NAME: &str = "scan";
@@ -53,9 +50,6 @@ pub fn check(scanned: &Scanned, versions: &Versions) -> Result<(), String> {
             return Err(format!("{scan:?} gave {key:?} with {entry:?}; its versions at that time are {current:?}"));
         }
     }
-    if is_planted("GF8") && began.is_some() && !is_of_one_moment(found, versions) {
-        return Err(format!("{scan:?} gave entries of different moments: {:?}", keys()));
-    }
     let has_reached_the_end = *is_complete && *limit != Some(found.len() as u64);
     let passed = match found.last().map(|last| last.key.as_bytes()) {
         _ if has_reached_the_end => KeyRange::default(),
@@ -73,17 +67,6 @@ pub fn check(scanned: &Scanned, versions: &Versions) -> Result<(), String> {
         }
     }
     Ok(())
-}
-
-/// Whether all entries were current at the same moment. Scans do not promise it, and a judge that demands it must fail.
-fn is_of_one_moment(found: &[Found], versions: &Versions) -> bool {
-    let spans = found.iter().filter_map(|found| {
-        let all = versions.of(&found.key);
-        let at = all.iter().position(|version| version.change.revision == found.entry.revision)?;
-        Some((all[at].at, all.get(at + 1).map(|next| next.at)))
-    });
-    let newest = spans.clone().map(|(from, _)| from).max();
-    spans.filter_map(|(_, until)| until).all(|until| Some(until) > newest)
 }
 
 #[cfg(test)]

@@ -193,7 +193,7 @@ impl World {
             .map_or_else(|error| if error.outcome() == Outcome::Unknown { "unknown" } else { "failed" }, |_| "ok");
         *self.counts.operations.entry((record::asked(operation), told)).or_default() += 1;
         match operation {
-            Operation::Page { .. } | Operation::GetTtl { .. } => self.scan_answered(number, operation, result),
+            Operation::Page { .. } | Operation::GetTtl { .. } => self.scan_answered(number, result),
             Operation::Transact(transaction) if transaction.is_spread() => self.spread_answered(transaction, &result),
             _ => self.call_answered(operation, &result),
         }

@@ -5,14 +5,13 @@ use kv_core::{
     error::Error,
     io::{Answer, Consistency, Operation},
     range::KeyRange,
-    scan::{Found, Merge, Page, PageRequest, Scan},
+    scan::{Found, Merge, PageRequest, Scan},
     types::Key,
 };
 
 use super::KEYS;
 use crate::{
     invariants::data::scan::{self, Scanned},
-    planted::is_planted,
     simulator::world::World,
 };
 
@@ -104,14 +103,8 @@ impl World {
         }
     }
 
-    pub(super) fn scan_answered(&mut self, number: u64, operation: &Operation, result: Result<Answer, Error>) {
+    pub(super) fn scan_answered(&mut self, number: u64, result: Result<Answer, Error>) {
         let Some(scanning) = self.data.scans.get_mut(&number) else { return };
-        let result = match operation {
-            Operation::Page { request, .. } if result.is_err() && is_planted("GF10") => {
-                Ok(Answer::Page(Box::new(Page { arc: request.arc, entries: Vec::new(), next: None, left_out: None })))
-            }
-            _ => result,
-        };
         match (result, &mut scanning.merge) {
             (Ok(Answer::Page(page)), Some(merge)) => {
                 scanning.unanswered -= 1;

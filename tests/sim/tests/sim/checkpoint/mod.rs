@@ -5,8 +5,6 @@
 //! older than the last one that was reported as durable.
 
 mod bench;
-#[cfg(kv_mutants)]
-mod canaries;
 mod carve;
 mod crashes;
 mod damage;

@@ -4,8 +4,6 @@
 
 // Everything here runs only in tests, helpers included.
 
-#[cfg(kv_mutants)]
-mod canaries;
 mod crashes;
 mod damage;
 mod model;

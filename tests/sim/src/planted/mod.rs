@@ -1,0 +1,214 @@
+//! Planted bugs, which show that the simulator's checks can fail.
+//!
+//! The sources that ship have none of them. Each bug is a file `bugs/AREA/NAME.bug` in this package:
+//!
+//! ```text
+//! what: a vote leaves before it is synced
+//! search: seeds
+//!
+//! --- find
+//! if !is_synced {
+//! --- replace
+//! if !planted!() && !is_synced {
+//! ```
+//!
+//! | key | meaning |
+//! |---|---|
+//! | `what` | the bug in a sentence |
+//! | `search` | the kind of run that finds it: `seeds`, or an option of `sim` such as `changes` |
+//! | `hint` | optional: choices for `sim --set` that make a chain of rare faults frequent |
+//! | `tests` | optional: a filter for this package's tests, of which one must fail with the bug |
+//!
+//! [`plant`] applies the edits of all bugs to one copy of the sources, so one build serves all. `planted!()` is true
+//! while the environment variable [`VARIABLE`] names this bug, and `planted!("other")` while it names another.
+//! Otherwise a replacement must do what the original does.
+
+mod edits;
+
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use self::edits::Edit;
+
+/// The environment variable that switches a bug on, in a program built from the copy.
+pub const VARIABLE: &str = "KV_PLANTED";
+
+/// The folder of the bugs, from the root of the workspace.
+const BUGS: &str = "tests/sim/bugs";
+
+/// The folders in which an edit's text must occur exactly once. A few bugs are in the simulator's own clients and checks.
+const SEARCHED: [&str; 2] = ["kv-core/src", "tests/sim/src"];
+
+/// The values of `search`. All but the first are options of `sim`.
+pub const SEARCHES: [&str; 8] =
+    ["seeds", "overload", "changes", "data", "transactions", "limits", "leases", "recoveries"];
+
+/// A bug, as its file describes it.
+#[derive(Clone, Debug, Default)]
+pub struct Bug {
+    /// The name of its file.
+    pub name: String,
+    /// The name of its folder.
+    pub area: String,
+    /// The bug in a sentence.
+    pub what: String,
+    /// One of [`SEARCHES`].
+    pub search: String,
+    /// Choices that each run of the search overrides, separated by spaces.
+    pub hint: String,
+    /// A filter for tests, of which one must fail with the bug.
+    pub tests: Option<String>,
+    edits: Vec<Edit>,
+}
+
+impl Bug {
+    fn parse(area: &str, name: &str, text: &str) -> Result<Self, String> {
+        let mut bug = Self { name: name.to_owned(), area: area.to_owned(), ..Self::default() };
+        let mut parts = text.split("--- find\n");
+        for line in parts.next().unwrap_or_default().lines().filter(|line| !line.is_empty()) {
+            match line.split_once(": ") {
+                Some(("what", what)) => what.clone_into(&mut bug.what),
+                Some(("search", search)) if SEARCHES.contains(&search) => search.clone_into(&mut bug.search),
+                Some(("hint", hint)) => hint.clone_into(&mut bug.hint),
+                Some(("tests", tests)) => bug.tests = Some(tests.to_owned()),
+                _ => return Err(format!("`{line}` is no `what`, `hint`, `tests`, or `search` among {SEARCHES:?}")),
+            }
+        }
+        for part in parts {
+            let (find, replace) = part.split_once("--- replace\n").ok_or("a `--- find` has no `--- replace`")?;
+            let replace = replace.replace("planted!()", &format!("planted!({name:?})"));
+            bug.edits.push(Edit { bug: name.to_owned(), find: find.to_owned(), replace });
+        }
+        if bug.what.is_empty() || bug.search.is_empty() || bug.edits.is_empty() {
+            return Err("a bug needs `what`, `search` and at least one edit".to_owned());
+        }
+        Ok(bug)
+    }
+}
+
+/// Reads all bugs of the workspace at `root`, in the order of their areas and names.
+///
+/// # Errors
+/// If a file can't be read or is malformed, or two have the same name.
+pub fn read_all(root: &Path) -> Result<Vec<Bug>, String> {
+    let mut bugs: Vec<Bug> = Vec::new();
+    for path in files(root, Path::new(BUGS))?.iter().filter(|path| path.extension().is_some_and(|end| end == "bug")) {
+        let stem = |path: Option<&Path>| path.and_then(Path::file_stem).unwrap_or_default().display().to_string();
+        let bug = Bug::parse(&stem(path.parent()), &stem(Some(path)), &read(&root.join(path))?)
+            .map_err(|reason| format!("{}: {reason}", path.display()))?;
+        if bugs.iter().any(|other| other.name == bug.name) {
+            return Err(format!("two bugs are named {}: rename one", bug.name));
+        }
+        bugs.push(bug);
+    }
+    Ok(bugs)
+}
+
+/// The sources that planting changes or adds, by their paths from `root`.
+///
+/// # Errors
+/// Names each edit whose text does not occur exactly once, and each pair that overlaps.
+pub fn planted_sources(root: &Path, bugs: &[Bug]) -> Result<BTreeMap<PathBuf, String>, String> {
+    let mut sources = BTreeMap::new();
+    for folder in SEARCHED {
+        for path in files(root, Path::new(folder))? {
+            let is_left_out = path.iter().skip(2).any(|part| ["tests", "tests.rs", "bin"].iter().any(|no| part == *no));
+            if !is_left_out && path.extension().is_some_and(|end| end == "rs") {
+                let text = read(&root.join(&path))?;
+                sources.insert(path, text);
+            }
+        }
+    }
+    let switches = Edit {
+        bug: "the switches".to_owned(),
+        find: "#[macro_use] pub mod points;".to_owned(),
+        replace: "#[macro_use] pub mod planted; #[macro_use] pub mod points;".to_owned(),
+    };
+    let mut changed = edits::apply(&sources, bugs.iter().flat_map(|bug| &bug.edits).chain([&switches]))?;
+    changed.insert("kv-core/src/planted.rs".into(), read(&root.join(BUGS).join("planted.rs"))?);
+    Ok(changed)
+}
+
+/// Makes `copy` a copy of the workspace at `root` with all bugs planted. It leaves files alone that are already right,
+/// so that cargo builds only what has changed.
+///
+/// # Errors
+/// As [`planted_sources`], and if the copy can't be written.
+pub fn plant(root: &Path, bugs: &[Bug], copy: &Path) -> Result<(), String> {
+    let mut wanted: BTreeMap<PathBuf, Vec<u8>> =
+        planted_sources(root, bugs)?.into_iter().map(|(path, text)| (path, text.into_bytes())).collect();
+    for path in files(root, Path::new(""))? {
+        let bytes = fs::read(root.join(&path)).map_err(failed(&path))?;
+        wanted.entry(path).or_insert(bytes);
+    }
+    fs::create_dir_all(copy).map_err(failed(copy))?;
+    for stale in files(copy, Path::new(""))?.iter().filter(|path| !wanted.contains_key(*path)) {
+        fs::remove_file(copy.join(stale)).map_err(failed(stale))?;
+    }
+    for (path, bytes) in wanted {
+        let path = copy.join(path);
+        if fs::read(&path).ok().as_ref() != Some(&bytes) {
+            path.parent()
+                .map_or(Ok(()), fs::create_dir_all)
+                .and_then(|()| fs::write(&path, bytes))
+                .map_err(failed(&path))?;
+        }
+    }
+    Ok(())
+}
+
+/// All files below a folder of `root`, sorted, by their paths from `root`; without those of git and cargo.
+fn files(root: &Path, folder: &Path) -> Result<Vec<PathBuf>, String> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(root.join(folder)).map_err(failed(&root.join(folder)))? {
+        let name = entry.map_err(failed(folder))?.file_name();
+        let path = folder.join(&name);
+        match name.to_str() {
+            Some("target" | ".git") => {}
+            _ if root.join(&path).is_dir() => found.extend(files(root, &path)?),
+            _ => found.push(path),
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+fn read(path: &Path) -> Result<String, String> {
+    fs::read_to_string(path).map_err(failed(path))
+}
+
+fn failed(path: &Path) -> impl FnOnce(io::Error) -> String {
+    move |error| format!("{}: {error}", path.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_text_of_every_bug_is_found_exactly_once() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let bugs = read_all(&root).unwrap();
+        assert!(bugs.len() >= 164, "only {} bugs", bugs.len());
+        let planted = planted_sources(&root, &bugs).unwrap_or_else(|reasons| panic!("{reasons}"));
+        let all: String = planted.into_values().collect();
+        for bug in &bugs {
+            assert!(all.contains(&format!("planted!({:?})", bug.name)), "nothing switches {} on", bug.name);
+        }
+        for name in all.split("planted!(\"").skip(1).filter_map(|rest| rest.split('"').next()) {
+            assert!(bugs.iter().any(|bug| bug.name == name), "an edit asks for {name}, which is no bug");
+        }
+    }
+
+    #[test]
+    fn a_malformed_bug_is_refused() {
+        let (head, edit) = ("what: it breaks\nsearch: seeds\n", "--- find\na\n--- replace\nplanted!()\n");
+        assert_eq!(Bug::parse("log", "b", &format!("{head}{edit}")).unwrap().edits[0].replace, "planted!(\"b\")\n");
+        for text in [head, edit, &format!("{head}--- find\na\n"), &format!("what: it\nsearch: luck\n{edit}")] {
+            assert!(Bug::parse("log", "b", text).is_err(), "{text}");
+        }
+    }
+}
