@@ -7,29 +7,8 @@
 //! Invariant: clients link no consensus code. They use this crate without its feature `node`: types, ring, map and
 //! router.
 
-/// Whether a planted bug is switched on: the constant `false`, except in the mutant build.
-#[cfg(not(kv_mutants))]
-#[macro_export]
-macro_rules! mutant {
-    ($($bug:literal)|+) => {
-        false
-    };
-}
-
-/// Whether a planted bug, or one of several, is switched on in this thread.
-#[cfg(kv_mutants)]
-#[macro_export]
-macro_rules! mutant {
-    ($($bug:literal)|+) => {
-        $($crate::mutants::on($bug))||+
-    };
-}
-
 #[macro_use]
 pub mod points;
-
-#[cfg(kv_mutants)]
-pub mod mutants;
 
 // The layers. Each imports only those above it in this list, by their full paths.
 mod model;
