@@ -44,7 +44,11 @@ pub use self::{
 };
 pub use self::{
     membership::{founding, identity, placement},
-    model::{codec, command, configuration, counter, error, leap, level, range, ring, shard_map, types},
+    model::{
+        codec,
+        command::{self, counter},
+        configuration, error, leap, level, range, ring, shard_map, types,
+    },
     routing::{router, scan, watch},
     storage::disk,
 };

@@ -11,7 +11,10 @@ use crate::{
         shard_map::Split,
         types::{Digest, LogIndex, ReplicaId, SessionId, ShardId, Term},
     },
-    state::record::{Footer, FrozenTable, SplitChild, StateHeader},
+    state::{
+        memtable::FrozenMemtable,
+        record::{Footer, SplitChild, StateHeader},
+    },
     storage::log::record::{Install, StagingId},
 };
 
@@ -85,7 +88,7 @@ pub enum CheckpointJob {
         /// The replica.
         replica: ReplicaId,
         /// The records changed since the previous checkpoint.
-        table: FrozenTable,
+        table: FrozenMemtable,
         /// The part of the state outside its records.
         header: StateHeader,
     },
@@ -102,11 +105,11 @@ pub enum CheckpointJob {
         /// Its digest.
         digest: Digest,
     },
-    /// Frees a table whose records are in the tree, so that no turn has to spend time on it. Has no event. At most one
-    /// follows each `Inserted`. The table no longer counts as memory of tables.
+    /// Frees a memtable whose records are in the tree, so that no turn has to spend time on it. Has no event. At most
+    /// one follows each `Inserted`. The memtable no longer counts as memory of memtables.
     Free {
-        /// The table. This is the last reference to it.
-        table: FrozenTable,
+        /// The memtable. This is the last reference to it.
+        table: FrozenMemtable,
     },
     /// Removes all checkpoints of a replica, because a majority has another state. Files of an install in staging are
     /// kept.
@@ -120,7 +123,8 @@ pub enum CheckpointJob {
         /// The replica.
         replica: ReplicaId,
     },
-    /// Copies what a replica of a shard will have that is about to be split off. Ends in `Prepared` or `SplitCopyFailed`.
+    /// Copies what a replica of a shard will have that is about to be split off. Ends in `Prepared` or
+    /// `SplitCopyFailed`.
     Prepare {
         /// The replica here of the shard that is to be split.
         from: ReplicaId,
@@ -129,17 +133,17 @@ pub enum CheckpointJob {
         /// The split.
         split: Box<Split>,
     },
-    /// Makes the first checkpoint of a replica of a shard that was split off, from the newest confirmed one of the shard
+    /// Makes the first checkpoint of a replica of a split child, from the newest confirmed one of the shard
     /// to which it belonged. Ends in `SplitCopied` or `SplitCopyFailed`.
     SplitCopy {
         /// The replica here of the shard that was split.
         from: ReplicaId,
         /// The replica that is made.
         to: ReplicaId,
-        /// The shard that was split off.
+        /// The split child.
         split_child: Box<SplitChild>,
     },
-    /// Looks in a replica's tree for records that are left of shards that were split off. Ends in `Leftovers`, after
+    /// Looks in a replica's tree for records that are left of split children. Ends in `Leftovers`, after
     /// `TreeFailed` if the tree differs from its checkpoint.
     FindLeftovers {
         /// The shard.
@@ -274,7 +278,7 @@ pub enum CheckpointEvent {
         /// Bytes of the users' entries in it.
         data_bytes: u64,
     },
-    /// The checkpoint's records are in the tree. The frozen table can be dropped.
+    /// The checkpoint's records are in the tree. The frozen memtable can be dropped.
     Inserted {
         /// The shard.
         shard: ShardId,
@@ -308,7 +312,7 @@ pub enum CheckpointEvent {
         /// The replica.
         replica: ReplicaId,
         /// The records that were to be written.
-        table: FrozenTable,
+        table: FrozenMemtable,
         /// The part of the state outside its records.
         header: StateHeader,
     },
@@ -391,7 +395,7 @@ pub enum CheckpointEvent {
     },
     /// The first checkpoint of a replica is durable, and its key index equals it. The log may create the replica now.
     SplitCopied {
-        /// The shard that was split off.
+        /// The split child.
         shard: ShardId,
         /// The replica.
         replica: ReplicaId,
@@ -400,14 +404,14 @@ pub enum CheckpointEvent {
     },
     /// The first checkpoint of a replica can't be made now. What there was of it is removed.
     SplitCopyFailed {
-        /// The shard that was split off.
+        /// The split child.
         shard: ShardId,
         /// The replica.
         replica: ReplicaId,
         /// The reason, for people.
         reason: String,
     },
-    /// Records that are left of shards that were split off.
+    /// Records that are left of split children.
     Leftovers {
         /// The shard that has them.
         shard: ShardId,

@@ -5,11 +5,11 @@
 //! [`crate::storage::disk::FileDisk`] and [`crate::storage::disk::StateStore`]. It guarantees:
 //!
 //! - `Durable` means that the checkpoint is synced, was read back from the device, and has its final name. The log up
-//!   to it may be given up once it is also confirmed ([`confirmed`]).
+//!   to it may be given up once it is also confirmed ([`chain::confirmed`]).
 //! - `Loaded` means that every record of the files and of the tree was read, and that both match the newest footer's
 //!   digest.
 //! - Damage that occurs while a replica runs is found by a slow, continuous pass over its files and its tree
-//!   ([`scrub`]).
+//!   ([`tasks::scrub`]).
 //! - A file is removed only after its replacement is durable and verified. Nothing is removed when a load fails.
 //! - A crash between any two steps leaves the last durable checkpoint, or a newer one.
 //! - Files and tree may be missing, damaged or wrong. Then the worker uses an older checkpoint, rebuilds the tree, or
@@ -21,24 +21,34 @@
 //! The replica decides when checkpoints are made and which log they free, and compares digests with other replicas. On
 //! a full disk, checkpoints, merges and files from peers are given up and can be tried again. Any other failed write or
 //! sync stops the process.
+//!
+//! The parts, each of which uses only those above it:
+//!
+//! | part | holds |
+//! |---|---|
+//! | [`job`], [`step`] | the jobs that a turn gives, the events that come back, and the bounds of one step of work |
+//! | [`mod@format`] | one file: its bytes, its writer and its readers |
+//! | [`chain`] | the files of one replica, which of them are confirmed, and its tree |
+//! | [`transfer`] | files for and from peers |
+//! | [`tasks`] | load, write, merge, scrub, and the copy of a split child |
+//! | [`worker`] | the lanes in which the tasks take turns |
+//! | [`offline`] | the same files while no node runs |
 
 mod chain;
-mod confirmed;
-mod context;
 mod format;
 pub mod job;
 mod offline;
+mod step;
 pub(crate) mod tasks;
 pub(crate) mod transfer;
-mod tree;
 mod worker;
 
 pub use self::{
     chain::newest_footers,
-    context::{SLICE_BYTES_MAX, SLICE_RECORDS_MAX, Step},
     offline::{begin_anew, newest_whole},
     worker::Worker,
 };
+pub use crate::checkpoint::step::{SLICE_BYTES_MAX, SLICE_RECORDS_MAX, StepReport};
 pub use crate::checkpoint::{
     tasks::merge::{FILES_MAX, MERGE_BYTES_MIN, MERGE_FILES},
     transfer::offers::OFFERS_MAX,

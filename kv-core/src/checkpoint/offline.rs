@@ -2,25 +2,24 @@
 
 use crate::{
     checkpoint::{
-        chain::{chains, directory, set_directory, sets, staging_directory, sync_names},
-        confirmed::{note_confirmed, read_confirmed},
-        context::{Slice, Step},
-        format::{file_reader::Damaged, file_writer::FileWriter, merged_reader::MergedReader},
-        tasks::write::ClosingFile,
+        chain::{
+            chains,
+            confirmed::{note_confirmed, read_confirmed},
+            directory, set_directory, sets, staging_directory, sync_names,
+        },
+        format::{closing::ClosingFile, file_writer::FileWriter, merged_reader::MergedReader},
+        step::{Damaged, Slice, StepReport},
     },
     model::types::ReplicaId,
-    state::{
-        digest::RecordSum,
-        record::{Footer, StateHeader},
-    },
+    state::record::{Footer, StateHeader, digest::RecordSum},
     storage::{
         disk::{DiskError, FileDisk},
         log::record::RecoveredShard,
     },
 };
 
-/// The newest checkpoint of which all files are whole, and from which the replica's log goes on; `None` if there is none.
-/// Changes nothing. All files are read, and `read` is told after each part how many bytes it had.
+/// The newest checkpoint of which all files are whole, and from which the replica's log goes on; `None` if there is
+/// none. Changes nothing. All files are read, and `read` is told after each part how many bytes it had.
 ///
 /// # Errors
 /// If directories can't be read. A file that can't be read counts as damaged.
@@ -87,6 +86,6 @@ pub fn begin_anew<F: FileDisk>(files: &mut F, replica: ReplicaId, header: StateH
     let mut writer = Box::new(FileWriter::new(place.clone(), footer.header.index, None));
     let description = writer.finish(files, footer)?;
     let mut closing = ClosingFile::new(writer, description);
-    while closing.step(files, &mut Step::default())?.is_none() {}
+    while closing.step(files, &mut StepReport::default())?.is_none() {}
     note_confirmed(files, &place, confirmed, |_| false)
 }

@@ -1,7 +1,7 @@
 //! The replicas of a shard: voters and learners, and the node of each.
 //!
-//! An entry of the shard's log changes them by a [`ConfigurationChange`]. [`Configuration::after`] is the only code that
-//! says what such an entry does. raft is given the same change, and must come to the same members.
+//! An entry of the shard's log changes them by a [`ConfigurationChange`]. [`Configuration::after`] is the only code
+//! that says what such an entry does. raft is given the same change, and must come to the same members.
 //!
 //! Invariant: what a change does follows from the configuration before it alone, so that all replicas have the same one
 //! at an index. A change that the configuration does not admit changes nothing, at any replica.
@@ -233,6 +233,10 @@ impl Configuration {
                 next.nodes.remove(replica);
             }
         }
+        debug_assert!(
+            self.check().is_err() || self.voters.is_empty() || self.auto_leave || next.check().is_ok(),
+            "a change keeps a configuration valid"
+        );
         Ok(next)
     }
 

@@ -1,7 +1,7 @@
 //! The leap of revisions and map versions at a recovery.
 //!
-//! The lost nodes have given numbers that nobody knows any more, and so has each earlier recovery from the same copy. Only
-//! the wall clock has seen all of them: no shard draws a revision each microsecond for long.
+//! The lost nodes have given numbers that nobody knows any more, and so has each earlier recovery from the same copy.
+//! Only the wall clock has seen all of them: no shard draws a revision each microsecond for long.
 
 use xxhash_rust::xxh3::xxh3_64;
 

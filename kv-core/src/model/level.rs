@@ -1,8 +1,8 @@
 //! Levels, by which builds of different ages work in one cluster.
 //!
-//! A build has a level, which says which entries, records, files and messages it understands. A cluster has a level too.
-//! It is raised by an entry of the meta shard, once every member runs a build of the new level. Until then each node can
-//! be upgraded, and can go back to the older build.
+//! A build has a level, which says which entries, records, files and messages it understands. A cluster has a level
+//! too. It is raised by an entry of the meta shard, once every member runs a build of the new level. Until then each
+//! node can be upgraded, and can go back to the older build.
 //!
 //! | level | needed for |
 //! |---|---|
@@ -13,12 +13,12 @@
 //! Invariant: nothing that needs a level is written or sent before the cluster has it. A build of a lower level is
 //! refused from then on: it could not read the entries that it would get.
 //!
-//! Invariant: a shard's state has a level of its own, which only an entry of that shard raises. All that the state does,
-//! and how it is encoded, follows from this level. If it followed from the cluster's level, replicas that hear of the
-//! raise at different times would differ.
+//! Invariant: a shard's state has a level of its own, which only an entry of that shard raises. All that the state
+//! does, and how it is encoded, follows from this level. If it followed from the cluster's level, replicas that hear of
+//! the raise at different times would differ.
 //!
-//! Invariant: from the first record on that needs a level, every block of a node's log has the version of that level. An
-//! older build that is started on such a directory ends, and changes nothing.
+//! Invariant: from the first record on that needs a level, every block of a node's log has the version of that level.
+//! An older build that is started on such a directory ends, and changes nothing.
 //!
 //! A cluster or a shard may skip a level: it rises to the lowest level of the members' builds.
 

@@ -2,17 +2,16 @@
 //!
 //! They know how to encode and check themselves, and nothing of disks, peers or time.
 
+mod bounds;
 pub mod codec;
 pub mod command;
 pub mod configuration;
-pub mod counter;
 pub mod error;
 pub mod leap;
 pub mod level;
 pub mod range;
 pub mod ring;
-#[cfg(feature = "node")]
-pub(crate) mod sequences;
 pub mod shard_map;
+pub mod transaction;
 pub mod types;
 pub(crate) mod users;

@@ -6,19 +6,18 @@ use std::{fmt, num::NonZeroU64};
 
 use bytes::Bytes;
 
-use crate::model::error::Error;
-
 /// Longest key, in bytes. A longer one is refused as invalid.
 pub const KEY_BYTES_MAX: usize = 4 * 1024;
 /// Longest value, in bytes. A longer one is refused as invalid.
 pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 
-/// By how much numbers rise that a cluster gives, when it is recovered from the loss of a majority. The lost nodes may have
-/// given some that nobody knows any more: epochs of rows and ids of replicas. [`crate::model::leap`] has revisions and map versions.
+/// By how much numbers rise that a cluster gives, when it is recovered from the loss of a majority. The lost nodes may
+/// have given some that nobody knows any more: epochs of rows and ids of replicas. [`crate::model::leap`] has revisions
+/// and map versions.
 pub const RECOVERY_LEAP: u64 = 1 << 32;
 
-/// The random name of a stretch of a shard's history, which tells it from others that began with copies of the same disks.
-/// It has 40 bits, and is never 0.
+/// The random name of a stretch of a shard's history, which tells it from others that began with copies of the same
+/// disks. It has 40 bits, and is never 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Generation(pub u64);
 
@@ -165,27 +164,9 @@ wide!(/** A digest of a shard's whole state: the sum modulo 2^128 of the hashes 
 
 /// A key: 1 byte to 4 KiB.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Key(Bytes);
+pub struct Key(pub(super) Bytes);
 
 impl Key {
-    /// A key of these bytes.
-    ///
-    /// # Errors
-    /// `Invalid` if it is empty or longer than [`KEY_BYTES_MAX`].
-    pub fn new(bytes: impl Into<Bytes>) -> Result<Self, Error> {
-        let bytes = bytes.into();
-        if bytes.is_empty() {
-            return Err(Error::invalid("the key is empty; a key has 1 byte to 4 KiB"));
-        }
-        if bytes.len() > KEY_BYTES_MAX {
-            return Err(Error::invalid(format!(
-                "the key has {} bytes; a key has 1 byte to {KEY_BYTES_MAX}",
-                bytes.len()
-            )));
-        }
-        Ok(Self(bytes))
-    }
-
     /// The key's bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
@@ -201,24 +182,9 @@ impl fmt::Debug for Key {
 
 /// A value of up to 1 MiB. It may be empty, which is not the same as a deleted key.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
-pub struct Value(Bytes);
+pub struct Value(pub(super) Bytes);
 
 impl Value {
-    /// A value of these bytes.
-    ///
-    /// # Errors
-    /// `Invalid` if it is longer than [`VALUE_BYTES_MAX`].
-    pub fn new(bytes: impl Into<Bytes>) -> Result<Self, Error> {
-        let bytes = bytes.into();
-        if bytes.len() > VALUE_BYTES_MAX {
-            return Err(Error::invalid(format!(
-                "the value has {} bytes; a value has at most {VALUE_BYTES_MAX}",
-                bytes.len()
-            )));
-        }
-        Ok(Self(bytes))
-    }
-
     /// The value's bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
@@ -244,20 +210,11 @@ pub struct Entry {
 
 /// The time to live of a key: 1 millisecond to 100 years.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ttl(NonZeroU64);
+pub struct Ttl(pub(super) NonZeroU64);
 
 impl Ttl {
     /// The longest time to live, in milliseconds.
     pub const MILLIS_MAX: u64 = 36_525 * 24 * 3_600 * 1_000;
-
-    /// A time to live of so many milliseconds.
-    ///
-    /// # Errors
-    /// `Invalid` if it is 0 or above [`Self::MILLIS_MAX`].
-    pub fn from_millis(millis: u64) -> Result<Self, Error> {
-        let within = NonZeroU64::new(millis).filter(|millis| millis.get() <= Self::MILLIS_MAX);
-        within.map(Self).ok_or_else(|| Error::invalid("a time to live is between 1 millisecond and 100 years"))
-    }
 
     /// Its milliseconds.
     #[must_use]

@@ -1,13 +1,14 @@
 //! Scans: pages of single shards, and their merge into one order.
 //!
-//! Keys are hashed, so every shard has a part of a range. A [`Merge`] asks each for its share of a page and a quarter more,
-//! and keeps the rest for the next page. It does no IO: kv-client, the server and the simulator drive it.
+//! Keys are hashed, so every shard has a part of a range. A [`Merge`] asks each for its share of a page and a quarter
+//! more, and keeps the rest for the next page. It does no IO: kv-client, the server and the simulator drive it.
 //!
-//! An entry above a shard's share is left out of its page, which tells its key and its size. Such entries are fetched in the
-//! order of their keys, a few at a time. So the memory of a scan does not grow with the shards times the size of a value.
+//! An entry above a shard's share is left out of its page, which tells its key and its size. Such entries are fetched
+//! in the order of their keys, a few at a time. So the memory of a scan does not grow with the shards times the size of
+//! a value.
 //!
-//! Invariant: the arcs in the answers decide which positions are covered, never the map. If an answer covers less than was
-//! asked for, the shard was split, and the rest of the arc is asked for from the same key on.
+//! Invariant: the arcs in the answers decide which positions are covered, never the map. If an answer covers less than
+//! was asked for, the shard was split, and the rest of the arc is asked for from the same key on.
 //!
 //! Invariant: a key is given out only when no shard can have an earlier one left.
 //!
@@ -29,7 +30,8 @@ use crate::model::{
 
 /// Most entries of a page.
 pub const PAGE_ENTRIES_MAX: usize = 1_000;
-/// Most bytes of keys and values of a merged page with several entries. A shard's page ends with the entry that reaches them.
+/// Most bytes of keys and values of a merged page with several entries. A shard's page ends with the entry that reaches
+/// them.
 pub const PAGE_BYTES_MAX: usize = 1024 * 1024;
 /// A shard is asked for at least so many entries and bytes, however many shards there are.
 const SHARE_MIN: (usize, usize) = (16, 4 * 1024);
@@ -97,10 +99,11 @@ impl Found {
     }
 }
 
-/// A scan over all shards. Until it [is done](Self::is_done), the caller sends all [requests](Self::requests), gives each
-/// answer to [`Self::take`], and gets the [next page](Self::next_page). A request that fails ends the scan.
+/// A scan over all shards. Until it [is done](Self::is_done), the caller sends all [requests](Self::requests), gives
+/// each answer to [`Self::take`], and gets the [next page](Self::next_page). A request that fails ends the scan.
 ///
-/// It holds at most 3.5 pages or 14 KiB for each shard, plus the long entries: the next one, and 2 MiB that are fetched ahead.
+/// It holds at most 3.5 pages or 14 KiB for each shard, plus the long entries: the next one, and 2 MiB that are fetched
+/// ahead.
 #[derive(Debug)]
 pub struct Merge {
     reverse: bool,
@@ -196,10 +199,11 @@ impl Merge {
     /// # Errors
     /// `Internal` if the page can't be the answer to any.
     pub fn take(&mut self, page: Page) -> Result<(), Error> {
-        let misfit = || Error::not_applied(ErrorKind::Internal, "a shard's page does not fit the scan");
-        let at = self.parts.binary_search_by_key(&page.arc.first, |part| part.arc.first).map_err(|_| misfit())?;
+        let unexpected_answer = || Error::not_applied(ErrorKind::Internal, "a shard's page does not fit the scan");
+        let at =
+            self.parts.binary_search_by_key(&page.arc.first, |part| part.arc.first).map_err(|_| unexpected_answer())?;
         let (part, reverse) = (&mut self.parts[at], self.reverse);
-        let asked = part.rest.clone().filter(|_| part.arc.begins_with(page.arc)).ok_or_else(misfit)?;
+        let asked = part.rest.clone().filter(|_| part.arc.begins_with(page.arc)).ok_or_else(unexpected_answer)?;
         let rest = page.next.map(|next| match reverse {
             false => asked.clone().and(KeyRange { from: next, to: None }),
             true => asked.clone().and(KeyRange { from: Bytes::new(), to: Some(next) }),
@@ -207,7 +211,7 @@ impl Merge {
         // A page brings the scan forward, or finds its next entry longer than was known.
         let left_out = page.left_out.unwrap_or(0);
         if rest.as_ref() == Some(&asked) && left_out <= part.left_out {
-            return Err(misfit());
+            return Err(unexpected_answer());
         }
         part.left_out = left_out;
         self.page_entries = PAGE_ENTRIES_MAX;
@@ -218,6 +222,10 @@ impl Merge {
         if let Some(other) = std::mem::replace(&mut part.arc, page.arc).behind(page.arc) {
             point!(ScanMetASplit);
             self.parts.insert(at + 1, Part::new(other, asked));
+            debug_assert!(
+                self.parts.is_sorted_by(|a, b| a.arc.last.next() == b.arc.first),
+                "the parts cover each position once"
+            );
         }
         Ok(())
     }
@@ -258,6 +266,10 @@ impl Merge {
         for head in heads {
             self.parts[head.at].found.push_front(head.found);
         }
+        debug_assert!(
+            self.parts.iter().all(|part| !part.found.is_empty() || part.bytes == 0),
+            "a part counts the bytes that it holds"
+        );
         page
     }
 }

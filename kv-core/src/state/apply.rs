@@ -1,14 +1,24 @@
 //! Applies entries to a shard's state. Nothing else changes the state.
 
+use bytes::Bytes;
+
+use super::{
+    ShardState,
+    entries::{deadlines::Deadlines, writer::Writer},
+    memtable::tables::Tree,
+    record::{codec::handed_key, token_state},
+    sessions::{LastApplied, Remembered, encode_session},
+    transactions::two_phase::Participant,
+};
 use crate::{
     model::{
-        command::{ClusterCommand, ClusterOutcome, Command, CommandOutcome, NotChanged},
+        command::{Command, CommandOutcome, SessionStamp, Transaction, Write},
+        configuration::{ConfigurationChange, NotAdmitted},
         leap::Leap,
         level::Level,
-        shard_map::NodeDescription,
-        types::{LogIndex, MapVersion, Position, RECOVERY_LEAP, Revision, Term, UserId},
+        shard_map::Split,
+        types::{Generation, Key, LogIndex, LogTime, Position, RECOVERY_LEAP, Revision, Term, UserId},
     },
-    state::{ShardState, codec::node_key, memtable::tables::Tree, sessions::LastApplied},
     storage::disk::{StateStore, StoreError},
 };
 
@@ -51,16 +61,19 @@ impl ShardState {
         outcomes: &mut Vec<CommandOutcome>,
     ) -> Result<(), StoreError> {
         self.advance(index, term);
+        let before = (self.header.level, self.header.time);
         for (position, command) in commands.iter().enumerate() {
             let at = (index, u32::try_from(position).expect("an entry has at most 1 MiB or one command"));
             let outcome = match command {
                 Command::Write(write) => self.write(tree, at, write)?,
                 Command::Transact(transaction) => self.transact(tree, at, transaction)?,
-                Command::Step(step) => self.step(tree, at, step)?,
+                Command::Step(step) => self.participant(tree).step(at, step)?,
                 Command::Time(time) => self.set_time(*time),
                 Command::Expire(due) => self.expire(tree, due)?,
                 Command::OpenSession(user) => self.open_session(at, *user),
-                Command::DescribeNode(node) => self.describe_node(node),
+                Command::DescribeNode(node) => {
+                    self.meta.describe_node(&mut self.header, &mut self.memtables.active, node)
+                }
                 Command::Mark => CommandOutcome::Marked,
                 Command::Raise(level) => self.raise(*level),
                 Command::BeginGeneration(generation) => self.begin_generation(*generation),
@@ -70,17 +83,135 @@ impl ShardState {
                 }
                 Command::Recover { level, last, leap } => self.recover(*level, *last, *leap),
                 Command::Split(split) => self.split(split),
-                Command::Settle(shard) => self.settle(*shard),
+                Command::Settle(shard) => {
+                    self.header.settle(*shard);
+                    CommandOutcome::Divided
+                }
                 Command::Discard(keys) => self.discard(keys),
-                Command::Swept(since) => self.swept(*since),
-                Command::Cluster(command) => self.change_cluster(command),
+                Command::Swept(since) => {
+                    self.header.swept(*since);
+                    CommandOutcome::Divided
+                }
+                Command::Cluster(command) => {
+                    self.meta.change_cluster(&mut self.header, &mut self.memtables.active, command)
+                }
             };
             outcomes.push(outcome);
             if self.read_bytes > kept_bytes_max {
                 outcomes.last_mut().into_iter().for_each(CommandOutcome::drop_values);
             }
         }
+        debug_assert!(self.header.level >= before.0, "the level of a state never falls");
+        debug_assert!(self.header.time >= before.1, "the time of a shard never goes back");
         Ok(())
+    }
+
+    /// Applies an entry that changes the configuration. One that the configuration does not admit changes nothing.
+    ///
+    /// # Errors
+    /// If it was not admitted.
+    pub fn apply_configuration(
+        &mut self,
+        index: LogIndex,
+        term: Term,
+        change: &ConfigurationChange,
+    ) -> Result<(), NotAdmitted> {
+        self.advance(index, term);
+        let present = self.header.configurations.last().map(|(_, configuration)| configuration);
+        let next = present.ok_or(NotAdmitted)?.after(change)?;
+        self.header.configurations.push((index, next));
+        Ok(())
+    }
+
+    /// Forgets the configurations that were replaced before this index. Keeps the one that is valid at the index,
+    /// because a checkpoint needs them from the start of the log on.
+    pub fn forget_configurations_before(&mut self, index: LogIndex) {
+        let upto = self.header.configurations.partition_point(|(from, _)| *from <= index);
+        self.header.configurations.drain(..upto.saturating_sub(1));
+        debug_assert!(upto == 0 || self.header.configurations[0].0 <= index, "the configuration at the index stays");
+    }
+
+    /// Bytes of the values that commands have read since the last call. A small command may read much.
+    pub fn take_read_bytes(&mut self) -> usize {
+        std::mem::take(&mut self.read_bytes)
+    }
+
+    fn write<S: StateStore>(
+        &mut self,
+        tree: &Tree<'_, S>,
+        at: LastApplied,
+        write: &Write,
+    ) -> Result<CommandOutcome, StoreError> {
+        let is_own = self.header.owns(&write.key);
+        let is_locked = self.locks.of(&write.key).is_some();
+        self.once(at, write.session, Access { is_own, is_locked }, |state| state.writer(tree).run(write))
+    }
+
+    fn transact<S: StateStore>(
+        &mut self,
+        tree: &Tree<'_, S>,
+        at: LastApplied,
+        transaction: &Transaction,
+    ) -> Result<CommandOutcome, StoreError> {
+        let is_own = transaction.keys().all(|key| self.header.owns(key));
+        let is_locked = transaction.keys().any(|key| self.locks.of(key).is_some());
+        self.once(at, transaction.session, Access { is_own, is_locked }, |state| {
+            state.writer(tree).run_transaction(transaction, &[], transaction.bytes())
+        })
+    }
+
+    /// Runs a command unless its session has its outcome. The session is checked before the arc, because a remembered
+    /// outcome is final even if the key now belongs to another shard.
+    #[inline]
+    fn once(
+        &mut self,
+        at: LastApplied,
+        stamp: Option<SessionStamp>,
+        access: Access,
+        run: impl FnOnce(&mut Self) -> Result<Remembered, StoreError>,
+    ) -> Result<CommandOutcome, StoreError> {
+        if self.header.arc.is_none() {
+            return Ok(CommandOutcome::Misplaced);
+        }
+        if let Some(answer) = stamp.and_then(|stamp| self.sessions.answer(stamp, at)) {
+            return Ok(answer);
+        }
+        // These two refusals are not remembered: the write did not run, and its client may send it again with the same
+        // number.
+        if !access.is_own {
+            return Ok(CommandOutcome::NotInArc);
+        }
+        if access.is_locked {
+            return Ok(CommandOutcome::Locked);
+        }
+        let done = run(self)?;
+        if let Some(stamp) = stamp {
+            self.sessions.remember(stamp, done.clone());
+        }
+        Ok(done.into())
+    }
+
+    fn set_time(&mut self, time: LogTime) -> CommandOutcome {
+        if self.header.arc.is_none() || self.header.level < Level::MEMBERS {
+            return CommandOutcome::Misplaced;
+        }
+        self.header.time = self.header.time.max(time);
+        CommandOutcome::Timed
+    }
+
+    fn expire<S: StateStore>(
+        &mut self,
+        tree: &Tree<'_, S>,
+        due: &[(LogTime, Key)],
+    ) -> Result<CommandOutcome, StoreError> {
+        let mut revisions = Vec::with_capacity(due.len());
+        for (deadline, key) in due {
+            // A transaction may rely on a key that it has locked. The row stays, so the key is due again afterwards.
+            let is_locked = self.locks.of(key).is_some();
+            let stays = *deadline > self.header.time || !self.header.owns(key) || is_locked;
+            revisions.push(if stays { Revision(0) } else { self.writer(tree).expire(key, *deadline)? });
+        }
+        Ok(CommandOutcome::Expired(revisions))
     }
 
     fn open_session(&mut self, at: LastApplied, owner: UserId) -> CommandOutcome {
@@ -88,27 +219,17 @@ impl ShardState {
         if self.header.arc.is_none() {
             return CommandOutcome::Misplaced;
         }
-        self.header.last_session = self.next_session();
-        self.sessions.open(self.header.last_session, at, owner);
-        CommandOutcome::SessionOpened(self.header.last_session)
+        let id = self.header.next_session(|id| self.sessions.get(id).is_some());
+        self.sessions.open(id, at, owner);
+        CommandOutcome::SessionOpened(id)
     }
 
-    fn describe_node(&mut self, node: &NodeDescription) -> CommandOutcome {
-        if self.header.arc.is_some() {
+    fn begin_generation(&mut self, generation: Generation) -> CommandOutcome {
+        if self.header.arc.is_none() {
             return CommandOutcome::Misplaced;
         }
-        if self.nodes.get(&node.node) != Some(node) {
-            self.next_revision();
-            self.record_node(node);
-        }
-        CommandOutcome::NodeDescribed
-    }
-
-    fn record_node(&mut self, node: &NodeDescription) {
-        let mut record = Vec::with_capacity(64 + node.text_bytes());
-        node.encode(&mut record);
-        self.tables.active.set(&node_key(node.node), Some(&record));
-        self.nodes.insert(node.node, node.clone());
+        self.header.begin_generation(generation);
+        CommandOutcome::Raised
     }
 
     fn raise(&mut self, level: Level) -> CommandOutcome {
@@ -137,55 +258,59 @@ impl ShardState {
             self.header.revision.0 += RECOVERY_LEAP;
             self.header.last_session.0 += RECOVERY_LEAP;
         }
-        self.search_rows_anew();
+        self.deadlines = Deadlines::unknown(&self.header);
         CommandOutcome::Recovered
     }
 
-    fn change_cluster(&mut self, command: &ClusterCommand) -> CommandOutcome {
-        if self.header.arc.is_some() {
-            return CommandOutcome::Misplaced;
+    fn split(&mut self, split: &Split) -> CommandOutcome {
+        let Some(arc) = self.header.arc else { return CommandOutcome::Misplaced };
+        // A leader may propose the same split again. Its cut then lies outside the arc.
+        let is_inside = arc.first < split.cut && split.cut <= arc.last;
+        if !is_inside || self.header.level < Level::MEMBERS {
+            return CommandOutcome::Divided;
         }
-        let mut changes = Vec::new();
-        if let ClusterCommand::Recover(map) = command {
-            self.header.level = self.header.level.max(map.members.level);
-            self.header.revision = self.header.revision.max(Revision(map.version.0));
-            for node in self.cluster.recover(map, &self.nodes, &mut changes) {
-                self.record_node(&node);
-            }
+        point!(ShardSplit);
+        // A client may send a write again after its key has moved, so the child needs the outcomes.
+        for (id, session) in self.sessions.iter() {
+            self.memtables.active.set(&handed_key(split.child, id), Some(&encode_session(session)));
         }
-        if let ClusterCommand::Raise { level, map } = command {
-            if self.header.level < *level {
-                self.header.level = *level;
-                self.next_revision();
-                for node in self.cluster.found(map, &self.nodes, &mut changes) {
-                    self.record_node(&node);
-                }
-            }
-        } else if self.header.level < Level::MEMBERS {
-            return CommandOutcome::Cluster(ClusterOutcome::NotChanged(NotChanged::Level));
-        }
-        let version = MapVersion(self.header.revision.next().0);
-        let (outcome, newcomer) = self.cluster.apply(command, (self.header.level, version), &self.nodes, &mut changes);
-        let newcomer = newcomer.filter(|node| self.nodes.get(&node.node) != Some(node));
-        // The revision is the map's version.
-        let is_in_map = !matches!(
-            command,
-            ClusterCommand::Raise { .. } | ClusterCommand::Minute { .. } | ClusterCommand::Ledger(_)
-        );
-        if is_in_map && (newcomer.is_some() || !changes.is_empty()) {
-            self.next_revision();
-        }
-        if let Some(node) = newcomer {
-            self.record_node(&node);
-        }
-        for (key, record) in changes {
-            self.tables.active.set(&key, record.as_deref());
-        }
-        CommandOutcome::Cluster(outcome)
+        self.header.cut(split, arc);
+        CommandOutcome::Divided
     }
 
-    pub(super) fn next_revision(&mut self) -> Revision {
-        self.header.revision = self.header.revision.next();
-        self.header.revision
+    fn discard(&mut self, keys: &[Bytes]) -> CommandOutcome {
+        // A recovery may have given an arc back since the leader found these keys.
+        for key in keys.iter().filter(|key| self.header.is_leftover(key)) {
+            self.memtables.active.set(key, None);
+            self.locks.forget(key);
+        }
+        CommandOutcome::Divided
     }
+
+    #[inline]
+    fn participant<'a, S>(&'a mut self, tree: &'a Tree<'a, S>) -> Participant<'a, S> {
+        let Self { header, memtables, deadlines, read_bytes, sessions, locks, .. } = self;
+        Participant { writer: Writer { header, memtables, tree, deadlines, read_bytes }, sessions, locks }
+    }
+
+    #[inline]
+    fn writer<'a, S>(&'a mut self, tree: &'a Tree<'a, S>) -> Writer<'a, S> {
+        self.participant(tree).writer
+    }
+
+    fn advance(&mut self, index: LogIndex, term: Term) {
+        assert_eq!(index, self.header.index.next(), "entries are applied one after the other");
+        assert!(term >= self.header.term, "terms never decrease along a log");
+        token_state::record_term(&mut self.header, index, term);
+        self.changed = true;
+    }
+}
+
+/// Whether a write or a transaction may touch its keys.
+#[derive(Clone, Copy)]
+struct Access {
+    /// All keys are in the arc.
+    is_own: bool,
+    /// A transaction over shards has locked one of them.
+    is_locked: bool,
 }

@@ -1,4 +1,4 @@
-//! Computes a shard's digest from scratch, from all records in tables and tree.
+//! Computes a shard's digest from scratch, from all records in memtables and tree.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +6,7 @@ use bytes::Bytes;
 
 use super::{
     ShardState, Tree,
-    digest::RecordSum,
-    record::{RecordKey, TREE_MARK},
+    record::{RecordKey, TREE_MARK, digest::RecordSum},
 };
 use crate::{
     model::types::Digest,
@@ -25,10 +24,10 @@ impl ShardState {
     /// If the key index fails.
     pub fn digest_of_all<S: StateStore>(&self, tree: &Tree<'_, S>) -> Result<Digest, StoreError> {
         let mut changed: BTreeMap<RecordKey, Option<Bytes>> = BTreeMap::new();
-        if let Some((_, frozen)) = &self.tables.frozen {
+        if let Some((_, frozen)) = &self.memtables.frozen {
             changed.extend(frozen.sorted().map(copied));
         }
-        changed.extend(self.tables.active.sorted().map(copied));
+        changed.extend(self.memtables.active.sorted().map(copied));
         changed.extend(self.sessions.clone().take_changes());
         let mut sum = RecordSum::default();
         let mut from = Bytes::new();

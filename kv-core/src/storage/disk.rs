@@ -12,10 +12,9 @@
 //! *Caveat*: a disk that reports a sync which it has not done can lose votes and acknowledged writes. The node can't
 //! notice that.
 
-use std::{collections::BTreeMap, ops::Bound};
-
 use bytes::Bytes;
 
+pub use super::span::{Scanned, Span, StoreError};
 use crate::model::types::ReplicaId;
 
 /// The kind of a disk error.
@@ -154,8 +153,8 @@ pub trait FileDisk {
         Ok(())
     }
 
-    /// Does the same for the next `bytes` bytes of a caller that reads a file from its start, and leaves most of the rest in the
-    /// cache.
+    /// Does the same for the next `bytes` bytes of a caller that reads a file from its start, and leaves most of the
+    /// rest in the cache.
     ///
     /// # Errors
     /// If the file can't be opened.
@@ -195,71 +194,8 @@ pub trait FileDisk {
     fn remove(&mut self, path: &str) -> Result<(), DiskError>;
 }
 
-/// A failed call to the key index. Its content can't be trusted any more, and must be rebuilt.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the key index failed: {0}")]
-pub struct StoreError(pub String);
-
 /// A change of a record: its key, and the new value or, to remove the record, `None`.
 pub type Change<'a> = (&'a [u8], Option<&'a [u8]>);
-
-/// The records that [`StateStore::scan`] reads.
-#[derive(Clone, Copy, Debug)]
-pub struct Span<'a> {
-    /// The lowest key.
-    pub from: &'a [u8],
-    /// The first key above the span.
-    pub to: &'a [u8],
-    /// Whether the highest key comes first.
-    pub reverse: bool,
-    /// Most records; at least 1.
-    pub count_max: usize,
-    /// The read ends with the record that reaches so many bytes of keys and values; at least 1.
-    pub bytes_max: usize,
-}
-
-impl Span<'_> {
-    /// Whether a read of so many records and bytes has to end.
-    #[must_use]
-    pub fn is_full(&self, count: usize, bytes: usize) -> bool {
-        count >= self.count_max || bytes >= self.bytes_max
-    }
-
-    /// Reads the span from ordered records in memory.
-    #[must_use]
-    pub fn read(&self, records: &BTreeMap<Bytes, Bytes>) -> Vec<(Bytes, Bytes)> {
-        let bounds = (Bound::Included(self.from), Bound::Excluded(self.to.max(self.from)));
-        let (mut within, mut found, mut bytes) = (records.range::<[u8], _>(bounds), Vec::new(), 0);
-        while !self.is_full(found.len(), bytes)
-            && let Some((key, value)) = if self.reverse { within.next_back() } else { within.next() }
-        {
-            bytes += key.len() + value.len();
-            found.push((key.clone(), value.clone()));
-        }
-        found
-    }
-}
-
-/// The result of [`StateStore::scan_in_turn`].
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct Scanned {
-    /// The first records of the span, with `None` for a deleted key. At least one if `has_more`.
-    pub records: Vec<(Bytes, Option<Bytes>)>,
-    /// Whether further records may follow.
-    pub has_more: bool,
-    /// The bytes that were read to find them.
-    pub read_bytes: usize,
-}
-
-impl Scanned {
-    /// The result for a tree that reads only the records that it returns.
-    #[must_use]
-    pub fn of(records: Vec<(Bytes, Bytes)>, span: &Span<'_>) -> Self {
-        let read_bytes = records.iter().map(|(key, value)| key.len() + value.len()).sum();
-        let has_more = span.is_full(records.len(), read_bytes);
-        Self { records: records.into_iter().map(|(key, value)| (key, Some(value))).collect(), has_more, read_bytes }
-    }
-}
 
 /// The key index: one ordered tree for each replica. It is a cache that can be rebuilt from files and log; nothing
 /// durable depends on it.
@@ -268,7 +204,8 @@ impl Scanned {
 /// [`StateStore::reset`]. If a tree was lost, for example because a fresh directory replaced a damaged one, calls on it
 /// return an error, never an empty result.
 pub trait StateStore: Clone {
-    /// The way to fill the trees, if they read the checkpoints' files themselves. [`StateStore::write`] is then never called.
+    /// The way to fill the trees, if they read the checkpoints' files themselves. [`StateStore::write`] is then never
+    /// called.
     #[cfg(feature = "node")]
     fn file_trees(&self) -> Option<&dyn crate::storage::file_tree::FileTrees> {
         None
@@ -290,8 +227,8 @@ pub trait StateStore: Clone {
         Vec::new()
     }
 
-    /// Announces that the caller will prove the whole tree before any replica uses it. An index that may have lost writes
-    /// fails all calls on a tree until this, or a reset.
+    /// Announces that the caller will prove the whole tree before any replica uses it. An index that may have lost
+    /// writes fails all calls on a tree until this, or a reset.
     fn begin_proof(&self, _tree: ReplicaId) {}
 
     /// The value of a key.

@@ -5,4 +5,5 @@ pub mod disk;
 pub mod file_tree;
 #[cfg(feature = "node")]
 pub mod log;
+mod span;
 pub(crate) mod users_file;

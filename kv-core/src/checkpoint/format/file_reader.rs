@@ -13,6 +13,7 @@ use crate::{
             decode_file_footer, decode_tail, read_block_head, read_record,
         },
         job::FileDescription,
+        step::Damaged,
     },
     model::codec::{CodecError, Reader},
     storage::{
@@ -21,10 +22,6 @@ use crate::{
     },
 };
 
-/// The error for a file that can't be read or is damaged, with the place, for people.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::checkpoint) struct Damaged(pub(in crate::checkpoint) String);
-
 /// Bytes read at a time.
 const READ_BYTES: usize = 256 * 1024;
 /// Most bytes of a footer: 4,096 terms take up to 80 KiB, and configurations little. A larger one is refused.
@@ -32,18 +29,14 @@ const FOOTER_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// The footer of a file. The rest of the file has not been read.
 #[derive(Clone, Debug)]
-pub(in crate::checkpoint) struct FileEnd {
-    pub(in crate::checkpoint) description: FileDescription,
-    pub(in crate::checkpoint) footer: FileFooter,
+pub(crate) struct FileEnd {
+    pub(crate) description: FileDescription,
+    pub(crate) footer: FileFooter,
     footer_offset: u64,
 }
 
 /// Reads the end of a file.
-pub(in crate::checkpoint) fn read_end<F: FileDisk>(
-    files: &mut F,
-    directory: &str,
-    name: &str,
-) -> Result<FileEnd, Damaged> {
+pub(crate) fn read_end<F: FileDisk>(files: &mut F, directory: &str, name: &str) -> Result<FileEnd, Damaged> {
     let path = format!("{directory}/{name}");
     let damaged = |what: CodecError| Damaged(format!("{path}: {what}"));
     let size = files.size(&path).map_err(|error| unreadable(&path, &error))?;
@@ -66,7 +59,7 @@ pub(in crate::checkpoint) fn read_end<F: FileDisk>(
 }
 
 /// A file being read from its start to its end.
-pub(in crate::checkpoint) struct FileReader {
+pub(crate) struct FileReader {
     path: String,
     end: FileEnd,
     /// The offset at which the next bytes are read.
@@ -82,16 +75,12 @@ pub(in crate::checkpoint) struct FileReader {
 
 impl FileReader {
     /// Reads the end and the first record.
-    pub(in crate::checkpoint) fn open<F: FileDisk>(
-        files: &mut F,
-        directory: &str,
-        name: &str,
-    ) -> Result<Self, Damaged> {
+    pub(crate) fn open<F: FileDisk>(files: &mut F, directory: &str, name: &str) -> Result<Self, Damaged> {
         Self::open_to_index(files, directory, name, None)
     }
 
     /// The same. With a plan, the reader also makes the file's index.
-    pub(in crate::checkpoint) fn open_to_index<F: FileDisk>(
+    pub(crate) fn open_to_index<F: FileDisk>(
         files: &mut F,
         directory: &str,
         name: &str,
@@ -120,25 +109,22 @@ impl FileReader {
         Ok(reader)
     }
 
-    pub(in crate::checkpoint) fn end(&self) -> &FileEnd {
+    pub(crate) fn end(&self) -> &FileEnd {
         &self.end
     }
 
     /// Takes the file's index, if one was made and the file is verified.
-    pub(in crate::checkpoint) fn take_index(&mut self) -> Option<FileIndex> {
+    pub(crate) fn take_index(&mut self) -> Option<FileIndex> {
         self.index.take_if(|_| self.proven).map(|index| index.finish())
     }
 
     /// The next record; `None` at the end, when the file is verified.
-    pub(in crate::checkpoint) fn head(&self) -> Option<&(Bytes, Option<Bytes>)> {
+    pub(crate) fn head(&self) -> Option<&(Bytes, Option<Bytes>)> {
         self.head.as_ref()
     }
 
     /// Returns the next record, and reads the one after it.
-    pub(in crate::checkpoint) fn advance<F: FileDisk>(
-        &mut self,
-        files: &mut F,
-    ) -> Result<Option<(Bytes, Option<Bytes>)>, Damaged> {
+    pub(crate) fn advance<F: FileDisk>(&mut self, files: &mut F) -> Result<Option<(Bytes, Option<Bytes>)>, Damaged> {
         if self.proven {
             return Ok(None);
         }

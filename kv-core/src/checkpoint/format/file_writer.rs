@@ -14,10 +14,10 @@ use crate::{
 };
 
 /// Suffix of the name of an unfinished file.
-pub(in crate::checkpoint) const UNFINISHED: &str = ".new";
+pub(crate) const UNFINISHED: &str = ".new";
 
 /// A file being written.
-pub(in crate::checkpoint) struct FileWriter {
+pub(crate) struct FileWriter {
     directory: String,
     name: String,
     based_on: Option<(LogIndex, Digest)>,
@@ -29,7 +29,7 @@ pub(in crate::checkpoint) struct FileWriter {
 }
 
 impl FileWriter {
-    pub(in crate::checkpoint) fn new(directory: String, index: LogIndex, based_on: Option<(LogIndex, Digest)>) -> Self {
+    pub(crate) fn new(directory: String, index: LogIndex, based_on: Option<(LogIndex, Digest)>) -> Self {
         let kind = if based_on.is_some() { Kind::Delta } else { Kind::Base };
         let name = file_name(kind, index);
         let ready = encode_head(kind).to_vec();
@@ -37,20 +37,20 @@ impl FileWriter {
         Self { directory, name, based_on, offset: 0, hasher, block: Vec::new(), ready, records: 0 }
     }
 
-    pub(in crate::checkpoint) fn directory(&self) -> &str {
+    pub(crate) fn directory(&self) -> &str {
         &self.directory
     }
 
-    pub(in crate::checkpoint) fn path(&self) -> String {
+    pub(crate) fn path(&self) -> String {
         format!("{}/{}", self.directory, self.name)
     }
 
-    pub(in crate::checkpoint) fn unfinished_path(&self) -> String {
+    pub(crate) fn unfinished_path(&self) -> String {
         format!("{}/{}{UNFINISHED}", self.directory, self.name)
     }
 
     /// Adds the next record. Its key must be above the last one.
-    pub(in crate::checkpoint) fn push(&mut self, key: &[u8], value: Option<&[u8]>) {
+    pub(crate) fn push(&mut self, key: &[u8], value: Option<&[u8]>) {
         put_record(&mut self.block, key, value);
         self.records += 1;
         if self.block.len() >= BLOCK_BYTES {
@@ -67,7 +67,7 @@ impl FileWriter {
     }
 
     /// Writes the blocks that are full.
-    pub(in crate::checkpoint) fn flush<F: FileDisk>(&mut self, files: &mut F) -> Result<(), DiskError> {
+    pub(crate) fn flush<F: FileDisk>(&mut self, files: &mut F) -> Result<(), DiskError> {
         if self.ready.is_empty() {
             return Ok(());
         }
@@ -84,11 +84,7 @@ impl FileWriter {
     }
 
     /// Writes the remaining blocks, the footer and the tail. Nothing is synced.
-    pub(in crate::checkpoint) fn finish<F: FileDisk>(
-        &mut self,
-        files: &mut F,
-        footer: Footer,
-    ) -> Result<FileDescription, DiskError> {
+    pub(crate) fn finish<F: FileDisk>(&mut self, files: &mut F, footer: Footer) -> Result<FileDescription, DiskError> {
         self.close_block();
         let offset = self.offset + self.ready.len() as u64;
         assert!(offset >= HEAD_BYTES as u64, "the head was written first");
@@ -103,7 +99,7 @@ impl FileWriter {
 }
 
 /// The name of a complete file.
-pub(in crate::checkpoint) fn file_name(kind: Kind, index: LogIndex) -> String {
+pub(crate) fn file_name(kind: Kind, index: LogIndex) -> String {
     match kind {
         Kind::Base => format!("base-{index}"),
         Kind::Delta => format!("delta-{index}"),
@@ -111,7 +107,7 @@ pub(in crate::checkpoint) fn file_name(kind: Kind, index: LogIndex) -> String {
 }
 
 /// The kind and index in the name of a complete file; `None` for any other name.
-pub(in crate::checkpoint) fn parse_file_name(name: &str) -> Option<(Kind, LogIndex)> {
+pub(crate) fn parse_file_name(name: &str) -> Option<(Kind, LogIndex)> {
     let (kind, number) = name.split_once('-')?;
     let kind = match kind {
         "base" => Kind::Base,

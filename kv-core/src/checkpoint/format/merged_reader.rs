@@ -7,11 +7,11 @@ use bytes::Bytes;
 
 use crate::{
     checkpoint::{
-        context::Slice,
-        format::file_reader::{Damaged, FileReader},
+        format::file_reader::FileReader,
+        step::{Damaged, Slice},
     },
     model::types::Digest,
-    state::{digest::RecordSum, record::StateHeader},
+    state::record::{StateHeader, digest::RecordSum},
     storage::{
         disk::FileDisk,
         file_tree::{FileIndex, IndexPlan},
@@ -19,23 +19,19 @@ use crate::{
 };
 
 /// Several files that are read side by side, the oldest first.
-pub(in crate::checkpoint) struct MergedReader {
+pub(crate) struct MergedReader {
     readers: Vec<FileReader>,
     sum: RecordSum,
 }
 
 impl MergedReader {
     /// Opens all files.
-    pub(in crate::checkpoint) fn open<F: FileDisk>(
-        files: &mut F,
-        directory: &str,
-        names: &[String],
-    ) -> Result<Self, Damaged> {
+    pub(crate) fn open<F: FileDisk>(files: &mut F, directory: &str, names: &[String]) -> Result<Self, Damaged> {
         Self::open_to_index(files, directory, names, None)
     }
 
     /// The same. With a plan, the reader also makes the files' indexes.
-    pub(in crate::checkpoint) fn open_to_index<F: FileDisk>(
+    pub(crate) fn open_to_index<F: FileDisk>(
         files: &mut F,
         directory: &str,
         names: &[String],
@@ -46,18 +42,18 @@ impl MergedReader {
     }
 
     /// Takes the indexes of the files that are verified, the oldest first.
-    pub(in crate::checkpoint) fn take_indexes(&mut self) -> Vec<FileIndex> {
+    pub(crate) fn take_indexes(&mut self) -> Vec<FileIndex> {
         self.readers.iter_mut().filter_map(FileReader::take_index).collect()
     }
 
     /// The files, the oldest first.
-    pub(in crate::checkpoint) fn readers(&self) -> &[FileReader] {
+    pub(crate) fn readers(&self) -> &[FileReader] {
         &self.readers
     }
 
     /// Appends the next live records, up to the bound of the slice. Returns `true` at the end, when all files are
     /// verified.
-    pub(in crate::checkpoint) fn slice<F: FileDisk>(
+    pub(crate) fn slice<F: FileDisk>(
         &mut self,
         files: &mut F,
         slice: &mut Slice,
@@ -70,7 +66,7 @@ impl MergedReader {
     }
 
     /// The same, including tombstones: keys that the newest file with the key has deleted.
-    pub(in crate::checkpoint) fn slice_with_tombstones<F: FileDisk>(
+    pub(crate) fn slice_with_tombstones<F: FileDisk>(
         &mut self,
         files: &mut F,
         slice: &mut Slice,
@@ -88,7 +84,7 @@ impl MergedReader {
     }
 
     /// The digest of all live records returned so far, with this header.
-    pub(in crate::checkpoint) fn digest(&self, header: &StateHeader) -> Digest {
+    pub(crate) fn digest(&self, header: &StateHeader) -> Digest {
         self.sum.digest(header)
     }
 

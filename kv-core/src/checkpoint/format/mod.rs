@@ -14,6 +14,7 @@
 //!
 //! `file_tree/section.rs` decodes records too.
 
+pub(crate) mod closing;
 pub(crate) mod file_reader;
 pub(crate) mod file_writer;
 pub(crate) mod merged_reader;
@@ -26,9 +27,10 @@ use crate::{
         codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_u128, put_varint},
         types::{Digest, LogIndex},
     },
-    state::{
+    state::record::{
+        Footer, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_HANDED, SPACE_SESSIONS,
         codec::{decode_footer, encode_footer},
-        record::{Footer, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_HANDED, SPACE_SESSIONS, is_resident},
+        is_resident,
     },
 };
 
@@ -36,22 +38,22 @@ const FORMAT: u8 = 1;
 const MAGIC: &[u8] = b"kvckpt";
 
 /// Bytes before the first block.
-pub(super) const HEAD_BYTES: usize = 8;
+pub(crate) const HEAD_BYTES: usize = 8;
 /// Bytes before a block's payload.
-pub(super) const BLOCK_HEAD_BYTES: usize = 8;
+pub(crate) const BLOCK_HEAD_BYTES: usize = 8;
 /// Bytes after the footer.
-pub(super) const TAIL_BYTES: usize = 32;
+pub(crate) const TAIL_BYTES: usize = 32;
 /// Bytes of the tail that its hash does not cover: the hash itself.
-pub(super) const HASH_BYTES: usize = 16;
+pub(crate) const HASH_BYTES: usize = 16;
 /// A block takes records until it has this many bytes.
-pub(super) const BLOCK_BYTES: usize = 64 * 1024;
+pub(crate) const BLOCK_BYTES: usize = 64 * 1024;
 /// Most bytes of a block. A record is never split, and the largest is a session of about 4.2 MiB. A larger block is
 /// refused.
-pub(super) const BLOCK_BYTES_MAX: usize = 8 * 1024 * 1024;
+pub(crate) const BLOCK_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The kind of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     /// Changes since another file.
     Delta,
     /// A whole state.
@@ -69,26 +71,26 @@ impl Kind {
 
 /// The footer of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct FileFooter {
+pub(crate) struct FileFooter {
     /// The state that the chain up to this file holds.
-    pub(super) footer: Footer,
+    pub(crate) footer: Footer,
     /// The state that a delta is based on; `None` for a base.
-    pub(super) based_on: Option<(LogIndex, Digest)>,
+    pub(crate) based_on: Option<(LogIndex, Digest)>,
     /// Number of records.
-    pub(super) records: u64,
+    pub(crate) records: u64,
 }
 
 impl FileFooter {
-    pub(super) fn kind(&self) -> Kind {
+    pub(crate) fn kind(&self) -> Kind {
         if self.based_on.is_some() { Kind::Delta } else { Kind::Base }
     }
 
-    pub(super) fn index(&self) -> LogIndex {
+    pub(crate) fn index(&self) -> LogIndex {
         self.footer.header.index
     }
 }
 
-pub(super) fn encode_head(kind: Kind) -> [u8; HEAD_BYTES] {
+pub(crate) fn encode_head(kind: Kind) -> [u8; HEAD_BYTES] {
     let mut out = [0; HEAD_BYTES];
     out[..6].copy_from_slice(MAGIC);
     out[6] = FORMAT;
@@ -96,11 +98,11 @@ pub(super) fn encode_head(kind: Kind) -> [u8; HEAD_BYTES] {
     out
 }
 
-pub(super) fn check_head(bytes: &[u8], kind: Kind) -> Result<(), CodecError> {
+pub(crate) fn check_head(bytes: &[u8], kind: Kind) -> Result<(), CodecError> {
     if bytes == encode_head(kind) { Ok(()) } else { Err(CodecError("the head of a checkpoint file")) }
 }
 
-pub(super) fn put_record(out: &mut Vec<u8>, key: &[u8], value: Option<&[u8]>) {
+pub(crate) fn put_record(out: &mut Vec<u8>, key: &[u8], value: Option<&[u8]>) {
     put_bytes(out, key);
     put_u8(out, u8::from(value.is_some()));
     if let Some(value) = value {
@@ -108,7 +110,7 @@ pub(super) fn put_record(out: &mut Vec<u8>, key: &[u8], value: Option<&[u8]>) {
     }
 }
 
-pub(super) fn read_record(reader: &mut Reader) -> Result<(Bytes, Option<Bytes>), CodecError> {
+pub(crate) fn read_record(reader: &mut Reader) -> Result<(Bytes, Option<Bytes>), CodecError> {
     let key = reader.bytes()?;
     if !matches!(key.first(), Some(&(SPACE_DEADLINES | SPACE_ENTRIES | SPACE_SESSIONS | SPACE_HANDED)))
         && !is_resident(&key)
@@ -120,14 +122,14 @@ pub(super) fn read_record(reader: &mut Reader) -> Result<(Bytes, Option<Bytes>),
 }
 
 /// Appends a block that begins at this offset of the file.
-pub(super) fn put_block(out: &mut Vec<u8>, offset: u64, payload: &[u8]) {
+pub(crate) fn put_block(out: &mut Vec<u8>, offset: u64, payload: &[u8]) {
     put_u32(out, u32::try_from(payload.len()).expect("a block has at most 8 MiB"));
     put_u32(out, checksum(offset, payload));
     out.extend_from_slice(payload);
 }
 
 /// The payload's length and CRC.
-pub(super) fn read_block_head(reader: &mut Reader) -> Result<(usize, u32), CodecError> {
+pub(crate) fn read_block_head(reader: &mut Reader) -> Result<(usize, u32), CodecError> {
     let length = reader.u32()? as usize;
     if length == 0 || length > BLOCK_BYTES_MAX {
         return Err(CodecError("a block of 1 byte to 8 MiB"));
@@ -135,7 +137,7 @@ pub(super) fn read_block_head(reader: &mut Reader) -> Result<(usize, u32), Codec
     Ok((length, reader.u32()?))
 }
 
-pub(super) fn checksum(offset: u64, payload: &[u8]) -> u32 {
+pub(crate) fn checksum(offset: u64, payload: &[u8]) -> u32 {
     let mut hasher = Hasher::new();
     hasher.update(&offset.to_le_bytes());
     hasher.update(payload);
@@ -143,7 +145,7 @@ pub(super) fn checksum(offset: u64, payload: &[u8]) -> u32 {
 }
 
 /// Footer and tail without the hash, which the caller appends.
-pub(super) fn encode_end(offset: u64, footer: &FileFooter) -> Vec<u8> {
+pub(crate) fn encode_end(offset: u64, footer: &FileFooter) -> Vec<u8> {
     let mut out = Vec::new();
     encode_footer(&footer.footer, &mut out);
     put_u8(&mut out, u8::from(footer.based_on.is_some()));
@@ -161,15 +163,15 @@ pub(super) fn encode_end(offset: u64, footer: &FileFooter) -> Vec<u8> {
 
 /// The content of a tail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Tail {
-    pub(super) footer_offset: u64,
-    pub(super) footer_bytes: usize,
-    pub(super) footer_crc: u32,
-    pub(super) hash: u128,
+pub(crate) struct Tail {
+    pub(crate) footer_offset: u64,
+    pub(crate) footer_bytes: usize,
+    pub(crate) footer_crc: u32,
+    pub(crate) hash: u128,
 }
 
 /// Decodes the tail of a file of this size, and checks that the parts fill the file exactly.
-pub(super) fn decode_tail(bytes: Bytes, file_bytes: u64) -> Result<Tail, CodecError> {
+pub(crate) fn decode_tail(bytes: Bytes, file_bytes: u64) -> Result<Tail, CodecError> {
     let mut reader = Reader::new(bytes);
     let footer_offset = reader.u64()?;
     let footer_bytes = reader.u32()?;
@@ -183,7 +185,7 @@ pub(super) fn decode_tail(bytes: Bytes, file_bytes: u64) -> Result<Tail, CodecEr
     Ok(tail)
 }
 
-pub(super) fn decode_file_footer(bytes: Bytes) -> Result<FileFooter, CodecError> {
+pub(crate) fn decode_file_footer(bytes: Bytes) -> Result<FileFooter, CodecError> {
     let mut reader = Reader::new(bytes);
     let footer = decode_footer(&mut reader)?;
     let based_on = if reader.bool()? { Some((LogIndex(reader.varint()?), Digest(reader.u128()?))) } else { None };

@@ -6,10 +6,11 @@
 //! that are not part of the loaded checkpoint are removed only after the load has succeeded: if no checkpoint is
 //! useful, all files stay.
 //!
-//! A [tree of files](crate::storage::file_tree) gets the files with their indexes when they are verified, and is scanned like any other.
+//! A [tree of files](crate::storage::file_tree) gets the files with their indexes when they are verified, and is
+//! scanned like any other.
 //!
-//! All this takes time in proportion to the size of the state. Only a state that was just [carved](super::split_copy) is
-//! taken as it is.
+//! All this takes time in proportion to the size of the state. Only a state that was just [copied](super::split_copy)
+//! is taken as it is.
 
 use std::collections::VecDeque;
 
@@ -17,21 +18,21 @@ use bytes::Bytes;
 
 use crate::{
     checkpoint::{
-        chain::{Chain, chains, directory, set_directory, sets, staging_directory, staging_name, sync_names},
-        confirmed::{confirmed_name, read_confirmed},
-        context::{Context, Failure, Progress, ReplicaFiles, Step},
-        format::{
-            file_reader::{Damaged, FileReader},
-            merged_reader::MergedReader,
+        chain::{
+            Chain, chains,
+            confirmed::{confirmed_name, read_confirmed},
+            directory,
+            known::ReplicaFiles,
+            set_directory, sets, staging_directory, staging_name, sync_names,
+            tree::{TreeScan, mark_tree, read_mark},
         },
+        format::{file_reader::FileReader, merged_reader::MergedReader},
         job::CheckpointEvent,
-        tree::{Scan, mark_tree, read_mark},
+        step::{Damaged, Failure, Progress, StepReport},
+        tasks::context::WorkerContext,
     },
     model::types::{Digest, LogIndex, ReplicaId, ShardId},
-    state::{
-        digest::RecordSum,
-        record::{Footer, StateHeader},
-    },
+    state::record::{Footer, StateHeader, digest::RecordSum},
     storage::{
         disk::{DiskError, FileDisk, StateStore, StoreError},
         log::record::Install,
@@ -43,15 +44,15 @@ const REBUILDS_MAX: u32 = 3;
 
 /// The parameters of a load.
 #[derive(Debug)]
-pub(in crate::checkpoint) struct Wanted {
-    pub(in crate::checkpoint) shard: ShardId,
-    pub(in crate::checkpoint) replica: ReplicaId,
-    pub(in crate::checkpoint) at_least: LogIndex,
-    pub(in crate::checkpoint) install: Option<Install>,
-    pub(in crate::checkpoint) initial: Option<StateHeader>,
+pub(crate) struct Wanted {
+    pub(crate) shard: ShardId,
+    pub(crate) replica: ReplicaId,
+    pub(crate) at_least: LogIndex,
+    pub(crate) install: Option<Install>,
+    pub(crate) initial: Option<StateHeader>,
 }
 
-pub(in crate::checkpoint) struct LoadTask {
+pub(crate) struct LoadTask {
     wanted: Wanted,
     set: u64,
     /// Checkpoints that the set's notes confirm.
@@ -81,13 +82,13 @@ enum Phase {
     },
     /// Fills an empty tree.
     Rebuild(Option<MergedReader>),
-    Scan(Scan),
+    Scan(TreeScan),
     /// Removes files that are not part of the loaded checkpoint.
-    Clean(Scan),
+    Clean(TreeScan),
 }
 
 impl LoadTask {
-    pub(in crate::checkpoint) fn new(wanted: Wanted) -> Self {
+    pub(crate) fn new(wanted: Wanted) -> Self {
         let chain = Chain { files: Vec::new(), footer: Footer::default() };
         let candidates = VecDeque::new();
         Self {
@@ -102,10 +103,10 @@ impl LoadTask {
         }
     }
 
-    pub(in crate::checkpoint) fn step<F: FileDisk, S: StateStore>(
+    pub(crate) fn step<F: FileDisk, S: StateStore>(
         &mut self,
-        cx: &mut Context<F, S>,
-        step: &mut Step,
+        cx: &mut WorkerContext<F, S>,
+        step: &mut StepReport,
     ) -> Result<Progress, Failure> {
         match self.work(cx, step) {
             // Another checkpoint may be intact, or the tree can be rebuilt. A failing disk ends the load at once.
@@ -124,7 +125,7 @@ impl LoadTask {
     }
 
     /// No checkpoint can be used. All files stay; an install may replace them.
-    pub(in crate::checkpoint) fn failed<F, S>(&self, cx: &mut Context<F, S>, reason: &str) -> CheckpointEvent {
+    pub(crate) fn failed<F, S>(&self, cx: &mut WorkerContext<F, S>, reason: &str) -> CheckpointEvent {
         let Wanted { shard, replica, .. } = self.wanted;
         let known = ReplicaFiles { set: self.set, has_failed: true, ..ReplicaFiles::default() };
         cx.replicas.insert(replica, known);
@@ -134,8 +135,8 @@ impl LoadTask {
 
     fn work<F: FileDisk, S: StateStore>(
         &mut self,
-        cx: &mut Context<F, S>,
-        step: &mut Step,
+        cx: &mut WorkerContext<F, S>,
+        step: &mut StepReport,
     ) -> Result<Progress, Failure> {
         match &mut self.phase {
             Phase::Begin => self.begin(cx)?,
@@ -158,7 +159,7 @@ impl LoadTask {
     }
 
     /// Switches to the files of an install if that has not been done yet, and lists the checkpoints.
-    fn begin<F: FileDisk, S>(&mut self, cx: &mut Context<F, S>) -> Result<(), Failure> {
+    fn begin<F: FileDisk, S>(&mut self, cx: &mut WorkerContext<F, S>) -> Result<(), Failure> {
         let replica = self.wanted.replica;
         cx.offers.drop_replica(replica);
         cx.drop_scans(replica);
@@ -175,7 +176,7 @@ impl LoadTask {
                 point!(InstallFinishedByLoad);
                 cx.files.rename(&staging_directory(replica, install.staging), &next)?;
                 cx.files.sync_directory(&directory(replica))?;
-                cx.stagings.remove(&(replica, install.staging));
+                cx.stagings.installed(replica, install.staging);
                 self.set += 1;
                 content = chains(&mut cx.files, &next)?;
             }
@@ -187,7 +188,7 @@ impl LoadTask {
         Ok(())
     }
 
-    fn try_next<F: FileDisk, S: StateStore>(&mut self, cx: &mut Context<F, S>) -> Result<(), Failure> {
+    fn try_next<F: FileDisk, S: StateStore>(&mut self, cx: &mut WorkerContext<F, S>) -> Result<(), Failure> {
         while let Some(chain) = self.candidates.pop_front() {
             let header = &chain.footer.header;
             if header.index < self.wanted.at_least {
@@ -204,7 +205,7 @@ impl LoadTask {
                     || read_mark(&cx.store, self.wanted.replica).is_ok_and(|mark| mark == Some(header.index)))
             {
                 point!(SplitChildServedAtOnce);
-                let mut scan = Scan::new();
+                let mut scan = TreeScan::new();
                 (scan.sessions, scan.data_bytes) = (copied.sessions, copied.data_bytes);
                 scan.resident = copied.resident.into_iter().collect();
                 (self.chain, self.phase) = (chain, Phase::Clean(scan));
@@ -238,7 +239,7 @@ impl LoadTask {
 
     fn open_to_prove<F: FileDisk, S: StateStore>(
         &self,
-        cx: &mut Context<F, S>,
+        cx: &mut WorkerContext<F, S>,
         chain: &Chain,
     ) -> Result<MergedReader, Damaged> {
         let bytes = chain.files.iter().map(|file| file.description.bytes).sum();
@@ -250,7 +251,11 @@ impl LoadTask {
         MergedReader::open_to_index(&mut cx.files, &set_directory(self.wanted.replica, self.set), &chain.names(), plan)
     }
 
-    fn prove<F: FileDisk, S: StateStore>(&mut self, cx: &mut Context<F, S>, step: &mut Step) -> Result<(), Failure> {
+    fn prove<F: FileDisk, S: StateStore>(
+        &mut self,
+        cx: &mut WorkerContext<F, S>,
+        step: &mut StepReport,
+    ) -> Result<(), Failure> {
         let Phase::Prove(merge) = &mut self.phase else { return Ok(()) };
         let mut slice = cx.slice();
         let is_end = merge.slice(&mut cx.files, &mut slice, &mut Vec::new())?;
@@ -269,12 +274,12 @@ impl LoadTask {
             for (name, index) in self.chain.names().iter().zip(merge.take_indexes()) {
                 trees.attach(replica, &format!("{directory}/{name}"), index)?;
             }
-            self.phase = Phase::Scan(Scan::new());
+            self.phase = Phase::Scan(TreeScan::new());
         }
         Ok(())
     }
 
-    fn look_at_tree<F, S: StateStore>(&mut self, cx: &mut Context<F, S>) -> Result<(), Failure> {
+    fn look_at_tree<F, S: StateStore>(&mut self, cx: &mut WorkerContext<F, S>) -> Result<(), Failure> {
         cx.store.begin_proof(self.wanted.replica);
         let mark = read_mark(&cx.store, self.wanted.replica)?;
         let stands_at = mark.and_then(|mark| self.chain.files.iter().position(|file| file.index == mark));
@@ -288,12 +293,16 @@ impl LoadTask {
         Ok(())
     }
 
-    fn insert<F: FileDisk, S: StateStore>(&mut self, cx: &mut Context<F, S>, step: &mut Step) -> Result<(), Failure> {
+    fn insert<F: FileDisk, S: StateStore>(
+        &mut self,
+        cx: &mut WorkerContext<F, S>,
+        step: &mut StepReport,
+    ) -> Result<(), Failure> {
         let replica = self.wanted.replica;
         let Phase::Insert { next, reader } = &mut self.phase else { return Ok(()) };
         let Some(file) = self.chain.files.get(*next) else {
             mark_tree(&cx.store, replica, self.chain.footer.header.index)?;
-            self.phase = Phase::Scan(Scan::new());
+            self.phase = Phase::Scan(TreeScan::new());
             return Ok(());
         };
         if reader.is_none() {
@@ -318,7 +327,11 @@ impl LoadTask {
         Ok(())
     }
 
-    fn rebuild<F: FileDisk, S: StateStore>(&mut self, cx: &mut Context<F, S>, step: &mut Step) -> Result<(), Failure> {
+    fn rebuild<F: FileDisk, S: StateStore>(
+        &mut self,
+        cx: &mut WorkerContext<F, S>,
+        step: &mut StepReport,
+    ) -> Result<(), Failure> {
         if cx.store.file_trees().is_some() {
             self.phase = Phase::Prove(self.open_to_prove(cx, &self.chain)?);
             return Ok(());
@@ -339,12 +352,12 @@ impl LoadTask {
         slice.report(step);
         if is_end {
             mark_tree(&cx.store, replica, self.chain.footer.header.index)?;
-            self.phase = Phase::Scan(Scan::new());
+            self.phase = Phase::Scan(TreeScan::new());
         }
         Ok(())
     }
 
-    fn scan<F, S: StateStore>(&mut self, cx: &mut Context<F, S>, step: &mut Step) -> Result<(), Failure> {
+    fn scan<F, S: StateStore>(&mut self, cx: &mut WorkerContext<F, S>, step: &mut StepReport) -> Result<(), Failure> {
         let Phase::Scan(scan) = &mut self.phase else { return Ok(()) };
         let mut slice = cx.slice();
         let is_end = scan.slice(&cx.store, self.wanted.replica, &mut slice)?;
@@ -354,7 +367,7 @@ impl LoadTask {
                 point!(TreeLied);
                 return Err(StoreError("it does not hold what the checkpoint does".to_owned()).into());
             }
-            let scan = std::mem::replace(scan, Scan::new());
+            let scan = std::mem::replace(scan, TreeScan::new());
             self.phase = Phase::Clean(scan);
         }
         Ok(())
@@ -372,13 +385,12 @@ impl LoadTask {
 
     /// Removes all files of the replica except those of the loaded checkpoint, and staging directories that are not in
     /// use.
-    fn clean<F: FileDisk, S>(&mut self, cx: &mut Context<F, S>) -> Result<(), Failure> {
+    fn clean<F: FileDisk, S>(&mut self, cx: &mut WorkerContext<F, S>) -> Result<(), Failure> {
         let replica = self.wanted.replica;
         let root = directory(replica);
         let set = format!("set-{}", self.set);
         for name in cx.files.list(&root)? {
-            let is_filled = cx.stagings.keys().any(|(of, id)| *of == replica && staging_name(*id) == name);
-            if name != set && !is_filled {
+            if name != set && !cx.stagings.has_name(replica, &name) {
                 cx.files.remove(&format!("{root}/{name}"))?;
             }
         }
@@ -399,7 +411,7 @@ impl LoadTask {
         self.confirmed.iter().filter(is_here)
     }
 
-    fn loaded<F, S>(&mut self, cx: &mut Context<F, S>, step: &mut Step) {
+    fn loaded<F, S>(&mut self, cx: &mut WorkerContext<F, S>, step: &mut StepReport) {
         let confirmed = self.confirmed().map(|(index, _)| *index).max();
         let Phase::Clean(scan) = &mut self.phase else { return };
         let Wanted { shard, replica, .. } = self.wanted;
@@ -419,6 +431,8 @@ impl LoadTask {
                 has_failed: false,
             },
         );
+        cx.replicas[&replica].assert_chain();
+        debug_assert!(footer.header.index >= self.wanted.at_least, "the log reaches back to the loaded state");
         let (sessions, resident) = (std::mem::take(&mut scan.sessions), std::mem::take(&mut scan.resident));
         step.events.push(CheckpointEvent::Loaded {
             shard,
@@ -436,7 +450,7 @@ impl LoadTask {
 /// Whether the files of an install are in staging, synced and verified. The existence of the directory does not prove
 /// that: its name is the hash of a list, and the same files may have been fetched again under it.
 fn is_proven<F: FileDisk, S>(
-    cx: &mut Context<F, S>,
+    cx: &mut WorkerContext<F, S>,
     replica: ReplicaId,
     install: &Install,
     names: &[String],
@@ -444,8 +458,8 @@ fn is_proven<F: FileDisk, S>(
     if !names.contains(&staging_name(install.staging)) {
         return Ok(false);
     }
-    if let Some(staging) = cx.stagings.get(&(replica, install.staging)) {
-        return Ok(staging.is_verified);
+    if let Some(is_verified) = cx.stagings.is_verified(replica, install.staging) {
+        return Ok(is_verified);
     }
     // For a staging directory of an earlier run, the note is the proof, because verification writes it last.
     let notes = read_confirmed(&mut cx.files, &staging_directory(replica, install.staging))?;

@@ -20,10 +20,10 @@ use bytes::Bytes;
 
 use crate::{
     checkpoint::{
-        chain::{ChainFile, names},
-        context::{Context, Failure, Progress, ReplicaFiles, Step},
-        format::{Kind, file_reader::Damaged, file_writer::FileWriter, merged_reader::MergedReader},
-        tasks::write::ClosingFile,
+        chain::{ChainFile, known::ReplicaFiles, names},
+        format::{Kind, closing::ClosingFile, file_writer::FileWriter, merged_reader::MergedReader},
+        step::{Damaged, Failure, Progress, StepReport},
+        tasks::context::WorkerContext,
     },
     model::types::{Digest, LogIndex, ReplicaId},
     state::record::Footer,
@@ -35,7 +35,7 @@ use crate::{
 pub const MERGE_BYTES_MIN: u64 = 16 * 1024 * 1024;
 /// Deltas are merged once the merge frees more bytes than this and more than half of the base. Deleted records stay on
 /// the disk until then.
-pub(in crate::checkpoint) const MERGE_FREED_BYTES_MIN: u64 = 1024 * 1024;
+pub(crate) const MERGE_FREED_BYTES_MIN: u64 = 1024 * 1024;
 /// Deltas are merged once there are this many.
 pub const MERGE_FILES: usize = 32;
 /// With this many files, a replica writes no further checkpoint until some of them are merged, because more could not
@@ -44,14 +44,14 @@ pub const FILES_MAX: usize = 60;
 
 /// The numbers of files at which merges are due: [`MERGE_FILES`] and [`FILES_MAX`], or fewer in simulations.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::checkpoint) struct MergeBounds {
-    pub(in crate::checkpoint) deltas: usize,
-    pub(in crate::checkpoint) files_max: usize,
+pub(crate) struct MergeBounds {
+    pub(crate) deltas: usize,
+    pub(crate) files_max: usize,
 }
 
 impl MergeBounds {
     /// Bounds with this number of deltas, and a number of files in the same proportion.
-    pub(in crate::checkpoint) fn of(deltas: usize) -> Self {
+    pub(crate) fn of(deltas: usize) -> Self {
         let deltas = deltas.clamp(2, MERGE_FILES);
         Self { deltas, files_max: (deltas * FILES_MAX).div_ceil(MERGE_FILES) }
     }
@@ -60,7 +60,7 @@ impl MergeBounds {
 /// The files of a replica to merge now, as a range of [`ReplicaFiles::files`]: those of its newest confirmed checkpoint
 /// if they have grown enough, otherwise those above it if there are too many. If no checkpoint is confirmed, all files
 /// may become a base.
-pub(in crate::checkpoint) fn due(known: &ReplicaFiles, bounds: MergeBounds) -> Option<Range<usize>> {
+pub(crate) fn due(known: &ReplicaFiles, bounds: MergeBounds) -> Option<Range<usize>> {
     let confirmed = known.confirmed_files();
     if have_grown(confirmed, bounds) {
         return Some(0..confirmed.len());
@@ -77,7 +77,7 @@ fn have_grown(files: &[ChainFile], bounds: MergeBounds) -> bool {
         || freed_bytes > (base.description.bytes / 2).max(MERGE_FREED_BYTES_MIN)
 }
 
-pub(in crate::checkpoint) struct MergeTask {
+pub(crate) struct MergeTask {
     replica: ReplicaId,
     directory: String,
     merged: Vec<ChainFile>,
@@ -99,32 +99,36 @@ enum Phase {
 
 impl MergeTask {
     /// Merges this range of a replica's files.
-    pub(in crate::checkpoint) fn new(replica: ReplicaId, known: &ReplicaFiles, places: Range<usize>) -> Self {
+    pub(crate) fn new(replica: ReplicaId, known: &ReplicaFiles, places: Range<usize>) -> Self {
         let based_on = known.files[..places.start].last().map(|file| (file.index, file.digest));
         let is_unconfirmed = places.start >= known.confirmed_files().len();
+        debug_assert!(
+            is_unconfirmed || places == (0..known.confirmed_files().len()),
+            "a merge never takes confirmed and unconfirmed files together"
+        );
         let (directory, merged) = (known.directory(replica), known.files[places].to_vec());
         Self { replica, directory, merged, based_on, is_unconfirmed, footer: Footer::default(), phase: Phase::Open }
     }
 
-    pub(in crate::checkpoint) fn replica(&self) -> ReplicaId {
+    pub(crate) fn replica(&self) -> ReplicaId {
         self.replica
     }
 
     /// Whether the merge would remove the file of a checkpoint that has just been confirmed, or change it while a peer
     /// reads it.
-    pub(in crate::checkpoint) fn conflicts_with(&self, confirmed: LogIndex) -> bool {
+    pub(crate) fn conflicts_with(&self, confirmed: LogIndex) -> bool {
         self.is_unconfirmed && self.merged.iter().any(|file| file.index == confirmed)
     }
 
     /// Whether the merge can still be abandoned without effect on the existing files.
-    pub(in crate::checkpoint) fn may_be_abandoned(&self) -> bool {
+    pub(crate) fn may_be_abandoned(&self) -> bool {
         matches!(self.phase, Phase::Open | Phase::Records(..))
     }
 
-    pub(in crate::checkpoint) fn step<F: FileDisk, S: StateStore>(
+    pub(crate) fn step<F: FileDisk, S: StateStore>(
         &mut self,
-        cx: &mut Context<F, S>,
-        step: &mut Step,
+        cx: &mut WorkerContext<F, S>,
+        step: &mut StepReport,
     ) -> Result<Progress, Failure> {
         match &mut self.phase {
             Phase::Open => {
@@ -151,7 +155,13 @@ impl MergeTask {
                     point!(DeltasMerged if kind == Kind::Delta);
                     let first = known.files.iter().position(|file| file.index == self.merged[0].index);
                     let first = first.expect("only a merge takes files away, and a replica has one at a time");
+                    debug_assert_eq!(
+                        Some(file.index),
+                        self.merged.last().map(|newest| newest.index),
+                        "a merged file holds the state of its newest source"
+                    );
                     known.files.splice(first..first + self.merged.len(), [file]);
+                    known.assert_chain();
                     closing.attach(&cx.store, self.replica)?;
                     self.phase = Phase::Remove;
                 }
@@ -170,7 +180,11 @@ impl MergeTask {
         Ok(Progress::More)
     }
 
-    fn records<F: FileDisk, S: StateStore>(&mut self, cx: &mut Context<F, S>, step: &mut Step) -> Result<(), Failure> {
+    fn records<F: FileDisk, S: StateStore>(
+        &mut self,
+        cx: &mut WorkerContext<F, S>,
+        step: &mut StepReport,
+    ) -> Result<(), Failure> {
         let Phase::Records(merge, writer) = &mut self.phase else { return Ok(()) };
         let mut slice = cx.slice();
         let mut records: Vec<(Bytes, Option<Bytes>)> = Vec::new();
@@ -198,7 +212,7 @@ impl MergeTask {
     }
 
     /// Removes the unfinished file. A file that is complete already stays.
-    pub(in crate::checkpoint) fn abandon<F: FileDisk>(&self, files: &mut F) -> Result<(), DiskError> {
+    pub(crate) fn abandon<F: FileDisk>(&self, files: &mut F) -> Result<(), DiskError> {
         match &self.phase {
             Phase::Records(_, writer) => files.remove(&writer.unfinished_path()),
             Phase::Close(closing) => files.remove(&closing.writer.unfinished_path()),

@@ -6,12 +6,14 @@
 //! that were read already, the sum is updated, so that a pass never has to start over, however often a shard is
 //! written.
 //!
-//! A [tree of files](crate::storage::file_tree) has nothing else on the disk. Its pass ends with the checksums of its indexes.
+//! A [tree of files](crate::storage::file_tree) has nothing else on the disk. Its pass ends with the checksums of its
+//! indexes.
 //!
 //! The scrub repairs nothing itself. After an error the replica is loaded again, which rebuilds the tree from the
 //! files, uses an older checkpoint, or asks a peer.
 //!
-//! *Not checked*: the active and the frozen table, which marks compare, and files that a merge replaces during a pass.
+//! *Not checked*: the active and the frozen memtable, which marks compare, and files that a merge replaces during a
+//! pass.
 
 use std::collections::VecDeque;
 
@@ -19,10 +21,10 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::{
     checkpoint::{
-        context::{Context, Failure, ReplicaFiles, SLICE_BYTES_MAX, Slice, Step},
-        format::{HASH_BYTES, file_reader::Damaged},
+        chain::{known::ReplicaFiles, tree::TreeScan},
+        format::HASH_BYTES,
         job::FileDescription,
-        tree::Scan,
+        step::{Damaged, Failure, SLICE_BYTES_MAX, Slice, StepReport},
     },
     model::types::ReplicaId,
     storage::disk::{DiskError, FileDisk, StateStore},
@@ -32,11 +34,11 @@ use crate::{
 const SLICE_FILES_MAX: usize = 16;
 
 /// The progress of a pass over one replica.
-pub(in crate::checkpoint) struct Scrub {
+pub(crate) struct Scrub {
     /// Files that are still to be read. The first may have been read in part.
     files: VecDeque<FileDescription>,
     part: Part,
-    pub(in crate::checkpoint) tree: Scan,
+    pub(crate) tree: TreeScan,
 }
 
 /// The progress within a file.
@@ -48,18 +50,18 @@ struct Part {
 }
 
 impl Scrub {
-    fn new(known: &ReplicaFiles) -> Self {
+    pub(crate) fn new(known: &ReplicaFiles) -> Self {
         let files = known.files.iter().map(|file| file.description.clone()).collect();
-        Self { files, part: Part::default(), tree: Scan::new() }
+        Self { files, part: Part::default(), tree: TreeScan::new() }
     }
 
     /// Reads the next slice. Returns `true` at the end of the pass.
-    fn step<F: FileDisk, S: StateStore>(
+    pub(crate) fn step<F: FileDisk, S: StateStore>(
         &mut self,
         (files, store): (&mut F, &S),
         replica: ReplicaId,
         known: &ReplicaFiles,
-        step: &mut Step,
+        step: &mut StepReport,
     ) -> Result<bool, Failure> {
         if !self.files.is_empty() {
             self.read_files(files, replica, known, store.file_trees().is_some(), step)?;
@@ -83,7 +85,7 @@ impl Scrub {
         replica: ReplicaId,
         known: &ReplicaFiles,
         serves_reads: bool,
-        step: &mut Step,
+        step: &mut StepReport,
     ) -> Result<(), Damaged> {
         let directory = known.directory(replica);
         let mut left = SLICE_BYTES_MAX;
@@ -135,29 +137,4 @@ impl Part {
         }
         Ok(bytes.len())
     }
-}
-
-/// Reads a slice of a replica, if its state is loaded. After an error the state counts as not loaded.
-///
-/// # Errors
-/// The damage that was found.
-pub(in crate::checkpoint) fn scrub<F: FileDisk, S: StateStore>(
-    cx: &mut Context<F, S>,
-    replica: ReplicaId,
-    step: &mut Step,
-) -> Result<(), Failure> {
-    let Some(known) = cx.replicas.get_mut(&replica).filter(|known| known.is_loaded) else {
-        cx.scrubs.remove(&replica);
-        return Ok(());
-    };
-    let pass = cx.scrubs.entry(replica).or_insert_with(|| Scrub::new(known));
-    let end = pass.step((&mut cx.files, &cx.store), replica, known, step);
-    if !matches!(end, Ok(false)) {
-        cx.scrubs.remove(&replica);
-    }
-    point!(ScrubPassed if matches!(end, Ok(true)));
-    end.map(drop).inspect_err(|_| {
-        point!(ScrubFoundDamage);
-        known.is_loaded = false;
-    })
 }

@@ -1,20 +1,21 @@
-//! Makes the first checkpoint of a shard that is split off, from a checkpoint of the shard to which it belongs.
+//! Makes the first checkpoint of a split child from the checkpoints of its parent on the same node.
 //!
-//! This takes two steps, so that the new shard serves soon after the split, however large it is:
+//! A shard may have gigabytes, and the child's keys get no answer between the split and the end of this copy. So the
+//! copy has two parts, and only the short one comes after the split:
 //!
-//! 1. Before the split the records of its arc are copied from the newest confirmed checkpoint: the base. The
-//!    checkpoints that come meanwhile follow as deltas.
-//! 2. After the split the records that have changed since are copied from the deltas that were written meanwhile.
+//! 1. [`Goal::Base`], while the split is only planned: copies the child's records from the parent's newest confirmed
+//!    checkpoint into a base. Each checkpoint that the parent confirms meanwhile follows as a delta.
+//! 2. [`Goal::First`], once a checkpoint that names the split is confirmed: copies the parent's deltas since then into
+//!    one last delta, whose footer is the child's first state.
 //!
-//! The first load does not read this state again: its files were just read back, and its digest was summed from the records
-//! that went into the tree, as at any checkpoint.
+//! If part 1 is missing, or a merge has replaced the deltas that part 2 needs, part 2 copies everything. That is
+//! slower, and gives the same state: the parent changes no record of the child until the split is settled.
 //!
-//! Where the first step was not taken, or a merge has taken these deltas up, the second one copies everything. Since the
-//! split the old shard's records in this arc have not changed, so that each node comes to the same state from whichever
-//! checkpoint it has, as long as the split is not settled in it.
+//! Records go into the child's file and into its tree at once, and the digest is summed on the way, as at any
+//! checkpoint. The file is read back. So the child's first load has nothing left to verify, and reads nothing again.
 //!
-//! Invariant: these files count for nothing before the log has a record that creates the replica. What an interrupted
-//! attempt has left is removed by the next one.
+//! Invariant: these files count for nothing before the log has a record that creates the replica. The next attempt
+//! removes what an interrupted one has left.
 
 use std::collections::BTreeMap;
 
@@ -22,47 +23,27 @@ use bytes::Bytes;
 
 use crate::{
     checkpoint::{
-        chain::{directory, names, set_directory, sync_names},
-        confirmed::note_confirmed,
-        context::{Context, Failure, Progress, Step},
-        format::{file_reader::Damaged, file_writer::FileWriter, merged_reader::MergedReader},
+        chain::{confirmed::note_confirmed, names, set_directory, sync_names, tree::mark_tree},
+        format::{closing::ClosingFile, file_writer::FileWriter, merged_reader::MergedReader},
         job::CheckpointEvent,
-        tasks::write::{ClosingFile, LOOKUP_RECORDS_MAX},
-        tree::mark_tree,
+        step::{Damaged, Failure, Progress, StepReport},
+        tasks::{
+            context::{CopiedState, WorkerContext},
+            write::LOOKUP_RECORDS_MAX,
+        },
     },
     model::{
         shard_map::Split,
-        types::{Digest, LogIndex, ReplicaId, SessionId, ShardId},
+        types::{LogIndex, ReplicaId, ShardId},
     },
-    state::{
-        codec::session_of_key,
-        digest::RecordSum,
-        record::{Footer, RecordKey, SplitChild, data_bytes, is_resident},
-    },
+    state::record::{Footer, RecordKey, SplitChild, codec::session_of_key, data_bytes, digest::RecordSum, is_resident},
     storage::disk::{DiskError, FileDisk, StateStore},
 };
 
 /// How often a base is brought up to a newer checkpoint before the split. Each time adds a file.
 const CATCH_UPS_MAX: u32 = 24;
 
-/// A state that was copied from the old shard.
-#[derive(Clone, Debug, Default)]
-pub(in crate::checkpoint) struct Copying {
-    /// The replica of the old shard.
-    pub(in crate::checkpoint) from: ReplicaId,
-    /// Its checkpoint from which the state was copied.
-    source: (LogIndex, Digest),
-    catch_ups: u32,
-    pub(in crate::checkpoint) footer: Footer,
-    /// Bytes of the users' entries.
-    pub(in crate::checkpoint) data_bytes: u64,
-    /// The sessions, ascending. They come with the split.
-    pub(in crate::checkpoint) sessions: Vec<(SessionId, Bytes)>,
-    /// The other records that stay in memory.
-    pub(in crate::checkpoint) resident: BTreeMap<Bytes, Bytes>,
-}
-
-pub(in crate::checkpoint) struct SplitCopyTask {
+pub(crate) struct SplitCopyTask {
     /// The replica that is read.
     from: ReplicaId,
     /// The replica that is made.
@@ -72,7 +53,7 @@ pub(in crate::checkpoint) struct SplitCopyTask {
 }
 
 /// The state that is made.
-pub(in crate::checkpoint) enum Goal {
+pub(crate) enum Goal {
     /// That of the newest confirmed checkpoint, before the split.
     Base(Box<Split>),
     /// That at the split.
@@ -82,7 +63,7 @@ pub(in crate::checkpoint) enum Goal {
 enum Phase {
     Begin,
     Copy(Box<Copy>),
-    Close { closing: ClosingFile, made: Box<Copying> },
+    Close { closing: ClosingFile, made: Box<CopiedState> },
 }
 
 struct Copy {
@@ -92,33 +73,33 @@ struct Copy {
     split_child: SplitChild,
     /// Whether the new replica has a base already.
     is_delta: bool,
-    made: Copying,
+    made: CopiedState,
 }
 
 impl SplitCopyTask {
-    pub(in crate::checkpoint) fn new(from: ReplicaId, to: ReplicaId, goal: Goal) -> Self {
+    pub(crate) fn new(from: ReplicaId, to: ReplicaId, goal: Goal) -> Self {
         Self { from, to, goal, phase: Phase::Begin }
     }
 
-    pub(in crate::checkpoint) fn from(&self) -> ReplicaId {
+    pub(crate) fn from(&self) -> ReplicaId {
         self.from
     }
 
-    pub(in crate::checkpoint) fn to(&self) -> ReplicaId {
+    pub(crate) fn to(&self) -> ReplicaId {
         self.to
     }
 
-    pub(in crate::checkpoint) fn shard(&self) -> ShardId {
+    pub(crate) fn shard(&self) -> ShardId {
         match &self.goal {
             Goal::Base(split) => split.child,
             Goal::First(split_child) => split_child.shard(),
         }
     }
 
-    pub(in crate::checkpoint) fn step<F: FileDisk, S: StateStore>(
+    pub(crate) fn step<F: FileDisk, S: StateStore>(
         &mut self,
-        cx: &mut Context<F, S>,
-        step: &mut Step,
+        cx: &mut WorkerContext<F, S>,
+        step: &mut StepReport,
     ) -> Result<Progress, Failure> {
         match &mut self.phase {
             Phase::Begin => return self.begin(cx, step),
@@ -141,29 +122,23 @@ impl SplitCopyTask {
     }
 
     /// Removes what was made.
-    pub(in crate::checkpoint) fn abandon<F: FileDisk, S: StateStore>(
-        &self,
-        cx: &mut Context<F, S>,
-    ) -> Result<(), DiskError> {
+    pub(crate) fn abandon<F: FileDisk, S: StateStore>(&self, cx: &mut WorkerContext<F, S>) -> Result<(), DiskError> {
         cx.prepared.remove(&self.to);
         cx.copied.remove(&self.to);
         let _left_for_the_next_attempt = cx.store.remove(self.to);
-        let root = directory(self.to);
-        if cx.files.list("")?.contains(&root) {
-            cx.files.remove(&root)?;
-            cx.files.sync_directory("")?;
-        }
-        Ok(())
+        cx.remove_directory(self.to)
     }
 
     fn begin<F: FileDisk, S: StateStore>(
         &mut self,
-        cx: &mut Context<F, S>,
-        step: &mut Step,
+        cx: &mut WorkerContext<F, S>,
+        step: &mut StepReport,
     ) -> Result<Progress, Failure> {
         let (shard, replica) = (self.shard(), self.to);
         let known = cx.replicas.get(&self.from).filter(|known| known.is_loaded);
         let Some(known) = known else { return Err(Damaged("the state is not loaded".to_owned()).into()) };
+        // Only confirmed files are copied. A damaged parent must not pass its state on to a child that nobody has
+        // compared yet.
         let (source, files) = (known.directory(self.from), known.confirmed_files());
         let catch_ups = cx.prepared.get(&self.to).map_or(0, |base| base.catch_ups + 1);
         if let (Goal::Base(_), Some(base)) = (&self.goal, cx.prepared.get(&self.to)) {
@@ -192,6 +167,8 @@ impl SplitCopyTask {
             Goal::First(split_child) => base.footer.header.arc == Some(split_child.arc()),
         });
         let (data_bytes, resident) = base.map(|base| (base.data_bytes, base.resident.clone())).unwrap_or_default();
+        // The base is of use only while the parent still has the file that it was copied from, and so the deltas behind
+        // it.
         let base = base.and_then(|base| {
             let at = files.iter().position(|file| (file.index, file.digest) == base.source)?;
             Some((base.footer.clone(), at + 1))
@@ -209,7 +186,7 @@ impl SplitCopyTask {
         let header = merge.readers().last().map(|newest| newest.end().footer.footer.header.clone()).unwrap_or_default();
         let split_child = match &self.goal {
             Goal::First(split_child) if header.split_children.contains(split_child) => (**split_child).clone(),
-            // The job has waited for so long that the old shard may have discarded the records.
+            // The job has waited for so long that the parent may have discarded the records.
             Goal::First(_) => return Err(Damaged("the split is settled already".to_owned()).into()),
             Goal::Base(split) => {
                 let Some(arc) = header.arc.filter(|arc| arc.contains(split.cut)) else {
@@ -221,12 +198,12 @@ impl SplitCopyTask {
         let based_on = base.as_ref().map(|(footer, _)| (footer.header.index, footer.digest));
         let writer = FileWriter::new(target, split_child.index, based_on);
         let sum = base.as_ref().map(|(footer, _)| RecordSum::of_footer(footer.digest, &footer.header));
-        let made = Copying {
+        let made = CopiedState {
             from: self.from,
             catch_ups,
             data_bytes: if base.is_some() { data_bytes } else { 0 },
             resident: if base.is_some() { resident } else { BTreeMap::new() },
-            ..Copying::default()
+            ..CopiedState::default()
         };
         let copy = Copy { made, merge, writer, sum: sum.unwrap_or_default(), split_child, is_delta: base.is_some() };
         self.phase = Phase::Copy(Box::new(copy));
@@ -235,17 +212,19 @@ impl SplitCopyTask {
 
     fn complete<F: FileDisk, S: StateStore>(
         &mut self,
-        made: Copying,
-        cx: &mut Context<F, S>,
-        step: &mut Step,
+        made: CopiedState,
+        cx: &mut WorkerContext<F, S>,
+        step: &mut StepReport,
     ) -> Result<Progress, Failure> {
         let (shard, replica, footer) = (self.shard(), self.to, made.footer.clone());
         match &self.goal {
             Goal::Base(_) => {
                 cx.prepared.insert(replica, made);
+                // The parent may have confirmed another checkpoint during the copy.
                 return self.begin(cx, step);
             }
             Goal::First(_) => {
+                // The state follows from a confirmed one, so it may be given to peers at once.
                 let confirmed = (footer.header.index, footer.digest);
                 note_confirmed(&mut cx.files, &set_directory(replica, 1), confirmed, |_| false)?;
                 cx.prepared.remove(&replica);
@@ -262,8 +241,8 @@ impl Copy {
     fn step<F: FileDisk, S: StateStore>(
         &mut self,
         to: ReplicaId,
-        cx: &mut Context<F, S>,
-        step: &mut Step,
+        cx: &mut WorkerContext<F, S>,
+        step: &mut StepReport,
     ) -> Result<Option<Phase>, Failure> {
         let mut slice = cx.slice();
         let mut records: Vec<(Bytes, Option<Bytes>)> = Vec::new();
@@ -273,6 +252,7 @@ impl Copy {
         let own = |(key, value): (Bytes, Option<Bytes>)| Some((self.split_child.own_key(&key)?, value));
         let own: Vec<(RecordKey, Option<Bytes>)> = records.into_iter().filter_map(own).collect();
         for some in own.chunks(LOOKUP_RECORDS_MAX) {
+            // The digest is a sum, so each record that replaces an older one takes that one out.
             if self.is_delta {
                 let keys: Vec<&[u8]> = some.iter().map(|(key, _)| &key[..]).collect();
                 for (key, old) in keys.iter().zip(cx.store.get_many(to, &keys)?) {
@@ -309,6 +289,7 @@ impl Copy {
             return Ok(None);
         }
         let read = self.merge.readers().last().map(|newest| newest.end().footer.footer.clone()).unwrap_or_default();
+        // Only a whole chain adds up to its digest. Deltas alone were verified by their hashes.
         if !self.is_delta && self.merge.digest(&read.header) != read.digest {
             return Err(Damaged("the files do not add up to their digest".to_owned()).into());
         }
@@ -317,7 +298,7 @@ impl Copy {
         let description = self.writer.finish(&mut cx.files, footer.clone())?;
         let writer = std::mem::replace(&mut self.writer, FileWriter::new(String::new(), LogIndex(0), None));
         let closing = ClosingFile::for_tree(Box::new(writer), description, &cx.store);
-        let made = Copying { footer, source: (read.header.index, read.digest), ..std::mem::take(&mut self.made) };
+        let made = CopiedState { footer, source: (read.header.index, read.digest), ..std::mem::take(&mut self.made) };
         Ok(Some(Phase::Close { closing, made: Box::new(made) }))
     }
 }

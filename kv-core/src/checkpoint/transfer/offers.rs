@@ -11,8 +11,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::{
     checkpoint::{
-        chain::names,
-        context::ReplicaFiles,
+        chain::{known::ReplicaFiles, names},
         format::file_reader::read_end,
         job::{CheckpointEvent, MANIFEST_FILES_MAX, Manifest},
     },
@@ -45,10 +44,10 @@ struct Reading {
 
 /// An offered file that has been damaged since it was loaded.
 #[derive(Debug)]
-pub(in crate::checkpoint) struct DamagedFile {
-    pub(in crate::checkpoint) shard: ShardId,
-    pub(in crate::checkpoint) replica: ReplicaId,
-    pub(in crate::checkpoint) reason: String,
+pub(crate) struct DamagedFile {
+    pub(crate) shard: ShardId,
+    pub(crate) replica: ReplicaId,
+    pub(crate) reason: String,
 }
 
 /// The hash at the end of a file, which covers all bytes before it.
@@ -56,9 +55,9 @@ const HASH_BYTES: u64 = 16;
 
 /// All offers.
 #[derive(Debug)]
-pub(in crate::checkpoint) struct Offers {
+pub(crate) struct Offers {
     /// Most bytes of one piece.
-    pub(in crate::checkpoint) chunk_bytes_max: usize,
+    pub(crate) chunk_bytes_max: usize,
     offers: BTreeMap<u64, Offer>,
     /// Files that only offers still need.
     unneeded: BTreeSet<String>,
@@ -73,7 +72,7 @@ impl Default for Offers {
 impl Offers {
     /// Offers a replica's newest confirmed checkpoint. An unconfirmed one never leaves the node, because a wrong state
     /// that spreads could outvote the right one.
-    pub(in crate::checkpoint) fn offer<F: FileDisk>(
+    pub(crate) fn offer<F: FileDisk>(
         &mut self,
         disk: &mut F,
         stream: u64,
@@ -103,7 +102,7 @@ impl Offers {
 
     /// Reads a piece of an offered file. If it can't be read, the piece is empty, and the stream ends. Also returns the
     /// damage of the file, if this piece shows it.
-    pub(in crate::checkpoint) fn read<F: FileDisk>(
+    pub(crate) fn read<F: FileDisk>(
         &mut self,
         files: &mut F,
         stream: u64,
@@ -118,19 +117,19 @@ impl Offers {
     }
 
     /// Ends an offer, and removes the files that only this offer still needed.
-    pub(in crate::checkpoint) fn release<F: FileDisk>(&mut self, files: &mut F, stream: u64) -> Result<(), DiskError> {
+    pub(crate) fn release<F: FileDisk>(&mut self, files: &mut F, stream: u64) -> Result<(), DiskError> {
         self.offers.remove(&stream);
         let unneeded = std::mem::take(&mut self.unneeded);
         self.remove_unless_offered(files, unneeded)
     }
 
     /// Ends all offers of a replica, because its files are about to change.
-    pub(in crate::checkpoint) fn drop_replica(&mut self, replica: ReplicaId) {
+    pub(crate) fn drop_replica(&mut self, replica: ReplicaId) {
         self.offers.retain(|_, offer| offer.replica != replica);
     }
 
     /// Removes files. Those that are part of an offer are removed when the offer ends.
-    pub(in crate::checkpoint) fn remove_unless_offered<F: FileDisk>(
+    pub(crate) fn remove_unless_offered<F: FileDisk>(
         &mut self,
         files: &mut F,
         paths: impl IntoIterator<Item = String>,

@@ -22,7 +22,8 @@ pub const DATA_FORMAT: u32 = 3;
 /// The format of the identity of a node that takes part in the founding of its cluster. Those that join later have the
 /// next one, so that release 0.1.0, which could not work with them, refuses their directories and changes nothing.
 pub(super) const FORMAT_OF_FOUNDERS: u32 = 1;
-/// The format of the identity of a node that joins. Release 0.1.1 reads it, so the node can go back until the level rises.
+/// The format of the identity of a node that joins. Release 0.1.1 reads it, so the node can go back until the level
+/// rises.
 pub(super) const FORMAT_OF_JOINERS: u32 = 2;
 /// The format of either identity if its founding record places by zones; a byte before the content says which it is.
 /// Release 0.1.1 refuses the directory by this number, where it would take the record for damage.
@@ -208,6 +209,16 @@ const FORMAT: u8 = 1;
 const HASH_BYTES: usize = 8;
 /// Far more than the map of the largest cluster takes, with the longest addresses and zones.
 const FILE_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// Advice for a node whose data directory is lost.
+#[must_use]
+pub fn if_lost(node: NodeId) -> String {
+    format!(
+        "If it is lost, have the cluster remove the node (kv node remove {node}), and start its machine with an empty \
+         directory and with --join HOST:PORT in place of --node and --cluster. The other nodes serve on as long as \
+         they are a majority"
+    )
+}
 
 #[cfg(test)]
 mod tests {

@@ -35,8 +35,8 @@ pub struct Unfounded {
     pub lowest: Option<Incarnation>,
     /// Set by the lowest member once all others are unfounded: asks the receiver to bind to this incarnation.
     ///
-    /// From any other member it says that the sender can [place by zones](super::Placement::ByZones). Releases 0.1.0 and
-    /// 0.1.1 neither set nor read it there, and would refuse a message with a further field.
+    /// From any other member it says that the sender can [place by zones](super::Placement::ByZones). Releases 0.1.0
+    /// and 0.1.1 neither set nor read it there, and would refuse a message with a further field.
     pub bind: bool,
     /// Its failure domain.
     pub zone: String,

@@ -39,15 +39,13 @@ use crate::{
 
 pub use self::{
     map_file::{MAP_PATH, load_map, store_map},
-    refusal::{Refusal, RefusalKind, if_lost},
+    refusal::{PEER_PROTOCOL, Refusal, RefusalKind},
     refusals::{Expelled, Refusals, STILL_RUNS_MICROS},
     starts::{COUNT_MICROS, EARLIER_MAX, Introduction, PEERS_MAX, Start, Starts},
     starts_file::STARTS_PATH,
 };
+pub use super::founding::if_lost;
 pub use crate::membership::identity::incarnation::Life;
-
-/// The version of the protocol between nodes. Nodes with different versions do not communicate.
-pub const PEER_PROTOCOL: u32 = 1;
 
 /// The identity of a founded node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

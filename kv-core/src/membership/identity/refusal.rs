@@ -1,10 +1,14 @@
 //! The reasons for which a node refuses another, in words that say what to do.
 
-use super::{Life, PEER_PROTOCOL};
+use super::Life;
+use crate::membership::founding::if_lost;
 use crate::model::{
     level::Level,
     types::{ClusterId, MapVersion, NodeId},
 };
+
+/// The version of the protocol between nodes. Nodes with different versions do not communicate.
+pub const PEER_PROTOCOL: u32 = 1;
 
 /// The reason why a founded node refuses another. Its text is for people, and is shown at the node that was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -142,16 +146,6 @@ pub enum Refusal {
     },
 }
 
-/// Advice for a node whose data directory is lost.
-#[must_use]
-pub fn if_lost(node: NodeId) -> String {
-    format!(
-        "If it is lost, have the cluster remove the node (kv node remove {node}), and start its machine with an empty \
-         directory and with --join HOST:PORT in place of --node and --cluster. The other nodes serve on as long as \
-         they are a majority"
-    )
-}
-
 /// The reason of a refusal, by its meaning for the refused node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RefusalKind {
@@ -193,8 +187,8 @@ impl Refusal {
 }
 
 impl RefusalKind {
-    /// The meaning of the refusal for a node that joined, by the map version of the node that refuses it. `admitted` is the
-    /// version of the map that admitted the newcomer. A node with an older map does not know it yet.
+    /// The meaning of the refusal for a node that joined, by the map version of the node that refuses it. `admitted` is
+    /// the version of the map that admitted the newcomer. A node with an older map does not know it yet.
     #[must_use]
     pub fn of_a_newcomer(self, admitted: MapVersion, theirs: MapVersion) -> Self {
         if self == Self::Banned && theirs < admitted { Self::Passing } else { self }

@@ -113,6 +113,7 @@ impl Starts {
         put_varint(&mut out, self.life.number);
         put_u64(&mut out, self.life.run);
         put_u8(&mut out, u8::from(self.is_recovering));
+        debug_assert!(out.len() <= HALF_BYTES - HASH_BYTES, "the starts fit into a half of the file");
         out.resize(HALF_BYTES - HASH_BYTES, 0);
         let hash = xxh3_64(&out);
         put_u64(&mut out, hash);

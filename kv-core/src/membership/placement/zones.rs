@@ -124,8 +124,8 @@ pub struct Tolerance {
 }
 
 impl Tolerance {
-    /// The tolerance of a cluster whose shards should have `replication` replicas. `is_live` says whether the replica of a
-    /// shard on a node takes part.
+    /// The tolerance of a cluster whose shards should have `replication` replicas. `is_live` says whether the replica
+    /// of a shard on a node takes part.
     #[must_use]
     pub fn new(map: &ShardMap, replication: usize, is_live: impl Fn(ShardId, NodeId) -> bool) -> Self {
         let zones = Zones::of(&map.nodes);

@@ -22,16 +22,16 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
                 })
             });
             let Some((row, nodes)) = next else { return };
-            self.order(row, nodes);
+            self.plan(row, nodes);
         }
     }
 
     /// Makes the nodes that are being filled the preferred leaders of shards of which they have replicas.
     pub(super) fn balance_leaders(&mut self) {
-        while self.orders.len() < PLANS_MAX
+        while self.commands.len() < PLANS_MAX
             && let Some((row, nodes)) = self.next_leader()
         {
-            self.order(row, nodes);
+            self.plan(row, nodes);
         }
     }
 
@@ -48,12 +48,12 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         }
         for node in self.filling() {
             if self.next_move(node, |_| true).is_none() {
-                self.orders.push(ClusterCommand::Filled { node: node.node });
+                self.commands.push(ClusterCommand::Filled { node: node.node });
             }
         }
     }
 
-    /// Whether a shard has keys, and no change of it is under way or was just ordered.
+    /// Whether a shard has keys, and no change of it is under way or was just planned.
     pub(super) fn is_free(&self, row: &ShardRow) -> bool {
         row.shard != META_SHARD && self.is_at_rest(row)
     }
@@ -90,7 +90,8 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
                 is_worth_it.then_some((giver.node, replicas * 1_000 / weight))
             })
             .collect();
-        // A giver that leads no more than the receiver keeps its leaderships: it may be the only other node of the zone.
+        // A giver that leads no more than the receiver keeps its leaderships: it may be the only other node of the
+        // zone.
         let takes_lead = |giver: NodeId| {
             let weight = map.node(giver).map_or(1, |known| known.weight as usize);
             wants_to_lead && self.loads[&giver].preferred * receiver.weight as usize > own.preferred * weight

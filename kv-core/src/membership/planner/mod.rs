@@ -1,30 +1,30 @@
 //! Plans the replicas of shards when nodes join, drain, leave or die.
 //!
-//! The leader of the meta shard asks for the next orders every second ([`next_orders`]), a pure function of the map, of
-//! which nodes answer, and of their reports ([`PlannerInput`]). So a new leader goes on where the last one was.
+//! The leader of the meta shard asks for the next commands every second ([`next_orders`]), a pure function of the map,
+//! of which nodes answer, and of their reports ([`PlannerInput`]). So a new leader goes on where the last one was.
 //!
-//! - A replica on a node that drains, leaves or is dead gets a successor on another node. The new one is there before the
-//!   old one goes.
-//! - A shard with fewer replicas than it should have gets more, once there are nodes for them. The number goes from one to
-//!   three to five, since an even number bears no more failures than the odd one below it.
+//! - A replica on a node that drains, leaves or is dead gets a successor on another node. The new one is there before
+//!   the old one goes.
+//! - A shard with fewer replicas than it should have gets more, once there are nodes for them. The number goes from one
+//!   to three to five, since an even number bears no more failures than the odd one below it.
 //! - A node that joined, or was emptied and takes replicas again, gets its share of the replicas and of the preferred
 //!   leaders, by weight. Nothing moves between other nodes. So the replicas stay where a person moves them.
 //!   A shard with a single replica that should have more waits for those: to move its only copy would gain nothing.
-//! - Zones come before balance ([`zones`]). A successor keeps its shard's crowding as low as it can, balance never raises
-//!   it, and a shard that could be less crowded is moved, also if a person has placed it.
+//! - Zones come before balance ([`zones`]). A successor keeps its shard's crowding as low as it can, balance never
+//!   raises it, and a shard that could be less crowded is moved, also if a person has placed it.
 //! - A shard is split if it is too large, or if there are too few for the nodes ([`splits`]).
 //! - A replica goes only to a node that has room for it. The meta shard is small, and goes to any.
 //! - A leaving node that holds nothing any more is removed.
 //!
 //! The meta shard comes before all others, then shards with the fewest replicas on nodes that answer.
 //!
-//! Invariant: by itself nothing lowers the number of a shard's replicas that answer. Only the removal of a node does, if
-//! there is no other node for its replicas: then four become three. Two stay two, since a single copy would be worse.
-//! The meta shard alone gives way: to three replicas where only three survive the loss of a zone, and for a node that
-//! drains, as long as it bears as many failures as the other shards.
+//! Invariant: by itself nothing lowers the number of a shard's replicas that answer. Only the removal of a node does,
+//! if there is no other node for its replicas: then four become three. Two stay two, since a single copy would be
+//! worse. The meta shard alone gives way: to three replicas where only three survive the loss of a zone, and for a node
+//! that drains, as long as it bears as many failures as the other shards.
 //!
-//! Invariant: the orders come to an end. A replica is moved for balance only if the node that gets it has at least two
-//! fewer, by weight, than the one that gives it.
+//! Invariant: the commands come to an end. A replica is moved for balance only if the node that gets it has at least
+//! two fewer, by weight, than the one that gives it.
 
 mod balance;
 mod input;
@@ -48,7 +48,7 @@ const INCOMING_MAX: usize = 2;
 /// Plans that are carried out at a time.
 const PLANS_MAX: usize = 8;
 
-/// All that the orders follow from.
+/// All that the commands follow from.
 pub struct Situation<'a, F> {
     /// The map.
     pub map: &'a ShardMap,
@@ -77,19 +77,19 @@ struct Planner<'a, F> {
     /// Nodes that take replicas.
     active: Vec<NodeId>,
     zones: Zones,
-    orders: Vec<ClusterCommand>,
+    commands: Vec<ClusterCommand>,
     /// Plans that may still be begun.
     plans_left: usize,
 }
 
-/// The next orders, none of which depends on another.
+/// The next commands, none of which depends on another.
 pub fn next_orders<F: Fn(NodeId) -> bool>(situation: &Situation<'_, F>) -> Vec<ClusterCommand> {
     let map = situation.map;
     let takes = |node: &NodeId| map.members.standing(*node).takes_replicas();
     let active = map.nodes.iter().map(|node| node.node).filter(takes).collect();
-    let orders = removals(map, &situation.is_reached);
+    let commands = removals(map, &situation.is_reached);
     let (loads, zones) = (loads(map, situation.planner_input), Zones::of(&map.nodes));
-    let mut planner = Planner { situation, loads, active, zones, orders, plans_left: 0 };
+    let mut planner = Planner { situation, loads, active, zones, commands, plans_left: 0 };
     // A shard without a majority carries out nothing, perhaps for ever: its plan must not hold up the others.
     let planned = map.members.plans.keys().filter_map(|shard| map.row(*shard));
     let going_on = planned.filter(|row| 2 * planner.reached(row) > row.replicas.len()).count();
@@ -97,11 +97,11 @@ pub fn next_orders<F: Fn(NodeId) -> bool>(situation: &Situation<'_, F>) -> Vec<C
     planner.repair();
     planner.spread();
     for stage in [Planner::balance_replicas, Planner::split, Planner::balance_leaders, Planner::note_filled] {
-        if planner.orders.is_empty() {
+        if planner.commands.is_empty() {
             stage(&mut planner);
         }
     }
-    planner.orders
+    planner.commands
 }
 
 /// Removes leaving nodes that hold nothing any more. One that answers deletes its former replicas first: once it is no
@@ -153,7 +153,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         for row in rows {
             let Some(nodes) = self.without_the_lost(row).or_else(|| self.nodes_for(row)) else { continue };
             if is_another_order(row, &nodes) || self.plans_left > 0 || row.shard == META_SHARD {
-                self.order(row, nodes);
+                self.plan(row, nodes);
             }
         }
     }
@@ -169,8 +169,9 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         room.is_none_or(|room| *room > bytes.saturating_add(self.loads[&node].incoming_bytes))
     }
 
-    /// The nodes of a shard without those that are lost, if it then bears more failures: three of five bear none, and three
-    /// of three bear one. The meta shard does not wait until a node is declared dead, since every repair depends on it.
+    /// The nodes of a shard without those that are lost, if it then bears more failures: three of five bear none, and
+    /// three of three bear one. The meta shard does not wait until a node is declared dead, since every repair depends
+    /// on it.
     fn without_the_lost(&self, row: &ShardRow) -> Option<Vec<NodeId>> {
         let Situation { map, is_reached, planner_input, .. } = self.situation;
         let goes_first = row.shard == META_SHARD && !map.members.awaits_acceptance;
@@ -215,8 +216,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         {
             nodes.push(node);
         }
-        // Without a place for its replica, a node that drains keeps it, if the shard would bear fewer failures without it.
-        // One that is dead or leaves does not.
+        // Without a place for its replica, a node that drains keeps it, if the shard would bear fewer failures without
+        // it. One that is dead or leaves does not.
         let mut kept = going.iter().filter(|node| members.standing(**node) == Standing::Draining);
         while (nodes.len() < before.min(2) || borne(nodes.len()) < to_bear)
             && let Some(node) = kept.next()
@@ -247,8 +248,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         (!nodes.is_empty() && nodes != planned).then_some(nodes)
     }
 
-    /// The number of replicas that a shard should have without the nodes that are `going`, and the number of failures that
-    /// it must still bear, unless a person removes them.
+    /// The number of replicas that a shard should have without the nodes that are `going`, and the number of failures
+    /// that it must still bear, unless a person removes them.
     fn aim(&self, shard: ShardId, before: usize, going: &[NodeId]) -> (usize, usize) {
         if shard != META_SHARD || going.is_empty() {
             return (self.wanted(shard, before), borne(before));
@@ -309,18 +310,23 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         self.loads[&node].replicas * 1_000 / weight as usize
     }
 
-    /// Whether no change of a shard is under way or was just ordered.
+    /// Whether no change of a shard is under way or was just planned.
     fn is_at_rest(&self, row: &ShardRow) -> bool {
         let members = &self.situation.map.members;
-        let is_ordered =
-            |order: &ClusterCommand| matches!(order, ClusterCommand::Plan { shard, .. } if *shard == row.shard);
+        let is_planned =
+            |command: &ClusterCommand| matches!(command, ClusterCommand::Plan { shard, .. } if *shard == row.shard);
         !members.plans.contains_key(&row.shard)
             && !members.is_splitting(row.shard)
-            && !self.orders.iter().any(is_ordered)
+            && !self.commands.iter().any(is_planned)
     }
 
-    /// Orders a plan, and counts it.
-    fn order(&mut self, row: &ShardRow, nodes: Vec<NodeId>) {
+    /// Adds a plan to the commands, and counts it.
+    fn plan(&mut self, row: &ShardRow, nodes: Vec<NodeId>) {
+        debug_assert!(!nodes.is_empty(), "a shard keeps a replica");
+        debug_assert!(
+            nodes.iter().enumerate().all(|(at, node)| !nodes[..at].contains(node)),
+            "a node has one replica of a shard"
+        );
         self.plans_left = self.plans_left.saturating_sub(usize::from(!is_another_order(row, &nodes)));
         for node in nodes.iter().filter(|node| row.replica_on(**node).is_none()) {
             let load = self.loads.entry(*node).or_default();
@@ -339,7 +345,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             let load = self.loads.entry(place.node).or_default();
             load.replicas = load.replicas.saturating_sub(usize::from(row.shard != META_SHARD));
         }
-        self.orders.push(ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
+        self.commands.push(ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
     }
 }
 

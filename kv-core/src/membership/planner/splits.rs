@@ -16,7 +16,7 @@ fn width(row: &ShardRow) -> u64 {
 }
 
 impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
-    /// Orders the splits that can begin now.
+    /// Plans the splits that can begin now.
     pub(super) fn split(&mut self) {
         let (map, planner_input) = (self.situation.map, self.situation.planner_input);
         let (members, splits) = (&map.members, map.members.splits.values());
@@ -34,7 +34,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             (Reverse(planner_input.oversized.contains(&row.shard)), self.load_of_half(row), row.shard)
         });
         for row in rows {
-            if shards >= planner_input.shards_max || self.orders.len() + members.splits.len() >= PLANS_MAX {
+            if shards >= planner_input.shards_max || self.commands.len() + members.splits.len() >= PLANS_MAX {
                 return;
             }
             let is_large = planner_input.oversized.contains(&row.shard);
@@ -44,7 +44,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
                 point!(SplitByNodes if !is_large);
                 shards += 1;
                 busy.extend(row.replicas.iter().map(|place| place.node));
-                self.orders.push(ClusterCommand::Split { shard: row.shard, epoch: row.epoch });
+                self.commands.push(ClusterCommand::Split { shard: row.shard, epoch: row.epoch });
             }
         }
     }

@@ -24,7 +24,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             if (self.plans_left > 0 || row.shard == META_SHARD)
                 && let Some(nodes) = self.less_crowded(row)
             {
-                self.order(row, nodes);
+                self.plan(row, nodes);
             }
         }
     }
@@ -52,7 +52,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         (self.zones.crowding(&nodes) <= crowding).then_some(nodes)
     }
 
-    /// Leaves so many of a shard's nodes. The silent ones go first, then those of the most crowded zones, then the last.
+    /// Leaves so many of a shard's nodes. The silent ones go first, then those of the most crowded zones, then the
+    /// last.
     pub(super) fn shrink(&self, nodes: &mut Vec<NodeId>, replicas: usize) {
         while nodes.len() > replicas {
             let rank = |at: &usize| {

@@ -1,6 +1,7 @@
 //! Commands of the meta shard that change the members of the cluster and the plans for replicas, with their outcomes.
 //!
-//! All need at least [`Level::MEMBERS`]. Each but those for the ledger may be sent twice: the second time it changes nothing, or is refused.
+//! All need at least [`Level::MEMBERS`]. Each but those for the ledger may be sent twice: the second time it changes
+//! nothing, or is refused.
 
 use std::fmt;
 
@@ -9,7 +10,8 @@ use crate::model::{
     level::Level,
     shard_map::{
         ADDRESS_BYTES_MAX, ReplicaPlace, ShardMap, Standing,
-        members::{decode_places, decode_standing, encode_places},
+        members::decode_standing,
+        rows::{decode_places, encode_places},
     },
     types::{Epoch, Incarnation, LogIndex, MapVersion, NodeId, ReplicaId, ShardId},
     users::{LedgerCommand, Refused},
@@ -25,8 +27,8 @@ pub enum ClusterCommand {
         /// The map at that time. From now on the meta shard's state has it whole.
         map: ShardMap,
     },
-    /// The first command after a recovery from the loss of a majority: the nodes and replicas that are left, and the numbers
-    /// from which the cluster counts on.
+    /// The first command after a recovery from the loss of a majority: the nodes and replicas that are left, and the
+    /// numbers from which the cluster counts on.
     Recover(ShardMap),
     /// Admits a new node, which gets an id. The same incarnation gets the same id again.
     Join(Newcomer),
@@ -99,7 +101,7 @@ pub enum ClusterCommand {
         shard: ShardId,
         /// An index of the group's log at which it has these replicas.
         index: LogIndex,
-        /// The last plan that the group has noted. An account of an earlier one ends no plan, and removes nothing.
+        /// The last plan that the group has noted. A report of an earlier one ends no plan, and removes nothing.
         plan: MapVersion,
         /// The voters.
         voters: Vec<ReplicaPlace>,
@@ -166,7 +168,8 @@ pub enum NotChanged {
     Impossible,
     /// The shard is being split, or its replicas are being moved.
     UnderWay,
-    /// The shard can't be split: it is the meta shard, its arc is a single position, or the cluster has too many shards.
+    /// The shard can't be split: it is the meta shard, its arc is a single position, or the cluster has too many
+    /// shards.
     Indivisible,
     /// The ledger has refused.
     Users(Refused),

@@ -1,17 +1,18 @@
 //! The encoding of a batch of commands, which is the data of a log entry.
 //!
-//! It begins with a version byte, which is also the level that a build needs to read it. [`decode_batch`] accepts any bytes
-//! without a panic.
+//! It begins with a version byte, which is also the level that a build needs to read it. [`decode_batch`] accepts any
+//! bytes without a panic.
 
 use bytes::Bytes;
 
-use super::{Action, ClusterCommand, Command, Condition, SessionStamp, Transaction, Write, two_phase::Step};
+use super::{Action, ClusterCommand, Command, Condition, Transaction, Write, two_phase::Step};
 use crate::model::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_varint},
     leap::Leap,
     level::Level,
     shard_map::{NodeDescription, Split},
-    types::{Generation, Key, LogIndex, LogTime, Position, Revision, Sequence, SessionId, ShardId, Ttl, UserId, Value},
+    transaction::fields::{decode_key, decode_stamp, decode_ttl, decode_value, encode_stamp},
+    types::{Generation, LogIndex, LogTime, Position, Revision, ShardId, Ttl, UserId},
 };
 
 /// Most commands in one batch. A batch with more does not decode, because the smallest command takes one byte in it and
@@ -273,16 +274,6 @@ fn encode_write(write: &Write, out: &mut Vec<u8>) {
     }
 }
 
-#[inline]
-pub(super) fn encode_stamp(stamp: SessionStamp, out: &mut Vec<u8>) {
-    put_varint(out, stamp.session.0);
-    put_varint(out, stamp.sequence.0);
-    put_varint(out, stamp.floor.0);
-    if stamp.user != UserId::NOBODY {
-        put_u64(out, stamp.user.0);
-    }
-}
-
 fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
     match reader.u8()? {
         TAG_WRITE => Ok(Command::Write(decode_write(reader)?)),
@@ -368,32 +359,5 @@ fn decode_extended(reader: &mut Reader) -> Result<Action, CodecError> {
         ACTION_RENEW => Ok(Action::Renew(ttl(reader)?)),
         ACTION_INCREMENT => Ok(Action::Increment(reader.u64()?.cast_signed(), decode_ttl(reader)?)),
         _ => Err(CodecError("a known action")),
-    }
-}
-
-#[inline]
-pub(super) fn decode_stamp(reader: &mut Reader, has_user: bool) -> Result<SessionStamp, CodecError> {
-    Ok(SessionStamp {
-        session: SessionId(reader.varint()?),
-        sequence: Sequence(reader.varint()?),
-        floor: Sequence(reader.varint()?),
-        user: if has_user { UserId::decode(reader)? } else { UserId::NOBODY },
-    })
-}
-
-#[inline]
-pub(super) fn decode_key(reader: &mut Reader) -> Result<Key, CodecError> {
-    Key::new(reader.bytes()?).map_err(|_| CodecError("a key within bounds"))
-}
-
-#[inline]
-pub(super) fn decode_value(reader: &mut Reader) -> Result<Value, CodecError> {
-    Value::new(reader.bytes()?).map_err(|_| CodecError("a value within bounds"))
-}
-
-pub(super) fn decode_ttl(reader: &mut Reader) -> Result<Option<Ttl>, CodecError> {
-    match reader.varint()? {
-        0 => Ok(None),
-        millis => Ttl::from_millis(millis).map(Some).map_err(|_| CodecError("a time to live within bounds")),
     }
 }

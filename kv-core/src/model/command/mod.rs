@@ -4,29 +4,31 @@
 //! randomness or on the order of a map, so that every replica decodes the same.
 
 pub mod cluster;
+pub mod counter;
 mod encoding;
-pub mod transaction;
 pub mod two_phase;
 
 use bytes::Bytes;
 
 #[cfg(feature = "node")]
 pub(crate) use self::encoding::{begins_with_time, encode_commands};
-use self::transaction::TRANSACTION_BYTES_MAX;
 pub use self::{
     cluster::{ClusterCommand, ClusterOutcome, Newcomer, NotChanged},
     encoding::{BATCH_COMMANDS_MAX, decode_batch, encode_batch, encoded_bytes_about, level_of},
-    transaction::{Lifetime, Mutation, Transacted, Transaction},
 };
-use crate::model::{
-    command::two_phase::{Step, StepAnswer, Stepped},
+use self::{
     counter::NotCounted,
+    two_phase::{Step, StepAnswer, Stepped},
+};
+pub use super::transaction::{self, Lifetime, Mutation, SessionStamp, Transacted, Transaction};
+use crate::model::{
     error::{Error, ErrorKind},
     leap::Leap,
     level::Level,
     shard_map::{NodeDescription, Split},
+    transaction::TRANSACTION_BYTES_MAX,
     types::{
-        Entry, Generation, Key, LogIndex, LogTime, Position, Revision, Sequence, SessionId, ShardId, Ttl, UserId,
+        Entry, Generation, Key, LogIndex, LogTime, Position, Revision, SessionId, ShardId, Ttl, UserId,
         VALUE_BYTES_MAX, Value,
     },
 };
@@ -56,8 +58,8 @@ pub enum Command {
     BeginGeneration(Generation),
     /// Drops the least recently used sessions until all take at most so many bytes of memory.
     TrimSessions(u64),
-    /// The first command after a recovery from the loss of a majority: raises the level, and lets revisions count on from far
-    /// above all that the lost replicas may have given. Not in the meta shard.
+    /// The first command after a recovery from the loss of a majority: raises the level, and lets revisions count on
+    /// from far above all that the lost replicas may have given. Not in the meta shard.
     Recover {
         /// The level.
         level: Level,
@@ -68,9 +70,9 @@ pub enum Command {
     },
     /// Gives a part of the shard's arc to a new shard. Does nothing if that is done already. Not in the meta shard.
     Split(Box<Split>),
-    /// A shard that was split off goes on by itself: nothing is kept for it any more.
+    /// A split child serves by itself: nothing is kept for it any more.
     Settle(ShardId),
-    /// Removes records that are left of a shard that was split off, by their keys in the state.
+    /// Removes records that are left of a split child, by their keys in the state.
     Discard(Vec<Bytes>),
     /// No such records are left of splits that were settled up to this index.
     Swept(LogIndex),
@@ -233,8 +235,8 @@ impl Action {
     }
 }
 
-/// Rewords the refusal by which a node of release 0.1.1 answers a correct request that keeps or removes a deadline. Such a
-/// request is encoded so that it looks wrong to that node, which would otherwise ignore the new field.
+/// Rewords the refusal by which a node of release 0.1.1 answers a correct request that keeps or removes a deadline.
+/// Such a request is encoded so that it looks wrong to that node, which would otherwise ignore the new field.
 #[must_use]
 pub fn explain_older_refusal(error: Error) -> Error {
     let is_older =
@@ -256,19 +258,6 @@ pub enum Condition {
     Absent,
     /// The key's revision is this one.
     RevisionIs(Revision),
-}
-
-/// A write's place in a session.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SessionStamp {
-    /// The session, assigned by the shard.
-    pub session: SessionId,
-    /// The write's number, assigned by the client.
-    pub sequence: Sequence,
-    /// The lowest sequence of this session that the client still waits for. Outcomes below it are forgotten.
-    pub floor: Sequence,
-    /// The user who writes. For every other user than its owner, a session does not exist.
-    pub user: UserId,
 }
 
 /// The outcome of a command.

@@ -1,10 +1,10 @@
 //! A map told as its difference from an older one, so that a change costs bytes in proportion to its size.
 //!
-//! A node notes for each row and each description the version at which it saw it change. So it can tell the changes since
-//! any version from its first map on, even one that it skipped.
+//! A node notes for each row and each description the version at which it saw it change. So it can tell the changes
+//! since any version from its first map on, even one that it skipped.
 //!
-//! Invariant: changes give the sender's map, or nothing. A row never returns to an earlier value, since its epoch grows. A
-//! description can, so a hash of all descriptions goes with the changes.
+//! Invariant: changes give the sender's map, or nothing. A row never returns to an earlier value, since its epoch
+//! grows. A description can, so a hash of all descriptions goes with the changes.
 
 use std::collections::BTreeMap;
 

@@ -152,8 +152,8 @@ impl CheckedMap {
         Ok(fresh)
     }
 
-    /// The changes that lead from a version to this map; `None` if the whole map must be told. Only for nodes, which take
-    /// no single rows.
+    /// The changes that lead from a version to this map; `None` if the whole map must be told. Only for nodes, which
+    /// take no single rows.
     #[must_use]
     pub fn changes_since(&self, since: MapVersion) -> Option<MapChanges> {
         self.history.changes(&self.map, since)
@@ -176,6 +176,10 @@ impl CheckedMap {
 impl MapIndex {
     fn new(map: &ShardMap) -> Self {
         let arcs = newest_arcs(&map.shards);
+        debug_assert!(
+            arcs.is_sorted_by(|(a, _), (b, _)| a.first < b.first),
+            "each position is found in one row at most"
+        );
         Self {
             by_arc: arcs.iter().map(|(_, index)| *index).collect(),
             firsts: Directory::new(arcs.iter().map(|(arc, _)| arc.first.0).collect()),
@@ -226,8 +230,8 @@ fn check_arcs(rows: &[ShardRow]) -> Result<(), MapError> {
     if whole { Ok(()) } else { Err(MapError("the arcs don't cover the ring exactly once")) }
 }
 
-/// The arcs, ascending, with the indexes of their rows. A row that begins within one of a higher epoch is left out. One that
-/// only reaches into such a row stays: a shard keeps the beginning of its arc when it is split.
+/// The arcs, ascending, with the indexes of their rows. A row that begins within one of a higher epoch is left out. One
+/// that only reaches into such a row stays: a shard keeps the beginning of its arc when it is split.
 fn newest_arcs(rows: &[ShardRow]) -> Vec<(Arc, usize)> {
     let mut arcs: Vec<_> = rows.iter().enumerate().filter_map(|(index, row)| Some((row.arc?, index))).collect();
     arcs.sort();

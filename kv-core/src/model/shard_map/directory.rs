@@ -1,7 +1,7 @@
 //! Finds a number among ascending ones in constant time, if they are spread evenly.
 //!
-//! The high bits of a number select a bucket, and a binary search goes on within it. Arcs and ids are spread evenly, so a
-//! bucket has one or two numbers. At worst all share a bucket.
+//! The high bits of a number select a bucket, and a binary search goes on within it. Arcs and ids are spread evenly, so
+//! a bucket has one or two numbers. At worst all share a bucket.
 
 /// Ascending numbers.
 #[derive(Clone, Debug, Default)]
@@ -14,6 +14,7 @@ pub(super) struct Directory {
 
 impl Directory {
     pub(super) fn new(numbers: Vec<u64>) -> Self {
+        debug_assert!(numbers.is_sorted(), "the search within a bucket needs ascending numbers");
         let highest = numbers.last().copied().unwrap_or(0);
         let bucket_bits = numbers.len().max(1).ilog2() + 1;
         let shift = (u64::BITS - highest.leading_zeros()).saturating_sub(bucket_bits);

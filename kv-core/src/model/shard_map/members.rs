@@ -6,15 +6,15 @@
 
 use std::collections::BTreeMap;
 
+use super::{
+    rows::{ReplicaPlace, decode_places, encode_places},
+    split::Split,
+};
 use crate::model::{
     codec::{CodecError, Reader, put_u8, put_varint},
     level::Level,
-    shard_map::{ReplicaPlace, Split},
     types::{MapVersion, NodeId, ReplicaId, ShardId},
 };
-
-/// Most replicas in a list of a plan. A longer one does not decode.
-const PLACES_MAX: usize = 256;
 
 /// The standing of a node in the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -69,7 +69,8 @@ pub struct Members {
     pub removed: BTreeMap<ReplicaId, NodeId>,
     /// Splits that are under way, by the shard that is split. The new shard has a row once the old one's arc is cut.
     pub splits: BTreeMap<ShardId, Split>,
-    /// The cluster was upgraded from the first level. It replaces no node and splits no shard by itself until a person accepts.
+    /// The cluster was upgraded from the first level. It replaces no node and splits no shard by itself until a person
+    /// accepts.
     pub awaits_acceptance: bool,
 }
 
@@ -154,26 +155,6 @@ impl Plan {
 pub(crate) fn decode_standing(reader: &mut Reader) -> Result<Standing, CodecError> {
     let byte = usize::from(reader.u8()?);
     Standing::ALL.get(byte).copied().ok_or(CodecError("a known standing"))
-}
-
-/// Appends places of replicas.
-pub(crate) fn encode_places(places: &[ReplicaPlace], out: &mut Vec<u8>) {
-    put_varint(out, places.len() as u64);
-    for place in places {
-        put_varint(out, place.replica.0);
-        put_varint(out, place.node.0);
-    }
-}
-
-/// Decodes what [`encode_places`] wrote.
-pub(crate) fn decode_places(reader: &mut Reader) -> Result<Vec<ReplicaPlace>, CodecError> {
-    let count = reader.count(2)?;
-    if count > PLACES_MAX {
-        return Err(CodecError("as many replicas as a group may have"));
-    }
-    (0..count)
-        .map(|_| Ok(ReplicaPlace { replica: ReplicaId(reader.varint()?), node: NodeId(reader.varint()?) }))
-        .collect()
 }
 
 /// Decodes pairs whose keys rise, so that one map has one encoding.

@@ -4,7 +4,7 @@ use crate::model::{
     codec::{CodecError, Reader, put_u64, put_varint},
     shard_map::{
         ReplicaPlace,
-        members::{decode_places, encode_places},
+        rows::{decode_places, encode_places},
     },
     types::{Epoch, NodeId, Position, ShardId},
 };

@@ -14,7 +14,7 @@ use crate::{
     model::{
         command::{
             transaction::TRANSACTION_KEYS_MAX,
-            two_phase::{LockId, NotDone, Owner, Resolve, Step},
+            two_phase::{LockId, NotDone, Owner, Resolution, Resolve, Step},
         },
         types::{Position, Sequence},
     },
@@ -48,7 +48,7 @@ struct Abandoned {
     /// In their shards, by their transactions.
     locks: BTreeMap<Owner, Vec<LockId>>,
     /// On lists, by the first keys of their transactions. All of them are committed.
-    listed: BTreeMap<Position, Vec<(LockId, bool)>>,
+    listed: BTreeMap<Position, Vec<(LockId, Resolution)>>,
 }
 
 impl LockRecovery {
@@ -107,7 +107,7 @@ impl LockRecovery {
             for (primary, lock) in state.listed() {
                 self.seen_listed.insert(lock);
                 if old_listed.contains(&lock) && !being_freed.contains(&lock) {
-                    abandoned.listed.entry(primary).or_default().push((lock, true));
+                    abandoned.listed.entry(primary).or_default().push((lock, Resolution::Commit));
                 }
             }
         }

@@ -75,7 +75,7 @@ use crate::{
     model::{
         command::{
             Transaction,
-            two_phase::{Step, StepAnswer, StepFailure},
+            two_phase::{Resolution, Step, StepAnswer, StepFailure},
         },
         error::{Error, ErrorKind},
         types::{NodeId, ShardId},
@@ -163,7 +163,7 @@ impl Coordinator {
             }
             // Only now may the locks leave the list: until their writes are done, it is the only proof of the commit.
             (Purpose::Unlock(primary), Step::Finish(locks), Ok(StepAnswer::Done)) => {
-                let committed = locks.into_iter().filter(|(_, commits)| *commits);
+                let committed = locks.into_iter().filter(|(_, resolution)| *resolution == Resolution::Commit);
                 recovery.forget_soon(primary, committed.map(|(lock, _)| lock));
             }
             // Nobody waits for these. What they have failed to do, lock recovery finds again.

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     model::{
-        command::two_phase::{LockId, Step, StepAnswer, StepFailure},
+        command::two_phase::{LockId, Resolution, Step, StepAnswer, StepFailure},
         error::{Error, ErrorKind},
         shard_map::CheckedMap,
         types::{NodeId, Position, ShardId, Time},
@@ -119,7 +119,7 @@ impl StepSender {
         shards: &mut LocalShards<'_>,
         cx: &mut Context<'_, S>,
     ) {
-        let locks = locks.into_iter().map(|lock| (lock, listed.contains(&lock))).collect();
+        let locks = locks.into_iter().map(|lock| (lock, Resolution::of(listed.contains(&lock)))).collect();
         self.send(Step::Finish(locks), Purpose::Unlock(primary), shards, cx);
     }
 

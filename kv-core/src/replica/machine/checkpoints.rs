@@ -23,7 +23,8 @@ use crate::{
     replica::consensus::Consensus,
     state::{
         ShardState,
-        record::{Footer, FrozenTable, StateHeader},
+        memtable::FrozenMemtable,
+        record::{Footer, StateHeader},
     },
     storage::{
         disk::StateStore,
@@ -74,7 +75,7 @@ pub(super) struct Checkpointing {
     /// A checkpoint is being written.
     is_writing: bool,
     /// The checkpoint that is being written, while it waits for room on the disk, and for how many ticks more.
-    waiting: Option<(FrozenTable, StateHeader, u64)>,
+    waiting: Option<(FrozenMemtable, StateHeader, u64)>,
     /// The index of the newest durable checkpoint.
     newest: Option<LogIndex>,
     /// Ticks since the last checkpoint began.
@@ -245,7 +246,7 @@ impl Machine {
 
     /// The disk is too full for the checkpoint that was being written. Its table stays frozen, and its log is kept,
     /// until a later attempt succeeds.
-    pub(crate) fn checkpoint_has_no_room(&mut self, table: FrozenTable, header: StateHeader) {
+    pub(crate) fn checkpoint_has_no_room(&mut self, table: FrozenMemtable, header: StateHeader) {
         // Without a state this is of one that was given up.
         if self.checkpointing.is_writing && self.state().is_some() {
             point!(CheckpointHadNoRoom);
@@ -262,7 +263,7 @@ impl Machine {
         }
     }
 
-    fn write_checkpoint<S: StateStore>(&self, table: FrozenTable, header: StateHeader, cx: &mut Context<'_, S>) {
+    fn write_checkpoint<S: StateStore>(&self, table: FrozenMemtable, header: StateHeader, cx: &mut Context<'_, S>) {
         let (shard, replica) = (self.shard, self.replica);
         cx.start_job(CheckpointJob::Write { shard, replica, table, header });
     }

@@ -9,11 +9,10 @@ use super::{
 };
 use crate::{
     model::{
-        command::{
-            Action, Command, Condition, Transaction, Write, transaction::TRANSACTION_BYTES_MAX, two_phase::Step,
-        },
+        command::{Action, Command, Condition, Transaction, Write, two_phase::Step},
         error::{Error, ErrorKind},
         level::Level,
+        transaction::TRANSACTION_BYTES_MAX,
         types::{Epoch, Key, META_SHARD, NodeId},
     },
     replica::{

@@ -62,7 +62,7 @@ pub(crate) struct Requests {
     generation: OwnGeneration,
 }
 
-/// How far a replica is with the generation that it owes since it was opened; see [`crate::state::generations`].
+/// How far a replica is with the generation that it owes since it was opened; see [`crate::state::record::generations`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OwnGeneration {
     Owed,

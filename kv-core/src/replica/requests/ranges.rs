@@ -27,7 +27,7 @@ use crate::{
         scan::{Found, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageRequest, Scan},
         watch::{Changes, ChangesRequest, Event, EventKind},
     },
-    state::{ShardState, Tree, generations::Fit, memtable::tables::RECORD_COST_BYTES},
+    state::{ShardState, Tree, memtable::tables::RECORD_COST_BYTES, record::generations::Fit},
     storage::disk::{StateStore, StoreError},
     turn::{Context, io::Answer},
 };

@@ -27,7 +27,7 @@ use crate::{
         machine::{History, Machine},
     },
     routing::watch::PROGRESS_MICROS,
-    state::{ShardState, generations::Fit},
+    state::{ShardState, record::generations::Fit},
     storage::disk::StateStore,
     turn::{Context, io::Consistency},
 };

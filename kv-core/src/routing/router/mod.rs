@@ -143,6 +143,42 @@ impl Router {
         Ok(taken)
     }
 
+    /// Takes the whole map that a node has answered with: if it is newer, or if the answers so far show a restore. Then
+    /// [`Router::restores`] grows. Returns whether the map was taken.
+    ///
+    /// # Errors
+    /// If the map is invalid. It is not taken then.
+    pub fn hear_map(&mut self, node: NodeId, map: &ShardMap, now: Time) -> Result<bool, MapError> {
+        let Some(own) = self.map.as_ref().map(CheckedMap::map) else { return self.take_map(map) };
+        if map.version > own.version {
+            // A node that joined after the copy was made may still run, with the map that was dropped.
+            let is_left_over = own.node(node).is_none() && self.dropped == Some(restore::fingerprint(map));
+            return if is_left_over { Ok(false) } else { self.take_map(map) };
+        }
+        self.map_wanted = false;
+        if !self.witnesses.outvote(own, node, map, now) {
+            return Ok(false);
+        }
+        let mut restored = Self { restores: self.restores + 1, dropped: Some(self.witnesses.own), ..Self::default() };
+        restored.take_map(map)?;
+        *self = restored;
+        Ok(true)
+    }
+
+    /// Whether a node has lately told a map that is neither the router's nor newer. Then the caller should keep asking
+    /// all nodes for whole maps.
+    #[must_use]
+    pub fn doubts_map(&self, now: Time) -> bool {
+        self.witnesses.have_doubts(now)
+    }
+
+    /// How often the router has dropped its map. A session must not be used once this has grown since it was opened,
+    /// because its number may be another client's: see [`Attempt::session_dropped`].
+    #[must_use]
+    pub fn restores(&self) -> u64 {
+        self.restores
+    }
+
     /// Takes changes of the map from a node, if they are newer. Returns whether they were taken.
     ///
     /// # Errors
@@ -242,7 +278,9 @@ impl Router {
     }
 
     fn leader(&self, shard: ShardId) -> Option<NodeId> {
-        self.leaders[self.map.as_ref()?.row_index(shard)?].1
+        let (of, leader) = self.leaders[self.map.as_ref()?.row_index(shard)?];
+        debug_assert_eq!(of, shard, "the leaders are in the order of the map's rows");
+        leader
     }
 
     fn take_leader(&mut self, shard: ShardId, node: NodeId) {

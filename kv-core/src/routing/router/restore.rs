@@ -1,8 +1,8 @@
 //! Notices that a cluster was restored from copies of its directories, which have an older map than the client.
 //!
-//! One node with a lower version proves nothing, because nodes lag. So the router gives up its map only if a majority of
-//! the nodes has told one and the same other map for [`DISSENT_MICROS_MIN`]. That map has a lower version, or the same
-//! version and other contents: a restored cluster gives versions again.
+//! One node with a lower version proves nothing, because nodes lag. So the router gives up its map only if a majority
+//! of the nodes has told one and the same other map for [`DISSENT_MICROS_MIN`]. That map has a lower version, or the
+//! same version and other contents: a restored cluster gives versions again.
 //!
 //! A wrong verdict is safe. It costs new sessions, and writes whose outcome was uncertain end as unknown.
 
@@ -10,10 +10,9 @@ use std::collections::BTreeMap;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Router;
 use crate::model::{
     codec::{put_bytes, put_varint},
-    shard_map::{CheckedMap, MapError, ShardMap},
+    shard_map::ShardMap,
     types::{NodeId, Time},
 };
 
@@ -26,7 +25,7 @@ const DISSENT_MICROS_MAX: u64 = 20_000_000;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Witnesses {
     /// The fingerprint of the map as it was taken, without rows from refusals.
-    own: u64,
+    pub(super) own: u64,
     /// At most one entry for each node that has answered within [`DISSENT_MICROS_MAX`].
     answers: BTreeMap<NodeId, Answer>,
 }
@@ -44,6 +43,23 @@ impl Witnesses {
         Self { own: fingerprint(map), answers: BTreeMap::new() }
     }
 
+    /// Notes that a node has told a map that is not newer than the router's `own`. Returns whether it must replace
+    /// that.
+    pub(super) fn outvote(&mut self, own: &ShardMap, node: NodeId, map: &ShardMap, now: Time) -> bool {
+        let told = fingerprint(map);
+        self.note(node, told, now);
+        // The copy may have far fewer nodes than the cluster had at last. Those that it lacks are silent then.
+        let is_backed = self.answers.values().any(|answer| answer.fingerprint == self.own);
+        told != self.own && (self.most_tell(own, told) || (!is_backed && self.most_tell(map, told)))
+    }
+
+    /// Whether a node has lately told another map than the router's.
+    pub(super) fn have_doubts(&self, now: Time) -> bool {
+        self.answers
+            .values()
+            .any(|answer| answer.fingerprint != self.own && now.micros_since(answer.last) < DISSENT_MICROS_MAX)
+    }
+
     fn note(&mut self, node: NodeId, fingerprint: u64, now: Time) {
         self.answers.retain(|_, answer| now.micros_since(answer.last) < DISSENT_MICROS_MAX);
         let same = self.answers.get(&node).filter(|answer| answer.fingerprint == fingerprint);
@@ -59,52 +75,8 @@ impl Witnesses {
     }
 }
 
-impl Router {
-    /// Takes the whole map that a node has answered with: if it is newer, or if the answers so far show a restore. Then
-    /// [`Router::restores`] grows. Returns whether the map was taken.
-    ///
-    /// # Errors
-    /// If the map is invalid. It is not taken then.
-    pub fn hear_map(&mut self, node: NodeId, map: &ShardMap, now: Time) -> Result<bool, MapError> {
-        let Some(own) = self.map.as_ref().map(CheckedMap::map) else { return self.take_map(map) };
-        if map.version > own.version {
-            // A node that joined after the copy was made may still run, with the map that was dropped.
-            let is_left_over = own.node(node).is_none() && self.dropped == Some(fingerprint(map));
-            return if is_left_over { Ok(false) } else { self.take_map(map) };
-        }
-        self.map_wanted = false;
-        let (witnesses, told) = (&mut self.witnesses, fingerprint(map));
-        witnesses.note(node, told, now);
-        // The copy may have far fewer nodes than the cluster had at last. Those that it lacks are silent then.
-        let is_backed = witnesses.answers.values().any(|answer| answer.fingerprint == witnesses.own);
-        let is_outvoted = witnesses.most_tell(own, told) || (!is_backed && witnesses.most_tell(map, told));
-        if told == witnesses.own || !is_outvoted {
-            return Ok(false);
-        }
-        let mut restored = Self { restores: self.restores + 1, dropped: Some(witnesses.own), ..Self::default() };
-        restored.take_map(map)?;
-        *self = restored;
-        Ok(true)
-    }
-
-    /// Whether a node has lately told a map that is neither the router's nor newer. Then the caller should keep asking all
-    /// nodes for whole maps.
-    #[must_use]
-    pub fn doubts_map(&self, now: Time) -> bool {
-        let Witnesses { own, answers } = &self.witnesses;
-        answers.values().any(|answer| answer.fingerprint != *own && now.micros_since(answer.last) < DISSENT_MICROS_MAX)
-    }
-
-    /// How often the router has dropped its map. A session must not be used once this has grown since it was opened,
-    /// because its number may be another client's: see [`Attempt::session_dropped`](super::Attempt::session_dropped).
-    #[must_use]
-    pub fn restores(&self) -> u64 {
-        self.restores
-    }
-}
-
 /// A hash of the parts of a map that routing needs. Nodes of all releases tell these alike.
-fn fingerprint(map: &ShardMap) -> u64 {
+pub(super) fn fingerprint(map: &ShardMap) -> u64 {
     let mut bytes = Vec::new();
     put_varint(&mut bytes, map.version.0);
     for node in &map.nodes {
@@ -118,13 +90,14 @@ fn fingerprint(map: &ShardMap) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
     use crate::{
         membership::founding::tests::record,
         model::{
             error::{ErrorKind, Outcome},
             types::{MapVersion, Position},
         },
-        routing::router::{Attempt, Decision, Destination, Last, OperationKind},
+        routing::router::{Attempt, Decision, Destination, Last, OperationKind, Router},
     };
 
     fn map(version: u64, nodes: u64, shards: u32) -> ShardMap {

@@ -42,6 +42,7 @@ impl Window {
             return None;
         }
         self.open.push_back(true);
+        debug_assert_eq!(self.open.front(), Some(&true), "the floor is an open sequence");
         Some(Sequence(self.closed + self.open.len() as u64))
     }
 

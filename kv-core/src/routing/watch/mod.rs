@@ -1,16 +1,16 @@
 //! Watches: the changes of a range of keys, each once and in order.
 //!
 //! Each change of a key raises the revision of its shard, and a shard that is split off counts on from the revision of
-//! the split. So the place of a watch is a revision for each arc of the ring: its [`WatchToken`]. A [`Watcher`] asks a replica of
-//! each shard for the changes behind its place, and the replica answers when it has some. A replica holds nothing for a
-//! watcher but its request. So a watcher that does not read costs nothing, and may lose its place.
+//! the split. So the place of a watch is a revision for each arc of the ring: its [`WatchToken`]. A [`Watcher`] asks a
+//! replica of each shard for the changes behind its place, and the replica answers when it has some. A replica holds
+//! nothing for a watcher but its request. So a watcher that does not read costs nothing, and may lose its place.
 //!
-//! A watch that begins with the entries that exist lists them arc by arc. Its place then also has the first key that is not
-//! listed yet. Changes of the keys from there on are left out, because the listing will show their result. Only a few arcs
-//! are listed at a time, so that a token has only a few keys.
+//! A watch that begins with the entries that exist lists them arc by arc. Its place then also has the first key that is
+//! not listed yet. Changes of the keys from there on are left out, because the listing will show their result. Only a
+//! few arcs are listed at a time, so that a token has only a few keys.
 //!
-//! After a restore a shard gives its revisions again. So a place also names the generation that drew its revision, and a replica
-//! whose generations don't fit it lacks the history.
+//! After a restore a shard gives its revisions again. So a place also names the generation that drew its revision, and
+//! a replica whose generations don't fit it lacks the history.
 //!
 //! Invariant: a place always means "everything up to here is told".
 
@@ -39,7 +39,8 @@ pub struct ChangesRequest {
     pub range: KeyRange,
     /// Only keys at these positions.
     pub arc: Arc,
-    /// The revision up to which the caller knows all changes. Without one, the leader answers with the present revision.
+    /// The revision up to which the caller knows all changes. Without one, the leader answers with the present
+    /// revision.
     pub after: Option<Revision>,
     /// The generation that drew that revision, or a later one.
     pub generation: Option<Generation>,

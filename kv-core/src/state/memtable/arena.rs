@@ -1,15 +1,15 @@
-//! The memory of a table's records: keys and values next to each other, in a few large chunks.
+//! The memory of a memtable's records: keys and values next to each other, in a few large chunks.
 //!
 //! With an allocation for each record, every write would cost an allocation and the release of the old record, and a
-//! dropped table would release a hundred thousand at once. Here a new value overwrites the old one where it fits, and a
-//! table is released chunk by chunk. A record that does not fit is written again at the end, including its key, and its
-//! old place stays unused until the table is dropped. The value then gets at least twice its old room. So a record
-//! moves a dozen times at most, and its old places take at most twice the room of the current one.
+//! dropped memtable would release a hundred thousand at once. Here a new value overwrites the old one where it fits,
+//! and a memtable is released chunk by chunk. A record that does not fit is written again at the end, including its
+//! key, and its old place stays unused until the memtable is dropped. The value then gets at least twice its old room.
+//! So a record moves a dozen times at most, and its old places take at most twice the room of the current one.
 //!
 //! A long value has an allocation of its own, which readers share, because copying it would cost more than counting
 //! references.
 //!
-//! [`Table`](super::table::Table) finds records by their keys.
+//! [`Memtable`](super::table::Memtable) finds records by their keys.
 
 use bytes::Bytes;
 
@@ -18,7 +18,7 @@ use bytes::Bytes;
 const HEAD_BYTES: usize = 8;
 /// Size of a chunk once there are many. Every record fits into one, and an offset in it fits into [`OFFSET_BITS`].
 const CHUNK_BYTES: usize = 64 * 1024;
-/// Size of the first chunk, since most tables have little data. Each later chunk is as large as all earlier ones
+/// Size of the first chunk, since most memtables have little data. Each later chunk is as large as all earlier ones
 /// together.
 const CHUNK_BYTES_MIN: usize = 512;
 /// Longest value that is stored in a chunk.
@@ -28,17 +28,17 @@ const OFFSET_BITS: u32 = (CHUNK_BYTES / HEAD_BYTES).trailing_zeros();
 
 /// The position of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place(pub(in crate::state) u32);
+pub struct Place(pub(crate) u32);
 
 /// A point between two records, or behind the last.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::state) struct Point {
+pub(crate) struct Point {
     chunk: usize,
     offset: usize,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(in crate::state) struct Arena {
+pub(crate) struct Arena {
     /// Only the last one grows, up to its initial capacity.
     chunks: Vec<Vec<u8>>,
     chunk_bytes: usize,
@@ -67,18 +67,18 @@ enum ValueKind {
 
 impl Arena {
     /// Bytes of all records, of unused old places, and of long values. The unused ends of chunks are not counted.
-    pub(in crate::state) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Adds a record. Its value is given in two parts; `None` makes a tombstone.
-    pub(in crate::state) fn add(&mut self, key: &[u8], value: Option<[&[u8]; 2]>) -> Place {
+    pub(crate) fn add(&mut self, key: &[u8], value: Option<[&[u8]; 2]>) -> Place {
         let short = value.map_or(0, bytes_of);
         self.add_with_room(key, if short > SHORT_BYTES_MAX { 0 } else { short }, value)
     }
 
     /// Replaces the value of a record, and returns the record's new position.
-    pub(in crate::state) fn replace(&mut self, place: Place, key: &[u8], value: Option<[&[u8]; 2]>) -> Place {
+    pub(crate) fn replace(&mut self, place: Place, key: &[u8], value: Option<[&[u8]; 2]>) -> Place {
         let head = self.head(place);
         let room = usize::from(head.room);
         if let ValueKind::Long(number) = head.kind {
@@ -103,13 +103,13 @@ impl Arena {
     }
 
     /// The key of a record.
-    pub(in crate::state) fn key(&self, place: Place) -> &[u8] {
+    pub(crate) fn key(&self, place: Place) -> &[u8] {
         let record = self.record(place);
         &record[HEAD_BYTES..][..usize::from(Head::of(record).key_bytes)]
     }
 
     /// The key and value of a record; `None` stands for a tombstone.
-    pub(in crate::state) fn get(&self, place: Place) -> (&[u8], Option<&[u8]>) {
+    pub(crate) fn get(&self, place: Place) -> (&[u8], Option<&[u8]>) {
         let record = self.record(place);
         let head = Head::of(record);
         let (key, room) = record[HEAD_BYTES..].split_at(usize::from(head.key_bytes));
@@ -122,16 +122,16 @@ impl Arena {
     }
 
     /// The value of a record as independent [`Bytes`]: a copy of a short value, or a reference to a long one.
-    pub(in crate::state) fn share(&self, place: Place) -> Option<Bytes> {
+    pub(crate) fn share(&self, place: Place) -> Option<Bytes> {
         match self.head(place).kind {
             ValueKind::Long(number) => Some(self.longs[number as usize].clone()),
             _ => self.get(place).1.map(Bytes::copy_from_slice),
         }
     }
 
-    /// The next record from this point on, in the order in which they were added; moves the point behind it. A record that
-    /// has moved comes again, and its old place still has its key.
-    pub(in crate::state) fn next_added(&self, point: &mut Point) -> Option<Place> {
+    /// The next record from this point on, in the order in which they were added; moves the point behind it. A record
+    /// that has moved comes again, and its old place still has its key.
+    pub(crate) fn next_added(&self, point: &mut Point) -> Option<Place> {
         if !self.has_behind(*point) {
             return None;
         }
@@ -145,7 +145,7 @@ impl Arena {
     }
 
     /// Whether records were added behind this point.
-    pub(in crate::state) fn has_behind(&self, point: Point) -> bool {
+    pub(crate) fn has_behind(&self, point: Point) -> bool {
         self.chunks.last().is_some_and(|last| point.chunk + 1 < self.chunks.len() || point.offset < last.len())
     }
 
@@ -166,6 +166,8 @@ impl Arena {
         if let (ValueKind::Short(_), Some(parts)) = (kind, value) {
             parts.iter().for_each(|part| chunk.extend_from_slice(part));
         }
+        debug_assert!(chunk.len() <= at + bytes, "a value fits the room of its record");
+        debug_assert!(at < CHUNK_BYTES, "the offset of a record fits into its place");
         chunk.resize(at + bytes, 0);
         place_at(number, at)
     }

@@ -1,6 +1,12 @@
-//! The memtables: the records that changed since the last checkpoint, and the lookup that goes through them to the key index.
+//! The memtables: the records that changed since the last checkpoint, and the lookup that goes through them to the key
+//! index.
 
-pub(crate) mod arena;
-pub(crate) mod order;
-pub(crate) mod table;
+mod arena;
+mod order;
+mod table;
 pub mod tables;
+
+pub use self::{
+    arena::Place,
+    table::{FrozenMemtable, Memtable},
+};

@@ -1,36 +1,36 @@
-//! The order of a table's keys, for scans.
+//! The order of a memtable's keys, for scans.
 //!
-//! A table has none until a scan comes, and a write never touches it. The order consists of sorted runs of a bounded length,
-//! so that each step of making it takes a bounded time. A scan first has the records that were added since the last one
-//! sorted into the last run. It then merges the runs as it reads.
+//! A memtable has none until a scan comes, and a write never touches it. The order consists of sorted runs of a bounded
+//! length, so that each step of making it takes a bounded time. A scan first has the records that were added since the
+//! last one sorted into the last run. It then merges the runs as it reads.
 
 use std::{cmp::Ordering, collections::BinaryHeap};
 
 use super::{
     arena::{Place, Point},
-    table::Table,
+    table::Memtable,
 };
 use crate::storage::disk::Span;
 
 /// Most records of a run. Sorting them takes about half a millisecond.
-pub(in crate::state) const RUN_RECORDS_MAX: usize = 4_096;
+pub(crate) const RUN_RECORDS_MAX: usize = 4_096;
 
-/// The order of one table's keys.
+/// The order of one memtable's keys.
 #[derive(Clone, Debug, Default)]
-pub(in crate::state) struct Order {
+pub(crate) struct Order {
     runs: Vec<Vec<Place>>,
     /// The records up to here are in the runs.
     end: Point,
 }
 
 impl Order {
-    /// Whether it has all keys of its table.
-    pub(in crate::state) fn is_complete(&self, table: &Table) -> bool {
+    /// Whether it has all keys of its memtable.
+    pub(crate) fn is_complete(&self, table: &Memtable) -> bool {
         !table.records.has_behind(self.end)
     }
 
     /// Fills the last run, or a new one, with records that are missing. Returns the length of that run.
-    pub(in crate::state) fn step(&mut self, table: &Table, run_records_max: usize) -> usize {
+    pub(crate) fn step(&mut self, table: &Memtable, run_records_max: usize) -> usize {
         let mut run = self.runs.pop_if(|last| last.len() < run_records_max).unwrap_or_default();
         let room = run_records_max - run.len();
         run.extend(std::iter::from_fn(|| table.records.next_added(&mut self.end)).take(room));
@@ -42,20 +42,20 @@ impl Order {
     }
 }
 
-/// The keys of some tables within a span, in its direction, each once.
-pub(in crate::state) struct Keys<'a>(BinaryHeap<Run<'a>>);
+/// The keys of some memtables within a span, in its direction, each once.
+pub(crate) struct MergedKeys<'a>(BinaryHeap<Run<'a>>);
 
 /// The rest of a run. The greatest one has the next key.
 struct Run<'a> {
     key: &'a [u8],
     rest: &'a [Place],
-    table: &'a Table,
+    table: &'a Memtable,
     reverse: bool,
 }
 
-impl<'a> Keys<'a> {
-    pub(in crate::state) fn new(tables: impl Iterator<Item = (&'a Table, &'a Order)>, span: &Span<'_>) -> Self {
-        let runs = tables.flat_map(|(table, order)| order.runs.iter().map(move |run| (table, run)));
+impl<'a> MergedKeys<'a> {
+    pub(crate) fn new(memtables: impl Iterator<Item = (&'a Memtable, &'a Order)>, span: &Span<'_>) -> Self {
+        let runs = memtables.flat_map(|(table, order)| order.runs.iter().map(move |run| (table, run)));
         let within = runs.filter_map(|(table, run)| {
             let run = &run[run.partition_point(|place| table.records.key(*place) < span.from)..];
             Run::new(table, &run[..run.partition_point(|place| table.records.key(*place) < span.to)], span.reverse)
@@ -64,12 +64,12 @@ impl<'a> Keys<'a> {
     }
 
     /// The next key.
-    pub(in crate::state) fn peek(&self) -> Option<&'a [u8]> {
+    pub(crate) fn peek(&self) -> Option<&'a [u8]> {
         self.0.peek().map(|run| run.key)
     }
 
     /// Goes behind a key, if it is the next. Returns whether it was.
-    pub(in crate::state) fn pass(&mut self, key: &[u8]) -> bool {
+    pub(crate) fn pass(&mut self, key: &[u8]) -> bool {
         let is_next = self.peek() == Some(key);
         while self.peek() == Some(key)
             && let Some(run) = self.0.pop()
@@ -81,7 +81,7 @@ impl<'a> Keys<'a> {
 }
 
 impl<'a> Run<'a> {
-    fn new(table: &'a Table, places: &'a [Place], reverse: bool) -> Option<Self> {
+    fn new(table: &'a Memtable, places: &'a [Place], reverse: bool) -> Option<Self> {
         let (place, rest) = if reverse { places.split_last() } else { places.split_first() }?;
         Some(Self { key: table.records.key(*place), rest, table, reverse })
     }
@@ -122,7 +122,7 @@ mod tests {
             (from, to, reverse) in (0..30_u8, 20..70_u8, any::<bool>()),
             run_records_max in 1..20_usize,
         ) {
-            let (mut table, mut order, mut all) = (Table::default(), Order::default(), BTreeSet::new());
+            let (mut table, mut order, mut all) = (Memtable::default(), Order::default(), BTreeSet::new());
             for (key, bytes, is_ordered) in writes {
                 table.set(&[key], (bytes > 20).then_some(&vec![0; bytes][..]));
                 all.insert(key);
@@ -134,7 +134,7 @@ mod tests {
                 prop_assert!(order.step(&table, run_records_max) <= run_records_max);
             }
             let span = Span { from: &[from], to: &[to], reverse, count_max: 1, bytes_max: 1 };
-            let mut keys = Keys::new([(&table, &order)].into_iter(), &span);
+            let mut keys = MergedKeys::new([(&table, &order)].into_iter(), &span);
             let mut found: Vec<u8> = std::iter::from_fn(|| keys.peek().filter(|key| keys.pass(key)).map(|key| key[0])).collect();
             if reverse {
                 found.reverse();

@@ -2,16 +2,18 @@
 //!
 //! Every write sets a record here and most reads look one up, so no other part of a node's memory is accessed as often.
 //! An ordered map would compare a key with a dozen others, all in different places of memory. The hash table compares
-//! it with the one that has the same hash. The records are sorted by [`Table::order`] when the table is written to a
-//! checkpoint, and by [`super::order`] if a scan comes.
+//! it with the one that has the same hash. The records are sorted by [`Memtable::order`] when the memtable is written
+//! to a checkpoint, and by [`order`](super::order) if a scan comes.
 //!
 //! Records are never removed, since a deleted one becomes a tombstone. This keeps the probing simple. The content of a
-//! table does not depend on the order in which records were set. The number of bytes does, but that only matters to the
-//! replica itself.
+//! memtable does not depend on the order in which records were set. The number of bytes does, but that only matters to
+//! the replica itself.
 //!
 //! The hash has a seed that differs on each node and at each start, so that keys which collide on one do not collide on
 //! another. *Caveat*: XXH3 is not a cryptographic keyed hash. An attacker who learns the seed can choose keys that make
 //! lookups slow.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -23,13 +25,16 @@ const SLOTS_MIN: usize = 16;
 
 /// A set of changed records. Each key has a value, or a tombstone if it was deleted.
 #[derive(Clone, Debug, Default)]
-pub struct Table {
+pub struct Memtable {
     seed: u64,
-    pub(in crate::state) records: Arena,
+    pub(crate) records: Arena,
     slots: Vec<Slot>,
     /// Number of records, which is that of used slots.
     count: usize,
 }
+
+/// A memtable that accepts no more writes. The turn and the checkpoint thread share it.
+pub type FrozenMemtable = Arc<Memtable>;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Slot {
@@ -48,8 +53,8 @@ impl Slot {
     }
 }
 
-impl Table {
-    /// An empty table whose hash has this seed.
+impl Memtable {
+    /// An empty memtable whose hash has this seed.
     #[must_use]
     pub fn with_seed(seed: u64) -> Self {
         Self { seed, ..Self::default() }
@@ -79,7 +84,7 @@ impl Table {
         }
     }
 
-    /// The value of a key; `None` if the table has no record of it, `Some(None)` if it has a tombstone.
+    /// The value of a key; `None` if the memtable has no record of it, `Some(None)` if it has a tombstone.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
         if self.slots.is_empty() {
@@ -95,10 +100,11 @@ impl Table {
         self.records.bytes()
     }
 
-    /// The places of its records, ascending by key, for [`Table::record`].
+    /// The places of its records, ascending by key, for [`Memtable::record`].
     #[must_use]
     pub fn order(&self) -> Vec<Place> {
         let mut order: Vec<_> = self.slots.iter().filter_map(|slot| slot.place()).collect();
+        debug_assert_eq!(order.len(), self.count, "each record has one slot");
         order.sort_unstable_by(|a, b| self.records.key(*a).cmp(self.records.key(*b)));
         order
     }
@@ -106,7 +112,7 @@ impl Table {
     /// The key and value of the record at this place; `None` stands for a tombstone.
     ///
     /// # Panics
-    /// Possibly, if the place is not from this table.
+    /// Possibly, if the place is not from this memtable.
     #[must_use]
     pub fn record(&self, place: Place) -> (&[u8], Option<&[u8]>) {
         self.records.get(place)
@@ -120,6 +126,7 @@ impl Table {
     /// The slot and place of the record with this key, or as an error the free slot where the search ends. There must
     /// be a free slot.
     fn find(&self, hash: u32, key: &[u8]) -> Result<(usize, Place), usize> {
+        debug_assert!(self.count < self.slots.len(), "a free slot ends every probe sequence");
         let mask = self.slots.len() - 1;
         let mut at = hash as usize & mask;
         loop {
@@ -158,7 +165,7 @@ mod tests {
 
     #[test]
     fn keys_that_collide_under_one_seed_do_not_under_another() {
-        let (one, other) = (Table::with_seed(1), Table::with_seed(2));
+        let (one, other) = (Memtable::with_seed(1), Memtable::with_seed(2));
         // Of 2,000 keys a few hundred pairs have the same 16 bits of the hash.
         let mut met: BTreeMap<u16, String> = BTreeMap::new();
         let mut pairs = Vec::new();
@@ -176,7 +183,7 @@ mod tests {
     fn it_behaves_like_an_ordered_map() {
         let mut random = numbers(7);
         for keys in [1, 3, 40, 2_000] {
-            let (mut table, mut model) = (Table::with_seed(keys), BTreeMap::new());
+            let (mut table, mut model) = (Memtable::with_seed(keys), BTreeMap::new());
             assert_eq!(table.get(b"k"), None);
             for change in 0..4 * keys.max(50) {
                 let key = match random() % keys {
@@ -205,7 +212,7 @@ mod tests {
 
     #[test]
     fn keys_of_one_hash_are_kept_apart() {
-        let mut table = Table::default();
+        let mut table = Memtable::default();
         (0..4).for_each(|number: u8| table.set(&[number], Some(&[number])));
         // All records get the hash of the first one, so that each is found only after those before it.
         let hash = table.hash_of(&[0]);

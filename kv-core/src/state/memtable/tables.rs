@@ -1,33 +1,33 @@
-//! The lookup of records: first in the active table, then in the frozen table, then in the tree of the key index.
+//! The lookup of records: first in the active memtable, then in the frozen memtable, then in the tree of the key index.
 //!
-//! The tables also have tombstones, so that a record that was deleted after the tree was written is not found in the
+//! The memtables also have tombstones, so that a record that was deleted after the tree was written is not found in the
 //! tree.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::{
+    order::{MergedKeys, Order, RUN_RECORDS_MAX},
+    table::{FrozenMemtable, Memtable},
+};
 use crate::{
     model::types::{LogIndex, ReplicaId},
-    state::{
-        memtable::order::{Keys, Order, RUN_RECORDS_MAX},
-        record::{FrozenTable, Table},
-    },
     storage::disk::{Scanned, Span, StateStore, StoreError},
 };
 
-/// Most deleted records that one [`Tables::walk`] passes.
+/// Most deleted records that one [`Memtables::walk`] passes.
 const TOMBSTONES_MAX: usize = 4_096;
 /// Bytes for which a record counts beside its own, where the work of a turn is bounded.
 pub(crate) const RECORD_COST_BYTES: usize = 128;
 
 /// The first records of a span.
-pub(in crate::state) struct Walked {
-    pub(in crate::state) records: Vec<(Bytes, Bytes)>,
+pub(crate) struct Walked {
+    pub(crate) records: Vec<(Bytes, Bytes)>,
     /// If more may follow: the last key that was looked at.
-    pub(in crate::state) last: Option<Bytes>,
+    pub(crate) last: Option<Bytes>,
     /// The work that it took, in bytes.
-    pub(in crate::state) cost: usize,
+    pub(crate) cost: usize,
 }
 
 /// A replica's tree in the key index.
@@ -47,50 +47,46 @@ impl<'a, S: StateStore> Tree<'a, S> {
         self.store.get(self.replica, key)
     }
 
-    pub(in crate::state) fn range(&self, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    pub(crate) fn range(&self, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.store.range(self.replica, from, count_max)
     }
 }
 
 #[derive(Clone, Debug, Default)]
-pub(in crate::state) struct Tables {
+pub(crate) struct Memtables {
     seed: u64,
-    pub(in crate::state) active: Table,
-    pub(in crate::state) frozen: Option<(LogIndex, FrozenTable)>,
+    pub(crate) active: Memtable,
+    pub(crate) frozen: Option<(LogIndex, FrozenMemtable)>,
     active_order: Order,
     frozen_order: Order,
 }
 
-impl Tables {
-    /// Empty tables whose hashes have this seed.
-    pub(in crate::state) fn with_seed(seed: u64) -> Self {
-        Self { seed, active: Table::with_seed(seed), ..Self::default() }
+impl Memtables {
+    /// Empty memtables whose hashes have this seed.
+    pub(crate) fn with_seed(seed: u64) -> Self {
+        Self { seed, active: Memtable::with_seed(seed), ..Self::default() }
     }
 
-    pub(in crate::state) fn get<S: StateStore>(
-        &self,
-        tree: &Tree<'_, S>,
-        key: &[u8],
-    ) -> Result<Option<Bytes>, StoreError> {
+    pub(crate) fn get<S: StateStore>(&self, tree: &Tree<'_, S>, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.changed(key).map_or_else(|| tree.get(key), Ok)
     }
 
-    pub(in crate::state) fn freeze(&mut self, index: LogIndex) -> FrozenTable {
+    pub(crate) fn freeze(&mut self, index: LogIndex) -> FrozenMemtable {
         assert!(self.frozen.is_none(), "the previous frozen table is in the tree");
-        let table = Arc::new(std::mem::replace(&mut self.active, Table::with_seed(self.seed)));
+        let table = Arc::new(std::mem::replace(&mut self.active, Memtable::with_seed(self.seed)));
         self.frozen = Some((index, Arc::clone(&table)));
         self.frozen_order = std::mem::take(&mut self.active_order);
         table
     }
 
-    pub(in crate::state) fn drop_frozen(&mut self, index: LogIndex) -> Option<FrozenTable> {
+    pub(crate) fn drop_frozen(&mut self, index: LogIndex) -> Option<FrozenMemtable> {
         let (_, table) = self.frozen.take_if(|(frozen, _)| *frozen == index)?;
         self.frozen_order = Order::default();
         Some(table)
     }
 
-    /// Orders the tables further, until the budget of bytes is used up. Returns whether they are ordered.
-    pub(in crate::state) fn order(&mut self, budget: &mut usize) -> bool {
+    /// Orders the memtables further, until the budget of bytes is used up. Returns whether they are ordered.
+    pub(crate) fn order(&mut self, budget: &mut usize) -> bool {
         let frozen = self.frozen.as_ref().map(|(_, table)| (&**table, &mut self.frozen_order));
         for (table, order) in frozen.into_iter().chain([(&self.active, &mut self.active_order)]) {
             while !order.is_complete(table) {
@@ -103,19 +99,17 @@ impl Tables {
         true
     }
 
-    /// The first live records of a span. The tables must be [ordered](Self::order).
+    /// The first live records of a span. The memtables must be [ordered](Self::order).
     ///
-    /// The checkpoint thread may write the tree meanwhile. It writes only keys of the frozen table, which hides them here.
-    pub(in crate::state) fn walk<S: StateStore>(
-        &self,
-        tree: &Tree<'_, S>,
-        span: &Span<'_>,
-    ) -> Result<Walked, StoreError> {
+    /// The checkpoint thread may write the tree meanwhile. It writes only keys of the frozen memtable, which hides them
+    /// here.
+    pub(crate) fn walk<S: StateStore>(&self, tree: &Tree<'_, S>, span: &Span<'_>) -> Result<Walked, StoreError> {
+        debug_assert!(self.active_order.is_complete(&self.active), "a walk would miss keys that are not ordered yet");
         let Scanned { records: stored, has_more, read_bytes } = tree.store.scan_in_turn(tree.replica, span)?;
         let mut cost = read_bytes + RECORD_COST_BYTES * stored.len();
         let frozen = self.frozen.as_ref().map(|(_, table)| (&**table, &self.frozen_order));
 
-        let mut changed = Keys::new(frozen.into_iter().chain([(&self.active, &self.active_order)]), span);
+        let mut changed = MergedKeys::new(frozen.into_iter().chain([(&self.active, &self.active_order)]), span);
         let comes_first = |key: &[u8], other: &[u8]| if span.reverse { key > other } else { key < other };
         let (mut stored, mut records, mut bytes, mut tombstones) = (stored.into_iter().peekable(), Vec::new(), 0, 0);
         loop {

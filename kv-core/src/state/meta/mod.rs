@@ -1,9 +1,9 @@
-//! The meta shard's account of the cluster: standings of nodes, rows of shards, and plans for their replicas.
+//! The state of the cluster in the meta shard: standings of nodes, rows of shards, and plans for their replicas.
 //!
 //! The state has it from [`Level::MEMBERS`] on. Before that all rows are those of the founding.
 //!
 //! Invariant: a shard's group decides which replicas it has. A row follows the group ([`ClusterCommand::Follow`]) and
-//! names the index at which the group has its replicas, so that an earlier account that comes late changes nothing.
+//! names the index at which the group has its replicas, so that an earlier report that comes late changes nothing.
 //!
 //! Invariant: ids of nodes and replicas are drawn here, and never twice.
 //!
@@ -11,6 +11,8 @@
 //! reason. An id that a plan has dropped before the group had it is listed too: the replica may exist on its node.
 
 mod plans;
+pub(super) mod shard;
+pub mod silence;
 mod splits;
 
 use std::{
@@ -38,7 +40,7 @@ use crate::{
     },
 };
 
-/// The account of the cluster.
+/// The state of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterState {
     rows: BTreeMap<ShardId, ClusterRow>,
@@ -58,7 +60,7 @@ pub struct ClusterState {
     pub(super) ledger: Arc<Ledger>,
 }
 
-/// The account of one shard.
+/// The row of one shard, with its plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ClusterRow {
     row: ShardRow,
@@ -88,7 +90,7 @@ const KIND_ACCEPTANCE: u8 = 7;
 const KIND_USERS: u8 = 8;
 const KIND_ACT: u8 = 9;
 
-/// The key of a record of this account. Those of node descriptions are shorter.
+/// The key of a record of this state. Those of node descriptions are shorter.
 fn key(kind: u8, id: u64) -> RecordKey {
     let mut key = RecordKey::new();
     key.extend_from_slice(&[SPACE_NODES, kind]);
@@ -96,7 +98,7 @@ fn key(kind: u8, id: u64) -> RecordKey {
     key
 }
 
-/// Whether a key of [`SPACE_NODES`] is one of a record of this account.
+/// Whether a key of [`SPACE_NODES`] is one of a record of this state.
 pub(super) fn is_cluster_key(key: &[u8]) -> bool {
     key.len() == 10
 }
@@ -139,7 +141,7 @@ impl ClusterState {
         reader.finish()
     }
 
-    /// The map that follows from this account and from the nodes' descriptions.
+    /// The map that follows from this state and from the nodes' descriptions.
     pub(super) fn map(&self, level: Level, version: MapVersion, nodes: &BTreeMap<NodeId, NodeDescription>) -> ShardMap {
         let is_member = |node: &&NodeDescription| self.standing(node.node) != Standing::Removed;
         let plans = self.rows.values().filter_map(|row| Some((row.row.shard, row.plan.clone()?)));
@@ -192,8 +194,8 @@ impl ClusterState {
         map.nodes.iter().filter(is_new).cloned().collect()
     }
 
-    /// Takes the nodes and replicas that a recovery from the loss of a majority has left. All other nodes are removed. Gives the
-    /// nodes that were not described yet.
+    /// Takes the nodes and replicas that a recovery from the loss of a majority has left. All other nodes are removed.
+    /// Gives the nodes that were not described yet.
     pub(super) fn recover(
         &mut self,
         map: &ShardMap,
@@ -239,8 +241,8 @@ impl ClusterState {
         map.nodes.iter().filter(is_new).cloned().collect()
     }
 
-    /// Applies a command in a state of this level. `version` is that of the map if the command changes it. A new node is
-    /// described in the outcome's second part.
+    /// Applies a command in a state of this level. `version` is that of the map if the command changes it. A new node
+    /// is described in the outcome's second part.
     pub(super) fn apply(
         &mut self,
         command: &ClusterCommand,
@@ -362,11 +364,11 @@ impl ClusterState {
         if !nodes.contains_key(&node) || present == Standing::Removed {
             return Err(NotChanged::NoNode(node));
         }
-        // A person's order stands above what the cluster has noticed by itself.
+        // An operator's command stands above what the cluster has noticed by itself.
         if standing == Standing::Dead && !present.takes_replicas() {
             return Ok(());
         }
-        // The leader that proposed this may not have known of the person's last order.
+        // The leader that proposed this may not have known of the operator's last command.
         if standing == Standing::Removed && present != Standing::Leaving {
             return Ok(());
         }
@@ -483,7 +485,6 @@ impl ClusterRow {
     }
 }
 
-pub mod silence;
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]

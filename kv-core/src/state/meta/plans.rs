@@ -1,4 +1,4 @@
-//! Plans for the replicas of shards in the account of the cluster, and rows that follow their groups.
+//! Plans for the replicas of shards in the state of the cluster, and rows that follow their groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,6 +54,10 @@ impl ClusterState {
         if replicas == *planned {
             return Ok(());
         }
+        debug_assert!(
+            replicas.iter().map(|place| &place.node).eq(wanted),
+            "a plan has one replica on each wanted node"
+        );
         let others: Vec<_> = known.into_iter().filter(|place| !replicas.contains(place)).collect();
         self.give_up_split(shard, changes);
         let row = self.rows.get_mut(&shard).ok_or(NotChanged::NoShard)?;
@@ -72,8 +76,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Plans the present replicas again for each shard that was to give up the one on this node. If other nodes are still
-    /// to go, the planner orders that anew.
+    /// Plans the present replicas again for each shard that was to give up the one on this node. If other nodes are
+    /// still to go, the planner plans that anew.
     pub(super) fn withdraw_plans(
         &mut self,
         node: NodeId,
@@ -108,7 +112,8 @@ impl ClusterState {
         if !voters.iter().chain(others).all(|place| known.contains(place)) {
             return Err(NotChanged::Outdated);
         }
-        // Until the group has noted the plan, a leader may still carry out an earlier one: all that was planned may be there.
+        // Until the group has noted the plan, a leader may still carry out an earlier one: all that was planned may be
+        // there.
         let is_noted = noted == number;
         row.followed = index;
         let planned = row.plan.as_ref().map_or(&[][..], |plan| &plan.replicas);
@@ -134,6 +139,7 @@ impl ClusterState {
                 row.plan = None;
             }
         }
+        debug_assert!(removed.iter().all(|place| !replicas.contains(place)), "no voter is listed as removed");
         if replicas != row.row.replicas {
             row.row.replicas = replicas;
             row.row.epoch = row.row.epoch.next();

@@ -36,13 +36,13 @@ impl Silence {
         self.0.trailing_zeros() >= self.minutes()
     }
 
-    pub(in crate::state) fn encode(self) -> Vec<u8> {
+    pub(crate) fn encode(self) -> Vec<u8> {
         let mut record = Vec::new();
         put_u64(&mut record, self.0);
         record
     }
 
-    pub(in crate::state) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
+    pub(crate) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         match reader.u64()? {
             0 => Err(CodecError("a silent minute")),
             bits if bits >> MINUTES != 0 => Err(CodecError("60 minutes")),

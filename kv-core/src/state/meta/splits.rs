@@ -1,4 +1,4 @@
-//! Splits in the account of the cluster.
+//! Splits in the state of the cluster.
 //!
 //! 1. A split is planned: the cut, the epoch and all ids are drawn here, once.
 //! 2. A majority of its nodes has copied what the new shard will hold, so that it can serve soon after the split.
@@ -51,6 +51,8 @@ impl ClusterState {
         let replicas = replicas.collect();
         let cut = Position(arc.first.0 + (arc.last.0 - arc.first.0) / 2 + 1);
         let split = Split { child, cut, epoch: epoch.next(), replicas, ready: Vec::new() };
+        debug_assert!(arc.first < cut && cut <= arc.last, "a split leaves both shards a position");
+        debug_assert!(!self.rows.contains_key(&child), "the id of a shard is drawn once");
         self.note_split(shard, Some(split), changes);
         changes.push(self.counters());
         Ok(())
@@ -59,6 +61,7 @@ impl ClusterState {
     /// Ends a split that is not prepared yet. Its nodes delete their copies.
     pub(super) fn give_up_split(&mut self, shard: ShardId, changes: &mut Changes) {
         let Some(split) = self.splits.get(&shard).cloned() else { return };
+        debug_assert!(!split.is_prepared(), "no leader can have proposed a split that gives way");
         point!(SplitGaveWay);
         self.note_split(shard, None, changes);
         split.replicas.into_iter().for_each(|place| self.note_removed(place, changes));

@@ -1,4 +1,4 @@
-//! The account of the cluster without the rest of the state, and groups that follow every plan at once.
+//! The state of the cluster without the rest of the state, and groups that follow every plan at once.
 
 use super::*;
 

@@ -10,27 +10,31 @@
 //! is not enough, and beyond the number of sessions in any case, whole sessions are dropped, the least recently used
 //! first. A client of a dropped session is told `SessionExpired`, so a write never runs a second time unnoticed.
 //!
-//! Many shards together can still fill a node. Then their leaders have the least recently used sessions dropped, by a command.
+//! Many shards together can still fill a node. Then their leaders have the least recently used sessions dropped, by a
+//! command.
 
-pub(crate) mod outcomes;
+mod outcomes;
+#[cfg(feature = "node")]
+pub(crate) mod sequences;
+mod session;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-pub use super::sessions::outcomes::Remembered;
+pub(crate) use self::session::{decode_session, encode_session};
+use self::{outcomes::OUTCOME_BYTES, sequences::SequenceMap, session::empty_bytes};
+pub use self::{
+    outcomes::Remembered,
+    session::{LastApplied, Session},
+};
 use crate::{
     model::{
         codec::CodecError,
         command::{Action, Command, CommandOutcome, SessionStamp, Write},
-        sequences::SequenceMap,
-        types::{LogIndex, Sequence, SessionId, UserId},
+        types::{Sequence, SessionId, UserId},
     },
-    state::{
-        codec::session_key,
-        record::RecordKey,
-        sessions::outcomes::{OUTCOME_BYTES, SESSION_BYTES, decode_session, encode_session},
-    },
+    state::record::{RecordKey, codec::session_key},
 };
 
 /// Most open writes of a session. A further one is refused as `SessionFull`.
@@ -41,8 +45,8 @@ pub const SESSIONS_MAX: usize = 65_536;
 pub const SESSION_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Most encoded bytes of one outcome. A larger one is remembered without its previous entry.
 pub const OUTCOME_BYTES_MAX: usize = 4 * 1024;
-/// Bytes of memory that a session takes beside its encoded ones, about. It decides what a trim drops, so it is part of the
-/// data format.
+/// Bytes of memory that a session takes beside its encoded ones, about. It decides what a trim drops, so it is part of
+/// the data format.
 pub const SESSION_OVERHEAD_BYTES: usize = 256;
 
 /// The bounds of a shard's sessions. They decide what is forgotten, so they must be the same for all replicas of a
@@ -98,122 +102,13 @@ pub fn session_bytes_added_max(command: &Command) -> usize {
     }
 }
 
-/// Encoded bytes of a session without outcomes.
-fn empty_bytes(owner: UserId) -> usize {
-    SESSION_BYTES + if owner == UserId::NOBODY { 0 } else { size_of::<u64>() }
-}
-
-/// The time of a session's last use: the index of the entry, and the position of the command in it.
-pub type LastApplied = (LogIndex, u32);
-
-/// One session: the outcomes of its writes from the floor on.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Session {
-    owner: UserId,
-    last_applied: LastApplied,
-    floor: Sequence,
-    outcomes: SequenceMap<Remembered>,
-    bytes: usize,
-    entries: usize,
-}
-
-impl Session {
-    pub(super) fn restore(
-        owner: UserId,
-        last_applied: LastApplied,
-        floor: Sequence,
-        outcomes: SequenceMap<Remembered>,
-    ) -> Self {
-        let bytes = empty_bytes(owner) + outcomes.iter().map(|(_, outcome)| outcome.bytes()).sum::<usize>();
-        let entries = outcomes.iter().filter(|(_, outcome)| outcome.holds_entry()).count();
-        Self { owner, last_applied, floor, outcomes, bytes, entries }
-    }
-
-    /// The user who opened it.
-    #[must_use]
-    pub fn owner(&self) -> UserId {
-        self.owner
-    }
-
-    /// The time of its last use.
-    #[must_use]
-    pub fn last_applied(&self) -> LastApplied {
-        self.last_applied
-    }
-
-    /// The floor. Outcomes below it are forgotten, and writes below it are refused as finished.
-    #[must_use]
-    pub fn floor(&self) -> Sequence {
-        self.floor
-    }
-
-    /// Number of open writes: those that are applied and not below the floor.
-    #[must_use]
-    pub fn open(&self) -> usize {
-        self.outcomes.len()
-    }
-
-    /// Whether a write's outcome is remembered.
-    #[must_use]
-    pub fn has_applied(&self, sequence: Sequence) -> bool {
-        self.outcomes.contains(sequence)
-    }
-
-    /// The remembered outcome of a write.
-    #[must_use]
-    pub fn outcome(&self, sequence: Sequence) -> Option<&Remembered> {
-        self.outcomes.get(sequence)
-    }
-
-    /// The remembered outcomes of applied writes from the floor on, ascending by sequence.
-    pub fn outcomes(&self) -> impl Iterator<Item = (Sequence, &Remembered)> {
-        self.outcomes.iter()
-    }
-
-    /// The encoded size of its record, including the key.
-    #[must_use]
-    pub fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    fn raise_floor(&mut self, floor: Sequence) {
-        if floor <= self.floor {
-            return;
-        }
-        self.floor = floor;
-        while let Some(outcome) = self.outcomes.pop_below(floor) {
-            self.bytes -= outcome.bytes();
-            self.entries -= usize::from(outcome.holds_entry());
-        }
-    }
-
-    fn remember(&mut self, sequence: Sequence, mut outcome: Remembered, outcome_bytes_max: usize) {
-        if outcome.bytes() > outcome_bytes_max {
-            point!(OutcomeCut);
-            outcome.drop_entry();
-        }
-        self.bytes += outcome.bytes();
-        self.entries += usize::from(outcome.holds_entry());
-        if let Some(old) = self.outcomes.insert(sequence, outcome) {
-            self.bytes -= old.bytes();
-            self.entries -= usize::from(old.holds_entry());
-        }
-    }
-
-    fn drop_entries(&mut self) {
-        self.outcomes.values_mut().for_each(Remembered::drop_entry);
-        self.bytes = empty_bytes(self.owner) + self.outcomes.iter().map(|(_, outcome)| outcome.bytes()).sum::<usize>();
-        self.entries = 0;
-    }
-}
-
 /// All sessions of a shard.
 ///
 /// Two maps keep the sessions in the order of their last use. A use does not update them, because uses are far more
 /// frequent than evictions. So their keys may be older than the last use. A search for the least recently used session
 /// first updates the entries at the front.
-#[derive(Clone, Debug)]
-pub(super) struct Sessions {
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Sessions {
     sessions: BTreeMap<SessionId, Kept>,
     /// All sessions, in the order of use.
     by_use: BTreeMap<LastApplied, SessionId>,
@@ -237,79 +132,62 @@ struct Kept {
     is_changed: bool,
 }
 
-impl Default for Sessions {
-    fn default() -> Self {
-        Self::with_bounds(SessionBounds::default())
-    }
-}
-
 impl Sessions {
     /// All sessions, ascending by number.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (SessionId, &Session)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (SessionId, &Session)> {
         self.sessions.iter().map(|(id, kept)| (*id, &kept.session))
     }
 
-    /// No sessions, with these bounds. Smaller bounds than the defaults are for tests.
-    pub(super) fn with_bounds(bounds: SessionBounds) -> Self {
-        Self {
-            sessions: BTreeMap::new(),
-            by_use: BTreeMap::new(),
-            with_entries: BTreeMap::new(),
-            bytes: 0,
-            bounds,
-            changed: BTreeSet::new(),
-            gone: BTreeSet::new(),
-        }
-    }
-
     /// Adds a session from a checkpoint.
-    pub(super) fn restore(&mut self, id: SessionId, encoded: Bytes) -> Result<(), CodecError> {
+    pub(crate) fn restore(&mut self, id: SessionId, encoded: Bytes) -> Result<(), CodecError> {
         let session = decode_session(encoded)?;
         if self.sessions.contains_key(&id) || self.by_use.contains_key(&session.last_applied) {
             return Err(CodecError("sessions that differ"));
         }
-        self.put_in(id, session, false);
+        self.put_in(id, session);
         Ok(())
     }
 
-    pub(super) fn bounds(&self) -> SessionBounds {
+    pub(crate) fn bounds(&self) -> SessionBounds {
         self.bounds
     }
 
-    pub(super) fn set_bounds(&mut self, bounds: SessionBounds) {
+    pub(crate) fn set_bounds(&mut self, bounds: SessionBounds) {
         self.bounds = bounds;
     }
 
-    pub(super) fn get(&self, id: SessionId) -> Option<&Session> {
+    pub(crate) fn get(&self, id: SessionId) -> Option<&Session> {
         self.sessions.get(&id).map(|kept| &kept.session)
     }
 
-    pub(super) fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.sessions.len()
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub(super) fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         self.bytes + SESSION_OVERHEAD_BYTES * self.sessions.len()
     }
 
     /// Drops the least recently used sessions until all take at most so much memory.
-    pub(super) fn trim(&mut self, memory_max: usize) {
+    pub(crate) fn trim(&mut self, memory_max: usize) {
         while self.memory() > memory_max {
             self.evict();
         }
     }
 
-    pub(super) fn open(&mut self, id: SessionId, at: LastApplied, owner: UserId) {
-        self.put_in(id, Session::restore(owner, at, Sequence(0), SequenceMap::default()), true);
+    pub(crate) fn open(&mut self, id: SessionId, at: LastApplied, owner: UserId) {
+        debug_assert!(!self.sessions.contains_key(&id), "a new session has a number that is not in use");
+        self.put_in(id, Session::restore(owner, at, Sequence(0), SequenceMap::default()));
+        self.note_change(id);
         self.keep_bounds();
     }
 
     /// The answer to a write in a session that must not be run; `None` if it must be run.
-    pub(super) fn answer(&mut self, stamp: SessionStamp, at: LastApplied) -> Option<CommandOutcome> {
+    pub(crate) fn answer(&mut self, stamp: SessionStamp, at: LastApplied) -> Option<CommandOutcome> {
         let Some(kept) = self.sessions.get_mut(&stamp.session).filter(|kept| kept.session.owner == stamp.user) else {
             point!(SessionUnknown);
             return Some(CommandOutcome::SessionExpired);
@@ -341,9 +219,10 @@ impl Sessions {
     }
 
     /// Remembers the outcome of a write that was run.
-    pub(super) fn remember(&mut self, stamp: SessionStamp, outcome: Remembered) {
+    pub(crate) fn remember(&mut self, stamp: SessionStamp, outcome: Remembered) {
         let kept = self.sessions.get_mut(&stamp.session).expect("a write runs only in a session that is known");
         self.bytes -= kept.session.bytes;
+        debug_assert!(kept.is_changed, "the next checkpoint writes the session with its new outcome");
         kept.session.remember(stamp.sequence, outcome, self.bounds.outcome_bytes_max);
         self.bytes += kept.session.bytes;
         if kept.session.entries > 0 && kept.with_entries.is_none() {
@@ -353,9 +232,9 @@ impl Sessions {
         self.keep_bounds();
     }
 
-    /// Remembers the outcome of a transaction over shards, even in a full session: its locks can't go before that. A session
-    /// with twice its bound of outcomes is dropped, which decides the transaction too.
-    pub(super) fn remember_in_any_case(&mut self, stamp: SessionStamp, outcome: Remembered) {
+    /// Remembers the outcome of a transaction over shards, even in a full session: its locks can't go before that. A
+    /// session with twice its bound of outcomes is dropped, which decides the transaction too.
+    pub(crate) fn remember_in_any_case(&mut self, stamp: SessionStamp, outcome: Remembered) {
         let kept = self.sessions.get_mut(&stamp.session).expect("an undecided transaction has its session");
         self.bytes -= kept.session.bytes;
         kept.session.raise_floor(stamp.floor);
@@ -363,19 +242,31 @@ impl Sessions {
         if kept.session.open() >= 2 * self.bounds.open_max {
             return self.forget(stamp.session);
         }
-        if !std::mem::replace(&mut kept.is_changed, true) {
-            self.changed.insert(stamp.session);
-        }
+        self.note_change(stamp.session);
         self.remember(stamp, outcome);
     }
 
     /// The records of all sessions that changed since the last call: encoded, or `None` for dropped ones.
-    pub(super) fn take_changes(&mut self) -> Vec<(RecordKey, Option<Bytes>)> {
+    pub(crate) fn take_changes(&mut self) -> Vec<(RecordKey, Option<Bytes>)> {
+        debug_assert_eq!(
+            self.bytes,
+            self.iter().map(|(_, session)| session.bytes).sum(),
+            "the bytes are those of all sessions"
+        );
+        debug_assert_eq!(
+            self.changed.len(),
+            self.sessions.values().filter(|kept| kept.is_changed).count(),
+            "a checkpoint gets every session that changed"
+        );
         let mut records: Vec<_> =
             std::mem::take(&mut self.gone).into_iter().map(|id| (session_key(id), None)).collect();
         for id in std::mem::take(&mut self.changed) {
             let kept = self.sessions.get_mut(&id).expect("a dropped session is removed from the changed ones");
             kept.is_changed = false;
+            debug_assert!(
+                kept.session.entries == 0 || kept.with_entries.is_some(),
+                "every previous entry can be found and dropped"
+            );
             records.push((session_key(id), Some(encode_session(&kept.session))));
         }
         records
@@ -396,11 +287,10 @@ impl Sessions {
         point!(SessionShrunk);
         let kept = self.sessions.get_mut(&id).expect("both maps have only known sessions");
         self.bytes -= kept.session.bytes;
+        debug_assert!(kept.session.entries > 0, "each round frees bytes, so the loop ends");
         kept.session.drop_entries();
         self.bytes += kept.session.bytes;
-        if !std::mem::replace(&mut kept.is_changed, true) {
-            self.changed.insert(id);
-        }
+        self.note_change(id);
     }
 
     fn evict(&mut self) {
@@ -446,9 +336,18 @@ impl Sessions {
         self.bytes -= kept.session.bytes;
         self.changed.remove(&id);
         self.gone.insert(id);
+        debug_assert!(!self.sessions.is_empty() || self.bytes == 0, "the last session takes the last bytes along");
     }
 
-    fn put_in(&mut self, id: SessionId, session: Session, is_changed: bool) {
+    /// Notes that the next checkpoint must write a session.
+    fn note_change(&mut self, id: SessionId) {
+        let kept = self.sessions.get_mut(&id).expect("only a known session changes");
+        if !std::mem::replace(&mut kept.is_changed, true) {
+            self.changed.insert(id);
+        }
+    }
+
+    fn put_in(&mut self, id: SessionId, session: Session) {
         let at = session.last_applied;
         self.by_use.insert(at, id);
         let with_entries = (session.entries > 0).then_some(at);
@@ -456,9 +355,7 @@ impl Sessions {
             self.with_entries.insert(at, id);
         }
         self.bytes += session.bytes;
-        if is_changed {
-            self.changed.insert(id);
-        }
-        self.sessions.insert(id, Kept { session, by_use: at, with_entries, is_changed });
+
+        self.sessions.insert(id, Kept { session, by_use: at, with_entries, is_changed: false });
     }
 }

@@ -1,25 +1,20 @@
-//! The outcomes that sessions remember, and the encoding of a session's record.
+//! The outcomes that sessions remember, and their encoding.
 //!
 //! All numbers have fixed widths. So the size of a session, which decides about evictions and must be the same on all
 //! replicas, can be computed without encoding it.
 
 use bytes::Bytes;
 
-use super::Session;
 use crate::model::{
     codec::{CodecError, Reader, put_u8, put_u32, put_u64},
-    command::{CommandOutcome, Previous, Transacted},
-    counter::NotCounted,
-    sequences::SequenceMap,
-    types::{Entry, LogIndex, Revision, Sequence, UserId, Value},
+    command::{CommandOutcome, Previous, Transacted, counter::NotCounted, two_phase::NotDone},
+    types::{Entry, Revision, Value},
 };
 
-/// A session without outcomes: its key (9 bytes), then index, position, floor and the count of outcomes.
-pub(in crate::state) const SESSION_BYTES: usize = 9 + 8 + 4 + 8 + 4;
 /// An outcome without an entry: sequence, tag, revision.
-pub(in crate::state) const OUTCOME_BYTES: usize = 8 + 1 + 8;
+pub(crate) const OUTCOME_BYTES: usize = 8 + 1 + 8;
 /// Additional bytes of a remembered entry, without its value: its revision and the length of the value.
-pub(in crate::state) const OUTCOME_ENTRY_BYTES: usize = 8 + 4;
+pub(crate) const OUTCOME_ENTRY_BYTES: usize = 8 + 4;
 
 const TAG_NOT_ASKED: u8 = 1;
 const TAG_ABSENT: u8 = 2;
@@ -69,7 +64,7 @@ pub enum Remembered {
 }
 
 impl Remembered {
-    pub(in crate::state) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         match self {
             Self::Written { previous: Previous::Entry(entry), .. } => {
                 OUTCOME_BYTES + OUTCOME_ENTRY_BYTES + entry.value.as_bytes().len()
@@ -80,7 +75,7 @@ impl Remembered {
         }
     }
 
-    pub(in crate::state) fn holds_entry(&self) -> bool {
+    pub(crate) fn holds_entry(&self) -> bool {
         match self {
             Self::Written { previous, .. } => matches!(previous, Previous::Entry(_)),
             Self::Transacted(transacted) => {
@@ -90,7 +85,7 @@ impl Remembered {
         }
     }
 
-    pub(in crate::state) fn drop_entry(&mut self) {
+    pub(crate) fn drop_entry(&mut self) {
         if let Self::Written { previous: previous @ Previous::Entry(_), .. } = self {
             *previous = Previous::Unavailable;
         } else if let Self::Transacted(transacted) = self
@@ -112,6 +107,18 @@ fn transacted_bytes(transacted: &Transacted) -> usize {
     8 * revisions.len() + reads.as_ref().map_or(0, |reads| 4 + reads.iter().map(read).sum::<usize>())
 }
 
+impl From<NotDone> for Remembered {
+    fn from(reason: NotDone) -> Self {
+        match reason {
+            NotDone::Unmet { requirement, current } => {
+                Self::Transacted(Box::new(Transacted::Unmet { requirement, current }))
+            }
+            NotDone::TooLarge => Self::TooLarge,
+            NotDone::Aborted => Self::Transacted(Box::new(Transacted::Aborted)),
+        }
+    }
+}
+
 impl From<Remembered> for CommandOutcome {
     fn from(remembered: Remembered) -> Self {
         match remembered {
@@ -125,25 +132,7 @@ impl From<Remembered> for CommandOutcome {
     }
 }
 
-pub(in crate::state) fn encode_session(session: &Session) -> Bytes {
-    let mut out = Vec::with_capacity(session.bytes());
-    let (index, position) = session.last_applied();
-    put_u64(&mut out, index.0);
-    put_u32(&mut out, position);
-    put_u64(&mut out, session.floor().0);
-    put_u32(&mut out, u32::try_from(session.open()).expect("at most 2,048 are open"));
-    for (sequence, outcome) in session.outcomes() {
-        put_u64(&mut out, sequence.0);
-        encode_outcome(outcome, &mut out);
-    }
-    if session.owner() != UserId::NOBODY {
-        put_u64(&mut out, session.owner().0);
-    }
-    debug_assert_eq!(out.len() + 9, session.bytes());
-    out.into()
-}
-
-fn encode_outcome(outcome: &Remembered, out: &mut Vec<u8>) {
+pub(super) fn encode_outcome(outcome: &Remembered, out: &mut Vec<u8>) {
     let mut head = |tag: u8, number: u64| {
         put_u8(out, tag);
         put_u64(out, number);
@@ -194,25 +183,7 @@ fn put_count(out: &mut Vec<u8>, count: usize) {
     put_u32(out, u32::try_from(count).expect("a remembered outcome has a few KiB"));
 }
 
-pub(in crate::state) fn decode_session(bytes: Bytes) -> Result<Session, CodecError> {
-    let mut reader = Reader::new(bytes);
-    let last_applied = (LogIndex(reader.u64()?), reader.u32()?);
-    let floor = Sequence(reader.u64()?);
-    let count = reader.u32()?;
-    let mut outcomes = SequenceMap::default();
-    for _ in 0..count {
-        let sequence = Sequence(reader.u64()?);
-        if sequence < floor || outcomes.last().is_some_and(|last| sequence <= last) {
-            return Err(CodecError("sequences that rise from the floor"));
-        }
-        outcomes.insert(sequence, decode_outcome(&mut reader)?);
-    }
-    let owner = if reader.remaining() > 0 { UserId::decode(&mut reader)? } else { UserId::NOBODY };
-    reader.finish()?;
-    Ok(Session::restore(owner, last_applied, floor, outcomes))
-}
-
-fn decode_outcome(reader: &mut Reader) -> Result<Remembered, CodecError> {
+pub(super) fn decode_outcome(reader: &mut Reader) -> Result<Remembered, CodecError> {
     let (tag, revision) = (reader.u8()?, Revision(reader.u64()?));
     let transacted = |transacted| Remembered::Transacted(Box::new(transacted));
     Ok(match (tag, revision.0) {

@@ -2,19 +2,17 @@
 
 use super::*;
 use crate::{
-    model::codec::hex,
     model::{
+        codec::hex,
         command::Previous,
-        sequences::SequenceMap,
         types::{NodeId, Position, UserId},
     },
     state::{
-        codec::{decode_footer, encode_entry, encode_footer, session_key},
-        record::{Footer, TERMS_MAX},
-        sessions::{
-            Remembered,
-            outcomes::{decode_session, encode_session},
+        record::{
+            Footer, TERMS_MAX,
+            codec::{decode_footer, encode_entry, encode_footer, session_key},
         },
+        sessions::{Remembered, decode_session, encode_session, sequences::SequenceMap},
     },
 };
 

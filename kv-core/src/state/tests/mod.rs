@@ -16,15 +16,26 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::{
-    codec::session_of_key,
-    digest::RecordSum,
-    record::{Table, is_resident},
+    memtable::Memtable,
+    record::{
+        codec::{decode_record, entry_key, node_key, session_of_key},
+        digest::RecordSum,
+        is_resident,
+    },
     *,
 };
-use crate::model::{
-    command::{Action, Command, CommandOutcome, Condition, SessionStamp, Write},
-    configuration::{Configuration, ConfigurationStep},
-    types::{Digest, Position, ReplicaId, Revision, Sequence, UserId, Value},
+use crate::{
+    model::{
+        codec::Reader,
+        command::{Action, Command, CommandOutcome, Condition, SessionStamp, Write},
+        configuration::{Configuration, ConfigurationChange, ConfigurationStep},
+        ring,
+        shard_map::{Arc, ShardMap},
+        types::{
+            Digest, Entry, Epoch, Key, MapVersion, Position, ReplicaId, Revision, Sequence, Term, Token, UserId, Value,
+        },
+    },
+    storage::disk::{StateStore, StoreError},
 };
 
 const REPLICA: ReplicaId = ReplicaId(1);
@@ -72,11 +83,11 @@ impl StateStore for Store {
 struct Replica {
     state: ShardState,
     store: Store,
-    frozen: Option<(FrozenTable, StateHeader)>,
+    frozen: Option<(FrozenMemtable, StateHeader)>,
     inserted: StateHeader,
     log: Vec<(Term, Vec<Command>)>,
     outcomes: Vec<Vec<CommandOutcome>>,
-    bounds: Sessions,
+    bounds: SessionBounds,
 }
 
 /// Bounds with this number of sessions, and of their bytes.
@@ -86,10 +97,10 @@ fn bounds(sessions_max: usize, bytes_max: usize) -> SessionBounds {
 
 impl Replica {
     fn new(arc: Option<Arc>) -> Self {
-        Self::with_bounds(arc, Sessions::default())
+        Self::with_bounds(arc, SessionBounds::default())
     }
 
-    fn with_bounds(arc: Option<Arc>, bounds: Sessions) -> Self {
+    fn with_bounds(arc: Option<Arc>, bounds: SessionBounds) -> Self {
         let header = StateHeader {
             index: LogIndex(1),
             term: Term(1),
@@ -100,7 +111,7 @@ impl Replica {
             ..StateHeader::default()
         };
         Self {
-            state: ShardState::restore(header.clone(), Vec::new(), Vec::new(), bounds.clone()).unwrap(),
+            state: ShardState::from_header(header.clone(), Vec::new(), Vec::new()).unwrap().with_session_bounds(bounds),
             store: Store::default(),
             frozen: None,
             inserted: header,
@@ -149,7 +160,7 @@ impl Replica {
         let sessions = records.iter().filter_map(|(key, value)| Some((session_of_key(key)?, value.clone()))).collect();
         let nodes = records.into_iter().filter(|(key, _)| is_resident(key)).collect();
         let inserted = self.inserted.clone();
-        self.state = ShardState::restore(inserted, sessions, nodes, self.bounds.clone()).unwrap();
+        self.state = ShardState::from_header(inserted, sessions, nodes).unwrap().with_session_bounds(self.bounds);
         self.frozen = None;
         let above = usize::try_from(self.inserted.index.0 - 1).unwrap();
         for (position, (term, commands)) in self.log.clone().into_iter().enumerate().skip(above) {
@@ -161,12 +172,12 @@ impl Replica {
     fn digest(&self) -> Digest {
         let mut records = self.store.0.borrow().clone();
         let mut state = self.state.clone();
-        let mut changes = Table::default();
+        let mut changes = Memtable::default();
         for (key, record) in state.sessions.take_changes() {
             changes.set(&key, record.as_deref());
         }
         let frozen = self.frozen.as_ref().map(|(table, _)| &**table);
-        for table in frozen.into_iter().chain([&self.state.tables.active, &changes]) {
+        for table in frozen.into_iter().chain([&self.state.memtables.active, &changes]) {
             for (key, value) in table.sorted() {
                 match value {
                     Some(value) => records.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)),

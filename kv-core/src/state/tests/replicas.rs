@@ -11,8 +11,8 @@ proptest! {
     #[test]
     fn histories_of_freezing_and_loading_do_not_show(steps in steps(), other in prop::collection::vec(0_u8..8, 60)) {
         // With such small bounds, sessions lose their entries and are dropped all the time.
-        let bounds = Sessions::with_bounds(bounds(3, 200));
-        let mut one = Replica::with_bounds(Some(HALF), bounds.clone());
+        let bounds = bounds(3, 200);
+        let mut one = Replica::with_bounds(Some(HALF), bounds);
         let mut two = Replica::with_bounds(Some(HALF), bounds);
         let mut term = Term(1);
         for (step, other) in steps.into_iter().zip(other) {

@@ -78,7 +78,7 @@ fn a_large_previous_entry_is_returned_but_not_remembered() {
 #[test]
 fn previous_entries_of_the_least_recent_go_first_then_whole_sessions() {
     // Three sessions of 33 bytes each. An outcome has 17 bytes, or 37 with a previous entry of 8 bytes.
-    let mut replica = Replica::with_bounds(Some(WHOLE), Sessions::with_bounds(bounds(10, 3 * 33 + 3 * 37)));
+    let mut replica = Replica::with_bounds(Some(WHOLE), bounds(10, 3 * 33 + 3 * 37));
     let open = [
         Command::OpenSession(UserId::NOBODY),
         Command::OpenSession(UserId::NOBODY),
@@ -112,7 +112,7 @@ fn previous_entries_of_the_least_recent_go_first_then_whole_sessions() {
 
 #[test]
 fn past_the_count_the_least_recently_used_goes() {
-    let mut replica = Replica::with_bounds(Some(WHOLE), Sessions::with_bounds(bounds(2, 1 << 20)));
+    let mut replica = Replica::with_bounds(Some(WHOLE), bounds(2, 1 << 20));
     replica.apply(
         Term(1),
         &[

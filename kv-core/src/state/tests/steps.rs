@@ -2,17 +2,20 @@
 
 use super::*;
 use crate::{
-    model::codec::hex,
     model::{
+        codec::hex,
         command::{
             Mutation, Transaction, decode_batch, encode_batch,
-            two_phase::{Decide, Decision, Granted, LockId, NotDone, Owner, Prepare, Resolve, Step, StepAnswer},
+            two_phase::{
+                Decide, Decision, Granted, LockId, NotDone, Owner, Prepare, Resolution, Resolve, Step, StepAnswer,
+            },
         },
         types::{Ttl, VALUE_BYTES_MAX},
     },
     state::{
+        record::codec::listed_key,
         sessions::SESSION_OPEN_MAX,
-        transactions::locks::{Intent, LISTED_MAX, LOCK_BYTES_MAX, Lock, listed_key},
+        transactions::locks::{Intent, LISTED_MAX, LOCK_BYTES_MAX, Lock},
     },
 };
 
@@ -61,7 +64,7 @@ fn locks_have_a_bound_of_bytes_and_give_them_back() {
     });
     let granted: Vec<_> = granted.collect();
     assert_eq!(granted.len(), LOCK_BYTES_MAX / VALUE_BYTES_MAX - 1);
-    run(&mut replica, Step::Finish(vec![(granted[0], true)]));
+    run(&mut replica, Step::Finish(vec![(granted[0], Resolution::Commit)]));
     assert!(matches!(run(&mut replica, prepare(100)), StepAnswer::Granted(_)));
 
     let part = Transaction { reads: vec![name(1)], ..Transaction::default() };
@@ -139,7 +142,7 @@ fn the_stored_bytes() {
             Step::Resolve(Resolve { owner: owner(3), floor: Sequence(0), reason: NotDone::Aborted, locks: vec![lock] }),
             format!("03{owned}000101{locked}"),
         ),
-        (Step::Finish(vec![(lock, true)]), format!("0401{locked}01")),
+        (Step::Finish(vec![(lock, Resolution::Commit)]), format!("0401{locked}01")),
         (Step::Forget(vec![(Position(1), lock)]), format!("05010100000000000000{locked}")),
     ];
     for (step, stored) in steps {

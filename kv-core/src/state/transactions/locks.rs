@@ -1,7 +1,9 @@
-//! The locks of transactions over shards, and the list of those that this shard has committed as their primary shard.
+//! The locks of a shard's keys, and its *commit list*: the locks in other shards of transactions that it has committed
+//! as their primary shard.
 //!
-//! Both are records like all others, so digests, checkpoints and splits cover them. A state also has all of them in memory.
-//! That includes those that are left of a split, until they are discarded: a recovery may bring their arc back.
+//! Both are records like all others, so digests, checkpoints and splits cover them. A state also has all of them in
+//! memory. That includes the leftover records of a split, until they are discarded: a recovery may bring their arc
+//! back.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,12 +21,14 @@ use crate::{
         },
         range::KeyRange,
         ring,
-        shard_map::Arc,
         types::{Key, Position, Revision, Ttl, Value},
     },
     state::{
-        ShardState,
-        record::{RecordKey, SPACE_LISTED, SPACE_LOCKS},
+        memtable::Memtable,
+        record::{
+            SPACE_LOCKS,
+            codec::{listed_key, listed_of_key},
+        },
     },
 };
 
@@ -118,33 +122,18 @@ fn lock_key(key: &Key) -> Vec<u8> {
     [&[SPACE_LOCKS], &key.as_bytes()[..]].concat()
 }
 
-/// The key of the record that puts a lock on the list of a primary shard.
-#[must_use]
-pub fn listed_key(primary: Position, lock: LockId) -> RecordKey {
-    let numbers = [primary.0, lock.position.0, lock.revision.0];
-    [SPACE_LISTED].into_iter().chain(numbers.into_iter().flat_map(u64::to_be_bytes)).collect()
-}
-
-/// The primary shard and the lock in such a record key; `None` if it is another.
-#[must_use]
-pub fn listed_of_key(key: &[u8]) -> Option<(Position, LockId)> {
-    let ([primary, position, revision], []) = key.strip_prefix(&[SPACE_LISTED])?.as_chunks() else { return None };
-    let [primary, position, revision] = [*primary, *position, *revision].map(u64::from_be_bytes);
-    Some((Position(primary), LockId { position: Position(position), revision: Revision(revision) }))
-}
-
 /// The locks and the list of one shard.
 #[derive(Clone, Debug, Default)]
-pub(in crate::state) struct Locks {
+pub(crate) struct Locks {
     by_key: BTreeMap<Bytes, Lock>,
     keys: BTreeMap<LockId, Bytes>,
-    pub(in crate::state) bytes: usize,
-    pub(in crate::state) list: BTreeSet<(Position, LockId)>,
+    bytes: usize,
+    list: BTreeSet<(Position, LockId)>,
 }
 
 impl Locks {
     /// Adds the record of a lock or of the list.
-    pub(in crate::state) fn restore(&mut self, key: &Bytes, record: Bytes) -> Result<(), CodecError> {
+    pub(crate) fn restore(&mut self, key: &Bytes, record: Bytes) -> Result<(), CodecError> {
         if key.first() != Some(&SPACE_LOCKS) {
             let listed = listed_of_key(key).filter(|_| record.is_empty());
             self.list.insert(listed.ok_or(CodecError("a lock of the list"))?);
@@ -159,72 +148,78 @@ impl Locks {
     }
 
     /// Forgets a record that is gone, if it is one of these.
-    pub(in crate::state) fn forget(&mut self, key: &[u8]) {
+    pub(crate) fn forget(&mut self, key: &[u8]) {
         if let Some(lock) = key.strip_prefix(&[SPACE_LOCKS]).and_then(|name| self.by_key.remove(name)) {
             self.keys.remove(&lock.id());
             self.bytes -= lock.bytes();
         } else if let Some(listed) = listed_of_key(key) {
             self.list.remove(&listed);
         }
+        debug_assert!(!self.by_key.is_empty() || self.bytes == 0, "the last lock takes the last bytes along");
     }
-}
 
-impl ShardState {
-    /// The lock of a key, whether or not the key is in the arc.
+    /// The lock of a key.
     #[inline]
-    #[must_use]
-    pub fn lock_of(&self, key: &Key) -> Option<&Lock> {
-        if self.locks.by_key.is_empty() { None } else { self.locks.by_key.get(key.as_bytes()) }
+    pub(crate) fn of(&self, key: &Key) -> Option<&Lock> {
+        if self.by_key.is_empty() { None } else { self.by_key.get(key.as_bytes()) }
     }
 
-    /// Whether a lock is held at a position of the arc.
-    #[must_use]
-    pub fn holds(&self, lock: LockId) -> bool {
-        self.has_position(lock.position) && self.locks.keys.contains_key(&lock)
+    /// Whether a lock is held.
+    pub(crate) fn has(&self, lock: LockId) -> bool {
+        self.keys.contains_key(&lock)
     }
 
-    /// The locks in the arc.
-    pub fn locks(&self) -> impl Iterator<Item = &Lock> {
-        self.locks.by_key.values().filter(|lock| self.owns(&lock.key))
+    /// All locks, ascending by key.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Lock> {
+        self.by_key.values()
     }
 
-    /// The locks on the lists of the primary shards in the arc.
-    pub fn listed(&self) -> impl Iterator<Item = (Position, LockId)> {
-        self.locks.list.iter().copied().filter(|(primary, _)| self.has_position(*primary))
+    /// The locks of the keys in a range, ascending.
+    pub(crate) fn within<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a Lock> {
+        let locks = self.by_key.range::<[u8], _>((Bound::Included(&range.from[..]), Bound::Unbounded));
+        locks.take_while(|(key, _)| range.contains(key)).map(|(_, lock)| lock)
     }
 
-    /// The locks in a range and in both arcs, from the range's beginning on.
-    pub fn locks_within<'a>(&'a self, range: &'a KeyRange, arc: Arc) -> impl Iterator<Item = &'a Lock> {
-        let locks = self.locks.by_key.range::<[u8], _>((Bound::Included(&range.from[..]), Bound::Unbounded));
-        let locks = locks.take_while(|(key, _)| range.contains(key)).map(|(_, lock)| lock);
-        locks.filter(move |lock| arc.contains(lock.id().position) && self.owns(&lock.key))
+    /// Whether further locks of so many bytes stay within [`LOCK_BYTES_MAX`].
+    pub(super) fn has_room(&self, bytes: usize) -> bool {
+        self.bytes + bytes <= LOCK_BYTES_MAX
     }
 
-    pub(in crate::state) fn has_position(&self, position: Position) -> bool {
-        self.arc().is_some_and(|arc| arc.contains(position))
+    /// The commit list: each lock with the position of its transaction's first key.
+    pub(crate) fn list(&self) -> &BTreeSet<(Position, LockId)> {
+        &self.list
     }
 
     /// Locks a key. The lock in memory shares its bytes with its record, and not with the whole entry of the log.
-    pub(in crate::state) fn lock(&mut self, lock: &Lock) {
+    pub(super) fn lock(&mut self, records: &mut Memtable, lock: &Lock) {
+        debug_assert!(self.of(&lock.key).is_none(), "a key has one lock at most");
         let (key, record) = lock.record();
-        self.tables.active.set(&key, Some(&record));
-        self.locks.restore(&key, record).expect("the record was just encoded");
+        records.set(&key, Some(&record));
+        self.restore(&key, record).expect("the record was just encoded");
+        debug_assert_eq!(self.of(&lock.key), Some(lock), "a lock comes back from its record as it went");
     }
 
     /// Frees a lock, if it is held.
-    pub(in crate::state) fn unlock(&mut self, id: LockId) -> Option<Lock> {
-        let lock = self.locks.by_key.get(self.locks.keys.get(&id)?)?.clone();
+    pub(super) fn unlock(&mut self, records: &mut Memtable, id: LockId) -> Option<Lock> {
+        let lock = self.by_key.get(self.keys.get(&id)?)?.clone();
         let key = lock_key(&lock.key);
-        self.tables.active.set(&key, None);
-        self.locks.forget(&key);
+        records.set(&key, None);
+        self.forget(&key);
+        debug_assert!(!self.has(id), "a second `Finish` finds no lock, so the write is done once");
         Some(lock)
     }
 
-    /// Puts a lock on the list of a primary shard, or takes it off.
-    pub(in crate::state) fn set_listed(&mut self, primary: Position, lock: LockId, is_listed: bool) {
-        let list = &mut self.locks.list;
-        if if is_listed { list.insert((primary, lock)) } else { list.remove(&(primary, lock)) } {
-            self.tables.active.set(&listed_key(primary, lock), is_listed.then_some(&[]));
+    /// Puts a lock on the commit list.
+    pub(super) fn enlist(&mut self, records: &mut Memtable, primary: Position, lock: LockId) {
+        if self.list.insert((primary, lock)) {
+            records.set(&listed_key(primary, lock), Some(&[]));
+        }
+    }
+
+    /// Takes a lock off the commit list.
+    pub(super) fn delist(&mut self, records: &mut Memtable, primary: Position, lock: LockId) {
+        if self.list.remove(&(primary, lock)) {
+            records.set(&listed_key(primary, lock), None);
         }
     }
 }

@@ -1,16 +1,17 @@
 //! A position in one file, which moves through a span in its direction.
 //!
-//! Where memory allows it, a long record is alone in its section, so the index knows its key. Such a section is only read if its record is returned.
+//! Where memory allows it, a long record is alone in its section, so the index knows its key. Such a section is only
+//! read if its record is returned.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 
 use super::{
-    IndexedFile, OpenFile,
+    file::{IndexedFile, OpenFile},
     section::{Record, Section, undecodable},
 };
-use crate::storage::disk::{Span, StoreError};
+use crate::storage::span::{Span, StoreError};
 
 pub(super) struct Cursor<'a, F> {
     file: &'a IndexedFile<F>,

@@ -1,10 +1,11 @@
-//! The index of one checkpoint file: a Bloom filter of its keys, and the first key, place and checksum of each *section*.
+//! The index of one checkpoint file: a Bloom filter of its keys, and the first key, place and checksum of each
+//! *section*.
 //!
-//! A section is a part of a block that one read fetches. The index is made while the file is read and verified, and is never
-//! stored.
+//! A section is a part of a block that one read fetches. The index is made while the file is read and verified, and is
+//! never stored.
 //!
-//! Invariant: an index keeps to the memory of its [`IndexPlan`], by a smaller filter and longer sections. The exception is
-//! one section for each block, which it always has.
+//! Invariant: an index keeps to the memory of its [`IndexPlan`], by a smaller filter and longer sections. The exception
+//! is one section for each block, which it always has.
 
 use std::ops::Range;
 

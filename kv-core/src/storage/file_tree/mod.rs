@@ -1,15 +1,17 @@
 //! A tree of the key index that has no records of its own: it reads them from the checkpoint's files.
 //!
-//! The files are sorted and never change. So a [`FileIndex`] in memory is enough to find a record with one small read. A
-//! lookup asks the files from the newest to the oldest, and the first that has the key decides. A scan merges all files.
+//! The files are sorted and never change. So a [`FileIndex`] in memory is enough to find a record with one small read.
+//! A lookup asks the files from the newest to the oldest, and the first that has the key decides. A scan merges all
+//! files.
 //!
-//! Invariant: the files of a tree form a chain, in which each is based on the one before. The tree therefore holds exactly
-//! the state of its newest file.
+//! Invariant: the files of a tree form a chain, in which each is based on the one before. The tree therefore holds
+//! exactly the state of its newest file.
 //!
 //! Invariant: bytes that differ from those which the index was made from are never used. They are an error, and the
 //! replica is loaded again.
 
 mod cursor;
+mod file;
 mod index;
 mod section;
 #[cfg(test)]
@@ -20,35 +22,26 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub(crate) use self::index::IndexBuilder;
-pub use self::index::{FileIndex, IndexPlan, SECTION_BYTES};
-use self::{cursor::Cursor, section::Section};
+use self::{cursor::Cursor, file::IndexedFile, section::Section};
+pub use self::{
+    file::OpenFile,
+    index::{FileIndex, IndexPlan, SECTION_BYTES},
+};
 use crate::{
     model::types::ReplicaId,
-    storage::disk::{Scanned, Span, StoreError},
+    storage::span::{Scanned, Span, StoreError},
 };
 
 /// Bytes of files after which a scan in a turn ends.
 pub const TURN_READ_BYTES_MAX: usize = 2 * 1024 * 1024;
-
-/// An open file. It should stay readable when it is replaced or removed; otherwise a read beside a merge may fail.
-pub trait OpenFile {
-    /// Reads exactly `count` bytes.
-    ///
-    /// # Errors
-    /// If not all of them can be read.
-    fn read_at(&self, offset: u64, count: usize) -> Result<Bytes, StoreError>;
-
-    /// Its path when it was opened, for messages.
-    fn path(&self) -> &str;
-}
 
 /// The calls by which the checkpoint thread fills a key index of [`FileTree`]s.
 pub trait FileTrees {
     /// The plan for the indexes of further files, which have so many bytes together.
     fn plan(&self, file_bytes: u64) -> IndexPlan;
 
-    /// Opens the file at a path of the [`FileDisk`](crate::storage::disk::FileDisk), and adds it to a tree as [`FileTree::with`] does.
-    /// Readers see the tree either with the file or without it.
+    /// Opens the file at a path of the [`FileDisk`](crate::storage::disk::FileDisk), and adds it to a tree as
+    /// [`FileTree::with`] does. Readers see the tree either with the file or without it.
     ///
     /// # Errors
     /// If the tree does not exist, the file can't be opened, or it does not fit the chain.
@@ -65,25 +58,6 @@ pub trait FileTrees {
 #[derive(Debug)]
 pub struct FileTree<F> {
     files: Vec<Arc<IndexedFile<F>>>,
-}
-
-#[derive(Debug)]
-struct IndexedFile<F> {
-    file: F,
-    index: FileIndex,
-}
-
-impl<F: OpenFile> IndexedFile<F> {
-    fn read(&self, number: usize) -> Result<Section, StoreError> {
-        let place = self.index.place(number);
-        let bytes = self.file.read_at(place.offset, place.bytes as usize)?;
-        if crc32fast::hash(&bytes) != place.crc {
-            point!(SectionRotten);
-            let path = self.file.path();
-            return Err(StoreError(format!("{path} has changed near byte {} since it was written", place.offset)));
-        }
-        Ok(Section::new(bytes))
-    }
 }
 
 impl<F> Default for FileTree<F> {
@@ -115,10 +89,15 @@ impl<F: OpenFile> FileTree<F> {
         // Deltas that were written during a merge stay behind the merged file.
         let mut files = self.files.clone();
         files.splice(first..end, [Arc::new(IndexedFile { file, index })]);
+        debug_assert!(
+            files.is_sorted_by(|older, newer| newer.index.based_on == Some(older.index.state)),
+            "each file of a tree is based on the one before"
+        );
         Ok(Self { files })
     }
 
-    /// Compares the filters and first keys with their checksums. A flipped bit there would send a lookup to an older file.
+    /// Compares the filters and first keys with their checksums. A flipped bit there would send a lookup to an older
+    /// file.
     ///
     /// # Errors
     /// If an index has changed in memory.
@@ -166,8 +145,8 @@ impl<F: OpenFile> FileTree<F> {
         Ok(None)
     }
 
-    /// The first records of a span, for a turn. Deleted keys count for the span's bounds, and the call ends with the record after
-    /// which it has read [`TURN_READ_BYTES_MAX`].
+    /// The first records of a span, for a turn. Deleted keys count for the span's bounds, and the call ends with the
+    /// record after which it has read [`TURN_READ_BYTES_MAX`].
     ///
     /// # Errors
     /// If a file can't be read or has changed.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::{
     model::codec::{CodecError, Reader},
-    storage::disk::StoreError,
+    storage::span::StoreError,
 };
 
 /// The bytes of whole records, ascending by key. Clones share them.

@@ -32,8 +32,8 @@ const STAMP_BYTES: usize = 16;
 const HEADER_BYTES: usize = 32;
 const PAYLOAD_START: usize = STAMP_BYTES + HEADER_BYTES;
 const MAGIC: [u8; 4] = *b"kvlg";
-/// The version of the format that an empty log begins with. The version of a block is the level that a build needs to read
-/// the log up to there, so that it never falls.
+/// The version of the format that an empty log begins with. The version of a block is the level that a build needs to
+/// read the log up to there, so that it never falls.
 const FORMAT_VERSION_FIRST: u16 = 1;
 
 /// The block and segment that a sector belongs to.
@@ -149,6 +149,7 @@ impl BlockBuffer {
         oldest: SegmentNumber,
         previous: u32,
     ) -> (&[u8], u32) {
+        debug_assert!(self.bytes.len() <= self.block_bytes(), "the payload fits the sectors that the header announces");
         self.bytes.resize(self.block_bytes(), 0);
         restamp(&mut self.bytes, stamp);
         let payload_crc = payload_crc(&self.bytes, stamp);

@@ -18,8 +18,9 @@
 //!   segment that must exist. A segment is given up only after a synced block has named a later one, so a missing
 //!   segment is always noticed.
 //!
-//! The log's *level* is the level that a build needs to read it. A batch states the level of its records; from the first
-//! batch on that needs a level, all blocks have its version. An older build refuses such a log, and changes nothing.
+//! The log's *level* is the level that a build needs to read it. A batch states the level of its records; from the
+//! first batch on that needs a level, all blocks have its version. An older build refuses such a log, and changes
+//! nothing.
 //!
 //! After a failed call the log refuses all further ones, because the content of the disk is unknown. The process must
 //! stop, and open the log again.
@@ -50,7 +51,7 @@ use self::{
     block::{BlockBuffer, BlockKind, SECTOR_BYTES, Stamp},
     record::{BLOCK_BYTES_MAX, LogBatch, LogReport, Recovered},
     recover::{begins_a_segment, close_payload},
-    table::Table,
+    table::ShardTable,
 };
 
 pub use self::error::LogError;
@@ -91,9 +92,9 @@ const CLOSE_BYTES: usize = SECTOR_BYTES;
 pub struct Log<D> {
     disk: D,
     settings: LogSettings,
-    table: Table,
+    table: ShardTable,
     oldest: SegmentNumber,
-    place: Place,
+    tail: Tail,
     /// Segments that are ready for use, with the numbers that follow the current one.
     spares: VecDeque<SegmentNumber>,
     block: BlockBuffer,
@@ -103,9 +104,9 @@ pub struct Log<D> {
     failed: bool,
 }
 
-/// The position of the next block.
+/// The end of the log: the position of the next block.
 #[derive(Debug)]
-struct Place {
+struct Tail {
     segment: SegmentNumber,
     offset: usize,
     number: u32,
@@ -136,8 +137,8 @@ impl<D: LogDisk> Log<D> {
         }
         let first = SegmentNumber(1);
         disk.create(first, settings.segment_bytes as u64)?;
-        let place = Place { segment: first, offset: 0, number: 1, chain: 0, level: Level::FIRST };
-        let mut log = Self::new(disk, settings, Table::default(), first, place, VecDeque::new());
+        let tail = Tail { segment: first, offset: 0, number: 1, chain: 0, level: Level::FIRST };
+        let mut log = Self::new(disk, settings, ShardTable::default(), first, tail, VecDeque::new());
         log.write_table()?;
         log.disk.sync_directory()?;
         Ok(log)
@@ -153,15 +154,15 @@ impl<D: LogDisk> Log<D> {
         point!(DamagedLogRefused if matches!(read, Err(LogError::Corrupt { .. })));
         let (recovery, recovered) = read?;
         recover::repair(&mut disk, &recovery, settings.segment_bytes)?;
-        let place = Place {
+        let tail = Tail {
             segment: recovery.current,
             offset: recovery.offset,
             number: recovery.number,
             chain: recovery.chain,
             level: recovery.level,
         };
-        let mut log = Self::new(disk, settings, recovery.table, recovery.oldest, place, recovery.spares);
-        if log.place.offset == 0 {
+        let mut log = Self::new(disk, settings, recovery.table, recovery.oldest, tail, recovery.spares);
+        if log.tail.offset == 0 {
             point!(SegmentOpenedAtStart);
             log.encode_table();
             log.write_table()?;
@@ -189,15 +190,20 @@ impl<D: LogDisk> Log<D> {
 
         self.failed = true;
         self.encode(batch)?;
-        if self.place.offset + self.block.block_bytes() + CLOSE_BYTES > self.settings.segment_bytes {
+        if self.tail.offset + self.block.block_bytes() + CLOSE_BYTES > self.settings.segment_bytes {
             self.rotate()?;
         }
         let oldest = self.oldest_needed();
-        let applied = self.table.apply(&batch.records, self.place.segment);
+        let applied = self.table.apply(&batch.records, self.tail.segment);
         applied.map_err(|what| LogError::Refused(what.to_owned()))?;
-        self.place.level = self.place.level.max(batch.level);
-        self.place.write(&mut self.disk, &mut self.block, BlockKind::Batch, oldest)?;
+        debug_assert!(oldest >= self.oldest, "no entry is needed from a segment that was recycled");
+        self.tail.level = self.tail.level.max(batch.level);
+        self.tail.write(&mut self.disk, &mut self.block, BlockKind::Batch, oldest)?;
         self.recycle(oldest)?;
+        debug_assert!(
+            self.tail.offset + CLOSE_BYTES <= self.settings.segment_bytes,
+            "a segment keeps room for the block that closes it"
+        );
         self.failed = false;
         Ok(self.report(batch))
     }
@@ -218,7 +224,7 @@ impl<D: LogDisk> Log<D> {
     /// Makes the next segment if none is ready, however long it takes.
     fn make_next(&mut self) -> Result<(), LogError> {
         if self.spares.is_empty() {
-            let next = SegmentNumber(self.place.segment.0 + 1);
+            let next = SegmentNumber(self.tail.segment.0 + 1);
             self.disk.create(next, self.settings.segment_bytes as u64)?;
             self.spares.push_back(next);
         }
@@ -228,14 +234,14 @@ impl<D: LogDisk> Log<D> {
     fn new(
         disk: D,
         settings: LogSettings,
-        table: Table,
+        table: ShardTable,
         oldest: SegmentNumber,
-        place: Place,
+        tail: Tail,
         spares: VecDeque<SegmentNumber>,
     ) -> Self {
         let (block, block_between, scratch) = (BlockBuffer::default(), BlockBuffer::default(), Vec::new());
         let mut log =
-            Self { disk, settings, table, oldest, place, spares, block, block_between, scratch, failed: false };
+            Self { disk, settings, table, oldest, tail, spares, block, block_between, scratch, failed: false };
         log.encode_table();
         log
     }
@@ -261,11 +267,12 @@ impl<D: LogDisk> Log<D> {
         }
         self.make_next()?;
         self.block_between.clear();
-        self.block_between.put(&close_payload(self.place.segment));
+        self.block_between.put(&close_payload(self.tail.segment));
         let oldest = self.oldest_needed();
-        self.place.write(&mut self.disk, &mut self.block_between, BlockKind::Close, oldest)?;
+        self.tail.write(&mut self.disk, &mut self.block_between, BlockKind::Close, oldest)?;
         let next = self.spares.pop_front().expect("a segment was prepared above");
-        self.place = Place { segment: next, offset: 0, number: 1, ..self.place };
+        debug_assert_eq!(next.0, self.tail.segment.0 + 1, "the closing block has named this segment");
+        self.tail = Tail { segment: next, offset: 0, number: 1, ..self.tail };
         self.encode_table();
         self.write_table()
     }
@@ -280,18 +287,19 @@ impl<D: LogDisk> Log<D> {
     /// Begins the segment with the table that has been encoded.
     fn write_table(&mut self) -> Result<(), LogError> {
         let oldest = self.oldest_needed();
-        self.place.write(&mut self.disk, &mut self.block_between, BlockKind::Table, oldest)
+        self.tail.write(&mut self.disk, &mut self.block_between, BlockKind::Table, oldest)
     }
 
     /// The oldest segment with a live entry, according to the synced blocks; at most the current one.
     fn oldest_needed(&self) -> SegmentNumber {
-        self.table.lowest_held().map_or(self.place.segment, |held| held.min(self.place.segment))
+        self.table.lowest_held().map_or(self.tail.segment, |held| held.min(self.tail.segment))
     }
 
     /// Recycles all segments below this one. A synced block must have named it as the oldest.
     fn recycle(&mut self, oldest: SegmentNumber) -> Result<(), LogError> {
+        debug_assert!(oldest <= self.tail.segment, "the current segment is never recycled");
         while self.oldest < oldest {
-            let last = self.spares.back().map_or(self.place.segment, |spare| *spare);
+            let last = self.spares.back().map_or(self.tail.segment, |spare| *spare);
             if self.spares.len() < self.settings.spares_max {
                 let next = SegmentNumber(last.0 + 1);
                 self.disk.rename(self.oldest, next)?;
@@ -306,15 +314,15 @@ impl<D: LogDisk> Log<D> {
     }
 
     fn report(&self, batch: &LogBatch) -> LogReport {
-        let segments = self.place.segment.0 - self.oldest.0 + 1;
+        let segments = self.tail.segment.0 - self.oldest.0 + 1;
         let bytes = segments * self.settings.segment_bytes as u64;
-        let pinned = bytes > self.settings.log_bytes_max / 2 && self.oldest < self.place.segment;
+        let pinned = bytes > self.settings.log_bytes_max / 2 && self.oldest < self.tail.segment;
         let pinned_by = if pinned { self.table.held_by(self.oldest).collect() } else { Vec::new() };
         LogReport { number: batch.number, block_bytes: self.block.block_bytes() as u64, bytes, pinned_by }
     }
 }
 
-impl Place {
+impl Tail {
     /// Writes a block at this position, syncs it, and moves on.
     fn write<D: LogDisk>(
         &mut self,
@@ -323,6 +331,12 @@ impl Place {
         kind: BlockKind,
         oldest: SegmentNumber,
     ) -> Result<(), LogError> {
+        debug_assert_eq!(
+            kind == BlockKind::Table,
+            self.number == 1,
+            "a segment begins with the table, and has no other"
+        );
+        debug_assert!(self.offset.is_multiple_of(SECTOR_BYTES), "a write never touches a sector of a synced block");
         let stamp = Stamp { epoch: self.segment, number: self.number };
         let (bytes, crc) = block.finish(stamp, (kind, self.level), oldest, self.chain);
         disk.write(self.segment, self.offset as u64, bytes)?;

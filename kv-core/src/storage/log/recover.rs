@@ -37,13 +37,13 @@ use super::{
     error::LogError,
     record::{LogEntry, Record, Recovered, RecoveredShard},
     record_codec::read_records,
-    table::Table,
+    table::ShardTable,
 };
 
 /// A log that has been read and is intact.
 pub(crate) struct Recovery {
     /// The state of the log for all shards.
-    pub(crate) table: Table,
+    pub(crate) table: ShardTable,
     /// The lowest segment.
     pub(crate) oldest: SegmentNumber,
     /// The segment for the next write.
@@ -156,7 +156,7 @@ const ZEROS_BYTES: usize = 1024 * 1024;
 impl Recovery {
     fn new(oldest: SegmentNumber, level_max: Level) -> Self {
         Self {
-            table: Table::default(),
+            table: ShardTable::default(),
             oldest,
             current: oldest,
             offset: 0,
@@ -231,7 +231,7 @@ impl Recovery {
         let payload = block::payload(block, header);
         match (header.kind, self.number) {
             (BlockKind::Table, 1) => {
-                let table = Table::decode(payload).map_err(|error| self.corrupt(error.0))?;
+                let table = ShardTable::decode(payload).map_err(|error| self.corrupt(error.0))?;
                 if first_of_log {
                     let first = |row: &super::table::Row| row.last.0.saturating_add(1);
                     let entries = table.rows.iter();

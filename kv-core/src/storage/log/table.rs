@@ -24,7 +24,7 @@ use super::{
 
 /// The state of the log for all shards.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Table {
+pub(crate) struct ShardTable {
     /// Every shard with a replica here.
     pub(crate) rows: BTreeMap<ShardId, Row>,
     /// Replicas that were removed from this node permanently.
@@ -49,7 +49,7 @@ pub(crate) struct Row {
     held: VecDeque<(SegmentNumber, LogIndex)>,
 }
 
-impl Table {
+impl ShardTable {
     /// Applies the records of one block in this segment.
     ///
     /// # Errors
@@ -101,7 +101,7 @@ impl Table {
             && self.rows.iter().zip(&other.rows).all(|(a, b)| same(a, b))
     }
 
-    /// Applies one record of a block. After the last one, [`Table::check_commits`] must be called.
+    /// Applies one record of a block. After the last one, [`ShardTable::check_commits`] must be called.
     ///
     /// # Errors
     /// The contradiction to the log so far. The table must not be used after that.
@@ -155,7 +155,7 @@ impl Table {
         }
     }
 
-    /// Reads what [`Table::encode`] wrote.
+    /// Reads what [`ShardTable::encode`] wrote.
     ///
     /// # Errors
     /// If the bytes are not a table.
@@ -211,6 +211,7 @@ impl Row {
             _ => self.held.push_back((segment, index)),
         }
         self.last = index;
+        self.assert_held();
         Ok(())
     }
 
@@ -241,7 +242,17 @@ impl Row {
             self.held.pop_front();
         }
         self.boundary = new.clone();
+        self.assert_held();
         Ok(())
+    }
+
+    /// Checks in debug builds that `held` keeps exactly the segments with live entries from being recycled.
+    fn assert_held(&self) {
+        debug_assert!(self.held.back().is_none_or(|(_, last)| *last == self.last), "the last entry holds its segment");
+        debug_assert!(
+            self.held.front().is_none_or(|(_, last)| *last > self.boundary.index),
+            "no entry that was given up holds a segment"
+        );
     }
 
     fn apply_install(&mut self, install: &Install) -> Result<(), &'static str> {
@@ -297,7 +308,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_records_are_taken_or_refused_without_a_panic(records in prop::collection::vec(records(), 0..40)) {
-            let mut table = Table::default();
+            let mut table = ShardTable::default();
             for (number, record) in records.into_iter().enumerate() {
                 let before = table.clone();
                 if table.apply(&[record], SegmentNumber(number as u64 / 4)).is_err() {
@@ -306,12 +317,12 @@ mod tests {
             }
             let mut bytes = Vec::new();
             table.encode(&mut bytes);
-            prop_assert!(Table::decode(bytes.into()).is_ok_and(|read| read.states_the_same(&table)));
+            prop_assert!(ShardTable::decode(bytes.into()).is_ok_and(|read| read.states_the_same(&table)));
         }
 
         #[test]
         fn any_bytes_are_read_without_a_panic(bytes: Vec<u8>) {
-            let _ = Table::decode(bytes.into());
+            let _ = ShardTable::decode(bytes.into());
         }
     }
 
@@ -330,7 +341,7 @@ mod tests {
                 data: Bytes::new(),
             },
         };
-        let mut table = Table::default();
+        let mut table = ShardTable::default();
         let create =
             Record::Create { shard, replica: ReplicaId(1), hard_state: HardState::default(), boundary: index(1) };
         let records = [create, entry(2), entry(3), Record::HardState { shard, hard_state }];

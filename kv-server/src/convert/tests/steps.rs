@@ -5,7 +5,8 @@ use kv_core::{
     command::{
         Lifetime, Mutation, Transaction,
         two_phase::{
-            Decide, Decision, Granted, LockId, NotDone, Owner, Prepare, Resolve, Step, StepAnswer, StepFailure,
+            Decide, Decision, Granted, LockId, NotDone, Owner, Prepare, Resolution, Resolve, Step, StepAnswer,
+            StepFailure,
         },
     },
     error::ErrorKind,
@@ -36,7 +37,7 @@ pub(super) fn step(random: &mut Rng) -> Step {
             reason: not_done(random),
             locks: some(random, lock),
         }),
-        3 => Step::Finish(some(random, |random| (lock(random), random.bool()))),
+        3 => Step::Finish(some(random, |random| (lock(random), Resolution::of(random.bool())))),
         _ => Step::Forget(some(random, |random| (Position(random.u64(..)), lock(random)))),
     }
 }

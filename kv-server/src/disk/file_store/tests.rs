@@ -3,7 +3,7 @@ use kv_core::{
         Worker,
         job::{CheckpointEvent, CheckpointJob},
     },
-    state::record::{StateHeader, Table},
+    state::{memtable::Memtable, record::StateHeader},
     types::{LogIndex, ShardId, Term},
 };
 use tempfile::TempDir;
@@ -56,7 +56,7 @@ impl Bench {
 
     /// Writes and confirms a checkpoint that gives these keys a value made of its index.
     fn write(&mut self, replica: ReplicaId, index: u8, keys: impl Iterator<Item = u32>) {
-        let mut table = Table::default();
+        let mut table = Memtable::default();
         keys.for_each(|number| table.set(&key(number), Some(&[index; 130])));
         let (table, header) = (Arc::new(table), header(index.into()));
         let events = self.run(CheckpointJob::Write { shard: SHARD, replica, table, header });

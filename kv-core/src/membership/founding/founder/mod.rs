@@ -27,16 +27,13 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::{
     FoundingMessage, FoundingRecord, FoundingRefusal, FoundingSettings, IdentityFile, Member, Placement, Unfounded,
-    WEIGHT_MAX,
+    WEIGHT_MAX, if_lost,
 };
-use crate::{
-    membership::identity::if_lost,
-    model::{
-        error::Error,
-        level::Level,
-        shard_map::ADDRESS_BYTES_MAX,
-        types::{Incarnation, NodeId},
-    },
+use crate::model::{
+    error::Error,
+    level::Level,
+    shard_map::ADDRESS_BYTES_MAX,
+    types::{Incarnation, NodeId},
 };
 
 /// An action that the shell carries out for a [`Founder`]. Actions are carried out in order.
@@ -234,6 +231,7 @@ impl Founder {
             let was_complete = self.all_are_unfounded();
             let bound = other.lowest == self.file.lowest;
             self.heard.insert(from, other);
+            debug_assert!(self.heard.len() < self.start.settings.members.len(), "only other members are heard");
             if !was_complete && self.all_are_unfounded() {
                 for to in self.others() {
                     self.send(to, self.announcement(), outputs);
@@ -336,6 +334,7 @@ impl Founder {
     }
 
     fn persist(&mut self, file: IdentityFile, outputs: &mut Vec<FounderOutput>) {
+        debug_assert!(self.file.record.is_none(), "a founded node never changes its identity");
         self.file = file.clone();
         self.phase = Phase::Persisting;
         outputs.push(FounderOutput::Persist(file));
@@ -347,6 +346,7 @@ impl Founder {
     }
 
     fn send(&self, to: NodeId, message: FoundingMessage, outputs: &mut Vec<FounderOutput>) {
+        debug_assert!(self.phase != Phase::Persisting, "a member says only what it has synced");
         outputs.push(FounderOutput::Send { to, message });
     }
 

@@ -58,10 +58,10 @@ impl Cluster {
     }
 
     fn stand(&mut self, node: u64, standing: Standing) {
-        self.order(&ClusterCommand::Stand { node: NodeId(node), standing });
+        self.plan(&ClusterCommand::Stand { node: NodeId(node), standing });
     }
 
-    fn order(&mut self, order: &ClusterCommand) {
+    fn plan(&mut self, order: &ClusterCommand) {
         assert_eq!(self.ledger.apply(order), ClusterOutcome::Done, "{order:?}");
     }
 
@@ -71,21 +71,21 @@ impl Cluster {
         for _ in 0..1_000 {
             let map = self.map();
             let is_reached = |node: NodeId| !self.silent.contains(&node);
-            let orders = next_orders(&Situation {
+            let commands = next_orders(&Situation {
                 map: &map,
                 replication: self.replication,
                 planner_input: &self.planner_input,
                 is_reached,
             });
-            if orders.is_empty() {
+            if commands.is_empty() {
                 self.check();
                 return;
             }
-            orders.iter().for_each(|order| zones::check_order(&map, order));
-            orders.iter().for_each(|order| self.order(order));
+            commands.iter().for_each(|order| zones::check_order(&map, order));
+            commands.iter().for_each(|order| self.plan(order));
             self.moved += self.ledger.carry_out_plans();
         }
-        panic!("the orders do not end");
+        panic!("the commands do not end");
     }
 
     fn check(&self) {
@@ -196,7 +196,7 @@ fn what_a_person_moves_stays_there() {
     let map = cluster.map();
     let row = map.shards.iter().rfind(|row| row.replica_on(new).is_none()).unwrap();
     let nodes = vec![new, row.replicas[0].node, row.replicas[1].node];
-    cluster.order(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes: nodes.clone() });
+    cluster.plan(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes: nodes.clone() });
     cluster.settle();
     let rows = cluster.map().shards;
     let row = rows.iter().find(|other| other.shard == row.shard).unwrap();
@@ -253,14 +253,14 @@ fn one_never_becomes_two() {
     cluster.join(1);
     let map = cluster.map();
     // The third has an id, and is not connected yet.
-    let orders = next_orders(&Situation {
+    let commands = next_orders(&Situation {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
         is_reached: |node| node != NodeId(3),
     });
-    let two = orders.iter().filter(|order| matches!(order, ClusterCommand::Plan { nodes, .. } if nodes.len() == 2));
-    assert_eq!(two.count(), 0, "{orders:?}");
+    let two = commands.iter().filter(|order| matches!(order, ClusterCommand::Plan { nodes, .. } if nodes.len() == 2));
+    assert_eq!(two.count(), 0, "{commands:?}");
 }
 
 #[test]
@@ -317,18 +317,21 @@ fn plans_that_hang_stop_no_others() {
             .find(|node| row.replica_on(*node).is_none() && !pair.contains(node))
             .unwrap();
         let nodes = vec![row.replicas[0].node, row.replicas[1].node, free];
-        cluster.order(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
+        cluster.plan(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
     }
     let other = map.shards[0].replicas.iter().map(|place| place.node).find(|node| !pair.contains(node)).unwrap();
     cluster.stand(other.0, Standing::Leaving);
     let map = cluster.map();
-    let orders = next_orders(&Situation {
+    let commands = next_orders(&Situation {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
         is_reached: |node| !silent.contains(&node),
     });
-    assert!(orders.iter().any(|order| matches!(order, ClusterCommand::Plan { shard: META_SHARD, .. })), "{orders:?}");
+    assert!(
+        commands.iter().any(|order| matches!(order, ClusterCommand::Plan { shard: META_SHARD, .. })),
+        "{commands:?}"
+    );
 }
 
 #[test]
@@ -336,14 +339,14 @@ fn a_removed_node_is_replaced_before_it_goes() {
     let mut cluster = Cluster::new(4, 24, 3);
     cluster.stand(2, Standing::Leaving);
     let map = cluster.map();
-    let orders = next_orders(&Situation {
+    let commands = next_orders(&Situation {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
         is_reached: |_| true,
     });
-    let two = orders.iter().filter(|order| matches!(order, ClusterCommand::Plan { nodes, .. } if nodes.len() == 2));
-    assert_eq!(two.count(), 0, "{orders:?}");
+    let two = commands.iter().filter(|order| matches!(order, ClusterCommand::Plan { nodes, .. } if nodes.len() == 2));
+    assert_eq!(two.count(), 0, "{commands:?}");
 }
 
 #[test]
@@ -362,18 +365,18 @@ fn a_group_that_has_grown_does_not_shrink_again() {
     let mut cluster = Cluster::new(1, 2, 3);
     let nodes = vec![NodeId(1), cluster.join(1), cluster.join(1)];
     let row = cluster.map().shards[1].clone();
-    cluster.order(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
+    cluster.plan(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
     // The group may have three voters by now. The row does not show it yet.
     cluster.stand(3, Standing::Draining);
     let map = cluster.map();
-    let orders = next_orders(&Situation {
+    let commands = next_orders(&Situation {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
         is_reached: |_| true,
     });
-    let one = orders.iter().filter(|order| matches!(order, ClusterCommand::Plan { nodes, .. } if nodes.len() == 1));
-    assert_eq!(one.count(), 0, "{orders:?}");
+    let one = commands.iter().filter(|order| matches!(order, ClusterCommand::Plan { nodes, .. } if nodes.len() == 1));
+    assert_eq!(one.count(), 0, "{commands:?}");
 }
 
 #[test]
@@ -382,12 +385,12 @@ fn a_plan_ends_for_a_node_that_leaves_meanwhile() {
     let row = cluster.map().shards[1].clone();
     let nodes: Vec<NodeId> = row.replicas.iter().map(|place| place.node).collect();
     let free = (1..=5).map(NodeId).find(|node| !nodes.contains(node)).unwrap();
-    cluster.order(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes: vec![nodes[0], nodes[1], free] });
+    cluster.plan(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes: vec![nodes[0], nodes[1], free] });
     // Both the old and the new replicas are there when one of the nodes that are to stay is lost.
     cluster.silent.insert(nodes[1]);
     cluster.stand(nodes[1].0, Standing::Leaving);
     let map = cluster.map();
-    let orders = next_orders(&Situation {
+    let commands = next_orders(&Situation {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
@@ -397,5 +400,5 @@ fn a_plan_ends_for_a_node_that_leaves_meanwhile() {
         ClusterCommand::Plan { shard, nodes: wanted, .. } => *shard == row.shard && !wanted.contains(&nodes[1]),
         _ => false,
     };
-    assert!(orders.iter().any(names), "{orders:?}");
+    assert!(commands.iter().any(names), "{commands:?}");
 }

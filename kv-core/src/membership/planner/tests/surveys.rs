@@ -51,7 +51,7 @@ fn a_split_waits_for_acceptance_for_room_and_for_all_its_nodes() {
         cluster.planner_input = PlannerInput { oversized, bytes, shards_max: 2, ..PlannerInput::default() };
         cluster.settle();
         assert_eq!(cluster.shards(), 1);
-        cluster.order(&ClusterCommand::Accept);
+        cluster.plan(&ClusterCommand::Accept);
         prepare(&mut cluster);
         cluster.settle();
         cluster.shards()

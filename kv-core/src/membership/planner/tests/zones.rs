@@ -74,7 +74,7 @@ fn an_older_founding_is_repaired_at_level_3_once_accepted_and_only_where_it_must
     let mut cluster = Cluster { ledger: Ledger::new(&map), ..Cluster::new(5, 12, 3) };
     cluster.settle();
     cluster.ledger.level = Level::MEMBERS;
-    cluster.order(&ClusterCommand::Accept);
+    cluster.plan(&ClusterCommand::Accept);
     cluster.settle();
     assert_eq!((cluster.moved, doubled(&cluster)), (0, 3));
     cluster.ledger.level = Level::GENERATIONS;

@@ -2,15 +2,17 @@
 
 use bytes::Bytes;
 
-use super::{Decide, Decision, Granted, LockId, NotDone, Owner, Prepare, Resolve, Step, StepAnswer, StepFailure};
+use super::{
+    Decide, Decision, Granted, LockId, NotDone, Owner, Prepare, Resolution, Resolve, Step, StepAnswer, StepFailure,
+};
 use crate::model::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_varint},
-    command::{
-        Transaction,
-        encoding::{decode_key, decode_stamp, decode_value, encode_stamp},
-        transaction::{TRANSACTION_BYTES_MAX, decode_list},
-    },
+    command::Transaction,
     error::ErrorKind,
+    transaction::{
+        TRANSACTION_BYTES_MAX, decode_list,
+        fields::{decode_key, decode_stamp, decode_value, encode_stamp},
+    },
     types::{Entry, NodeId, Position, Revision, Sequence, SessionId, UserId},
 };
 
@@ -43,9 +45,9 @@ impl Step {
             }
             Self::Finish(locks) => {
                 put_u8(out, 4);
-                put_list(out, locks, |out, (lock, commits)| {
+                put_list(out, locks, |out, (lock, resolution)| {
                     put_lock(out, lock);
-                    put_u8(out, u8::from(*commits));
+                    put_u8(out, u8::from(*resolution == Resolution::Commit));
                 });
             }
             Self::Forget(locks) => {
@@ -82,7 +84,7 @@ impl Step {
                 reason: not_done(reader)?,
                 locks: decode_list(reader, lock)?,
             }),
-            4 => Self::Finish(decode_list(reader, |reader| Ok((lock(reader)?, reader.bool()?)))?),
+            4 => Self::Finish(decode_list(reader, |reader| Ok((lock(reader)?, Resolution::of(reader.bool()?))))?),
             5 => Self::Forget(decode_list(reader, |reader| Ok((Position(reader.u64()?), lock(reader)?)))?),
             _ => return Err(CodecError("a known step")),
         })

@@ -1,16 +1,26 @@
-//! The steps of a transaction over shards. Each is a command in the log of one shard.
+//! Two-phase commit: the steps of a transaction over shards. Each step is a command in the log of one shard.
 //!
-//! The shard of the transaction's first key is its *primary shard*, and remembers the outcome in a session. A transaction is
-//! *undecided* while the primary shard knows that session, the sequence is not below its floor, and it has no outcome.
+//! The shard of the transaction's first key is its *primary shard*. It plays the coordinator's log of the textbook: it
+//! keeps the decision, in the client's session. The node that sends the steps keeps nothing that a crash could lose.
 //!
-//! 1. [`Prepare`] locks the keys of another shard, checks their requirements and reads them.
-//! 2. [`Decide`] does the primary shard's own part. This entry is the commit. It puts the locks that have writes on the primary shard's *list*.
-//!    [`Resolve`] takes its place if a `Prepare` fails or nobody goes on: it ends an undecided transaction as not done.
-//! 3. [`Step::Finish`] frees locks. It does the write of a lock that the primary shard has named as listed, and of no other.
-//! 4. [`Step::Forget`] takes finished locks off the list.
+//! | step | shard | effect |
+//! |---|---|---|
+//! | [`Prepare`] | each other shard | Checks the requirements, reads, and locks the keys. A lock holds the write, undone. |
+//! | [`Decide`] | primary | **The commit.** Does the primary shard's own part, and puts the locks with writes on its *commit list*. |
+//! | [`Resolve`] | primary | Aborts the transaction unless it is decided. For a failed `Prepare`, and for a lock that has stood too long. |
+//! | [`Step::Finish`] | each other shard | Frees locks. Does the write of each lock that is on the commit list, and drops the others. |
+//! | [`Step::Forget`] | primary | Takes finished locks off the commit list. |
 //!
-//! Invariant: no lock of an undecided transaction is freed. Once the transaction is decided, the list alone says what becomes
-//! of each lock. So any node may send any step, at any time and any number of times.
+//! `Decide` and `Resolve` go through the same log, so the one that is applied first wins, and the other finds its
+//! outcome. A transaction is *undecided* while the primary shard knows its session, its sequence is not below the
+//! session's floor, and it has no outcome there.
+//!
+//! The decision is kept twice because the two copies live for different times. The session answers the client, and may
+//! forget the outcome as soon as the client has it. The commit list answers the other shards, and keeps a lock until it
+//! is finished. An abort needs no list: a lock that is not listed after the decision is aborted.
+//!
+//! Invariant: no lock of an undecided transaction is freed. Once the transaction is decided, the commit list alone says
+//! what becomes of each lock. So any node may send any step, at any time and any number of times.
 
 mod encoding;
 
@@ -36,10 +46,27 @@ pub enum Step {
     Decide(Decide),
     /// Ends a transaction as not done unless it is decided, in the primary shard.
     Resolve(Resolve),
-    /// Frees these locks. `true` does a lock's write.
-    Finish(Vec<(LockId, bool)>),
+    /// Frees these locks, each with its write or without.
+    Finish(Vec<(LockId, Resolution)>),
     /// Takes these locks off the lists of their primary shards.
     Forget(Vec<(Position, LockId)>),
+}
+
+/// The fate of the write that a lock holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resolution {
+    /// It is done: the lock is on the commit list.
+    Commit,
+    /// It is dropped.
+    Abort,
+}
+
+impl Resolution {
+    /// The resolution of a lock of a decided transaction, by whether the commit list has it.
+    #[must_use]
+    pub fn of(is_listed: bool) -> Self {
+        if is_listed { Self::Commit } else { Self::Abort }
+    }
 }
 
 /// The name of a lock. Revisions at one position only grow, so no other lock ever has it.
@@ -75,7 +102,8 @@ pub struct Prepare {
     pub part: Transaction,
     /// Most bytes of values that it may read.
     pub read_bytes_max: usize,
-    /// Whether the whole transaction writes nothing, so that it gives way to writers. It needs level 3. The state ignores it.
+    /// Whether the whole transaction writes nothing, so that it gives way to writers. It needs level 3. The state
+    /// ignores it.
     pub is_read_only: bool,
 }
 
@@ -134,7 +162,7 @@ pub enum NotDone {
     Aborted,
 }
 
-/// The primary shard's word on a transaction. It is final.
+/// The primary shard's decision on a transaction. It is final.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// The transaction is done.
@@ -183,7 +211,8 @@ pub struct Change {
     pub value: Option<Value>,
     /// The revision of the write.
     pub revision: Revision,
-    /// The shard's revision after it. A finished lock draws another one, so that watches find its write behind their place.
+    /// The shard's revision after it. A finished lock draws another one, so that watches find its write behind their
+    /// place.
     pub place: Revision,
 }
 
@@ -329,7 +358,7 @@ impl Step {
     pub fn needs_time(&self) -> bool {
         match self {
             Self::Decide(decide) => decide.transaction.has_ttl(),
-            Self::Finish(locks) => locks.iter().any(|(_, commits)| *commits),
+            Self::Finish(locks) => locks.iter().any(|(_, resolution)| *resolution == Resolution::Commit),
             Self::Prepare(_) | Self::Resolve(_) | Self::Forget(_) => false,
         }
     }

@@ -17,8 +17,7 @@ use bytes::Bytes;
 use self::forgotten::Forgotten;
 use crate::{
     model::{
-        command::{Action, Command, CommandOutcome, Transacted, decode_batch, two_phase::Change},
-        counter,
+        command::{Action, Command, CommandOutcome, Transacted, counter, decode_batch, two_phase::Change},
         range::KeyRange,
         types::{Key, Revision, Value},
     },

@@ -19,10 +19,12 @@ use crate::{
     model::{
         command::{Command, Condition, SessionStamp, Write, encoded_bytes_about, two_phase::Step},
         error::Error,
-        sequences::SequenceMap,
         types::{LogIndex, RequestId, Sequence, SessionId, Term, Time},
     },
-    state::{ShardState, sessions},
+    state::{
+        ShardState,
+        sessions::{self, sequences::SequenceMap},
+    },
     turn::io::Durability,
 };
 

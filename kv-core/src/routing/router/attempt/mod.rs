@@ -126,7 +126,7 @@ struct Sent {
 }
 
 /// The reaction to a failure.
-enum Step {
+enum Reaction {
     Again,
     Renew,
     Wait { micros_min: u64 },
@@ -155,25 +155,25 @@ impl Attempt {
     /// waits.
     #[must_use]
     pub fn next(&mut self, router: &mut Router, last: Last<'_>, now: Time, random: u64) -> Decision {
-        let step = match (last, self.sent.take()) {
-            (_, None) => Step::Again,
+        let reaction = match (last, self.sent.take()) {
+            (_, None) => Reaction::Again,
             (Last::Refused(error), Some(sent)) => self.refused(router, sent, error, now),
             (Last::HeldHere(error), Some(_)) => {
                 self.problem = Some(error.clone());
-                Step::Wait { micros_min: micros(error) }
+                Reaction::Wait { micros_min: micros(error) }
             }
             // A caller that reports nothing after an attempt does not know its result.
             (failure, Some(sent)) => self.failed(router, sent, failure, now, random),
         };
-        match step {
-            Step::GiveUp(error) => Decision::GiveUp(error),
+        match reaction {
+            Reaction::GiveUp(error) => Decision::GiveUp(error),
             _ if now >= self.deadline => Decision::GiveUp(self.deadline_error()),
-            Step::Wait { micros_min } => self.wait(micros_min, now, random),
-            Step::Renew => {
+            Reaction::Wait { micros_min } => self.wait(micros_min, now, random),
+            Reaction::Renew => {
                 self.tried.clear();
                 Decision::Renew
             }
-            Step::Again => self.send(router, now, random),
+            Reaction::Again => self.send(router, now, random),
         }
     }
 
@@ -213,11 +213,11 @@ impl Attempt {
         self.unknown
     }
 
-    fn refused(&mut self, router: &mut Router, sent: Sent, error: &Error, now: Time) -> Step {
+    fn refused(&mut self, router: &mut Router, sent: Sent, error: &Error, now: Time) -> Reaction {
         router.node_answered(sent.node, now);
         router.node_took(sent.node, error.kind() == ErrorKind::Overloaded, now);
         if error.kind() == ErrorKind::Conflict {
-            return Step::GiveUp(error.clone());
+            return Reaction::GiveUp(error.clone());
         }
         self.note(error.outcome());
         self.problem = Some(error.clone());
@@ -227,7 +227,7 @@ impl Attempt {
             router.take_leader(sent.shard, leader);
         }
         if !may_retry {
-            return Step::GiveUp(self.with_operations_outcome(error.clone()));
+            return Reaction::GiveUp(self.with_operations_outcome(error.clone()));
         }
         match Remedy::of(error.kind()) {
             // The deadline was the caller's choice. The node may well answer others in time.
@@ -235,34 +235,34 @@ impl Attempt {
                 if error.kind() == ErrorKind::Timeout && now.micros_since(sent.at) < ANSWER_MICROS_MIN =>
             {
                 self.tried.push(sent.node);
-                Step::Again
+                Reaction::Again
             }
             Remedy::AnotherNode => {
                 self.skip_node(router, sent);
-                Step::Again
+                Reaction::Again
             }
-            Remedy::FreshMap if moved => Step::Again,
+            Remedy::FreshMap if moved => Reaction::Again,
             Remedy::FreshMap => {
                 router.map_wanted = true;
-                Step::Wait { micros_min: 0 }
+                Reaction::Wait { micros_min: 0 }
             }
             Remedy::Time => {
                 // A leader with a full disk gives up its leadership.
                 if error.kind() == ErrorKind::DiskFull {
                     router.forget_leader(sent.shard, sent.node);
                 }
-                Step::Wait { micros_min: micros(error) }
+                Reaction::Wait { micros_min: micros(error) }
             }
             // A new session knows nothing of earlier attempts, and would run an uncertain write a second time.
             Remedy::NewSession if self.kind == OperationKind::SessionWrite && !self.unknown => {
                 point!(SessionRenewed);
-                Step::Renew
+                Reaction::Renew
             }
-            Remedy::NewSession | Remedy::Nothing => Step::GiveUp(self.with_operations_outcome(error.clone())),
+            Remedy::NewSession | Remedy::Nothing => Reaction::GiveUp(self.with_operations_outcome(error.clone())),
         }
     }
 
-    fn failed(&mut self, router: &mut Router, sent: Sent, failure: Last<'_>, now: Time, random: u64) -> Step {
+    fn failed(&mut self, router: &mut Router, sent: Sent, failure: Last<'_>, now: Time, random: u64) -> Reaction {
         let node = sent.node;
         let (outcome, message) = match failure {
             Last::NodeDown => (Outcome::NotApplied, format!("node {node} can't be reached")),
@@ -276,7 +276,8 @@ impl Attempt {
         let problem = Error::unknown(ErrorKind::Timeout, message);
         let is_down = if matches!(failure, Last::NodeDown | Last::ConnectionLost) {
             router.node_failed(node, now, random);
-            // It may have restarted at another address, or have left the cluster, and all other nodes of this row with it.
+            // It may have restarted at another address, or have left the cluster, and all other nodes of this row with
+            // it.
             router.map_wanted = true;
             true
         } else {
@@ -294,10 +295,10 @@ impl Attempt {
         point!(UncertainWriteSentAgain if self.unknown && self.may_send_again());
         if !self.may_send_again() {
             point!(UncertainWriteGivenUp);
-            return Step::GiveUp(self.with_operations_outcome(problem));
+            return Reaction::GiveUp(self.with_operations_outcome(problem));
         }
         self.problem = Some(problem);
-        Step::Again
+        Reaction::Again
     }
 
     fn send(&mut self, router: &mut Router, now: Time, random: u64) -> Decision {
@@ -325,6 +326,7 @@ impl Attempt {
             self.problem = Some(Error::overloaded(what, NO_WAIT_MS));
             return self.wait(HELD_BACK_MICROS, now, random);
         }
+        debug_assert!(now < self.deadline, "an operation is sent only before its deadline");
         router.begin_trial(node, now);
         self.sends_in_round += 1;
         self.sent = Some(Sent { node, shard, at: now });
@@ -348,6 +350,7 @@ impl Attempt {
         self.tried.clear();
         self.sends_in_round = 0;
         self.rounds = self.rounds.saturating_add(1);
+        debug_assert!(micros > 0 && micros >= micros_min, "an operation waits at least as long as a node has asked");
         Decision::Wait { micros }
     }
 

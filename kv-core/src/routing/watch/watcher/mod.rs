@@ -1,8 +1,9 @@
 //! Follows a range of keys through all shards: which replica to ask, and what to tell the caller.
 //!
 //! Each arc has one request under way at most. A replica that lacks the history behind a place says so, and the other
-//! replicas are asked. The history counts as lost when all have said so, or the others have been out of reach for 30 seconds and
-//! a round. The caller gets progress meanwhile, or it would take the watch for broken and begin the wait anew.
+//! replicas are asked. The history counts as lost when all have said so, or the others have been out of reach for 30
+//! seconds and a round. The caller gets progress meanwhile, or it would take the watch for broken and begin the wait
+//! anew.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +28,8 @@ const FAILING_ROUNDS: u32 = 2;
 const PAUSE_MICROS: u64 = 50_000;
 /// Once a replica lacks the history, the others have so many microseconds to show that they have it.
 const LOST_MICROS: u64 = 30_000_000;
-/// Most arcs whose listing has begun and not ended. The others ask nothing until their turn: they have no changes to miss.
+/// Most arcs whose listing has begun and not ended. The others ask nothing until their turn: they have no changes to
+/// miss.
 const LISTING_MAX: usize = 4;
 /// Rounds for which a watch waits until the map has a shard. Then it asks the one that the map names.
 const UNKNOWN_ROUNDS: u32 = 8;
@@ -73,8 +75,8 @@ pub struct Ask {
     pub request: ChangesRequest,
 }
 
-/// One watch. The caller sends all [asks](Self::asks) and gives it each [answer](Self::answered), again and again. It asks
-/// for more only when its own caller has taken the news.
+/// One watch. The caller sends all [asks](Self::asks) and gives it each [answer](Self::answered), again and again. It
+/// asks for more only when its own caller has taken the news.
 #[derive(Debug)]
 pub struct Watcher {
     range: KeyRange,
@@ -146,6 +148,7 @@ impl Watcher {
     /// The requests to send now. Each goes to the replica that answered last, and at first to one on the node `near`.
     #[must_use]
     pub fn asks(&mut self, map: &CheckedMap, near: NodeId) -> Vec<Ask> {
+        debug_assert_eq!(self.tries.len(), self.token.places.len(), "each place has its tries");
         let (mut asks, mut listing) = (Vec::new(), self.arcs_being_listed());
         for (place, tries) in self.token.places.iter().zip(&mut self.tries) {
             if tries.asked.is_some() || (!self.is_started && place.after.is_some()) {
@@ -272,13 +275,18 @@ impl Watcher {
         }
         let mut news = Vec::new();
         let mut tell = |events: Vec<Event>, token: &WatchToken| news.push((News::Events(events), token.clone()));
-        // `WatchToken::pass` builds on the token before. So the caller hears of every change of a place but its revision.
+        // `WatchToken::pass` builds on the token before. So the caller hears of every change of a place but its
+        // revision.
         if let Some(rest) = place.arc.behind(arc) {
             point!(WatchMetASplit);
             self.token.places[at].arc = arc;
             // The split child counts on from the revision of the split, so the old place holds there too.
             self.token.places.insert(at + 1, Place { arc: rest, ..place.clone() });
             self.tries.insert(at + 1, Tries::default());
+            debug_assert!(
+                self.token.places.is_sorted_by(|a, b| a.arc.last.next() == b.arc.first),
+                "the places of a token are adjacent"
+            );
             tell(Vec::new(), &self.token);
         }
         if std::mem::replace(&mut self.token.places[at].generation, generation) != generation {

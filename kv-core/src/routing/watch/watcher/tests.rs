@@ -15,7 +15,8 @@ fn started() -> (Watcher, CheckedMap) {
     (watcher, map)
 }
 
-/// Answers one request after the other, a minute apart. Returns how many it took until the watch said something, and that.
+/// Answers one request after the other, a minute apart. Returns how many it took until the watch said something, and
+/// that.
 fn with_slow_reader(answer: fn(NodeId) -> Result<Option<Changes>, Error>) -> (u64, Result<News, Error>) {
     let (mut watcher, map) = started();
     let said = (1..100).find_map(|count| {

@@ -10,7 +10,10 @@ use kv_core::{
     codec::{put_u32, put_u64},
     command::{CommandOutcome, Previous, SessionStamp, Transacted},
     counter::NotCounted,
-    state::{codec::session_key, digest::RecordSum, sessions::SessionBounds},
+    state::{
+        record::{codec::session_key, digest::RecordSum},
+        sessions::SessionBounds,
+    },
     types::{Entry, LogIndex, Sequence, SessionId, UserId},
 };
 

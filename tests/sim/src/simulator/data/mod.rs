@@ -23,7 +23,7 @@ use kv_core::{
     error::{Error, Outcome},
     io::{Answer, Operation},
     range::KeyRange,
-    state::record::{FrozenTable, Table},
+    state::memtable::{FrozenMemtable, Memtable},
     types::{Key, RequestId},
     watch::{Ask, EventKind},
 };
@@ -84,7 +84,7 @@ pub(crate) struct DataClients {
     commits: u64,
     expiry: Expiry,
     /// The tables that nodes have frozen, as long as something holds them.
-    tables: Vec<Weak<Table>>,
+    tables: Vec<Weak<Memtable>>,
     /// Decided entries were lost, so only the model judges.
     is_after_loss: bool,
     /// Whether calls may keep or remove deadlines. In a cluster with older builds they would only be refused.
@@ -117,7 +117,7 @@ impl DataClients {
     }
 
     /// A node has frozen a table for a checkpoint.
-    pub(crate) fn frozen(&mut self, table: &FrozenTable) {
+    pub(crate) fn frozen(&mut self, table: &FrozenMemtable) {
         self.tables.retain(|table| table.strong_count() > 0);
         self.tables.push(Arc::downgrade(table));
     }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use kv_core::{
     checkpoint::{
-        Step, Worker,
+        StepReport, Worker,
         job::{CheckpointEvent, CheckpointJob},
     },
     codec::Reader,
@@ -67,7 +67,7 @@ impl Bench {
         events
     }
 
-    pub(crate) fn step(&mut self) -> Step {
+    pub(crate) fn step(&mut self) -> StepReport {
         self.worker.step()
     }
 

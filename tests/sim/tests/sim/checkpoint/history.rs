@@ -6,9 +6,12 @@ use bytes::Bytes;
 use kv_core::{
     configuration::Configuration,
     state::{
-        codec::{entry_key, session_key},
-        digest::RecordSum,
-        record::{Footer, FrozenTable, StateHeader, Table},
+        memtable::{FrozenMemtable, Memtable},
+        record::{
+            Footer, StateHeader,
+            codec::{entry_key, session_key},
+            digest::RecordSum,
+        },
     },
     types::{Epoch, Key, LogIndex, Revision, SessionId, Term},
 };
@@ -19,7 +22,7 @@ pub(crate) type Records = BTreeMap<Bytes, Bytes>;
 /// One checkpoint: its changes, and the state after them.
 #[derive(Clone)]
 pub(crate) struct Point {
-    pub(crate) table: FrozenTable,
+    pub(crate) table: FrozenMemtable,
     pub(crate) footer: Footer,
     pub(crate) records: Records,
 }
@@ -34,10 +37,10 @@ impl History {
     /// `checkpoints` checkpoints after the initial state, each with `changes` changes of a few keys.
     pub(crate) fn new(seed: u64, checkpoints: usize, changes: usize, value_bytes_max: usize) -> Self {
         let mut random = fastrand::Rng::with_seed(seed);
-        let mut points = vec![point(Table::default(), Records::new(), &header(0))];
+        let mut points = vec![point(Memtable::default(), Records::new(), &header(0))];
         for number in 1..=checkpoints {
             let mut records = points[number - 1].records.clone();
-            let mut table = Table::default();
+            let mut table = Memtable::default();
             for change in 0..changes {
                 let key = match random.u8(0..8) {
                     0 => session_key(SessionId(random.u64(1..20))),
@@ -64,10 +67,10 @@ impl History {
     /// One checkpoint for each list of changes. A change names a key by its number, and gives it a value of so many
     /// bytes or removes it.
     pub(crate) fn of(changes: &[Vec<(usize, Option<usize>)>]) -> Self {
-        let mut points = vec![point(Table::default(), Records::new(), &header(0))];
+        let mut points = vec![point(Memtable::default(), Records::new(), &header(0))];
         for (changes, number) in changes.iter().zip(1..) {
             let mut records = points[number - 1].records.clone();
-            let mut table = Table::default();
+            let mut table = Memtable::default();
             for (key, bytes) in changes {
                 let key = entry_key(&Key::new(format!("key{key}")).expect("it is short"));
                 let value = bytes.map(|bytes| vec![7; bytes]);
@@ -97,7 +100,7 @@ impl History {
     }
 }
 
-fn point(table: Table, records: Records, header: &StateHeader) -> Point {
+fn point(table: Memtable, records: Records, header: &StateHeader) -> Point {
     let mut sum = RecordSum::default();
     for (key, value) in &records {
         sum.add(key, value);

@@ -8,7 +8,7 @@ use kv_core::{
         job::{CheckpointEvent, CheckpointJob},
     },
     points::{self, Point},
-    state::record::Table,
+    state::memtable::Memtable,
     types::{LogIndex, ReplicaId, ShardId},
 };
 
@@ -47,7 +47,7 @@ fn a_step_handles_no_more_than_a_slice() {
 #[test]
 fn a_table_that_is_done_with_is_freed_by_the_worker() {
     let mut bench = Bench::found(&History::new(23, 1, 600, 700));
-    let table = Arc::new(Table::with_seed(1));
+    let table = Arc::new(Memtable::with_seed(1));
     bench.worker.submit(CheckpointJob::Free { table: Arc::clone(&table) });
     assert!(bench.worker.is_idle());
     assert_eq!(Arc::strong_count(&table), 1);

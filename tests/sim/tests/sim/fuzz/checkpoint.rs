@@ -19,9 +19,12 @@ use kv_core::{
     log::record::StagingId,
     state::{
         ShardState,
-        codec::{decode_footer, encode_footer, entry_key, session_key},
-        digest::RecordSum,
-        record::{Footer, StateHeader, Table},
+        memtable::Memtable,
+        record::{
+            Footer, StateHeader,
+            codec::{decode_footer, encode_footer, entry_key, session_key},
+            digest::RecordSum,
+        },
     },
     types::{Epoch, Key, LogIndex, ReplicaId, Revision, SessionId, ShardId, Term},
 };
@@ -169,7 +172,7 @@ fn seeds() -> Vec<Vec<u8>> {
     let session = [&9_u64.to_le_bytes()[..], &1_u32.to_le_bytes(), &0_u64.to_le_bytes(), &0_u32.to_le_bytes()].concat();
     let mut seeds = Vec::new();
     for number in 1..=3_u64 {
-        let mut table = Table::default();
+        let mut table = Memtable::default();
         for key in 0..4 {
             let value = (key + number) % 4 != 0;
             let key = entry_key(&Key::new(format!("key{key}")).unwrap());

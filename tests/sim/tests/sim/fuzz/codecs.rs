@@ -19,8 +19,10 @@ use kv_core::{
     shard_map::{Arc, CheckedMap, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, ShardRow, Split, Standing},
     state::{
         ShardState,
-        codec::{Stored, decode_footer, decode_record, encode_entry, encode_footer, node_key},
-        record::{Footer, SplitChild, StateHeader},
+        record::{
+            Footer, SplitChild, StateHeader,
+            codec::{Stored, decode_footer, decode_record, encode_entry, encode_footer, node_key},
+        },
     },
     types::{
         ClusterId, Digest, Durability, Entry, Epoch, Incarnation, Key, LogIndex, LogTime, MapVersion, NodeId, Position,

@@ -14,8 +14,10 @@ use kv_core::{
     shard_map::{NodeDescription, ShardMap, ShardRow},
     state::{
         ShardState,
-        codec::{decode_footer, encode_footer},
-        record::{Footer, StateHeader, TERMS_MAX},
+        record::{
+            Footer, StateHeader, TERMS_MAX,
+            codec::{decode_footer, encode_footer},
+        },
     },
     types::{BatchNumber, Incarnation, LogIndex, MapVersion, NodeId, ReplicaId, SessionId, ShardId, Term, UserId},
 };

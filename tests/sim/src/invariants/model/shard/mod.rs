@@ -12,12 +12,14 @@ use kv_core::{
     ring,
     shard_map::{Arc, Split},
     state::{
-        codec::{Stored, deadline_of_key, entry_key},
-        digest::RecordSum,
-        generations::GENERATIONS_MAX,
-        record::{SplitChild, StateHeader, TERMS_MAX},
+        record::{
+            SplitChild, StateHeader, TERMS_MAX,
+            codec::{Stored, deadline_of_key, entry_key, listed_of_key},
+            digest::RecordSum,
+            generations::GENERATIONS_MAX,
+        },
         sessions::SessionBounds,
-        transactions::locks::{Lock, listed_of_key},
+        transactions::locks::Lock,
     },
     types::{Digest, Key, LogIndex, LogTime, Position, RECOVERY_LEAP, ShardId, Term},
 };

@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 use kv_core::{
     command::{
         CommandOutcome, Transacted,
-        two_phase::{Change, Decide, Decision, Granted, LockId, NotDone, Prepare, Resolve, Step, StepAnswer, Stepped},
+        two_phase::{
+            Change, Decide, Decision, Granted, LockId, NotDone, Prepare, Resolution, Resolve, Step, StepAnswer, Stepped,
+        },
     },
     state::{
-        codec::Stored,
-        transactions::locks::{Intent, Lock, listed_key},
+        record::codec::{Stored, listed_key},
+        transactions::locks::{Intent, Lock},
     },
     types::{Entry, Key, LogIndex, Position, Revision},
     watch::{Event, EventKind},
@@ -35,7 +37,7 @@ impl Shard {
                 self.ruled(outcome, resolve.owner.primary, resolve.locks.clone())
             }
             Step::Finish(locks) => {
-                locks.iter().for_each(|(lock, commits)| self.finish(*lock, *commits));
+                locks.iter().for_each(|(lock, resolution)| self.finish(*lock, *resolution == Resolution::Commit));
                 StepAnswer::Done
             }
             Step::Forget(locks) => {

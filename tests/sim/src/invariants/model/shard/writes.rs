@@ -6,7 +6,7 @@ use kv_core::{
         transaction::TRANSACTION_BYTES_MAX,
     },
     counter,
-    state::codec::Stored,
+    state::record::codec::Stored,
     types::{Entry, Key, LogIndex, LogTime, Revision, Ttl, Value},
     watch::{Event, EventKind},
 };

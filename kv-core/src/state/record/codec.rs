@@ -5,23 +5,20 @@
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use crate::{
-    model::{
-        codec::{CodecError, Reader, put_u8, put_u64, put_u128, put_varint},
-        configuration::Configuration,
-        level::Level,
-        shard_map,
-        types::{
-            Digest, Entry, Epoch, Generation, Key, LogIndex, LogTime, NodeId, Position, Revision, SessionId, Term,
-            Value,
-        },
-    },
-    state::{
-        generations::GENERATIONS_MAX,
-        record::{
-            Footer, RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_NODES, SPACE_SESSIONS, SplitChild, StateHeader,
-            TERMS_MAX,
-        },
+use super::{
+    generations::GENERATIONS_MAX,
+    header::{Footer, SplitChild, StateHeader, TERMS_MAX},
+    keys::{RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_HANDED, SPACE_LISTED, SPACE_NODES, SPACE_SESSIONS},
+};
+use crate::model::{
+    codec::{CodecError, Reader, put_u8, put_u64, put_u128, put_varint},
+    command::two_phase::LockId,
+    configuration::Configuration,
+    level::Level,
+    shard_map::{self, Split},
+    types::{
+        Digest, Entry, Epoch, Generation, Key, LogIndex, LogTime, NodeId, Position, Revision, SessionId, ShardId, Term,
+        Value,
     },
 };
 
@@ -86,6 +83,30 @@ pub fn deadline_of_key(key: &[u8]) -> Option<(LogTime, &[u8])> {
     Some((LogTime(u64::from_be_bytes(*deadline)), name))
 }
 
+/// The key of the record that puts a lock on the list of a primary shard.
+#[must_use]
+pub fn listed_key(primary: Position, lock: LockId) -> RecordKey {
+    let numbers = [primary.0, lock.position.0, lock.revision.0];
+    [SPACE_LISTED].into_iter().chain(numbers.into_iter().flat_map(u64::to_be_bytes)).collect()
+}
+
+/// The primary shard and the lock in such a record key; `None` if it is another.
+#[must_use]
+pub fn listed_of_key(key: &[u8]) -> Option<(Position, LockId)> {
+    let ([primary, position, revision], []) = key.strip_prefix(&[SPACE_LISTED])?.as_chunks() else { return None };
+    let [primary, position, revision] = [*primary, *position, *revision].map(u64::from_be_bytes);
+    Some((Position(primary), LockId { position: Position(position), revision: Revision(revision) }))
+}
+
+/// The key of a session that is kept for a new shard.
+pub(crate) fn handed_key(to: ShardId, session: SessionId) -> RecordKey {
+    let mut key = RecordKey::new();
+    key.push(SPACE_HANDED);
+    key.extend_from_slice(&to.0.to_be_bytes());
+    key.extend_from_slice(&session.0.to_be_bytes());
+    key
+}
+
 /// The record of a user's key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stored {
@@ -117,7 +138,7 @@ pub fn encode_entry(revision: Revision, value: &Value) -> Bytes {
 
 /// The bytes of a record before its value. No revision begins with the byte 0.
 #[inline]
-pub(super) fn record_head(revision: Revision, deadline: Option<LogTime>) -> SmallVec<[u8; 24]> {
+pub(crate) fn record_head(revision: Revision, deadline: Option<LogTime>) -> SmallVec<[u8; 24]> {
     /// Each write passes here, and a `SmallVec` takes single bytes slowly.
     struct Head([u8; 24], usize);
     impl Extend<u8> for Head {
@@ -178,7 +199,7 @@ pub fn decode_footer(reader: &mut Reader) -> Result<Footer, CodecError> {
 }
 
 /// Encodes the part of a header that the digest covers: everything except the older configurations.
-pub(super) fn encode_header_for_digest(header: &StateHeader) -> Vec<u8> {
+pub(crate) fn encode_header_for_digest(header: &StateHeader) -> Vec<u8> {
     let mut out = Vec::with_capacity(128 + 8 * header.terms.len());
     let newest = header.configurations.len().saturating_sub(1);
     encode_header(header, &header.configurations[newest..], &mut out);
@@ -328,4 +349,29 @@ fn decode_times(reader: &mut Reader, split_children: &mut [SplitChild]) -> Resul
         split_child.time = LogTime(reader.varint()?);
     }
     if time == LogTime(0) { Err(CodecError("a time above 0, or format 2")) } else { Ok(time) }
+}
+
+impl SplitChild {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.split.encode(out);
+        put_u64(out, self.last.0);
+        for number in [self.index.0, self.term.0, self.revision.0, u64::from(self.level.0)] {
+            put_varint(out, number);
+        }
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
+        let (split, last) = (Split::decode(reader)?, Position(reader.u64()?));
+        let (index, term, revision) = (LogIndex(reader.varint()?), Term(reader.varint()?), Revision(reader.varint()?));
+        Ok(Self {
+            split,
+            last,
+            index,
+            term,
+            revision,
+            level: Level::decode(reader)?,
+            time: LogTime(0),
+            generation: None,
+        })
+    }
 }

@@ -1,15 +1,15 @@
 //! Transactions: several keys, all or nothing.
 //!
-//! A transaction whose keys have one hash tag is one command, since no split parts them. Any other is *spread*, and takes the
-//! [`steps`](super::two_phase) of a transaction over shards.
+//! A transaction whose keys have one hash tag is one command, since no split parts them. Any other is *spread*, and
+//! takes the [`steps`](super::command::two_phase) of a transaction over shards.
+
+pub(crate) mod fields;
 
 use std::collections::BTreeSet;
 
+pub use self::fields::SessionStamp;
+use self::fields::{decode_key, decode_stamp, decode_ttl, decode_value, encode_stamp};
 use super::{
-    SessionStamp,
-    encoding::{decode_key, decode_stamp, decode_ttl, decode_value, encode_stamp},
-};
-use crate::model::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_varint},
     error::Error,
     level::Level,
@@ -179,7 +179,7 @@ impl Transaction {
         if keeps { Level::GENERATIONS } else { Level::MEMBERS }
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         self.encode_steps(out);
         put_u8(out, u8::from(self.session.is_some()));
         if let Some(stamp) = self.session {
@@ -189,7 +189,7 @@ impl Transaction {
     }
 
     /// Encodes all but its place in a session.
-    pub(super) fn encode_steps(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode_steps(&self, out: &mut Vec<u8>) {
         put_varint(out, self.requirements.len() as u64);
         for (key, revision) in &self.requirements {
             put_bytes(out, key.as_bytes());
@@ -215,7 +215,7 @@ impl Transaction {
         }
     }
 
-    pub(super) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
+    pub(crate) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         let steps = Self::decode_steps(reader)?;
         let session = match reader.bool()? {
             true => Some(reader.bool().and_then(|has_user| decode_stamp(reader, has_user))?),
@@ -224,7 +224,7 @@ impl Transaction {
         Ok(Self { session, ..steps })
     }
 
-    pub(super) fn decode_steps(reader: &mut Reader) -> Result<Self, CodecError> {
+    pub(crate) fn decode_steps(reader: &mut Reader) -> Result<Self, CodecError> {
         let requirements = decode_list(reader, |reader| Ok((decode_key(reader)?, Revision(reader.varint()?))))?;
         let reads = decode_list(reader, decode_key)?;
         let mutations = decode_list(reader, |reader| {
@@ -242,7 +242,7 @@ impl Transaction {
 }
 
 /// Reads a list of at most [`TRANSACTION_KEYS_MAX`] items.
-pub(super) fn decode_list<T>(
+pub(crate) fn decode_list<T>(
     reader: &mut Reader,
     item: fn(&mut Reader) -> Result<T, CodecError>,
 ) -> Result<Vec<T>, CodecError> {

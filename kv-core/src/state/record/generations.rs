@@ -1,25 +1,22 @@
 //! Generations, which tell apart the futures that start from copies of one disk.
 //!
-//! No node can tell a start from copies of all data directories from a restart. The cluster then gives out revisions again,
-//! while clients that know the lost ones live on. So each replica that leads for the first time since it was opened proposes
-//! random bits before anything else. They name a generation, and the numbers of sessions go on from them.
+//! No node can tell a start from copies of all data directories from a restart. The cluster then gives out revisions
+//! again, while clients that know the lost ones live on. So each replica that leads for the first time since it was
+//! opened proposes random bits before anything else. They name a generation, and the numbers of sessions go on from
+//! them.
 //!
 //! Invariant: two states that know the same generation have the same changes up to the earlier of its two ends.
 //!
 //! *Caveat*: copies of running nodes may hold entries that a later leader of the same generation had overwritten.
 
-use super::{
-    ShardState,
-    record::{SESSION_BITS, StateHeader},
-};
+use super::header::{SESSION_BITS, StateHeader};
 use crate::model::{
-    command::CommandOutcome,
     level::Level,
     types::{Generation, Revision, SessionId},
 };
 
-/// Most generations that a state remembers. Only those in which a key changed count. A watch whose place names a forgotten
-/// one has lost its history.
+/// Most generations that a state remembers. Only those in which a key changed count. A watch whose place names a
+/// forgotten one has lost its history.
 pub const GENERATIONS_MAX: usize = 64;
 
 /// The bits of a session's number that count. Those above name the shard.
@@ -55,34 +52,31 @@ impl StateHeader {
             _ => Fit::NotYet,
         }
     }
-}
 
-impl ShardState {
-    pub(super) fn begin_generation(&mut self, generation: Generation) -> CommandOutcome {
-        let header = &mut self.header;
-        if header.arc.is_none() {
-            return CommandOutcome::Misplaced;
-        }
-        header.level = header.level.max(Level::GENERATIONS);
+    /// Begins a generation, and raises the state to the level that has them.
+    pub(crate) fn begin_generation(&mut self, generation: Generation) {
+        self.level = self.level.max(Level::GENERATIONS);
         // No watch can name a generation that drew no revision.
-        header.generations.pop_if(|(_, begins_after)| *begins_after == header.revision);
-        if header.generations.len() == GENERATIONS_MAX {
-            header.generations.remove(0);
+        self.generations.pop_if(|(_, begins_after)| *begins_after == self.revision);
+        if self.generations.len() == GENERATIONS_MAX {
+            self.generations.remove(0);
         }
-        header.generations.push((generation, header.revision));
+        self.generations.push((generation, self.revision));
+        debug_assert!(self.generations.len() <= GENERATIONS_MAX, "a header with more generations would not decode");
         // A restored shard must not give out the session numbers that clients of the lost generation still use.
-        header.last_session = SessionId(header.last_session.0 & !COUNTER_MASK | generation.0 & COUNTER_MASK);
-        CommandOutcome::Raised
+        self.last_session = SessionId(self.last_session.0 & !COUNTER_MASK | generation.0 & COUNTER_MASK);
     }
 
-    /// The number of the next session. From level 3 on the counter wraps, and skips 0 and the numbers in use.
-    pub(super) fn next_session(&self) -> SessionId {
-        let last = self.header.last_session;
-        if self.header.level < Level::GENERATIONS {
-            return last.next();
-        }
-        let counts = (1..).map(|step| last.0.wrapping_add(step) & COUNTER_MASK).filter(|count| *count != 0);
-        let mut numbers = counts.map(|count| SessionId(last.0 & !COUNTER_MASK | count));
-        numbers.find(|number| self.sessions.get(*number).is_none()).expect("a shard has fewer sessions than numbers")
+    /// Draws the number of the next session. From level 3 on the counter wraps, and skips 0 and the numbers in use.
+    pub(crate) fn next_session(&mut self, is_in_use: impl Fn(SessionId) -> bool) -> SessionId {
+        let last = self.last_session;
+        self.last_session = if self.level < Level::GENERATIONS {
+            last.next()
+        } else {
+            let counts = (1..).map(|step| last.0.wrapping_add(step) & COUNTER_MASK).filter(|count| *count != 0);
+            let mut numbers = counts.map(|count| SessionId(last.0 & !COUNTER_MASK | count));
+            numbers.find(|number| !is_in_use(*number)).expect("a shard has fewer sessions than numbers")
+        };
+        self.last_session
     }
 }

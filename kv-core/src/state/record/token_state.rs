@@ -22,7 +22,7 @@ pub enum TokenState {
 }
 
 /// Records the term of a newly applied index.
-pub(super) fn record_term(header: &mut StateHeader, index: LogIndex, term: Term) {
+pub(crate) fn record_term(header: &mut StateHeader, index: LogIndex, term: Term) {
     header.index = index;
     header.term = term;
     if header.terms.last().is_none_or(|(last, _)| *last < term) {
@@ -30,10 +30,11 @@ pub(super) fn record_term(header: &mut StateHeader, index: LogIndex, term: Term)
         if header.terms.len() > TERMS_MAX {
             header.terms.remove(0);
         }
+        debug_assert!(header.terms.len() <= TERMS_MAX, "a header with more terms would not decode");
     }
 }
 
-pub(super) fn durability(header: &StateHeader, token: Token) -> TokenState {
+pub(crate) fn durability(header: &StateHeader, token: Token) -> TokenState {
     if token.index > header.index {
         return if header.term > token.term { TokenState::Lost } else { TokenState::Undecided };
     }

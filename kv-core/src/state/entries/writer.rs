@@ -1,80 +1,50 @@
 //! Applies writes and transactions to a shard's entries.
 
-use super::{
-    ShardState, Tree,
-    codec::{Stored, entry_key, record_head},
-    sessions::{LastApplied, Remembered},
-};
+use super::deadlines::Deadlines;
 use crate::{
     model::{
         command::{
-            Action, CommandOutcome, Condition, Lifetime, Previous, SessionStamp, Transacted, Transaction, Write,
-            transaction::TRANSACTION_BYTES_MAX, two_phase::Granted,
+            Action, Condition, Lifetime, Previous, Transacted, Transaction, Write, counter,
+            two_phase::{Change, Granted},
         },
-        counter,
-        types::{Key, LogTime, Revision, Value},
+        transaction::TRANSACTION_BYTES_MAX,
+        types::{Key, LogTime, Revision, Ttl, Value},
+    },
+    state::{
+        memtable::tables::{Memtables, Tree},
+        record::{
+            StateHeader,
+            codec::{Stored, decode_record, entry_key, record_head},
+        },
+        sessions::Remembered,
     },
     storage::disk::{StateStore, StoreError},
 };
 
-impl ShardState {
-    pub(super) fn write<S: StateStore>(
-        &mut self,
-        tree: &Tree<'_, S>,
-        at: LastApplied,
-        write: &Write,
-    ) -> Result<CommandOutcome, StoreError> {
-        let is_own = self.owns(&write.key);
-        let is_locked = self.lock_of(&write.key).is_some();
-        self.once(at, write.session, (is_own, is_locked), |state| state.run(tree, write))
-    }
+/// The parts of a state that a write changes, for the time of one command.
+pub(crate) struct Writer<'a, S> {
+    pub(crate) header: &'a mut StateHeader,
+    pub(crate) memtables: &'a mut Memtables,
+    pub(crate) tree: &'a Tree<'a, S>,
+    pub(crate) deadlines: &'a mut Deadlines,
+    /// Bytes of values that commands have read.
+    pub(crate) read_bytes: &'a mut usize,
+}
 
-    pub(super) fn transact<S: StateStore>(
-        &mut self,
-        tree: &Tree<'_, S>,
-        at: LastApplied,
-        transaction: &Transaction,
-    ) -> Result<CommandOutcome, StoreError> {
-        let is_own = transaction.keys().all(|key| self.owns(key));
+/// The record of a user's key, whether or not the key is in the arc.
+#[inline]
+pub(crate) fn stored<S: StateStore>(
+    memtables: &Memtables,
+    tree: &Tree<'_, S>,
+    key: &Key,
+) -> Result<Option<Stored>, StoreError> {
+    let record = memtables.get(tree, &entry_key(key))?;
+    record.map(decode_record).transpose().map_err(|error| StoreError(error.to_string()))
+}
 
-        let is_locked = transaction.keys().any(|key| self.lock_of(key).is_some());
-        self.once(at, transaction.session, (is_own, is_locked), |state| {
-            state.run_transaction(tree, transaction, &[], transaction.bytes())
-        })
-    }
-
-    /// Runs a command unless its session has its outcome. The session is checked before the arc, because a remembered outcome
-    /// is final even if the key now belongs to another shard.
-    #[inline]
-    fn once(
-        &mut self,
-        at: LastApplied,
-        stamp: Option<SessionStamp>,
-        (is_own, is_locked): (bool, bool),
-        run: impl FnOnce(&mut Self) -> Result<Remembered, StoreError>,
-    ) -> Result<CommandOutcome, StoreError> {
-        if self.header.arc.is_none() {
-            return Ok(CommandOutcome::Misplaced);
-        }
-        if let Some(answer) = stamp.and_then(|stamp| self.sessions.answer(stamp, at)) {
-            return Ok(answer);
-        }
-        // This is not remembered: the write was not run, and may be sent again with the same number if the arc comes
-        // back to this shard.
-        if !is_own {
-            return Ok(CommandOutcome::NotInArc);
-        }
-        if is_locked {
-            return Ok(CommandOutcome::Locked);
-        }
-        let done = run(self)?;
-        if let Some(stamp) = stamp {
-            self.sessions.remember(stamp, done.clone());
-        }
-        Ok(done.into())
-    }
-
-    fn run<S: StateStore>(&mut self, tree: &Tree<'_, S>, write: &Write) -> Result<Remembered, StoreError> {
+impl<S: StateStore> Writer<'_, S> {
+    /// Checks the condition of a write, and does it.
+    pub(crate) fn run(&mut self, write: &Write) -> Result<Remembered, StoreError> {
         let key = &write.key;
         // The old record may have to be read from the disk, so it is only read if it is needed.
         if let (Action::Put(value), Condition::Always, false) = (&write.action, write.condition, write.return_previous)
@@ -84,7 +54,7 @@ impl ShardState {
                 previous: Previous::NotAsked,
             });
         }
-        let old = self.read(tree, key)?;
+        let old = self.read(key)?;
         let current = revision_of(old.as_ref());
         let holds = match write.condition {
             Condition::Always => true,
@@ -104,7 +74,7 @@ impl ShardState {
             (Action::Renew(_) | Action::Persist, None) => return Ok(Remembered::Conflict { current }),
             (Action::Renew(_) | Action::Persist, Some(old)) => {
                 self.hold(key, current, &old.entry.value, deadline);
-                self.move_row(key, held, deadline);
+                self.deadlines.move_row(self.memtables, key, held, deadline);
                 current
             }
             (Action::Increment(by, _), _) => {
@@ -128,16 +98,16 @@ impl ShardState {
         Ok(Remembered::Written { revision, previous })
     }
 
-    /// The position of the first requirement that does not hold, and the revision of its key. Those of granted keys have held.
-    pub(super) fn first_unmet<S: StateStore>(
+    /// The position of the first requirement that does not hold, and the revision of its key. Those of granted keys
+    /// have held.
+    pub(crate) fn first_unmet(
         &mut self,
-        tree: &Tree<'_, S>,
         transaction: &Transaction,
         granted: &[Granted],
     ) -> Result<Option<(usize, Revision)>, StoreError> {
         let required = transaction.requirements.iter().enumerate();
         for (requirement, (key, revision)) in required.filter(|(_, (key, _))| find(granted, key).is_none()) {
-            let current = revision_of(self.read(tree, key)?.as_ref());
+            let current = revision_of(self.read(key)?.as_ref());
             if current != *revision {
                 return Ok(Some((requirement, current)));
             }
@@ -146,21 +116,20 @@ impl ShardState {
     }
 
     /// Runs a transaction of so many bytes. Other shards have done their part for the granted keys.
-    pub(super) fn run_transaction<S: StateStore>(
+    pub(crate) fn run_transaction(
         &mut self,
-        tree: &Tree<'_, S>,
         transaction: &Transaction,
         granted: &[Granted],
         mut bytes: usize,
     ) -> Result<Remembered, StoreError> {
-        if let Some((requirement, current)) = self.first_unmet(tree, transaction, granted)? {
+        if let Some((requirement, current)) = self.first_unmet(transaction, granted)? {
             return Ok(Remembered::Transacted(Box::new(Transacted::Unmet { requirement, current })));
         }
         let mut reads = Vec::with_capacity(transaction.reads.len());
         for key in &transaction.reads {
             let entry = match find(granted, key) {
                 Some(lock) => lock.entry.clone(),
-                None => self.read(tree, key)?.map(|stored| stored.entry),
+                None => self.read(key)?.map(|stored| stored.entry),
             };
             bytes += entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
             if bytes > TRANSACTION_BYTES_MAX {
@@ -168,6 +137,7 @@ impl ShardState {
             }
             reads.push(entry);
         }
+        // Nothing has changed so far, and nothing below refuses: the transaction writes all its keys or none.
         let mut revisions = Vec::with_capacity(transaction.mutations.len());
         for mutation in &transaction.mutations {
             if let Some(lock) = find(granted, &mutation.key) {
@@ -175,7 +145,7 @@ impl ShardState {
                 continue;
             }
             let is_blind = matches!(mutation.put, Some((_, Lifetime::Forever)));
-            let old = if is_blind { None } else { self.read(tree, &mutation.key)? };
+            let old = if is_blind { None } else { self.read(&mutation.key)? };
             revisions.push(match &mutation.put {
                 Some((value, lifetime)) => {
                     let held = old.and_then(|old| old.deadline);
@@ -187,40 +157,82 @@ impl ShardState {
         Ok(Remembered::Transacted(Box::new(Transacted::Committed { revisions, reads: Some(reads) })))
     }
 
-    /// Bytes of the values that commands have read since the last call. A small command may read much.
-    pub fn take_read_bytes(&mut self) -> usize {
-        std::mem::take(&mut self.read_bytes)
+    #[inline]
+    pub(crate) fn read(&mut self, key: &Key) -> Result<Option<Stored>, StoreError> {
+        let stored = stored(self.memtables, self.tree, key)?;
+        *self.read_bytes += stored.as_ref().map_or(0, |stored| stored.entry.value.as_bytes().len());
+        Ok(stored)
     }
 
-    #[inline]
-    pub(super) fn read<S: StateStore>(&mut self, tree: &Tree<'_, S>, key: &Key) -> Result<Option<Stored>, StoreError> {
-        let stored = self.stored(tree, key)?;
-        self.read_bytes += stored.as_ref().map_or(0, |stored| stored.entry.value.as_bytes().len());
-        Ok(stored)
+    /// The deadline of a key that gets this time to live now.
+    fn deadline_after(&self, ttl: Ttl) -> LogTime {
+        LogTime(self.header.time.0.saturating_add(ttl.millis() * 1_000))
+    }
+
+    /// The deadline after a put, of a key that had the deadline `held`.
+    fn deadline_of(&self, lifetime: Lifetime, held: Option<LogTime>) -> Option<LogTime> {
+        match lifetime {
+            Lifetime::Forever => None,
+            Lifetime::For(ttl) => Some(self.deadline_after(ttl)),
+            Lifetime::Kept => held,
+        }
+    }
+
+    /// Deletes a key if it still has this deadline. Returns the revision of the delete, or 0.
+    pub(crate) fn expire(&mut self, key: &Key, deadline: LogTime) -> Result<Revision, StoreError> {
+        // A write may have given the key another deadline since the leader saw this one.
+        let old = self.read(key)?.filter(|stored| stored.deadline == Some(deadline));
+        point!(KeyExpired if old.is_some());
+        point!(ExpiryOvertaken if old.is_none());
+        self.deadlines.move_row(self.memtables, key, Some(deadline), None);
+        Ok(self.delete(key, old.as_ref()))
+    }
+
+    /// Does the write that a lock has held: a put, or with `None` a delete. `revision` is that of the lock.
+    pub(crate) fn write_locked(
+        &mut self,
+        key: Key,
+        revision: Revision,
+        put: Option<(Value, Lifetime)>,
+    ) -> Result<Option<Change>, StoreError> {
+        let is_blind = matches!(put, Some((_, Lifetime::Forever)));
+        let old = if is_blind { None } else { self.read(&key)? };
+        let Some((value, lifetime)) = put else {
+            let place = self.delete(&key, old.as_ref());
+            return Ok(old.map(|_| Change { key, value: None, revision, place }));
+        };
+        let held = old.and_then(|old| old.deadline);
+        let deadline = self.deadline_of(lifetime, held);
+        self.hold(&key, revision, &value, deadline);
+        self.deadlines.move_row(self.memtables, &key, held, deadline);
+        *self.read_bytes += value.as_bytes().len();
+        // The client was told the lock's revision. Watches may have passed that one, so the change draws another as its
+        // place.
+        Ok(Some(Change { key, value: Some(value), revision, place: self.header.next_revision() }))
     }
 
     /// Sets a key at the next revision. `held` is its old deadline, as far as that is known.
     #[inline]
     fn put(&mut self, key: &Key, held: Option<LogTime>, value: &Value, deadline: Option<LogTime>) -> Revision {
-        let revision = self.next_revision();
+        let revision = self.header.next_revision();
         self.hold(key, revision, value, deadline);
         if held != deadline {
-            self.move_row(key, held, deadline);
+            self.deadlines.move_row(self.memtables, key, held, deadline);
         }
         revision
     }
 
     #[inline]
-    pub(super) fn hold(&mut self, key: &Key, revision: Revision, value: &Value, deadline: Option<LogTime>) {
-        self.tables.active.set_joined(&entry_key(key), Some([&record_head(revision, deadline), value.as_bytes()]));
+    fn hold(&mut self, key: &Key, revision: Revision, value: &Value, deadline: Option<LogTime>) {
+        self.memtables.active.set_joined(&entry_key(key), Some([&record_head(revision, deadline), value.as_bytes()]));
     }
 
     /// Deletes a key at the next revision. Returns 0 if it is absent.
-    pub(super) fn delete(&mut self, key: &Key, old: Option<&Stored>) -> Revision {
+    fn delete(&mut self, key: &Key, old: Option<&Stored>) -> Revision {
         let Some(old) = old else { return Revision(0) };
-        self.tables.active.set(&entry_key(key), None);
-        self.move_row(key, old.deadline, None);
-        self.next_revision()
+        self.memtables.active.set(&entry_key(key), None);
+        self.deadlines.move_row(self.memtables, key, old.deadline, None);
+        self.header.next_revision()
     }
 }
 

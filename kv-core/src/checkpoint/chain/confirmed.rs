@@ -17,7 +17,7 @@ use crate::{
 const PREFIX: &str = "confirmed-";
 
 /// The name of the note that confirms this checkpoint.
-pub(super) fn confirmed_name(index: LogIndex, digest: Digest) -> String {
+pub(crate) fn confirmed_name(index: LogIndex, digest: Digest) -> String {
     format!("{PREFIX}{index}-{:032x}", digest.0)
 }
 
@@ -29,7 +29,7 @@ fn parse(name: &str) -> Option<(LogIndex, Digest)> {
 }
 
 /// The checkpoints that a directory's notes confirm.
-pub(super) fn read_confirmed<F: FileDisk>(
+pub(crate) fn read_confirmed<F: FileDisk>(
     files: &mut F,
     directory: &str,
 ) -> Result<Vec<(LogIndex, Digest)>, DiskError> {
@@ -37,7 +37,7 @@ pub(super) fn read_confirmed<F: FileDisk>(
 }
 
 /// Writes a durable note that a checkpoint is confirmed. Removes earlier notes whose checkpoints are gone.
-pub(super) fn note_confirmed<F: FileDisk>(
+pub(crate) fn note_confirmed<F: FileDisk>(
     files: &mut F,
     directory: &str,
     (index, digest): (LogIndex, Digest),

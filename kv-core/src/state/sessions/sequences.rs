@@ -54,6 +54,7 @@ impl<V> SequenceMap<V> {
                 None
             }
             Err(at) => {
+                debug_assert!(sequence < self.rows[at].0, "the rows stay sorted");
                 self.rows.insert(at, (sequence, value));
                 None
             }

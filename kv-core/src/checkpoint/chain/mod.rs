@@ -4,16 +4,21 @@
 //! valid. A checkpoint from a peer is prepared as `staging-<hash>` and becomes the next set by one rename, so that
 //! after a crash there are either the old files or the new ones, never a mixture.
 
+pub(crate) mod confirmed;
+pub(crate) mod known;
+pub(crate) mod tree;
+
 use std::collections::BTreeMap;
 
 use crate::{
     checkpoint::{
         format::{
             FileFooter, Kind,
-            file_reader::{Damaged, FileEnd, read_end},
+            file_reader::{FileEnd, read_end},
             file_writer::{UNFINISHED, parse_file_name},
         },
         job::FileDescription,
+        step::Damaged,
     },
     model::types::{Digest, LogIndex, ReplicaId},
     state::record::Footer,
@@ -25,37 +30,37 @@ use crate::{
 
 /// One file of a chain.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ChainFile {
-    pub(super) description: FileDescription,
-    pub(super) kind: Kind,
+pub(crate) struct ChainFile {
+    pub(crate) description: FileDescription,
+    pub(crate) kind: Kind,
     /// The index of the state that the chain up to this file holds.
-    pub(super) index: LogIndex,
-    pub(super) digest: Digest,
+    pub(crate) index: LogIndex,
+    pub(crate) digest: Digest,
     /// Bytes of older records that this file makes obsolete, minus those of its own records. Counted when it is
     /// written, and 0 after a start.
-    pub(super) freed_bytes: u64,
+    pub(crate) freed_bytes: u64,
 }
 
 impl ChainFile {
-    pub(super) fn new(description: FileDescription, kind: Kind, footer: &Footer) -> Self {
+    pub(crate) fn new(description: FileDescription, kind: Kind, footer: &Footer) -> Self {
         Self { description, kind, index: footer.header.index, digest: footer.digest, freed_bytes: 0 }
     }
 }
 
 /// A base and its deltas, the oldest first, with the footer of the newest.
 #[derive(Clone, Debug)]
-pub(super) struct Chain {
-    pub(super) files: Vec<ChainFile>,
-    pub(super) footer: Footer,
+pub(crate) struct Chain {
+    pub(crate) files: Vec<ChainFile>,
+    pub(crate) footer: Footer,
 }
 
 impl Chain {
-    pub(super) fn names(&self) -> Vec<String> {
+    pub(crate) fn names(&self) -> Vec<String> {
         names(&self.files)
     }
 }
 
-pub(super) fn names(files: &[ChainFile]) -> Vec<String> {
+pub(crate) fn names(files: &[ChainFile]) -> Vec<String> {
     files.iter().map(|file| file.description.name.clone()).collect()
 }
 
@@ -80,26 +85,26 @@ pub fn newest_footers<F: FileDisk>(files: &mut F) -> Result<BTreeMap<ReplicaId, 
 
 /// Makes the names of a set and of its files durable. After a kill, the system may show names that are not on the disk
 /// yet.
-pub(super) fn sync_names<F: FileDisk>(files: &mut F, replica: ReplicaId, set: u64) -> Result<(), DiskError> {
+pub(crate) fn sync_names<F: FileDisk>(files: &mut F, replica: ReplicaId, set: u64) -> Result<(), DiskError> {
     files.sync_directory(&set_directory(replica, set))?;
     files.sync_directory(&directory(replica))?;
     files.sync_directory("")
 }
 
 /// The content of a set's directory.
-pub(super) struct SetContent {
+pub(crate) struct SetContent {
     /// Complete chains, the newest first.
-    pub(super) chains: Vec<Chain>,
+    pub(crate) chains: Vec<Chain>,
     /// Names of all complete files, including those that are damaged now.
-    pub(super) names: Vec<String>,
+    pub(crate) names: Vec<String>,
     /// Names of unfinished files.
-    pub(super) unfinished: Vec<String>,
+    pub(crate) unfinished: Vec<String>,
     /// The errors of files whose ends can't be read.
-    pub(super) damaged: Vec<Damaged>,
+    pub(crate) damaged: Vec<Damaged>,
 }
 
 /// Lists the content of a set. Reads only the ends of its files.
-pub(super) fn chains<F: FileDisk>(files: &mut F, directory: &str) -> Result<SetContent, DiskError> {
+pub(crate) fn chains<F: FileDisk>(files: &mut F, directory: &str) -> Result<SetContent, DiskError> {
     let mut content = SetContent { chains: Vec::new(), names: Vec::new(), unfinished: Vec::new(), damaged: Vec::new() };
     let mut ends = Vec::new();
     for name in files.list(directory)? {
@@ -139,27 +144,27 @@ fn chain_to(ends: &[FileEnd], newest: usize) -> Option<Chain> {
 }
 
 /// The directory of a replica.
-pub(super) fn directory(replica: ReplicaId) -> String {
+pub(crate) fn directory(replica: ReplicaId) -> String {
     format!("r{replica}")
 }
 
 /// The directory of a set of files.
-pub(super) fn set_directory(replica: ReplicaId, set: u64) -> String {
+pub(crate) fn set_directory(replica: ReplicaId, set: u64) -> String {
     format!("r{replica}/set-{set}")
 }
 
 /// The directory in which files from a peer are collected.
-pub(super) fn staging_directory(replica: ReplicaId, staging: StagingId) -> String {
+pub(crate) fn staging_directory(replica: ReplicaId, staging: StagingId) -> String {
     format!("r{replica}/{}", staging_name(staging))
 }
 
 /// Its name within the replica's directory.
-pub(super) fn staging_name(staging: StagingId) -> String {
+pub(crate) fn staging_name(staging: StagingId) -> String {
     format!("staging-{:032x}", staging.0)
 }
 
 /// The numbers of the sets among these names, ascending.
-pub(super) fn sets(names: &[String]) -> Vec<u64> {
+pub(crate) fn sets(names: &[String]) -> Vec<u64> {
     let number = |name: &String| name.strip_prefix("set-").and_then(|number| number.parse().ok());
     let mut sets: Vec<u64> = names.iter().filter_map(number).collect();
     sets.sort_unstable();

@@ -3,28 +3,27 @@
 use bytes::Bytes;
 
 use crate::{
-    checkpoint::context::{ReplicaFiles, SLICE_BYTES_MAX, SLICE_RECORDS_MAX, Slice},
+    checkpoint::{
+        chain::known::ReplicaFiles,
+        step::{SLICE_BYTES_MAX, SLICE_RECORDS_MAX, Slice},
+    },
     model::{
         codec::{Reader, put_varint},
         types::{Digest, LogIndex, ReplicaId, SessionId},
     },
-    state::{
-        codec::session_of_key,
-        digest::RecordSum,
-        record::{StateHeader, TREE_MARK, data_bytes, is_resident},
-    },
+    state::record::{StateHeader, TREE_MARK, codec::session_of_key, data_bytes, digest::RecordSum, is_resident},
     storage::disk::{Change, StateStore, StoreError},
 };
 
 /// Marks that the tree has all records up to this index.
-pub(super) fn mark_tree<S: StateStore>(store: &S, replica: ReplicaId, index: LogIndex) -> Result<(), StoreError> {
+pub(crate) fn mark_tree<S: StateStore>(store: &S, replica: ReplicaId, index: LogIndex) -> Result<(), StoreError> {
     let mut value = Vec::new();
     put_varint(&mut value, index.0);
     store.write(replica, &[(TREE_MARK, Some(&value))])
 }
 
 /// The index up to which the tree has all records; `None` if it has no valid mark.
-pub(super) fn read_mark<S: StateStore>(store: &S, replica: ReplicaId) -> Result<Option<LogIndex>, StoreError> {
+pub(crate) fn read_mark<S: StateStore>(store: &S, replica: ReplicaId) -> Result<Option<LogIndex>, StoreError> {
     let Some(value) = store.get(replica, TREE_MARK)? else { return Ok(None) };
     let mut reader = Reader::new(value);
     let index = reader.varint().ok().map(LogIndex);
@@ -32,20 +31,20 @@ pub(super) fn read_mark<S: StateStore>(store: &S, replica: ReplicaId) -> Result<
 }
 
 /// A scan over the whole tree. It computes the digest, and collects the records that are kept in memory.
-pub(super) struct Scan {
+pub(crate) struct TreeScan {
     from: Vec<u8>,
     count_max: usize,
     sum: RecordSum,
-    pub(super) data_bytes: u64,
-    pub(super) sessions: Vec<(SessionId, Bytes)>,
-    pub(super) resident: Vec<(Bytes, Bytes)>,
+    pub(crate) data_bytes: u64,
+    pub(crate) sessions: Vec<(SessionId, Bytes)>,
+    pub(crate) resident: Vec<(Bytes, Bytes)>,
 }
 
 /// Number of records in the first read. Values may have 1 MiB each, and are all returned at once.
 const SCAN_RECORDS_FIRST: usize = 16;
 
-impl Scan {
-    pub(super) fn new() -> Self {
+impl TreeScan {
+    pub(crate) fn new() -> Self {
         Self {
             from: Vec::new(),
             count_max: SCAN_RECORDS_FIRST,
@@ -57,7 +56,7 @@ impl Scan {
     }
 
     /// Reads the next records. Returns `true` at the end.
-    pub(super) fn slice<S: StateStore>(
+    pub(crate) fn slice<S: StateStore>(
         &mut self,
         store: &S,
         replica: ReplicaId,
@@ -67,7 +66,7 @@ impl Scan {
     }
 
     /// Reads at most so many records, and shows each key to `visit`. Returns `true` at the end.
-    pub(super) fn read<S: StateStore>(
+    pub(crate) fn read<S: StateStore>(
         &mut self,
         store: &S,
         replica: ReplicaId,
@@ -108,13 +107,13 @@ impl Scan {
     }
 
     /// The key from which on the scan reads next.
-    pub(super) fn position(&self) -> &[u8] {
+    pub(crate) fn position(&self) -> &[u8] {
         &self.from
     }
 
     /// Updates the sum before these records are written: for keys that were read already, the new record replaces the
     /// old one.
-    pub(super) fn before_write<S: StateStore>(
+    pub(crate) fn before_write<S: StateStore>(
         &mut self,
         store: &S,
         replica: ReplicaId,
@@ -133,7 +132,7 @@ impl Scan {
 
     /// Compares a scan that is at its end with the newest checkpoint. Returns `false` while the records of a checkpoint
     /// are being inserted: the tree matches no footer then.
-    pub(super) fn prove(&self, known: &ReplicaFiles) -> Result<bool, StoreError> {
+    pub(crate) fn prove(&self, known: &ReplicaFiles) -> Result<bool, StoreError> {
         if known.inserted != known.footer.header.index {
             return Ok(false);
         }
@@ -144,7 +143,7 @@ impl Scan {
     }
 
     /// The digest of all records read so far, with this header.
-    pub(super) fn digest(&self, header: &StateHeader) -> Digest {
+    pub(crate) fn digest(&self, header: &StateHeader) -> Digest {
         self.sum.digest(header)
     }
 }

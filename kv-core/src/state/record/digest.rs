@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::{xxh3_128, xxh3_128_with_seed};
 
 use crate::{
     model::{codec::put_bytes, types::Digest},
-    state::{codec::encode_header_for_digest, record::StateHeader},
+    state::record::{StateHeader, codec::encode_header_for_digest},
 };
 
 /// Distinguishes the header's hash from those of records.

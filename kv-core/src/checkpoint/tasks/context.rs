@@ -1,0 +1,155 @@
+//! State that all tasks of the checkpoint thread share: the disks, and what is known of their content.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::scrub::Scrub;
+use crate::{
+    checkpoint::{
+        chain::{directory, known::ReplicaFiles, set_directory, sets, tree::TreeScan},
+        step::{Failure, SLICE_RECORDS_MAX, Slice, StepReport},
+        transfer::{offers::Offers, staging::Stagings},
+    },
+    model::types::{Digest, LogIndex, ReplicaId, SessionId},
+    state::record::Footer,
+    storage::disk::{DiskError, FileDisk, StateStore},
+};
+
+/// A state of a split child that was copied from its parent.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct CopiedState {
+    /// The replica of the parent.
+    pub(crate) from: ReplicaId,
+    /// Its checkpoint from which the state was copied.
+    pub(crate) source: (LogIndex, Digest),
+    /// How often it was brought up to a newer checkpoint.
+    pub(crate) catch_ups: u32,
+    pub(crate) footer: Footer,
+    /// Bytes of the users' entries.
+    pub(crate) data_bytes: u64,
+    /// The sessions, ascending. They come with the split.
+    pub(crate) sessions: Vec<(SessionId, Bytes)>,
+    /// The other records that stay in memory.
+    pub(crate) resident: BTreeMap<Bytes, Bytes>,
+}
+
+/// The disks, and the known state of their content.
+pub(crate) struct WorkerContext<F, S> {
+    /// Most records that one step handles: [`SLICE_RECORDS_MAX`], or fewer in simulations.
+    pub(crate) slice_records_max: usize,
+
+    pub(crate) files: F,
+    pub(crate) store: S,
+    pub(crate) replicas: BTreeMap<ReplicaId, ReplicaFiles>,
+    pub(crate) offers: Offers,
+    pub(crate) stagings: Stagings,
+    pub(crate) scrubs: BTreeMap<ReplicaId, Scrub>,
+    /// Searches for leftover records that are under way.
+    pub(crate) searches: BTreeMap<ReplicaId, TreeScan>,
+    /// Bases of replicas of shards that are about to be split off.
+    pub(crate) prepared: BTreeMap<ReplicaId, CopiedState>,
+    /// First states of such replicas, until they are loaded.
+    pub(crate) copied: BTreeMap<ReplicaId, CopiedState>,
+}
+
+impl<F, S> WorkerContext<F, S> {
+    /// Forgets all scans of a tree that is replaced or removed.
+    pub(crate) fn drop_scans(&mut self, replica: ReplicaId) {
+        self.scrubs.remove(&replica);
+        self.searches.remove(&replica);
+    }
+
+    /// The bound for a new step.
+    pub(crate) fn slice(&self) -> Slice {
+        Slice::of(self.slice_records_max)
+    }
+}
+
+impl<F: FileDisk, S: StateStore> WorkerContext<F, S> {
+    /// A context that knows no replica yet.
+    pub(crate) fn new(files: F, store: S) -> Self {
+        Self {
+            slice_records_max: SLICE_RECORDS_MAX,
+            files,
+            store,
+            replicas: BTreeMap::new(),
+            offers: Offers::default(),
+            stagings: Stagings::default(),
+            scrubs: BTreeMap::new(),
+            searches: BTreeMap::new(),
+            prepared: BTreeMap::new(),
+            copied: BTreeMap::new(),
+        }
+    }
+
+    /// Reads a slice of a replica, if its state is loaded. After an error the state counts as not loaded.
+    ///
+    /// # Errors
+    /// The damage that was found.
+    pub(crate) fn scrub(&mut self, replica: ReplicaId, step: &mut StepReport) -> Result<(), Failure> {
+        let Some(known) = self.replicas.get_mut(&replica).filter(|known| known.is_loaded) else {
+            self.scrubs.remove(&replica);
+            return Ok(());
+        };
+        let pass = self.scrubs.entry(replica).or_insert_with(|| Scrub::new(known));
+        let end = pass.step((&mut self.files, &self.store), replica, known, step);
+        if !matches!(end, Ok(false)) {
+            self.scrubs.remove(&replica);
+        }
+        point!(ScrubPassed if matches!(end, Ok(true)));
+        end.map(drop).inspect_err(|_| {
+            point!(ScrubFoundDamage);
+            known.is_loaded = false;
+        })
+    }
+
+    /// Removes all sets of a replica's files. After a crash in between some sets are left, and the replica will find
+    /// again that its state differs.
+    pub(crate) fn forget(&mut self, replica: ReplicaId) -> Result<(), DiskError> {
+        self.offers.drop_replica(replica);
+        self.drop_scans(replica);
+        self.copied.remove(&replica);
+        if self.store.file_trees().is_some() {
+            // The tree would keep the files open, and so their room. Otherwise the next load replaces it.
+            let _left = self.store.remove(replica);
+        }
+        let root = directory(replica);
+        let names = self.files.list(&root)?;
+        let numbers = sets(&names);
+        for number in &numbers {
+            self.files.remove(&set_directory(replica, *number))?;
+        }
+        if !numbers.is_empty() {
+            self.files.sync_directory(&root)?;
+        }
+        let set = numbers.last().copied().unwrap_or(0);
+        self.replicas.insert(replica, ReplicaFiles { set, has_failed: true, ..ReplicaFiles::default() });
+        Ok(())
+    }
+
+    /// Removes everything of a replica. A crash in between leaves a part, which the next start removes.
+    pub(crate) fn destroy(&mut self, replica: ReplicaId) -> Result<(), DiskError> {
+        point!(ReplicaDestroyed);
+        self.offers.drop_replica(replica);
+        self.drop_scans(replica);
+        self.prepared.remove(&replica);
+        self.copied.remove(&replica);
+        self.stagings.drop_replica(replica);
+        self.replicas.remove(&replica);
+        self.remove_directory(replica)?;
+        // The tree is a cache. What is left of it is never read, and the next start tries again.
+        let _left = self.store.remove(replica);
+        Ok(())
+    }
+
+    /// Removes the directory of a replica for good, if it has one.
+    pub(crate) fn remove_directory(&mut self, replica: ReplicaId) -> Result<(), DiskError> {
+        let root = directory(replica);
+        if self.files.list("")?.contains(&root) {
+            self.files.remove(&root)?;
+            self.files.sync_directory("")?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,56 @@
+//! The fields that writes, transactions and the steps of two-phase commit share, with their encodings.
+
+use crate::model::{
+    codec::{CodecError, Reader, put_u64, put_varint},
+    types::{Key, Sequence, SessionId, Ttl, UserId, Value},
+};
+
+/// A write's place in a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SessionStamp {
+    /// The session, assigned by the shard.
+    pub session: SessionId,
+    /// The write's number, assigned by the client.
+    pub sequence: Sequence,
+    /// The lowest sequence of this session that the client still waits for. Outcomes below it are forgotten.
+    pub floor: Sequence,
+    /// The user who writes. For every other user than its owner, a session does not exist.
+    pub user: UserId,
+}
+
+#[inline]
+pub(crate) fn encode_stamp(stamp: SessionStamp, out: &mut Vec<u8>) {
+    put_varint(out, stamp.session.0);
+    put_varint(out, stamp.sequence.0);
+    put_varint(out, stamp.floor.0);
+    if stamp.user != UserId::NOBODY {
+        put_u64(out, stamp.user.0);
+    }
+}
+
+#[inline]
+pub(crate) fn decode_stamp(reader: &mut Reader, has_user: bool) -> Result<SessionStamp, CodecError> {
+    Ok(SessionStamp {
+        session: SessionId(reader.varint()?),
+        sequence: Sequence(reader.varint()?),
+        floor: Sequence(reader.varint()?),
+        user: if has_user { UserId::decode(reader)? } else { UserId::NOBODY },
+    })
+}
+
+#[inline]
+pub(crate) fn decode_key(reader: &mut Reader) -> Result<Key, CodecError> {
+    Key::new(reader.bytes()?).map_err(|_| CodecError("a key within bounds"))
+}
+
+#[inline]
+pub(crate) fn decode_value(reader: &mut Reader) -> Result<Value, CodecError> {
+    Value::new(reader.bytes()?).map_err(|_| CodecError("a value within bounds"))
+}
+
+pub(crate) fn decode_ttl(reader: &mut Reader) -> Result<Option<Ttl>, CodecError> {
+    match reader.varint()? {
+        0 => Ok(None),
+        millis => Ttl::from_millis(millis).map(Some).map_err(|_| CodecError("a time to live within bounds")),
+    }
+}

@@ -1,0 +1,85 @@
+//! Pages of a shard's entries, in the order of their keys.
+
+use bytes::Bytes;
+
+use crate::{
+    model::{
+        range::successor,
+        ring,
+        shard_map::Arc,
+        types::{Key, LogTime, Value},
+    },
+    routing::scan::{Found, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, Page, PageRequest},
+    state::{
+        memtable::tables::{Memtables, Tree},
+        record::{SPACE_ENTRIES, codec::decode_record},
+    },
+    storage::disk::{Span, StateStore, StoreError},
+};
+
+/// A page ends when it has cost so many bytes of work, even without an entry. Deleted keys and those of other arcs
+/// count.
+const PAGE_COST_MAX: usize = 2 * 1024 * 1024;
+
+/// The first entries of a range in this arc, and the bytes of work that they took. The memtables must be ordered.
+pub(crate) fn page<S: StateStore>(
+    memtables: &Memtables,
+    tree: &Tree<'_, S>,
+    request: &PageRequest,
+    arc: Arc,
+    now: LogTime,
+) -> Result<(Page, usize), StoreError> {
+    let (range, reverse) = (&request.scan.range, request.scan.reverse);
+    let record_key = |key: &[u8]| Bytes::from([&[SPACE_ENTRIES], key].concat());
+    let mut from = record_key(&range.from);
+    let mut to = range.to.as_deref().map_or(Bytes::from_static(&[SPACE_ENTRIES + 1]), record_key);
+    let (count_max, bytes_max) =
+        (request.count_max.clamp(1, PAGE_ENTRIES_MAX), request.bytes_max.clamp(1, PAGE_BYTES_MAX));
+    let (mut entries, mut bytes, mut cost, mut count) = (Vec::new(), 0, 0, count_max);
+    while from < to {
+        let walked = memtables.walk(tree, &Span { from: &from, to: &to, reverse, count_max: count, bytes_max })?;
+        let (mut last, mut is_full) = (walked.last, false);
+        for (key, record) in walked.records {
+            // The tree may still have records of a split child, which are stale here.
+            if !arc.contains(ring::position(&key[1..])) {
+                continue;
+            }
+            let found = found(key.slice(1..), record, request.scan.keys_only, now)?;
+            if request.entry_bytes_max.is_some_and(|bytes_max| found.bytes() > bytes_max) {
+                // The copy frees the record, which the key may be a part of.
+                let next = if reverse { successor(&key[1..]) } else { Bytes::copy_from_slice(&key[1..]) };
+                let page = Page { arc, entries, next: Some(next), left_out: Some(found.bytes()) };
+                return Ok((page, cost + walked.cost));
+            }
+            bytes += found.bytes();
+            entries.push(found);
+            is_full = entries.len() >= count_max || bytes >= bytes_max;
+            if is_full {
+                last = Some(key);
+                break;
+            }
+        }
+        cost += walked.cost;
+        let Some(last) = last else { break };
+        let next = if reverse { last } else { successor(&last) };
+        if is_full || cost >= PAGE_COST_MAX {
+            point!(PageCut);
+
+            debug_assert!(entries.len() <= count_max, "a page has no more entries than were asked for");
+            return Ok((Page { arc, entries, next: Some(next.slice(1..)), left_out: None }, cost));
+        }
+        *(if reverse { &mut to } else { &mut from }) = next;
+        // Much of what was read did not count. Larger reads get past it sooner.
+        count = (count * 2).min(PAGE_ENTRIES_MAX);
+    }
+    Ok((Page { arc, entries, next: None, left_out: None }, cost))
+}
+
+fn found(key: Bytes, record: Bytes, keys_only: bool, now: LogTime) -> Result<Found, StoreError> {
+    let key = Key::new(key).map_err(|error| StoreError(error.to_string()))?;
+    let mut stored = decode_record(record).map_err(|error| StoreError(error.to_string()))?;
+    if keys_only {
+        stored.entry.value = Value::default();
+    }
+    Ok(Found { key, ttl_millis: stored.ttl_millis(now), entry: stored.entry })
+}

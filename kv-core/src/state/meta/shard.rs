@@ -1,0 +1,123 @@
+//! The part of a state that only the meta shard fills: the descriptions of the nodes, and the state of the cluster.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::{ClusterState, is_cluster_key};
+use crate::{
+    model::{
+        codec::{CodecError, Reader},
+        command::{ClusterCommand, ClusterOutcome, CommandOutcome, NotChanged},
+        level::Level,
+        shard_map::{NodeDescription, ShardMap},
+        types::{MapVersion, NodeId, Revision},
+    },
+    state::{
+        memtable::Memtable,
+        record::{StateHeader, codec::node_key},
+    },
+};
+
+/// The records of the meta shard, all in memory. It is empty in every other shard.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct MetaShard {
+    pub(crate) nodes: BTreeMap<NodeId, NodeDescription>,
+    pub(crate) cluster: ClusterState,
+}
+
+impl MetaShard {
+    /// Takes a record from a checkpoint.
+    pub(crate) fn restore(&mut self, key: &[u8], record: Bytes) -> Result<(), CodecError> {
+        if is_cluster_key(key) {
+            return self.cluster.restore(key, record);
+        }
+        let mut reader = Reader::new(record);
+        let node = NodeDescription::decode(&mut reader)?;
+        reader.finish()?;
+        if *key != *node_key(node.node) {
+            return Err(CodecError("a node under its own number"));
+        }
+        self.nodes.insert(node.node, node);
+        Ok(())
+    }
+
+    /// The map of the cluster; `None` in another shard, and at the first level.
+    pub(crate) fn map(&self, header: &StateHeader) -> Option<ShardMap> {
+        let has_map = header.arc.is_none() && header.level >= Level::MEMBERS;
+        has_map.then(|| self.cluster.map(header.level, MapVersion(header.revision.0), &self.nodes))
+    }
+
+    /// Records the addresses, zone and weight of a node.
+    pub(crate) fn describe_node(
+        &mut self,
+        header: &mut StateHeader,
+        records: &mut Memtable,
+        node: &NodeDescription,
+    ) -> CommandOutcome {
+        if header.arc.is_some() {
+            return CommandOutcome::Misplaced;
+        }
+        if self.nodes.get(&node.node) != Some(node) {
+            header.next_revision();
+            self.record_node(records, node);
+        }
+        CommandOutcome::NodeDescribed
+    }
+
+    fn record_node(&mut self, records: &mut Memtable, node: &NodeDescription) {
+        let mut record = Vec::with_capacity(64 + node.text_bytes());
+        node.encode(&mut record);
+        records.set(&node_key(node.node), Some(&record));
+        self.nodes.insert(node.node, node.clone());
+    }
+
+    /// Applies a command for the cluster.
+    pub(crate) fn change_cluster(
+        &mut self,
+        header: &mut StateHeader,
+        records: &mut Memtable,
+        command: &ClusterCommand,
+    ) -> CommandOutcome {
+        if header.arc.is_some() {
+            return CommandOutcome::Misplaced;
+        }
+        let mut changes = Vec::new();
+        if let ClusterCommand::Recover(map) = command {
+            header.level = header.level.max(map.members.level);
+            header.revision = header.revision.max(Revision(map.version.0));
+            for node in self.cluster.recover(map, &self.nodes, &mut changes) {
+                self.record_node(records, &node);
+            }
+        }
+        if let ClusterCommand::Raise { level, map } = command {
+            if header.level < *level {
+                header.level = *level;
+                header.next_revision();
+                for node in self.cluster.found(map, &self.nodes, &mut changes) {
+                    self.record_node(records, &node);
+                }
+            }
+        } else if header.level < Level::MEMBERS {
+            return CommandOutcome::Cluster(ClusterOutcome::NotChanged(NotChanged::Level));
+        }
+        let version = MapVersion(header.revision.next().0);
+        let (outcome, newcomer) = self.cluster.apply(command, (header.level, version), &self.nodes, &mut changes);
+        let newcomer = newcomer.filter(|node| self.nodes.get(&node.node) != Some(node));
+        // The revision is the map's version.
+        let is_in_map = !matches!(
+            command,
+            ClusterCommand::Raise { .. } | ClusterCommand::Minute { .. } | ClusterCommand::Ledger(_)
+        );
+        if is_in_map && (newcomer.is_some() || !changes.is_empty()) {
+            header.next_revision();
+        }
+        if let Some(node) = newcomer {
+            self.record_node(records, &node);
+        }
+        for (key, record) in changes {
+            records.set(&key, record.as_deref());
+        }
+        CommandOutcome::Cluster(outcome)
+    }
+}

@@ -1,0 +1,98 @@
+//! The state header: the part of a shard's state that is in no record.
+
+use crate::model::{
+    configuration::Configuration,
+    level::Level,
+    ring,
+    shard_map::{self, Split},
+    types::{Digest, Epoch, Generation, Key, LogIndex, LogTime, Position, Revision, SessionId, Term},
+};
+
+/// The numbers of sessions that a shard gives begin with its id, above so many bits. Shards of the founding count from
+/// 1.
+pub const SESSION_BITS: u32 = 40;
+
+/// The part of a shard's state outside its records, at one index. It is in the footer of a checkpoint.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StateHeader {
+    /// The last index applied.
+    pub index: LogIndex,
+    /// Its term.
+    pub term: Term,
+    /// The arc; `None` in the meta shard.
+    pub arc: Option<shard_map::Arc>,
+    /// The arc's epoch.
+    pub epoch: Epoch,
+    /// The last revision assigned.
+    pub revision: Revision,
+    /// The last session number assigned.
+    pub last_session: SessionId,
+    /// The first index of each term, the newest last; at most [`TERMS_MAX`].
+    pub terms: Vec<(Term, LogIndex)>,
+    /// Configurations by the index from which they are valid, beginning at the log's boundary.
+    pub configurations: Vec<(LogIndex, Configuration)>,
+    /// The state's level.
+    pub level: Level,
+    /// Split children that do not serve by themselves yet.
+    pub split_children: Vec<SplitChild>,
+    /// The index at which the last split was settled, as long as records of the other shard may be left here; else 0.
+    pub leftovers_since: LogIndex,
+    /// The shard's time.
+    pub time: LogTime,
+    /// The recent generations, the newest last, each with the last revision before it.
+    pub generations: Vec<(Generation, Revision)>,
+}
+
+impl StateHeader {
+    /// Whether a position is in the shard's arc.
+    #[inline]
+    pub(crate) fn has_position(&self, position: Position) -> bool {
+        self.arc.is_some_and(|arc| arc.contains(position))
+    }
+
+    /// Whether a key is in the shard's arc.
+    #[inline]
+    pub(crate) fn owns(&self, key: &Key) -> bool {
+        self.has_position(ring::position(key.as_bytes()))
+    }
+
+    /// Draws the next revision.
+    #[inline]
+    pub(crate) fn next_revision(&mut self) -> Revision {
+        self.revision = self.revision.next();
+        self.revision
+    }
+}
+
+/// Most terms whose first index is remembered.
+pub const TERMS_MAX: usize = 4096;
+
+/// The footer of a checkpoint.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Footer {
+    /// The part of the state outside its records.
+    pub header: StateHeader,
+    /// The digest of records and header.
+    pub digest: Digest,
+}
+
+/// A split child that does not serve by itself yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SplitChild {
+    /// The split.
+    pub split: Split,
+    /// The last position of the new shard's arc.
+    pub last: Position,
+    /// The index of the split in the parent's log, from which the new shard's log goes on.
+    pub index: LogIndex,
+    /// The term of that index.
+    pub term: Term,
+    /// The last revision before the split.
+    pub revision: Revision,
+    /// The level of the new shard's state.
+    pub level: Level,
+    /// The shard's time at the split.
+    pub time: LogTime,
+    /// The generation that drew that revision. Watches take it along to the new shard.
+    pub generation: Option<Generation>,
+}

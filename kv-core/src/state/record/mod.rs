@@ -1,0 +1,20 @@
+//! The stored form of a shard's state: its records, its header, their encoding and their digest.
+//!
+//! A state is a sorted set of *records* and one [`StateHeader`]. Memtables, checkpoint files and the key index all hold
+//! the same records, so this folder is all that a checkpoint has to know of a state.
+
+pub mod codec;
+pub mod digest;
+pub mod generations;
+mod header;
+mod keys;
+mod split_child;
+pub mod token_state;
+
+pub use self::{
+    header::{Footer, SESSION_BITS, SplitChild, StateHeader, TERMS_MAX},
+    keys::{
+        RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_HANDED, SPACE_LISTED, SPACE_LOCKS, SPACE_NODES,
+        SPACE_SESSIONS, TREE_MARK, data_bytes, is_resident,
+    },
+};
