@@ -8,7 +8,8 @@
 //! Invariant: everything that a peer can ask for has a bound. The node reads one piece of a file at a time for each
 //! stream, and stages one offer at a time for each replica. Other bounds are
 //! [`BATCH_COMMANDS_MAX`](crate::model::command::BATCH_COMMANDS_MAX),
-//! [`REPLICAS_MAX`](crate::model::configuration::REPLICAS_MAX) and [`LEADERSHIPS_MAX`](crate::turn::message::LEADERSHIPS_MAX).
+//! [`REPLICAS_MAX`](crate::model::configuration::REPLICAS_MAX) and
+//! [`LEADERSHIPS_MAX`](crate::turn::message::LEADERSHIPS_MAX).
 
 use super::{
     Node,

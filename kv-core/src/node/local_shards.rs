@@ -15,7 +15,8 @@ use crate::{
     turn::{Context, io::Request},
 };
 
-/// What it takes to reach a shard from this node: the replicas here, the peers that it hears, and a newer map on demand.
+/// What it takes to reach a shard from this node: the replicas here, the peers that it hears, and a newer map on
+/// demand.
 pub(super) struct LocalShards<'a> {
     pub(super) replicas: &'a mut Replicas,
     pub(super) peers: &'a Peers,

@@ -4,12 +4,13 @@
 //! IO; the only calls out of it read the key index ([`StateStore::get`], [`StateStore::scan`]).
 //!
 //! A turn, in order: inputs go to their replicas; writes are proposed, all reads share a round; raft's Readies are
-//! taken until no replica has one; committed entries are applied and answered; checkpoints begin where they are due; the
-//! records of all shards leave as one block. Messages that need no sync come out before that block, so that followers
-//! write while the leader does.
+//! taken until no replica has one; committed entries are applied and answered; checkpoints begin where they are due;
+//! the records of all shards leave as one block. Messages that need no sync come out before that block, so that
+//! followers write while the leader does.
 //!
 //! [`Node`] only says in which order its parts work: [`open`] makes them, [`dispatch`] gives each input to one of them,
-//! and [`status`] reads them. Each part owns its state and borrows the rest. In this list each imports only those above:
+//! and [`status`] reads them. Each part owns its state and borrows the rest. In this list each imports only those
+//! above:
 //!
 //! - [`surroundings`]: settings, clocks, map and log, which the node lends to all others.
 //! - [`replicas`]: the replicas, the loops over them, read rounds, and snapshots on their way out.
@@ -55,7 +56,7 @@ use self::{
 };
 pub use self::{
     first_start::{OpenLogError, open_log},
-    members::{planning::Outlook, repair::RepairHold},
+    members::{planning::PlannerStatus, repair::RepairHold},
     open::{OpenError, Opening},
     status::NodeStatus,
     surroundings::clock::STEADY_STEP_MICROS_MAX,

@@ -137,8 +137,8 @@ impl<S: StateStore> Node<S> {
     }
 }
 
-/// Logs the creation of the replicas that the founding has placed on this node and that its log does not have yet. Returns
-/// the shards among them whose preferred leader this node is.
+/// Logs the creation of the replicas that the founding has placed on this node and that its log does not have yet.
+/// Returns the shards among them whose preferred leader this node is.
 fn create_founded(node: NodeId, founding: &ShardMap, log: &mut Recovered, batcher: &mut Batcher) -> Vec<ShardId> {
     let mut preferred = Vec::new();
     for row in &founding.shards {
@@ -188,8 +188,8 @@ fn open_replicas(
     Ok(replicas)
 }
 
-/// Has all states loaded, first that of the meta shard and of shards whose preferred leader this node is. The replicas of
-/// the new shards in `campaigning` campaign at once.
+/// Has all states loaded, first that of the meta shard and of shards whose preferred leader this node is. The replicas
+/// of the new shards in `campaigning` campaign at once.
 fn start_replicas<S: StateStore>(campaigning: &[ShardId], replicas: &mut Replicas, cx: &mut Context<'_, S>) {
     let is_preferred = |shard: ShardId| cx.map.row(shard).and_then(ShardRow::preferred_leader) == Some(cx.node);
     let mut order = replicas.shards().to_vec();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Node, members::planning::Outlook, surroundings::Surroundings};
+use super::{Node, members::planning::PlannerStatus, surroundings::Surroundings};
 use crate::{
     membership::placement::Tolerance,
     model::{
@@ -103,13 +103,15 @@ impl<S: StateStore> Node<S> {
         self.planning.tolerance(&self.peers, self.map())
     }
 
-    /// The changes that the cluster is about to make by itself; `None` unless this node leads a cluster that can change.
+    /// The changes that the cluster is about to make by itself; `None` unless this node leads a cluster that can
+    /// change.
     #[must_use]
-    pub fn outlook(&self) -> Option<Outlook> {
+    pub fn planner_status(&self) -> Option<PlannerStatus> {
         self.planning.status(self.repair.hold(), &self.peers, &self.replicas, self.surroundings.view())
     }
 
-    /// Whether the last turn left something to be applied or sent: another one should follow soon, with inputs or without.
+    /// Whether the last turn left something to be applied or sent: another one should follow soon, with inputs or
+    /// without.
     #[must_use]
     pub fn has_more(&self) -> bool {
         self.replicas.has_unfinished() || self.coordinator.has_replies()

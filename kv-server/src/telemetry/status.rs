@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kv_core::{
-    node::{NodeStatus, Outlook, ShardStatus},
+    node::{NodeStatus, PlannerStatus, ShardStatus},
     placement::Tolerance,
     shard_map::Members,
     types::ShardId,
@@ -16,7 +16,7 @@ pub(crate) struct Report {
     /// Status of the core; `None` until the cluster is founded.
     pub(crate) node: Option<NodeStatus>,
     /// At the leader of the meta shard: the changes that the cluster is about to make by itself.
-    pub(crate) outlook: Option<Outlook>,
+    pub(crate) outlook: Option<PlannerStatus>,
     /// The failures that the cluster can bear, as this node sees it.
     pub(crate) tolerance: Tolerance,
     /// Users and acts, if the node has a replica of the meta shard.

@@ -1,7 +1,7 @@
 //! One attempt at a transaction: the two phases under one sequence of a session, without any sending.
 //!
-//! The attempt prepares the keys of all other shards at once, and collects the answers. If all keys are locked, its next
-//! step is `Decide`; otherwise it is `Resolve`.
+//! The attempt prepares the keys of all other shards at once, and collects the answers. If all keys are locked, its
+//! next step is `Decide`; otherwise it is `Resolve`.
 
 use std::collections::BTreeSet;
 

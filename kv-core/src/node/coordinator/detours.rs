@@ -1,7 +1,7 @@
 //! Steps for a leader that their node can't reach.
 //!
-//! A replica that names such a leader gets the step once more, with a mark in the shard's id. It passes the step on to the
-//! leader, and the answer back. Steps may come late and twice in any case, so the detour needs no further rule.
+//! A replica that names such a leader gets the step once more, with a mark in the shard's id. It passes the step on to
+//! the leader, and the answer back. Steps may come late and twice in any case, so the detour needs no further rule.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +34,8 @@ struct PassedOn {
 }
 
 impl Detours {
-    /// The marked id under which to send a step again, if the node `from` has named a leader that this one does not hear.
+    /// The marked id under which to send a step again, if the node `from` has named a leader that this one does not
+    /// hear.
     pub(super) fn marked(
         shard: ShardId,
         from: NodeId,

@@ -1,11 +1,12 @@
 //! Ends the locks and lists that no coordinator ends: it has died, is cut off, or its `Prepare` came late.
 //!
-//! Once a second the node scans the shards that it leads. For a lock that it sees for the second time it sends `Resolve` to the
-//! primary shard, which aborts an undecided transaction and says how to finish the lock. A listed lock that it sees for the second
-//! time it finishes, and then has it forgotten. So a dead coordinator blocks a key for up to two seconds and two syncs, while the
-//! shards have leaders.
+//! Once a second the node scans the shards that it leads. For a lock that it sees for the second time it sends
+//! `Resolve` to the primary shard, which aborts an undecided transaction and says how to finish the lock. A listed lock
+//! that it sees for the second time it finishes, and then has it forgotten. So a dead coordinator blocks a key for up
+//! to two seconds and two syncs, while the shards have leaders.
 //!
-//! Invariant: safety does not depend on these times. A transaction that is only slow is aborted, and its client begins again.
+//! Invariant: safety does not depend on these times. A transaction that is only slow is aborted, and its client begins
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -20,8 +20,9 @@
 //!   |                  |-- Forget ----------->|                      |  locks leave the list
 //! ```
 //!
-//! If a `Prepare` fails, the coordinator sends `Resolve` in place of `Decide`. `Resolve` aborts a transaction unless it
-//! has an outcome already, and answers with the outcome that holds.
+//! The *list* is part of the primary shard's state: the locks of committed transactions whose writes may not be done
+//! yet. If a `Prepare` fails, the coordinator sends `Resolve` in place of `Decide`. `Resolve` aborts a transaction
+//! unless it has an outcome already, and answers with the outcome that holds.
 //!
 //! Textbook two-phase commit blocks while its coordinator is down, because only the coordinator's log has the decision.
 //! Here the coordinator has no log. The decision is whichever of `Decide` and `Resolve` stands first in the log of the
@@ -29,12 +30,14 @@
 //!
 //! # If the coordinator crashes
 //!
-//! | when | what is left | who ends it |
-//! |---|---|---|
-//! | before `Decide` | locks, no outcome | The leader of a locked shard sends `Resolve`, which aborts, and frees the locks. |
-//! | `Decide` is under way | locks, perhaps an outcome | The same `Resolve` races with the `Decide`. The log orders the two, and the second only reads the outcome of the first. |
-//! | before `Finish` | locks, and the list that names them | Either leader sends `Finish`. It does the write of each lock on the list. |
-//! | before `Forget` | the list | The primary's leader sends `Finish` again, which finds no lock and does nothing, and then `Forget`. |
+//! - **Before `Decide`**: locks are left, and no outcome. The leader of a locked shard sends `Resolve`, which aborts
+//!   the transaction, and then frees the locks.
+//! - **While `Decide` is under way**: the same `Resolve` races with it. The log of the primary shard orders the two,
+//!   and the second only reads the outcome of the first.
+//! - **Before `Finish`**: locks are left, and the list that names them. Either leader sends `Finish`, which does the
+//!   write of each lock on the list.
+//! - **Before `Forget`**: only the list is left. The leader of the primary shard sends `Finish` again, which finds no
+//!   lock and does nothing, and then `Forget`.
 //!
 //! A coordinator that is only slow or cut off looks the same to the others. That is safe too: its late `Decide` reads
 //! the abort, and a late `Prepare` makes a new lock, which is on no list and is freed without a write. A client that

@@ -1,11 +1,11 @@
 //! The order in which this node's read-only transactions get the keys that they must lock.
 //!
-//! Locks are exclusive, so readers of one key would abort each other: they take turns here. When a key's leader says that writers
-//! have it for a while, its readers wait here too. If they tried meanwhile, they would lock their other keys for nothing, and the
-//! writers of those would close them in turn.
+//! Locks are exclusive, so readers of one key would abort each other: they take turns here. When a key's leader says
+//! that writers have it for a while, its readers wait here too. If they tried meanwhile, they would lock their other
+//! keys for nothing, and the writers of those would close them in turn.
 //!
-//! Invariant: this only delays attempts. It holds the keys of open transactions, which are bounded, and those that writers have,
-//! for up to a second.
+//! Invariant: this only delays attempts. It holds the keys of open transactions, which are bounded, and those that
+//! writers have, for up to a second.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -45,8 +45,8 @@ impl Turns {
 }
 
 impl Readers {
-    /// The keys for which a transaction needs its turn: those that it must lock, if it only reads. Below level 3 no leader
-    /// would tell it to give way, and readers that take turns would hold a key all the time.
+    /// The keys for which a transaction needs its turn: those that it must lock, if it only reads. Below level 3 no
+    /// leader would tell it to give way, and readers that take turns would hold a key all the time.
     pub(super) fn turns_of(transaction: &Transaction, primary: Option<&ShardState>) -> BTreeSet<Key> {
         let takes_turns = |state: &&ShardState| transaction.mutations.is_empty() && state.level() >= Level::GENERATIONS;
         let Some(arc) = primary.filter(takes_turns).and_then(ShardState::arc) else { return BTreeSet::new() };

@@ -1,7 +1,7 @@
 //! The node's own sessions, for transactions whose callers have none.
 //!
-//! The primary shard records a decision as the outcome of a sequence in a session. So every transaction over shards needs
-//! one, and the node keeps one in each shard in which it has coordinated for such a caller.
+//! The primary shard records a decision as the outcome of a sequence in a session. So every transaction over shards
+//! needs one, and the node keeps one in each shard in which it has coordinated for such a caller.
 
 use std::collections::BTreeMap;
 

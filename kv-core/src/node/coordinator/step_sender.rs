@@ -1,8 +1,8 @@
 //! Gets a step to the leader of its shard, here or at a peer.
 //!
-//! The sender repeats a step until it has an answer, or until its [`Relay`] gives up. Before each sending it divides the
-//! step by the map, so that the step follows a split. A step that is given up does no harm: lock recovery ends what it
-//! has left.
+//! The sender repeats a step until it has an answer, or until its [`Relay`] gives up. Before each sending it divides
+//! the step by the map, so that the step follows a split. A step that is given up does no harm: lock recovery ends what
+//! it has left.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -110,7 +110,8 @@ impl StepSender {
     /// Frees locks, given those of them that the primary shard has `listed`.
     ///
     /// Only the list commits a lock, whatever the decision says. A committed transaction may have a lock that is not
-    /// listed: a late `Prepare` has locked the key again after the `Finish`. And a forgotten one may have a lock that is.
+    /// listed: a late `Prepare` has locked the key again after the `Finish`. And a forgotten one may have a lock that
+    /// is.
     pub(super) fn finish<S: StateStore>(
         &mut self,
         primary: Position,
@@ -317,8 +318,8 @@ impl StepSender {
     }
 }
 
-/// The node behind a silent one in a shard's row. The next sending goes there, and so does the next step. A `Prepare` has
-/// time for only two silent nodes, and would not get past them if it began anew.
+/// The node behind a silent one in a shard's row. The next sending goes there, and so does the next step. A `Prepare`
+/// has time for only two silent nodes, and would not get past them if it began anew.
 fn node_behind(silent: NodeId, shard: ShardId, map: &CheckedMap) -> Option<NodeId> {
     let replicas = &map.row(shard)?.replicas;
     let at = replicas.iter().position(|place| place.node == silent)?;

@@ -252,8 +252,8 @@ impl Transactions {
         self.end(number, result, cx.outputs);
     }
 
-    /// Lets an aborted transaction begin again later. Transactions that have met each other wait for different times, or
-    /// they would meet again for ever.
+    /// Lets an aborted transaction begin again later. Transactions that have met each other wait for different times,
+    /// or they would meet again for ever.
     fn pause<S>(&mut self, number: u64, cx: &mut Context<'_, S>) {
         let random = xxh3_64(&cx.unique.next_number().to_le_bytes());
         let Some(open) = self.open.get_mut(&number).filter(|open| open.request.is_some()) else {

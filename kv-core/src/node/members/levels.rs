@@ -1,8 +1,8 @@
 //! Raises the [`Level`] of the cluster once all builds have it, then that of each shard.
 //!
 //! Invariant: this node sends nothing that needs a level to a peer whose build does not have it. Before it proposes the
-//! first entry that needs the level, or leads a group whose log has one, it has the shell close the connections with such
-//! peers and refuse new ones ([`Output::RequireLevel`]).
+//! first entry that needs the level, or leads a group whose log has one, it has the shell close the connections with
+//! such peers and refuse new ones ([`Output::RequireLevel`]).
 
 use super::{meta, peers::Peers};
 use crate::{

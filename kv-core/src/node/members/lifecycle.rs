@@ -1,7 +1,7 @@
 //! Replicas that come and go, and their files before the log knows of them and after it has given them up.
 //!
-//! A replica comes by a split, or because the leader of its group orders it and the map names it for this node. It goes in
-//! one way: the map lists it as removed. That it is missing somewhere proves nothing.
+//! A replica comes by a split, or because the leader of its group orders it and the map names it for this node. It goes
+//! in one way: the map lists it as removed. That it is missing somewhere proves nothing.
 //!
 //! ```text
 //! ordered -> old files are deleted --+                                  +-> tombstone is synced -> files are deleted
@@ -9,8 +9,8 @@
 //! split   -> files are copied -------+
 //! ```
 //!
-//! Invariant: a replica's tombstone is synced before anything of it is deleted. A replica with a tombstone is never created
-//! again: it would have forgotten its votes.
+//! Invariant: a replica's tombstone is synced before anything of it is deleted. A replica with a tombstone is never
+//! created again: it would have forgotten its votes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -90,8 +90,8 @@ impl Lifecycle {
         debug_assert!(was_copying, "the checkpoint thread ends each copy once");
     }
 
-    /// The leader of a group orders a replica. Returns false if the map here does not have the plan: it may be older than
-    /// that of the leader.
+    /// The leader of a group orders a replica. Returns false if the map here does not have the plan: it may be older
+    /// than that of the leader.
     pub(crate) fn ordered<S>(
         &mut self,
         from: NodeId,
@@ -116,8 +116,8 @@ impl Lifecycle {
         true
     }
 
-    /// Begins to create a replica without a state, which it gets from a peer. A crash may have left files of it, but not
-    /// its creation in the log. They go first: the log would contradict them.
+    /// Begins to create a replica without a state, which it gets from a peer. A crash may have left files of it, but
+    /// not its creation in the log. They go first: the log would contradict them.
     pub(crate) fn create_empty(
         &mut self,
         shard: ShardId,
@@ -180,8 +180,8 @@ impl Lifecycle {
         }
     }
 
-    /// The log has synced a block: deletes the files of the replicas whose tombstones it holds. Any earlier, and a crash
-    /// would leave a log that names a replica whose files are gone.
+    /// The log has synced a block: deletes the files of the replicas whose tombstones it holds. Any earlier, and a
+    /// crash would leave a log that names a replica whose files are gone.
     pub(crate) fn synced(&mut self, synced: BatchNumber, outputs: &mut Vec<Output>) {
         self.leaving.retain(|(block, replica)| {
             let is_synced = *block <= synced;

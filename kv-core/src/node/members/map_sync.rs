@@ -1,12 +1,12 @@
 //! Keeps the node's map of the cluster up to date: the founding layout with what the meta shard has recorded since.
 //!
-//! A node with a live replica of the meta shard makes its map from that. All others ask the members in turn, every other
-//! time one that has a replica of the meta shard. So does a replica of the meta shard that hears of no leader: its group
-//! may have moved on without it. Nodes that are not on the map here are asked too, if they speak as members of a group.
-//! A node whose own description is not what the map says has it recorded.
+//! A node with a live replica of the meta shard makes its map from that. All others ask the members in turn, every
+//! other time one that has a replica of the meta shard. So does a replica of the meta shard that hears of no leader:
+//! its group may have moved on without it. Nodes that are not on the map here are asked too, if they speak as members
+//! of a group. A node whose own description is not what the map says has it recorded.
 //!
-//! Invariant: once members can change, a map is taken only from a node that had a replica of the meta shard as far as this
-//! node last knew, or if two nodes tell the same one. The former could write the meta shard's rows anyway.
+//! Invariant: once members can change, a map is taken only from a node that had a replica of the meta shard as far as
+//! this node last knew, or if two nodes tell the same one. The former could write the meta shard's rows anyway.
 //!
 //! Invariant: the map is a hint for routing and decides nothing. The shard's own state decides whether it owns a key,
 //! when a write is applied and at every read.
@@ -48,8 +48,8 @@ pub(crate) struct MapSync {
     ticks: u64,
     /// A map of another node's, which nobody else has confirmed yet.
     unconfirmed: Option<(NodeId, ShardMap)>,
-    /// Nodes that are not on the map here, but speak as if they held replicas of the same shards. All nodes that the map
-    /// has may be gone.
+    /// Nodes that are not on the map here, but speak as if they held replicas of the same shards. All nodes that the
+    /// map has may be gone.
     strangers: Vec<NodeId>,
     /// Something showed that there is a newer map.
     is_outdated: bool,

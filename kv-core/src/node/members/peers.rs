@@ -102,8 +102,8 @@ impl Peers {
 
     /// The error for a change of a cluster whose level does not let members change yet.
     ///
-    /// The removal of a silent node has one effect all the same: if all shards can do without that node, the raise of the
-    /// level no longer waits for it. Otherwise a node that is lost for good would block its own removal.
+    /// The removal of a silent node has one effect all the same: if all shards can do without that node, the raise of
+    /// the level no longer waits for it. Otherwise a node that is lost for good would block its own removal.
     pub(crate) fn refuse_change(&mut self, command: &ClusterCommand, view: NodeView<'_>) -> Error {
         debug_assert!(view.level() < Level::MEMBERS, "from this level on, the meta shard judges changes");
         let is_upgraded = |node: NodeId| node == self.own || self.level_of(node) >= Some(Level::MEMBERS);

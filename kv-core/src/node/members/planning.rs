@@ -1,7 +1,9 @@
-//! Gathers the facts for the planner at the leader of the meta shard, and proposes the changes that [`next_orders`] finds.
+//! Gathers the facts for the planner at the leader of the meta shard, and proposes the changes that [`next_orders`]
+//! finds.
 //!
-//! Each second every node tells how much room it has, and the sizes of the shards that it leads. No log has these facts: a
-//! new leader has heard them all a second later. Until then it plans no data on a node that has not told its room.
+//! Each second every node tells how much room it has, and the sizes of the shards that it leads. No log has these
+//! facts: a new leader has heard them all a second later. Until then it plans no data on a node that has not told its
+//! room.
 //!
 //! Invariant: a shard is split for its size only if it has been too large for a minute, and only by a size that was
 //! measured for its present arc. A split can't be undone.
@@ -43,7 +45,7 @@ pub(crate) struct Planning {
 
 /// The changes that the cluster is about to make by itself, as the leader of the meta shard sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Outlook {
+pub struct PlannerStatus {
     /// The nodes that the leader does not hear, with their silent minutes within the last hour.
     pub silent: Vec<(NodeId, u32)>,
     /// The reason why no silent node is replaced for now.
@@ -130,8 +132,8 @@ impl Planning {
         }
     }
 
-    /// The number of shards that the nodes call for. A person has chosen the number for the nodes of the founding, and a
-    /// node that replaces a silent one adds nothing.
+    /// The number of shards that the nodes call for. A person has chosen the number for the nodes of the founding, and
+    /// a node that replaces a silent one adds nothing.
     fn shards_min(&self, peers: &Peers, view: NodeView<'_>) -> usize {
         let serves = |node: &NodeId| view.members().standing(*node).takes_replicas() && peers.hears(*node);
         let nodes = view.nodes().filter(serves).count();
@@ -151,13 +153,13 @@ impl Planning {
         peers: &Peers,
         replicas: &Replicas,
         view: NodeView<'_>,
-    ) -> Option<Outlook> {
+    ) -> Option<PlannerStatus> {
         if !meta::is_led_here(replicas) || view.level() < Level::MEMBERS {
             return None;
         }
         let silences = meta::silences(replicas);
         let unheard = view.nodes().filter(|node| !peers.hears(*node));
-        Some(Outlook {
+        Some(PlannerStatus {
             silent: unheard.map(|node| (node, silences.get(&node).map_or(0, |silence| silence.minutes()))).collect(),
             hold,
             split_bytes: view.settings.split_bytes,

@@ -1,11 +1,11 @@
 //! Finds nodes that are silent for good, so that their replicas are made anew on others.
 //!
-//! Each node tells the leader of the meta shard which members it doesn't hear. A node counts as silent if a majority of those
-//! that answer doesn't hear it: so a single bad link kills nobody. The leader notes each minute in the meta shard's state, and
-//! the next leader goes on counting.
+//! Each node tells the leader of the meta shard which members it doesn't hear. A node counts as silent if a majority of
+//! those that answer doesn't hear it: so a single bad link kills nobody. The leader notes each minute in the meta
+//! shard's state, and the next leader goes on counting.
 //!
-//! A node that has been silent for 10 minutes of the last hour is dead. But nothing is done while so many nodes are silent
-//! that the network is the likelier cause: then people decide.
+//! A node that has been silent for 10 minutes of the last hour is dead. But nothing is done while so many nodes are
+//! silent that the network is the likelier cause: then people decide.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,11 +1,11 @@
 //! Brings the table of users to every node.
 //!
-//! A replica of the meta shard reads it from its state. Nodes tell each other their versions: to all after a change, to a
-//! peer that connects, and else to one after the other. The node with the newer table then sends it. So a table also reaches a
-//! node that hears no replica of the meta shard. While authentication is off, nothing is sent.
+//! A replica of the meta shard reads it from its state. Nodes tell each other their versions: to all after a change, to
+//! a peer that connects, and else to one after the other. The node with the newer table then sends it. So a table also
+//! reaches a node that hears no replica of the meta shard. While authentication is off, nothing is sent.
 //!
-//! Invariant: a table is enforced at once. It is stored only after the log has synced a block of level 2, so a build that
-//! knows no users does not start where a table was confirmed.
+//! Invariant: a table is enforced at once. It is stored only after the log has synced a block of level 2, so a build
+//! that knows no users does not start where a table was confirmed.
 //!
 //! Invariant: after a recovery the meta shard may have an older table than the nodes. Its leader restores the newer one
 //! before it takes another change of users, so that no revoked user comes back.

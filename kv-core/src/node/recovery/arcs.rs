@@ -1,7 +1,7 @@
 //! Divides the ring among the replicas that are kept.
 //!
-//! The stored map and the kept replicas may each be from before or after a split. The replicas decide, since they have the
-//! data. The first position of a shard never changes, so each kept shard begins where it always did.
+//! The stored map and the kept replicas may each be from before or after a split. The replicas decide, since they have
+//! the data. The first position of a shard never changes, so each kept shard begins where it always did.
 //!
 //! - A shard that was split off goes on if a replica of it is left, whether or not the map names it.
 //! - Otherwise the shard before it takes the arc back, if it still has those records.

@@ -1,16 +1,16 @@
 //! Recovery of a cluster that has lost a majority for good, from the data directories that are left.
 //!
-//! For each shard the replica with the newest log is kept ([`Recovery::plan`]): the highest term of a last entry, then the
-//! highest index. Nothing is rewritten. Ordinary entries are appended to its log, in a term of their own, after which this
-//! replica alone votes, and a hard state that commits them ([`Recovery::records`]). All other replicas get tombstones, and
-//! the cluster makes new ones once it runs. A shard of which nothing is left begins anew, empty.
+//! For each shard the replica with the newest log is kept ([`Recovery::plan`]): the highest term of a last entry, then
+//! the highest index. Nothing is rewritten. Ordinary entries are appended to its log, in a term of their own, after
+//! which this replica alone votes, and a hard state that commits them ([`Recovery::records`]). All other replicas get
+//! tombstones, and the cluster makes new ones once it runs. A shard of which nothing is left begins anew, empty.
 //! [`arcs`] settles the splits that were under way.
 //!
-//! All that was committed without the replica that is kept can be lost. And the uncommitted entries at the end of its log are
-//! committed now, among them writes whose callers were told that they did not happen.
+//! All that was committed without the replica that is kept can be lost. And the uncommitted entries at the end of its
+//! log are committed now, among them writes whose callers were told that they did not happen.
 //!
-//! Invariant: nothing is lost of a shard of which a majority of the voters is left. The newest log of a majority has all
-//! that was committed. Older copies of directories don't count for that.
+//! Invariant: nothing is lost of a shard of which a majority of the voters is left. The newest log of a majority has
+//! all that was committed. Older copies of directories don't count for that.
 //!
 //! [`carry_out`] does it on the disks, so that it can be interrupted at any time.
 
@@ -37,10 +37,11 @@ use crate::{
     storage::log::record::{Boundary, EntryKind, HardState, LogEntry, Record, Recovered, RecoveredShard},
 };
 
-/// By how much terms rise. Far more elections than the lost nodes can have held, and far fewer than a new replica accepts to
-/// be behind.
+/// By how much terms rise. Far more elections than the lost nodes can have held, and far fewer than a new replica
+/// accepts to be behind.
 const TERMS_LEAP: u64 = 1 << 24;
-/// Without a clock, a lost shard begins anew at so many revisions for each recovery. Nobody knows how far that one had come.
+/// Without a clock, a lost shard begins anew at so many revisions for each recovery. Nobody knows how far that one had
+/// come.
 const REVISIONS_PER_RECOVERY: u64 = 1 << 48;
 
 /// The shard in the tombstones of replicas whose shard nobody knows any more.
@@ -122,16 +123,16 @@ struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    /// The candidate with the highest rank goes on. As in an election, the newest log wins and not the longest: a long one of
-    /// an old term may hold entries that a later leader has replaced.
+    /// The candidate with the highest rank goes on. As in an election, the newest log wins and not the longest: a long
+    /// one of an old term may hold entries that a later leader has replaced.
     fn rank(&self) -> (Term, LogIndex) {
         self.last
     }
 }
 
 impl Recovery {
-    /// Decides what becomes of each shard. `map` is the newest map that any of the directories has stored; without one it
-    /// is that of the founding.
+    /// Decides what becomes of each shard. `map` is the newest map that any of the directories has stored; without one
+    /// it is that of the founding.
     #[must_use]
     pub fn plan(record: &FoundingRecord, map: Option<&ShardMap>, remains: &[Remains]) -> Self {
         let founding = record.layout();
@@ -205,8 +206,8 @@ impl Recovery {
         anew.map(|shard| (shard.place.replica, self.first_state(shard))).collect()
     }
 
-    /// The state of a shard that begins anew. Its terms are above those of all earlier incarnations. Its first command lets the
-    /// revisions leap.
+    /// The state of a shard that begins anew. Its terms are above those of all earlier incarnations. Its first command
+    /// lets the revisions leap.
     #[must_use]
     pub fn first_state(&self, &ShardRecovery { shard, place, .. }: &ShardRecovery) -> StateHeader {
         let first = first_boundary(place, self.recoveries());
@@ -247,8 +248,8 @@ impl Recovery {
         self.map.shards.iter().find(|row| row.shard == shard)?.arc
     }
 
-    /// The records for the log of a node, by shard: first those after which the kept replicas go on, then those that remove
-    /// all others.
+    /// The records for the log of a node, by shard: first those after which the kept replicas go on, then those that
+    /// remove all others.
     #[must_use]
     pub fn records(&self, remains: &Remains) -> [Vec<Vec<Record>>; 2] {
         let kept = |shard: ShardId| self.shards.iter().find(|kept| kept.shard == shard);

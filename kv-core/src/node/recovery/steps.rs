@@ -75,8 +75,8 @@ impl From<IdentityError> for RecoveryError {
     }
 }
 
-/// Reads what is left of a node without changing anything. All checkpoints are read, and `read` is told after each part how
-/// many bytes it had.
+/// Reads what is left of a node without changing anything. All checkpoints are read, and `read` is told after each part
+/// how many bytes it had.
 ///
 /// # Errors
 /// If the log is damaged, or a disk fails.

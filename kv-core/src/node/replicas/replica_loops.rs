@@ -88,8 +88,8 @@ impl Replicas {
         }
     }
 
-    /// The log has synced a block: the replicas that have waited for it go on. `send_snapshot` gets raft's messages with
-    /// snapshots.
+    /// The log has synced a block: the replicas that have waited for it go on. `send_snapshot` gets raft's messages
+    /// with snapshots.
     pub(crate) fn synced<S: StateStore>(
         &mut self,
         block: BatchNumber,

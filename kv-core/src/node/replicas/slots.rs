@@ -113,8 +113,8 @@ impl<'a> Slot<'a> {
 
     /// Runs `work` on the replica, woken if it is quiescent, and adds what its memtables have gained to `tables_bytes`.
     ///
-    /// Invariant: a panic in it takes the replica out of service, never the node. raft panics on a state that it holds to
-    /// be impossible, and one group must not take the others down.
+    /// Invariant: a panic in it takes the replica out of service, never the node. raft panics on a state that it holds
+    /// to be impossible, and one group must not take the others down.
     #[inline]
     pub(super) fn guarded<S: StateStore, R>(
         self,

@@ -3,8 +3,8 @@
 //! The receiver asks for one piece at a time, so nothing queues here. At most [`STREAMS_MAX`] streams leave a node, and
 //! one a shard; raft always hears how a snapshot that it wanted sent has ended, or it would wait for ever.
 //!
-//! Streams to new replicas share the rate `move_bytes_per_second`. A request for a piece waits for the next tick while the
-//! node has sent more than that.
+//! Streams to new replicas share the rate `move_bytes_per_second`. A request for a piece waits for the next tick while
+//! the node has sent more than that.
 //!
 //! Invariant: however often a receiver asks, the node has one piece read at a time for each stream.
 
@@ -22,7 +22,7 @@ use crate::{
     turn::{
         Context,
         io::Output,
-        message::{KEEP_STREAM, PeerMessage, RaftMessage, SnapshotMark},
+        message::{KEEP_STREAM, PeerMessage, RaftMessage, RaftMessageKind, SnapshotMark},
         settings::Settings,
     },
 };
@@ -86,7 +86,7 @@ impl SnapshotSender {
         replicas: &mut Replicas,
         cx: &mut Context<'_, S>,
     ) {
-        debug_assert!(message.snapshot.is_some(), "all other messages of raft leave at once");
+        debug_assert_eq!(message.kind, RaftMessageKind::Snapshot, "all other messages of raft leave at once");
         let (replica, index) = (message.to, wanted_index(&message));
         let to = replicas.run(shard, cx, |own, _| own.node_of(replica)).flatten();
         let is_begun = to.is_some_and(|to| {
@@ -300,8 +300,8 @@ impl SnapshotSender {
         });
     }
 
-    /// Has the pieces read that have waited for the rate. Gives up streams whose receiver asks for nothing, that take too
-    /// long, or whose replica no longer leads.
+    /// Has the pieces read that have waited for the rate. Gives up streams whose receiver asks for nothing, that take
+    /// too long, or whose replica no longer leads.
     pub(crate) fn tick<S: StateStore>(&mut self, replicas: &mut Replicas, cx: &mut Context<'_, S>) {
         self.pace(cx.settings, cx.outputs);
         let mut over = Vec::new();

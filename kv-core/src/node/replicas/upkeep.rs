@@ -32,7 +32,8 @@ pub(crate) struct Upkeep {
 }
 
 impl Upkeep {
-    /// Each tick: has a slice of the next replica's files and key index read again, so slowly that callers don't notice.
+    /// Each tick: has a slice of the next replica's files and key index read again, so slowly that callers don't
+    /// notice.
     pub(crate) fn scrub(&mut self, replicas: &Replicas, outputs: &mut Vec<Output>) {
         self.ticks_since_scrub += 1;
         if self.ticks_since_scrub < SCRUB_TICKS {
@@ -71,8 +72,8 @@ impl Upkeep {
     }
 }
 
-/// Past the node's bound of kept entries, of which it has `total` bytes, the shards with the most of them give up what is
-/// behind their checkpoints. Returns the bytes that are left. Any above the bound wait for marks to be confirmed.
+/// Past the node's bound of kept entries, of which it has `total` bytes, the shards with the most of them give up what
+/// is behind their checkpoints. Returns the bytes that are left. Any above the bound wait for marks to be confirmed.
 pub(crate) fn trim_logs<S: StateStore>(mut total: usize, replicas: &mut Replicas, cx: &mut Context<'_, S>) -> usize {
     let bound = cx.settings.kept_node_bytes_max;
     if total <= bound {
@@ -93,8 +94,8 @@ pub(crate) fn trim_logs<S: StateStore>(mut total: usize, replicas: &mut Replicas
 /// Has the shards that this node leads drop their least recently used sessions, if nodes hold too many.
 ///
 /// A client that ends closes no session. So once the fullest node would hold three quarters of its bound, leaders trim
-/// their shards to an even share of one half. Sessions spread evenly over shards, as keys do. So a leader scales what it
-/// holds by the number of replicas on the fullest node, and needs no message from it.
+/// their shards to an even share of one half. Sessions spread evenly over shards, as keys do. So a leader scales what
+/// it holds by the number of replicas on the fullest node, and needs no message from it.
 pub(crate) fn trim_sessions(replicas: &mut Replicas, view: NodeView<'_>) {
     let memory = |replica: &Replica| replica.state().map_or(0, ShardState::sessions_memory);
     let (own, count) = (replicas.iter().map(memory).sum::<usize>(), replicas.shards().len());

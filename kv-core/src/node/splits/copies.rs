@@ -70,7 +70,8 @@ pub(super) struct SplitCopies {
 }
 
 impl SplitCopies {
-    /// Before the cut: copies what this node's replica of the child will hold, and tells the meta shard when that is done.
+    /// Before the cut: copies what this node's replica of the child will hold, and tells the meta shard when that is
+    /// done.
     pub(super) fn copy_ahead(
         &mut self,
         parent: ShardId,
@@ -102,8 +103,8 @@ impl SplitCopies {
         self.ahead.insert(replica, child);
     }
 
-    /// Forgets the copies for splits that are not on the map any more, and deletes those of splits that were given up. A
-    /// node that starts with an old map may make such a copy again after it has reported it as gone.
+    /// Forgets the copies for splits that are not on the map any more, and deletes those of splits that were given up.
+    /// A node that starts with an old map may make such a copy again after it has reported it as gone.
     pub(super) fn forget_ended(&mut self, scope: &mut SplitScope<'_>) {
         self.ahead.retain(|replica, child| {
             let goes_on = scope.view.members().is_splitting(*child) || scope.lifecycle.is_copying(*replica);
@@ -170,8 +171,8 @@ impl SplitCopies {
 
     /// Creates the replicas that this node came too late to copy. Each begins empty.
     ///
-    /// Such a replica was never here, so it has given no vote. Fewer than half of a shard's first replicas are missing once
-    /// the split is done, so those that begin empty can't elect one of themselves.
+    /// Such a replica was never here, so it has given no vote. Fewer than half of a shard's first replicas are missing
+    /// once the split is done, so those that begin empty can't elect one of themselves.
     pub(super) fn create_missing(&mut self, scope: &mut SplitScope<'_>) {
         let (map, members) = (scope.view.map.map(), scope.view.members());
         debug_assert!(self.complete_at <= Some(map.version), "the version of the map only grows");

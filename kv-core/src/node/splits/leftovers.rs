@@ -1,8 +1,8 @@
 //! Discards the records that a parent has left of the half that it has given up.
 //!
-//! Records are ordered by key, not by position on the ring, so that half is no range that could be dropped. The leader has
-//! the checkpoint thread search the key index slice by slice, and proposes the keys that it finds. Since they go by entries
-//! of the log, all replicas keep the same digest.
+//! Records are ordered by key, not by position on the ring, so that half is no range that could be dropped. The leader
+//! has the checkpoint thread search the key index slice by slice, and proposes the keys that it finds. Since they go by
+//! entries of the log, all replicas keep the same digest.
 
 use std::collections::{BTreeMap, BTreeSet};
 

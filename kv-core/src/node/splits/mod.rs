@@ -20,12 +20,12 @@
 //!   |-- the split is done ------>| 6 Settle, 7 Discard      |
 //! ```
 //!
-//! 1. The meta shard draws the position of the cut and all ids, once. Each node copies the upper half ahead ([`copies`]),
-//!    so that the child can serve soon after the cut, however large it is.
+//! 1. The meta shard draws the position of the cut and all ids, once. Each node copies the upper half ahead
+//!    ([`copies`]), so that the child can serve soon after the cut, however large it is.
 //! 2. The parent's leader proposes the cut ([`cuts`]). From that index on the parent refuses the upper half, and its
 //!    records there change no more. Callers of that half wait until the child has a leader.
-//! 3. Each node makes the child's first checkpoint from a confirmed checkpoint of the parent that has the cut. Since the
-//!    upper half is frozen, all come to the same state, whichever checkpoint they use.
+//! 3. Each node makes the child's first checkpoint from a confirmed checkpoint of the parent that has the cut. Since
+//!    the upper half is frozen, all come to the same state, whichever checkpoint they use.
 //! 4. The meta shard hears of the cut. Only now does the map send callers to the child.
 //! 5. The child's leader commits an entry of its term. That proves that a majority of the child's replicas exists.
 //! 6. Only then does the parent give up the frozen half.
@@ -33,16 +33,20 @@
 //!
 //! # If a node crashes
 //!
-//! Nothing in this folder is stored. Every few ticks each node derives its next step from the map and from the states of
-//! its replicas, and each step may be taken twice. So a restart, a new leader and a lost message are all the same case.
+//! Nothing in this folder is stored. Every few ticks each node derives its next step from the map and from the states
+//! of its replicas, and each step may be taken twice. So a restart, a new leader and a lost message are all the same
+//! case.
 //!
-//! | when | why it is safe |
-//! |---|---|
-//! | during a copy | Files count for nothing until the log has the record that creates the replica. The next copy removes them. |
-//! | between the cut and `Divide` | The map is old, but it is only a hint: the parent's own state refuses the upper half. Any leader of the parent sees the cut there, and reports it. |
-//! | before its child replica exists | The parent keeps the frozen half until step 6, so the node copies it after its restart. |
-//! | until after step 6 | The node creates an empty replica, which gets a snapshot from the child's leader. By step 5 such nodes are a minority, so they can't elect one of themselves. |
-//! | while leftovers are discarded | The parent's state says that some are left until the search has ended. The next leader searches anew. |
+//! - **During a copy**: files count for nothing until the log has the record that creates the replica. The next copy
+//!   removes them.
+//! - **Between the cut and `Divide`**: the map is old, but it is only a hint. The parent's own state refuses the upper
+//!   half. Any leader of the parent sees the cut there, and reports it.
+//! - **Before its child replica exists**: the parent keeps the frozen half until step 6, so the node copies it after
+//!   its restart.
+//! - **If it stays down past step 6**: the node creates an empty replica, which gets a snapshot from the child's
+//!   leader. By step 5 such nodes are a minority, so they can't elect one of themselves.
+//! - **While leftovers are discarded**: the parent's state says that some are left until the search has ended. The
+//!   next leader searches anew.
 //!
 //! A message for a child that is not here yet never creates it. An empty replica could vote, and the copy would then
 //! replace it with one that does not know of the vote.

@@ -2,8 +2,8 @@
 
 use crate::model::types::Time;
 
-/// The steady clock moves by at most this between two turns. So a clock that jumps, or a machine that was suspended, makes
-/// no key due.
+/// The steady clock moves by at most this between two turns. So a clock that jumps, or a machine that was suspended,
+/// makes no key due.
 pub const STEADY_STEP_MICROS_MAX: u64 = 1_000_000;
 
 #[derive(Debug)]

@@ -1,4 +1,5 @@
-//! What a node lends to its parts: its identity and settings, its clocks, its map, its key index, and the way to its log.
+//! What a node lends to its parts: its identity and settings, its clocks, its map, its key index, and the way to its
+//! log.
 //!
 //! A part that runs a replica or writes to the log borrows a [`Context`], as the replicas do. All others borrow a
 //! [`NodeView`], through which they can change nothing.

@@ -15,7 +15,7 @@ const BOUNDED: Consistency = Consistency::Bounded { age_micros_max: BOUND_MICROS
 /// Three nodes, and two shards with different leaders.
 struct Scene {
     cluster: Cluster,
-    /// The shard of the key "primary shard", and its leader.
+    /// The shard of the key "home", and its leader.
     primary: ShardId,
     coordinator: NodeId,
     /// The shard that gets the lock, its leader, and the node that leads neither shard.
@@ -84,7 +84,7 @@ impl Scene {
         self.cluster.nodes[&self.leader].shard_status(self.shard).unwrap()
     }
 
-    /// Begins a transaction that writes "primary shard" and reads the key. It also gives the key this value, if there is one.
+    /// Begins a transaction that writes "home" and reads the key. It also gives the key this value, if there is one.
     fn begin(&mut self, value: Option<&str>) -> RequestId {
         let set = |name: &str, value: &str| Mutation {
             key: key(name),

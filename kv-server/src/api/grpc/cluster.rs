@@ -7,7 +7,7 @@ use futures_util::{Stream, StreamExt, stream};
 use kv_core::{
     error::Error,
     io::{Operation, Request as CoreRequest},
-    node::{Outlook, RepairHold, Role, ShardStatus},
+    node::{PlannerStatus, RepairHold, Role, ShardStatus},
     shard_map::{CheckedMap, ShardMap, Standing},
     types::{MapVersion, NodeId, RequestId, ShardId},
 };
@@ -238,7 +238,7 @@ fn topology(shared: &Shared, map: &CheckedMap, since: MapVersion) -> v1::Topolog
     }
 }
 
-fn outlook(outlook: &Outlook) -> v1::Outlook {
+fn outlook(outlook: &PlannerStatus) -> v1::Outlook {
     let hold = match outlook.hold {
         None => v1::RepairHold::Unspecified,
         Some(RepairHold::Replacing) => v1::RepairHold::Replacing,

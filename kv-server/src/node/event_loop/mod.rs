@@ -472,7 +472,7 @@ impl EventLoop {
             node: self.node.as_ref().map(Node::status),
             tolerance: self.node.as_ref().map(Node::tolerance).unwrap_or_default(),
             ledger: self.node.as_ref().and_then(Node::ledger).cloned(),
-            outlook: self.node.as_ref().and_then(Node::outlook),
+            outlook: self.node.as_ref().and_then(Node::planner_status),
             members: self.node.as_ref().map(|node| node.map().members.clone()).unwrap_or_default(),
             ready: self.shared.unready.borrow().is_none(),
             caught_up: self.node.as_ref().is_some_and(|node| node.lagging_shard().is_none()),
