@@ -29,7 +29,7 @@ use crate::{
         shard_map::Standing,
         types::{NodeId, ShardId},
     },
-    replica::{Replica, consensus::NO_MEMBER},
+    replica::{Replica, consensus::validate::NO_MEMBER},
     storage::disk::StateStore,
     turn::{
         io::{Input, LogReport, Operation, Output, Request},

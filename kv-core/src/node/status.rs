@@ -122,7 +122,7 @@ impl<S: StateStore> Node<S> {
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.coordinator.is_idle()
-            && !self.replicas.iter().any(|replica| replica.has_to_hand_over() || replica.has_undecided())
+            && !self.replicas.iter().any(|replica| replica.has_to_hand_over() || replica.has_uncommitted_async())
     }
 
     /// The first of the node's shards whose replica has not applied yet what was committed when the node came back, or
@@ -135,7 +135,7 @@ impl<S: StateStore> Node<S> {
     /// Whether writes that were acknowledged early are not committed yet.
     #[must_use]
     pub fn has_undecided(&self) -> bool {
-        self.replicas.iter().any(Replica::has_undecided)
+        self.replicas.iter().any(Replica::has_uncommitted_async)
     }
 
     /// An entry of a shard's log as it stands in memory, for checks from outside.

@@ -1,16 +1,26 @@
-//! Events for one replica: messages of peers, and reports of the checkpoint thread on its jobs.
+//! A replica's inputs beside requests, ticks and raft's messages: other messages of peers, reports of the checkpoint
+//! thread on its jobs, and what the node tells it to do.
 
 use super::{
     Replica,
-    machine::{Fault, LoadedState},
+    consensus::validate,
+    expiry,
+    machine::{Fault, LoadedState, Offer},
 };
 use crate::{
     checkpoint::job::CheckpointEvent,
     membership::planner::ShardSize,
-    model::types::{LogIndex, NodeId},
+    model::{
+        command::Command,
+        shard_map::CheckedMap,
+        types::{LogIndex, NodeId, ReplicaId, Time},
+    },
     state::record::Footer,
     storage::disk::StateStore,
-    turn::{Context, message::PeerMessage},
+    turn::{
+        Context,
+        message::{ClaimedLeadership, PeerMessage},
+    },
 };
 
 impl Replica {
@@ -22,10 +32,10 @@ impl Replica {
             PeerMessage::Marks { report, .. } => machine.reported(from, report, consensus, cx),
             PeerMessage::StateAsk { .. } => machine.state_asked(from, consensus, cx),
             PeerMessage::SnapshotOffer { stream, manifest, message, .. } => {
-                machine.offered((from, stream), manifest, message, consensus, cx)
+                machine.offered(Offer { from, stream, manifest, message }, consensus, cx)
             }
             PeerMessage::SnapshotChunk { stream, file, offset, bytes, .. } => {
-                machine.piece_received((from, stream), file, offset, bytes, cx);
+                machine.receiver.piece_received((from, stream), file, offset, bytes, cx);
                 Ok(())
             }
             PeerMessage::Time { report, .. } => {
@@ -80,10 +90,10 @@ impl Replica {
             CheckpointEvent::Inserted { index, .. } => machine.checkpoint_inserted(index, cx),
             CheckpointEvent::NoRoom { table, header, .. } => machine.checkpoint_has_no_room(table, header),
             CheckpointEvent::Confirmed { index, .. } => machine.confirmation_noted(index, consensus, cx),
-            CheckpointEvent::Staged { staging, lacking, .. } => machine.staged(staging, &lacking, cx),
-            CheckpointEvent::StageFailed { staging, .. } => machine.stage_failed(staging, consensus, cx),
+            CheckpointEvent::Staged { staging, lacking, .. } => machine.receiver.staged(staging, &lacking, cx),
+            CheckpointEvent::StageFailed { staging, .. } => machine.receiver.stage_failed(staging, consensus, cx),
             CheckpointEvent::PieceWritten { staging, file, next_offset, .. } => {
-                machine.piece_written(staging, file, next_offset, cx);
+                machine.receiver.piece_written(staging, file, next_offset, cx);
             }
             _ => {}
         }
@@ -105,7 +115,114 @@ impl Replica {
         if self.machine.checkpoint_durable(footer, &self.consensus) {
             let compared = self.machine.compare(&self.consensus, cx);
             self.check(compared, cx);
-            self.machine.report_checkpoint(&self.consensus, cx);
+            self.machine.marks.report_checkpoint(&self.consensus, cx);
+        }
+    }
+}
+
+/// The rounds by which leaders prove that they still lead.
+impl Replica {
+    /// Whether this replica still takes the sender of a round for its leader.
+    ///
+    /// # Errors
+    /// If no honest replica makes this claim.
+    pub(crate) fn recognises(
+        &self,
+        from: NodeId,
+        claimed: ClaimedLeadership,
+        map: &CheckedMap,
+    ) -> Result<bool, &'static str> {
+        validate::recognises(&self.consensus, from, claimed, map)
+    }
+
+    /// Promises to help to elect nobody before this time of the node's steady clock. A quiescent replica may stay so.
+    pub(crate) fn promise(&mut self, until: Time) {
+        self.consensus.promise(until);
+    }
+
+    /// The replica on another node recognised this one in a round: true if that proves anything that was not proven
+    /// before. Its promise allows a lease of `lease_micros`.
+    ///
+    /// # Errors
+    /// If no honest node says so.
+    pub(crate) fn recognised(&mut self, from: NodeId, number: u64, lease_micros: u64) -> Result<bool, &'static str> {
+        self.requests.recognised(from, number, lease_micros, &self.consensus)
+    }
+}
+
+/// Leadership.
+impl Replica {
+    /// The preferred leader of a new shard campaigns at once.
+    pub(crate) fn campaign_first(&mut self, steady: Time) {
+        self.consensus.campaign_first(steady);
+    }
+
+    /// The node is about to stop: the replica hands its leadership over, and takes none.
+    pub(crate) fn prepare_to_stop(&mut self) {
+        if expiry::notes_time_before_stop(&self.consensus, &self.machine) {
+            self.requests.queue_expiry(Command::Expire(Vec::new()));
+        }
+        self.consensus.prepare_to_stop();
+    }
+
+    /// A message to another replica did not arrive.
+    pub(crate) fn undelivered(&mut self, to: ReplicaId) {
+        self.consensus.undelivered(to);
+    }
+
+    /// The node's clock went back by so much.
+    pub(crate) fn clock_went_back(&mut self, micros: u64) {
+        self.requests.clock_went_back(micros);
+    }
+}
+
+/// Loads, checkpoints and consistency checks.
+impl Replica {
+    /// Damages the state without an entry in the log, for the simulator.
+    pub(crate) fn damage_state(&mut self, random: u64) -> bool {
+        self.machine.damage(random)
+    }
+
+    /// Forgets the oldest changes that are kept for watches, down to so many bytes.
+    pub(crate) fn cut_history_to(&mut self, bytes_max: usize) {
+        self.machine.history.cut_to(bytes_max, self.requests.was_watched());
+    }
+
+    /// Has the state loaded and proven.
+    pub(crate) fn load<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+        self.machine.load(&self.consensus, cx);
+    }
+
+    /// Another replica, or the log on disk, needs a newer checkpoint.
+    pub(crate) fn want_checkpoint(&mut self) {
+        self.machine.want_checkpoint();
+    }
+
+    /// The shard keeps the log's oldest segment: it gives up all log behind its checkpoint.
+    pub(crate) fn unpin_log<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+        self.machine.unpin_log(&mut self.consensus, cx);
+    }
+
+    /// The node holds too much log: this replica gives up all that it can spare.
+    pub(crate) fn relieve_log<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+        self.machine.relieve_log(&mut self.consensus, cx);
+    }
+}
+
+/// Snapshots that are sent to other replicas and received from them.
+impl Replica {
+    /// Keeps the log above an index for a replica that is being sent a snapshot.
+    pub(crate) fn retain_log_for(&mut self, replica: ReplicaId, index: LogIndex, ticks: u64) {
+        self.machine.retained.keep_for(replica, index, ticks);
+    }
+
+    /// A snapshot that raft wanted sent has arrived, or has not.
+    pub(crate) fn snapshot_sent(&mut self, to: ReplicaId, is_complete: bool) {
+        if !self.machine.is_quarantined() {
+            if !is_complete {
+                self.machine.retained.release(to);
+            }
+            self.consensus.snapshot_sent(to, is_complete);
         }
     }
 }

@@ -1,32 +1,29 @@
-//! A replica of one shard: consensus, the state with its snapshots, and the requests that wait.
+//! A replica of one shard: its [`consensus`], its state [`machine`], and the [`requests`] that wait.
 //!
 //! Each of the three owns its part alone, and [`Replica`] says in which order they work. So a put goes through a turn
 //! ([`Replica::advance`]):
 //!
 //! 1. *admit*: the request is checked and its command queued ([`Requests::admit`]);
 //! 2. *propose*: all commands that were queued become entries of the log, and one round is begun for all reads
-//!    ([`Requests::propose`], [`Requests::begin_round`]);
+//!    ([`Requests::propose`]);
 //! 3. *sync*: raft's Readies are taken until there is none. A leader's messages leave at once, the rest waits for the
 //!    block that holds the Ready's records ([`Consensus::take_ready`], [`Consensus::release`]);
-//! 4. *apply*: decided entries change the state ([`Machine::apply_next`]);
+//! 4. *apply*: committed entries change the state ([`Machine::apply_next`]);
 //! 5. *answer*: the request gets the outcome of its command ([`Requests::answer_applied`]).
 //!
 //! A [`Fault`] of the state concerns all three: [`Replica::handle`] is the one place that deals with it.
+//!
+//! This file has the turn. [`events`] has the replica's other inputs, [`status`] the queries on it, and
+//! [`quiescence`] its rest. [`expiry`] decides when a leader expires keys.
 
-#[cfg(feature = "node")]
 pub(crate) mod consensus;
 mod events;
 mod expiry;
-#[cfg(feature = "node")]
 pub(crate) mod machine;
 pub(crate) mod quiescence;
-#[cfg(feature = "node")]
 pub(crate) mod requests;
-mod rounds;
-mod status;
-mod transactions;
 
-use std::collections::BTreeSet;
+mod status;
 
 pub use self::status::{Role, ShardStatus};
 use self::{
@@ -37,13 +34,11 @@ use self::{
 use crate::{
     membership::planner::ShardSize,
     model::{
-        command::Command,
-        configuration::Configuration,
-        level::Level,
-        shard_map::{CheckedMap, ReplicaPlace, Split},
-        types::{BatchNumber, LogIndex, NodeId, ReplicaId, ShardId, Term, Time},
+        command::{Command, Transaction},
+        error::Error,
+        types::{BatchNumber, NodeId, ShardId},
     },
-    state::{ShardState, record::StateHeader},
+    state::record::StateHeader,
     storage::{
         disk::StateStore,
         log::record::{Boundary, RecoveredShard},
@@ -93,62 +88,6 @@ impl Replica {
             size: ShardSize::default(),
         })
     }
-
-    pub(crate) fn shard(&self) -> ShardId {
-        self.consensus.shard()
-    }
-
-    pub(crate) fn id(&self) -> ReplicaId {
-        self.consensus.id()
-    }
-
-    /// The state, if it is live.
-    pub(crate) fn state(&self) -> Option<&ShardState> {
-        self.machine.state()
-    }
-
-    /// The size of the newest checkpoint.
-    pub(crate) fn size(&self) -> ShardSize {
-        self.size
-    }
-
-    pub(crate) fn leads(&self) -> bool {
-        self.consensus.leads()
-    }
-
-    /// The node of the leader, if the replica knows one.
-    pub(crate) fn leader(&self) -> Option<NodeId> {
-        self.consensus.leader()
-    }
-
-    /// Whether the replica leads, or has heard the leader lately.
-    pub(crate) fn hears_leader(&self) -> bool {
-        self.consensus.hears_leader()
-    }
-
-    pub(crate) fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
-        self.consensus.node_of(replica)
-    }
-
-    pub(crate) fn replica_on(&self, node: NodeId) -> Option<ReplicaId> {
-        self.consensus.replica_on(node)
-    }
-
-    /// Whether a node has, or may have, a replica of the group.
-    pub(crate) fn may_be_on(&self, node: NodeId, map: &CheckedMap) -> bool {
-        self.consensus.may_be_on(node, map)
-    }
-
-    /// Whether the replica was removed from its group for good.
-    pub(crate) fn is_removed(&self, map: &CheckedMap) -> bool {
-        // Only this list proves it: a plan that drops the replica may be given up, and the group may still need its vote.
-        map.map().members.removed.contains_key(&self.id())
-    }
-
-    /// The group's replicas, with the index at which it has them, if the meta shard must hear of them.
-    pub(crate) fn news(&self, map: &CheckedMap) -> Option<(LogIndex, Configuration)> {
-        self.consensus.news(map).map(|configuration| (self.consensus.handed_out(), configuration))
-    }
 }
 
 /// A turn.
@@ -159,13 +98,18 @@ impl Replica {
         self.check(admitted, cx);
     }
 
+    /// Checks that this replica would take a transaction as its primary shard.
+    pub(crate) fn check_transaction<S: StateStore>(
+        &self,
+        transaction: &Transaction,
+        cx: &Context<'_, S>,
+    ) -> Result<(), Error> {
+        self.requests.check_transaction(transaction, None, &self.consensus, &self.machine, cx)
+    }
+
     /// Queues a command of the node's own, unless too many wait. No request waits for it.
     pub(crate) fn queue_own(&mut self, command: Command) -> bool {
         self.requests.queue_own(command)
-    }
-
-    pub(crate) fn term(&self) -> Term {
-        self.consensus.term()
     }
 
     /// Takes a message of the group from another node.
@@ -187,10 +131,18 @@ impl Replica {
         self.consensus.tick(self.machine.applied(), self.requests.has_proven_state(), cx);
         let machine = &self.machine;
         if self.consensus.carry_out_plan(machine.applied().is_some(), |voter| machine.doubts(voter), cx) {
-            self.machine.ask_for_reports(&self.consensus, cx);
+            self.machine.marks.ask_for_reports(&self.consensus, cx);
         }
         self.requests.tick(&self.consensus, &self.machine, cx);
         self.machine.tick_transfer(&self.consensus, cx);
+    }
+
+    fn expire_keys<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+        self.machine.tick_clock(&self.consensus, cx);
+        let queued = expiry::queue_due(&mut self.requests, &self.consensus, &mut self.machine, cx);
+        self.check(queued, cx);
+        let time = expiry::keeps_time(&self.consensus, &self.machine).then(|| self.machine.time(cx));
+        self.consensus.note_before_hand_over(time);
     }
 
     /// Proposes, syncs, applies and answers until nothing is left, or the turn may do no more. Gives raft's messages
@@ -202,6 +154,7 @@ impl Replica {
             self.unblock(cx);
             self.propose(cx);
             self.take_readies(&mut unsent, cx);
+            // Before anything is applied: a deposed leader must not take the outcomes of another's entry for its own.
             self.observe_role(cx);
             self.apply_and_answer(cx);
             let can_go_on = self.requests.can_begin_round(&self.consensus) || self.requests.can_unblock(&self.machine);
@@ -212,12 +165,19 @@ impl Replica {
         unsent
     }
 
-    /// Proposes all commands that were queued, and asks other replicas for all reads that wait.
+    /// Lets the requests go on whose locks are gone.
+    #[inline]
+    fn unblock<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+        if self.requests.can_unblock(&self.machine) {
+            let answered = self.requests.unblock(&self.consensus, &self.machine, cx);
+            self.check(answered, cx);
+        }
+    }
+
+    /// Proposes all commands that were queued, and seeks a proof for all reads that wait.
     fn propose<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
         if !self.machine.is_quarantined() {
             self.requests.propose(&mut self.consensus, &self.machine, cx);
-            self.requests.begin_round(&mut self.consensus, cx);
-            self.requests.ask_probe(false, &self.consensus, &self.machine, cx);
         }
     }
 
@@ -229,10 +189,12 @@ impl Replica {
                 self.machine.begin_install(install, &mut self.consensus);
                 self.requests.state_lost();
             }
+            // A Ready without records need not wait for a sync, unless an earlier one does.
             self.release(None, unsent, cx);
         }
+        // raft ignores a snapshot that the log has overtaken, and says nothing of it.
         if self.consensus.forget_refused_snapshot() {
-            self.machine.snapshot_refused(cx);
+            self.machine.receiver.snapshot_refused(cx);
         }
     }
 
@@ -266,7 +228,7 @@ impl Replica {
         cx.notice(Notice::Role { shard, leads: change.leads, term, leader });
     }
 
-    /// Applies decided entries and answers the requests that waited for them.
+    /// Applies committed entries and answers the requests that waited for them.
     fn apply_and_answer<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
         // Before anything is applied: its outcome may be wrong here.
         if self.machine.is_disputed() {
@@ -307,14 +269,18 @@ impl Replica {
         self.machine.has_more_to_apply(&self.consensus, cx) || self.requests.has_ranges_to_read(&self.machine)
     }
 
-    /// Each tick, and when something asks for a checkpoint: begins one if it is due, or has a mark proposed.
-    pub(crate) fn checkpoint_if_due<S: StateStore>(&mut self, is_tick: bool, cx: &mut Context<'_, S>) {
-        if self.machine.checkpoint_if_due(is_tick, &self.consensus, cx) {
+    /// At the end of a turn that has touched the replica: begins a checkpoint if one is due, or has a mark proposed.
+    pub(crate) fn checkpoint_if_due<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+        if self.machine.checkpoint_if_due(&self.consensus, cx) {
             self.requests.queue_own(Command::Mark);
         }
-        if is_tick {
-            self.machine.release_log_of_caught_up(&self.consensus);
-        }
+    }
+
+    /// The same at the end of a turn with a tick, which also counts for the timers of checkpoints and marks.
+    pub(crate) fn tick_checkpoints<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+        self.machine.tick_checkpoints(&self.consensus, cx);
+        self.checkpoint_if_due(cx);
+        self.machine.retained.release_caught_up(&self.consensus);
     }
 }
 
@@ -342,6 +308,7 @@ impl Replica {
             }
             Fault::BadLog(reason) => self.quarantine(reason, cx),
         }
+        debug_assert!(self.state().is_none(), "a replica serves nothing from a state with a fault");
     }
 
     /// The state can't be trusted any more: it is loaded again, and the log applied to it.
@@ -371,112 +338,5 @@ impl Replica {
         self.requests.give_up_proposals(&self.consensus, cx);
         self.requests.refuse_all(&self.machine, cx);
         cx.notice(Notice::Quarantined { shard: self.shard(), reason: reason.to_owned() });
-    }
-}
-
-/// Leadership.
-impl Replica {
-    /// The preferred leader of a new shard campaigns at once.
-    pub(crate) fn campaign_first(&mut self, steady: Time) {
-        self.consensus.campaign_first(steady);
-    }
-
-    /// The node is about to stop: the replica hands its leadership over, and takes none.
-    pub(crate) fn prepare_to_stop(&mut self) {
-        self.note_before_stop();
-        self.consensus.prepare_to_stop();
-    }
-
-    /// Whether an entry of this leader's own term is decided.
-    pub(crate) fn has_committed_in_term(&self) -> bool {
-        self.consensus.has_committed_in_term()
-    }
-
-    /// Whether the shard can be split as planned: its group is not being changed, and is on the nodes of the plan.
-    pub(crate) fn may_split(&self, split: &Split) -> bool {
-        let configuration = self.consensus.configuration();
-        let nodes =
-            |places: &mut dyn Iterator<Item = ReplicaPlace>| places.map(|place| place.node).collect::<BTreeSet<_>>();
-        // The split child begins with the planned replicas as its voters, and each must come from a voter of this shard.
-        !configuration.is_joint()
-            && configuration.learners.is_empty()
-            && self.state().is_some_and(|state| state.level() >= Level::MEMBERS)
-            && nodes(&mut configuration.voter_places()) == nodes(&mut split.replicas.iter().copied())
-    }
-
-    /// Whether this replica leads and may still find another that takes the leadership, or has to note the shard's time.
-    pub(crate) fn has_to_hand_over(&self) -> bool {
-        self.consensus.has_to_hand_over() || self.is_noting()
-    }
-
-    /// Whether it has applied all that was decided when it came back, and all that was decided an election timeout ago.
-    pub(crate) fn has_caught_up(&self) -> bool {
-        self.state().is_some() && self.consensus.has_caught_up()
-    }
-
-    /// Whether Readies wait for the log.
-    pub(crate) fn waits_for_log(&self) -> bool {
-        self.consensus.waits_for_log()
-    }
-
-    /// A message to another replica did not arrive.
-    pub(crate) fn undelivered(&mut self, to: ReplicaId) {
-        self.consensus.undelivered(to);
-    }
-
-    /// The node's clock went back by so much.
-    pub(crate) fn clock_went_back(&mut self, micros: u64) {
-        self.requests.clock_went_back(micros);
-    }
-}
-
-/// Loads, checkpoints and consistency checks.
-impl Replica {
-    /// Has the state loaded and proven.
-    pub(crate) fn load<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
-        self.machine.load(&self.consensus, cx);
-    }
-
-    /// Another replica, or the log on disk, needs a newer checkpoint.
-    pub(crate) fn want_checkpoint(&mut self) {
-        self.machine.want_checkpoint();
-    }
-
-    /// Whether the key index has all that the state had at this index.
-    pub(crate) fn has_inserted(&self, index: LogIndex) -> bool {
-        self.machine.checkpoint_index() >= Some(index) && !self.machine.is_busy()
-    }
-
-    /// The index of the newest checkpoint with which a majority agrees.
-    pub(crate) fn confirmed_index(&self) -> Option<LogIndex> {
-        self.consensus.confirmed_checkpoint()
-    }
-
-    /// The shard keeps the log's oldest segment: it gives up all log behind its checkpoint.
-    pub(crate) fn unpin_log<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
-        self.machine.unpin_log(&mut self.consensus, cx);
-    }
-
-    /// The node holds too much log: this replica gives up all that it can spare.
-    pub(crate) fn relieve_log<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
-        self.machine.relieve_log(&mut self.consensus, cx);
-    }
-}
-
-/// Snapshots that are sent to other replicas and received from them.
-impl Replica {
-    /// Keeps the log above an index for a replica that is being sent a snapshot.
-    pub(crate) fn retain_log_for(&mut self, replica: ReplicaId, index: LogIndex, ticks: u64) {
-        self.machine.retain_log_for(replica, index, ticks);
-    }
-
-    /// A snapshot that raft wanted sent has arrived, or has not.
-    pub(crate) fn snapshot_sent(&mut self, to: ReplicaId, is_complete: bool) {
-        if !self.machine.is_quarantined() {
-            if !is_complete {
-                self.machine.release_log_for(to);
-            }
-            self.consensus.snapshot_sent(to, is_complete);
-        }
     }
 }

@@ -1,8 +1,8 @@
 //! Quiescent replicas: most ticks and heartbeats change nothing, and a node may have a thousand replicas.
 //!
-//! A replica is *idle* when no request waits, all that is decided is applied, no checkpoint is due, and role, term and
-//! leader are those that were last told: a pass over it would do nothing. It is *quiescent* when ticks, too, would only
-//! count. Then it leaves a [`Quiescence`] in its place, which takes its ticks and heartbeats
+//! A replica is *idle* when no request waits, all that is committed is applied, no checkpoint is due, and role, term
+//! and leader are those that were last told: a pass over it would do nothing. It is *quiescent* when ticks, too, would
+//! only count. Then it leaves a [`Quiescence`] in its place, which takes its ticks and heartbeats
 //! ([`crate::replica::consensus::heartbeats`]). An ordinary tick of the node reads nothing else of it.
 //!
 //! Invariant: the outputs of a turn, and their order, are the same as if no replica were quiescent. raft is given every
@@ -53,20 +53,21 @@ impl Replica {
     }
 
     /// Leaves a quiescence in place of the replica, if it has nothing to do but to count ticks. Called after
-    /// [`Self::checkpoint_if_due`], which may give it work.
+    /// [`Self::tick_checkpoints`], which may give it work.
     pub(crate) fn quiesce<S: StateStore>(&self, cx: &Context<'_, S>) -> Option<Quiescence> {
         if cx.pressure.is_unfit_to_lead() || !self.has_no_work(cx) {
             return None;
         }
         let visit_due = self.machine.quiesce(&self.consensus, cx)?;
         let sessions_bytes = self.state().map_or(0, ShardState::sessions_bytes);
-        let (heartbeats, log_bytes) = (self.consensus.quiesce(cx)?, self.log_bytes());
+        let (heartbeats, log_bytes) = (Heartbeats::stand_in(&self.consensus, cx)?, self.log_bytes());
         Some(Quiescence { heartbeats, visits: 0, visit_due, sessions_bytes, log_bytes })
     }
 
     /// Gives the replica the ticks and heartbeats that were taken in its place.
     pub(crate) fn wake(&mut self, missed: &Quiescence) {
-        self.consensus.wake(&missed.heartbeats);
+        debug_assert!(self.requests.is_idle(), "a request wakes a quiescent replica before it waits there");
+        missed.heartbeats.replay(&mut self.consensus);
         self.requests.pass(missed.heartbeats.ticks());
         self.machine.pass(missed.visits);
     }

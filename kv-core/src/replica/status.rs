@@ -1,11 +1,19 @@
-//! The status of a replica, for operators, metrics and the simulator's checks.
+//! Queries on a replica: those by which the node decides, and the status for operators, metrics and the simulator.
+
+use std::collections::BTreeSet;
 
 use raft::StateRole;
 
-use super::{Replica, consensus::FollowerStatus, machine::Phase};
-use crate::model::{
-    shard_map::Arc,
-    types::{Digest, Epoch, LogIndex, NodeId, ReplicaId, Revision, ShardId, Term},
+use super::{Replica, consensus::FollowerStatus, expiry, machine::Phase};
+use crate::{
+    membership::planner::ShardSize,
+    model::{
+        configuration::Configuration,
+        level::Level,
+        shard_map::{Arc, CheckedMap, ReplicaPlace, Split},
+        types::{Digest, Epoch, LogIndex, NodeId, ReplicaId, Revision, ShardId, Term},
+    },
+    state::ShardState,
 };
 
 /// A replica's role in its group.
@@ -84,6 +92,117 @@ pub struct ShardStatus {
     pub followers: Vec<FollowerStatus>,
 }
 
+/// Its place in its group.
+impl Replica {
+    pub(crate) fn shard(&self) -> ShardId {
+        self.consensus.shard()
+    }
+
+    pub(crate) fn id(&self) -> ReplicaId {
+        self.consensus.id()
+    }
+
+    /// The state, if it is live.
+    pub(crate) fn state(&self) -> Option<&ShardState> {
+        self.machine.state()
+    }
+
+    /// The size of the newest checkpoint.
+    pub(crate) fn size(&self) -> ShardSize {
+        self.size
+    }
+
+    pub(crate) fn leads(&self) -> bool {
+        self.consensus.leads()
+    }
+
+    /// The node of the leader, if the replica knows one.
+    pub(crate) fn leader(&self) -> Option<NodeId> {
+        self.consensus.leader()
+    }
+
+    /// Whether the replica leads, or has heard the leader lately.
+    pub(crate) fn hears_leader(&self) -> bool {
+        self.consensus.hears_leader()
+    }
+
+    pub(crate) fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
+        self.consensus.node_of(replica)
+    }
+
+    pub(crate) fn replica_on(&self, node: NodeId) -> Option<ReplicaId> {
+        self.consensus.replica_on(node)
+    }
+
+    /// Whether a node has, or may have, a replica of the group.
+    pub(crate) fn may_be_on(&self, node: NodeId, map: &CheckedMap) -> bool {
+        self.consensus.may_be_on(node, map)
+    }
+
+    /// Whether the replica was removed from its group for good.
+    pub(crate) fn is_removed(&self, map: &CheckedMap) -> bool {
+        // Only this list proves it: a plan that drops the replica may be given up, and the group may still need its
+        // vote.
+        map.map().members.removed.contains_key(&self.id())
+    }
+
+    /// The group's replicas, with the index at which it has them, if the meta shard must hear of them.
+    pub(crate) fn news(&self, map: &CheckedMap) -> Option<(LogIndex, Configuration)> {
+        self.consensus.news(map).map(|configuration| (self.consensus.handed_out(), configuration))
+    }
+
+    pub(crate) fn term(&self) -> Term {
+        self.consensus.term()
+    }
+
+    /// Whether an entry of this leader's own term is committed.
+    pub(crate) fn has_committed_in_term(&self) -> bool {
+        self.consensus.has_committed_in_term()
+    }
+
+    /// Whether the shard can be split as planned: its group is not being changed, and is on the nodes of the plan.
+    pub(crate) fn may_split(&self, split: &Split) -> bool {
+        let configuration = self.consensus.configuration();
+        let nodes =
+            |places: &mut dyn Iterator<Item = ReplicaPlace>| places.map(|place| place.node).collect::<BTreeSet<_>>();
+        // The split child begins with the planned replicas as its voters, and each must come from a voter of this
+        // shard.
+        !configuration.is_joint()
+            && configuration.learners.is_empty()
+            && self.state().is_some_and(|state| state.level() >= Level::MEMBERS)
+            && nodes(&mut configuration.voter_places()) == nodes(&mut split.replicas.iter().copied())
+    }
+
+    /// Whether this replica leads and may still find another that takes the leadership, or has to note the shard's
+    /// time.
+    pub(crate) fn has_to_hand_over(&self) -> bool {
+        self.consensus.has_to_hand_over()
+            || (self.requests.is_expiring() && expiry::notes_time_before_stop(&self.consensus, &self.machine))
+    }
+
+    /// Whether it has applied all that was committed when it came back, and all that was committed an election timeout
+    /// ago.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        self.state().is_some() && self.consensus.has_caught_up()
+    }
+
+    /// Whether Readies wait for the log.
+    pub(crate) fn waits_for_log(&self) -> bool {
+        self.consensus.waits_for_log()
+    }
+
+    /// Whether the key index has all that the state had at this index.
+    pub(crate) fn has_inserted(&self, index: LogIndex) -> bool {
+        self.machine.checkpoint_index() >= Some(index) && !self.machine.is_busy()
+    }
+
+    /// The index of the newest checkpoint with which a majority agrees.
+    pub(crate) fn confirmed_index(&self) -> Option<LogIndex> {
+        self.consensus.confirmed_checkpoint()
+    }
+}
+
+/// Its status and its memory.
 impl Replica {
     /// The replica as it stands.
     pub(crate) fn status(&self) -> ShardStatus {
@@ -131,11 +250,6 @@ impl Replica {
         }
     }
 
-    /// Damages the state without an entry in the log, for the simulator.
-    pub(crate) fn damage_state(&mut self, random: u64) -> bool {
-        self.machine.damage(random)
-    }
-
     /// An entry of the log as it stands in memory, for checks from outside.
     pub(crate) fn entry(&self, index: LogIndex) -> Option<crate::storage::log::record::LogEntry> {
         self.consensus.entry(index)
@@ -166,13 +280,8 @@ impl Replica {
         self.machine.history.bytes()
     }
 
-    /// Forgets the oldest of these changes, down to so many bytes.
-    pub(crate) fn cut_history_to(&mut self, bytes_max: usize) {
-        self.machine.history.cut_to(bytes_max, self.requests.was_watched());
-    }
-
-    /// Whether acknowledged async writes are not decided yet.
-    pub(crate) fn has_undecided(&self) -> bool {
-        self.requests.has_undecided()
+    /// Whether acknowledged async writes are not committed yet.
+    pub(crate) fn has_uncommitted_async(&self) -> bool {
+        self.requests.has_uncommitted_async()
     }
 }

@@ -90,6 +90,11 @@ impl Batcher {
             return None;
         }
         let batch = self.waiting.pop_front()?;
+        debug_assert_eq!(
+            batch.number.0 + self.waiting.len() as u64 + 1,
+            self.next.0,
+            "blocks reach the log in order, and none is lost"
+        );
         self.in_flight = Some(batch.number);
         self.in_flight_ticks = 0;
         Some(batch)

@@ -7,7 +7,7 @@
 //!
 //! Every queue has a bound. Requests are refused past [`Limits::requests_max`] and [`Limits::requests_bytes_max`]. A
 //! request that has waited for longer than [`Limits::wait_micros_max`], or whose deadline has passed, is returned for
-//! refusal when its turn comes, and does not count against the turn's room: its client is about to ask again or has
+//! refusal when its turn comes, and does not count against the turn's room: its client is about to retry or has
 //! given up, and the work would be wasted. A peer's connection is not read while [`Limits::peer_bytes_max`] wait. The
 //! node's own inputs are always accepted; their number is bounded by the work that the node has started.
 //!
@@ -16,6 +16,9 @@
 use std::collections::VecDeque;
 
 use crate::model::types::Time;
+
+/// In a full turn, peers' messages leave one part in so many of the room to requests.
+const PARTS_FOR_REQUESTS: usize = 4;
 
 /// The bounds of an inbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +29,7 @@ pub struct Limits {
     /// may exceed this.
     pub requests_bytes_max: usize,
     /// Longest time in microseconds that a request may wait for a turn. After that it is refused. This is less than the
-    /// second after which a client asks again.
+    /// second after which a client retries.
     pub wait_micros_max: u64,
     /// Bytes of waiting peer messages at which no peer connection is read.
     pub peer_bytes_max: usize,
@@ -68,7 +71,7 @@ pub struct Inbox<E> {
 #[derive(Debug)]
 struct Waiting<E> {
     arrived: u64,
-    /// After this time the input is late: its sender has given up, or is about to ask again.
+    /// After this time the input is late: its sender has given up, or is about to retry.
     until: Time,
     bytes: usize,
     event: E,
@@ -133,6 +136,7 @@ impl<E> Inbox<E> {
     /// Late requests do not count against the turn's room. Returns `true` if nothing is left.
     pub fn take(&mut self, now: Time, into: &mut Vec<E>, late: &mut Vec<E>) -> bool {
         let Limits { turn_inputs_max, turn_bytes_max, .. } = self.limits;
+        debug_assert_eq!(self.bytes, self.peer_bytes + self.request_bytes, "the bytes are those of the queues");
         self.remove_late(now, late);
         if self.len() <= turn_inputs_max && self.bytes <= turn_bytes_max {
             self.take_all(now, into, late);
@@ -142,7 +146,7 @@ impl<E> Inbox<E> {
         let mut room = Room { inputs: turn_inputs_max, bytes: turn_bytes_max };
         // The node's own inputs and its peers' go first, so that a flood of requests causes no election.
         let own = room.fill(&mut self.own, into, 0);
-        let peers = room.fill(&mut self.peers, into, 4);
+        let peers = room.fill(&mut self.peers, into, PARTS_FOR_REQUESTS);
         self.bytes -= own + peers;
         self.peer_bytes -= peers;
 
@@ -152,6 +156,7 @@ impl<E> Inbox<E> {
             into.push(first.event);
             self.remove_late(now, late);
         }
+        debug_assert!(!self.is_empty() || self.bytes == 0, "each input gives its room back");
         self.is_empty()
     }
 

@@ -70,8 +70,8 @@ pub enum Input {
     Describe(NodeDescription),
     /// The node is about to stop. It must hand over all leaderships, and accept no new requests.
     HandOver,
-    /// Whether no client can connect to this node, as after its certificate has expired. Meanwhile it votes and serves its
-    /// open connections, but leads only where no other node will.
+    /// Whether no client can connect to this node, as after its certificate has expired. Meanwhile it votes and serves
+    /// its open connections, but leads only where no other node will.
     StandAside(bool),
 }
 
@@ -112,7 +112,7 @@ pub enum Output {
 /// A request that the server has accepted. Keys and values are within bounds by their types.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// Its number, below [`RequestId::FIRST_OF_NODE`]. The reply repeats it.
+    /// Its number, below [`RequestId::FIRST_OF_NODE`]. The reply carries it.
     pub id: RequestId,
     /// Its shard, according to the client's map.
     pub shard: ShardId,
@@ -159,7 +159,7 @@ pub enum Operation {
     Changes(Box<ChangesRequest>),
     /// Runs a transaction that [`Transaction::check`] has accepted. It is sync.
     Transact(Box<Transaction>),
-    /// Runs a step of a transaction over shards. Only nodes ask for it.
+    /// Runs a step of a transaction over shards. Only nodes send it.
     Step(Box<Step>),
     /// Opens a session with the shard, for this user.
     /// With a key, it is opened only if that key's writes can run in it.
@@ -273,7 +273,7 @@ pub enum Answer {
         /// The write's position in the log; for a remembered outcome, that of its last attempt.
         token: Option<Token>,
     },
-    /// To `Write`, acknowledged as async: accepted, not yet decided.
+    /// To `Write`, acknowledged as async: accepted, not yet committed.
     Accepted {
         /// Identifies the write for `WaitDurable`.
         token: Token,
@@ -335,7 +335,7 @@ pub enum Notice {
         /// The reason.
         reason: String,
     },
-    /// A new replica was created here, by order of its group's leader. Its state comes with a snapshot.
+    /// A new replica was created here, at the request of its group's leader. Its state comes with a snapshot.
     ReplicaCreated {
         /// The shard.
         shard: ShardId,

@@ -1,10 +1,10 @@
 //! The reasons for which a node refuses writes or gives leaderships away: a full disk, a full or stalled log, full
 //! memtables, and a stop.
 //!
-//! The node notes what it measures, and every replica asks here before it queues a write.
+//! The node notes what it measures, and every replica checks here before it queues a write.
 
 use super::{batcher::Batcher, io::Notice, settings::Settings};
-use crate::model::error::{Error, ErrorKind};
+use crate::model::error::{Error, ErrorKind, RETRY_LATER_MS, RETRY_MUCH_LATER_MS, RETRY_SOON_MS};
 
 /// One part in so many of `disk_reserve_bytes` is for deletes and for the sessions that they need. Other writes are
 /// refused when the reserve is reached, so that a store that has filled its disk can still be emptied.
@@ -102,16 +102,16 @@ impl WritePressure {
             point!(RefusedForLog if shard.is_log_full);
             point!(RefusedUnconfirmed if is_unconfirmed_full);
             let message = "the node waits for checkpoints to free its tables and its log";
-            return Err(Error::overloaded(message, 100));
+            return Err(Error::overloaded(message, RETRY_LATER_MS));
         }
         if shard.is_queue_full {
             let message = "the shard's leadership is being handed over, and enough waits for its end";
-            return Err(Error::overloaded(message, 50));
+            return Err(Error::overloaded(message, RETRY_SOON_MS));
         }
         if self.is_leaving() {
             point!(RefusedForLeaving);
             return Err(Error::not_applied(ErrorKind::NoQuorum, "the node is handing its leaderships over")
-                .with(|detail| detail.retry_after_ms = Some(50)));
+                .with(|detail| detail.retry_after_ms = Some(RETRY_SOON_MS)));
         }
         Ok(())
     }
@@ -243,5 +243,5 @@ impl WritePressure {
 
 fn no_disk(message: &'static str) -> Error {
     point!(RefusedForDisk);
-    Error::not_applied(ErrorKind::DiskFull, message).with(|detail| detail.retry_after_ms = Some(1_000))
+    Error::not_applied(ErrorKind::DiskFull, message).with(|detail| detail.retry_after_ms = Some(RETRY_MUCH_LATER_MS))
 }

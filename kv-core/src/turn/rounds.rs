@@ -10,8 +10,8 @@
 //! index. A voter recognises it only while the voter's own term is T. Had a leader of a greater term been elected
 //! before the round began, a majority would have given it their votes, each synced before it left; a term never falls,
 //! a crash included, so that none of that majority could recognise T afterwards. Any majority that does has a voter in
-//! common with it. So when the round began there was no later leader, and everything that was decided by then is at or
-//! below the commit index that was noted, since the leader had committed an entry of its own term. The voter's
+//! common with it. So when the round began there was no later leader, and everything that was committed by then is at
+//! or below the commit index that was noted, since the leader had committed an entry of its own term. The voter's
 //! *present* term need not be synced for this, only the votes, which are; so an answer waits for no disk, as that to a
 //! heartbeat does not.
 //!
@@ -30,14 +30,14 @@ use super::{
 };
 use crate::model::types::{NodeId, Time};
 
-/// The questions of one turn to the peers.
+/// The claims that one turn sends to the peers.
 #[derive(Debug)]
 pub(crate) struct LeadershipRounds {
     run: u64,
     /// The last round that was sent.
     sent: u64,
-    /// The questions of the next round, for each peer.
-    asked: BTreeMap<NodeId, Vec<ClaimedLeadership>>,
+    /// The claims of the next round, for each peer.
+    claims: BTreeMap<NodeId, Vec<ClaimedLeadership>>,
     /// The end of the node's last pause, on its steady clock. Rounds that began earlier give no lease.
     awake_since: Time,
     /// The number of reads and probes that needed no round.
@@ -46,7 +46,7 @@ pub(crate) struct LeadershipRounds {
 
 impl LeadershipRounds {
     pub(crate) fn new(run: u64) -> Self {
-        Self { run, sent: 0, asked: BTreeMap::new(), awake_since: Time(0), leased: 0 }
+        Self { run, sent: 0, claims: BTreeMap::new(), awake_since: Time(0), leased: 0 }
     }
 
     /// Notes that the node has stood still until this time of its steady clock.
@@ -66,17 +66,17 @@ impl LeadershipRounds {
         self.leased
     }
 
-    /// The number of the round that is sent at the end of this turn, if any replica asks for one.
+    /// The number of the round that is sent at the end of this turn, if any replica needs one.
     pub(crate) fn next(&self) -> u64 {
         self.sent + 1
     }
 
-    /// Adds a question to a peer to that round. A replica that asks twice in a turn, since it repeats a round and
-    /// begins another, is asked for once.
-    pub(crate) fn ask(&mut self, of: NodeId, leadership: ClaimedLeadership) {
-        let asked = self.asked.entry(of).or_default();
-        if asked.last() != Some(&leadership) {
-            asked.push(leadership);
+    /// Adds a claim for a peer to that round. If a replica resends a round and begins another in one turn, its claim is
+    /// sent once.
+    pub(crate) fn add_claim(&mut self, of: NodeId, leadership: ClaimedLeadership) {
+        let claims = self.claims.entry(of).or_default();
+        if claims.last() != Some(&leadership) {
+            claims.push(leadership);
         }
     }
 
@@ -90,14 +90,14 @@ impl LeadershipRounds {
         round.number <= self.sent
     }
 
-    /// Sends the round, if any replica asked for one.
+    /// Sends the round, if any replica needs one.
     pub(crate) fn emit(&mut self, outputs: &mut Vec<Output>) {
-        if self.asked.is_empty() {
+        if self.claims.is_empty() {
             return;
         }
         let round = LeadershipRound { run: self.run, number: self.next() };
         self.sent = round.number;
-        for (to, mut leaderships) in std::mem::take(&mut self.asked) {
+        for (to, mut leaderships) in std::mem::take(&mut self.claims) {
             while leaderships.len() > LEADERSHIPS_MAX {
                 let rest = leaderships.split_off(LEADERSHIPS_MAX);
                 outputs.push(Output::Send { to, message: PeerMessage::LeadershipAsk { round, leaderships } });

@@ -16,24 +16,25 @@ pub struct Settings {
     /// Election timeout. A follower that has heard from no leader campaigns after a random time between this and twice
     /// as long.
     pub election_ticks: u64,
-    /// Whether leaders answer reads without a round while a majority has promised not to elect another, and whether this
-    /// node makes such promises. Reads are then only right while no node's clock runs 1.5 times as fast as another's.
+    /// Whether leaders answer reads without a round while a majority has promised not to elect another, and whether
+    /// this node makes such promises. Reads are then only right while no node's clock runs 1.5 times as fast as
+    /// another's.
     pub read_lease: bool,
     /// Time for which a shard's preferred leader must have been healthy and caught up before the leadership is handed
     /// over to it.
     pub hand_over_ticks: u64,
     /// Shortest time between two such transfers of one shard.
     pub hand_over_pause_ticks: u64,
-    /// Time after which a shard with writes gets a checkpoint, even if no other bound asks for one.
+    /// Time after which a shard with writes gets a checkpoint, even if no other bound requests one.
     pub checkpoint_ticks: u64,
     /// A checkpoint is due once this share of `active_bytes_max` or `kept_bytes_max` is used, in percent. With a higher
     /// value, a key that is overwritten often is written to files and key index less often. With a lower value, log and
     /// memory are freed sooner. Twelve shards with even loads should stay below `kept_node_bytes_max` and half of
     /// `tables_bytes_max`, since beyond these checkpoints are due in any case.
     pub checkpoint_percent: usize,
-    /// Bytes of a shard's active table. Beyond it, a checkpoint waits only a few ticks for a mark.
+    /// Bytes of a shard's active memtable. Beyond it, a checkpoint waits only a few ticks for a mark.
     pub active_bytes_max: usize,
-    /// Bytes of the active and frozen tables of all shards together. Beyond it, writes are refused and appends wait.
+    /// Bytes of the active and frozen memtables of all shards together. Beyond it, writes are refused and appends wait.
     pub tables_bytes_max: usize,
     /// Bytes of entries that are kept in memory behind a shard's checkpoint, for followers that lag.
     pub kept_bytes_max: usize,
@@ -44,7 +45,7 @@ pub struct Settings {
     /// and ticks must not wait for them.
     pub apply_bytes_max: usize,
     /// Bytes of values that one turn reads for its answers, for all shards together. Beyond it, reads are refused as
-    /// overloaded. Small requests may ask for large values, and all answers of a turn are in memory at once.
+    /// overloaded. Small requests may read large values, and all answers of a turn are in memory at once.
     pub answer_bytes_max: usize,
     /// Bytes of a shard's entries that are proposed but not committed yet.
     pub uncommitted_bytes_max: usize,
@@ -61,8 +62,8 @@ pub struct Settings {
     /// The bounds of a shard's memory of its clients' sessions. They must be the same for all replicas of a shard, so
     /// they are constants that no configuration sets. Only simulations use others.
     pub session_bounds: SessionBounds,
-    /// Bytes of records in one block of the log; at most [`crate::storage::log::record::BLOCK_BYTES_MAX`], and well below the
-    /// size of a segment.
+    /// Bytes of records in one block of the log; at most [`crate::storage::log::record::BLOCK_BYTES_MAX`], and well
+    /// below the size of a segment.
     pub block_bytes_max: usize,
     /// Bytes of the log's segments beyond which client writes are refused, until checkpoints have freed some.
     pub log_bytes_max: u64,
@@ -70,16 +71,17 @@ pub struct Settings {
     pub disk_reserve_bytes: u64,
     /// Time after which a stream of files that has not ended is given up. See [`Settings::stream_ticks`].
     pub stream_ticks_max: u64,
-    /// Time for which all nodes must have run a build of a new level before the cluster's level is raised, if one of them
-    /// was older before. Until then a node can go back to the older build.
+    /// Time for which all nodes must have run a build of a new level before the cluster's level is raised, if one of
+    /// them was older before. Until then a node can go back to the older build.
     pub raise_ticks: u64,
-    /// A minute, in which a node was silent or not. After ten silent minutes within an hour its replicas are made anew on
-    /// other nodes.
+    /// A minute, in which a node was silent or not. After ten silent minutes within an hour its replicas are made anew
+    /// on other nodes.
     pub silence_ticks: u64,
-    /// Bytes of files that the node sends to new replicas in a second; 0 for no limit. It never holds up a voter that lags.
+    /// Bytes of files that the node sends to new replicas in a second; 0 for no limit. It never holds up a voter that
+    /// lags.
     pub move_bytes_per_second: u64,
-    /// Bytes of keys and values beyond which a shard is split; 0 for never. The leader of the meta shard decides by its own
-    /// value, as with the next two.
+    /// Bytes of keys and values beyond which a shard is split; 0 for never. The leader of the meta shard decides by its
+    /// own value, as with the next two.
     pub split_bytes: u64,
     /// A cluster with more nodes than at its founding splits shards until it has so many for each node.
     pub shards_per_node: usize,
@@ -106,8 +108,8 @@ impl Settings {
         if self.read_lease { self.tick_micros.saturating_mul(self.election_ticks) / 2 } else { 0 }
     }
 
-    /// The time for which a replica helps to elect nobody after it has recognised its leader: one and a half leases. That
-    /// is less than an election timeout, so that the election after a leader's death does not wait for it.
+    /// The time for which a replica helps to elect nobody after it has recognised its leader: one and a half leases.
+    /// That is less than an election timeout, so that the election after a leader's death does not wait for it.
     #[must_use]
     pub fn promise_micros(&self) -> u64 {
         self.lease_micros() / 2 * 3

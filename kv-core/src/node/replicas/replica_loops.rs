@@ -149,7 +149,7 @@ impl Replicas {
         in_order(&mut self.touched);
         for shard in &self.touched {
             if let Some(slot) = self.slots.slot(*shard) {
-                slot.guarded(&mut self.tables_bytes, cx, |replica, cx| replica.checkpoint_if_due(false, cx));
+                slot.guarded(&mut self.tables_bytes, cx, |replica, cx| replica.checkpoint_if_due(cx));
             }
         }
     }
@@ -169,7 +169,7 @@ impl Replicas {
             self.touched.push(shard);
             let slot = Slot { shard, quiescence: &mut *quiescence, replica: &mut *replica };
             let next = slot.guarded(&mut self.tables_bytes, cx, |replica, cx| {
-                replica.checkpoint_if_due(true, cx);
+                replica.tick_checkpoints(cx);
                 replica.quiesce(cx)
             });
             log_bytes += replica.log_bytes();

@@ -2,7 +2,7 @@
 
 use crate::{
     model::types::{NodeId, ShardId},
-    replica::consensus::{NO_MEMBER, OTHER_REPLICA},
+    replica::consensus::validate::{NO_MEMBER, OTHER_REPLICA},
     turn::io::{Notice, Output},
 };
 

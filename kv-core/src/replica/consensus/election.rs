@@ -1,6 +1,6 @@
 //! Election timeouts, drawn from a seed.
 //!
-//! raft draws from the thread's generator, which no seed can repeat, and reads the value only at a tick. So a value
+//! raft draws from the thread's generator, which no seed can reproduce, and reads the value only at a tick. So a value
 //! drawn here is set before every tick. It is drawn anew whenever role or term changed and whenever a timeout has
 //! passed, as raft would.
 

@@ -2,14 +2,17 @@
 //! sent a snapshot.
 //!
 //! raft forgets which followers answered whenever it checks that it still has a majority, until the next heartbeat is
-//! answered. So the ticks at which they were heard are kept here once more. Nothing is decided by this.
+//! answered. So the ticks at which they were heard are kept here once more. No decision of Raft depends on this.
 
 use std::collections::BTreeMap;
 
-use raft::ProgressState;
+use raft::{ProgressState, Raft};
 
-use super::Consensus;
-use crate::model::types::{LogIndex, NodeId, ReplicaId};
+use super::log::LogStore;
+use crate::model::{
+    shard_map::ReplicaPlace,
+    types::{LogIndex, NodeId, ReplicaId},
+};
 
 /// Another replica of the group, as its leader knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,46 +66,32 @@ impl Followers {
     pub(super) fn pass(&mut self, ticks: u64) {
         self.ticks += ticks;
     }
-}
 
-impl Consensus {
     /// Counts a tick; a replica that does not lead has no followers.
-    pub(super) fn tick_followers(&mut self) {
-        if self.leads() {
-            self.followers.ticks += 1;
+    pub(super) fn tick(&mut self, leads: bool) {
+        if leads {
+            self.ticks += 1;
         } else {
-            self.followers = Followers::default();
+            *self = Self::default();
         }
     }
 
-    /// A message of this replica is given to raft.
-    pub(super) fn note_heard(&mut self, from: u64) {
-        if self.leads() {
-            self.followers.heard.insert(ReplicaId(from), self.followers.ticks);
-        }
+    pub(super) fn note_heard(&mut self, replica: ReplicaId) {
+        self.note_heard_at(replica, 0);
     }
 
-    /// At the leader, the other replicas of the group, ascending.
-    pub(crate) fn follower_statuses(&self) -> Vec<FollowerStatus> {
-        if !self.leads() {
-            return Vec::new();
+    /// The status of one follower of this leader.
+    pub(super) fn status(&self, ReplicaPlace { replica, node }: ReplicaPlace, raft: &Raft<LogStore>) -> FollowerStatus {
+        let progress = raft.prs().get(replica.0);
+        FollowerStatus {
+            replica,
+            node,
+            matched: LogIndex(progress.map_or(0, |progress| progress.matched)),
+            active: self.has_heard(replica, raft.election_timeout() as u64),
+            snapshot: progress.is_some_and(|progress| progress.state == ProgressState::Snapshot),
+            // The node sends the files, and adds their progress.
+            snapshot_bytes: 0,
+            snapshot_sent_bytes: 0,
         }
-        let election_ticks = self.raft.raft.election_timeout() as u64;
-        let others = self.configuration.nodes.iter().filter(|(replica, _)| **replica != self.id);
-        others
-            .map(|(replica, node)| {
-                let progress = self.raft.raft.prs().get(replica.0);
-                FollowerStatus {
-                    replica: *replica,
-                    node: *node,
-                    matched: LogIndex(progress.map_or(0, |progress| progress.matched)),
-                    active: self.followers.has_heard(*replica, election_ticks),
-                    snapshot: progress.is_some_and(|progress| progress.state == ProgressState::Snapshot),
-                    // The node sends the files, and adds their progress.
-                    snapshot_bytes: 0,
-                    snapshot_sent_bytes: 0,
-                }
-            })
-            .collect()
     }
 }

@@ -11,10 +11,10 @@
 //! heartbeat is answered. Heartbeats of several shards share messages between nodes. They come out of them one by one,
 //! and each is judged, and taken or refused, by itself.
 //!
-//! Nothing is decided here. A follower is woken at the tick at which its election timeout passes, a leader at the tick
-//! at which it checks whether it heard a majority; raft is told before which followers were heard.
+//! This module makes no decisions. A follower is woken at the tick at which its election timeout passes, a leader at
+//! the tick at which it checks whether it heard a majority; raft is told before which followers were heard.
 
-use raft::{ProgressState, StateRole, eraftpb::MessageType};
+use raft::{ProgressState, StateRole};
 
 use super::{Consensus, convert::message_to_raft};
 use crate::{
@@ -137,67 +137,33 @@ impl Heartbeats {
     fn heard_from(&self, other: &Other, commit: LogIndex) -> RaftMessage {
         Heartbeat { is_answer: self.leads, to: self.own, from: other.replica, term: self.term, commit }.into()
     }
-}
 
-impl Consensus {
-    /// Sends raft's messages if they are heartbeats or answers to them, and raft has nothing else ready. False if a
-    /// Ready must be taken.
-    ///
-    /// Neither needs a Ready: at a leader whose term is synced a Ready's messages leave at once, at a follower the answer to a heartbeat may
-    /// overtake what waits for the disk ([`super::ready`]), and neither brings a record.
-    pub(crate) fn send_heartbeats<S: StateStore>(&mut self, cx: &mut Context<'_, S>) -> bool {
-        let kind = match self.raft.raft.state {
-            StateRole::Leader => MessageType::MsgHeartbeat,
-            _ => MessageType::MsgHeartbeatResponse,
-        };
-        if !self.may_speak()
-            || !self.has_told_role()
-            || self.raft.raft.msgs.iter().any(|message| message.msg_type != kind)
-        {
-            return false;
-        }
-        let mut messages = std::mem::take(&mut self.raft.raft.msgs);
-        if self.raft.has_ready() {
-            self.raft.raft.msgs = messages;
-            return false;
-        }
-        for message in messages.drain(..) {
-            if let Some(message) = self.own_message(message)
-                && let Some(to) = self.place_of(message.to, cx.map)
-            {
-                cx.send(to, PeerMessage::Raft { shard: self.shard, message });
-            }
-        }
-        // Emptied, and still of the size that the next ones need.
-        self.raft.raft.msgs = messages;
-        true
-    }
-
-    /// Leaves heartbeats in place of the replica, if ticks and heartbeats would be all that it has to see to.
-    pub(crate) fn quiesce<S: StateStore>(&self, cx: &Context<'_, S>) -> Option<Heartbeats> {
-        let raft = &self.raft.raft;
-        if !self.is_idle()
-            || !self.flights.is_empty()
-            || !self.leadership.is_quiescent()
-            || !self.catch_up_is_quiescent()
-            || !self.election.has_drawn(raft.state, raft.term)
+    /// Stands in for a replica that has nothing to handle but ticks and heartbeats; `None` for any other.
+    pub(crate) fn stand_in<S: StateStore>(consensus: &Consensus, cx: &Context<'_, S>) -> Option<Self> {
+        let raft = &consensus.raft.raft;
+        if !consensus.is_idle()
+            || consensus.waits_for_log()
+            || !consensus.leadership.is_quiescent()
+            || !consensus.catch_up.is_quiescent(consensus.commit())
+            || !consensus.election.has_drawn(raft.state, raft.term)
             || raft.raft_log.last_index() != raft.raft_log.committed
         {
             return None;
         }
+        debug_assert!(consensus.may_speak(), "with no Ready left, the term is synced: heartbeats may leave at once");
         let (leads, elapsed_ticks_max) = match raft.state {
-            StateRole::Leader if self.leads_quiescent_followers(cx) => (true, raft.election_timeout() as u64),
-            StateRole::Follower if raft.promotable() && self.followers.is_empty() => {
-                (false, self.election.drawn_ticks())
+            StateRole::Leader if leads_quiescent_followers(consensus, cx) => (true, raft.election_timeout() as u64),
+            StateRole::Follower if raft.promotable() && consensus.followers.is_empty() => {
+                (false, consensus.election.drawn_ticks())
             }
             _ => return None,
         };
-        Some(Heartbeats {
+        Some(Self {
             leads,
-            own: self.id,
-            term: self.term(),
-            commit: self.commit(),
-            others: self.heartbeat_peers(leads)?,
+            own: consensus.id,
+            term: consensus.term(),
+            commit: consensus.commit(),
+            others: heartbeat_peers(consensus, leads)?,
             ticks: 0,
             elapsed_ticks: raft.election_elapsed as u64,
             elapsed_ticks_max,
@@ -207,68 +173,78 @@ impl Consensus {
         })
     }
 
-    /// Whether a leader has nothing to send but heartbeats, and need not hand over to the preferred leader, which does
-    /// not change.
-    fn leads_quiescent_followers<S: StateStore>(&self, cx: &Context<'_, S>) -> bool {
-        let raft = &self.raft.raft;
-        let last = raft.raft_log.last_index();
-        !self.is_handing_over()
-            && !self.configuration.is_joint()
-            && !cx.map.map().members.plans.contains_key(&self.shard)
-            && self.preferred_leader(cx).is_none_or(|preferred| preferred == self.id)
-            && raft.prs().iter().all(|(_, progress)| {
-                progress.matched == last
-                    && progress.state != ProgressState::Snapshot
-                    && progress.pending_request_snapshot == 0
-                    && !progress.ins.full()
-            })
-    }
-
-    fn heartbeat_peers(&self, leads: bool) -> Option<[Option<Other>; OTHERS_MAX]> {
-        let mut others = [None; OTHERS_MAX];
-        let other = |replica: u64| {
-            let replica = ReplicaId(replica);
-            self.node_of(replica).map(|node| Other { replica, node, heard: None })
-        };
-        if leads {
-            // In the order in which raft has its messages ready.
-            let ids = self.raft.raft.prs().iter().map(|(id, _)| *id).filter(|id| *id != self.id.0);
-            for (place, id) in ids.enumerate() {
-                *others.get_mut(place)? = Some(other(id)?);
-            }
-        } else {
-            others[0] = Some(other(self.raft.raft.leader_id)?);
-        }
-        Some(others)
-    }
-
     /// Gives raft the ticks and the heartbeats that were taken in its place.
-    pub(crate) fn wake(&mut self, missed: &Heartbeats) {
+    pub(crate) fn replay(&self, consensus: &mut Consensus) {
+        debug_assert_eq!(
+            (consensus.leads(), consensus.term(), consensus.commit()),
+            (self.leads, self.term, self.commit),
+            "a quiescent replica is woken before anything changes it"
+        );
         point!(QuiescentReplicaWoken);
-        point!(WokenUnsent if missed.unsent > 0);
-        let raft = &mut self.raft.raft;
-        if missed.leads {
-            for _ in 0..missed.ticks {
+        point!(WokenUnsent if self.unsent > 0);
+        let raft = &mut consensus.raft.raft;
+        if self.leads {
+            for _ in 0..self.ticks {
                 raft.tick();
             }
             // All of raft's messages are heartbeats now, and all but those of this turn have been sent.
-            let unsent = missed.unsent * missed.others.iter().flatten().count();
+            let unsent = self.unsent * self.others.iter().flatten().count();
             raft.msgs.drain(..raft.msgs.len().saturating_sub(unsent));
-            for other in missed.others.iter().flatten() {
+            for other in self.others.iter().flatten() {
                 if let Some((ticks, commit)) = other.heard {
-                    self.followers.note_heard_at(other.replica, ticks);
-                    let _ = self.raft.step(message_to_raft(&missed.heard_from(other, commit)));
+                    consensus.followers.note_heard_at(other.replica, ticks);
+                    let _ = consensus.raft.step(message_to_raft(&self.heard_from(other, commit)));
                 }
             }
-            self.followers.pass(missed.ticks);
+            consensus.followers.pass(self.ticks);
         } else {
-            for other in missed.others.iter().flatten() {
-                for _ in 0..missed.unsent {
-                    let _ = self.raft.step(message_to_raft(&missed.heard_from(other, missed.commit)));
+            for other in self.others.iter().flatten() {
+                for _ in 0..self.unsent {
+                    let _ = consensus.raft.step(message_to_raft(&self.heard_from(other, self.commit)));
                 }
             }
-            self.raft.raft.election_elapsed = usize::try_from(missed.elapsed_ticks).unwrap_or(usize::MAX / 2);
+            consensus.raft.raft.election_elapsed = usize::try_from(self.elapsed_ticks).unwrap_or(usize::MAX / 2);
         }
-        self.leadership.pass(missed.ticks, missed.leads);
+        consensus.leadership.pass(self.ticks, self.leads);
+        debug_assert_eq!(
+            (consensus.leads(), consensus.term()),
+            (self.leads, self.term),
+            "a replica is woken before a timeout passes"
+        );
     }
+}
+
+/// Whether a leader has nothing to send but heartbeats, and need not hand over to the preferred leader, which does
+/// not change.
+fn leads_quiescent_followers<S: StateStore>(consensus: &Consensus, cx: &Context<'_, S>) -> bool {
+    let raft = &consensus.raft.raft;
+    let last = raft.raft_log.last_index();
+    !consensus.is_handing_over()
+        && !consensus.configuration.is_joint()
+        && !cx.map.map().members.plans.contains_key(&consensus.shard)
+        && consensus.preferred_leader(cx).is_none_or(|preferred| preferred == consensus.id)
+        && raft.prs().iter().all(|(_, progress)| {
+            progress.matched == last
+                && progress.state != ProgressState::Snapshot
+                && progress.pending_request_snapshot == 0
+                && !progress.ins.full()
+        })
+}
+
+fn heartbeat_peers(consensus: &Consensus, leads: bool) -> Option<[Option<Other>; OTHERS_MAX]> {
+    let mut others = [None; OTHERS_MAX];
+    let other = |replica: u64| {
+        let replica = ReplicaId(replica);
+        consensus.node_of(replica).map(|node| Other { replica, node, heard: None })
+    };
+    if leads {
+        // In the order in which raft has its messages ready.
+        let ids = consensus.raft.raft.prs().iter().map(|(id, _)| *id).filter(|id| *id != consensus.id.0);
+        for (place, id) in ids.enumerate() {
+            *others.get_mut(place)? = Some(other(id)?);
+        }
+    } else {
+        others[0] = Some(other(consensus.raft.raft.leader_id)?);
+    }
+    Some(others)
 }

@@ -6,7 +6,12 @@
 
 use raft::StateRole;
 
-use super::{Consensus, convert::message_to_raft, election::Eagerness, validate::Verdict};
+use super::{
+    Consensus,
+    convert::message_to_raft,
+    election::Eagerness,
+    validate::{self, Verdict},
+};
 use crate::{
     model::{
         command::{Command, encode_batch},
@@ -40,14 +45,14 @@ const UNFIT_FORGOTTEN_TIMES: u64 = 16;
 /// An offer of the leadership counts as failed this many ticks after an election timeout.
 const OFFER_TICKS: u64 = 2;
 
-/// A leader that stands aside and finds no successor pauses for so many election timeouts. Each offer holds writes up, and
-/// the certificates of all nodes often expire together.
+/// A leader that stands aside and finds no successor pauses for so many election timeouts. Each offer holds writes up,
+/// and the certificates of all nodes often expire together.
 const ASIDE_PAUSE_TIMEOUTS: u64 = 20;
 
-/// The role that was last told, and the counters of a leader.
+/// The role that was last reported, and the counters of a leader.
 #[derive(Debug, Default)]
 pub(super) struct Leadership {
-    seen: (bool, Term, Option<NodeId>),
+    seen: SeenRole,
     /// The same leader by raft's number.
     seen_leader: u64,
     /// For how many ticks the preferred leader has been fit to lead.
@@ -80,7 +85,14 @@ pub(super) struct Leadership {
     parting_time: Option<(Term, LogTime)>,
 }
 
-/// Role, term or leader are others than were last told.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct SeenRole {
+    leads: bool,
+    term: Term,
+    leader: Option<NodeId>,
+}
+
+/// Role, term or leader have changed since the last call of [`Consensus::observe`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RoleChange {
     pub(crate) led_before: bool,
@@ -147,7 +159,7 @@ impl Consensus {
 
     fn campaign_again<S: StateStore>(&mut self, cx: &Context<'_, S>) {
         // The promise of a start may last longer than all of these ticks.
-        if self.leadership.eager_ticks == 0 || (self.is_bound(cx.steady) && self.raft.raft.leader_id == 0) {
+        if self.leadership.eager_ticks == 0 || (self.promise.binds(cx.steady) && self.raft.raft.leader_id == 0) {
             return;
         }
         // A new shard's replica may lead before its state is proven; but not where it would have to hand the leadership
@@ -167,14 +179,14 @@ impl Consensus {
         let raft = &self.raft.raft;
         let is_vote_fresh = ![0, raft.id].contains(&raft.vote) && raft.election_elapsed < VOTE_TICKS;
         point!(EarlyCampaignSpared if raft.state == StateRole::Candidate || is_vote_fresh);
-        // raft does not ask whether a replica that is told to campaign has a vote.
+        // raft does not check whether a replica that is told to campaign has a vote.
         let has_vote = raft.promotable();
         has_vote
             && raft.state != StateRole::Candidate
             && !is_vote_fresh
             && !self.is_installing()
             && !self.leadership.is_stopping
-            && !self.is_bound(steady)
+            && !self.promise.binds(steady)
     }
 
     /// The replica's state is lost: it leaves the first campaign to replicas that have one, and offers its checkpoint
@@ -190,7 +202,7 @@ impl Consensus {
     /// when the node is gone, and nodes that stop together would hand a leadership to each other again and again. Nodes
     /// of release 0.1.0 still take leaderships while they stop.
     ///
-    /// A replica that leads offers the leadership to the others in turn, and gives up once it has asked them all.
+    /// A replica that leads offers the leadership to the others in turn, and gives up once all have had an offer.
     pub(crate) fn prepare_to_stop(&mut self) {
         (self.leadership.is_stopping, self.leadership.offers) = (true, 0);
     }
@@ -204,20 +216,22 @@ impl Consensus {
     /// `is_current` says that the state was once proven to be current.
     pub(crate) fn tick<S: StateStore>(&mut self, applied: Option<LogIndex>, is_current: bool, cx: &mut Context<'_, S>) {
         let (role, term) = (self.raft.raft.state, self.raft.raft.term);
-        let timeout = self.election.timeout(
-            role,
-            term,
-            self.eagerness(applied.is_some() && !cx.pressure.stands_aside(), cx.steady),
-        );
+        let eagerness = self.eagerness(applied.is_some() && !cx.pressure.stands_aside(), cx.steady);
+        let timeout = self.election.timeout(role, term, eagerness);
         self.raft.raft.set_randomized_election_timeout(timeout);
-        self.tick_followers();
+        self.followers.tick(self.leads());
         point!(TimeoutWhileInstalling if self.is_installing() && self.raft.raft.election_elapsed as u64 >= 2 * cx.settings.election_ticks);
         self.raft.tick();
         if !self.leads() && self.raft.raft.election_elapsed == 0 {
             self.election.redraw();
         }
         self.campaign_again(cx);
-        self.tick_catch_up(applied, is_current);
+        debug_assert!(
+            eagerness != Eagerness::Never || role != StateRole::Follower || self.role() == role,
+            "a follower does not campaign while it installs a snapshot, stops, or is bound by a promise"
+        );
+        let is_current_leader = self.leads() && self.has_committed_in_term() && applied >= Some(self.commit());
+        self.catch_up.tick(applied, is_current || is_current_leader);
         let (is_fit, leads) = (applied.is_some() && !cx.pressure.is_unfit_to_lead(), self.leads());
         self.leadership.note_fitness(is_fit, leads, cx.settings.election_ticks);
         if leads {
@@ -226,7 +240,7 @@ impl Consensus {
     }
 
     fn eagerness(&self, can_serve: bool, steady: Time) -> Eagerness {
-        if self.is_installing() || self.leadership.is_stopping || self.is_bound(steady) {
+        if self.is_installing() || self.leadership.is_stopping || self.promise.binds(steady) {
             Eagerness::Never
         } else if can_serve {
             Eagerness::Ready
@@ -246,7 +260,7 @@ impl Consensus {
         is_log_full: bool,
         cx: &mut Context<'_, S>,
     ) -> Result<(), &'static str> {
-        match self.judge(from, message, cx.map) {
+        match validate::judge(self, from, message, cx.map) {
             Verdict::Step => {}
             Verdict::Drop => return Ok(()),
             Verdict::Refuse(reason) => {
@@ -261,12 +275,12 @@ impl Consensus {
             point!(HandOverRefused);
             return Ok(());
         }
-        if self.would_break_promise(message, cx.steady) {
+        if self.promise.forbids(message, cx.steady) {
             point!(ElectionHeldByAPromise);
             return Ok(());
         }
         if message.kind == RaftMessageKind::Append {
-            self.note_commit(message.commit);
+            self.catch_up.note_commit(message.commit);
         }
         let mut message = message_to_raft(message);
         // Invariant: a follower at its log's bound never falls silent. It takes an append as if that had no entries.
@@ -276,37 +290,40 @@ impl Consensus {
             point!(AppendWithoutEntries if !message.entries.is_empty());
             message.take_entries();
         }
-        self.note_heard(message.from);
+        if self.leads() {
+            self.followers.note_heard(ReplicaId(message.from));
+        }
         // raft drops responses of replicas that it does not know, and proposals without a leader.
         let _ = self.raft.step(message);
 
         Ok(())
     }
 
-    /// Whether role, term and leader are those that were last told.
+    /// Whether role, term and leader are those that were last reported.
     pub(super) fn has_told_role(&self) -> bool {
-        let (leads, term, _) = self.leadership.seen;
+        let SeenRole { leads, term, .. } = self.leadership.seen;
         (leads, term, self.leadership.seen_leader) == (self.leads(), self.term(), self.raft.raft.leader_id)
     }
 
-    /// Compares role, term and leader with those that were last told.
+    /// Compares role, term and leader with those that were last reported.
     pub(crate) fn observe(&mut self) -> Option<RoleChange> {
-        let now = (self.leads(), self.term(), self.leader());
+        let now = SeenRole { leads: self.leads(), term: self.term(), leader: self.leader() };
         let before = std::mem::replace(&mut self.leadership.seen, now);
         self.leadership.seen_leader = self.raft.raft.leader_id;
         if before == now {
             return None;
         }
-        let is_new_role_or_term = (before.0, before.1) != (now.0, now.1);
+        debug_assert!(before.term <= now.term, "a term never falls");
+        let is_new_role_or_term = (before.leads, before.term) != (now.leads, now.term);
         if is_new_role_or_term {
-            point!(LeaderHeardNoMajority if before.0 && !now.0 && before.1 == now.1);
-            point!(HandOverDone if self.leadership.is_handing_over && !now.0);
+            point!(LeaderHeardNoMajority if before.leads && !now.leads && before.term == now.term);
+            point!(HandOverDone if self.leadership.is_handing_over && !now.leads);
             self.leadership.is_handing_over = false;
             self.leadership.preferred_fit_ticks = 0;
             self.leadership.leading_ticks = 0;
             self.leadership.offers = 0;
         }
-        Some(RoleChange { led_before: before.0, leads: now.0, is_new_role_or_term })
+        Some(RoleChange { led_before: before.leads, leads: now.leads, is_new_role_or_term })
     }
 
     /// Begins to hand the leadership to a node; false if it has no voting replica.
@@ -415,20 +432,21 @@ impl Consensus {
         self.configuration.voters.iter().filter(|replica| **replica != self.id).count() as u64
     }
 
-    /// Sets the shard's time that a hand-over notes in the log, if keys have deadlines. The next leader may have just started,
-    /// and know only the last time in the log.
+    /// Sets the shard's time that a hand-over notes in the log, if keys have deadlines. The next leader may have just
+    /// started, and know only the last time in the log.
     pub(crate) fn note_before_hand_over(&mut self, time: Option<LogTime>) {
         self.leadership.parting_time = time.map(|time| (self.term(), time));
     }
 
     pub(super) fn transfer_leadership(&mut self, to: ReplicaId) {
+        debug_assert!(self.leads() && self.is_voter(to), "only a leader hands over, and only to a voter");
         let parting = self.leadership.parting_time.take().filter(|(term, _)| *term == self.term());
         if let Some((_, time)) = parting.filter(|_| self.leads() && !self.is_handing_over() && to != self.id) {
             point!(TimeNoted);
             // Without the entry keys go later, never earlier.
             let _ = self.propose(encode_batch(&[Command::Time(time)]));
         }
-        self.give_up_leases();
+        self.promise.give_up_leases(self.term());
         self.raft.transfer_leader(to.0);
     }
 
@@ -437,7 +455,7 @@ impl Consensus {
         self.is_voter(replica) && self.has_heard(replica) && self.matched(replica) >= Some(self.commit())
     }
 
-    /// Whether each other voter was offered the leadership since the node was asked to stop, or would have been if it
+    /// Whether each other voter was offered the leadership since the node was told to stop, or would have been if it
     /// were fit.
     fn has_offered_to_all(&self, election_ticks: u64) -> bool {
         let others = self.other_voters();

@@ -36,7 +36,7 @@ pub(crate) struct LogStore {
     checkpoint: Option<Boundary>,
     /// The configuration that raft begins with: that of the index from which entries are handed out.
     start: Configuration,
-    /// Set when raft asked for a snapshot and there was none that is new enough.
+    /// Set when raft requested a snapshot and there was none that is new enough.
     snapshot_wanted: Cell<bool>,
 }
 
@@ -82,6 +82,7 @@ impl LogStore {
             self.bytes -= ENTRY_BYTES + removed.data.len();
         }
         for mut entry in entries {
+            debug_assert_eq!(entry.index, self.last().0 + 1, "the log has no gaps");
             entry.data = self.data.keep(entry.data, self.bytes);
             self.push(entry);
         }
@@ -101,6 +102,11 @@ impl LogStore {
             let removed = self.entries.pop_front().expect("there is a front");
             self.bytes -= ENTRY_BYTES + removed.data.len();
         }
+        debug_assert_eq!(
+            self.bytes,
+            self.entries.iter().map(|entry| ENTRY_BYTES + entry.data.len()).sum::<usize>(),
+            "the bytes are those of the entries"
+        );
         self.data = EntryData::default();
         self.boundary = Boundary { index: to, term, configuration: configuration_at() };
         Some(self.boundary.clone())
@@ -115,12 +121,19 @@ impl LogStore {
         self.boundary = boundary;
     }
 
-    /// Whether raft asked for a snapshot that is not here, since the last call of [`Self::take_snapshot_wanted`].
+    /// Whether raft requested a snapshot that is not here, since the last call of [`Self::take_snapshot_wanted`].
     pub(crate) fn is_snapshot_wanted(&self) -> bool {
         self.snapshot_wanted.get()
     }
 
     pub(crate) fn set_hard_state(&mut self, hard_state: HardState) {
+        let before = self.hard_state;
+        debug_assert!(before.term <= hard_state.term, "a term never falls");
+        debug_assert!(before.commit <= hard_state.commit, "a commit index never falls");
+        debug_assert!(
+            before.term < hard_state.term || [ReplicaId(0), hard_state.vote].contains(&before.vote),
+            "a replica votes once in a term"
+        );
         self.hard_state = hard_state;
     }
 
@@ -130,6 +143,10 @@ impl LogStore {
     }
 
     pub(crate) fn set_checkpoint(&mut self, checkpoint: Boundary) {
+        debug_assert!(
+            self.checkpoint.as_ref().is_none_or(|last| last.index < checkpoint.index),
+            "confirmed checkpoints ascend"
+        );
         self.checkpoint = Some(checkpoint);
     }
 
@@ -245,8 +262,8 @@ impl raft::Storage for LogStore {
 
     /// A snapshot is the mark of the newest confirmed checkpoint; the files go by a stream of their own.
     ///
-    /// Invariant: a replica is given a snapshot whose configuration has it. raft would throw away any other after all files
-    /// have been sent, and begin again.
+    /// Invariant: a replica is given a snapshot whose configuration has it. raft would throw away any other after all
+    /// files have been sent, and begin again.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let has_replica = |checkpoint: &Boundary| checkpoint.configuration.nodes.contains_key(&ReplicaId(to));
         match &self.checkpoint {

@@ -1,17 +1,19 @@
-//! The consensus of one shard's replicas: raft, its log in memory, elections, and the followers as their leader knows
-//! them.
+//! The consensus of one shard's replicas: raft-rs, its log in memory, elections, and changes of the group.
 //!
-//! [`Consensus`] owns the raft group. Outside of this module only a replica's status names a type of raft's: its role.
-//! It decides nothing about the shard's state: it is told whether there is a proven one, and hands out the entries to
-//! apply up to [`Consensus::handed_out`].
+//! [`Consensus`] owns the raft group. It knows nothing of the shard's state but whether there is a proven one, and
+//! hands out the committed entries up to [`Consensus::handed_out`]. Outside of this module only a replica's status
+//! names a type of raft-rs: its role.
 //!
-//! - [`Consensus::step`] and [`Consensus::tick`] give raft messages and time ([`validate`], [`leadership`],
-//!   [`election`]).
-//! - [`Consensus::propose`] appends a leader's entry.
-//! - [`Consensus::carry_out_plan`] changes the group's replicas ([`members`]).
-//! - [`Consensus::take_ready`] and [`Consensus::release`] write and sync ([`ready`]).
-//! - [`promise`] holds elections back while the leader may have a read lease.
-//! - [`heartbeats`] stands in for raft while a replica has nothing to do but to keep its leadership, or to follow.
+//! This file opens the group, answers questions about it, and takes proposals. Three files drive it:
+//!
+//! - [`leadership`] gives raft ticks and messages, and hands the leadership to the replica that should have it.
+//! - [`ready`] writes, syncs and sends what raft has produced. **Start there**: it explains the order that safety
+//!   needs.
+//! - [`members`] changes the group's replicas.
+//!
+//! The other files are their parts. [`validate`] checks a message before raft sees it. [`election`] draws timeouts.
+//! [`promise`] holds elections back while the leader may have a read lease. [`heartbeats`] stands in for raft while a
+//! replica has nothing else to do. [`catch_up`] and [`followers`] keep what operators want to know.
 
 mod catch_up;
 mod convert;
@@ -21,50 +23,40 @@ pub(crate) mod heartbeats;
 mod leadership;
 mod log;
 mod members;
-
 mod promise;
 mod ready;
-mod validate;
-
-use std::collections::VecDeque;
+pub(crate) mod validate;
 
 use raft::{RawNode, StateRole, eraftpb};
 
 pub use self::followers::FollowerStatus;
 use self::{
     catch_up::CatchUp,
-    convert::{entry_from_raft, entry_to_raft, message_to_raft},
+    convert::{entry_from_raft, entry_to_raft},
     election::ElectionClock,
     followers::Followers,
     leadership::Leadership,
-    members::Changes,
+    members::PlanProgress,
     promise::Promise,
-    ready::Flight,
+    ready::{Flights, SteppedSnapshot},
 };
-pub(crate) use self::{
-    leadership::RoleChange,
-    log::LogStore,
-    members::change_of,
-    validate::{INDEX_MAX, NO_MEMBER, OTHER_REPLICA, OUT_OF_RANGE, Verdict},
-};
+pub(crate) use self::{leadership::RoleChange, log::LogStore, members::change_of};
 use crate::{
     model::{
         configuration::Configuration,
         level::Level,
-        shard_map::CheckedMap,
-        types::{Digest, LogIndex, NodeId, ReplicaId, ShardId, Term},
+        types::{LogIndex, NodeId, ReplicaId, ShardId, Term, Time},
     },
-    storage::log::record::{Boundary, HardState, Install, LogEntry, RecoveredShard, StagingId},
-    turn::{
-        message::{ClaimedLeadership, RaftMessage},
-        settings::Settings,
-    },
+    storage::log::record::{Boundary, HardState, LogEntry, RecoveredShard},
+    turn::settings::Settings,
 };
 
 /// Appends are cut at this size, in bytes.
 const APPEND_BYTES_MAX: u64 = 1024 * 1024;
 /// Appends under way to one follower.
 const APPENDS_IN_FLIGHT_MAX: usize = 256;
+/// Bytes of committed entries in one Ready. Further ones come with the next.
+const READY_COMMITTED_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// A replica's part in its raft group.
 pub(crate) struct Consensus {
@@ -73,12 +65,10 @@ pub(crate) struct Consensus {
     configuration: Configuration,
     raft: RawNode<LogStore>,
     election: ElectionClock,
-    /// Readies whose records are not known to be synced, oldest first.
-    flights: VecDeque<Flight>,
+    /// The Readies that wait for the disk.
+    flights: Flights,
     /// A hard state that needs no sync of its own and goes with the next block.
     unwritten: Option<HardState>,
-    /// The highest term that is known to be on the disk.
-    synced_term: Term,
     /// The last index that raft handed out as committed and persisted.
     handed_out: LogIndex,
     /// The snapshot that raft was given, until it has refused it or the block with its install is synced.
@@ -87,21 +77,11 @@ pub(crate) struct Consensus {
     promise: Promise,
     followers: Followers,
     catch_up: CatchUp,
-    changes: Changes,
+    plan_progress: PlanProgress,
     /// The newest level that this build understands.
     level: Level,
     /// The replica neither votes nor acknowledges nor leads until the node is started again.
     is_out_of_service: bool,
-}
-
-/// A snapshot whose files are staged and which raft was given.
-#[derive(Debug)]
-struct SteppedSnapshot {
-    install: Install,
-    /// The level that a build needs to read the state in it.
-    level: Level,
-    /// A Ready has brought it: the block with the install is on its way to the disk.
-    is_taken: bool,
 }
 
 /// A replica can't begin: its log is not what it must be.
@@ -162,6 +142,7 @@ impl Consensus {
         let configuration = start.configuration.clone();
         let (handed_out, synced_term) = (start.index, hard_state.term);
         let entries = entries.into_iter().map(|entry| entry_to_raft(&entry));
+        debug_assert!(hard_state.commit <= last, "a replica starts with all entries that it holds to be committed");
         let store = LogStore::new(hard_state, boundary, start.configuration, entries);
         let config = raft_config(replica, handed_out, settings);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
@@ -173,16 +154,15 @@ impl Consensus {
             configuration,
             raft,
             election: ElectionClock::new(seed, settings.election_ticks),
-            flights: VecDeque::new(),
+            flights: Flights::new(synced_term),
             unwritten: None,
-            synced_term,
             handed_out,
             snapshot: None,
             leadership: Leadership::default(),
             promise: Promise::at_start(settings),
             followers: Followers::default(),
             catch_up: CatchUp::new(is_new),
-            changes: Changes::default(),
+            plan_progress: PlanProgress::default(),
             level: settings.level,
             is_out_of_service: false,
         })
@@ -313,6 +293,7 @@ impl Consensus {
     /// # Errors
     /// If too much is uncommitted already.
     pub(crate) fn propose(&mut self, data: bytes::Bytes) -> Result<LogIndex, TooMuchUncommitted> {
+        debug_assert!(self.leads() && !self.is_handing_over(), "raft takes proposals only from a leader that stays");
         let entry = eraftpb::Entry { data, ..Default::default() };
         let mut message = eraftpb::Message { from: self.id.0, ..Default::default() };
         message.set_msg_type(eraftpb::MessageType::MsgPropose);
@@ -336,41 +317,6 @@ impl Consensus {
             .fold(0, |sum, matched| sum.wrapping_add(matched.min(self.commit()).0))
     }
 
-    /// Gives raft a snapshot whose files are staged here.
-    ///
-    /// `level` is that of the state in it.
-    pub(crate) fn step_snapshot(&mut self, message: &RaftMessage, staging: StagingId, digest: Digest, level: Level) {
-        let mark = message.snapshot.as_ref().expect("a snapshot's message has its mark");
-        let install =
-            Install { index: mark.index, term: mark.term, configuration: mark.configuration.clone(), staging, digest };
-        self.snapshot = Some(SteppedSnapshot { install, level, is_taken: false });
-        let _ = self.raft.step(message_to_raft(message));
-    }
-
-    /// Gives raft a snapshot of which the log holds everything. raft takes nothing from it, and tells the leader where
-    /// this replica stands.
-    pub(crate) fn answer_snapshot(&mut self, message: &RaftMessage) {
-        let _ = self.raft.step(message_to_raft(message));
-    }
-
-    /// Whether raft was given a snapshot whose install is not synced yet.
-    ///
-    /// Invariant: the replica does not campaign meanwhile, since raft would look for entries that are gone.
-    pub(crate) fn is_installing(&self) -> bool {
-        self.snapshot.is_some()
-    }
-
-    /// Whether the block with an install is on its way to the disk.
-    pub(crate) fn awaits_install(&self) -> bool {
-        self.snapshot.as_ref().is_some_and(|snapshot| snapshot.is_taken)
-    }
-
-    /// After all Readies of a turn: forgets the snapshot that raft was given if none of them brought it. True if there
-    /// was one.
-    pub(crate) fn forget_refused_snapshot(&mut self) -> bool {
-        self.snapshot.take_if(|snapshot| !snapshot.is_taken).is_some()
-    }
-
     /// Tells raft whether a snapshot that it wanted sent has arrived.
     pub(crate) fn snapshot_sent(&mut self, to: ReplicaId, is_complete: bool) {
         let status = if is_complete { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };
@@ -391,36 +337,46 @@ impl Consensus {
         self.flights.clear();
     }
 
-    /// Whether this replica still takes the asking one for its leader.
-    ///
-    /// Invariant: it does so only while its own term is that leader's, whatever else it knows or lacks. It need not
-    /// have a proven state: its answer counts wherever its vote does. It need not have synced its term either:
-    /// [`crate::turn::rounds`] has the proof.
-    ///
-    /// # Errors
-    /// If no honest replica asks so.
-    pub(crate) fn recognises(
-        &self,
-        from: NodeId,
-        claimed: ClaimedLeadership,
-        map: &CheckedMap,
-    ) -> Result<bool, &'static str> {
-        if claimed.replica != self.id {
-            return Err(OTHER_REPLICA);
-        }
-        if !self.may_be_on(from, map) {
-            return Err(NO_MEMBER);
-        }
-        if claimed.term == Term(0) || claimed.term > self.term_max() {
-            return Err(OUT_OF_RANGE);
-        }
-        Ok(claimed.term == self.term() && !self.is_out_of_service)
-    }
-
     /// Whether a turn has nothing to do here: raft has no Ready, and role, term and leader are as they were last told.
     #[inline]
     pub(crate) fn is_idle(&self) -> bool {
         self.has_told_role() && !self.raft.has_ready()
+    }
+
+    /// Whether a replica is in the group and can be handed the leadership.
+    pub(crate) fn is_voter(&self, replica: ReplicaId) -> bool {
+        self.configuration.voters.contains(&replica)
+    }
+
+    /// Promises to help to elect nobody before this time of the steady clock.
+    pub(crate) fn promise(&mut self, until: Time) {
+        self.promise.extend_to(until);
+    }
+
+    /// Whether the voters' promises protect this leader from an election.
+    pub(crate) fn may_trust_promises(&self) -> bool {
+        let has_given_up = self.promise.has_given_up_leases(self.term());
+        debug_assert!(has_given_up || !self.is_handing_over(), "a leader gives up its leases before it hands over");
+        !has_given_up
+    }
+
+    /// Whether the replica has applied all that was committed when it came back, and an election timeout ago.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        self.catch_up.has_caught_up(self.raft.raft.election_timeout() as u64)
+    }
+
+    /// Whether the replica must probe its leader to learn whether it has caught up.
+    pub(crate) fn needs_current_index(&self) -> bool {
+        self.catch_up.needs_current_index()
+    }
+
+    /// At the leader, the other replicas of the group, ascending.
+    pub(crate) fn follower_statuses(&self) -> Vec<FollowerStatus> {
+        if !self.leads() {
+            return Vec::new();
+        }
+        let others = self.configuration.places().filter(|place| place.replica != self.id);
+        others.map(|place| self.followers.status(place, &self.raft.raft)).collect()
     }
 }
 
@@ -440,7 +396,7 @@ fn raft_config(replica: ReplicaId, applied: LogIndex, settings: &Settings) -> ra
         // The commit index rides on the next append or heartbeat: half the messages.
         skip_bcast_commit: true,
         max_uncommitted_size: settings.uncommitted_bytes_max as u64,
-        max_committed_size_per_ready: 16 * 1024 * 1024,
+        max_committed_size_per_ready: READY_COMMITTED_BYTES_MAX,
         ..raft::Config::default()
     }
 }

@@ -1,16 +1,16 @@
-//! The promise on which read leases stand: a replica that has recognised its leader helps to elect no other for a while.
+//! The promise on which read leases stand: a replica that has recognised its leader helps to elect no other for a
+//! while.
 //!
-//! A replica helps to elect a leader in two ways: it grants a vote, or it becomes a candidate and votes for itself. While
-//! a promise binds it, it hears no request for a vote and no answer to a pre-vote of its own, and it does not campaign.
-//! raft's own rule, which ignores requests for votes soon after a heartbeat, is not enough: it counts ticks, it ends with
-//! a restart, and a round of reads is no heartbeat.
+//! A replica helps to elect a leader in two ways: it grants a vote, or it becomes a candidate and votes for itself.
+//! While a promise binds it, it hears no request for a vote and no answer to a pre-vote of its own, and it does not
+//! campaign. raft's own rule, which ignores requests for votes soon after a heartbeat, is not enough: it counts ticks,
+//! it ends with a restart, and a round of reads is no heartbeat.
 //!
 //! Invariant: a start is bound as if it had just promised. The promises of the last start are on no disk.
 //!
-//! Invariant: a hand-over ends the leader's leases for the rest of its term. So the election that it starts need not wait
-//! for promises. A hand-over that was given up counts too, because its order to campaign may still be under way.
+//! Invariant: a hand-over ends the leader's leases for the rest of its term. So the election that it starts need not
+//! wait for promises. A hand-over that was given up counts too, because its MsgTimeoutNow may still be under way.
 
-use super::Consensus;
 use crate::{
     model::types::{Term, Time},
     turn::{
@@ -33,37 +33,34 @@ impl Promise {
     pub(super) fn at_start(settings: &Settings) -> Self {
         Self { until: Time(settings.promise_micros()), handed_over_in: None }
     }
-}
 
-impl Consensus {
     /// Promises to help to elect nobody before this time of the steady clock.
-    pub(crate) fn promise(&mut self, until: Time) {
-        self.promise.until = self.promise.until.max(until);
+    pub(super) fn extend_to(&mut self, until: Time) {
+        self.until = self.until.max(until);
     }
 
-    /// Whether a promise binds the replica at this time of the steady clock.
-    pub(super) fn is_bound(&self, steady: Time) -> bool {
-        steady < self.promise.until
+    /// Whether the promise binds the replica at this time of the steady clock.
+    pub(super) fn binds(&self, steady: Time) -> bool {
+        steady < self.until
     }
 
-    /// Whether the replica might break its promise if raft saw this message.
-    pub(super) fn would_break_promise(&self, message: &RaftMessage, steady: Time) -> bool {
+    /// Whether the replica might break the promise if raft saw this message.
+    pub(super) fn forbids(&self, message: &RaftMessage, steady: Time) -> bool {
         let helps_to_elect = match message.kind {
             RaftMessageKind::RequestVote => message.context != raft::CAMPAIGN_TRANSFER,
             RaftMessageKind::RequestPreVote => true,
             RaftMessageKind::RequestPreVoteResponse => !message.reject,
             _ => false,
         };
-        helps_to_elect && self.is_bound(steady)
+        helps_to_elect && self.binds(steady)
     }
 
-    /// Called before raft hears of a hand-over.
-    pub(super) fn give_up_leases(&mut self) {
-        self.promise.handed_over_in = Some(self.term());
+    /// Ends this leader's leases for the rest of its term. Called before raft hears of a hand-over.
+    pub(super) fn give_up_leases(&mut self, term: Term) {
+        self.handed_over_in = Some(term);
     }
 
-    /// Whether the voters' promises protect this leader from an election.
-    pub(crate) fn may_trust_promises(&self) -> bool {
-        self.promise.handed_over_in != Some(self.term())
+    pub(super) fn has_given_up_leases(&self, term: Term) -> bool {
+        self.handed_over_in == Some(term)
     }
 }

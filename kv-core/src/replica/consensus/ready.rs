@@ -1,30 +1,78 @@
-//! raft's Readies: which messages leave at once, which wait for a block, and in which order raft is told.
+//! How raft's output reaches the disk and the network: what may leave before the sync, and what only after it.
 //!
-//! Per replica, the persisted messages of Ready n leave, and raft hears that n is persisted, only when the blocks of
-//! all Readies up to n are synced. A leader's messages leave before its own sync (Raft thesis 10.2.1).
+//! # Readies
 //!
-//! Invariant: a Ready that needs no sync starts no block. Its hard state goes with the next block, behind the entries
-//! that it commits. Its messages wait only for the Readies before it.
+//! raft-rs does no IO. After ticks, messages and proposals it offers a *Ready*: entries to append, a new hard state
+//! (term, vote, commit index), a snapshot to install, messages to send, and committed entries to apply. Raft is safe
+//! only if a replica never tells another what a crash could make it forget. So the order of these effects matters.
 //!
-//! Invariant: a leader says nothing before its term is on its disk. Elsewhere its vote was synced before it asked for others.
-//! A single voter elects itself and might forget it in a crash, lead again in the same term, and give the other replicas
-//! other entries.
+//! A turn can't wait for the disk, and all shards of a node share one sync. So a Ready is handled in two halves, which
+//! are turns apart. In between it is a [`Flight`], and raft goes on: further Readies may follow before the first lands.
 //!
-//! Invariant: a vote, an acknowledgement or a reply to a sync write never leaves before the block that it depends on is
-//! synced. Only MsgHeartbeatResponse may overtake, and the answer to a round of reads ([`crate::turn::rounds`]). They
-//! grant nothing, and a slow disk must not look like a dead follower.
+//! ```text
+//!  take_ready (turn n)                                          release (a later turn)
+//!  -------------------                                          ----------------------
+//!  a leader's messages ------------------------> network
+//!  answers to heartbeats ----------------------> network
+//!  committed entries --> handed_out --> machine
+//!  snapshot, entries, hard state --> block b --> write, sync --> Input::Synced(b)
+//!                                                                     |
+//!  all other messages --> flights: [ b-1 ][ no block ][ b ] ----------+--> network
+//!                                   oldest first                      +--> raft: "persisted"
+//! ```
+//!
+//! # What waits for the sync
+//!
+//! - **A vote.** A voter that forgot it in a crash could vote again, and two replicas would lead in one term. A
+//!   candidate's requests wait as well, since it has voted for itself.
+//! - **An acknowledgement of entries.** The leader counts it towards a majority. If the follower then lost the entries,
+//!   a later leader might lack a committed write.
+//! - **The word to raft that entries are persisted.** A leader counts itself towards the majority only then. And raft
+//!   hands out only entries that are committed *and* persisted here, so a state never gets ahead of its own log.
+//!
+//! # What does not wait
+//!
+//! - **A leader's messages** (Raft thesis 10.2.1). An append claims nothing about the leader's disk. If the leader
+//!   crashes before its sync, the followers hold entries that it has lost, and Raft treats them like any uncommitted
+//!   entries of an old term. So leader and followers sync at the same time, and a write costs one sync's latency
+//!   instead of two.
+//! - **The answer to a heartbeat**, and that to a round of reads ([`crate::turn::rounds`]). They grant nothing, and a
+//!   slow disk must not look like a dead follower.
+//! - **A new commit index.** A replica that forgets it learns it again. It starts no block, and goes with the next one.
+//!
+//! One exception: a leader says nothing before its *term* is synced. Usually its vote was synced before it requested
+//! others. But a single voter elects itself at once. It might forget that in a crash, lead again in the same term, and
+//! give its learners other entries under the same index and term.
+//!
+//! # Flights land in order
+//!
+//! A Ready without records still queues behind those before it. Its acknowledgement of a resent append, for example,
+//! may speak of entries that an earlier Ready is still writing. So the messages of Ready n leave, and raft hears that n
+//! is persisted, only when the blocks of all Readies up to n are synced.
+//!
+//! # Snapshots
+//!
+//! raft sees a snapshot only after its files have arrived and were verified ([`Consensus::step_snapshot`]). If raft
+//! accepts it, the next Ready brings it, and an *install* record goes into the block. Only once that record is synced
+//! do the files replace the replica's own. So a crash leaves either the old log with the old files, or a log that tells
+//! the next start to finish the switch.
 
-use raft::Ready;
+use std::collections::VecDeque;
+
+use raft::{Ready, StateRole, eraftpb::MessageType};
 
 use super::{
     Consensus,
-    convert::{entry_from_raft, hard_state_from_raft, message_from_raft},
+    convert::{entry_from_raft, hard_state_from_raft, message_from_raft, message_to_raft},
 };
 use crate::{
-    model::types::{BatchNumber, LogIndex, Term},
+    model::{
+        level::Level,
+        types::{BatchNumber, Digest, LogIndex, Term},
+    },
     storage::{
         disk::StateStore,
-        log::record::{Boundary, Install, Record},
+        log::record::{Boundary, Install, Record, StagingId},
     },
     turn::{
         Context,
@@ -34,7 +82,8 @@ use crate::{
 
 /// A Ready on its way to the disk.
 #[derive(Debug)]
-pub(super) struct Flight {
+struct Flight {
+    /// raft's number of the Ready.
     ready: u64,
     /// The block that holds the last of its records; `None` if it has none.
     batch: Option<BatchNumber>,
@@ -44,6 +93,55 @@ pub(super) struct Flight {
     snapshot: Option<LogIndex>,
     /// The term of the hard state among its records.
     term: Option<Term>,
+}
+
+/// The Readies whose records are not known to be synced.
+#[derive(Debug)]
+pub(super) struct Flights {
+    /// Oldest first.
+    queue: VecDeque<Flight>,
+    /// The highest term that is known to be on the disk.
+    synced_term: Term,
+}
+
+impl Flights {
+    pub(super) fn new(synced_term: Term) -> Self {
+        Self { queue: VecDeque::new(), synced_term }
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.queue.clear();
+    }
+
+    fn push(&mut self, flight: Flight) {
+        if let Some(last) = self.queue.back() {
+            debug_assert_eq!(last.ready + 1, flight.ready, "every Ready becomes a flight");
+            debug_assert!(flight.batch.is_none() || last.batch <= flight.batch, "Readies reach the log in their order");
+        }
+        point!(ReadyWaitedForEarlier if flight.batch.is_none() && !self.queue.is_empty());
+        self.queue.push_back(flight);
+    }
+
+    /// Takes the oldest flight, if it needs no block above `synced`.
+    fn land(&mut self, synced: Option<BatchNumber>) -> Option<Flight> {
+        // Votes and acknowledgements leave only after their block is synced. `None` sorts first.
+        if self.queue.front()?.batch > synced {
+            return None;
+        }
+        let flight = self.queue.pop_front()?;
+        self.synced_term = self.synced_term.max(flight.term.unwrap_or_default());
+        Some(flight)
+    }
+}
+
+/// A snapshot whose files are staged and which raft was given.
+#[derive(Debug)]
+pub(super) struct SteppedSnapshot {
+    install: Install,
+    /// The level that a build needs to read the state in it.
+    level: Level,
+    /// A Ready has brought it: the block with the install is on its way to the disk.
+    is_taken: bool,
 }
 
 /// A Ready whose records are synced, and all before it.
@@ -60,24 +158,27 @@ impl Consensus {
 
     /// Whether Readies wait for the log.
     pub(crate) fn waits_for_log(&self) -> bool {
-        !self.flights.is_empty()
+        !self.flights.queue.is_empty()
     }
 
     /// Whether the replica's term is on its disk, so that a leader may speak.
     pub(super) fn may_speak(&self) -> bool {
-        self.synced_term >= self.term()
+        self.flights.synced_term >= self.term()
     }
 
-    /// Takes the next Ready and puts its records into a block. Gives the snapshot that took the place of the log, if it
-    /// brought one. Messages with snapshots that other replicas need are added to `snapshots`: the node sends their
-    /// files first.
+    /// The first half of a Ready: sends what may leave at once, and puts its records into a block. Returns the snapshot
+    /// that took the place of the log, if it brought one.
+    ///
+    /// Messages with snapshots for other replicas are added to `snapshots` instead of being sent: their files go first.
     pub(crate) fn take_ready<S: StateStore>(
         &mut self,
         cx: &mut Context<'_, S>,
         snapshots: &mut Vec<RaftMessage>,
     ) -> Option<Install> {
         let mut ready = self.raft.ready();
-        let mut messages = Vec::new();
+        let mut held = Vec::new();
+
+        // Only a leader's Ready has messages of this kind. They leave before the block, so that all disks work at once.
         let may_speak = self.may_speak();
         for message in ready.take_messages() {
             let Some(message) = self.own_message(message) else { continue };
@@ -85,35 +186,47 @@ impl Consensus {
                 self.send(message, cx, snapshots);
             } else {
                 point!(LeaderWaitedForItsTerm);
-                messages.push(message);
+                held.push(message);
             }
         }
+
         let (records, install) = self.records_of(&mut ready);
         let term = records.iter().rev().find_map(|record| match record {
             Record::HardState { hard_state, .. } => Some(hard_state.term),
             _ => None,
         });
         if let Some(snapshot) = self.snapshot.as_ref().filter(|_| install.is_some()) {
+            // An older build must refuse this log, since it could not read the state that the install brings.
             cx.outbox.batcher.need_level(snapshot.level);
         }
-        // raft must know the new configuration before it hears below that the entry is applied.
+
+        // raft must know a new configuration before it hears below that the entry is applied.
         self.hand_out_changes(ready.committed_entries());
         let committed = ready.committed_entries().last().map(|entry| LogIndex(entry.index));
-        self.handed_out = committed.unwrap_or(self.handed_out);
+        if let Some(index) = committed {
+            debug_assert!(self.handed_out < index, "each entry is handed out once");
+            debug_assert!(
+                index <= self.commit().min(self.persisted()),
+                "only committed and synced entries are handed out"
+            );
+            self.handed_out = index;
+        }
+
         // A vote or an acknowledgement promises what is on the disk. The answer to a heartbeat promises nothing.
         let may_overtake = |message: &RaftMessage| message.kind == RaftMessageKind::HeartbeatResponse;
         for message in ready.take_persisted_messages() {
             match self.own_message(message) {
                 Some(message) if may_overtake(&message) => self.send(message, cx, snapshots),
-                late => messages.extend(late),
+                late => held.extend(late),
             }
         }
+
         let batch = if records.is_empty() { None } else { Some(cx.outbox.batcher.push(records)) };
-        point!(ReadyWaitedForEarlier if batch.is_none() && !self.flights.is_empty());
         let snapshot = install.as_ref().map(|install| install.index);
-        self.flights.push_back(Flight { ready: ready.number(), batch, messages, snapshot, term });
+        self.flights.push(Flight { ready: ready.number(), batch, messages: held, snapshot, term });
+        // raft now reads the entries from the log in memory, but does not count them as persisted.
         self.raft.advance_append_async(ready);
-        // Not while a snapshot is on its way to the disk: raft may hear of it only once it is there.
+        // To raft, "applied" means handed out: the machine follows at its own pace.
         if let Some(index) = committed {
             self.raft.advance_apply_to(index.0);
         }
@@ -134,12 +247,18 @@ impl Consensus {
             self.unwritten = Some(hard_state);
         }
         let entries = ready.take_entries();
+        debug_assert!(
+            entries.first().is_none_or(|first| first.index > self.handed_out.0),
+            "an entry that was handed out is never replaced"
+        );
         records.extend(entries.iter().map(|entry| Record::Entry { shard, entry: entry_from_raft(entry) }));
         self.raft.mut_store().append(entries);
         if must_sync && let Some(hard_state) = self.unwritten.take() {
             // Behind the entries: a commit index must never be on disk before what it commits.
+            debug_assert!(hard_state.commit <= self.log().last(), "the log holds what its commit index commits");
             records.push(Record::HardState { shard, hard_state });
         }
+        debug_assert_eq!(must_sync, !records.is_empty(), "a Ready starts a block only if it needs a sync");
         (records, install)
     }
 
@@ -148,6 +267,8 @@ impl Consensus {
         let snapshot = self.snapshot.as_mut().expect("raft takes only the snapshot that was stepped from staging");
         let index = LogIndex(ready.snapshot().get_metadata().index);
         assert_eq!(snapshot.install.index, index, "the snapshot taken is the one that was staged");
+        debug_assert!(!snapshot.is_taken, "one Ready brings a snapshot");
+        debug_assert!(self.handed_out <= index, "a snapshot takes back nothing that was handed out");
         snapshot.is_taken = true;
         let install = snapshot.install.clone();
         let store = self.raft.mut_store();
@@ -159,32 +280,76 @@ impl Consensus {
         install
     }
 
-    /// Lets go of the oldest Ready if its block is synced: its messages leave, and raft is told. `None` if it has to
-    /// wait, or there is none.
+    /// The second half of the oldest Ready, if its block is synced: its messages leave, and raft hears that it is
+    /// persisted. `None` if it has to wait, or there is none.
+    ///
+    /// `synced` is the block that the log has just reported. With `None` only Readies without a block are released.
     pub(crate) fn release<S: StateStore>(
         &mut self,
         synced: Option<BatchNumber>,
         cx: &mut Context<'_, S>,
         snapshots: &mut Vec<RaftMessage>,
     ) -> Option<Released> {
-        // Votes and acknowledgements leave only after their block is synced. `None` sorts first.
-        if self.flights.front()?.batch > synced {
-            return None;
-        }
-        let flight = self.flights.pop_front()?;
-        self.synced_term = self.synced_term.max(flight.term.unwrap_or_default());
+        let flight = self.flights.land(synced)?;
         for message in flight.messages {
             self.send(message, cx, snapshots);
         }
+        // At a leader this may complete a majority. The next Ready then hands the entries out.
         self.raft.on_persist_ready(flight.ready);
         if let Some(index) = flight.snapshot {
+            debug_assert!(self.awaits_install(), "a snapshot is remembered until its install is synced");
+            // Not earlier: raft accepts no applied index above the persisted one.
             self.raft.advance_apply_to(index.0);
             self.snapshot = None;
         }
         Some(Released { is_install: flight.snapshot.is_some() })
     }
 
+    /// Sends raft's messages if they are heartbeats or answers to them, and raft has nothing else ready. False if a
+    /// Ready must be taken.
+    ///
+    /// This saves the cost of a Ready for the most frequent messages. Neither kind brings a record, and both may leave
+    /// before a sync.
+    pub(crate) fn send_heartbeats<S: StateStore>(&mut self, cx: &mut Context<'_, S>) -> bool {
+        let kind = match self.raft.raft.state {
+            StateRole::Leader => MessageType::MsgHeartbeat,
+            _ => MessageType::MsgHeartbeatResponse,
+        };
+        if !self.may_speak()
+            || !self.has_told_role()
+            || self.raft.raft.msgs.iter().any(|message| message.msg_type != kind)
+        {
+            return false;
+        }
+        let mut messages = std::mem::take(&mut self.raft.raft.msgs);
+        if self.raft.has_ready() {
+            self.raft.raft.msgs = messages;
+            return false;
+        }
+        for message in messages.drain(..) {
+            if let Some(message) = self.own_message(message)
+                && let Some(to) = self.place_of(message.to, cx.map)
+            {
+                cx.send(to, PeerMessage::Raft { shard: self.shard, message });
+            }
+        }
+        // Emptied, and still of the size that the next ones need.
+        self.raft.raft.msgs = messages;
+        true
+    }
+
     fn send<S: StateStore>(&self, message: RaftMessage, cx: &mut Context<'_, S>, snapshots: &mut Vec<RaftMessage>) {
+        debug_assert!(!self.is_out_of_service, "a replica that is out of service sends nothing");
+        debug_assert!(
+            message.term <= self.flights.synced_term
+                || matches!(
+                    message.kind,
+                    RaftMessageKind::HeartbeatResponse
+                        | RaftMessageKind::RequestPreVote
+                        | RaftMessageKind::RequestPreVoteResponse
+                ),
+            "a term is synced before a replica votes, acknowledges or leads in it"
+        );
         if message.kind == RaftMessageKind::Snapshot {
             snapshots.push(message);
         } else if let Some(to) = self.place_of(message.to, cx.map) {
@@ -195,5 +360,44 @@ impl Consensus {
     /// A message of raft's in our type. One with a snapshot carries the configuration at the newest checkpoint.
     pub(super) fn own_message(&self, message: raft::eraftpb::Message) -> Option<RaftMessage> {
         message_from_raft(message, self.raft.store().checkpoint())
+    }
+}
+
+/// Snapshots that this replica receives.
+impl Consensus {
+    /// Gives raft a snapshot whose files are staged here.
+    ///
+    /// `level` is that of the state in it.
+    pub(crate) fn step_snapshot(&mut self, message: &RaftMessage, staging: StagingId, digest: Digest, level: Level) {
+        debug_assert!(!self.is_installing(), "a replica installs one snapshot at a time");
+        let mark = message.snapshot.as_ref().expect("a snapshot's message has its mark");
+        let install =
+            Install { index: mark.index, term: mark.term, configuration: mark.configuration.clone(), staging, digest };
+        self.snapshot = Some(SteppedSnapshot { install, level, is_taken: false });
+        let _ = self.raft.step(message_to_raft(message));
+    }
+
+    /// Gives raft a snapshot of which the log holds everything. raft takes nothing from it, and tells the leader where
+    /// this replica stands.
+    pub(crate) fn answer_snapshot(&mut self, message: &RaftMessage) {
+        let _ = self.raft.step(message_to_raft(message));
+    }
+
+    /// Whether raft was given a snapshot whose install is not synced yet.
+    ///
+    /// Invariant: the replica does not campaign meanwhile, since raft would look for entries that are gone.
+    pub(crate) fn is_installing(&self) -> bool {
+        self.snapshot.is_some()
+    }
+
+    /// Whether the block with an install is on its way to the disk.
+    pub(crate) fn awaits_install(&self) -> bool {
+        self.snapshot.as_ref().is_some_and(|snapshot| snapshot.is_taken)
+    }
+
+    /// After all Readies of a turn: forgets the snapshot that raft was given if none of them brought it. True if there
+    /// was one.
+    pub(crate) fn forget_refused_snapshot(&mut self) -> bool {
+        self.snapshot.take_if(|snapshot| !snapshot.is_taken).is_some()
     }
 }

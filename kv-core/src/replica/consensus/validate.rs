@@ -19,10 +19,10 @@ use crate::{
     model::{
         level::Level,
         shard_map::CheckedMap,
-        types::{LogIndex, NodeId, ReplicaId, Term},
+        types::{LogIndex, NodeId, Term},
     },
     storage::log::record::EntryKind,
-    turn::message::{RaftMessage, RaftMessageKind},
+    turn::message::{ClaimedLeadership, RaftMessage, RaftMessageKind},
 };
 
 /// The reason for refusing a message whose sender has no replica of the shard.
@@ -52,121 +52,140 @@ pub(crate) enum Verdict {
     Quarantine(&'static str),
 }
 
-impl Consensus {
-    /// Judges a message that came from this node.
-    pub(crate) fn judge(&self, from: NodeId, message: &RaftMessage, map: &CheckedMap) -> Verdict {
-        if message.to != self.id {
-            return Verdict::Refuse(OTHER_REPLICA);
-        }
-        if self.place_of(message.from, map) != Some(from) {
-            return Verdict::Refuse(NO_MEMBER);
-        }
-        if message.term.0 == 0 {
-            return Verdict::Refuse("it has no term");
-        }
-        if !self.is_in_range(message) {
-            return Verdict::Refuse(OUT_OF_RANGE);
-        }
-        if message.snapshot.is_some() != (message.kind == RaftMessageKind::Snapshot) {
-            return Verdict::Refuse("a snapshot's mark comes with a snapshot, and only with one");
-        }
-        if message.request_snapshot != LogIndex(0) {
-            return Verdict::Refuse("no replica of ours asks raft for a snapshot");
-        }
-        match message.kind {
-            RaftMessageKind::Append => self.judge_append(message),
-            RaftMessageKind::Heartbeat if message.commit > self.last_index() => {
-                if message.term.0 < self.raft.raft.term {
-                    // Of an old leader: raft answers it with the newer term and looks no further.
-                    return Verdict::Step;
-                }
-                Verdict::Refuse("a heartbeat's commit index is beyond what this replica has acknowledged")
-            }
-            RaftMessageKind::TimeoutNow if self.is_installing() => {
-                point!(TimeoutNowWhileInstalling);
-                Verdict::Drop
-            }
-            RaftMessageKind::AppendResponse
-                if self.leads()
-                    && message.term == self.term()
-                    && !message.reject
-                    && message.index > self.last_index() =>
-            {
-                Verdict::Refuse("it acknowledges entries that were never sent")
-            }
-            _ if !message.entries.is_empty() => Verdict::Refuse("entries come with appends only"),
-            RaftMessageKind::Snapshot => self.judge_snapshot(message),
-            _ => Verdict::Step,
-        }
+/// Judges a message that came from this node.
+pub(crate) fn judge(consensus: &Consensus, from: NodeId, message: &RaftMessage, map: &CheckedMap) -> Verdict {
+    if message.to != consensus.id {
+        return Verdict::Refuse(OTHER_REPLICA);
     }
-
-    /// A snapshot stands for all entries that are decided up to its mark. raft compares terms only to see whether it
-    /// needs the snapshot. One exactly at the commit index, with another term, it would put in the place of entries
-    /// that were decided here.
-    fn judge_snapshot(&self, message: &RaftMessage) -> Verdict {
-        let parted = message.snapshot.as_ref().is_some_and(|mark| self.has_parted(mark.index, mark.term));
-        if parted && message.term.0 >= self.raft.raft.term {
-            return Verdict::Quarantine("a leader's snapshot differs from this log at an index that is committed here");
-        }
-        Verdict::Step
+    if consensus.place_of(message.from, map) != Some(from) {
+        return Verdict::Refuse(NO_MEMBER);
     }
-
-    /// Whether another term than this stands at an index that is committed here.
-    pub(crate) fn has_parted(&self, index: LogIndex, term: Term) -> bool {
-        // raft is asked, not the store: entries that raft took over earlier in this turn may be committed by now and
-        // not yet in the store.
-        let own = self.raft.raft.raft_log.term(index.0);
-        index <= self.commit() && own.is_ok_and(|own| own != 0 && own != term.0)
+    if message.term.0 == 0 {
+        return Verdict::Refuse("it has no term");
     }
-
-    fn judge_append(&self, message: &RaftMessage) -> Verdict {
-        // raft takes the term of an index that is not in its log for 0, so that an append of term 0 would fit anywhere.
-        if message.log_term == Term(0) {
-            return Verdict::Refuse("the entry before its entries has no term");
-        }
-        let mut index = message.index;
-        let mut term = message.log_term;
-        for entry in &message.entries {
-            if entry.index != index.next() {
-                return Verdict::Refuse("its entries are not contiguous");
+    if !is_in_range(consensus, message) {
+        return Verdict::Refuse(OUT_OF_RANGE);
+    }
+    if message.snapshot.is_some() != (message.kind == RaftMessageKind::Snapshot) {
+        return Verdict::Refuse("a snapshot's mark comes with a snapshot, and only with one");
+    }
+    if message.request_snapshot != LogIndex(0) {
+        return Verdict::Refuse("no replica of ours asks raft for a snapshot");
+    }
+    match message.kind {
+        RaftMessageKind::Append => judge_append(consensus, message),
+        RaftMessageKind::Heartbeat if message.commit > consensus.last_index() => {
+            if message.term.0 < consensus.raft.raft.term {
+                // Of an old leader: raft answers it with the newer term and looks no further.
+                return Verdict::Step;
             }
-            if entry.term < term || entry.term > message.term {
-                return Verdict::Refuse("the terms of its entries fall, or exceed its own");
-            }
-            let is_known = || self.level >= Level::MEMBERS && change_of(&entry.context, entry.kind).is_some();
-            if entry.kind != EntryKind::Commands && !is_known() {
-                return Verdict::Refuse("it changes the configuration in a way that is not known");
-            }
-            (index, term) = (entry.index, entry.term);
+            Verdict::Refuse("a heartbeat's commit index is beyond what this replica has acknowledged")
         }
-        if message.term.0 < self.raft.raft.term {
-            return Verdict::Step;
+        RaftMessageKind::TimeoutNow if consensus.is_installing() => {
+            point!(TimeoutNowWhileInstalling);
+            Verdict::Drop
         }
-        if self.has_parted(message.index, message.log_term)
-            || message.entries.iter().any(|entry| self.has_parted(entry.index, entry.term))
+        RaftMessageKind::AppendResponse
+            if consensus.leads()
+                && message.term == consensus.term()
+                && !message.reject
+                && message.index > consensus.last_index() =>
         {
-            return Verdict::Quarantine("a leader's log differs from this one at an index that is committed here");
+            Verdict::Refuse("it acknowledges entries that were never sent")
         }
-        Verdict::Step
+        _ if !message.entries.is_empty() => Verdict::Refuse("entries come with appends only"),
+        RaftMessageKind::Snapshot => judge_snapshot(consensus, message),
+        _ => Verdict::Step,
     }
+}
 
-    /// Whether no number in the message could make another overflow. The entries' indexes follow from the message's,
-    /// their terms are at most its own.
-    fn is_in_range(&self, message: &RaftMessage) -> bool {
-        let mark = message.snapshot.as_ref();
-        let indexes = [message.index, message.commit, message.reject_hint, mark.map_or(LogIndex(0), |mark| mark.index)];
-        let terms = [message.term, message.log_term, message.commit_term, mark.map_or(Term(0), |mark| mark.term)];
-        let term_max = self.term_max();
-        indexes.iter().all(|index| index.0 <= INDEX_MAX) && terms.iter().all(|term| *term <= term_max)
+/// A snapshot stands for all entries that are committed up to its mark. raft compares terms only to see whether it
+/// needs the snapshot. One exactly at the commit index, with another term, it would put in the place of entries
+/// that were committed here.
+fn judge_snapshot(consensus: &Consensus, message: &RaftMessage) -> Verdict {
+    let parted = message.snapshot.as_ref().is_some_and(|mark| has_parted(consensus, mark.index, mark.term));
+    if parted && message.term.0 >= consensus.raft.raft.term {
+        return Verdict::Quarantine("a leader's snapshot differs from this log at an index that is committed here");
     }
+    Verdict::Step
+}
 
-    /// The greatest term of which a peer may speak.
-    pub(crate) fn term_max(&self) -> Term {
-        Term(self.term().0.saturating_add(TERMS_AHEAD_MAX))
-    }
+/// Whether another term than this stands at an index that is committed here.
+pub(crate) fn has_parted(consensus: &Consensus, index: LogIndex, term: Term) -> bool {
+    // This looks at raft's log, not at the store: entries that raft took over earlier in this turn may be committed by
+    // now and not yet in the store.
+    let own = consensus.raft.raft.raft_log.term(index.0);
+    index <= consensus.commit() && own.is_ok_and(|own| own != 0 && own != term.0)
+}
 
-    /// Whether a replica is in the group and can be handed the leadership.
-    pub(crate) fn is_voter(&self, replica: ReplicaId) -> bool {
-        self.configuration.voters.contains(&replica)
+fn judge_append(consensus: &Consensus, message: &RaftMessage) -> Verdict {
+    // raft takes the term of an index that is not in its log for 0, so that an append of term 0 would fit anywhere.
+    if message.log_term == Term(0) {
+        return Verdict::Refuse("the entry before its entries has no term");
     }
+    let mut index = message.index;
+    let mut term = message.log_term;
+    for entry in &message.entries {
+        if entry.index != index.next() {
+            return Verdict::Refuse("its entries are not contiguous");
+        }
+        if entry.term < term || entry.term > message.term {
+            return Verdict::Refuse("the terms of its entries fall, or exceed its own");
+        }
+        let is_known = || consensus.level >= Level::MEMBERS && change_of(&entry.context, entry.kind).is_some();
+        if entry.kind != EntryKind::Commands && !is_known() {
+            return Verdict::Refuse("it changes the configuration in a way that is not known");
+        }
+        (index, term) = (entry.index, entry.term);
+    }
+    if message.term.0 < consensus.raft.raft.term {
+        return Verdict::Step;
+    }
+    if has_parted(consensus, message.index, message.log_term)
+        || message.entries.iter().any(|entry| has_parted(consensus, entry.index, entry.term))
+    {
+        return Verdict::Quarantine("a leader's log differs from this one at an index that is committed here");
+    }
+    Verdict::Step
+}
+
+/// Whether no number in the message could make another overflow. The entries' indexes follow from the message's,
+/// their terms are at most its own.
+fn is_in_range(consensus: &Consensus, message: &RaftMessage) -> bool {
+    let mark = message.snapshot.as_ref();
+    let indexes = [message.index, message.commit, message.reject_hint, mark.map_or(LogIndex(0), |mark| mark.index)];
+    let terms = [message.term, message.log_term, message.commit_term, mark.map_or(Term(0), |mark| mark.term)];
+    let term_max = term_max(consensus);
+    indexes.iter().all(|index| index.0 <= INDEX_MAX) && terms.iter().all(|term| *term <= term_max)
+}
+
+/// The greatest term of which a peer may speak.
+pub(crate) fn term_max(consensus: &Consensus) -> Term {
+    Term(consensus.term().0.saturating_add(TERMS_AHEAD_MAX))
+}
+
+/// Whether this replica still takes the sender of a round for its leader.
+///
+/// Invariant: it does so only while its own term is that leader's, whatever else it knows or lacks. It need not
+/// have a proven state: its answer counts wherever its vote does. It need not have synced its term either:
+/// [`crate::turn::rounds`] has the proof.
+///
+/// # Errors
+/// If no honest replica makes this claim.
+pub(crate) fn recognises(
+    consensus: &Consensus,
+    from: NodeId,
+    claimed: ClaimedLeadership,
+    map: &CheckedMap,
+) -> Result<bool, &'static str> {
+    if claimed.replica != consensus.id {
+        return Err(OTHER_REPLICA);
+    }
+    if !consensus.may_be_on(from, map) {
+        return Err(NO_MEMBER);
+    }
+    if claimed.term == Term(0) || claimed.term > term_max(consensus) {
+        return Err(OUT_OF_RANGE);
+    }
+    Ok(claimed.term == consensus.term() && !consensus.is_out_of_service)
 }

@@ -1,7 +1,7 @@
-//! Applying decided entries to the state, in the order of the log.
+//! Applying committed entries to the state, in the order of the log.
 //!
-//! Invariant: the values that an entry returns are kept only where requests wait for them. There the leader has bounded the entry
-//! by what it may return. Older builds have logged entries that return 256 MiB, and nobody waits for those.
+//! Invariant: the values that an entry returns are kept only where requests wait for them. There the leader has bounded
+//! the entry by what it may return. Older builds have logged entries that return 256 MiB, and nobody waits for those.
 
 use super::{Fault, Machine, Phase};
 use crate::{
@@ -27,7 +27,7 @@ pub(crate) struct Applied {
 }
 
 impl Machine {
-    /// Applies the next decided entry; `None` if there is none, or if the turn may apply no more. With `is_first` an
+    /// Applies the next committed entry; `None` if there is none, or if the turn may apply no more. With `is_first` an
     /// entry is applied however little the turn has left, so that a shard does not wait until others are through.
     /// Requests wait for the entries from `awaited` on.
     ///
@@ -50,6 +50,10 @@ impl Machine {
             return Ok(None);
         }
         let entry = consensus.entry(index).ok_or(Fault::BadLog("an entry to apply is not in the log"))?;
+        debug_assert!(
+            index <= consensus.commit().min(consensus.persisted()),
+            "a state holds only what is committed, and synced in its own log"
+        );
         let term = entry.term;
         if entry.kind != EntryKind::Commands {
             let change = change_of(&entry.context, entry.kind);
@@ -82,9 +86,12 @@ impl Machine {
 
         let (tree, kept_bytes_max) = (Tree::new(cx.store, self.replica), if is_awaited { usize::MAX } else { 0 });
         state.apply_keeping(&tree, (index, term), &commands, kept_bytes_max, &mut outcomes)?;
+        debug_assert_eq!(state.applied(), (index, term), "entries are applied one by one, each whole");
+        debug_assert_eq!(outcomes.len(), commands.len(), "each command has one outcome");
         self.history.record(before, state, &entry.data, (&commands, &outcomes));
         if let Some(Command::Time(_)) = commands.first() {
-            // Only the leader that wrote the time knows how old it is. All others count on from now, and so never run ahead.
+            // Only the leader that wrote the time knows how old it is. All others count on from now, and so never run
+            // ahead.
             let is_own = consensus.leads() && consensus.term() == term;
             self.clock.hear(state, is_own, cx.steady);
         }
@@ -106,14 +113,14 @@ impl Machine {
         Ok(Some(Applied { index, term, commands, outcomes }))
     }
 
-    /// Whether the node's tables have room. If not, the replica applies nothing until a checkpoint has taken a table
-    /// over; its log goes on.
+    /// Whether the node's memtables have room. If not, the replica applies nothing until a checkpoint has taken a
+    /// memtable over; its log goes on.
     pub(crate) fn may_apply<S: StateStore>(cx: &Context<'_, S>) -> bool {
         point!(TablesFull if cx.pressure.are_memtables_full());
         !cx.pressure.are_memtables_full()
     }
 
-    /// Whether decided entries are left that only the bound of this turn kept from being applied.
+    /// Whether committed entries are left that only the bound of this turn kept from being applied.
     pub(crate) fn has_more_to_apply<S: StateStore>(&self, consensus: &Consensus, cx: &Context<'_, S>) -> bool {
         let is_behind = self.applied().is_some_and(|applied| applied < consensus.handed_out());
         is_behind && !cx.pressure.are_memtables_full()

@@ -1,24 +1,61 @@
-//! When a checkpoint is made, and how much log it allows to give up.
+//! Checkpoints and marks: how a shard's state reaches the disk, is compared between replicas, and frees the log.
 //!
-//! Log at or below a checkpoint is given up only after the checkpoint is synced and was read back. Behind it entries
-//! are kept, up to a bound of bytes, for followers that lag; nothing is given up that a replica being sent a snapshot
-//! needs next, and nothing above the newest *confirmed* checkpoint ([`super::consistency`]), the only kind that other
-//! replicas are ever given.
+//! # Why there are marks
 //!
-//! A checkpoint begins with a mark: the leader proposes one when a checkpoint is due, and every replica freezes its
-//! table at that index. A checkpoint is due by the size of the active table or of the log, by the size of all tables of
-//! the node, or by the time since the last one if there were writes. A replica at its own bounds makes a checkpoint
-//! without a mark, so that it need not stop. No other replica may agree with it at that index, so it serves the
-//! replica's own recovery alone.
+//! Applied commands change a memtable. A *checkpoint* freezes it and writes it to a file, so that a start need not
+//! replay the whole log. In plain Raft each replica does that whenever it likes. But then no two checkpoints are of the
+//! same index, and nobody notices a replica whose state a bug or a bad memory cell has changed. If that replica leads,
+//! it copies its state to the others as a snapshot, and the log that could have corrected it is gone.
+//!
+//! So here the leader proposes a *mark*, a command that changes nothing. Every replica that applies it freezes its
+//! memtable right there. Equal logs give equal states, so the digests of these checkpoints must be equal.
+//!
+//! # The life of a checkpoint
+//!
+//! ```text
+//!  due         a memtable or the log is large, or time has passed       checkpoint_if_due
+//!   |          the leader proposes a mark; a follower requests one
+//!  frozen      the mark is applied; writes go on in a new memtable      pass_mark
+//!   |          the checkpoint thread writes, syncs and reads back
+//!  durable     a start can load it; its digest goes to the others       checkpoint_durable
+//!   |     `--> inserted: the key index has it, the memtable is freed    checkpoint_inserted
+//!  agreed      a majority of the voters reports the same digest         compare
+//!   |          the checkpoint thread notes that on the disk
+//!  confirmed   it may be sent as a snapshot, and the log below may go   confirmation_noted
+//! ```
+//!
+//! [`super::marks`] compares the digests, and says what happens if they differ.
+//!
+//! # What the log keeps
+//!
+//! ```text
+//!       boundary              confirmed          durable        applied   commit
+//!  given up |  kept for followers |  not confirmed  |  in memtables |        |
+//!  ---------+---------------------+-----------------+---------------+--------+-----> index
+//! ```
+//!
+//! Nothing above the newest *confirmed* checkpoint is given up. So a replica whose state is outvoted, or a follower of
+//! a leader whose state is wrong, can always begin again from a state that a majority has vouched for. Below it, up to
+//! `kept_bytes_max` stay, so that a follower that lags a little needs no snapshot. If confirmation is late, the log
+//! grows, and the leader refuses writes before memory runs out.
+//!
+//! # No replica waits for a mark
+//!
+//! A replica writes one checkpoint at a time. If it is still busy when the next mark comes, it skips that mark: to wait
+//! would let one slow disk stop it from applying. And a replica that is at its bounds while no mark comes, perhaps
+//! since there is no leader, makes a checkpoint without one. That frees its memtable and shortens its next start. It
+//! frees no log, since hardly any other replica has a checkpoint at that index to agree with.
 
-use std::collections::BTreeMap;
-
-use super::{Machine, Phase};
+use super::{
+    Fault, Machine, Phase,
+    marks::{Heard, Outvoted},
+    retained::RetainedLogs,
+};
 use crate::{
     checkpoint::job::CheckpointJob,
     model::{
         configuration::Configuration,
-        types::{Digest, LogIndex, NodeId, ReplicaId},
+        types::{Digest, LogIndex, NodeId},
     },
     replica::consensus::Consensus,
     state::{
@@ -28,54 +65,28 @@ use crate::{
     },
     storage::{
         disk::StateStore,
-        log::record::{Boundary, Install, Record, StagingId},
+        log::record::{Boundary, Record},
     },
-    turn::Context,
+    turn::{Context, message::MarkReport, settings::Settings},
 };
 
 /// A checkpoint for which there was no room is tried again after so many ticks.
 const NO_ROOM_TICKS: u64 = 20;
+/// Ticks at its bounds after which a replica makes a checkpoint without a mark.
+const OVERDUE_TICKS: u64 = 4;
 
-/// A state that can't be loaded for now is asked for again after the first number of ticks, then twice as many each
-/// time, up to the second.
-const LOAD_AGAIN_TICKS: (u64, u64) = (20, 160);
+/// A replica with a state takes no more entries once so many times `kept_bytes_max` are applied since its last
+/// checkpoint.
+const LOG_FULL_TIMES: usize = 2;
+/// The same for a replica without a state, which counts all committed entries that it keeps.
+const STATELESS_LOG_FULL_TIMES: usize = 3;
 
-/// Logs that are kept above an index for replicas that are being sent a snapshot, with the ticks for which they are
-/// kept at most.
-#[derive(Debug, Default)]
-pub(super) struct RetainedLogs(BTreeMap<ReplicaId, (LogIndex, u64)>);
-
-impl RetainedLogs {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    fn lowest(&self) -> Option<LogIndex> {
-        self.0.values().map(|(index, _)| *index).min()
-    }
-
-    fn tick(&mut self) {
-        self.0.retain(|_, (_, ticks_left)| {
-            *ticks_left = ticks_left.saturating_sub(1);
-            point!(LogKeptLongEnough if *ticks_left == 0);
-            *ticks_left > 0
-        });
-    }
-}
-
-/// The counters by which checkpoints and loads begin.
+/// A replica's own checkpoints, and the counters by which the next one becomes due.
 #[derive(Debug, Default)]
 pub(super) struct Checkpointing {
-    install: Option<Install>,
-    /// Loads that have not ended; only the last one counts.
-    loads: u32,
-    /// In how many ticks the state is to be loaded again, if that was put off; and how many there were the last time.
-    load_again: Option<u64>,
-    load_pause: u64,
     /// A checkpoint is being written.
     is_writing: bool,
-    /// The checkpoint that is being written, while it waits for room on the disk, and for how many ticks more.
-    waiting: Option<(FrozenMemtable, StateHeader, u64)>,
+    waiting: Option<WaitsForRoom>,
     /// The index of the newest durable checkpoint.
     newest: Option<LogIndex>,
     /// Ticks since the last checkpoint began.
@@ -84,25 +95,26 @@ pub(super) struct Checkpointing {
     log_bytes: usize,
     /// A follower, a peer without state or the log's oldest segment needs a newer checkpoint.
     is_wanted: bool,
-    /// At the last look something asked for a checkpoint. The next turn that touches the replica looks again.
+    /// At the last look a checkpoint was due. The next turn that touches the replica looks again.
     is_due: bool,
     /// The shard keeps the log's oldest segment, which is to be freed: no entries behind the checkpoint are kept.
     is_pinned: bool,
-    /// Ticks without a readable checkpoint, by which peers are asked for one.
-    ask_ticks: u64,
-    /// Number of times that a peer was asked.
-    asks: usize,
+    /// Ticks in a row at its bounds.
+    full_ticks: u64,
+
+    /// The digest of the newest checkpoint that was made or loaded here.
     digest: Option<Digest>,
-    /// The entries that are decided and not confirmed have too many bytes: the leader takes no writes until a mark is
-    /// confirmed.
-    is_unconfirmed_full: bool,
+}
+
+/// A checkpoint that has found the disk full.
+#[derive(Debug)]
+struct WaitsForRoom {
+    table: FrozenMemtable,
+    header: StateHeader,
+    ticks_left: u64,
 }
 
 impl Checkpointing {
-    pub(super) fn new(install: Option<Install>) -> Self {
-        Self { install, ..Self::default() }
-    }
-
     pub(super) fn applied_bytes(&mut self, bytes: usize) {
         self.log_bytes += bytes;
     }
@@ -115,42 +127,9 @@ impl Checkpointing {
         self.digest
     }
 
-    /// Counts a load that begins, and gives the install whose files it may have to switch.
-    pub(super) fn begin_load(&mut self) -> Option<Install> {
-        self.loads += 1;
-        self.load_again = None;
-        self.install.clone()
-    }
-
-    /// Counts a load that has ended; true if no later one is under way.
-    pub(super) fn end_load(&mut self) -> bool {
-        self.loads = self.loads.saturating_sub(1);
-        self.loads == 0
-    }
-
-    pub(super) fn load_succeeded(&mut self) {
-        self.load_pause = 0;
-    }
-
-    pub(super) fn put_load_off(&mut self) {
-        self.load_pause = (self.load_pause * 2).clamp(LOAD_AGAIN_TICKS.0, LOAD_AGAIN_TICKS.1);
-        self.load_again = Some(self.load_pause);
-    }
-
-    /// Each tick: whether a load that was put off is to begin.
-    pub(super) fn is_time_to_load(&mut self) -> bool {
-        let Some(ticks) = self.load_again.take() else { return false };
-        self.load_again = (ticks > 1).then(|| ticks - 1);
-        ticks <= 1
-    }
-
     /// The log above the checkpoint is applied again: it counts from here.
     pub(super) fn begin_replay(&mut self) {
         self.log_bytes = 0;
-    }
-
-    pub(super) fn begin_install(&mut self, install: Install) {
-        self.install = Some(install);
     }
 
     pub(super) fn lose_state(&mut self) {
@@ -159,18 +138,14 @@ impl Checkpointing {
         self.newest = None;
     }
 
-    /// Whether the files of this staging directory are about to become the replica's own.
-    pub(super) fn is_switching_to(&self, staging: StagingId) -> bool {
-        self.loads > 0 && self.install.as_ref().is_some_and(|install| install.staging == staging)
+    /// Whether the active memtable, or the log since the last checkpoint, is at its bound.
+    fn is_full(&self, state: &ShardState, settings: &Settings) -> bool {
+        state.active_bytes() >= settings.active_bytes_max || self.log_bytes >= settings.kept_bytes_max
     }
 
     /// Whether a tick would only count.
     pub(super) fn is_quiescent(&self) -> bool {
-        !self.is_due()
-            && self.waiting.is_none()
-            && self.loads == 0
-            && self.load_again.is_none()
-            && !self.is_unconfirmed_full
+        !self.is_due() && self.waiting.is_none()
     }
 
     /// Ticks until a changed state is due for a checkpoint by its age.
@@ -182,38 +157,84 @@ impl Checkpointing {
         self.ticks += ticks;
     }
 
-    /// Whether a checkpoint is asked for, and may soon begin.
+    /// Whether a checkpoint is due, and may soon begin.
     pub(super) fn is_due(&self) -> bool {
         self.is_due || self.is_wanted
     }
-
-    /// The next tick asks a peer for state.
-    pub(super) fn ask_at_once(&mut self) {
-        self.ask_ticks = 0;
-    }
-
-    /// Each tick without state: whether it is time to ask a peer for it, at once and then every `ticks`.
-    pub(super) fn is_time_to_ask(&mut self, ticks: u64) -> bool {
-        self.ask_ticks += 1;
-        self.ask_ticks % ticks == 1
-    }
-
-    /// The next of these peers in turn. The count is the replica's own, so that other work can't make it skip a peer each time.
-    pub(super) fn next_to_ask(&mut self, peers: &[NodeId]) -> Option<NodeId> {
-        self.asks = self.asks.wrapping_add(1);
-        peers.get(self.asks % peers.len().max(1)).copied()
-    }
-
-    pub(super) fn is_unconfirmed_full(&self) -> bool {
-        self.is_unconfirmed_full
-    }
-
-    pub(super) fn set_unconfirmed_full(&mut self, is_full: bool) {
-        self.is_unconfirmed_full = is_full;
-    }
 }
 
+/// The life of a checkpoint, in its order.
 impl Machine {
+    /// Each tick, before [`Self::checkpoint_if_due`]: counts it, and retries what was put off.
+    pub(crate) fn tick_checkpoints<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        self.checkpointing.ticks += 1;
+        self.try_again_for_room(cx);
+        self.try_to_load_again(consensus, cx);
+        self.checkpointing.is_wanted |= self.marks.tick(self.is_disputed(), consensus, cx);
+        self.retained.tick();
+        if self.state().is_some_and(|state| self.checkpointing.is_full(state, cx.settings)) {
+            self.checkpointing.full_ticks += 1;
+            point!(MarkOverdue if self.checkpointing.full_ticks == OVERDUE_TICKS);
+        }
+    }
+
+    /// Seeks a mark if a checkpoint is due, and begins one without a mark if the replica is at its bounds and no mark
+    /// came. True if this leader must propose a mark.
+    #[must_use]
+    pub(crate) fn checkpoint_if_due<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) -> bool {
+        self.checkpointing.is_wanted |= consensus.log().take_snapshot_wanted();
+        let Some(state) = self.phase.state() else { return false };
+        let (settings, active, log_bytes) = (cx.settings, state.active_bytes(), self.checkpointing.log_bytes);
+        // A checkpoint is due well before the bounds, so that its mark has time to commit.
+        let share = |bytes_max: usize| bytes_max * settings.checkpoint_percent / 100;
+        let has_grown = active >= share(settings.active_bytes_max)
+            || cx.pressure.needs_checkpoints()
+            || log_bytes >= share(settings.kept_bytes_max)
+            || self.checkpointing.ticks >= settings.checkpoint_ticks;
+        let is_changed = state.is_changed();
+        // Others may need a newer checkpoint even of a state that has not changed.
+        let is_due = (has_grown && is_changed) || self.checkpointing.is_wanted || self.marks.holds_up_writes(consensus);
+        let is_full = self.checkpointing.is_full(state, settings);
+        if !is_full {
+            self.checkpointing.full_ticks = 0;
+        }
+        let is_overdue = self.checkpointing.full_ticks >= OVERDUE_TICKS;
+        self.checkpointing.is_due = is_due || is_full;
+        if self.is_busy() {
+            point!(CheckpointWaited if is_due && is_changed);
+            return false;
+        }
+        // With full memtables the replica applies nothing, so no mark could ever reach its state.
+        if is_changed && (cx.pressure.are_memtables_full() || is_overdue) {
+            self.begin_checkpoint(cx);
+            return false;
+        }
+        is_due && self.marks.seek(is_full, consensus, cx)
+    }
+
+    /// A mark was just applied: freezes the state here, unless the last checkpoint is still being written.
+    pub(crate) fn pass_mark<S: StateStore>(&mut self, index: LogIndex, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        debug_assert_eq!(self.applied(), Some(index), "all replicas freeze their state right behind the mark's entry");
+        self.marks.note_applied();
+        if self.is_busy() {
+            self.marks.skip(index, consensus, cx);
+        } else {
+            self.begin_checkpoint(cx);
+        }
+    }
+
+    /// Freezes the state as it is and has it written.
+    fn begin_checkpoint<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+        debug_assert!(!self.is_busy(), "a replica writes one checkpoint at a time");
+        let Phase::Live(state) = &mut self.phase else { return };
+        let (table, header) = state.freeze();
+        let checkpointing = &mut self.checkpointing;
+        debug_assert!(checkpointing.newest <= Some(header.index), "the checkpoints of a state ascend");
+        (checkpointing.is_writing, checkpointing.is_wanted) = (true, false);
+        (checkpointing.ticks, checkpointing.log_bytes) = (0, 0);
+        self.write_checkpoint(table, header, cx);
+    }
+
     /// A checkpoint is synced and was read back. False if it is of a state that was given up: the next load tells which
     /// checkpoints there are.
     pub(crate) fn checkpoint_durable(&mut self, footer: &Footer, consensus: &Consensus) -> bool {
@@ -222,7 +243,9 @@ impl Machine {
             return false;
         }
         self.note_checkpoint(footer);
-        self.hold_checkpoint(footer, consensus);
+        if let Some(place) = place_of(footer.header.index, &footer.header, consensus) {
+            self.marks.hold(place, footer.digest, consensus);
+        }
         true
     }
 
@@ -234,7 +257,7 @@ impl Machine {
         }
     }
 
-    /// A checkpoint's records are in the key index: its table may go.
+    /// A checkpoint's records are in the key index: its memtable may go.
     pub(crate) fn checkpoint_inserted<S: StateStore>(&mut self, index: LogIndex, cx: &mut Context<'_, S>) {
         self.checkpointing.is_writing = false;
         if let Phase::Live(state) = &mut self.phase
@@ -244,87 +267,104 @@ impl Machine {
         }
     }
 
-    /// The disk is too full for the checkpoint that was being written. Its table stays frozen, and its log is kept,
+    /// The disk is too full for the checkpoint that was being written. Its memtable stays frozen, and its log is kept,
     /// until a later attempt succeeds.
     pub(crate) fn checkpoint_has_no_room(&mut self, table: FrozenMemtable, header: StateHeader) {
         // Without a state this is of one that was given up.
         if self.checkpointing.is_writing && self.state().is_some() {
             point!(CheckpointHadNoRoom);
-            self.checkpointing.waiting = Some((table, header, NO_ROOM_TICKS));
+            self.checkpointing.waiting = Some(WaitsForRoom { table, header, ticks_left: NO_ROOM_TICKS });
         }
     }
 
     fn try_again_for_room<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
-        let Some((table, header, ticks)) = self.checkpointing.waiting.take() else { return };
-        if ticks > 1 {
-            self.checkpointing.waiting = Some((table, header, ticks - 1));
+        let Some(mut waiting) = self.checkpointing.waiting.take() else { return };
+        waiting.ticks_left -= 1;
+        if waiting.ticks_left > 0 {
+            self.checkpointing.waiting = Some(waiting);
         } else {
-            self.write_checkpoint(table, header, cx);
+            self.write_checkpoint(waiting.table, waiting.header, cx);
         }
     }
 
     fn write_checkpoint<S: StateStore>(&self, table: FrozenMemtable, header: StateHeader, cx: &mut Context<'_, S>) {
+        debug_assert!(self.checkpointing.is_writing, "a replica knows of the checkpoint that is written for it");
         let (shard, replica) = (self.shard, self.replica);
         cx.start_job(CheckpointJob::Write { shard, replica, table, header });
     }
 
-    /// Each tick, and when something asks for a checkpoint: seeks a mark if one is due, and begins a checkpoint without
-    /// a mark if the replica is at its bounds and no mark came. True if this leader must propose a mark.
-    #[must_use]
-    pub(crate) fn checkpoint_if_due<S: StateStore>(
+    /// Takes another replica's report on its checkpoints.
+    ///
+    /// # Errors
+    /// If a majority holds another state than this replica.
+    pub(crate) fn reported<S: StateStore>(
         &mut self,
-        is_tick: bool,
+        from: NodeId,
+        report: MarkReport,
         consensus: &Consensus,
         cx: &mut Context<'_, S>,
-    ) -> bool {
-        self.checkpointing.ticks += u64::from(is_tick);
-        if is_tick {
-            self.try_again_for_room(cx);
-            self.try_to_load_again(consensus, cx);
-            self.tick_consistency(consensus, cx);
-            self.retained.tick();
+    ) -> Result<(), Fault> {
+        if self.is_quarantined() {
+            return Ok(());
         }
-        self.checkpointing.is_wanted |= consensus.log().take_snapshot_wanted();
-        let settings = cx.settings;
-        let holds_up_writes = self.holds_up_writes(consensus);
-        let Phase::Live(state) = &mut self.phase else { return false };
-        let (active, log_bytes) = (state.active_bytes(), self.checkpointing.log_bytes);
-        let share = |bytes_max: usize| bytes_max * settings.checkpoint_percent / 100;
-        let is_due = active >= share(settings.active_bytes_max)
-            || cx.pressure.needs_checkpoints()
-            || log_bytes >= share(settings.kept_bytes_max)
-            || self.checkpointing.ticks >= settings.checkpoint_ticks;
-        let is_changed = state.is_changed();
-        let is_due = (is_due && is_changed) || self.checkpointing.is_wanted || holds_up_writes;
-        let is_full = active >= settings.active_bytes_max || log_bytes >= settings.kept_bytes_max;
-        // The replica applies nothing any more, so no mark would reach its state.
-        let is_stopped = cx.pressure.are_memtables_full();
-        let is_overdue = self.consistency.is_mark_overdue(is_full, is_tick);
-        self.checkpointing.is_due = is_due || is_full;
-        if self.is_busy() {
-            point!(CheckpointWaited if is_due && is_changed);
-            return false;
+        match self.marks.take_report(from, report, self.is_disputed(), consensus, cx) {
+            Heard::Nothing => return Ok(()),
+            Heard::Digests => {}
+            Heard::WantsMark => self.want_checkpoint(),
         }
-        if is_changed && (is_stopped || is_overdue) {
-            self.begin_checkpoint(cx);
-            return false;
+        self.compare(consensus, cx)
+    }
+
+    /// Notes that another replica requests a state. It can't agree with any checkpoint, so the verdicts may change.
+    ///
+    /// # Errors
+    /// If a majority holds another state than this replica.
+    pub(crate) fn state_asked<S: StateStore>(
+        &mut self,
+        from: NodeId,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), Fault> {
+        let Some(asker) = consensus.replica_on(from) else { return Ok(()) };
+        self.marks.note_state_request(asker, cx.steady);
+        self.compare(consensus, cx)
+    }
+
+    /// Compares this replica's checkpoints with all reports.
+    ///
+    /// # Errors
+    /// If a majority holds another state.
+    pub(crate) fn compare<S: StateStore>(
+        &mut self,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), Fault> {
+        if self.state().is_none() {
+            return Ok(());
         }
-        is_due && self.seek_mark(is_full, consensus, cx)
+        self.marks.compare(consensus, cx).map_err(|Outvoted| Fault::Outvoted)
+    }
+
+    /// The disk has noted that a majority agrees with a checkpoint. Only now is it confirmed: a replica that forgot the
+    /// agreement in a restart would have neither the log nor a snapshot for one that lags.
+    pub(crate) fn confirmation_noted<S: StateStore>(
+        &mut self,
+        index: LogIndex,
+        consensus: &mut Consensus,
+        cx: &mut Context<'_, S>,
+    ) {
+        let Some(state) = self.phase.state() else { return };
+        // It may be older than the checkpoints that are reported to others.
+        let place = self.marks.end_noting(index).or_else(|| place_of(index, state.header(), consensus));
+        if let Some(place) = place.filter(|place| consensus.confirmed_checkpoint() < Some(place.index)) {
+            consensus.log_mut().set_checkpoint(place);
+            self.give_up_log(consensus, cx);
+        }
     }
 
     /// Whether a checkpoint is under way: a further one can't begin.
     pub(crate) fn is_busy(&self) -> bool {
         self.checkpointing.is_writing || self.state().is_none_or(ShardState::has_frozen)
-    }
-
-    /// Freezes the state as it is and has it written.
-    pub(super) fn begin_checkpoint<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
-        let Phase::Live(state) = &mut self.phase else { return };
-        let (table, header) = state.freeze();
-        let checkpointing = &mut self.checkpointing;
-        (checkpointing.is_writing, checkpointing.is_wanted) = (true, false);
-        (checkpointing.ticks, checkpointing.log_bytes) = (0, 0);
-        self.write_checkpoint(table, header, cx);
     }
 
     /// Another replica, or the log on disk, needs a newer checkpoint.
@@ -348,8 +388,8 @@ impl Machine {
         self.unpin_log(consensus, cx);
     }
 
-    /// Gives up entries behind the newest confirmed checkpoint, as far as bounds ask for it and followers allow it.
-    pub(super) fn give_up_log<S: StateStore>(&mut self, consensus: &mut Consensus, cx: &mut Context<'_, S>) {
+    /// Gives up entries behind the newest confirmed checkpoint, as far as bounds require it and followers allow it.
+    fn give_up_log<S: StateStore>(&mut self, consensus: &mut Consensus, cx: &mut Context<'_, S>) {
         let Some(checkpoint) = consensus.confirmed_checkpoint() else { return };
         let Phase::Live(state) = &mut self.phase else { return };
         let target = if self.checkpointing.is_pinned {
@@ -363,44 +403,25 @@ impl Machine {
         let target = retained.map_or(target, |retained| target.min(retained));
         let configuration = configuration_at(state.header(), target).unwrap_or(consensus.configuration()).clone();
         if let Some(boundary) = consensus.log_mut().compact(target, || configuration) {
+            debug_assert!(boundary.index <= checkpoint, "only log that a confirmed checkpoint covers is given up");
+            debug_assert!(boundary.index <= state.applied().0, "no entry is given up before it is applied");
             point!(LogPinned if self.checkpointing.is_pinned);
             self.checkpointing.is_pinned = false;
             state.forget_configurations_before(boundary.index);
+            // Nothing waits for this record. Until it is synced, a start only finds more log than it needs.
             cx.outbox.batcher.push(vec![Record::Boundary { shard: self.shard, boundary }]);
         }
     }
 
-    /// Keeps the log above an index for a replica that is being sent a snapshot.
-    pub(crate) fn retain_log_for(&mut self, replica: ReplicaId, index: LogIndex, ticks: u64) {
-        self.retained.0.insert(replica, (index, ticks));
-    }
-
-    /// A replica was not sent the snapshot that it needs: no log is kept for it.
-    pub(crate) fn release_log_for(&mut self, replica: ReplicaId) {
-        self.retained.0.remove(&replica);
-    }
-
-    /// Keeps no log any more for replicas that have caught up, nor at a replica that does not lead.
-    pub(crate) fn release_log_of_caught_up(&mut self, consensus: &Consensus) {
-        let is_behind =
-            |replica: ReplicaId, index: LogIndex| consensus.matched(replica).is_some_and(|matched| matched < index);
-        self.retained.0.retain(|replica, (index, _)| consensus.leads() && is_behind(*replica, *index));
-    }
-
     /// Whether the log in memory is at its bound: checkpoints can't keep up, or there is no state to make one of. Only
-    /// decided entries count. Undecided ones have a bound of their own at the leader, and to refuse them could keep
-    /// them undecided for ever.
+    /// committed entries count. Uncommitted ones have a bound of their own at the leader, and to refuse them could keep
+    /// them uncommitted for ever.
     pub(crate) fn is_log_full<S: StateStore>(&self, consensus: &Consensus, cx: &Context<'_, S>) -> bool {
         let kept = cx.settings.kept_bytes_max;
         match self.state() {
-            Some(_) => self.checkpointing.log_bytes >= 2 * kept,
-            None => consensus.log().bytes_up_to(consensus.handed_out()) >= 3 * kept,
+            Some(_) => self.checkpointing.log_bytes >= LOG_FULL_TIMES * kept,
+            None => consensus.log().bytes_up_to(consensus.handed_out()) >= STATELESS_LOG_FULL_TIMES * kept,
         }
-    }
-
-    /// Whether the leader must take no writes until a mark is confirmed.
-    pub(crate) fn is_unconfirmed_full(&self) -> bool {
-        self.checkpointing.is_unconfirmed_full()
     }
 }
 

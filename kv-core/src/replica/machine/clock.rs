@@ -1,39 +1,39 @@
 //! A replica's estimate of its shard's time, by which keys with deadlines become due.
 //!
-//! Every replica counts on from the newest entry that brings a time, by its node's steady clock. A leader writes its estimate
-//! into each entry that needs one. So the time goes on over elections, and stands still while all replicas are down.
+//! Every replica counts on from the newest entry that brings a time, by its node's steady clock. A leader writes its
+//! estimate into each entry that needs one. So the time goes on over elections, and stands still while all replicas are
+//! down.
 //!
-//! A replica that has just started, or has lagged, applies that entry late. So from level 3 on it asks the others for their
+//! A replica that has just started, or has lagged, applies that entry late. So from level 3 on it requests their
 //! estimates: after each load until its leader answers, and again when it is elected. It takes the highest.
 //!
 //! Invariant: no key goes early. No estimate is further ahead of the newest time in the log than that entry is old:
 //! - A follower begins to count when it applies an entry, which is after its leader made it.
 //! - A leader writes no time before it has applied all entries of earlier terms.
-//! - Another replica's estimate counts only if both count from the same entry, and no later time is on its way. The shard's time
-//!   may have fallen behind with a later entry, and deadlines may count from there.
+//! - Another replica's estimate counts only if both count from the same entry, and no later time is on its way. The
+//!   shard's time may have fallen behind with a later entry, and deadlines may count from there.
 
 use std::collections::BTreeMap;
 
-use super::{Machine, Phase};
 use crate::{
     model::{
         command::begins_with_time,
         level::Level,
-        types::{Key, LogIndex, LogTime, NodeId, Term, Time},
+        types::{LogIndex, LogTime, NodeId, Term, Time},
     },
     replica::consensus::Consensus,
-    state::{ShardState, Tree},
-    storage::disk::{StateStore, StoreError},
+    state::ShardState,
+    storage::disk::StateStore,
     turn::{
         Context,
         message::{PeerMessage, TimeReport},
     },
 };
 
-/// A new leader waits so many ticks for an answer, and asks at each. Then it goes by its own estimate.
+/// A new leader waits so many ticks for an answer, and resends its request at each. Then it goes by its own estimate.
 const LEADER_WAIT_TICKS: u64 = 4;
-/// A follower asks again after so many ticks.
-const FOLLOWER_REPEAT_TICKS: u64 = 10;
+/// A follower resends its request after so many ticks.
+const FOLLOWER_RESEND_TICKS: u64 = 10;
 
 /// The shard's time at a moment of the node's steady clock.
 #[derive(Clone, Copy, Debug, Default)]
@@ -60,9 +60,9 @@ pub(super) struct ShardClock {
     own: Estimate,
     /// The estimates of other replicas that are not looked at yet; at most one for each.
     heard: BTreeMap<NodeId, Estimate>,
-    /// The ticks for which it has been asking.
+    /// The ticks for which it has waited for answers.
     asking_ticks: Option<u64>,
-    /// The last term in which it has asked as the leader, or had no need to.
+    /// The last term in which it has requested estimates as the leader, or had no need to.
     asked_in: Term,
 }
 
@@ -81,92 +81,80 @@ impl ShardClock {
             (self.asking_ticks, self.asked_in) = (None, state.applied().1);
         }
     }
-}
 
-impl Machine {
     /// The shard's time now, by this replica's estimate.
-    pub(crate) fn time<S: StateStore>(&self, cx: &Context<'_, S>) -> LogTime {
-        self.clock.own.now(cx.steady)
-    }
-
-    /// The first keys that are due now.
-    pub(crate) fn due<S: StateStore>(&mut self, cx: &Context<'_, S>) -> Result<Vec<(LogTime, Key)>, StoreError> {
-        let now = self.time(cx);
-        let Phase::Live(state) = &mut self.phase else { return Ok(Vec::new()) };
-        state.due(&Tree::new(cx.store, self.replica), now)
+    pub(super) fn time(&self, steady: Time) -> LogTime {
+        self.own.now(steady)
     }
 
     /// Whether it waits for the estimates of others. A time that a leader writes meanwhile would make them worthless.
-    pub(crate) fn asks_for_time(&self) -> bool {
-        self.clock.asking_ticks.is_some() && self.shares_time()
+    pub(super) fn is_asking(&self, state: Option<&ShardState>) -> bool {
+        self.asking_ticks.is_some() && state.is_some_and(shares_time)
     }
 
     /// Whether a tick would do nothing here.
-    pub(super) fn is_clock_quiescent(&self) -> bool {
-        self.clock.heard.is_empty() && !self.asks_for_time()
+    pub(super) fn is_quiescent(&self, state: &ShardState) -> bool {
+        self.heard.is_empty() && !self.is_asking(Some(state))
     }
 
-    fn shares_time(&self) -> bool {
-        self.state().is_some_and(|state| state.has_deadlines() && state.level() >= Level::GENERATIONS)
-    }
-
-    /// Each tick: asks the others if it must, and takes their answers.
-    pub(crate) fn tick_clock<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
-        if self.shares_time() {
-            let (clock, leads) = (&mut self.clock, consensus.leads());
-            if leads && clock.asked_in != consensus.term() {
-                (clock.asking_ticks, clock.asked_in) = (Some(0), consensus.term());
+    /// Each tick: requests the estimates of the others if it must, and takes their answers.
+    pub(super) fn tick<S: StateStore>(&mut self, state: &ShardState, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        if shares_time(state) {
+            let leads = consensus.leads();
+            if leads && self.asked_in != consensus.term() {
+                (self.asking_ticks, self.asked_in) = (Some(0), consensus.term());
             }
-            let is_answered = |ticks: u64| ticks > 0 && !clock.heard.is_empty();
+            let is_answered = |ticks: u64| ticks > 0 && !self.heard.is_empty();
             let is_over = |ticks: &mut u64| {
                 leads && (is_answered(*ticks) || *ticks >= LEADER_WAIT_TICKS || consensus.other_nodes().is_empty())
             };
-            clock.asking_ticks.take_if(is_over);
-            let is_due = clock.asking_ticks.is_some_and(|ticks| leads || ticks.is_multiple_of(FOLLOWER_REPEAT_TICKS));
-            clock.asking_ticks = clock.asking_ticks.map(|ticks| ticks + 1);
+            self.asking_ticks.take_if(is_over);
+            let is_due = self.asking_ticks.is_some_and(|ticks| leads || ticks.is_multiple_of(FOLLOWER_RESEND_TICKS));
+            self.asking_ticks = self.asking_ticks.map(|ticks| ticks + 1);
             if is_due {
-                consensus.other_nodes().into_iter().for_each(|to| self.tell_time(to, true, cx));
+                let report = TimeReport { wants_answer: true, ..self.report(state, cx.steady) };
+                for to in consensus.other_nodes() {
+                    cx.send(to, PeerMessage::Time { shard: consensus.shard(), report });
+                }
             }
         }
-        if !self.clock.heard.is_empty() {
-            self.take_estimates(consensus, cx.steady);
+        if !self.heard.is_empty() {
+            self.take_estimates(state.applied().0, consensus, cx.steady);
         }
     }
 
     /// Takes the estimate of another replica.
-    pub(crate) fn time_reported<S: StateStore>(
+    pub(super) fn take_report<S: StateStore>(
         &mut self,
         from: NodeId,
         report: TimeReport,
+        state: &ShardState,
         consensus: &Consensus,
         cx: &mut Context<'_, S>,
     ) {
-        if self.state().is_none() || consensus.replica_on(from).is_none() {
+        if consensus.replica_on(from).is_none() {
             return;
         }
         let TimeReport { time, applied, wants_answer } = report;
-        self.clock.heard.insert(from, Estimate { time, at: cx.steady, index: applied });
-        self.clock.asking_ticks.take_if(|_| !wants_answer && consensus.leader() == Some(from));
+        self.heard.insert(from, Estimate { time, at: cx.steady, index: applied });
+        self.asking_ticks.take_if(|_| !wants_answer && consensus.leader() == Some(from));
         if wants_answer {
-            self.tell_time(from, false, cx);
+            cx.send(from, PeerMessage::Time { shard: consensus.shard(), report: self.report(state, cx.steady) });
         }
     }
 
-    fn tell_time<S: StateStore>(&self, to: NodeId, wants_answer: bool, cx: &mut Context<'_, S>) {
-        if let Some(applied) = self.applied() {
-            let report = TimeReport { time: self.time(cx), applied, wants_answer };
-            cx.send(to, PeerMessage::Time { shard: self.shard, report });
-        }
+    fn report(&self, state: &ShardState, steady: Time) -> TimeReport {
+        debug_assert!(self.own.index <= state.applied().0, "an estimate counts from an entry that is applied");
+        TimeReport { time: self.time(steady), applied: state.applied().0, wants_answer: false }
     }
 
     /// Goes on from the highest estimate that counts from the same entry as its own. Those of later states wait.
-    fn take_estimates(&mut self, consensus: &Consensus, steady: Time) {
-        let Some(applied) = self.applied() else { return };
+    fn take_estimates(&mut self, applied: LogIndex, consensus: &Consensus, steady: Time) {
         let has_time = |index| consensus.entry(LogIndex(index)).is_none_or(|entry| begins_with_time(&entry.data));
         if consensus.leads() && (applied.0 + 1..=consensus.last_index().0).any(has_time) {
             return;
         }
-        let ShardClock { own, heard, .. } = &mut self.clock;
+        let Self { own, heard, .. } = self;
         heard.retain(|_, other| {
             // An estimate that counts from an earlier entry may be ahead of the time from which later deadlines count.
             let is_comparable = (own.index..=applied).contains(&other.index);
@@ -176,4 +164,9 @@ impl Machine {
             other.index > applied
         });
     }
+}
+
+/// Whether the replicas of a shard exchange their estimates.
+fn shares_time(state: &ShardState) -> bool {
+    state.has_deadlines() && state.level() >= Level::GENERATIONS
 }

@@ -5,9 +5,9 @@
 //! from the files.
 //!
 //! The checkpoint thread reads and proves; it answers by [`LoadedState`], or that no checkpoint is of use. The log
-//! above the checkpoint is then applied to the state as if it had just been decided.
+//! above the checkpoint is then applied to the state as if it had just been committed.
 
-use super::{Fault, Machine, Phase, clock::ShardClock, history::History};
+use super::{Fault, Machine, Phase, checkpoints::place_of, clock::ShardClock, history::History, offer::Offer};
 use crate::{
     checkpoint::job::CheckpointJob,
     model::types::{Digest, LogIndex, SessionId},
@@ -16,11 +16,72 @@ use crate::{
         ShardState,
         record::{Footer, StateHeader},
     },
-    storage::{disk::StateStore, log::record::Install},
+    storage::{
+        disk::StateStore,
+        log::record::{Install, StagingId},
+    },
     turn::{Context, io::Notice},
 };
 
-/// The checkpoint thread's account of a replica's whole state.
+/// A state that can't be loaded for now is tried again after so many ticks, then twice as many each time.
+const RETRY_TICKS_MIN: u64 = 20;
+const RETRY_TICKS_MAX: u64 = 160;
+
+/// The loads that the checkpoint thread does for one replica.
+#[derive(Debug)]
+pub(super) struct Loads {
+    /// The last install in the log. A load switches its files, if that has not happened yet.
+    install: Option<Install>,
+    /// Loads that have not ended; only the last one counts.
+    running: u32,
+    /// Ticks until a load that was put off begins again.
+    retry_in_ticks: Option<u64>,
+    /// The length of the last such pause.
+    pause_ticks: u64,
+}
+
+impl Loads {
+    pub(super) fn new(install: Option<Install>) -> Self {
+        Self { install, running: 0, retry_in_ticks: None, pause_ticks: 0 }
+    }
+
+    /// Whether no load runs or waits.
+    pub(super) fn is_idle(&self) -> bool {
+        self.running == 0 && self.retry_in_ticks.is_none()
+    }
+
+    /// Whether the files of this staging directory are about to become the replica's own.
+    pub(super) fn is_switching_to(&self, staging: StagingId) -> bool {
+        self.running > 0 && self.install.as_ref().is_some_and(|install| install.staging == staging)
+    }
+
+    /// Counts a load that begins, and returns the install whose files it may have to switch.
+    fn begin(&mut self) -> Option<Install> {
+        self.running += 1;
+        self.retry_in_ticks = None;
+        self.install.clone()
+    }
+
+    /// Counts a load that has ended; true if no later one is under way.
+    fn end(&mut self) -> bool {
+        self.running = self.running.saturating_sub(1);
+        self.running == 0
+    }
+
+    fn put_off(&mut self) {
+        self.pause_ticks = (self.pause_ticks * 2).clamp(RETRY_TICKS_MIN, RETRY_TICKS_MAX);
+        self.retry_in_ticks = Some(self.pause_ticks);
+    }
+
+    /// Counts a tick; true if a load that was put off is to begin.
+    fn tick(&mut self) -> bool {
+        let Some(ticks) = self.retry_in_ticks.take() else { return false };
+        self.retry_in_ticks = (ticks > 1).then(|| ticks - 1);
+        ticks <= 1
+    }
+}
+
+/// The checkpoint thread's report on a replica's whole state.
 #[derive(Debug)]
 pub(crate) struct LoadedState {
     pub(crate) footer: Footer,
@@ -32,9 +93,9 @@ pub(crate) struct LoadedState {
 
 /// The checkpoints on which a state that was just loaded stands.
 pub(crate) struct LoadedCheckpoints {
-    pub(super) checkpoints: Vec<(LogIndex, Digest)>,
-    pub(super) confirmed: Option<LogIndex>,
-    pub(super) header: StateHeader,
+    checkpoints: Vec<(LogIndex, Digest)>,
+    confirmed: Option<LogIndex>,
+    header: StateHeader,
 }
 
 impl LoadedCheckpoints {
@@ -47,6 +108,7 @@ impl LoadedCheckpoints {
 impl Machine {
     /// Has the state loaded and proven.
     pub(crate) fn load<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        debug_assert!(!consensus.awaits_install(), "files are switched only after the log has synced their install");
         let boundary = consensus.log().boundary();
         if boundary.index == LogIndex(0) {
             // A new replica: its first state comes with a snapshot.
@@ -61,7 +123,7 @@ impl Machine {
             shard: self.shard,
             replica: self.replica,
             at_least: boundary.index,
-            install: self.checkpointing.begin_load(),
+            install: self.loads.begin(),
             initial,
         });
     }
@@ -82,13 +144,14 @@ impl Machine {
         // The state that is loaded next may be an older checkpoint, if this one's files turn out damaged.
         consensus.lose_state();
         self.checkpointing.lose_state();
-        self.consistency.lose_state();
+        self.marks.lose_state();
+        debug_assert!(consensus.confirmed_checkpoint().is_none(), "a replica without a state offers no snapshot");
     }
 
     /// A snapshot takes the place of the state. There is none until the snapshot's files are switched and proven.
     pub(crate) fn begin_install(&mut self, install: Install, consensus: &mut Consensus) {
         self.lose_state(consensus);
-        self.checkpointing.begin_install(install);
+        self.loads.install = Some(install);
     }
 
     /// Takes the state that the checkpoint thread has loaded and proven; `None` if a later load is under way.
@@ -101,12 +164,12 @@ impl Machine {
         consensus: &Consensus,
         cx: &mut Context<'_, S>,
     ) -> Result<Option<LoadedCheckpoints>, Fault> {
-        let is_last = self.checkpointing.end_load();
+        let is_last = self.loads.end();
         point!(LoadOvertaken if !is_last);
         if !is_last || self.is_quarantined() {
             return Ok(None);
         }
-        self.checkpointing.load_succeeded();
+        self.loads.pause_ticks = 0;
         let LoadedState { footer, checkpoints, confirmed, sessions, resident } = loaded;
 
         let index = footer.header.index;
@@ -128,12 +191,36 @@ impl Machine {
         Ok(Some(LoadedCheckpoints { checkpoints, confirmed, header: footer.header }))
     }
 
+    /// Takes the checkpoints of a state that was just loaded, and compares them with those of the other replicas.
+    ///
+    /// # Errors
+    /// If a majority holds another state.
+    pub(crate) fn hold_loaded<S: StateStore>(
+        &mut self,
+        loaded: &LoadedCheckpoints,
+        consensus: &mut Consensus,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), Fault> {
+        let boundary = consensus.log().boundary().index;
+        self.marks.resume_noting(loaded.confirmed);
+        for (index, digest) in loaded.checkpoints.iter().filter(|(index, _)| *index >= boundary) {
+            if let Some(place) = place_of(*index, &loaded.header, consensus) {
+                self.marks.hold(place, *digest, consensus);
+            }
+        }
+        if let Some(index) = loaded.confirmed {
+            self.confirmation_noted(index, consensus, cx);
+        }
+        self.marks.report_loaded(consensus, cx);
+        self.compare(consensus, cx)
+    }
+
     /// The checkpoint thread found no checkpoint of use.
     ///
     /// # Errors
     /// Always, unless a later load is under way.
     pub(crate) fn load_failed(&mut self, reason: String) -> Result<(), Fault> {
-        let is_last = self.checkpointing.end_load();
+        let is_last = self.loads.end();
         if is_last && !self.is_quarantined() { Err(Fault::NoCheckpoint(reason)) } else { Ok(()) }
     }
 
@@ -141,7 +228,7 @@ impl Machine {
     pub(crate) fn await_peer_state<S: StateStore>(&mut self, reason: String, cx: &mut Context<'_, S>) {
         point!(StateLost);
         self.phase = Phase::Stateless;
-        self.checkpointing.ask_at_once();
+        self.receiver.request_state_at_once();
         cx.notice(Notice::StateLost { shard: self.shard, reason });
     }
 
@@ -149,7 +236,7 @@ impl Machine {
     pub(crate) fn discard(&mut self, consensus: &mut Consensus) {
         self.lose_state(consensus);
         self.phase = Phase::Stateless;
-        self.checkpointing.ask_at_once();
+        self.receiver.request_state_at_once();
     }
 
     /// Has the replica's checkpoints deleted.
@@ -162,15 +249,64 @@ impl Machine {
     /// Invariant: that says nothing of what the files or the key index hold. They are loaded again after a while, and a
     /// peer is asked only for a state that is damaged here.
     pub(crate) fn load_put_off(&mut self) {
-        if self.checkpointing.end_load() {
-            self.checkpointing.put_load_off();
+        if self.loads.end() {
+            self.loads.put_off();
         }
     }
 
     pub(super) fn try_to_load_again<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
-        let is_time = self.checkpointing.is_time_to_load();
+        let is_time = self.loads.tick();
         if is_time && matches!(self.phase, Phase::Loading) && !consensus.awaits_install() {
             self.load(consensus, cx);
         }
+    }
+}
+
+/// A state that comes from a peer.
+impl Machine {
+    /// Takes a peer's offer of a checkpoint.
+    ///
+    /// # Errors
+    /// If the offer proves that this replica's log is not the group's.
+    pub(crate) fn offered<S: StateStore>(
+        &mut self,
+        offer: Offer,
+        consensus: &mut Consensus,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), Fault> {
+        if self.is_quarantined() {
+            return Ok(());
+        }
+        self.receiver.offered(offer, &self.phase, &self.loads, consensus, cx)
+    }
+
+    /// Each tick: requests again what a peer has not sent.
+    pub(crate) fn tick_transfer<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        self.receiver.tick(&self.phase, consensus, cx);
+    }
+
+    /// The received files are verified.
+    ///
+    /// # Errors
+    /// If the snapshot proves that this replica's log is not the group's.
+    pub(crate) fn verified<S: StateStore>(
+        &mut self,
+        staging: StagingId,
+        header: &StateHeader,
+        consensus: &mut Consensus,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), Fault> {
+        // Without raft the log stays as it is, so no record has to be synced before the files are switched.
+        if let Some(install) = self.receiver.verified(staging, header, &self.phase, consensus, cx)? {
+            self.begin_install(install, consensus);
+            self.load(consensus, cx);
+        }
+        Ok(())
+    }
+
+    /// The block with an install is synced: the files are switched, and loaded.
+    pub(crate) fn install_synced<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        self.receiver.install_synced(cx);
+        self.load(consensus, cx);
     }
 }

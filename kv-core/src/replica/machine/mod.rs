@@ -1,18 +1,22 @@
-//! The state of one replica: applying entries to it, checkpoints of it, and files taken from other replicas.
+//! The state machine of one replica: it applies committed entries, makes checkpoints, and replaces a state that is
+//! lost.
 //!
 //! The state is *live* once a checkpoint was read and proven. Only a live state applies and serves. Without one the
 //! replica keeps its log, votes and acknowledges, but it campaigns late and hands leadership away.
 //!
 //! Invariant: raft's `applied` only says which entries were handed out. The state has an applied index of its own, and
 //! applies entries from the log in memory. So a state that is lost (a failed key index, an install) is loaded again,
-//! and the log applied to it, without raft noticing.
+//! and the log replayed on it, without raft noticing.
 //!
-//! - [`apply`]: one entry after the other.
-//! - [`clock`]: the shard's time. [`history`]: the recent changes, for watches.
-//! - [`load`]: reading and proving the state, and losing it.
-//! - [`checkpoints`]: when one is made, and how much log it allows to give up.
-//! - [`consistency`]: comparing checkpoints with those of the other replicas.
-//! - [`transfer`]: receiving a checkpoint from another replica.
+//! Three files drive the [`Machine`]:
+//!
+//! - [`apply`] applies one entry after the other.
+//! - [`checkpoints`] makes checkpoints and gives up log. **Start there**: it explains checkpoints and marks.
+//! - [`load`] reads and proves the state, and gives it up.
+//!
+//! The other files are its parts. [`marks`] compares checkpoints with those of the other replicas. [`transfer`]
+//! receives one that a peer has sent an [`offer`] of, and [`retained`] keeps log for peers that receive one. [`clock`]
+//! estimates the shard's time, and [`history`] keeps recent changes for watches.
 //!
 //! A function that finds the state or the log unfit returns a [`Fault`]. The replica deals with it, since requests may
 //! wait for the state.
@@ -20,27 +24,27 @@
 mod apply;
 mod checkpoints;
 mod clock;
-mod consistency;
 mod history;
 mod load;
+mod marks;
+mod offer;
+mod retained;
 mod transfer;
 
-pub(crate) use self::{apply::Applied, history::History, load::LoadedState};
+pub(crate) use self::{apply::Applied, history::History, load::LoadedState, offer::Offer};
 use self::{
-    checkpoints::{Checkpointing, RetainedLogs},
-    clock::ShardClock,
-    consistency::Consistency,
-    transfer::{PartialTransfer, Transfer},
+    checkpoints::Checkpointing, clock::ShardClock, load::Loads, marks::Marks, retained::RetainedLogs,
+    transfer::Receiver,
 };
 use super::consensus::Consensus;
 use crate::{
-    model::types::{Digest, LogIndex, ReplicaId, ShardId},
-    state::{ShardState, record::StateHeader},
+    model::types::{Digest, Key, LogIndex, LogTime, NodeId, ReplicaId, ShardId},
+    state::{ShardState, Tree, record::StateHeader},
     storage::{
         disk::{StateStore, StoreError},
         log::record::Install,
     },
-    turn::Context,
+    turn::{Context, message::TimeReport},
 };
 
 /// The state of one replica, with its checkpoints.
@@ -52,14 +56,11 @@ pub(crate) struct Machine {
     phase: Phase,
     /// The state of a shard without entries. It is of use while nothing of the log has been given up.
     initial: Option<StateHeader>,
+    loads: Loads,
     checkpointing: Checkpointing,
-    consistency: Consistency,
-    /// The transfer under way to this replica.
-    transfer: Option<Transfer>,
-    /// The files of a transfer that broke off.
-    partial: Option<PartialTransfer>,
-    /// Log that is kept for replicas that are being sent a snapshot.
-    retained: RetainedLogs,
+    pub(crate) marks: Marks,
+    pub(crate) receiver: Receiver,
+    pub(crate) retained: RetainedLogs,
     clock: ShardClock,
     pub(crate) history: History,
 }
@@ -76,6 +77,15 @@ pub(crate) enum Phase {
     Quarantined(String),
     /// The replica was removed from its group, and is about to be deleted.
     Removed,
+}
+
+impl Phase {
+    fn state(&self) -> Option<&ShardState> {
+        match self {
+            Self::Live(state) => Some(state),
+            _ => None,
+        }
+    }
 }
 
 /// The reason for which a replica can't go on with its state, or with its log.
@@ -113,10 +123,10 @@ impl Machine {
             table_seed,
             phase: Phase::Loading,
             initial,
-            checkpointing: Checkpointing::new(install),
-            consistency: Consistency::default(),
-            transfer: None,
-            partial: None,
+            loads: Loads::new(install),
+            checkpointing: Checkpointing::default(),
+            marks: Marks::default(),
+            receiver: Receiver::new(shard, replica),
             retained: RetainedLogs::default(),
             clock: ShardClock::default(),
             history: History::default(),
@@ -125,13 +135,10 @@ impl Machine {
 
     /// The state, if it is live.
     pub(crate) fn state(&self) -> Option<&ShardState> {
-        match &self.phase {
-            Phase::Live(state) => Some(state),
-            _ => None,
-        }
+        self.phase.state()
     }
 
-    /// Orders the state's tables for scans, as far as the budget of bytes allows. Returns whether they are ordered.
+    /// Orders the state's memtables for scans, as far as the budget of bytes allows. Returns whether they are ordered.
     pub(crate) fn order(&mut self, budget: &mut usize) -> bool {
         let Phase::Live(state) = &mut self.phase else { return false };
         state.order(budget)
@@ -150,16 +157,26 @@ impl Machine {
         matches!(self.phase, Phase::Quarantined(_) | Phase::Removed)
     }
 
+    /// Whether replicas hold different states and no majority agrees on one: this replica answers no client then.
+    pub(crate) fn is_disputed(&self) -> bool {
+        self.marks.is_disputed() && self.state().is_some()
+    }
+
+    /// Whether a voter's state may be wrong: there is a dispute, or its last report contradicts this replica.
+    pub(crate) fn doubts(&self, voter: ReplicaId) -> bool {
+        self.is_disputed() || self.marks.is_contradicted_by(voter)
+    }
+
     /// Gives the state up, since the replica was removed from its group.
     pub(crate) fn retire(&mut self) {
         self.phase = Phase::Removed;
-        self.transfer = None;
+        self.receiver.abandon();
     }
 
     /// Gives the state up for good.
     pub(crate) fn quarantine(&mut self, reason: &str) {
         self.phase = Phase::Quarantined(reason.to_owned());
-        self.transfer = None;
+        self.receiver.abandon();
     }
 
     /// The index of the newest durable checkpoint.
@@ -184,19 +201,17 @@ impl Machine {
         self.state().map_or(0, |state| state.active_bytes() + state.frozen_bytes())
     }
 
-    /// Whether a turn has nothing to do here: all that is decided is applied, nothing is being received, and no
-    /// checkpoint is asked for.
+    /// Whether a turn has nothing to do here: all that is committed is applied, nothing is being received, and no
+    /// checkpoint is requested.
     pub(crate) fn is_idle<S: StateStore>(&self, consensus: &Consensus, cx: &Context<'_, S>) -> bool {
-        // The node's tables make checkpoints due by their size together.
-        let is_table_due = cx.pressure.needs_checkpoints();
         let has_applied_all = match &self.phase {
             Phase::Live(state) => state.applied().0 >= consensus.handed_out(),
             Phase::Quarantined(_) | Phase::Removed => false,
             Phase::Loading | Phase::Stateless => true,
         };
-        !is_table_due
+        !cx.pressure.needs_checkpoints()
             && has_applied_all
-            && self.transfer.is_none()
+            && !self.receiver.is_receiving()
             && !self.checkpointing.is_due()
             && !consensus.log().is_snapshot_wanted()
     }
@@ -206,12 +221,13 @@ impl Machine {
     pub(crate) fn quiesce<S: StateStore>(&self, consensus: &Consensus, cx: &Context<'_, S>) -> Option<u64> {
         let state = self.state()?;
         let is_quiescent = !(state.has_deadlines() && consensus.leads())
-            && self.is_clock_quiescent()
-            && self.partial.is_none()
+            && self.clock.is_quiescent(state)
+            && !self.receiver.has_partial()
+            && self.loads.is_idle()
             && self.retained.is_empty()
             && self.checkpointing.is_quiescent()
             && !self.is_busy()
-            && self.consistency_is_quiescent(consensus);
+            && self.marks.is_quiescent(consensus);
         let ticks_left = self.checkpointing.ticks_left(cx.settings.checkpoint_ticks);
         is_quiescent.then_some(if state.is_changed() { ticks_left } else { u64::MAX })
     }
@@ -219,6 +235,46 @@ impl Machine {
     /// Counts ticks that passed while this was quiescent.
     pub(crate) fn pass(&mut self, ticks: u64) {
         self.checkpointing.pass(ticks);
-        self.consistency.pass(ticks);
+        self.marks.pass(ticks);
+    }
+}
+
+/// The shard's time.
+impl Machine {
+    /// The shard's time now, by this replica's estimate.
+    pub(crate) fn time<S: StateStore>(&self, cx: &Context<'_, S>) -> LogTime {
+        self.clock.time(cx.steady)
+    }
+
+    /// The first keys that are due now.
+    pub(crate) fn due<S: StateStore>(&mut self, cx: &Context<'_, S>) -> Result<Vec<(LogTime, Key)>, StoreError> {
+        let now = self.time(cx);
+        let Phase::Live(state) = &mut self.phase else { return Ok(Vec::new()) };
+        state.due(&Tree::new(cx.store, self.replica), now)
+    }
+
+    /// Whether the replica waits for the estimates of others, and must write no time meanwhile.
+    pub(crate) fn asks_for_time(&self) -> bool {
+        self.clock.is_asking(self.state())
+    }
+
+    /// Each tick: exchanges estimates with the other replicas.
+    pub(crate) fn tick_clock<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        if let Some(state) = self.phase.state() {
+            self.clock.tick(state, consensus, cx);
+        }
+    }
+
+    /// Takes the estimate of another replica.
+    pub(crate) fn time_reported<S: StateStore>(
+        &mut self,
+        from: NodeId,
+        report: TimeReport,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) {
+        if let Some(state) = self.phase.state() {
+            self.clock.take_report(from, report, state, consensus, cx);
+        }
     }
 }

@@ -4,24 +4,26 @@
 //! If a Ready brings the snapshot, one block holds the install and everything with it, and once that is synced the
 //! files are switched. If none does, staging is thrown away.
 //!
-//! A stream that breaks off leaves the unfinished files in staging. A later stream of the same checkpoint sends only the
-//! missing bytes, even from the middle of a file, so a large checkpoint may need several streams. Unfinished files that
-//! no stream resumes are removed after the longest time of a stream, or at once if the disk gets full. The files of
-//! another checkpoint replace them, and copy what both have in common. Staging does not outlive the process.
+//! A stream that breaks off leaves the unfinished files in staging. A later stream of the same checkpoint sends only
+//! the missing bytes, even from the middle of a file, so a large checkpoint may need several streams. Unfinished files
+//! that no stream resumes are removed after the longest time of a stream, or at once if the disk gets full. The files
+//! of another checkpoint replace them, and copy what both have in common. Staging does not outlive the process.
 //!
 //! A replica whose own checkpoint can't be read fetches one in the same way, without raft: its log goes on from there.
 
 use std::collections::VecDeque;
 
-use super::{Fault, Machine, Phase};
+use super::{Fault, Phase, load::Loads, offer::Offer};
 use crate::{
-    checkpoint::job::{CheckpointJob, MANIFEST_FILES_MAX, Manifest},
+    checkpoint::job::{CheckpointJob, Manifest},
     model::{
         configuration::Configuration,
-        shard_map::CheckedMap,
-        types::{LogIndex, NodeId},
+        types::{LogIndex, NodeId, ReplicaId, ShardId},
     },
-    replica::consensus::{Consensus, INDEX_MAX, OUT_OF_RANGE, Verdict},
+    replica::consensus::{
+        Consensus,
+        validate::{self, Verdict},
+    },
     state::record::StateHeader,
     storage::{
         disk::StateStore,
@@ -33,27 +35,49 @@ use crate::{
     },
 };
 
-/// Ticks without a piece after which it is asked for again.
-const ASK_AGAIN_TICKS: u64 = 20;
+/// Ticks without a piece after which it is requested again.
+const RESEND_TICKS: u64 = 20;
 /// Ticks without progress after which a stream is given up.
 const QUIET_TICKS_MAX: u64 = 400;
 
+/// The receiving end of a replica for checkpoints.
+#[derive(Debug)]
+pub(crate) struct Receiver {
+    shard: ShardId,
+    replica: ReplicaId,
+    transfer: Option<Transfer>,
+    /// The files of a transfer that broke off.
+    partial: Option<PartialTransfer>,
+    /// Ticks without a readable checkpoint.
+    stateless_ticks: u64,
+    /// The number of requests for a state. It picks the next peer.
+    requests: usize,
+}
+
+/// What the sender hears at the end of a stream.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StreamEnd {
+    /// The replica has all that the snapshot holds.
+    Complete,
+    Failed,
+}
+
 /// A checkpoint on its way to this replica. At most one per replica.
 #[derive(Debug)]
-pub(super) struct Transfer {
+struct Transfer {
     from: NodeId,
     stream: u64,
     manifest: Manifest,
     staging: StagingId,
     /// raft's message; `None` for a replica that lost its own checkpoint.
     message: Option<Box<RaftMessage>>,
-    step: Step,
+    stage: Stage,
     quiet_ticks: u64,
     ticks: u64,
 }
 
 #[derive(Debug)]
-enum Step {
+enum Stage {
     /// The checkpoint thread makes the directory.
     Staging,
     /// Pieces are fetched, one at a time: of these files, from these offsets on.
@@ -66,123 +90,101 @@ enum Step {
 
 /// Staging that a stream has left unfinished for the next one.
 #[derive(Debug)]
-pub(super) struct PartialTransfer {
+struct PartialTransfer {
     staging: StagingId,
     ticks: u64,
 }
 
-impl Machine {
+impl Receiver {
+    pub(super) fn new(shard: ShardId, replica: ReplicaId) -> Self {
+        Self { shard, replica, transfer: None, partial: None, stateless_ticks: 0, requests: 0 }
+    }
+
+    pub(super) fn is_receiving(&self) -> bool {
+        self.transfer.is_some()
+    }
+
+    /// Whether the files of a broken stream wait for the next one.
+    pub(super) fn has_partial(&self) -> bool {
+        self.partial.is_some()
+    }
+
+    /// Forgets the transfer of a replica that is taken out of service.
+    pub(super) fn abandon(&mut self) {
+        self.transfer = None;
+    }
+
+    /// Has the next tick request a state from a peer.
+    pub(super) fn request_state_at_once(&mut self) {
+        self.stateless_ticks = 0;
+    }
+
     /// A peer offers a checkpoint.
     ///
     /// # Errors
     /// If the offer proves that this replica's log is not the group's.
-    pub(crate) fn offered<S: StateStore>(
+    pub(super) fn offered<S: StateStore>(
         &mut self,
-        (from, stream): (NodeId, u64),
-        manifest: Manifest,
-        message: Option<Box<RaftMessage>>,
+        offer: Offer,
+        phase: &Phase,
+        loads: &Loads,
         consensus: &mut Consensus,
         cx: &mut Context<'_, S>,
     ) -> Result<(), Fault> {
-        if self.is_quarantined() {
-            return Ok(());
-        }
-        match self.check_offer(from, &manifest, message.as_deref(), consensus, cx.map) {
+        let Offer { from, stream, ref manifest, ref message } = offer;
+        match offer.check(phase, consensus, cx.map) {
             Verdict::Step | Verdict::Drop => {}
             Verdict::Refuse(reason) => {
                 point!(OfferRefused);
                 cx.refuse_message(from, self.shard, reason);
-                self.end_stream(from, stream, false, cx);
+                self.end_stream(from, stream, StreamEnd::Failed, cx);
                 return Ok(());
             }
             Verdict::Quarantine(reason) => {
-                self.end_stream(from, stream, false, cx);
+                self.end_stream(from, stream, StreamEnd::Failed, cx);
                 return Err(Fault::BadLog(reason));
             }
         }
-        if let Some(message) = &message
+        if let Some(message) = message
             && consensus.has_entry(manifest.index, manifest.term)
             && manifest.index <= consensus.commit()
         {
             point!(OfferOfWhatIsHere);
             consensus.answer_snapshot(message);
-            self.end_stream(from, stream, true, cx);
+            self.end_stream(from, stream, StreamEnd::Complete, cx);
             return Ok(());
         }
-        self.receive((from, stream), manifest, message, consensus, cx);
+        self.receive(offer, loads, consensus, cx);
         Ok(())
-    }
-
-    fn check_offer(
-        &self,
-        from: NodeId,
-        manifest: &Manifest,
-        message: Option<&RaftMessage>,
-        consensus: &Consensus,
-        map: &CheckedMap,
-    ) -> Verdict {
-        if manifest.files.is_empty() || manifest.files.len() > MANIFEST_FILES_MAX {
-            return Verdict::Refuse("an offer of no files, or of too many");
-        }
-        if manifest.index.0 > INDEX_MAX || manifest.term > consensus.term_max() || manifest.term.0 == 0 {
-            return Verdict::Refuse(OUT_OF_RANGE);
-        }
-        let is_plain = |name: &str| {
-            !name.is_empty()
-                && name.len() <= 64
-                && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
-        };
-        if !manifest.files.iter().all(|file| is_plain(&file.name)) {
-            return Verdict::Refuse("an offer of a file whose name is none of ours");
-        }
-        let Some(message) = message else {
-            if !matches!(self.phase, Phase::Stateless) {
-                return Verdict::Refuse("an offer that was not asked for");
-            }
-            // Any peer may answer, so this proves nothing of the group's log. It is of no use here.
-            if consensus.has_parted(manifest.index, manifest.term) {
-                return Verdict::Refuse("an offer of a state that is not of this log");
-            }
-            return Verdict::Step;
-        };
-        let mark = message.snapshot.as_ref();
-        if !mark.is_some_and(|mark| mark.index == manifest.index && mark.term == manifest.term) {
-            return Verdict::Refuse("an offer whose files and message differ");
-        }
-        if message.term < consensus.term() {
-            return Verdict::Refuse("an offer of a leader of the past");
-        }
-        consensus.judge(from, message, map)
     }
 
     /// Begins to receive the files of an offer, or goes on with them.
     fn receive<S: StateStore>(
         &mut self,
-        (from, stream): (NodeId, u64),
-        manifest: Manifest,
-        message: Option<Box<RaftMessage>>,
+        Offer { from, stream, manifest, message }: Offer,
+        loads: &Loads,
         consensus: &Consensus,
         cx: &mut Context<'_, S>,
     ) {
         let staging = manifest.staging();
         // A second stream of the same files must not touch files that are being switched to.
-        if consensus.is_installing() || self.checkpointing.is_switching_to(staging) {
+        if consensus.is_installing() || loads.is_switching_to(staging) {
             point!(OfferWhileInstalling);
-            return self.end_stream(from, stream, false, cx);
+            return self.end_stream(from, stream, StreamEnd::Failed, cx);
         }
         if let Some(old) = &mut self.transfer {
             // A peer that offers one checkpoint after another must not fill the checkpoint thread's queue: it is still
             // making the last directory.
-            if old.staging != staging && matches!(old.step, Step::Staging) {
+            if old.staging != staging && matches!(old.stage, Stage::Staging) {
                 point!(OfferWhileStaging);
-                return self.end_stream(from, stream, false, cx);
+                return self.end_stream(from, stream, StreamEnd::Failed, cx);
             }
             if old.staging == staging {
                 // The same files again, from the same sender or another: the transfer goes on where it is.
                 point!(StreamGoesOn);
                 (old.from, old.stream, old.message) = (from, stream, message);
                 old.quiet_ticks = 0;
-                return self.ask_for_next_piece(cx);
+                return self.request_next_piece(cx);
             }
             point!(StreamReplaced);
             self.suspend_transfer(cx);
@@ -192,8 +194,8 @@ impl Machine {
         self.partial = None;
         let job = CheckpointJob::Stage { replica: self.replica, manifest: manifest.clone() };
         cx.start_job(job);
-        let step = Step::Staging;
-        self.transfer = Some(Transfer { from, stream, manifest, staging, message, step, quiet_ticks: 0, ticks: 0 });
+        let stage = Stage::Staging;
+        self.transfer = Some(Transfer { from, stream, manifest, staging, message, stage, quiet_ticks: 0, ticks: 0 });
     }
 
     /// Staging is ready: these files are lacking.
@@ -204,10 +206,10 @@ impl Machine {
         cx: &mut Context<'_, S>,
     ) {
         let Some(transfer) = self.transfer_at(staging) else { return };
-        if matches!(transfer.step, Step::Staging) {
+        if matches!(transfer.stage, Stage::Staging) {
             transfer.quiet_ticks = 0;
-            transfer.step = Step::Fetching { lacking: lacking.iter().copied().collect(), writing: false };
-            self.ask_for_next_piece(cx);
+            transfer.stage = Stage::Fetching { lacking: lacking.iter().copied().collect(), writing: false };
+            self.request_next_piece(cx);
         }
     }
 
@@ -226,7 +228,7 @@ impl Machine {
             return;
         }
         let staging = transfer.staging;
-        let Step::Fetching { lacking, writing } = &mut transfer.step else { return };
+        let Stage::Fetching { lacking, writing } = &mut transfer.stage else { return };
         if *writing || lacking.front() != Some(&(file, offset)) {
             point!(PieceOutOfTurn);
             return;
@@ -251,109 +253,110 @@ impl Machine {
     ) {
         let Some(transfer) = self.transfer_at(staging) else { return };
         let bytes = transfer.manifest.files.get(file as usize).map_or(0, |file| file.bytes);
-        let Step::Fetching { lacking, writing } = &mut transfer.step else { return };
+        let Stage::Fetching { lacking, writing } = &mut transfer.stage else { return };
         let Some((_, offset)) = lacking.front_mut().filter(|(first, _)| *first == file) else { return };
         *writing = false;
         *offset = next_offset;
         if next_offset >= bytes {
             lacking.pop_front();
         }
-        self.ask_for_next_piece(cx);
+        self.request_next_piece(cx);
     }
 
-    /// Asks the sender for the next piece, or has the files verified if none is lacking.
-    fn ask_for_next_piece<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    /// Requests the next piece, or has the files verified if none is lacking.
+    fn request_next_piece<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
         let Some(transfer) = &mut self.transfer else { return };
-        let Step::Fetching { lacking, writing: false } = &transfer.step else { return };
+        let Stage::Fetching { lacking, writing: false } = &transfer.stage else { return };
         match lacking.front().copied() {
             Some((file, offset)) => {
                 let stream = transfer.stream;
                 cx.send(transfer.from, PeerMessage::SnapshotWant { shard: self.shard, stream, file, offset });
             }
             None => {
-                transfer.step = Step::Verifying;
+                transfer.stage = Stage::Verifying;
                 let job = CheckpointJob::Verify { replica: self.replica, staging: transfer.staging };
                 cx.start_job(job);
             }
         }
     }
 
-    /// The staged files are those of the manifest. They are given to raft, or to a replica without state.
+    /// The staged files are those of the manifest. raft gets the snapshot now. A replica without a state takes
+    /// the files without raft: then this returns what it must install.
     ///
     /// # Errors
     /// If the snapshot proves that this replica's log is not the group's.
-    pub(crate) fn verified<S: StateStore>(
+    pub(super) fn verified<S: StateStore>(
         &mut self,
         staging: StagingId,
         header: &StateHeader,
+        phase: &Phase,
         consensus: &mut Consensus,
         cx: &mut Context<'_, S>,
-    ) -> Result<(), Fault> {
-        let Some(transfer) = self.transfer_at(staging) else { return Ok(()) };
+    ) -> Result<Option<Install>, Fault> {
+        let Some(transfer) = self.transfer_at(staging) else { return Ok(None) };
         let configuration = header.configurations.last().map(|(_, configuration)| configuration.clone());
-        let is_expected = matches!(transfer.step, Step::Verifying)
+        let is_expected = matches!(transfer.stage, Stage::Verifying)
             && !consensus.is_installing()
             && (header.index, header.term) == (transfer.manifest.index, transfer.manifest.term);
         let Some(configuration) = configuration.filter(|_| is_expected) else {
-            self.drop_transfer(false, cx);
-            return Ok(());
+            self.drop_transfer(StreamEnd::Failed, cx);
+            return Ok(None);
         };
         let Some(message) = &mut transfer.message else {
-            self.take_state(configuration, consensus, cx);
-            return Ok(());
+            return Ok(self.take_state(configuration, phase, consensus, cx));
         };
         let (index, term) = (header.index, header.term);
         message.snapshot = Some(Box::new(SnapshotMark { index, term, configuration }));
         let (from, message, digest) = (transfer.from, message.clone(), transfer.manifest.digest);
-        transfer.step = Step::Stepped;
-        // The log went on while the files came: an entry that was decided meanwhile may differ from the snapshot.
-        match consensus.judge(from, &message, cx.map) {
+        transfer.stage = Stage::Stepped;
+        // The log went on while the files came: an entry that was committed meanwhile may differ from the snapshot.
+        match validate::judge(consensus, from, &message, cx.map) {
             Verdict::Quarantine(reason) => {
-                self.drop_transfer(false, cx);
+                self.drop_transfer(StreamEnd::Failed, cx);
                 return Err(Fault::BadLog(reason));
             }
             Verdict::Step => consensus.step_snapshot(&message, staging, digest, header.level),
-            Verdict::Drop | Verdict::Refuse(_) => self.drop_transfer(false, cx),
+            Verdict::Drop | Verdict::Refuse(_) => self.drop_transfer(StreamEnd::Failed, cx),
         }
-        Ok(())
+        Ok(None)
     }
 
     /// raft had no need of the snapshot: the log went on meanwhile. That is a success for the sender.
     pub(crate) fn snapshot_refused<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
         point!(SnapshotOvertaken);
-        self.drop_transfer(true, cx);
+        self.drop_transfer(StreamEnd::Complete, cx);
     }
 
-    /// The block with the install is synced: the files are switched, and loaded.
-    pub(crate) fn install_synced<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    /// The block with the install is synced: the sender has succeeded.
+    pub(super) fn install_synced<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
         if let Some(transfer) = self.transfer.take() {
-            self.end_stream(transfer.from, transfer.stream, true, cx);
+            self.end_stream(transfer.from, transfer.stream, StreamEnd::Complete, cx);
         }
-        self.load(consensus, cx);
     }
 
     /// A replica without state takes over a checkpoint that its own log goes on from.
     fn take_state<S: StateStore>(
         &mut self,
         configuration: Configuration,
-        consensus: &mut Consensus,
+        phase: &Phase,
+        consensus: &Consensus,
         cx: &mut Context<'_, S>,
-    ) {
-        let Some(transfer) = &self.transfer else { return };
+    ) -> Option<Install> {
+        let transfer = self.transfer.as_ref()?;
         let (index, term) = (transfer.manifest.index, transfer.manifest.term);
-        let fits = matches!(self.phase, Phase::Stateless)
+        let fits = matches!(phase, Phase::Stateless)
             && consensus.log().boundary().index <= index
             && index <= consensus.handed_out()
             && consensus.log().term_at(index) == Some(term);
         if !fits {
-            return self.drop_transfer(false, cx);
+            self.drop_transfer(StreamEnd::Failed, cx);
+            return None;
         }
         let (staging, digest) = (transfer.staging, transfer.manifest.digest);
         point!(StateTaken);
-        self.end_stream(transfer.from, transfer.stream, true, cx);
+        self.end_stream(transfer.from, transfer.stream, StreamEnd::Complete, cx);
         self.transfer = None;
-        self.begin_install(Install { index, term, configuration, staging, digest }, consensus);
-        self.load(consensus, cx);
+        Some(Install { index, term, configuration, staging, digest })
     }
 
     /// Staging can't be made, or its files are not those of the manifest.
@@ -365,54 +368,63 @@ impl Machine {
     ) {
         if self.transfer_at(staging).is_some() && !consensus.is_installing() {
             point!(StagingFailed);
-            self.drop_transfer(false, cx);
+            self.drop_transfer(StreamEnd::Failed, cx);
         }
     }
 
-    /// Each tick: asks again for a piece that does not come, and for a checkpoint if there is none.
-    pub(crate) fn tick_transfer<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    /// Each tick: requests again a piece that does not come, and a checkpoint if there is none.
+    pub(super) fn tick<S: StateStore>(&mut self, phase: &Phase, consensus: &Consensus, cx: &mut Context<'_, S>) {
         let Some(transfer) = &mut self.transfer else {
             self.tick_partial(cx);
-            return self.ask_for_state(consensus, cx);
+            return self.request_state(phase, consensus, cx);
         };
+        debug_assert!(self.partial.is_none(), "a replica stages one checkpoint at a time");
+        debug_assert!(
+            !matches!(transfer.stage, Stage::Stepped) || consensus.is_installing(),
+            "a transfer ends when raft has refused or installed its snapshot"
+        );
         transfer.ticks += 1;
-        let ticks_max = cx.settings.stream_ticks(matches!(transfer.step, Step::Verifying));
-        if transfer.ticks > ticks_max && !matches!(transfer.step, Step::Stepped) {
+        let ticks_max = cx.settings.stream_ticks(matches!(transfer.stage, Stage::Verifying));
+        if transfer.ticks > ticks_max && !matches!(transfer.stage, Stage::Stepped) {
             point!(StreamTooLong);
             return self.suspend_transfer(cx);
         }
-        match transfer.step {
-            Step::Fetching { .. } => {
+        match transfer.stage {
+            Stage::Fetching { .. } => {
                 transfer.quiet_ticks += 1;
                 if transfer.quiet_ticks > QUIET_TICKS_MAX {
                     point!(StreamStalled);
                     self.suspend_transfer(cx);
-                } else if transfer.quiet_ticks.is_multiple_of(ASK_AGAIN_TICKS) {
+                } else if transfer.quiet_ticks.is_multiple_of(RESEND_TICKS) {
                     point!(PieceAskedAgain);
-                    self.ask_for_next_piece(cx);
+                    self.request_next_piece(cx);
                 }
             }
             // The checkpoint thread is at work here: the sender must not take the silence for an end.
-            Step::Staging | Step::Verifying if transfer.ticks.is_multiple_of(ASK_AGAIN_TICKS) => {
+            Stage::Staging | Stage::Verifying if transfer.ticks.is_multiple_of(RESEND_TICKS) => {
                 let (stream, file) = (transfer.stream, KEEP_STREAM);
                 cx.send(transfer.from, PeerMessage::SnapshotWant { shard: self.shard, stream, file, offset: 0 });
             }
-            Step::Staging | Step::Verifying | Step::Stepped => {}
+            Stage::Staging | Stage::Verifying | Stage::Stepped => {}
         }
     }
 
-    fn ask_for_state<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
-        if !matches!(self.phase, Phase::Stateless) || !self.checkpointing.is_time_to_ask(ASK_AGAIN_TICKS) {
+    /// Without a state: requests one from a peer, at once and then now and again.
+    fn request_state<S: StateStore>(&mut self, phase: &Phase, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        if !matches!(phase, Phase::Stateless) {
             return;
         }
+        self.stateless_ticks += 1;
+        let (at_least, at_most) = (consensus.log().boundary().index, consensus.handed_out());
         // A new replica has no log that could go on from another's state. raft sends it a snapshot.
-        if consensus.log().boundary().index == LogIndex(0) {
+        if self.stateless_ticks % RESEND_TICKS != 1 || at_least == LogIndex(0) {
             return;
         }
         // Another peer each time: the last one may be without state itself, or have given its replica up.
-        if let Some(to) = self.checkpointing.next_to_ask(&consensus.other_nodes()) {
-            let (at_least, at_most) = (consensus.log().boundary().index, consensus.handed_out());
-            cx.send(to, PeerMessage::StateAsk { shard: self.shard, at_least, at_most });
+        self.requests = self.requests.wrapping_add(1);
+        let peers = consensus.other_nodes();
+        if let Some(to) = peers.get(self.requests % peers.len().max(1)) {
+            cx.send(*to, PeerMessage::StateAsk { shard: self.shard, at_least, at_most });
         }
     }
 
@@ -422,15 +434,15 @@ impl Machine {
 
     /// Ends the stream, and keeps the pieces that have come for the next one.
     fn suspend_transfer<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
-        let step = self.transfer.as_ref().map(|transfer| &transfer.step);
+        let stage = self.transfer.as_ref().map(|transfer| &transfer.stage);
         // Files that are being verified may turn out to be others than the manifest's, or whole when there is no stream
         // to take them.
-        if !matches!(step, Some(Step::Staging | Step::Fetching { .. })) {
-            return self.drop_transfer(false, cx);
+        if !matches!(stage, Some(Stage::Staging | Stage::Fetching { .. })) {
+            return self.drop_transfer(StreamEnd::Failed, cx);
         }
         let Some(transfer) = self.transfer.take() else { return };
         self.partial = Some(PartialTransfer { staging: transfer.staging, ticks: 0 });
-        self.end_stream(transfer.from, transfer.stream, false, cx);
+        self.end_stream(transfer.from, transfer.stream, StreamEnd::Failed, cx);
     }
 
     /// Each tick: throws staging away if no stream has gone on with it for too long, or if the disk is full.
@@ -445,14 +457,14 @@ impl Machine {
         }
     }
 
-    fn drop_transfer<S: StateStore>(&mut self, complete: bool, cx: &mut Context<'_, S>) {
+    fn drop_transfer<S: StateStore>(&mut self, end: StreamEnd, cx: &mut Context<'_, S>) {
         let Some(transfer) = self.transfer.take() else { return };
         let job = CheckpointJob::Discard { replica: self.replica, staging: transfer.staging };
         cx.start_job(job);
-        self.end_stream(transfer.from, transfer.stream, complete, cx);
+        self.end_stream(transfer.from, transfer.stream, end, cx);
     }
 
-    fn end_stream<S: StateStore>(&self, to: NodeId, stream: u64, complete: bool, cx: &mut Context<'_, S>) {
-        cx.send(to, PeerMessage::SnapshotEnd { shard: self.shard, stream, complete });
+    fn end_stream<S: StateStore>(&self, to: NodeId, stream: u64, end: StreamEnd, cx: &mut Context<'_, S>) {
+        cx.send(to, PeerMessage::SnapshotEnd { shard: self.shard, stream, complete: end == StreamEnd::Complete });
     }
 }

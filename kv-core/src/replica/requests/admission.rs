@@ -10,16 +10,16 @@ use super::{
 use crate::{
     model::{
         command::{Action, Command, Condition, Transaction, Write, two_phase::Step},
-        error::{Error, ErrorKind},
+        error::{Error, ErrorKind, RETRY_MUCH_LATER_MS, RETRY_SOON_MS},
         level::Level,
         transaction::TRANSACTION_BYTES_MAX,
-        types::{Epoch, Key, META_SHARD, NodeId},
+        types::{Epoch, Key, LogTime, META_SHARD, NodeId},
     },
     replica::{
         consensus::Consensus,
         machine::{Machine, Phase},
     },
-    state::Tree,
+    state::{ShardState, Tree},
     storage::disk::{StateStore, StoreError},
     turn::{
         Context, ShardPressure, WriteKind,
@@ -27,9 +27,14 @@ use crate::{
     },
 };
 
-/// Commands that wait for a shard past which a node queues none of its own; it asks again later. While a leader reaches no
+/// Commands that wait for a shard past which a node queues none of its own; it retries later. While a leader reaches no
 /// majority, it gives such commands again and again, and all nodes tell the meta shard how they are reached.
 pub const OWN_COMMANDS_MAX: usize = 16;
+
+/// A client retries after so many milliseconds if the cause ends with one of the shard's next commits.
+const NEXT_COMMIT_RETRY_MS: u64 = 10;
+/// The same if the nodes have to agree on a new level first.
+const LEVEL_RETRY_MS: u64 = 200;
 
 impl Requests {
     /// Takes a request; answers it now, or later, exactly once.
@@ -52,6 +57,10 @@ impl Requests {
             return Ok(());
         }
         let Request { id, epoch, deadline, operation, .. } = request;
+        debug_assert!(
+            !machine.is_quarantined() || matches!(operation, Operation::TransferLeader { .. }),
+            "no request waits for a replica that is out of service"
+        );
         let waiting = Waiting { request: id, deadline, answered: false };
         let read = |target, consistency| Read { request: id, target, epoch, consistency, deadline, asked: false };
         match operation {
@@ -72,7 +81,9 @@ impl Requests {
                     cx,
                 );
             }
-            Operation::Changes(request) => self.queue_changes(read(Target::Changes(request), Consistency::Stale), cx),
+            Operation::Changes(request) => {
+                self.ranges.queue_changes(read(Target::Changes(request), Consistency::Stale), cx)
+            }
             Operation::Transact(transaction) => {
                 let command = Command::Transact(transaction);
                 self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
@@ -115,12 +126,12 @@ impl Requests {
     ) -> Result<(), Error> {
         if self.len() >= cx.settings.waiting_requests_max {
             point!(TooManyWaited);
-            return Err(Error::overloaded("too many requests wait for this shard", 50));
+            return Err(Error::overloaded("too many requests wait for this shard", RETRY_SOON_MS));
         }
         if matches!(request.operation, Operation::Page { .. } | Operation::Changes(_))
-            && self.ranges.len() + self.watches.len() >= cx.settings.waiting_requests_max
+            && self.ranges.len() >= cx.settings.waiting_requests_max
         {
-            return Err(Error::overloaded("too many scans and watches wait for this shard", 50));
+            return Err(Error::overloaded("too many scans and watches wait for this shard", RETRY_SOON_MS));
         }
         if request.deadline <= cx.now {
             point!(CameTooLate);
@@ -162,8 +173,9 @@ impl Requests {
         }
     }
 
-    /// Counts the values that a write or a transaction would return now against the turn's bound for answers. If that is reached,
-    /// it refuses the request and returns false. A write that is done must be answered, however much its client has to read.
+    /// Counts the values that a write or a transaction would return now against the turn's bound for answers. If that
+    /// is reached, it refuses the request and returns false. A write that is done must be answered, however much its
+    /// client has to read.
     ///
     /// # Errors
     /// If the key index fails. The request is answered.
@@ -213,6 +225,11 @@ impl Requests {
         self.proposals.has_expiry()
     }
 
+    /// Takes the locked keys out of all that are due. They go to no other transaction while they stay due.
+    pub(crate) fn spare_locked(&mut self, due: &mut Vec<(LogTime, Key)>, state: &ShardState) {
+        self.blocked.spare_locked(due, state);
+    }
+
     /// Queues an expiry, whatever else waits.
     pub(crate) fn queue_expiry(&mut self, command: Command) {
         self.proposals.queue(Queued::own(command));
@@ -232,7 +249,7 @@ impl Requests {
             }
             return answered;
         }
-        // A leader proves itself for a bounded read as for a linearizable one: it has no other replica to ask.
+        // A leader proves itself for a bounded read as for a linearizable one: it has nobody to probe.
         if consensus.leads() || read.consistency == Consistency::Linearizable {
             self.reads.waiting.push(Waiter::Read(read));
         } else {
@@ -299,7 +316,8 @@ impl Requests {
         transaction.keys().take(1).try_for_each(|key| check_row(state, epoch, key, consensus, cx))
     }
 
-    /// Steps that free locks are taken even where writes are refused. Otherwise a full disk would block keys of other shards.
+    /// Steps that free locks are taken even where writes are refused. Otherwise a full disk would block keys of other
+    /// shards.
     fn check_step<S: StateStore>(
         &self,
         step: &Step,
@@ -316,7 +334,7 @@ impl Requests {
         match step.transaction() {
             Some(transaction) => self.check_room(kind_of(transaction), consensus, machine, cx)?,
             None if self.proposals.has_room() => {}
-            None => return Err(Error::overloaded("the shard's leadership is being handed over", 50)),
+            None => return Err(Error::overloaded("the shard's leadership is being handed over", RETRY_SOON_MS)),
         }
         check_extended(machine, step.level(), step.needs_time(), consensus)
     }
@@ -352,7 +370,7 @@ impl Requests {
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
         if state.level() < Level::GENERATIONS && cx.pressure.sessions_bytes() >= cx.settings.node_sessions_bytes_max() {
             let message = "the node holds as many sessions as it may; upgrade all nodes, so that they drop old ones";
-            return Err(Error::overloaded(message, 1_000));
+            return Err(Error::overloaded(message, RETRY_MUCH_LATER_MS));
         }
         let Some(key) = key else { return Ok(()) };
         check_row(state, None, key, consensus, cx)?;
@@ -360,7 +378,7 @@ impl Requests {
         let is_planned = cx.map.map().members.splits.contains_key(&self.shard);
         if self.proposals.has_split() || (is_planned && state.applied().1 != consensus.term()) {
             return Err(Error::not_applied(ErrorKind::NoQuorum, "the shard is being split")
-                .with(|detail| detail.retry_after_ms = Some(10)));
+                .with(|detail| detail.retry_after_ms = Some(NEXT_COMMIT_RETRY_MS)));
         }
         Ok(())
     }
@@ -375,7 +393,7 @@ impl Requests {
     ) -> Result<(), Error> {
         let shard = ShardPressure {
             is_log_full: machine.is_log_full(consensus, cx),
-            is_unconfirmed_full: machine.is_unconfirmed_full(),
+            is_unconfirmed_full: machine.marks.is_unconfirmed_full(),
             is_queue_full: !self.proposals.has_room(),
         };
         cx.pressure.admit(kind, shard)
@@ -413,16 +431,19 @@ fn check_leading<S: StateStore>(consensus: &Consensus, machine: &Machine, cx: &C
 fn check_extended(machine: &Machine, level: Level, needs_time: bool, consensus: &Consensus) -> Result<(), Error> {
     let state = machine.state().ok_or_else(|| not_serving(machine))?;
     let (message, retry_ms) = if state.level() < level {
-        ("the nodes have not agreed yet that they all can do this; all must run, with a version that can", 200)
+        (
+            "the nodes have not agreed yet that they all can do this; all must run, with a version that can",
+            LEVEL_RETRY_MS,
+        )
     } else if needs_time && (state.applied().1 != consensus.term() || machine.asks_for_time()) {
-        ("the shard's new leader is catching up", 10)
+        ("the shard's new leader is catching up", NEXT_COMMIT_RETRY_MS)
     } else {
         return Ok(());
     };
     Err(Error::not_applied(ErrorKind::NoQuorum, message).with(|detail| detail.retry_after_ms = Some(retry_ms)))
 }
 
-/// The durability that the caller asked for, or else the cluster's default. A write that can't be async is sync then.
+/// The durability that the caller requested, or else the cluster's default. A write that can't be async is sync then.
 fn durability_of(write: &Write, asked: Option<Durability>, default: Durability) -> Durability {
     let can_be_async = write.condition == Condition::Always && !write.return_previous && !write.action.has_result();
     asked.unwrap_or(if can_be_async { default } else { Durability::Sync })
@@ -461,7 +482,7 @@ mod tests {
         }
         for write in others {
             assert_eq!(durability_of(&write, None, Async), Sync);
-            // It is refused, as it can't be what was asked for.
+            // It is refused, as it can't be what was requested.
             assert_eq!(durability_of(&write, Some(Async), Sync), Async);
         }
     }

@@ -1,16 +1,16 @@
-//! Answers: to writes whose entry is applied, to reads whose index is, and to questions whether a write became durable.
+//! Answers: to writes whose entry is applied, to reads whose index is, and to requests that wait for a write to become
+//! durable.
 
 use super::{
-    OwnGeneration, Requests,
+    Requests,
     proposals::Waiting,
-    ranges::{Proof, RangeRead},
     reads::{Proven, Read, Target, Waiter},
     refusals::{check_row, hint, not_serving},
 };
 use crate::{
     model::{
         command::{ClusterOutcome, Command, CommandOutcome, NotChanged, Transaction},
-        error::{Error, ErrorKind},
+        error::{Error, ErrorKind, RETRY_AT_ONCE_MS},
         types::{Entry, Revision, Token},
         users::Refused,
     },
@@ -49,8 +49,9 @@ impl Requests {
             }
             return Ok(());
         }
+        debug_assert_eq!(proposed.waiting.len(), outcomes.len(), "index and term identify the entry that was proposed");
         if let [Command::BeginGeneration(_)] = commands[..] {
-            self.generation = OwnGeneration::Applied;
+            self.proposals.note_generation_applied();
         }
         let token = Token { shard: self.shard, term, index };
         let mut looked_up = Ok(());
@@ -89,7 +90,7 @@ impl Requests {
         looked_up
     }
 
-    /// For a write that asked for the previous entry and met a conflict at this revision: the entry, if the key still
+    /// For a write that requested the previous entry and met a conflict at this revision: the entry, if the key still
     /// holds it.
     ///
     /// Invariant: the entry is read when the answer is made. No session remembers it and no digest knows of it, so that
@@ -112,7 +113,7 @@ impl Requests {
         Ok(entry)
     }
 
-    /// Answers the reads for which the state is new enough, and the questions that are decided.
+    /// Answers the reads for which the state is new enough, and the waits for durability that have ended.
     ///
     /// # Errors
     /// If the key index fails. The reads that are left are answered from the state that is loaded then.
@@ -131,7 +132,7 @@ impl Requests {
     /// The state has applied up to here: a probe for this index, or one before it, has proven the state's age.
     pub(crate) fn settle_probe(&mut self, machine: &Machine) {
         if let Some(applied) = machine.applied() {
-            self.reads.settle_probe(applied);
+            self.reads.follower.settle_probe(applied);
         }
     }
 
@@ -175,6 +176,7 @@ impl Requests {
         }
         let is_probing = self.reads.is_probing();
         for read in std::mem::take(&mut self.reads.follower.waiting) {
+            debug_assert_ne!(read.consistency, Consistency::Linearizable, "no probe proves a linearizable read");
             let age = self.age_if_fresh(read.consistency, cx).filter(|_| failed.is_ok());
             if let Some(age) = age {
                 failed = self.answer_read(&read, age, consensus, machine, cx);
@@ -225,9 +227,9 @@ impl Requests {
     /// Arc and epoch are checked here, against the replicated state.
     ///
     /// Invariant: a turn reads a bounded number of bytes for its answers. Past it reads are refused as overloaded.
-    /// Small requests may ask for large values, and nothing can be counted against a client before its answer is made.
+    /// Small requests may read large values, and nothing can be counted against a client before its answer is made.
     #[inline]
-    pub(super) fn answer_from<S: StateStore>(
+    fn answer_from<S: StateStore>(
         &mut self,
         state: &ShardState,
         read: &Read,
@@ -235,14 +237,14 @@ impl Requests {
         (consensus, machine): (&Consensus, &Machine),
         cx: &mut Context<'_, S>,
     ) -> Result<(), StoreError> {
+        debug_assert!(!machine.is_disputed(), "a state in dispute is shown to nobody");
+        debug_assert!(
+            read.consistency == Consistency::Stale
+                || age_micros.is_some_and(|age| age_if_within(read.consistency, age) == Some(age)),
+            "a read is answered only from a state that is proven to be new enough"
+        );
         let (Target::Entry(key) | Target::Ttl(key)) = &read.target else {
-            self.ranges.push_back(RangeRead {
-                read: read.clone(),
-                index: state.applied().0,
-                ticks: 0,
-                ticks_max: 0,
-                proof: Proof::Given,
-            });
+            self.ranges.queue_proven(read.clone(), state.applied().0);
             return Ok(());
         };
         let result = match check_row(state, read.epoch, key, consensus, cx) {
@@ -273,7 +275,7 @@ impl Requests {
         Ok(())
     }
 
-    /// Answers the questions whose write is decided.
+    /// Answers the waits for durability whose write is committed or lost.
     pub(super) fn answer_durable_waits<S: StateStore>(&mut self, state: &ShardState, cx: &mut Context<'_, S>) {
         self.durable_waits.retain(|wait| {
             let result = match state.durability(wait.token) {
@@ -289,11 +291,70 @@ impl Requests {
             false
         });
     }
+
+    /// Whether requests wait for locks that are gone.
+    #[inline]
+    pub(crate) fn can_unblock(&self, machine: &Machine) -> bool {
+        self.blocked.has_freed(machine)
+    }
+
+    /// Answers the reads whose locks are gone, and queues such writes again.
+    ///
+    /// # Errors
+    /// If the key index fails. The reads that are left are answered from the state that is loaded then.
+    pub(crate) fn unblock<S: StateStore>(
+        &mut self,
+        consensus: &Consensus,
+        machine: &Machine,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), StoreError> {
+        let Some(state) = machine.state() else { return Ok(()) };
+        let mut answered = Ok(());
+        for lock in self.blocked.freed(machine).collect::<Vec<_>>() {
+            let (reads, writes) = self.blocked.take(lock);
+            writes.into_iter().for_each(|queued| self.proposals.queue(queued));
+            for blocked in reads {
+                if let Some(lock) = blocked.next_lock(state).or(answered.is_err().then_some(lock)) {
+                    self.blocked.wait_again(blocked, lock, state);
+                    continue;
+                }
+                let age_micros = blocked.age_micros(cx.now);
+                if age_micros.is_none() {
+                    self.reads.too_late.push(blocked.read);
+                    continue;
+                }
+                answered = self.answer_from(state, &blocked.read, age_micros, (consensus, machine), cx);
+                if answered.is_err() {
+                    self.blocked.wait_again(blocked, lock, state);
+                }
+            }
+        }
+        answered
+    }
+
+    /// Answers reads of ranges, as far as the turn's budget allows.
+    ///
+    /// # Errors
+    /// If the key index fails. The reads that are left are answered from the state that is loaded then.
+    #[inline]
+    pub(crate) fn answer_ranges<S: StateStore>(
+        &mut self,
+        consensus: &Consensus,
+        machine: &mut Machine,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), StoreError> {
+        self.ranges.answer(&mut self.reads, consensus, machine, cx)
+    }
+
+    /// Whether reads of ranges wait only for their turn.
+    pub(crate) fn has_ranges_to_read(&self, machine: &Machine) -> bool {
+        self.ranges.has_ranges_to_read(machine)
+    }
 }
 
 /// The refusal once a turn has read as many bytes of values as it may.
 pub(super) fn too_many_answers() -> Error {
-    Error::overloaded("more was asked for at once than the node may hold; ask again a little later", 20)
+    Error::overloaded("more was asked for at once than the node may hold; ask again a little later", RETRY_AT_ONCE_MS)
 }
 
 fn answer_of<S: StateStore>(
@@ -313,7 +374,7 @@ fn answer_of<S: StateStore>(
         CommandOutcome::Transacted(transacted) => Ok(Answer::Transacted(transacted)),
         CommandOutcome::TooLarge => Err(Transaction::too_large()),
         CommandOutcome::Stepped(stepped) => Ok(Answer::Stepped(Box::new(stepped.answer))),
-        CommandOutcome::Locked => Err(Error::overloaded("a transaction has locked the key", 20)),
+        CommandOutcome::Locked => Err(Error::overloaded("a transaction has locked the key", RETRY_AT_ONCE_MS)),
         CommandOutcome::NodeDescribed
         | CommandOutcome::Timed
         | CommandOutcome::Expired(_)
@@ -338,7 +399,7 @@ fn answer_of<S: StateStore>(
         CommandOutcome::SessionFull => {
             let message = "the session has 1,024 writes open above its floor; raise the floor to the lowest number that is \
                            still waited for";
-            Err(Error::overloaded(message, 20))
+            Err(Error::overloaded(message, RETRY_AT_ONCE_MS))
         }
         CommandOutcome::NotInArc => {
             let (row, leader) = hint(consensus, cx);

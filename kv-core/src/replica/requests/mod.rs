@@ -1,36 +1,31 @@
 //! The requests that wait for one replica: writes until their entry is applied, reads until the state is proven to be
-//! new enough.
+//! new enough. Each gets exactly one answer.
 //!
-//! - [`admission`]: a request is refused at once with the reason, or queued.
-//! - [`proposals`]: queued commands become entries of the log, of the size that [`entry_size`] allows.
-//! - [`reads`]: rounds and [`probes`] prove how new the state must be. A [`lease`] saves rounds.
-//! - [`answers`]: each request gets its answer, exactly once.
-//! - [`ranges`]: pages and changes are read, within a budget for each turn. [`watches`]: requests wait for changes.
-//! - [`blocked`]: reads and writes wait for the locks of transactions over shards.
-//! - [`refusals`]: the errors for requests that this replica can't serve.
+//! [`admission`] refuses a request at once, with one of the [`refusals`], or puts it into one of four queues:
+//!
+//! - [`proposals`]: commands on their way into the log.
+//! - [`reads`]: reads that wait for the proof that the state is new enough.
+//! - [`ranges`]: scans and watches, which share a budget in each turn.
+//! - [`blocked`]: reads and writes that wait for the lock of a transaction over shards.
+//!
+//! [`answers`] takes requests out of them when the state has moved on. This file has what concerns all queues: ticks,
+//! deadlines, and the loss of the leadership or of the state.
 
 mod admission;
 mod answers;
 mod blocked;
-mod entry_size;
-mod lease;
-mod probes;
 mod proposals;
 mod ranges;
 mod reads;
 mod refusals;
-mod watches;
-
-use std::collections::VecDeque;
 
 pub use self::admission::OWN_COMMANDS_MAX;
 use self::{
     blocked::Blocked,
     proposals::Proposals,
-    ranges::RangeRead,
+    ranges::Ranges,
     reads::{Read, Reads, Waiter},
     refusals::{not_leading, not_serving},
-    watches::Watches,
 };
 use super::{
     consensus::{Consensus, RoleChange},
@@ -39,10 +34,10 @@ use super::{
 use crate::{
     model::{
         error::{Error, ErrorKind, Outcome},
-        types::{LogIndex, META_SHARD, ReplicaId, RequestId, ShardId, Term, Time, Token},
+        types::{LogIndex, NodeId, ReplicaId, RequestId, ShardId, Time, Token},
     },
     storage::disk::StateStore,
-    turn::{Context, io::Consistency},
+    turn::{Context, io::Consistency, message::PeerMessage},
 };
 
 /// The requests that wait for one replica.
@@ -51,23 +46,10 @@ pub(crate) struct Requests {
     replica: ReplicaId,
     proposals: Proposals,
     reads: Reads,
-    /// Reads of ranges that need no further proof, oldest first.
-    ranges: VecDeque<RangeRead>,
-    /// Ticks for which they have had no turn.
-    starved_ticks: u64,
-    watches: Watches,
+    ranges: Ranges,
     blocked: Blocked,
     /// Requests that ask whether a write became durable.
     durable_waits: Vec<DurableWait>,
-    generation: OwnGeneration,
-}
-
-/// How far a replica is with the generation that it owes since it was opened; see [`crate::state::record::generations`].
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum OwnGeneration {
-    Owed,
-    Proposed(Term),
-    Applied,
 }
 
 struct DurableWait {
@@ -78,23 +60,19 @@ struct DurableWait {
 
 impl Requests {
     pub(crate) fn new(shard: ShardId, replica: ReplicaId) -> Self {
-        let (proposals, reads) = (Proposals::default(), Reads::default());
         Self {
             shard,
             replica,
-            proposals,
-            reads,
-            ranges: VecDeque::new(),
-            starved_ticks: 0,
-            watches: Watches::default(),
+            proposals: Proposals::new(shard),
+            reads: Reads::default(),
+            ranges: Ranges::new(shard, replica),
             blocked: Blocked::default(),
             durable_waits: Vec::new(),
-            generation: if shard == META_SHARD { OwnGeneration::Applied } else { OwnGeneration::Owed },
         }
     }
 
-    /// How many requests wait, but for scans and watches. Unless they wait for a lock, those have a bound of their own, so
-    /// that they keep no write out.
+    /// How many requests wait, but for scans and watches. Unless they wait for a lock, those have a bound of their own,
+    /// so that they keep no write out.
     pub(crate) fn len(&self) -> usize {
         self.proposals.len() + self.reads.len() + self.blocked.len() + self.durable_waits.len()
     }
@@ -104,33 +82,35 @@ impl Requests {
         self.proposals.len() == 0
             && self.reads.is_idle()
             && self.durable_waits.is_empty()
-            && self.ranges.is_empty()
             && self.blocked.len() == 0
-            && self.watches.is_idle()
+            && self.ranges.is_idle()
     }
 
-    /// Whether writes that were acknowledged early are still undecided.
-    pub(crate) fn has_undecided(&self) -> bool {
-        self.proposals.has_undecided()
+    /// Whether writes that were acknowledged early are still uncommitted.
+    pub(crate) fn has_uncommitted_async(&self) -> bool {
+        self.proposals.has_uncommitted_async()
     }
 
     /// Counts ticks that passed while no request waited.
     pub(crate) fn pass(&mut self, ticks: u64) {
         self.reads.pass(ticks);
-        self.watches.pass(ticks);
+        self.ranges.watches.pass(ticks);
     }
 
-    /// One tick of the logical clock: requests whose deadline has passed are answered, and questions without an answer
-    /// are asked again.
+    /// One tick of the logical clock: requests whose deadline has passed are answered, and rounds and probes without an
+    /// answer are resent.
     pub(crate) fn tick<S: StateStore>(&mut self, consensus: &Consensus, machine: &Machine, cx: &mut Context<'_, S>) {
         self.expire(cx);
         self.reads.tick(cx.settings.heartbeat_ticks, consensus.leads());
-        self.starved_ticks = if self.ranges.is_empty() { 0 } else { self.starved_ticks + 1 };
-        self.tick_watches(consensus, machine, cx);
-        self.ask_probe(true, consensus, machine, cx);
+        self.ranges.tick(self.reads.follower.fresh_as_of, consensus, machine, cx);
+        self.reads.follower.tick(cx.settings.election_ticks);
+        // A replica that has just started probes once, to learn when it has caught up.
+        if self.needs_probe(cx.now) || (consensus.needs_current_index() && machine.state().is_some()) {
+            self.probe(consensus, cx);
+        }
     }
 
-    /// Role, term or leader have changed. Reads are asked for anew; writes of a leader that was deposed have an unknown
+    /// Role, term or leader have changed. Reads need a new proof; writes of a leader that was deposed have an unknown
     /// outcome.
     pub(crate) fn role_changed<S: StateStore>(
         &mut self,
@@ -145,12 +125,13 @@ impl Requests {
             }
         }
         if change.leads {
-            // The new leader has no other to ask: it proves itself.
+            // The new leader has nobody to probe: it proves itself.
             let waiting = std::mem::take(&mut self.reads.follower.waiting);
             point!(ReadMovedToTheLeader if !waiting.is_empty());
             self.reads.waiting.extend(waiting.into_iter().map(Waiter::Read));
         } else {
             self.refuse_what_needs_a_leader(consensus, cx);
+            debug_assert!(!self.has_uncommitted_async(), "only a leader has writes that it acknowledged early");
         }
     }
 
@@ -182,8 +163,8 @@ impl Requests {
     /// Answers all requests that wait for the state, which may not come soon or is not to be shown.
     ///
     /// Invariant: requests are answered at once when the state must come from a peer, or is in dispute. Commands that
-    /// were never proposed are answered as not applied, proposed ones as unknown. The accounts of proposed commands
-    /// stay: they may still be decided, and reads must wait for those that were acknowledged.
+    /// were never proposed are answered as not applied, proposed ones as unknown. The totals of proposed commands
+    /// stay: they may still be committed, and reads must wait for those that were acknowledged.
     pub(crate) fn refuse_all<S: StateStore>(&mut self, machine: &Machine, cx: &mut Context<'_, S>) {
         let mut in_vain: Vec<RequestId> = Vec::new();
         self.proposals.retain_queued(|queued| {
@@ -206,6 +187,7 @@ impl Requests {
         for request in unknown {
             cx.reply(request, Err(not_serving(machine).with_outcome(Outcome::Unknown)));
         }
+        debug_assert_eq!(self.ranges.len() + self.blocked.len(), 0, "no client waits for a state that may not come");
     }
 
     /// The state is lost. The next one may be older, so the age that was proven is forgotten.
@@ -223,9 +205,7 @@ impl Requests {
         self.proposals.clock_went_back(micros);
         self.reads.clock_went_back(micros);
         self.blocked.clock_went_back(micros);
-        for range in self.ranges.iter_mut().chain(&mut self.watches.waiting) {
-            range.read.deadline = range.read.deadline.minus_micros(micros);
-        }
+        self.ranges.clock_went_back(micros);
         for wait in &mut self.durable_waits {
             wait.deadline = wait.deadline.minus_micros(micros);
         }
@@ -233,8 +213,7 @@ impl Requests {
 
     /// Keeps only the reads of clients for which `keep` says so.
     fn retain_reads(&mut self, mut keep: impl FnMut(&Read) -> bool) {
-        self.ranges.retain(|range| keep(&range.read));
-        self.watches.waiting.retain(|range| keep(&range.read));
+        self.ranges.retain(&mut keep);
         self.blocked.retain_reads(&mut keep);
         self.reads.retain(keep);
     }
@@ -279,6 +258,101 @@ impl Requests {
     /// The state was loaded at an index that this replica has not applied: the outcomes of the commands up to there
     /// will never be known here.
     pub(crate) fn state_loaded<S: StateStore>(&mut self, index: LogIndex, cx: &mut Context<'_, S>) {
-        self.give_up_proposals_up_to(index, cx);
+        self.proposals.give_up_to(index, cx);
+    }
+}
+
+/// What a turn sends to the log and to other replicas, and their answers.
+impl Requests {
+    /// Proposes the commands that were queued, and seeks a proof for the reads that wait: a round at the leader, a
+    /// probe elsewhere.
+    pub(crate) fn propose<S: StateStore>(
+        &mut self,
+        consensus: &mut Consensus,
+        machine: &Machine,
+        cx: &mut Context<'_, S>,
+    ) {
+        self.proposals.propose(consensus, machine, cx);
+        if consensus.leads() {
+            self.ranges.watches.tell_commit(consensus);
+            self.reads.begin_round(self.proposals.acknowledged_up_to(), consensus, cx);
+        } else if self.needs_probe(cx.now) {
+            self.probe(consensus, cx);
+        }
+    }
+
+    /// The first entry that this leader has proposed and not applied.
+    #[inline]
+    pub(crate) fn first_awaited(&self) -> Option<LogIndex> {
+        self.proposals.first_awaited()
+    }
+
+    /// Answers the proposed commands as unknown, since this replica leads no more.
+    pub(crate) fn give_up_proposals<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        self.proposals.give_up_all(consensus, cx);
+    }
+
+    /// Whether reads wait, and a round may be begun for them.
+    pub(crate) fn can_begin_round(&self, consensus: &Consensus) -> bool {
+        self.reads.can_begin_round(consensus)
+    }
+
+    /// The replica on another node has recognised this one in a round: true if that proves any reads.
+    ///
+    /// # Errors
+    /// If no honest node says so.
+    pub(crate) fn recognised(
+        &mut self,
+        from: NodeId,
+        number: u64,
+        lease_micros: u64,
+        consensus: &Consensus,
+    ) -> Result<bool, &'static str> {
+        self.reads.recognised(from, number, lease_micros, self.proposals.acknowledged_up_to(), consensus)
+    }
+
+    /// Whether reads or watches need a newer proof of this follower's state.
+    fn needs_probe(&self, now: Time) -> bool {
+        let follower = &self.reads.follower;
+        !follower.waiting.is_empty() || self.ranges.watches.need_a_probe(follower.fresh_as_of, now)
+    }
+
+    fn probe<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        if !consensus.leads() && !self.reads.is_probing() {
+            self.reads.follower.send_probe(!self.ranges.watches.is_idle(), consensus, cx);
+        }
+    }
+
+    /// Takes another replica's request for a current index.
+    pub(crate) fn probed<S: StateStore>(
+        &mut self,
+        from: NodeId,
+        probe: u64,
+        is_watched: bool,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) {
+        if !self.reads.queue_probe(from, probe, consensus, cx.settings) {
+            point!(ProbeRefused);
+            cx.send(from, PeerMessage::ReadProbeAnswer { shard: self.shard, probe, index: None });
+        } else if is_watched {
+            self.ranges.watches.follower_is_watched();
+        }
+    }
+
+    /// Takes the leader's answer to this replica's probe.
+    pub(crate) fn probe_answered<S: StateStore>(
+        &mut self,
+        from: NodeId,
+        number: u64,
+        index: Option<LogIndex>,
+        cx: &mut Context<'_, S>,
+    ) {
+        self.reads.follower.probe_answered(from, number, index, self.shard, cx);
+    }
+
+    /// Whether this replica, or a follower while it led, was watched in the last minutes.
+    pub(crate) fn was_watched(&self) -> bool {
+        self.ranges.watches.was_watched()
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     turn::Context,
 };
 
-/// How long a client should wait before it asks a shard without a leader again, in milliseconds.
+/// How long a client should wait before it retries at a shard without a leader, in milliseconds.
 pub(super) const NO_LEADER_RETRY_MS: u64 = 50;
 
 /// The shard's row and leader, which a refusal carries for the client's map.
@@ -58,8 +58,8 @@ pub(super) fn not_serving(machine: &Machine) -> Error {
     Error::not_applied(kind, message).with(|detail| detail.retry_after_ms = Some(NO_LEADER_RETRY_MS))
 }
 
-/// Checks arc and epoch against the replicated state. Once members can change, a row's epoch also grows when its replicas
-/// change, of which the state knows nothing: then only the key decides.
+/// Checks arc and epoch against the replicated state. Once members can change, a row's epoch also grows when its
+/// replicas change, of which the state knows nothing: then only the key decides.
 ///
 /// # Errors
 /// If the client's map is old.

@@ -1,6 +1,7 @@
 //! A summary of the changes that a history has forgotten: a few spans of keys, each with the place of its last change.
 //!
-//! A watch whose place is older than the history can go on if no forgotten change behind it can have been one of its keys.
+//! A watch whose place is older than the history can go on if no forgotten change behind it can have been one of its
+//! keys.
 //!
 //! Invariant: the summary errs only to one side. It may name keys that have not changed, and never misses one that has.
 

@@ -1,10 +1,11 @@
 //! The recent changes of a shard's keys, for watches.
 //!
-//! The history is in memory, and begins at the checkpoint from which the state was loaded. It shares its bytes with the entries
-//! of the log. Of an entry in which every command changed its key, it keeps only the data, and decodes it when a watch asks.
-//! So writes pay for it once an entry.
+//! The history is in memory, and begins at the checkpoint from which the state was loaded. It shares its bytes with the
+//! entries of the log. Of an entry in which every command changed its key, it keeps only the data, and decodes it when
+//! a watch needs it. So writes pay for it once an entry.
 //!
-//! Of the changes that it forgets, it keeps a [summary](forgotten). So a watch does not lose its place to changes of other keys.
+//! Of the changes that it forgets, it keeps a [summary](forgotten). So a watch does not lose its place to changes of
+//! other keys.
 //!
 //! Invariant: the history has every change above its beginning, deletes included, and nothing that was not applied.
 
@@ -25,8 +26,8 @@ use crate::{
     state::{ShardState, record::SplitChild},
 };
 
-/// Changes of so many bytes each are summed up even if nobody watches. That costs little beside their writing, and they are the
-/// ones that make a history short.
+/// Changes of so many bytes each are summed up even if nobody watches. That costs little beside their writing, and they
+/// are the ones that make a history short.
 const LONG_CHANGE_BYTES: u64 = 1_024;
 
 /// The recent changes of one replica.
@@ -98,6 +99,7 @@ impl History {
             let beside = events.iter().filter(|event| event.place > event.revision).map(Event::bytes).sum();
             let last = events.last().map_or(last, |event| event.place);
             let kept = Kept { last, data: data.clone(), events: events.into(), beside };
+            debug_assert!(self.entries.back().is_none_or(|earlier| earlier.last < last), "the history ascends");
             self.bytes += kept.bytes();
             self.entries.push_back(kept);
         }
@@ -118,8 +120,8 @@ impl History {
         self.is_cut
     }
 
-    /// Forgets the oldest changes, until it keeps at most so many bytes. Their summary costs a second decoding, which short
-    /// changes get only in a replica that is watched.
+    /// Forgets the oldest changes, until it keeps at most so many bytes. Their summary costs a second decoding, which
+    /// short changes get only in a replica that is watched.
     pub(crate) fn cut_to(&mut self, bytes_max: usize, is_watched: bool) {
         while self.bytes > bytes_max
             && let Some(oldest) = self.entries.pop_front()
@@ -133,6 +135,7 @@ impl History {
             }
             self.since = oldest.last;
         }
+        debug_assert_eq!(self.bytes == 0, self.entries.is_empty(), "the bytes are those of the entries");
         self.splits.retain(|split| split.revision >= self.since);
         if self.entries.len() < self.entries.capacity() / 4 {
             self.entries.shrink_to(2 * self.entries.len());

@@ -1,8 +1,8 @@
 //! Keys on which readers hold up writers, and which writers get for themselves for a while.
 //!
-//! A transaction over shards locks the keys that it only reads. So a user who may only read could keep writers from committing.
-//! Once readers have held up the writers of a key for [`PATIENCE_MICROS`], the leader refuses them the key for
-//! [`RESERVED_MICROS`]. Then it is open again, so readers get their turn however busy the writers are.
+//! A transaction over shards locks the keys that it only reads. So a user who may only read could keep writers from
+//! committing. Once readers have held up the writers of a key for [`PATIENCE_MICROS`], the leader refuses them the key
+//! for [`RESERVED_MICROS`]. Then it is open again, so readers get their turn however busy the writers are.
 //!
 //! Invariant: this only refuses steps before they are proposed. It decides no safety, and a new leader begins anew.
 

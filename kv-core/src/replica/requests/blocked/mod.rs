@@ -1,12 +1,12 @@
 //! Reads and writes that wait for the lock of a transaction over shards.
 //!
-//! A lock with a write may be committed already, so the key's entry may be old. A read that needs a proof therefore waits until
-//! the lock is gone. It passes locks that are given after its first look: their transactions commit after the read began, and
-//! the entry was current until then. So no stream of transactions keeps a read waiting.
+//! A lock with a write may be committed already, so the key's entry may be old. A read that needs a proof therefore
+//! waits until the lock is gone. It passes locks that are given after its first look: their transactions commit after
+//! the read began, and the entry was current until then. So no stream of transactions keeps a read waiting.
 //!
-//! A write that meets a lock when it is applied does nothing, and is proposed again when the lock is gone. Until then the leader
-//! gives that key to no other transaction. Nor does it give one that is due to expire. Transactions that only read give way to
-//! writers on [`contested`] keys.
+//! A write that meets a lock when it is applied does nothing, and is proposed again when the lock is gone. Until then
+//! the leader gives that key to no other transaction. Nor does it give one that is due to expire. Transactions that
+//! only read give way to writers on [`contested`] keys.
 //!
 //! Invariant: at most half of a shard's requests wait here, so that the steps that free the locks find room.
 
@@ -16,7 +16,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use self::contested::Contested;
 use super::{
-    Requests,
     proposals::{Queued, Waiting},
     reads::{Read, Target},
 };
@@ -26,15 +25,15 @@ use crate::{
             Command, CommandOutcome, Transaction, encoded_bytes_about,
             two_phase::{Decision, LockId, NotDone, Prepare, Step, StepAnswer},
         },
-        error::Error,
+        error::{Error, RETRY_SOON_MS},
         types::{Key, LogIndex, LogTime, Revision, Time},
     },
-    replica::{consensus::Consensus, machine::Machine},
+    replica::machine::Machine,
     state::{
         ShardState,
         transactions::locks::{Intent, Lock},
     },
-    storage::disk::{StateStore, StoreError},
+    storage::disk::StateStore,
     turn::{
         Context,
         io::{Consistency, Durability},
@@ -67,12 +66,29 @@ struct Waiters {
 }
 
 #[derive(Debug)]
-struct BlockedRead {
-    read: Read,
+pub(super) struct BlockedRead {
+    pub(super) read: Read,
     /// The shard's revision at its first look.
     revision: Revision,
     /// The time at which the state was current; `None` if the clock has gone back since.
     as_of: Option<Time>,
+}
+
+impl BlockedRead {
+    /// A further lock that hides its keys. Locks that were given after its first look don't.
+    pub(super) fn next_lock(&self, state: &ShardState) -> Option<LockId> {
+        lock_before(&self.read, self.revision, state)
+    }
+
+    /// The age to answer with; `None` if the read has waited for longer than its bound allows.
+    pub(super) fn age_micros(&self, now: Time) -> Option<u64> {
+        match self.read.consistency {
+            Consistency::Bounded { age_micros_max } => {
+                self.as_of.map(|as_of| now.micros_since(as_of)).filter(|age| *age <= age_micros_max)
+            }
+            Consistency::Linearizable | Consistency::Stale => Some(0),
+        }
+    }
 }
 
 impl Blocked {
@@ -101,8 +117,12 @@ impl Blocked {
     }
 
     fn check_room(&self, bytes: usize, settings: &Settings) -> Result<(), Error> {
+        debug_assert!(self.count <= settings.waiting_requests_max / 2, "the steps that free locks always find room");
         if self.count >= settings.waiting_requests_max / 2 || self.bytes + bytes > BLOCKED_BYTES_MAX {
-            return Err(Error::overloaded("too many requests wait for keys that transactions have locked", 50));
+            return Err(Error::overloaded(
+                "too many requests wait for keys that transactions have locked",
+                RETRY_SOON_MS,
+            ));
         }
         Ok(())
     }
@@ -133,8 +153,8 @@ impl Blocked {
         Ok(())
     }
 
-    /// The refusal of a `Prepare` that must leave a key to others: to writers if it only reads, or to a command or an expiry that
-    /// has waited longer.
+    /// The refusal of a `Prepare` that must leave a key to others: to writers if it only reads, or to a command or an
+    /// expiry that has waited longer.
     pub(super) fn refusal(&mut self, prepare: &Prepare, state: &ShardState, steady: Time) -> Option<StepAnswer> {
         let reserved = |key: &Key| Some((self.contested.reserved_micros(key, steady)?, key.clone()));
         if prepare.is_read_only
@@ -224,12 +244,44 @@ impl Blocked {
     }
 
     /// The locks that are gone, and for which requests still wait.
-    fn freed<'a>(&'a self, machine: &'a Machine) -> impl Iterator<Item = LockId> {
+    pub(super) fn freed<'a>(&'a self, machine: &'a Machine) -> impl Iterator<Item = LockId> {
         let is_gone = |(lock, waiters): &(&LockId, &Waiters)| {
             let state = machine.state().filter(|_| !machine.is_disputed());
             state.is_some_and(|state| state.applied().0 >= waiters.index && !state.holds(**lock))
         };
         self.waiting.iter().filter(is_gone).map(|(lock, _)| *lock)
+    }
+
+    /// Takes out the reads and the writes that wait for a lock.
+    pub(super) fn take(&mut self, lock: LockId) -> (Vec<BlockedRead>, Vec<Queued>) {
+        let Waiters { reads, writes, .. } = self.waiting.remove(&lock).unwrap_or_default();
+        self.count -= reads.len() + writes.len();
+        self.bytes -= writes.iter().map(|queued| encoded_bytes_about(&queued.command)).sum::<usize>();
+        debug_assert_eq!(self.count == 0, self.waiting.is_empty(), "the count is that of the waiters");
+        (reads, writes)
+    }
+
+    /// Puts a read back that was taken out.
+    pub(super) fn wait_again(&mut self, read: BlockedRead, lock: LockId, state: &ShardState) {
+        self.at(lock, state).reads.push(read);
+    }
+
+    /// Takes the locked keys out of all that are due. They go to no other transaction while they stay due.
+    pub(super) fn spare_locked(&mut self, due: &mut Vec<(LogTime, Key)>, state: &ShardState) {
+        let before = std::mem::take(&mut self.overdue);
+        due.retain(|(_, key)| {
+            let is_locked = state.lock_of(key).is_some();
+            if is_locked || before.contains(key) {
+                self.overdue.insert(key.clone());
+            }
+            !is_locked
+        });
+    }
+
+    /// Whether requests wait for locks that are gone.
+    #[inline]
+    pub(super) fn has_freed(&self, machine: &Machine) -> bool {
+        self.count > 0 && self.freed(machine).next().is_some()
     }
 }
 
@@ -259,68 +311,4 @@ fn lock_before(read: &Read, revision: Revision, state: &ShardState) -> Option<Lo
         Target::Changes(request) => state.locks_within(&request.range, request.arc).find(hides),
     };
     lock.map(Lock::id)
-}
-
-impl Requests {
-    /// Takes the locked keys out of all that are due. They go to no other transaction while they stay due.
-    pub(crate) fn spare_locked(&mut self, due: &mut Vec<(LogTime, Key)>, state: &ShardState) {
-        let before = std::mem::take(&mut self.blocked.overdue);
-        due.retain(|(_, key)| {
-            let is_locked = state.lock_of(key).is_some();
-            if is_locked || before.contains(key) {
-                self.blocked.overdue.insert(key.clone());
-            }
-            !is_locked
-        });
-    }
-
-    /// Whether requests wait for locks that are gone.
-    #[inline]
-    pub(crate) fn can_unblock(&self, machine: &Machine) -> bool {
-        self.blocked.count > 0 && self.blocked.freed(machine).next().is_some()
-    }
-
-    /// Answers the reads whose locks are gone, and queues such writes again.
-    ///
-    /// # Errors
-    /// If the key index fails. The reads that are left are answered from the state that is loaded then.
-    pub(crate) fn unblock<S: StateStore>(
-        &mut self,
-        consensus: &Consensus,
-        machine: &Machine,
-        cx: &mut Context<'_, S>,
-    ) -> Result<(), StoreError> {
-        let Some(state) = machine.state() else { return Ok(()) };
-        let mut answered = Ok(());
-        for lock in self.blocked.freed(machine).collect::<Vec<_>>() {
-            let Waiters { reads, writes, .. } = self.blocked.waiting.remove(&lock).unwrap_or_default();
-            self.blocked.count -= reads.len() + writes.len();
-            for queued in writes {
-                self.blocked.bytes -= encoded_bytes_about(&queued.command);
-                self.proposals.queue(queued);
-            }
-            for blocked in reads {
-                let next = lock_before(&blocked.read, blocked.revision, state);
-                if let Some(lock) = next.or(answered.is_err().then_some(lock)) {
-                    self.blocked.at(lock, state).reads.push(blocked);
-                    continue;
-                }
-                let age_micros = match blocked.read.consistency {
-                    Consistency::Bounded { age_micros_max } => {
-                        blocked.as_of.map(|as_of| cx.now.micros_since(as_of)).filter(|age| *age <= age_micros_max)
-                    }
-                    Consistency::Linearizable | Consistency::Stale => Some(0),
-                };
-                if age_micros.is_none() {
-                    self.reads.too_late.push(blocked.read);
-                    continue;
-                }
-                answered = self.answer_from(state, &blocked.read, age_micros, (consensus, machine), cx);
-                if answered.is_err() {
-                    self.blocked.at(lock, state).reads.push(blocked);
-                }
-            }
-        }
-        answered
-    }
 }

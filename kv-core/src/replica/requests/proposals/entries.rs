@@ -1,24 +1,20 @@
-//! Makes entries of the queued commands, acknowledges async writes early where the accounts allow it, and gives up entries whose
-//! outcome this replica will not learn.
+//! Makes entries of the queued commands, acknowledges async writes early where the totals allow it, and gives up
+//! entries whose outcome this replica will not learn.
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Notes, Proposed, Queued, Waiting};
+use super::{OwnGeneration, Proposals, Proposed, Queued, Share, Waiting, entry_size::entry_commands};
 use crate::{
     model::{
         command::{Command, encode_commands, encoded_bytes_about},
-        error::{Error, ErrorKind},
+        error::{Error, ErrorKind, RETRY_AT_ONCE_MS},
         level::Level,
         types::{Generation, LogIndex, Token},
     },
     replica::{
         consensus::Consensus,
         machine::Machine,
-        requests::{
-            OwnGeneration, Requests,
-            entry_size::entry_commands,
-            refusals::{hint, not_leading},
-        },
+        requests::refusals::{hint, not_leading},
     },
     state::{ShardState, sessions},
     storage::disk::StateStore,
@@ -28,28 +24,28 @@ use crate::{
     },
 };
 
-impl Requests {
+impl Proposals {
     /// The first entry that this leader has proposed and not applied.
     #[inline]
-    pub(crate) fn first_awaited(&self) -> Option<LogIndex> {
-        self.proposals.proposed.first_key_value().map(|(index, _)| *index)
+    pub(in crate::replica::requests) fn first_awaited(&self) -> Option<LogIndex> {
+        self.proposed.first_key_value().map(|(index, _)| *index)
     }
 
     /// Proposes the commands that were queued, unless a hand-over of the leadership is under way.
-    pub(crate) fn propose<S: StateStore>(
+    pub(in crate::replica::requests) fn propose<S: StateStore>(
         &mut self,
         consensus: &mut Consensus,
         machine: &Machine,
         cx: &mut Context<'_, S>,
     ) {
-        if self.proposals.queued.is_empty() {
+        if self.queued.is_empty() {
             return;
         }
         if consensus.is_handing_over() {
             point!(WriteWaitedForAHandOver);
             return;
         }
-        let mut queued = self.proposals.take_queued();
+        let mut queued = self.take_queued();
         if !consensus.leads() {
             for request in queued.iter().filter_map(|queued| queued.waiting.unanswered()) {
                 cx.reply(request, Err(not_leading(consensus, cx)));
@@ -68,7 +64,8 @@ impl Requests {
         }
     }
 
-    /// Proposes a generation before the first command of this term, once the cluster has them. False if raft has no room.
+    /// Proposes a generation before the first command of this term, once the cluster has them. False if raft has no
+    /// room.
     fn propose_generation<S: StateStore>(
         &mut self,
         consensus: &mut Consensus,
@@ -92,12 +89,13 @@ impl Requests {
     fn refuse_group<S: StateStore>(&mut self, group: Vec<Queued>, cx: &mut Context<'_, S>) {
         point!(ProposedTooMuch);
         for request in group.iter().filter_map(|queued| queued.waiting.unanswered()) {
-            let error = Error::overloaded("the shard has too much that is proposed but not yet committed", 20);
+            let error =
+                Error::overloaded("the shard has too much that is proposed but not yet committed", RETRY_AT_ONCE_MS);
             cx.reply(request, Err(error));
         }
         // A search for leftover records does not come back to these.
         let is_of_sweep = |queued: &Queued| matches!(queued.command, Command::Discard(_) | Command::Swept(_));
-        group.into_iter().filter(is_of_sweep).for_each(|queued| self.proposals.queue(queued));
+        group.into_iter().filter(is_of_sweep).for_each(|queued| self.queue(queued));
     }
 
     fn propose_group<S: StateStore>(
@@ -121,24 +119,33 @@ impl Requests {
         let data = encode_commands(group.iter().map(|queued| &queued.command));
         let Ok(index) = consensus.propose(data) else { return self.refuse_group(group, cx) };
         let term = consensus.term();
-        let mut notes = Notes::default();
+        let mut share = Share::default();
         let mut kept = Vec::with_capacity(group.len());
         for Queued { mut waiting, command, durability } in group {
             let early = durability == Durability::Async && self.may_acknowledge_early(&command, consensus, machine, cx);
             if early {
+                debug_assert!(!waiting.answered, "a request is answered once");
                 waiting.answered = true;
-                let token = Token { shard: self.shard, term, index };
+                let token = Token { shard: consensus.shard(), term, index };
                 cx.reply(waiting.request, Ok(Answer::Accepted { token }));
             }
-            self.proposals.add(index, &command, early.then_some(cx.now), &mut notes);
+            self.add(index, &command, early.then_some(cx.now), &mut share);
             kept.push(waiting);
         }
-        self.proposals.count += kept.len();
-        self.proposals.proposed.insert(index, Proposed { term, waiting: kept, notes });
+        debug_assert!(
+            self.early_commands <= cx.settings.async_commands_max && self.early_bytes <= cx.settings.async_bytes_max,
+            "the writes that a lost leader can take back are bounded"
+        );
+        debug_assert!(
+            self.proposed.last_key_value().is_none_or(|(last, proposed)| *last < index || proposed.term < term),
+            "a leader proposes one entry for each index"
+        );
+        self.count += kept.len();
+        self.proposed.insert(index, Proposed { term, waiting: kept, share });
     }
 
-    /// Whether a write may be acknowledged before its entry is decided: only if the entry's commit is all that it
-    /// needs. The accounts hold everything of this leader's that is not applied, the commands before it in its own
+    /// Whether a write may be acknowledged before its entry is committed: only if the entry's commit is all that it
+    /// needs. The totals hold everything of this leader's that is not applied, the commands before it in its own
     /// entry included.
     fn may_acknowledge_early<S: StateStore>(
         &self,
@@ -148,19 +155,20 @@ impl Requests {
         cx: &Context<'_, S>,
     ) -> bool {
         let (Some(state), Command::Write(write)) = (machine.state(), command) else { return false };
-        // All that the state has not applied must be in the accounts: of this leader's term, and not applied once before.
-        let is_current = state.applied().1 == consensus.term() && state.applied().0 >= self.proposals.taken;
+        // All that the state has not applied must be in the totals: of this leader's term, and not applied once before.
+        let is_current = state.applied().1 == consensus.term() && state.applied().0 >= self.taken;
         point!(AsyncWaitedForItsTerm if state.applied().1 != consensus.term());
-        // A split or a Prepare that stands earlier in the log may take the key away, or lock it, before this write applies.
-        let may_be_gone = self.proposals.splits > 0;
-        let may_be_locked = self.proposals.prepares > 0 || state.lock_of(&write.key).is_some();
+        // A split or a Prepare that stands earlier in the log may take the key away, or lock it, before this write
+        // applies.
+        let may_be_gone = self.splits > 0;
+        let may_be_locked = self.prepares > 0 || state.lock_of(&write.key).is_some();
         if !is_current || !state.owns(&write.key) || may_be_gone || may_be_locked {
             return false;
         }
-        let (accounts, settings) = (&self.proposals, cx.settings);
-        let few = accounts.early_commands < settings.async_commands_max;
-        let small = accounts.early_bytes + encoded_bytes_about(command) <= settings.async_bytes_max;
-        let young = accounts.is_oldest_early_within(cx.now, settings.async_micros_max);
+        let settings = cx.settings;
+        let few = self.early_commands < settings.async_commands_max;
+        let small = self.early_bytes + encoded_bytes_about(command) <= settings.async_bytes_max;
+        let young = self.is_oldest_early_within(cx.now, settings.async_micros_max);
         // These bounds limit what the loss of this leader can take from callers that were told "accepted".
         if !(few && small && young) {
             point!(AsyncWaitedForCommands if !few);
@@ -170,24 +178,19 @@ impl Requests {
         }
         let Some(stamp) = write.session else { return true };
         // No entry before this write may evict a session, or the write could find its own gone.
-        let bytes = state.sessions_bytes() + accounts.session_bytes + sessions::session_bytes_added_max(command);
-        let sessions = state.sessions_count() + accounts.sessions;
+        let bytes = state.sessions_bytes() + self.session_bytes + sessions::session_bytes_added_max(command);
+        let sessions = state.sessions_count() + self.sessions;
         let bounds = state.session_bounds();
         let is_kept = bytes <= bounds.bytes_max && sessions <= bounds.sessions_max;
         point!(AsyncWaitedForEviction if !is_kept);
-        is_kept && accounts.stamp_is_certain(state, stamp)
+        is_kept && self.stamp_is_certain(state, stamp)
     }
 
     /// Answers the commands up to an index that this replica has not applied as unknown.
-    pub(in crate::replica::requests) fn give_up_proposals_up_to<S: StateStore>(
-        &mut self,
-        index: LogIndex,
-        cx: &mut Context<'_, S>,
-    ) {
-        while let Some(first) =
-            self.proposals.proposed.first_key_value().map(|(first, _)| *first).filter(|first| *first <= index)
+    pub(in crate::replica::requests) fn give_up_to<S: StateStore>(&mut self, index: LogIndex, cx: &mut Context<'_, S>) {
+        while let Some(first) = self.proposed.first_key_value().map(|(first, _)| *first).filter(|first| *first <= index)
         {
-            let waiting = self.proposals.take(first).map(|proposed| proposed.waiting).unwrap_or_default();
+            let waiting = self.take(first).map(|proposed| proposed.waiting).unwrap_or_default();
             for request in waiting.iter().filter_map(Waiting::unanswered) {
                 let message = "the replica took its state over from another one that had applied the write already";
                 cx.reply(request, Err(Error::unknown(ErrorKind::NoQuorum, message)));
@@ -195,9 +198,13 @@ impl Requests {
         }
     }
 
-    /// The leadership is lost: commands that are not applied may still be decided.
-    pub(crate) fn give_up_proposals<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
-        for waiting in self.proposals.take_all() {
+    /// The leadership is lost: commands that are not applied may still be committed.
+    pub(in crate::replica::requests) fn give_up_all<S: StateStore>(
+        &mut self,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) {
+        for waiting in self.take_all() {
             if !waiting.answered {
                 point!(WritesUnknown);
                 let message = "the leader lost its leadership before the write was decided";

@@ -1,17 +1,19 @@
-//! Writes on their way into the log, and the accounts that say which of them may be acknowledged early.
+//! Writes on their way into the log.
 //!
 //! All commands of a turn are proposed together, in entries of at most 1 MiB or one command. The requests that wait are
 //! kept by the entry's index and answered when it is applied: with the outcome if the term is the one in which it was
-//! proposed, as not applied if an entry of another term was decided in its place.
+//! proposed, as not applied if an entry of another term was committed in its place.
 //!
 //! Invariant: an operation is answered as not applied only where that is proven. When the leadership is lost, the
 //! outcome of a write that is not applied is unknown: it may have reached another replica, and even an entry that is
-//! overwritten here may be decided elsewhere.
+//! overwritten here may be committed elsewhere.
 //!
-//! An async write is acknowledged early only if it is certain to take effect once its entry commits; otherwise it waits
-//! as a sync write does.
+//! The leader acknowledges an async write *early*, before any sync, unless a pending split, lock or session eviction
+//! could still reject it. Then it waits as a sync write does. To know that, the leader keeps *totals* over all its
+//! entries that are not applied yet.
 
 mod entries;
+mod entry_size;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,7 +21,7 @@ use crate::{
     model::{
         command::{Command, Condition, SessionStamp, Write, encoded_bytes_about, two_phase::Step},
         error::Error,
-        types::{LogIndex, RequestId, Sequence, SessionId, Term, Time},
+        types::{LogIndex, META_SHARD, RequestId, Sequence, SessionId, ShardId, Term, Time},
     },
     state::{
         ShardState,
@@ -71,12 +73,12 @@ impl Queued {
 pub(super) struct Proposed {
     pub(super) term: Term,
     pub(super) waiting: Vec<Waiting>,
-    /// Its share of the accounts.
-    notes: Notes,
+    /// Its share of the totals.
+    share: Share,
 }
 
 #[derive(Debug, Default)]
-struct Notes {
+struct Share {
     stamps: Vec<SessionStamp>,
     session_bytes: usize,
     sessions: usize,
@@ -88,6 +90,16 @@ struct Notes {
     /// Of the writes in it that were acknowledged early.
     early_commands: usize,
     early_bytes: usize,
+}
+
+/// How far a replica is with the generation that it owes since it was opened; see
+/// [`crate::state::record::generations`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum OwnGeneration {
+    #[default]
+    Owed,
+    Proposed(Term),
+    Applied,
 }
 
 /// The writes of one replica that are not applied yet.
@@ -105,7 +117,7 @@ pub(super) struct Proposals {
     early: VecDeque<(LogIndex, Option<Time>)>,
     /// The last index with a write that this leader acknowledged early.
     acknowledged: LogIndex,
-    /// The last index that has left the accounts. A state that is loaded again may be behind it.
+    /// The last index that has left the totals. A state that is loaded again may be behind it.
     taken: LogIndex,
     early_commands: usize,
     early_bytes: usize,
@@ -121,9 +133,22 @@ pub(super) struct Proposals {
     expiries: usize,
     /// Unapplied sequences and the highest floor of each session.
     open: BTreeMap<SessionId, (SequenceMap<u32>, Sequence)>,
+    generation: OwnGeneration,
 }
 
 impl Proposals {
+    pub(super) fn new(shard: ShardId) -> Self {
+        Self {
+            generation: if shard == META_SHARD { OwnGeneration::Applied } else { OwnGeneration::Owed },
+            ..Self::default()
+        }
+    }
+
+    /// Share that the generation which this leader has proposed is applied.
+    pub(super) fn note_generation_applied(&mut self) {
+        self.generation = OwnGeneration::Applied;
+    }
+
     /// How many commands wait.
     pub(super) fn len(&self) -> usize {
         self.count
@@ -183,24 +208,24 @@ impl Proposals {
         self.acknowledged
     }
 
-    /// Whether writes acknowledged early are still undecided.
-    pub(super) fn has_undecided(&self) -> bool {
+    /// Whether writes acknowledged early are still uncommitted.
+    pub(super) fn has_uncommitted_async(&self) -> bool {
         self.early_commands > 0
     }
 
-    /// Adds a command of the entry at `index` to the accounts.
-    fn add(&mut self, index: LogIndex, command: &Command, early: Option<Time>, notes: &mut Notes) {
+    /// Adds a command of the entry at `index` to the totals.
+    fn add(&mut self, index: LogIndex, command: &Command, early: Option<Time>, share: &mut Share) {
         let session_bytes = sessions::session_bytes_added_max(command);
         self.session_bytes += session_bytes;
-        notes.session_bytes += session_bytes;
+        share.session_bytes += session_bytes;
         if !matches!(command, Command::Write(_)) {
             let counts = [
-                (matches!(command, Command::OpenSession(_)), &mut self.sessions, &mut notes.sessions),
-                (matches!(command, Command::Split(_)), &mut self.splits, &mut notes.splits),
-                (is_prepare(command), &mut self.prepares, &mut notes.prepares),
-                (is_upkeep(command), &mut self.upkeep, &mut notes.upkeep),
-                (matches!(command, Command::Mark), &mut self.marks, &mut notes.marks),
-                (matches!(command, Command::Expire(_)), &mut self.expiries, &mut notes.expiries),
+                (matches!(command, Command::OpenSession(_)), &mut self.sessions, &mut share.sessions),
+                (matches!(command, Command::Split(_)), &mut self.splits, &mut share.splits),
+                (is_prepare(command), &mut self.prepares, &mut share.prepares),
+                (is_upkeep(command), &mut self.upkeep, &mut share.upkeep),
+                (matches!(command, Command::Mark), &mut self.marks, &mut share.marks),
+                (matches!(command, Command::Expire(_)), &mut self.expiries, &mut share.expiries),
             ];
             for (_, all, own) in counts.into_iter().filter(|(counts, ..)| *counts) {
                 (*all, *own) = (*all + 1, *own + 1);
@@ -213,41 +238,45 @@ impl Proposals {
                 Some(count) => *count += 1,
                 None => _ = open.insert(stamp.sequence, 1),
             }
-            notes.stamps.push(stamp);
+            share.stamps.push(stamp);
             *floor = (*floor).max(stamp.floor);
         }
         if let Some(now) = early {
             let bytes = encoded_bytes_about(command);
             self.early_commands += 1;
             self.early_bytes += bytes;
-            notes.early_commands += 1;
-            notes.early_bytes += bytes;
+            share.early_commands += 1;
+            share.early_bytes += bytes;
             if self.early.back().is_none_or(|(last, _)| *last < index) {
                 self.early.push_back((index, Some(now)));
             }
+            debug_assert!(
+                matches!(command, Command::Write(write) if check_async(write).is_ok()),
+                "only a write without a condition and a result is acknowledged early"
+            );
             self.acknowledged = index;
         }
     }
 
-    /// Takes the entry at an index out of the accounts.
+    /// Takes the entry at an index out of the totals.
     pub(super) fn take(&mut self, index: LogIndex) -> Option<Proposed> {
         let proposed = self.proposed.remove(&index)?;
-        let notes = &proposed.notes;
+        let share = &proposed.share;
         self.taken = self.taken.max(index);
         self.count -= proposed.waiting.len();
         while self.early.front().is_some_and(|(early, _)| *early <= index) {
             self.early.pop_front();
         }
-        self.early_commands -= notes.early_commands;
-        self.early_bytes -= notes.early_bytes;
-        self.session_bytes -= notes.session_bytes;
-        self.sessions -= notes.sessions;
-        self.splits -= notes.splits;
-        self.prepares -= notes.prepares;
-        self.upkeep -= notes.upkeep;
-        self.marks -= notes.marks;
-        self.expiries -= notes.expiries;
-        for stamp in &notes.stamps {
+        self.early_commands -= share.early_commands;
+        self.early_bytes -= share.early_bytes;
+        self.session_bytes -= share.session_bytes;
+        self.sessions -= share.sessions;
+        self.splits -= share.splits;
+        self.prepares -= share.prepares;
+        self.upkeep -= share.upkeep;
+        self.marks -= share.marks;
+        self.expiries -= share.expiries;
+        for stamp in &share.stamps {
             if let Some((open, _)) = self.open.get_mut(&stamp.session) {
                 if let Some(count) = open.get_mut(stamp.sequence) {
                     *count -= 1;
@@ -260,7 +289,34 @@ impl Proposals {
                 }
             }
         }
+        debug_assert!(
+            self.proposed.first_key_value().is_none_or(|(first, _)| *first > index),
+            "entries are answered in the order of the log"
+        );
+        debug_assert!(
+            !self.proposed.is_empty() || self.are_totals_zero(),
+            "each entry takes out of the totals what it has added"
+        );
         Some(proposed)
+    }
+
+    fn are_totals_zero(&self) -> bool {
+        let Self {
+            early_commands,
+            early_bytes,
+            session_bytes,
+            sessions,
+            splits,
+            prepares,
+            upkeep,
+            marks,
+            expiries,
+            ..
+        } = *self;
+        [early_commands, early_bytes, session_bytes, sessions, splits, prepares, upkeep, marks, expiries] == [0; 9]
+            && self.count == self.queued.len()
+            && self.early.is_empty()
+            && self.open.is_empty()
     }
 
     /// The commands that are proposed and not applied.
@@ -268,7 +324,7 @@ impl Proposals {
         self.proposed.values_mut().flat_map(|proposed| &mut proposed.waiting)
     }
 
-    /// Ends the waits for proposed commands, and keeps their accounts.
+    /// Ends the waits for proposed commands, and keeps their totals.
     pub(super) fn end_waits(&mut self) -> Vec<RequestId> {
         let ended = self.waiting_mut().filter_map(|waiting| {
             let request = waiting.unanswered();
@@ -278,16 +334,22 @@ impl Proposals {
         ended.collect()
     }
 
-    /// Takes all entries out of the accounts: the leadership is lost.
+    /// Takes all entries out of the totals: the leadership is lost.
     pub(super) fn take_all(&mut self) -> Vec<Waiting> {
         let proposed = std::mem::take(&mut self.proposed);
         let queued = std::mem::take(&mut self.queued);
-        *self = Self { count: queued.len(), queued_bytes: self.queued_bytes, queued, ..Self::default() };
+        *self = Self {
+            count: queued.len(),
+            queued_bytes: self.queued_bytes,
+            queued,
+            generation: self.generation,
+            ..Self::default()
+        };
         proposed.into_values().flat_map(|proposed| proposed.waiting).collect()
     }
 
     /// The clock went back: requests wait no longer than before. It is not known for how long writes acknowledged early
-    /// have been undecided, so no more are acknowledged early until these are decided.
+    /// have been uncommitted, so no more are acknowledged early until these are committed.
     pub(super) fn clock_went_back(&mut self, micros: u64) {
         let proposed = self.proposed.values_mut().flat_map(|proposed| &mut proposed.waiting);
         for waiting in self.queued.iter_mut().map(|queued| &mut queued.waiting).chain(proposed) {
@@ -344,10 +406,10 @@ fn is_prepare(command: &Command) -> bool {
     matches!(command, Command::Step(step) if matches!(**step, Step::Prepare(_)))
 }
 
-/// Refuses writes that can't be async. For others the accounts decide.
+/// Refuses writes that can't be async. For others the totals decide.
 ///
 /// # Errors
-/// `Invalid` if the write has a condition or asks for the previous entry.
+/// `Invalid` if the write has a condition or requests the previous entry.
 pub(super) fn check_async(write: &Write) -> Result<(), Error> {
     if write.condition != Condition::Always {
         return Err(Error::invalid(

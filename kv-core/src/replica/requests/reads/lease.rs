@@ -1,15 +1,18 @@
 //! Read leases: a leader answers reads without a round while a majority has promised to elect no other.
 //!
-//! A voter that answers a round promises for some time on its own clock ([`crate::replica::consensus`] keeps the promise). The leader
-//! counts two thirds of that time on its own clock, from the moment at which it began the round. That moment lies before the
-//! promise. So the lease ends first, unless the voter's clock runs 1.5 times as fast as the leader's. Every majority that
-//! could elect another leader has a voter in common with the one that has promised, or has this leader in it.
+//! A voter that answers a round promises for some time on its own clock ([`crate::replica::consensus`] keeps the
+//! promise). The leader counts two thirds of that time on its own clock, from the moment at which it began the round.
+//! That moment lies before the promise. So the lease ends first, unless the voter's clock runs 1.5 times as fast as the
+//! leader's. Every majority that could elect another leader has a voter in common with the one that has promised, or
+//! has this leader in it.
 //!
 //! Invariant: the majority is counted for each use, in the configuration of that moment.
 //!
-//! Invariant: a lease ends with any change of role or term, a hand-over, a pause of the node, and a clock that goes back.
+//! Invariant: a lease ends with any change of role or term, a hand-over, a pause of the node, and a clock that goes
+//! back.
 //!
-//! *Assumed*: the leader's clock counts all time that passes. A machine that is frozen together with its clock can't know.
+//! *Assumed*: the leader's clock counts all time that passes. A machine that is frozen together with its clock can't
+//! know.
 
 use std::collections::BTreeMap;
 

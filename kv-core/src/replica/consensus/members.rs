@@ -1,25 +1,25 @@
 //! Changes of the group's replicas, one entry after the other, until they are those of the shard's plan.
 //!
-//! The meta shard's *plan* says which replicas the shard is to have. The leader of the group compares it with the group's
-//! configuration, and takes the next step ([`next_step`]). Nothing else is remembered, so that a new leader goes on where
-//! the last one was, and a step that is taken twice does nothing the second time.
+//! The meta shard's *plan* says which replicas the shard is to have. The leader of the group compares it with the
+//! group's configuration, and takes the next step ([`next_step`]). Nothing else is remembered, so that a new leader
+//! goes on where the last one was, and a step that is taken twice does nothing the second time.
 //!
-//! 1. *Add* each new replica as a learner. Its node creates it by order of this leader, and raft sends it a snapshot.
+//! 1. *Add* each new replica as a learner. Its node creates it at this leader's request, and raft sends it a snapshot.
 //! 2. *Vote*: when the new replicas have caught up, the group enters a joint configuration, in which a majority of the
-//!    old voters and one of the new voters decide.
+//!    old voters and one of the new voters must agree.
 //! 3. *Leave* the joint configuration. A leader that is not one of the new voters hands the leadership over first: raft
 //!    would let it lead a group to which it does not belong.
 //! 4. *Remove* each learner that the plan does not have.
 //!
-//! Invariant: raft hears of a configuration when its entry is handed out as decided, before it hears that the entry is
-//! applied. It refuses to campaign and to take a second change only until then.
+//! Invariant: raft hears of a configuration when its entry is handed out as committed, before it hears that the entry
+//! is applied. It refuses to campaign and to take a second change only until then.
 //!
-//! Invariant: the voters never change unless a majority of the new ones answers and has all that was decided a tick ago.
-//! A replica that is silent or lags counts for nothing, but does not stop the others.
+//! Invariant: the voters never change unless a majority of the new ones answers and has all that was committed a tick
+//! ago. A replica that is silent or lags counts for nothing, but does not stop the others.
 //!
-//! Invariant: a group does not shrink to two voters while its leader has a reason to doubt the state of either. Two voters
-//! can't outvote each other, and a new replica gets no state before a checkpoint is confirmed. A shrink to three goes
-//! on: it may be the step after which the right replicas are a majority.
+//! Invariant: a group does not shrink to two voters while its leader has a reason to doubt the state of either. Two
+//! voters can't outvote each other, and a new replica gets no state before a checkpoint is confirmed. A shrink to three
+//! goes on: it may be the step after which the right replicas are a majority.
 
 use std::collections::BTreeSet;
 
@@ -42,12 +42,12 @@ use crate::{
 /// The leader looks for the next step so often.
 const STEP_TICKS: u64 = 2;
 
-/// A replica that has all that was decided so many ticks ago, or a little earlier, has caught up.
+/// A replica that has all that was committed so many ticks ago, or a little earlier, has caught up.
 const CAUGHT_UP_TICKS: u64 = 10;
 
-/// The notes about the changes of the group's replicas.
+/// What a leader remembers between the steps of a plan.
 #[derive(Debug, Default)]
-pub(super) struct Changes {
+pub(super) struct PlanProgress {
     ticks: u64,
     /// Commit indexes of this leader a while ago, the older one first. A replica that has the older one has caught up.
     commits: Option<[LogIndex; 2]>,
@@ -55,7 +55,7 @@ pub(super) struct Changes {
 
 /// The next thing to do for a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Next {
+pub(crate) enum NextStep {
     /// The plan is carried out.
     Nothing,
     /// Propose this step.
@@ -73,29 +73,29 @@ pub(crate) fn next_step(
     plan: Option<&Plan>,
     leader: ReplicaId,
     is_ready: impl Fn(ReplicaId) -> bool,
-) -> Next {
+) -> NextStep {
     // A replica may also be elected as a voter, and hear only then that it is none any more.
     if !configuration.voters.contains(&leader) {
         let (ready, others): (Vec<_>, Vec<_>) =
             configuration.voters.iter().copied().partition(|voter| is_ready(*voter));
-        return if ready.is_empty() { Next::Wait(others) } else { Next::HandOver(ready) };
+        return if ready.is_empty() { NextStep::Wait(others) } else { NextStep::HandOver(ready) };
     }
     if configuration.is_joint() {
-        return Next::Propose(ConfigurationStep::Leave);
+        return NextStep::Propose(ConfigurationStep::Leave);
     }
-    let Some(plan) = plan else { return Next::Nothing };
+    let Some(plan) = plan else { return NextStep::Nothing };
     let planned: BTreeSet<ReplicaId> = plan.replicas.iter().map(|place| place.replica).collect();
     if let Some(new) = plan.replicas.iter().find(|place| !configuration.nodes.contains_key(&place.replica)) {
-        return Next::Propose(ConfigurationStep::Add(*new));
+        return NextStep::Propose(ConfigurationStep::Add(*new));
     }
     let promote: Vec<_> = configuration.learners.iter().copied().filter(|learner| planned.contains(learner)).collect();
     let demote: Vec<_> = configuration.voters.iter().copied().filter(|voter| !planned.contains(voter)).collect();
     if promote.is_empty() && demote.is_empty() {
         let surplus = configuration.learners.first();
         return match surplus {
-            Some(learner) => Next::Propose(ConfigurationStep::Remove(*learner)),
-            None if configuration.plan < plan.number => Next::Propose(ConfigurationStep::Note),
-            None => Next::Nothing,
+            Some(learner) => NextStep::Propose(ConfigurationStep::Remove(*learner)),
+            None if configuration.plan < plan.number => NextStep::Propose(ConfigurationStep::Note),
+            None => NextStep::Nothing,
         };
     }
     // A lagging learner keeps its place and is waited for: as a voter it would hold commits up.
@@ -108,14 +108,14 @@ pub(crate) fn next_step(
     let keeps_quorum = 2 * ready_then > planned.len() && (is_smaller || ready_then >= ready_now);
     if !are_caught_up || !keeps_quorum {
         let silent = planned.iter().copied().filter(|replica| !is_ready(*replica));
-        return Next::Wait(silent.collect());
+        return NextStep::Wait(silent.collect());
     }
-    Next::Propose(ConfigurationStep::Vote { promote, demote })
+    NextStep::Propose(ConfigurationStep::Vote { promote, demote })
 }
 
 impl Consensus {
-    /// The node of a replica: as the group's configuration says, or else as the map does. A replica that lags does not know
-    /// yet who has joined its group, and must be able to vote for such a candidate and to follow it.
+    /// The node of a replica: as the group's configuration says, or else as the map does. A replica that lags does not
+    /// know yet who has joined its group, and must be able to vote for such a candidate and to follow it.
     pub(super) fn place_of(&self, replica: ReplicaId, map: &CheckedMap) -> Option<NodeId> {
         self.node_of(replica).or_else(|| {
             let known = map.replicas_of(self.shard).find(|place| place.replica == replica)?;
@@ -168,17 +168,17 @@ impl Consensus {
         }
     }
 
-    /// Each tick at the leader: the next step towards the plan, and orders to nodes that are to have a replica. `doubts`
-    /// says whether the state of a voter may be wrong. Returns whether the step waits for that doubt to end.
+    /// Each tick at the leader: the next step towards the plan, and requests to nodes that are to have a replica.
+    /// `doubts` says whether the state of a voter may be wrong. Returns whether the step waits for that doubt to end.
     pub(crate) fn carry_out_plan<S: StateStore>(
         &mut self,
         has_state: bool,
         doubts: impl Fn(ReplicaId) -> bool,
         cx: &mut Context<'_, S>,
     ) -> bool {
-        self.changes.ticks += 1;
+        self.plan_progress.ticks += 1;
         if !self.leads() {
-            self.changes.commits = None;
+            self.plan_progress.commits = None;
         }
         if !self.leads() || !has_state || self.is_handing_over() || !self.has_committed_in_term() {
             return false;
@@ -187,15 +187,15 @@ impl Consensus {
         if plan.is_none() && !self.configuration.is_joint() && self.is_voter(self.id) {
             return false;
         }
-        if !self.changes.ticks.is_multiple_of(STEP_TICKS) {
+        if !self.plan_progress.ticks.is_multiple_of(STEP_TICKS) {
             return false;
         }
         self.order_replicas(cx);
 
         let commit = self.commit();
-        let [before, later] = *self.changes.commits.get_or_insert([commit; 2]);
-        if self.changes.ticks.is_multiple_of(CAUGHT_UP_TICKS) {
-            self.changes.commits = Some([later, commit]);
+        let [before, later] = *self.plan_progress.commits.get_or_insert([commit; 2]);
+        if self.plan_progress.ticks.is_multiple_of(CAUGHT_UP_TICKS) {
+            self.plan_progress.commits = Some([later, commit]);
         }
         // A plan that the group has left behind is one of an old map.
         let plan = plan.filter(|plan| plan.number >= self.configuration.plan);
@@ -204,35 +204,37 @@ impl Consensus {
         let voters = &self.configuration.voters;
         match next_step(&self.configuration, plan, self.id, is_ready) {
             // Two voters can't outvote each other, so a wrong state among them would stay for good.
-            Next::Propose(ConfigurationStep::Vote { promote, demote })
+            NextStep::Propose(ConfigurationStep::Vote { promote, demote })
                 if demote.len() > promote.len()
                     && voters.len() + promote.len() - demote.len() == 2
                     && voters.iter().any(|voter| !demote.contains(voter) && doubts(*voter)) =>
             {
                 return true;
             }
-            Next::Propose(step) if !self.raft.raft.has_pending_conf() => {
+            NextStep::Propose(step) if !self.raft.raft.has_pending_conf() => {
                 let number = plan.map_or(self.configuration.plan, |plan| plan.number);
                 self.propose_change(&ConfigurationChange { plan: number, step });
             }
-            Next::HandOver(ready) => {
+            NextStep::HandOver(ready) => {
                 point!(HandOverToLeaveTheGroup);
-                let turn = usize::try_from(self.changes.ticks / STEP_TICKS).unwrap_or(0) % ready.len();
+                let turn = usize::try_from(self.plan_progress.ticks / STEP_TICKS).unwrap_or(0) % ready.len();
                 self.transfer_leadership(ready[turn]);
             }
-            Next::Propose(_) | Next::Wait(_) | Next::Nothing => {}
+            NextStep::Propose(_) | NextStep::Wait(_) | NextStep::Nothing => {}
         }
         false
     }
 
     /// Proposes a change. raft puts an empty entry in its place if another is under way: then it is proposed again.
     fn propose_change(&mut self, change: &ConfigurationChange) {
+        debug_assert!(self.has_committed_in_term(), "a leader knows the committed configuration before it changes it");
+        debug_assert!(change.plan >= self.configuration.plan, "a group never goes back to an older plan");
         let _refused =
             self.raft.propose_conf_change(change.encode().to_vec(), change_to_raft(&change.step, &self.configuration));
     }
 
-    /// Orders nodes to create replicas that do not answer yet. One that has answered may be gone again: its node may have
-    /// stopped before it had synced that there is such a replica.
+    /// Tells nodes to create replicas that do not answer yet. One that has answered may be gone again: its node may
+    /// have stopped before it had synced that there is such a replica.
     fn order_replicas<S: StateStore>(&self, cx: &mut Context<'_, S>) {
         let election_ticks = self.raft.raft.election_timeout() as u64;
         let is_new = |place: &ReplicaPlace| {
@@ -254,12 +256,12 @@ pub(crate) fn change_of(context: &bytes::Bytes, kind: EntryKind) -> Option<Confi
     is_change.then(|| ConfigurationChange::decode(context.clone()).ok()).flatten()
 }
 
-/// The index of the last change but one in a log. It is decided: a leader proposes a change only after it has applied
+/// The index of the last change but one in a log. It is committed: a leader proposes a change only after it has applied
 /// those before it.
 ///
-/// A start must know this even if the commit index is lost. Many entries that came at once fill several blocks, and only
-/// the last one has their commit index. A majority of the voters of two changes ago need not share a replica with one of
-/// the present voters, so both could elect a leader.
+/// A start must know this even if the commit index is lost. Many entries that came at once fill several blocks, and
+/// only the last one has their commit index. A majority of the voters of two changes ago need not share a replica with
+/// one of the present voters, so both could elect a leader.
 pub(super) fn committed_change(entries: &[LogEntry]) -> Option<LogIndex> {
     let changes = entries.iter().filter(|entry| entry.kind != EntryKind::Commands);
     changes.rev().nth(1).map(|entry| entry.index)
@@ -284,7 +286,8 @@ pub(super) fn change_to_raft(step: &ConfigurationStep, present: &Configuration) 
             promote.chain(demote).collect()
         }
         ConfigurationStep::Leave => Vec::new(),
-        // raft knows no change without replicas, except that it leaves a joint configuration. A voter that votes stays one.
+        // raft knows no change without replicas, except that it leaves a joint configuration. A voter that votes stays
+        // one.
         ConfigurationStep::Note => {
             present.voters.first().map(|voter| single(eraftpb::ConfChangeType::AddNode, voter)).into_iter().collect()
         }
@@ -306,4 +309,130 @@ fn is_same(state: &eraftpb::ConfState, configuration: &Configuration) -> bool {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+    use raft::{Config, RawNode, storage::MemStorage};
+
+    use super::*;
+    use crate::model::types::MapVersion;
+
+    fn ids(ids: &[u64]) -> Vec<ReplicaId> {
+        ids.iter().copied().map(ReplicaId).collect()
+    }
+
+    fn configuration(voters: &[u64], learners: &[u64]) -> Configuration {
+        let nodes = voters.iter().chain(learners).map(|id| (ReplicaId(*id), NodeId(*id % 10))).collect();
+        Configuration { voters: ids(voters), learners: ids(learners), nodes, ..Configuration::default() }
+    }
+
+    fn plan(replicas: &[u64]) -> Plan {
+        let replicas =
+            replicas.iter().map(|id| ReplicaPlace { replica: ReplicaId(*id), node: NodeId(*id % 10) }).collect();
+        Plan { number: MapVersion(5), replicas, others: Vec::new() }
+    }
+
+    /// Carries a plan out. All but `silent` answer at once; the leader is the lowest voter that answers.
+    fn carry_out(mut configuration: Configuration, plan: &Plan, silent: &[u64]) -> (Configuration, Vec<String>) {
+        let mut steps = Vec::new();
+        let mut leader = *configuration.voters.iter().find(|voter| !silent.contains(&voter.0)).unwrap();
+        loop {
+            assert!(steps.len() < 20, "{steps:?}");
+            match next_step(&configuration, Some(plan), leader, |replica| !silent.contains(&replica.0)) {
+                NextStep::Propose(step) => {
+                    steps.push(format!("{step:?}"));
+                    configuration = configuration.after(&ConfigurationChange { plan: plan.number, step }).unwrap();
+                    let live =
+                        |half: &[ReplicaId]| half.iter().filter(|id| !silent.contains(&id.0)).count() > half.len() / 2;
+                    assert!(live(&configuration.voters), "{configuration:?}");
+                    assert!(!configuration.is_joint() || live(&configuration.voters_outgoing), "{configuration:?}");
+                }
+                NextStep::HandOver(ready) => {
+                    steps.push(format!("leader {}", ready[0]));
+                    leader = ready[0];
+                }
+                NextStep::Wait(_) | NextStep::Nothing => return (configuration, steps),
+            }
+        }
+    }
+
+    #[test]
+    fn a_dead_replica_is_replaced_by_a_new_one() {
+        let (after, steps) = carry_out(configuration(&[22, 23, 24], &[]), &plan(&[22, 24, 40]), &[23]);
+        assert_eq!((after.voters, after.learners), (ids(&[22, 24, 40]), ids(&[])));
+        assert_eq!(steps.len(), 4, "{steps:?}");
+        assert!(after.nodes.keys().eq(ids(&[22, 24, 40]).iter()));
+    }
+
+    #[test]
+    fn a_leader_that_has_to_go_hands_over_first() {
+        let (after, steps) = carry_out(configuration(&[1], &[]), &plan(&[2, 3, 4]), &[]);
+        assert_eq!(after.voters, ids(&[2, 3, 4]));
+        assert!(steps.contains(&"leader 2".to_owned()), "{steps:?}");
+    }
+
+    #[test]
+    fn a_leader_without_a_vote_hands_over_and_never_removes_itself() {
+        let group = configuration(&[1, 2], &[3]);
+        let next = |plan: Option<&Plan>| next_step(&group, plan, ReplicaId(3), |replica| replica != ReplicaId(1));
+        assert_eq!(next(Some(&plan(&[1, 2]))), NextStep::HandOver(ids(&[2])));
+        assert_eq!(next(None), NextStep::HandOver(ids(&[2])));
+    }
+
+    #[test]
+    fn nothing_is_done_that_the_new_voters_could_not_bear() {
+        // Two of the three that are to vote are silent.
+        let (after, _) = carry_out(configuration(&[1, 2, 3], &[]), &plan(&[1, 2, 4]), &[2, 4]);
+        assert_eq!((after.voters, after.learners), (ids(&[1, 2, 3]), ids(&[4])));
+        // Five with two silent shrink to the three that are left.
+        let (after, _) = carry_out(configuration(&[1, 2, 3, 4, 5], &[]), &plan(&[1, 2, 3]), &[4, 5]);
+        assert_eq!(after.voters, ids(&[1, 2, 3]));
+    }
+
+    #[test]
+    fn a_plan_that_was_given_up_leaves_nothing() {
+        let mut half_way = configuration(&[1, 2, 3], &[4]);
+        half_way.plan = MapVersion(4);
+        let (after, _) = carry_out(half_way.clone(), &plan(&[1, 2, 3]), &[]);
+        assert_eq!((&after.voters, &after.learners), (&ids(&[1, 2, 3]), &ids(&[])));
+        let late = ConfigurationChange { plan: MapVersion(4), step: ConfigurationStep::Add(plan(&[4]).replicas[0]) };
+        assert!(after.after(&late).is_err(), "a change of the former plan comes too late");
+    }
+
+    fn steps() -> impl Strategy<Value = ConfigurationStep> {
+        let some =
+            || prop::collection::btree_set(1_u64..7, 0..3).prop_map(|ids| ids.into_iter().map(ReplicaId).collect());
+        prop_oneof![
+            (1_u64..7).prop_map(|id| ConfigurationStep::Add(ReplicaPlace { replica: ReplicaId(id), node: NodeId(id) })),
+            (some(), some()).prop_map(|(promote, demote)| ConfigurationStep::Vote { promote, demote }),
+            Just(ConfigurationStep::Leave),
+            Just(ConfigurationStep::Note),
+            (1_u64..7).prop_map(|id| ConfigurationStep::Remove(ReplicaId(id))),
+        ]
+    }
+
+    proptest! {
+        /// Whatever steps are admitted, raft comes to the same members. `hand_out_changes` relies on it.
+        #[test]
+        fn raft_comes_to_the_same_members(steps in prop::collection::vec(steps(), 1..30)) {
+            let logger = slog::Logger::root(slog::Discard, slog::o!());
+            let storage = MemStorage::new_with_conf_state((vec![1, 2], vec![3]));
+            let mut raft = RawNode::new(&Config::new(1), storage, &logger).unwrap();
+            let nodes: BTreeMap<_, _> = (1..=3).map(|id| (ReplicaId(id), NodeId(id))).collect();
+            let mut own = Configuration { voters: ids(&[1, 2]), learners: ids(&[3]), nodes, ..Configuration::default() };
+            for step in steps {
+                let change = ConfigurationChange { plan: MapVersion(1), step };
+                prop_assert_eq!(ConfigurationChange::decode(change.encode()), Ok(change.clone()));
+                if let Ok(next) = own.after(&change) {
+                    let told = raft.apply_conf_change(&change_to_raft(&change.step, &own)).unwrap();
+                    prop_assert!(is_same(&told, &next), "{:?} and {:?} after {:?}", told, next, change);
+                    let mut bytes = Vec::new();
+                    next.encode(&mut bytes);
+                    prop_assert_eq!(Configuration::decode(&mut crate::model::codec::Reader::new(bytes.into())), Ok(next.clone()));
+                    own = next;
+                }
+            }
+        }
+    }
+}

@@ -1,32 +1,33 @@
 //! Requests of watches that wait for changes.
 //!
-//! When the state changes, the changed keys are sorted once, and each request looks its range up in them. Requests without a
-//! match stay, and move on to the new revision, so that a quiet watch never falls behind the history. Their callers hear of the
-//! new revision before it is a quarter of the history ahead, so that their tokens are still good after a broken connection.
+//! When the state changes, the changed keys are sorted once, and each request looks its range up in them. Requests
+//! without a match stay, and move on to the new revision, so that a quiet watch never falls behind the history. Their
+//! callers hear of the new revision before it is a quarter of the history ahead, so that their tokens are still good
+//! after a broken connection.
 //!
-//! A follower with watches probes its leader twice a second. The probe proves that its state is recent, and has the leader tell
-//! each commit at once.
+//! A follower with watches probes its leader twice a second. The probe proves that its state is recent, and has the
+//! leader tell each commit at once.
 //!
 //! Invariant: a replica that can't prove its state to be recent says so, and never that nothing has changed.
 
-use super::{
-    Requests,
-    ranges::{Proof, RangeRead},
-    reads::{Read, Target, Waiter},
-    refusals::NO_LEADER_RETRY_MS,
-};
+use std::collections::VecDeque;
+
+use super::{Proof, RangeRead};
 use crate::{
     model::{
         error::{Error, ErrorKind},
         range::KeyRange,
         shard_map::Arc,
-        types::{Key, LogIndex, Revision, Time},
+        types::{Key, Revision, Time},
     },
     replica::{
         consensus::Consensus,
         machine::{History, Machine},
+        requests::{
+            reads::{Read, Reads, Target, Waiter},
+            refusals::NO_LEADER_RETRY_MS,
+        },
     },
-    routing::watch::PROGRESS_MICROS,
     state::{ShardState, record::generations::Fit},
     storage::disk::StateStore,
     turn::{Context, io::Consistency},
@@ -45,7 +46,7 @@ const RENEWED_MAX: usize = 64;
 
 /// The requests of one replica that wait for changes.
 #[derive(Debug, Default)]
-pub(super) struct Watches {
+pub(in crate::replica::requests) struct Watches {
     pub(super) waiting: Vec<RangeRead>,
     /// Revision and arc of the state for which they were last looked at.
     seen: (Revision, Option<Arc>),
@@ -67,12 +68,12 @@ impl Watches {
     }
 
     /// Whether nobody has watched this replica lately.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(in crate::replica::requests) fn is_idle(&self) -> bool {
         self.watched_ticks == 0 && self.waiting.is_empty()
     }
 
     /// Counts ticks that passed while it was idle.
-    pub(super) fn pass(&mut self, ticks: u64) {
+    pub(in crate::replica::requests) fn pass(&mut self, ticks: u64) {
         self.eager_ticks = self.eager_ticks.saturating_sub(ticks);
         self.expected_ticks = self.expected_ticks.saturating_sub(ticks);
     }
@@ -80,7 +81,8 @@ impl Watches {
     /// Ends the oldest waits if the history is about to leave the tokens of their callers behind.
     fn renew_places(&mut self, history: &History, revision: Revision) {
         let (reach, last_tick) = (history.reach(revision), std::mem::replace(&mut self.ticked, revision));
-        // A request that waits keeps its place. One that is answered would lose it to a history that lasts less than a tick.
+        // A request that waits keeps its place. One that is answered would lose it to a history that lasts less than a
+        // tick.
         let lasts = revision.0.saturating_sub(last_tick.0) <= reach / 2;
         if !history.is_cut() || !lasts {
             return;
@@ -94,13 +96,18 @@ impl Watches {
     }
 
     /// Whether a follower whose state was proven at this time has to probe.
-    pub(super) fn need_a_probe(&self, fresh_as_of: Option<Time>, now: Time) -> bool {
+    pub(in crate::replica::requests) fn need_a_probe(&self, fresh_as_of: Option<Time>, now: Time) -> bool {
         !self.is_idle() && fresh_as_of.is_none_or(|since| now.micros_since(since) >= PROBE_MICROS)
     }
 
-    pub(super) fn follower_is_watched(&mut self) {
+    pub(in crate::replica::requests) fn follower_is_watched(&mut self) {
         self.eager_ticks = WATCHED_TICKS;
         self.expect_more();
+    }
+
+    /// Notes a watch's request for changes.
+    pub(super) fn note_request(&mut self) {
+        self.watched_ticks = WATCHED_TICKS;
     }
 
     /// A watch has got a place in this shard, and may come back with it.
@@ -110,32 +117,23 @@ impl Watches {
 
     /// The leader tells watched followers of new commits, which they would otherwise hear with the next heartbeat.
     #[inline]
-    pub(super) fn tell_commit(&mut self, consensus: &mut Consensus) {
+    pub(in crate::replica::requests) fn tell_commit(&mut self, consensus: &mut Consensus) {
         if self.eager_ticks > 0 && std::mem::replace(&mut self.told_commit, consensus.commit_news()) != self.told_commit
         {
             consensus.tell_commit();
         }
     }
-}
 
-impl Requests {
     /// Whether this replica, or a follower while it led, was watched in the last minutes.
-    pub(crate) fn was_watched(&self) -> bool {
-        self.watches.expected_ticks > 0
-    }
-
-    /// Queues a request for the changes behind a revision. It needs no proof.
-    pub(super) fn queue_changes<S: StateStore>(&mut self, read: Read, cx: &Context<'_, S>) {
-        let micros = PROGRESS_MICROS.min(read.deadline.micros_since(cx.now) / 2);
-        let ticks_max = (micros / cx.settings.tick_micros).max(1);
-        self.watches.watched_ticks = WATCHED_TICKS;
-        self.ranges.push_back(RangeRead { read, index: LogIndex(0), ticks: 0, ticks_max, proof: Proof::NotNeeded });
+    pub(in crate::replica::requests) fn was_watched(&self) -> bool {
+        self.expected_ticks > 0
     }
 
     /// Lets a request wait that has found no change in this state.
     pub(super) fn wait_for_changes<S: StateStore>(
         &mut self,
         mut range: RangeRead,
+        reads: &mut Reads,
         state: &ShardState,
         consensus: &Consensus,
         cx: &mut Context<'_, S>,
@@ -151,30 +149,36 @@ impl Requests {
             request.after = Some(state.revision());
         } else if consensus.leads() {
             let read = Read { consistency: Consistency::Linearizable, ..range.read };
-            return self.reads.waiting.push(Waiter::Read(read));
+            return reads.waiting.push(Waiter::Read(read));
         } else if range.proof == Proof::NotNeeded {
             range.proof = Proof::Awaited(cx.now);
         }
-        self.watches.waiting.push(range);
+        self.waiting.push(range);
     }
 
     /// Queues the requests again for which the state has news.
     #[inline]
-    pub(super) fn wake_watches(&mut self, machine: &Machine) {
+    pub(super) fn wake(&mut self, queue: &mut VecDeque<RangeRead>, machine: &Machine) {
         let Some(state) = machine.state() else { return };
         let now = (state.revision(), state.arc());
-        let before = std::mem::replace(&mut self.watches.seen, now);
-        if before != now && !self.watches.waiting.is_empty() {
+        let before = std::mem::replace(&mut self.seen, now);
+        if before != now && !self.waiting.is_empty() {
             let events = machine.history.after(before.0, &KeyRange::default()).filter(|_| before.1 == now.1);
             let keys = events.map(|events| events.map(|event| event.key).collect());
-            self.wake_for(keys, before.0, now.0);
+            self.wake_for(queue, keys, before.0, now.0);
         }
     }
 
     /// `keys` are those that have changed between two revisions; `None` if all requests must look for themselves.
-    fn wake_for(&mut self, mut keys: Option<Vec<Key>>, before: Revision, now: Revision) {
+    fn wake_for(
+        &mut self,
+        queue: &mut VecDeque<RangeRead>,
+        mut keys: Option<Vec<Key>>,
+        before: Revision,
+        now: Revision,
+    ) {
         keys.iter_mut().for_each(|keys| keys.sort_unstable());
-        let woken = self.watches.waiting.extract_if(.., |range| {
+        let woken = self.waiting.extract_if(.., |range| {
             let (Target::Changes(request), Some(keys)) = (&mut range.read.target, &keys) else { return true };
             if request.after > Some(now) {
                 return false;
@@ -191,31 +195,32 @@ impl Requests {
             }
             is_woken
         });
-        self.ranges.extend(woken);
+        queue.extend(woken);
     }
 
     /// Each tick: ends the waits that have lasted long enough, and all if the replica is cut off.
-    pub(super) fn tick_watches<S: StateStore>(
+    pub(super) fn tick<S: StateStore>(
         &mut self,
+        fresh_as_of: Option<Time>,
+        queue: &mut VecDeque<RangeRead>,
         consensus: &Consensus,
         machine: &Machine,
         cx: &mut Context<'_, S>,
     ) {
-        let watches = &mut self.watches;
-        watches.pass(1);
-        watches.watched_ticks = watches.watched_ticks.saturating_sub(1);
-        if watches.waiting.is_empty() {
+        self.pass(1);
+        self.watched_ticks = self.watched_ticks.saturating_sub(1);
+        if self.waiting.is_empty() {
             return;
         }
-        let fresh_as_of = self.reads.follower.fresh_as_of;
+
         let is_recent = (consensus.leads() && consensus.has_caught_up())
             || fresh_as_of.is_some_and(|since| cx.now.micros_since(since) < CUT_OFF_MICROS);
 
         if let Some(state) = machine.state().filter(|_| is_recent) {
-            watches.renew_places(&machine.history, state.revision());
+            self.renew_places(&machine.history, state.revision());
         }
         let unproven_ticks_max = if is_recent { u64::MAX } else { CUT_OFF_MICROS / cx.settings.tick_micros };
-        let ended = watches.waiting.extract_if(.., |range| {
+        let ended = self.waiting.extract_if(.., |range| {
             range.ticks += 1;
             if matches!(range.proof, Proof::Awaited(since) if fresh_as_of > Some(since)) {
                 range.proof = Proof::Given;
@@ -225,7 +230,7 @@ impl Requests {
         });
         for range in ended {
             if is_recent {
-                self.ranges.push_back(range);
+                queue.push_back(range);
             } else {
                 cx.reply(range.read.request, Err(cut_off()));
             }

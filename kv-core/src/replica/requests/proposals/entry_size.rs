@@ -1,7 +1,7 @@
 //! The number of commands that go into one entry.
 //!
-//! An entry is applied at once, and a small command may read or write a value of 1 MiB. So such commands count for more than
-//! their bytes, and an entry is bounded by the values that it may return or write again.
+//! An entry is applied at once, and a small command may read or write a value of 1 MiB. So such commands count for more
+//! than their bytes, and an entry is bounded by the values that it may return or write again.
 
 use crate::model::{
     command::{Action, Command, Condition, Lifetime, Transaction, Write, encoded_bytes_about, two_phase::Step},

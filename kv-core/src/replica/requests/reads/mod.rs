@@ -1,28 +1,30 @@
 //! Reads that must not be stale: ReadIndex (Raft thesis 6.4), one round for all reads of a turn.
 //!
 //! A round proves that this replica still led when it began; [`crate::turn::rounds`] has the proof. A round that a
-//! change of role or term swept away is begun anew; one whose answers don't come is asked again under a new number. The
+//! change of role or term swept away is begun anew; one whose answers don't come is resent under a new number. The
 //! index that it proves is raised to the last async write that this leader has acknowledged, so that callers read their
 //! own.
 //!
 //! Invariant: a read never joins a round that has begun. It waits for one that begins later.
 //!
 //! Invariant: raft's own lease (`LeaseBased`) is never used. It looks at no clock, and its reads are stale under
-//! partitions. Ours ([`super::lease`]) is off by default.
+//! partitions. Ours ([`lease`]) is off by default.
+
+mod lease;
+mod probes;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{
-    Requests,
+use self::{
     lease::{Lease, Left},
     probes::FollowerReads,
 };
 use crate::{
     model::types::{Epoch, Key, LogIndex, NodeId, ReplicaId, RequestId, Term, Time},
-    replica::consensus::{Consensus, NO_MEMBER},
+    replica::consensus::{Consensus, validate::NO_MEMBER},
     routing::{scan::PageRequest, watch::ChangesRequest},
     storage::disk::StateStore,
-    turn::{Context, io::Consistency, message::ClaimedLeadership},
+    turn::{Context, io::Consistency, message::ClaimedLeadership, settings::Settings},
 };
 
 /// Rounds under way per shard; further reads wait for one to end and share the next.
@@ -64,21 +66,21 @@ pub(super) struct Reads {
     /// Not yet in a round.
     pub(super) waiting: Vec<Waiter>,
     /// The newest probe of each node that is not yet in a round.
-    pub(super) probes: BTreeMap<NodeId, u64>,
+    probes: BTreeMap<NodeId, u64>,
     /// Under way, oldest first.
     rounds: VecDeque<Round>,
     /// The last round in which each other replica recognised this one.
     recognised: BTreeMap<ReplicaId, u64>,
     lease: Lease,
-    /// Ticks since the last round was asked.
+    /// Ticks since the last round was sent.
     unanswered_ticks: u64,
-    /// The rounds under way are to be asked again.
-    ask_again: bool,
+    /// The rounds under way are to be resent.
+    must_resend: bool,
     /// Proven, and not answered yet.
     pub(super) proven: Vec<Proven>,
-    /// Reads of bounded age for which every proof came too late: asked for again at the next tick.
+    /// Reads of bounded age for which every proof came too late: they wait for a new one from the next tick on.
     pub(super) too_late: Vec<Read>,
-    /// The term in which the rounds were asked.
+    /// The term in which the rounds were sent.
     term: Term,
     /// At a replica that does not lead.
     pub(super) follower: FollowerReads,
@@ -133,8 +135,7 @@ impl Reads {
     /// The clock went back: no age is known any more, and reads wait no longer than before.
     pub(super) fn clock_went_back(&mut self, micros: u64) {
         self.follower.fresh_as_of = None;
-        self.follower.probe = None;
-        // The time at which a round began is of the old clock: a round that is asked again has an age that is known.
+        // The time at which a round began is of the old clock: a round that is resent has an age that is known.
         self.start_again();
         let reads = self.waiting.iter_mut().filter_map(|waiter| match waiter {
             Waiter::Read(read) => Some(read),
@@ -145,7 +146,7 @@ impl Reads {
         }
     }
 
-    /// Each tick: rounds that were not answered within a heartbeat's time are asked again, since messages may have been
+    /// Each tick: rounds that were not answered within a heartbeat's time are resent, since messages may have been
     /// lost. Reads for which all answers came too late wait for newer ones.
     pub(super) fn tick(&mut self, heartbeat_ticks: u64, leads: bool) {
         let again = std::mem::take(&mut self.too_late).into_iter().map(|read| Read { asked: false, ..read });
@@ -155,7 +156,7 @@ impl Reads {
             self.follower.waiting.extend(again);
         }
         self.unanswered_ticks += 1;
-        self.ask_again = !self.rounds.is_empty() && self.unanswered_ticks >= heartbeat_ticks;
+        self.must_resend = !self.rounds.is_empty() && self.unanswered_ticks >= heartbeat_ticks;
     }
 
     /// Role or term changed: earlier rounds and indexes prove nothing any more.
@@ -164,9 +165,8 @@ impl Reads {
         point!(ReadProvenAskedAgain if !self.proven.is_empty());
         self.recognised.clear();
         self.lease.end();
-        // The next leader is asked at once, and no read waits for an index that an earlier one has told.
-        self.follower.probe = None;
-        self.follower.waiting.iter_mut().for_each(|read| read.asked = false);
+        // The next leader is probed at once, and no read waits for an index that an earlier one has told.
+        self.follower.forget_probe();
         let asked: Vec<Waiter> = std::mem::take(&mut self.rounds).into_iter().flat_map(|round| round.waiters).collect();
         let proven = std::mem::take(&mut self.proven).into_iter().map(|proven| proven.waiter);
         for waiter in asked.into_iter().chain(proven) {
@@ -179,14 +179,24 @@ impl Reads {
         }
     }
 
-    /// A replica that does not lead proves nothing to others: they ask the one that does.
+    /// A replica that does not lead proves nothing to others: they probe the one that does.
     pub(super) fn forget_probes(&mut self) {
         self.probes.clear();
     }
 
+    /// At the leader: has another replica's probe wait for the next round. False if it gets no index here.
+    pub(super) fn queue_probe(&mut self, from: NodeId, probe: u64, consensus: &Consensus, settings: &Settings) -> bool {
+        let has_room = consensus.leads() && self.len() < settings.waiting_requests_max;
+        if has_room {
+            // A replica that probes anew no longer waits for the answer to its last probe.
+            self.probes.insert(from, probe);
+        }
+        has_room
+    }
+
     /// Whether a probe of this replica is under way.
     pub(super) fn is_probing(&self) -> bool {
-        self.follower.probe.is_some()
+        self.follower.is_probing()
     }
 
     /// Counts ticks that passed while no read waited.
@@ -207,42 +217,43 @@ impl Reads {
     fn has_none_waiting(&self) -> bool {
         self.waiting.is_empty() && self.probes.is_empty()
     }
-}
 
-impl Requests {
-    /// Begins a round for the reads that wait, if this replica can prove that it leads.
-    pub(crate) fn begin_round<S: StateStore>(&mut self, consensus: &mut Consensus, cx: &mut Context<'_, S>) {
-        if !consensus.leads() {
-            return;
-        }
-        self.watches.tell_commit(consensus);
-        if self.reads.ask_again {
+    /// At the leader: begins a round for the reads that wait, unless a lease proves them at once. `acknowledged` is the
+    /// last index with a write that was acknowledged early.
+    pub(super) fn begin_round<S: StateStore>(
+        &mut self,
+        acknowledged: LogIndex,
+        consensus: &mut Consensus,
+        cx: &mut Context<'_, S>,
+    ) {
+        if self.must_resend {
             point!(RoundAskedAgain);
-            self.ask_peers(consensus, cx);
+            self.send_round(consensus, cx);
         }
-        if self.reads.has_none_waiting() {
+        if self.has_none_waiting() {
             return;
         }
 
         if !self.can_begin_round(consensus) {
-            point!(ReadWaitedForARound if self.reads.rounds.len() >= ROUNDS_MAX);
+            point!(ReadWaitedForARound if self.rounds.len() >= ROUNDS_MAX);
             point!(ReadHeldUntilCommit if !consensus.has_committed_in_term());
             return;
         }
-        let mut waiters = std::mem::take(&mut self.reads.waiting);
-        if !self.reads.probes.is_empty() {
+        let mut waiters = std::mem::take(&mut self.waiting);
+        if !self.probes.is_empty() {
             // The replica that sent the probe waits until it has applied the proven index, and may not have heard yet
-            // that it is decided.
+            // that it is committed.
             consensus.tell_commit();
-            let probes = std::mem::take(&mut self.reads.probes);
+            let probes = std::mem::take(&mut self.probes);
             waiters.extend(probes.into_iter().map(|(from, probe)| Waiter::Probe { from, probe }));
         }
-        let left = self.reads.lease.left(cx.steady, cx.outbox.rounds.awake_since(), consensus);
-        if left != Left::Nothing && consensus.term() == self.reads.term {
+        let left = self.lease.left(cx.steady, cx.outbox.rounds.awake_since(), consensus);
+        if left != Left::Nothing && consensus.term() == self.term {
             point!(ReadByLease);
             cx.outbox.rounds.count_leased(waiters.len());
-            self.prove(consensus.commit(), cx.now, std::mem::take(&mut waiters));
-            if left == Left::Much || !self.reads.rounds.is_empty() {
+            debug_assert!(cx.settings.read_lease, "reads rely on clocks only if the operator has allowed it");
+            self.prove(consensus.commit(), acknowledged, cx.now, std::mem::take(&mut waiters));
+            if left == Left::Much || !self.rounds.is_empty() {
                 return;
             }
             point!(LeaseRenewed);
@@ -250,29 +261,34 @@ impl Requests {
         // The reads get a round of their own. One that began before they came says nothing of writes since then.
         let (number, index) = (cx.outbox.rounds.next(), consensus.commit());
         let round = Round { number, began_at: cx.now, began_steady: cx.steady, index, waiters };
-        self.reads.term = consensus.term();
-        self.reads.rounds.push_back(round);
-        self.ask_peers(consensus, cx);
+        debug_assert!(
+            self.rounds.back().is_none_or(|last| last.number <= number && last.index <= index),
+            "a later round proves no less than an earlier one"
+        );
+        self.term = consensus.term();
+        self.rounds.push_back(round);
+        self.send_round(consensus, cx);
         // A replica without others needs no answer.
-        self.settle_rounds(consensus);
+        self.settle_rounds(acknowledged, consensus);
     }
 
-    /// Asks all other replicas in the round that is sent at the end of this turn. An answer to it proves the rounds
+    /// Adds this shard to the round that the node sends at the end of this turn. An answer to it proves the rounds
     /// before it as well.
-    fn ask_peers<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
-        (self.reads.ask_again, self.reads.unanswered_ticks) = (false, 0);
-        let (shard, term) = (self.shard, consensus.term());
-        for (replica, node) in consensus.configuration().nodes.iter().filter(|(replica, _)| **replica != self.replica) {
-            cx.outbox.rounds.ask(*node, ClaimedLeadership { shard, replica: *replica, term });
+    fn send_round<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        (self.must_resend, self.unanswered_ticks) = (false, 0);
+        let (shard, term) = (consensus.shard(), consensus.term());
+        for (replica, node) in consensus.configuration().nodes.iter().filter(|(replica, _)| **replica != consensus.id())
+        {
+            cx.outbox.rounds.add_claim(*node, ClaimedLeadership { shard, replica: *replica, term });
         }
     }
 
     /// Whether reads wait, and a round may be begun for them. Before its first commit in its term a leader does not
     /// know what is committed.
-    pub(crate) fn can_begin_round(&self, consensus: &Consensus) -> bool {
+    pub(super) fn can_begin_round(&self, consensus: &Consensus) -> bool {
         consensus.leads()
-            && !self.reads.has_none_waiting()
-            && self.reads.rounds.len() < ROUNDS_MAX
+            && !self.has_none_waiting()
+            && self.rounds.len() < ROUNDS_MAX
             && consensus.has_committed_in_term()
     }
 
@@ -281,54 +297,63 @@ impl Requests {
     ///
     /// # Errors
     /// If no honest node says so.
-    pub(crate) fn recognised(
+    pub(super) fn recognised(
         &mut self,
         from: NodeId,
         number: u64,
         lease_micros: u64,
+        acknowledged: LogIndex,
         consensus: &Consensus,
     ) -> Result<bool, &'static str> {
         let Some(replica) = consensus.replica_on(from) else {
             return Err(NO_MEMBER);
         };
-        if !consensus.leads() || consensus.term() != self.reads.term {
+        if !consensus.leads() || consensus.term() != self.term {
             point!(RoundOfThePastProven);
             return Ok(false);
         }
         // An answer counts for its round and those before it. A later round may have begun after the voter's answer.
-        if let Some(round) = self.reads.rounds.iter().rfind(|round| round.number <= number) {
-            self.reads.lease.grant(replica, round.began_steady, lease_micros);
+        if let Some(round) = self.rounds.iter().rfind(|round| round.number <= number) {
+            self.lease.grant(replica, round.began_steady, lease_micros);
         }
-        let last = self.reads.recognised.entry(replica).or_default();
+        let last = self.recognised.entry(replica).or_default();
         *last = number.max(*last);
 
-        Ok(self.settle_rounds(consensus))
+        Ok(self.settle_rounds(acknowledged, consensus))
     }
 
     /// Ends the rounds that a majority has answered; true if there are any. Their reads may be answered once the index
     /// is applied.
-    fn settle_rounds(&mut self, consensus: &Consensus) -> bool {
+    fn settle_rounds(&mut self, acknowledged: LogIndex, consensus: &Consensus) -> bool {
+        debug_assert!(
+            consensus.leads() && consensus.term() == self.term,
+            "answers count only in the term of their round"
+        );
+        debug_assert!(
+            consensus.has_committed_in_term(),
+            "a leader's commit index is current only after its first commit"
+        );
         let mut has_proven = false;
-        while let Some(round) = self.reads.rounds.front() {
-            let recognised = &self.reads.recognised;
+        while let Some(round) = self.rounds.front() {
+            let recognised = &self.recognised;
             let is_proven = consensus.configuration().is_majority(|replica| {
-                replica == self.replica || recognised.get(&replica).is_some_and(|last| *last >= round.number)
+                replica == consensus.id() || recognised.get(&replica).is_some_and(|last| *last >= round.number)
             });
             if !is_proven {
                 break;
             }
             has_proven = true;
-            let Some(Round { began_at: as_of, index, waiters, .. }) = self.reads.rounds.pop_front() else { break };
-            self.prove(index, as_of, waiters);
+            let Some(Round { began_at: as_of, index, waiters, .. }) = self.rounds.pop_front() else { break };
+            self.prove(index, acknowledged, as_of, waiters);
         }
         has_proven
     }
 
     /// This replica led at `as_of`, and had committed up to `index`.
-    fn prove(&mut self, index: LogIndex, as_of: Time, waiters: Vec<Waiter>) {
-        let acknowledged = self.proposals.acknowledged_up_to();
+    fn prove(&mut self, index: LogIndex, acknowledged: LogIndex, as_of: Time, waiters: Vec<Waiter>) {
         point!(ReadWaitedForAsync if acknowledged > index);
+        // A caller that was told "accepted" must read its write, which may not be committed yet.
         let index = index.max(acknowledged);
-        self.reads.proven.extend(waiters.into_iter().map(|waiter| Proven { index, as_of, waiter }));
+        self.proven.extend(waiters.into_iter().map(|waiter| Proven { index, as_of, waiter }));
     }
 }

@@ -2,6 +2,32 @@
 //!
 //! Verdicts are pure functions of the reports, the same at every replica. The actions that a replica takes on them are
 //! told in [`super`].
+//!
+//! # Why it holds
+//!
+//! - A report is a fact about the past: at this index that replica held this digest. Reports that are late, doubled or
+//!   lost can delay a verdict, not turn it. A replica whose state was replaced reports what it holds now, under a
+//!   higher number; an older report that comes later is dropped.
+//! - A checkpoint is made of applied entries, which are committed: a mark that another leader overwrites froze nothing.
+//! - A state that a replica took over from another was confirmed before, so that counting the copy confirms no wrong
+//!   state. A wrong leader has only right checkpoints to give, and the log above them: a follower that takes them
+//!   becomes right, and outvotes it.
+//! - Two marks may be in flight; a replica busy with the first skips the second. The leader waits with the next until
+//!   the replicas that answer have answered, so that slow replicas don't take turns at different marks, none with a
+//!   majority.
+//!
+//! # Caveats
+//!
+//! Where a majority is wrong, no replica can know which state is right.
+//!
+//! A dispute does not end if it stands at an index that no honest replica has reached. Two voters must lie for that,
+//! each in its own name and not the same (a single one contradicts nobody where no honest one holds a checkpoint), and
+//! stop a shard of five that their three honest peers could otherwise run. A replica can't tell it from an honest
+//! dispute by its own log: a replica that lags has less than others froze, and so has a leader that has committed in
+//! its term and was deposed since without knowing. Only an index that a leader has proven after the reports came, by a
+//! round of its own, lies above every honest mark. That proof would have to reach the followers too, each of which
+//! judges by itself, and it would guard against voters that can do far worse, as vote twice. Restarting the honest
+//! replicas, with the liars gone, ends such a dispute.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,41 +37,21 @@ use crate::{
         types::{Digest, LogIndex, ReplicaId, Time},
     },
     storage::log::record::Boundary,
-    turn::message::{MARKS_TOLD_MAX, MarkDigest, MarkReport},
+    turn::message::{MARKS_TOLD_MAX, MarkDigest},
 };
 
-/// A voter that asks for a state for so many microseconds has none. One late question proves nothing.
+/// A voter that requests a state for so many microseconds has none. One late request proves nothing.
 const STATELESS_MICROS: u64 = 5_000_000;
 
-/// The checkpoints of this replica, the reports of the others, and the counters by which marks are asked for.
+/// The digests of a shard's checkpoints, as far as one replica knows them.
 #[derive(Debug, Default)]
-pub(in crate::replica::machine) struct Consistency {
+pub(super) struct Reports {
     /// This replica's checkpoints, the newest last; at most [`MARKS_TOLD_MAX`].
     pub(super) own: VecDeque<OwnCheckpoint>,
     /// The last report of each other replica.
-    pub(super) reports: BTreeMap<ReplicaId, Report>,
-    /// Replicas that have asked for a state, and reported no checkpoint since.
+    pub(super) others: BTreeMap<ReplicaId, Report>,
+    /// Replicas that have requested a state, and reported no checkpoint since.
     pub(super) asking: BTreeMap<ReplicaId, Asking>,
-    /// The last mark that this replica was too busy for.
-    pub(super) skipped: LogIndex,
-    /// The newest checkpoint that is being noted on the disk as confirmed.
-    pub(super) noting: Option<LogIndex>,
-    /// The newest mark at which digests contradict each other, while no majority confirms it or a newer one.
-    pub(super) disputed: Option<LogIndex>,
-    /// Marks asked for in this dispute.
-    pub(super) dispute_marks: u32,
-    /// Ticks since a mark was proposed that is not applied yet.
-    pub(super) outstanding_ticks: Option<u64>,
-    /// Ticks since the last mark was applied.
-    pub(super) since_mark_ticks: u64,
-    /// Ticks since this replica last reported to the others.
-    pub(super) since_told_ticks: u64,
-    /// Ticks since it last asked the leader for a mark.
-    pub(super) since_asked_ticks: u64,
-    /// Ticks until another replica may have a mark made again.
-    pub(super) until_heeding_ticks: u64,
-    /// Ticks in a row at its bounds.
-    pub(super) full_ticks: u64,
 }
 
 #[derive(Debug)]
@@ -54,7 +60,7 @@ pub(super) struct OwnCheckpoint {
     pub(super) digest: Digest,
 }
 
-/// When a replica asked for a state first, and when last.
+/// When a replica requested a state first, and when last.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asking {
     pub(super) first: Time,
@@ -81,7 +87,7 @@ impl Report {
 
 /// The verdict of the reports on one checkpoint of this replica's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Agreement {
     /// No voter contradicts, but those that agree are no majority yet.
     Open,
     /// A majority of the voters agrees.
@@ -92,18 +98,20 @@ pub(super) enum Verdict {
     Against(Digest),
 }
 
-impl Consistency {
-    /// The state is lost, and its checkpoints are forgotten. The reports of others stay true.
-    pub(in crate::replica::machine) fn lose_state(&mut self) {
-        self.own.clear();
-        self.noting = None;
-        self.disputed = None;
-        self.outstanding_ticks = None;
+impl Reports {
+    /// The index of this replica's newest checkpoint.
+    pub(super) fn newest(&self) -> Option<LogIndex> {
+        self.own.back().map(|own| own.place.index)
+    }
+
+    /// This replica's checkpoint at an index.
+    pub(super) fn own_at(&self, index: LogIndex) -> Option<&OwnCheckpoint> {
+        self.own.iter().find(|own| own.place.index == index)
     }
 
     /// In a joint configuration a majority of each half of the voters is needed.
-    pub(super) fn verdict(&self, own: &OwnCheckpoint, me: ReplicaId, configuration: &Configuration) -> Verdict {
-        let said = |voter: ReplicaId| self.reports.get(&voter).and_then(|report| report.digest_at(own.place.index));
+    pub(super) fn verdict(&self, own: &OwnCheckpoint, me: ReplicaId, configuration: &Configuration) -> Agreement {
+        let said = |voter: ReplicaId| self.others.get(&voter).and_then(|report| report.digest_at(own.place.index));
         let others: BTreeSet<Digest> = configuration
             .all_voters()
             .filter(|voter| *voter != me)
@@ -114,28 +122,29 @@ impl Consistency {
             |digest: &&Digest| configuration.is_majority(|voter| voter != me && said(voter) == Some(**digest));
         // One replica that differs shows that a state is wrong, not which. Only a majority of the others does.
         if let Some(digest) = others.iter().find(is_against) {
-            return Verdict::Against(*digest);
+            return Agreement::Against(*digest);
         }
         let agrees = |voter: ReplicaId| voter == me || said(voter) == Some(own.digest);
+        // Voters without a state get none before a checkpoint is confirmed. To wait for them would be to wait for ever.
         let is_undisputed =
             others.is_empty() && configuration.all_voters().all(|voter| agrees(voter) || self.has_no_state(voter));
         if configuration.is_majority(agrees) || is_undisputed {
-            Verdict::Confirmed
+            Agreement::Confirmed
         } else if others.is_empty() {
-            Verdict::Open
+            Agreement::Open
         } else {
-            Verdict::Split
+            Agreement::Split
         }
     }
 
-    /// Whether a replica has asked for a state for so long that it has none.
+    /// Whether a replica has requested a state for so long that it has none.
     fn has_no_state(&self, other: ReplicaId) -> bool {
         self.asking.get(&other).is_some_and(|asking| asking.last.micros_since(asking.first) >= STATELESS_MICROS)
     }
 
     /// Whether another replica has reported another digest for the newest checkpoint that both hold.
     pub(super) fn is_contradicted_by(&self, other: ReplicaId) -> bool {
-        let Some(report) = self.reports.get(&other) else { return false };
+        let Some(report) = self.others.get(&other) else { return false };
         self.own.iter().rev().find_map(|own| Some(report.digest_at(own.place.index)? != own.digest)) == Some(true)
     }
 
@@ -146,8 +155,8 @@ impl Consistency {
         me: ReplicaId,
         configuration: &Configuration,
     ) -> Vec<(ReplicaId, Digest)> {
-        let own = self.own.iter().find(|own| own.place.index == index).map(|own| own.digest);
-        let said = |voter: &ReplicaId| self.reports.get(voter).and_then(|report| report.digest_at(index));
+        let own = self.own_at(index).map(|own| own.digest);
+        let said = |voter: &ReplicaId| self.others.get(voter).and_then(|report| report.digest_at(index));
         let of = |voter: &ReplicaId| if *voter == me { own } else { said(voter) };
         configuration.all_voters().filter_map(|voter| Some((voter, of(&voter)?))).collect()
     }
@@ -160,7 +169,7 @@ impl Consistency {
         me: ReplicaId,
         configuration: &Configuration,
     ) -> Option<LogIndex> {
-        let told = self.reports.values().flat_map(|report| &report.checkpoints).map(|mark| mark.index);
+        let told = self.others.values().flat_map(|report| &report.checkpoints).map(|mark| mark.index);
         let is_news = |index: &LogIndex| Some(*index) > above;
         let is_contested = |index: &LogIndex| {
             let held = self.held_at(*index, me, configuration);
@@ -171,17 +180,17 @@ impl Consistency {
         told.filter(is_news).filter(is_contested).max()
     }
 
-    /// Keeps the newest checkpoints, and those that something still depends on.
-    pub(super) fn forget_oldest(&mut self, confirmed: Option<LogIndex>) {
-        let kept = [confirmed, self.noting, self.disputed];
+    /// Keeps the newest checkpoints, and those at the indexes `kept`.
+    pub(super) fn forget_oldest(&mut self, kept: [Option<LogIndex>; 3]) {
         while self.own.len() > MARKS_TOLD_MAX {
             let oldest = self.own.iter().position(|own| !kept.contains(&Some(own.place.index)));
             self.own.remove(oldest.unwrap_or(0));
         }
     }
 
-    pub(super) fn report(&self, number: u64, wants_mark: bool, wants_answer: bool) -> MarkReport {
-        let told = self.own.iter().map(|own| MarkDigest { index: own.place.index, digest: own.digest });
-        MarkReport { number, checkpoints: told.collect(), skipped: self.skipped, wants_mark, wants_answer }
+    /// The digests to report to other replicas.
+    pub(super) fn own_digests(&self) -> Vec<MarkDigest> {
+        debug_assert!(self.own.len() <= MARKS_TOLD_MAX, "other replicas refuse a longer report");
+        self.own.iter().map(|own| MarkDigest { index: own.place.index, digest: own.digest }).collect()
     }
 }

@@ -1,14 +1,18 @@
 //! Reads of ranges: pages for scans, and changes for watches.
 //!
-//! They take more work than a get, so they wait in a queue once their state is proven to be new enough. A turn has a budget
-//! for them, and the next turn goes on where it ended.
+//! They take more work than a get, so they wait in a queue once their state is proven to be new enough. A turn has a
+//! budget for them, and the next turn goes on where it ended.
 //!
-//! Invariant: a shard answers only for positions that it held at the revisions of the answer. Records that are left of a split
-//! stay hidden.
+//! Invariant: a shard answers only for positions that it held at the revisions of the answer. Records that are left of
+//! a split stay hidden.
 
+mod watches;
+
+use std::collections::VecDeque;
+
+use self::watches::Watches;
 use super::{
-    Requests,
-    reads::{Read, Target},
+    reads::{Read, Reads, Target},
     refusals::elsewhere,
 };
 use crate::{
@@ -17,7 +21,7 @@ use crate::{
         range::KeyRange,
         ring,
         shard_map::Arc,
-        types::{LogIndex, Revision, Time, Value},
+        types::{LogIndex, ReplicaId, Revision, ShardId, Time, Value},
     },
     replica::{
         consensus::Consensus,
@@ -25,7 +29,7 @@ use crate::{
     },
     routing::{
         scan::{Found, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, PageRequest, Scan},
-        watch::{Changes, ChangesRequest, Event, EventKind},
+        watch::{Changes, ChangesRequest, Event, EventKind, PROGRESS_MICROS},
     },
     state::{ShardState, Tree, memtable::tables::RECORD_COST_BYTES, record::generations::Fit},
     storage::disk::{StateStore, StoreError},
@@ -36,66 +40,133 @@ use crate::{
 const STARVED_TICKS: u64 = 2;
 /// An answer ends when it has looked at so many changes.
 const CHANGES_LOOKED_AT_MAX: usize = 16_384;
-/// Most entries and bytes that one answer lists. A watch has answers of several shards under way.
-const LISTED_MAX: (usize, usize) = (256, 128 * 1024);
+/// Most entries that one answer lists. A watch has answers of several shards under way.
+const LISTED_ENTRIES_MAX: usize = 256;
+/// Most bytes of these entries.
+const LISTED_BYTES_MAX: usize = 128 * 1024;
+
+/// The reads of ranges that wait at one replica.
+#[derive(Debug)]
+pub(super) struct Ranges {
+    shard: ShardId,
+    replica: ReplicaId,
+    /// Those that wait only for their turn, oldest first.
+    queue: VecDeque<RangeRead>,
+    /// Ticks for which they have had no turn.
+    starved_ticks: u64,
+    /// Those that wait for changes.
+    pub(super) watches: Watches,
+}
 
 /// A read of a range that needs no further proof.
 #[derive(Debug)]
-pub(super) struct RangeRead {
-    pub(super) read: Read,
+struct RangeRead {
+    read: Read,
     /// The state must have applied this index. It may be lost and loaded again while the read waits.
-    pub(super) index: LogIndex,
+    index: LogIndex,
     /// Ticks for which it has waited for changes.
-    pub(super) ticks: u64,
+    ticks: u64,
     /// It is answered after so many even without changes.
-    pub(super) ticks_max: u64,
+    ticks_max: u64,
     /// The proof that the state is as new as the request.
-    pub(super) proof: Proof,
+    proof: Proof,
 }
 
-/// A watch needs a proof only if its place is ahead of the state. Either the replica lags, or a restore has lost the place.
+/// A watch needs a proof only if its place is ahead of the state. Either the replica lags, or a restore has lost the
+/// place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Proof {
+enum Proof {
     NotNeeded,
     /// A follower waits for a probe that it has sent after this time.
     Awaited(Time),
     Given,
 }
 
-impl Requests {
-    /// Answers reads of ranges, as far as the turn's budget allows.
+impl Ranges {
+    pub(super) fn new(shard: ShardId, replica: ReplicaId) -> Self {
+        Self { shard, replica, queue: VecDeque::new(), starved_ticks: 0, watches: Watches::default() }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.queue.len() + self.watches.len()
+    }
+
+    /// Whether none waits, and nobody has watched this replica lately.
+    pub(super) fn is_idle(&self) -> bool {
+        self.queue.is_empty() && self.watches.is_idle()
+    }
+
+    /// Queues a read for which the state at this index is proven to be new enough.
+    pub(super) fn queue_proven(&mut self, read: Read, index: LogIndex) {
+        self.queue.push_back(RangeRead { read, index, ticks: 0, ticks_max: 0, proof: Proof::Given });
+    }
+
+    /// Queues a request for the changes behind a revision. It needs no proof.
+    pub(super) fn queue_changes<S: StateStore>(&mut self, read: Read, cx: &Context<'_, S>) {
+        let micros = PROGRESS_MICROS.min(read.deadline.micros_since(cx.now) / 2);
+        let ticks_max = (micros / cx.settings.tick_micros).max(1);
+        self.watches.note_request();
+        self.queue.push_back(RangeRead { read, index: LogIndex(0), ticks: 0, ticks_max, proof: Proof::NotNeeded });
+    }
+
+    /// One tick. `fresh_as_of` is the time at which a follower's state was last proven to be current.
+    pub(super) fn tick<S: StateStore>(
+        &mut self,
+        fresh_as_of: Option<Time>,
+        consensus: &Consensus,
+        machine: &Machine,
+        cx: &mut Context<'_, S>,
+    ) {
+        self.starved_ticks = if self.queue.is_empty() { 0 } else { self.starved_ticks + 1 };
+        self.watches.tick(fresh_as_of, &mut self.queue, consensus, machine, cx);
+    }
+
+    /// Keeps only the reads for which `keep` says so.
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(&Read) -> bool) {
+        self.queue.retain(|range| keep(&range.read));
+        self.watches.waiting.retain(|range| keep(&range.read));
+    }
+
+    pub(super) fn clock_went_back(&mut self, micros: u64) {
+        for range in self.queue.iter_mut().chain(&mut self.watches.waiting) {
+            range.read.deadline = range.read.deadline.minus_micros(micros);
+        }
+    }
+
+    /// Answers reads of ranges, as far as the turn's budget allows. Watches that need a proof go back to `reads`.
     ///
     /// # Errors
     /// If the key index fails. The reads that are left are answered from the state that is loaded then.
     #[inline]
-    pub(crate) fn answer_ranges<S: StateStore>(
+    pub(super) fn answer<S: StateStore>(
         &mut self,
+        reads: &mut Reads,
         consensus: &Consensus,
         machine: &mut Machine,
         cx: &mut Context<'_, S>,
     ) -> Result<(), StoreError> {
-        self.wake_watches(machine);
+        self.watches.wake(&mut self.queue, machine);
         if self.starved_ticks >= STARVED_TICKS {
             cx.budget.allow_one_scan();
         }
         while self.has_ranges_to_read(machine) && cx.budget.may_scan() {
             self.starved_ticks = 0;
-            let needs_order = self.ranges.front().is_some_and(|range| match &range.read.target {
+            let needs_order = self.queue.front().is_some_and(|range| match &range.read.target {
                 Target::Changes(request) => request.unlisted.is_some() && request.after.is_some(),
                 _ => true,
             });
             if needs_order && !machine.order(cx.budget.scan_bytes_mut()) {
                 break;
             }
-            let (Some(state), Some(range)) = (machine.state(), self.ranges.pop_front()) else { break };
+            let (Some(state), Some(range)) = (machine.state(), self.queue.pop_front()) else { break };
             if matches!(range.read.target, Target::Changes(_)) {
                 self.watches.expect_more();
             }
             match self.read_range(&range, state, (consensus, machine), cx) {
                 Ok(Some(result)) => cx.reply(range.read.request, result),
-                Ok(None) => self.wait_for_changes(range, state, consensus, cx),
+                Ok(None) => self.watches.wait_for_changes(range, reads, state, consensus, cx),
                 Err(error) => {
-                    self.ranges.push_front(range);
+                    self.queue.push_front(range);
                     return Err(error);
                 }
             }
@@ -105,8 +176,8 @@ impl Requests {
     }
 
     /// Whether reads of ranges wait only for their turn.
-    pub(crate) fn has_ranges_to_read(&self, machine: &Machine) -> bool {
-        self.ranges.front().is_some_and(|range| machine.applied() >= Some(range.index) && !machine.is_disputed())
+    pub(super) fn has_ranges_to_read(&self, machine: &Machine) -> bool {
+        self.queue.front().is_some_and(|range| machine.applied() >= Some(range.index) && !machine.is_disputed())
     }
 
     /// The result of a read; `None` if it has to wait for changes.
@@ -117,6 +188,7 @@ impl Requests {
         (consensus, machine): (&Consensus, &Machine),
         cx: &mut Context<'_, S>,
     ) -> Result<Option<Result<Answer, Error>>, StoreError> {
+        debug_assert!(state.applied().0 >= range.index, "a range is read from a state that is as new as its proof");
         let own = |arc: Arc| state.arc().and_then(|own| arc.beginning_in(own));
         let refusal = |arc: Arc, cx: &Context<'_, S>| {
             let error = Error::not_applied(ErrorKind::NotLeader, "the keys are not in this shard's arc");
@@ -178,7 +250,7 @@ impl Requests {
     ) -> Result<(), StoreError> {
         let range = request.range.clone().and(KeyRange { from: told.unlisted.take().unwrap_or_default(), to: None });
         let scan = Scan { range, reverse: false, keys_only: request.keys_only };
-        let (count_max, bytes_max) = LISTED_MAX;
+        let (count_max, bytes_max) = (LISTED_ENTRIES_MAX, LISTED_BYTES_MAX);
         let request = PageRequest { scan, arc: told.arc, count_max, bytes_max, entry_bytes_max: None };
         let (page, cost) = state.page(&Tree::new(cx.store, self.replica), &request, told.arc, state.time())?;
         cx.budget.take_scan_bytes(cost);
@@ -194,7 +266,8 @@ impl Requests {
     }
 }
 
-/// Adds the changes above `after` to an answer, and lowers its revision if not all fit. False if the history lacks them.
+/// Adds the changes above `after` to an answer, and lowers its revision if not all fit. False if the history lacks
+/// them.
 fn add_changes(
     told: &mut Changes,
     request: &ChangesRequest,
@@ -221,6 +294,10 @@ fn add_changes(
         cost += RECORD_COST_BYTES;
         if is_told {
             bytes += event.bytes();
+            debug_assert!(
+                told.changes.last().is_none_or(|last| last.place <= event.place),
+                "a watch gets changes in their order"
+            );
             told.changes.push(event);
         }
     }

@@ -4,15 +4,18 @@
 //! own types. Messages that raft uses within one process (proposals, ReadIndex, leader transfers, unreachable reports)
 //! do not exist here, so that a peer can't send them.
 //!
-//! Invariant: everything that a peer can ask for has a bound. A stream has one piece of a file under way, and a replica
+//! Invariant: everything that a peer can request has a bound. A stream has one piece of a file under way, and a replica
 //! stages one offer at a time. A question names at most [`LEADERSHIPS_MAX`] shards, a batch has at most
 //! [`BATCH_COMMANDS_MAX`](crate::model::command::BATCH_COMMANDS_MAX) commands, and a configuration at most
 //! [`REPLICAS_MAX`](crate::model::configuration::REPLICAS_MAX) replicas of a kind.
+
+mod consensus;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub use self::consensus::{Heartbeat, RaftMessage, RaftMessageKind, SnapshotMark};
 pub use crate::checkpoint::transfer::offers::CHUNK_BYTES_MAX;
 use crate::{
     checkpoint::job::Manifest,
@@ -27,7 +30,6 @@ use crate::{
         types::{Digest, LogIndex, LogTime, MapVersion, NodeId, ReplicaId, ShardId, Term},
         users::Users,
     },
-    storage::log::record::LogEntry,
 };
 
 /// A message from one node to another. Both are founded members of the same cluster.
@@ -74,7 +76,7 @@ pub enum PeerMessage {
         /// For so long these replicas help to elect no other leader; 0 without read leases.
         promise_micros: u64,
     },
-    /// Asks for a checkpoint, on behalf of a replica that has no readable one.
+    /// Requests a checkpoint, on behalf of a replica that has no readable one.
     StateAsk {
         /// The shard.
         shard: ShardId,
@@ -83,7 +85,7 @@ pub enum PeerMessage {
         /// The greatest index that is of use.
         at_most: LogIndex,
     },
-    /// Offers files. The receiver asks for them piece by piece.
+    /// Offers files. The receiver requests them piece by piece.
     SnapshotOffer {
         /// The shard.
         shard: ShardId,
@@ -95,7 +97,7 @@ pub enum PeerMessage {
         /// [`PeerMessage::StateAsk`].
         message: Option<Box<RaftMessage>>,
     },
-    /// Asks for a piece of a file.
+    /// Requests a piece of a file.
     SnapshotWant {
         /// The shard.
         shard: ShardId,
@@ -142,7 +144,7 @@ pub enum PeerMessage {
         /// The estimate.
         report: TimeReport,
     },
-    /// Asks for the map, if the receiver has a newer one.
+    /// Requests the map, if the receiver has a newer one.
     MapAsk {
         /// The version of the sender's map.
         have: MapVersion,
@@ -153,7 +155,7 @@ pub enum PeerMessage {
     MapChanges(Box<MapChanges>),
     /// Asks the leader of the meta shard to record the sender's addresses, zone and weight.
     DescribeNode(NodeDescription),
-    /// The leader of a shard's group orders the receiver to create a replica, which has an empty log.
+    /// The leader of a shard's group tells the receiver to create a replica, which has an empty log.
     CreateReplica {
         /// The shard.
         shard: ShardId,
@@ -192,7 +194,7 @@ pub enum PeerMessage {
     UsersVersion(u64),
     /// Gives the table of users to a node with an older one.
     UsersTell {
-        /// The table.
+        /// The memtable.
         users: Arc<Users>,
         /// Whether the sender has a replica of the meta shard that has caught up.
         is_current: bool,
@@ -202,7 +204,7 @@ pub enum PeerMessage {
 /// A round in which a node proves that it still leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeadershipRound {
-    /// The random number of the asking node's start. Answers to a question from before a crash prove nothing after it.
+    /// The random number of the sending node's start. Answers to a question from before a crash prove nothing after it.
     pub run: u64,
     /// Grows with each round of that start.
     pub number: u64,
@@ -213,7 +215,7 @@ pub struct LeadershipRound {
 pub struct ClaimedLeadership {
     /// The shard.
     pub shard: ShardId,
-    /// The replica that is asked.
+    /// The replica that is to recognise the sender.
     pub replica: ReplicaId,
     /// The term in which the sender leads.
     pub term: Term,
@@ -223,8 +225,8 @@ pub struct ClaimedLeadership {
 /// shards takes several messages.
 pub const LEADERSHIPS_MAX: usize = 4_096;
 
-/// A replica's report of its checkpoints. Reports may be lost, delayed or repeated, since the digest at an index never
-/// changes.
+/// A replica's report of its checkpoints. Reports may be lost, delayed or duplicated, since the digest at an index
+/// never changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MarkReport {
     /// Grows with each report of one start of a node, so that older reports can be ignored.
@@ -235,7 +237,7 @@ pub struct MarkReport {
     pub skipped: LogIndex,
     /// Whether it needs a mark, which only the leader can propose.
     pub wants_mark: bool,
-    /// Whether it asks for the receiver's report.
+    /// Whether it requests the receiver's report.
     pub wants_answer: bool,
 }
 
@@ -246,7 +248,7 @@ pub struct TimeReport {
     pub time: LogTime,
     /// The last index that the replica had applied.
     pub applied: LogIndex,
-    /// Whether it asks for the receiver's estimate.
+    /// Whether it requests the receiver's estimate.
     pub wants_answer: bool,
 }
 
@@ -262,7 +264,7 @@ pub struct MarkDigest {
 /// Most checkpoints in a [`MarkReport`]. A longer one is refused.
 pub const MARKS_TOLD_MAX: usize = 8;
 
-/// The file number of a [`PeerMessage::SnapshotWant`] that asks for no data, and only keeps the stream alive.
+/// The file number of a [`PeerMessage::SnapshotWant`] that requests no data, and only keeps the stream alive.
 pub const KEEP_STREAM: u32 = u32::MAX;
 
 /// Appends with more bytes than this use the bulk connection, so that they don't delay heartbeats.
@@ -350,156 +352,4 @@ impl PeerMessage {
             _ => 0,
         }
     }
-}
-
-/// A raft message between replicas, with all fields of raft's own type.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RaftMessage {
-    /// Its kind.
-    pub kind: RaftMessageKind,
-    /// The replica that it is for.
-    pub to: ReplicaId,
-    /// The replica that sends it.
-    pub from: ReplicaId,
-    /// The sender's term, or the term of a requested vote.
-    pub term: Term,
-    /// The term of the entry at `index`.
-    pub log_term: Term,
-    /// The index before `entries`, the acknowledged index, or the last index of a candidate.
-    pub index: LogIndex,
-    /// Entries to append.
-    pub entries: Vec<LogEntry>,
-    /// The sender's commit index.
-    pub commit: LogIndex,
-    /// The term of the entry at `commit`.
-    pub commit_term: Term,
-    /// With a snapshot: its position. Boxed, since messages are moved often and few have it.
-    pub snapshot: Option<Box<SnapshotMark>>,
-    /// The least index that a requested snapshot must reach; 0 for none.
-    pub request_snapshot: LogIndex,
-    /// Whether the request is refused.
-    pub reject: bool,
-    /// With a refusal: the index up to which the logs may agree.
-    pub reject_hint: LogIndex,
-    /// Additional bytes of heartbeats and campaigns.
-    pub context: Bytes,
-    /// The candidate's priority.
-    pub priority: i64,
-}
-
-impl RaftMessage {
-    /// Number of bytes of its entries, with an estimate of the overhead of each.
-    #[must_use]
-    pub fn payload_bytes(&self) -> usize {
-        self.entries.iter().map(|entry| 32 + entry.data.len() + entry.context.len()).sum()
-    }
-}
-
-/// A heartbeat or its answer, without any other content. A replica at rest sends and receives only these.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Heartbeat {
-    /// Whether it is an answer.
-    pub is_answer: bool,
-    /// The replica that it is for.
-    pub to: ReplicaId,
-    /// The replica that sends it.
-    pub from: ReplicaId,
-    /// The sender's term.
-    pub term: Term,
-    /// The sender's commit index.
-    pub commit: LogIndex,
-}
-
-impl Heartbeat {
-    /// Converts a message; `None` if it is of another kind, or has other content.
-    #[must_use]
-    pub fn of(message: &RaftMessage) -> Option<Self> {
-        // This names all fields, so that a new one can't be forgotten.
-        let RaftMessage {
-            kind,
-            to,
-            from,
-            term,
-            commit,
-            entries,
-            context,
-            log_term: Term(0),
-            index: LogIndex(0),
-            commit_term: Term(0),
-            snapshot: None,
-            request_snapshot: LogIndex(0),
-            reject: false,
-            reject_hint: LogIndex(0),
-            priority: 0,
-        } = message
-        else {
-            return None;
-        };
-        let is_answer = match kind {
-            RaftMessageKind::Heartbeat => false,
-            RaftMessageKind::HeartbeatResponse => true,
-            _ => return None,
-        };
-        let says_no_more = entries.is_empty() && context.is_empty();
-        says_no_more.then_some(Self { is_answer, to: *to, from: *from, term: *term, commit: *commit })
-    }
-}
-
-impl From<Heartbeat> for RaftMessage {
-    fn from(heartbeat: Heartbeat) -> Self {
-        let Heartbeat { is_answer, to, from, term, commit } = heartbeat;
-        Self {
-            kind: if is_answer { RaftMessageKind::HeartbeatResponse } else { RaftMessageKind::Heartbeat },
-            to,
-            from,
-            term,
-            log_term: Term(0),
-            index: LogIndex(0),
-            entries: Vec::new(),
-            commit,
-            commit_term: Term(0),
-            snapshot: None,
-            request_snapshot: LogIndex(0),
-            reject: false,
-            reject_hint: LogIndex(0),
-            context: Bytes::new(),
-            priority: 0,
-        }
-    }
-}
-
-/// The kinds of raft message that replicas send each other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RaftMessageKind {
-    /// Appends entries (MsgAppend).
-    Append,
-    /// Answers an append (MsgAppendResponse).
-    AppendResponse,
-    /// Asks for a vote (MsgRequestVote).
-    RequestVote,
-    /// Answers with a vote or a refusal (MsgRequestVoteResponse).
-    RequestVoteResponse,
-    /// Asks whether the receiver would vote for the sender (MsgRequestPreVote).
-    RequestPreVote,
-    /// Answers a pre-vote request (MsgRequestPreVoteResponse).
-    RequestPreVoteResponse,
-    /// A snapshot, whose files come in a stream of their own (MsgSnapshot).
-    Snapshot,
-    /// A heartbeat (MsgHeartbeat).
-    Heartbeat,
-    /// Answers a heartbeat (MsgHeartbeatResponse).
-    HeartbeatResponse,
-    /// Asks the receiver to campaign at once (MsgTimeoutNow).
-    TimeoutNow,
-}
-
-/// The position of a snapshot in the log.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SnapshotMark {
-    /// The last index that the snapshot covers.
-    pub index: LogIndex,
-    /// Its term.
-    pub term: Term,
-    /// The configuration at that index.
-    pub configuration: Configuration,
 }

@@ -1,0 +1,470 @@
+//! The comparison of a shard's replicas: at a *mark*, an entry of the log, all of them freeze their state and compare
+//! its digest. [`super::checkpoints`] explains why, and where this fits into the life of a checkpoint.
+//!
+//! # How it goes
+//!
+//! The leader proposes a mark when a checkpoint is due. A replica that applies it freezes its memtable right there and
+//! has a checkpoint written. A replica that is still busy with the last checkpoint skips the mark, says so, and never
+//! waits. Each tells all others the digests of its newest checkpoints ([`MarkReport`]), again and again until its
+//! newest is confirmed; the others answer with theirs. Each replica judges by itself, so that no verdict depends on a
+//! leader or has to be remembered over a start:
+//!
+//! - *confirmed*: a majority of the voters holds the same digest at one of this replica's checkpoints. Only such a
+//!   checkpoint is given to others, and the log is kept from the newest of them on.
+//! - *against*: a majority of the voters, this replica not counted, holds another digest. This replica gives its state
+//!   up, and takes one of the majority's.
+//! - *split*: a voter holds another digest, and there is no majority either way. Then no replica can say which state is
+//!   right, and this one answers no client until a mark at or above that one is confirmed. A replica that was too busy
+//!   to hold a checkpoint there does the same when others contradict each other.
+//!
+//! Voters that have lost their state can't agree, and get none before a checkpoint is confirmed. If they leave no
+//! majority, the agreement of all other voters confirms it: no better witness will ever come.
+//!
+//! Invariant: a replica gives its state up only if a majority of the voters, itself not counted, holds another one. One
+//! replica that differs shows that a state is wrong, not which.
+//!
+//! Invariant: no checkpoint leaves a node, and no log is given up, unless a confirmed checkpoint covers it. The disk
+//! has noted the confirmation first. A replica that forgot it at a restart would have nothing to give to one that lags,
+//! and with a third one gone no majority could ever agree anew.
+//!
+//! Invariant: no replica waits for a mark. A busy one skips it. Reports may be lost, doubled and minutes late.
+//!
+//! If confirmation is late, the leader takes no writes once too much is committed and not confirmed. Marks go on.
+//!
+//! [`reports`] says why the verdicts are right, and where they can't be.
+
+mod reports;
+
+use self::reports::{Agreement, Asking, OwnCheckpoint, Report, Reports};
+use crate::{
+    checkpoint::job::CheckpointJob,
+    model::types::{Digest, LogIndex, NodeId, ReplicaId, Time},
+    replica::consensus::{Consensus, validate::NO_MEMBER},
+    storage::{disk::StateStore, log::record::Boundary},
+    turn::{
+        Context,
+        io::Notice,
+        message::{MARKS_TOLD_MAX, MarkReport, PeerMessage},
+    },
+};
+
+/// Ticks after which a replica whose newest checkpoint is not confirmed reports to the others again, or a follower
+/// requests another mark.
+const RESEND_TICKS: u64 = 20;
+/// Ticks for which the leader waits with the next mark for replicas that answer heartbeats but have not reported on the
+/// last mark.
+const PATIENCE_TICKS: u64 = 100;
+/// Ticks after which a mark that was proposed and did not come is given up.
+const LOST_TICKS: u64 = 40;
+/// Least ticks between two marks.
+const PAUSE_TICKS: u64 = 2;
+
+/// Ticks until the first further mark in a dispute; each next one takes twice as long, up to this many times. A further
+/// mark would say nothing new unless a voter that answers has not reported yet.
+const DISPUTE_TICKS: u64 = 40;
+const DISPUTE_DOUBLINGS_MAX: u32 = 8;
+/// A replica that has not requested a state for so many microseconds may have got one. It sends one request a second.
+const ASKING_MICROS_MAX: u64 = 20_000_000;
+/// Entries that are committed and not confirmed may take so many times the bytes that are kept for followers; past it
+/// the leader takes no writes.
+const UNCONFIRMED_TIMES_MAX: usize = 4;
+
+/// A number that is at most so far behind the last one of the same sender belongs to an overtaken report.
+const OVERTAKEN_NUMBERS: u64 = 1 << 32;
+
+/// A replica's part in the comparison: the digests that it knows, and the timers by which it requests marks and
+/// reports.
+#[derive(Debug, Default)]
+pub(crate) struct Marks {
+    reports: Reports,
+    /// The last mark that this replica was too busy for.
+    skipped: LogIndex,
+    /// The newest checkpoint that is being noted on the disk as confirmed.
+    noting: Option<LogIndex>,
+    /// The newest mark at which digests contradict each other, while no majority confirms it or a newer one.
+    disputed: Option<LogIndex>,
+    /// Marks requested in this dispute.
+    dispute_marks: u32,
+    /// Ticks since a mark was proposed that is not applied yet.
+    outstanding_ticks: Option<u64>,
+    /// Ticks since the last mark was applied.
+    since_mark_ticks: u64,
+    /// Ticks since this replica last reported to the others.
+    since_told_ticks: u64,
+    /// Ticks since it last requested a mark from the leader.
+    since_asked_ticks: u64,
+    /// Ticks until the leader grants another replica's request for a mark again.
+    until_heeding_ticks: u64,
+
+    /// The committed entries above the confirmed checkpoint have too many bytes.
+    is_unconfirmed_full: bool,
+}
+
+/// A majority of the voters holds another state than this replica.
+pub(super) struct Outvoted;
+
+/// What another replica's report has brought.
+pub(super) enum Heard {
+    /// It was refused, or a later one has overtaken it.
+    Nothing,
+    Digests,
+    /// Digests, and a request for a mark that this leader grants.
+    WantsMark,
+}
+
+/// What a report requests from its receiver.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wants {
+    Nothing,
+    Answer,
+    Mark,
+}
+
+impl Marks {
+    /// Counts ticks in which nothing was to be done.
+    pub(super) fn pass(&mut self, ticks: u64) {
+        self.since_mark_ticks += ticks;
+        self.since_told_ticks += ticks;
+        self.since_asked_ticks += ticks;
+        self.until_heeding_ticks = self.until_heeding_ticks.saturating_sub(ticks);
+    }
+
+    /// Whether replicas hold different states, and no majority agrees on one.
+    pub(super) fn is_disputed(&self) -> bool {
+        self.disputed.is_some()
+    }
+
+    /// Whether a voter's last report contradicts this replica.
+    pub(super) fn is_contradicted_by(&self, voter: ReplicaId) -> bool {
+        self.reports.is_contradicted_by(voter)
+    }
+
+    /// Whether the leader must take no writes until a mark is confirmed.
+    pub(crate) fn is_unconfirmed_full(&self) -> bool {
+        self.is_unconfirmed_full
+    }
+
+    /// Forgets the checkpoints of a state that is lost. The reports of others stay true.
+    pub(super) fn lose_state(&mut self) {
+        self.reports.own.clear();
+        (self.noting, self.disputed, self.outstanding_ticks) = (None, None, None);
+    }
+
+    /// Notes that the replica has applied a mark.
+    pub(super) fn note_applied(&mut self) {
+        (self.outstanding_ticks, self.since_mark_ticks) = (None, 0);
+    }
+
+    /// Tells the others that this replica makes no checkpoint at a mark, so that the leader does not wait for it.
+    pub(super) fn skip<S: StateStore>(&mut self, index: LogIndex, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        point!(MarkSkipped);
+        self.skipped = index;
+        cx.notice(Notice::MarkSkipped { shard: consensus.shard(), index });
+        self.report_to_all(Wants::Nothing, consensus, cx);
+    }
+
+    /// Adds a durable checkpoint of this replica.
+    pub(super) fn hold(&mut self, place: Boundary, digest: Digest, consensus: &Consensus) {
+        self.reports.own.push_back(OwnCheckpoint { place, digest });
+        self.reports.forget_oldest([consensus.confirmed_checkpoint(), self.noting, self.disputed]);
+    }
+
+    /// Notes the checkpoint that a load has found confirmed on the disk.
+    pub(super) fn resume_noting(&mut self, confirmed: Option<LogIndex>) {
+        self.noting = confirmed;
+    }
+
+    /// The disk has noted a confirmation. Returns the checkpoint's place, if it is still held here.
+    pub(super) fn end_noting(&mut self, index: LogIndex) -> Option<Boundary> {
+        self.noting = self.noting.filter(|noting| *noting > index);
+        self.reports.own_at(index).map(|own| own.place.clone())
+    }
+
+    /// Notes that another replica has requested a state.
+    pub(super) fn note_state_request(&mut self, asker: ReplicaId, steady: Time) {
+        self.reports.asking.entry(asker).or_insert(Asking { first: steady, last: steady }).last = steady;
+    }
+
+    /// Requests the reports of the others now and then. The report that ends a doubt is sent once, and may be lost.
+    pub(crate) fn ask_for_reports<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        if self.since_told_ticks >= RESEND_TICKS {
+            self.report_to_all(Wants::Answer, consensus, cx);
+        }
+    }
+
+    /// Whether no majority agrees with the newest checkpoint yet.
+    fn is_newest_open(&self, consensus: &Consensus) -> bool {
+        self.reports.newest().is_some_and(|newest| consensus.confirmed_checkpoint() < Some(newest))
+    }
+
+    /// Takes another replica's report, and answers it if that is requested.
+    pub(super) fn take_report<S: StateStore>(
+        &mut self,
+        from: NodeId,
+        report: MarkReport,
+        is_disputed: bool,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) -> Heard {
+        let MarkReport { number, checkpoints, skipped, wants_mark, wants_answer } = report;
+        let rises = checkpoints.is_sorted_by(|one, next| one.index < next.index);
+        let Some(sender) = consensus.replica_on(from).filter(|_| rises && checkpoints.len() <= MARKS_TOLD_MAX) else {
+            let reason = if consensus.replica_on(from).is_some() {
+                "an account of marks that no replica gives"
+            } else {
+                NO_MEMBER
+            };
+            cx.refuse_message(from, consensus.shard(), reason);
+            return Heard::Nothing;
+        };
+        // Numbers count up from a random one at each start of a node: a number far away is of another start, one close
+        // behind is overtaken.
+        let is_overtaken = |known: &Report| known.number.wrapping_sub(number) < OVERTAKEN_NUMBERS;
+        if self.reports.others.get(&sender).is_some_and(is_overtaken) {
+            return Heard::Nothing;
+        }
+        let newest = self.reports.newest();
+        if !checkpoints.is_empty() {
+            self.reports.asking.remove(&sender);
+        }
+        let before = self.reports.others.insert(sender, Report { number, checkpoints, skipped });
+        let reach = |report: &Report| (report.skipped, report.checkpoints.last().map(|mark| mark.index));
+        let report = &self.reports.others[&sender];
+        if before.as_ref().map(reach) != Some(reach(report))
+            && newest.is_some_and(|newest| report.digest_at(newest).is_none())
+        {
+            // A voter that has not reported on the newest checkpoint answers again: a dispute may soon be over.
+            self.dispute_marks = 0;
+        }
+        // A peer that floods the leader with requests gets few more marks than an honest one.
+        let grants_mark = wants_mark
+            && consensus.leads()
+            && self.until_heeding_ticks == 0
+            && (!is_disputed || self.may_learn_more(consensus));
+        if grants_mark {
+            self.until_heeding_ticks = RESEND_TICKS / 2;
+        }
+        if wants_answer && !self.reports.own.is_empty() {
+            self.report_to(from, Wants::Nothing, consensus, cx);
+        }
+        if grants_mark { Heard::WantsMark } else { Heard::Digests }
+    }
+
+    /// Compares this replica's checkpoints with all reports, the newest first.
+    ///
+    /// # Errors
+    /// If a majority holds another state.
+    pub(super) fn compare<S: StateStore>(
+        &mut self,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), Outvoted> {
+        let configuration = consensus.configuration();
+        // A majority agreed at this index, so that the state was right there, whatever was reported of earlier
+        // checkpoints.
+        let known = consensus.confirmed_checkpoint();
+        let (mut confirmed, mut split) = (known, None);
+        let is_news = |own: &&OwnCheckpoint| Some(own.place.index) > known;
+        // Newest first: agreement on a later state settles all earlier ones.
+        for own in self.reports.own.iter().rev().take_while(is_news) {
+            match self.reports.verdict(own, consensus.id(), configuration) {
+                Agreement::Open => {}
+                Agreement::Split => split = split.or(Some(own.place.index)),
+                Agreement::Confirmed => {
+                    confirmed = Some(own.place.index);
+                    break;
+                }
+                Agreement::Against(majority) => {
+                    point!(StateAgainstTheMajority);
+                    let (shard, index, own) = (consensus.shard(), own.place.index, own.digest);
+                    let held_by = self.holders(index, consensus).into_iter().filter(|(_, digest)| *digest == majority);
+                    let held_by = held_by.map(|(node, _)| node).collect();
+                    cx.notice(Notice::Diverged { shard, index, own, majority, held_by });
+                    return Err(Outvoted);
+                }
+            }
+        }
+        // A replica that has skipped a mark has no digest there, but can still see that the others disagree.
+        let contested = self.reports.contested_above(confirmed, consensus.id(), configuration);
+        // The replica that contradicted may since have taken another state over or be gone: that alone proves neither
+        // side right.
+        let unsettled = self.disputed.filter(|index| Some(*index) > confirmed);
+        self.set_disputed(split.max(contested).max(unsettled), consensus, cx);
+        debug_assert!(
+            self.disputed.is_none() || self.disputed > confirmed,
+            "a confirmation ends every dispute at or below it"
+        );
+        if known.max(self.noting) < confirmed {
+            self.noting = confirmed;
+            self.note_confirmed(consensus, cx);
+        }
+        Ok(())
+    }
+
+    fn set_disputed<S: StateStore>(
+        &mut self,
+        disputed: Option<LogIndex>,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) {
+        let shard = consensus.shard();
+        match (self.disputed, disputed) {
+            (None, Some(index)) => {
+                point!(StatesDisputed);
+                self.dispute_marks = 0;
+                cx.notice(Notice::Disputed { shard, index, held: self.holders(index, consensus) });
+            }
+            (Some(_), None) => {
+                point!(DisputeSettled);
+                cx.notice(Notice::Settled { shard });
+            }
+            _ => {}
+        }
+        self.disputed = disputed;
+    }
+
+    /// The nodes that are known to hold a checkpoint at an index, with its digest.
+    fn holders(&self, index: LogIndex, consensus: &Consensus) -> Vec<(NodeId, Digest)> {
+        let held = self.reports.held_at(index, consensus.id(), consensus.configuration());
+        held.into_iter().filter_map(|(voter, digest)| Some((consensus.node_of(voter)?, digest))).collect()
+    }
+
+    /// Has it noted on the disk that a checkpoint is confirmed.
+    fn note_confirmed<S: StateStore>(&self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        if let Some(own) = self.noting.and_then(|index| self.reports.own_at(index)) {
+            let (shard, replica, index, digest) = (consensus.shard(), consensus.id(), own.place.index, own.digest);
+            cx.start_job(CheckpointJob::Confirmed { shard, replica, index, digest });
+        }
+    }
+
+    /// Reports a checkpoint that was just made. Called after [`Self::compare`]: if the last report that was lacking has
+    /// come, there is nothing to request any more.
+    pub(crate) fn report_checkpoint<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        let wants = if self.is_newest_open(consensus) { Wants::Answer } else { Wants::Nothing };
+        self.report_to_all(wants, consensus, cx);
+    }
+
+    /// Reports the checkpoints of a state that was just loaded, and requests the reports of the others.
+    pub(super) fn report_loaded<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        self.report_to_all(Wants::Answer, consensus, cx);
+    }
+
+    fn report_to_all<S: StateStore>(&mut self, wants: Wants, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        self.since_told_ticks = 0;
+        for to in consensus.other_nodes() {
+            self.report_to(to, wants, consensus, cx);
+        }
+    }
+
+    fn report_to<S: StateStore>(&self, to: NodeId, wants: Wants, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        let report = MarkReport {
+            number: cx.unique.next_number(),
+            checkpoints: self.reports.own_digests(),
+            skipped: self.skipped,
+            wants_mark: wants == Wants::Mark,
+            wants_answer: wants == Wants::Answer,
+        };
+        cx.send(to, PeerMessage::Marks { shard: consensus.shard(), report });
+    }
+
+    /// Whether a tick would only count.
+    pub(super) fn is_quiescent(&self, consensus: &Consensus) -> bool {
+        !self.is_unconfirmed_full
+            && self.disputed.is_none()
+            && self.reports.asking.is_empty()
+            && self.outstanding_ticks.is_none()
+            && !self.is_newest_open(consensus)
+    }
+
+    /// Each tick: reports again where no answer came, and says whether a further mark may end a dispute.
+    pub(super) fn tick<S: StateStore>(
+        &mut self,
+        is_disputed: bool,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) -> bool {
+        self.pass(1);
+        self.reports.asking.retain(|_, asking| cx.steady.micros_since(asking.last) < ASKING_MICROS_MAX);
+        let outstanding_ticks = self.outstanding_ticks.map(|ticks| ticks + 1);
+        self.outstanding_ticks = outstanding_ticks.filter(|ticks| *ticks < LOST_TICKS);
+        if self.since_told_ticks >= RESEND_TICKS && self.is_newest_open(consensus) {
+            // The disk may have had no room to note it.
+            self.note_confirmed(consensus, cx);
+            self.report_to_all(Wants::Answer, consensus, cx);
+        }
+        let bytes_max = UNCONFIRMED_TIMES_MAX * cx.settings.kept_bytes_max;
+        self.is_unconfirmed_full = has_unconfirmed_bytes(bytes_max, consensus);
+        let pause_ticks = DISPUTE_TICKS << self.dispute_marks.min(DISPUTE_DOUBLINGS_MAX);
+        let has_paused = self.since_mark_ticks.min(self.since_asked_ticks) >= pause_ticks;
+        let wants_mark = is_disputed && has_paused && self.may_learn_more(consensus);
+        self.dispute_marks += u32::from(wants_mark);
+        wants_mark
+    }
+
+    /// Whether a leader that takes no writes, since too much is committed and not confirmed, should try a further mark.
+    /// Replicas may each have made a checkpoint of their own, without a mark and at another index: then nothing is left
+    /// to confirm, and with no writes coming nothing else would be due for a mark until the next periodic one.
+    pub(super) fn holds_up_writes(&self, consensus: &Consensus) -> bool {
+        self.is_unconfirmed_full && consensus.leads() && !self.is_disputed() && self.since_mark_ticks >= RESEND_TICKS
+    }
+
+    /// Whether a voter that has not reported on the newest checkpoint here may yet do so, this replica included. Only
+    /// the leader knows which voters answer.
+    fn may_learn_more(&self, consensus: &Consensus) -> bool {
+        let Some(newest) = self.reports.newest() else { return true };
+        let answers = |voter: &ReplicaId| !consensus.leads() || consensus.has_heard(*voter);
+        let has_told =
+            |voter: &ReplicaId| self.reports.others.get(voter).is_some_and(|report| report.digest_at(newest).is_some());
+        let mut others = consensus.configuration().all_voters().filter(|voter| *voter != consensus.id());
+        self.disputed > Some(newest) || others.any(|voter| answers(&voter) && !has_told(&voter))
+    }
+
+    /// True if this leader must propose a mark. A follower requests one from the leader.
+    pub(super) fn seek<S: StateStore>(
+        &mut self,
+        is_full: bool,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) -> bool {
+        if consensus.leads() {
+            // Unless memory forces it, the next mark waits for the slow replicas, or they would skip every other one.
+            let may_propose = !consensus.is_handing_over()
+                && self.outstanding_ticks.is_none()
+                && self.since_mark_ticks >= PAUSE_TICKS
+                && (is_full || self.is_last_mark_settled(consensus));
+            if may_propose {
+                self.outstanding_ticks = Some(0);
+            }
+            return may_propose;
+        }
+        if let Some(leader) = consensus.leader()
+            && self.since_asked_ticks >= RESEND_TICKS
+        {
+            self.since_asked_ticks = 0;
+            self.report_to(leader, Wants::Mark, consensus, cx);
+        }
+        false
+    }
+
+    fn is_last_mark_settled(&self, consensus: &Consensus) -> bool {
+        let Some(newest) = self.reports.newest().filter(|_| self.is_newest_open(consensus)) else {
+            return true;
+        };
+        let is_awaited = |voter: ReplicaId| {
+            voter != consensus.id()
+                && consensus.has_heard(voter)
+                && !self.reports.others.get(&voter).is_some_and(|report| report.has_answered(newest))
+        };
+        self.since_mark_ticks >= PATIENCE_TICKS || !consensus.configuration().all_voters().any(is_awaited)
+    }
+}
+
+/// Whether the entries that are committed and not confirmed have so many bytes.
+fn has_unconfirmed_bytes(bytes: usize, consensus: &Consensus) -> bool {
+    let log = consensus.log();
+    // Most often all that is kept is less: then nothing has to be counted.
+    log.bytes() >= bytes && {
+        let confirmed = consensus.confirmed_checkpoint().map_or(0, |confirmed| log.bytes_up_to(confirmed));
+        log.bytes_up_to(consensus.handed_out()).saturating_sub(confirmed) >= bytes
+    }
+}

@@ -1,0 +1,64 @@
+//! A peer's offer of a checkpoint, and its checks before anything is fetched.
+
+use super::Phase;
+use crate::{
+    checkpoint::job::{MANIFEST_FILES_MAX, Manifest},
+    model::{shard_map::CheckedMap, types::NodeId},
+    replica::consensus::{
+        Consensus,
+        validate::{self, INDEX_MAX, OUT_OF_RANGE, Verdict},
+    },
+    turn::message::RaftMessage,
+};
+
+/// The longest name of an offered file.
+const NAME_BYTES_MAX: usize = 64;
+
+/// A peer's offer of a checkpoint.
+pub(crate) struct Offer {
+    pub(crate) from: NodeId,
+    pub(crate) stream: u64,
+    pub(crate) manifest: Manifest,
+    /// raft's message; `None` in answer to a request for a state.
+    pub(crate) message: Option<Box<RaftMessage>>,
+}
+
+impl Offer {
+    /// Decides whether the files may be fetched.
+    pub(super) fn check(&self, phase: &Phase, consensus: &Consensus, map: &CheckedMap) -> Verdict {
+        let Self { from, manifest, message, .. } = self;
+        if manifest.files.is_empty() || manifest.files.len() > MANIFEST_FILES_MAX {
+            return Verdict::Refuse("an offer of no files, or of too many");
+        }
+        if manifest.index.0 > INDEX_MAX || manifest.term > validate::term_max(consensus) || manifest.term.0 == 0 {
+            return Verdict::Refuse(OUT_OF_RANGE);
+        }
+        // The names become paths in the staging directory.
+        let is_plain = |name: &str| {
+            !name.is_empty()
+                && name.len() <= NAME_BYTES_MAX
+                && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
+        };
+        if !manifest.files.iter().all(|file| is_plain(&file.name)) {
+            return Verdict::Refuse("an offer of a file whose name is none of ours");
+        }
+        let Some(message) = message else {
+            if !matches!(phase, Phase::Stateless) {
+                return Verdict::Refuse("an offer that was not asked for");
+            }
+            // Any peer may answer, so this proves nothing of the group's log. It is of no use here.
+            if validate::has_parted(consensus, manifest.index, manifest.term) {
+                return Verdict::Refuse("an offer of a state that is not of this log");
+            }
+            return Verdict::Step;
+        };
+        let mark = message.snapshot.as_ref();
+        if !mark.is_some_and(|mark| mark.index == manifest.index && mark.term == manifest.term) {
+            return Verdict::Refuse("an offer whose files and message differ");
+        }
+        if message.term < consensus.term() {
+            return Verdict::Refuse("an offer of a leader of the past");
+        }
+        validate::judge(consensus, *from, message, map)
+    }
+}

@@ -1,0 +1,126 @@
+//! Probes, by which a replica that does not lead learns how old its state is.
+//!
+//! At a replica that does not lead, a read of bounded age requests an index from the leader by a *probe*. The state
+//! is then at most as old as the moment at which the probe was sent, on this node's clock. A heartbeat does not show
+//! how old a state is. At the leader such a read shares a round, and its age reaches back to when that began: a leader
+//! that stood still meanwhile may have been deposed, and does not know it. A read that wants a newer state than an
+//! answer can prove probes again once a tick, not as fast as the network brings answers.
+//!
+//! A peer's message about reads counts only if the peer holds the shard, and an answer to a probe only from the leader
+//! that got the probe: a node that could answer for another could have old states taken for new ones. A peer waits with
+//! its newest probe only.
+
+use super::Read;
+use crate::{
+    model::types::{LogIndex, NodeId, ShardId, Time},
+    replica::consensus::{
+        Consensus,
+        validate::{INDEX_MAX, OUT_OF_RANGE},
+    },
+    storage::disk::StateStore,
+    turn::{Context, message::PeerMessage},
+};
+
+/// Reads of bounded age at a replica that does not lead.
+#[derive(Debug, Default)]
+pub(in crate::replica::requests) struct FollowerReads {
+    /// Waiting for a state that is fresh enough.
+    pub(in crate::replica::requests) waiting: Vec<Read>,
+    /// The probe under way.
+    probe: Option<Probe>,
+    /// The state is at least as new as everything acknowledged before this time.
+    pub(in crate::replica::requests) fresh_as_of: Option<Time>,
+}
+
+#[derive(Debug)]
+struct Probe {
+    number: u64,
+    /// The leader that got it.
+    of: NodeId,
+    asked_at: Time,
+    ticks: u64,
+    index: Option<LogIndex>,
+    /// That node knows no index: it does not lead any more, or too many wait there. The probe is resent at
+    /// the next tick, or the two would exchange probes and refusals as fast as the network allows.
+    in_vain: bool,
+}
+
+impl FollowerReads {
+    /// The probe's index is applied: the state is as new as the moment at which the probe was sent.
+    pub(in crate::replica::requests) fn settle_probe(&mut self, applied: LogIndex) {
+        if let Some(probe) = &self.probe
+            && let Some(index) = probe.index
+        {
+            // The leader has proven the index, not this state: the state is that new only once it has applied so far.
+            if index > applied {
+                point!(ProbeWaitedForApply);
+                return;
+            }
+            self.fresh_as_of = self.fresh_as_of.max(Some(probe.asked_at));
+            self.probe = None;
+        }
+    }
+
+    pub(super) fn is_probing(&self) -> bool {
+        self.probe.is_some()
+    }
+
+    /// Forgets the probe under way: its answer would be that of an earlier leader, or of an earlier clock.
+    pub(super) fn forget_probe(&mut self) {
+        self.probe = None;
+        self.waiting.iter_mut().for_each(|read| read.asked = false);
+    }
+
+    /// Each tick: gives up a probe that was refused, or whose answer is lost.
+    pub(in crate::replica::requests) fn tick(&mut self, election_ticks: u64) {
+        let Some(probe) = &mut self.probe else { return };
+        probe.ticks += 1;
+        if probe.in_vain || (probe.index.is_none() && probe.ticks >= election_ticks) {
+            point!(ProbeAskedAgain if !probe.in_vain);
+            self.probe = None;
+        }
+    }
+
+    /// Sends a probe to the leader, if one is known. `is_watched` has the leader report each commit at once.
+    pub(in crate::replica::requests) fn send_probe<S: StateStore>(
+        &mut self,
+        is_watched: bool,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) {
+        debug_assert!(self.probe.is_none(), "a follower has one probe under way");
+        let Some(leader) = consensus.leader() else { return };
+        self.waiting.iter_mut().for_each(|read| read.asked = true);
+        let number = cx.unique.next_number();
+        self.probe = Some(Probe { number, of: leader, asked_at: cx.now, ticks: 0, index: None, in_vain: false });
+        cx.send(leader, PeerMessage::ReadProbe { shard: consensus.shard(), probe: number, is_watched });
+    }
+
+    /// The leader's answer to this replica's probe.
+    pub(in crate::replica::requests) fn probe_answered<S: StateStore>(
+        &mut self,
+        from: NodeId,
+        number: u64,
+        index: Option<LogIndex>,
+        shard: ShardId,
+        cx: &mut Context<'_, S>,
+    ) {
+        if index.is_some_and(|index| index.0 > INDEX_MAX) {
+            return cx.refuse_message(from, shard, OUT_OF_RANGE);
+        }
+        let Some(probe) = self.probe.as_mut().filter(|probe| probe.number == number) else {
+            point!(ProbeAnsweredLate);
+            return;
+        };
+        if probe.of != from {
+            return cx.refuse_message(from, shard, "it answers what another was asked");
+        }
+        match index {
+            Some(index) => probe.index = Some(index),
+            None => {
+                point!(ProbeInVain);
+                probe.in_vain = true;
+            }
+        }
+    }
+}
