@@ -4,7 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::model::{command::Transaction, range::KeyRange};
+use crate::model::{range::KeyRange, transaction::Transaction};
 
 /// Most prefixes of one user. More are refused.
 pub const PREFIXES_MAX: usize = 64;
