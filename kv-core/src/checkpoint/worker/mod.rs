@@ -31,7 +31,7 @@ use super::{
         context::WorkerContext,
         merge::{MergeBounds, MergeTask},
     },
-    transfer::offers::DamagedFile,
+    transfer::offers::{CHUNK_BYTES_MAX, DamagedFile},
 };
 use crate::{
     model::types::{Digest, LogIndex, ReplicaId, ShardId},
@@ -81,10 +81,10 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
     }
 
     /// Sets the size of the pieces in which files are read for peers. Only simulations set it, since their files would
-    /// fit into one piece of [`CHUNK_BYTES_MAX`](crate::checkpoint::transfer::offers::CHUNK_BYTES_MAX).
+    /// fit into one piece of [`CHUNK_BYTES_MAX`].
     #[must_use]
     pub fn with_chunks_of(mut self, bytes_max: usize) -> Self {
-        self.cx.offers.chunk_bytes_max = bytes_max.clamp(1, crate::turn::message::CHUNK_BYTES_MAX);
+        self.cx.offers.chunk_bytes_max = bytes_max.clamp(1, CHUNK_BYTES_MAX);
         self
     }
 
