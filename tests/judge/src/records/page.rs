@@ -29,24 +29,32 @@ pub fn filled(page: &str, records: &Records<'_>) -> Result<String, String> {
     let simulated = Campaign::sum(&Campaign::read_all(records.simulated)?);
     let runs = chaos::read_all(records.chaos)?;
     let real = chaos::Sum::of(&runs);
+    with_parts(page, "records", |name| match name {
+        "totals" => Ok([
+            simulated_total(&simulated),
+            real_total(&real),
+            failover(&runs),
+            planted_total(records.mutants)?,
+            other_total(&proofs::read_all(records.proofs)?),
+        ]
+        .concat()),
+        "matrix" => Ok(matrix::table(&simulated.faults, &real.faults)),
+        _ => Err(format!("there is no part {name}")),
+    })
+}
+
+/// The page with the text of `part(NAME)` between each `<!-- KIND: NAME -->` and its `<!-- end -->`.
+///
+/// # Errors
+/// That of `part`, or a marker without an end.
+pub fn with_parts(page: &str, kind: &str, part: impl Fn(&str) -> Result<String, String>) -> Result<String, String> {
+    let marker = format!("<!-- {kind}: ");
     let mut filled = String::with_capacity(page.len());
     let mut rest = page;
-    while let Some((before, marked)) = rest.split_once("<!-- records: ") {
+    while let Some((before, marked)) = rest.split_once(&marker) {
         let (name, after) = marked.split_once(" -->\n").ok_or("a marker has no end")?;
         let (_, after) = after.split_once("<!-- end -->").ok_or_else(|| format!("{name} has no end"))?;
-        let part = match name {
-            "totals" => [
-                simulated_total(&simulated),
-                real_total(&real),
-                failover(&runs),
-                planted_total(records.mutants)?,
-                other_total(&proofs::read_all(records.proofs)?),
-            ]
-            .concat(),
-            "matrix" => matrix::table(&simulated.faults, &real.faults),
-            _ => return Err(format!("there is no part {name}")),
-        };
-        write!(filled, "{before}<!-- records: {name} -->\n{part}<!-- end -->").expect("a string takes all");
+        write!(filled, "{before}{marker}{name} -->\n{}<!-- end -->", part(name)?).expect("a string takes all");
         rest = after;
     }
     filled.push_str(rest);
