@@ -12,10 +12,10 @@ use kv_core::{
 use tokio::time::sleep;
 use tonic::Extensions;
 
-use super::{Origin, peers::as_member, token};
+use super::{origin::Origin, peers::as_member, token};
 use crate::{
     net::{limits::connection_state::ConnectionState, port::Port, tls::Credentials},
-    shared::Shared,
+    shared::{security::Security, view::ClusterView},
     support::clock,
     telemetry::audit::Line,
 };
@@ -64,9 +64,9 @@ impl Caller {
         users.identify(&self.proof, clock::seconds())
     }
 
-    /// The audit's line for an act of this caller.
-    pub(crate) fn line(&self, shared: &Shared, what: &str) -> Line {
-        self.line_as(shared.users.table().as_deref().and_then(|users| self.user_in(users)), what)
+    /// The audit log's line for an operation of this caller.
+    pub(crate) fn line(&self, security: &Security, what: &str) -> Line {
+        self.line_as(security.users.table().as_deref().and_then(|users| self.user_in(users)), what)
     }
 
     pub(super) fn line_as(&self, user: Option<&Arc<User>>, what: &str) -> Line {
@@ -79,23 +79,23 @@ impl Caller {
     }
 
     /// Waits until the caller has lost any of its rights. The outcome is unknown: its operations may have taken effect.
-    pub(crate) async fn until_revoked(&self, shared: &Shared) -> Error {
+    pub(crate) async fn until_revoked(&self, security: &Security, view: &ClusterView) -> Error {
         let reason = match self.origin.credentials() {
             Some(Credentials::Node(certificate)) => {
-                let mut maps = shared.map.subscribe();
-                while as_member(shared, certificate).is_ok() && maps.changed().await.is_ok() {}
+                let mut maps = view.subscribe();
+                while as_member(view, certificate).is_ok() && maps.changed().await.is_ok() {}
                 "the caller's certificate names the host of no member any more"
             }
             _ => {
-                self.until_rights_shrink(shared).await;
+                self.until_rights_shrink(security).await;
                 "the caller has lost rights while the call was open"
             }
         };
         Error::unknown(ErrorKind::NoQuorum, reason)
     }
 
-    async fn until_rights_shrink(&self, shared: &Shared) {
-        let (mut tables, mut held) = (shared.users.subscribe(), None::<Arc<User>>);
+    async fn until_rights_shrink(&self, security: &Security) {
+        let (mut tables, mut held) = (security.users.subscribe(), None::<Arc<User>>);
         loop {
             let table = tables.borrow_and_update().clone();
             if let Some(users) = table {
@@ -104,7 +104,7 @@ impl Caller {
                 held = Some(Arc::clone(user));
             }
             let expires = matches!((&self.proof, &held), (Proof::Token(token), Some(user)) if user.token != *token);
-            // The sender lives as long as `shared`.
+            // The sender lives as long as `security`.
             tokio::select! {
                 _ = tables.changed() => {}
                 () = async { sleep(OVERLAP_PAUSE).await }, if expires => {}

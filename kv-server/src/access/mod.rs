@@ -14,41 +14,43 @@
 
 mod caller;
 mod operations;
+mod origin;
 mod peers;
+mod refusals;
 pub(crate) mod token;
 
-use std::{net::SocketAddr, sync::Arc};
+use std::sync::Arc;
 
 use axum::{
     Extension, Router,
-    extract::{ConnectInfo, Request, connect_info::Connected},
+    extract::Request,
     http::{
         HeaderMap, StatusCode,
         header::{RETRY_AFTER, WWW_AUTHENTICATE},
     },
     middleware::{Next, from_fn},
     response::{IntoResponse, Response},
-    serve::IncomingStream,
 };
 use kv_core::{
     error::{Error, ErrorKind},
-    types::NodeId,
-    users::{Need, Proof},
+    users::Need,
 };
-use kv_proto::{
-    methods::{KV_SERVICE, Method, Peers},
-    v1,
-};
-use tonic::{Code, Extensions, Status};
+use kv_proto::methods::{KV_SERVICE, Method, Peers};
+use tonic::{Code, Status};
 
-use self::peers::{JOIN, allowed_to_node, peers_of};
-pub(crate) use self::{operations::Admission, peers::EXCHANGE};
-pub(crate) use crate::access::caller::Caller;
+pub(crate) use self::{
+    caller::Caller,
+    operations::Admission,
+    origin::{Attempt, Origin},
+    peers::EXCHANGE,
+};
+use self::{
+    peers::{JOIN, allowed_to_node, peers_of},
+    refusals::{denied, lacks, unauthenticated, unknown},
+};
 use crate::{
-    convert::{error_to_status, refused_call, unknown_call},
+    convert::{error_to_status, unknown_call},
     net::{
-        accept::listener::PortListener,
-        limits::connection_state::ConnectionState,
         port::Port,
         tls::{ClientCertificates, Credentials, NODE_NAME, TlsMode},
     },
@@ -70,46 +72,7 @@ fn need_of(path: &str) -> Need<'static> {
     }
 }
 
-/// The thing that a caller asks for.
-#[derive(Clone, Copy)]
-pub(crate) enum Act<'a> {
-    /// A call with this path.
-    Call(Port, &'a str),
-    /// To speak as this member.
-    Greet(NodeId),
-    /// To have a node admitted.
-    Join(&'a v1::JoinRequest),
-}
-
-/// The connection of a request.
-#[derive(Clone)]
-pub(crate) struct Origin(Option<Arc<ConnectionState>>);
-
-impl Origin {
-    /// Finds it in the extensions of a gRPC or HTTP request.
-    pub(crate) fn of(extensions: &Extensions) -> Self {
-        match extensions.get::<ConnectInfo<Self>>() {
-            Some(ConnectInfo(origin)) => origin.clone(),
-            None => Self(extensions.get().cloned()),
-        }
-    }
-
-    fn address(&self) -> Option<SocketAddr> {
-        self.0.as_deref()?.address()
-    }
-
-    fn credentials(&self) -> Option<&Credentials> {
-        self.0.as_deref()?.credentials()
-    }
-}
-
-impl From<Arc<ConnectionState>> for Origin {
-    fn from(connection: Arc<ConnectionState>) -> Self {
-        Self(Some(connection))
-    }
-}
-
-impl Act<'_> {
+impl Attempt<'_> {
     fn is_health_check(self) -> bool {
         match self {
             Self::Call(Port::Clients, path) => HEALTH.contains(&path),
@@ -119,21 +82,15 @@ impl Act<'_> {
     }
 }
 
-impl Connected<IncomingStream<'_, PortListener>> for Origin {
-    fn connect_info(stream: IncomingStream<'_, PortListener>) -> Self {
-        Self(Some(Arc::clone(stream.io().state())))
-    }
-}
-
 /// Has each call of a port checked before its body is read.
 pub(crate) fn guard(routes: Router, port: Port, shared: &Arc<Shared>) -> Router {
-    if shared.tls.is_none() {
+    if shared.security.tls.is_none() {
         return routes;
     }
     let shared = Arc::clone(shared);
     routes.layer(from_fn(move |mut request: Request, next: Next| {
         let passed = enter(&shared, Origin::of(request.extensions()), port, request.uri().path(), request.headers());
-        let takes_tokens = shared.users.are_on();
+        let takes_tokens = shared.security.users.are_on();
         async move {
             match passed {
                 Ok(caller) => {
@@ -165,13 +122,13 @@ fn page(refusal: &Status, takes_tokens: bool) -> Response {
 
 /// Decides on a call: by its connection, then by its user.
 fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &HeaderMap) -> Result<Caller, Status> {
-    let act = Act::Call(port, path);
-    check(shared, &origin, act)?;
+    let attempt = Attempt::Call(port, path);
+    check(shared, &origin, attempt)?;
     let caller = Caller::new(origin, port, headers);
-    if port == Port::Peers || act.is_health_check() {
+    if port == Port::Peers || attempt.is_health_check() {
         return Ok(caller);
     }
-    let Some(users) = shared.users.table() else { return Ok(caller) };
+    let Some(users) = shared.security.users.table() else { return Ok(caller) };
     if users.is_locked() {
         return Err(error_to_status(&Error::not_applied(
             ErrorKind::NoQuorum,
@@ -181,25 +138,25 @@ fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &Head
     let is_named = |name: &str| headers.get(kv_proto::USER).is_none_or(|said| said == name);
     let Some(user) = caller.user_in(&users).filter(|user| is_named(&user.name)) else {
         let refusal = unauthenticated(&unknown(&caller.proof));
-        turn_away(shared, &caller.origin, act, &refusal);
+        turn_away(shared, &caller.origin, attempt, &refusal);
         return Err(refusal);
     };
     let (need, line) = (need_of(path), || Line::new(&user.name, caller.origin.address(), path));
     if !user.rights.allow(need) {
         let reason = lacks(&user.name, need);
-        note_denial(shared, port, line(), &reason);
+        shared.security.note_denial(port, line(), &reason);
         return Err(denied(&reason));
     }
     let is_on_keys = path.starts_with(KV_SERVICE) || path.starts_with(HTTP_DATA);
     // No limit keeps an administrator from lifting it.
     if let (Some(meter), Some(connection)) =
-        (shared.users.meter(user.id).filter(|_| is_on_keys || !user.rights.admin), &caller.origin.0)
+        (shared.security.users.meter(user.id).filter(|_| is_on_keys || !user.rights.admin), &caller.origin.0)
     {
         let counted = meter.connect(connection).inspect_err(|_| connection.close());
         // Operations on keys count when they are decoded.
         let counted = counted.and_then(|()| if is_on_keys { Ok(()) } else { meter.take(0) });
         counted.map_err(|error| {
-            shared.audit.refused(line, "limited", error.message());
+            shared.security.audit.refused(line, "limited", error.message());
             error_to_status(&error)
         })?;
     }
@@ -207,82 +164,45 @@ fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &Head
 }
 
 /// Decides by the certificate of a connection.
-pub(crate) fn check(shared: &Shared, origin: &Origin, act: Act<'_>) -> Result<(), Status> {
+pub(crate) fn check(shared: &Shared, origin: &Origin, attempt: Attempt<'_>) -> Result<(), Status> {
     let credentials = origin.credentials().ok_or_else(|| Status::internal("the connection has no state"))?;
-    allowed(shared, credentials, act).inspect_err(|refusal| {
+    allowed(shared, credentials, attempt).inspect_err(|refusal| {
         if matches!(refusal.code(), Code::Unauthenticated | Code::PermissionDenied) {
-            turn_away(shared, origin, act, refusal);
+            turn_away(shared, origin, attempt, refusal);
         }
     })
 }
 
-/// Closes a stranger's connection. It keeps no place at the port, and a client comes back with its newest certificate.
-fn turn_away(shared: &Shared, origin: &Origin, act: Act<'_>, refusal: &Status) {
-    let (port, what) = match act {
-        Act::Call(port, path) => (port, path),
-        Act::Greet(_) => (Port::Peers, EXCHANGE),
-        Act::Join(_) => (Port::Peers, JOIN),
+/// Closes the connection of an unknown caller. That frees its slot, and a client reconnects with its newest certificate.
+fn turn_away(shared: &Shared, origin: &Origin, attempt: Attempt<'_>, refusal: &Status) {
+    let (port, what) = match attempt {
+        Attempt::Call(port, path) => (port, path),
+        Attempt::Greet(_) => (Port::Peers, EXCHANGE),
+        Attempt::Join(_) => (Port::Peers, JOIN),
     };
-    note_denial(shared, port, Line::new("", origin.address(), what), refusal.message());
+    shared.security.note_denial(port, Line::new("", origin.address(), what), refusal.message());
     if let Some(connection) = &origin.0 {
         connection.close();
     }
 }
 
-/// Counts, logs and audits a denial.
-fn note_denial(shared: &Shared, port: Port, line: Line, reason: &str) {
-    shared.metrics.denied(port.name());
-    if let Some(unsaid) = shared.denials.check() {
-        let from = line.from.map(tracing::field::display);
-        tracing::warn!(port = port.name(), from, reason, unsaid, "a call is denied");
-    }
-    shared.audit.refused(|| line, "denied", reason);
-}
-
-/// The reason for which a proof shows no user.
-fn unknown(proof: &Proof) -> String {
-    match proof {
-        Proof::None => {
-            "this cluster needs a token or a user's certificate, and the caller has shown neither".to_owned()
-        }
-        Proof::Token(_) => "the token is not valid: it is mistyped, another user's, replaced or revoked".to_owned(),
-        Proof::Certificate(name) => format!("the certificate names {name}, who is no user of this cluster"),
-        Proof::Forwarded(_) => "the node that leads the shard does not know the caller as a user".to_owned(),
-    }
-}
-
-/// The reason for a denial to a user. It names no key, because it goes into the log.
-fn lacks(name: &str, need: Need<'_>) -> String {
-    match need {
-        Need::Any => format!("user {name} has no rights"),
-        Need::Read(_) => format!("user {name} may not read this key"),
-        Need::Write(_) => format!("user {name} may not write this key"),
-        Need::ReadRange(_) => {
-            format!("user {name} may not read all keys of this range; it must lie within one prefix of its rights")
-        }
-        Need::Transact(_) => {
-            format!("user {name} may not read all keys of this transaction, or not write all that it changes")
-        }
-        Need::Monitor => format!("user {name} may not see the status and the metrics; that needs --monitor"),
-        Need::Admin => format!("user {name} may not do this; it needs --admin"),
-    }
-}
-
-fn allowed(shared: &Shared, credentials: &Credentials, act: Act<'_>) -> Result<(), Status> {
-    let Some(tls) = shared.tls.as_ref().map(|tls| &tls.config) else { return Ok(()) };
-    let is_for_clients = matches!(act, Act::Call(Port::Clients | Port::Http, _));
+fn allowed(shared: &Shared, credentials: &Credentials, attempt: Attempt<'_>) -> Result<(), Status> {
+    let Some(tls) = shared.security.tls.as_ref().map(|tls| &tls.config) else { return Ok(()) };
+    let is_for_clients = matches!(attempt, Attempt::Call(Port::Clients | Port::Http, _));
     let needs_certificate = match tls.client_certificates {
         ClientCertificates::Required => true,
-        ClientCertificates::OrToken => !shared.users.are_on(),
+        ClientCertificates::OrToken => !shared.security.users.are_on(),
         ClientCertificates::Optional | ClientCertificates::Off => false,
     };
-    match (credentials, act) {
+    match (credentials, attempt) {
         (Credentials::Plain, _) if tls.mode == TlsMode::Require => {
             Err(unauthenticated("this node requires TLS, and the connection has none"))
         }
-        (Credentials::Plain, Act::Call(Port::Peers, path)) if peers_of(path) != Peers::AnyNode => Err(unknown_call()),
+        (Credentials::Plain, Attempt::Call(Port::Peers, path)) if peers_of(path) != Peers::AnyNode => {
+            Err(unknown_call())
+        }
         (Credentials::Plain, _) => Ok(()),
-        _ if act.is_health_check() => Ok(()),
+        _ if attempt.is_health_check() => Ok(()),
         (Credentials::Invalid(reason), _) => Err(unauthenticated(reason)),
         (Credentials::Anonymous, _) if is_for_clients && !needs_certificate => Ok(()),
         (Credentials::Anonymous, _) => {
@@ -292,23 +212,15 @@ fn allowed(shared: &Shared, credentials: &Credentials, act: Act<'_>) -> Result<(
         (Credentials::Client(_), _) => Err(denied(&format!(
             "this is the port for peers, and the caller's certificate lacks the name {NODE_NAME}; clients have another port"
         ))),
-        (Credentials::Node(_), Act::Call(Port::Clients, path)) if peers_of(path) == Peers::AnyNode => {
+        (Credentials::Node(_), Attempt::Call(Port::Clients, path)) if peers_of(path) == Peers::AnyNode => {
             Err(denied(&format!(
                 "this is the port for clients; --join and --cluster need the address for peers, which is {}",
-                shared.addresses.own
+                shared.view.addresses.own
             )))
         }
         (Credentials::Node(_), _) if is_for_clients => {
             Err(denied("a node's certificate has no rights at this port; use that of a user"))
         }
-        (Credentials::Node(certificate), act) => allowed_to_node(shared, certificate, act),
+        (Credentials::Node(certificate), attempt) => allowed_to_node(shared, certificate, attempt),
     }
-}
-
-fn unauthenticated(reason: &str) -> Status {
-    refused_call(Code::Unauthenticated, reason)
-}
-
-fn denied(reason: &str) -> Status {
-    refused_call(Code::PermissionDenied, reason)
 }

@@ -12,11 +12,14 @@ use kv_core::{
     users::{Need, Proof, User, Users},
 };
 
-use super::{Caller, lacks, note_denial, unknown};
+use super::{
+    caller::Caller,
+    refusals::{lacks, unknown},
+};
 use crate::{
     convert::method_of,
     net::{limits::meter::Meter, replies::pending_charge::PendingCharge},
-    shared::Shared,
+    shared::security::Security,
     telemetry::{
         audit::{Audited, Line, OpenLine},
         metrics::Method,
@@ -25,7 +28,7 @@ use crate::{
 
 /// Decides on the operations of one message. It must not be held over an `await`, or it would miss a newer table.
 pub(crate) struct Admission<'a> {
-    shared: &'a Shared,
+    security: &'a Security,
     caller: &'a Caller,
     users: Option<Arc<Users>>,
     user: Option<Arc<User>>,
@@ -33,17 +36,17 @@ pub(crate) struct Admission<'a> {
 }
 
 impl<'a> Admission<'a> {
-    pub(crate) fn new(shared: &'a Shared, caller: &'a Caller) -> Self {
-        let users = shared.users.table();
+    pub(crate) fn new(security: &'a Security, caller: &'a Caller) -> Self {
+        let users = security.users.table();
         let user = users.as_deref().and_then(|users| caller.user_in(users)).cloned();
-        let meter = user.as_ref().and_then(|user| shared.users.meter(user.id));
+        let meter = user.as_ref().and_then(|user| security.users.meter(user.id));
         // The stream may be older than the limit.
         if let (Some(meter), Some(connection)) = (&meter, &caller.origin.0)
             && meter.connect(connection).is_err()
         {
             connection.close();
         }
-        Self { shared, caller, users, user, meter }
+        Self { security, caller, users, user, meter }
     }
 
     /// Whether the caller has limits.
@@ -66,7 +69,7 @@ impl<'a> Admission<'a> {
             return self.allowed(user, &proof, operation.need(), || self.line(user, operation)).map(|()| None);
         }
         operation.set_user(self.user());
-        let (audit, line) = (&self.shared.audit, || self.line(self.user.as_ref(), operation));
+        let (audit, line) = (&self.security.audit, || self.line(self.user.as_ref(), operation));
         self.begin(operation.need(), operation.bytes(), line)?;
         let lines = match operation.need() {
             Need::Read(_) | Need::ReadRange(_) if audit.has(Audited::Reads) => vec![audit.begin(line())],
@@ -79,7 +82,7 @@ impl<'a> Admission<'a> {
 
     /// Admits a scan or a watch as one operation. Returns its line, if reads are audited.
     pub(crate) fn admit_range(&self, what: &str, range: &KeyRange) -> Result<Option<OpenLine>, Error> {
-        let (audit, line) = (&self.shared.audit, || self.range_line(self.user.as_ref(), what, range));
+        let (audit, line) = (&self.security.audit, || self.range_line(self.user.as_ref(), what, range));
         self.begin(Need::ReadRange(range), range.bytes(), line)?;
         Ok(audit.has(Audited::Reads).then(|| audit.begin(line())))
     }
@@ -95,7 +98,7 @@ impl<'a> Admission<'a> {
     /// Counts an operation of the caller, and checks its right.
     fn begin(&self, need: Need<'_>, bytes: usize, line: impl Fn() -> Line) -> Result<(), Error> {
         if let Some(meter) = &self.meter {
-            meter.take(bytes).inspect_err(|error| self.shared.audit.refused(&line, "limited", error.message()))?;
+            meter.take(bytes).inspect_err(|error| self.security.audit.refused(&line, "limited", error.message()))?;
         }
         self.allowed(self.user.as_ref(), &self.caller.proof, need, line)
     }
@@ -113,7 +116,7 @@ impl<'a> Admission<'a> {
             Some(user) => lacks(&user.name, need),
             None => unknown(proof),
         };
-        note_denial(self.shared, self.caller.port, line(), &reason);
+        self.security.note_denial(self.caller.port, line(), &reason);
         Err(Error::denied(reason))
     }
 
@@ -147,7 +150,7 @@ impl<'a> Admission<'a> {
 
     /// A line for each key that a transaction changes, and for each that it reads or requires if reads are audited.
     fn transaction_lines(&self, transaction: &Transaction) -> Vec<OpenLine> {
-        let audit = &self.shared.audit;
+        let audit = &self.security.audit;
         let line = |what, key: &Key| {
             audit.begin(Line { key: Some(key.as_bytes().to_vec()), ..self.caller.line_as(self.user.as_ref(), what) })
         };

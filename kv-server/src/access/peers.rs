@@ -9,10 +9,10 @@ use kv_proto::methods::{Method, Peers};
 use rustls::pki_types::CertificateDer;
 use tonic::Status;
 
-use super::{Act, denied};
+use super::{origin::Attempt, refusals::denied};
 use crate::{
     convert::{error_to_status, id_to_wire, unknown_call},
-    shared::Shared,
+    shared::{Shared, view::ClusterView},
     support::clock,
 };
 
@@ -25,46 +25,50 @@ pub(super) fn peers_of(path: &str) -> Peers {
     Method::of_path(path).unwrap_or(Method::Other).peers()
 }
 
-pub(super) fn allowed_to_node(shared: &Shared, certificate: &CertificateDer<'_>, act: Act<'_>) -> Result<(), Status> {
-    let map = shared.known_map().ok();
+pub(super) fn allowed_to_node(
+    shared: &Shared,
+    certificate: &CertificateDer<'_>,
+    attempt: Attempt<'_>,
+) -> Result<(), Status> {
+    let map = shared.view.known_map().ok();
     let members = map.as_ref().map_or(&[][..], |map| &map.map().nodes);
-    let is = |node| is_of(shared, certificate, node);
-    match act {
-        Act::Call(_, path) if peers_of(path) == Peers::AnyNode => Ok(()),
-        Act::Call(_, path) if peers_of(path) == Peers::Never => Err(unknown_call()),
+    let is = |node| is_of(&shared.view, certificate, node);
+    match attempt {
+        Attempt::Call(_, path) if peers_of(path) == Peers::AnyNode => Ok(()),
+        Attempt::Call(_, path) if peers_of(path) == Peers::Never => Err(unknown_call()),
         // The port for peers closes later than that for clients.
-        Act::Call(..) if shared.closing.is_cancelled() => {
+        Attempt::Call(..) if shared.lifecycle.closing.is_cancelled() => {
             Err(error_to_status(&Error::not_applied(ErrorKind::NoQuorum, "the node stops; ask another")))
         }
-        Act::Call(..) => as_member(shared, certificate),
-        Act::Greet(node) if is(node) => Ok(()),
-        Act::Greet(node) => Err(denied(&format!(
+        Attempt::Call(..) => as_member(&shared.view, certificate),
+        Attempt::Greet(node) if is(node) => Ok(()),
+        Attempt::Greet(node) => Err(denied(&format!(
             "the certificate of node {node} does not name the host under which the cluster knows it; a node that moves \
              needs one with both hosts"
         ))),
-        Act::Join(request) if request.forwarded => as_member(shared, certificate),
+        Attempt::Join(request) if request.forwarded => as_member(&shared.view, certificate),
         // A member asks in this way for the newest map.
-        Act::Join(request)
+        Attempt::Join(request)
             if members.iter().any(|known| id_to_wire(known.incarnation.0) == request.incarnation && is(known.node)) =>
         {
             Ok(())
         }
-        Act::Join(request) => match host_of(&request.peer_address) {
+        Attempt::Join(request) => match host_of(&request.peer_address) {
             host if !names(certificate, host) => Err(denied("the new node's certificate does not name its host")),
-            host if shared.invitations.has(host, clock::now()) => Ok(()),
+            host if shared.security.invitations.has(host, clock::now()) => Ok(()),
             host => Err(denied(&format!("{host} is not invited; run `kv node invite {host}`"))),
         },
     }
 }
 
 /// Whether a certificate names a host under which this node knows that one.
-fn is_of(shared: &Shared, certificate: &CertificateDer<'_>, node: NodeId) -> bool {
-    shared.peer_addresses(node).iter().any(|address| names(certificate, host_of(address)))
+fn is_of(view: &ClusterView, certificate: &CertificateDer<'_>, node: NodeId) -> bool {
+    view.peer_addresses(node).iter().any(|address| names(certificate, host_of(address)))
 }
 
-pub(super) fn as_member(shared: &Shared, certificate: &CertificateDer<'_>) -> Result<(), Status> {
-    match shared.known_map() {
-        Ok(map) if map.map().nodes.iter().any(|member| is_of(shared, certificate, member.node)) => Ok(()),
+pub(super) fn as_member(view: &ClusterView, certificate: &CertificateDer<'_>) -> Result<(), Status> {
+    match view.known_map() {
+        Ok(map) if map.map().nodes.iter().any(|member| is_of(view, certificate, member.node)) => Ok(()),
         _ => Err(denied("the caller's certificate names the host of no member")),
     }
 }

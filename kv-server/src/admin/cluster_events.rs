@@ -1,4 +1,4 @@
-//! Audits the changes of members that no user has ordered: joins, nodes that are declared dead or are back, new zones and
+//! Audits the changes of members that no user has requested: joins, nodes that are declared dead or are back, new zones and
 //! weights, and recoveries.
 //!
 //! The node that leads the meta shard when its map shows the change records it, in its audit log and in the meta shard. So
@@ -24,9 +24,9 @@ const LOOK_PAUSE: Duration = Duration::from_millis(100);
 
 /// Records events for as long as the node runs.
 pub(crate) async fn record(shared: Arc<Shared>) {
-    let mut maps = shared.map.subscribe();
+    let mut maps = shared.view.subscribe();
     let Ok(Some(mut before)) = maps.wait_for(Option::is_some).await.map(|map| map.clone()) else { return };
-    let mut awaits_recovery = shared.starts.life().number > 0;
+    let mut awaits_recovery = shared.peering.starts.life().number > 0;
     loop {
         if awaits_recovery && is_just_recovered(before.map(), &shared) {
             awaits_recovery = false;
@@ -49,7 +49,7 @@ pub(crate) async fn record(shared: Arc<Shared>) {
 /// Whether this node leads the meta shard.
 async fn leads(shared: &Shared) -> bool {
     let is_led = |shard: &ShardStatus| shard.shard == META_SHARD && shard.role == Role::Leader;
-    shared.report().await.is_ok_and(|report| report.shards().iter().any(is_led))
+    shared.inbox.report(&shared.stop).await.is_ok_and(|report| report.shards().iter().any(is_led))
 }
 
 /// The events between two maps. The ledger keeps each text once, so those that can happen again name the map's version.
@@ -78,14 +78,14 @@ fn events(before: &ShardMap, map: &ShardMap) -> Vec<String> {
 
 /// Whether the map is as a recovery leaves it, with the meta shard here: that has one replica, and no node has its share.
 fn is_just_recovered(map: &ShardMap, shared: &Shared) -> bool {
-    map.row(META_SHARD).is_some_and(|row| row.nodes() == [shared.node()])
+    map.row(META_SHARD).is_some_and(|row| row.nodes() == [shared.identity.node()])
         && map.nodes.iter().all(|node| map.members.standing(node.node) != Standing::Active)
 }
 
 async fn record_recovery(shared: &Arc<Shared>, map: &ShardMap) {
-    let what = format!("the cluster goes on after {}", shared.starts.life());
+    let what = format!("the cluster goes on after {}", shared.peering.starts.life());
     loop {
-        match shared.report().await.ok().and_then(|report| report.ledger) {
+        match shared.inbox.report(&shared.stop).await.ok().and_then(|report| report.ledger) {
             Some(ledger) if ledger.has(&what) => return,
             Some(_) => return record_one(shared, map, &what).await,
             None => sleep(LOOK_PAUSE).await,
@@ -95,9 +95,9 @@ async fn record_recovery(shared: &Arc<Shared>, map: &ShardMap) {
 
 async fn record_one(shared: &Arc<Shared>, map: &ShardMap, what: &str) {
     let line = Line::new("", None, what);
-    let (seconds, node) = (clock::seconds(), shared.node());
+    let (seconds, node) = (clock::seconds(), shared.identity.node());
     let act = Act { seconds, node, user: String::new(), from: FROM.to_owned(), what: line.what.clone() };
-    shared.audit.begin(line).end(None);
+    shared.security.audit.begin(line).end(None);
     if map.members.level >= Level::GENERATIONS
         && let Err(error) = membership::ledger(shared, LedgerCommand::Event(act), true, false).await
     {

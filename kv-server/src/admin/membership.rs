@@ -1,9 +1,9 @@
-//! Orders that change the members of the cluster, or the places of replicas.
+//! Administrative operations that change the members of the cluster, or the places of replicas.
 //!
 //! Any node takes them. The node that leads the meta shard carries them out; another node passes them on to that one,
 //! and one that was passed on stays where it is. [`Relay`] decides which node is asked, and whether another one is.
 //!
-//! An order to join or to change a node may be carried out twice without harm, so it is repeated if its fate is
+//! An operation to join or to change a node may be carried out twice without harm, so it is repeated if its fate is
 //! unknown. A plan, a split or a change of users is not.
 
 use std::{
@@ -37,17 +37,17 @@ use crate::{
         UNKNOWN_CALL, act_to_wire, checked_map_from_wire, error_from_status, id_from_wire, map_to_wire,
         standing_from_wire, user_to_wire,
     },
-    net::dial::{self, Pings},
+    net::dial::Pings,
     shared::Shared,
     support::clock,
 };
 
-/// How long an order is tried, at this node and at others.
-const ORDER_WAIT: Duration = Duration::from_secs(10);
+/// How long an operation is tried, at this node and at others.
+const OPERATION_WAIT: Duration = Duration::from_secs(10);
 
-/// An order as it came.
+/// An operation as it came.
 #[derive(Clone, Debug)]
-pub(crate) enum Order {
+pub(crate) enum AdminOperation {
     /// A new node asks to join.
     Join(v1::JoinRequest),
     /// The standing of a node changes.
@@ -62,7 +62,7 @@ pub(crate) enum Order {
     Ledger { command: Box<LedgerCommand>, wants_acts: bool, is_forwarded: bool },
 }
 
-/// How an order was carried out.
+/// How an operation was carried out.
 enum Done {
     /// By this node.
     Here(ClusterOutcome),
@@ -80,12 +80,12 @@ enum Done {
 /// `Invalid` if the node can't join as it is; any other error may pass.
 pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Result<v1::JoinResponse, Error> {
     let is_forwarded = request.forwarded;
-    let (own, needed) = (Level(request.level).max(Level::MEMBERS), *shared.level_needed.borrow());
+    let (own, needed) = (Level(request.level).max(Level::MEMBERS), shared.peering.level_needed());
     if own < needed {
         let message = format!("the cluster works at level {needed}, and this node's version only at {own}; upgrade it");
         return Err(Error::invalid(message));
     }
-    let node = match carry_out(shared, Order::Join(request)).await {
+    let node = match carry_out(shared, AdminOperation::Join(request)).await {
         Ok(Done::Joined(response)) => return Ok(*response),
         Ok(Done::Here(ClusterOutcome::Joined(node))) => node,
         Ok(_) => return Err(Error::unknown(ErrorKind::Internal, "the cluster gave no id to the new node")),
@@ -96,19 +96,19 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
         Err(error) => return Err(error),
     };
     // This node has applied the change, and makes its map from it in the same turn.
-    let mut maps = shared.map.subscribe();
+    let mut maps = shared.view.subscribe();
     let has_node = |map: &Option<Arc<CheckedMap>>| map.as_ref().is_some_and(|map| map.node(node).is_some());
-    let map = timeout(ORDER_WAIT, maps.wait_for(has_node)).await;
-    match (map, shared.cluster.get()) {
+    let map = timeout(OPERATION_WAIT, maps.wait_for(has_node)).await;
+    match (map, shared.identity.cluster()) {
         (Ok(Ok(map)), Some(cluster)) => {
-            let life = shared.starts.life();
+            let life = shared.peering.starts.life();
             Ok(v1::JoinResponse {
                 node: node.0,
                 record: cluster.record.encode(),
                 map: map.as_ref().map(|map| map_to_wire(map.map())),
                 life: life.number,
                 life_run: life.run,
-                users: shared.users.table().map(|users| users.encode().into()).unwrap_or_default(),
+                users: shared.security.users.table().map(|users| users.encode().into()).unwrap_or_default(),
             })
         }
         _ => Err(Error::unknown(ErrorKind::Timeout, "the map with the new node is not there yet; ask again")),
@@ -125,11 +125,12 @@ pub(crate) async fn ledger(
     wants_acts: bool,
     is_forwarded: bool,
 ) -> Result<v1::LedgerResponse, Error> {
-    let order = Order::Ledger { command: Box::new(command), wants_acts, is_forwarded };
-    if let Done::Ledger(response) = carry_out(shared, order).await? {
+    let operation = AdminOperation::Ledger { command: Box::new(command), wants_acts, is_forwarded };
+    if let Done::Ledger(response) = carry_out(shared, operation).await? {
         return Ok(response);
     }
-    let (Some(ledger), Ok(map)) = (shared.report().await.ok().and_then(|report| report.ledger), shared.known_map())
+    let (Some(ledger), Ok(map)) =
+        (shared.inbox.report(&shared.stop).await.ok().and_then(|report| report.ledger), shared.view.known_map())
     else {
         return Err(Error::unknown(
             ErrorKind::Timeout,
@@ -146,44 +147,44 @@ pub(crate) async fn ledger(
     })
 }
 
-/// Carries out an order that has no answer.
+/// Carries out an operation that has no answer.
 ///
 /// # Errors
 /// If it can't be done, or may not have been done.
-pub(crate) async fn change(shared: &Arc<Shared>, order: Order) -> Result<(), Error> {
-    carry_out(shared, order).await.map(|_| ())
+pub(crate) async fn change(shared: &Arc<Shared>, operation: AdminOperation) -> Result<(), Error> {
+    carry_out(shared, operation).await.map(|_| ())
 }
 
-/// Whether this node's build takes orders. One that plays an older build does not know them.
-pub(crate) fn are_known(shared: &Shared) -> bool {
-    shared.level >= Level::MEMBERS
+/// Whether the build of this node has these operations. One that plays an older build does not know them.
+pub(crate) fn is_supported(shared: &Shared) -> bool {
+    shared.identity.level >= Level::MEMBERS
 }
 
-async fn carry_out(shared: &Arc<Shared>, order: Order) -> Result<Done, Error> {
-    let command = command(&order)?;
-    let (kind, is_forwarded) = match &order {
-        Order::Join(request) => (OperationKind::SessionWrite, request.forwarded),
-        Order::ChangeNode(request) => (OperationKind::SessionWrite, request.forwarded),
-        Order::AcceptPlan(request) => (OperationKind::SessionWrite, request.forwarded),
-        Order::Ledger { command, is_forwarded, .. } => match **command {
+async fn carry_out(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Done, Error> {
+    let command = command(&operation)?;
+    let (kind, is_forwarded) = match &operation {
+        AdminOperation::Join(request) => (OperationKind::SessionWrite, request.forwarded),
+        AdminOperation::ChangeNode(request) => (OperationKind::SessionWrite, request.forwarded),
+        AdminOperation::AcceptPlan(request) => (OperationKind::SessionWrite, request.forwarded),
+        AdminOperation::Ledger { command, is_forwarded, .. } => match **command {
             LedgerCommand::Record(_, _, Some(_)) => (OperationKind::Write, *is_forwarded),
             _ => (OperationKind::SessionWrite, *is_forwarded),
         },
-        Order::PlanReplicas(request) => (OperationKind::Write, request.forwarded),
-        Order::SplitShard(request) => (OperationKind::Write, request.forwarded),
+        AdminOperation::PlanReplicas(request) => (OperationKind::Write, request.forwarded),
+        AdminOperation::SplitShard(request) => (OperationKind::Write, request.forwarded),
     };
-    let deadline = clock::now().plus_micros(ORDER_WAIT.as_micros() as u64);
-    let leader = shared.leaders.leader_of(META_SHARD);
-    let mut relay = Relay::new(shared.node(), deadline, kind, is_forwarded).toward(leader);
+    let deadline = clock::now().plus_micros(OPERATION_WAIT.as_micros() as u64);
+    let leader = shared.view.leaders.leader_of(META_SHARD);
+    let mut relay = Relay::new(shared.identity.node(), deadline, kind, is_forwarded).toward(leader);
     loop {
-        let map = shared.known_map().map_err(|error| relay.give_up(error))?;
+        let map = shared.view.known_map().map_err(|error| relay.give_up(error))?;
         let row = map.row(META_SHARD).ok_or_else(|| Error::not_applied(ErrorKind::Internal, "no meta shard"))?;
         let (node, answer_micros_max) = relay.next(row, clock::now());
-        let tried = if node == shared.node() {
+        let tried = if node == shared.identity.node() {
             ask_here(shared, command.clone(), deadline).await.map(Done::Here)
         } else {
             let patience = Duration::from_micros(answer_micros_max);
-            pass_on(shared, &map, node, order.clone(), patience).await
+            pass_on(shared, &map, node, operation.clone(), patience).await
         };
         let error = match tried {
             Ok(done) => return Ok(done),
@@ -199,28 +200,28 @@ async fn carry_out(shared: &Arc<Shared>, order: Order) -> Result<Done, Error> {
 
 /// The level of the cluster, as far as this node knows.
 fn level(shared: &Shared) -> Level {
-    shared.map.borrow().as_ref().map_or(Level::FIRST, |map| map.map().members.level)
+    shared.view.map().map_or(Level::FIRST, |map| map.map().members.level)
 }
 
-/// The change of the meta shard that carries out an order.
-pub(crate) fn command(order: &Order) -> Result<ClusterCommand, Error> {
-    Ok(match order {
-        Order::Join(request) => ClusterCommand::Join(newcomer(request)?),
-        Order::ChangeNode(request) => {
+/// The change of the meta shard that carries out an operation.
+pub(crate) fn command(operation: &AdminOperation) -> Result<ClusterCommand, Error> {
+    Ok(match operation {
+        AdminOperation::Join(request) => ClusterCommand::Join(newcomer(request)?),
+        AdminOperation::ChangeNode(request) => {
             let standing = standing_from_wire(request.standing)?;
             if !matches!(standing, Standing::Active | Standing::Draining | Standing::Leaving) {
                 return Err(Error::invalid("a node is made active, drained or removed; the cluster does the rest"));
             }
             ClusterCommand::Stand { node: NodeId(request.node), standing }
         }
-        Order::Ledger { command, .. } => ClusterCommand::Ledger(command.clone()),
-        Order::AcceptPlan(_) => ClusterCommand::Accept,
-        Order::PlanReplicas(request) => ClusterCommand::Plan {
+        AdminOperation::Ledger { command, .. } => ClusterCommand::Ledger(command.clone()),
+        AdminOperation::AcceptPlan(_) => ClusterCommand::Accept,
+        AdminOperation::PlanReplicas(request) => ClusterCommand::Plan {
             shard: ShardId(request.shard),
             epoch: Epoch(request.epoch),
             nodes: request.nodes.iter().copied().map(NodeId).collect(),
         },
-        Order::SplitShard(request) => {
+        AdminOperation::SplitShard(request) => {
             ClusterCommand::Split { shard: ShardId(request.shard), epoch: Epoch(request.epoch) }
         }
     })
@@ -255,17 +256,18 @@ async fn ask_here(shared: &Shared, command: ClusterCommand, deadline: Time) -> R
     }
 }
 
-/// Has another node carry the order out.
+/// Has another node carry the operation out.
 async fn pass_on(
     shared: &Shared,
     map: &CheckedMap,
     node: NodeId,
-    order: Order,
+    operation: AdminOperation,
     patience: Duration,
 ) -> Result<Done, Error> {
     let unknown = || Error::not_applied(ErrorKind::NoQuorum, format!("the address of node {node} is not known yet"));
     let known = map.node(node).ok_or_else(unknown)?;
-    let address = if matches!(order, Order::Join(_)) { &known.peer_address } else { &known.client_address };
+    let address =
+        if matches!(operation, AdminOperation::Join(_)) { &known.peer_address } else { &known.client_address };
     if address.is_empty() {
         return Err(unknown());
     }
@@ -284,33 +286,37 @@ async fn pass_on(
             }),
         }
     };
-    if let Order::Join(request) = order {
+    if let AdminOperation::Join(request) = operation {
         let request = v1::JoinRequest { forwarded: true, ..request };
         let response = send_join(shared, address, request, patience).await;
         return response.map(|response| Done::Joined(Box::new(response))).map_err(failed);
     }
-    let channel = dial::connect_member(shared, node, address, Pings::Rare).await;
-    let passed = send(channel.map_err(not_reached).map_err(failed)?, order);
+    let channel = shared.dialer.connect_member(shared.view.peer_addresses(node), address, Pings::Rare).await;
+    let passed = send(channel.map_err(not_reached).map_err(failed)?, operation);
     match timeout(patience.saturating_sub(began.elapsed()), passed).await {
         Ok(done) => done.map_err(|status| failed(error_from_status(&status))),
         Err(_) => Err(failed(no_answer())),
     }
 }
 
-async fn send(channel: Channel, order: Order) -> Result<Done, Status> {
+async fn send(channel: Channel, operation: AdminOperation) -> Result<Done, Status> {
     let (mut client, forwarded) = (ClusterClient::new(channel.clone()), true);
-    match order {
-        Order::ChangeNode(request) => drop(client.change_node(v1::ChangeNodeRequest { forwarded, ..request }).await?),
-        Order::PlanReplicas(request) => {
+    match operation {
+        AdminOperation::ChangeNode(request) => {
+            drop(client.change_node(v1::ChangeNodeRequest { forwarded, ..request }).await?)
+        }
+        AdminOperation::PlanReplicas(request) => {
             drop(client.plan_replicas(v1::PlanReplicasRequest { forwarded, ..request }).await?)
         }
-        Order::SplitShard(request) => drop(client.split_shard(v1::SplitShardRequest { forwarded, ..request }).await?),
-        Order::AcceptPlan(_) => drop(client.accept_plan(v1::AcceptPlanRequest { forwarded }).await?),
-        Order::Ledger { command, wants_acts, .. } => {
+        AdminOperation::SplitShard(request) => {
+            drop(client.split_shard(v1::SplitShardRequest { forwarded, ..request }).await?)
+        }
+        AdminOperation::AcceptPlan(_) => drop(client.accept_plan(v1::AcceptPlanRequest { forwarded }).await?),
+        AdminOperation::Ledger { command, wants_acts, .. } => {
             let request = v1::LedgerRequest { command: command.encode().into(), wants_acts };
             return Ok(Done::Ledger(PeerAccessClient::new(channel).apply(request).await?.into_inner()));
         }
-        Order::Join(_) => {}
+        AdminOperation::Join(_) => {}
     }
     Ok(Done::Elsewhere)
 }
@@ -338,13 +344,13 @@ pub(crate) async fn send_join(
     request: v1::JoinRequest,
     patience: Duration,
 ) -> Result<v1::JoinResponse, Error> {
-    let (mut request, cluster) = (tonic::Request::new(request), shared.cluster_id());
+    let (mut request, cluster) = (tonic::Request::new(request), shared.identity.cluster_id());
     if cluster != ClusterId::default()
         && let Ok(id) = cluster.to_string().parse()
     {
         request.metadata_mut().insert(CLUSTER, id);
     }
-    let channel = dial::connect(shared, address, address, Pings::Rare).await.map_err(not_reached)?;
+    let channel = shared.dialer.connect(address, address, Pings::Rare).await.map_err(not_reached)?;
     let mut client = PeerClient::new(channel).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
     match timeout(patience, client.join(request)).await {
         Ok(answered) => answered.map(tonic::Response::into_inner).map_err(|status| error_from_status(&status)),

@@ -16,7 +16,7 @@ use kv_core::{
 };
 
 use crate::{
-    disk::{DirectoryError, LeftDirectory},
+    disk::{DirectoryError, OfflineDirectory},
     support::stop::{Failure, Trouble},
 };
 
@@ -24,7 +24,7 @@ use crate::{
 #[derive(Debug)]
 pub struct LeftCluster {
     cluster: ClusterId,
-    directories: Vec<(PathBuf, LeftDirectory)>,
+    directories: Vec<(PathBuf, OfflineDirectory)>,
     /// The content of each of them.
     remains: Vec<Remains>,
     recovery: Recovery,
@@ -60,9 +60,9 @@ impl LeftCluster {
     /// # Errors
     /// If a directory can't be used, or two don't belong together.
     pub fn read(paths: &[PathBuf], mut told: impl FnMut(Reading<'_>)) -> Result<Self, Failure> {
-        let (mut directories, mut remains) = (Vec::<(PathBuf, LeftDirectory)>::new(), Vec::new());
+        let (mut directories, mut remains) = (Vec::<(PathBuf, OfflineDirectory)>::new(), Vec::new());
         for path in paths {
-            let mut directory = LeftDirectory::open(path).map_err(|error| match error {
+            let mut directory = OfflineDirectory::open(path).map_err(|error| match error {
                 DirectoryError::Damaged(message) => left_out(&message),
                 other => other.into(),
             })?;
@@ -153,7 +153,7 @@ fn leap() -> Result<Leap, Failure> {
 }
 
 /// Checks that a directory is of the same cluster as the others, and of another node.
-fn belong_together(known: &[(PathBuf, LeftDirectory)], path: &Path, new: &LeftDirectory) -> Result<(), Failure> {
+fn belong_together(known: &[(PathBuf, OfflineDirectory)], path: &Path, new: &OfflineDirectory) -> Result<(), Failure> {
     let path = path.display();
     let refused = |message: String| Err(Failure::new(Trouble::DataDirectory, message));
     for (other, left) in known {

@@ -74,8 +74,8 @@ pub fn new_administrator(data: &Path, name: &str) -> Result<(String, Vec<NodeId>
 
 /// Listens from the time at which authentication is on.
 pub(crate) async fn serve(data: PathBuf, shared: Arc<Shared>) {
-    drop(shared.users.subscribe().wait_for(Option::is_some).await);
-    shared.founded.cancelled().await;
+    drop(shared.security.users.subscribe().wait_for(Option::is_some).await);
+    shared.identity.until_founded().await;
     while let Err(error) = listen(data.clone(), &shared).await {
         tracing::warn!(%error, "{SOCKET} can't be used, so `kv-server new-administrator` does not reach this node");
         sleep(FAILED_PAUSE).await;

@@ -1,6 +1,6 @@
-//! Changes users, and records administrative acts: in the meta shard, and in this node's audit log.
+//! Changes users, and records administrative operations: in the meta shard, and in this node's audit log.
 //!
-//! Invariant: once authentication is on, an order is recorded in the meta shard before it is carried out. One that can't be
+//! Invariant: once authentication is on, an operation is recorded in the meta shard before it is carried out. One that can't be
 //! recorded is refused.
 
 use std::{sync::Arc, time::Duration};
@@ -19,18 +19,13 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;
 
 use crate::{
-    access::Caller,
-    admin::membership,
-    net::dial::{self, Pings},
-    shared::Shared,
-    support::clock,
-    telemetry::audit::Line,
+    access::Caller, admin::membership, net::dial::Pings, shared::Shared, support::clock, telemetry::audit::Line,
 };
 
 /// Pause before a member is asked again for its confirmation.
 const CONFIRM_PAUSE: Duration = Duration::from_millis(200);
 
-/// Reads the users, or the acts.
+/// Reads the users, or the audit events.
 pub(crate) async fn read(shared: &Arc<Shared>, caller: &Caller, wants_acts: bool) -> Result<v1::LedgerResponse, Error> {
     check_tls(shared)?;
     let command = LedgerCommand::Read(caller.proof.clone(), clock::seconds());
@@ -48,8 +43,8 @@ pub(crate) async fn change(
 ) -> Result<v1::ChangeUserResponse, Error> {
     check_tls(shared)?;
     change.check().map_err(|refused| Error::invalid(refused.to_string()))?;
-    let line = caller.line(shared, &change.to_string());
-    let (act, line) = (act_of(shared, &line), shared.audit.begin(line));
+    let line = caller.line(&shared.security, &change.to_string());
+    let (act, line) = (act_of(shared, &line), shared.security.audit.begin(line));
     let changing = async {
         if matches!(change, UserChange::Enable(..)) {
             check_members(shared, caller, deadline).await?;
@@ -63,27 +58,27 @@ pub(crate) async fn change(
     Ok(v1::ChangeUserResponse { token: String::new(), unconfirmed, enabled: ledger.enabled })
 }
 
-/// Records an order, and then carries it out. One without a description is part of an order that was recorded: the ledger
+/// Records an operation, and then carries it out. One without a description is part of an operation that was recorded: the ledger
 /// only judges its caller.
 pub(crate) async fn recorded(
     shared: &Arc<Shared>,
     caller: &Caller,
     what: Option<&str>,
-    order: impl Future<Output = Result<(), Error>>,
+    operation: impl Future<Output = Result<(), Error>>,
 ) -> Result<(), Error> {
     if caller.is_forwarded() {
-        return order.await;
+        return operation.await;
     }
     let Some(what) = what else {
-        if shared.users.are_on() {
+        if shared.security.users.are_on() {
             read(shared, caller, false).await?;
         }
-        return order.await;
+        return operation.await;
     };
-    let line = caller.line(shared, what);
-    let (act, line) = (act_of(shared, &line), shared.audit.begin(line));
+    let line = caller.line(&shared.security, what);
+    let (act, line) = (act_of(shared, &line), shared.security.audit.begin(line));
     let doing = async {
-        if shared.users.are_on() {
+        if shared.security.users.are_on() {
             let command = LedgerCommand::Record(caller.proof.clone(), act, None);
             membership::ledger(shared, command, false, false).await.map_err(|error| match error.is_denial() {
                 true => error.with_outcome(Outcome::NotApplied),
@@ -93,7 +88,7 @@ pub(crate) async fn recorded(
                 ),
             })?;
         }
-        order.await
+        operation.await
     };
     let done = doing.await;
     line.end(done.as_ref().err());
@@ -107,12 +102,12 @@ pub(crate) async fn unconfirmed(shared: &Shared, ledger: &v1::LedgerResponse, de
 
 /// Refuses at a node that would send or take tokens without TLS.
 pub(crate) fn check_tls(shared: &Shared) -> Result<(), Error> {
-    if shared.requires_tls() {
+    if shared.security.requires_tls() {
         return Ok(());
     }
     Err(Error::invalid(format!(
         "users need TLS, and node {} does not require it; run every node with --tls-mode require",
-        shared.node()
+        shared.identity.node()
     )))
 }
 
@@ -144,12 +139,12 @@ async fn ask_members(shared: &Shared, members: &[u64], version: u64, deadline: I
 
 /// Asks a member until it confirms or refuses.
 async fn confirms(shared: &Shared, node: NodeId, version: u64) -> bool {
-    if node == shared.node() {
-        shared.users.until_stored(version).await;
+    if node == shared.identity.node() {
+        shared.security.users.until_stored(version).await;
         return true;
     }
     loop {
-        if let Ok(channel) = dial::connect_member(shared, node, "", Pings::Frequent).await {
+        if let Ok(channel) = shared.dialer.connect_member(shared.view.peer_addresses(node), "", Pings::Frequent).await {
             match PeerAccessClient::new(channel).confirm(v1::ConfirmRequest { node: node.0, version }).await {
                 Ok(_) => return true,
                 Err(status) if status.code() == Code::InvalidArgument => return false,
@@ -162,5 +157,11 @@ async fn confirms(shared: &Shared, node: NodeId, version: u64) -> bool {
 
 fn act_of(shared: &Shared, line: &Line) -> Act {
     let from = line.from.map_or_else(|| "data directory".to_owned(), |from| from.to_string());
-    Act { seconds: clock::seconds(), node: shared.node(), user: line.user.clone(), from, what: line.what.clone() }
+    Act {
+        seconds: clock::seconds(),
+        node: shared.identity.node(),
+        user: line.user.clone(),
+        from,
+        what: line.what.clone(),
+    }
 }

@@ -15,7 +15,6 @@
 //! written here.
 
 use std::{
-    fmt,
     fs::{self, File, OpenOptions, TryLockError},
     io,
     os::unix::fs::DirBuilderExt,
@@ -31,6 +30,7 @@ use kv_core::{
 };
 
 use super::{RealFiles, disk_error};
+use crate::support::stop::{Failure, Trouble};
 
 /// A directory that this process uses exclusively.
 #[derive(Debug)]
@@ -50,32 +50,36 @@ pub struct DirectoryLock {
 }
 
 /// Why a data directory can't be used. The message says what to do.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
     /// Another process uses it.
+    #[error("{0}")]
     InUse(String),
     /// Its format is unknown to this version.
+    #[error("{0}")]
     UnknownFormat(String),
     /// It belongs to another node or cluster.
+    #[error("{0}")]
     Foreign(String),
     /// Its content is damaged.
+    #[error("{0}")]
     Damaged(String),
     /// The system returned an error.
+    #[error("{0}")]
     Disk(DiskError),
 }
 
-impl fmt::Display for DirectoryError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::InUse(message) | Self::UnknownFormat(message) | Self::Foreign(message) | Self::Damaged(message) => {
-                f.write_str(message)
-            }
-            Self::Disk(error) => error.fmt(f),
+impl From<DirectoryError> for Failure {
+    fn from(error: DirectoryError) -> Self {
+        match error {
+            DirectoryError::InUse(message)
+            | DirectoryError::UnknownFormat(message)
+            | DirectoryError::Foreign(message) => Self::new(Trouble::DataDirectory, message),
+            DirectoryError::Damaged(message) => Self::damaged(message),
+            DirectoryError::Disk(error) => error.into(),
         }
     }
 }
-
-impl std::error::Error for DirectoryError {}
 
 impl From<DiskError> for DirectoryError {
     fn from(error: DiskError) -> Self {
@@ -409,5 +413,16 @@ mod tests {
         drop(directory);
         fs::remove_dir(path.path().join("log")).unwrap();
         assert!(matches!(DataDirectory::open(path.path(), NODE), Err(DirectoryError::Damaged(_))));
+    }
+
+    #[test]
+    fn a_full_disk_and_damage_are_reported_with_advice() {
+        let full = DiskError::new(kv_core::disk::DiskErrorKind::Full, "could not write identity");
+        let failure = Failure::from(DirectoryError::Disk(full));
+        assert_eq!(failure.trouble, Trouble::Disk);
+        assert!(failure.message.contains("free some space and start again"), "{failure}");
+        let failure = Failure::from(DirectoryError::Damaged("identity is damaged".to_owned()));
+        assert_eq!(failure.trouble, Trouble::Damaged);
+        assert!(failure.message.contains("The node stays out"), "{failure}");
     }
 }

@@ -11,16 +11,23 @@ use kv_core::{
 
 use super::{
     file_store::{FileLimits, FileStore},
-    index::{self, IndexStore},
+    index::{self, Engine, IndexMemory, IndexStore},
 };
 use crate::{
-    config::{Config, memory_budget::MemoryBudget},
-    support::faults::Faults,
+    support::{faults::Faults, open_files::open_files_max},
     telemetry::metrics::Metrics,
 };
 
 /// Of so many files that the process may open, the index may keep one open. The ports take up to eleven sixteenths.
 const FILES_DIVISOR: u64 = 8;
+
+/// A kind of key index, with the memory that it may take.
+pub(crate) enum IndexChoice {
+    /// An engine keeps a copy of all records.
+    Engine(Engine, IndexMemory),
+    /// The index reads the checkpoints' files.
+    Files { memory_bytes_max: u64 },
+}
 
 /// The key index of a node. Clones share it.
 #[derive(Clone)]
@@ -37,17 +44,17 @@ enum Store {
 
 impl KeyIndex {
     /// Opens the index of a data directory. The data of an engine that is not chosen is removed.
-    pub(crate) fn open(directory: &Path, config: &Config, memory: &MemoryBudget, metrics: &Metrics) -> Self {
-        let (root, engine_memory) = (directory.join("index"), memory.index(metrics));
+    pub(crate) fn open(directory: &Path, choice: IndexChoice, metrics: &Metrics) -> Self {
+        let root = directory.join("index");
         let gauge = metrics
             .own_gauge("kv_index_files_bytes", "Memory of the indexes of checkpoint files, with `--engine files`.");
-        let store = if config.index_on_files {
-            index::remove_all(&root, None);
-            let open_max = rlimit::Resource::NOFILE.get_soft().unwrap_or(0) / FILES_DIVISOR;
-            let limits = FileLimits { memory_bytes_max: memory.file_indexes_bytes() as u64, open_max };
-            Store::Files(FileStore::new(directory.join("checkpoints"), limits, gauge))
-        } else {
-            Store::Engine(IndexStore::with_memory(root, config.engine, engine_memory))
+        let store = match choice {
+            IndexChoice::Engine(engine, memory) => Store::Engine(IndexStore::with_memory(root, engine, memory)),
+            IndexChoice::Files { memory_bytes_max } => {
+                index::remove_all(&root, None);
+                let limits = FileLimits { memory_bytes_max, open_max: open_files_max() / FILES_DIVISOR };
+                Store::Files(FileStore::new(directory.join("checkpoints"), limits, gauge))
+            }
         };
         Self { store, faults: Faults::default() }
     }

@@ -32,10 +32,10 @@ pub use kv_core::founding::DATA_FORMAT;
 pub(crate) use self::{
     directory::unusable_starts,
     index::{FilterShare, INDEX_CACHE_BYTES, INDEX_FILTER_BYTES, IndexMemory},
-    key_index::KeyIndex,
+    key_index::{IndexChoice, KeyIndex},
     promises::keep_promises,
 };
-pub(crate) use crate::disk::offline_directory::LeftDirectory;
+pub(crate) use crate::disk::offline_directory::OfflineDirectory;
 
 pub use self::{
     directory::{DataDirectory, DirectoryError},

@@ -16,9 +16,9 @@ use super::{
     disk_error,
 };
 
-/// The remains of a node. No other process can use the directory until this is dropped.
+/// The directory of a stopped node. No other process can use the directory until this is dropped.
 #[derive(Debug)]
-pub(crate) struct LeftDirectory {
+pub(crate) struct OfflineDirectory {
     pub(crate) node: NodeId,
     /// How the node's cluster was founded.
     pub(crate) record: FoundingRecord,
@@ -32,7 +32,7 @@ pub(crate) struct LeftDirectory {
     lock: DirectoryLock,
 }
 
-impl LeftDirectory {
+impl OfflineDirectory {
     /// Opens a directory. It may be an older copy, and a recovery may have been interrupted there.
     ///
     /// # Errors

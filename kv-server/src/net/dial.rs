@@ -5,9 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::future::BoxFuture;
-use kv_client::transport::{self, Dial, NotConnected};
-use kv_core::types::NodeId;
+use kv_client::transport::{self, NotConnected};
 use kv_proto::limits::{PEER_KEEPALIVE_INTERVAL, PEER_KEEPALIVE_WAIT};
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
@@ -16,9 +14,9 @@ use crate::{
     net::{
         accept::socket::Stream,
         http2,
-        tls::{NODE_NAME, TlsMode},
+        tls::{NODE_NAME, NodeTls, TlsMode},
     },
-    shared::Shared,
+    support::log_rate_limit::LogRateLimit,
 };
 
 /// Time limit to connect, once the name is resolved.
@@ -33,55 +31,68 @@ pub(crate) enum Pings {
     Rare,
 }
 
-/// Connects to a node: at `peer` with TLS, or at `plain` without it.
-pub(crate) async fn connect(shared: &Shared, peer: &str, plain: &str, pings: Pings) -> Result<Channel, NotConnected> {
-    if let Some(tls) = &shared.tls {
-        transport::resolve(peer).await?;
-        let connecting =
-            transport::connect_tls(endpoint(peer, pings)?, Arc::clone(&tls.keys().to_peers), Some(NODE_NAME));
-        let late = |_| Err(NotConnected::Unreachable("no answer in time".to_owned()));
-        match (timeout(CONNECT_WAIT, Box::pin(connecting)).await.unwrap_or_else(late), tls.config.mode) {
-            (Err(NotConnected::Plain | NotConnected::Closed), TlsMode::Accept) => {}
-            // Others log only that the peer is missing, or the first reason for it.
-            (Err(reason @ (NotConnected::Denied(_) | NotConnected::Plain)), mode) => {
-                let tries_plain = mode == TlsMode::Accept;
-                if let Some(unsaid) = shared.failed_dials.check() {
-                    tracing::warn!(peer, %reason, tries_plain, unsaid, "TLS to a peer has failed");
-                }
-                if !tries_plain {
-                    return Err(reason);
-                }
-            }
-            (connected, _) => return connected,
-        }
+/// Opens a node's connections, with its certificates if it has any.
+pub(crate) struct Dialer {
+    tls: Option<Arc<NodeTls>>,
+    /// Limits the log messages about failed TLS handshakes.
+    failures: LogRateLimit,
+}
+
+impl Dialer {
+    pub(crate) fn new(tls: Option<Arc<NodeTls>>) -> Self {
+        Self { tls, failures: LogRateLimit::default() }
     }
-    transport::resolve(plain).await?;
-    transport::connect_plain(endpoint(plain, pings)?).await
-}
 
-/// Connects to a port for peers without HTTP/2. A node with TLS opens no such connection without it. The caller limits the time.
-pub(crate) async fn connect_bare(shared: &Shared, peer: &str) -> Result<Box<dyn Stream>, NotConnected> {
-    let endpoint = transport::endpoint(peer)?.connect_timeout(CONNECT_WAIT);
-    Ok(match &shared.tls {
-        Some(tls) => {
-            let opening = transport::open_tls(&endpoint, Arc::clone(&tls.keys().to_peers), Some(NODE_NAME));
-            Box::new(Box::pin(opening).await?)
+    /// Connects to a node: at `peer` with TLS, or at `plain` without it.
+    pub(crate) async fn connect(&self, peer: &str, plain: &str, pings: Pings) -> Result<Channel, NotConnected> {
+        if let Some(tls) = &self.tls {
+            transport::resolve(peer).await?;
+            let connecting =
+                transport::connect_tls(endpoint(peer, pings)?, Arc::clone(&tls.keys().to_peers), Some(NODE_NAME));
+            let late = |_| Err(NotConnected::Unreachable("no answer in time".to_owned()));
+            match (timeout(CONNECT_WAIT, Box::pin(connecting)).await.unwrap_or_else(late), tls.config.mode) {
+                (Err(NotConnected::Plain | NotConnected::Closed), TlsMode::Accept) => {}
+                // Others log only that the peer is missing, or the first reason for it.
+                (Err(reason @ (NotConnected::Denied(_) | NotConnected::Plain)), mode) => {
+                    let tries_plain = mode == TlsMode::Accept;
+                    if let Some(unsaid) = self.failures.check() {
+                        tracing::warn!(peer, %reason, tries_plain, unsaid, "TLS to a peer has failed");
+                    }
+                    if !tries_plain {
+                        return Err(reason);
+                    }
+                }
+                (connected, _) => return connected,
+            }
         }
-        None => Box::new(transport::open_tcp(&endpoint).await?),
-    })
-}
+        transport::resolve(plain).await?;
+        transport::connect_plain(endpoint(plain, pings)?).await
+    }
 
-/// Connects to a member, to pass calls on. With TLS it tries the address on the map, then the configured one.
-pub(crate) async fn connect_member(
-    shared: &Shared,
-    node: NodeId,
-    for_clients: &str,
-    pings: Pings,
-) -> Result<Channel, NotConnected> {
-    let mut peers = shared.peer_addresses(node);
-    match (connect(shared, &peers.pop().unwrap_or_default(), for_clients, pings).await, peers.pop()) {
-        (Err(_), Some(configured)) if shared.tls.is_some() => connect(shared, &configured, for_clients, pings).await,
-        (connected, _) => connected,
+    /// Connects to a port for peers without HTTP/2. A node with TLS opens no such connection without it. The caller limits the time.
+    pub(crate) async fn connect_bare(&self, peer: &str) -> Result<Box<dyn Stream>, NotConnected> {
+        let endpoint = transport::endpoint(peer)?.connect_timeout(CONNECT_WAIT);
+        Ok(match &self.tls {
+            Some(tls) => {
+                let opening = transport::open_tls(&endpoint, Arc::clone(&tls.keys().to_peers), Some(NODE_NAME));
+                Box::new(Box::pin(opening).await?)
+            }
+            None => Box::new(transport::open_tcp(&endpoint).await?),
+        })
+    }
+
+    /// Connects to a member, to pass calls on. `peers` has its configured address for peers, then the one on the map.
+    /// With TLS it tries the last of these first.
+    pub(crate) async fn connect_member(
+        &self,
+        mut peers: Vec<String>,
+        for_clients: &str,
+        pings: Pings,
+    ) -> Result<Channel, NotConnected> {
+        match (self.connect(&peers.pop().unwrap_or_default(), for_clients, pings).await, peers.pop()) {
+            (Err(_), Some(configured)) if self.tls.is_some() => self.connect(&configured, for_clients, pings).await,
+            (connected, _) => connected,
+        }
     }
 }
 
@@ -93,11 +104,4 @@ fn endpoint(address: &str, pings: Pings) -> Result<Endpoint, NotConnected> {
         }
         Pings::Rare => endpoint,
     })
-}
-
-/// Connects to the nodes to which calls of clients are passed on.
-impl Dial for Shared {
-    fn dial<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, Result<Channel, NotConnected>> {
-        Box::pin(connect_member(self, node, address, Pings::Frequent))
-    }
 }

@@ -3,16 +3,9 @@
 //! Invariant: the ports together use fewer files than the process may open. A log that can't open a file would stop the
 //! node.
 
-use std::{io, net::TcpListener, sync::Arc, time::Duration};
+use std::time::Duration;
 
-use super::{
-    accept::{listener::PortListener, socket::Opener},
-    limits::{
-        eviction::PortLimits,
-        memory::{PortMemory, UNREAD_BYTES_MAX},
-    },
-};
-use crate::{net::tls::NodeTls, telemetry::metrics::Metrics};
+use super::limits::eviction::PortLimits;
 
 /// Default limit of client connections. A port also takes at most a fixed share of the files that the process may open:
 /// half of them for clients. A full port closes connections without open calls, or refuses new ones: see `eviction.rs`.
@@ -39,27 +32,6 @@ pub(crate) enum Port {
 }
 
 impl Port {
-    /// Starts to accept connections on a bound socket. `client_connections_max` applies to the port for clients, and
-    /// `client_memory` also to the HTTP port. The port for peers has limits of its own, so that clients can't cost a peer
-    /// its connection. Must be called inside a runtime.
-    pub(crate) fn open(
-        self,
-        listener: TcpListener,
-        client_memory: &Arc<PortMemory>,
-        client_connections_max: usize,
-        tls: Option<Arc<NodeTls>>,
-        metrics: &Metrics,
-    ) -> io::Result<PortListener> {
-        let (files_max, _) = rlimit::Resource::NOFILE.get()?;
-        let limits = self.limits(client_connections_max, usize::try_from(files_max).unwrap_or(usize::MAX));
-        let memory = match self {
-            Self::Clients | Self::Http => Arc::clone(client_memory),
-            Self::Peers => PortMemory::new(UNREAD_BYTES_MAX, metrics.unread_closed()),
-        };
-        let opener = Opener::new(self, tls, metrics.sockets(self.name()));
-        PortListener::open(listener, &memory, limits, metrics.port(self.name()), opener, self != Self::Http)
-    }
-
     /// The value of the label `port` in metrics.
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -71,7 +43,7 @@ impl Port {
 
     /// The limits, if the process may open so many files. Most of them are left to the log, the checkpoints and the
     /// other ports.
-    fn limits(self, client_connections_max: usize, files_max: usize) -> PortLimits {
+    pub(super) fn limits(self, client_connections_max: usize, files_max: usize) -> PortLimits {
         let (connections_max, share, first_call_wait) = match self {
             Self::Clients => (client_connections_max, 2, FIRST_CALL_WAIT),
             Self::Peers => (PEER_CONNECTIONS_MAX, 8, FIRST_CALL_WAIT),

@@ -37,6 +37,5 @@ pub(crate) mod entry;
 pub(crate) mod event_loop;
 pub(crate) mod running;
 pub(crate) mod server;
-pub(crate) mod slow_operations;
 pub(crate) mod tasks;
 pub(crate) mod threads;

@@ -3,6 +3,7 @@
 use std::{
     io,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    path::PathBuf,
     sync::Arc,
     time::Duration,
 };
@@ -22,9 +23,9 @@ use super::{
 use crate::{
     admin::{cluster_events, socket},
     api::{grpc, http},
-    config::Listeners,
-    net::port::Port,
-    shared::{Shared, newest_map, users},
+    config::{Config, Listeners, Sites},
+    net::{accept::listener::PortListener, port::Port},
+    shared::Shared,
 };
 
 /// How long a shutdown waits until the leaderships are transferred.
@@ -36,67 +37,77 @@ const STREAMS_PAUSE: Duration = Duration::from_millis(10);
 /// How long it waits in the end for connections of peers to close.
 const CLOSE_WAIT: Duration = Duration::from_millis(200);
 
-/// Runs so many event loops until the node ends.
-pub(crate) fn run_loops(
-    parts: EventLoopParts,
-    listeners: Listeners,
-    loops: usize,
-    data: std::path::PathBuf,
-    (contacts, own): (Vec<String>, v1::JoinRequest),
-    shared: &Arc<Shared>,
-) -> io::Result<()> {
+/// The ports and tasks around the event loop, as the configuration has them.
+pub(super) struct Surroundings {
+    pub(super) config: Config,
+    pub(super) listeners: Listeners,
+    /// The data directory.
+    pub(super) data: PathBuf,
+}
+
+/// Runs the event loops until the node ends.
+pub(super) fn run_loops(parts: EventLoopParts, around: Surroundings) -> io::Result<()> {
+    let (shared, Surroundings { config, listeners, data }) = (Arc::clone(&parts.shared), around);
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let mut client_loops = ClientLoops::default();
     let serves = async {
-        client_loops.start(loops - 1, runtime.handle(), shared)?;
-        let open = |listener, port: Port| {
-            port.open(listener, &shared.client_memory, shared.connections_max, shared.tls.clone(), &shared.metrics)
-        };
-        let (peers, clients) = (open(listeners.peer, Port::Peers)?, open(listeners.client, Port::Clients)?);
-        let clients = clients.on_loops(shared.client_loops());
-        let closed = ClosedPorts::default();
-        shared.spawn("the port for peers", {
-            let (serves, is_open) = (grpc::serve_peers(peers, Arc::clone(shared)), closed.peers.clone().drop_guard());
-            async move {
-                serves.await;
-                drop(is_open);
-            }
-        });
-        shared.spawn("the port for clients", {
-            let (serves, is_open) =
-                (grpc::serve_clients(clients, Arc::clone(shared)), closed.clients.clone().drop_guard());
-            async move {
-                serves.await;
-                drop(is_open);
-            }
-        });
-        match (listeners.http, closed.http_data.clone().drop_guard()) {
-            (Some(listener), is_open) => {
-                shared.spawn("the HTTP port", http::serve(open(listener, Port::Http)?, Arc::clone(shared), is_open));
-            }
-            (None, is_open) => drop(is_open),
-        }
-        if let Some(tls) = shared.tls.clone() {
-            let own = Arc::clone(shared);
-            shared.spawn("the monitor of certificates", async move { tls.follow_files(&own.metrics).await });
-        }
-        shared.spawn("the audit of events", cluster_events::record(Arc::clone(shared)));
-        shared.spawn("the copy of the users on the disk", users::keep_stored(Arc::clone(shared)));
-        shared.spawn("the socket for a new administrator", socket::serve(data.clone(), Arc::clone(shared)));
-        shared.spawn("the monitor of disk space", disk_space::watch_disk(data, Arc::clone(shared)));
-        shared.spawn("the copy of the map on the disk", newest_map::keep_stored(Arc::clone(shared)));
-        let finds = contact_list::find_lost_peers(Arc::clone(shared), contacts, own);
-        shared.spawn("the search for lost peers", finds);
+        shared.clients.set_loops(client_loops.start(config.loops - 1, runtime.handle(), &shared.identity)?);
+        let closed = serve_ports(listeners, &config, &shared)?;
+        spawn_tasks(&config, data, parts.description.join_request(), &shared);
         let node = EventLoop::new(parts);
         tokio::select! {
             () = node.run() => {}
-            () = shut_down(shared, &closed) => {}
+            () = shut_down(&shared, &closed) => {}
         }
         Ok(())
     };
     let ran = catch_unwind(AssertUnwindSafe(|| runtime.block_on(serves)));
     client_loops.end_with(runtime);
     ran.unwrap_or_else(|panic| resume_unwind(panic))
+}
+
+fn serve_ports(listeners: Listeners, config: &Config, shared: &Arc<Shared>) -> io::Result<ClosedPorts> {
+    let open = |listener, port| {
+        let tls = shared.security.tls.clone();
+        PortListener::open(port, listener, &shared.clients.memory, config.connections_max, tls, &shared.metrics)
+    };
+    let (peers, clients) = (open(listeners.peer, Port::Peers)?, open(listeners.client, Port::Clients)?);
+    let clients = clients.on_loops(shared.clients.loops());
+    let closed = ClosedPorts::default();
+    let [peers_open, clients_open, http_data_open] =
+        [&closed.peers, &closed.clients, &closed.http_data].map(|closed| closed.clone().drop_guard());
+    shared.spawn("the port for peers", |shared| async move {
+        grpc::serve_peers(peers, shared).await;
+        drop(peers_open);
+    });
+    shared.spawn("the port for clients", |shared| async move {
+        grpc::serve_clients(clients, shared).await;
+        drop(clients_open);
+    });
+    if let Some(listener) = listeners.http {
+        let listener = open(listener, Port::Http)?;
+        shared.spawn("the HTTP port", |shared| http::serve(listener, Sites::of(config), shared, http_data_open));
+    }
+    Ok(closed)
+}
+
+/// Starts the tasks that run as long as the node. `own` is the request with which it would join its cluster.
+fn spawn_tasks(config: &Config, data: PathBuf, own: v1::JoinRequest, shared: &Arc<Shared>) {
+    if let Some(tls) = shared.security.tls.clone() {
+        shared.spawn("the monitor of certificates", |shared| async move { tls.follow_files(&shared.metrics).await });
+    }
+    shared.spawn("the audit of events", cluster_events::record);
+    shared.spawn("the copy of the users on the disk", |shared| async move {
+        shared.security.users.keep_stored(&shared.identity, &shared.clients, &shared.stop).await;
+    });
+    shared.spawn("the socket for a new administrator", |shared| socket::serve(data.clone(), shared));
+    shared.spawn("the monitor of disk space", |shared| async move {
+        disk_space::watch_disk(data, &shared.inbox, &shared.metrics, &shared.faults).await;
+    });
+    shared.spawn("the copy of the map on the disk", |shared| async move {
+        shared.view.keep_stored(&shared.identity, &shared.stop).await;
+    });
+    shared.spawn("the search for lost peers", |shared| contact_list::find_lost_peers(shared, config.contacts(), own));
 }
 
 /// Each is cancelled when its port and all connections of it are closed.
@@ -115,35 +126,32 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
         // The event loop ends by itself, without a shutdown.
         return std::future::pending().await;
     }
-    if shared.cluster.get().is_some() {
+    if shared.identity.cluster().is_some() {
         tracing::info!("the node hands its leaderships over and stops");
     } else {
         tracing::info!("the node stops; its cluster is not founded yet, or has not admitted it");
     }
-    // The next tick may report the state from before the transfer.
-    shared.is_idle.send_replace(false);
-    let mut is_idle = shared.is_idle.subscribe();
-    if timeout(HAND_OVER_WAIT, is_idle.wait_for(|is_idle| *is_idle)).await.is_err() {
+    if timeout(HAND_OVER_WAIT, shared.lifecycle.until_idle()).await.is_err() {
         tracing::warn!("not all leaderships could be handed over in time");
     }
     // Tells clients to send further requests to other nodes.
-    shared.closing.cancel();
+    shared.lifecycle.closing.cancel();
     let calls_ended = async {
         closed.clients.cancelled().await;
         closed.http_data.cancelled().await;
         // With TLS, other nodes pass calls on at the port for peers.
-        while shared.client_streams.any_from_node() {
+        while shared.clients.streams.any_from_node() {
             sleep(STREAMS_PAUSE).await;
         }
     };
     if timeout(CALLS_WAIT, calls_ended).await.is_err() {
         tracing::warn!("calls that did not end in time are aborted");
     }
-    shared.client_streams.each(|sink| {
+    shared.clients.streams.each(|sink| {
         sink.flush();
         sink.close(None);
     });
-    shared.closing_last.cancel();
+    shared.lifecycle.closing_last.cancel();
     // Clients that are still connected lose their connection when the process ends.
     let _closed = timeout(CLOSE_WAIT, closed.peers.cancelled()).await;
 }

@@ -9,7 +9,7 @@ use std::{
     fmt, io,
     net::SocketAddr,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, Mutex, PoisonError, atomic::AtomicU64, mpsc},
+    sync::{Arc, Mutex, atomic::AtomicU64, mpsc},
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -27,23 +27,24 @@ use kv_core::{
 };
 use tokio::sync::watch;
 
+use super::{event_loop::description::OwnDescription, running::Surroundings};
 use crate::{
-    admin::membership,
     config::{Config, Listeners},
-    disk::{DATA_FORMAT, DataDirectory, DirectoryError, KeyIndex, RealFiles, RealLog, keep_promises},
+    disk::{DATA_FORMAT, DataDirectory, DirectoryError, IndexChoice, KeyIndex, RealFiles, RealLog, keep_promises},
     net::tls::NodeTls,
     node::{
-        entry::{Entry, Membership},
+        entry::{Entry, known_cluster::Membership},
         event_loop::{EventLoopParts, OpenNode, OpenedNode},
         running::run_loops,
         threads::{checkpoint_jobs, checkpoint_thread, log_thread},
     },
-    shared::{LOG_LINES_LOST, Shared},
+    shared::{Shared, security::Security},
     support::{
         clock,
+        locks::lock,
         stop::{Ending, Failure, Trouble},
     },
-    telemetry::audit::Writer,
+    telemetry::{audit::Writer, metrics::LOG_LINES_LOST},
 };
 
 /// The addresses that a server listens on.
@@ -67,7 +68,10 @@ pub struct Server {
 
 impl fmt::Debug for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Server").field("node", &self.shared.node()).field("addresses", &self.addresses).finish()
+        f.debug_struct("Server")
+            .field("node", &self.shared.identity.node())
+            .field("addresses", &self.addresses)
+            .finish()
     }
 }
 
@@ -97,17 +101,16 @@ impl Server {
         let known = directory.identity().map(|identity| identity.node).filter(|node| *node != NodeId(0));
         let node = known.or(Some(config.node).filter(|_| config.join.is_empty()));
         let shared = Shared::new(&config, node, tls);
-        let audit = protect(&config, &directory, &shared)?;
-        let (path, lock) = (directory.path().to_owned(), directory.lock());
+        let audit = protect(&config, &directory, &shared.security)?;
+        let (data, directory_lock) = (directory.path().to_owned(), directory.lock());
         let (log, recovered) = open_log(&directory, &config)?;
         let mut files = RealFiles::open(directory.join("checkpoints"))?;
         let footers = newest_footers(&mut files)?;
-        let store = KeyIndex::open(directory.path(), &config, &shared.memory, &shared.metrics);
-        let description = describe(&config, &addresses, shared.tls.as_deref());
-        if let Some(tls) = &shared.tls {
+        let store = KeyIndex::open(directory.path(), index_choice(&config, &shared), &shared.metrics);
+        let description = describe(&config, &addresses, shared.security.tls.as_deref());
+        if let Some(tls) = &shared.security.tls {
             tls.serve_clients_at(host_of(&description.client_address));
         }
-        let contacts = (config.contacts(), membership::join_request(&description));
         let entry = Entry::begin(&config, directory, u128::from_le_bytes(random()?), &shared, &description)?;
 
         let (batches, batches_in) = mpsc::channel();
@@ -126,38 +129,25 @@ impl Server {
             batches,
             jobs,
             tick: Duration::from_micros(config.settings.tick_micros),
-            description,
-            keeps_weight: config.weight == 1 && !config.sets_weight,
+            description: OwnDescription::new(description, &config),
         };
+        let (inbox, stop) = (Arc::clone(&shared.inbox), Arc::clone(&shared.stop));
         let workers = [
             log_thread::start(log, batches_in, Arc::clone(&shared)).map_err(no_thread)?,
-            checkpoint_thread::start(files, store, jobs_in, Arc::clone(&shared)).map_err(no_thread)?,
+            checkpoint_thread::start(files, store, jobs_in, &shared.identity, inbox, stop).map_err(no_thread)?,
         ];
         let (ended, has_ended) = watch::channel(false);
-        let thread = thread::Builder::new()
-            .name(format!("loop-{}", shared.node()))
-            .spawn({
-                let (shared, loops) = (Arc::clone(&shared), config.loops);
-                move || {
-                    let _span = shared.span().entered();
-                    match catch_unwind(AssertUnwindSafe(|| run_loops(parts, listeners, loops, path, contacts, &shared)))
-                    {
-                        Ok(Ok(())) => {}
-                        Ok(Err(error)) => shared.stop.fail(Trouble::Internal, format!("the loop can't run: {error}")),
-                        Err(panic) => shared.stop.panicked("the loop", panic.as_ref()),
-                    }
-                    // The event loop has dropped its senders, which ends the other threads.
-                    for worker in workers {
-                        // Panics of these threads were caught and reported.
-                        let _told = worker.join();
-                    }
-                    drop(audit);
-                    // From here on nobody writes to the directory.
-                    drop(lock);
-                    ended.send_replace(true);
-                }
-            })
-            .map_err(no_thread)?;
+        let thread = start_loop_thread(parts, Surroundings { config, listeners, data }, move || {
+            // The event loop has dropped its senders, which ends the other threads.
+            for worker in workers {
+                // Panics of these threads were caught and reported.
+                let _told = worker.join();
+            }
+            drop(audit);
+            // From here on nobody writes to the directory.
+            drop(directory_lock);
+            ended.send_replace(true);
+        })?;
         Ok(Self { shared, addresses, ended: has_ended, thread: Mutex::new(Some(thread)) })
     }
 
@@ -174,13 +164,13 @@ impl Server {
     /// The node's id; `None` until the cluster has admitted a node that joins.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
-        Some(self.shared.node()).filter(|node| *node != NodeId(0))
+        Some(self.shared.identity.node()).filter(|node| *node != NodeId(0))
     }
 
     /// Whether authentication is on, as far as this node knows.
     #[must_use]
     pub fn has_users(&self) -> bool {
-        self.shared.users.are_on()
+        self.shared.security.users.are_on()
     }
 
     /// The addresses that it listens on.
@@ -192,12 +182,12 @@ impl Server {
     /// Why it does not serve requests; `None` if it does.
     #[must_use]
     pub fn unready(&self) -> Option<String> {
-        self.shared.unready.borrow().clone()
+        self.shared.lifecycle.unready()
     }
 
     /// Waits until it serves requests or has ended.
     pub async fn ready(&self) {
-        let mut unready = self.shared.unready.subscribe();
+        let mut unready = self.shared.lifecycle.subscribe();
         let mut ended = self.ended.clone();
         tokio::select! {
             _ = unready.wait_for(Option::is_none) => {}
@@ -211,7 +201,7 @@ impl Server {
     /// # Errors
     /// If the files can't be used. The node keeps those from before.
     pub fn reload_certificates(&self) -> Result<bool, Failure> {
-        let reloaded = self.shared.tls.as_ref().map_or(Ok(false), |tls| tls.reload());
+        let reloaded = self.shared.security.tls.as_ref().map_or(Ok(false), |tls| tls.reload());
         reloaded.map_err(|reason| Failure::new(Trouble::Configuration, reason))
     }
 
@@ -226,13 +216,13 @@ impl Server {
     pub fn shutdown(&self) {
         self.shared.stop.request(Ending::Shutdown);
         // The node reports "the node stops", whatever is set here.
-        self.shared.set_unready(None);
+        self.shared.lifecycle.set_unready(None);
     }
 
     /// Ends its threads where they are, without a flush, and waits for them.
     pub fn kill(&self) {
         self.shared.stop.request(Ending::Kill);
-        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = lock(&self.thread).take();
         if let Some(thread) = thread {
             // A panic of the event loop was reported before.
             let _told = thread.join();
@@ -254,15 +244,34 @@ impl Drop for Server {
     }
 }
 
+/// Starts the thread of the event loop. It calls `after` when the loop has ended, for whatever reason.
+fn start_loop_thread(
+    parts: EventLoopParts,
+    around: Surroundings,
+    after: impl FnOnce() + Send + 'static,
+) -> Result<JoinHandle<()>, Failure> {
+    let shared = Arc::clone(&parts.shared);
+    let started = thread::Builder::new().name(format!("loop-{}", shared.identity.node())).spawn(move || {
+        let _span = shared.identity.span().entered();
+        match catch_unwind(AssertUnwindSafe(|| run_loops(parts, around))) {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => shared.stop.fail(Trouble::Internal, format!("the loop can't run: {error}")),
+            Err(panic) => shared.stop.panicked("the loop", panic.as_ref()),
+        }
+        after();
+    });
+    started.map_err(no_thread)
+}
+
 /// Enforces the stored users and opens the audit log, before any port serves.
-fn protect(config: &Config, directory: &DataDirectory, shared: &Shared) -> Result<Option<Writer>, Failure> {
+fn protect(config: &Config, directory: &DataDirectory, security: &Security) -> Result<Option<Writer>, Failure> {
     if let Some(users) = load_users(&mut RealFiles::at(directory.path()))?.map(Arc::new) {
-        shared.enforce(Arc::clone(&users))?;
+        security.enforce(Arc::clone(&users))?;
         // The last process may have ended before the file's name was synced.
-        shared.users.store(users);
+        security.users.store(users);
     }
     let Some(log) = &config.audit_log else { return Ok(None) };
-    shared.audit.open(log).map(Some).map_err(|error| {
+    security.audit.open(log).map(Some).map_err(|error| {
         let file = log.file.clone().unwrap_or_default();
         Failure::new(Trouble::Configuration, format!("the audit log {} can't be used: {error}", file.display()))
     })
@@ -276,7 +285,7 @@ fn opener(
     store: KeyIndex,
 ) -> Result<OpenNode, Failure> {
     let (seed, run) = (u64::from_le_bytes(random()?), u64::from_le_bytes(random()?));
-    let (settings, tables) = (shared.memory.settings.clone(), shared.users.subscribe());
+    let (settings, tables) = (shared.memory.settings.clone(), shared.security.users.subscribe());
     Ok(Box::new(move |membership: Membership| {
         let cluster = membership.cluster();
         let Membership { node: id, record, map, .. } = membership;
@@ -295,6 +304,16 @@ fn check_level(config: &Config, directory: &DataDirectory) -> Result<(), Failure
         return Err(DirectoryError::UnknownFormat(message).into());
     }
     Ok(())
+}
+
+fn index_choice(config: &Config, shared: &Shared) -> IndexChoice {
+    // This also creates the metrics of the filters, which every scrape has.
+    let engine_memory = shared.memory.index(&shared.metrics);
+    if config.index_on_files {
+        IndexChoice::Files { memory_bytes_max: shared.memory.file_indexes_bytes() as u64 }
+    } else {
+        IndexChoice::Engine(config.engine, engine_memory)
+    }
 }
 
 fn open_log(directory: &DataDirectory, config: &Config) -> Result<(Log<RealLog>, Recovered), Failure> {

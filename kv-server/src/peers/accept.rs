@@ -19,14 +19,17 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{frames::Receiving, search};
 use crate::{
-    access::{self, Act, EXCHANGE, Origin},
+    access::{self, Attempt, EXCHANGE, Origin},
     admin::membership,
     convert::{
         FromPeer, batch_from_wire, count_of, error_to_status, id_from_wire, id_to_wire, level_from_wire, level_to_wire,
         unknown_call,
     },
     net::{accept::connection::Connection, port::Port},
-    shared::{Shared, directory_starts as starts, peer_contacts::ABSENCE_MICROS},
+    shared::{
+        Shared,
+        peering::{contacts::ABSENCE_MICROS, directory_starts as starts},
+    },
     support::clock,
 };
 
@@ -94,11 +97,11 @@ impl Peer for PeerService {
     }
 
     async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinResponse>, Status> {
-        if !membership::are_known(&self.shared) {
+        if !membership::is_supported(&self.shared) {
             return Err(unknown_call());
         }
-        access::check(&self.shared, &Origin::of(request.extensions()), Act::Join(request.get_ref()))?;
-        let cluster = self.shared.cluster_id().to_string();
+        access::check(&self.shared, &Origin::of(request.extensions()), Attempt::Join(request.get_ref()))?;
+        let cluster = self.shared.identity.cluster_id().to_string();
         if request.metadata().get(CLUSTER).is_some_and(|theirs| theirs.as_bytes() != cluster.as_bytes()) {
             let error = Error::not_applied(ErrorKind::WrongCluster, format!("this node belongs to cluster {cluster}"));
             return Err(error_to_status(&error));
@@ -112,7 +115,7 @@ impl Peer for PeerService {
 pub(crate) async fn serve_frames(shared: Arc<Shared>, connection: Connection) {
     let state = Arc::clone(connection.state());
     let origin = Origin::from(Arc::clone(&state));
-    if !takes_frames(&shared) || access::check(&shared, &origin, Act::Call(Port::Peers, EXCHANGE)).is_err() {
+    if !takes_frames(&shared) || access::check(&shared, &origin, Attempt::Call(Port::Peers, EXCHANGE)).is_err() {
         return;
     }
     let greeted = timeout(HELLO_WAIT, async {
@@ -137,45 +140,45 @@ pub(crate) async fn serve_frames(shared: Arc<Shared>, connection: Connection) {
 
 /// A node that plays an older build knows no frames.
 fn takes_frames(shared: &Shared) -> bool {
-    shared.level >= Level::MEMBERS
+    shared.identity.level >= Level::MEMBERS
 }
 
 /// The answer to a greeting, with the caller if it is accepted.
 async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Content, Option<AcceptedPeer>) {
-    let to = if hello.searches { shared.node().0 } else { hello.to };
+    let to = if hello.searches { shared.identity.node().0 } else { hello.to };
     match handshake(shared, origin, &v1::PeerHello { to, ..hello.clone() }).await {
         Ok(peer) => {
             let is_member = peer.admission == Admission::Member;
             if is_member {
-                shared.addresses.note(peer.node, &hello.address);
+                shared.view.addresses.note(peer.node, &hello.address);
             }
             if !hello.searches {
-                shared.contacts.accept(peer.node);
+                shared.peering.contacts.accept(peer.node);
             }
-            let Introduction { start, earlier } = shared.starts.own();
+            let Introduction { start, earlier } = shared.peering.starts.own();
             let welcome = v1::PeerWelcome {
                 protocol: PROTOCOL,
-                cluster: shared.cluster.get().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
-                node: shared.node().0,
-                incarnation: id_to_wire(shared.incarnation().0),
+                cluster: shared.identity.cluster().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
+                node: shared.identity.node().0,
+                incarnation: id_to_wire(shared.identity.incarnation().0),
                 start: start.number,
                 run: start.run,
                 earlier: starts::earlier_to_wire(earlier),
-                level: level_to_wire(shared.level),
+                level: level_to_wire(shared.identity.level),
                 takes_frames: takes_frames(shared),
                 addresses: if is_member && hello.searches { search::known_addresses(shared) } else { Vec::new() },
             };
             (Content::Welcome(welcome), Some(peer))
         }
         Err(mut refusal) => {
-            if shared.level >= Level::MEMBERS {
-                refusal.map_version = shared.map_version().0;
+            if shared.identity.level >= Level::MEMBERS {
+                refusal.map_version = shared.view.map_version().0;
             }
             // A link that was cut on request is not worth a log message.
             if refusal.reason() != v1::RefusalReason::Unspecified {
                 shared.metrics.peer_refused(refusal.reason().as_str_name());
                 let patience = patience_micros(shared, hello, refusal.reason());
-                shared.contacts.refuse(hello.node, &refusal.message, patience, clock::now());
+                shared.peering.contacts.refuse(hello.node, &refusal.message, patience, clock::now());
             }
             (Content::Refusal(refusal), None)
         }
@@ -184,16 +187,17 @@ async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Con
 
 /// How long a refusal may last in ordinary work, and so without a warning.
 fn patience_micros(shared: &Shared, hello: &v1::PeerHello, reason: v1::RefusalReason) -> u64 {
-    let is_of_this_life = !hello.cluster.is_empty() && hello.life == shared.starts.life().number;
-    let is_replaced =
-        shared.cluster.get().is_some() && hello.to != shared.node().0 && shared.may_be_off(NodeId(hello.to));
+    let is_of_this_life = !hello.cluster.is_empty() && hello.life == shared.peering.starts.life().number;
+    let is_replaced = shared.identity.cluster().is_some()
+        && hello.to != shared.identity.node().0
+        && shared.view.may_be_off(NodeId(hello.to));
     match reason {
         v1::RefusalReason::StillRuns => STILL_RUNS_PATIENCE_MICROS,
         // The caller has just joined and the map here lacks it, or it has just been removed.
         v1::RefusalReason::NotAMember if is_of_this_life => ABSENCE_MICROS,
         // This node has the address of one that it replaces.
         v1::RefusalReason::WrongNode if is_replaced => u64::MAX,
-        v1::RefusalReason::WrongNode if hello.node != shared.node().0 => ABSENCE_MICROS,
+        v1::RefusalReason::WrongNode if hello.node != shared.identity.node().0 => ABSENCE_MICROS,
         _ => 0,
     }
 }
@@ -201,19 +205,20 @@ fn patience_micros(shared: &Shared, hello: &v1::PeerHello, reason: v1::RefusalRe
 /// Decides whether to accept the caller, and which of its messages.
 async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> Result<AcceptedPeer, v1::PeerRefusal> {
     let node = NodeId(hello.node);
-    if !shared.links.allows(node, shared.node()) {
+    if !shared.peering.links.allows(node, shared.identity.node()) {
         return Err(refusal(v1::RefusalReason::Unspecified, "the link is cut".to_owned()));
     }
-    if shared.node() == NodeId(0) {
+    if shared.identity.node() == NodeId(0) {
         // The others may have heard of this node before the answer to its request has arrived.
         return Err(refusal(v1::RefusalReason::Unspecified, "the node is still joining the cluster".to_owned()));
     }
-    let own = shared.cluster.get();
-    let map = shared.map.borrow().clone();
+    let own = shared.identity.cluster();
+    let map = shared.view.map();
     let standing = match own {
-        None => Standing::Unfounded(shared.node()),
+        None => Standing::Unfounded(shared.identity.node()),
         Some(own) => {
-            let (node, incarnation, life) = (shared.node(), shared.incarnation(), shared.starts.life());
+            let (node, incarnation, life) =
+                (shared.identity.node(), shared.identity.incarnation(), shared.peering.starts.life());
             let identity = Identity { cluster: own.id, node, incarnation, life };
             match map.as_deref().map(CheckedMap::map) {
                 Some(map) => Standing::Informed { own: identity, record: &own.record, map },
@@ -223,15 +228,15 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     };
     let admission = judge(standing, hello)?;
     // Nothing of the greeting is stored before this.
-    access::check(shared, origin, Act::Greet(node))
+    access::check(shared, origin, Attempt::Greet(node))
         .map_err(|denial| refusal(v1::RefusalReason::Protocol, denial.message().to_owned()))?;
     let say = |refused: Refusal| refusal(reason(&refused), refused.to_string());
     let met = starts::introduction(hello.start, hello.run, &hello.earlier);
     if admission == Admission::Member {
-        starts::check_peer_start(shared, node, &met).await.map_err(say)?;
+        shared.peering.starts.check_peer(node, &met, &shared.view, &shared.stop).await.map_err(say)?;
     }
     let level = level_from_wire(hello.level);
-    identity::check_level(node, level, *shared.level_needed.borrow()).map_err(say)?;
+    identity::check_level(node, level, shared.peering.level_needed()).map_err(say)?;
     let incarnation = id_from_wire(&hello.incarnation, "an incarnation").map(Incarnation).unwrap_or_default();
     Ok(AcceptedPeer { node, admission, judged_founded: own.is_some(), start: met.start, incarnation, level })
 }
@@ -305,7 +310,7 @@ impl Inbound {
 /// Reads messages until the connection ends or is no longer allowed.
 async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
     let refuse = |reason: &'static str, what: &dyn Display| {
-        shared.refused_messages.refused(peer.node, reason, what, &shared.metrics);
+        shared.peering.refused_messages.refused(peer.node, reason, what, &shared.metrics);
     };
     let take = async {
         loop {
@@ -338,14 +343,14 @@ async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
     let is_member = peer.admission == Admission::Member;
     tokio::select! {
         () = take => {}
-        () = shared.links.until(peer.node, shared.node(), false) => {}
-        () = shared.starts.replaced(peer.node, peer.start), if is_member => {}
-        () = shared.until_no_member(peer.node, peer.incarnation), if is_member => {}
-        () = shared.until_too_old(peer.level) => {}
+        () = shared.peering.links.until(peer.node, shared.identity.node(), false) => {}
+        () = shared.peering.starts.replaced(peer.node, peer.start), if is_member => {}
+        () = shared.view.until_no_member(peer.node, peer.incarnation), if is_member => {}
+        () = shared.peering.until_too_old(peer.level) => {}
         // A greeting that was accepted before the founding must be repeated, even if the cluster was founded before
         // this task started.
-        () = shared.founded.cancelled(), if !peer.judged_founded => {}
-        () = shared.closing_last.cancelled() => {}
+        () = shared.identity.until_founded(), if !peer.judged_founded => {}
+        () = shared.lifecycle.closing_last.cancelled() => {}
     }
 }
 
@@ -355,6 +360,6 @@ fn counted(shared: &Arc<Shared>, peer: AcceptedPeer, number: u64) {
     tokio::spawn(async move {
         let met = Introduction { start: Start { number, ..peer.start }, earlier: Vec::new() };
         // An error means that another start was seen in the meantime. Its connections replace those of this one.
-        let _over = starts::check_peer_start(&shared, peer.node, &met).await;
+        let _over = shared.peering.starts.check_peer(peer.node, &met, &shared.view, &shared.stop).await;
     });
 }

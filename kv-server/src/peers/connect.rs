@@ -21,14 +21,18 @@ use kv_proto::{
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Refusals,
     link::{Greeted, Link},
     queue::LaneQueue,
+    refusals::Refusals,
 };
 use crate::{
     convert::{id_to_wire, level_from_wire, level_to_wire},
     net::dial::{CONNECT_WAIT, Pings},
-    shared::{Shared, directory_starts as starts, inbox::Event, peer_contacts::Unreached},
+    shared::{
+        Shared,
+        inbox::Event,
+        peering::{contacts::Unreached, directory_starts as starts},
+    },
     support::clock,
 };
 
@@ -98,15 +102,15 @@ impl LaneTask {
     pub(super) async fn run(self) {
         if self.lane != Lane::Main {
             // Before the founding only the main connection is needed.
-            self.shared.founded.cancelled().await;
+            self.shared.identity.until_founded().await;
         }
         let mut pause = PAUSE_MIN;
         for attempt in 0.. {
-            let addresses = self.shared.addresses_to_dial(self.to);
+            let addresses = self.shared.view.addresses_to_dial(self.to);
             let address = addresses.get(attempt % addresses.len().max(1)).map_or("", String::as_str);
-            if !self.shared.links.allows(self.shared.node(), self.to) {
+            if !self.shared.peering.links.allows(self.shared.identity.node(), self.to) {
                 self.miss(address, &addresses, "the link is cut by request".to_owned());
-                self.shared.links.until(self.shared.node(), self.to, true).await;
+                self.shared.peering.links.until(self.shared.identity.node(), self.to, true).await;
             }
             self.queue.begin();
             let broken = self.connect(address).await;
@@ -115,13 +119,13 @@ impl LaneTask {
                 Broken::NotMade(reason) => (false, reason),
                 Broken::Lost(reason) => (true, reason),
             };
-            if (lost || was_up) && self.shared.cluster.get().is_some() {
+            if (lost || was_up) && self.shared.identity.cluster().is_some() {
                 self.shared.metrics.undelivered();
                 self.shared.inbox.push(Event::Input(Input::Undelivered { to: self.to, shard: None }));
             }
             tracing::debug!(peer = %self.to, lane = ?self.lane, address, %reason, "no connection");
             // A connection that breaks and is restored at once is not logged.
-            if !was_up && self.shared.links.allows(self.shared.node(), self.to) {
+            if !was_up && self.shared.peering.links.allows(self.shared.identity.node(), self.to) {
                 self.miss(address, &addresses, reason);
             }
             pause = if was_up { PAUSE_MIN } else { (pause * 2).min(PAUSE_MAX) };
@@ -134,13 +138,13 @@ impl LaneTask {
     fn miss(&self, address: &str, addresses: &[String], reason: String) {
         if self.lane == Lane::Main {
             let missed = Unreached { node: self.to, address: address.to_owned(), reason };
-            self.shared.contacts.miss(&missed, addresses, self.shared.may_be_off(self.to), clock::now());
+            self.shared.peering.contacts.miss(&missed, addresses, self.shared.view.may_be_off(self.to), clock::now());
         }
     }
 
     /// Connects, and uses the connection until it breaks.
     async fn connect(&self, address: &str) -> Broken {
-        let founded = self.shared.cluster.get().is_some();
+        let founded = self.shared.identity.cluster().is_some();
         if address.is_empty() {
             return Broken::NotMade("no address is known".to_owned());
         }
@@ -149,15 +153,16 @@ impl LaneTask {
         }
         let hello = || hello(&self.shared, self.to, self.lane);
         let pings = if self.lane == Lane::Main { Pings::Frequent } else { Pings::Rare };
-        let by_grpc = async { self.welcomed(Link::by_grpc(&self.shared, address, pings, hello).await).await };
+        let by_grpc = async { self.welcomed(Link::by_grpc(&self.shared.dialer, address, pings, hello).await).await };
         let mut welcomed = match timeout(2 * CONNECT_WAIT, by_grpc).await {
             Ok(Ok(welcomed)) => welcomed,
             Ok(Err(reason)) => return Broken::NotMade(reason),
             Err(_) => return Broken::NotMade("no answer in time".to_owned()),
         };
         self.refusals.accepted(self.to);
-        if welcomed.takes_frames && welcomed.start.is_some() && self.shared.level >= Level::MEMBERS {
-            let by_frames = async { self.welcomed(Link::by_frames(&self.shared, address, pings, hello).await).await };
+        if welcomed.takes_frames && welcomed.start.is_some() && self.shared.identity.level >= Level::MEMBERS {
+            let by_frames =
+                async { self.welcomed(Link::by_frames(&self.shared.dialer, address, pings, hello).await).await };
             match timeout(CONNECT_WAIT, by_frames).await.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
                 Ok(framed) => welcomed = framed,
                 Err(reason) if self.lane == Lane::Main => {
@@ -171,18 +176,18 @@ impl LaneTask {
         }
         tracing::debug!(peer = %self.to, lane = ?self.lane, %address, "connected");
         if self.lane == Lane::Main {
-            self.shared.contacts.reach(self.to, address);
+            self.shared.peering.contacts.reach(self.to, address);
         }
         let start = welcomed.start.filter(|_| self.lane == Lane::Main);
         // Keepalive pings prove every second that this start of the peer is running.
-        let _answers = start.map(|start| self.shared.starts.mark_answering(self.to, start));
+        let _answers = start.map(|start| self.shared.peering.starts.mark_answering(self.to, start));
         let _contact = start.map(|_| Contact::new(&self.shared, self.to, welcomed.level));
         self.send_queue(welcomed, founded).await
     }
 
     /// Why a peer whose build has this level can't be talked to.
     fn too_old(&self, level: Level) -> String {
-        let refusal = check_level(self.to, level, *self.shared.level_needed.borrow()).err();
+        let refusal = check_level(self.to, level, self.shared.peering.level_needed()).err();
         refusal.map_or_else(|| "the peer's version was too old".to_owned(), |refusal| refusal.to_string())
     }
 
@@ -203,19 +208,24 @@ impl LaneTask {
     /// Checks the start of the peer that answered. Returns `None` if the peer is not founded: a wiped disk counts its
     /// starts from the beginning, and a founding message tells it what to do.
     async fn check_start(&self, welcome: &v1::PeerWelcome) -> Result<Option<Start>, String> {
-        let own = self.shared.cluster.get().map(|cluster| id_to_wire(cluster.id.0));
+        let own = self.shared.identity.cluster().map(|cluster| id_to_wire(cluster.id.0));
         if own.is_none_or(|own| own != welcome.cluster) {
             return Ok(None);
         }
         let met = starts::introduction(welcome.start, welcome.run, &welcome.earlier);
-        starts::check_peer_start(&self.shared, self.to, &met).await.map_err(|refused| refused.to_string())?;
+        self.shared
+            .peering
+            .starts
+            .check_peer(self.to, &met, &self.shared.view, &self.shared.stop)
+            .await
+            .map_err(|refused| refused.to_string())?;
         Ok(Some(met.start))
     }
 
     /// Sends the queue until the connection ends. Messages that have left the queue by then may be lost.
     async fn send_queue(&self, welcomed: Welcomed, founded: bool) -> Broken {
         let Welcomed { link, start, level, .. } = welcomed;
-        let starts = &self.shared.starts;
+        let starts = &self.shared.peering.starts;
         let counted = pin!(starts.has_counted(starts.own().start.number));
         let envelopes = pin!(stream::unfold(counted, |mut counted| async move {
             let batch = tokio::select! {
@@ -235,11 +245,11 @@ impl LaneTask {
         };
         let reason = tokio::select! {
             reason = link.send(envelopes) => reason,
-            () = self.shared.links.until(self.shared.node(), self.to, false) => "the link is cut".to_owned(),
+            () = self.shared.peering.links.until(self.shared.identity.node(), self.to, false) => "the link is cut".to_owned(),
             () = is_over => "the peer was started again".to_owned(),
-            () = self.shared.until_too_old(level) => self.too_old(level),
+            () = self.shared.peering.until_too_old(level) => self.too_old(level),
             // A handshake without a cluster id is valid for the founding only.
-            () = self.shared.founded.cancelled(), if !founded => "the cluster is founded".to_owned(),
+            () = self.shared.identity.until_founded(), if !founded => "the cluster is founded".to_owned(),
         };
         Broken::Lost(reason)
     }
@@ -247,12 +257,12 @@ impl LaneTask {
 
 /// This node's greeting.
 pub(super) fn hello(shared: &Shared, to: NodeId, lane: Lane) -> v1::PeerHello {
-    let (own, life) = (shared.starts.own(), shared.starts.life());
+    let (own, life) = (shared.peering.starts.own(), shared.peering.starts.life());
     v1::PeerHello {
         protocol: PROTOCOL,
-        cluster: shared.cluster.get().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
-        node: shared.node().0,
-        incarnation: id_to_wire(shared.incarnation().0),
+        cluster: shared.identity.cluster().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
+        node: shared.identity.node().0,
+        incarnation: id_to_wire(shared.identity.incarnation().0),
         kind: match lane {
             Lane::Main => v1::ConnectionKind::Main,
             Lane::Bulk => v1::ConnectionKind::Bulk,
@@ -263,10 +273,10 @@ pub(super) fn hello(shared: &Shared, to: NodeId, lane: Lane) -> v1::PeerHello {
         start: own.start.number,
         run: own.start.run,
         earlier: starts::earlier_to_wire(own.earlier),
-        level: level_to_wire(shared.level),
+        level: level_to_wire(shared.identity.level),
         life: life.number,
         life_run: life.run,
-        address: shared.addresses.own.clone(),
+        address: shared.view.addresses.own.clone(),
         searches: false,
     }
 }

@@ -10,12 +10,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::frames::Sending;
-use crate::{
-    net::{
-        accept::socket,
-        dial::{self, Pings},
-    },
-    shared::Shared,
+use crate::net::{
+    accept::socket,
+    dial::{Dialer, Pings},
 };
 
 /// Envelopes between the queue and the socket of a gRPC call. Further messages wait in the queue.
@@ -33,12 +30,12 @@ pub(super) type Greeted = Result<(Link, Option<Content>), String>;
 impl Link {
     /// Calls `Exchange`, which every version serves.
     pub(super) async fn by_grpc(
-        shared: &Shared,
+        dialer: &Dialer,
         address: &str,
         pings: Pings,
         hello: impl Fn() -> v1::PeerHello,
     ) -> Greeted {
-        let channel = dial::connect(shared, address, address, pings).await.map_err(|error| error.to_string())?;
+        let channel = dialer.connect(address, address, pings).await.map_err(|error| error.to_string())?;
         let (envelopes, outgoing) = mpsc::channel(ENVELOPES_MAX);
         envelopes.try_send(greeting(hello())).map_err(|_| "the connection has no room for a greeting".to_owned())?;
         let mut client = PeerClient::new(channel)
@@ -51,12 +48,12 @@ impl Link {
 
     /// Opens a connection for frames.
     pub(super) async fn by_frames(
-        shared: &Shared,
+        dialer: &Dialer,
         address: &str,
         pings: Pings,
         hello: impl Fn() -> v1::PeerHello,
     ) -> Greeted {
-        let stream = dial::connect_bare(shared, address).await.map_err(|error| error.to_string())?;
+        let stream = dialer.connect_bare(address).await.map_err(|error| error.to_string())?;
         let (sending, first) = Sending::greet(stream, pings, &greeting(hello())).await.map_err(reason)?;
         Ok((Self::Frames(Box::new(sending)), first.and_then(|first| first.content)))
     }

@@ -1,16 +1,13 @@
 //! Bounded queue of one connection to a peer. It is sent one envelope at a time. Consecutive heartbeats share a
 //! message, even if they are from different turns.
 
-use std::{
-    collections::VecDeque,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::VecDeque, sync::Mutex};
 
 use kv_core::{level::Level, message::Lane, settings::shrunk_bytes};
 use kv_proto::v1;
 use tokio::sync::Notify;
 
-use crate::convert::HeartbeatRow;
+use crate::{convert::HeartbeatRow, support::locks::lock};
 
 /// Limit of messages. Above it messages are dropped, and the core is told.
 const MESSAGES_MAX: usize = 16_384;
@@ -61,7 +58,7 @@ impl LaneQueue {
 
     /// Whether messages are accepted.
     pub(super) fn is_up(&self) -> bool {
-        !self.lock().down
+        !lock(&self.waiting).down
     }
 
     /// Adds a message. False if it was dropped.
@@ -84,7 +81,7 @@ impl LaneQueue {
     }
 
     fn put(&self, bytes: usize, put: impl FnOnce(&mut VecDeque<(v1::PeerMessage, usize)>)) -> bool {
-        let mut waiting = self.lock();
+        let mut waiting = lock(&self.waiting);
         if waiting.down || waiting.count >= MESSAGES_MAX || waiting.bytes + bytes > self.bytes_max {
             return false;
         }
@@ -116,7 +113,7 @@ impl LaneQueue {
     /// Notes that a peer has answered, whose build has this level. False if that is too low: the connection must not be
     /// used.
     pub(super) fn connected(&self, level: Level) -> bool {
-        let mut waiting = self.lock();
+        let mut waiting = lock(&self.waiting);
         waiting.level = Some(level);
         level >= waiting.level_needed
     }
@@ -124,7 +121,7 @@ impl LaneQueue {
     /// Requires this level of the peer's build. If it has a lower one, no message that is added from now on is sent on
     /// the present connection.
     pub(super) fn need_level(&self, level: Level) {
-        let mut waiting = self.lock();
+        let mut waiting = lock(&self.waiting);
         waiting.level_needed = level;
         if waiting.level.is_some_and(|theirs| theirs < level) {
             waiting.close();
@@ -135,23 +132,23 @@ impl LaneQueue {
 
     /// Accepts messages again, because an attempt to connect starts.
     pub(super) fn begin(&self) {
-        self.lock().down = false;
+        lock(&self.waiting).down = false;
     }
 
     /// Drops all messages after the connection broke or could not be opened. True if there were any.
     pub(super) fn fail(&self) -> bool {
-        let mut waiting = self.lock();
+        let mut waiting = lock(&self.waiting);
         let lost = !waiting.messages.is_empty();
         waiting.close();
         lost
     }
 
     pub(super) fn len(&self) -> usize {
-        self.lock().count
+        lock(&self.waiting).count
     }
 
     fn take(&self) -> Option<v1::PeerBatch> {
-        let mut waiting = self.lock();
+        let mut waiting = lock(&self.waiting);
         let mut messages = Vec::new();
         let (mut bytes, mut count) = (0, 0);
         while let Some((_, more)) = waiting.messages.front() {
@@ -166,10 +163,6 @@ impl LaneQueue {
         waiting.bytes -= bytes;
         waiting.count -= count;
         (!messages.is_empty()).then_some(v1::PeerBatch { messages, start: 0 })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -192,7 +185,7 @@ mod tests {
             .map(|batch| batch.messages.iter().map(|message| message.shard).collect())
             .collect();
         assert_eq!(shards, [[0], [1], [2], [3]]);
-        assert_eq!(queue.lock().bytes, 0);
+        assert_eq!(lock(&queue.waiting).bytes, 0);
     }
 
     #[test]
@@ -251,7 +244,7 @@ mod tests {
             })
             .collect();
         assert_eq!(shards, [vec![1, 2], vec![3, 4], vec![5], vec![6]]);
-        assert_eq!((queue.len(), queue.lock().bytes), (0, 0));
+        assert_eq!((queue.len(), lock(&queue.waiting).bytes), (0, 0));
     }
 
     #[test]

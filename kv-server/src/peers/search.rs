@@ -29,10 +29,10 @@ const CALL_WAIT: Duration = Duration::from_secs(10);
 
 /// Searches for as long as the node runs.
 pub(super) async fn find_moved_peers(shared: Arc<Shared>) {
-    if shared.level < Level::MEMBERS {
+    if shared.identity.level < Level::MEMBERS {
         return;
     }
-    shared.founded.cancelled().await;
+    shared.identity.until_founded().await;
     let mut pause = PAUSE_MIN;
     loop {
         sleep(pause).await;
@@ -46,17 +46,19 @@ pub(super) async fn find_moved_peers(shared: Arc<Shared>) {
 
 /// Each address with the node that was there last, or node 0. Empty unless a peer is missing.
 fn addresses_to_greet(shared: &Shared) -> BTreeMap<String, NodeId> {
-    let Ok(map) = shared.known_map() else { return BTreeMap::new() };
-    let peers = || map.map().nodes.iter().map(|known| known.node).filter(|node| *node != shared.node());
+    let Ok(map) = shared.view.known_map() else { return BTreeMap::new() };
+    let peers = || map.map().nodes.iter().map(|known| known.node).filter(|node| *node != shared.identity.node());
     // A link that was cut on request is no reason to search.
-    if peers().all(|peer| shared.starts.is_answering(peer) || !shared.links.allows(shared.node(), peer)) {
+    if peers().all(|peer| {
+        shared.peering.starts.is_answering(peer) || !shared.peering.links.allows(shared.identity.node(), peer)
+    }) {
         return BTreeMap::new();
     }
     let mut addresses: BTreeMap<_, _> =
-        shared.addresses.configured.iter().map(|address| (address.clone(), NodeId(0))).collect();
+        shared.view.addresses.configured.iter().map(|address| (address.clone(), NodeId(0))).collect();
     for peer in peers() {
-        for address in shared.addresses_to_dial(peer) {
-            if shared.starts.is_answering(peer) || addresses.contains_key(&address) {
+        for address in shared.view.addresses_to_dial(peer) {
+            if shared.peering.starts.is_answering(peer) || addresses.contains_key(&address) {
                 addresses.insert(address, peer);
             }
         }
@@ -71,35 +73,36 @@ async fn greet(shared: &Shared, address: &str, to: NodeId) {
         return;
     }
     let greeting = || v1::PeerHello { searches: true, ..hello(shared, to, Lane::Main) };
-    let answer = timeout(2 * CONNECT_WAIT, Link::by_grpc(shared, address, Pings::Rare, greeting)).await;
-    let (Ok(Ok((_, Some(Content::Welcome(welcome))))), Ok(map)) = (answer, shared.known_map()) else { return };
-    if welcome.cluster != id_to_wire(shared.cluster_id().0) {
+    let answer = timeout(2 * CONNECT_WAIT, Link::by_grpc(&shared.dialer, address, Pings::Rare, greeting)).await;
+    let (Ok(Ok((_, Some(Content::Welcome(welcome))))), Ok(map)) = (answer, shared.view.known_map()) else { return };
+    if welcome.cluster != id_to_wire(shared.identity.cluster_id().0) {
         return;
     }
     for known in welcome.addresses {
         let node = NodeId(known.node);
-        if map.node(node).is_some() && !shared.starts.is_answering(node) {
-            shared.addresses.note(node, &known.address);
+        if map.node(node).is_some() && !shared.peering.starts.is_answering(node) {
+            shared.view.addresses.note(node, &known.address);
         }
     }
 }
 
 /// The answer to a node that searches: this node's address, and those that the peers that it reaches have announced.
 pub(super) fn known_addresses(shared: &Shared) -> Vec<v1::PeerAddress> {
-    let Ok(map) = shared.known_map() else { return Vec::new() };
-    let reached = map.map().nodes.iter().map(|known| known.node).filter(|node| shared.starts.is_answering(*node));
-    let announced = reached.filter_map(|node| Some((node, shared.addresses.of(node)?)));
-    let all = announced.chain([(shared.node(), shared.addresses.own.clone())]);
+    let Ok(map) = shared.view.known_map() else { return Vec::new() };
+    let reached =
+        map.map().nodes.iter().map(|known| known.node).filter(|node| shared.peering.starts.is_answering(*node));
+    let announced = reached.filter_map(|node| Some((node, shared.view.addresses.of(node)?)));
+    let all = announced.chain([(shared.identity.node(), shared.view.addresses.own.clone())]);
     all.map(|(node, address)| v1::PeerAddress { node: node.0, address }).collect()
 }
 
 /// Warns once if peers answer this node, and none connects to it.
 pub(super) async fn warn_if_not_called(shared: Arc<Shared>) {
-    shared.founded.cancelled().await;
+    shared.identity.until_founded().await;
     let mut were_answering = false;
-    while !shared.contacts.was_called() {
-        if std::mem::replace(&mut were_answering, shared.starts.is_any_answering()) && were_answering {
-            return tracing::warn!(reason = shared.not_called(), "peers can't reach this node");
+    while !shared.peering.contacts.was_called() {
+        if std::mem::replace(&mut were_answering, shared.peering.starts.is_any_answering()) && were_answering {
+            return tracing::warn!(reason = shared.view.not_called(), "peers can't reach this node");
         }
         sleep(CALL_WAIT).await;
     }

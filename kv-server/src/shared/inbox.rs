@@ -10,9 +10,10 @@
 use std::{
     collections::VecDeque,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 use kv_core::{
@@ -27,12 +28,18 @@ use tokio::sync::{Notify, oneshot};
 use crate::{
     convert::FromPeer,
     net::replies::{mailbox::Poll, response_stream::ReplyTo},
-    support::{clock, stop::stopping},
+    support::{
+        clock,
+        locks::lock,
+        stop::{Stop, stopping},
+    },
     telemetry::status::Report,
 };
 
 /// Most polls of watches that one turn takes. The others wait for the next.
 const TURN_POLLS_MAX: usize = 1_024;
+/// Time limit for the event loop to return a report.
+const REPORT_WAIT: Duration = Duration::from_secs(2);
 
 /// Something that happened.
 pub(crate) enum Event {
@@ -86,7 +93,7 @@ impl Inbox {
 
     /// Adds an event of the node itself, or a rare one. It is never refused.
     pub(crate) fn push(&self, event: Event) {
-        self.lock().push(event);
+        lock(&self.queue).push(event);
         self.filled.notify_one();
     }
 
@@ -98,7 +105,7 @@ impl Inbox {
         if asked.is_empty() {
             return Ok(());
         }
-        let mut queue = self.lock();
+        let mut queue = lock(&self.queue);
         if !queue.has_room_for_requests(asked.len()) {
             return Err(asked);
         }
@@ -125,9 +132,23 @@ impl Inbox {
             .unwrap_or_else(|_| Err(Error::unknown(ErrorKind::NoQuorum, "the node stopped before it answered")))
     }
 
+    /// Asks the event loop for the node's status.
+    ///
+    /// # Errors
+    /// If it does not answer within two seconds.
+    pub(crate) async fn report(&self, stop: &Stop) -> Result<Report, Error> {
+        let (asked, answered) = oneshot::channel();
+        self.push(Event::Status(asked));
+        match tokio::time::timeout(REPORT_WAIT, answered).await {
+            Ok(Ok(report)) => Ok(report),
+            _ if stop.ending().is_some() => Err(stopping()),
+            _ => Err(Error::not_applied(ErrorKind::Timeout, "the node is too busy to report its status")),
+        }
+    }
+
     /// Adds the poll of a watch. It is never refused.
     pub(crate) fn poll(&self, poll: Box<Poll>) {
-        self.polls().push_back(poll);
+        lock(&self.polls).push_back(poll);
         self.filled.notify_one();
     }
 
@@ -137,7 +158,7 @@ impl Inbox {
         while messages.peek().is_some() {
             let room = self.room.notified();
             {
-                let mut queue = self.lock();
+                let mut queue = lock(&self.queue);
                 while queue.has_room_for_peers()
                     && let Some(message) = messages.next()
                 {
@@ -165,7 +186,7 @@ impl Inbox {
     /// Takes out the events of one turn, and those that waited for too long. True if none are left.
     pub(crate) fn take(&self, now: Time, into: &mut Vec<Event>) -> bool {
         let mut late = Vec::new();
-        let mut queue = self.lock();
+        let mut queue = lock(&self.queue);
         let had_room = queue.has_room_for_peers();
         let is_empty = queue.take(now, into, &mut late);
         let has_room = queue.has_room_for_peers();
@@ -177,7 +198,7 @@ impl Inbox {
         if has_room && !had_room {
             self.room.notify_waiters();
         }
-        let mut polls = self.polls();
+        let mut polls = lock(&self.polls);
         for poll in std::iter::from_fn(|| polls.pop_front()).filter(|poll| poll.is_wanted()).take(TURN_POLLS_MAX) {
             let request = poll.request(now);
             into.push(Event::Ask(ReplyTo::Watch(poll), request, now));
@@ -187,11 +208,7 @@ impl Inbox {
 
     /// Number of waiting events.
     pub(crate) fn len(&self) -> usize {
-        self.lock().len() + self.polls().len()
-    }
-
-    fn polls(&self) -> MutexGuard<'_, VecDeque<Box<Poll>>> {
-        self.polls.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.queue).len() + lock(&self.polls).len()
     }
 
     /// Has the core hand its leaderships over, because the node stops.
@@ -213,10 +230,6 @@ impl Inbox {
             }
             _ => error,
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, inbox::Inbox<Event>> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -261,7 +274,7 @@ mod tests {
         let inbox = std::sync::Arc::new(Inbox::default());
         let message = || FromPeer::Node(PeerMessage::MapAsk { have: MapVersion(0) });
         let full = Limits::default().peer_bytes_max;
-        inbox.lock().push_peer(full, Event::Peer(NodeId(3), message()));
+        lock(&inbox.queue).push_peer(full, Event::Peer(NodeId(3), message()));
         let pushing = tokio::spawn({
             let (inbox, message) = (std::sync::Arc::clone(&inbox), message());
             async move { inbox.push_peer(NodeId(2), vec![message]).await }

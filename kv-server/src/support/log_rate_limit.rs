@@ -1,10 +1,10 @@
 //! Rate-limits repeated log messages.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use kv_core::types::Time;
 
-use crate::support::clock;
+use crate::support::{clock, locks::lock};
 
 /// Shortest time between two messages of one kind.
 const PAUSE_MICROS: u64 = 1_000_000;
@@ -29,7 +29,7 @@ impl LogRateLimit {
     }
 
     fn at(&self, now: Time) -> Option<u64> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         if state.last.is_some_and(|last| now.micros_since(last) < PAUSE_MICROS) {
             state.suppressed += 1;
             return None;

@@ -3,6 +3,9 @@
 pub(crate) mod caught_panic;
 pub(crate) mod clock;
 pub(crate) mod faults;
+pub(crate) mod locks;
 pub(crate) mod log_rate_limit;
+pub(crate) mod open_files;
 pub(crate) mod partitions;
+pub(crate) mod slow_steps;
 pub(crate) mod stop;

@@ -5,11 +5,13 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use kv_core::types::NodeId;
 use tokio::sync::watch;
+
+use crate::support::locks::lock;
 
 /// The links of a cluster. Clones share them, so that nodes of one process see the same ones.
 #[derive(Clone, Debug)]
@@ -27,7 +29,7 @@ impl Default for Links {
 impl Links {
     /// Cuts every link between a node of one group and a node of the other, in both directions.
     pub fn partition(&self, one: &[NodeId], other: &[NodeId]) {
-        let mut cut = self.lock();
+        let mut cut = lock(&self.cut);
         for a in one {
             for b in other.iter().filter(|b| *b != a) {
                 cut.insert((*a, *b));
@@ -40,20 +42,20 @@ impl Links {
 
     /// Cuts the direction from `from` to `to` only.
     pub fn cut_one_way(&self, from: NodeId, to: NodeId) {
-        self.lock().insert((from, to));
+        lock(&self.cut).insert((from, to));
         self.changes.send_modify(|count| *count += 1);
     }
 
     /// Allows every link again.
     pub fn heal(&self) {
-        self.lock().clear();
+        lock(&self.cut).clear();
         self.changes.send_modify(|count| *count += 1);
     }
 
     /// Whether `from` may send to `to`.
     #[must_use]
     pub fn allows(&self, from: NodeId, to: NodeId) -> bool {
-        !self.lock().contains(&(from, to))
+        !lock(&self.cut).contains(&(from, to))
     }
 
     /// Waits until `from` may send to `to`, or may not any more.
@@ -61,10 +63,6 @@ impl Links {
         let mut changes = self.changes.subscribe();
         // The sender lives as long as `self`, so the wait ends only when the condition holds.
         let _closed = changes.wait_for(|_| self.allows(from, to) == allowed).await;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<(NodeId, NodeId)>> {
-        self.cut.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

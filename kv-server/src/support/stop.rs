@@ -3,11 +3,7 @@
 //! Invariant: a panic never leaves a node running in part. The core takes a replica out of service if its work panics.
 //! Any other panic, in a turn, a thread or a task that the node needs, stops the node with a message and an exit code.
 
-use std::{
-    any::Any,
-    fmt,
-    sync::{Mutex, PoisonError},
-};
+use std::{any::Any, fmt, sync::Mutex};
 
 use kv_core::{
     disk::{DiskError, DiskErrorKind},
@@ -17,7 +13,7 @@ use kv_core::{
 };
 use tokio::sync::watch;
 
-use crate::{disk::DirectoryError, support::caught_panic};
+use crate::support::{caught_panic, locks::lock};
 
 /// The kind of failure. Each has its own exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +49,8 @@ impl Trouble {
 }
 
 /// Why a node did not start or stopped by itself, and what to do about it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct Failure {
     /// The kind.
     pub trouble: Trouble,
@@ -81,26 +78,6 @@ const STAYS_OUT: &str = "Keep the directory as it is, and check the disk. The no
                          directory must never be started, since it has forgotten what the node acknowledged. To \
                          replace the node, have the cluster remove it (kv node remove ID), and start its machine with \
                          an empty directory and with --join. The other nodes serve on as long as they are a majority";
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for Failure {}
-
-impl From<DirectoryError> for Failure {
-    fn from(error: DirectoryError) -> Self {
-        match error {
-            DirectoryError::InUse(message)
-            | DirectoryError::UnknownFormat(message)
-            | DirectoryError::Foreign(message) => Self::new(Trouble::DataDirectory, message),
-            DirectoryError::Damaged(message) => Self::damaged(message),
-            DirectoryError::Disk(error) => error.into(),
-        }
-    }
-}
 
 impl From<LogError> for Failure {
     fn from(error: LogError) -> Self {
@@ -151,20 +128,20 @@ pub enum Ending {
 /// Decides how a node ends. The first final decision stays.
 #[derive(Debug)]
 pub(crate) struct Stop {
-    decided: Mutex<()>,
+    deciding: Mutex<()>,
     ending: watch::Sender<Option<Ending>>,
 }
 
 impl Default for Stop {
     fn default() -> Self {
-        Self { decided: Mutex::default(), ending: watch::Sender::new(None) }
+        Self { deciding: Mutex::default(), ending: watch::Sender::new(None) }
     }
 }
 
 impl Stop {
     /// Requests an end. A shutdown may still become a kill or a failure, which are final.
     pub(crate) fn request(&self, ending: Ending) {
-        let _decided = self.decided.lock().unwrap_or_else(PoisonError::into_inner);
+        let _deciding = lock(&self.deciding);
         self.ending.send_if_modified(|current| match current {
             None | Some(Ending::Shutdown) if current.as_ref() != Some(&ending) => {
                 *current = Some(ending);
@@ -187,7 +164,7 @@ impl Stop {
         self.request(Ending::Failed(failure));
     }
 
-    /// Ends a node that was removed from its cluster. A person has ordered that, so the log has no error.
+    /// Ends a node that was removed from its cluster. An operator has asked for that, so the log has no error.
     pub(crate) fn retire(&self, failure: Failure) {
         if !self.is_abrupt() {
             tracing::info!("this node was removed from the cluster, and stops");
@@ -235,20 +212,15 @@ mod tests {
     #[test]
     fn a_full_disk_and_damage_are_always_reported_with_advice() {
         let full = || DiskError::new(DiskErrorKind::Full, "could not write log/3");
-        let ways: [Failure; 4] = [
-            full().into(),
-            LogError::Disk(full()).into(),
-            OpenLogError::Log(LogError::Disk(full())).into(),
-            DirectoryError::Disk(full()).into(),
-        ];
+        let ways: [Failure; 3] =
+            [full().into(), LogError::Disk(full()).into(), OpenLogError::Log(LogError::Disk(full())).into()];
         for failure in ways {
             assert_eq!(failure.trouble, Trouble::Disk);
             assert!(failure.message.contains("free some space and start again"), "{failure}");
         }
-        let ways: [Failure; 3] = [
+        let ways: [Failure; 2] = [
             LogError::Corrupt { segment: SegmentNumber(3), offset: 0, what: "it is gone".to_owned() }.into(),
             OpenLogError::WithoutIdentity { what: "checkpoints" }.into(),
-            DirectoryError::Damaged("identity is damaged".to_owned()).into(),
         ];
         for failure in ways {
             assert_eq!(failure.trouble, Trouble::Damaged);

@@ -6,7 +6,6 @@ use kv_core::{
     node::{NodeStatus, PlannerStatus, ShardStatus},
     placement::Tolerance,
     shard_map::Members,
-    types::ShardId,
     users::Ledger,
 };
 
@@ -19,7 +18,7 @@ pub(crate) struct Report {
     pub(crate) outlook: Option<PlannerStatus>,
     /// The failures that the cluster can bear, as this node sees it.
     pub(crate) tolerance: Tolerance,
-    /// Users and acts, if the node has a replica of the meta shard.
+    /// Users and audit events, if the node has a replica of the meta shard.
     pub(crate) ledger: Option<Arc<Ledger>>,
     /// The changes of members that the node's map shows.
     pub(crate) members: Members,
@@ -51,51 +50,5 @@ impl Report {
     /// Status of the replicas, ascending by shard.
     pub(crate) fn shards(&self) -> &[ShardStatus] {
         self.node.as_ref().map_or(&[], |node| &node.shards)
-    }
-}
-
-/// Decides whether a node is ready.
-///
-/// A node becomes ready when all its replicas serve and have caught up. It stays ready as long as any replica serves.
-/// Otherwise a load balancer would remove a node for each election or lagging replica, and would soon have none left.
-#[derive(Debug, Default)]
-pub(crate) struct Readiness {
-    has_been_ready: bool,
-}
-
-impl Readiness {
-    /// Why the node is not ready; `None` if it is. `lagging` is a shard whose replica here has not caught up.
-    pub(crate) fn check(
-        &mut self,
-        shards: &[ShardStatus],
-        lagging: Option<ShardId>,
-        has_addresses: bool,
-    ) -> Option<String> {
-        if self.has_been_ready && shards.iter().any(|shard| problem(shard).is_none()) {
-            return None;
-        }
-        let serves_not = shards.iter().find_map(|shard| Some((shard.shard, problem(shard)?)));
-        let lags = || lagging.map(|shard| (shard, "has not caught up yet"));
-        let unready = match serves_not.or_else(lags) {
-            Some((shard, what)) => Some(format!("the replica of shard {shard} {what}")),
-            None => (!has_addresses).then(|| "the map lacks addresses of nodes".to_owned()),
-        };
-        self.has_been_ready |= unready.is_none();
-        unready
-    }
-}
-
-/// Why a replica does not serve.
-fn problem(shard: &ShardStatus) -> Option<&'static str> {
-    if shard.quarantined {
-        Some("is out of service")
-    } else if !shard.live {
-        Some("has not proven its state yet")
-    } else if shard.disputed {
-        Some("disagrees with others about its state, and no majority agrees")
-    } else if shard.leader.is_none() {
-        Some("knows no leader")
-    } else {
-        None
     }
 }

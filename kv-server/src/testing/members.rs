@@ -1,24 +1,26 @@
 //! Adds and removes nodes of a [`TestCluster`], as an operator does.
 
-use std::{fs, path::Path, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use kv_core::{
     error::ErrorKind,
-    founding::StoredIdentity,
-    identity::load_map,
-    shard_map::{CheckedMap, ShardMap, Standing},
+    shard_map::{CheckedMap, Standing},
     types::{NodeId, ShardId},
 };
 use kv_proto::v1;
 use tokio::time::sleep;
 
-use super::{LOOPBACK, Slot, TestCluster};
+use super::cluster::{LOOPBACK, Slot, TestCluster};
 use crate::{
-    Config, Ending, Failure, Faults, Listeners, Server, Trouble,
-    admin::membership::{self, Order},
-    disk::RealFiles,
+    admin::membership::{self, AdminOperation},
+    config::{Config, Listeners},
     net::accept::listener,
-    support::clock,
+    node::server::Server,
+    support::{
+        clock,
+        faults::Faults,
+        stop::{Ending, Failure, Trouble},
+    },
 };
 
 /// Pause between two looks at what is still waited for.
@@ -58,7 +60,7 @@ impl TestCluster {
         let http = config.http_listen.as_deref().map(|address| listener::bind("HTTP", address, false)).transpose()?;
         let listeners = Listeners { peer, client: listener::bind("clients", LOOPBACK, false)?, http };
         for member in self.nodes.values().filter_map(|slot| slot.server.as_ref()) {
-            let invited = member.shared().invitations.add(&address.ip().to_string(), clock::now());
+            let invited = member.shared().security.invitations.add(&address.ip().to_string(), clock::now());
             invited.map_err(|error| Failure::new(Trouble::Internal, error.to_string()))?;
         }
         let server = Server::start_with(config.clone(), listeners)?;
@@ -123,7 +125,7 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Orders a standing. While the cluster can't take the order, it is repeated.
+    /// Changes the standing of a node, and retries while the cluster refuses for now.
     async fn change_node(&self, node: u64, standing: v1::Standing, tell: &mut impl FnMut(&str)) -> Result<(), Failure> {
         if !self.nodes.contains_key(&NodeId(node)) {
             return Err(self.unknown(NodeId(node)));
@@ -137,7 +139,7 @@ impl TestCluster {
             let Some(server) = running.next() else {
                 return Err(Failure::new(Trouble::Configuration, "no node runs that could take the order"));
             };
-            match membership::change(server.shared(), Order::ChangeNode(request)).await {
+            match membership::change(server.shared(), AdminOperation::ChangeNode(request)).await {
                 Ok(()) => return Ok(()),
                 Err(error) if error.kind() == ErrorKind::Invalid => {
                     return Err(Failure::new(Trouble::Configuration, error.message().to_owned()));
@@ -153,7 +155,7 @@ impl TestCluster {
         let mut told = None;
         loop {
             let running = self.nodes.values().filter_map(|slot| slot.server.as_ref());
-            let maps = running.filter_map(|server| server.shared().known_map().ok());
+            let maps = running.filter_map(|server| server.shared().view.known_map().ok());
             let newest: Option<Arc<CheckedMap>> = maps.max_by_key(|map| map.map().version);
             if let Some(map) = newest {
                 match awaited(&map) {
@@ -192,40 +194,4 @@ fn say(reason: Option<String>, told: &mut Option<String>, tell: &mut impl FnMut(
         tell(reason.as_deref().unwrap_or_default());
         *told = reason;
     }
-}
-
-/// The nodes whose data an earlier cluster has left in a directory, with their own directories: those that joined it,
-/// and whether founding members were removed.
-pub(super) fn left_there(data: &Path) -> Left {
-    let mut left = Left::default();
-    let mut newest: Option<ShardMap> = None;
-    for entry in fs::read_dir(data).into_iter().flatten().flatten() {
-        let mut files = RealFiles::at(entry.path());
-        let Ok(Some(identity)) = StoredIdentity::load(&mut files) else { continue };
-        let record = match &identity {
-            StoredIdentity::Founder(file) => file.record.as_ref(),
-            StoredIdentity::Joiner(file) => file.admittance.as_ref().map(|admittance| &admittance.record),
-        };
-        let Some(record) = record else { continue };
-        if let Ok(Some(map)) = load_map(&mut files, record.cluster_id())
-            && newest.as_ref().is_none_or(|newest| newest.version < map.version)
-        {
-            newest = Some(map);
-        }
-        if let (StoredIdentity::Joiner(_), Some(node)) = (&identity, identity.node()) {
-            left.joined.push((node, entry.path()));
-        }
-    }
-    let is_removed = |node: NodeId| newest.as_ref().is_some_and(|map| map.members.standing(node) == Standing::Removed);
-    left.joined.retain(|(node, _)| !is_removed(*node));
-    let standings = newest.iter().flat_map(|map| map.members.standings.keys().copied());
-    left.removed = standings.filter(|node| is_removed(*node)).collect();
-    left
-}
-
-/// The members that an earlier cluster had besides those of its founding, and those that it has no longer.
-#[derive(Default)]
-pub(super) struct Left {
-    pub(super) joined: Vec<(NodeId, std::path::PathBuf)>,
-    pub(super) removed: Vec<NodeId>,
 }

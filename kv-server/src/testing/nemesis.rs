@@ -7,8 +7,8 @@ use std::{collections::BTreeSet, fmt, time::Duration};
 
 use tokio::time::sleep;
 
-use super::TestCluster;
-use crate::Failure;
+use super::cluster::TestCluster;
+use crate::support::stop::Failure;
 
 /// Additional time for each sync of a slow disk, in milliseconds.
 const DELAY_MS: std::ops::Range<u64> = 1..200;
@@ -99,7 +99,7 @@ impl TestCluster {
         for _ in 0..faults {
             let nemesis = kinds[random.usize(0..kinds.len())];
             let lasted = lasts_max.mul_f64(random.f64());
-            let nodes = self.strike(nemesis, lasted, &mut random).await?;
+            let nodes = self.inject(nemesis, lasted, &mut random).await?;
             made.push(Fault { nemesis, nodes, lasted });
             sleep(lasts_max.mul_f64(random.f64())).await;
         }
@@ -107,7 +107,7 @@ impl TestCluster {
     }
 
     /// Injects and ends one fault.
-    async fn strike(
+    async fn inject(
         &mut self,
         nemesis: Nemesis,
         lasts: Duration,

@@ -6,24 +6,16 @@ use std::{
 };
 
 use kv_client::{Client, ClientBuilder};
-use tempfile::TempDir;
 
-use super::TestCluster;
+use super::cluster::{Certificates, TestCluster};
 use crate::{
-    Config, Failure, Trouble,
-    net::tls::{Authority, Issued, TlsConfig},
+    config::Config,
+    net::tls::{Authority, TlsConfig},
+    support::stop::{Failure, Trouble},
 };
 
 /// Time for a new cluster to switch authentication on.
 const ENABLE_WAIT: Duration = Duration::from_secs(120);
-
-/// The certificates of a cluster. They are removed with it, and are never among its data.
-#[derive(Debug)]
-pub(super) struct Certificates {
-    authority: PathBuf,
-    user: Issued,
-    directory: TempDir,
-}
 
 impl TestCluster {
     /// Starts `nodes` nodes that require TLS and have authentication on. They have an authority of their own.

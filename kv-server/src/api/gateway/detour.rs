@@ -5,9 +5,13 @@
 //!
 //! Invariant: a call takes at most one detour, and only if it has not been sent directly.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use kv_client::forward::Forwarder;
+use futures_util::future::BoxFuture;
+use kv_client::{
+    forward::Forwarder,
+    transport::{Dial, NotConnected},
+};
 use kv_core::{
     error::{Error, ErrorKind, Outcome},
     level::Level,
@@ -15,9 +19,12 @@ use kv_core::{
     types::{Epoch, NodeId, ShardId, UserId},
 };
 use kv_proto::v1;
+use tonic::transport::Channel;
 
-use super::Gateway;
-use crate::shared::Shared;
+use crate::{
+    net::dial::{Dialer, Pings},
+    shared::{Shared, view::ClusterView},
+};
 
 /// Marks an epoch that is the id of a node. No row has such an epoch.
 const THROUGH: u64 = 1 << 63;
@@ -46,13 +53,14 @@ impl Parcel {
         shared: &Shared,
         forwarder: &Forwarder,
     ) -> Result<v1::result::Result, Error> {
-        let (map, to) = (shared.known_map()?, self.to);
-        let is_third = |node: &NodeId| ![to, shared.node()].contains(node) && shared.starts.is_answering(*node);
+        let (map, to) = (shared.view.known_map()?, self.to);
+        let is_third =
+            |node: &NodeId| ![to, shared.identity.node()].contains(node) && shared.peering.starts.is_answering(*node);
         // Older builds pass nothing on.
         let nodes = map.map().nodes.iter().filter(|_| map.map().members.level >= Level::GENERATIONS);
         let third = || fastrand::choice(nodes.clone().map(|node| node.node).filter(is_third).collect::<Vec<_>>());
         let mut parcel = self;
-        let through = match (!shared.starts.is_answering(to)).then(third).flatten() {
+        let through = match (!shared.peering.starts.is_answering(to)).then(third).flatten() {
             Some(through) => through,
             None => {
                 let began = tokio::time::Instant::now();
@@ -84,11 +92,18 @@ impl Parcel {
                 format!("node {node} has not published its address yet"),
             ));
         }
-        if !shared.links.allows(shared.node(), node) {
+        if !shared.peering.links.allows(shared.identity.node(), node) {
             return Err(Error::not_applied(ErrorKind::NoQuorum, format!("a test has cut the link to node {node}")));
         }
         forwarder
-            .call_for(self.user, shared.cluster_id(), (node, address), (self.shard, epoch), self.call, self.patience)
+            .call_for(
+                self.user,
+                shared.identity.cluster_id(),
+                (node, address),
+                (self.shard, epoch),
+                self.call,
+                self.patience,
+            )
             .await
     }
 }
@@ -98,16 +113,19 @@ fn was_not_sent(error: &Error) -> bool {
     (error.kind(), error.outcome()) == (ErrorKind::NoQuorum, Outcome::NotApplied) && error.retry_after_ms().is_none()
 }
 
-impl Gateway {
-    /// Passes an operation of another node on.
-    pub(crate) async fn pass_on(&self, parcel: Parcel) -> Result<v1::result::Result, Error> {
-        let (shared, to) = (self.shared(), parcel.to);
-        if !shared.starts.is_answering(to) {
-            let message = format!("node {to} can't be reached, also not through node {}", shared.node());
-            return Err(Error::not_applied(ErrorKind::NoQuorum, message));
-        }
-        let is_long = matches!(parcel.call, v1::op::Operation::Page(_));
-        let forwarder = if is_long { &self.node.pages } else { &self.node.calls };
-        parcel.send_to(to, Epoch(0), (shared, &*shared.known_map()?), forwarder).await
+/// New streams to the other nodes.
+pub(super) fn forwarder(shared: &Shared) -> Forwarder {
+    Forwarder::with_dialer(Arc::new(Members { dialer: Arc::clone(&shared.dialer), view: Arc::clone(&shared.view) }))
+}
+
+/// Connects to the nodes to which calls of clients are passed on.
+struct Members {
+    dialer: Arc<Dialer>,
+    view: Arc<ClusterView>,
+}
+
+impl Dial for Members {
+    fn dial<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, Result<Channel, NotConnected>> {
+        Box::pin(self.dialer.connect_member(self.view.peer_addresses(node), address, Pings::Frequent))
     }
 }

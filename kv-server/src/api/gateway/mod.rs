@@ -2,13 +2,12 @@
 //!
 //! * `route` finds the replica for a call or a page. `detour` reaches it through a third node. `session_token` has the numbers of sessions.
 //! * `reader` keeps the rights and the limits of a caller for as long as its scan or watch is open.
-//! * `scan` merges the pages of shards. `watch` follows their changes, at other nodes through `lanes`.
+//! * `scan` merges the pages of shards. `watch` follows their changes.
 //!
 //! Invariant: nothing but the start of a watch is asked for a scan or a watch while its stream is not polled. The answers that
 //! were under way count as unread responses of the caller's connection.
 
 mod detour;
-mod lanes;
 mod reader;
 mod route;
 mod scan;
@@ -19,49 +18,32 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::stream::BoxStream;
 use kv_client::forward::Forwarder;
-use kv_core::error::Error;
+use kv_core::{
+    error::{Error, ErrorKind},
+    types::Epoch,
+};
 use kv_proto::v1;
+
+use self::{detour::forwarder, route::Route, scan::Scans, watch::WatchDriver};
+use crate::{access::Caller, net::replies::mailbox::Backlog, shared::Shared, telemetry::metrics::Method};
 
 pub(crate) use self::detour::{Parcel, passed_on_to};
 pub(crate) use self::reader::{charge, revoked};
-use self::{
-    lanes::Lanes,
-    route::Route,
-    scan::Turns,
-    watch::{Outbox, Starts},
-};
-use crate::{access::Caller, net::replies::mailbox::Backlog, shared::Shared, telemetry::metrics::Method};
 
 /// The data of the cluster, as one node serves it. Clones share their connections to other nodes.
 #[derive(Clone)]
 pub(crate) struct Gateway {
-    node: Arc<Node>,
-    is_here_only: bool,
-}
-
-struct Node {
     shared: Arc<Shared>,
-    calls: Forwarder,
-    /// Pages are long, and would delay the answers to calls.
-    pages: Forwarder,
-    polls: Lanes,
-    outbox: Outbox,
-    starts: Starts,
-    scans: Turns,
+    calls: Arc<Forwarder>,
+    scans: Arc<Scans>,
+    watches: Arc<WatchDriver>,
+    is_here_only: bool,
 }
 
 impl Gateway {
     pub(crate) fn new(shared: &Arc<Shared>) -> Self {
-        let node = Node {
-            shared: Arc::clone(shared),
-            calls: forwarder(shared),
-            pages: forwarder(shared),
-            polls: Lanes::default(),
-            outbox: Outbox::default(),
-            starts: Starts::default(),
-            scans: Turns::new(shared.client_memory.bytes_max()),
-        };
-        Self { node: Arc::new(node), is_here_only: false }
+        let (calls, scans, watches) = (Arc::new(forwarder(shared)), Scans::new(shared), WatchDriver::new(shared));
+        Self { shared: Arc::clone(shared), calls, scans, watches, is_here_only: false }
     }
 
     /// The same, but only replicas of this node answer calls and scans.
@@ -76,8 +58,8 @@ impl Gateway {
         timeout: Duration,
         call: v1::op::Operation,
     ) -> Result<v1::result::Result, Error> {
-        let counted = self.shared().metrics.requests.call(Method::of_wire(Some(&call)));
-        counted.answered(Route::new(self, &self.node.calls, timeout).call(caller, call).await)
+        let counted = self.shared.metrics.requests.call(Method::of_wire(Some(&call)));
+        counted.answered(Route::new(&self.shared, &self.calls, timeout, self.is_here_only).call(caller, call).await)
     }
 
     /// Opens a scan. No page is empty, and an error is the last item.
@@ -86,7 +68,9 @@ impl Gateway {
         caller: Caller,
         request: v1::ScanRequest,
     ) -> Result<BoxStream<'static, Result<v1::ScanResponse, Error>>, Error> {
-        scan::open(self, caller, request).map_err(|error| self.shared().metrics.requests.refused(Method::Scan, error))
+        self.scans
+            .open(caller, request, self.is_here_only)
+            .map_err(|error| self.shared.metrics.requests.refused(Method::Scan, error))
     }
 
     /// Opens a watch. Its stream ends only behind an error, and has no response of the kind `FAILED`.
@@ -105,16 +89,24 @@ impl Gateway {
         caller: Caller,
         request: v1::WatchRequest,
     ) -> Result<BoxStream<'static, Result<v1::WatchResponse, Error>>, Error> {
-        let opened = watch::open(self, backlog, caller, request);
-        opened.map_err(|error| self.shared().metrics.requests.refused(Method::Watch, error))
+        let opened = self.watches.open(backlog, caller, request);
+        opened.map_err(|error| self.shared.metrics.requests.refused(Method::Watch, error))
+    }
+
+    /// Passes an operation of another node on.
+    pub(crate) async fn pass_on(&self, parcel: Parcel) -> Result<v1::result::Result, Error> {
+        let (shared, to) = (&self.shared, parcel.to);
+        if !shared.peering.starts.is_answering(to) {
+            let message = format!("node {to} can't be reached, also not through node {}", shared.identity.node());
+            return Err(Error::not_applied(ErrorKind::NoQuorum, message));
+        }
+        let is_long = matches!(parcel.call, v1::op::Operation::Page(_));
+        let forwarder = if is_long { &self.scans.pages } else { &*self.calls };
+        parcel.send_to(to, Epoch(0), (shared, &*shared.view.known_map()?), forwarder).await
     }
 
     /// The state of the node.
     pub(crate) fn shared(&self) -> &Arc<Shared> {
-        &self.node.shared
+        &self.shared
     }
-}
-
-fn forwarder(shared: &Arc<Shared>) -> Forwarder {
-    Forwarder::with_dialer(Arc::<Shared>::clone(shared))
 }

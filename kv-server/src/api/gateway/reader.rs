@@ -16,10 +16,9 @@ use kv_core::{
 };
 use tokio::time::sleep;
 
-use super::Gateway;
 use crate::{
     access::{Admission, Caller},
-    shared::Shared,
+    shared::{Shared, security::Security},
     support::stop::stopping,
     telemetry::audit::OpenLine,
 };
@@ -40,7 +39,7 @@ pub(super) trait Source: Send + 'static {
 
 /// A caller that may read a range.
 pub(super) struct Reader {
-    pub(super) gateway: Gateway,
+    shared: Arc<Shared>,
     pub(super) caller: Caller,
     what: &'static str,
     range: KeyRange,
@@ -54,37 +53,37 @@ pub(super) struct Revoked(BoxFuture<'static, Error>);
 impl Reader {
     /// Admits a caller as for one operation. The line of the audit log waits for an outcome.
     pub(super) fn admit(
-        gateway: &Gateway,
+        shared: &Arc<Shared>,
         caller: Caller,
         what: &'static str,
         range: KeyRange,
     ) -> Result<(Self, Revoked, Option<OpenLine>), Error> {
-        let revoked = Revoked(revoked(gateway.shared(), &caller));
-        let admission = Admission::new(gateway.shared(), &caller);
+        let revoked = Revoked(revoked(shared, &caller));
+        let admission = Admission::new(&shared.security, &caller);
         let (line, user) = (admission.admit_range(what, &range)?, admission.user());
-        Ok((Self { gateway: gateway.clone(), caller, what, range, user }, revoked, line))
+        Ok((Self { shared: Arc::clone(shared), caller, what, range, user }, revoked, line))
     }
 
     /// Decides again, and counts so many bytes that the caller is about to get.
     pub(super) fn give(&mut self, bytes: usize) -> Result<(), Error> {
-        let admission = Admission::new(self.gateway.shared(), &self.caller);
+        let admission = Admission::new(&self.shared.security, &self.caller);
         self.user = admission.user();
         admission.read_on(self.what, &self.range, bytes)
     }
 
     /// Waits until the caller's limit of bytes allows it to read on.
     pub(super) async fn until_paid(&self) {
-        until_paid(self.gateway.shared(), self.user).await;
+        until_paid(&self.shared.security, self.user).await;
     }
 
     /// The denial if the right that the caller has lost is the one to this range. With `other` the caller begins again.
     fn lost(&self, other: Error) -> Error {
-        Admission::new(self.gateway.shared(), &self.caller).read_on(self.what, &self.range, 0).err().unwrap_or(other)
+        Admission::new(&self.shared.security, &self.caller).read_on(self.what, &self.range, 0).err().unwrap_or(other)
     }
 }
 
-async fn until_paid(shared: &Shared, user: UserId) {
-    while let Some(Err(millis)) = shared.users.meter(user).map(|meter| meter.pay()) {
+async fn until_paid(security: &Security, user: UserId) {
+    while let Some(Err(millis)) = security.users.meter(user).map(|meter| meter.pay()) {
         Box::pin(sleep(Duration::from_millis(millis))).await;
     }
 }
@@ -92,9 +91,9 @@ async fn until_paid(shared: &Shared, user: UserId) {
 /// Counts bytes that a caller gets beside the items of its scan or watch. Waits first until its limit allows it to read on,
 /// or the node closes.
 pub(crate) async fn charge(shared: &Shared, caller: &Caller, bytes: usize) {
-    let user = Admission::new(shared, caller).user();
-    shared.closing.run_until_cancelled(until_paid(shared, user)).await;
-    shared.users.meter(user).iter().for_each(|meter| meter.owe(bytes));
+    let user = Admission::new(&shared.security, caller).user();
+    shared.lifecycle.closing.run_until_cancelled(until_paid(&shared.security, user)).await;
+    shared.security.users.meter(user).iter().for_each(|meter| meter.owe(bytes));
 }
 
 /// The items of a source, until the node closes or the caller loses a right.
@@ -102,10 +101,10 @@ pub(super) fn items<S: Source>(source: S, revoked: Revoked) -> BoxStream<'static
     let step = |open: Option<Box<(S, Revoked)>>| async move {
         let mut open = open?;
         let (source, Revoked(revoked)) = &mut *open;
-        let shared = Arc::clone(source.reader().gateway.shared());
+        let shared = Arc::clone(&source.reader().shared);
         let next = tokio::select! {
             biased;
-            () = shared.closing.cancelled() => Err(stopping()),
+            () = shared.lifecycle.closing.cancelled() => Err(stopping()),
             error = revoked => Err(source.reader().lost(error)),
             next = source.next() => next,
         };
@@ -131,11 +130,12 @@ pub(crate) fn revoked(shared: &Arc<Shared>, caller: &Caller) -> BoxFuture<'stati
 
 /// The same for any caller. The error has this outcome.
 pub(super) fn revoked_with(outcome: Outcome, shared: &Arc<Shared>, caller: &Caller) -> BoxFuture<'static, Error> {
-    if shared.tls.is_none() {
+    if shared.security.tls.is_none() {
         return std::future::pending().boxed();
     }
     let (shared, caller) = (Arc::clone(shared), caller.clone());
-    let mut waits = async move { caller.until_revoked(&shared).await.with_outcome(outcome) }.boxed();
+    let mut waits =
+        async move { caller.until_revoked(&shared.security, &shared.view).await.with_outcome(outcome) }.boxed();
     // The first poll notes the rights. A stream may be polled much later than it was opened.
     match (&mut waits).now_or_never() {
         Some(error) => std::future::ready(error).boxed(),

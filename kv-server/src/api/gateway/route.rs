@@ -17,7 +17,7 @@ use kv_core::{
 use kv_proto::{limits::DEADLINE_MAX, v1};
 use tokio::time::sleep;
 
-use super::{Gateway, Parcel, reader::revoked_with, session_token};
+use super::{detour::Parcel, reader::revoked_with, session_token};
 use crate::{
     access::{Admission, Caller},
     convert::{answer_to_wire, kind_of, make_sync, operation_from_wire, position_of},
@@ -44,9 +44,14 @@ pub(super) enum Reply {
 
 impl<'a> Route<'a> {
     /// A route for so long, and at most for [`DEADLINE_MAX`].
-    pub(super) fn new(gateway: &'a Gateway, forwarder: &'a Forwarder, timeout: Duration) -> Self {
+    pub(super) fn new(
+        shared: &'a Arc<Shared>,
+        forwarder: &'a Forwarder,
+        timeout: Duration,
+        is_here_only: bool,
+    ) -> Self {
         let deadline = clock::now().plus_micros(timeout.min(DEADLINE_MAX).as_micros() as u64);
-        Self { shared: gateway.shared(), user: UserId::NOBODY, forwarder, deadline, is_here_only: gateway.is_here_only }
+        Self { shared, user: UserId::NOBODY, forwarder, deadline, is_here_only }
     }
 
     /// Admits and runs a single call. The result has the operation's kind.
@@ -56,14 +61,15 @@ impl<'a> Route<'a> {
         mut call: v1::op::Operation,
     ) -> Result<v1::result::Result, Error> {
         let key = position_of(&call)?;
-        let founded_shards = self.shared.cluster.get().ok_or_else(|| self.shared.not_founded())?.record.shards;
+        let founded_shards =
+            self.shared.identity.cluster().ok_or_else(|| self.shared.lifecycle.not_founded())?.record.shards;
         let shard = session_token::founding_shard(key, founded_shards);
         session_token::take_shard(&mut call, shard, founded_shards)?;
         let mut operation = operation_from_wire(Some(call.clone()))?;
         // The rights are noted first, since another loop may change them at any time.
         let revoked = revoked_with(Outcome::Unknown, self.shared, caller);
         let charge = {
-            let admission = Admission::new(self.shared, caller);
+            let admission = Admission::new(&self.shared.security, caller);
             self.user = admission.user();
             admission.admit(&mut operation, UserId::NOBODY)?
         };
@@ -92,19 +98,19 @@ impl<'a> Route<'a> {
         operation: &Operation,
     ) -> Result<Reply, Error> {
         let kind = kind_of(operation);
-        let leader = match self.shared.known_map()?.row_at(key) {
-            Some(row) if kind != OperationKind::ReadAnywhere => self.shared.leaders.leader_of(row.shard),
+        let leader = match self.shared.view.known_map()?.row_at(key) {
+            Some(row) if kind != OperationKind::ReadAnywhere => self.shared.view.leaders.leader_of(row.shard),
             _ => None,
         };
-        let mut relay = Relay::new(self.shared.node(), self.deadline, kind, self.is_here_only).toward(leader);
+        let mut relay = Relay::new(self.shared.identity.node(), self.deadline, kind, self.is_here_only).toward(leader);
         let (mut call, mut operation) = (Cow::Borrowed(call), Cow::Borrowed(operation));
         loop {
-            let map = self.shared.known_map().map_err(|error| relay.give_up(error))?;
+            let map = self.shared.view.known_map().map_err(|error| relay.give_up(error))?;
             let Some(row) = map.row_at(key) else {
                 return Err(relay.give_up(Error::not_applied(ErrorKind::StaleEpoch, "the map is changing")));
             };
             let (node, answer_micros_max) = relay.next(row, clock::now());
-            let tried = if node == self.shared.node() {
+            let tried = if node == self.shared.identity.node() {
                 self.ask_here(row, operation.as_ref().clone()).await.map(Reply::Here)
             } else {
                 let patience = Duration::from_micros(answer_micros_max);
@@ -143,8 +149,8 @@ impl<'a> Route<'a> {
 
     /// Remembers which node answers as the leader of a shard, unless a replica here knows better.
     fn remember_leader(&self, kind: OperationKind, row: &ShardRow, node: NodeId, leads: bool) {
-        if kind != OperationKind::ReadAnywhere && row.replica_on(self.shared.node()).is_none() {
-            self.shared.leaders.node_answered(row.shard, node, leads);
+        if kind != OperationKind::ReadAnywhere && row.replica_on(self.shared.identity.node()).is_none() {
+            self.shared.view.leaders.node_answered(row.shard, node, leads);
         }
     }
 

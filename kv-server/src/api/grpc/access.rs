@@ -90,7 +90,8 @@ impl PeerAccess for AccessService {
     async fn confirm(&self, request: Request<v1::ConfirmRequest>) -> Result<Response<v1::ConfirmResponse>, Status> {
         let v1::ConfirmRequest { node, version } = request.into_inner();
         user_store::check_tls(&self.shared).map_err(|error| error_to_status(&error))?;
-        if node != self.shared.node().0 || timeout(CONFIRM_WAIT, self.shared.users.until_stored(version)).await.is_err()
+        if node != self.shared.identity.node().0
+            || timeout(CONFIRM_WAIT, self.shared.security.users.until_stored(version)).await.is_err()
         {
             return Err(Status::unavailable("this is another node, or it has not stored these users yet"));
         }

@@ -1,4 +1,4 @@
-//! The service `Cluster`: the map and its changes, the status of this node, transfers of leadership, and orders that
+//! The service `Cluster`: the map and its changes, the status of this node, transfers of leadership, and operations that
 //! change the members or move replicas.
 
 use std::{pin::Pin, sync::Arc, time::Duration};
@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 use crate::{
     access::Caller,
     admin::{
-        membership::{self, Order},
+        membership::{self, AdminOperation},
         user_store,
     },
     convert::{durability_to_wire, error_to_status, id_to_wire, map_to_wire_since, unknown_call},
@@ -40,7 +40,7 @@ impl Cluster for ClusterService {
     type WatchTopologyStream = Pin<Box<dyn Stream<Item = Result<v1::TopologyResponse, Status>> + Send>>;
 
     async fn topology(&self, request: Request<v1::TopologyRequest>) -> Result<Response<v1::TopologyResponse>, Status> {
-        let map = self.shared.known_map().map_err(|error| error_to_status(&error))?;
+        let map = self.shared.view.known_map().map_err(|error| error_to_status(&error))?;
         Ok(Response::new(topology(&self.shared, &map, MapVersion(request.get_ref().changes_since))))
     }
 
@@ -50,13 +50,15 @@ impl Cluster for ClusterService {
     ) -> Result<Response<Self::WatchTopologyStream>, Status> {
         let have = request.get_ref().map_version;
         let shared = Arc::clone(&self.shared);
-        let closing = shared.closing.clone().cancelled_owned();
+        let closing = shared.lifecycle.closing.clone().cancelled_owned();
         let (own, caller) = (Arc::clone(&shared), Caller::of(request.extensions()));
         // An error ends the stream.
         let revoked = stream::once(async move {
-            Err(error_to_status(&Error::denied(caller.until_revoked(&own).await.message().to_owned())))
+            Err(error_to_status(&Error::denied(
+                caller.until_revoked(&own.security, &own.view).await.message().to_owned(),
+            )))
         });
-        let maps = WatchStream::new(shared.map.subscribe()).filter_map(move |map| {
+        let maps = WatchStream::new(shared.view.subscribe()).filter_map(move |map| {
             let answer = map
                 .filter(|map| have == 0 || map.map().version.0 > have)
                 .map(|map| Ok(topology(&shared, &map, MapVersion(0))));
@@ -67,19 +69,19 @@ impl Cluster for ClusterService {
 
     async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
         let shared = &self.shared;
-        let report = shared.report().await.map_err(|error| error_to_status(&error))?;
-        let map_version = shared.map.borrow().as_ref().map_or(0, |map| map.map().version.0);
-        let unreached = shared.contacts.unreached().into_iter();
+        let report = shared.inbox.report(&shared.stop).await.map_err(|error| error_to_status(&error))?;
+        let map_version = shared.view.map_version().0;
+        let unreached = shared.peering.contacts.unreached().into_iter();
         let unreached =
             unreached.map(|peer| v1::UnreachedPeer { node: peer.node.0, address: peer.address, reason: peer.reason });
-        let record = shared.cluster.get().map(|cluster| &cluster.record);
+        let record = shared.identity.cluster().map(|cluster| &cluster.record);
         Ok(Response::new(v1::StatusResponse {
-            cluster: shared.cluster.get().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
-            node: shared.node().0,
-            incarnation: id_to_wire(shared.incarnation().0),
+            cluster: shared.identity.cluster().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
+            node: shared.identity.node().0,
+            incarnation: id_to_wire(shared.identity.incarnation().0),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             map_version,
-            uptime_ms: clock::now().micros_since(shared.started) / 1_000,
+            uptime_ms: shared.lifecycle.uptime_micros() / 1_000,
             ready: report.ready,
             shards: report.shards().iter().map(shard_status).collect(),
             log_bytes: report.log_bytes,
@@ -103,7 +105,7 @@ impl Cluster for ClusterService {
             replication: record.map_or(0, |record| record.replication),
             founded_shards: record.map_or(0, |record| record.shards),
             unreached: unreached.collect(),
-            unready_reason: shared.unready.borrow().clone().unwrap_or_default(),
+            unready_reason: shared.lifecycle.unready().unwrap_or_default(),
         }))
     }
 
@@ -120,7 +122,7 @@ impl Cluster for ClusterService {
             operation: Operation::TransferLeader { to: NodeId(request.to) },
         };
         let what = format!("hand the leadership of shard {} to node {}", request.shard, request.to);
-        self.act(&caller, Some(&what), false, async { self.shared.inbox.call(asked).await.map(drop) }).await?;
+        self.audited(&caller, Some(&what), false, async { self.shared.inbox.call(asked).await.map(drop) }).await?;
         Ok(Response::new(v1::TransferLeaderResponse {}))
     }
 
@@ -132,7 +134,7 @@ impl Cluster for ClusterService {
         let is_forwarded = request.forwarded;
         let standing = request.standing().as_str_name().trim_start_matches("STANDING_").to_lowercase();
         let what = format!("make node {} {standing}", request.node);
-        self.order(&caller, Some(&what), Order::ChangeNode(request), is_forwarded).await?;
+        self.change(&caller, Some(&what), AdminOperation::ChangeNode(request), is_forwarded).await?;
         Ok(Response::new(v1::ChangeNodeResponse {}))
     }
 
@@ -143,8 +145,8 @@ impl Cluster for ClusterService {
         let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
         let is_forwarded = request.forwarded;
         let what = format!("place shard {} on nodes {:?}", request.shard, request.nodes);
-        let is_audited = !self.shared.known_map().is_ok_and(|map| follows_removal(map.map(), &request));
-        self.order(&caller, is_audited.then_some(&what), Order::PlanReplicas(request), is_forwarded).await?;
+        let is_audited = !self.shared.view.known_map().is_ok_and(|map| follows_removal(map.map(), &request));
+        self.change(&caller, is_audited.then_some(&what), AdminOperation::PlanReplicas(request), is_forwarded).await?;
         Ok(Response::new(v1::PlanReplicasResponse {}))
     }
 
@@ -153,21 +155,21 @@ impl Cluster for ClusterService {
         request: Request<v1::AcceptPlanRequest>,
     ) -> Result<Response<v1::AcceptPlanResponse>, Status> {
         let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
-        self.order(&caller, Some("accept the plan"), Order::AcceptPlan(request), request.forwarded).await?;
+        self.change(&caller, Some("accept the plan"), AdminOperation::AcceptPlan(request), request.forwarded).await?;
         Ok(Response::new(v1::AcceptPlanResponse {}))
     }
 
     async fn invite(&self, request: Request<v1::InviteRequest>) -> Result<Response<v1::InviteResponse>, Status> {
         let (caller, host) = (Caller::of(request.extensions()), &request.get_ref().host);
         let invited = async {
-            match self.shared.tls {
-                Some(_) => self.shared.invitations.add(host, clock::now()),
+            match self.shared.security.tls {
+                Some(_) => self.shared.security.invitations.add(host, clock::now()),
                 None => {
                     Err(Error::invalid("a cluster without TLS needs no invitation; start the new node with --join"))
                 }
             }
         };
-        self.act(&caller, Some(&format!("invite {host:?}")), false, invited).await?;
+        self.audited(&caller, Some(&format!("invite {host:?}")), false, invited).await?;
         tracing::info!(host, "new nodes on this host may join for an hour");
         Ok(Response::new(v1::InviteResponse {}))
     }
@@ -178,31 +180,42 @@ impl Cluster for ClusterService {
     ) -> Result<Response<v1::SplitShardResponse>, Status> {
         let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
         let is_forwarded = request.forwarded;
-        self.order(&caller, Some(&format!("split shard {}", request.shard)), Order::SplitShard(request), is_forwarded)
-            .await?;
+        self.change(
+            &caller,
+            Some(&format!("split shard {}", request.shard)),
+            AdminOperation::SplitShard(request),
+            is_forwarded,
+        )
+        .await?;
         Ok(Response::new(v1::SplitShardResponse {}))
     }
 }
 
 impl ClusterService {
-    /// Has an order carried out.
-    async fn order(&self, caller: &Caller, what: Option<&str>, order: Order, is_forwarded: bool) -> Result<(), Status> {
-        if !membership::are_known(&self.shared) {
+    /// Has an operation carried out.
+    async fn change(
+        &self,
+        caller: &Caller,
+        what: Option<&str>,
+        operation: AdminOperation,
+        is_forwarded: bool,
+    ) -> Result<(), Status> {
+        if !membership::is_supported(&self.shared) {
             return Err(unknown_call());
         }
-        self.act(caller, what, is_forwarded, membership::change(&self.shared, order)).await
+        self.audited(caller, what, is_forwarded, membership::change(&self.shared, operation)).await
     }
 
-    /// Records an act and does it. Without a description it is part of an act that was recorded. It counts as a request at
+    /// Records an operation and does it. Without a description it is part of an operation that was recorded. It counts as a request at
     /// the node that its client asked.
-    async fn act(
+    async fn audited(
         &self,
         caller: &Caller,
         what: Option<&str>,
         is_forwarded: bool,
-        act: impl Future<Output = Result<(), Error>>,
+        work: impl Future<Output = Result<(), Error>>,
     ) -> Result<(), Status> {
-        let recorded = user_store::recorded(&self.shared, caller, what, act);
+        let recorded = user_store::recorded(&self.shared, caller, what, work);
         let requests = &self.shared.metrics.requests;
         let changed = if is_forwarded {
             requests.came(1, true);
@@ -215,7 +228,7 @@ impl ClusterService {
     }
 }
 
-/// Whether a plan only takes a shard off nodes that are being removed. The client that has ordered a removal gives one for
+/// Whether a plan only takes a shard off nodes that are being removed. The client that has requested a removal gives one for
 /// each shard that has to shrink.
 fn follows_removal(map: &ShardMap, plan: &v1::PlanReplicasRequest) -> bool {
     let Some(row) = map.row(ShardId(plan.shard)) else { return false };
@@ -229,10 +242,10 @@ fn follows_removal(map: &ShardMap, plan: &v1::PlanReplicasRequest) -> bool {
 }
 
 fn topology(shared: &Shared, map: &CheckedMap, since: MapVersion) -> v1::TopologyResponse {
-    let durability = shared.cluster.get().map(|cluster| cluster.record.durability).unwrap_or_default();
+    let durability = shared.identity.cluster().map(|cluster| cluster.record.durability).unwrap_or_default();
     v1::TopologyResponse {
-        cluster: id_to_wire(shared.cluster_id().0),
-        node: shared.node().0,
+        cluster: id_to_wire(shared.identity.cluster_id().0),
+        node: shared.identity.node().0,
         map: Some(map_to_wire_since(map, since)),
         durability: durability_to_wire(durability).into(),
     }

@@ -13,14 +13,14 @@ use tonic_health::pb::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus, health_server::Health,
 };
 
-use crate::shared::Shared;
+use crate::shared::lifecycle::Lifecycle;
 
 /// All names that can be asked about.
 const SERVICES: [&str; 3] = ["", "kv.v1.Kv", "kv.v1.Cluster"];
 
 /// The service.
 pub(super) struct HealthService {
-    pub(super) shared: Arc<Shared>,
+    pub(super) lifecycle: Arc<Lifecycle>,
 }
 
 #[tonic::async_trait]
@@ -32,17 +32,17 @@ impl Health for HealthService {
         if !SERVICES.contains(&service.as_str()) {
             return Err(Status::not_found(format!("this node has no service {service}")));
         }
-        Ok(Response::new(answer(status(self.shared.unready.borrow().as_deref()))))
+        Ok(Response::new(answer(status(self.lifecycle.unready().as_deref()))))
     }
 
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let closing = self.shared.closing.clone().cancelled_owned();
+        let closing = self.lifecycle.closing.clone().cancelled_owned();
         if !SERVICES.contains(&request.get_ref().service.as_str()) {
             let unknown = stream::iter([Ok(answer(ServingStatus::ServiceUnknown))]).chain(stream::pending());
             return Ok(Response::new(Box::pin(unknown.take_until(closing))));
         }
         let mut told = None;
-        let changes = WatchStream::new(self.shared.unready.subscribe()).filter_map(move |unready| {
+        let changes = WatchStream::new(self.lifecycle.subscribe()).filter_map(move |unready| {
             let status = status(unready.as_deref());
             // A changed reason alone is not reported.
             ready((told.replace(status) != Some(status)).then(|| Ok(answer(status))))

@@ -35,16 +35,16 @@ impl KvService {
     fn gateway(&self, metadata: &MetadataMap, method: Method) -> Result<Gateway, Status> {
         let shared = self.gateway.shared();
         if let Some(theirs) = metadata.get(CLUSTER)
-            && theirs.as_bytes() != shared.cluster_id().to_string().as_bytes()
+            && theirs.as_bytes() != shared.identity.cluster_id().to_string().as_bytes()
         {
-            let message = format!("this node belongs to cluster {}; check the addresses", shared.cluster_id());
+            let message = format!("this node belongs to cluster {}; check the addresses", shared.identity.cluster_id());
             let error = shared.metrics.requests.refused(method, Error::not_applied(ErrorKind::WrongCluster, message));
             return Err(error_to_status(&error));
         }
         Ok(if metadata.contains_key(HERE_ONLY) { self.gateway.clone().here_only() } else { self.gateway.clone() })
     }
 
-    /// Opens a stream of watches. The node's route for that is [`wire`](super::kv_watch::wire).
+    /// Opens a stream of watches. The node's route for that is [`watch_route`](super::watch_route).
     pub(super) fn open_watches(&self, request: Request<Streaming<v1::WatchRequest>>) -> Result<WatchStream, Status> {
         let (metadata, extensions, requests) = request.into_parts();
         Ok(WatchStream::open(self.gateway(&metadata, Method::Watch)?, Caller::of(&extensions), requests))

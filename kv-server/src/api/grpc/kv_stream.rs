@@ -72,21 +72,21 @@ impl StreamReader {
         let served = async {
             self.read(inbound).await;
             // Operations that are still open end with the caller's rights too.
-            while shared.tls.is_some() && sender.upgrade().is_some_and(|sender| !sender.is_closed()) {
+            while shared.security.tls.is_some() && sender.upgrade().is_some_and(|sender| !sender.is_closed()) {
                 sleep(ANSWERED_PAUSE).await;
             }
         };
         // This must run before `served` is dropped, which would end the stream without an error.
         let revoked = async {
-            let error = caller.until_revoked(&shared).await;
+            let error = caller.until_revoked(&shared.security, &shared.view).await;
             if let Some(sender) = sender.upgrade() {
                 sender.close(Some(error_to_status(&error)));
             }
         };
         tokio::select! {
             biased;
-            () = shared.closing.cancelled() => {}
-            () = revoked, if shared.tls.is_some() => {}
+            () = shared.lifecycle.closing.cancelled() => {}
+            () = revoked, if shared.security.tls.is_some() => {}
             () = served => {}
         }
     }
@@ -130,8 +130,8 @@ impl StreamReader {
                 hello.protocol
             )));
         }
-        let map = self.shared.known_map().map_err(|error| error_to_status(&error))?;
-        let cluster = self.shared.cluster_id();
+        let map = self.shared.view.known_map().map_err(|error| error_to_status(&error))?;
+        let cluster = self.shared.identity.cluster_id();
         if !hello.cluster.is_empty() {
             let theirs = id_from_wire(&hello.cluster, "a cluster id").map_err(|error| error_to_status(&error))?;
             if theirs != cluster.0 {
@@ -149,7 +149,7 @@ impl StreamReader {
         let since = MapVersion(if hello.takes_map_changes { hello.map_version } else { 0 });
         self.sender.welcome(v1::Welcome {
             cluster: id_to_wire(cluster.0),
-            node: self.shared.node().0,
+            node: self.shared.identity.node().0,
             limits: Some(v1::Limits {
                 outstanding_max: OUTSTANDING_MAX as u32,
                 message_bytes_max: BATCH_BYTES_MAX as u32,
@@ -158,8 +158,8 @@ impl StreamReader {
                 .then(|| map_to_wire_since(&map, since)),
         });
         // No map may overtake the welcome. A map that another loop has published meanwhile may come twice, but is never missed.
-        self.shared.client_streams.add(&self.sender);
-        if let Some(newer) = self.shared.known_map().ok().filter(|newer| newer.map().version > map.map().version) {
+        self.shared.clients.streams.add(&self.sender);
+        if let Some(newer) = self.shared.view.known_map().ok().filter(|newer| newer.map().version > map.map().version) {
             self.sender.push_map(map_to_wire(newer.map()));
         }
         Ok(())
@@ -171,12 +171,12 @@ impl StreamReader {
         self.shared.metrics.requests.came(batch.ops.len(), self.sender.is_from_node());
         let mut asked = Vec::with_capacity(batch.ops.len());
         let mut refused = false;
-        let admission = Admission::new(&self.shared, &self.caller);
+        let admission = Admission::new(&self.shared.security, &self.caller);
         for op in batch.ops {
             let id = op.id;
             let method = Method::of_wire(op.operation.as_ref());
             let detour = passed_on_to(op.epoch)
-                .filter(|_| self.caller.is_forwarded() || self.shared.tls.is_none())
+                .filter(|_| self.caller.is_forwarded() || self.shared.security.tls.is_none())
                 .and_then(|to| Some((to, op.operation.clone()?)));
             let admitted = if self.sender.begin_operation() {
                 operation_from_wire(op.operation)

@@ -6,6 +6,7 @@ mod health;
 mod kv;
 mod kv_stream;
 mod kv_watch;
+mod watch_route;
 
 use std::sync::Arc;
 
@@ -42,16 +43,17 @@ const HEALTH_BYTES_MAX: usize = 4 * 1024;
 
 /// Serves clients until the node closes.
 pub(crate) async fn serve_clients(listener: PortListener, shared: Arc<Shared>) {
-    let health =
-        HealthServer::new(HealthService { shared: Arc::clone(&shared) }).max_decoding_message_size(HEALTH_BYTES_MAX);
+    let health = HealthServer::new(HealthService { lifecycle: Arc::clone(&shared.lifecycle) })
+        .max_decoding_message_size(HEALTH_BYTES_MAX);
     let access =
         AccessServer::new(AccessService { shared: Arc::clone(&shared) }).accept_compressed(CompressionEncoding::Gzip);
     let routes = store_routes(&shared).add_service(health).add_service(access);
     let reflection = "the committed descriptors decode";
     let routes = routes.add_service(descriptions().build_v1().expect(reflection));
     let routes = routes.add_service(descriptions().build_v1alpha().expect(reflection));
-    let server = http2::server(PENDING_RESETS_MAX).layer(CountCalls { closing: Some(shared.closing.clone()) });
-    serve(server, guarded(routes, Port::Clients, &shared), None, listener, shared.closing.clone()).await;
+    let server =
+        http2::server(PENDING_RESETS_MAX).layer(CountCalls { closing: Some(shared.lifecycle.closing.clone()) });
+    serve(server, guarded(routes, Port::Clients, &shared), None, listener, shared.lifecycle.closing.clone()).await;
 }
 
 /// Serves peers until the node closes.
@@ -62,7 +64,7 @@ pub(crate) async fn serve_peers(listener: PortListener, shared: Arc<Shared>) {
     let server = http2::server(PEER_PENDING_RESETS_MAX).layer(CountCalls { closing: None });
     let access = PeerAccessServer::new(AccessService { shared: Arc::clone(&shared) });
     // With TLS, nodes pass calls on at this port.
-    let routes = if shared.tls.is_some() {
+    let routes = if shared.security.tls.is_some() {
         store_routes(&shared).add_service(peer).add_service(access)
     } else {
         Routes::new(peer)
@@ -72,7 +74,8 @@ pub(crate) async fn serve_peers(listener: PortListener, shared: Arc<Shared>) {
         first_byte: PREFACE[0],
         serve: Arc::new(move |connection| Box::pin(serve_frames(Arc::clone(&own), connection))),
     };
-    serve(server, guarded(routes, Port::Peers, &shared), Some(frames), listener, shared.closing_last.clone()).await;
+    serve(server, guarded(routes, Port::Peers, &shared), Some(frames), listener, shared.lifecycle.closing_last.clone())
+        .await;
 }
 
 /// The services `Kv` and `Cluster`.
@@ -86,7 +89,7 @@ fn store_routes(shared: &Arc<Shared>) -> Routes {
     let cluster = ClusterServer::new(ClusterService { shared: Arc::clone(shared) })
         .accept_compressed(CompressionEncoding::Gzip)
         .max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let watch = axum::routing::any(move |call| async move { kv_watch::wire::serve(&service, call).await });
+    let watch = axum::routing::any(move |call| async move { watch_route::serve(&service, call).await });
     Routes::new(kv).add_service(cluster).into_axum_router().route("/kv.v1.Kv/Watch", watch).into()
 }
 

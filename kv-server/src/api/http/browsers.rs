@@ -24,7 +24,7 @@ use crate::{
     access::{Caller, HTTP_DATA},
     config::Sites,
     net::{port::Port, tls::Credentials},
-    shared::Shared,
+    telemetry::metrics::Metrics,
 };
 
 /// Headers of every answer under `/v1/`.
@@ -48,13 +48,20 @@ const PREFLIGHT: [(&str, &str); 3] = [
     ("access-control-max-age", "600"),
 ];
 
+/// The state of [`screen`].
+pub(super) struct Rules {
+    /// The names and origins for which the port serves data; `None` if it serves none.
+    pub(super) sites: Option<Sites>,
+    pub(super) metrics: Arc<Metrics>,
+}
+
 /// Applies the rules to a request for data. It runs before `access`, because a preflight has no credentials.
-pub(super) async fn screen(State(shared): State<Arc<Shared>>, request: Request, next: Next) -> Response {
+pub(super) async fn screen(State(rules): State<Arc<Rules>>, request: Request, next: Next) -> Response {
     if !request.uri().path().starts_with(HTTP_DATA) {
         return next.run(request).await;
     }
-    let judged = match &shared.http_sites {
-        Some(sites) => judge(sites, &request).inspect_err(|_| shared.metrics.denied(Port::Http.name())),
+    let judged = match &rules.sites {
+        Some(sites) => judge(sites, &request).inspect_err(|_| rules.metrics.denied(Port::Http.name())),
         // With 404 a script would take every key for absent.
         None => Err(Error::denied("this node serves no data over HTTP; start it with --http-data")),
     };

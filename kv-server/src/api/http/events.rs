@@ -32,7 +32,8 @@ use kv_proto::{limits::DEADLINE_MAX, v1};
 use tokio::time::timeout;
 
 use super::{
-    Call, json,
+    call::Call,
+    json,
     problem::Problem,
     query::{from_base64, quoted},
 };
@@ -57,7 +58,7 @@ impl Feed {
         request: v1::WatchRequest,
         wait: Duration,
     ) -> Result<(Self, v1::WatchResponse), Error> {
-        let mut feed = Self(call.api.gateway.watch(call.caller.clone(), request)?);
+        let mut feed = Self(call.gateway.watch(call.caller.clone(), request)?);
         let late = |_| Error::not_applied(ErrorKind::Timeout, "a shard has not answered in time; ask again");
         let started = timeout(wait, feed.next()).await.map_err(late)??;
         Ok((feed, started))
@@ -118,7 +119,7 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
     })?;
     let (keys_only, id_chars_max) = (request.keys_only, id_chars_max.unwrap_or(ID_CHARS_MAX));
     let (feed, started) = Feed::start(&call, request, DEADLINE_MAX).await.map_err(Problem::of_read)?;
-    let (shared, token, events) = (Arc::clone(&call.api.shared), started.token, VecDeque::new());
+    let (shared, token, events) = (Arc::clone(call.gateway.shared()), started.token, VecDeque::new());
     let writer = Writer {
         shared,
         caller: call.caller,
@@ -167,7 +168,7 @@ impl Writer {
         if !is_lost {
             return block("started", &id, "{}\n");
         }
-        self.shared.watches.histories_lost.increment(1);
+        self.shared.clients.watches.histories_lost.inc();
         // A caller that gets only the first event must hear of the loss at its next resume.
         block("started", RELIST, "{}\n") + &block("history_lost", &id, "{}\n")
     }

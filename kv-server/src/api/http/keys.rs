@@ -22,7 +22,7 @@ use kv_proto::{
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    Call,
+    call::Call,
     conditions::{Condition, etag},
     events::Feed,
     json,
@@ -59,7 +59,7 @@ pub(super) async fn get(call: Call<'_>, key: Key) -> Result<Response, Problem> {
 }
 
 async fn read(call: &Call<'_>, request: &v1::GetRequest) -> Result<v1::GetResponse, Error> {
-    match call.api.gateway.call(&call.caller, timeout(call)?, Operation::Get(request.clone())).await? {
+    match call.gateway.call(&call.caller, timeout(call)?, Operation::Get(request.clone())).await? {
         Answered::Get(response) => Ok(response),
         _ => Err(mismatch()),
     }
@@ -172,7 +172,7 @@ struct Written {
 }
 
 async fn write(call: &Call<'_>, operation: Operation) -> Result<Written, Error> {
-    match call.api.gateway.call(&call.caller, timeout(call)?, operation).await? {
+    match call.gateway.call(&call.caller, timeout(call)?, operation).await? {
         Answered::Write(v1::WriteResponse { revision: Some(revision), .. }) => Ok(Written { revision }),
         _ => Err(mismatch()),
     }

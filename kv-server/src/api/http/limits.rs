@@ -8,7 +8,7 @@
 
 use std::{
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
     task::{Context, Poll},
     time::Duration,
 };
@@ -31,7 +31,10 @@ use tokio::{
 };
 
 use super::problem::Problem;
-use crate::net::limits::connection_state::{ConnectionState, OpenCall};
+use crate::{
+    net::limits::connection_state::{ConnectionState, OpenCall},
+    support::locks::lock,
+};
 
 /// Time for the body of a request to arrive. After that the request is refused.
 const RECEIVE_WAIT: Duration = Duration::from_secs(30);
@@ -41,21 +44,21 @@ const SEND_WAIT: Duration = Duration::from_secs(60);
 const IDLE_PAUSE: Duration = Duration::from_millis(10);
 
 /// The connections that have asked for data.
-pub(super) struct Places {
+pub(super) struct Slots {
     connections_max: usize,
     connections: Mutex<Vec<Weak<ConnectionState>>>,
 }
 
-impl Places {
-    /// The places of a port with this limit of connections.
+impl Slots {
+    /// The slots of a port with this limit of connections.
     pub(super) fn new(port_connections_max: usize) -> Self {
         Self { connections_max: port_connections_max * 3 / 4, connections: Mutex::default() }
     }
 
-    /// Opens a call. A connection without a place takes a free one, or that of the connection that is idle for longest.
-    pub(super) fn take(&self, connection: &Arc<ConnectionState>, head: &Parts) -> Result<Place, Error> {
+    /// Opens a call. A connection without a slot takes a free one, or that of the connection that is idle for longest.
+    pub(super) fn take(&self, connection: &Arc<ConnectionState>, head: &Parts) -> Result<Slot, Error> {
         if !connection.has_called() {
-            let mut connections = self.lock();
+            let mut connections = lock(&self.connections);
             connections.retain(|other| other.upgrade().is_some_and(|other| !(other.is_closing() && other.is_idle())));
             if connections.len() >= self.connections_max {
                 let others = connections.iter().enumerate().filter_map(|(at, other)| Some((at, other.upgrade()?)));
@@ -68,7 +71,7 @@ impl Places {
         }
         let header_bytes: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
         let target_bytes = head.uri.path_and_query().map_or(0, |target| target.as_str().len());
-        Ok(Place { call: Arc::new(connection.call(header_bytes + target_bytes)), body_bytes: 0, is_received: false })
+        Ok(Slot { call: Arc::new(connection.call(header_bytes + target_bytes)), body_bytes: 0, is_received: false })
     }
 
     fn full(&self) -> Error {
@@ -78,25 +81,21 @@ impl Places {
 
     /// Waits until no request is open.
     pub(super) async fn until_idle(&self) {
-        while self.lock().iter().filter_map(Weak::upgrade).any(|connection| !connection.is_idle()) {
+        while lock(&self.connections).iter().filter_map(Weak::upgrade).any(|connection| !connection.is_idle()) {
             sleep(IDLE_PAUSE).await;
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Weak<ConnectionState>>> {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
-/// A request that has a place.
-pub(super) struct Place {
+/// A request that has a slot.
+pub(super) struct Slot {
     call: Arc<OpenCall>,
     /// Bytes of its body that are counted.
     body_bytes: usize,
     is_received: bool,
 }
 
-impl Place {
+impl Slot {
     /// Reads the body. One that is somewhat too long is read and dropped, so that its sender gets to see the refusal.
     pub(super) async fn receive(&mut self, headers: &HeaderMap, body: Body) -> Result<Bytes, Problem> {
         let too_long = || {
@@ -146,7 +145,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Slot {
     fn drop(&mut self) {
         self.count_body(0);
     }

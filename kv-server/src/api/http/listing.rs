@@ -15,7 +15,7 @@ use kv_proto::{limits::DEADLINE_MAX, v1};
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::{Call, json, problem::Problem, query::quoted};
+use super::{call::Call, json, problem::Problem, query::quoted};
 
 /// Default and highest `limit`.
 const ENTRIES_MAX: usize = 1_000;
@@ -86,7 +86,7 @@ pub(super) async fn from_root(mut request: Request) -> Request {
 
 /// The entries of a page, and whether another one follows them.
 async fn collect(call: &Call<'_>, request: v1::ScanRequest, limit: usize) -> Result<(Vec<v1::KeyEntry>, bool), Error> {
-    let mut responses = call.api.gateway.scan(call.caller.clone(), request)?;
+    let mut responses = call.gateway.scan(call.caller.clone(), request)?;
     let (mut entries, mut bytes) = (Vec::new(), 0);
     while let Some(response) = responses.next().await {
         for entry in response?.entries {

@@ -4,14 +4,15 @@
 //!
 //! * [`browsers`] refuses foreign names and origins, answers preflights, and adds the headers that protect pages.
 //! * `access` decides on its caller, as on every port.
-//! * [`limits`] gives its connection a place, reads its body, and counts its memory.
+//! * [`limits`] gives its connection a slot, reads its body, and counts its memory.
 //! * [`query`] and [`conditions`] read it, and [`keys`], [`listing`] or [`events`] run it through the gateway.
 //! * [`json`] and [`problem`] write its answer.
 //!
-//! Invariant: only a connection with a place stays open after a response. Every other one serves one request, and is
+//! Invariant: only a connection with a slot stays open after a response. Every other one serves one request, and is
 //! closed when its time is up (see `connections/port.rs`), so that nobody can hold it.
 
 mod browsers;
+mod call;
 mod conditions;
 mod events;
 mod json;
@@ -36,11 +37,16 @@ use axum::{
 use kv_core::error::{Error, ErrorKind};
 use tokio_util::sync::DropGuard;
 
-use self::{problem::Problem, query::Query};
-use super::http::limits::{Place, Places};
+use self::{
+    call::Call,
+    limits::{Slot, Slots},
+    problem::Problem,
+    query::Query,
+};
 use crate::{
     access::{self, Caller, HTTP_DATA, Origin},
     api::gateway::Gateway,
+    config::Sites,
     net::{accept::listener::PortListener, port::Port},
     shared::Shared,
     support::stop::stopping,
@@ -51,22 +57,24 @@ use crate::{
 const KEEP_ALIVE: &str = "timeout=5";
 
 /// Serves until the node closes. It drops `serves_data` once the node stops and all requests for data are answered.
-pub(crate) async fn serve(listener: PortListener, shared: Arc<Shared>, serves_data: DropGuard) {
-    let places = Places::new(listener.connections_max());
-    let api = Arc::new(Api { gateway: Gateway::new(&shared), shared: Arc::clone(&shared), places });
+pub(crate) async fn serve(listener: PortListener, sites: Option<Sites>, shared: Arc<Shared>, serves_data: DropGuard) {
+    let slots = Slots::new(listener.connections_max());
+    let api = Arc::new(Api { gateway: Gateway::new(&shared), slots });
     let data = Router::new().route(HTTP_DATA, any(answer)).route("/v1/{*rest}", any(answer));
     let router = probes::routes(&shared).merge(data.with_state(Arc::clone(&api)));
+    let rules = browsers::Rules { sites, metrics: Arc::clone(&shared.metrics) };
     let router = access::guard(router, Port::Http, &shared)
-        .layer(from_fn_with_state(Arc::clone(&shared), browsers::screen))
+        .layer(from_fn_with_state(Arc::new(rules), browsers::screen))
         .layer(from_fn(events::keep_browsers_trying))
         .layer(map_response(close_unless_kept));
     // A layer runs behind the choice of a route, so a path is changed in a router of its own.
     let router = Router::new().fallback_service(router).layer(map_request(listing::from_root));
     let router = router.into_make_service_with_connect_info::<Origin>();
-    let serves = axum::serve(listener, router).with_graceful_shutdown(shared.closing_last.clone().cancelled_owned());
+    let serves =
+        axum::serve(listener, router).with_graceful_shutdown(shared.lifecycle.closing_last.clone().cancelled_owned());
     let drains = async {
-        shared.closing.cancelled().await;
-        api.places.until_idle().await;
+        shared.lifecycle.closing.cancelled().await;
+        api.slots.until_idle().await;
         drop(serves_data);
     };
     if let (Err(error), ()) = tokio::join!(serves.into_future(), drains) {
@@ -83,34 +91,25 @@ async fn close_unless_kept(mut response: Response) -> Response {
 
 /// State of the handlers for data.
 struct Api {
-    shared: Arc<Shared>,
     gateway: Gateway,
-    places: Places,
-}
-
-/// A request for data, without its body.
-struct Call<'a> {
-    api: &'a Api,
-    caller: Caller,
-    head: &'a Parts,
-    query: Query,
+    slots: Slots,
 }
 
 async fn answer(State(api): State<Arc<Api>>, request: Request) -> Response {
     let (head, body) = request.into_parts();
-    let mut place = match api.admit(&head) {
-        Ok(place) => place,
+    let mut slot = match api.admit(&head) {
+        Ok(slot) => slot,
         Err(problem) => return problem.into_response(),
     };
-    let mut response = api.run(&head, body, &mut place).await.into_response();
-    if place.may_stay() && !api.shared.closing.is_cancelled() {
+    let mut response = api.run(&head, body, &mut slot).await.into_response();
+    if slot.may_stay() && !api.gateway.shared().lifecycle.closing.is_cancelled() {
         response.headers_mut().insert("keep-alive", HeaderValue::from_static(KEEP_ALIVE));
     }
-    response.map(|body| place.send(body))
+    response.map(|body| slot.send(body))
 }
 
 impl Api {
-    fn admit(&self, head: &Parts) -> Result<Place, Problem> {
+    fn admit(&self, head: &Parts) -> Result<Slot, Problem> {
         // This port does not limit the frames and streams of HTTP/2, so such a connection must not stay.
         if head.version > Version::HTTP_11 {
             return Err(Problem::refused(
@@ -120,17 +119,17 @@ impl Api {
         }
         let caller = Caller::of(&head.extensions);
         match caller.connection().filter(|connection| !connection.is_closing()) {
-            _ if self.shared.closing.is_cancelled() => Err(stopping().into()),
-            Some(connection) => Ok(self.places.take(connection, head)?),
+            _ if self.gateway.shared().lifecycle.closing.is_cancelled() => Err(stopping().into()),
+            Some(connection) => Ok(self.slots.take(connection, head)?),
             None => Err(Error::not_applied(ErrorKind::NoQuorum, "the connection is closing; open another").into()),
         }
     }
 
-    async fn run(&self, head: &Parts, body: Body, place: &mut Place) -> Result<Response, Problem> {
+    async fn run(&self, head: &Parts, body: Body, slot: &mut Slot) -> Result<Response, Problem> {
         // The body comes first. A client that is still sending might never see a refusal.
-        let body = place.receive(&head.headers, body).await?;
+        let body = slot.receive(&head.headers, body).await?;
         let query = Query::parse(head.uri.query().unwrap_or_default())?;
-        let call = Call { api: self, caller: Caller::of(&head.extensions), head, query };
+        let call = Call { gateway: &self.gateway, caller: Caller::of(&head.extensions), head, query };
         let (path, method) = (head.uri.path(), &head.method);
         let key = match path.strip_prefix("/v1/keys/") {
             Some(rest) => Some(call.query.key_of_path(rest)?),

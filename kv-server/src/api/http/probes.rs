@@ -63,7 +63,7 @@ impl RenderedMetrics {
 }
 
 async fn ready(State(pages): State<Arc<Pages>>) -> impl IntoResponse {
-    match pages.shared.unready.borrow().clone() {
+    match pages.shared.lifecycle.unready() {
         None => (StatusCode::OK, "ready\n".to_owned()),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
     }
@@ -83,7 +83,8 @@ impl Pages {
     async fn metrics(&self) -> Result<Bytes, Error> {
         let mut rendered = self.metrics.lock().await;
         if rendered.may_render(Instant::now()) || rendered.text.is_empty() {
-            rendered.text = Bytes::from(self.shared.metrics.render(&self.shared.report().await?));
+            rendered.text =
+                Bytes::from(self.shared.metrics.render(&self.shared.inbox.report(&self.shared.stop).await?));
         }
         Ok(rendered.text.clone())
     }

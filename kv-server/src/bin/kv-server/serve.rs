@@ -6,6 +6,10 @@ use kv_server::{
     Config, Ending, Failure, Server, Trouble,
     tls::{ClientCertificates, TlsMode},
 };
+use rustix::{
+    io::Errno,
+    process::{Resource, Rlimit, getrlimit, setrlimit},
+};
 use tokio::{
     runtime,
     signal::unix::{Signal, SignalKind, signal},
@@ -15,6 +19,8 @@ use crate::{cli, logging, output::print_line};
 
 /// A busy node may need more files than a lower limit allows.
 const FILES_WANTED: u64 = 16_384;
+/// Open files that the node asks for first where the system names no hard limit.
+const FILES_WITHOUT_HARD_LIMIT: u64 = 1 << 20;
 
 const WITH_USERS: &str = "TLS required, authentication on: peers need certificates, and each user has only its rights";
 
@@ -105,13 +111,29 @@ fn reload(server: &Server) {
 }
 
 fn raise_file_limit() {
-    match rlimit::increase_nofile_limit(u64::MAX) {
+    match raise_to_hard_limit() {
         Ok(files) if files < FILES_WANTED => {
             tracing::warn!(files, wanted = FILES_WANTED, "the limit of open files is low; raise it (ulimit -n)");
         }
         Ok(_) => {}
         Err(error) => tracing::warn!(%error, "the limit of open files can't be raised"),
     }
+}
+
+/// Raises the soft limit of open files as far as the system allows, and returns it.
+fn raise_to_hard_limit() -> rustix::io::Result<u64> {
+    let limit = getrlimit(Resource::Nofile);
+    let Some(soft) = limit.current else { return Ok(u64::MAX) };
+    // macOS reports no hard limit, and yet refuses more than its kernel allows one process. So ask for less until it agrees.
+    let mut files = limit.maximum.unwrap_or(FILES_WITHOUT_HARD_LIMIT);
+    while files > soft {
+        match setrlimit(Resource::Nofile, Rlimit { current: Some(files), ..limit }) {
+            Ok(()) => return Ok(files),
+            Err(Errno::INVAL) => files -= files.div_ceil(8),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(soft)
 }
 
 fn list(members: &BTreeMap<kv_core::types::NodeId, String>) -> String {

@@ -31,7 +31,7 @@ use super::{
     data, peers,
 };
 use crate::{
-    admin::membership::{self, Order},
+    admin::membership::{self, AdminOperation},
     peers::judge,
 };
 
@@ -228,10 +228,10 @@ fn an_order() {
         let bytes = Bytes::copy_from_slice(bytes);
         let read = bounded(REQUEST_TIMES, bytes.len(), || {
             let order = match what % 5 {
-                0 => frame::decode(bytes).map(Order::Join),
-                1 => frame::decode(bytes).map(Order::ChangeNode),
-                2 => frame::decode(bytes).map(Order::PlanReplicas),
-                4 => frame::decode(bytes).map(Order::SplitShard),
+                0 => frame::decode(bytes).map(AdminOperation::Join),
+                1 => frame::decode(bytes).map(AdminOperation::ChangeNode),
+                2 => frame::decode(bytes).map(AdminOperation::PlanReplicas),
+                4 => frame::decode(bytes).map(AdminOperation::SplitShard),
                 _ => {
                     let response = frame::decode::<v1::JoinResponse>(bytes)?;
                     return Ok(

@@ -13,7 +13,7 @@ use std::{
     io,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use bytes::Bytes;
@@ -22,10 +22,10 @@ use kv_core::{
     file_tree::{FileIndex, FileTree, FileTrees, IndexPlan, OpenFile, SECTION_BYTES},
     types::ReplicaId,
 };
-use metrics::Gauge;
+use prometheus::Gauge;
 
 use super::{disk_error, patiently};
-use crate::support::log_rate_limit::LogRateLimit;
+use crate::support::{locks::lock, log_rate_limit::LogRateLimit};
 
 /// With less memory for each MiB of files, small records get poor filters or none.
 const SHORT_BYTES_PER_MIB: u64 = 10 * 1024;
@@ -73,10 +73,6 @@ struct TreeFile {
     open: Option<File>,
     used: Used,
     share: Arc<Share>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The size of all files below a directory, as far as it can be read.

@@ -9,7 +9,7 @@ use kv_core::{
 use tempfile::TempDir;
 
 use super::*;
-use crate::disk::RealFiles;
+use crate::{disk::RealFiles, telemetry::metrics::unlisted_gauge};
 
 const SHARD: ShardId = ShardId(1);
 
@@ -34,7 +34,8 @@ impl Bench {
     }
 
     fn on(directory: TempDir, memory_bytes_max: u64, open_max: u64) -> Self {
-        let store = FileStore::new(directory.path().into(), FileLimits { memory_bytes_max, open_max }, Gauge::noop());
+        let store =
+            FileStore::new(directory.path().into(), FileLimits { memory_bytes_max, open_max }, unlisted_gauge());
         let worker = Worker::new(RealFiles::at(directory.path()), store.clone()).with_merges_of(4);
         Self { directory, store, worker }
     }

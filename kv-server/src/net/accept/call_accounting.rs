@@ -232,8 +232,8 @@ mod tests {
 
     #[test]
     fn an_incomplete_message_counts_until_it_is_complete() {
-        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::noop());
-        let connection = memory.open_connection(None);
+        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unlisted());
+        let connection = ConnectionState::open(&memory, None);
         let call = Arc::new(connection.call(100));
         let own = memory.request_bytes();
         assert!(own > 100 && connection.has_called() && !connection.is_idle());
@@ -258,8 +258,8 @@ mod tests {
 
     #[test]
     fn above_the_limit_the_largest_sender_is_aborted() {
-        let memory = PortMemory::new(1_000_000, UnreadCounters::noop());
-        let (greedy, modest) = (memory.open_connection(None), memory.open_connection(None));
+        let memory = PortMemory::new(1_000_000, UnreadCounters::unlisted());
+        let (greedy, modest) = (ConnectionState::open(&memory, None), ConnectionState::open(&memory, None));
         let small = modest.call(0);
         let call = Arc::new(greedy.call(0));
         let mut asked: Vec<_> = (0..10).map(|_| RequestBody::new(TonicBody::empty(), Arc::clone(&call))).collect();

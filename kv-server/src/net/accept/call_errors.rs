@@ -174,7 +174,10 @@ mod tests {
 
     use super::*;
     use crate::{
-        net::limits::memory::{PortMemory, UNREAD_BYTES_MAX},
+        net::limits::{
+            connection_state::ConnectionState,
+            memory::{PortMemory, UNREAD_BYTES_MAX},
+        },
         telemetry::metrics::UnreadCounters,
     };
 
@@ -194,8 +197,8 @@ mod tests {
 
     /// A call of this method on a connection of its own.
     fn call(method: &str, timeout: Option<&'static str>) -> CallMonitor {
-        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::noop());
-        let call = Arc::new(memory.open_connection(None).call(0));
+        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unlisted());
+        let call = Arc::new(ConnectionState::open(&memory, None).call(0));
         let mut request = Request::builder().uri(format!("http://kv/kv.v1.Kv/{method}"));
         if let Some(timeout) = timeout {
             request = request.header(TIMEOUT, timeout);

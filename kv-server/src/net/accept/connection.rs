@@ -38,7 +38,7 @@ impl Drop for Connection {
 
 impl Connection {
     /// Wraps an accepted socket.
-    pub(in crate::net) fn new(socket: Socket, state: Arc<ConnectionState>, rate_limiter: Option<RateLimiter>) -> Self {
+    pub(crate) fn new(socket: Socket, state: Arc<ConnectionState>, rate_limiter: Option<RateLimiter>) -> Self {
         Self { socket, state, rate_limiter, turn_bytes: 0, peeked: None }
     }
 
@@ -48,7 +48,7 @@ impl Connection {
     }
 
     /// Waits for the first byte, which stays to be read. `None` if the connection ends before.
-    pub(in crate::net) async fn first_byte(&mut self) -> Option<u8> {
+    pub(crate) async fn first_byte(&mut self) -> Option<u8> {
         let mut byte = [0];
         let mut into = ReadBuf::new(&mut byte);
         let read = poll_fn(|context| {
@@ -61,7 +61,7 @@ impl Connection {
     }
 
     /// Notes that it does not speak HTTP/2: the rate limit takes all of its bytes for data.
-    pub(in crate::net) fn leave_http2(&mut self) {
+    pub(crate) fn leave_http2(&mut self) {
         if let Some(rate_limiter) = &mut self.rate_limiter {
             rate_limiter.leave_http2();
         }

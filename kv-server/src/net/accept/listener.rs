@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use metrics::Counter;
+use prometheus::IntCounter;
 use tokio::{
     net::{TcpListener, TcpStream},
     runtime::Handle,
@@ -23,20 +23,24 @@ use crate::{
     net::{
         accept::{connection::Connection, socket::Opener},
         limits::{
-            eviction::{Evictor, PortLimits, SWEEP_INTERVAL},
-            memory::PortMemory,
+            connection_state::ConnectionState,
+            eviction::{Evictor, SWEEP_INTERVAL},
+            memory::{PortMemory, UNREAD_BYTES_MAX},
             rate_limit::{
                 RateLimiter,
                 stall::{CHECK_INTERVAL, StallDetector},
             },
         },
+        port::Port,
+        tls::NodeTls,
     },
     support::{
         clock,
         log_rate_limit::LogRateLimit,
+        open_files::open_files_max,
         stop::{Failure, Trouble},
     },
-    telemetry::metrics::PortCounters,
+    telemetry::metrics::{Metrics, PortCounters},
 };
 
 /// How long a new connection at a full port waits until an evicted one is gone. After that the new one is closed.
@@ -67,7 +71,7 @@ pub(crate) struct PortListener {
 
 /// A loop that serves connections. Each of them holds a reference, so the number of references is the loop's load.
 pub(crate) struct Loop {
-    pub(in crate::net) runtime: Handle,
+    pub(crate) runtime: Handle,
     stalls: Arc<StallDetector>,
 }
 
@@ -86,20 +90,28 @@ impl Loop {
 }
 
 impl PortListener {
-    /// Starts to listen on a bound socket. Must be called inside a runtime.
+    /// Starts to accept connections on a bound socket. `client_connections_max` applies to the port for clients, and
+    /// `client_memory` also to the HTTP port. The port for peers has limits of its own, so that clients can't cost a peer
+    /// its connection. Must be called inside a runtime.
     pub(crate) fn open(
+        port: Port,
         listener: StdListener,
-        memory: &Arc<PortMemory>,
-        limits: PortLimits,
-        counts: PortCounters,
-        opener: Arc<Opener>,
-        is_http2: bool,
+        client_memory: &Arc<PortMemory>,
+        client_connections_max: usize,
+        tls: Option<Arc<NodeTls>>,
+        metrics: &Metrics,
     ) -> io::Result<Self> {
+        let limits = port.limits(client_connections_max, usize::try_from(open_files_max()).unwrap_or(usize::MAX));
+        let memory = match port {
+            Port::Clients | Port::Http => Arc::clone(client_memory),
+            Port::Peers => PortMemory::new(UNREAD_BYTES_MAX, metrics.unread_closed()),
+        };
+        let (opener, counts) = (Opener::new(port, tls, metrics.sockets(port.name())), metrics.port(port.name()));
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
         let permits = Arc::new(Semaphore::new(limits.connections_max));
         let evictor = Evictor::new(limits);
-        let stalls = is_http2.then(|| Arc::new(StallDetector::new(clock::now())));
+        let stalls = (port != Port::Http).then(|| Arc::new(StallDetector::new(clock::now())));
         tokio::spawn(watch(Arc::downgrade(&evictor), stalls.clone(), counts.evicted.clone()));
         let (errors, full) = (LogRateLimit::default(), LogRateLimit::default());
         let next_eviction = Instant::now();
@@ -110,7 +122,7 @@ impl PortListener {
             next_eviction,
             errors,
             full,
-            memory: Arc::clone(memory),
+            memory,
             counts,
             opener,
             stalls,
@@ -153,7 +165,7 @@ impl PortListener {
     /// Accepts a new connection if there is room or an eviction makes some.
     async fn admit(&mut self, stream: TcpStream, from: SocketAddr) -> Option<(Connection, Option<Arc<Loop>>)> {
         let Some(permit) = self.permit(from).await else {
-            self.counts.refused.increment(1);
+            self.counts.refused.inc();
             if let Some(unsaid) = self.full.check() {
                 tracing::warn!(
                     %from, unsaid,
@@ -173,7 +185,7 @@ impl PortListener {
                 .ok()?,
             None => stream,
         };
-        let state = self.memory.open_connection(Some(from));
+        let state = ConnectionState::open(&self.memory, Some(from));
         state.set_permit(Some(permit));
         self.evictor.add(&state);
         let stalls = self.stalls.as_ref().map(|own| Arc::clone(on.as_ref().map_or(own, |on| &on.stalls)));
@@ -192,7 +204,7 @@ impl PortListener {
         if leaving == 0 {
             return None;
         }
-        self.counts.evicted.increment(leaving as u64);
+        self.counts.evicted.inc_by(leaving as u64);
         let permit = Arc::clone(&self.permits).acquire_owned();
         tokio::time::timeout(EVICTION_WAIT, permit).await.ok()?.ok()
     }
@@ -206,7 +218,7 @@ fn moved(stream: TcpStream, to: &Handle) -> io::Result<TcpStream> {
 }
 
 /// Closes unused connections and watches for stalls of the process, until the port is closed.
-async fn watch(evictor: Weak<Evictor>, stalls: Option<Arc<StallDetector>>, left: Counter) {
+async fn watch(evictor: Weak<Evictor>, stalls: Option<Arc<StallDetector>>, left: IntCounter) {
     let pause = if stalls.is_some() { CHECK_INTERVAL } else { SWEEP_INTERVAL };
     let mut swept = Instant::now();
     loop {
@@ -218,7 +230,7 @@ async fn watch(evictor: Weak<Evictor>, stalls: Option<Arc<StallDetector>>, left:
         let now = Instant::now();
         if now.duration_since(swept) >= SWEEP_INTERVAL {
             swept = now;
-            left.increment(evictor.close_unused(now) as u64);
+            left.inc_by(evictor.close_unused(now) as u64);
         }
     }
 }

@@ -18,7 +18,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use kv_client::transport::{explain, tls_error};
-use metrics::Gauge;
+use prometheus::Gauge;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
@@ -69,7 +69,7 @@ pub(crate) struct Opener {
 }
 
 /// The socket of a connection.
-pub(in crate::net) struct Socket {
+pub(crate) struct Socket {
     phase: Phase,
     /// Present at a node without TLS, until the first bytes have come.
     unheard: Option<Arc<Opener>>,
@@ -90,14 +90,14 @@ struct Opened {
 impl Drop for Opened {
     fn drop(&mut self) {
         if let Some(plain) = &self.plain {
-            plain.decrement(1);
+            plain.dec();
         }
     }
 }
 
 impl Opener {
     /// Must be called inside a runtime.
-    pub(in crate::net) fn new(port: Port, tls: Option<Arc<NodeTls>>, counts: SocketCounters) -> Arc<Self> {
+    pub(crate) fn new(port: Port, tls: Option<Arc<NodeTls>>, counts: SocketCounters) -> Arc<Self> {
         Arc::new(Self {
             port,
             tls,
@@ -110,7 +110,7 @@ impl Opener {
     }
 
     /// Wraps an accepted stream. The state has the caller's credentials before the socket yields a byte.
-    pub(in crate::net) fn socket(self: &Arc<Self>, stream: TcpStream, state: &Arc<ConnectionState>) -> Socket {
+    pub(crate) fn socket(self: &Arc<Self>, stream: TcpStream, state: &Arc<ConnectionState>) -> Socket {
         let (opener, state) = (Arc::clone(self), Arc::clone(state));
         match self.tls.clone() {
             None => Socket { phase: Phase::Open(self.plain(stream, &state)), unheard: Some(opener) },
@@ -123,8 +123,8 @@ impl Opener {
 
     fn plain(&self, stream: TcpStream, state: &ConnectionState) -> Opened {
         state.set_credentials(Credentials::Plain);
-        self.counts.plain.increment(1);
-        self.counts.plain_open.increment(1);
+        self.counts.plain.inc();
+        self.counts.plain_open.inc();
         Opened { stream: Box::new(stream), plain: Some(self.counts.plain_open.clone()) }
     }
 
@@ -176,7 +176,7 @@ impl Opener {
 
     /// No warning: a client that has its answer from another node also hangs up.
     fn hung_up(&self, state: &ConnectionState) {
-        self.counts.handshakes_failed.increment(1);
+        self.counts.handshakes_failed.inc();
         if let Some(unsaid) = self.hang_ups.check() {
             let (port, from) = (self.port.name(), state.address().map(tracing::field::display));
             tracing::info!(port, from, unsaid, "a caller hung up during the TLS handshake; it may not trust this node");
@@ -184,7 +184,7 @@ impl Opener {
     }
 
     fn failed(&self, state: &ConnectionState, reason: &str) {
-        self.counts.handshakes_failed.increment(1);
+        self.counts.handshakes_failed.inc();
         if let Some(unsaid) = self.failures.check() {
             let from = state.address().map(tracing::field::display);
             tracing::warn!(port = self.port.name(), from, reason, unsaid, "a TLS handshake has failed");
@@ -194,7 +194,7 @@ impl Opener {
 
 impl Socket {
     /// Completes the handshake, and then polls the stream with `work`.
-    pub(in crate::net) fn poll<T>(
+    pub(crate) fn poll<T>(
         &mut self,
         context: &mut Context<'_>,
         work: impl FnOnce(Pin<&mut dyn Stream>, &mut Context<'_>) -> Poll<io::Result<T>>,
@@ -209,7 +209,7 @@ impl Socket {
     }
 
     /// Looks at bytes that were read, to report a caller that tries TLS at a node without it.
-    pub(in crate::net) fn heard(&mut self, bytes: &[u8], state: &ConnectionState) {
+    pub(crate) fn heard(&mut self, bytes: &[u8], state: &ConnectionState) {
         if let Some(opener) = self.unheard.take()
             && bytes.first() == Some(&HANDSHAKE_RECORD)
         {

@@ -4,7 +4,7 @@
 use std::{
     net::SocketAddr,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
+        Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     task::{Context, Poll},
@@ -16,21 +16,11 @@ use futures_util::task::AtomicWaker;
 use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::memory::PortMemory;
-use crate::net::{replies::response_stream::ResponseQueue, tls::Credentials};
+use super::memory::{Consumer, PortMemory, StreamQueue, Usage};
+use crate::{net::tls::Credentials, support::locks::lock};
 
 /// Estimated cost of an open call beside its headers: its task, its stream and its buffers.
 const CALL_BYTES: usize = 4 * 1024;
-
-/// Memory that one connection holds.
-pub(in crate::net) struct Usage {
-    /// Bytes that only closing the connection frees: unsent responses that left our queues, and requests.
-    pub(in crate::net) held_bytes: usize,
-    /// Bytes in the queues of its batch streams.
-    pub(in crate::net) queued_bytes: usize,
-    /// The batch stream with the most queued bytes.
-    pub(in crate::net) fullest: Option<Arc<ResponseQueue>>,
-}
 
 /// State of one connection, shared between its socket, its calls and the port.
 pub(crate) struct ConnectionState {
@@ -52,7 +42,7 @@ pub(crate) struct ConnectionState {
     /// Time from opening the connection to the end of its last call.
     idle_nanos: AtomicU64,
     /// The batch streams of the connection; each has a queue.
-    queues: Mutex<Vec<Weak<ResponseQueue>>>,
+    queues: Mutex<Vec<Weak<dyn StreamQueue>>>,
     /// It has sent HTTP/2 frames, so that it understands a GOAWAY.
     speaks_http2: AtomicBool,
     /// Its permit of the port's limit.
@@ -65,10 +55,10 @@ pub(crate) struct ConnectionState {
 }
 
 impl ConnectionState {
-    /// A new connection of a port.
-    pub(in crate::net) fn new(port: Arc<PortMemory>, from: Option<SocketAddr>) -> Arc<Self> {
-        Arc::new(Self {
-            port,
+    /// A new connection, which counts towards the memory of its port.
+    pub(crate) fn open(port: &Arc<PortMemory>, from: Option<SocketAddr>) -> Arc<Self> {
+        let connection = Arc::new(Self {
+            port: Arc::clone(port),
             from,
             credentials: OnceLock::new(),
             held_bytes: AtomicUsize::new(0),
@@ -86,7 +76,9 @@ impl ConnectionState {
             closing: CancellationToken::new(),
             is_aborted: AtomicBool::new(false),
             waker: AtomicWaker::new(),
-        })
+        });
+        port.add(Arc::<Self>::downgrade(&connection));
+        connection
     }
 
     /// The memory account of its port.
@@ -105,7 +97,7 @@ impl ConnectionState {
     }
 
     /// Notes the result of the handshake.
-    pub(in crate::net) fn set_credentials(&self, credentials: Credentials) {
+    pub(crate) fn set_credentials(&self, credentials: Credentials) {
         self.credentials.get_or_init(|| credentials);
     }
 
@@ -167,10 +159,10 @@ impl ConnectionState {
     }
 
     /// Registers a batch stream.
-    pub(crate) fn add_stream(&self, queue: &Arc<ResponseQueue>) {
+    pub(crate) fn add_stream(&self, queue: Weak<dyn StreamQueue>) {
         let mut queues = lock(&self.queues);
         queues.retain(|queue| queue.strong_count() > 0);
-        queues.push(Arc::downgrade(queue));
+        queues.push(queue);
     }
 
     /// Counts queued bytes. It closes nothing, since the caller holds the queue's lock: see
@@ -194,7 +186,7 @@ impl ConnectionState {
     }
 
     /// Response bytes that it was given and has not sent yet.
-    pub(in crate::net) fn held_bytes(&self) -> usize {
+    pub(crate) fn held_bytes(&self) -> usize {
         self.held_bytes.load(Ordering::Relaxed)
     }
 
@@ -244,16 +236,25 @@ impl ConnectionState {
         self.is_aborted.store(true, Ordering::Release);
         self.waker.wake();
     }
+}
 
-    /// The memory that it holds now.
-    pub(in crate::net) fn usage(&self) -> Usage {
+impl Consumer for ConnectionState {
+    fn usage(&self) -> Option<Usage> {
+        if self.is_aborted() {
+            return None;
+        }
         let queues: Vec<_> = lock(&self.queues).iter().filter_map(Weak::upgrade).collect();
         let queues: Vec<_> = queues.into_iter().map(|queue| (queue.bytes(), queue)).collect();
-        Usage {
+        Some(Usage {
+            from: self.from,
             held_bytes: self.held_bytes.load(Ordering::Relaxed) + self.request_bytes.load(Ordering::Relaxed),
             queued_bytes: queues.iter().map(|(bytes, _)| bytes).sum(),
             fullest: queues.into_iter().max_by_key(|(bytes, _)| *bytes).map(|(_, queue)| queue),
-        }
+        })
+    }
+
+    fn abort(&self) {
+        Self::abort(self);
     }
 }
 
@@ -348,8 +349,4 @@ impl Drop for HeldBytes {
         self.connection.held_bytes.fetch_sub(self.bytes.len(), Ordering::Relaxed);
         self.connection.port.remove_responses(self.bytes.len());
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -24,13 +24,13 @@
 use std::{
     collections::{HashMap, VecDeque},
     net::IpAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
 use tokio::{sync::Semaphore, time::Instant};
 
-use crate::net::limits::connection_state::ConnectionState;
+use crate::{net::limits::connection_state::ConnectionState, support::locks::lock};
 
 /// Part of a full port that is closed at once when every connection was used, so that not every new connection has to
 /// search for one.
@@ -78,7 +78,7 @@ impl Evictor {
 
     /// Adds a new connection.
     pub(crate) fn add(&self, connection: &Arc<ConnectionState>) {
-        let mut list = self.lock();
+        let mut list = lock(&self.list);
         if list.len() >= 2 * self.limits.connections_max {
             list.retain(|connection| connection.strong_count() > 0);
         }
@@ -126,7 +126,7 @@ impl Evictor {
     /// The oldest connection that never made a call. It is near the front: whatever was in front of it has been closed
     /// before.
     fn oldest_unused(&self) -> Option<Arc<ConnectionState>> {
-        let mut list = self.lock();
+        let mut list = lock(&self.list);
         while list.front().is_some_and(|connection| connection.strong_count() == 0) {
             list.pop_front();
         }
@@ -150,13 +150,9 @@ impl Evictor {
     }
 
     fn open(&self) -> Vec<Arc<ConnectionState>> {
-        let mut list = self.lock();
+        let mut list = lock(&self.list);
         list.retain(|connection| connection.strong_count() > 0);
         list.iter().filter_map(Weak::upgrade).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Weak<ConnectionState>>> {
-        self.list.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -171,12 +167,12 @@ mod tests {
     const WAIT: Duration = Duration::from_secs(20);
 
     fn evictor(connections_max: usize) -> (Arc<Evictor>, Arc<PortMemory>) {
-        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::noop());
+        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unlisted());
         (Evictor::new(PortLimits { connections_max, first_call_wait: WAIT, idle_wait: None }), memory)
     }
 
     fn add(evictor: &(Arc<Evictor>, Arc<PortMemory>), host: u8) -> Arc<ConnectionState> {
-        let connection = evictor.1.open_connection(Some(SocketAddr::from(([10, 0, 0, host], 1))));
+        let connection = ConnectionState::open(&evictor.1, Some(SocketAddr::from(([10, 0, 0, host], 1))));
         evictor.0.add(&connection);
         connection
     }

@@ -21,13 +21,15 @@
 use std::{
     net::SocketAddr,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Mutex, Weak,
         atomic::{AtomicUsize, Ordering},
     },
 };
 
-use super::connection_state::{ConnectionState, Usage};
-use crate::{support::log_rate_limit::LogRateLimit, telemetry::metrics::UnreadCounters};
+use crate::{
+    support::{locks::lock, log_rate_limit::LogRateLimit},
+    telemetry::metrics::UnreadCounters,
+};
 
 /// Default limit of unread responses and open requests of all clients, in bytes.
 pub(crate) const UNREAD_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -36,6 +38,36 @@ pub(crate) const UNREAD_BYTES_LEAST: usize = 8 * 1024 * 1024;
 /// Shorter answers never wait for memory.
 const LONG_BYTES: usize = 64 * 1024;
 
+/// A connection, as the port's limit sees it.
+pub(super) trait Consumer: Send + Sync {
+    /// The memory that it holds now; `None` once it is aborted, since that memory is free in a moment.
+    fn usage(&self) -> Option<Usage>;
+
+    /// Aborts it, which frees all that it holds.
+    fn abort(&self);
+}
+
+/// The queue of a batch stream, as the port's limit sees it.
+pub(crate) trait StreamQueue: Send + Sync {
+    /// Bytes that wait for the connection.
+    fn bytes(&self) -> usize;
+
+    /// Closes the stream because its client does not read. Its queue is dropped, and only the error is sent.
+    fn close_unread(&self);
+}
+
+/// Memory that one connection holds.
+pub(crate) struct Usage {
+    /// The client's address, if known.
+    pub(super) from: Option<SocketAddr>,
+    /// Bytes that only closing the connection frees: unsent responses that left our queues, and requests.
+    pub(crate) held_bytes: usize,
+    /// Bytes in the queues of its batch streams.
+    pub(crate) queued_bytes: usize,
+    /// The batch stream with the most queued bytes.
+    pub(crate) fullest: Option<Arc<dyn StreamQueue>>,
+}
+
 /// Memory that the connections of a port hold.
 pub(crate) struct PortMemory {
     bytes: AtomicUsize,
@@ -43,7 +75,7 @@ pub(crate) struct PortMemory {
     bytes_max: usize,
     /// Connections whose reading is slowed down at the moment.
     throttled: AtomicUsize,
-    connections: Mutex<Vec<Weak<ConnectionState>>>,
+    connections: Mutex<Vec<Weak<dyn Consumer>>>,
     /// Held while a consumer is chosen and closed, so that two loops don't close two where one is enough.
     enforcing: Mutex<()>,
     closed: UnreadCounters,
@@ -97,30 +129,28 @@ impl PortMemory {
     }
 
     /// Registers a new connection.
-    pub(crate) fn open_connection(self: &Arc<Self>, from: Option<SocketAddr>) -> Arc<ConnectionState> {
-        let connection = ConnectionState::new(Arc::clone(self), from);
+    pub(super) fn add(&self, connection: Weak<dyn Consumer>) {
         let mut connections = lock(&self.connections);
         // Closed connections are removed only when the list would grow. Otherwise each new connection would search them
         // all.
         if connections.len() == connections.capacity() {
             connections.retain(|connection| connection.strong_count() > 0);
         }
-        connections.push(Arc::downgrade(&connection));
-        connection
+        connections.push(connection);
     }
 
     /// Adds to the bytes of unread responses. The caller may hold the lock of a queue, so that nothing is closed here.
-    pub(in crate::net) fn add_responses(&self, bytes: usize) {
+    pub(crate) fn add_responses(&self, bytes: usize) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Subtracts from the bytes of unread responses.
-    pub(in crate::net) fn remove_responses(&self, bytes: usize) {
+    pub(crate) fn remove_responses(&self, bytes: usize) {
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
     /// Changes the bytes of requests.
-    pub(in crate::net) fn count_requests(&self, more: usize, less: usize) {
+    pub(crate) fn count_requests(&self, more: usize, less: usize) {
         self.request_bytes.fetch_add(more, Ordering::Relaxed);
         self.request_bytes.fetch_sub(less, Ordering::Relaxed);
     }
@@ -130,33 +160,32 @@ impl PortMemory {
         while self.bytes() + self.request_bytes() > self.bytes_max {
             let _alone = lock(&self.enforcing);
             let connections: Vec<_> = lock(&self.connections).iter().filter_map(Weak::upgrade).collect();
-            // The memory of an aborted connection is free in a moment.
-            let connections = connections.iter().filter(|connection| !connection.is_aborted());
-            let usages: Vec<_> = connections.map(|connection| (connection.usage(), connection)).collect();
+            let usages: Vec<_> =
+                connections.iter().filter_map(|connection| Some((connection.usage()?, connection.as_ref()))).collect();
             let total: usize = usages.iter().map(|(usage, _)| usage.held_bytes + usage.queued_bytes).sum();
             let most = usages.iter().max_by_key(|(usage, _)| usage.held_bytes + usage.queued_bytes);
             match most {
-                Some((usage, connection)) if total > self.bytes_max => self.close_largest(usage, connection),
+                Some((usage, connection)) if total > self.bytes_max => self.close_largest(usage, *connection),
                 _ => return,
             }
         }
     }
 
-    fn close_largest(&self, usage: &Usage, connection: &ConnectionState) {
+    fn close_largest(&self, usage: &Usage, connection: &dyn Consumer) {
         let stream = usage.fullest.as_ref().filter(|_| usage.queued_bytes > usage.held_bytes);
         let closed = if stream.is_some() { "stream" } else { "connection" };
         if let Some(unsaid) = self.log_limit.check() {
             let bytes = usage.queued_bytes + usage.held_bytes;
-            tracing::warn!(from = ?connection.address(), bytes, closed, unsaid, "a client does not read its answers");
+            tracing::warn!(from = ?usage.from, bytes, closed, unsaid, "a client does not read its answers");
         }
         match stream {
             Some(queue) => {
                 queue.close_unread();
-                self.closed.streams.increment(1);
+                self.closed.streams.inc();
             }
             None => {
                 connection.abort();
-                self.closed.connections.increment(1);
+                self.closed.connections.inc();
             }
         }
     }
@@ -170,70 +199,5 @@ pub(crate) struct Throttled {
 impl Drop for Throttled {
     fn drop(&mut self) {
         self.port.throttled.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::task::Context;
-
-    use bytes::Bytes;
-
-    use super::*;
-    use crate::net::replies::response_stream::{ResponseSender, tests::got};
-
-    const MIB: usize = 1024 * 1024;
-
-    fn memory(mib: usize) -> Arc<PortMemory> {
-        PortMemory::new(mib * MIB, UnreadCounters::noop())
-    }
-
-    fn fill(sender: &ResponseSender, mib: u64) {
-        for operation in 0..mib {
-            sender.answer(operation, got(MIB));
-        }
-        sender.flush();
-    }
-
-    #[test]
-    fn above_the_limit_the_fullest_stream_is_closed_and_its_memory_freed() {
-        let memory = memory(16);
-        let (few, most) = (memory.open_connection(None), memory.open_connection(None));
-        let (patient, mut messages) = ResponseSender::new(&few);
-        let (small, _small) = ResponseSender::new(&most);
-        let (large, _large) = ResponseSender::new(&most);
-        fill(&patient, 6);
-        fill(&small, 2);
-        fill(&large, 7);
-        assert!(!large.is_closed(), "all is within the bound");
-        fill(&patient, 1);
-        fill(&small, 2);
-        assert!(large.is_closed() && !small.is_closed() && !patient.is_closed());
-        assert!(memory.bytes() < 12 * MIB, "{} bytes", memory.bytes());
-        drop((large, _large, small, _small));
-        while messages.try_next().is_some() {}
-        assert_eq!(memory.bytes(), 0);
-    }
-
-    #[test]
-    fn the_connection_that_holds_the_most_is_aborted() {
-        let memory = memory(16);
-        let (calls, streams) = (memory.open_connection(None), memory.open_connection(None));
-        let (sender, _messages) = ResponseSender::new(&streams);
-        fill(&sender, 5);
-        let mut held: Vec<_> = (0..10).map(|_| calls.hold(Bytes::from(vec![7; MIB]))).collect();
-        let context = Context::from_waker(std::task::Waker::noop());
-        assert!(calls.poll_aborted(&context).is_pending());
-        // This is twice the limit, and only one connection is the cause.
-        held.extend((0..20).map(|_| calls.hold(Bytes::from(vec![7; MIB]))));
-        assert!(calls.poll_aborted(&context).is_ready());
-        assert!(streams.poll_aborted(&context).is_pending() && !sender.is_closed());
-        assert_eq!(held[0], vec![7; MIB]);
-        drop(held);
-        assert!(memory.bytes() < 6 * MIB);
     }
 }

@@ -5,13 +5,13 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, Weak},
 };
 
 use kv_core::{error::Error, types::Time, users::Limits};
 
 use super::connection_state::ConnectionState;
-use crate::support::clock;
+use crate::support::{clock, locks::lock};
 
 /// Allowances count in millionths, so that each microsecond adds a whole number at any rate.
 const MILLION: i128 = 1_000_000;
@@ -117,10 +117,6 @@ impl<C: Clock> Meter<C> {
         open.insert(key, Arc::downgrade(connection));
         Ok(())
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -74,7 +74,7 @@ impl CallBacklog {
 }
 
 /// The refusal of an answer for which there is no room yet.
-pub(in crate::net) fn too_many_long_answers() -> Error {
+pub(crate) fn too_many_long_answers() -> Error {
     Error::overloaded("too many long values wait to be sent; ask again a little later", 50)
 }
 

@@ -13,7 +13,7 @@
 use std::{
     collections::VecDeque,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::{self, Waker},
@@ -30,11 +30,12 @@ use kv_core::{
     types::{Generation, NodeId, RequestId, Revision, ShardId, Time},
     watch::{Ask, Changes, ChangesRequest, Event},
 };
-use metrics::{Counter, Gauge};
+use prometheus::{Gauge, IntCounter};
 
 use crate::{
     convert::unexpected_answer,
     net::limits::connection_state::{ConnectionState, Unread},
+    support::locks::lock,
     telemetry::metrics::Metrics,
 };
 
@@ -56,7 +57,7 @@ pub(crate) struct Watches {
     taken: Mutex<(usize, usize)>,
     limits: (usize, usize),
     open: Gauge,
-    pub(crate) histories_lost: Counter,
+    pub(crate) histories_lost: IntCounter,
 }
 
 impl Watches {
@@ -179,7 +180,7 @@ struct HeldBack {
 impl Mailbox {
     /// Opens the mailbox of a watch. The watch must [close](Self::close) it.
     pub(crate) fn open(range: KeyRange, keys_only: bool, backlog: Arc<Backlog>, slot: Slot) -> Arc<Self> {
-        slot.watches.open.increment(1);
+        slot.watches.open.inc();
         let (is_closed, waiting, held_back) = Default::default();
         Arc::new(Self { range, keys_only, backlog, slot, is_closed, waiting, held_back })
     }
@@ -210,7 +211,7 @@ impl Mailbox {
 
     /// Drops all answers, also those that are still to come.
     pub(crate) fn close(&self) {
-        self.slot.watches.open.decrement(1);
+        self.slot.watches.open.dec();
         self.is_closed.store(true, Ordering::Relaxed);
         *lock(&self.waiting) = Default::default();
     }
@@ -341,10 +342,6 @@ impl Poll {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use kv_core::{
@@ -387,8 +384,8 @@ mod tests {
     #[test]
     fn a_long_change_for_many_watchers_is_put_off_for_a_while_and_closes_none() {
         let (memory, watches) =
-            (PortMemory::new(8 * MIB, UnreadCounters::noop()), Watches::new(1_000, &Metrics::new()));
-        let connections: Vec<_> = (0..20).map(|_| memory.open_connection(None)).collect();
+            (PortMemory::new(8 * MIB, UnreadCounters::unlisted()), Watches::new(1_000, &Metrics::new()));
+        let connections: Vec<_> = (0..20).map(|_| ConnectionState::open(&memory, None)).collect();
         let open = |connection| {
             Mailbox::open(KeyRange::default(), false, Backlog::new(Some(connection)), watches.slot(1).unwrap())
         };
@@ -405,9 +402,9 @@ mod tests {
 
     #[test]
     fn a_full_backlog_drops_answers_and_a_closed_mailbox_frees_them() {
-        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::noop());
+        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unlisted());
         let (backlog, watches) =
-            (Backlog::new(Some(&memory.open_connection(None))), Watches::new(1_000, &Metrics::new()));
+            (Backlog::new(Some(&ConnectionState::open(&memory, None))), Watches::new(1_000, &Metrics::new()));
         let mailbox = Mailbox::open(KeyRange::default(), false, backlog, watches.slot(12).unwrap());
         let changes = long_change();
         for _ in 0..12 {

@@ -5,5 +5,7 @@
 
 pub(crate) mod call_backlog;
 pub(crate) mod mailbox;
+#[cfg(test)]
+mod memory_tests;
 pub(crate) mod pending_charge;
 pub(crate) mod response_stream;

@@ -4,7 +4,7 @@ use std::{
     collections::VecDeque,
     pin::Pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::{Context, Poll, Waker},
@@ -25,7 +25,11 @@ use super::{
     mailbox,
     pending_charge::PendingCharge,
 };
-use crate::{convert::answer_to_result, net::limits::connection_state::ConnectionState};
+use crate::{
+    convert::answer_to_result,
+    net::limits::{connection_state::ConnectionState, memory::StreamQueue},
+    support::locks::lock,
+};
 
 /// Unsent bytes of one stream. Above it the stream is closed and its queue dropped, since its client does not read.
 /// `memory.rs` bounds all streams of a port together.
@@ -67,7 +71,7 @@ impl ResponseSender {
             outstanding: AtomicUsize::new(0),
             waiting: Mutex::default(),
         });
-        connection.add_stream(&queue);
+        connection.add_stream(Arc::<ResponseQueue>::downgrade(&queue));
         let (is_from_node, takes_map_changes) = Default::default();
         (Arc::new(Self { queue: Arc::clone(&queue), is_from_node, takes_map_changes }), ResponseStream { queue })
     }
@@ -103,7 +107,7 @@ impl ResponseSender {
     pub(crate) fn answer(&self, operation: u64, result: Result<Answer, Error>) -> bool {
         let is_of_a_range = matches!(result, Ok(Answer::Page(_) | Answer::Changes(_)));
         let mut result = answer_to_result(operation, result);
-        let mut waiting = self.queue.lock();
+        let mut waiting = lock(&self.queue.waiting);
         if is_of_a_range {
             let (bytes, connection) = (result.encoded_len(), &self.queue.connection);
             let unsent = waiting.range_bytes + waiting.bytes + connection.held_bytes();
@@ -120,16 +124,18 @@ impl ResponseSender {
     /// Keeps the result that another node has given, until [`Self::flush`].
     pub(crate) fn pass(&self, operation: u64, result: Result<v1::result::Result, Error>) {
         match result {
-            Ok(result) => {
-                self.queue.lock().results.push(v1::Result { id: operation, result: Some(result), denied: false })
-            }
+            Ok(result) => lock(&self.queue.waiting).results.push(v1::Result {
+                id: operation,
+                result: Some(result),
+                denied: false,
+            }),
             Err(error) => drop(self.answer(operation, Err(error))),
         }
     }
 
     /// Sends all kept results, in as few messages as possible.
     pub(crate) fn flush(&self) {
-        let mut waiting = self.queue.lock();
+        let mut waiting = lock(&self.queue.waiting);
         let mut message = std::mem::take(&mut waiting.results);
         waiting.range_bytes = 0;
         // It is woken without the lock, which the connection's loop needs at once.
@@ -156,35 +162,35 @@ impl ResponseSender {
     /// Sends a changed map.
     pub(crate) fn push_map(&self, map: v1::ShardMap) {
         let bytes = map.encoded_len();
-        self.queue.send(&mut self.queue.lock(), Vec::new(), Some(map), bytes);
+        self.queue.send(&mut lock(&self.queue.waiting), Vec::new(), Some(map), bytes);
         self.queue.connection.port_memory().enforce_limit();
     }
 
     /// Sends the first message.
     pub(crate) fn welcome(&self, welcome: v1::Welcome) {
         let message = Ok(v1::BatchResponseMessage { message: Some(Message::Welcome(welcome)) });
-        self.queue.lock().push(Outgoing { message, results: 0, bytes: 0 });
+        lock(&self.queue.waiting).push(Outgoing { message, results: 0, bytes: 0 });
     }
 
     /// Ends the stream, with an error if there is one. Flushed messages are still sent.
     pub(crate) fn close(&self, reason: Option<Status>) {
-        self.queue.lock().end(reason);
+        lock(&self.queue.waiting).end(reason);
     }
 
     /// Whether the stream is closed or its client gone.
     pub(crate) fn is_closed(&self) -> bool {
-        self.queue.lock().has_ended
+        lock(&self.queue.waiting).has_ended
     }
 }
 
 impl Drop for ResponseSender {
     fn drop(&mut self) {
-        self.queue.lock().end(None);
+        lock(&self.queue.waiting).end(None);
     }
 }
 
 /// Queue between the sender and the connection.
-pub(crate) struct ResponseQueue {
+struct ResponseQueue {
     connection: Arc<ConnectionState>,
     outstanding: AtomicUsize,
     waiting: Mutex<Waiting>,
@@ -229,17 +235,17 @@ impl Waiting {
     }
 }
 
+impl StreamQueue for ResponseQueue {
+    fn bytes(&self) -> usize {
+        lock(&self.waiting).bytes
+    }
+
+    fn close_unread(&self) {
+        self.clear(&mut lock(&self.waiting), Some(Status::resource_exhausted("the client does not read its answers")));
+    }
+}
+
 impl ResponseQueue {
-    /// Bytes that wait for the connection.
-    pub(crate) fn bytes(&self) -> usize {
-        self.lock().bytes
-    }
-
-    /// Closes the stream because its client does not read. Its queue is dropped, and only the error is sent.
-    pub(crate) fn close_unread(&self) {
-        self.clear(&mut self.lock(), Some(Status::resource_exhausted("the client does not read its answers")));
-    }
-
     fn clear(&self, waiting: &mut Waiting, reason: Option<Status>) {
         self.connection.remove_queued(waiting.bytes);
         waiting.bytes = 0;
@@ -261,10 +267,6 @@ impl ResponseQueue {
         let message = Ok(v1::BatchResponseMessage { message: Some(Message::Batch(batch)) });
         waiting.push(Outgoing { message, results: count, bytes });
     }
-
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// The receiving half, polled by the connection. Dropping it ends the stream.
@@ -276,7 +278,7 @@ impl Stream for ResponseStream {
     type Item = Result<v1::BatchResponseMessage, Status>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let mut waiting = self.queue.lock();
+        let mut waiting = lock(&self.queue.waiting);
         let Some(outgoing) = waiting.messages.pop_front() else {
             if waiting.has_ended {
                 return Poll::Ready(None);
@@ -294,7 +296,7 @@ impl Stream for ResponseStream {
 
 impl Drop for ResponseStream {
     fn drop(&mut self) {
-        self.queue.clear(&mut self.queue.lock(), None);
+        self.queue.clear(&mut lock(&self.queue.waiting), None);
     }
 }
 
@@ -307,7 +309,7 @@ pub(crate) struct OpenStreams {
 impl OpenStreams {
     /// Adds a stream and removes closed ones.
     pub(crate) fn add(&self, sender: &Arc<ResponseSender>) {
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = lock(&self.open);
         open.retain(|sender| sender.strong_count() > 0);
         open.push(Arc::downgrade(sender));
     }
@@ -322,7 +324,7 @@ impl OpenStreams {
     /// Calls `work` for each open stream.
     pub(crate) fn each(&self, work: impl FnMut(Arc<ResponseSender>)) {
         let open: Vec<_> = {
-            let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+            let open = lock(&self.open);
             open.iter().filter_map(Weak::upgrade).collect()
         };
         open.into_iter().for_each(work);
@@ -357,7 +359,10 @@ pub(crate) mod tests {
     }
 
     fn open() -> (Arc<ResponseSender>, ResponseStream) {
-        ResponseSender::new(&PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::noop()).open_connection(None))
+        ResponseSender::new(&ConnectionState::open(
+            &PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unlisted()),
+            None,
+        ))
     }
 
     fn results(message: Option<Result<v1::BatchResponseMessage, Status>>) -> usize {
@@ -427,8 +432,8 @@ pub(crate) mod tests {
 
     #[test]
     fn long_pages_of_many_shards_are_refused_before_their_stream_is_closed() {
-        let memory = PortMemory::new(8 << 20, UnreadCounters::noop());
-        let (sender, mut messages) = ResponseSender::new(&memory.open_connection(None));
+        let memory = PortMemory::new(8 << 20, UnreadCounters::unlisted());
+        let (sender, mut messages) = ResponseSender::new(&ConnectionState::open(&memory, None));
         for _round in 0..2 {
             (0..64).for_each(|operation| _ = sender.answer(operation, page(1_000_000)));
             sender.flush();

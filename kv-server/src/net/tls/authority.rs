@@ -18,7 +18,10 @@ use rcgen::{
 use rustls::pki_types::{CertificateDer, ServerName};
 use tempfile::NamedTempFile;
 
-use super::{DAY, NODE_NAME, issuer::Issuer, keys::expiry};
+use super::{
+    issuer::Issuer,
+    keys::{DAY, NODE_NAME, expiry},
+};
 use crate::support::stop::{Failure, Trouble};
 
 const AUTHORITY_DAYS: u32 = 3_650;

@@ -21,7 +21,26 @@ use rustls::{
 };
 use x509_parser::{certificate::X509Certificate, error::X509Error, time::ASN1Time};
 
-use super::{ClientCertificates, Credentials, NODE_NAME, TlsConfig};
+use super::settings::{ClientCertificates, TlsConfig};
+
+/// The DNS name that makes a certificate that of a node.
+pub const NODE_NAME: &str = "kv-node";
+pub(super) const DAY: Duration = Duration::from_secs(24 * 3_600);
+
+/// The proof that a caller has given of who it is.
+#[derive(Clone, Debug)]
+pub(crate) enum Credentials {
+    /// It speaks no TLS.
+    Plain,
+    /// It has shown no certificate.
+    Anonymous,
+    /// Its certificate is not valid, for this reason.
+    Invalid(String),
+    /// It has a valid certificate that is not a node's, with its common name if a user could have that.
+    Client(Option<String>),
+    /// It has this valid certificate of a node.
+    Node(CertificateDer<'static>),
+}
 
 /// The contents of the files.
 #[derive(PartialEq, Eq)]

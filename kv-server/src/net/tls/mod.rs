@@ -9,45 +9,28 @@ mod keys;
 mod settings;
 
 use std::{
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, Mutex, OnceLock},
     time::{Duration, Instant, SystemTime},
 };
 
 use kv_client::transport::names;
-use metrics::Gauge;
-use rustls::pki_types::CertificateDer;
+use prometheus::Gauge;
 use tokio::{task::spawn_blocking, time::sleep};
 
-use self::keys::{Files, Keys};
+use self::keys::{DAY, Files, Keys};
+use crate::{support::locks::lock, telemetry::metrics::Metrics};
+
+pub(crate) use self::keys::Credentials;
 pub use self::{
     authority::{Authority, Issued},
+    keys::NODE_NAME,
     settings::{ClientCertificates, TlsConfig, TlsMode},
 };
-use crate::telemetry::metrics::Metrics;
-
-/// The DNS name that makes a certificate that of a node.
-pub const NODE_NAME: &str = "kv-node";
 
 /// Pause between two looks at the files.
 const LOOK_PAUSE: Duration = Duration::from_secs(1);
-const DAY: Duration = Duration::from_secs(24 * 3_600);
 /// With fewer days left, the node warns once a day.
 const WARNING_DAYS: f64 = 14.0;
-
-/// The proof that a caller has given of who it is.
-#[derive(Clone, Debug)]
-pub(crate) enum Credentials {
-    /// It speaks no TLS.
-    Plain,
-    /// It has shown no certificate.
-    Anonymous,
-    /// Its certificate is not valid, for this reason.
-    Invalid(String),
-    /// It has a valid certificate that is not a node's, with its common name if a user could have that.
-    Client(Option<String>),
-    /// It has this valid certificate of a node.
-    Node(CertificateDer<'static>),
-}
 
 /// The certificates of a running node.
 pub(crate) struct NodeTls {
@@ -76,7 +59,7 @@ impl NodeTls {
 
     /// The version for new connections.
     pub(crate) fn keys(&self) -> Arc<Keys> {
-        Arc::clone(&self.keys.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&lock(&self.keys))
     }
 
     /// Notes the host that clients are told. If the certificate names it, later ones must too.
@@ -125,7 +108,7 @@ impl NodeTls {
 
     /// Reads the files again, and returns whether they have changed. It waits for the disk.
     pub(crate) fn reload(&self) -> Result<bool, String> {
-        let _alone = self.reloading.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = lock(&self.reloading);
         let files = Files::read(&self.config)?;
         if files == self.keys().files {
             return Ok(false);
@@ -137,7 +120,7 @@ impl NodeTls {
                 self.config.certificate.display()
             ));
         }
-        *self.keys.lock().unwrap_or_else(PoisonError::into_inner) = keys;
+        *lock(&self.keys) = keys;
         Ok(true)
     }
 
@@ -168,7 +151,7 @@ impl NodeTls {
             let reloaded = spawn_blocking(move || tls.reload()).await.unwrap_or_else(|error| Err(error.to_string()));
             failures = if reloaded.is_ok() { 0 } else { failures + 1 };
             // One failure is no news: a certificate and its key are replaced one after the other.
-            unusable.set(u8::from(failures > 1));
+            unusable.set(u8::from(failures > 1).into());
             match reloaded {
                 Ok(true) => {
                     warned = None;

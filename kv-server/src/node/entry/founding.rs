@@ -11,7 +11,7 @@ use kv_core::{
 use crate::{
     config::Config,
     disk::DataDirectory,
-    node::entry::Membership,
+    node::entry::known_cluster::Membership,
     peers::Peers,
     shared::Shared,
     support::stop::{Failure, Trouble},
@@ -31,7 +31,7 @@ impl Founding {
     ///
     /// # Errors
     /// If the configuration contradicts the directory or is invalid.
-    pub(in crate::node) fn begin(
+    pub(super) fn begin(
         config: &Config,
         directory: DataDirectory,
         entropy: u128,
@@ -39,7 +39,7 @@ impl Founding {
     ) -> Result<Self, Failure> {
         let record = directory.identity().and_then(|identity| identity.record.as_ref());
         let start = FounderStart {
-            node: shared.node(),
+            node: shared.identity.node(),
             settings: record.map_or_else(|| config.founding(), |record| settings(config, record)),
             zone: config.zone.clone(),
             weight: config.weight,
@@ -52,32 +52,32 @@ impl Founding {
             let trouble = if was_used { Trouble::DataDirectory } else { Trouble::Configuration };
             Failure::new(trouble, error.message().to_owned())
         })?;
-        shared.set_incarnation(founder.identity().incarnation);
+        shared.identity.set_incarnation(founder.identity().incarnation);
         // The low half reveals nothing about the incarnation, which is a hash of the whole.
-        shared.starts.count_start(&directory, entropy as u64)?;
+        shared.peering.starts.count_start(&directory, entropy as u64)?;
         Ok(Self { founder, directory, shared: Arc::clone(shared), first })
     }
 
-    pub(in crate::node) fn membership(&self) -> Result<Option<Membership>, Failure> {
+    pub(super) fn membership(&self) -> Result<Option<Membership>, Failure> {
         let Some(identity) = self.directory.identity() else { return Ok(None) };
         let Some(record) = identity.record.clone() else { return Ok(None) };
         Membership::read(&self.directory, identity.node, record, None).map(Some)
     }
 
     /// Carries out the outputs from the start. Returns `true` once the cluster is founded.
-    pub(in crate::node) fn first(&mut self, peers: &Peers) -> bool {
+    pub(super) fn first(&mut self, peers: &Peers) -> bool {
         let outputs = std::mem::take(&mut self.first);
         self.perform(outputs, peers)
     }
 
     /// Handles a tick.
-    pub(in crate::node) fn tick(&mut self, peers: &Peers) -> bool {
+    pub(super) fn tick(&mut self, peers: &Peers) -> bool {
         let outputs = self.founder.tick();
         self.perform(outputs, peers)
     }
 
     /// Handles a message.
-    pub(in crate::node) fn message(&mut self, from: NodeId, message: FoundingMessage, peers: &Peers) -> bool {
+    pub(super) fn message(&mut self, from: NodeId, message: FoundingMessage, peers: &Peers) -> bool {
         let outputs = self.founder.message(from, message);
         self.perform(outputs, peers)
     }
@@ -94,14 +94,14 @@ impl Founding {
                             self.shared.stop.failed(error.into());
                             return false;
                         }
-                        self.shared.set_incarnation(self.founder.identity().incarnation);
+                        self.shared.identity.set_incarnation(self.founder.identity().incarnation);
                         outputs.extend(self.founder.persisted());
                     }
                     // The record is in the directory by now.
                     FounderOutput::Founded(_) => is_founded = true,
                     FounderOutput::Waiting(reason) => {
                         tracing::info!(%reason, "the cluster is not founded yet");
-                        self.shared.set_unready(Some(reason));
+                        self.shared.lifecycle.set_unready(Some(reason));
                     }
                     FounderOutput::Stop(sentence) => {
                         let is_mistake = self.founder.is_misconfigured();

@@ -26,7 +26,7 @@ use crate::{
     config::Config,
     convert::{UNKNOWN_CALL, id_to_wire},
     disk::DataDirectory,
-    node::entry::Membership,
+    node::entry::known_cluster::Membership,
     shared::{Shared, inbox::Event},
     support::stop::{Failure, Trouble},
 };
@@ -51,7 +51,7 @@ impl Joining {
     ///
     /// # Errors
     /// If the disk fails.
-    pub(in crate::node) fn begin(
+    pub(super) fn begin(
         config: &Config,
         mut directory: DataDirectory,
         entropy: u128,
@@ -59,7 +59,7 @@ impl Joining {
         own: &NodeDescription,
     ) -> Result<Self, Failure> {
         // The low half reveals nothing about the incarnation, which is a hash of the whole.
-        shared.starts.count_start(&directory, entropy as u64)?;
+        shared.peering.starts.count_start(&directory, entropy as u64)?;
         let file = match directory.joiner() {
             Some(file) => file.clone(),
             None => {
@@ -68,28 +68,28 @@ impl Joining {
                 file
             }
         };
-        shared.set_incarnation(file.incarnation);
+        shared.identity.set_incarnation(file.incarnation);
         if file.admittance.is_none() {
-            shared.set_unready(Some("the node asks the cluster to take it in".to_owned()));
+            shared.lifecycle.set_unready(Some("the node asks the cluster to take it in".to_owned()));
         }
         let incarnation = id_to_wire(file.incarnation.0);
-        let request = v1::JoinRequest { incarnation, level: shared.level.0, ..membership::join_request(own) };
+        let request = v1::JoinRequest { incarnation, level: shared.identity.level.0, ..membership::join_request(own) };
         Ok(Self { directory, shared: Arc::clone(shared), file, ask: config.join.clone(), request })
     }
 
-    pub(in crate::node) fn membership(&self) -> Result<Option<Membership>, Failure> {
+    pub(super) fn membership(&self) -> Result<Option<Membership>, Failure> {
         let Some(Admittance { node, record, map }) = self.file.admittance.clone() else { return Ok(None) };
         Membership::read(&self.directory, node, record, Some(map)).map(Some)
     }
 
     /// Begins to ask.
-    pub(in crate::node) fn ask(&self) {
-        let (shared, addresses, request) = (Arc::clone(&self.shared), self.ask.clone(), self.request.clone());
-        self.shared.spawn("the request to join", async move { ask_all(&shared, &addresses, &request).await });
+    pub(super) fn ask(&self) {
+        let (addresses, request) = (self.ask.clone(), self.request.clone());
+        self.shared.spawn("the request to join", |shared| async move { ask_all(&shared, &addresses, &request).await });
     }
 
     /// Stores the answer. True if it is one, and is on the disk.
-    pub(in crate::node) fn admitted(&mut self, admittance: Admittance) -> bool {
+    pub(super) fn admitted(&mut self, admittance: Admittance) -> bool {
         if self.file.admittance.is_some() {
             return false;
         }
@@ -114,7 +114,7 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
         let life =
             answer.as_ref().map_or_else(|_| Life::default(), |told| Life { number: told.life, run: told.life_run });
         let users = answer.as_ref().map(|told| told.users.clone()).unwrap_or_default();
-        match answer.and_then(|response| membership::admittance(response, shared.incarnation())) {
+        match answer.and_then(|response| membership::admittance(response, shared.identity.incarnation())) {
             Ok(admittance) => match store_first(shared, life, users).await {
                 Ok(true) => {
                     tracing::info!(node = %admittance.node, %address, "the cluster has admitted this node");
@@ -137,7 +137,7 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
         let sentence = format!("waiting to join the cluster; {}", list.join("; "));
         if sentence != waiting {
             tracing::info!(reason = %sentence, "the node has not joined yet");
-            shared.set_unready(Some(sentence.clone()));
+            shared.lifecycle.set_unready(Some(sentence.clone()));
             waiting = sentence;
         }
         sleep(PAUSE).await;
@@ -148,10 +148,10 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
 async fn store_first(shared: &Shared, life: Life, users: Bytes) -> Result<bool, Failure> {
     if !users.is_empty() {
         let users = Arc::new(Users::decode(users).unwrap_or_else(|_| Users::locked()));
-        shared.enforce(Arc::clone(&users))?;
-        if !shared.store_users(users).await? {
+        shared.security.enforce(Arc::clone(&users))?;
+        if !shared.security.users.store_now(users, &shared.clients).await? {
             return Ok(false);
         }
     }
-    Ok(shared.starts.join(life).await?)
+    Ok(shared.peering.starts.join(life).await?)
 }

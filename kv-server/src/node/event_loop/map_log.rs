@@ -6,7 +6,7 @@ use kv_core::{
 };
 
 /// Logs the changes that a new map brings to node `own`. `before` is `None` at its start.
-pub(in crate::node) fn log_changes(own: NodeId, before: Option<&CheckedMap>, map: &ShardMap) {
+pub(super) fn log_changes(own: NodeId, before: Option<&CheckedMap>, map: &ShardMap) {
     let has_new_zone = |node: &&NodeDescription| {
         before.and_then(|before| before.node(node.node)).is_none_or(|known| known.zone != node.zone)
     };

@@ -4,7 +4,10 @@ use std::fmt::{self, Display};
 
 use kv_core::io::Notice;
 
-use crate::shared::Shared;
+use crate::{
+    shared::{peering::Peering, view::ClusterView},
+    telemetry::metrics::Metrics,
+};
 
 /// A list as one log field.
 struct Listed(Vec<String>);
@@ -16,12 +19,12 @@ impl Display for Listed {
 }
 
 /// Logs a notice. Notices about leaders also update the known leaders.
-pub(crate) fn log_notice(notice: &Notice, shared: &Shared) {
+pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering, metrics: &Metrics) {
     match notice {
-        Notice::Role { shard, leads, leader, .. } => shared.leaders.replica_reports(*shard, *leads, *leader),
+        Notice::Role { shard, leads, leader, .. } => view.leaders.replica_reports(*shard, *leads, *leader),
         // No replica here hears a leader any more, and the last known one may be gone.
         Notice::Quarantined { shard, .. } | Notice::ReplicaRemoved { shard, .. } => {
-            shared.leaders.replica_reports(*shard, false, None)
+            view.leaders.replica_reports(*shard, false, None)
         }
         _ => {}
     }
@@ -44,11 +47,11 @@ pub(crate) fn log_notice(notice: &Notice, shared: &Shared) {
             tracing::warn!(%shard, %reason, "a replica takes its state from a peer");
         }
         Notice::MarkSkipped { shard, index } => {
-            shared.metrics.mark_skipped(*shard);
+            metrics.mark_skipped(*shard);
             tracing::debug!(%shard, %index, "a replica was too busy with a checkpoint for a mark");
         }
         Notice::Diverged { shard, index, own, majority, held_by } => {
-            shared.metrics.state_replaced(*shard);
+            metrics.state_replaced(*shard);
             let held_by = Listed(held_by.iter().map(|node| format!("n{node}")).collect());
             tracing::error!(
                 %shard, %index, digest = %own, majority = %majority, %held_by,
@@ -69,9 +72,9 @@ pub(crate) fn log_notice(notice: &Notice, shared: &Shared) {
         Notice::Refused { from, shard, reason } => {
             let what = shard.map_or_else(|| "the map, or several shards".to_owned(), |shard| format!("shard {shard}"));
             if notice.may_follow_a_change() {
-                shared.refused_messages.misfit(*from, reason, &what, shared.map_version(), &shared.metrics);
+                peering.refused_messages.mismatch(*from, reason, &what, view.map_version(), metrics);
             } else {
-                shared.refused_messages.refused(*from, reason, &what, &shared.metrics);
+                peering.refused_messages.refused(*from, reason, &what, metrics);
             }
         }
         Notice::LogStalled => {

@@ -1,9 +1,12 @@
 //! Requests that the node has taken and not answered yet.
 
-use kv_core::types::{RequestId, ShardId, Time};
+use kv_core::{
+    io::Request,
+    types::{RequestId, ShardId, Time},
+};
 use tokio::sync::oneshot;
 
-use crate::{net::replies::response_stream::ReplyTo, telemetry::metrics::Method};
+use crate::{convert::method_of, net::replies::response_stream::ReplyTo, telemetry::metrics::Method};
 
 /// A request that waits for its result.
 pub(crate) struct Pending {
@@ -18,6 +21,11 @@ pub(crate) struct Pending {
 }
 
 impl Pending {
+    /// The record of a request that has been waiting since `since`.
+    pub(super) fn new(reply_to: ReplyTo, request: &Request, since: Time) -> Self {
+        Self { reply_to, method: method_of(&request.operation), shard: request.shard, since }
+    }
+
     /// Whether the event loop counts the response. A single call is counted where it is handled as a whole, and a
     /// forwarded operation at the node that forwarded it.
     pub(crate) fn is_counted_here(&self) -> bool {
@@ -29,12 +37,12 @@ impl Pending {
 /// duplicate or stray result never reaches another request.
 #[derive(Default)]
 pub(crate) struct PendingRequests {
-    places: Vec<Place>,
+    slots: Vec<Slot>,
     free: Vec<usize>,
 }
 
 #[derive(Default)]
-struct Place {
+struct Slot {
     uses: u32,
     pending: Option<Pending>,
 }
@@ -42,29 +50,29 @@ struct Place {
 impl PendingRequests {
     /// Adds a request and assigns its id.
     pub(crate) fn add(&mut self, pending: Pending) -> RequestId {
-        let place = self.free.pop().unwrap_or_else(|| {
-            self.places.push(Place::default());
-            self.places.len() - 1
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.slots.push(Slot::default());
+            self.slots.len() - 1
         });
-        let taken = &mut self.places[place];
+        let taken = &mut self.slots[slot];
         // Numbers with the highest bit are those of the core.
         taken.uses = taken.uses % (u32::MAX >> 1) + 1;
         taken.pending = Some(pending);
-        RequestId(u64::from(taken.uses) << 32 | place as u64)
+        RequestId(u64::from(taken.uses) << 32 | slot as u64)
     }
 
     /// Removes a request, to answer it.
     pub(crate) fn take(&mut self, id: RequestId) -> Option<Pending> {
-        let place = (id.0 & u64::from(u32::MAX)) as usize;
-        let taken = self.places.get_mut(place).filter(|place| u64::from(place.uses) == id.0 >> 32)?;
+        let slot = (id.0 & u64::from(u32::MAX)) as usize;
+        let taken = self.slots.get_mut(slot).filter(|slot| u64::from(slot.uses) == id.0 >> 32)?;
         let pending = taken.pending.take()?;
-        self.free.push(place);
+        self.free.push(slot);
         Some(pending)
     }
 
     /// Takes all requests that wait for changes, to answer them early. Their later results go nowhere.
     pub(crate) fn take_polls(&mut self) -> Vec<Pending> {
-        let waiting = self.places.iter_mut().filter_map(|place| place.pending.as_mut());
+        let waiting = self.slots.iter_mut().filter_map(|slot| slot.pending.as_mut());
         let take = |pending: &mut Pending| {
             let reply_to = std::mem::replace(&mut pending.reply_to, ReplyTo::Call(oneshot::channel().0));
             Pending { reply_to, ..*pending }
@@ -74,7 +82,7 @@ impl PendingRequests {
 
     /// Number of pending requests.
     pub(crate) fn len(&self) -> usize {
-        self.places.len() - self.free.len()
+        self.slots.len() - self.free.len()
     }
 }
 
@@ -100,7 +108,7 @@ mod tests {
         assert!(requests.take(RequestId(0)).is_none(), "an answer to nobody");
         let third = requests.add(pending());
         assert_ne!(third, first);
-        assert!(requests.take(first).is_none(), "the place is the third's by now");
+        assert!(requests.take(first).is_none(), "the slot is the third's by now");
         assert_eq!(requests.len(), 2);
         assert!(requests.take(third).is_some());
     }

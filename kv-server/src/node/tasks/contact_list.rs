@@ -31,11 +31,15 @@ const ANSWER_WAIT: Duration = Duration::from_secs(5);
 
 /// Looks for the cluster for as long as the node runs. `own` is this node's request, without an incarnation.
 pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, own: v1::JoinRequest) {
-    if shared.level < Level::MEMBERS || contacts.is_empty() {
+    if shared.identity.level < Level::MEMBERS || contacts.is_empty() {
         return;
     }
-    shared.founded.cancelled().await;
-    let request = v1::JoinRequest { incarnation: id_to_wire(shared.incarnation().0), level: shared.level.0, ..own };
+    shared.identity.until_founded().await;
+    let request = v1::JoinRequest {
+        incarnation: id_to_wire(shared.identity.incarnation().0),
+        level: shared.identity.level.0,
+        ..own
+    };
     let mut was_lost = false;
     for contact in contacts.iter().cycle() {
         sleep(LOOK_PAUSE).await;
@@ -50,7 +54,7 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
             Ok(response) => {
                 if let Some(Ok(map)) = response.map.map(checked_map_from_wire) {
                     tracing::info!(%contact, "no known peer answers; the node takes the map from a configured address");
-                    // A person vouches for it, so it counts as that of a node that can change the map anyway.
+                    // The operator has configured this address, so the core may trust the map like one from the meta shard.
                     let message = PeerMessage::MapTell(map);
                     shared.inbox.push(Event::Input(Input::Peer { from: trusted, message }));
                 }
@@ -67,10 +71,10 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
 /// If there are peers and none answers: a node with a replica of the meta shard. A link that was cut on request is no
 /// reason to look for others.
 fn whom_to_trust(shared: &Shared) -> Option<NodeId> {
-    let map = shared.known_map().ok()?;
-    let own = shared.node();
+    let map = shared.view.known_map().ok()?;
+    let own = shared.identity.node();
     let mut others = map.map().nodes.iter().filter(|node| node.node != own);
-    if shared.starts.is_any_answering() || others.any(|node| !shared.links.allows(own, node.node)) {
+    if shared.peering.starts.is_any_answering() || others.any(|node| !shared.peering.links.allows(own, node.node)) {
         return None;
     }
     meta_node(&map, own)

@@ -16,8 +16,11 @@ use kv_core::{
 use crate::{
     disk::{KeyIndex, RealFiles},
     node::threads::checkpoint_jobs::JobReceiver,
-    shared::{Shared, inbox::Event},
-    support::stop::Trouble,
+    shared::{
+        identity::NodeIdentity,
+        inbox::{Event, Inbox},
+    },
+    support::stop::{Stop, Trouble},
 };
 
 /// Starts the thread. It ends when the sender of jobs is dropped, or after its current step if the node is killed.
@@ -25,19 +28,22 @@ pub(crate) fn start(
     files: RealFiles,
     store: KeyIndex,
     jobs: JobReceiver,
-    shared: Arc<Shared>,
+    identity: &NodeIdentity,
+    inbox: Arc<Inbox>,
+    stop: Arc<Stop>,
 ) -> std::io::Result<JoinHandle<()>> {
-    thread::Builder::new().name(format!("checkpoint-{}", shared.node())).spawn(move || {
-        let _span = shared.span().entered();
+    let span = identity.span();
+    thread::Builder::new().name(format!("checkpoint-{}", identity.node())).spawn(move || {
+        let _span = span.entered();
         let mut worker = Worker::new(files, store);
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&mut worker, &jobs, &shared))) {
-            shared.stop.panicked("the checkpoint thread", panic.as_ref());
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&mut worker, &jobs, &inbox, &stop))) {
+            stop.panicked("the checkpoint thread", panic.as_ref());
         }
     })
 }
 
-fn run(worker: &mut Worker<RealFiles, KeyIndex>, jobs: &JobReceiver, shared: &Shared) {
-    while !shared.stop.is_abrupt() {
+fn run(worker: &mut Worker<RealFiles, KeyIndex>, jobs: &JobReceiver, inbox: &Inbox, stop: &Stop) {
+    while !stop.is_abrupt() {
         if worker.is_idle() {
             let Ok(job) = jobs.recv() else { return };
             worker.submit(job);
@@ -51,10 +57,10 @@ fn run(worker: &mut Worker<RealFiles, KeyIndex>, jobs: &JobReceiver, shared: &Sh
         }
         for event in worker.step().events {
             if let CheckpointEvent::DiskFailed { reason } = event {
-                shared.stop.fail(Trouble::Disk, reason);
+                stop.fail(Trouble::Disk, reason);
                 return;
             }
-            shared.inbox.push(Event::Input(Input::Checkpoint(Box::new(event))));
+            inbox.push(Event::Input(Input::Checkpoint(Box::new(event))));
         }
     }
 }

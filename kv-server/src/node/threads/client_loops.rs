@@ -21,7 +21,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::shared::Shared;
+use crate::shared::identity::NodeIdentity;
 
 /// The first loop counts as hung if it has not run a task after this time. The others notice that within twice as long.
 const HUNG_AFTER: Duration = Duration::from_millis(500);
@@ -34,22 +34,23 @@ pub(crate) struct ClientLoops {
 }
 
 impl ClientLoops {
-    /// Starts so many loops beside the first, and gives their runtimes to `shared`.
-    pub(crate) fn start(&mut self, count: usize, first: &Handle, shared: &Shared) -> io::Result<()> {
+    /// Starts so many loops beside the first, and returns their runtimes.
+    pub(crate) fn start(&mut self, count: usize, first: &Handle, identity: &NodeIdentity) -> io::Result<Vec<Handle>> {
         let mut handles = Vec::new();
         for _ in 0..count {
             let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
             runtime.spawn(stand_still_with(first.clone()));
             handles.push(runtime.handle().clone());
-            let (span, end) = (shared.span(), self.end.clone());
-            self.threads.push(thread::Builder::new().name(format!("clients-{}", shared.node())).spawn(move || {
-                let _span = span.entered();
-                runtime.block_on(end.cancelled());
-                runtime.shutdown_background();
-            })?);
+            let (span, end) = (identity.span(), self.end.clone());
+            self.threads.push(thread::Builder::new().name(format!("clients-{}", identity.node())).spawn(
+                move || {
+                    let _span = span.entered();
+                    runtime.block_on(end.cancelled());
+                    runtime.shutdown_background();
+                },
+            )?);
         }
-        shared.client_loops.get_or_init(|| handles);
-        Ok(())
+        Ok(handles)
     }
 
     /// Ends all loops, and drops their connections and tasks.

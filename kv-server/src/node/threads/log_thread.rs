@@ -17,9 +17,8 @@ use kv_core::{
 
 use crate::{
     disk::RealLog,
-    node::slow_operations::SlowSteps,
     shared::{Shared, inbox::Event},
-    support::stop::Failure,
+    support::{slow_steps::SlowSteps, stop::Failure},
 };
 
 /// A longer sync is logged, including the wait for a new segment. It delays writes, but not heartbeats.
@@ -31,8 +30,8 @@ pub(crate) fn start(
     batches: mpsc::Receiver<LogBatch>,
     shared: Arc<Shared>,
 ) -> std::io::Result<JoinHandle<()>> {
-    thread::Builder::new().name(format!("log-{}", shared.node())).spawn(move || {
-        let _span = shared.span().entered();
+    thread::Builder::new().name(format!("log-{}", shared.identity.node())).spawn(move || {
+        let _span = shared.identity.span().entered();
         let ran = catch_unwind(AssertUnwindSafe(|| run(&mut log, &batches, &shared)));
         match ran {
             Ok(Ok(())) => {}

@@ -10,7 +10,10 @@ use tonic::Code;
 
 use super::*;
 use crate::{
-    net::limits::memory::{PortMemory, UNREAD_BYTES_MAX},
+    net::limits::{
+        connection_state::ConnectionState,
+        memory::{PortMemory, UNREAD_BYTES_MAX},
+    },
     telemetry::metrics::UnreadCounters,
 };
 
@@ -20,7 +23,7 @@ fn batch(messages: u64) -> v1::Envelope {
 }
 
 fn state() -> Arc<ConnectionState> {
-    PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::noop()).open_connection(None)
+    ConnectionState::open(&PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unlisted()), None)
 }
 
 /// Two ends that have greeted each other over a pipe that holds so many bytes.

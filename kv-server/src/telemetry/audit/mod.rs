@@ -1,9 +1,9 @@
-//! The audit log of a node: a line of JSON for each refusal and administrative act, and by choice for writes and reads.
+//! The audit log of a node: a line of JSON for each refusal and administrative operation, and by choice for writes and reads.
 //!
 //! Invariant: no caller waits for it. A thread of its own writes. Lines that find no room or can't be written are counted,
 //! and the log says so once it works again.
 //!
-//! Invariant: acts, refusals and operations each have a queue of their own, so a flood of one kind costs no line of another.
+//! Invariant: administration, refusals and operations on keys each have a queue, so a flood of one kind costs no line of another.
 
 mod sink;
 #[cfg(test)]
@@ -14,21 +14,23 @@ use std::{
     io,
     net::{IpAddr, SocketAddr},
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc},
+    sync::{Arc, Mutex, OnceLock, mpsc},
     thread,
     time::{Duration, Instant, SystemTime},
 };
 
 use kv_core::{
+    codec::hex,
     error::{Error, ErrorKind, Outcome},
     users::ACT_BYTES_MAX,
 };
-use metrics::Counter;
+use prometheus::IntCounter;
 use serde_json::json;
 
 use self::sink::Sink;
+use crate::support::locks::lock;
 
-/// Bytes of waiting lines in each of the queues for acts and for operations. Further lines are lost.
+/// Bytes of waiting lines in each of the queues for administration and for keys. Further lines are lost.
 const QUEUE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Callers with a refusal that waits. Refusals of further ones are lost.
 const CALLERS_MAX: usize = 1_024;
@@ -60,7 +62,7 @@ impl AuditLog {
 /// The contents of an audit log. Each includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Audited {
-    /// Refusals and administrative acts.
+    /// Refusals and administrative operations.
     Acts,
     /// Operations that change keys.
     Writes,
@@ -116,10 +118,7 @@ impl Record {
         for (name, key) in [("key", key), ("to", to)] {
             match key.as_deref().map(|key| (key, std::str::from_utf8(key))) {
                 Some((_, Ok(text))) if !text.contains(char::is_control) => object[name] = json!(text),
-                Some((key, _)) => {
-                    object[format!("{name}_hex")] =
-                        json!(key.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
-                }
+                Some((key, _)) => object[format!("{name}_hex")] = json!(hex(key)),
                 None => {}
             }
         }
@@ -135,23 +134,23 @@ impl Record {
 
 #[derive(Default)]
 struct Queues {
-    /// Acts, and operations on keys, each with their bytes.
+    /// Administrative operations, and operations on keys, each with their bytes.
     lines: [(Vec<Record>, usize); 2],
     /// The first refusal of each caller, by user, host and outcome.
     refusals: BTreeMap<(String, Option<IpAddr>, &'static str), Record>,
     /// Lost lines that the log does not name yet.
-    unsaid: u64,
+    unreported: u64,
 }
 
 /// The queues of an audit log. Until it is opened, it takes nothing.
 pub(crate) struct Audit {
     audited: OnceLock<Audited>,
     queues: Mutex<Queues>,
-    lost: Counter,
+    lost: IntCounter,
 }
 
 impl Audit {
-    pub(crate) fn new(lost: Counter) -> Arc<Self> {
+    pub(crate) fn new(lost: IntCounter) -> Arc<Self> {
         Arc::new(Self { audited: OnceLock::new(), queues: Mutex::default(), lost })
     }
 
@@ -179,7 +178,7 @@ impl Audit {
         self.audited.get() >= Some(&audited)
     }
 
-    /// Begins the line of an act, or of an operation if it has a key.
+    /// Begins the line of an administrative operation, or of one on a key.
     pub(crate) fn begin(self: &Arc<Self>, line: Line) -> OpenLine {
         OpenLine { audit: Arc::clone(self), line: Some(line) }
     }
@@ -189,7 +188,7 @@ impl Audit {
         if !self.has(Audited::Acts) {
             return;
         }
-        let (line, mut queues) = (line(), self.lock());
+        let (line, mut queues) = (line(), lock(&self.queues));
         let caller = (line.user.clone(), line.from.map(|from| from.ip()), outcome);
         if queues.refusals.len() >= CALLERS_MAX && !queues.refusals.contains_key(&caller) {
             return self.lose(&mut queues, 1);
@@ -198,7 +197,7 @@ impl Audit {
     }
 
     fn push(&self, record: Record) {
-        let (Line { user, what, key, to, .. }, mut queues) = (&record.line, self.lock());
+        let (Line { user, what, key, to, .. }, mut queues) = (&record.line, lock(&self.queues));
         let more = size_of::<Record>()
             + user.len()
             + what.len()
@@ -213,29 +212,25 @@ impl Audit {
     }
 
     fn write(&self, sink: &mut Sink, with_refusals: bool) {
-        let mut queues = self.lock();
-        let (lines, unsaid) = (std::mem::take(&mut queues.lines), std::mem::take(&mut queues.unsaid));
+        let mut queues = lock(&self.queues);
+        let (lines, unreported) = (std::mem::take(&mut queues.lines), std::mem::take(&mut queues.unreported));
         let refusals = if with_refusals { std::mem::take(&mut queues.refusals) } else { BTreeMap::new() };
         drop(queues);
         let mut records: Vec<_> =
             lines.into_iter().flat_map(|(records, _)| records).chain(refusals.into_values()).collect();
         records.sort_by_key(|record| record.time);
-        let loss =
-            (unsaid > 0).then(|| Record { count: unsaid, ..Record::new(Line::new("", None, "audit"), "lost", "") });
+        let loss = (unreported > 0)
+            .then(|| Record { count: unreported, ..Record::new(Line::new("", None, "audit"), "lost", "") });
         if !sink.append(&records.iter().chain(&loss).map(Record::json).collect::<String>()) {
-            let mut queues = self.lock();
-            queues.unsaid += unsaid;
+            let mut queues = lock(&self.queues);
+            queues.unreported += unreported;
             self.lose(&mut queues, records.len() as u64);
         }
     }
 
     fn lose(&self, queues: &mut Queues, lines: u64) {
-        queues.unsaid += lines;
-        self.lost.increment(lines);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Queues> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+        queues.unreported += lines;
+        self.lost.inc_by(lines);
     }
 }
 

@@ -7,10 +7,10 @@ use super::{
     sink::{FILE_BYTES_MAX, OLDER_FILES},
     *,
 };
-use crate::net::replies::pending_charge::PendingCharge;
+use crate::{net::replies::pending_charge::PendingCharge, telemetry::metrics::unlisted_counter};
 
 fn audit(path: &Path) -> (Arc<Audit>, Sink) {
-    let audit = Audit::new(Counter::noop());
+    let audit = Audit::new(unlisted_counter());
     audit.audited.set(Audited::Reads).unwrap();
     (audit, Sink::open(Some(path.to_owned())).unwrap())
 }

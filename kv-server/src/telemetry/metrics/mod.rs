@@ -13,23 +13,25 @@ mod security;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
 
 use kv_core::types::ShardId;
 use kv_proto::v1::RefusalReason;
-use metrics::{Counter, Gauge};
-use prometheus::{Histogram, IntCounter, IntCounterVec};
+use prometheus::{Gauge, Histogram, IntCounter, IntCounterVec};
 
 use self::{
     gauges::{Gauges, label},
     process::Process,
-    registry::{Registry, handle},
+    registry::{Registry, take_over},
     security::Security,
 };
+use crate::telemetry::status::Report;
 pub(crate) use kv_proto::methods::Method;
 
 pub(crate) use self::{requests::Requests, security::SocketCounters};
-use crate::telemetry::status::Report;
 
 /// In seconds, from the sync of a fast disk to a delay that stops a node.
 const SYNC_BUCKETS: [f64; 14] =
@@ -37,27 +39,40 @@ const SYNC_BUCKETS: [f64; 14] =
 /// Number of items in a turn or a batch.
 const COUNT_BUCKETS: [f64; 13] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1_024.0, 2_048.0, 4_096.0];
 
+/// Lines of log and output that the process has lost. All nodes of a process publish the same number.
+pub(crate) static LOG_LINES_LOST: AtomicU64 = AtomicU64::new(0);
+
+/// A counter that no scrape shows, for a part that runs without a node.
+pub(crate) fn unlisted_counter() -> IntCounter {
+    IntCounter::new("unlisted", "No scrape shows it.").expect("the name is valid")
+}
+
+/// The same for a gauge.
+pub(crate) fn unlisted_gauge() -> Gauge {
+    Gauge::new("unlisted", "No scrape shows it.").expect("the name is valid")
+}
+
 /// Counters of a port's connections.
 pub(crate) struct PortCounters {
     /// New connections closed at once because the port was full.
-    pub(crate) refused: Counter,
+    pub(crate) refused: IntCounter,
     /// Connections closed because they made no call in time, or had no call open when the port was full.
-    pub(crate) evicted: Counter,
+    pub(crate) evicted: IntCounter,
     /// Pauses in reading a connection.
-    pub(crate) slowed: Counter,
+    pub(crate) slowed: IntCounter,
 }
 
 /// Counters of what is closed when the memory of a port's connections is used up.
 pub(crate) struct UnreadCounters {
-    pub(crate) streams: Counter,
-    pub(crate) connections: Counter,
+    pub(crate) streams: IntCounter,
+    pub(crate) connections: IntCounter,
 }
 
 #[cfg(test)]
 impl UnreadCounters {
-    /// Handles that count nothing.
-    pub(crate) fn noop() -> Self {
-        Self { streams: Counter::noop(), connections: Counter::noop() }
+    /// Counters that no scrape shows.
+    pub(crate) fn unlisted() -> Self {
+        Self { streams: unlisted_counter(), connections: unlisted_counter() }
     }
 }
 
@@ -71,6 +86,7 @@ pub(crate) struct Metrics {
     work: Work,
     refusals: Refusals,
     security: Security,
+    log_lines_lost: IntCounter,
 }
 
 /// Metrics of turns and of the log.
@@ -80,8 +96,8 @@ struct Work {
     turn_seconds: Histogram,
     log_sync_seconds: Histogram,
     log_batch_records: Histogram,
-    log_bytes: prometheus::Gauge,
-    disk_size_bytes: prometheus::Gauge,
+    log_bytes: Gauge,
+    disk_size_bytes: Gauge,
     framed: IntCounter,
 }
 
@@ -161,25 +177,39 @@ impl Metrics {
             work: Work::new(&registry),
             refusals: Refusals::new(&registry),
             security: Security::new(&registry),
+            log_lines_lost: registry.counter(
+                "kv_log_lines_lost_total",
+                "Lines of the log and of other output that were lost because nobody read them.",
+            ),
             registry,
         }
     }
 
     /// Counts the streams and the connections that are closed because the memory of a port's connections is used up.
     pub(crate) fn unread_closed(&self) -> UnreadCounters {
-        let closed = |what| handle(self.refusals.unread_closed.with_label_values(&[what]));
+        let closed = |what| self.refusals.unread_closed.with_label_values(&[what]);
         UnreadCounters { streams: closed("stream"), connections: closed("connection") }
     }
 
     /// Counts what happens to the connections of a port.
     pub(crate) fn port(&self, port: &'static str) -> PortCounters {
         let [refused, evicted, slowed] =
-            self.refusals.connections.each_ref().map(|counters| handle(counters.with_label_values(&[port])));
+            self.refusals.connections.each_ref().map(|counters| counters.with_label_values(&[port]));
         PortCounters { refused, evicted, slowed }
     }
 
+    /// Counts how the connections of a port begin.
+    pub(crate) fn sockets(&self, port: &'static str) -> SocketCounters {
+        self.security.sockets(port)
+    }
+
+    /// Counts a call that was refused because of its caller.
+    pub(crate) fn denied(&self, port: &'static str) {
+        self.security.denied.with_label_values(&[port]).inc();
+    }
+
     /// A counter of another module, which describes it.
-    pub(crate) fn own_counter(&self, name: &'static str, text: &'static str) -> Counter {
+    pub(crate) fn own_counter(&self, name: &'static str, text: &'static str) -> IntCounter {
         self.registry.own_counter(name, text)
     }
 
@@ -241,6 +271,7 @@ impl Metrics {
     pub(crate) fn render(&self, report: &Report) -> String {
         self.gauges.set(report);
         self.process.set();
+        take_over(&self.log_lines_lost, LOG_LINES_LOST.load(Ordering::Relaxed));
         for shard in report.shards() {
             self.refusals.marks_skipped.with_label_values(&[label(shard.shard)]);
             self.refusals.states_replaced.with_label_values(&[label(shard.shard)]);

@@ -35,8 +35,7 @@ pub(crate) fn files() -> Option<(u64, u64)> {
     #[cfg(target_os = "linux")]
     {
         let open = procfs::process::Process::myself().and_then(|process| process.fd_count()).ok()?;
-        // The soft limit is the one that is enforced.
-        Some((open as u64, rlimit::Resource::NOFILE.get_soft().ok()?))
+        Some((open as u64, crate::support::open_files::open_files_max()))
     }
     #[cfg(not(target_os = "linux"))]
     None

@@ -1,14 +1,12 @@
 //! The registry of one node. Each metric is created once with its help text, and every scrape has the same order.
-//!
-//! Other modules use handles of the crate `metrics`. These don't depend on a registry and have a `noop` for tests.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+use std::{collections::BTreeMap, sync::Mutex};
+
+use prometheus::{
+    Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts, TextEncoder,
 };
 
-use metrics::{Counter, CounterFn, Gauge, GaugeFn};
-use prometheus::{GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts, TextEncoder};
+use crate::support::locks::lock;
 
 /// The metrics of a node.
 #[derive(Default)]
@@ -20,7 +18,7 @@ pub(super) struct Registry {
 
 #[derive(Default)]
 struct Own {
-    counters: BTreeMap<&'static str, Counter>,
+    counters: BTreeMap<&'static str, IntCounter>,
     gauges: BTreeMap<&'static str, Gauge>,
 }
 
@@ -43,8 +41,8 @@ impl Registry {
     }
 
     /// A gauge without labels.
-    pub(super) fn gauge(&self, name: &str, help: &str) -> prometheus::Gauge {
-        self.add(prometheus::Gauge::new(name, help))
+    pub(super) fn gauge(&self, name: &str, help: &str) -> Gauge {
+        self.add(Gauge::new(name, help))
     }
 
     /// Gauges with these labels.
@@ -63,15 +61,15 @@ impl Registry {
     }
 
     /// A counter of another module. Requests with the same name get the same counter.
-    pub(super) fn own_counter(&self, name: &'static str, help: &str) -> Counter {
-        let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
-        own.counters.entry(name).or_insert_with(|| handle(self.counter(name, help))).clone()
+    pub(super) fn own_counter(&self, name: &'static str, help: &str) -> IntCounter {
+        let mut own = lock(&self.own);
+        own.counters.entry(name).or_insert_with(|| self.counter(name, help)).clone()
     }
 
     /// A gauge of another module. Requests with the same name get the same gauge.
     pub(super) fn own_gauge(&self, name: &'static str, help: &str) -> Gauge {
-        let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
-        own.gauges.entry(name).or_insert_with(|| gauge_handle(self.gauge(name, help))).clone()
+        let mut own = lock(&self.own);
+        own.gauges.entry(name).or_insert_with(|| self.gauge(name, help)).clone()
     }
 
     /// All metrics in Prometheus' text format, sorted by name and labels.
@@ -87,48 +85,10 @@ impl Registry {
     }
 }
 
-/// A handle for other modules.
-pub(super) fn handle(counter: IntCounter) -> Counter {
-    Counter::from_arc(Arc::new(Counted(counter)))
-}
-
-/// A handle of a gauge for other modules.
-pub(super) fn gauge_handle(gauge: prometheus::Gauge) -> Gauge {
-    Gauge::from_arc(Arc::new(Set(gauge)))
-}
-
 /// Sets a counter to a total that is counted elsewhere.
 pub(super) fn take_over(counter: &IntCounter, total: u64) {
     counter.reset();
     counter.inc_by(total);
-}
-
-struct Counted(IntCounter);
-
-impl CounterFn for Counted {
-    fn increment(&self, value: u64) {
-        self.0.inc_by(value);
-    }
-
-    fn absolute(&self, value: u64) {
-        take_over(&self.0, value);
-    }
-}
-
-struct Set(prometheus::Gauge);
-
-impl GaugeFn for Set {
-    fn increment(&self, value: f64) {
-        self.0.add(value);
-    }
-
-    fn decrement(&self, value: f64) {
-        self.0.sub(value);
-    }
-
-    fn set(&self, value: f64) {
-        self.0.set(value);
-    }
 }
 
 #[cfg(test)]
@@ -138,10 +98,10 @@ mod tests {
     #[test]
     fn a_metric_of_another_module_is_created_once() {
         let registry = Registry::default();
-        registry.own_counter("kv_things_total", "Things.").increment(2);
-        registry.own_counter("kv_things_total", "Things.").increment(1);
+        registry.own_counter("kv_things_total", "Things.").inc_by(2);
+        registry.own_counter("kv_things_total", "Things.").inc();
         registry.own_gauge("kv_size", "Size.").set(5.5);
-        registry.own_gauge("kv_size", "Size.").decrement(1.0);
+        registry.own_gauge("kv_size", "Size.").dec();
         let text = registry.text();
         assert!(text.contains("# HELP kv_things_total Things.\n# TYPE kv_things_total counter\nkv_things_total 3\n"));
         assert!(text.contains("# HELP kv_size Size.\n# TYPE kv_size gauge\nkv_size 4.5\n"), "{text}");

@@ -1,27 +1,23 @@
 //! Metrics of encryption and access, by port.
 
-use metrics::{Counter, Gauge};
-use prometheus::{GaugeVec, IntCounterVec};
+use prometheus::{Gauge, GaugeVec, IntCounter, IntCounterVec};
 
-use super::{
-    Metrics,
-    registry::{Registry, gauge_handle, handle},
-};
+use super::registry::Registry;
 
 /// Counters of how a port's connections begin.
 pub(crate) struct SocketCounters {
     /// Connections without TLS.
-    pub(crate) plain: Counter,
+    pub(crate) plain: IntCounter,
     /// Those of them that are open.
     pub(crate) plain_open: Gauge,
-    pub(crate) handshakes_failed: Counter,
+    pub(crate) handshakes_failed: IntCounter,
 }
 
 pub(super) struct Security {
     plain: IntCounterVec,
     plain_open: GaugeVec,
     handshakes_failed: IntCounterVec,
-    denied: IntCounterVec,
+    pub(super) denied: IntCounterVec,
 }
 
 impl Security {
@@ -38,22 +34,14 @@ impl Security {
             denied: by_port("kv_calls_denied_total", "Calls refused because of their caller, by port."),
         }
     }
-}
 
-impl Metrics {
-    /// Counts how the connections of a port begin.
-    pub(crate) fn sockets(&self, port: &'static str) -> SocketCounters {
-        let security = &self.security;
-        security.denied.with_label_values(&[port]);
+    /// The counters of a port. From now on a scrape shows all of them.
+    pub(super) fn sockets(&self, port: &'static str) -> SocketCounters {
+        self.denied.with_label_values(&[port]);
         SocketCounters {
-            plain: handle(security.plain.with_label_values(&[port])),
-            plain_open: gauge_handle(security.plain_open.with_label_values(&[port])),
-            handshakes_failed: handle(security.handshakes_failed.with_label_values(&[port])),
+            plain: self.plain.with_label_values(&[port]),
+            plain_open: self.plain_open.with_label_values(&[port]),
+            handshakes_failed: self.handshakes_failed.with_label_values(&[port]),
         }
-    }
-
-    /// Counts a call that was refused because of its caller.
-    pub(crate) fn denied(&self, port: &'static str) {
-        self.security.denied.with_label_values(&[port]).inc();
     }
 }

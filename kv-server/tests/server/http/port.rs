@@ -1,9 +1,9 @@
 //! The port: kept connections, long requests, limits, and a node that stops.
 
-use kv_server::Ending;
+use kv_server::{Ending, testing::until};
 use tokio::net::TcpStream;
 
-use crate::http::support::{MIB, start, start_with, until};
+use crate::http::support::{MIB, start, start_with};
 
 #[tokio::test]
 async fn an_idle_connection_is_closed_and_long_requests_stay() {
@@ -37,7 +37,7 @@ async fn data_leaves_room_for_probes_and_idle_connections_make_room_for_data() {
             reply => break reply.refused(429, "at a time"),
         }
     };
-    let (files_max, _) = rlimit::Resource::NOFILE.get().unwrap();
+    let files_max = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
     let port = (files_max as usize / 16).min(256);
     assert_eq!((watches.len(), refusal.header("retry-after")), (port * 3 / 4, Some("1")));
     // A browser gives up for good at any other status.

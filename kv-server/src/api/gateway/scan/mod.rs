@@ -7,6 +7,7 @@ mod turns;
 use std::{sync::Arc, time::Duration};
 
 use futures_util::stream::BoxStream;
+use kv_client::forward::Forwarder;
 use kv_core::{
     error::{Error, ErrorKind},
     io::{Answer, Consistency, Operation},
@@ -19,10 +20,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use self::turns::Turn;
-pub(super) use self::turns::Turns;
+use self::turns::{Turn, Turns};
 use super::{
-    Gateway,
+    detour::forwarder,
     reader::{self, Reader, Source},
     route::{Reply, Route},
 };
@@ -30,6 +30,7 @@ use crate::{
     access::Caller,
     convert::{found_to_wire, page_from_wire, page_request_to_wire, scan_from_wire, unexpected_answer},
     net::limits::connection_state::Unread,
+    shared::Shared,
     telemetry::{audit::OpenLine, metrics::Method},
 };
 
@@ -40,7 +41,17 @@ const OVERLOAD_PAUSE_MILLIS: u64 = 50;
 /// A scan fetches long entries ahead up to one part in so many of the memory for unread answers.
 const AHEAD_DIVISOR: usize = 32;
 
+/// What all scans of a gateway share.
+pub(super) struct Scans {
+    shared: Arc<Shared>,
+    /// Pages are long and would delay the answers to calls, so they have streams of their own.
+    pub(super) pages: Forwarder,
+    turns: Turns,
+}
+
 struct OpenScan {
+    scans: Arc<Scans>,
+    is_here_only: bool,
     reader: Reader,
     merge: Merge,
     consistency: Consistency,
@@ -51,18 +62,28 @@ struct OpenScan {
     turn: Option<Turn>,
 }
 
-pub(super) fn open(
-    gateway: &Gateway,
-    caller: Caller,
-    request: v1::ScanRequest,
-) -> Result<BoxStream<'static, Result<v1::ScanResponse, Error>>, Error> {
-    let limit = request.limit;
-    let ((scan, consistency), map) = (scan_from_wire(request)?, gateway.shared().known_map()?);
-    let (reader, revoked, line) = Reader::admit(gateway, caller, Method::Scan.label(), scan.range.clone())?;
-    let ahead_bytes = gateway.shared().client_memory.bytes_max() / AHEAD_DIVISOR;
-    let merge = Merge::new(scan, limit, map.map()).fetching_ahead(ahead_bytes);
-    let unread = Unread::new(reader.caller.connection(), 0);
-    Ok(reader::items(OpenScan { reader, merge, consistency, unread, line, turn: None }, revoked))
+impl Scans {
+    pub(super) fn new(shared: &Arc<Shared>) -> Arc<Self> {
+        let turns = Turns::new(shared.clients.memory.bytes_max());
+        Arc::new(Self { shared: Arc::clone(shared), pages: forwarder(shared), turns })
+    }
+
+    /// Opens a scan. With `is_here_only` only replicas of this node answer.
+    pub(super) fn open(
+        self: &Arc<Self>,
+        caller: Caller,
+        request: v1::ScanRequest,
+        is_here_only: bool,
+    ) -> Result<BoxStream<'static, Result<v1::ScanResponse, Error>>, Error> {
+        let limit = request.limit;
+        let ((scan, consistency), map) = (scan_from_wire(request)?, self.shared.view.known_map()?);
+        let (reader, revoked, line) = Reader::admit(&self.shared, caller, Method::Scan.label(), scan.range.clone())?;
+        let ahead_bytes = self.shared.clients.memory.bytes_max() / AHEAD_DIVISOR;
+        let merge = Merge::new(scan, limit, map.map()).fetching_ahead(ahead_bytes);
+        let (unread, scans) = (Unread::new(reader.caller.connection(), 0), Arc::clone(self));
+        let scan = OpenScan { scans, reader, merge, consistency, is_here_only, unread, line, turn: None };
+        Ok(reader::items(scan, revoked))
+    }
 }
 
 impl Source for OpenScan {
@@ -73,13 +94,13 @@ impl Source for OpenScan {
     }
 
     async fn next(&mut self) -> Result<Option<v1::ScanResponse>, Error> {
-        let gateway = self.reader.gateway.clone();
+        let scans = Arc::clone(&self.scans);
         while !self.merge.is_done() {
             self.reader.until_paid().await;
-            let counted = gateway.shared().metrics.requests.call(Method::Scan);
+            let counted = scans.shared.metrics.requests.call(Method::Scan);
             if self.turn.as_ref().is_none_or(Turn::is_over) {
                 let place = self.reader.caller.connection().map(|connection| Arc::clone(&connection.scan_place));
-                self.turn = Some(gateway.node.scans.next(place.unwrap_or_default()).await);
+                self.turn = Some(scans.turns.next(place.unwrap_or_default()).await);
             }
             let entries = counted.answered(self.round().await)?;
             if !entries.is_empty() {
@@ -103,7 +124,8 @@ impl OpenScan {
         loop {
             // Tasks count their pages even if the stream is not polled in the middle of a round.
             for request in requests.by_ref().take(SHARDS_AT_ONCE - pages.len()) {
-                let page = page(self.reader.gateway.clone(), self.reader.user, request, self.consistency);
+                let page =
+                    page(Arc::clone(&self.scans), self.is_here_only, self.reader.user, request, self.consistency);
                 let mut unread = Unread::new(self.reader.caller.connection(), 0);
                 pages.spawn(async move {
                     let page = page.await?;
@@ -126,9 +148,15 @@ impl OpenScan {
 }
 
 /// Reads the page of one shard. An overload does not end the scan while the page has time left.
-async fn page(gateway: Gateway, user: UserId, request: PageRequest, consistency: Consistency) -> Result<Page, Error> {
+async fn page(
+    scans: Arc<Scans>,
+    is_here_only: bool,
+    user: UserId,
+    request: PageRequest,
+    consistency: Consistency,
+) -> Result<Page, Error> {
     let deadline = Instant::now() + DEADLINE_DEFAULT;
-    let route = Route { user, ..Route::new(&gateway, &gateway.node.pages, DEADLINE_DEFAULT) };
+    let route = Route { user, ..Route::new(&scans.shared, &scans.pages, DEADLINE_DEFAULT, is_here_only) };
     let call = v1::op::Operation::Page(page_request_to_wire(&request, consistency));
     let operation = Operation::Page { request: Box::new(request.clone()), consistency };
     loop {

@@ -17,14 +17,14 @@ const TURN_BYTES: usize = 4 * 1024 * 1024;
 const TURN_MAX: Duration = Duration::from_secs(1);
 
 /// The turns of a node.
-pub(in crate::api::gateway) struct Turns(Arc<Semaphore>);
+pub(super) struct Turns(Arc<Semaphore>);
 
 /// A turn. It ends when this is dropped, at the latest.
 pub(super) struct Turn(oneshot::Sender<()>);
 
 impl Turns {
     /// The turns for this limit of unread answers.
-    pub(in crate::api::gateway) fn new(unread_bytes_max: usize) -> Self {
+    pub(super) fn new(unread_bytes_max: usize) -> Self {
         Self(Arc::new(Semaphore::new((unread_bytes_max / TURN_BYTES).max(1))))
     }
 

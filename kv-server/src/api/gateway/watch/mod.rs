@@ -4,6 +4,7 @@
 //!
 //! Invariant: a task drives the start, and not the reader. So a reader that stalls keeps no turn of [`Starts`] from others.
 
+mod lanes;
 mod outbox;
 mod starts;
 
@@ -23,16 +24,20 @@ use kv_core::{
 use kv_proto::v1;
 use tokio::{sync::oneshot, time::sleep};
 
-use self::outbox::{Line, Outgoing};
-pub(super) use self::{outbox::Outbox, starts::Starts};
+use self::{
+    lanes::Lanes,
+    outbox::{Line, Outbox, Outgoing},
+    starts::Starts,
+};
 use super::{
-    Gateway, Parcel, forwarder,
+    detour::{Parcel, forwarder},
     reader::{self, Reader, Source},
 };
 use crate::{
     access::Caller,
     convert::{changes_from_wire, changes_request_to_wire, news_to_wire, unexpected_answer, watch_from_wire},
     net::replies::mailbox::{Backlog, Kept, Mail, Mailbox, Poll},
+    shared::Shared,
     support::{clock, stop::stopping},
     telemetry::metrics::Method,
 };
@@ -42,7 +47,16 @@ const FOLLOWED_BYTES: usize = 1024;
 
 type AllNews = Vec<(News, WatchToken)>;
 
+/// What all watches of a gateway share.
+pub(super) struct WatchDriver {
+    shared: Arc<Shared>,
+    polls: Lanes,
+    outbox: Outbox,
+    starts: Starts,
+}
+
 struct OpenWatch {
+    driver: Arc<WatchDriver>,
     reader: Reader,
     id: u64,
     /// Whether the caller reads tokens with generations.
@@ -65,81 +79,174 @@ enum Stage {
     Running(Watcher),
 }
 
-pub(super) fn open(
-    gateway: &Gateway,
-    backlog: Arc<Backlog>,
-    caller: Caller,
-    request: v1::WatchRequest,
-) -> Result<BoxStream<'static, Result<v1::WatchResponse, Error>>, Error> {
-    let (shared, id, keys_only, token_bytes) = (gateway.shared(), request.id, request.keys_only, request.after.len());
-    let has_generations = request.generations;
-    let ((range, start), map) = (watch_from_wire(request)?, shared.known_map()?);
-    let (reader, revoked, line) = Reader::admit(gateway, caller, Method::Watch.label(), range.clone())?;
-    // A watch has a request under way for each arc of its token, and a caller can make a token with any number of them.
-    let in_token = if let Start::After(token) = &start { token.arcs() } else { 0 };
-    let arcs = range.arcs(map.map());
-    let followed = arcs.len().max(in_token).max(token_bytes / FOLLOWED_BYTES);
-    let begun = Watcher::new(range.clone(), start, keys_only, shared.cluster_id(), &map)
-        .and_then(|watcher| Ok((watcher, shared.watches.slot(followed)?)));
-    // A watch may stay open for days, so its line does not wait for its end.
-    if let Some(line) = line {
-        line.end(begun.as_ref().err());
+impl WatchDriver {
+    pub(super) fn new(shared: &Arc<Shared>) -> Arc<Self> {
+        let (polls, outbox, starts) = Default::default();
+        Arc::new(Self { shared: Arc::clone(shared), polls, outbox, starts })
     }
-    let (mut watcher, slot) = begun?;
-    gateway.node.polls.retain(&map);
-    shared.metrics.requests.came(1, false);
-    let (mailbox, news) = (Mailbox::open(range, keys_only, backlog, slot), watcher.started().into_iter());
-    let stage = if news.len() > 0 {
-        Stage::Running(watcher)
-    } else {
-        let only = if let [arc] = arcs[..] { map.row_at(arc.first).map(|row| row.shard) } else { None };
-        let (gateway, user, mailbox, (mut sender, started)) =
-            (gateway.clone(), reader.user, Arc::clone(&mailbox), oneshot::channel());
-        tokio::spawn(async move {
-            let result = tokio::select! {
-                biased;
-                () = sender.closed() => return,
-                result = gateway.node.starts.in_turn(only, followed, first_news(&gateway, user, &mailbox, &mut watcher)) => result,
-            };
-            // The watch may have ended.
-            let _gone = sender.send(result.map(|news| (watcher, news)));
-        });
-        Stage::Starting(started)
-    };
-    let watch = OpenWatch {
-        reader,
-        id,
-        has_generations,
-        stage,
-        mailbox,
-        news,
-        kept: None,
-        again: Vec::new(),
-        since: Some(Instant::now()),
-    };
-    Ok(reader::items(watch, revoked))
-}
 
-/// Drives a watcher until it has started. No answer has events until then.
-async fn first_news(
-    gateway: &Gateway,
-    user: UserId,
-    mailbox: &Arc<Mailbox>,
-    watcher: &mut Watcher,
-) -> Result<AllNews, Error> {
-    loop {
-        match mailbox.take() {
-            Some(Mail::Answer(id, result, _)) => {
-                let news = answered(gateway, mailbox, watcher, id, result)?;
-                if !news.is_empty() {
-                    return Ok(news);
+    /// Opens a watch.
+    pub(super) fn open(
+        self: &Arc<Self>,
+        backlog: Arc<Backlog>,
+        caller: Caller,
+        request: v1::WatchRequest,
+    ) -> Result<BoxStream<'static, Result<v1::WatchResponse, Error>>, Error> {
+        let (shared, id, keys_only, token_bytes) = (&self.shared, request.id, request.keys_only, request.after.len());
+        let has_generations = request.generations;
+        let ((range, start), map) = (watch_from_wire(request)?, shared.view.known_map()?);
+        let (reader, revoked, line) = Reader::admit(shared, caller, Method::Watch.label(), range.clone())?;
+        // A watch has a request under way for each arc of its token, and a caller can make a token with any number of them.
+        let in_token = if let Start::After(token) = &start { token.arcs() } else { 0 };
+        let arcs = range.arcs(map.map());
+        let followed = arcs.len().max(in_token).max(token_bytes / FOLLOWED_BYTES);
+        let begun = Watcher::new(range.clone(), start, keys_only, shared.identity.cluster_id(), &map)
+            .and_then(|watcher| Ok((watcher, shared.clients.watches.slot(followed)?)));
+        // A watch may stay open for days, so its line does not wait for its end.
+        if let Some(line) = line {
+            line.end(begun.as_ref().err());
+        }
+        let (mut watcher, slot) = begun?;
+        self.polls.retain(&map);
+        shared.metrics.requests.came(1, false);
+        let (mailbox, news) = (Mailbox::open(range, keys_only, backlog, slot), watcher.started().into_iter());
+        let stage = if news.len() > 0 {
+            Stage::Running(watcher)
+        } else {
+            let only = if let [arc] = arcs[..] { map.row_at(arc.first).map(|row| row.shard) } else { None };
+            let (driver, user, mailbox, (mut sender, started)) =
+                (Arc::clone(self), reader.user, Arc::clone(&mailbox), oneshot::channel());
+            tokio::spawn(async move {
+                let result = tokio::select! {
+                    biased;
+                    () = sender.closed() => return,
+                    result = driver.starts.in_turn(only, followed, driver.first_news(user, &mailbox, &mut watcher)) => result,
+                };
+                // The watch may have ended.
+                let _gone = sender.send(result.map(|news| (watcher, news)));
+            });
+            Stage::Starting(started)
+        };
+        let watch = OpenWatch {
+            driver: Arc::clone(self),
+            reader,
+            id,
+            has_generations,
+            stage,
+            mailbox,
+            news,
+            kept: None,
+            again: Vec::new(),
+            since: Some(Instant::now()),
+        };
+        Ok(reader::items(watch, revoked))
+    }
+
+    /// Drives a watcher until it has started. No answer has events until then.
+    async fn first_news(
+        self: &Arc<Self>,
+        user: UserId,
+        mailbox: &Arc<Mailbox>,
+        watcher: &mut Watcher,
+    ) -> Result<AllNews, Error> {
+        loop {
+            match mailbox.take() {
+                Some(Mail::Answer(id, result, _)) => {
+                    let news = self.answered(mailbox, watcher, id, result)?;
+                    if !news.is_empty() {
+                        return Ok(news);
+                    }
+                }
+                Some(Mail::Again(poll)) => self.send(user, Duration::ZERO, poll),
+                None => {
+                    self.ask(user, mailbox, watcher)?;
+                    mailbox.filled().await;
                 }
             }
-            Some(Mail::Again(poll)) => send(gateway, user, Duration::ZERO, poll),
-            None => {
-                ask(gateway, user, mailbox, watcher)?;
-                mailbox.filled().await;
+        }
+    }
+
+    /// Gives a watcher the result of its ask with this id.
+    fn answered(
+        &self,
+        mailbox: &Mailbox,
+        watcher: &mut Watcher,
+        id: u64,
+        result: Result<Option<Box<Changes>>, Error>,
+    ) -> Result<AllNews, Error> {
+        // A shard has not failed for the time in which this node has held polls back. Progress is due by the real time.
+        let now = if matches!(result, Ok(Some(_))) { clock::now() } else { mailbox.own_time(clock::now()) };
+        watcher.answered(id, result.map(|found| found.map(|boxed| *boxed)), &*self.shared.view.known_map()?, now)
+    }
+
+    /// Sends a poll for each arc that has none.
+    fn ask(self: &Arc<Self>, user: UserId, mailbox: &Arc<Mailbox>, watcher: &mut Watcher) -> Result<(), Error> {
+        for ask in watcher.asks(&*self.shared.view.known_map()?, self.shared.identity.node()) {
+            self.send(user, Duration::from_micros(ask.pause_micros), Poll::new(mailbox, ask));
+        }
+        Ok(())
+    }
+
+    /// Sends a poll after a pause. Its answer comes to its mailbox, whether or not the reader reads.
+    fn send(self: &Arc<Self>, user: UserId, pause: Duration, poll: Box<Poll>) {
+        if !pause.is_zero() {
+            let driver = Arc::clone(self);
+            tokio::spawn(async move {
+                sleep(pause).await;
+                if poll.is_wanted() {
+                    driver.send(user, Duration::ZERO, poll);
+                }
+            });
+        } else if poll.node == self.shared.identity.node() {
+            self.shared.inbox.poll(poll);
+        } else {
+            let shards = self.shared.view.known_map().map_or(1, |map| map.map().shards.len());
+            if let Some(sent) = self.outbox.enter((user, poll), shards, clock::now()) {
+                Arc::clone(self).send_there(sent);
             }
+        }
+    }
+
+    /// Sends a poll that has a place in its window, and passes the place on.
+    fn send_there(self: Arc<Self>, (user, poll): Outgoing) {
+        tokio::spawn(async move {
+            let result = {
+                let (line, mut asked) = (Line::of(&poll), pin!(self.ask_there(user, &poll)));
+                let early = tokio::select! {
+                    biased;
+                    result = &mut asked => Some(result),
+                    () = line.time_is_up() => None,
+                };
+                if let Some(next) = self.outbox.leave(line, clock::now()) {
+                    Arc::clone(&self).send_there(next);
+                }
+                match early {
+                    Some(result) => result,
+                    None => asked.await,
+                }
+            };
+            poll.answer(result);
+        });
+    }
+
+    async fn ask_there(&self, user: UserId, poll: &Poll) -> Result<Answer, Error> {
+        let (shared, node) = (&self.shared, poll.node);
+        let lane = self.polls.to(node, || forwarder(shared))?;
+        let call = v1::op::Operation::Changes(changes_request_to_wire(poll.changes()));
+        // The other node answers after half of this time at the latest.
+        let patience = Duration::from_micros(poll.deadline_micros.into());
+        let parcel = Parcel { to: node, shard: poll.shard, user, call, patience };
+        // Any replica has the changes, and only the leader the beginning. A detour shares its stream with calls, so no poll waits there.
+        let sent = if poll.changes().after.is_none() {
+            parcel.send(Epoch(0), shared, &lane).await
+        } else {
+            parcel.send_to(node, Epoch(0), (shared, &*shared.view.known_map()?), &lane).await
+        };
+        match sent? {
+            v1::result::Result::Changes(changes) => {
+                changes_from_wire(changes, &poll.mailbox.range).map(Answer::Changes)
+            }
+            _ => Err(unexpected_answer()),
         }
     }
 }
@@ -163,10 +270,10 @@ impl Source for OpenWatch {
                     (self.stage, self.news) = (Stage::Running(watcher), news.into_iter());
                 }
                 Stage::Running(watcher) => {
-                    let (gateway, user) = (&self.reader.gateway, self.reader.user);
-                    ask(gateway, user, &self.mailbox, watcher)?;
+                    let (driver, user) = (&self.driver, self.reader.user);
+                    driver.ask(user, &self.mailbox, watcher)?;
                     for poll in std::mem::take(&mut self.again) {
-                        send(gateway, user, poll.pause(), poll);
+                        driver.send(user, poll.pause(), poll);
                     }
                     self.mailbox.filled().await;
                 }
@@ -185,7 +292,7 @@ impl OpenWatch {
         loop {
             if let Some((news, token)) = self.news.next() {
                 if news == News::HistoryLost {
-                    self.reader.gateway.shared().watches.histories_lost.increment(1);
+                    self.driver.shared.clients.watches.histories_lost.inc();
                 }
                 let token = if self.has_generations { token } else { token.without_generations() };
                 let response = news_to_wire(self.id, news, &token);
@@ -198,7 +305,7 @@ impl OpenWatch {
             let Stage::Running(watcher) = &mut self.stage else { return Ok(None) };
             match self.mailbox.take() {
                 Some(Mail::Answer(id, result, kept)) => {
-                    self.news = answered(&self.reader.gateway, &self.mailbox, watcher, id, result)?.into_iter();
+                    self.news = self.driver.answered(&self.mailbox, watcher, id, result)?.into_iter();
                     self.kept = Some(kept);
                 }
                 Some(Mail::Again(poll)) => self.again.push(poll),
@@ -213,7 +320,7 @@ impl OpenWatch {
     /// Counts the request as answered, once.
     fn count(&mut self, error: Option<&Error>) {
         if let Some(since) = self.since.take() {
-            self.reader.gateway.shared().metrics.requests.answered(Method::Watch, since.elapsed(), error);
+            self.driver.shared.metrics.requests.answered(Method::Watch, since.elapsed(), error);
         }
     }
 }
@@ -222,87 +329,5 @@ impl Drop for OpenWatch {
     fn drop(&mut self) {
         self.count(Some(&Error::not_applied(ErrorKind::Timeout, "the client stopped waiting")));
         self.mailbox.close();
-    }
-}
-
-/// Gives a watcher the result of its ask with this id.
-fn answered(
-    gateway: &Gateway,
-    mailbox: &Mailbox,
-    watcher: &mut Watcher,
-    id: u64,
-    result: Result<Option<Box<Changes>>, Error>,
-) -> Result<AllNews, Error> {
-    // A shard has not failed for the time in which this node has held polls back. Progress is due by the real time.
-    let now = if matches!(result, Ok(Some(_))) { clock::now() } else { mailbox.own_time(clock::now()) };
-    watcher.answered(id, result.map(|found| found.map(|boxed| *boxed)), &*gateway.shared().known_map()?, now)
-}
-
-/// Sends a poll for each arc that has none.
-fn ask(gateway: &Gateway, user: UserId, mailbox: &Arc<Mailbox>, watcher: &mut Watcher) -> Result<(), Error> {
-    for ask in watcher.asks(&*gateway.shared().known_map()?, gateway.shared().node()) {
-        send(gateway, user, Duration::from_micros(ask.pause_micros), Poll::new(mailbox, ask));
-    }
-    Ok(())
-}
-
-/// Sends a poll after a pause. Its answer comes to its mailbox, whether or not the reader reads.
-fn send(gateway: &Gateway, user: UserId, pause: Duration, poll: Box<Poll>) {
-    if !pause.is_zero() {
-        let gateway = gateway.clone();
-        tokio::spawn(async move {
-            sleep(pause).await;
-            if poll.is_wanted() {
-                send(&gateway, user, Duration::ZERO, poll);
-            }
-        });
-    } else if poll.node == gateway.shared().node() {
-        gateway.shared().inbox.poll(poll);
-    } else {
-        let shards = gateway.shared().known_map().map_or(1, |map| map.map().shards.len());
-        if let Some(sent) = gateway.node.outbox.enter((user, poll), shards, clock::now()) {
-            send_there(gateway.clone(), sent);
-        }
-    }
-}
-
-/// Sends a poll that has a place in its window, and passes the place on.
-fn send_there(gateway: Gateway, (user, poll): Outgoing) {
-    tokio::spawn(async move {
-        let result = {
-            let (line, mut asked) = (Line::of(&poll), pin!(ask_there(&gateway, user, &poll)));
-            let early = tokio::select! {
-                biased;
-                result = &mut asked => Some(result),
-                () = line.time_is_up() => None,
-            };
-            if let Some(next) = gateway.node.outbox.leave(line, clock::now()) {
-                send_there(gateway.clone(), next);
-            }
-            match early {
-                Some(result) => result,
-                None => asked.await,
-            }
-        };
-        poll.answer(result);
-    });
-}
-
-async fn ask_there(gateway: &Gateway, user: UserId, poll: &Poll) -> Result<Answer, Error> {
-    let (shared, node) = (gateway.shared(), poll.node);
-    let lane = gateway.node.polls.to(node, || forwarder(shared))?;
-    let call = v1::op::Operation::Changes(changes_request_to_wire(poll.changes()));
-    // The other node answers after half of this time at the latest.
-    let patience = Duration::from_micros(poll.deadline_micros.into());
-    let parcel = Parcel { to: node, shard: poll.shard, user, call, patience };
-    // Any replica has the changes, and only the leader the beginning. A detour shares its stream with calls, so no poll waits there.
-    let sent = if poll.changes().after.is_none() {
-        parcel.send(Epoch(0), shared, &lane).await
-    } else {
-        parcel.send_to(node, Epoch(0), (shared, &*shared.known_map()?), &lane).await
-    };
-    match sent? {
-        v1::result::Result::Changes(changes) => changes_from_wire(changes, &poll.mailbox.range).map(Answer::Changes),
-        _ => Err(unexpected_answer()),
     }
 }

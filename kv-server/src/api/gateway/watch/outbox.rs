@@ -9,14 +9,14 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::Mutex,
     time::Duration,
 };
 
 use kv_core::types::{NodeId, ShardId, Time, UserId};
 use tokio::{task::yield_now, time::sleep};
 
-use crate::net::replies::mailbox::Poll;
+use crate::{net::replies::mailbox::Poll, support::locks::lock};
 
 /// The windows of all shards have about so many places together.
 const PLACES: usize = 768;
@@ -56,12 +56,12 @@ struct Window {
 
 /// The windows in which a poll has a place.
 #[derive(Default)]
-pub(in crate::api::gateway) struct Outbox(Mutex<BTreeMap<Line, Window>>);
+pub(super) struct Outbox(Mutex<BTreeMap<Line, Window>>);
 
 impl Outbox {
     /// Returns the poll if it has got a place, and otherwise keeps it. The cluster has so many shards.
     pub(super) fn enter(&self, (user, poll): Outgoing, shards: usize, now: Time) -> Option<Outgoing> {
-        let mut windows = self.lock();
+        let mut windows = lock(&self.0);
         let window = windows.entry(Line::of(&poll)).or_default();
         if window.taken < (PLACES / shards.max(1)).clamp(WINDOW.0, WINDOW.1) {
             window.taken += 1;
@@ -74,7 +74,7 @@ impl Outbox {
 
     /// Gives up a place. Returns the poll that gets it.
     pub(super) fn leave(&self, line: Line, now: Time) -> Option<Outgoing> {
-        let mut windows = self.lock();
+        let mut windows = lock(&self.0);
         let window = windows.get_mut(&line)?;
         if let Some((user, poll)) = std::iter::from_fn(|| window.waiting.pop_front()).find(|(_, poll)| poll.is_wanted())
         {
@@ -86,10 +86,6 @@ impl Outbox {
             windows.remove(&line);
         }
         None
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Line, Window>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -142,7 +138,7 @@ mod tests {
             watches.iter().position(|watch| Arc::ptr_eq(watch, &poll.mailbox))
         };
         assert_eq!((0..6).map(next).collect::<Vec<_>>(), [Some(4), Some(6), None, None, None, None]);
-        assert!(outbox.lock().is_empty());
+        assert!(lock(&outbox.0).is_empty());
     }
 
     #[test]

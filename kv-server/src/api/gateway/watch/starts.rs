@@ -8,7 +8,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use kv_core::{
@@ -17,6 +17,8 @@ use kv_core::{
 };
 use tokio::sync::Semaphore;
 
+use crate::support::locks::lock;
+
 /// Most watches of one queue that start at a time.
 const STARTING_MAX: usize = 64;
 /// Most shards that they follow, added up. A watch that follows more starts alone.
@@ -24,7 +26,7 @@ const SHARDS_MAX: usize = 768;
 
 /// The queue of each shard. `None` is that for all shards.
 #[derive(Default)]
-pub(in crate::api::gateway) struct Starts(Mutex<BTreeMap<Option<ShardId>, Arc<Semaphore>>>);
+pub(super) struct Starts(Mutex<BTreeMap<Option<ShardId>, Arc<Semaphore>>>);
 
 impl Starts {
     /// Runs the start of a watch that follows so many shards, when its turn has come.
@@ -50,7 +52,7 @@ impl Starts {
     }
 
     fn queue(&self, only: Option<ShardId>) -> Arc<Semaphore> {
-        let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = lock(&self.0);
         let open = || Arc::new(Semaphore::new(SHARDS_MAX));
         let queue = queues.entry(only).or_insert_with(open);
         if queue.is_closed() {

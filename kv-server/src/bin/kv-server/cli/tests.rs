@@ -1,6 +1,7 @@
 //! Tests of the settings, and the fuzz target for configuration files.
 
 use clap::CommandFactory;
+use kv_core::types::NodeId;
 
 use super::{file::parse as parse_file, *};
 

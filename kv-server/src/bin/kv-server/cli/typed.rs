@@ -5,8 +5,6 @@
 
 use std::{num::ParseIntError, path::PathBuf, str::FromStr};
 
-use super::Keys;
-
 /// Characters without a width: soft hyphen, spaces and joiners, marks of direction, and the byte-order mark.
 const INVISIBLE: [char; 8] =
     ['\u{ad}', '\u{200b}', '\u{200c}', '\u{200d}', '\u{200e}', '\u{200f}', '\u{2060}', '\u{feff}'];
@@ -25,7 +23,7 @@ fn bare(typed: &str) -> &str {
 }
 
 /// One of a setting's words, in any case, and with `_` for `-`.
-fn word(typed: &str) -> String {
+pub(super) fn word(typed: &str) -> String {
     text(typed).to_ascii_lowercase().replace('_', "-")
 }
 
@@ -48,27 +46,5 @@ pub(super) fn path(typed: PathBuf) -> PathBuf {
     match typed.to_str().map(bare) {
         Some(bare) if !bare.is_empty() && !typed.exists() => bare.into(),
         _ => typed,
-    }
-}
-
-impl Keys {
-    /// The keys with their texts, words and paths as they were meant.
-    pub(super) fn tidied(mut self) -> Self {
-        let texts = [&mut self.cluster, &mut self.join, &mut self.zone, &mut self.log_level];
-        let addresses = [&mut self.peer, &mut self.peer_listen, &mut self.client, &mut self.client_address];
-        let http = [&mut self.http, &mut self.http_hosts, &mut self.http_origins];
-        for key in texts.into_iter().chain(addresses).chain(http) {
-            *key = key.as_deref().map(text);
-        }
-        let tls = [&mut self.tls_mode, &mut self.client_certificates];
-        for key in [&mut self.durability, &mut self.engine, &mut self.audit].into_iter().chain(tls) {
-            *key = key.as_deref().map(word);
-        }
-        for key in [&mut self.data, &mut self.tls_cert, &mut self.tls_key, &mut self.tls_ca, &mut self.audit_log] {
-            *key = key.take().map(path);
-        }
-        // An empty variable must not hide the zone in the file.
-        self.zone = self.zone.filter(|zone| !zone.is_empty());
-        self
     }
 }

@@ -22,7 +22,7 @@ use kv_client::{
 };
 use tokio::time::{Instant, timeout_at};
 
-use super::run::status;
+use super::status;
 use crate::output::{flushed, print_error, print_line};
 
 /// Entries of a scan whose columns are lined up together.

@@ -6,6 +6,7 @@
 mod command;
 mod data;
 mod run;
+mod status;
 
 use std::{process::ExitCode, sync::mpsc as blocking, thread, time::Instant};
 

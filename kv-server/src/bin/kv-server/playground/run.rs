@@ -12,6 +12,7 @@ use kv_server::{Failure, Trouble, testing::TestCluster};
 use super::{
     command::{Command, HELP},
     data::{Open, refuse},
+    status,
 };
 use crate::output::{print_error, print_line};
 
@@ -23,17 +24,6 @@ pub(super) struct Session {
     pub(super) cluster: TestCluster,
     client: Client,
     pub(super) open: Open,
-}
-
-/// Exit statuses of commands, the same as those of `kv`.
-pub(super) mod status {
-    pub(crate) const FAILURE: u8 = 1;
-    pub(crate) const USAGE: u8 = 2;
-    pub(crate) const NOT_FOUND: u8 = 3;
-    pub(crate) const CONFLICT: u8 = 4;
-    pub(crate) const UNAVAILABLE: u8 = 5;
-    pub(crate) const TIMEOUT: u8 = 6;
-    pub(crate) const UNKNOWN: u8 = 8;
 }
 
 impl Session {

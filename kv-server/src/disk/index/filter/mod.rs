@@ -148,12 +148,12 @@ impl Database for Filtered {
     fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, Problem> {
         let verdict = self.verdict(tree, key);
         if verdict == Verdict::Absent {
-            self.share.skipped.increment(1);
+            self.share.skipped.inc();
             return Ok(None);
         }
         let found = self.engine.get(tree, key)?;
         if verdict == Verdict::Likely && found.is_none() {
-            self.share.false_positives.increment(1);
+            self.share.false_positives.inc();
         }
         Ok(found)
     }
@@ -167,8 +167,8 @@ impl Database for Filtered {
             false_positives += u64::from(verdict == Verdict::Likely && value.is_none());
             found[place] = value;
         }
-        self.share.skipped.increment((keys.len() - asked.len()) as u64);
-        self.share.false_positives.increment(false_positives);
+        self.share.skipped.inc_by((keys.len() - asked.len()) as u64);
+        self.share.false_positives.inc_by(false_positives);
         Ok(found)
     }
 

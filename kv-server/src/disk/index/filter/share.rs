@@ -5,9 +5,9 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 
-use metrics::{Counter, Gauge};
+use prometheus::{Gauge, IntCounter};
 
-use crate::telemetry::metrics::Metrics;
+use crate::telemetry::metrics::{Metrics, unlisted_counter, unlisted_gauge};
 
 /// Default limit of the filters in bytes, for the whole node: enough for about 14 million keys. Keys beyond it have no
 /// filter, and the engine is asked for them.
@@ -19,8 +19,8 @@ pub(crate) struct FilterShare {
     pub(super) bytes: AtomicUsize,
     /// Drawn at each start, so that nobody can choose keys that are false positives, and replicas have different ones.
     pub(super) seed: u128,
-    pub(super) skipped: Counter,
-    pub(super) false_positives: Counter,
+    pub(super) skipped: IntCounter,
+    pub(super) false_positives: IntCounter,
     held: Gauge,
 }
 
@@ -31,9 +31,9 @@ impl FilterShare {
             bytes_max,
             bytes: AtomicUsize::new(0),
             seed: RandomState::new().hash_one(0).into(),
-            skipped: Counter::noop(),
-            false_positives: Counter::noop(),
-            held: Gauge::noop(),
+            skipped: unlisted_counter(),
+            false_positives: unlisted_counter(),
+            held: unlisted_gauge(),
         }
     }
 

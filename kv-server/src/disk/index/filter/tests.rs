@@ -3,14 +3,13 @@
 use std::{
     collections::BTreeSet,
     path::Path,
-    sync::atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst},
+    sync::atomic::{AtomicUsize, Ordering::SeqCst},
     thread,
     time::Duration,
 };
 
 use fastrand::Rng;
 use kv_core::disk::StateStore;
-use metrics::Counter;
 
 use super::{
     pieces::{KEYS_MAX, KEYS_NEW_MAX, PIECE_BYTES},
@@ -29,17 +28,13 @@ fn key(number: u32) -> Vec<u8> {
 /// A share with a fixed seed, and the values of its counters.
 struct Watched {
     share: Arc<FilterShare>,
-    skipped: Arc<AtomicU64>,
-    false_positives: Arc<AtomicU64>,
 }
 
 impl Watched {
     fn new(bytes_max: usize) -> Self {
-        let (mut share, [skipped, false_positives]) = (FilterShare::new(bytes_max), [0; 2].map(|_| Arc::default()));
+        let mut share = FilterShare::new(bytes_max);
         share.seed = 1;
-        share.skipped = Counter::from_arc(Arc::<AtomicU64>::clone(&skipped));
-        share.false_positives = Counter::from_arc(Arc::clone(&false_positives));
-        Self { share: Arc::new(share), skipped, false_positives }
+        Self { share: Arc::new(share) }
     }
 
     fn open(&self, root: &Path, engine: Engine) -> IndexStore {
@@ -57,10 +52,10 @@ impl Watched {
 
     /// The lookups that were skipped, and the false positives, during some work.
     fn during(&self, work: impl FnOnce()) -> (u64, u64) {
-        self.skipped.store(0, SeqCst);
-        self.false_positives.store(0, SeqCst);
+        self.share.skipped.reset();
+        self.share.false_positives.reset();
         work();
-        (self.skipped.load(SeqCst), self.false_positives.load(SeqCst))
+        (self.share.skipped.get(), self.share.false_positives.get())
     }
 
     fn bytes(&self) -> usize {
@@ -210,7 +205,7 @@ fn a_filtered_index_behaves_like_an_ordered_map() {
             bytes_most = bytes_most.max(watched.bytes());
         }
         assert!((2..=pieces).contains(&(bytes_most / PIECE_BYTES)), "{bytes_most}");
-        assert!(watched.skipped.load(SeqCst) > 100);
+        assert!(watched.share.skipped.get() > 100);
     }
 }
 

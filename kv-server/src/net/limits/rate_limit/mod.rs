@@ -20,7 +20,7 @@ use std::{
 };
 
 use kv_core::types::Time;
-use metrics::Counter;
+use prometheus::IntCounter;
 use tokio::{
     io::ReadBuf,
     time::{Instant, Sleep, sleep},
@@ -59,7 +59,7 @@ pub(crate) struct RateLimiter {
     /// Present while the connection owes more bytes than its credit.
     throttled: Option<Throttled>,
     /// Counts pauses.
-    slowed: Counter,
+    slowed: IntCounter,
     stalls: Arc<StallDetector>,
     opened: Time,
     /// End of the first stall that excused recent resets, and how many were excused since.
@@ -71,7 +71,7 @@ pub(crate) struct RateLimiter {
 
 impl RateLimiter {
     /// A connection that has sent nothing yet.
-    pub(crate) fn new(connection: Arc<ConnectionState>, slowed: Counter, stalls: Arc<StallDetector>) -> Self {
+    pub(crate) fn new(connection: Arc<ConnectionState>, slowed: IntCounter, stalls: Arc<StallDetector>) -> Self {
         let now = Instant::now();
         Self {
             connection,
@@ -117,7 +117,7 @@ impl RateLimiter {
             match self.frame_limit.pause(now).max(self.byte_limit.pause(now, &traffic)) {
                 None => return Poll::Ready(()),
                 Some(pause) => {
-                    self.slowed.increment(1);
+                    self.slowed.inc();
                     self.pause = Some(Box::pin(sleep(pause)));
                 }
             }

@@ -22,7 +22,7 @@ impl Keys {
 
     /// `None` if no key asks for TLS. Keys that ask for a part of it are a mistake, so that no node runs unprotected by
     /// accident.
-    pub(super) fn tls(&self) -> Result<Option<TlsConfig>, Failure> {
+    pub(in crate::cli) fn tls(&self) -> Result<Option<TlsConfig>, Failure> {
         let mode = match self.tls_mode.as_deref() {
             None => None,
             Some("off") => return Ok(None),

@@ -28,8 +28,7 @@ use tonic::{
     server::{Grpc, StreamingService},
 };
 
-use super::WatchStream;
-use crate::api::grpc::kv::KvService;
+use super::{kv::KvService, kv_watch::WatchStream};
 
 /// First size of the buffer for requests. It grows as they need it.
 const REQUEST_BUFFER_BYTES: usize = 128;
@@ -39,7 +38,7 @@ const PIECE_BYTES: usize = 32 * 1024;
 const PREFIX_BYTES: usize = 5;
 
 /// Answers a call. tonic decodes its requests and makes the head of the response.
-pub(in crate::api::grpc) async fn serve(service: &KvService, call: axum::extract::Request) -> http::Response<Body> {
+pub(super) async fn serve(service: &KvService, call: axum::extract::Request) -> http::Response<Body> {
     let mut opened = None;
     let response = Grpc::new(WatchCodec::default())
         .accept_compressed(CompressionEncoding::Gzip)

@@ -1,13 +1,10 @@
 //! The hosts on which new nodes may join through this node. They are kept in memory only.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Mutex};
 
 use kv_core::{error::Error, types::Time};
 
-use crate::net::tls::Authority;
+use crate::{net::tls::Authority, support::locks::lock};
 
 /// How long an invitation holds.
 const VALID_MICROS: u64 = 3_600 * 1_000_000;
@@ -22,7 +19,7 @@ impl Invitations {
     /// Invites a host, or prolongs its invitation.
     pub(crate) fn add(&self, host: &str, now: Time) -> Result<(), Error> {
         let host = Authority::host(host).map_err(|mistake| Error::invalid(mistake.message))?;
-        let mut hosts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hosts = lock(&self.0);
         hosts.retain(|known, until| *until > now && *known != host);
         if hosts.len() >= HOSTS_MAX {
             return Err(Error::overloaded(
@@ -36,7 +33,7 @@ impl Invitations {
 
     /// Whether a host is invited.
     pub(crate) fn has(&self, host: &str, now: Time) -> bool {
-        let hosts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let hosts = lock(&self.0);
         Authority::host(host).is_ok_and(|host| hosts.get(&host).is_some_and(|until| *until > now))
     }
 }

@@ -5,12 +5,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::Mutex,
 };
 
 use kv_core::{shard_map::ADDRESS_BYTES_MAX, types::NodeId};
 
-use crate::config::Config;
+use crate::{config::Config, support::locks::lock};
 
 /// This node's address for peers, and those that it has heard of others.
 #[derive(Debug)]
@@ -32,21 +32,17 @@ impl PeerAddresses {
     /// Notes the address of a member. Builds before 0.1.2 announce none.
     pub(crate) fn note(&self, member: NodeId, address: &str) {
         if (1..=ADDRESS_BYTES_MAX).contains(&address.len()) {
-            self.lock().insert(member, address.to_owned());
+            lock(&self.announced).insert(member, address.to_owned());
         }
     }
 
     /// The address that a member has announced last.
     pub(crate) fn of(&self, member: NodeId) -> Option<String> {
-        self.lock().get(&member).cloned()
+        lock(&self.announced).get(&member).cloned()
     }
 
     /// Forgets the nodes that are no members any more.
     pub(crate) fn retain(&self, members: &BTreeSet<NodeId>) {
-        self.lock().retain(|node, _| members.contains(node));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, String>> {
-        self.announced.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.announced).retain(|node, _| members.contains(node));
     }
 }

@@ -5,12 +5,14 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use kv_client::forward::Forwarder;
 use kv_core::{error::Error, shard_map::CheckedMap, types::NodeId};
 use kv_proto::limits::OUTSTANDING_MAX;
+
+use crate::support::locks::lock;
 
 /// Polls of one stream. The rest is room for those that this node has given up before the other one.
 const LANE_POLLS_MAX: usize = OUTSTANDING_MAX - 24;
@@ -24,7 +26,7 @@ pub(super) struct Lanes(Mutex<BTreeMap<NodeId, Vec<Arc<Forwarder>>>>);
 impl Lanes {
     /// A forwarder with room for a poll to a node. The caller keeps it until the poll has ended.
     pub(super) fn to(&self, node: NodeId, open: impl FnOnce() -> Forwarder) -> Result<Arc<Forwarder>, Error> {
-        let mut nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut nodes = lock(&self.0);
         let lanes = nodes.entry(node).or_default();
         let polls = |lane: &Arc<Forwarder>| Arc::strong_count(lane) - 1;
         // The last lane stays while the one before is more than half full, or it would be closed and opened all the time.
@@ -44,7 +46,7 @@ impl Lanes {
 
     /// Closes the streams to nodes that have left the cluster.
     pub(super) fn retain(&self, map: &CheckedMap) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|node, _| map.node(*node).is_some());
+        lock(&self.0).retain(|node, _| map.node(*node).is_some());
     }
 }
 

@@ -1,16 +1,12 @@
 //! Logs and counts messages of peers that the node refuses.
 
-use std::{
-    collections::BTreeMap,
-    fmt::Display,
-    sync::{Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, fmt::Display, sync::Mutex};
 
 use kv_core::types::{MapVersion, NodeId, Time};
 
-use super::peer_contacts::{ABSENCE_MICROS, Spell};
+use super::contacts::{ABSENCE_MICROS, Streak};
 use crate::{
-    support::{clock, log_rate_limit::LogRateLimit},
+    support::{clock, locks::lock, log_rate_limit::LogRateLimit},
     telemetry::metrics::Metrics,
 };
 
@@ -19,7 +15,7 @@ use crate::{
 pub(crate) struct RefusedMessages {
     log_limit: LogRateLimit,
     /// The members whose messages don't fit this version of the map. A new version forgets them.
-    misfits: Mutex<(MapVersion, BTreeMap<NodeId, Spell>)>,
+    mismatches: Mutex<(MapVersion, BTreeMap<NodeId, Streak>)>,
 }
 
 impl RefusedMessages {
@@ -33,7 +29,7 @@ impl RefusedMessages {
 
     /// Handles a message that does not fit this node's map. Nodes learn of a move or a split one after the other, so
     /// it is a fault only if it goes on while the map stays the same.
-    pub(crate) fn misfit(
+    pub(crate) fn mismatch(
         &self,
         from: NodeId,
         reason: &'static str,
@@ -49,11 +45,11 @@ impl RefusedMessages {
     }
 
     fn has_lasted(&self, from: NodeId, map: MapVersion, now: Time) -> bool {
-        let mut misfits = self.misfits.lock().unwrap_or_else(PoisonError::into_inner);
-        if misfits.0 != map {
-            *misfits = (map, BTreeMap::new());
+        let mut mismatches = lock(&self.mismatches);
+        if mismatches.0 != map {
+            *mismatches = (map, BTreeMap::new());
         }
-        misfits.1.entry(from).or_insert(Spell::new(now)).again(now) >= ABSENCE_MICROS
+        mismatches.1.entry(from).or_insert(Streak::new(now)).again(now) >= ABSENCE_MICROS
     }
 }
 

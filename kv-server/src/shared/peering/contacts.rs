@@ -6,12 +6,14 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex,
         atomic::{AtomicBool, Ordering},
     },
 };
 
 use kv_core::types::{NodeId, Time};
+
+use crate::support::locks::lock;
 
 /// Refused callers that are remembered. A full list is cleared, so that strangers can't make it grow.
 const REFUSED_MAX: usize = 64;
@@ -19,7 +21,7 @@ const REFUSED_MAX: usize = 64;
 const REASONS_MAX: usize = 8;
 /// Time for which a peer may be away without a warning. A restart takes less.
 pub(crate) const ABSENCE_MICROS: u64 = 30_000_000;
-/// Refusals that are further apart than this belong to different spells.
+/// Refusals that are further apart than this belong to different streaks.
 const APART_MICROS_MAX: u64 = 5_000_000;
 
 /// A peer that this node does not reach at one of its addresses.
@@ -32,12 +34,12 @@ pub(crate) struct Unreached {
 
 /// A time in which the same trouble comes again and again.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Spell {
+pub(super) struct Streak {
     since: Time,
     last: Time,
 }
 
-impl Spell {
+impl Streak {
     pub(super) fn new(now: Time) -> Self {
         Self { since: now, last: now }
     }
@@ -64,7 +66,7 @@ struct Absence {
 #[derive(Debug)]
 struct RefusedCaller {
     reason: String,
-    spell: Spell,
+    streak: Streak,
     has_warned: bool,
 }
 
@@ -167,12 +169,12 @@ impl PeerContacts {
         if refused.len() >= REFUSED_MAX && !refused.contains_key(&from) {
             refused.clear();
         }
-        let first = || RefusedCaller { reason: reason.to_owned(), spell: Spell::new(now), has_warned: false };
+        let first = || RefusedCaller { reason: reason.to_owned(), streak: Streak::new(now), has_warned: false };
         let caller = refused.entry(from).or_insert_with(first);
         if caller.reason != reason {
             *caller = first();
         }
-        caller.spell.again(now) >= patience_micros && !std::mem::replace(&mut caller.has_warned, true)
+        caller.streak.again(now) >= patience_micros && !std::mem::replace(&mut caller.has_warned, true)
     }
 
     /// Notes that a caller was accepted.
@@ -185,10 +187,6 @@ impl PeerContacts {
     pub(crate) fn was_called(&self) -> bool {
         self.was_called.load(Ordering::Relaxed)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

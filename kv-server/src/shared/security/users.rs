@@ -4,7 +4,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -16,12 +16,9 @@ use kv_core::{
 use tokio::{sync::watch, time::sleep};
 
 use crate::{
-    net::{
-        limits::meter::{Meter, NodeClock},
-        tls::TlsMode,
-    },
-    shared::Shared,
-    support::stop::{Failure, Trouble},
+    net::limits::meter::{Meter, NodeClock},
+    shared::{clients::Clients, identity::NodeIdentity, small_files::SmallFiles},
+    support::{locks::lock, stop::Stop},
 };
 
 /// Pause until the next attempt if the disk has no room.
@@ -37,9 +34,14 @@ pub(crate) struct KnownUsers {
     stored: watch::Sender<u64>,
     /// Only users with limits have one.
     meters: Mutex<BTreeMap<UserId, Arc<Meter>>>,
+    files: SmallFiles,
 }
 
 impl KnownUsers {
+    pub(super) fn new(files: SmallFiles) -> Self {
+        Self { files, ..Self::default() }
+    }
+
     pub(crate) fn table(&self) -> Option<Arc<Users>> {
         self.enforced.borrow().clone()
     }
@@ -53,7 +55,7 @@ impl KnownUsers {
     }
 
     pub(crate) fn meter(&self, user: UserId) -> Option<Arc<Meter>> {
-        self.meters.lock().unwrap_or_else(PoisonError::into_inner).get(&user).cloned()
+        lock(&self.meters).get(&user).cloned()
     }
 
     /// Has a table stored in the background.
@@ -67,20 +69,10 @@ impl KnownUsers {
         // The sender lives as long as `self`, so the wait ends only when the condition holds.
         let _closed = versions.wait_for(|stored| *stored >= version).await;
     }
-}
 
-impl Shared {
-    /// Whether the node serves and dials TLS only.
-    pub(crate) fn requires_tls(&self) -> bool {
-        self.tls.as_ref().is_some_and(|tls| tls.config.mode == TlsMode::Require)
-    }
-
-    /// Decides by this table from now on.
-    ///
-    /// # Errors
-    /// If the node does not require TLS. It must end then.
-    pub(crate) fn enforce(&self, users: Arc<Users>) -> Result<(), Failure> {
-        let mut meters = self.users.meters.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Decides by this table from now on. A user whose limits stay keeps its meter.
+    pub(super) fn enforce(&self, users: Arc<Users>) {
+        let mut meters = lock(&self.meters);
         let mut before = std::mem::take(&mut *meters);
         for user in users.iter().filter(|user| user.limits != Limits::default()) {
             let kept = before.remove(&user.id).filter(|meter| meter.limits == user.limits);
@@ -90,38 +82,35 @@ impl Shared {
             0 => tracing::warn!("the file `users` is damaged; the node admits nobody until it has the users again"),
             version => tracing::info!(version, users = users.iter().count(), "the node decides by this table of users"),
         }
-        self.users.enforced.send_replace(Some(users));
-        let message = "authentication is on in this cluster, so each node must require TLS; start it with --tls-cert, \
-                       --tls-key and --tls-ca, and without --tls-mode, or a playground with --secure";
-        if self.requires_tls() { Ok(()) } else { Err(Failure::new(Trouble::Configuration, message)) }
+        self.enforced.send_replace(Some(users));
     }
 
     /// Syncs a table that is enforced. False if the disk has no room.
-    pub(crate) async fn store_users(&self, users: Arc<Users>) -> Result<bool, DiskError> {
+    pub(crate) async fn store_now(&self, users: Arc<Users>, clients: &Clients) -> Result<bool, DiskError> {
         let version = users.version();
-        let is_stored = self.starts.write(move |files| store_users(files, &users)).await?;
+        let is_stored = self.files.write(move |files| store_users(files, &users)).await?;
         if is_stored {
             // The table has woken the open calls of users who lose rights. They must have ended before it is confirmed.
-            self.until_client_loops_ran().await;
-            self.users.stored.send_replace(version);
+            clients.until_loops_ran().await;
+            self.stored.send_replace(version);
         }
         Ok(is_stored)
     }
-}
 
-/// Stores each new table for as long as the node runs.
-pub(crate) async fn keep_stored(shared: Arc<Shared>) {
-    shared.founded.cancelled().await;
-    let mut tables = shared.users.to_store.subscribe();
-    loop {
-        let newest = tables.borrow_and_update().clone().filter(|users| users.version() > *shared.users.stored.borrow());
-        match newest {
-            Some(users) => match shared.store_users(users).await {
-                Ok(true) => {}
-                Ok(false) => sleep(FULL_PAUSE).await,
-                Err(error) => return shared.stop.failed(error.into()),
-            },
-            None => drop(tables.changed().await),
+    /// Stores each new table for as long as the node runs.
+    pub(crate) async fn keep_stored(&self, identity: &NodeIdentity, clients: &Clients, stop: &Stop) {
+        identity.until_founded().await;
+        let mut tables = self.to_store.subscribe();
+        loop {
+            let newest = tables.borrow_and_update().clone().filter(|users| users.version() > *self.stored.borrow());
+            match newest {
+                Some(users) => match self.store_now(users, clients).await {
+                    Ok(true) => {}
+                    Ok(false) => sleep(FULL_PAUSE).await,
+                    Err(error) => return stop.failed(error.into()),
+                },
+                None => drop(tables.changed().await),
+            }
         }
     }
 }

@@ -4,12 +4,11 @@
 //! that no call waits for a dead node. For other shards the last result counts. Either may be outdated, which costs one
 //! refused request. There is at most one entry for each shard.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Mutex};
 
 use kv_core::types::{NodeId, ShardId};
+
+use crate::support::locks::lock;
 
 /// Known leaders, except this node itself.
 #[derive(Debug, Default)]
@@ -20,7 +19,7 @@ pub(crate) struct KnownLeaders {
 impl KnownLeaders {
     /// A replica here reports that it leads, or whom it knows as the leader.
     pub(crate) fn replica_reports(&self, shard: ShardId, leads_here: bool, leader: Option<NodeId>) {
-        let mut known = self.lock();
+        let mut known = lock(&self.known);
         match leader.filter(|_| !leads_here) {
             Some(leader) => known.insert(shard, leader),
             None => known.remove(&shard),
@@ -29,7 +28,7 @@ impl KnownLeaders {
 
     /// Notes whether a node answered as the leader of a shard that has no replica here.
     pub(crate) fn node_answered(&self, shard: ShardId, node: NodeId, answered: bool) {
-        let mut known = self.lock();
+        let mut known = lock(&self.known);
         if answered {
             known.insert(shard, node);
         } else if known.get(&shard) == Some(&node) {
@@ -39,11 +38,7 @@ impl KnownLeaders {
 
     /// The node that leads the shard, if it is another one.
     pub(crate) fn leader_of(&self, shard: ShardId) -> Option<NodeId> {
-        self.lock().get(&shard).copied()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ShardId, NodeId>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.known).get(&shard).copied()
     }
 }
 

@@ -4,8 +4,6 @@
 //!
 //! A task reads the requests even while the client does not read its responses. They count as its unread responses then.
 
-pub(super) mod wire;
-
 use std::{
     collections::BTreeMap,
     pin::Pin,
@@ -90,7 +88,7 @@ impl WatchStream {
             }
         });
         let (closing, revoked) =
-            (gateway.shared().closing.clone().cancelled_owned().boxed(), revoked(gateway.shared(), &caller));
+            (gateway.shared().lifecycle.closing.clone().cancelled_owned().boxed(), revoked(gateway.shared(), &caller));
         let (backlog, watches, ids) = (Backlog::new(caller.connection()), SelectAll::new(), BTreeMap::new());
         Self { gateway, caller, backlog, requests: Some(requests), watches, ids, closing, revoked, state: State::Open }
     }

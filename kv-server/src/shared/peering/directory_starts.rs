@@ -5,34 +5,30 @@
 //! listens to that peer. Without room on the disk, it keeps them in memory only. A thread of its own writes them, so
 //! that the event loop does not wait for the disk.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 use kv_core::{
-    disk::{DiskError, DiskErrorKind},
+    disk::DiskError,
     identity::{COUNT_MICROS, Introduction, Life, Refusal, Start, Starts},
     types::NodeId,
 };
 use kv_proto::v1;
-use tokio::{sync::watch, task::spawn_blocking, time::sleep};
+use tokio::{sync::watch, time::sleep};
 
 use crate::{
     disk::{DataDirectory, DirectoryError, RealFiles, unusable_starts},
-    shared::Shared,
+    shared::{small_files::SmallFiles, view::ClusterView},
+    support::{locks::lock, stop::Stop},
 };
 
 /// The known starts of this node and its peers.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct DirectoryStarts {
     /// The starts as they are on disk, or would be if the disk had room.
     known: watch::Sender<Starts>,
     /// Held by whoever changes them, from the decision until the result is stored.
     changing: tokio::sync::Mutex<()>,
-    /// The data directory, until the node ends.
-    files: Arc<Mutex<Option<RealFiles>>>,
+    files: SmallFiles,
     /// Peers whose main connection from here is open, with the run that answers on it.
     answering: Mutex<BTreeMap<NodeId, u64>>,
 }
@@ -45,11 +41,16 @@ pub(crate) struct Answering<'a> {
 
 impl Drop for Answering<'_> {
     fn drop(&mut self) {
-        self.starts.answering.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.peer);
+        lock(&self.starts.answering).remove(&self.peer);
     }
 }
 
 impl DirectoryStarts {
+    pub(super) fn new(files: SmallFiles) -> Self {
+        let (known, changing, answering) = Default::default();
+        Self { known, changing, files, answering }
+    }
+
     /// Counts a new start of the directory and syncs it, before any peer is greeted.
     ///
     /// # Errors
@@ -63,7 +64,7 @@ impl DirectoryStarts {
             tracing::warn!("the starts of this data directory are not counted until its disk has free space");
         }
         self.known.send_replace(starts);
-        *self.files.lock().unwrap_or_else(PoisonError::into_inner) = Some(files);
+        self.files.open(files);
         Ok(())
     }
 
@@ -97,18 +98,18 @@ impl DirectoryStarts {
 
     /// Notes that this start of a peer answers on the main connection.
     pub(crate) fn mark_answering(&self, peer: NodeId, start: Start) -> Answering<'_> {
-        self.answering.lock().unwrap_or_else(PoisonError::into_inner).insert(peer, start.run);
+        lock(&self.answering).insert(peer, start.run);
         Answering { starts: self, peer }
     }
 
     /// Whether this peer answers on its main connection.
     pub(crate) fn is_answering(&self, peer: NodeId) -> bool {
-        self.answering.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&peer)
+        lock(&self.answering).contains_key(&peer)
     }
 
     /// Whether any peer answers on its main connection.
     pub(crate) fn is_any_answering(&self) -> bool {
-        !self.answering.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+        !lock(&self.answering).is_empty()
     }
 
     /// Waits until another start of the peer is seen.
@@ -127,13 +128,13 @@ impl DirectoryStarts {
 
     /// Waits for a running write and allows no more, since another process may use the directory after that.
     pub(crate) fn close(&self) {
-        *self.files.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        self.files.close();
     }
 
     /// Marks the directory as a copy that this peer has refused, so that it never starts again. The node is about to
     /// end, and stores nothing after that.
     pub(crate) fn mark_as_copy(&self, by: NodeId) {
-        let Some(mut files) = self.files.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
+        let Some(mut files) = self.files.close() else { return };
         let mut starts = self.known.borrow().clone();
         starts.mark_as_copy(by);
         if let Err(error) = starts.store(&mut files) {
@@ -144,26 +145,55 @@ impl DirectoryStarts {
     /// Stores the starts. False if the disk has no room or the node is ending.
     async fn store(&self, starts: &Starts) -> Result<bool, DiskError> {
         let starts = starts.clone();
-        self.write(move |files| starts.store(files)).await
+        self.files.write(move |files| starts.store(files)).await
     }
 
-    /// Writes small files of the data directory, one caller after the other, on a thread that may wait for the disk.
-    /// False if the disk has no room or the node is ending.
-    pub(super) async fn write(
+    /// Judges the start that a peer of this cluster introduces itself with. After `Ok` the peer may be listened to: its
+    /// start is stored, so that no older copy of its directory will be accepted later, even if this node restarts.
+    ///
+    /// # Errors
+    /// Why the peer is refused.
+    pub(crate) async fn check_peer(
         &self,
-        write: impl FnOnce(&mut RealFiles) -> Result<(), DiskError> + Send + 'static,
-    ) -> Result<bool, DiskError> {
-        let files = Arc::clone(&self.files);
-        let written = spawn_blocking(move || {
-            let mut files = files.lock().unwrap_or_else(PoisonError::into_inner);
-            match files.as_mut().map(write) {
-                None => Ok(false),
-                Some(Err(error)) if error.kind == DiskErrorKind::Full => Ok(false),
-                Some(written) => written.map(|()| true),
+        peer: NodeId,
+        met: &Introduction,
+        view: &ClusterView,
+        stop: &Stop,
+    ) -> Result<(), Refusal> {
+        let _changing = self.changing.lock().await;
+        let mut starts = self.known.borrow().clone();
+        let known = starts.known(peer).map(|known| known.run);
+        let answers = lock(&self.answering).get(&peer).copied();
+        if let Ok(map) = view.known_map() {
+            starts.make_room(|known| known == peer || map.node(known).is_some());
+        }
+        if starts.meet(peer, met, answers.is_some() && answers == known)? {
+            match self.store(&starts).await {
+                // Without room on the disk, the start is remembered until this node ends.
+                Ok(_) => drop(self.known.send_replace(starts)),
+                Err(error) => {
+                    // Until it ends, the node listens to no peer whose start it may have forgotten by then.
+                    stop.failed(error.into());
+                    return std::future::pending().await;
+                }
             }
-        });
-        // The task is cancelled only when the runtime ends, and with it the node.
-        written.await.unwrap_or(Ok(false))
+        }
+        Ok(())
+    }
+
+    /// Raises the number of this node's start for as long as it runs, so that copies of its directory fall behind.
+    pub(crate) async fn keep_counting(&self, stop: &Stop) {
+        loop {
+            sleep(Duration::from_micros(COUNT_MICROS)).await;
+            let _changing = self.changing.lock().await;
+            let mut starts = self.known.borrow().clone();
+            starts.count_up();
+            match self.store(&starts).await {
+                Ok(true) => drop(self.known.send_replace(starts)),
+                Ok(false) => {}
+                Err(error) => stop.failed(error.into()),
+            }
+        }
     }
 }
 
@@ -176,48 +206,4 @@ pub(crate) fn earlier_to_wire(earlier: Vec<Start>) -> Vec<v1::DirectoryStart> {
 pub(crate) fn introduction(number: u64, run: u64, earlier: &[v1::DirectoryStart]) -> Introduction {
     let earlier = earlier.iter().map(|start| Start { number: start.number, run: start.run }).collect();
     Introduction { start: Start { number, run }, earlier }
-}
-
-/// Judges the start that a peer of this cluster introduces itself with. After `Ok` the peer may be listened to: its
-/// start is stored, so that no older copy of its directory will be accepted later, even if this node restarts.
-///
-/// # Errors
-/// Why the peer is refused.
-pub(crate) async fn check_peer_start(shared: &Shared, peer: NodeId, met: &Introduction) -> Result<(), Refusal> {
-    let directory_starts = &shared.starts;
-    let _changing = directory_starts.changing.lock().await;
-    let mut starts = directory_starts.known.borrow().clone();
-    let known = starts.known(peer).map(|known| known.run);
-    let answers = directory_starts.answering.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).copied();
-    if let Ok(map) = shared.known_map() {
-        starts.make_room(|known| known == peer || map.node(known).is_some());
-    }
-    if starts.meet(peer, met, answers.is_some() && answers == known)? {
-        match directory_starts.store(&starts).await {
-            // Without room on the disk, the start is remembered until this node ends.
-            Ok(_) => drop(directory_starts.known.send_replace(starts)),
-            Err(error) => {
-                // Until it ends, the node listens to no peer whose start it may have forgotten by then.
-                shared.stop.failed(error.into());
-                return std::future::pending().await;
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Raises the number of this node's start for as long as it runs, so that copies of its directory fall behind.
-pub(crate) async fn keep_counting(shared: Arc<Shared>) {
-    loop {
-        sleep(Duration::from_micros(COUNT_MICROS)).await;
-        let directory_starts = &shared.starts;
-        let _changing = directory_starts.changing.lock().await;
-        let mut starts = directory_starts.known.borrow().clone();
-        starts.count_up();
-        match directory_starts.store(&starts).await {
-            Ok(true) => drop(directory_starts.known.send_replace(starts)),
-            Ok(false) => {}
-            Err(error) => shared.stop.failed(error.into()),
-        }
-    }
 }

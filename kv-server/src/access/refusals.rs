@@ -1,0 +1,43 @@
+//! The words with which a caller is refused.
+
+use kv_core::users::{Need, Proof};
+use tonic::{Code, Status};
+
+use crate::convert::refused_call;
+
+/// The reason for which a proof shows no user.
+pub(super) fn unknown(proof: &Proof) -> String {
+    match proof {
+        Proof::None => {
+            "this cluster needs a token or a user's certificate, and the caller has shown neither".to_owned()
+        }
+        Proof::Token(_) => "the token is not valid: it is mistyped, another user's, replaced or revoked".to_owned(),
+        Proof::Certificate(name) => format!("the certificate names {name}, who is no user of this cluster"),
+        Proof::Forwarded(_) => "the node that leads the shard does not know the caller as a user".to_owned(),
+    }
+}
+
+/// The reason for a denial to a user. It names no key, because it goes into the log.
+pub(super) fn lacks(name: &str, need: Need<'_>) -> String {
+    match need {
+        Need::Any => format!("user {name} has no rights"),
+        Need::Read(_) => format!("user {name} may not read this key"),
+        Need::Write(_) => format!("user {name} may not write this key"),
+        Need::ReadRange(_) => {
+            format!("user {name} may not read all keys of this range; it must lie within one prefix of its rights")
+        }
+        Need::Transact(_) => {
+            format!("user {name} may not read all keys of this transaction, or not write all that it changes")
+        }
+        Need::Monitor => format!("user {name} may not see the status and the metrics; that needs --monitor"),
+        Need::Admin => format!("user {name} may not do this; it needs --admin"),
+    }
+}
+
+pub(super) fn unauthenticated(reason: &str) -> Status {
+    refused_call(Code::Unauthenticated, reason)
+}
+
+pub(super) fn denied(reason: &str) -> Status {
+    refused_call(Code::PermissionDenied, reason)
+}

@@ -1,0 +1,351 @@
+//! The settings of a node as flags, variables and keys of a file, and the configuration that they make.
+
+mod tls;
+
+use std::{collections::BTreeMap, path::PathBuf};
+
+use clap::Args;
+use kv_core::types::{Durability, NodeId};
+use kv_server::{Config, Failure, Trouble, disk::Engine};
+use serde::Deserialize;
+
+use super::{toml_values, typed};
+
+/// All settings. clap requires none of them: a missing one is reported with a message that says what to do.
+#[derive(Clone, Debug, Default, Args, Deserialize)]
+pub(crate) struct Keys {
+    /// This node's id, one of those in `cluster`.
+    #[arg(long, env = "KV_NODE", value_parser = typed::number::<u64>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    node: Option<u64>,
+    /// All members with the addresses at which their peers reach them: 1=host:port,2=host:port.
+    #[arg(long, env = "KV_CLUSTER")]
+    #[serde(default, deserialize_with = "toml_values::text_or_list")]
+    cluster: Option<String>,
+    /// Join a cluster that exists, through any of its members: HOST:PORT,HOST:PORT, which are their addresses for
+    /// peers. The cluster gives the id, so leave out --node and --cluster. Once the node has joined, it asks there only
+    /// while it misses peers.
+    #[arg(long, env = "KV_JOIN")]
+    #[serde(default, deserialize_with = "toml_values::text_or_list")]
+    join: Option<String>,
+    /// The address at which peers reach this node: HOST:PORT. Needed with --join; otherwise it is the one in `cluster`.
+    #[arg(long, env = "KV_PEER")]
+    peer: Option<String>,
+    /// Where to listen for peers, if not at the address at which they reach this node.
+    #[arg(long, env = "KV_PEER_LISTEN")]
+    peer_listen: Option<String>,
+    /// Where to listen for clients [default: 127.0.0.1:7101].
+    #[arg(long, env = "KV_CLIENT")]
+    client: Option<String>,
+    /// The address that clients are told, if it differs from the one listened on.
+    #[arg(long, env = "KV_CLIENT_ADDRESS")]
+    client_address: Option<String>,
+    /// Where to listen for health checks and metrics. Without it the node serves neither.
+    #[arg(long, env = "KV_HTTP")]
+    http: Option<String>,
+    /// Also serve keys at the HTTP port, under /v1/. Needs --http.
+    #[arg(long, env = "KV_HTTP_DATA", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[serde(default, deserialize_with = "toml_values::switch")]
+    http_data: Option<bool>,
+    /// Further names under which callers reach /v1/: NAME,NAME. IP addresses, localhost and the hosts of this node's
+    /// addresses need no entry.
+    #[arg(long, env = "KV_HTTP_HOSTS", value_name = "NAMES")]
+    #[serde(default, deserialize_with = "toml_values::text_or_list")]
+    http_hosts: Option<String>,
+    /// Web pages that may use /v1/: https://HOST,http://HOST:PORT [default: none].
+    #[arg(long, env = "KV_HTTP_ORIGINS", value_name = "ORIGINS")]
+    #[serde(default, deserialize_with = "toml_values::text_or_list")]
+    http_origins: Option<String>,
+    /// The data directory [default: data/ID].
+    #[arg(long, env = "KV_DATA")]
+    data: Option<PathBuf>,
+    /// Number of shards of a new cluster [default: 12]. Must be the same on all nodes and stay so, even after splits.
+    #[arg(long, env = "KV_SHARDS", value_parser = typed::number::<u32>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    shards: Option<u32>,
+    /// Number of replicas of each shard [default: 3]. Must be the same on all nodes and can't be changed later.
+    #[arg(long, env = "KV_REPLICATION", value_parser = typed::number::<u32>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    replication: Option<u32>,
+    /// When writes are acknowledged by default: sync or async [default: sync]. Must be the same on all nodes and can't
+    /// be changed later.
+    #[arg(long, env = "KV_DURABILITY")]
+    durability: Option<String>,
+    /// Failure domain of the node. Nodes without one are a domain of their own. Counts when replicas are placed. At a restart
+    /// another zone changes the node's, and none keeps it.
+    #[arg(long, env = "KV_ZONE")]
+    #[serde(default, deserialize_with = "toml_values::text_or_number")]
+    zone: Option<String>,
+    /// Share of the load, relative to the other nodes [default: 1]. Counts when replicas are placed. At a restart
+    /// another weight changes the node's, and none keeps it.
+    #[arg(long, env = "KV_WEIGHT", value_parser = typed::number::<u32>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    weight: Option<u32>,
+    /// Allow addresses that other machines can reach, although connections are not encrypted.
+    #[arg(long, env = "KV_INSECURE", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[serde(default, deserialize_with = "toml_values::switch")]
+    insecure: Option<bool>,
+    /// This node's certificate, which switches TLS on for all ports. The node reads its three files again when they change.
+    #[arg(long, env = "KV_TLS_CERT", value_name = "FILE")]
+    tls_cert: Option<PathBuf>,
+    /// The private key of the certificate.
+    #[arg(long, env = "KV_TLS_KEY", value_name = "FILE", hide_env_values = true)]
+    tls_key: Option<PathBuf>,
+    /// The authorities that sign the certificates of nodes and clients, in one file.
+    #[arg(long, env = "KV_TLS_CA", value_name = "FILE")]
+    tls_ca: Option<PathBuf>,
+    /// off, accept or require [default: require with --tls-cert]. With accept the node also takes and opens connections
+    /// without TLS, so that a running cluster can change over.
+    #[arg(long, env = "KV_TLS_MODE")]
+    tls_mode: Option<String>,
+    /// Whether clients need a certificate: or-token, required, optional or off [default: or-token with --tls-cert].
+    #[arg(long, env = "KV_CLIENT_CERTIFICATES")]
+    client_certificates: Option<String>,
+    /// A file for the audit log, or stdout [default: none].
+    #[arg(long, env = "KV_AUDIT_LOG", value_name = "FILE")]
+    audit_log: Option<PathBuf>,
+    /// The contents of the audit log beside refusals: acts, also writes, or also reads [default: acts].
+    #[arg(long, env = "KV_AUDIT")]
+    audit: Option<String>,
+    /// What to log: error, warn, info, debug, or a filter [default: info].
+    #[arg(long, env = "KV_LOG_LEVEL")]
+    log_level: Option<String>,
+    /// Length of a tick in milliseconds [default: 50]. Should be the same on all nodes.
+    #[arg(long, env = "KV_TICK_MS", value_parser = typed::number::<u64>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    tick_ms: Option<u64>,
+    /// Ticks between a leader's heartbeats [default: 2]. Should be the same on all nodes.
+    #[arg(long, env = "KV_HEARTBEAT_TICKS", value_parser = typed::number::<u64>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    heartbeat_ticks: Option<u64>,
+    /// Ticks without a heartbeat after which a follower starts an election; it waits at random for up to twice as long
+    /// [default: 10]. Should be the same on all nodes.
+    #[arg(long, env = "KV_ELECTION_TICKS", value_parser = typed::number::<u64>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    election_ticks: Option<u64>,
+    /// Answer linearizable reads without asking the followers each time. Reads are then only right while no node's clock
+    /// runs 1.5 times as fast as another's, or stands still with its virtual machine. Give it to all nodes.
+    #[arg(long, env = "KV_READ_LEASE", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[serde(default, deserialize_with = "toml_values::switch")]
+    read_lease: Option<bool>,
+    /// Ticks after which written data goes into a checkpoint [default: 1200].
+    #[arg(long, env = "KV_CHECKPOINT_TICKS", value_parser = typed::number::<u64>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    checkpoint_ticks: Option<u64>,
+    /// Free disk space in bytes below which puts are refused; deletes are refused below half of it [default:
+    /// 268435456].
+    #[arg(long, env = "KV_DISK_RESERVE_BYTES", value_parser = typed::number::<u64>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    disk_reserve_bytes: Option<u64>,
+    /// Bytes that this node sends to new replicas in a second; 0 for no limit [default: 33554432].
+    #[arg(long, env = "KV_MOVE_BYTES_PER_SECOND", value_parser = typed::number::<u64>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    move_bytes_per_second: Option<u64>,
+    /// A shard with more bytes of keys and values is split; 0 for never [default: 4294967296]. Should be the same on all
+    /// nodes.
+    #[arg(long, env = "KV_SPLIT_BYTES", value_parser = typed::number::<u64>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    split_bytes: Option<u64>,
+    /// A cluster with more nodes than at its founding splits shards until it has so many for each node; 0 for never
+    /// [default: 4]. Should be the same on all nodes.
+    #[arg(long, env = "KV_SHARDS_PER_NODE", value_parser = typed::number::<usize>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    shards_per_node: Option<usize>,
+    /// Storage engine of the key index: sled, redb, or files, which reads the checkpoints and keeps no second copy of the
+    /// data [default: sled]. It may be changed at any start; the index is then rebuilt.
+    #[arg(long, env = "KV_ENGINE")]
+    engine: Option<String>,
+    /// Number of event loops, 1 to 16. The first runs the shards, and the others serve the connections of clients. More than
+    /// one helps where a loop keeps a core busy [default: 1].
+    #[arg(long, env = "KV_LOOPS", value_parser = typed::number::<usize>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    loops: Option<usize>,
+    /// Approximate memory that the node may use, in bytes. At its limits it refuses writes as overloaded. With less
+    /// than 1.5 GiB its limits shrink, and it writes checkpoints more often [default: half of the memory limit of the
+    /// control group or the machine].
+    #[arg(long, env = "KV_MEMORY_BYTES", value_parser = typed::number::<usize>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    memory_bytes: Option<usize>,
+    /// Memory for responses that clients have not read, in bytes. Above it the client with the most unread bytes loses
+    /// its stream and has to open a new one [default: 268435456, or less with little memory].
+    #[arg(long, env = "KV_UNREAD_BYTES_MAX", value_parser = typed::number::<usize>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    unread_bytes_max: Option<usize>,
+    /// Memory for recent changes, in bytes. A watch that falls further behind reads all its keys again [default:
+    /// 67108864, or less with little memory].
+    #[arg(long, env = "KV_WATCH_HISTORY_BYTES", value_parser = typed::number::<usize>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    watch_history_bytes: Option<usize>,
+    /// Limit of client connections, at most half of the files that the process may open. At the limit, connections
+    /// without an open call are closed to make room; if there are none, new ones are refused [default: 10000].
+    #[arg(long, env = "KV_CONNECTIONS_MAX", value_parser = typed::number::<usize>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    connections_max: Option<usize>,
+}
+
+/// Takes each key from the first source that has it.
+macro_rules! first_of {
+    ($one:ident, $other:ident; $($key:ident),*) => {
+        Keys { $($key: $one.$key.or($other.$key)),* }
+    };
+}
+
+impl Keys {
+    /// These keys, with those of `other` where they lack one.
+    pub(super) fn or(self, other: Self) -> Self {
+        first_of!(self, other;
+            node, cluster, join, peer, peer_listen, client, client_address, http, data, shards, replication, durability, zone, weight,
+            tls_cert, tls_key, tls_ca, tls_mode, client_certificates, audit_log, audit,
+            http_data, http_hosts, http_origins, watch_history_bytes,
+            insecure, log_level, tick_ms, heartbeat_ticks, election_ticks, read_lease, checkpoint_ticks, disk_reserve_bytes,
+            move_bytes_per_second, split_bytes, shards_per_node, engine, loops, memory_bytes, unread_bytes_max, connections_max)
+    }
+
+    /// The keys with their texts, words and paths as they were meant.
+    pub(super) fn tidied(mut self) -> Self {
+        let texts = [&mut self.cluster, &mut self.join, &mut self.zone, &mut self.log_level];
+        let addresses = [&mut self.peer, &mut self.peer_listen, &mut self.client, &mut self.client_address];
+        let http = [&mut self.http, &mut self.http_hosts, &mut self.http_origins];
+        for key in texts.into_iter().chain(addresses).chain(http) {
+            *key = key.as_deref().map(typed::text);
+        }
+        let tls = [&mut self.tls_mode, &mut self.client_certificates];
+        for key in [&mut self.durability, &mut self.engine, &mut self.audit].into_iter().chain(tls) {
+            *key = key.as_deref().map(typed::word);
+        }
+        for key in [&mut self.data, &mut self.tls_cert, &mut self.tls_key, &mut self.tls_ca, &mut self.audit_log] {
+            *key = key.take().map(typed::path);
+        }
+        // An empty variable must not hide the zone in the file.
+        self.zone = self.zone.filter(|zone| !zone.is_empty());
+        self
+    }
+
+    /// The log level or filter.
+    pub(crate) fn log_level(&self) -> &str {
+        self.log_level.as_deref().unwrap_or("info")
+    }
+
+    /// A configuration that says to which cluster the node belongs, and where its data is.
+    fn place(&self) -> Result<Config, Failure> {
+        let join = self.join.as_deref().map(parse_join).transpose()?.unwrap_or_default();
+        let node = match self.node {
+            Some(node) => NodeId(node),
+            None if !join.is_empty() => NodeId(0),
+            None => {
+                return Err(mistake(
+                    "no node id is given; pass --node ID, or set `node` in the file. A new node of a cluster that \
+                     exists has none yet: pass --join HOST:PORT",
+                ));
+            }
+        };
+        let members = match &self.cluster {
+            Some(cluster) => parse_cluster(cluster)?,
+            None if !join.is_empty() => BTreeMap::new(),
+            None => return Err(mistake("no cluster is given; pass --cluster 1=HOST:PORT,2=HOST:PORT,3=HOST:PORT")),
+        };
+        let data = match &self.data {
+            Some(data) => data.clone(),
+            None if node == NodeId(0) => {
+                return Err(mistake(
+                    "no data directory is given; pass --data DIR, since a node that joins has no id yet",
+                ));
+            }
+            None => PathBuf::from(format!("data/{node}")),
+        };
+        Ok(Config { join, ..Config::new(node, members, data) })
+    }
+
+    /// The server's configuration.
+    pub(crate) fn config(self) -> Result<Config, Failure> {
+        let mut config = self.place()?;
+        config.tls = self.tls()?;
+        config.audit_log = self.audit_log()?;
+        config.peer_address = self.peer;
+        config.peer_listen = self.peer_listen;
+        config.client_listen = self.client.unwrap_or_else(|| "127.0.0.1:7101".to_owned());
+        config.client_address = self.client_address;
+        config.http_listen = self.http;
+        config.http_data = self.http_data.unwrap_or(false);
+        config.http_hosts = parse_list(self.http_hosts.as_deref());
+        config.http_origins = parse_list(self.http_origins.as_deref());
+        config.shards = self.shards.unwrap_or(config.shards);
+        config.replication = self.replication.unwrap_or(config.replication);
+        config.durability = match self.durability.as_deref() {
+            None | Some("sync") => Durability::Sync,
+            Some("async") => Durability::Async,
+            Some(other) => return Err(mistake(format!("durability is `{other}`; it is sync or async"))),
+        };
+        match self.engine.as_deref() {
+            None => {}
+            Some("files") => config.index_on_files = true,
+            Some(name) => {
+                let unknown = || mistake(format!("the engine is `{name}`; it is files, sled or redb"));
+                config.engine = Engine::named(name).ok_or_else(unknown)?;
+            }
+        }
+        config.loops = self.loops.unwrap_or(config.loops);
+        config.zone = self.zone.unwrap_or_default();
+        (config.weight, config.sets_weight) = (self.weight.unwrap_or(config.weight), self.weight.is_some());
+        config.insecure = self.insecure.unwrap_or(false);
+        config.connections_max = self.connections_max.unwrap_or(config.connections_max);
+        config.memory_bytes = self.memory_bytes;
+        config.unread_bytes_max = self.unread_bytes_max.unwrap_or(config.unread_bytes_max);
+        let settings = &mut config.settings;
+        settings.tick_micros = self.tick_ms.map_or(settings.tick_micros, |ms| ms.saturating_mul(1_000));
+        settings.heartbeat_ticks = self.heartbeat_ticks.unwrap_or(settings.heartbeat_ticks);
+        settings.election_ticks = self.election_ticks.unwrap_or(settings.election_ticks);
+        settings.read_lease = self.read_lease.unwrap_or(settings.read_lease);
+        settings.checkpoint_ticks = self.checkpoint_ticks.unwrap_or(settings.checkpoint_ticks);
+        settings.disk_reserve_bytes = self.disk_reserve_bytes.unwrap_or(settings.disk_reserve_bytes);
+        settings.move_bytes_per_second = self.move_bytes_per_second.unwrap_or(settings.move_bytes_per_second);
+        settings.split_bytes = self.split_bytes.unwrap_or(settings.split_bytes);
+        settings.shards_per_node = self.shards_per_node.unwrap_or(settings.shards_per_node);
+        settings.watch_history_bytes = self.watch_history_bytes.unwrap_or(settings.watch_history_bytes);
+        Ok(config)
+    }
+}
+
+fn parse_list(text: Option<&str>) -> Vec<String> {
+    text.unwrap_or_default().split(',').map(str::trim).filter(|part| !part.is_empty()).map(str::to_owned).collect()
+}
+
+fn parse_join(text: &str) -> Result<Vec<String>, Failure> {
+    let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
+    let addresses = parts.map(|part| {
+        let (host, port) = part.rsplit_once(':').unwrap_or_default();
+        if host.is_empty() || host.contains('=') || !port.parse::<u16>().is_ok_and(|port| port > 0) {
+            return Err(mistake(format!(
+                "`{part}` in `join` is not HOST:PORT, such as 127.0.0.1:7201; no id goes before it"
+            )));
+        }
+        Ok(part.to_owned())
+    });
+    let addresses = addresses.collect::<Result<Vec<_>, _>>()?;
+    if addresses.is_empty() {
+        return Err(mistake("`join` names nobody; pass --join HOST:PORT, the address for peers of any member"));
+    }
+    Ok(addresses)
+}
+
+fn parse_cluster(text: &str) -> Result<BTreeMap<NodeId, String>, Failure> {
+    let mut members = BTreeMap::new();
+    for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+        let member = part.split_once('=').and_then(|(id, address)| {
+            let (host, port) = address.trim().rsplit_once(':')?;
+            let is_address = !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0);
+            is_address.then_some((NodeId(id.trim().parse().ok()?), address.trim().to_owned()))
+        });
+        let Some((id, address)) = member else {
+            return Err(mistake(format!("`{part}` in the cluster is not ID=HOST:PORT, such as 1=127.0.0.1:7201")));
+        };
+        if members.insert(id, address).is_some() {
+            return Err(mistake(format!("the cluster names node {id} twice")));
+        }
+    }
+    Ok(members)
+}
+
+pub(super) fn mistake(message: impl Into<String>) -> Failure {
+    Failure::new(Trouble::Configuration, message)
+}

@@ -1,0 +1,64 @@
+//! The memory limit of a port, with real connections and streams.
+
+use std::{sync::Arc, task::Context};
+
+use bytes::Bytes;
+
+use crate::{
+    net::{
+        limits::{connection_state::ConnectionState, memory::PortMemory},
+        replies::response_stream::{ResponseSender, tests::got},
+    },
+    telemetry::metrics::UnreadCounters,
+};
+
+const MIB: usize = 1024 * 1024;
+
+fn memory(mib: usize) -> Arc<PortMemory> {
+    PortMemory::new(mib * MIB, UnreadCounters::unlisted())
+}
+
+fn fill(sender: &ResponseSender, mib: u64) {
+    for operation in 0..mib {
+        sender.answer(operation, got(MIB));
+    }
+    sender.flush();
+}
+
+#[test]
+fn above_the_limit_the_fullest_stream_is_closed_and_its_memory_freed() {
+    let memory = memory(16);
+    let (few, most) = (ConnectionState::open(&memory, None), ConnectionState::open(&memory, None));
+    let (patient, mut messages) = ResponseSender::new(&few);
+    let (small, _small) = ResponseSender::new(&most);
+    let (large, _large) = ResponseSender::new(&most);
+    fill(&patient, 6);
+    fill(&small, 2);
+    fill(&large, 7);
+    assert!(!large.is_closed(), "all is within the bound");
+    fill(&patient, 1);
+    fill(&small, 2);
+    assert!(large.is_closed() && !small.is_closed() && !patient.is_closed());
+    assert!(memory.bytes() < 12 * MIB, "{} bytes", memory.bytes());
+    drop((large, _large, small, _small));
+    while messages.try_next().is_some() {}
+    assert_eq!(memory.bytes(), 0);
+}
+
+#[test]
+fn the_connection_that_holds_the_most_is_aborted() {
+    let memory = memory(16);
+    let (calls, streams) = (ConnectionState::open(&memory, None), ConnectionState::open(&memory, None));
+    let (sender, _messages) = ResponseSender::new(&streams);
+    fill(&sender, 5);
+    let mut held: Vec<_> = (0..10).map(|_| calls.hold(Bytes::from(vec![7; MIB]))).collect();
+    let context = Context::from_waker(std::task::Waker::noop());
+    assert!(calls.poll_aborted(&context).is_pending());
+    // This is twice the limit, and only one connection is the cause.
+    held.extend((0..20).map(|_| calls.hold(Bytes::from(vec![7; MIB]))));
+    assert!(calls.poll_aborted(&context).is_ready());
+    assert!(streams.poll_aborted(&context).is_pending() && !sender.is_closed());
+    assert_eq!(held[0], vec![7; MIB]);
+    drop(held);
+    assert!(memory.bytes() < 6 * MIB);
+}

@@ -1,0 +1,112 @@
+//! Keeps the requests that the core works on, and brings their results to their callers at the end of a turn.
+
+use std::{sync::Arc, time::Duration};
+
+use kv_core::{
+    error::Error,
+    io::{Answer, Request},
+    types::{RequestId, Time},
+};
+
+use super::{
+    pending_requests::{Pending, PendingRequests},
+    slow_requests::SlowRequests,
+};
+use crate::{
+    convert::answer_to_wire,
+    net::replies::{
+        call_backlog::CallBacklog,
+        response_stream::{CallSender, ReplyTo, ResponseSender},
+    },
+    shared::inbox::Inbox,
+    support::stop::stopping,
+    telemetry::metrics::Metrics,
+};
+
+/// The open requests of a node, and the results that have not left yet.
+pub(super) struct Answers {
+    inbox: Arc<Inbox>,
+    metrics: Arc<Metrics>,
+    pending: PendingRequests,
+    slow: SlowRequests,
+    /// Streams with results that are not flushed yet.
+    answered: Vec<Arc<ResponseSender>>,
+    /// Results of single calls. They leave after all other outputs, so that a caller on another loop sees the turn's map.
+    called: Vec<(CallSender, Result<Answer, Error>)>,
+    /// Present if other loops serve the clients.
+    call_backlog: Option<CallBacklog>,
+}
+
+impl Answers {
+    pub(super) fn new(inbox: Arc<Inbox>, metrics: Arc<Metrics>, call_backlog: Option<CallBacklog>) -> Self {
+        let (pending, slow, answered, called) = Default::default();
+        Self { inbox, metrics, pending, slow, answered, called, call_backlog }
+    }
+
+    /// Number of requests that wait for the core.
+    pub(super) fn outstanding(&self) -> usize {
+        self.pending.len()
+    }
+
+    /// Gives a request its id, and returns it for the core. Refuses a single call whose result would find no room.
+    pub(super) fn expect(&mut self, pending: Pending, mut request: Request, now: Time) -> Option<Request> {
+        if let (ReplyTo::Call(_), Some(backlog)) = (&pending.reply_to, &self.call_backlog)
+            && let Some(refusal) = backlog.refusal(&request.operation)
+        {
+            self.answer(pending, Err(refusal), now);
+            return None;
+        }
+        request.id = self.pending.add(pending);
+        Some(request)
+    }
+
+    /// Takes the core's result for a request.
+    pub(super) fn reply(&mut self, request: RequestId, result: Result<Answer, Error>, now: Time) {
+        match self.pending.take(request) {
+            Some(pending) => self.answer(pending, result, now),
+            None => tracing::error!(%request, ?result, "a request was answered that nobody waits for"),
+        }
+    }
+
+    /// Ends the requests that wait for changes, because the node stops. They would keep their streams open for seconds.
+    pub(super) fn end_polls(&mut self, now: Time) {
+        self.pending.take_polls().into_iter().for_each(|poll| self.answer(poll, Err(stopping()), now));
+        self.send();
+    }
+
+    /// Sends all results that are kept.
+    pub(super) fn send(&mut self) {
+        for sender in self.answered.drain(..) {
+            sender.flush();
+        }
+        for (call, result) in self.called.drain(..) {
+            // The receiver may have stopped waiting.
+            let _gone = call.send(match &self.call_backlog {
+                Some(backlog) => backlog.admit(result),
+                None => (result, None),
+            });
+        }
+    }
+
+    /// Counts a result, and keeps it until [`Self::send`].
+    pub(super) fn answer(&mut self, pending: Pending, result: Result<Answer, Error>, now: Time) {
+        let result = result.map_err(|error| self.inbox.for_caller(error));
+        if pending.is_counted_here() {
+            let took = Duration::from_micros(now.micros_since(pending.since));
+            self.metrics.requests.answered(pending.method, took, result.as_ref().err());
+        }
+        self.slow.answered(&pending, now, result.is_ok());
+        match pending.reply_to {
+            ReplyTo::Stream(sender, operation, charge) => {
+                if let Some(charge) = charge {
+                    charge.answered(&result.clone().and_then(answer_to_wire));
+                }
+                if sender.answer(operation, result) {
+                    self.answered.push(sender);
+                }
+            }
+            ReplyTo::Call(call) => self.called.push((call, result)),
+            ReplyTo::Watch(poll) => poll.answer(result),
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Decides at each tick whether the node takes traffic.
+
+use kv_core::{
+    io::Input,
+    node::{Node, ShardStatus},
+    types::{ShardId, Time},
+};
+
+use crate::{disk::KeyIndex, shared::Shared};
+
+/// For so long a new node waits for the addresses of the others. Some of them may never tell theirs.
+const ADDRESSES_MICROS: u64 = 10_000_000;
+/// The readiness of a node that is ready is checked every so many ticks. One that is not ready is checked at every
+/// tick.
+const LOOK_TICKS: u32 = 10;
+
+/// Decides whether a node is ready.
+///
+/// A node becomes ready when all its replicas serve and have caught up. It stays ready as long as any replica serves.
+/// Otherwise a load balancer would remove a node for each election or lagging replica, and would soon have none left.
+pub(super) struct Readiness {
+    has_been_ready: bool,
+    /// When the node began as a member.
+    began: Time,
+    /// Ticks for which the node has been ready.
+    ticks_ready: u32,
+    /// Whether the core was told that no client can connect.
+    stands_aside: bool,
+}
+
+impl Readiness {
+    /// A node that begins as a member now.
+    pub(super) fn new(now: Time) -> Self {
+        Self { has_been_ready: false, began: now, ticks_ready: 0, stands_aside: false }
+    }
+
+    /// Publishes whether the node is ready. Returns an input for the core if clients can no longer connect, or can again.
+    pub(super) fn tick(&mut self, node: &Node<KeyIndex>, shared: &Shared, now: Time) -> Option<Input> {
+        // Checking a thousand replicas takes a while, so a ready node is checked less often.
+        self.ticks_ready = if shared.lifecycle.is_ready() { self.ticks_ready.wrapping_add(1) } else { 0 };
+        if !self.ticks_ready.is_multiple_of(LOOK_TICKS) {
+            return None;
+        }
+        let awaits_others = now.micros_since(self.began) < ADDRESSES_MICROS;
+        let shards = voting_shards(node);
+        let unready = self.check(&shards, lagging_shard(node), is_on_map(node, awaits_others));
+        let uncalled = why_uncalled(shared, node, &shards, unready.is_some());
+        let uncertified = shared.security.tls.as_ref().and_then(|tls| tls.why_refused());
+        let stood_aside = std::mem::replace(&mut self.stands_aside, uncertified.is_some());
+        shared.lifecycle.set_unready(uncertified.or(uncalled).or(unready));
+        (stood_aside != self.stands_aside).then_some(Input::StandAside(self.stands_aside))
+    }
+
+    /// Why the node is not ready; `None` if it is. `lagging` is a shard whose replica here has not caught up.
+    fn check(&mut self, shards: &[ShardStatus], lagging: Option<ShardId>, has_addresses: bool) -> Option<String> {
+        if self.has_been_ready && shards.iter().any(|shard| problem(shard).is_none()) {
+            return None;
+        }
+        let serves_not = shards.iter().find_map(|shard| Some((shard.shard, problem(shard)?)));
+        let lags = || lagging.map(|shard| (shard, "has not caught up yet"));
+        let unready = match serves_not.or_else(lags) {
+            Some((shard, what)) => Some(format!("the replica of shard {shard} {what}")),
+            None => (!has_addresses).then(|| "the map lacks addresses of nodes".to_owned()),
+        };
+        self.has_been_ready |= unready.is_none();
+        unready
+    }
+}
+
+/// Why a replica does not serve.
+fn problem(shard: &ShardStatus) -> Option<&'static str> {
+    if shard.quarantined {
+        Some("is out of service")
+    } else if !shard.live {
+        Some("has not proven its state yet")
+    } else if shard.disputed {
+        Some("disagrees with others about its state, and no majority agrees")
+    } else if shard.leader.is_none() {
+        Some("knows no leader")
+    } else {
+        None
+    }
+}
+
+/// Whether this node has a voting replica of the shard, as far as the map says. The others are not awaited: they are
+/// being filled, or are about to go.
+fn votes(node: &Node<KeyIndex>, shard: ShardId) -> bool {
+    let rows = &node.map().shards;
+    let index = rows.binary_search_by_key(&shard, |row| row.shard);
+    index.is_ok_and(|index| rows[index].replica_on(node.id()).is_some())
+}
+
+fn voting_shards(node: &Node<KeyIndex>) -> Vec<ShardStatus> {
+    let mut shards = node.status().shards;
+    shards.retain(|shard| votes(node, shard.shard));
+    shards
+}
+
+fn lagging_shard(node: &Node<KeyIndex>) -> Option<ShardId> {
+    node.lagging_shard().filter(|shard| votes(node, *shard))
+}
+
+/// Why a node to which no peer has connected is not ready. Without replicas nothing else would show it. With them, it is the
+/// cause of what else is missing if the peers are up.
+fn why_uncalled(shared: &Shared, node: &Node<KeyIndex>, shards: &[ShardStatus], is_unready: bool) -> Option<String> {
+    let matters = if shards.is_empty() {
+        node.map().nodes.len() > 1
+    } else {
+        is_unready && shared.peering.starts.is_any_answering()
+    };
+    (matters && !shared.peering.contacts.was_called()).then(|| shared.view.not_called())
+}
+
+/// Whether clients find this node on the map, and all others if those are awaited.
+fn is_on_map(node: &Node<KeyIndex>, awaits_others: bool) -> bool {
+    let mut nodes = node.map().nodes.iter().filter(|known| awaits_others || known.node == node.id());
+    nodes.all(|known| !known.client_address.is_empty())
+}

@@ -1,0 +1,76 @@
+//! What a node does when peers refuse its handshakes.
+
+use std::sync::Mutex;
+
+use kv_core::{
+    identity::{self, Refusal, RefusalKind},
+    types::{MapVersion, NodeId},
+};
+use kv_proto::v1;
+
+use crate::{
+    shared::Shared,
+    support::{
+        clock,
+        locks::lock,
+        stop::{Failure, Trouble},
+    },
+};
+
+/// Collects the refusals of this node's handshakes. The core decides what follows from them.
+#[derive(Default)]
+pub(super) struct Refusals {
+    told: Mutex<identity::Refusals>,
+}
+
+impl Refusals {
+    /// Handles a refused handshake, and returns why the peer is not reached.
+    pub(super) fn refused(&self, shared: &Shared, by: NodeId, refusal: v1::PeerRefusal) -> String {
+        let kind = match refusal.reason() {
+            v1::RefusalReason::Wiped | v1::RefusalReason::NotAMember => RefusalKind::Banned,
+            v1::RefusalReason::OlderCopy => RefusalKind::OlderCopy,
+            v1::RefusalReason::StillRuns => RefusalKind::StillRuns,
+            v1::RefusalReason::WrongCluster => RefusalKind::OtherCluster,
+            v1::RefusalReason::WrongNode | v1::RefusalReason::Protocol => RefusalKind::Passing,
+            // This version does not know the reason. The peer counts as not reached.
+            v1::RefusalReason::Unspecified => return refusal.message,
+        };
+        let admitted = shared.identity.cluster().and_then(|cluster| cluster.admitted);
+        let told_kind = kind;
+        let kind = admitted.map_or(kind, |admitted| kind.of_a_newcomer(admitted, MapVersion(refusal.map_version)));
+        if kind != told_kind {
+            return "it has not heard of this node yet".to_owned();
+        }
+        let mut told = lock(&self.told);
+        match told.refused(clock::now(), by, kind, &refusal.message, shared.view.nodes_known()) {
+            Some(expelled) => {
+                if expelled.is_copy {
+                    shared.peering.starts.mark_as_copy(by);
+                }
+                // The directory of a node that is not founded can't be wrong, so its configuration is.
+                let is_founded = shared.identity.cluster().is_some();
+                let trouble = if is_founded { Trouble::DataDirectory } else { Trouble::Configuration };
+                let failure = Failure::new(trouble, expelled.sentence);
+                // Refusals have no reason of their own for a removal, and older builds must be understood.
+                if is_founded && refusal.message == (Refusal::Removed { node: shared.identity.node() }).to_string() {
+                    shared.stop.retire(failure);
+                } else {
+                    shared.stop.failed(failure);
+                }
+            }
+            // After a restart a peer needs seconds to notice that the last process is gone, if no packet told it.
+            None if kind == RefusalKind::StillRuns => {
+                return "it waits until this node's last process no longer answers".to_owned();
+            }
+            // Another member may have the address now. That counts as not reached.
+            None if refusal.reason() == v1::RefusalReason::WrongNode => {}
+            None => shared.peering.contacts.refused_by(by, &refusal.message),
+        }
+        refusal.message
+    }
+
+    /// Handles an accepted handshake.
+    pub(super) fn accepted(&self, by: NodeId) {
+        lock(&self.told).accepted(by);
+    }
+}

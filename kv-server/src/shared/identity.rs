@@ -1,0 +1,104 @@
+//! Who this node is, and to which cluster it belongs.
+
+use std::sync::{
+    Mutex, OnceLock,
+    atomic::{AtomicU64, Ordering},
+};
+
+use kv_core::{
+    founding::FoundingRecord,
+    level::Level,
+    types::{ClusterId, Incarnation, MapVersion, NodeId},
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::support::locks::lock;
+
+/// The cluster, once it is founded.
+#[derive(Debug)]
+pub(crate) struct Cluster {
+    /// Its id.
+    pub(crate) id: ClusterId,
+    /// The founding record.
+    pub(crate) record: FoundingRecord,
+    /// If this node joined after the founding: the version of the map that admitted it.
+    pub(crate) admitted: Option<MapVersion>,
+}
+
+/// What a node says about itself. A node that joins or founds a cluster learns most of it while it runs.
+pub(crate) struct NodeIdentity {
+    node: AtomicU64,
+    span: tracing::Span,
+    /// The level of this build.
+    pub(crate) level: Level,
+    /// It may change until the cluster is founded.
+    incarnation: Mutex<Incarnation>,
+    cluster: OnceLock<Cluster>,
+    founded: CancellationToken,
+}
+
+impl NodeIdentity {
+    /// A node without a cluster. It has no id yet if it is to join one.
+    pub(super) fn new(node: Option<NodeId>, level: Level) -> Self {
+        let identity = Self {
+            node: AtomicU64::new(0),
+            span: tracing::error_span!("node", id = tracing::field::Empty),
+            level,
+            incarnation: Mutex::default(),
+            cluster: OnceLock::new(),
+            founded: CancellationToken::new(),
+        };
+        if let Some(node) = node {
+            identity.set_node(node);
+        }
+        identity
+    }
+
+    /// The node's id; 0 until the cluster has admitted a node that joins.
+    pub(crate) fn node(&self) -> NodeId {
+        NodeId(self.node.load(Ordering::Relaxed))
+    }
+
+    /// Sets the id that the cluster has given to this node.
+    pub(crate) fn set_node(&self, node: NodeId) {
+        self.node.store(node.0, Ordering::Relaxed);
+        self.span.record("id", node.0);
+    }
+
+    /// The span of all log messages of this node. It tells the nodes of one process apart.
+    pub(crate) fn span(&self) -> tracing::Span {
+        self.span.clone()
+    }
+
+    /// The incarnation of the data directory.
+    pub(crate) fn incarnation(&self) -> Incarnation {
+        *lock(&self.incarnation)
+    }
+
+    /// Sets the incarnation of the data directory.
+    pub(crate) fn set_incarnation(&self, incarnation: Incarnation) {
+        *lock(&self.incarnation) = incarnation;
+    }
+
+    /// Notes that the node belongs to a cluster, from now or from an earlier run.
+    pub(crate) fn set_cluster(&self, cluster: Cluster) {
+        if self.cluster.set(cluster).is_ok() {
+            self.founded.cancel();
+        }
+    }
+
+    /// The cluster's id; zero if it is not founded.
+    pub(crate) fn cluster_id(&self) -> ClusterId {
+        self.cluster.get().map(|cluster| cluster.id).unwrap_or_default()
+    }
+
+    /// The cluster, once it is founded.
+    pub(crate) fn cluster(&self) -> Option<&Cluster> {
+        self.cluster.get()
+    }
+
+    /// Waits until the node belongs to a cluster.
+    pub(crate) async fn until_founded(&self) {
+        self.founded.cancelled().await;
+    }
+}

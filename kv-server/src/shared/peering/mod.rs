@@ -1,0 +1,52 @@
+//! What outlasts the single connections to and from peers.
+
+pub(crate) mod contacts;
+pub(crate) mod directory_starts;
+mod refused_messages;
+
+use kv_core::level::Level;
+use tokio::sync::watch;
+
+use self::{contacts::PeerContacts, directory_starts::DirectoryStarts, refused_messages::RefusedMessages};
+use crate::{shared::small_files::SmallFiles, support::partitions::Links};
+
+/// The node's relations with its peers.
+pub(crate) struct Peering {
+    /// State of the connections to and from peers.
+    pub(crate) contacts: PeerContacts,
+    /// Starts of this node's and its peers' data directories.
+    pub(crate) starts: DirectoryStarts,
+    /// Logs and counts refused messages of peers.
+    pub(crate) refused_messages: RefusedMessages,
+    /// Which links to peers are allowed.
+    pub(crate) links: Links,
+    level_needed: watch::Sender<Level>,
+}
+
+impl Peering {
+    pub(super) fn new(links: Links, files: SmallFiles) -> Self {
+        Self {
+            contacts: PeerContacts::default(),
+            starts: DirectoryStarts::new(files),
+            refused_messages: RefusedMessages::default(),
+            links,
+            level_needed: watch::Sender::new(Level::FIRST),
+        }
+    }
+
+    /// The level that the builds of peers need.
+    pub(crate) fn level_needed(&self) -> Level {
+        *self.level_needed.borrow()
+    }
+
+    /// Requires this level from now on.
+    pub(crate) fn need_level(&self, level: Level) {
+        self.level_needed.send_replace(level);
+    }
+
+    /// Waits until a peer's build of this level is too old.
+    pub(crate) async fn until_too_old(&self, level: Level) {
+        let mut needed = self.level_needed.subscribe();
+        let _closed = needed.wait_for(|needed| *needed > level).await;
+    }
+}

@@ -1,0 +1,48 @@
+//! Reads which members an earlier cluster has left in a directory.
+
+use std::{fs, path::Path};
+
+use kv_core::{
+    founding::StoredIdentity,
+    identity::load_map,
+    shard_map::{ShardMap, Standing},
+    types::NodeId,
+};
+
+use crate::disk::RealFiles;
+
+/// The nodes whose data an earlier cluster has left in a directory, with their own directories: those that joined it,
+/// and whether founding members were removed.
+pub(super) fn left_there(data: &Path) -> Left {
+    let mut left = Left::default();
+    let mut newest: Option<ShardMap> = None;
+    for entry in fs::read_dir(data).into_iter().flatten().flatten() {
+        let mut files = RealFiles::at(entry.path());
+        let Ok(Some(identity)) = StoredIdentity::load(&mut files) else { continue };
+        let record = match &identity {
+            StoredIdentity::Founder(file) => file.record.as_ref(),
+            StoredIdentity::Joiner(file) => file.admittance.as_ref().map(|admittance| &admittance.record),
+        };
+        let Some(record) = record else { continue };
+        if let Ok(Some(map)) = load_map(&mut files, record.cluster_id())
+            && newest.as_ref().is_none_or(|newest| newest.version < map.version)
+        {
+            newest = Some(map);
+        }
+        if let (StoredIdentity::Joiner(_), Some(node)) = (&identity, identity.node()) {
+            left.joined.push((node, entry.path()));
+        }
+    }
+    let is_removed = |node: NodeId| newest.as_ref().is_some_and(|map| map.members.standing(node) == Standing::Removed);
+    left.joined.retain(|(node, _)| !is_removed(*node));
+    let standings = newest.iter().flat_map(|map| map.members.standings.keys().copied());
+    left.removed = standings.filter(|node| is_removed(*node)).collect();
+    left
+}
+
+/// The members that an earlier cluster had besides those of its founding, and those that it has no longer.
+#[derive(Default)]
+pub(super) struct Left {
+    pub(super) joined: Vec<(NodeId, std::path::PathBuf)>,
+    pub(super) removed: Vec<NodeId>,
+}
