@@ -3,8 +3,6 @@
 //!
 //! *Not included*: latencies and floods, which the program `attack` of kv-tests measures on real processes.
 
-use crate::frames;
-
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use frames::{DATA, HEADERS, WINDOW_UPDATE, frame, greeting, headers, read_frame};
@@ -15,7 +13,12 @@ use tokio::{
     net::{TcpStream, tcp::OwnedReadHalf},
     sync::Semaphore,
     task::JoinSet,
-    time::{sleep, timeout},
+    time::timeout,
+};
+
+use crate::{
+    frames,
+    support::{start_cluster, until_metric},
 };
 
 /// Much longer than any step takes, even on a busy machine.
@@ -26,12 +29,11 @@ const UNREAD_BYTES_MAX: usize = 8 * 1024 * 1024;
 const HTTP_CONNECTIONS_MAX: usize = 256;
 
 async fn cluster() -> TestCluster {
-    let cluster = TestCluster::start_with(1, None, |config| {
-        config.shards = 1;
+    start_cluster(1, 1, |config| {
         config.connections_max = CONNECTIONS_MAX;
         config.unread_bytes_max = UNREAD_BYTES_MAX;
-    });
-    cluster.await.unwrap()
+    })
+    .await
 }
 
 async fn get_page(cluster: &TestCluster, path: &str) -> String {
@@ -40,21 +42,6 @@ async fn get_page(cluster: &TestCluster, path: &str) -> String {
     let mut page = String::new();
     timeout(PATIENCE, stream.read_to_string(&mut page)).await.expect("it is closed after its answer").unwrap();
     page
-}
-
-/// Waits until a metric has such a value.
-async fn until(cluster: &TestCluster, what: &str, is_so: impl Fn(u64) -> bool) {
-    let looks = async {
-        loop {
-            let metrics = get_page(cluster, "/metrics").await;
-            let line = metrics.lines().find_map(|line| line.strip_prefix(what)).unwrap();
-            if is_so(line.trim().parse().unwrap()) {
-                return;
-            }
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(PATIENCE, looks).await.unwrap_or_else(|_| panic!("{what} never came to be right"));
 }
 
 async fn silent(address: SocketAddr, count: usize) -> Vec<TcpStream> {
@@ -77,7 +64,7 @@ async fn idle_connections_make_room_for_clients_that_call() {
     late.put("late", "2").await.unwrap();
     assert_eq!(late.get("early").await.unwrap().unwrap().value, "1");
     assert_eq!(early.get("late").await.unwrap().unwrap().value, "2");
-    until(&cluster, "kv_connections_left_total{port=\"clients\"}", |left| left > 0).await;
+    until_metric(&cluster, "kv_connections_left_total{port=\"clients\"}", |left| left > 0).await;
 }
 
 #[tokio::test]
@@ -85,7 +72,7 @@ async fn nobody_keeps_the_http_port() {
     let cluster = cluster().await;
     let _silent = silent(cluster.addresses(1).unwrap().http.unwrap(), HTTP_CONNECTIONS_MAX + 20).await;
     assert!(get_page(&cluster, "/health").await.contains("alive"));
-    until(&cluster, "kv_connections_left_total{port=\"http\"}", |left| left > 0).await;
+    until_metric(&cluster, "kv_connections_left_total{port=\"http\"}", |left| left > 0).await;
 }
 
 const PIECE: usize = 16 * 1024;
@@ -134,8 +121,8 @@ async fn endless_messages_cost_their_connection() {
     let messages = [[(2 * MIB, 2 * MIB); 4].as_slice(), &[(4 * MIB, 3 * MIB); 5]].concat();
     let address = cluster.addresses(1).unwrap().client;
     timeout(PATIENCE, say(address, &messages)).await.expect("the connection is ended");
-    until(&cluster, "kv_unread_closed_total{what=\"connection\"}", |closed| closed == 1).await;
-    until(&cluster, "kv_asking_bytes", |bytes| bytes < 1024 * 1024).await;
+    until_metric(&cluster, "kv_unread_closed_total{what=\"connection\"}", |closed| closed == 1).await;
+    until_metric(&cluster, "kv_asking_bytes", |bytes| bytes < 1024 * 1024).await;
     assert_eq!(client.get("witness").await.unwrap().unwrap().value, "unharmed");
 }
 
@@ -153,7 +140,7 @@ async fn unfinished_frames_at_the_port_for_peers_are_slowed_down() {
             }
         });
     }
-    until(&cluster, "kv_connections_slowed_total{port=\"peers\"}", |waits| waits > 0).await;
+    until_metric(&cluster, "kv_connections_slowed_total{port=\"peers\"}", |waits| waits > 0).await;
     cluster.client().await.unwrap().put("k", "v").await.unwrap();
 }
 
@@ -165,7 +152,7 @@ async fn only_connections_that_send_useless_bytes_are_slowed_down() {
     // Each message is refused for its length at the beginning, so the rest of it belongs to no message.
     let stray = vec![(5 * MIB, 5 * MIB); 20];
     let speaker = tokio::spawn(async move { say(address, &stray).await });
-    until(&cluster, "kv_connections_slowed_total{port=\"clients\"}", |waits| waits > 0).await;
+    until_metric(&cluster, "kv_connections_slowed_total{port=\"clients\"}", |waits| waits > 0).await;
     client.put("large", vec![7; MIB]).await.unwrap();
     assert_eq!(client.get("large").await.unwrap().unwrap().value.len(), MIB);
     assert!(!speaker.is_finished(), "it is slow, and not closed");

@@ -11,31 +11,16 @@ use kv_proto::v1::{self, kv_client::KvClient};
 use kv_server::{Ending, Trouble, disk::Engine, testing::TestCluster};
 use tonic::{Code, Request, transport::Channel};
 
-async fn cluster(nodes: u64) -> TestCluster {
-    TestCluster::start_with(nodes, None, |config| config.shards = 4).await.unwrap()
-}
+use crate::support::{http_get, read_all, start_cluster, write_all};
 
 async fn unary(cluster: &TestCluster, node: u64) -> KvClient<Channel> {
     let address = cluster.addresses(node).unwrap().client;
     KvClient::connect(format!("http://{address}")).await.unwrap()
 }
 
-async fn write_all(client: &Client, keys: std::ops::Range<u32>) {
-    for key in keys {
-        client.put(format!("key-{key}"), format!("value-{key}")).await.unwrap();
-    }
-}
-
-async fn read_all(client: &Client, keys: std::ops::Range<u32>) {
-    for key in keys {
-        let entry = client.get(format!("key-{key}")).await.unwrap();
-        assert_eq!(entry.unwrap().value, format!("value-{key}"));
-    }
-}
-
 #[tokio::test]
 async fn one_node_is_a_cluster() {
-    let cluster = cluster(1).await;
+    let cluster = start_cluster(1, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..5).await;
     read_all(&client, 0..5).await;
@@ -43,7 +28,7 @@ async fn one_node_is_a_cluster() {
 
 #[tokio::test]
 async fn three_nodes_found_a_cluster_that_any_of_them_serves() {
-    let cluster = cluster(3).await;
+    let cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..20).await;
     for node in cluster.nodes() {
@@ -65,7 +50,7 @@ async fn three_nodes_found_a_cluster_that_any_of_them_serves() {
 
 #[tokio::test]
 async fn bad_requests_are_refused_with_a_message_and_nothing_is_lost() {
-    let cluster = cluster(1).await;
+    let cluster = start_cluster(1, 4, |_| {}).await;
     let mut unary = unary(&cluster, 1).await;
     let put = |key: &'static str| v1::PutRequest { key: key.into(), value: "v".into(), ..Default::default() };
     let empty = unary.put(put("")).await.unwrap_err();
@@ -132,7 +117,7 @@ async fn a_stream_answers_every_operation_and_requires_a_greeting() {
 
 #[tokio::test]
 async fn acknowledged_writes_survive_a_kill_and_a_restart() {
-    let mut cluster = cluster(3).await;
+    let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..30).await;
     cluster.kill(1).unwrap();
@@ -146,7 +131,7 @@ async fn acknowledged_writes_survive_a_kill_and_a_restart() {
 
 #[tokio::test]
 async fn all_nodes_killed_at_once_come_back_with_everything() {
-    let mut cluster = cluster(3).await;
+    let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..30).await;
     for node in 1..=3 {
@@ -161,7 +146,7 @@ async fn all_nodes_killed_at_once_come_back_with_everything() {
 
 #[tokio::test]
 async fn a_minority_cut_off_is_outvoted_and_comes_back() {
-    let cluster = cluster(3).await;
+    let cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..10).await;
     cluster.partition(&[1], &[2, 3]).unwrap();
@@ -191,7 +176,7 @@ async fn until_seen(client: &Client, node: NodeId, is_so: fn(&Followed) -> bool)
 
 #[tokio::test]
 async fn a_wiped_directory_is_refused_under_its_old_id() {
-    let mut cluster = cluster(3).await;
+    let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..10).await;
     cluster.kill(3).unwrap();
@@ -206,7 +191,7 @@ async fn a_wiped_directory_is_refused_under_its_old_id() {
 
 #[tokio::test]
 async fn a_damaged_log_is_refused_and_the_cluster_goes_on() {
-    let mut cluster = cluster(3).await;
+    let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..20).await;
     cluster.kill(2).unwrap();
@@ -222,7 +207,7 @@ async fn a_damaged_log_is_refused_and_the_cluster_goes_on() {
 
 #[tokio::test]
 async fn the_key_index_may_be_deleted_or_damaged() {
-    let mut cluster = cluster(3).await;
+    let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..20).await;
     for node in 1..=3 {
@@ -246,7 +231,7 @@ async fn the_key_index_may_be_deleted_or_damaged() {
 /// its first engine, whose index is gone.
 #[tokio::test]
 async fn the_engine_of_the_key_index_may_be_changed_at_any_start() {
-    let mut cluster = cluster(3).await;
+    let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     let mut keys = 0..20;
     for engine in [Engine::Redb, Engine::Redb, Engine::Sled] {
@@ -266,7 +251,7 @@ async fn the_engine_of_the_key_index_may_be_changed_at_any_start() {
 
 #[tokio::test]
 async fn a_shutdown_is_orderly() {
-    let cluster = cluster(3).await;
+    let cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..10).await;
     let server = cluster.server(1).unwrap();
@@ -279,7 +264,7 @@ async fn a_shutdown_is_orderly() {
 
 #[tokio::test]
 async fn leaders_that_shut_down_under_async_load_lose_nothing_and_cause_no_errors() {
-    let mut cluster = cluster(3).await;
+    let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     // These writes are acknowledged before any disk or follower has them, so some are undecided at any moment.
     let acknowledged = RefCell::new(Vec::new());
@@ -336,7 +321,7 @@ async fn leaders_that_shut_down_under_async_load_lose_nothing_and_cause_no_error
 
 #[tokio::test]
 async fn a_panic_in_a_turn_stops_the_node_with_a_message_and_the_cluster_goes_on() {
-    let mut cluster = cluster(3).await;
+    let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..20).await;
     cluster.faults(1).unwrap().panic_in_turn();
@@ -353,7 +338,7 @@ async fn a_panic_in_a_turn_stops_the_node_with_a_message_and_the_cluster_goes_on
 
 #[tokio::test]
 async fn a_call_at_a_node_whose_replica_is_out_of_service_is_served_by_another() {
-    let cluster = cluster(3).await;
+    let cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     cluster.faults(2).unwrap().panic_in_lookup();
     // Every replica of the shard looks up whether the key is absent.
@@ -380,7 +365,7 @@ async fn a_call_at_a_node_whose_replica_is_out_of_service_is_served_by_another()
 
 #[tokio::test]
 async fn a_node_whose_log_is_silent_hands_its_leaderships_over() {
-    let mut cluster = cluster(3).await;
+    let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..20).await;
     until_leads(&client, NodeId(1), |leads| leads > 0).await;
@@ -400,7 +385,7 @@ async fn a_node_whose_log_is_silent_hands_its_leaderships_over() {
 
 #[tokio::test]
 async fn a_failed_sync_stops_the_node_and_nothing_acknowledged_is_lost() {
-    let mut cluster = cluster(3).await;
+    let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..20).await;
     cluster.faults(2).unwrap().fail_log();
@@ -430,12 +415,12 @@ async fn until_leads(client: &Client, node: NodeId, is_so: fn(usize) -> bool) {
 
 #[tokio::test]
 async fn health_readiness_and_metrics_are_served_over_http() {
-    let cluster = cluster(1).await;
+    let cluster = start_cluster(1, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..3).await;
-    assert!(http_get(&cluster, "/health").await.starts_with("HTTP/1.1 200"));
-    assert!(http_get(&cluster, "/ready").await.starts_with("HTTP/1.1 200"));
-    let metrics = http_get(&cluster, "/metrics").await;
+    assert!(http_get(&cluster, 1, "/health").await.starts_with("HTTP/1.1 200"));
+    assert!(http_get(&cluster, 1, "/ready").await.starts_with("HTTP/1.1 200"));
+    let metrics = http_get(&cluster, 1, "/metrics").await;
     for name in [
         "kv_turns_total",
         "kv_log_sync_seconds_bucket",
@@ -445,15 +430,4 @@ async fn health_readiness_and_metrics_are_served_over_http() {
     ] {
         assert!(metrics.contains(name), "{name} is not in {metrics}");
     }
-}
-
-async fn http_get(cluster: &TestCluster, path: &str) -> String {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let address = cluster.addresses(1).unwrap().http.unwrap();
-    let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
-    let request = format!("GET {path} HTTP/1.1\r\nhost: kv\r\nconnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
 }

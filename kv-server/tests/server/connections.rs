@@ -1,7 +1,5 @@
 //! Tests which connections are closed, and how many calls a client may reset.
 
-use crate::frames;
-
 use std::{net::SocketAddr, time::Duration};
 
 use frames::{DATA, Frame, HEADERS, frame, greeting, headers, read_frame};
@@ -18,6 +16,8 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+use crate::{frames, support::start_cluster};
+
 /// Much longer than any step takes, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 const CONNECTIONS_MAX: usize = 8;
@@ -29,11 +29,10 @@ const END_HEADERS: u8 = 4;
 const ACK: u8 = 1;
 
 async fn cluster() -> (TestCluster, SocketAddr) {
-    let cluster = TestCluster::start_with(1, None, |config| {
-        config.shards = 1;
+    let cluster = start_cluster(1, 1, |config| {
         config.connections_max = CONNECTIONS_MAX;
-    });
-    let cluster = cluster.await.unwrap();
+    })
+    .await;
     let address = cluster.addresses(1).unwrap().client;
     (cluster, address)
 }

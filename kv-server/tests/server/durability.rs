@@ -2,18 +2,13 @@
 
 use kv_client::{Durability, ErrorKind, Previous};
 use kv_proto::v1::{self, kv_client::KvClient};
-use kv_server::testing::TestCluster;
 use tonic::Code;
 
-async fn async_cluster() -> TestCluster {
-    let settings =
-        |config: &mut kv_server::Config| (config.durability, config.shards) = (kv_core::types::Durability::Async, 1);
-    TestCluster::start_with(3, None, settings).await.unwrap()
-}
+use crate::support::start_cluster;
 
 #[tokio::test]
 async fn a_write_that_can_not_be_async_is_sync_unless_it_asks_for_the_other() {
-    let cluster = async_cluster().await;
+    let cluster = start_cluster(3, 1, |config| config.durability = kv_core::types::Durability::Async).await;
     let client = cluster.client().await.unwrap();
     let receipt = client.put("plain", "1").await.unwrap();
     assert_eq!(receipt.revision, None, "a plain write is async here");
@@ -33,7 +28,7 @@ async fn a_write_that_can_not_be_async_is_sync_unless_it_asks_for_the_other() {
 
 #[tokio::test]
 async fn a_single_call_without_a_session_behaves_alike() {
-    let cluster = async_cluster().await;
+    let cluster = start_cluster(3, 1, |config| config.durability = kv_core::types::Durability::Async).await;
     let address = cluster.addresses(1).unwrap().client;
     let mut unary = KvClient::connect(format!("http://{address}")).await.unwrap();
     let put = || v1::PutRequest { key: "a".into(), value: "1".into(), ..Default::default() };

@@ -9,7 +9,8 @@ use kv_client::{
 use kv_core::level::Level;
 use kv_proto::v1::{self, cluster_client::ClusterClient, kv_client::KvClient};
 use kv_server::{Config, testing::TestCluster};
-use tokio::time::{Instant, sleep};
+
+use crate::support::{start_cluster, until_layout};
 
 const KEYS: u8 = 100;
 
@@ -19,12 +20,11 @@ fn value(key: u8) -> Vec<u8> {
 
 /// Three nodes with a megabyte in two shards.
 async fn cluster(mut change: impl FnMut(&mut Config)) -> (TestCluster, Client) {
-    let start = TestCluster::start_with(3, None, |config| {
-        config.shards = 2;
+    let cluster = start_cluster(3, 2, |config| {
         (config.settings.raise_ticks, config.settings.checkpoint_ticks, config.settings.silence_ticks) = (20, 20, 40);
         change(config);
-    });
-    let cluster = start.await.unwrap();
+    })
+    .await;
     let client = cluster.client().await.unwrap();
     for key in 0..KEYS {
         client.put(format!("key-{key}"), value(key)).await.unwrap();
@@ -38,19 +38,6 @@ async fn read_all(client: &Client) {
     }
 }
 
-/// The first layout for which a condition holds.
-async fn until(client: &Client, holds: impl Fn(&Layout) -> bool) -> Layout {
-    let patience = Instant::now() + Duration::from_secs(120);
-    loop {
-        let layout = client.admin().layout().await.unwrap();
-        if holds(&layout) {
-            return layout;
-        }
-        assert!(Instant::now() < patience, "{layout:?}");
-        sleep(Duration::from_millis(50)).await;
-    }
-}
-
 #[tokio::test]
 async fn an_upgraded_cluster_splits_its_large_shards_once_a_person_accepts() {
     let (mut cluster, client) =
@@ -60,14 +47,16 @@ async fn an_upgraded_cluster_splits_its_large_shards_once_a_person_accepts() {
         cluster.configure(node, |config| config.settings.level = Level::NEWEST).unwrap();
     }
     (1..=3).for_each(|node| cluster.restart(node).unwrap());
-    let held =
-        until(&client, |layout| layout.outlook.as_ref().is_some_and(|outlook| outlook.oversized.len() == 2)).await;
+    let held = until_layout(&client.admin(), |layout| {
+        layout.outlook.as_ref().is_some_and(|outlook| outlook.oversized.len() == 2)
+    })
+    .await;
     assert!(held.awaits_acceptance);
     assert_eq!(held.plan().unwrap()[2], "shards 1 and 2: past the 371.1 KiB at which shards are split");
     client.admin().accept_plan().await.unwrap();
     let is_small =
         |layout: &Layout| layout.shards.iter().all(|shard| shard.data_bytes.is_some_and(|bytes| bytes < 380_000));
-    assert_eq!(until(&client, is_small).await.shards.len(), 1 + 4);
+    assert_eq!(until_layout(&client.admin(), is_small).await.shards.len(), 1 + 4);
     read_all(&client).await;
 }
 
@@ -79,18 +68,19 @@ async fn a_new_node_gets_files_at_the_rate_and_the_cluster_splits_for_it() {
         let mut reasons = layout.shards.iter().filter_map(|shard| shard.reason.as_ref());
         reasons.any(|reason| matches!(reason, Reason::SendingFiles { sent_bytes, bytes, .. } if (1..*bytes).contains(sent_bytes)))
     };
-    let (joined, _) = tokio::join!(cluster.join(), until(&client, is_halfway));
+    let admin = client.admin();
+    let (joined, _) = tokio::join!(cluster.join(), until_layout(&admin, is_halfway));
     assert_eq!(joined.unwrap(), 4);
-    until(&client, |layout| layout.shards.len() == 1 + 4).await;
+    until_layout(&client.admin(), |layout| layout.shards.len() == 1 + 4).await;
     read_all(&client).await;
 }
 
 #[tokio::test]
 async fn only_a_caller_that_asks_for_changes_gets_them() {
     let (cluster, client) = cluster(|_| {}).await;
-    let before = until(&client, |layout| layout.level == Level::NEWEST.0).await.map_version.0;
+    let before = until_layout(&client.admin(), |layout| layout.level == Level::NEWEST.0).await.map_version.0;
     assert!(client.admin().split(kv_client::ShardId(2)).wait(Duration::from_secs(120)).await.unwrap().is_done());
-    let leader = until(&client, |layout| layout.outlook.is_some()).await.shards[0].leader.unwrap();
+    let leader = until_layout(&client.admin(), |layout| layout.outlook.is_some()).await.shards[0].leader.unwrap();
     let mut node =
         ClusterClient::connect(format!("http://{}", cluster.addresses(leader.0).unwrap().client)).await.unwrap();
     for (changes_since, expected) in [(0, vec![0, 1, 2, 3]), (before, vec![2, 3])] {

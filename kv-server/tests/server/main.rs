@@ -19,6 +19,7 @@ mod nodes;
 mod recovery;
 mod services;
 mod stopping;
+mod support;
 mod tls;
 mod unread_responses;
 mod zones;

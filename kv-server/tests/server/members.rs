@@ -1,30 +1,36 @@
 //! Members that change: nodes that join, that are restarted, removed or wiped, and builds of different ages in one
 //! cluster.
 
-use std::{fs, future::Future, time::Duration};
+use std::{fs, time::Duration};
 
-use kv_client::{Client, ShardId};
+use kv_client::ShardId;
 use kv_core::{
     founding::{JoinerFile, StoredIdentity},
     level::Level,
     types::NodeId,
 };
 use kv_proto::v1::{self, cluster_client::ClusterClient};
-use kv_server::{Config, Ending, Failure, Trouble, disk::RealFiles, testing::TestCluster};
+use kv_server::{
+    Config, Ending, Failure, Trouble,
+    disk::RealFiles,
+    testing::{TestCluster, until},
+};
 use tokio::time::{sleep, timeout};
 use tonic::{Code, transport::Channel};
+
+use crate::support::{read_all, scrape, start_cluster, write_all};
 
 /// Much longer than any step takes, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Starts a cluster in which a new build is trusted after a second.
 async fn cluster(nodes: u64, mut change: impl FnMut(&mut Config)) -> TestCluster {
-    let start = TestCluster::start_with(nodes, None, |config| {
-        (config.shards, config.settings.shards_per_node) = (4, 0);
+    start_cluster(nodes, 4, |config| {
+        config.settings.shards_per_node = 0;
         config.settings.raise_ticks = 20;
         change(config);
-    });
-    start.await.unwrap()
+    })
+    .await
 }
 
 async fn admin(cluster: &TestCluster, node: u64) -> ClusterClient<Channel> {
@@ -36,34 +42,9 @@ async fn map(cluster: &TestCluster, node: u64) -> v1::ShardMap {
     admin(cluster, node).await.topology(v1::TopologyRequest::default()).await.unwrap().into_inner().map.unwrap()
 }
 
-/// Repeats `look` until it returns something.
-async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut look: impl FnMut() -> F) -> T {
-    let looks = async {
-        loop {
-            if let Some(found) = look().await {
-                return found;
-            }
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(PATIENCE, looks).await.unwrap_or_else(|_| panic!("it never came to be that {what}"))
-}
-
 async fn until_level(cluster: &TestCluster, node: u64, level: u32) {
-    until("the cluster has this level", || async { (map(cluster, node).await.level == level).then_some(()) }).await;
-}
-
-async fn write_all(client: &Client, keys: std::ops::Range<u32>) {
-    for key in keys {
-        client.put(format!("key-{key}"), format!("value-{key}")).await.unwrap();
-    }
-}
-
-async fn read_all(client: &Client, keys: std::ops::Range<u32>) {
-    for key in keys {
-        let entry = client.get(format!("key-{key}")).await.unwrap();
-        assert_eq!(entry.unwrap().value, format!("value-{key}"));
-    }
+    // Waits until the cluster has this level.
+    until(|| async { (map(cluster, node).await.level == level).then_some(()) }).await;
 }
 
 async fn ready(cluster: &TestCluster) {
@@ -92,14 +73,16 @@ fn change(node: u64, standing: v1::Standing) -> v1::ChangeNodeRequest {
 /// Has a shard's replicas moved to these nodes, and waits until they are there.
 async fn move_to(cluster: &TestCluster, shard: u64, nodes: &[u64]) {
     let row = |map: v1::ShardMap| map.shards.into_iter().find(|row| row.shard == shard).unwrap();
-    until("the plan is taken", || async {
+    // Waits until the plan is taken.
+    until(|| async {
         // The cluster may be moving replicas of the shard by itself.
         let epoch = row(map(cluster, nodes[0]).await).epoch;
         let plan = v1::PlanReplicasRequest { shard, epoch, nodes: nodes.to_vec(), forwarded: false };
         admin(cluster, nodes[0]).await.plan_replicas(plan).await.ok()
     })
     .await;
-    until("the replicas are where they belong", || async {
+    // Waits until the replicas are where they belong.
+    until(|| async {
         let map = map(cluster, nodes[0]).await;
         let is_planned = map.plans.iter().any(|plan| plan.shard == shard);
         let mut at: Vec<_> = row(map).replicas.iter().map(|place| place.node).collect();
@@ -166,7 +149,8 @@ async fn a_silent_older_node_may_be_left_out_and_is_told_to_upgrade_when_it_retu
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..10).await;
     cluster.kill(3).unwrap();
-    until("the others go on without it", || async {
+    // Waits until the others go on without it.
+    until(|| async {
         let mut admin = admin(&cluster, 1).await;
         admin.change_node(change(3, v1::Standing::Leaving)).await.ok()
     })
@@ -175,8 +159,9 @@ async fn a_silent_older_node_may_be_left_out_and_is_told_to_upgrade_when_it_retu
     until_level(&cluster, 2, Level::NEWEST.0).await;
     cluster.restart(3).unwrap();
     // It takes that for passing, and waits.
-    until("node 3 is refused", || async {
-        let page = metrics(&cluster, 1).await;
+    // Waits until node 3 is refused.
+    until(|| async {
+        let page = scrape(&cluster, 1).await;
         let mut refused = page.lines().filter(|line| line.starts_with("kv_peers_refused_total"));
         refused.any(|line| line.contains("PROTOCOL") && !line.ends_with(" 0")).then_some(())
     })
@@ -185,16 +170,6 @@ async fn a_silent_older_node_may_be_left_out_and_is_told_to_upgrade_when_it_retu
     let server = cluster.server(3).unwrap();
     assert!(server.ending().is_none() && server.unready().is_some(), "{:?}", server.ending());
     read_all(&client, 0..10).await;
-}
-
-async fn metrics(cluster: &TestCluster, node: u64) -> String {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let address = cluster.addresses(node).unwrap().http.unwrap();
-    let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: kv\r\nconnection: close\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
 }
 
 #[tokio::test]
@@ -229,11 +204,13 @@ async fn one_node_grows_to_three_and_shrinks_to_the_newest_one() {
         let map = map(cluster, 3).await;
         (map.plans.is_empty() && map.shards.iter().all(|row| row.replicas.len() == count)).then_some(())
     };
-    until("each shard has three replicas", || has_replicas(&cluster, 3)).await;
+    // Waits until each shard has three replicas.
+    until(|| has_replicas(&cluster, 3)).await;
     for node in [1, 2] {
         timeout(PATIENCE, cluster.remove(node)).await.expect("the node is removed in time").unwrap();
     }
-    until("each shard has one replica", || has_replicas(&cluster, 1)).await;
+    // Waits until each shard has one replica.
+    until(|| has_replicas(&cluster, 1)).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 20..30).await;
     read_all(&client, 0..30).await;
@@ -295,7 +272,8 @@ async fn nodes_begin_with_the_newest_map_and_can_do_without_it() {
     write_all(&client, 0..10).await;
     assert_eq!(join(&mut cluster).await, 4);
     // A founding member that is started alone knows the fourth node from its own disk.
-    until("each node has stored the map", || async {
+    // Waits until each node has stored the map.
+    until(|| async {
         let has_stored = |node: u64| {
             let bytes = fs::read(cluster.data(node).join("map")).unwrap_or_default();
             let address = cluster.addresses(4).unwrap().peer.to_string();
@@ -306,7 +284,8 @@ async fn nodes_begin_with_the_newest_map_and_can_do_without_it() {
     .await;
     (1..=4).for_each(|node| cluster.kill(node).unwrap());
     cluster.restart(1).unwrap();
-    until("node 1 serves its map", || async {
+    // Waits until node 1 serves its map.
+    until(|| async {
         let mut admin = admin(&cluster, 1).await;
         let map = admin.topology(v1::TopologyRequest::default()).await.ok()?.into_inner().map?;
         (map.nodes.len() == 4).then_some(())
@@ -321,7 +300,8 @@ async fn nodes_begin_with_the_newest_map_and_can_do_without_it() {
     ready(&cluster).await;
     read_all(&client, 0..10).await;
     for node in 1..=4 {
-        until("it has the map again", || async { (map(&cluster, node).await.nodes.len() == 4).then_some(()) }).await;
+        // Waits until it has the map again.
+        until(|| async { (map(&cluster, node).await.nodes.len() == 4).then_some(()) }).await;
     }
 }
 
@@ -367,10 +347,8 @@ async fn directories_and_ways_to_start_that_do_not_go_together_are_refused() {
     assert!(code == 2 && message.contains("leave --node out"), "{message}");
     // It asks at a port for clients, which does not know the call, and waits.
     let waiting = kv_server::Server::start(to(cluster.addresses(1).unwrap().client.to_string(), "waiting")).unwrap();
-    let reason = until("it says why it waits", || async {
-        waiting.unready().filter(|reason| reason.contains("another of its ports"))
-    })
-    .await;
+    // Waits until it says why it waits.
+    let reason = until(|| async { waiting.unready().filter(|reason| reason.contains("another of its ports")) }).await;
     assert!(reason.contains("waiting to join the cluster"), "{reason}");
     drop(waiting);
     let members = [(NodeId(1), "127.0.0.1:1".to_owned())];
@@ -439,10 +417,8 @@ async fn a_node_finds_the_others_after_they_have_moved() {
     cluster.restart(4).unwrap();
     ready(&cluster).await;
     let own = cluster.addresses(2).unwrap().peer.to_string();
-    until("it knows the new addresses", || async {
-        map(&cluster, 4).await.nodes.iter().any(|node| node.peer_address == own).then_some(())
-    })
-    .await;
+    // Waits until it knows the new addresses.
+    until(|| async { map(&cluster, 4).await.nodes.iter().any(|node| node.peer_address == own).then_some(()) }).await;
 }
 
 #[tokio::test]

@@ -2,25 +2,16 @@
 
 use std::time::Duration;
 
-use kv_server::testing::TestCluster;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
     task::JoinSet,
     time::{sleep, timeout},
 };
 
+use crate::support::{scrape, start_cluster};
+
 /// Much longer than any step takes, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 const MIB: u64 = 1024 * 1024;
-
-/// The metrics as text.
-async fn metrics(cluster: &TestCluster) -> String {
-    let mut stream = tokio::net::TcpStream::connect(cluster.addresses(1).unwrap().http.unwrap()).await.unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: kv\r\nconnection: close\r\n\r\n").await.unwrap();
-    let mut text = String::new();
-    stream.read_to_string(&mut text).await.unwrap();
-    text
-}
 
 /// The sum of a metric over all shards, or its value for the node.
 fn sum(metrics: &str, name: &str) -> u64 {
@@ -32,11 +23,10 @@ fn sum(metrics: &str, name: &str) -> u64 {
 
 #[tokio::test]
 async fn bounds_follow_from_the_budget_and_hold_under_load() {
-    let cluster = TestCluster::start_with(1, None, |config| {
-        config.shards = 2;
+    let cluster = start_cluster(1, 2, |config| {
         config.memory_bytes = Some(128 * 1024 * 1024);
-    });
-    let cluster = cluster.await.unwrap();
+    })
+    .await;
     let client = cluster.client().await.unwrap();
     let mut writers = JoinSet::new();
     for writer in 0..8 {
@@ -49,13 +39,13 @@ async fn bounds_follow_from_the_budget_and_hold_under_load() {
     }
     writers.join_all().await;
 
-    let text = metrics(&cluster).await;
+    let text = scrape(&cluster, 1).await;
     assert_eq!(sum(&text, "kv_memory_budget_bytes "), 128 * MIB);
     // With the default limits each of the two shards keeps 16 MiB of log.
     let log_max = sum(&text, "kv_memory_log_max_bytes ");
     assert!(log_max < 16 * MIB, "{log_max}");
     let shrinks = async {
-        while sum(&metrics(&cluster).await, "kv_shard_log_bytes{") > log_max {
+        while sum(&scrape(&cluster, 1).await, "kv_shard_log_bytes{") > log_max {
             sleep(Duration::from_millis(20)).await;
         }
     };

@@ -6,23 +6,15 @@ use kv_client::NodeId;
 use kv_proto::v1::{self, kv_client::KvClient};
 use kv_server::{Config, testing::TestCluster};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
     sync::watch,
 };
 use tonic::Code;
 
+use crate::support::scrape;
+
 /// Only a test that fails waits so long.
 const PATIENCE: Duration = Duration::from_secs(60);
-
-async fn scrape(cluster: &TestCluster, node: u64) -> String {
-    let address = cluster.addresses(node).unwrap().http.unwrap();
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: kv\r\nconnection: close\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
-}
 
 /// The sum over all nodes of the samples with each prefix.
 async fn sums<const N: usize>(cluster: &TestCluster, samples: [&str; N]) -> [f64; N] {

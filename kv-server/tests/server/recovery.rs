@@ -7,8 +7,10 @@ use std::{
 };
 
 use kv_proto::v1::{self, cluster_client::ClusterClient};
-use kv_server::{Ending, Trouble, testing::TestCluster};
+use kv_server::{Ending, Trouble};
 use tokio::time::{sleep, timeout};
+
+use crate::support::start_cluster;
 
 const SERVER: &str = env!("CARGO_BIN_EXE_kv-server");
 /// Much longer than any step takes, even on a busy machine.
@@ -28,7 +30,7 @@ fn says(ran: &Output, code: i32, all: &[&str]) {
 
 #[tokio::test]
 async fn one_disk_of_three_is_enough_and_the_lost_nodes_stay_out() {
-    let mut cluster = TestCluster::start_with(3, None, |config| config.shards = 4).await.unwrap();
+    let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     client.put("with-all", "1").await.unwrap();
     // From now on the majority needs node 2.

@@ -1,12 +1,15 @@
 //! Tests health checks, reflection, the watch of the map and transfers of leadership, and a start with the data of
 //! another cluster.
 
-use std::{collections::BTreeMap, future::Future, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use kv_core::types::NodeId;
 use kv_proto::v1::{self, cluster_client::ClusterClient, kv_client::KvClient};
-use kv_server::{Config, Ending, Listeners, Server, Trouble, testing::TestCluster};
-use tokio::time::{sleep, timeout};
+use kv_server::{
+    Config, Ending, Listeners, Server, Trouble,
+    testing::{TestCluster, until},
+};
+use tokio::time::timeout;
 use tonic::{
     Code,
     codec::CompressionEncoding,
@@ -14,12 +17,10 @@ use tonic::{
 };
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 
+use crate::support::start_cluster;
+
 /// Much longer than any step takes, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
-
-async fn cluster(nodes: u64) -> TestCluster {
-    TestCluster::start_with(nodes, None, |config| config.shards = 4).await.unwrap()
-}
 
 async fn channel(address: impl std::fmt::Display) -> Channel {
     Endpoint::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap()
@@ -27,19 +28,6 @@ async fn channel(address: impl std::fmt::Display) -> Channel {
 
 async fn admin(cluster: &TestCluster, node: u64) -> ClusterClient<Channel> {
     ClusterClient::new(channel(cluster.addresses(node).unwrap().client).await)
-}
-
-/// Repeats `look` until it returns something.
-async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut look: impl FnMut() -> F) -> T {
-    let looks = async {
-        loop {
-            if let Some(found) = look().await {
-                return found;
-            }
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(PATIENCE, looks).await.unwrap_or_else(|_| panic!("it never came to be that {what}"))
 }
 
 /// A configuration that replaces a node of a cluster by one with this data.
@@ -51,7 +39,8 @@ fn in_place_of(cluster: &TestCluster, node: u64, data: std::path::PathBuf) -> Co
 
 /// Starts a server on ports that have just been released.
 async fn start(config: Config) -> Server {
-    until("the ports are free", || async {
+    // Waits until the ports are free.
+    until(|| async {
         match Server::start(config.clone()) {
             Err(failure) if failure.trouble == Trouble::Address => None,
             started => Some(started.unwrap()),
@@ -62,12 +51,13 @@ async fn start(config: Config) -> Server {
 
 #[tokio::test]
 async fn health_is_reported_for_each_service() {
-    let cluster = cluster(1).await;
+    let cluster = start_cluster(1, 4, |_| {}).await;
     let mut health = HealthClient::new(channel(cluster.addresses(1).unwrap().client).await);
     let ask = |service: &str| HealthCheckRequest { service: service.to_owned() };
     for service in ["", "kv.v1.Kv", "kv.v1.Cluster"] {
         // The health service learns of readiness a moment later than the test.
-        until("it serves", || {
+        // Waits until it serves.
+        until(|| {
             let mut health = health.clone();
             async move {
                 let answer = health.check(ask(service)).await.unwrap().into_inner();
@@ -90,7 +80,8 @@ async fn health_is_reported_for_each_service() {
     config.peer_listen = Some("127.0.0.1:0".to_owned());
     let alone = Server::start(config).unwrap();
     let mut health = HealthClient::new(channel(alone.addresses().client).await);
-    until("a node whose cluster is not founded says that it does not serve", || {
+    // Waits until a node whose cluster is not founded says that it does not serve.
+    until(|| {
         let mut health = health.clone();
         async move {
             let answer = health.check(ask("")).await.ok()?.into_inner();
@@ -110,7 +101,7 @@ macro_rules! reflection {
                 ServerReflectionRequest, server_reflection_client::ServerReflectionClient,
                 server_reflection_request::MessageRequest, server_reflection_response::MessageResponse,
             };
-            let cluster = cluster(1).await;
+            let cluster = start_cluster(1, 4, |_| {}).await;
             let mut client = ServerReflectionClient::new(channel(cluster.addresses(1).unwrap().client).await);
             let ask = |request| ServerReflectionRequest { host: String::new(), message_request: Some(request) };
             let requests = [
@@ -154,7 +145,7 @@ reflection!(reflection_as_older_tools_ask_for_it, v1alpha);
 
 #[tokio::test]
 async fn requests_may_be_compressed_and_their_bound_is_that_of_the_decoded_message() {
-    let cluster = cluster(1).await;
+    let cluster = start_cluster(1, 4, |_| {}).await;
     let mut kv = KvClient::new(channel(cluster.addresses(1).unwrap().client).await)
         .send_compressed(CompressionEncoding::Gzip)
         .accept_compressed(CompressionEncoding::Gzip);
@@ -169,7 +160,7 @@ async fn requests_may_be_compressed_and_their_bound_is_that_of_the_decoded_messa
 
 #[tokio::test]
 async fn a_watch_of_the_map_tells_what_is_and_then_what_changes() {
-    let mut cluster = cluster(3).await;
+    let mut cluster = start_cluster(3, 4, |_| {}).await;
     let mut watch = admin(&cluster, 1)
         .await
         .watch_topology(v1::WatchTopologyRequest { map_version: 0 })
@@ -217,7 +208,7 @@ async fn a_watch_of_the_map_tells_what_is_and_then_what_changes() {
 
 #[tokio::test]
 async fn a_leadership_is_transferred_to_the_requested_node() {
-    let cluster = cluster(3).await;
+    let cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     client.put("hello", "world").await.unwrap();
     let status = client.status().await.unwrap();
@@ -230,7 +221,8 @@ async fn a_leadership_is_transferred_to_the_requested_node() {
     let refused = admin(&cluster, leader.0).await.transfer_leader(ask(9)).await;
     assert!(refused.is_err(), "there is no node 9: {refused:?}");
     admin(&cluster, leader.0).await.transfer_leader(ask(to.0)).await.unwrap();
-    until("it leads", || async {
+    // Waits until it leads.
+    until(|| async {
         let status = client.status().await.unwrap();
         status.shards.iter().any(|shard| shard.shard.0 == 1 && shard.leader == Some(to)).then_some(())
     })
@@ -240,7 +232,7 @@ async fn a_leadership_is_transferred_to_the_requested_node() {
 
 #[tokio::test]
 async fn the_data_of_another_cluster_is_refused_by_the_members() {
-    let (mut one, mut other) = (cluster(3).await, cluster(3).await);
+    let (mut one, mut other) = (start_cluster(3, 4, |_| {}).await, start_cluster(3, 4, |_| {}).await);
     one.kill(3).unwrap();
     other.kill(3).unwrap();
     let stranger = start(in_place_of(&one, 3, other.data(3))).await;
@@ -272,7 +264,7 @@ async fn a_member_with_another_configuration_fails_with_a_configuration_error() 
 
 #[tokio::test]
 async fn a_client_at_the_wrong_port_gets_an_explanation() {
-    let cluster = cluster(1).await;
+    let cluster = start_cluster(1, 4, |_| {}).await;
     let addresses = cluster.addresses(1).unwrap();
     for address in [addresses.peer, addresses.http.unwrap()] {
         let client = kv_client::Client::builder().endpoints([address.to_string()]).deadline(Duration::from_millis(200));

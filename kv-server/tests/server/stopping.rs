@@ -11,6 +11,8 @@ use kv_server::{Ending, testing::TestCluster};
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 
+use crate::support::start_cluster;
+
 /// Much longer than any step takes.
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -43,7 +45,7 @@ async fn elections(cluster: &TestCluster) -> u64 {
 
 #[tokio::test]
 async fn a_rolling_restart_causes_no_errors() {
-    let mut cluster = TestCluster::start_with(3, None, |config| config.shards = 4).await.unwrap();
+    let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     let (is_over, written, longest) = (Cell::new(false), RefCell::new(Vec::new()), Cell::new(Duration::ZERO));
     let call = |task: u64| {
@@ -90,7 +92,7 @@ async fn a_rolling_restart_causes_no_errors() {
 
 #[tokio::test]
 async fn all_nodes_stop_at_once_without_an_election_and_lose_nothing() {
-    let mut cluster = TestCluster::start_with(3, None, |config| config.shards = 4).await.unwrap();
+    let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     let before = elections(&cluster).await;
     for number in 0..50 {
@@ -118,7 +120,7 @@ async fn all_nodes_stop_at_once_without_an_election_and_lose_nothing() {
 
 #[tokio::test]
 async fn a_stopping_node_finishes_the_calls_that_it_has_forwarded() {
-    let cluster = TestCluster::start_with(3, None, |config| config.shards = 1).await.unwrap();
+    let cluster = start_cluster(3, 1, |_| {}).await;
     let client = cluster.client().await.unwrap();
     client.put("key", "1").await.unwrap();
     let leader = leader(&client).await;

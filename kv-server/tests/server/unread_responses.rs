@@ -1,17 +1,11 @@
 //! Clients that request much and read nothing. Tests what the node closes, that it spares other clients, and that the
 //! memory is freed.
 
-use std::time::Duration;
-
 use kv_client::Client;
 use kv_proto::v1::{
     self, batch_request_message::Message, cluster_client::ClusterClient, kv_client::KvClient, op::Operation,
 };
 use kv_server::testing::TestCluster;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    time::{sleep, timeout},
-};
 use tonic::{
     Code, Request, Status,
     codegen::http::uri::PathAndQuery,
@@ -19,17 +13,16 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-/// Much longer than any step takes, even on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::support::{start_cluster, until_metric};
+
 const VALUE_BYTES: usize = 1024 * 1024;
 const BOUND_BYTES: usize = 8 * 1024 * 1024;
 
 async fn cluster() -> (TestCluster, Client) {
-    let cluster = TestCluster::start_with(1, None, |config| {
-        config.shards = 1;
+    let cluster = start_cluster(1, 1, |config| {
         config.unread_bytes_max = BOUND_BYTES;
-    });
-    let cluster = cluster.await.unwrap();
+    })
+    .await;
     let client = cluster.client().await.unwrap();
     client.put("large", vec![7; VALUE_BYTES]).await.unwrap();
     (cluster, client)
@@ -40,24 +33,6 @@ async fn channel(cluster: &TestCluster) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{}", cluster.addresses(1).unwrap().client)).unwrap();
     let endpoint = endpoint.initial_stream_window_size(65_535).initial_connection_window_size(65_535);
     endpoint.connect().await.unwrap()
-}
-
-/// Waits until a metric has such a value.
-async fn until(cluster: &TestCluster, what: &str, is_so: impl Fn(u64) -> bool) {
-    let looks = async {
-        loop {
-            let mut stream = tokio::net::TcpStream::connect(cluster.addresses(1).unwrap().http.unwrap()).await.unwrap();
-            stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: kv\r\nconnection: close\r\n\r\n").await.unwrap();
-            let mut metrics = String::new();
-            stream.read_to_string(&mut metrics).await.unwrap();
-            let line = metrics.lines().find_map(|line| line.strip_prefix(what)).unwrap();
-            if is_so(line.trim().parse().unwrap()) {
-                return;
-            }
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(PATIENCE, looks).await.unwrap_or_else(|_| panic!("{what} never came to be right"));
 }
 
 #[tokio::test]
@@ -87,9 +62,9 @@ async fn a_stream_that_is_not_read_is_closed_and_others_go_on() {
     let mut unread =
         KvClient::new(channel).max_decoding_message_size(usize::MAX).batch(outgoing).await.unwrap().into_inner();
 
-    until(&cluster, "kv_unread_closed_total{what=\"stream\"}", |closed| closed == 1).await;
+    until_metric(&cluster, "kv_unread_closed_total{what=\"stream\"}", |closed| closed == 1).await;
     // The remaining bytes had been handed to the connection before.
-    until(&cluster, "kv_unread_bytes", |bytes| bytes < 4 * VALUE_BYTES as u64).await;
+    until_metric(&cluster, "kv_unread_bytes", |bytes| bytes < 4 * VALUE_BYTES as u64).await;
     assert_eq!(client.get("large").await.unwrap().unwrap().value.len(), VALUE_BYTES);
 
     let mut answers = 0;
@@ -103,7 +78,7 @@ async fn a_stream_that_is_not_read_is_closed_and_others_go_on() {
     // Nobody knows whether operations of this stream took effect.
     assert_eq!((end.code(), end.message()), (Code::Unknown, "the client does not read its answers"));
     assert!(answers < 8, "{answers} answers were kept");
-    until(&cluster, "kv_unread_bytes", |bytes| bytes == 0).await;
+    until_metric(&cluster, "kv_unread_bytes", |bytes| bytes == 0).await;
 }
 
 #[tokio::test]
@@ -127,13 +102,13 @@ async fn a_connection_whose_responses_are_not_read_is_aborted_and_others_go_on()
             break;
         }
     }
-    until(&cluster, "kv_unread_closed_total{what=\"connection\"}", |closed| closed >= 1).await;
+    until_metric(&cluster, "kv_unread_closed_total{what=\"connection\"}", |closed| closed >= 1).await;
     assert!(unread.len() >= BOUND_BYTES / VALUE_BYTES - 2, "{} answers began", unread.len());
     let mut broken = 0;
     for mut answer in unread {
         broken += usize::from(answer.message().await.is_err());
     }
     assert!(broken >= BOUND_BYTES / VALUE_BYTES - 2, "{broken} answers ended with an error");
-    until(&cluster, "kv_unread_bytes", |bytes| bytes == 0).await;
+    until_metric(&cluster, "kv_unread_bytes", |bytes| bytes == 0).await;
     assert_eq!(client.get("large").await.unwrap().unwrap().value.len(), VALUE_BYTES);
 }

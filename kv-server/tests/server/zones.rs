@@ -11,6 +11,8 @@ use kv_server::{AuditLog, Audited, Config, testing::TestCluster};
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
+use crate::support::until_layout;
+
 /// Much longer than any step takes, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -23,24 +25,10 @@ fn in_zone(zones: &str, config: &mut Config) {
     config.zone = zones[config.node.0 as usize - 1..][..1].to_owned();
 }
 
-async fn until(admin: &Admin, what: &str, is_so: impl Fn(&Layout) -> bool) -> Layout {
-    let looks = async {
-        loop {
-            match admin.layout().await {
-                Ok(layout) if is_so(&layout) => return layout,
-                _ => sleep(Duration::from_millis(100)).await,
-            }
-        }
-    };
-    match timeout(PATIENCE, looks).await {
-        Ok(layout) => layout,
-        Err(_) => panic!("it never came to be that {what}: {:?}", admin.layout().await),
-    }
-}
-
 async fn admin_at_level_3(cluster: &TestCluster) -> Admin {
     let admin = cluster.client().await.unwrap().admin();
-    until(&admin, "the level is 3", |layout| layout.level >= Level::GENERATIONS.0).await;
+    // Waits until the level is 3.
+    until_layout(&admin, |layout| layout.level >= Level::GENERATIONS.0).await;
     admin
 }
 
@@ -58,7 +46,8 @@ async fn three_zones_survive_the_loss_of_one_and_a_drained_node_may_be_off() {
     let mut cluster = TestCluster::start_with(5, None, |config| in_zone("aabbc", config)).await.unwrap();
     let (client, admin) = (cluster.client().await.unwrap(), admin_at_level_3(&cluster).await);
     assert_eq!(fs::read(cluster.data(1).join("identity")).unwrap()[8], 3, "release 0.1.1 refuses this format");
-    let layout = until(&admin, "all nodes answer", |layout| layout.tolerance.shards_missing_replicas == 0).await;
+    // Waits until all nodes answer.
+    let layout = until_layout(&admin, |layout| layout.tolerance.shards_missing_replicas == 0).await;
     assert_eq!((layout.tolerance.node_failures, layout.tolerance.zone_failures), (1, 1));
 
     assert!(admin.drain(NodeId(5)).wait(PATIENCE).await.unwrap().is_done());
@@ -68,13 +57,15 @@ async fn three_zones_survive_the_loss_of_one_and_a_drained_node_may_be_off() {
     timeout(PATIENCE, gate).await.expect("a rolling restart can go on");
     cluster.restart(5).unwrap();
     assert!(admin.cancel_drain(NodeId(5)).wait(PATIENCE).await.unwrap().is_done());
-    until(&admin, "a zone may fail again", |layout| is_at_rest(layout) && layout.tolerance.zone_failures == 1).await;
+    // Waits until a zone may fail again.
+    until_layout(&admin, |layout| is_at_rest(layout) && layout.tolerance.zone_failures == 1).await;
 
     [1, 2].into_iter().for_each(|node| cluster.kill(node).unwrap());
     for key in 0..20 {
         client.put(format!("key-{key}"), "v").deadline(PATIENCE).await.unwrap();
     }
-    until(&admin, "all shards miss a replica", |layout| layout.tolerance.shards_missing_replicas == 5).await;
+    // Waits until all shards miss a replica.
+    until_layout(&admin, |layout| layout.tolerance.shards_missing_replicas == 5).await;
     assert!(!client.detailed_status().await.unwrap().is_caught_up());
 }
 
@@ -89,14 +80,16 @@ async fn a_removal_is_audited_once_and_taken_back_whole() {
     let mut cluster = TestCluster::start_with(3, None, with_audit).await.unwrap();
     let admin = admin_at_level_3(&cluster).await;
     cluster.kill(3).unwrap();
-    let before = until(&admin, "node 3 is silent", |layout| layout.nodes[2].is_silent()).await;
+    // Waits until node 3 is silent.
+    let before = until_layout(&admin, |layout| layout.nodes[2].is_silent()).await;
     let removal = admin.remove([NodeId(2)]).allow_fewer_replicas().deadline(PATIENCE);
     let forecast = removal.forecast().await.unwrap().to_string();
     assert!(forecast.contains("node 3 is silent or dead, and not being removed: the removal waits"), "{forecast}");
     removal.await.unwrap();
     admin.cancel_drain(NodeId(2)).deadline(PATIENCE).await.unwrap();
     cluster.restart(3).unwrap();
-    let after = until(&admin, "node 2 is active", |layout| layout.nodes[1].standing == Standing::Active).await;
+    // Waits until node 2 is active.
+    let after = until_layout(&admin, |layout| layout.nodes[1].standing == Standing::Active).await;
     for (shard, before) in after.shards.iter().zip(&before.shards) {
         assert!(before.replicas.iter().all(|replica| shard.replicas.contains(replica)), "{before:?} is {shard:?}");
     }

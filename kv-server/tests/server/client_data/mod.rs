@@ -17,17 +17,18 @@ use bytes::Bytes;
 use kv_client::{Client, Event, KeyEntry, Watching, testing::MemoryKv};
 use kv_server::testing::TestCluster;
 
+use crate::support::start_cluster;
+
 /// The limit of every call and every wait. Only a test that fails comes near it.
 const PATIENCE: Duration = Duration::from_secs(90);
 
 /// Three nodes with three shards. They differ in their key indexes and their numbers of loops.
 async fn cluster() -> (TestCluster, Client) {
-    let start = TestCluster::start_with(3, None, |config| {
-        config.shards = 3;
+    let cluster = start_cluster(3, 3, |config| {
         (config.settings.raise_ticks, config.settings.checkpoint_ticks) = (20, 20);
         (config.index_on_files, config.loops) = (config.node.0 > 1, config.node.0 as usize);
-    });
-    let cluster = start.await.unwrap();
+    })
+    .await;
     let client = connect(&cluster).await;
     (cluster, client)
 }

@@ -2,9 +2,13 @@
 
 use bytes::Bytes;
 use kv_proto::v1::{self, transact_response::Outcome};
+use kv_server::testing::until;
 use tonic::Code;
 
-use crate::data::support::{cluster, metric, node, patient, until};
+use crate::{
+    data::support::{cluster, node, patient},
+    support::metric,
+};
 
 fn get(key: &Bytes) -> tonic::Request<v1::GetRequest> {
     patient(v1::GetRequest { key: key.clone(), ..Default::default() })

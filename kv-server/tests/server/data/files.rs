@@ -8,9 +8,12 @@ use std::{
 
 use bytes::Bytes;
 use kv_client::Client;
-use kv_server::testing::TestCluster;
+use kv_server::testing::{TestCluster, until};
 
-use crate::data::support::{cluster, fill, metric, until};
+use crate::{
+    data::support::{cluster, fill},
+    support::metric,
+};
 
 /// All files below a directory.
 fn files(directory: &Path) -> Vec<PathBuf> {

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv_proto::v1;
-use kv_server::Ending;
+use kv_server::{Ending, testing::until};
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
-use crate::data::support::{PATIENCE, Watches, cluster, fill, node, patient, until, watch};
+use crate::data::support::{PATIENCE, Watches, cluster, fill, node, patient, watch};
 
 #[tokio::test]
 async fn callers_on_all_loops_see_each_other_and_the_nodes_end() {

@@ -2,12 +2,16 @@
 
 use bytes::Bytes;
 use kv_proto::v1::{self, kv_client::KvClient};
+use kv_server::testing::until;
 use tonic::{
     Code, Status,
     transport::{Channel, Endpoint},
 };
 
-use crate::data::support::{cluster, fill, metric, node, prefix, until};
+use crate::{
+    data::support::{cluster, fill, node, prefix},
+    support::metric,
+};
 
 async fn scan(kv: &mut KvClient<Channel>, request: v1::ScanRequest) -> Result<Vec<v1::KeyEntry>, Status> {
     let (mut pages, mut entries) = (kv.scan(request).await?.into_inner(), Vec::new());

@@ -6,35 +6,26 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kv_client::Client;
 use kv_proto::v1::{self, WatchNews, kv_client::KvClient};
-use kv_server::{Config, testing::TestCluster};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    sync::mpsc,
-    time::{sleep, timeout},
+use kv_server::{
+    Config,
+    testing::{TestCluster, until},
 };
+use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Request, Streaming, transport::Channel};
+
+use crate::support::start_cluster;
 
 /// Only a test that fails waits so long.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
-pub(crate) async fn until(mut holds: impl AsyncFnMut() -> bool) {
-    let looks = async {
-        while !holds().await {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(PATIENCE, looks).await.unwrap();
-}
-
 /// A cluster that takes all operations.
 pub(crate) async fn cluster(nodes: u64, shards: u32, mut change: impl FnMut(&mut Config)) -> (TestCluster, Client) {
-    let start = TestCluster::start_with(nodes, None, |config| {
-        (config.shards, config.settings.raise_ticks) = (shards, 4);
+    let cluster = start_cluster(nodes, shards, |config| {
+        config.settings.raise_ticks = 4;
         change(config);
-    });
-    let cluster = start.await.unwrap();
+    })
+    .await;
     let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap();
     until(async || client.admin().layout().await.unwrap().level == kv_core::level::Level::NEWEST.0).await;
     (cluster, client)
@@ -60,16 +51,6 @@ pub(crate) async fn fill(client: &Client, prefix: &str, count: usize, value_byte
     let puts = stream::iter(keys.clone()).map(|key| client.put(key, vec![7; value_bytes]).into_future());
     puts.buffer_unordered((1 << 20) / value_bytes.max(4_096)).try_collect::<Vec<_>>().await.unwrap();
     keys
-}
-
-/// The value of a node's sample.
-pub(crate) async fn metric(cluster: &TestCluster, node: u64, sample: &str) -> f64 {
-    let mut stream = TcpStream::connect(cluster.addresses(node).unwrap().http.unwrap()).await.unwrap();
-    stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").await.unwrap();
-    let mut text = String::new();
-    stream.read_to_string(&mut text).await.unwrap();
-    // A node that is too busy to report has no value.
-    text.lines().find_map(|line| line.strip_prefix(sample)?.strip_prefix(' ')?.parse().ok()).unwrap_or(f64::NAN)
 }
 
 /// A stream of watches.

@@ -5,10 +5,14 @@ use std::collections::BTreeMap;
 use futures_util::{TryStreamExt, stream};
 use kv_client::ShardId;
 use kv_proto::v1::{self, EventKind, WatchNews, kv_client::KvClient};
+use kv_server::testing::until;
 use tokio::time::timeout;
 use tonic::{Code, Request, codec::CompressionEncoding, transport::Endpoint};
 
-use crate::data::support::{PATIENCE, Watches, cluster, fill, metric, node, patient, sorted_keys, until, watch};
+use crate::{
+    data::support::{PATIENCE, Watches, cluster, fill, node, patient, sorted_keys, watch},
+    support::metric,
+};
 
 #[tokio::test]
 async fn every_node_lists_and_follows_all_shards_and_takes_the_tokens_of_others() {

@@ -1,9 +1,10 @@
 //! Single keys, their conditions, and listings.
 
 use kv_core::types::Durability;
+use kv_server::testing::until;
 use serde_json::{Value, json};
 
-use crate::http::support::{Caller, MIB, start, start_with, until};
+use crate::http::support::{Caller, MIB, start, start_with};
 
 #[tokio::test]
 async fn any_node_serves_any_key_and_value_and_grpc_sees_the_same() {

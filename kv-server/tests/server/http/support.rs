@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
     net::TcpStream,
-    time::{sleep, timeout},
+    time::timeout,
 };
 use tokio_rustls::TlsConnector;
 
@@ -37,15 +37,6 @@ pub(crate) async fn start_with(nodes: u64, change: impl Fn(&mut Config)) -> (Tes
     let cluster = cluster.await.unwrap();
     let caller = Caller::of(&cluster, 1);
     (cluster, caller)
-}
-
-pub(crate) async fn until(mut holds: impl AsyncFnMut() -> bool) {
-    let looks = async {
-        while !holds().await {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(PATIENCE, looks).await.unwrap();
 }
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}

@@ -1,9 +1,9 @@
 //! A node with TLS and users: the same rights hold as for gRPC.
 
 use kv_client::admin::{Limits, Rights};
-use kv_server::testing::TestCluster;
+use kv_server::testing::{TestCluster, until};
 
-use crate::http::support::{Caller, until, with_data};
+use crate::http::support::{Caller, with_data};
 
 async fn added(cluster: &TestCluster, name: &str, rights: Rights) -> Caller {
     let made = cluster.client().await.unwrap().admin().add_user(name, rights).await.unwrap();

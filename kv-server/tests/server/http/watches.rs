@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use kv_server::testing::until;
 use serde_json::json;
 
-use crate::http::support::{Caller, Connection, Event, start, start_with, until};
+use crate::http::support::{Caller, Connection, Event, start, start_with};
 
 fn knowing(caller: &Caller, revision: u64) -> Caller {
     caller.with(&format!("if-none-match: \"{revision}\""))

@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 
 use kv_core::types::NodeId;
-use kv_server::{Ending, Listeners, Server, tls::TlsConfig};
+use kv_server::{Ending, Listeners, Server, testing::until, tls::TlsConfig};
 
 use super::*;
 
@@ -14,7 +14,7 @@ fn listeners() -> (String, Listeners) {
 }
 
 async fn waits_with(server: &Server, words: &str) {
-    until(words, async || server.unready().is_some_and(|reason| reason.contains(words))).await;
+    until(async || server.unready().is_some_and(|reason| reason.contains(words))).await;
 }
 
 #[tokio::test]
@@ -25,7 +25,8 @@ async fn a_founder_and_nodes_that_joined_find_each_other_after_all_have_moved() 
     }
     let before = client(&cluster).await;
     before.put("key", "value").await.unwrap();
-    until("each node has all replicas", async || member(&before, 3).await.is_some_and(|node| node.replicas >= 2)).await;
+    // Waits until each node has all replicas.
+    until(async || member(&before, 3).await.is_some_and(|node| node.replicas >= 2)).await;
     // The ports of the first run stay taken, so that no node gets one of them again.
     let moved = [listeners(), listeners(), listeners()];
     (1..=3).for_each(|node| cluster.kill(node).unwrap());
@@ -43,7 +44,8 @@ async fn a_founder_and_nodes_that_joined_find_each_other_after_all_have_moved() 
     let after = Client::builder().endpoints([endpoint]).deadline(PATIENCE).connect().await.unwrap();
     for (node, address) in (1..).zip(&addresses) {
         let is_there = |known: Node| known.peer_address == *address && known.report.is_ok_and(|report| report.ready);
-        until("the map has the new address", async || member(&after, node).await.is_some_and(is_there)).await;
+        // Waits until the map has the new address.
+        until(async || member(&after, node).await.is_some_and(is_there)).await;
     }
     assert_eq!(after.get("key").await.unwrap().unwrap().value, "value");
 }
@@ -60,7 +62,8 @@ async fn a_new_node_that_no_peer_reaches_is_not_ready_and_names_its_address() {
     drop(unreached);
     let (right, listeners) = listeners();
     let reached = Server::start_with(Config::joining(join, right, cluster.data(2)), listeners).unwrap();
-    until("it is ready", async || reached.unready().is_none()).await;
+    // Waits until it is ready.
+    until(async || reached.unready().is_none()).await;
 }
 
 #[tokio::test]
@@ -90,6 +93,7 @@ async fn a_node_that_was_refused_on_an_empty_disk_can_join_as_it_is_advised() {
     }
     let (own, listeners) = listeners();
     let joined = Server::start_with(Config::joining(vec![founder], own, &data), listeners).unwrap();
-    until("it is ready", async || joined.unready().is_none()).await;
+    // Waits until it is ready.
+    until(async || joined.unready().is_none()).await;
     assert_eq!(joined.node(), Some(NodeId(2)));
 }

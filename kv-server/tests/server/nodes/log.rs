@@ -6,6 +6,7 @@ use std::{
 };
 
 use kv_client::ShardId;
+use kv_server::testing::until;
 use tracing::{Event, Instrument, Level, Subscriber, field::Field};
 use tracing_subscriber::{Layer, filter::LevelFilter, layer::Context, prelude::*, registry::LookupSpan};
 
@@ -42,7 +43,7 @@ fn lines(test: &str, least: Level) -> Vec<String> {
 }
 
 async fn until_logged(test: &str, words: &str) {
-    until(words, async || lines(test, Level::INFO).iter().any(|line| line.contains(words))).await;
+    until(async || lines(test, Level::INFO).iter().any(|line| line.contains(words))).await;
 }
 
 #[tokio::test]
@@ -89,7 +90,8 @@ async fn a_node_that_is_declared_dead_is_a_warning() {
         assert!(client(&cluster).await.admin().split(ShardId(1)).wait(PATIENCE).await.unwrap().is_done());
         cluster.kill(4).unwrap();
         let is_declared = |line: &String| line.contains("a node is declared dead") && line.contains("node=4");
-        until("node 4 is declared dead", async || lines("dead", Level::WARN).iter().any(is_declared)).await;
+        // Waits until node 4 is declared dead.
+        until(async || lines("dead", Level::WARN).iter().any(is_declared)).await;
     };
     work.instrument(tracing::info_span!("dead")).await;
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kv_client::{Client, admin::Node};
 use kv_server::{Config, testing::TestCluster};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// Only a test that fails waits so long.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -23,15 +23,6 @@ async fn start(nodes: u64, mut change: impl FnMut(&mut Config)) -> TestCluster {
 
 async fn client(cluster: &TestCluster) -> Client {
     Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap()
-}
-
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let looks = async {
-        while !holds().await {
-            sleep(Duration::from_millis(50)).await;
-        }
-    };
-    timeout(PATIENCE, looks).await.unwrap_or_else(|_| panic!("it never came to be that {what}"));
 }
 
 /// A member as the cluster has recorded it.

@@ -1,5 +1,7 @@
 //! Zone and weight at a restart.
 
+use kv_server::testing::until;
+
 use super::*;
 
 #[tokio::test]
@@ -17,8 +19,8 @@ async fn a_restart_changes_the_zone_and_the_weight_only_if_they_are_given() {
         };
         cluster.configure(1, change).unwrap();
         restart(&mut cluster, 1).await;
-        until("it is recorded", async || member(&client, 1).await.is_some_and(|node| node.client_address == address))
-            .await;
+        // Waits until it is recorded.
+        until(async || member(&client, 1).await.is_some_and(|node| node.client_address == address)).await;
         let node = member(&client, 1).await.unwrap();
         assert_eq!((node.zone.as_str(), node.weight), expected);
     }

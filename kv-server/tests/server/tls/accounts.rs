@@ -4,11 +4,14 @@ use std::fs;
 
 use kv_client::admin::{Limits, Rights};
 use kv_proto::v1::{self, cluster_client::ClusterClient};
-use kv_server::{AuditLog, Audited, testing::TestCluster};
+use kv_server::{
+    AuditLog, Audited,
+    testing::{TestCluster, until},
+};
 use serde_json::Value;
 use tonic::Code;
 
-use crate::tls::support::{Caller, admin, client, until};
+use crate::tls::support::{Caller, admin, client};
 
 #[tokio::test]
 async fn the_audit_names_callers_and_keys_and_no_secret() {

@@ -13,14 +13,14 @@ use kv_client::{Client, ErrorKind, Tls};
 use kv_proto::v1::{self, batch_request_message::Message, cluster_client::ClusterClient, kv_client::KvClient};
 use kv_server::{
     Config, Listeners, Server,
-    testing::TestCluster,
+    testing::{TestCluster, until},
     tls::{Authority, NODE_NAME, TlsConfig, TlsMode},
 };
 use tokio::{task::JoinHandle, time::timeout};
 use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
 
-use crate::tls::support::{Caller, PATIENCE, made, text_of, until};
+use crate::tls::support::{Caller, PATIENCE, made, text_of};
 
 /// Writes keys and reads each back. No call may fail.
 struct Load {

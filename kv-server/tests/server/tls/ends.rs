@@ -8,12 +8,12 @@ use std::{
 
 use kv_client::{NodeId, ShardId};
 use kv_server::{
-    testing::TestCluster,
+    testing::{TestCluster, until},
     tls::{Authority, NODE_NAME, TlsConfig},
 };
 use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, KeyPair, SigningKey};
 
-use crate::tls::support::{Caller, PATIENCE, admin, certified, client, made, text_of, until};
+use crate::tls::support::{Caller, PATIENCE, admin, certified, client, made, text_of};
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 

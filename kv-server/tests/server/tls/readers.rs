@@ -4,12 +4,15 @@ use std::fs;
 
 use kv_client::admin::{Limits, Rights};
 use kv_proto::v1::{self, WatchNews};
-use kv_server::{AuditLog, Audited, testing::TestCluster};
+use kv_server::{
+    AuditLog, Audited,
+    testing::{TestCluster, until},
+};
 use serde_json::Value;
 use tokio::time::timeout;
 use tonic::{Code, Status, Streaming};
 
-use crate::tls::support::{Caller, PATIENCE, admin, certified, client, made, until};
+use crate::tls::support::{Caller, PATIENCE, admin, certified, client, made};
 
 fn prefix(prefix: &'static str) -> Option<v1::KeyRange> {
     Some(v1::KeyRange { prefix: prefix.into(), ..Default::default() })

@@ -8,14 +8,14 @@ use kv_proto::v1::{
     cluster_client::ClusterClient, envelope::Content, kv_client::KvClient, op::Operation, peer_client::PeerClient,
 };
 use kv_server::{
-    testing::TestCluster,
+    testing::{TestCluster, until},
     tls::{ClientCertificates, NODE_NAME},
 };
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use tonic::Code;
 
-use crate::tls::support::{Caller, admin, certified, made, until};
+use crate::tls::support::{Caller, admin, certified, made};
 
 /// For each method: the answers at the port for clients and at that for peers, with one letter for each of [`callers`].
 /// Then those at the port for clients with authentication on, for each of [`users`].

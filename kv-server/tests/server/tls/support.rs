@@ -16,22 +16,12 @@ use rustls::{ClientConfig, sign::CertifiedKey};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
-    time::{sleep, timeout},
 };
 use tokio_rustls::TlsConnector;
 use tonic::{Status, codegen::http::Request, transport::Channel};
 
 /// Only a test that fails waits so long.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
-
-pub(crate) async fn until(mut holds: impl AsyncFnMut() -> bool) {
-    let looks = async {
-        while !holds().await {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(PATIENCE, looks).await.unwrap();
-}
 
 /// A client with this token, and with the administrator's certificate, which counts only without a token.
 pub(crate) fn client(cluster: &TestCluster, token: &str) -> Client {

@@ -7,13 +7,13 @@ use kv_client::{Client, ErrorKind, NodeId, Outcome, admin::Rights};
 use kv_proto::v1::{self, batch_request_message::Message, cluster_client::ClusterClient};
 use kv_server::{
     Trouble,
-    testing::TestCluster,
+    testing::{TestCluster, until},
     tls::{ClientCertificates, TlsMode},
 };
 use tokio::time::timeout;
 use tonic::Code;
 
-use crate::tls::support::{Caller, PATIENCE, admin, client, until};
+use crate::tls::support::{Caller, PATIENCE, admin, client};
 
 fn writes(prefix: &str) -> Rights {
     Rights::default().write(prefix)

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, path::Path, sync::Arc};
 use kv_client::{Client, ErrorKind, NodeId, Outcome, Tls, admin::Rights, transport};
 use kv_server::{
     Config, Server, Trouble,
-    testing::TestCluster,
+    testing::{TestCluster, until},
     tls::{Authority, NODE_NAME, TlsConfig},
 };
 use rcgen::{BasicConstraints, ExtendedKeyUsagePurpose, IsCa, date_time_ymd};
@@ -16,7 +16,7 @@ use rustls::{
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-use crate::tls::support::{Caller, PATIENCE, certified, made, until};
+use crate::tls::support::{Caller, PATIENCE, certified, made};
 
 /// Certificates with these names that the authority in a directory does not vouch for, each with the cause.
 fn invalid(directory: &Path, names: &[&str]) -> Vec<(String, &'static str)> {

@@ -1,0 +1,76 @@
+//! What the tests of all topics need: a cluster, its metrics and layout, and some keys.
+
+use kv_client::{
+    Client,
+    admin::{Admin, Layout},
+};
+use kv_server::{
+    Config,
+    testing::{TestCluster, until},
+};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+};
+
+/// A ready cluster of so many nodes and shards. `change` adapts the configuration of each node.
+pub(crate) async fn start_cluster(nodes: u64, shards: u32, mut change: impl FnMut(&mut Config)) -> TestCluster {
+    let start = TestCluster::start_with(nodes, None, |config| {
+        config.shards = shards;
+        change(config);
+    });
+    start.await.unwrap()
+}
+
+/// The whole answer of a node's HTTP port, with its status line and headers.
+pub(crate) async fn http_get(cluster: &TestCluster, node: u64, path: &str) -> String {
+    let mut stream = TcpStream::connect(cluster.addresses(node).unwrap().http.unwrap()).await.unwrap();
+    let request = format!("GET {path} HTTP/1.1\r\nhost: kv\r\nconnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.unwrap();
+    answer
+}
+
+/// A node's metrics as text.
+pub(crate) async fn scrape(cluster: &TestCluster, node: u64) -> String {
+    http_get(cluster, node, "/metrics").await
+}
+
+/// The value of a node's sample. A node that is too busy to report has none, which gives NaN.
+pub(crate) async fn metric(cluster: &TestCluster, node: u64, sample: &str) -> f64 {
+    let text = scrape(cluster, node).await;
+    text.lines().find_map(|line| line.strip_prefix(sample)?.strip_prefix(' ')?.parse().ok()).unwrap_or(f64::NAN)
+}
+
+/// Waits until a sample of node 1 has such a value. Every scrape must have the sample.
+pub(crate) async fn until_metric(cluster: &TestCluster, sample: &str, holds: impl Fn(u64) -> bool) {
+    until(async || {
+        let text = scrape(cluster, 1).await;
+        let value = text.lines().find_map(|line| line.strip_prefix(sample)).unwrap().trim().parse().unwrap();
+        if holds(value) { Ok(()) } else { Err(format!("{sample} {value}")) }
+    })
+    .await;
+}
+
+/// The first layout for which a condition holds.
+pub(crate) async fn until_layout(admin: &Admin, holds: impl Fn(&Layout) -> bool) -> Layout {
+    until(async || match admin.layout().await {
+        Ok(layout) if holds(&layout) => Ok(layout),
+        other => Err(other),
+    })
+    .await
+}
+
+pub(crate) async fn write_all(client: &Client, keys: std::ops::Range<u32>) {
+    for key in keys {
+        client.put(format!("key-{key}"), format!("value-{key}")).await.unwrap();
+    }
+}
+
+pub(crate) async fn read_all(client: &Client, keys: std::ops::Range<u32>) {
+    for key in keys {
+        let entry = client.get(format!("key-{key}")).await.unwrap();
+        assert_eq!(entry.unwrap().value, format!("value-{key}"));
+    }
+}
