@@ -48,7 +48,7 @@
 //! # Testing an application
 //! [`testing::MemoryKv`] gives a [`Client`] on a store in memory. A test can make chosen operations fail.
 
-// The layers, from the bottom. Each imports only those above it in this list.
+// The layers. Each imports only those before it, by their full paths.
 #[doc(hidden)] // For the programs of this repository.
 pub mod text;
 

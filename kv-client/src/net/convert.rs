@@ -107,6 +107,32 @@ fn write_operation(write: &Write, session: Option<v1::SessionStamp>) -> v1::op::
     }
 }
 
+/// An estimate of an operation's bytes in a message, never too low.
+pub(crate) fn bytes_about(operation: &v1::op::Operation) -> usize {
+    use v1::op::Operation;
+    let range =
+        |range: Option<&v1::KeyRange>| range.map_or(0, |range| range.prefix.len() + range.from.len() + range.to.len());
+    128 + match operation {
+        Operation::Get(get) => get.key.len(),
+        Operation::Put(put) => put.key.len() + put.value.len(),
+        Operation::Delete(delete) => delete.key.len(),
+        Operation::OpenSession(_) | Operation::WaitDurable(_) => 0,
+        Operation::Transact(transaction) => {
+            let required = transaction.requirements.iter().map(|requirement| requirement.key.len());
+            let written = transaction.mutations.iter().map(|mutation| mutation.key.len() + mutation.value.len());
+            required.chain(written).chain(transaction.reads.iter().map(|key| key.len())).map(|bytes| 64 + bytes).sum()
+        }
+        Operation::GetTtl(get) => get.key.len(),
+        Operation::PutWithTtl(timed) => timed.put.as_ref().map_or(0, |put| put.key.len() + put.value.len()),
+        Operation::Renew(renew) => renew.key.len(),
+        Operation::Increment(increment) => increment.key.len(),
+        Operation::Page(page) => range(page.range.as_ref()),
+        Operation::Changes(changes) => {
+            range(changes.range.as_ref()) + changes.unlisted.as_ref().map_or(0, |key| key.len())
+        }
+    }
+}
+
 /// Converts a node's answer to the operation `asked`.
 ///
 /// # Errors

@@ -1,8 +1,9 @@
 //! Runs operations on a cluster: finds it, connects to its nodes, and retries until there is an answer.
 //!
-//! From the bottom: [`transport`] and [`dial`] open connections, a [`link`] batches the operations for one node, [`topology`] keeps
-//! the shard map fresh, and [`sessions`] number the writes. [`cluster`] holds all of these. On top of it, [`call`] runs one operation
-//! with its retries, and [`watch`] follows one watch.
+//! From the bottom: [`transport`] and [`dial`] open connections, a [`link`] batches the operations for one node,
+//! [`topology`] keeps the shard map fresh, and [`sessions`] number the writes. [`cluster`] holds all of these. On top of
+//! it, [`call`] runs one operation with its retries, and [`watch`] follows one watch. Servers use the links through
+//! [`forward`].
 
 pub(crate) mod call;
 pub(crate) mod claim;

@@ -1,4 +1,4 @@
-//! Builders of operations: set options first, then `.await`.
+//! Builders of admin operations: set options first, then `.await`.
 
 use std::{fmt, future::IntoFuture, pin::Pin, time::Duration};
 

@@ -1,4 +1,4 @@
-//! Submits admin operations to the cluster.
+//! Submits admin operations.
 //!
 //! Each operation is first checked against the cluster as it is, so that a mistake gets a sentence that names its cause. The
 //! cluster checks it again when it records it.

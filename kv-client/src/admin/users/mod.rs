@@ -1,4 +1,4 @@
-//! Users and the record of audit events.
+//! Users and audit events.
 //!
 //! A change is sent again only while it is certain that it was not made. It may take 10 s longer than the client's deadline,
 //! because the node waits for all members to confirm it.

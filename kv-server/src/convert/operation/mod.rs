@@ -7,12 +7,13 @@
 mod tests;
 
 use kv_core::{
-    command::{Action, Condition, Previous, Write},
+    command::{Action, Condition, Previous, Transacted, Write},
     error::{Error, ErrorKind},
     io::{Answer, Consistency, Operation},
     ring::position,
     router::OperationKind,
-    types::{Durability, Key, Position, Revision, Ttl, UserId, Value},
+    scan::Found,
+    types::{Durability, Entry, Key, Position, Revision, Ttl, UserId, Value},
 };
 use kv_proto::{
     convert::{
@@ -264,7 +265,34 @@ pub(crate) fn make_sync(call: &mut op::Operation, operation: &mut Operation) {
     }
 }
 
-/// Bytes of the keys and values in an answer.
+/// Bytes of the values in an answer that is not encoded yet, and whether it is that of a read, which may still be refused.
+pub(crate) fn values_in(answer: &Answer) -> (usize, bool) {
+    let value_bytes = |entry: &Entry| entry.value.as_bytes().len();
+    match answer {
+        Answer::Got { entry, .. } | Answer::GotTtl { entry, .. } => (entry.iter().map(value_bytes).sum(), true),
+        Answer::Page(page) => (page.entries.iter().map(Found::bytes).sum(), true),
+        Answer::Written { previous: Previous::Entry(entry), .. } => (value_bytes(entry), false),
+        Answer::Transacted(transacted) => match &**transacted {
+            Transacted::Committed { revisions, reads } => {
+                (reads.iter().flatten().flatten().map(value_bytes).sum(), revisions.is_empty())
+            }
+            Transacted::Aborted | Transacted::Unmet { .. } => (0, false),
+        },
+        Answer::Written { .. }
+        | Answer::Accepted { .. }
+        | Answer::Changes(_)
+        | Answer::Counted { .. }
+        | Answer::Stepped(_)
+        | Answer::SessionOpened(_)
+        | Answer::Durable
+        | Answer::Lost
+        | Answer::Forgotten
+        | Answer::ClusterChanged(_)
+        | Answer::TransferBegun => (0, false),
+    }
+}
+
+/// Bytes of the keys and values in an encoded answer.
 pub(crate) fn read_bytes(answer: &result::Result) -> usize {
     let value_bytes = |entry: &Option<v1::Entry>| entry.as_ref().map_or(0, |entry| entry.value.len());
     match answer {

@@ -9,12 +9,11 @@ use std::sync::{
 };
 
 use kv_core::{
-    command::{Previous, Transacted},
     error::Error,
     io::{Answer, Operation},
-    scan::Found,
-    types::Entry,
 };
+
+use crate::convert::values_in;
 
 /// Shorter values cost about as much as their refusal would, and are neither counted nor refused.
 const COUNTED_BYTES_MIN: usize = 4 * 1024;
@@ -49,19 +48,7 @@ impl CallBacklog {
 
     /// Counts the values of an answer. Past the limit long ones are replaced by a refusal where that is safe: for a read.
     pub(crate) fn admit(&self, result: Result<Answer, Error>) -> (Result<Answer, Error>, Option<Untaken>) {
-        let value_bytes = |entry: &Entry| entry.value.as_bytes().len();
-        let (bytes, is_read) = match &result {
-            Ok(Answer::Got { entry, .. } | Answer::GotTtl { entry, .. }) => (entry.iter().map(value_bytes).sum(), true),
-            Ok(Answer::Page(page)) => (page.entries.iter().map(Found::bytes).sum(), true),
-            Ok(Answer::Written { previous: Previous::Entry(entry), .. }) => (value_bytes(entry), false),
-            Ok(Answer::Transacted(transacted)) => match &**transacted {
-                Transacted::Committed { revisions, reads } => {
-                    (reads.iter().flatten().flatten().map(value_bytes).sum(), revisions.is_empty())
-                }
-                _ => (0, false),
-            },
-            _ => (0, false),
-        };
+        let (bytes, is_read) = result.as_ref().map_or((0, false), values_in);
         if bytes < COUNTED_BYTES_MIN {
             return (result, None);
         }
