@@ -236,6 +236,15 @@ impl Operation {
     }
 }
 
+/// The kinds of reads of one key. They differ only in their answer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum KeyRead {
+    /// [`Operation::Get`].
+    Entry,
+    /// [`Operation::GetTtl`].
+    Ttl,
+}
+
 /// How fresh a read must be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {

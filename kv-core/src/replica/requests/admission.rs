@@ -23,7 +23,7 @@ use crate::{
     storage::disk::{StateStore, StoreError},
     turn::{
         Context, ShardPressure, WriteKind,
-        io::{Answer, Consistency, Durability, Operation, Request},
+        io::{Answer, Consistency, Durability, KeyRead, Operation, Request},
     },
 };
 
@@ -65,10 +65,10 @@ impl Requests {
         let read = |target, consistency| Read { request: id, target, epoch, consistency, deadline, asked: false };
         match operation {
             Operation::Get { key, consistency } => {
-                return self.queue_read(read(Target::Entry(key), consistency), consensus, machine, cx);
+                return self.queue_read(read(Target::Key(key, KeyRead::Entry), consistency), consensus, machine, cx);
             }
             Operation::GetTtl { key, consistency } => {
-                return self.queue_read(read(Target::Ttl(key), consistency), consensus, machine, cx);
+                return self.queue_read(read(Target::Key(key, KeyRead::Ttl), consistency), consensus, machine, cx);
             }
             Operation::Page { request, consistency } => {
                 return self.queue_read(read(Target::Page(request), consistency), consensus, machine, cx);

@@ -22,7 +22,7 @@ use crate::{
     storage::disk::{StateStore, StoreError},
     turn::{
         Context,
-        io::{Answer, Consistency},
+        io::{Answer, Consistency, KeyRead},
         message::PeerMessage,
     },
 };
@@ -243,7 +243,7 @@ impl Requests {
                 || age_micros.is_some_and(|age| age_if_within(read.consistency, age) == Some(age)),
             "a read is answered only from a state that is proven to be new enough"
         );
-        let (Target::Entry(key) | Target::Ttl(key)) = &read.target else {
+        let Target::Key(key, kind) = &read.target else {
             self.ranges.queue_proven(read.clone(), state.applied().0);
             return Ok(());
         };
@@ -259,15 +259,15 @@ impl Requests {
                 let entry = stored.map(|stored| stored.entry);
                 let bytes = entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
                 cx.budget.take_answer_bytes(bytes);
-                Ok(match (&read.target, state.lock_of(key).filter(|lock| lock.intent != Intent::Keep)) {
-                    (Target::Ttl(_), _) => Answer::GotTtl { entry, ttl_millis },
+                Ok(match (kind, state.lock_of(key).filter(|lock| lock.intent != Intent::Keep)) {
+                    (KeyRead::Ttl, _) => Answer::GotTtl { entry, ttl_millis },
                     // The entry is from before the lock's write. A stale read can't know since when that is committed.
-                    (_, Some(lock)) => Answer::Got {
+                    (KeyRead::Entry, Some(lock)) => Answer::Got {
                         entry,
                         revision: Revision(lock.revision.0.saturating_sub(1)),
                         age_micros: age_micros.filter(|_| read.consistency != Consistency::Stale),
                     },
-                    _ => Answer::Got { entry, revision: state.revision(), age_micros },
+                    (KeyRead::Entry, None) => Answer::Got { entry, revision: state.revision(), age_micros },
                 })
             }
         };

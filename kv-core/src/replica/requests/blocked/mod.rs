@@ -306,7 +306,7 @@ fn lock_before(read: &Read, revision: Revision, state: &ShardState) -> Option<Lo
         lock.intent != Intent::Keep && lock.revision <= revision && read.consistency != Consistency::Stale
     };
     let lock = match &read.target {
-        Target::Entry(key) | Target::Ttl(key) => state.lock_of(key).filter(|lock| hides(lock) && state.owns(key)),
+        Target::Key(key, _) => state.lock_of(key).filter(|lock| hides(lock) && state.owns(key)),
         Target::Page(page) => state.locks_within(&page.scan.range, page.arc).find(hides),
         Target::Changes(request) => state.locks_within(&request.range, request.arc).find(hides),
     };

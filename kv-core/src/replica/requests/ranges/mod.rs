@@ -202,7 +202,7 @@ impl Ranges {
                 return Ok(Some(Ok(Answer::Page(Box::new(page)))));
             }
             Target::Changes(request) => request,
-            Target::Entry(_) | Target::Ttl(_) => unreachable!("reads of one key are answered at once"),
+            Target::Key(..) => unreachable!("reads of one key are answered at once"),
         };
         // Up to a split, the changes of the new shard's keys are in the history of this one.
         let split =

@@ -24,7 +24,12 @@ use crate::{
     replica::consensus::{Consensus, validate::NO_MEMBER},
     routing::{scan::PageRequest, watch::ChangesRequest},
     storage::disk::StateStore,
-    turn::{Context, io::Consistency, message::ClaimedLeadership, settings::Settings},
+    turn::{
+        Context,
+        io::{Consistency, KeyRead},
+        message::ClaimedLeadership,
+        settings::Settings,
+    },
 };
 
 /// Rounds under way per shard; further reads wait for one to end and share the next.
@@ -45,8 +50,7 @@ pub(super) struct Read {
 /// The thing that is read.
 #[derive(Clone, Debug)]
 pub(super) enum Target {
-    Entry(Key),
-    Ttl(Key),
+    Key(Key, KeyRead),
     Page(Box<PageRequest>),
     Changes(Box<ChangesRequest>),
 }
