@@ -21,10 +21,13 @@ use kv_judge::{
         run::{About, Run},
     },
 };
-use kv_tests::workloads::{self, Shape, Workload};
+use kv_tests::{
+    harness::LocalCluster,
+    workloads::{self, Shape, Workload},
+};
 use tokio::{task::JoinHandle, time::sleep};
 
-use crate::{cluster::Cluster, options::Options};
+use crate::options::Options;
 
 /// A key with a large value, for attackers that ask for large answers.
 pub(crate) const LARGE_KEY: &str = "large";
@@ -102,7 +105,7 @@ impl Newcomers {
 impl Honest {
     /// Writes all keys, then starts all clients.
     pub(crate) async fn start(
-        cluster: &Cluster<'_>,
+        cluster: &LocalCluster,
         attacked: usize,
         options: &Options,
         directory: &Path,
@@ -136,7 +139,7 @@ impl Honest {
         let judged = workloads::Load::start(&[cluster.client(DEADLINE).await?], &recorder, &shape);
         let newcomers = Arc::new(Newcomers::default());
         let coming = tokio::spawn({
-            let (newcomers, address) = (Arc::clone(&newcomers), cluster.client_address(attacked));
+            let (newcomers, address) = (Arc::clone(&newcomers), cluster.addresses(attacked).client.clone());
             async move {
                 for number in 0.. {
                     tokio::spawn(Arc::clone(&newcomers).come(address.clone(), number));

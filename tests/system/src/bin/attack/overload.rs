@@ -11,12 +11,11 @@
 use std::time::Duration;
 
 use kv_client::load::{self, Kv, Load, Plan, Window};
-use kv_tests::harness::usage;
+use kv_tests::harness::{LocalCluster, usage};
 
 use crate::{
-    cluster::{Cluster, Layout, NODES},
+    cluster::{Layout, NODES, settle, terms},
     options::Options,
-    run::{settle, terms},
 };
 
 /// The numbers of outstanding calls in the search for the peak.
@@ -39,7 +38,7 @@ const RESIDENT_GROWTH_MAX_BYTES: u64 = 768 * 1024 * 1024;
 pub(crate) async fn run(options: &Options, layout: &Layout) -> Result<bool, String> {
     on_core(0)?;
     let flags: Vec<_> = options.server_flags.split_whitespace().collect();
-    let mut cluster = Cluster::start(layout, &flags).await?;
+    let mut cluster = layout.start(&flags).await?;
     on_core(1)?;
     let client = cluster.client(DEADLINE).await?;
     load::fill(&[Kv::from(client.clone())], &plan(options, 64)).await?;
@@ -89,7 +88,7 @@ fn plan(options: &Options, out: u32) -> Plan {
 }
 
 /// Measures a window with this number of outstanding calls, and prints its line of the table.
-async fn under(cluster: &Cluster<'_>, options: &Options, out: u32, length: Duration) -> Result<Window, String> {
+async fn under(cluster: &LocalCluster, options: &Options, out: u32, length: Duration) -> Result<Window, String> {
     let mut clients = Vec::new();
     for _ in 0..out.div_ceil(CALLS_A_CLIENT) {
         clients.push(Kv::from(cluster.client(DEADLINE).await?));
@@ -108,10 +107,10 @@ async fn under(cluster: &Cluster<'_>, options: &Options, out: u32, length: Durat
 }
 
 /// The maximum memory of any node.
-fn resident(cluster: &Cluster<'_>) -> Result<u64, String> {
+fn resident(cluster: &LocalCluster) -> Result<u64, String> {
     let mut most = 0;
     for node in 1..=NODES {
-        let process = cluster.process(node).ok_or("a node does not run")?;
+        let process = cluster.process(node);
         most = most.max(usage::usage(process)?.resident_bytes);
     }
     Ok(most)

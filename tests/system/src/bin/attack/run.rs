@@ -3,12 +3,11 @@
 use std::{
     io::{BufRead, BufReader},
     path::PathBuf,
-    process::{Child, Command, Stdio},
+    process::{ChildStdin, ChildStdout, Command, Stdio},
     time::{Duration, Instant},
 };
 
-use kv_client::{Client, ClusterStatus};
-use kv_tests::harness::usage;
+use kv_tests::harness::{LocalCluster, Process, until, usage};
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::{sleep, timeout},
@@ -16,7 +15,7 @@ use tokio::{
 
 use crate::{
     attacker::Tally,
-    cluster::{Cluster, Layout},
+    cluster::{Layout, settle, terms},
     honest::Honest,
     kinds::{Kind, Port},
     measure::{Peak, Sum},
@@ -27,9 +26,6 @@ use crate::{
 
 /// The attacked node.
 const ATTACKED: usize = 1;
-const SHARDS: u32 = 12;
-/// Time until the preferred leaders lead. The run goes on without them after it.
-const SETTLE_WAIT: Duration = Duration::from_secs(40);
 /// Maximum time until an attack has begun.
 const BEGIN_WAIT: Duration = Duration::from_secs(20);
 /// Time between the beginning of an attack and the first measurement. The kernel makes thousands of connections at
@@ -40,13 +36,12 @@ const SETTLE_PAUSE: Duration = Duration::from_secs(1);
 const BACK_WAIT: Duration = Duration::from_secs(30);
 /// Time for the attackers to end after they were told to.
 const END_WAIT: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(50);
 
 /// Makes a run. Returns whether all requirements held.
 pub(crate) async fn run(options: &Options, server: PathBuf) -> Result<bool, String> {
     let is_overload = options.kind == "overload";
     let kinds = if is_overload { Vec::new() } else { options.kinds()? };
-    let layout = Layout::new(server, SHARDS)?;
+    let layout = Layout::new(server)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| error.to_string())?;
     let mut terminate = signal(SignalKind::terminate()).map_err(|error| error.to_string())?;
     let work = async {
@@ -66,7 +61,7 @@ pub(crate) async fn run(options: &Options, server: PathBuf) -> Result<bool, Stri
 async fn run_in(options: &Options, kinds: &[Kind], layout: &Layout) -> Result<bool, String> {
     println!("attack      {}", layout.describe());
     let flags: Vec<_> = options.server_flags.split_whitespace().collect();
-    let mut cluster = Cluster::start(layout, &flags).await?;
+    let mut cluster = layout.start(&flags).await?;
     let honest = Honest::start(&cluster, ATTACKED, options, layout.directory()).await?;
     settle(&honest.client).await?;
     report::print_head();
@@ -84,31 +79,13 @@ async fn run_in(options: &Options, kinds: &[Kind], layout: &Layout) -> Result<bo
     Ok(held && broken.is_empty())
 }
 
-/// Waits until every shard has its preferred leader. Later changes are then due to the attack.
-pub(crate) async fn settle(client: &Client) -> Result<(), String> {
-    let settled = async {
-        loop {
-            let status = client.status().await.map_err(|error| error.to_string())?;
-            if status.shards.iter().all(|shard| shard.leader.is_some() && shard.leader == shard.owner) {
-                return Ok(());
-            }
-            sleep(PAUSE).await;
-        }
-    };
-    timeout(SETTLE_WAIT, settled).await.unwrap_or(Ok(()))
-}
-
-/// The sum of all shards' terms, which rises with each election.
-pub(crate) fn terms(status: &ClusterStatus) -> u64 {
-    status.shards.iter().map(|shard| shard.term).sum()
-}
-
-async fn try_kind(options: &Options, kind: Kind, cluster: &mut Cluster<'_>, honest: &Honest) -> Result<Line, String> {
-    let node = cluster.process(ATTACKED).ok_or("the attacked node does not run")?;
+async fn try_kind(options: &Options, kind: Kind, cluster: &mut LocalCluster, honest: &Honest) -> Result<Line, String> {
+    let node = cluster.process(ATTACKED);
+    let addresses = cluster.addresses(ATTACKED).clone();
     let target = match kind.port {
-        Port::Client => cluster.client_address(ATTACKED),
-        Port::Peer => cluster.peer_address(ATTACKED),
-        Port::Http => cluster.http_address(ATTACKED),
+        Port::Client => addresses.client,
+        Port::Peer => addresses.peer,
+        Port::Http => addresses.http,
     };
     let status = async || honest.client.status().await.map_err(|error| error.to_string());
     let (before, terms_before) = (usage::usage(node)?, terms(&status().await?));
@@ -134,9 +111,12 @@ async fn try_kind(options: &Options, kind: Kind, cluster: &mut Cluster<'_>, hone
         tally.sent_bytes += one.sent_bytes;
         tally.open_max = tally.open_max.max(one.open_max);
         let ended = Instant::now();
-        while !files_are_back(before.files, peak.look(node)?.files) && ended.elapsed() < BACK_WAIT {
-            sleep(PAUSE).await;
-        }
+        let look = async || match peak.look(node) {
+            Ok(now) if !files_are_back(before.files, now.files) => Err(()),
+            looked => Ok(looked.map(drop)),
+        };
+        // Files that are not back by then count against the node, in `Line::judge`.
+        until(BACK_WAIT, look).await.unwrap_or(Ok(()))?;
         back_secs = back_secs.max(ended.elapsed().as_secs_f64());
         if let Err(ended) = cluster.check_running() {
             broken.push(ended);
@@ -169,21 +149,23 @@ async fn try_kind(options: &Options, kind: Kind, cluster: &mut Cluster<'_>, hone
 
 /// The attackers' process. Dropping it ends it.
 struct Attackers {
-    child: Child,
-    output: Option<BufReader<std::process::ChildStdout>>,
+    process: Process,
+    /// They attack until this pipe is closed.
+    input: Option<ChildStdin>,
+    output: Option<BufReader<ChildStdout>>,
 }
 
 impl Attackers {
     fn start(kind: Kind, target: &str, options: &Options) -> Result<Self, String> {
         let own = std::env::current_exe().map_err(|error| error.to_string())?;
-        let child = Command::new(own)
+        let mut command = Command::new(own);
+        command
             .args(["--attacker", &kind.name(), "--target", target, "--seed", &options.seed.to_string()])
             .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn();
-        let mut child = child.map_err(|error| format!("the attackers can't be started: {error}"))?;
-        let output = child.stdout.take().map(BufReader::new);
-        Ok(Self { child, output })
+            .stdout(Stdio::piped());
+        let mut process = Process::spawn(&mut command)?;
+        let (input, output) = process.take_pipes().unzip();
+        Ok(Self { process, input, output: output.map(BufReader::new) })
     }
 
     /// The next line of their output.
@@ -211,21 +193,13 @@ impl Attackers {
     }
 
     fn cpu(&self) -> Result<Duration, String> {
-        usage::usage(self.child.id()).map(|usage| usage.cpu)
+        usage::usage(self.process.id()).map(|usage| usage.cpu)
     }
 
     /// Tells them to end, and returns their summary.
     async fn end(mut self) -> Result<Tally, String> {
-        drop(self.child.stdin.take());
+        drop(self.input.take());
         let line = self.line(END_WAIT).await?;
         serde_json::from_str(&line).map_err(|error| format!("{line:?}: {error}"))
-    }
-}
-
-impl Drop for Attackers {
-    fn drop(&mut self) {
-        // The process has ended once `wait` returns, whether it was killed or ended by itself.
-        let _ended = self.child.kill();
-        let _status = self.child.wait();
     }
 }

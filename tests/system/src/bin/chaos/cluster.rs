@@ -1,18 +1,17 @@
-//! The processes of a run. Each is started, stopped, resumed and killed only by the handle of the child that this
-//! program started.
+//! The nodes of a run: where each listens, which server it runs, and its process.
 //!
 //! A node that ends by itself is a violation, unless a fault was made that has to end it.
 
 use std::{
-    fs::{self, File},
+    fs,
     net::SocketAddr,
     os::unix::process::ExitStatusExt,
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Command, ExitStatus, Stdio},
 };
 
-use kv_tests::harness::{free_ports, last_lines};
-use rustix::process::{Pid, Signal, kill_process};
+use kv_tests::harness::{Process, free_ports, last_lines, open_log};
+use rustix::process::Signal;
 
 use crate::{
     disks::Disk,
@@ -68,7 +67,7 @@ pub(crate) struct Cluster {
 }
 
 struct Node {
-    child: Option<Child>,
+    process: Option<Process>,
     lies: Option<Tampered>,
     stopped: bool,
     /// It runs the older server.
@@ -122,7 +121,7 @@ impl Cluster {
             None => free_ports::<3>()?.map(|port| SocketAddr::from(([127, 0, 0, 1], port))).into(),
         };
         Ok(Node {
-            child: None,
+            process: None,
             lies: None,
             stopped: false,
             is_older: self.setup.older.is_some(),
@@ -252,9 +251,6 @@ impl Cluster {
 
     /// Starts a node that does not run.
     pub(crate) fn spawn(&mut self, node: usize) -> Result<(), String> {
-        let path = self.log_file(node);
-        let log = File::options().create(true).append(true).open(&path);
-        let log = log.map_err(|error| format!("{} can't be opened: {error}", path.display()))?;
         let older = self.setup.older.as_ref().filter(|_| self.nodes[node - 1].is_older);
         let server = older.unwrap_or(&self.setup.server).clone();
         // If this program is killed, the kernel kills its nodes.
@@ -290,7 +286,7 @@ impl Cluster {
             .args(&self.setup.flags)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(log);
+            .stderr(open_log(&self.log_file(node))?);
         if let Some(library) = Tool::Libfaketime.path().filter(|_| self.setup.clocks) {
             command
                 .env("LD_PRELOAD", library)
@@ -298,34 +294,31 @@ impl Cluster {
                 .env("FAKETIME_NO_CACHE", "1")
                 .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         }
-        let child = command.spawn().map_err(|error| format!("{command:?}: {error}"))?;
+        let process = Process::spawn(&mut command)?;
         let lies = self
             .setup
             .lies
-            .then(|| Tampered::new(child.id(), "fdatasync", "retval=0", self.trace_file(node)))
+            .then(|| Tampered::new(process.id(), "fdatasync", "retval=0", self.trace_file(node)))
             .transpose();
         let place = &mut self.nodes[node - 1];
-        (place.child, place.stopped) = (Some(child), false);
+        (place.process, place.stopped) = (Some(process), false);
         place.lies = lies?;
         Ok(())
     }
 
     /// The process of a node that runs.
     pub(crate) fn process(&self, node: usize) -> Option<u32> {
-        self.nodes[node - 1].child.as_ref().map(Child::id)
+        self.nodes[node - 1].process.as_ref().map(Process::id)
     }
 
     /// Kills nodes with SIGKILL, all of them before it waits for the first. Returns those that had ended by themselves
     /// before, with their status.
     pub(crate) fn kill(&mut self, nodes: &[usize]) -> Vec<(usize, ExitStatus)> {
         for node in nodes {
-            if let Some(child) = self.nodes[node - 1].child.as_mut() {
-                // A node that had ended already is reported below.
-                let _ended = child.kill();
-            }
+            self.signal(*node, Signal::KILL);
         }
         let ended = nodes.iter().filter_map(|node| {
-            let status = self.nodes[node - 1].child.take()?.wait().ok()?;
+            let status = self.nodes[node - 1].process.take()?.wait()?;
             (status.signal() != Some(Signal::KILL.as_raw())).then_some((*node, status))
         });
         ended.collect()
@@ -363,7 +356,7 @@ impl Cluster {
     }
 
     /// Tells a node to end, as an operator does (SIGTERM).
-    pub(crate) fn tell_to_end(&self, node: usize) {
+    pub(crate) fn tell_to_end(&mut self, node: usize) {
         self.signal(node, Signal::TERM);
     }
 
@@ -379,23 +372,22 @@ impl Cluster {
         self.nodes[node - 1].stopped = false;
     }
 
-    fn signal(&self, node: usize, signal: Signal) {
-        if let Some(child) = &self.nodes[node - 1].child {
-            // The child was not awaited, so the id is still its own.
-            let _sent = kill_process(Pid::from_child(child), signal);
+    fn signal(&mut self, node: usize, signal: Signal) {
+        if let Some(process) = &mut self.nodes[node - 1].process {
+            process.signal(signal);
         }
     }
 
     /// The status of a node that was started and has ended by itself.
     pub(crate) fn has_ended(&mut self, node: usize) -> Option<ExitStatus> {
-        let status = self.nodes[node - 1].child.as_mut()?.try_wait().ok().flatten()?;
-        self.nodes[node - 1].child = None;
+        let status = self.nodes[node - 1].process.as_mut()?.ended()?;
+        self.nodes[node - 1].process = None;
         Some(status)
     }
 
     /// Whether a node was started and not stopped.
     pub(crate) fn runs(&self, node: usize) -> bool {
-        self.nodes[node - 1].child.is_some() && !self.nodes[node - 1].stopped
+        self.nodes[node - 1].process.is_some() && !self.nodes[node - 1].stopped
     }
 
     /// The last lines of a node's output.

@@ -3,17 +3,18 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
 };
 
-use rustix::process::{Pid, Signal, kill_process};
+use kv_tests::harness::Process;
+use rustix::process::Signal;
 
 use crate::tools::Tool;
 
 /// A node whose system calls are tampered with until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Tampered {
-    strace: Child,
+    strace: Process,
     trace: PathBuf,
 }
 
@@ -34,8 +35,7 @@ impl Tampered {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null());
-        let strace = command.spawn().map_err(|error| format!("{command:?}: {error}"))?;
-        Ok(Self { strace, trace })
+        Ok(Self { strace: Process::spawn(&mut command)?, trace })
     }
 
     /// Detaches from the node, and returns how many calls of this name were tampered with.
@@ -49,8 +49,8 @@ impl Tampered {
 impl Drop for Tampered {
     fn drop(&mut self) {
         // On SIGTERM strace detaches from the node before it ends.
-        let _asked = kill_process(Pid::from_child(&self.strace), Signal::TERM);
-        let _status = self.strace.wait();
+        self.strace.signal(Signal::TERM);
+        self.strace.wait();
     }
 }
 

@@ -3,6 +3,7 @@
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
+    process::ExitStatus,
     time::{Duration, Instant},
 };
 
@@ -13,9 +14,12 @@ use kv_judge::history::{
     recorder::Recorder,
     run::{RunEvent, What},
 };
-use kv_tests::workloads::{
-    Caller, Change, Load, Told,
-    data::{DataLoad, Finding},
+use kv_tests::{
+    harness::until,
+    workloads::{
+        Caller, Change, Load, Told,
+        data::{DataLoad, Finding},
+    },
 };
 use tokio::time::sleep;
 
@@ -304,14 +308,12 @@ impl World {
 
     /// Waits until the cluster is whole. The error says what is missing.
     pub(crate) async fn wait_whole(&self, time: Duration) -> Result<(), String> {
-        let began = Instant::now();
-        loop {
-            let Some(lacks) = self.lacks().await else { return Ok(()) };
-            if began.elapsed() > time {
-                return Err(lacks);
-            }
-            sleep(LOOK_PAUSE).await;
-        }
+        until(time, async || self.lacks().await.map_or(Ok(()), Err)).await
+    }
+
+    /// Waits until a node has ended by itself; `None` if it has not within this time.
+    pub(crate) async fn wait_ended(&self, node: usize, time: Duration) -> Option<ExitStatus> {
+        until(time, async || self.cluster.borrow_mut().has_ended(node).ok_or(())).await.ok()
     }
 
     /// A new caller for a probe.

@@ -2,15 +2,15 @@
 //! content must be there when they are opened, when the cluster has risen to this build's level and taken writes, and
 //! after a further kill on another engine.
 
-use std::{collections::BTreeMap, fs, path::Path, time::Duration};
+use std::{collections::BTreeMap, fs, path::Path};
 
 use kv_client::{
     Client, ClientBuilder, ErrorKind, Event, NodeId, Revision, Transaction,
     admin::{Limits, Rights, Standing},
 };
 use kv_server::{Config, disk::Engine, testing::TestCluster};
+use kv_tests::harness::until;
 use serde_json::Value;
-use tokio::time::sleep;
 
 use super::data::{WAIT, check, unpack, until_newest_level};
 
@@ -142,9 +142,7 @@ async fn opens_whole(release: &str, engine: &str, other: &str) {
         let client = check_all(&cluster, folder).await;
         until_newest_level(&client).await;
         write(&client, folder).await;
-        while client.get("soon").await.unwrap().is_some() {
-            sleep(Duration::from_millis(100)).await;
-        }
+        until(WAIT, async || client.get("soon").await.unwrap().map_or(Ok(()), Err)).await.expect("the key expires");
         check_all(&cluster, folder).await;
         drop(cluster);
         let cluster = start(folder, other).await;

@@ -11,8 +11,8 @@ use flate2::read::GzDecoder;
 use kv_client::Client;
 use kv_core::level::Level;
 use kv_server::{disk::Engine, testing::TestCluster};
+use kv_tests::harness::until;
 use tempfile::TempDir;
-use tokio::time::{sleep, timeout};
 
 /// Far more than any step takes on a busy machine.
 pub(super) const WAIT: Duration = Duration::from_secs(120);
@@ -26,12 +26,9 @@ pub(super) fn unpack(name: &str) -> TempDir {
 }
 
 pub(super) async fn until_newest_level(client: &Client) {
-    let raised = async {
-        while !client.admin().layout().await.is_ok_and(|layout| layout.level == Level::NEWEST.0) {
-            sleep(Duration::from_millis(50)).await;
-        }
-    };
-    timeout(WAIT, raised).await.expect("the cluster rises to the level of this build");
+    let is_newest =
+        async || client.admin().layout().await.ok().filter(|layout| layout.level == Level::NEWEST.0).ok_or(());
+    until(WAIT, is_newest).await.expect("the cluster rises to the level of this build");
 }
 
 /// The value of a key from `tests/system/releases/make`.

@@ -12,12 +12,11 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use futures_util::future::join_all;
 use kv_tests::workloads::{Load, own_reads};
-use tokio::time::sleep;
 
 use crate::{
     flips::{Flip, bytes_below, files_below, flip_in_the_log, flip_somewhere},
@@ -169,12 +168,7 @@ impl<'a> Victim<'a> {
         let (world, node) = (self.world, self.taken.node);
         world.may_end.borrow_mut().insert(node);
         world.cluster.borrow_mut().spawn(node)?;
-        let began = Instant::now();
-        let mut ended = None;
-        while ended.is_none() && began.elapsed() < REFUSAL_WAIT {
-            sleep(Duration::from_millis(20)).await;
-            ended = world.cluster.borrow_mut().has_ended(node);
-        }
+        let ended = world.wait_ended(node, REFUSAL_WAIT).await;
         let said = world.cluster.borrow().last_words(node);
         if ended.and_then(|status| status.code()) != Some(code) || !said.contains(word) {
             world.kill(&[node]);

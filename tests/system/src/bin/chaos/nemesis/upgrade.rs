@@ -3,10 +3,9 @@
 //! All nodes begin as the server of `--older`. *Can't produce* the way back once the last node is upgraded: a node of the
 //! older version then refuses to start. From then on the cluster must rise to the level of this build.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kv_core::level::Level;
-use tokio::time::sleep;
 
 use crate::{changes::Change, world::World};
 
@@ -16,8 +15,6 @@ const END_WAIT: Duration = Duration::from_secs(30);
 const WHOLE_WAIT: Duration = Duration::from_secs(60);
 /// The cluster leaves this time to go back before it raises its level.
 const RAISE_PAUSE: Duration = Duration::from_secs(60);
-/// Pause between two looks.
-const LOOK_PAUSE: Duration = Duration::from_millis(20);
 
 /// Exchanges the server of one node. Nothing is left to do once all nodes are upgraded.
 pub(super) async fn exchange(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
@@ -34,11 +31,11 @@ pub(super) async fn exchange(world: &World, random: &mut fastrand::Rng) -> Resul
     let node = taken.node;
     let from = world.recorder.micros();
     world.may_end.borrow_mut().insert(node);
-    let ended = end(world, node).await;
+    end(world, node).await;
     world.cluster.borrow_mut().exchange(node, goes_back);
     let began = world.cluster.borrow_mut().spawn(node);
     world.may_end.borrow_mut().remove(&node);
-    ended.and(began)?;
+    began?;
     if let Err(lacks) = world.wait_whole(WHOLE_WAIT).await
         && world.faults_now() == 1
     {
@@ -67,16 +64,10 @@ async fn until_raised(world: &World) -> Result<(), String> {
 }
 
 /// Tells a node to end, and waits until it has.
-async fn end(world: &World, node: usize) -> Result<(), String> {
-    world.cluster.borrow().tell_to_end(node);
-    let began = Instant::now();
-    while world.cluster.borrow_mut().has_ended(node).is_none() {
-        if began.elapsed() > END_WAIT {
-            world.violated(format!("node {node} was told to end, and still runs after {} s", END_WAIT.as_secs()));
-            world.kill(&[node]);
-            return Ok(());
-        }
-        sleep(LOOK_PAUSE).await;
+async fn end(world: &World, node: usize) {
+    world.cluster.borrow_mut().tell_to_end(node);
+    if world.wait_ended(node, END_WAIT).await.is_none() {
+        world.violated(format!("node {node} was told to end, and still runs after {} s", END_WAIT.as_secs()));
+        world.kill(&[node]);
     }
-    Ok(())
 }

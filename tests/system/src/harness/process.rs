@@ -1,0 +1,113 @@
+//! A child process that does not outlive its handle.
+
+use std::{
+    fs::{self, File},
+    path::Path,
+    process::{Child, ChildStdin, ChildStdout, Command, ExitStatus, Stdio},
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+/// A running program. Dropping it kills the program and waits for its end.
+#[derive(Debug)]
+pub struct Process(Child);
+
+impl Process {
+    /// Starts a command, with the input and output that the command names.
+    ///
+    /// # Errors
+    /// If the program can't be run.
+    pub fn spawn(command: &mut Command) -> Result<Self, String> {
+        let child = command.spawn();
+        child.map(Self).map_err(|error| format!("{} can't be run: {error}", command.get_program().display()))
+    }
+
+    /// Starts a command without input, and appends its stdout and stderr to the file `log`.
+    ///
+    /// # Errors
+    /// If the file can't be opened, or the program can't be run.
+    pub fn spawn_logged(command: &mut Command, log: &Path) -> Result<Self, String> {
+        Self::spawn(command.stdin(Stdio::null()).stdout(open_log(log)?).stderr(open_log(log)?))
+    }
+
+    /// The id of the process.
+    #[must_use]
+    pub fn id(&self) -> u32 {
+        self.0.id()
+    }
+
+    /// Takes the pipes to its stdin and from its stdout, if the command asked for both.
+    pub fn take_pipes(&mut self) -> Option<(ChildStdin, ChildStdout)> {
+        self.0.stdin.take().zip(self.0.stdout.take())
+    }
+
+    /// Sends a signal, unless the process has ended: its id may then be that of another.
+    pub fn signal(&mut self, signal: Signal) {
+        if self.ended().is_none() {
+            // If it ends just now, it keeps its id until it is awaited, and the signal does nothing.
+            let _sent = kill_process(Pid::from_child(&self.0), signal);
+        }
+    }
+
+    /// The exit status, if the process has ended.
+    pub fn ended(&mut self) -> Option<ExitStatus> {
+        self.0.try_wait().ok().flatten()
+    }
+
+    /// Blocks until the process has ended; `None` if the system does not report how.
+    pub fn wait(&mut self) -> Option<ExitStatus> {
+        self.0.wait().ok()
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        self.signal(Signal::KILL);
+        self.wait();
+    }
+}
+
+/// Opens a file to which a process appends its output.
+///
+/// # Errors
+/// If it can't be opened.
+pub fn open_log(log: &Path) -> Result<File, String> {
+    let file = File::options().create(true).append(true).open(log);
+    file.map_err(|error| format!("{} can't be opened: {error}", log.display()))
+}
+
+/// The last lines of a node's output; none if the file can't be read.
+#[must_use]
+pub fn last_lines(log: &Path, count: usize) -> String {
+    let text = fs::read(log).unwrap_or_default();
+    let text = String::from_utf8_lossy(&text);
+    let lines: Vec<_> = text.lines().rev().take(count).collect();
+    lines.into_iter().rev().collect::<Vec<_>>().join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::harness::usage;
+
+    #[test]
+    fn both_outputs_of_each_start_are_appended_to_the_log() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("log");
+        for _ in 0..2 {
+            let mut command = Command::new("sh");
+            let mut process = Process::spawn_logged(command.args(["-c", "echo a; echo b >&2; exit 3"]), &log).unwrap();
+            assert_eq!(process.wait().unwrap().code(), Some(3));
+        }
+        assert_eq!(last_lines(&log, 3), "b\na\nb");
+    }
+
+    #[test]
+    fn a_process_ends_with_its_handle() {
+        let mut process = Process::spawn(Command::new("sleep").arg("600")).unwrap();
+        let id = process.id();
+        assert!(process.ended().is_none() && usage::cpu(id).is_ok());
+        drop(process);
+        assert!(usage::cpu(id).is_err());
+    }
+}

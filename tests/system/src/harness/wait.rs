@@ -1,0 +1,40 @@
+//! Waits for a condition by polling.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+/// Pause between two looks.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Calls `look` until it succeeds. It is called at least once, and a call is never cut short.
+///
+/// # Errors
+/// The last error of `look`, once `patience` has run out.
+pub async fn until<T, E>(patience: Duration, mut look: impl AsyncFnMut() -> Result<T, E>) -> Result<T, E> {
+    let began = Instant::now();
+    loop {
+        match look().await {
+            Err(_) if began.elapsed() < patience => sleep(PAUSE).await,
+            result => return result,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn it_gives_the_first_success_or_the_last_error() {
+        let succeeds_at = async |wanted: u32| {
+            let mut looks = 0;
+            let look = async || {
+                looks += 1;
+                if looks == wanted { Ok(looks) } else { Err(looks) }
+            };
+            until(PAUSE * 5, look).await
+        };
+        assert_eq!((succeeds_at(1).await, succeeds_at(6).await, succeeds_at(7).await), (Ok(1), Ok(6), Err(6)));
+    }
+}
