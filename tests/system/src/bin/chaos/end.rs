@@ -24,11 +24,8 @@ use tokio::{
 };
 
 use crate::{
-    arcs::Arcs,
-    changes,
     waits::{self, Waits},
-    watch,
-    world::World,
+    world::{World, arcs::Arcs, changes, watch},
 };
 
 /// The cluster must be whole this long after all faults are undone.

@@ -22,22 +22,13 @@
 //! *Caveat*: unlike the simulator's, a run can't be repeated exactly. The seed repeats the faults and their order, but
 //! not the state in which they find the processes.
 
-mod arcs;
 mod campaign;
-mod changes;
-mod cluster;
-mod disks;
 mod end;
-mod flips;
-mod links;
-mod namespaces;
+mod machines;
 mod nemesis;
 mod options;
 mod run;
-mod tamper;
-mod tools;
 mod waits;
-mod watch;
 mod world;
 
 use std::process::ExitCode;

@@ -6,9 +6,11 @@ use clap::Parser;
 use kv_tests::workloads::Workload;
 
 use crate::{
-    namespaces::Namespaces,
+    machines::{
+        namespaces::Namespaces,
+        tools::{self, Tool},
+    },
     nemesis::{Need, Nemesis},
-    tools::{self, Tool},
 };
 
 /// Runs a cluster of real processes under faults, and judges every answer that its clients got.

@@ -26,14 +26,14 @@ use tokio::{
 
 use crate::{
     campaign,
-    cluster::{Cluster, Setup},
-    disks,
     end::{self, Judged},
-    namespaces,
+    machines::{
+        cluster::{Cluster, Setup},
+        disks, namespaces, tools,
+    },
     nemesis::{self, Need, Nemesis},
     options::Options,
-    tools, watch,
-    world::World,
+    world::{World, watch},
 };
 
 /// The cluster must be whole this long after its start.

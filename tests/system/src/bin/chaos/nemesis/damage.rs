@@ -19,7 +19,7 @@ use futures_util::future::join_all;
 use kv_tests::workloads::{Load, own_reads};
 
 use crate::{
-    flips::{Flip, bytes_below, files_below, flip_in_the_log, flip_somewhere},
+    machines::flips::{Flip, bytes_below, files_below, flip_in_the_log, flip_somewhere},
     world::{Alone, Taken, World},
 };
 

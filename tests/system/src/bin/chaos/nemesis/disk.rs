@@ -5,7 +5,7 @@
 use std::{fs, path::Path, process::Command, time::Duration};
 
 use crate::{
-    tools::{aside, run},
+    machines::tools::{aside, run},
     world::World,
 };
 

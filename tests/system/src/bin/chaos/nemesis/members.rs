@@ -14,9 +14,9 @@ use kv_client::{
 };
 use kv_proto::v1;
 
-use crate::{
+use crate::world::{
+    REPLICAS, Taken, World,
     changes::{self, Change},
-    world::{REPLICAS, Taken, World},
 };
 
 /// Milliseconds after which a drain is cancelled, however far it is.

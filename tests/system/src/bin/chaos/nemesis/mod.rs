@@ -21,7 +21,7 @@ use std::{fmt, time::Duration};
 use tokio::time::sleep;
 
 use crate::{
-    tools::{self, Tool},
+    machines::tools::{self, Tool},
     world::World,
 };
 

@@ -7,8 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::{
-    disks::Disk,
-    tools::aside,
+    machines::{disks::Disk, tools::aside},
     world::{Taken, World},
 };
 

@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use crate::{
+use crate::world::{
+    World,
     changes::{self, Change},
-    world::World,
 };
 
 /// Pause after a split, for each shard that there is. Shards are never merged, and each one makes the changes of

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
-use crate::{tamper::Tampered, world::World};
+use crate::{machines::tamper::Tampered, world::World};
 
 /// The system calls that sync.
 const SYNCS: &str = "fdatasync,fsync";

@@ -1,5 +1,9 @@
 //! The state that the nemeses of a run share: the cluster, the nodes under a fault, and the results.
 
+pub(crate) mod arcs;
+pub(crate) mod changes;
+pub(crate) mod watch;
+
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
@@ -24,12 +28,13 @@ use kv_tests::{
 use tokio::time::sleep;
 
 use crate::{
-    arcs::Arcs,
-    changes::Changes,
-    cluster::Cluster,
-    links::Links,
-    namespaces::{Network, Rule},
-    tools::aside,
+    machines::{
+        cluster::Cluster,
+        links::Links,
+        namespaces::{Network, Rule},
+        tools::aside,
+    },
+    world::{arcs::Arcs, changes::Changes},
 };
 
 /// Deadline of a write that tests when a shard takes writes again.

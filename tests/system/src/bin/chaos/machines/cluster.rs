@@ -13,7 +13,7 @@ use std::{
 use kv_tests::harness::{Process, free_ports, last_lines, open_log};
 use rustix::process::Signal;
 
-use crate::{
+use crate::machines::{
     disks::Disk,
     links::Links,
     namespaces::{Namespaces, Network},
