@@ -162,3 +162,6 @@ impl Checkers {
         linearizability::check(history)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -2,6 +2,7 @@
 //! prove it.
 
 mod anomalies;
+mod edn;
 
 use super::*;
 use crate::history::{

@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use kv_sim::simulator::{
-    plan::{Options, Plan, shrink},
+    plan::{Options, Plan},
     report::{failure, trace::Trace},
+    shrink,
 };
 
 use crate::{

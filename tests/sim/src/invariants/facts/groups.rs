@@ -70,8 +70,7 @@ impl Groups {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::configured;
-    use super::*;
+    use super::{super::testing::configured, *};
 
     #[test]
     fn each_index_has_its_configurations() {

@@ -12,9 +12,10 @@ use kv_core::{
 
 use super::{
     Clients, Costs, Divergences, Faults, Founding, Kept, Links, Losses, Members, Names, Operated, Options, Plan,
-    Unaware, Workload, clients::draw_session_bounds, members::draw_patience, mix, operated::draw_nodes,
+    Unaware, Workload, mix,
+    parts::{clients::draw_session_bounds, members::draw_patience, operated::draw_nodes},
+    storms::Storms,
 };
-use crate::simulator::faults::storms::Storms;
 
 impl Plan {
     /// Draws the plan of a seed.

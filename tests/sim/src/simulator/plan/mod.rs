@@ -7,22 +7,12 @@
 //! part of the simulator has a stream of its own, so that a change in one part leaves the choices of the others as they
 //! are.
 
-mod clients;
-mod data;
-mod deposed_leaders;
-mod directories;
-mod diverged_state;
+pub mod disk_faults;
 mod draw;
 mod fields;
-mod file_trees;
-mod founding;
-mod leases;
-mod lost_leaders;
-mod members;
-mod operated;
+mod parts;
 mod show;
-pub mod shrink;
-mod small_bounds;
+pub mod storms;
 
 use fastrand::Rng;
 use kv_core::{
@@ -33,17 +23,12 @@ use kv_core::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{cluster::clock, faults::storms::Storms};
+use self::storms::{RATE_PPM_MIN, Storms, TRUE_RATE_PPM};
 
-pub use clients::Clients;
-pub use data::Data;
-pub use deposed_leaders::Unaware;
-pub use directories::Names;
-pub use diverged_state::Divergences;
-pub use founding::Founding;
-pub use lost_leaders::Losses;
-pub use members::Members;
-pub use operated::Operated;
+pub use self::parts::{
+    clients::Clients, data::Data, deposed_leaders::Unaware, directories::Names, diverged_state::Divergences,
+    founding::Founding, lost_leaders::Losses, members::Members, operated::Operated,
+};
 
 /// The options of a run besides its seed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -284,7 +269,7 @@ impl Plan {
     /// How much too slow a clock may run at most, in parts per million.
     #[must_use]
     pub fn slow_ppm_max(&self) -> u64 {
-        let storms = if self.storms.change_rates() { clock::TRUE_RATE_PPM - clock::RATE_PPM_MIN } else { 0 };
+        let storms = if self.storms.change_rates() { TRUE_RATE_PPM - RATE_PPM_MIN } else { 0 };
         self.drift_ppm_max.max(storms)
     }
 }

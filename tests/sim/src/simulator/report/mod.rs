@@ -15,10 +15,7 @@ use kv_core::{
 use kv_judge::consistency::Violation;
 
 use self::timeline::Entry;
-use super::{
-    faults::{disk_calls, storms},
-    plan::{Faults, Plan},
-};
+use super::plan::{Faults, Plan, disk_faults, storms};
 
 /// Counts of everything that happened in a run.
 #[derive(Clone, Debug, Default)]
@@ -126,9 +123,9 @@ pub struct Counts {
     pub attempts: u64,
     /// Faults by kind, in the order of [`super::plan::Faults::kinds`].
     pub faults: [u64; 17],
-    /// Storms by kind, in the order of [`crate::simulator::faults::storms::Storm`].
+    /// Storms by kind, in the order of [`crate::simulator::plan::storms::Storm`].
     pub storms: [u64; storms::KINDS],
-    /// Faults of [`crate::simulator::faults::disk_calls`] by name.
+    /// Faults of [`crate::simulator::world::faults::disks::disk_calls`] by name.
     pub disk_faults: BTreeMap<&'static str, u64>,
     /// Operations by their kind and result.
     pub operations: BTreeMap<(&'static str, &'static str), u64>,
@@ -139,7 +136,7 @@ impl Counts {
     pub fn faults(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let drawn = Faults::default().kinds().map(|(name, _)| name).into_iter().zip(self.faults);
         let storms = storms::names().zip(self.storms);
-        let of_disks = disk_calls::names().map(|name| (name, self.disk_faults.get(name).copied().unwrap_or(0)));
+        let of_disks = disk_faults::names().map(|name| (name, self.disk_faults.get(name).copied().unwrap_or(0)));
         let others = [
             ("asked-to-stop", self.asked_to_stop),
             ("build-back", self.went_back),

@@ -13,10 +13,12 @@ use kv_core::{
 use crate::{
     disk::SimDisk,
     simulator::{
-        faults::rot::{Damage, ends_in_the_hole, judge_damage},
         plan::{Options, Plan},
         report::trace::Trace,
-        world::World,
+        world::{
+            World,
+            faults::disks::rot::{Damage, ends_in_the_hole, judge_damage},
+        },
     },
 };
 

@@ -14,43 +14,17 @@ use std::collections::BTreeSet;
 use kv_judge::consistency::Violation;
 
 use crate::simulator::{
-    founding::Cut,
     plan::{Founding, Options, Plan},
     report::trace::Trace,
-    world::World,
+    world::{
+        World,
+        cluster::member::Cut,
+        founding::steps::{Place, Step, What},
+    },
 };
 
 /// How long the node stays down after the fault, in microseconds.
 const DOWN_MICROS: u64 = 50_000;
-
-/// A fault at a certain step.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
-    /// The node that the fault hits.
-    pub node: usize,
-    /// The step.
-    pub step: Step,
-    /// The kind of fault.
-    pub what: What,
-}
-
-/// A step of a founding.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// Before the founding message with this number is handled, on any node.
-    Message(u64),
-    /// After this number of changes of the node's disk.
-    Disk(u64),
-}
-
-/// A kind of fault.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum What {
-    /// The process is killed, its power is lost, or its disk is lost.
-    Cut(Cut),
-    /// The process is restarted with wrong settings, which are corrected later.
-    Otherwise,
-}
 
 /// The result of a run with one fault.
 #[derive(Debug)]
@@ -98,7 +72,7 @@ pub fn place(nodes: u64, place: Place) -> Outcome {
     Outcome { place, was_reached, away, failure }
 }
 
-fn steps(member: Option<&crate::simulator::founding::Member>) -> u64 {
+fn steps(member: Option<&crate::simulator::world::cluster::member::Member>) -> u64 {
     member.map_or(0, |member| member.steps)
 }
 

@@ -31,18 +31,17 @@ use kv_core::{
     range::KeyRange,
     recovery::{Disks, Left, Recovery, Remains, carry_out, read_remains},
     shard_map::ReplicaPlace,
-    types::{LogIndex, NodeId, Revision, ShardId, Term},
+    types::{LogIndex, NodeId, Revision, ShardId},
     watch::ChangesRequest,
 };
 
 use crate::{
     disk::{SimFileDisk, SimLogDisk},
-    invariants::{data::watch, facts::Fact, model::Model},
+    invariants::{data::watch, model::Model},
     simulator::{
-        cluster::machine::IDENTITY,
         plan::{Members, Options, Plan},
         report::trace::Trace,
-        world::World,
+        world::{World, cluster::machine::IDENTITY},
     },
 };
 
@@ -337,23 +336,6 @@ fn keeps_every_shard(recovery: &Recovery, remains: &[Remains]) -> Result<(), Str
         }
     }
     Ok(())
-}
-
-/// A decided entry.
-#[derive(Clone, Debug)]
-pub(crate) struct Decided {
-    pub(crate) index: LogIndex,
-    pub(crate) term: Term,
-    commands: Vec<Command>,
-    change: Option<ConfigurationChange>,
-}
-
-impl Decided {
-    /// The entry that a fact tells of.
-    pub(crate) fn of(fact: &Fact) -> Option<(ShardId, Self)> {
-        let Fact::Decided { shard, index, term, commands, change } = fact else { return None };
-        Some((*shard, Self { index: *index, term: *term, commands: commands.clone(), change: change.clone() }))
-    }
 }
 
 type Contents = (Vec<Command>, Option<ConfigurationChange>);

@@ -7,8 +7,8 @@ use kv_core::{
     types::{META_SHARD, NodeId},
 };
 
-use super::stage::{About, Reached, SECOND, SHARD, Stage, holds, writes, writes_entry};
-use crate::simulator::world::World;
+use super::stage::{Reached, SECOND, SHARD, Stage, holds, writes, writes_entry};
+use crate::simulator::world::{World, cluster::weather::About};
 
 /// Whether a node's log is about to write such a change of the shard's configuration.
 fn writes_step(world: &World, node: usize, is_such: fn(&ConfigurationStep) -> bool) -> bool {

@@ -5,7 +5,8 @@ use kv_core::{
     log::record::{LogEntry, Record},
 };
 
-use super::stage::{About, CHILD, Reached, SECOND, SHARD, Stage, holds, writes, writes_entry};
+use super::stage::{CHILD, Reached, SECOND, SHARD, Stage, holds, writes, writes_entry};
+use crate::simulator::world::cluster::weather::About;
 
 /// Orders the split, and waits until a node is about to write its entry.
 fn propose(stage: &mut Stage, node: usize) -> Reached {

@@ -6,14 +6,16 @@ use kv_core::{
     io::Operation,
     level::Level,
     log::record::{LogEntry, Record},
-    message::PeerMessage,
     shard_map::{ReplicaPlace, ShardMap, ShardRow},
     types::{META_SHARD, NodeId, ShardId},
 };
 
 use crate::{
     invariants::shards::moves_end::{self, MovesEnd},
-    simulator::world::World,
+    simulator::world::{
+        World,
+        cluster::weather::{About, Mute},
+    },
 };
 
 /// The shard that is moved or split.
@@ -29,36 +31,6 @@ const WAIT_MICROS_MAX: u64 = 30 * SECOND;
 
 /// `Err` names the moment for which a scenario waited in vain.
 pub(crate) type Reached = Result<(), &'static str>;
-
-/// The subject of messages.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum About {
-    /// Any.
-    All,
-    /// One shard.
-    Shard(ShardId),
-    /// Any but one shard. A node that hears none of these keeps its map.
-    AllBut(ShardId),
-}
-
-/// Messages between two sets of nodes that are lost, in both directions. Unlike a cut, this loses those under way too.
-#[derive(Debug)]
-pub(crate) struct Mute {
-    sides: [Vec<usize>; 2],
-    about: About,
-}
-
-impl Mute {
-    pub(crate) fn drops(&self, from: usize, to: usize, message: &PeerMessage) -> bool {
-        let crosses = |one, other| self.sides[0].contains(&one) && self.sides[1].contains(&other);
-        let is_about = match self.about {
-            About::All => true,
-            About::Shard(shard) => message.shard() == Some(shard),
-            About::AllBut(shard) => message.shard() != Some(shard),
-        };
-        is_about && (crosses(from, to) || crosses(to, from))
-    }
-}
 
 /// A world in which a scenario is played.
 pub(crate) struct Stage<'a> {

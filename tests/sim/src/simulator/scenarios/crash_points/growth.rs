@@ -14,18 +14,16 @@ use kv_core::{
     types::{LogIndex, ReplicaId},
 };
 
-use super::{
-    story::{self, Part},
-    tape::Promise,
-};
+use super::story::{self, Part};
 use crate::{
     disk::image::Image,
     simulator::{
-        cluster::machine::IDENTITY,
-        members::maps::Newcomer,
         plan::Plan,
         scenarios::changes::stage::{CHILD, NEVER_MICROS, Reached, SECOND, SHARD, Stage},
-        world::World,
+        world::{
+            World,
+            cluster::{machine::IDENTITY, member::Newcomer, tape::Promise},
+        },
     },
 };
 

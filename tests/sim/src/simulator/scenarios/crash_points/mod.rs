@@ -22,19 +22,16 @@ mod growth;
 mod restart;
 mod story;
 mod subsets;
-pub(crate) mod tape;
 
 use std::fmt;
 
 use fastrand::Rng;
 
-use self::{
-    restart::Restarter,
-    story::Story,
-    subsets::subsets,
-    tape::{Promise, Tape},
+use self::{restart::Restarter, story::Story, subsets::subsets};
+use crate::{
+    disk::{SimDisk, image::Image},
+    simulator::world::cluster::tape::{Promise, Tape},
 };
-use crate::disk::{SimDisk, image::Image};
 
 pub use self::story::{Kind, Looks, Part};
 

@@ -15,15 +15,13 @@ use kv_core::{
     types::{BatchNumber, Digest, LogIndex, NodeId, ReplicaId, ShardId, Time},
 };
 
-use super::{
-    story::Story,
-    tape::{Note, Promise, Tape},
-};
+use super::story::Story;
 use crate::{
     disk::SimDisk,
-    simulator::cluster::{
+    simulator::world::cluster::{
         clock::Clock,
         machine::{Machine, Opened, StartError},
+        tape::{Note, Promise, Tape},
     },
 };
 

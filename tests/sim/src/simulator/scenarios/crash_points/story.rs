@@ -16,17 +16,19 @@ use std::{collections::BTreeMap, ops::Range};
 
 use kv_core::types::{Digest, LogIndex, ShardId};
 
-use super::{
-    growth,
-    tape::{Note, Promise, Tape},
-};
+use super::growth;
 use crate::{
     disk::image::Image,
     simulator::{
-        members::maps::Newcomer,
         plan::{Options, Plan},
         report::trace::Trace,
-        world::World,
+        world::{
+            World,
+            cluster::{
+                member::Newcomer,
+                tape::{Note, Promise, Tape},
+            },
+        },
     },
 };
 

@@ -13,7 +13,7 @@ use std::{
 use kv_tests::harness::{Process, free_ports, last_lines, open_log};
 use rustix::process::Signal;
 
-use crate::machines::{
+use super::{
     disks::Disk,
     links::Links,
     namespaces::{Namespaces, Network},

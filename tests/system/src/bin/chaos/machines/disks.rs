@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use crate::machines::tools::{Tool, is_alive, run};
+use super::tools::{Tool, is_alive, run};
 
 /// The file in a run's directory that holds the id of the process that made it.
 pub(crate) const MAKER: &str = "pid";

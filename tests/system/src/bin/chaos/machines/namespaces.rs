@@ -11,7 +11,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use crate::machines::tools::{Tool, ask, is_alive, run};
+use super::tools::{Tool, ask, is_alive, run};
 
 /// The beginning of all names. With process id and node they stay below the 15 letters of a link's name.
 const PREFIX: &str = "kvc";

@@ -9,7 +9,7 @@ use std::{
 use kv_tests::harness::Process;
 use rustix::process::Signal;
 
-use crate::machines::tools::Tool;
+use super::tools::Tool;
 
 /// A node whose system calls are tampered with until this is dropped.
 #[derive(Debug)]

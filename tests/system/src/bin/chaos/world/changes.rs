@@ -19,7 +19,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::world::World;
+use super::World;
 
 /// A change must be carried out within this time without a further fault.
 const CALM_WAIT: Duration = Duration::from_secs(90);

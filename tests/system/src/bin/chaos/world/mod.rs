@@ -27,14 +27,12 @@ use kv_tests::{
 };
 use tokio::time::sleep;
 
-use crate::{
-    machines::{
-        cluster::Cluster,
-        links::Links,
-        namespaces::{Network, Rule},
-        tools::aside,
-    },
-    world::{arcs::Arcs, changes::Changes},
+use self::{arcs::Arcs, changes::Changes};
+use crate::machines::{
+    cluster::Cluster,
+    links::Links,
+    namespaces::{Network, Rule},
+    tools::aside,
 };
 
 /// Deadline of a write that tests when a shard takes writes again.

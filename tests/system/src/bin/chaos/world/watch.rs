@@ -8,7 +8,7 @@ use std::{
 use kv_judge::history::run::{RunEvent, What};
 use tokio::time::sleep;
 
-use crate::world::World;
+use super::World;
 
 /// Pause between two looks.
 const LOOK_PAUSE: Duration = Duration::from_millis(250);

@@ -1,0 +1,46 @@
+//! A history that is written in Jepsen's form is judged as a register in the same way.
+
+use crate::{
+    checkers::register::{Judged, judge},
+    history::{History, Name, edn::write, jepsen::read},
+};
+
+const HISTORY: &str = "\
+0 c1 1@0 put k v0 sync => 4@900 written 6
+1 c2 2@0 get k linearizable => 3@100 read absent age:0
+2 c1 5@1000 put k v1 if=rev:6 sync => 9@1200 written 7
+3 c1 6@1000 put k v2 if=rev:6 sync => 10@1300 failed Conflict NotApplied current:7
+4 c2 7@1000 get k stale => 8@1100 read 6:v0 age:900
+5 c1 11@1300 put j w sync => 12@1400 failed Timeout Unknown
+6 c1 13@1500 delete k sync => never
+7 c1 14@1500 get k linearizable => 15@1600 read FOUND age:0
+";
+
+fn written(key: Option<&str>, found: &str) -> String {
+    let history: History = HISTORY.replace("FOUND", found).parse().unwrap();
+    let mut out = Vec::new();
+    write(&history, key.map(Name::from).as_ref(), &mut out).unwrap();
+    String::from_utf8(out).unwrap()
+}
+
+#[test]
+fn one_key_is_a_register_with_compare_and_set() {
+    let text = written(Some("k"), "7:v1");
+    assert_eq!(text.lines().count(), 11, "{text}");
+    assert!(text.contains(":type :ok, :f :cas, :value [\"v0\" \"v1\"]}"), "{text}");
+    assert!(text.contains(":type :invoke, :f :write, :value nil}"), "{text}");
+    assert_eq!(judge(&read(&text).unwrap()), Judged::Ok);
+    assert_eq!(judge(&read(&written(Some("k"), "absent")).unwrap()), Judged::Ok);
+    assert!(matches!(judge(&read(&written(Some("k"), "6:v0")).unwrap()), Judged::Violated(_)));
+}
+
+#[test]
+fn of_many_keys_each_value_has_its_key_and_no_process_lives_on() {
+    let text = written(None, "7:v1");
+    assert!(text.contains(":process 0, :type :info, :f :write, :value [\"j\" \"w\"]}"), "{text}");
+    let after: String = text.lines().skip_while(|line| !line.contains(":info")).skip(1).collect();
+    assert!(
+        !after.contains(":process 0,"),
+        "a process that does not know what came of its call asks nothing more: {text}"
+    );
+}

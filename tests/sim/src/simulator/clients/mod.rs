@@ -1,9 +1,0 @@
-//! The clients of a run: what they ask for, their sessions and maps, and how their calls and answers enter the history.
-
-pub mod client;
-pub(super) mod direct_callers;
-pub(super) mod maps;
-mod operations;
-pub mod record;
-mod sessions;
-pub mod workload;

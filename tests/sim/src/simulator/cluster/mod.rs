@@ -1,9 +1,0 @@
-//! The machines of a run and what connects them: processes, turns of nodes, disk threads, clocks, and the network.
-
-pub mod clock;
-mod disk_threads;
-mod lifecycle;
-pub mod machine;
-pub mod network;
-pub(crate) mod requests;
-mod turns;

@@ -1,0 +1,119 @@
+//! Scans, watches, expiry, counters and transactions in a run, drawn from a random stream of their own for a third of the
+//! seeds; see [`crate::simulator::world::data`].
+
+use kv_core::settings::Settings;
+
+use crate::simulator::plan::{Faults, Members, Plan, storms::Storm};
+
+/// The clients' use of these operations.
+#[derive(Clone, Copy, Debug)]
+pub struct Data {
+    /// How many begin in a simulated second, on average.
+    pub operations_per_second: u64,
+    /// The number of watches.
+    pub watches: usize,
+    /// The longest time to live, in milliseconds.
+    pub ttl_millis_max: u64,
+    /// Percentage of a watch's responses after which it stops reading, or begins again from its token.
+    pub interrupted_percent: u32,
+    /// The longest time for which a watch stops reading, in microseconds.
+    pub pause_micros_max: u64,
+    /// Percentage of the calls that are transactions over several hash tags.
+    pub spread_percent: u32,
+}
+
+impl Default for Data {
+    /// Nobody uses them.
+    fn default() -> Self {
+        Self {
+            operations_per_second: 0,
+            watches: 0,
+            ttl_millis_max: 0,
+            interrupted_percent: 0,
+            pause_micros_max: 8_000_000,
+            spread_percent: 0,
+        }
+    }
+}
+
+impl Plan {
+    pub(crate) fn draw_data(&mut self) {
+        let mut rng = self.stream("data");
+        if rng.u32(..3) > 0 {
+            return;
+        }
+        self.data = Data {
+            operations_per_second: [1, 5, 15][rng.usize(..3)],
+            watches: rng.usize(..=2),
+            ttl_millis_max: [300, 3_000, 20_000][rng.usize(..3)],
+            interrupted_percent: [0, 2, 20][rng.usize(..3)],
+            spread_percent: [0, 20, 60, 60][self.stream("spread").usize(..4)],
+            ..Data::default()
+        };
+        self.settings.watch_history_bytes = [4 << 10, 64 << 10, 64 << 20][rng.usize(..3)];
+        self.keep_altered_states_from_spreading();
+    }
+
+    /// A run with altered states has no transactions over shards. The simulator hides the answers of such a replica from
+    /// clients, but a leader also answers the steps of transactions, and a wrong answer there changes other shards.
+    fn keep_altered_states_from_spreading(&mut self) {
+        if self.divergences.often > 0.0 {
+            self.data.spread_percent = 0;
+        }
+    }
+
+    /// Turns the plan into a short run that consists mostly of these operations, with many watches and splits. In a quarter of
+    /// such runs clocks often jump. In another quarter partitions last longer than a watch may be silent.
+    pub fn aim_at_data(&mut self) {
+        let mut rng = self.stream("aimed at data");
+        self.faults_micros = rng.u64(10..=25) * 1_000_000;
+        self.shards = rng.u64(1..=3);
+        self.members = Members { splits: rng.u64(..=5), moves: self.members.moves.min(6.0), ..Members::default() };
+        self.workload.operations_per_second = self.workload.operations_per_second.min(20);
+        self.data = Data {
+            operations_per_second: [10, 40][rng.usize(..2)],
+            watches: rng.usize(4..=8),
+            ttl_millis_max: [300, 3_000][rng.usize(..2)],
+            interrupted_percent: [10, 30][rng.usize(..2)],
+            pause_micros_max: [100_000, 2_000_000][rng.usize(..2)],
+            spread_percent: [0, 20][self.stream("spread").usize(..2)],
+        };
+        self.settings.watch_history_bytes = [1 << 10, 4 << 10, 64 << 20][rng.usize(..3)];
+        self.keep_altered_states_from_spreading();
+        // A shard refuses more watches than requests may wait, and those would never start.
+        self.settings.waiting_requests_max = Settings::default().waiting_requests_max;
+        if self.stream("clocks that jump").u32(..4) == 0 {
+            self.storms.often[Storm::ClockForward as usize] = 30.0;
+            self.storms.lasts_micros = 8_000_000;
+            self.settings.read_lease = false;
+        }
+        if rng.u32(..4) == 0 && self.nodes > 1 {
+            self.faults_micros = 60_000_000;
+            self.faults = Faults { partition: 4.0, lasts_micros: 30_000_000, ..Faults::default() };
+            self.data = Data { operations_per_second: 2, interrupted_percent: 0, ..self.data };
+            self.workload.operations_per_second = 5;
+        }
+    }
+
+    /// Turns the plan into a short run that consists mostly of transactions over shards. Its clients often send one again
+    /// while the first coordinator still has it, and steps come late, twice or never.
+    pub fn aim_at_transactions(&mut self) {
+        self.divergences.often = 0.0;
+        self.aim_at_data();
+        let mut rng = self.stream("aimed at transactions");
+        self.faults_micros = rng.u64(10..=25) * 1_000_000;
+        self.shards = rng.u64(2..=4);
+        self.members.splits = rng.u64(..=8);
+        self.workload.operations_per_second = 5;
+        self.data =
+            Data { operations_per_second: [20, 60][rng.usize(..2)], watches: 2, spread_percent: 60, ..self.data };
+        self.clients.answer_micros_max = [0, 5_000, 30_000][rng.usize(..3)];
+        self.clients.churn_percent = [0, 30][rng.usize(..2)];
+        self.links.duplicate_ppm = [0, 100_000][rng.usize(..2)];
+        self.links.drop_ppm = [0, 20_000][rng.usize(..2)];
+        (self.links.late_ppm, self.links.late_micros_max) = ([0, 50_000][rng.usize(..2)], 200_000);
+        self.faults.kill = self.faults.kill.max([0.0, 20.0][rng.usize(..2)]);
+        self.faults.transfer = self.faults.transfer.max([0.0, 30.0][rng.usize(..2)]);
+        self.faults.pause = self.faults.pause.max([0.0, 20.0][rng.usize(..2)]);
+    }
+}

@@ -1,0 +1,47 @@
+//! How often leaders are lost together with the writes that they have just acknowledged; see
+//! [`crate::simulator::world::faults::lost_leaders`].
+
+use fastrand::Rng;
+use kv_core::types::ShardId;
+
+use crate::simulator::plan::{Kept, Plan, mix};
+
+/// Percentage of seeds that have such losses.
+const SHARE_PERCENT: u32 = 15;
+
+/// The choices about such losses.
+#[derive(Clone, Debug, Default)]
+pub struct Losses {
+    /// The average number in a simulated minute; 0 for none.
+    pub often: f64,
+    /// The longest time for which a leader is cut off from the other nodes before it is lost, in microseconds.
+    pub cut_micros_max: u64,
+    /// The losses that take place, among those that a run draws. Shrinking keeps those that a failing run needs.
+    pub kept: Kept,
+}
+
+impl Plan {
+    /// Draws these choices for some seeds, together with a load under which such a loss matters: few shards, many
+    /// asynchronous writes, impatient clients, and a network between clients and nodes that holds requests back for
+    /// longer than an election takes.
+    pub(crate) fn draw_losses(&mut self) {
+        let mut rng = Rng::with_seed(mix(self.seed, "lost leaders"));
+        if rng.u32(..100) >= SHARE_PERCENT || self.voters(ShardId(1)) < 3 || !self.faults.happen() {
+            return;
+        }
+        self.losses.often = 20.0 + 40.0 * rng.f64();
+        self.losses.cut_micros_max = [0, 60_000, 200_000][rng.usize(..3)];
+        self.shards = rng.u64(1..=2);
+        let workload = &mut self.workload;
+        workload.operations_per_second = 60;
+        workload.keys = workload.keys.max(12);
+        workload.open_max = rng.usize(3..=8);
+        workload.reads_percent = rng.u32(10..=40);
+        workload.conditions_percent = rng.u32(..=10);
+        workload.previous_percent = rng.u32(..=10);
+        workload.async_percent = rng.u32(50..=95);
+        self.clients.answer_micros_max = [30_000, 100_000][rng.usize(..2)];
+        self.clients.held_micros_max = [1_000_000, 3_000_000][rng.usize(..2)];
+        self.clients.prompt_percent = rng.u32(60..=90);
+    }
+}

@@ -1,0 +1,14 @@
+//! The choices about one subject each, and how they are drawn from the seed.
+
+pub(super) mod clients;
+pub(super) mod data;
+pub(super) mod deposed_leaders;
+pub(super) mod directories;
+pub(super) mod diverged_state;
+pub(super) mod file_trees;
+pub(super) mod founding;
+pub(super) mod leases;
+pub(super) mod lost_leaders;
+pub(super) mod members;
+pub(super) mod operated;
+pub(super) mod small_bounds;

@@ -1,0 +1,157 @@
+//! The kinds of storm, and how often each comes in a run. [`crate::simulator::world::faults::storms`] makes them.
+
+use fastrand::Rng;
+
+/// True time, in millionths.
+pub const TRUE_RATE_PPM: u64 = 1_000_000;
+/// The slowest rate that a storm draws: half of true time.
+pub const RATE_PPM_MIN: u64 = TRUE_RATE_PPM / 2;
+/// The fastest rate that a storm draws: twice true time.
+pub const RATE_PPM_MAX: u64 = TRUE_RATE_PPM * 2;
+
+/// The kinds of storm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Storm {
+    /// A random number of nodes is cut off from the rest.
+    Split,
+    /// One node is cut off.
+    Isolate,
+    /// The leader of a shard is cut off.
+    IsolateLeader,
+    /// The network splits into two halves that share one node.
+    Bridge,
+    /// Each node reaches only its neighbours on a ring.
+    Ring,
+    /// Links are cut and mended again and again.
+    Flap,
+    /// Up to half of all messages are lost.
+    Loss,
+    /// Up to half of all messages are delivered twice.
+    Duplicates,
+    /// Messages overtake each other.
+    Reorder,
+    /// A few messages are held for minutes.
+    Minutes,
+    /// Links carry nothing for a while, then everything.
+    Clog,
+    /// Frames are damaged: their connection is closed, and what they held is lost.
+    Corrupt,
+    /// Leaders are asked again and again to transfer their leadership.
+    Transfers,
+    /// A node gets a twentieth of its processor.
+    Starve,
+    /// A node stands still between a turn and its outputs.
+    PauseInTurn,
+    /// A node stands still after its log was synced and before it hears of the sync.
+    PauseAfterSync,
+    /// A clock changes its rate.
+    ClockRate,
+    /// A clock jumps forward.
+    ClockForward,
+    /// A clock jumps back.
+    ClockBack,
+}
+
+/// The number of kinds.
+pub const KINDS: usize = 19;
+
+/// All kinds, each with its name and its approximate number in a simulated minute, in seeds that have it.
+pub(crate) const ALL: [(Storm, &str, f64); KINDS] = [
+    (Storm::Split, "split", 5.0),
+    (Storm::Isolate, "isolate", 5.0),
+    (Storm::IsolateLeader, "isolate-leader", 6.0),
+    (Storm::Bridge, "bridge", 4.0),
+    (Storm::Ring, "ring", 4.0),
+    (Storm::Flap, "flap", 4.0),
+    (Storm::Loss, "loss", 3.0),
+    (Storm::Duplicates, "duplicates", 3.0),
+    (Storm::Reorder, "reorder", 3.0),
+    (Storm::Minutes, "minutes", 2.0),
+    (Storm::Clog, "clog", 5.0),
+    (Storm::Corrupt, "corrupt", 3.0),
+    (Storm::Transfers, "transfers", 3.0),
+    (Storm::Starve, "starve", 3.0),
+    (Storm::PauseInTurn, "pause-in-turn", 8.0),
+    (Storm::PauseAfterSync, "pause-after-sync", 8.0),
+    (Storm::ClockRate, "clock-rate", 8.0),
+    (Storm::ClockForward, "clock-forward", 4.0),
+    (Storm::ClockBack, "clock-back", 4.0),
+];
+
+/// The names of all kinds.
+pub fn names() -> impl Iterator<Item = &'static str> {
+    ALL.into_iter().map(|(_, name, _)| name)
+}
+
+/// The storms of a run.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Storms {
+    /// The average number of storms of each kind in a simulated minute.
+    pub often: [f64; KINDS],
+    /// The average length of a storm, in microseconds.
+    pub lasts_micros: u64,
+}
+
+impl Storms {
+    /// Draws the storms of a seed.
+    #[must_use]
+    pub fn draw(mut rng: Rng, nodes: u64) -> Self {
+        if rng.bool() {
+            return Self::default();
+        }
+        let often = ALL.map(|(storm, _, often)| {
+            let chosen = rng.u32(..4) == 0;
+            let often = often * (0.3 + 1.4 * rng.f64());
+            if chosen && (nodes > 1 || !storm.is_of_links()) { often } else { 0.0 }
+        });
+        Self { often, lasts_micros: [300_000, 2_000_000, 8_000_000][rng.usize(..3)] }
+    }
+
+    /// The name of each kind, with its average number in a simulated minute.
+    pub fn kinds(&self) -> impl Iterator<Item = (&'static str, f64)> {
+        ALL.into_iter().zip(self.often).map(|((_, name, _), often)| (name, often))
+    }
+
+    /// Whether clocks may run at half their rate.
+    #[must_use]
+    pub fn change_rates(&self) -> bool {
+        self.often[Storm::ClockRate as usize] > 0.0
+    }
+}
+
+impl Storm {
+    /// Whether this kind has no effect on a cluster of one node.
+    fn is_of_links(self) -> bool {
+        matches!(
+            self,
+            Self::Split
+                | Self::Isolate
+                | Self::IsolateLeader
+                | Self::Bridge
+                | Self::Ring
+                | Self::Flap
+                | Self::Transfers
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::simulator::plan::{Options, Plan};
+
+    #[test]
+    fn kinds_are_listed_in_their_order_and_every_one_is_drawn_by_some_seed() {
+        for (place, (storm, ..)) in ALL.iter().enumerate() {
+            assert_eq!(*storm as usize, place);
+        }
+        let plans = || (1..400).map(|seed| Plan::draw(seed, Options::default()).storms);
+        for (storm, ..) in ALL {
+            assert!(plans().any(|storms| storms.often[storm as usize] > 0.0), "{storm:?}");
+        }
+        let calm = plans().filter(|storms| storms.often.iter().all(|often| *often == 0.0)).count();
+        assert!((150..300).contains(&calm), "{calm} of 399 seeds have none");
+        let light = Plan::draw(1, Options { light: true, ..Options::default() });
+        assert!(light.storms.often.iter().all(|often| *often == 0.0));
+    }
+}

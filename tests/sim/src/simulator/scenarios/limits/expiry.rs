@@ -1,0 +1,145 @@
+//! How late keys go. Nothing else is written meanwhile, so no other entry brings the shard's time.
+
+use std::collections::BTreeMap;
+
+use kv_core::{
+    command::{Action, Lifetime, Mutation, Transaction},
+    io::Operation,
+    level::Level,
+    range::KeyRange,
+    types::{NodeId, Ttl, Value},
+    watch::EventKind,
+};
+
+use super::steps::{leader, until_answered, write};
+use crate::simulator::{
+    scenarios::changes::stage::{Reached, SECOND, SHARD, Stage},
+    world::data::key,
+};
+
+/// Most keys that expire by one entry, as the manual says.
+const KEYS_AT_ONCE_MAX: usize = 256;
+
+fn ttl(seconds: u64) -> Ttl {
+    Ttl::from_millis(seconds * 1_000).expect("the times are short")
+}
+
+/// Writes a key with a time to live, and returns when it is due.
+fn write_timed(stage: &mut Stage, number: usize, seconds: u64) -> Result<u64, &'static str> {
+    stage.world.closing = true;
+    write(stage, key(0, number), Action::PutWithTtl(stage.world.data.value(number), ttl(seconds)))?;
+    stage.world.take_effects();
+    stage.world.data.versions.of(&key(0, number)).last().ok_or("the key is written")?;
+    Ok(stage.world.now + seconds * SECOND)
+}
+
+/// Fails the run unless all keys with deadlines are gone at this time.
+fn judge_gone_at(stage: &mut Stage, micros: u64) {
+    stage.world.run_until(micros.max(stage.world.now));
+    stage.world.take_effects();
+    if let Some(key) = stage.world.observer.key_with_deadline() {
+        stage.world.fail("no key stays much longer than its time", format!("{key:?} is still there"));
+    }
+}
+
+fn restart(stage: &mut Stage, node: usize) {
+    stage.world.stop(node, true, "loses power");
+    stage.world.schedule_start(node, SECOND);
+}
+
+fn transfer(stage: &mut Stage, to: usize) -> Reached {
+    let leader = leader(stage)?;
+    stage.world.ask_for_transfer(leader, SHARD, NodeId(to as u64 + 1));
+    stage.until("the leadership has moved", |world| world.leader_of(SHARD) == Some(to))
+}
+
+/// Writes a key for whose sake the time is noted only every 8 s, and returns when it is due.
+fn write_lasting(stage: &mut Stage) -> Result<u64, &'static str> {
+    stage.until("the shard has level 3", |world| world.observer.level(SHARD) >= Some(Level::GENERATIONS))?;
+    write_timed(stage, 0, 250)
+}
+
+/// An election does not give a key its time again.
+pub(crate) fn election(stage: &mut Stage) -> Reached {
+    let due = write_lasting(stage)?;
+    stage.pass(6 * SECOND);
+    let leader = leader(stage)?;
+    stage.world.stop(leader, true, "loses power");
+    judge_gone_at(stage, due + 2 * SECOND);
+    Ok(())
+}
+
+/// A replica that has just started gets the time with the leadership.
+pub(crate) fn hand_over(stage: &mut Stage) -> Reached {
+    let due = write_timed(stage, 0, 30)?;
+    stage.pass(20 * SECOND);
+    let other = (leader(stage)? + 1) % 3;
+    restart(stage, other);
+    stage.pass(4 * SECOND);
+    transfer(stage, other)?;
+    judge_gone_at(stage, due + 2 * SECOND);
+    Ok(())
+}
+
+/// Both followers restart in turn, and then the leader does, again and again. So each new leader has just started. A majority is up
+/// throughout, and no time is lost. Every second leader is back before the others miss it.
+pub(crate) fn restarts_in_turn(stage: &mut Stage) -> Reached {
+    let due = write_lasting(stage)?;
+    for round in 0..6 {
+        stage.pass(2 * SECOND);
+        stage.until("the shard has a leader", |world| world.leader_of(SHARD).is_some())?;
+        let leader = leader(stage)?;
+        for step in 1..=3 {
+            let node = (leader + step) % 3;
+            stage.world.stop(node, true, "loses power");
+            stage.world.schedule_start(node, if step == 3 && round % 2 == 0 { SECOND } else { SECOND / 100 });
+            stage.pass(3 * SECOND / 2);
+        }
+    }
+    judge_gone_at(stage, due + SECOND);
+    Ok(())
+}
+
+/// A crash of all nodes costs a key the time for which they are down, and a thirtieth of what it has left.
+pub(crate) fn restart_of_all(stage: &mut Stage) -> Reached {
+    let due = write_timed(stage, 0, 60)?;
+    stage.pass(29 * SECOND);
+    (0..3).for_each(|node| restart(stage, node));
+    judge_gone_at(stage, due + 4 * SECOND);
+    Ok(())
+}
+
+/// The followers restart while the leader is paused, so the shard's time falls behind the leader's estimate. Then a key gets
+/// a deadline, and the old leader leads again. Its old estimate must not make that key go early.
+pub(crate) fn deposed_leader(stage: &mut Stage) -> Reached {
+    let first_due = write_lasting(stage)?;
+    stage.pass(6 * SECOND);
+    let old = leader(stage)?;
+    stage.world.machines[old].paused_until = stage.world.now + 4 * SECOND;
+    (0..3).filter(|node| *node != old).for_each(|node| restart(stage, node));
+    stage.pass(3 * SECOND);
+    let due = write_timed(stage, 1, 45)?;
+    stage.pass(2 * SECOND);
+    transfer(stage, old)?;
+    judge_gone_at(stage, due.max(first_due + 8 * SECOND) + 2 * SECOND);
+    Ok(())
+}
+
+/// 1,536 keys are due at once. They go in small entries, at the stated rate.
+pub(crate) fn many_at_once(stage: &mut Stage) -> Reached {
+    for tag in 0..12 {
+        let put = |number| Mutation { key: key(tag, number), put: Some((Value::default(), Lifetime::For(ttl(2)))) };
+        let transaction = Transaction { mutations: (0..128).map(put).collect(), ..Transaction::default() };
+        stage.world.call(0, Operation::Transact(Box::new(transaction)));
+    }
+    until_answered(stage)?;
+    judge_gone_at(stage, stage.world.now + 2 * SECOND + SECOND / 2);
+    let (all, mut counts) = (KeyRange::default(), BTreeMap::new());
+    for version in stage.world.data.versions.within(&all).flat_map(|(_, versions)| versions) {
+        *counts.entry(version.at).or_default() += usize::from(version.change.kind == EventKind::Expired);
+    }
+    if let Some(count) = counts.values().find(|count: &&usize| **count > KEYS_AT_ONCE_MAX) {
+        stage.world.fail("the work of a turn is bounded", format!("{count} keys have expired at once"));
+    }
+    (counts.values().sum::<usize>() == 12 * 128).then_some(()).ok_or("all keys have expired")
+}

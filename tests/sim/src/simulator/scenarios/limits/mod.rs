@@ -1,0 +1,54 @@
+//! Limits on time and work of scans, watches, expiry and transactions.
+//!
+//! Under all faults together nothing bounds how late things are. So each scenario here has three nodes and at most one kind
+//! of fault. The seed chooses the scenario, and draws load and delays. All checks of an ordinary run judge it too.
+
+mod expiry;
+mod scans;
+mod steps;
+mod transactions;
+mod watches;
+
+use super::changes::{
+    Played,
+    stage::{NEVER_MICROS, Reached, Stage},
+};
+use crate::simulator::{
+    plan::{Options, Plan},
+    report::trace::Trace,
+    world::World,
+};
+
+/// A scenario: its name, its changes of the plan, and its course.
+type Scenario = (&'static str, fn(&mut Plan), fn(&mut Stage) -> Reached);
+
+const SCENARIOS: &[Scenario] = &[
+    ("a scan passes many deleted keys", scans::small_turns, scans::deleted_keys),
+    ("a watch has no changes for long, and then its reader stops", watches::short_history, watches::quiet_then_stopped),
+    ("the leader of a key with a deadline crashes", usual, expiry::election),
+    ("a replica that has just started gets the leadership", usual, expiry::hand_over),
+    ("all nodes restart", usual, expiry::restart_of_all),
+    ("a deposed leader is ahead of the shard's time", usual, expiry::deposed_leader),
+    ("many keys are due at once", usual, expiry::many_at_once),
+    ("transactions lock two keys in opposite orders", transactions::two_shards, transactions::opposite_orders),
+    ("one node after the other crashes while a key has a deadline", usual, expiry::restarts_in_turn),
+    ("transactions that only read meet a writer", transactions::two_shards, transactions::readers_give_way),
+];
+
+/// So many seeds in a row play each scenario once.
+pub const SEEDS_FOR_ALL: u64 = SCENARIOS.len() as u64;
+
+/// Plays the scenario of a seed, and judges the run.
+#[must_use]
+pub fn run(seed: u64, trace: Trace) -> Played {
+    let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SEEDS_FOR_ALL) as usize];
+    let light = Plan::draw(seed, Options { light: true, sim_secs: None });
+    let mut plan = Plan { shards: 1, faults_micros: NEVER_MICROS, ..light };
+    adjust(&mut plan);
+    let mut world = World::new(plan, trace);
+    let mut stage = Stage::new(&mut world);
+    let missed = stage.begin().and_then(|()| play(&mut stage)).err();
+    Played { name, failure: world.end().0.failure, missed }
+}
+
+fn usual(_: &mut Plan) {}

@@ -1,0 +1,56 @@
+//! The work of a scan in one turn.
+
+use kv_core::{
+    command::{Action, Mutation, Transaction},
+    io::Operation,
+    range::KeyRange,
+    types::Value,
+};
+
+use super::steps::{leader, until_answered, write};
+use crate::simulator::{
+    plan::Plan,
+    scenarios::changes::stage::{Reached, SHARD, Stage},
+    world::data::key,
+};
+
+const VALUE_BYTES: usize = 64 * 1024;
+/// The deleted keys. Their values are three times the work of a page.
+const DELETED: std::ops::Range<usize> = 100..196;
+/// Most bytes that a turn may read: its budget, the work of a page, and the last read of that page.
+const TURN_BYTES_MAX: usize = VALUE_BYTES + (2 << 20) + ((1 << 20) + 2 * VALUE_BYTES);
+
+pub(crate) fn small_turns(plan: &mut Plan) {
+    (plan.settings.apply_bytes_max, plan.settings.checkpoint_ticks) = (VALUE_BYTES, 100);
+}
+
+/// The key index still holds many keys that are deleted. Pages end among them without an entry, and the scan has to find the
+/// key behind them.
+pub(crate) fn deleted_keys(stage: &mut Stage) -> Reached {
+    stage.world.closing = true;
+    for number in DELETED {
+        let value = Value::new(format!("{number}{}", ".".repeat(VALUE_BYTES - 3))).expect("it is below the limit");
+        write(stage, key(0, number), Action::Put(value))?;
+    }
+    write(stage, key(0, 9), Action::Put(Value::default()))?;
+    let leader = leader(stage)?;
+    stage.until("the values are in the key index", |world| {
+        world.machines[leader].shard_status(SHARD).is_some_and(|status| status.table_bytes < VALUE_BYTES)
+    })?;
+    let mutations = DELETED.map(|number| Mutation { key: key(0, number), put: None }).collect();
+    stage.world.call(0, Operation::Transact(Box::new(Transaction { mutations, ..Transaction::default() })));
+    until_answered(stage)?;
+
+    let (world, mut all_bytes) = (&mut *stage.world, 0);
+    world.machines[leader].store.take_scanned_bytes();
+    world.scan_all(KeyRange::prefix(b"{t0}"));
+    while let Some(next) = world.queue.next_at().filter(|_| !world.data.scans.is_empty() && world.failure.is_none()) {
+        world.run_until(next);
+        let bytes = world.machines[leader].store.take_scanned_bytes();
+        all_bytes += bytes;
+        if bytes > TURN_BYTES_MAX {
+            world.fail("the work of a turn is bounded", format!("a turn has read {bytes} bytes of the key index"));
+        }
+    }
+    (all_bytes >= DELETED.len() * VALUE_BYTES).then_some(()).ok_or("the scan passes the deleted keys")
+}

@@ -1,0 +1,24 @@
+//! Steps that several of these scenarios take.
+
+use kv_core::{
+    command::{Action, Condition, Write},
+    io::Operation,
+    types::Key,
+};
+
+use crate::simulator::scenarios::changes::stage::{Reached, SHARD, Stage};
+
+/// Writes a key, and waits for the answer.
+pub(super) fn write(stage: &mut Stage, key: Key, action: Action) -> Reached {
+    let write = Write { key, action, condition: Condition::Always, return_previous: false, session: None };
+    stage.world.call(0, Operation::Write { write, durability: None });
+    until_answered(stage)
+}
+
+pub(super) fn until_answered(stage: &mut Stage) -> Reached {
+    stage.until("all calls are answered", |world| world.data.calls_open == 0)
+}
+
+pub(super) fn leader(stage: &Stage) -> Result<usize, &'static str> {
+    stage.world.leader_of(SHARD).ok_or("the shard has a leader")
+}

@@ -1,0 +1,126 @@
+//! Progress of transactions that meet each other's locks.
+
+use kv_core::{
+    command::{Lifetime, Mutation, Transaction},
+    io::Operation,
+    level::Level,
+    ring,
+    types::{NodeId, RequestId, ShardId},
+};
+
+use super::steps::leader;
+use crate::simulator::{
+    plan::Plan,
+    scenarios::changes::stage::{Reached, SECOND, SHARD, Stage},
+    world::{
+        World,
+        data::{KEYS, key},
+    },
+};
+
+const CALLERS: usize = 8;
+const OTHER_SHARD: ShardId = ShardId(2);
+
+pub(crate) fn two_shards(plan: &mut Plan) {
+    plan.shards = 2;
+}
+
+/// Callers without a session write the same two keys again and again, half of them with each key as the primary shard. One node
+/// coordinates all, so their tries stay in step unless they wait for different times. Some must commit in each second.
+pub(crate) fn opposite_orders(stage: &mut Stage) -> Reached {
+    let node = leader(stage)?;
+    if let Some(other) = stage.world.leader_of(OTHER_SHARD).filter(|other| *other != node) {
+        stage.world.ask_for_transfer(other, OTHER_SHARD, NodeId(node as u64 + 1));
+    }
+    stage.until("one node leads both shards", |world| world.leader_of(OTHER_SHARD) == Some(node))?;
+    stage.pass(SECOND / 10);
+    let world = &mut *stage.world;
+    let [one, other] = tags(world)?;
+    let orders = [[one, other], [other, one]];
+    let mut calls: Vec<_> = (0..CALLERS).map(|caller| send(world, node, orders[caller % 2], true)).collect();
+    for second in 0..4 {
+        let commits = world.data.commits;
+        for _ in 0..1_000 {
+            world.run_until(world.now + SECOND / 1_000);
+            for (caller, open) in calls.iter_mut().enumerate() {
+                if let Some(result) = world.take_answer(open.0) {
+                    world.take_effects();
+                    world.spread_answered(&open.1, &result);
+                    *open = send(world, node, orders[caller % 2], true);
+                }
+            }
+        }
+        if world.data.commits == commits {
+            world.fail("of transactions that meet, some commit", format!("none has committed in second {second}"));
+        }
+    }
+    Ok(())
+}
+
+/// Sends a transaction that writes or reads a key in each of two shards. The read of a key that is never written makes it unique.
+fn send(world: &mut World, node: usize, order: [(ShardId, usize); 2], writes: bool) -> (RequestId, Transaction) {
+    world.data.last += 1;
+    let mutations =
+        order.map(|(_, tag)| Mutation { key: key(tag, 1), put: Some((world.data.value(tag), Lifetime::Forever)) });
+    let [(primary, tag), _] = order;
+    let mut transaction =
+        Transaction { reads: vec![key(tag, KEYS.1 + world.data.last as usize)], ..Transaction::default() };
+    match writes {
+        true => transaction.mutations = mutations.into(),
+        false => transaction.reads.extend(mutations.map(|mutation| mutation.key)),
+    }
+    assert!(world.data.spread.called(&transaction, world.observer.own_moment()), "no two are alike");
+    world.data.calls_open += 1;
+    (world.ask_for_answer(node, primary, Operation::Transact(Box::new(transaction.clone()))), transaction)
+}
+
+/// A hash tag of each shard.
+fn tags(world: &World) -> Result<[(ShardId, usize); 2], &'static str> {
+    let tags = [SHARD, OTHER_SHARD].map(|shard| {
+        let arc = world.machines[0].shard_status(shard)?.arc?;
+        Some((shard, (0..100).find(|tag| arc.contains(ring::position(key(*tag, 0).as_bytes())))?))
+    });
+    let [Some(one), Some(other)] = tags else { return Err("each shard has a hash tag") };
+    Ok([one, other])
+}
+
+/// One caller writes two keys again and again, first alone, and then beside callers that read both as often as they can. The
+/// writer must keep half of its commits, and the readers must get through too.
+pub(crate) fn readers_give_way(stage: &mut Stage) -> Reached {
+    stage.until("both shards have level 3", |world| {
+        [SHARD, OTHER_SHARD].into_iter().all(|shard| world.observer.level(shard) >= Some(Level::GENERATIONS))
+    })?;
+    let (alone, _) = contend(stage.world, 0)?;
+    let (written, read) = contend(stage.world, 4)?;
+    if 2 * written < alone || read < 3 {
+        let what = format!("a writer commits {alone} times alone, and {written} times beside {read} reads");
+        stage.world.fail("readers give way to writers, and get their turn", what);
+    }
+    Ok(())
+}
+
+/// The commits of one writer and of so many readers in four seconds. Half of the readers have each key as their primary shard.
+fn contend(world: &mut World, readers: usize) -> Result<(u64, u64), &'static str> {
+    let ([one, other], end) = (tags(world)?, world.now + 4 * SECOND);
+    let (mut open, mut commits) = (vec![None; 1 + readers], [0; 2]);
+    while world.failure.is_none() && (world.now < end || open.iter().any(Option::is_some)) {
+        for (caller, open) in open.iter_mut().enumerate() {
+            if let Some((id, transaction)) = open
+                && let Some(result) = world.take_answer(*id)
+            {
+                let before = world.data.commits;
+                world.take_effects();
+                world.spread_answered(transaction, &result);
+                commits[caller.min(1)] += (world.data.commits - before) * u64::from(world.now < end);
+                *open = None;
+            }
+            if open.is_none() && world.now < end {
+                let order = if caller % 2 == 0 { [one, other] } else { [other, one] };
+                let node = world.leader_of(order[0].0).ok_or("the shards keep their leaders")?;
+                *open = Some(send(world, node, order, caller == 0));
+            }
+        }
+        world.run_until(world.now + SECOND / 5_000);
+    }
+    Ok(commits.into())
+}

@@ -1,0 +1,64 @@
+//! Watches that fall behind the history, or must not.
+
+use kv_core::{command::Action, range::KeyRange};
+
+use super::steps::write;
+use crate::{
+    invariants::data::watch,
+    simulator::{
+        plan::Plan,
+        scenarios::changes::stage::{Reached, SECOND, SHARD, Stage},
+        world::{World, data::key},
+    },
+};
+
+/// The history holds the changes of about a second.
+const HISTORY_BYTES: usize = 8 * 1024;
+
+pub(crate) fn short_history(plan: &mut Plan) {
+    (plan.settings.watch_history_bytes, plan.workload.operations_per_second) = (HISTORY_BYTES, 100);
+}
+
+/// Other keys change for much longer than the history lasts, and the watch keeps its place. So it does when it begins
+/// again from its token. Then its reader stops while its key changes. That costs the watch its place, and the nodes nothing.
+pub(crate) fn quiet_then_stopped(stage: &mut Stage) -> Reached {
+    stage.world.add_watch(KeyRange::key(&key(0, 0)), false, 0);
+    pass(stage, 12);
+    for _ in 0..3 {
+        stage.world.restart_watch(0);
+        pass(stage, 4);
+        let status = stage.world.machines[0].shard_status(SHARD).ok_or("the node has a replica")?;
+        let place = stage.world.data.watches[0].place().ok_or("the watch has started")?;
+        if place.0 + status.history_revisions < status.revision.0 {
+            stage.world.fail("a watch that is read keeps its place", format!("its token is at {place}: {status:?}"));
+        }
+    }
+    let losses = stage.world.data.watches[0].losses;
+    if losses > 0 {
+        stage.world.fail("a watch that is read keeps its place", format!("it has lost its history {losses} times"));
+    }
+    let status = stage.world.machines[0].shard_status(SHARD).ok_or("the node has a replica")?;
+    if !(1..status.revision.0 / 2).contains(&status.history_revisions) {
+        stage.world.fail(watch::NAME, format!("the history has about a second, and its node says {status:?}"));
+    }
+    stage.world.pause_watch(0, 12 * SECOND);
+    pass(stage, 6);
+    write(stage, key(0, 0), Action::Put(stage.world.data.value(0)))?;
+    pass(stage, 6);
+    stage.until("the stopped watch has lost its place", |world| world.data.watches[0].losses > 0)?;
+    write(stage, key(0, 0), Action::Put(stage.world.data.value(0)))?;
+    stage.world.wait_for(stage.world.now + SECOND, watch::NAME, World::untold);
+    Ok(())
+}
+
+/// Lets seconds pass in which no node keeps much more than its bound. A node cuts its histories at each tick.
+fn pass(stage: &mut Stage, seconds: u64) {
+    for _ in 0..10 * seconds {
+        stage.pass(SECOND / 10);
+        let nodes = stage.world.machines.iter().filter_map(|machine| machine.process.as_ref());
+        if let Some(bytes) = nodes.map(|process| process.node.history_bytes()).find(|bytes| *bytes > 2 * HISTORY_BYTES)
+        {
+            stage.world.fail("queues stay within their bounds", format!("a node keeps {bytes} bytes for watches"));
+        }
+    }
+}

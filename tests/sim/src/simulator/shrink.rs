@@ -1,0 +1,216 @@
+//! Shrinks a failing run: the same property must still fail, with fewer faults, a smaller cluster, less load, and less
+//! time.
+//!
+//! A trial is a whole run of a changed plan. The changes that remove most are tried first, and those that remove a
+//! single fault last. Each plan that still fails is kept. The search starts again until nothing changes or the time is
+//! up. Trials are compared by the property that fails, not by its message, since the same bug shows at another moment
+//! and another key.
+//!
+//! *Left out*: the random choices of a run (delays, the node that a fault hits) follow from the seed and are not
+//! searched. If a fault is removed, the later ones draw other nodes. A trial may therefore pass although the removed
+//! fault had no part in the failure.
+
+use kv_judge::history::History;
+
+use super::{
+    plan::{Kept, Plan},
+    report::{Counts, Report, trace::Trace},
+    run,
+};
+
+/// A failing run, as small as the search could make it.
+pub struct Shrunk {
+    /// The report of its end.
+    pub report: Report,
+    /// The history of its clients.
+    pub history: History,
+    /// The number of trials.
+    pub trials: u64,
+}
+
+/// Shrinks a failing run for as long as `may_go_on` allows; it is asked before each trial.
+///
+/// # Panics
+/// If the run did not fail.
+#[must_use]
+pub fn shrink(report: Report, history: History, may_go_on: &mut dyn FnMut() -> bool) -> Shrunk {
+    let property = report.failure.as_ref().expect("only what fails is shrunk").property;
+    let mut search = Search { best: Shrunk { report, history, trials: 0 }, property, may_go_on };
+    loop {
+        let before = search.best.report.plan.to_text();
+        search.shorten();
+        search.leave_kinds_out();
+        search.make_smaller();
+        search.shorten();
+        let plan = &search.best.report.plan;
+        let (faults, divergences) = (plan.faults_kept.clone(), plan.divergences.kept.clone());
+        let (losses, unaware) = (plan.losses.kept.clone(), plan.unaware.kept.clone());
+        let orders = plan.members.kept.clone();
+        search.leave_some_out("faults_kept", faults, |counts| counts.faults.iter().sum());
+        search.leave_some_out("divergences.kept", divergences, |counts| counts.divergences_drawn);
+        search.leave_some_out("losses.kept", losses, |counts| counts.losses_drawn);
+        search.leave_some_out("unaware.kept", unaware, |counts| counts.unaware_drawn);
+        search.leave_some_out("members.kept", orders, |counts| counts.orders_drawn);
+        if search.best.report.plan.to_text() == before {
+            return search.best;
+        }
+    }
+}
+
+/// Choices and the smaller values to try, in order.
+const SMALLER: &[(&str, &[u64])] = &[
+    ("nodes", &[3]),
+    ("replication", &[3]),
+    ("shards", &[1, 2, 4]),
+    ("workload.clients", &[1, 2, 3]),
+    ("workload.keys", &[1, 3, 12]),
+    ("workload.open_max", &[1, 2]),
+    ("workload.operations_per_second", &[2, 5, 20]),
+    ("workload.async_percent", &[0]),
+    ("workload.old_reads_percent", &[0]),
+    ("workload.deletes_percent", &[0]),
+    ("workload.conditions_percent", &[0]),
+    ("workload.previous_percent", &[0]),
+    ("workload.value_bytes_max", &[24]),
+    ("links.drop_ppm", &[0]),
+    ("links.duplicate_ppm", &[0]),
+    ("links.late_ppm", &[0]),
+    ("links.jitter_micros", &[100]),
+    ("drift_ppm_max", &[0]),
+    ("costs.install_micros_max", &[0]),
+    ("members.older", &[0, 1]),
+    ("members.joins", &[0, 1]),
+    ("members.splits", &[0, 1]),
+    ("members.own_splits", &[0, 1]),
+    ("data.operations_per_second", &[0, 1]),
+    ("data.watches", &[0, 1]),
+    ("data.spread_percent", &[0]),
+];
+
+struct Search<'a> {
+    best: Shrunk,
+    property: &'static str,
+    may_go_on: &'a mut dyn FnMut() -> bool,
+}
+
+impl Search<'_> {
+    /// Runs the best plan with changes. If the same property fails, the changed plan becomes the best; returns whether
+    /// it did.
+    fn holds_not_with(&mut self, settings: &[String]) -> bool {
+        let mut plan = self.best.report.plan.clone();
+        for setting in settings {
+            plan.set(setting).expect("the names of choices are right here");
+        }
+        if plan.to_text() == self.best.report.plan.to_text() || !(self.may_go_on)() {
+            return false;
+        }
+        self.best.trials += 1;
+        let (report, history) = run(plan, Trace::new(None));
+        let same = report.failure.as_ref().is_some_and(|failure| failure.property == self.property);
+        if same {
+            self.best.report = report;
+            self.best.history = history;
+        }
+        same
+    }
+
+    /// Ends the phase with faults at the moment of the failure, or earlier.
+    fn shorten(&mut self) {
+        let failed_at = self.best.report.failure.as_ref().map_or(0, |failure| failure.at.micros);
+        if failed_at < self.best.report.plan.faults_micros {
+            self.holds_not_with(&[format!("faults_micros={}", failed_at + 1)]);
+        }
+        while self.best.report.plan.faults_micros > 1_000_000
+            && self.holds_not_with(&[format!("faults_micros={}", self.best.report.plan.faults_micros / 2)])
+        {}
+    }
+
+    fn leave_kinds_out(&mut self) {
+        let kinds = |plan: &Plan| -> Vec<String> {
+            let text = plan.to_text();
+            let kinds = text.lines().filter_map(|line| line.split_once(" = "));
+            kinds
+                .filter(|(name, often)| {
+                    let is_kind = name.starts_with("faults.")
+                        || name.starts_with("storms.")
+                        || [
+                            "divergences.often",
+                            "losses.often",
+                            "unaware.often",
+                            "names.often",
+                            "operated.stops",
+                            "operated.away",
+                            "streams_cut",
+                            "full_merges",
+                            "refetched",
+                            "file_trees_percent",
+                            "members.upgrades",
+                            "members.moves",
+                            "members.stands",
+                            "members.users",
+                        ]
+                        .contains(name);
+                    is_kind && !name.ends_with(".lasts_micros") && *often != "0"
+                })
+                .map(|(name, _)| format!("{name}=0"))
+                .collect()
+        };
+        // Tries to leave out all kinds at once, then each half, and so on down to single kinds.
+        let mut pieces = 1;
+        loop {
+            let all = kinds(&self.best.report.plan);
+            let piece = all.len().div_ceil(pieces).max(1);
+            for some in all.chunks(piece) {
+                self.holds_not_with(some);
+            }
+            if piece == 1 {
+                return;
+            }
+            pieces *= 2;
+        }
+    }
+
+    fn make_smaller(&mut self) {
+        for (name, values) in SMALLER {
+            let prefix = format!("{name} = ");
+            for value in *values {
+                let text = self.best.report.plan.to_text();
+                let now = text.lines().find_map(|line| line.strip_prefix(&prefix)?.parse::<u64>().ok());
+                if now.is_none_or(|now| now <= *value) {
+                    break;
+                }
+                let mut settings = vec![format!("{name}={value}")];
+                if *name == "nodes" && self.best.report.plan.replication > *value {
+                    settings.push(format!("replication={value}"));
+                }
+                if self.holds_not_with(&settings) {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Leaves out single faults by their numbers, beginning with the last, since the faults before a removed one stay
+    /// the same.
+    fn leave_some_out(&mut self, name: &str, kept: Kept, drawn: fn(&Counts) -> u64) {
+        let mut kept: Vec<u64> = match kept {
+            Kept::All => (1..=drawn(&self.best.report.counts)).collect(),
+            Kept::Only(numbers) => numbers,
+        };
+        let mut piece = kept.len();
+        while piece > 0 {
+            let mut end = kept.len();
+            while end > 0 {
+                let start = end.saturating_sub(piece);
+                let left: Vec<u64> = kept[..start].iter().chain(&kept[end..]).copied().collect();
+                let numbers: Vec<_> = left.iter().map(u64::to_string).collect();
+                let numbers = if left.is_empty() { "none".to_owned() } else { numbers.join(",") };
+                if self.holds_not_with(&[format!("{name}={numbers}")]) {
+                    kept = left;
+                }
+                end = start;
+            }
+            piece /= 2;
+        }
+    }
+}

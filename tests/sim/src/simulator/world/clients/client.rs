@@ -1,0 +1,463 @@
+//! The clients of a run: the real router, sessions, retries, and a record of every answer.
+//!
+//! A client keeps several operations open, and each proceeds on its own. It asks the router for the next step, sends or
+//! waits, and passes the answer or the broken connection back to the router, until the router has an answer or gives
+//! up. A write keeps its session number over all sendings. If its session has expired and the write certainly had no
+//! effect, it starts again in another session. The history records the router's final answer. The code of the
+//! production client decides how an uncertain write is sent, when a session is renewed, and which sequences are open.
+//! [`super::maps`] fetches maps, and [`crate::simulator::world::clients::sessions`] keeps the sessions.
+//!
+//! Two properties are judged here: no client that follows the rules is told that its request is invalid, and in the
+//! quiet phase every key accepts a write and answers a read.
+//!
+//! *Never produced here*: a write that changes between its sendings, an operation whose caller goes away, more than
+//! eight open operations.
+
+use std::collections::BTreeMap;
+
+use fastrand::Rng;
+use kv_core::{
+    command::SessionStamp,
+    error::{Error, ErrorKind, Outcome},
+    founding::FoundingRecord,
+    io::{Answer, Consistency, Operation, Request},
+    router::{Attempt, Decision, Last, OperationKind, Router, Window},
+    types::{Durability, Key, RequestId, SessionId, ShardId, Time, Token},
+};
+use kv_judge::history;
+
+use super::{
+    maps,
+    operations::{routing, set_stamp, stamp_of, written_key},
+    record,
+    sessions::{Session, shard_of},
+    workload::Workload,
+};
+use crate::simulator::{
+    plan::Plan,
+    world::{
+        Event, World, chance,
+        cluster::{
+            network::Fate,
+            requests::{TWICE, WATCHES},
+        },
+    },
+};
+
+/// Percentage of writes without a session. They are never sent twice, unless the first sending certainly had no effect.
+const SESSIONLESS_PERCENT: u32 = 8;
+/// Percentage of asynchronous writes whose durability the client asks for later.
+const ASKED_PERCENT: u32 = 70;
+/// In the quiet phase, so many writes of a key outside of a session may end with an unknown outcome; the next must
+/// succeed.
+const UNCERTAIN_MAX: u32 = 3;
+/// How long such a write waits for its answer, in microseconds. A node that is cut off gives none, and there must be
+/// time for another write.
+const ALONE_MICROS_MAX: u64 = 10_000_000;
+/// The number of request ids that each client has.
+const REQUESTS_PER_CLIENT: u64 = 1 << 32;
+
+/// One client.
+#[derive(Debug)]
+pub struct Client {
+    pub(crate) router: Router,
+    /// The node whose address the client was configured with, from 0.
+    pub(crate) endpoint: usize,
+    /// Whether a request for a map is under way.
+    pub(crate) asks_for_map: bool,
+    workload: Workload,
+    pub(crate) rng: Rng,
+    pub(crate) sessions: BTreeMap<ShardId, Session>,
+    /// The open sequences of each session, including sessions that were replaced. An operation stays in the session in
+    /// which it began, and the open operations of that session hold its floor, even when there is a newer session.
+    pub(crate) windows: BTreeMap<(ShardId, SessionId), Window>,
+    pub(crate) open: BTreeMap<u64, Open>,
+    /// For each request under way: the operation that it belongs to, and the node that it went to.
+    requests: BTreeMap<RequestId, (u64, usize)>,
+    operations: u64,
+    last_request: u64,
+    /// Tokens of asynchronous writes whose durability the client will ask for.
+    tokens: Vec<Token>,
+}
+
+/// An operation without a final answer.
+#[derive(Debug)]
+pub(crate) struct Open {
+    pub(crate) operation: Operation,
+    /// The operation's number in the history; `None` for the opening of a session.
+    pub(crate) recorded: Option<u64>,
+    pub(crate) deadline: u64,
+    pub(crate) attempt: Attempt,
+    pub(crate) request: Option<RequestId>,
+    pub(crate) wakes: u64,
+    pub(crate) shard: Option<ShardId>,
+    /// Whether the operation belongs in a session, which is chosen when its shard is known.
+    pub(crate) in_session: bool,
+    /// `Some` in the quiet phase, where the operation must succeed; the number is how many more writes may end with an
+    /// unknown outcome.
+    pub(crate) must_succeed: Option<u32>,
+    /// The number of the scan or call of [`crate::simulator::world::data`] that it belongs to. Such an operation is not in the history.
+    pub(crate) data: Option<u64>,
+}
+
+impl Client {
+    /// A client that knows the cluster's first map, unless the plan gives it an older one or none.
+    #[must_use]
+    pub fn new(index: usize, plan: &Plan, founding: &FoundingRecord) -> Self {
+        let mut router = Router::new();
+        if plan.clients.old_map {
+            router.take_map(&maps::of_long_ago(&founding.layout())).expect("an old map is a map");
+        } else if !plan.clients.one_endpoint {
+            router.take_map(&founding.layout()).expect("the layout of a founding record is a map");
+        }
+        Self {
+            router,
+            endpoint: index % plan.nodes as usize,
+            asks_for_map: false,
+            workload: Workload::new(index, plan),
+            rng: plan.stream(&format!("client {index}")),
+            sessions: BTreeMap::new(),
+            windows: BTreeMap::new(),
+            open: BTreeMap::new(),
+            requests: BTreeMap::new(),
+            operations: 0,
+            last_request: index as u64 * REQUESTS_PER_CLIENT,
+            tokens: Vec::new(),
+        }
+    }
+
+    /// The requests that are under way to a node.
+    #[must_use]
+    pub fn requests_at(&self, node: usize) -> Vec<RequestId> {
+        self.requests.iter().filter(|(_, (_, at))| *at == node).map(|(request, _)| *request).collect()
+    }
+
+    /// Whether the client has no open operation.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.open.is_empty()
+    }
+}
+
+impl World {
+    /// Schedules a client's next operation.
+    pub(crate) fn schedule_work(&mut self, client: usize) {
+        let work = self.plan.workload;
+        let mean = 1e6 * work.clients as f64 / work.operations_per_second as f64;
+        let after = chance::exponential(&mut self.clients[client].rng, mean);
+        self.queue.push(self.now + 1 + after as u64, Event::Work { client });
+    }
+
+    pub(crate) fn client_work(&mut self, client: usize) {
+        if self.closing {
+            return;
+        }
+        self.schedule_work(client);
+        let work = self.plan.workload;
+        let here = &mut self.clients[client];
+        if here.open.len() >= work.open_max {
+            return;
+        }
+        let token = if here.rng.bool() { here.tokens.pop() } else { None };
+        let operation = match token {
+            Some(token) => Operation::WaitDurable { token },
+            None => here.workload.draw(&mut here.rng, self.keys.in_use()),
+        };
+        self.begin(client, operation, self.now + work.deadline_micros, None);
+    }
+
+    /// Writes a key in the quiet phase; the write must succeed.
+    pub(crate) fn put_at_last(&mut self, client: usize, key: Key, deadline: u64) {
+        self.put_again_at_last(client, key, deadline, UNCERTAIN_MAX);
+    }
+
+    fn put_again_at_last(&mut self, client: usize, key: Key, deadline: u64, uncertain_max: u32) {
+        let here = &mut self.clients[client];
+        let operation = here.workload.final_put(&mut here.rng, key);
+        self.begin(client, operation, deadline, Some(uncertain_max));
+    }
+
+    /// Reads a key linearizably in the quiet phase; the read must succeed.
+    pub(crate) fn get_at_last(&mut self, client: usize, key: Key, deadline: u64) {
+        self.begin(client, Operation::Get { key, consistency: Consistency::Linearizable }, deadline, Some(0));
+    }
+
+    fn begin(&mut self, client: usize, operation: Operation, deadline: u64, must_succeed: Option<u32>) {
+        let call = record::call(&operation, self.plan.slow_ppm_max(), self.plan.operated.async_by_default);
+        let moment = self.observer.own_moment();
+        let recorded = self.observer.history.invoke(client as u64, call, moment);
+        self.trace.note([self.now, client as u64, recorded]);
+        self.trace.tell(self.now, || format!("c{client} asks {recorded}: {operation:?}"));
+        self.open(client, operation, deadline, (Some(recorded), None), must_succeed);
+    }
+
+    /// Opens an operation of the history, or of the data clients, and takes its first step.
+    pub(crate) fn open(
+        &mut self,
+        client: usize,
+        operation: Operation,
+        deadline: u64,
+        (recorded, data): (Option<u64>, Option<u64>),
+        must_succeed: Option<u32>,
+    ) {
+        let here = &mut self.clients[client];
+        let (kind, destination) = routing(&operation);
+        let wants_session = kind == OperationKind::SessionWrite && here.rng.u32(..100) >= SESSIONLESS_PERCENT;
+        let kind = if wants_session || kind != OperationKind::SessionWrite { kind } else { OperationKind::Write };
+        let wants_session = wants_session && written_key(&operation).is_some();
+        let shard = shard_of(&here.router, &operation).filter(|_| wants_session);
+        let is_alone = must_succeed.is_some() && kind == OperationKind::Write;
+        let attempt_ends = if is_alone { deadline.min(self.now + ALONE_MICROS_MAX) } else { deadline };
+        let open = Open {
+            attempt: Attempt::new(kind, destination, Time(attempt_ends)),
+            operation,
+            recorded,
+            data,
+            deadline,
+            request: None,
+            wakes: 0,
+            shard,
+            in_session: wants_session,
+            must_succeed,
+        };
+        let number = here.add(open);
+        match shard {
+            Some(shard) => self.in_session(client, number, shard),
+            None => self.go_on(client, number, Last::Nothing),
+        }
+    }
+
+    /// Asks the router for the next step of an operation, and takes it.
+    pub(crate) fn go_on(&mut self, client: usize, number: u64, last: Last<'_>) {
+        let now = Time(self.now);
+        let here = &mut self.clients[client];
+        let Some(open) = here.open.get_mut(&number) else { return };
+        open.request = None;
+        if open.in_session && open.shard.is_none() {
+            return self.find_shard(client, number);
+        }
+        let random = here.rng.u64(..);
+        match open.attempt.next(&mut here.router, last, now, random) {
+            Decision::Send { shard, .. }
+                if open.in_session && open.shard != Some(shard) && !open.attempt.is_uncertain() =>
+            {
+                // The key is in another shard by now. A write that may have been applied keeps its stamp.
+                let open = here.close(number);
+                let number = here.add(open);
+                return self.in_session(client, number, shard);
+            }
+            Decision::Send { node, shard, epoch, answer_micros_max } => {
+                let mut operation = open.operation.clone();
+                if let Operation::Write { durability, .. } = &mut operation
+                    && open.attempt.must_be_sync()
+                {
+                    *durability = Some(Durability::Sync);
+                }
+                if let Some(stamp) = stamp_of(&operation) {
+                    let window = open.shard.and_then(|shard| here.windows.get(&(shard, stamp.session)));
+                    let floor = window.expect("its sequence is open in its session's window").floor();
+                    set_stamp(&mut operation, Some(SessionStamp { floor, ..stamp }));
+                }
+                let may_be_sent_again = open.in_session || written_key(&open.operation).is_none();
+                here.last_request += 1;
+                let id = RequestId(here.last_request);
+                open.request = Some(id);
+                let request = Request { id, shard, epoch: Some(epoch), deadline: Time(0), operation };
+                let remaining_micros = open.deadline.saturating_sub(self.now);
+                let node = node.0 as usize - 1;
+                here.requests.insert(id, (number, node));
+                self.counts.attempts += 1;
+                // A write outside of a session is never sent again, so impatience would gain nothing.
+                let is_impatient = self.plan.clients.answer_micros_max > 0 && may_be_sent_again && !self.quiet;
+                let patience = if is_impatient { self.plan.clients.answer_micros_max } else { u64::MAX };
+                let waits = answer_micros_max.min(patience);
+                self.queue.push(self.now + waits, Event::NoAnswer { client, request: id });
+                self.send_request(client, node, request, remaining_micros);
+            }
+            Decision::Wait { micros } => {
+                open.wakes += 1;
+                let wake = open.wakes;
+                self.queue.push(self.now + micros, Event::Wake { client, operation: number, wake });
+            }
+            Decision::Renew => self.renew(client, number),
+            Decision::GiveUp(error) => self.give_up(client, number, error),
+        }
+        self.ask_for_map_if_wanted(client);
+    }
+
+    pub(crate) fn send_request(&mut self, client: usize, node: usize, request: Request, remaining_micros: u64) {
+        let id = request.id;
+        self.trace.tell(self.now, || format!("c{client} -> n{} request {id} for shard {}", node + 1, request.shard));
+        let end = self.machines.len() + client;
+        match self.network.send(self.now, end, node, 0) {
+            Fate::Arrives(at, _) => {
+                let held = if self.quiet { 0 } else { self.plan.clients.held_micros_max };
+                let (rng, prompt) = (&mut self.clients[client].rng, self.plan.clients.prompt_percent);
+                let held = if held > 0 && prompt > 0 && rng.u32(..100) < prompt { 0 } else { held };
+                let at = at + if held > 0 { rng.u64(..=held) } else { 0 };
+                if Self::may_come_twice(&request.operation)
+                    && let Some(later) = self.network.again()
+                {
+                    let request = Box::new(Request { id: RequestId(id.0 | TWICE), ..request.clone() });
+                    self.queue.push(at + later, Event::Request { client, node, request, remaining_micros });
+                }
+                let request = Box::new(request);
+                self.queue.push(at, Event::Request { client, node, request, remaining_micros });
+            }
+            Fate::Lost(Some(at)) => self.queue.push(at, Event::Broken { client, request: id, sent: true }),
+            Fate::Lost(None) => {}
+        }
+    }
+
+    pub(crate) fn client_wake(&mut self, client: usize, operation: u64, wake: u64) {
+        if self.clients[client].open.get(&operation).is_some_and(|open| open.wakes == wake) {
+            self.go_on(client, operation, Last::Nothing);
+        }
+    }
+
+    /// Handles a connection that broke, or an answer that did not come in time. Does nothing if the operation has moved
+    /// on.
+    pub(crate) fn client_unanswered(&mut self, client: usize, request: RequestId, last: Last<'_>) {
+        if request.0 & WATCHES != 0 {
+            return self.watch_answered(request, Err(Error::unknown(ErrorKind::Timeout, "no answer came")));
+        }
+        let here = &mut self.clients[client];
+        let Some((number, _)) = here.requests.remove(&request) else { return };
+        if here.open.get(&number).is_some_and(|open| open.request == Some(request)) {
+            let is_gone = matches!(last, Last::NodeDown | Last::ConnectionLost);
+            self.go_on(client, number, last);
+            if is_gone && self.plan.members.change() {
+                // As in production: the node may be another by now, or have left.
+                self.ask_for_map(client);
+            }
+        }
+    }
+
+    pub(crate) fn client_answer(&mut self, client: usize, request: RequestId, result: Result<Answer, Error>) {
+        if request.0 & WATCHES != 0 {
+            return self.watch_answered(request, result);
+        }
+        let now = Time(self.now);
+        let here = &mut self.clients[client];
+        let Some((number, _)) = here.requests.remove(&request) else { return };
+        let Some(open) = here.open.get_mut(&number).filter(|open| open.request == Some(request)) else { return };
+        match result {
+            Ok(answer) => {
+                open.attempt.succeeded(&mut here.router, now);
+                let open = here.close(number);
+                self.succeeded(client, open, answer);
+            }
+            Err(error) => self.go_on(client, number, Last::Refused(&error)),
+        }
+    }
+
+    fn succeeded(&mut self, client: usize, open: Open, answer: Answer) {
+        let here = &mut self.clients[client];
+        if let (Answer::SessionOpened(id), Some(shard)) = (&answer, open.shard) {
+            return self.session_opened(client, shard, *id);
+        }
+        if let Some(number) = open.data {
+            return self.data_answered(number, &open.operation, Ok(answer));
+        }
+        match (&answer, &open.operation) {
+            (Answer::Got { entry, .. }, Operation::Get { key, .. }) => {
+                let revision = entry.as_ref().map(|entry| entry.revision).unwrap_or_default();
+                here.workload.saw(key, revision);
+            }
+            (Answer::Written { revision, .. }, Operation::Write { write, .. }) => {
+                here.workload.saw(&write.key, *revision);
+            }
+            (Answer::Accepted { token }, _) if here.rng.u32(..100) < ASKED_PERCENT => {
+                here.tokens.push(*token);
+            }
+            _ => {}
+        }
+        let told = record::answer(&answer);
+        self.told(client, &open, told);
+    }
+
+    fn give_up(&mut self, client: usize, number: u64, error: Error) {
+        let here = &mut self.clients[client];
+        let open = here.close(number);
+        match (open.shard, &open.operation) {
+            (Some(shard), Operation::OpenSession(..)) => self.session_not_opened(client, shard),
+            (Some(shard), operation) if error.kind() == ErrorKind::SessionExpired => {
+                self.expired(client, shard, stamp_of(operation));
+                self.failed(client, &open, &error);
+            }
+            _ => self.failed(client, &open, &error),
+        }
+    }
+
+    pub(crate) fn failed(&mut self, client: usize, open: &Open, error: &Error) {
+        if let Some(number) = open.data {
+            return self.data_answered(number, &open.operation, Err(error.clone()));
+        }
+        if error.kind() == ErrorKind::Invalid {
+            let what = format!("{:?} failed: {error}", open.operation);
+            self.fail("who keeps to the rules is not told otherwise", what);
+        }
+        if let (Some(uncertain_max), Some(key)) = (open.must_succeed, written_key(&open.operation)) {
+            // Where a shard remembers few sessions, the honest answer may be that the outcome is unknown. The next
+            // write gets a known one.
+            let expired = error.kind() == ErrorKind::SessionExpired;
+            // A leader that notices only now what the faults have done to its files gives up its leadership. A write
+            // outside of a session is never sent twice, so its honest outcome is then unknown, and its caller may write
+            // again.
+            let uncertain = uncertain_max > 0 && !open.in_session && error.outcome() == Outcome::Unknown;
+            // Such a write has a short deadline of its own. If it was not applied in that time, the shard is not at
+            // fault.
+            let short =
+                !open.in_session && error.outcome() == Outcome::NotApplied && error.kind() != ErrorKind::Invalid;
+            let short = short && self.now < open.deadline.saturating_sub(ALONE_MICROS_MAX);
+            if expired || uncertain || short {
+                let uncertain_max = uncertain_max - u32::from(uncertain);
+                let (key, deadline) = (key.clone(), open.deadline);
+                self.told(client, open, record::failure(error));
+                return self.put_again_at_last(client, key, deadline, uncertain_max);
+            }
+        }
+        if open.must_succeed.is_some() {
+            let what = format!("{:?} failed: {error}", open.operation);
+            self.fail("in quiet, every shard takes writes and answers reads", what);
+        }
+        self.told(client, open, record::failure(error));
+    }
+
+    fn told(&mut self, client: usize, open: &Open, told: history::Answer) {
+        let Some(recorded) = open.recorded else { return };
+        let key = (record::asked(&open.operation), record::told(&told));
+        if let Operation::Write { write, .. } = &open.operation {
+            self.keys.written(&write.key, &told);
+        }
+        *self.counts.operations.entry(key).or_default() += 1;
+        self.trace.note([self.now, client as u64, recorded]);
+        self.trace.tell(self.now, || format!("c{client} is told {recorded}: {told:?}"));
+        let moment = self.observer.own_moment();
+        self.observer.history.complete(recorded, told, moment);
+    }
+}
+
+impl Client {
+    /// A description of the oldest open operation, for messages.
+    pub(crate) fn first_open(&self) -> String {
+        self.open.values().next().map_or_else(String::new, |open| format!("{:?}", open.operation))
+    }
+
+    pub(crate) fn add(&mut self, open: Open) -> u64 {
+        self.operations += 1;
+        self.open.insert(self.operations, open);
+        self.operations
+    }
+
+    /// Removes an operation that has ended, and closes its sequence in its session.
+    pub(crate) fn close(&mut self, number: u64) -> Open {
+        let open = self.open.remove(&number).expect("an operation ends once");
+        if let (Some(shard), Some(stamp)) = (open.shard, stamp_of(&open.operation))
+            && let Some(window) = self.windows.get_mut(&(shard, stamp.session))
+        {
+            window.close(stamp.sequence);
+        }
+        open
+    }
+}

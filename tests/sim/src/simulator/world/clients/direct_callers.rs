@@ -1,0 +1,86 @@
+//! Callers that are connected directly to one node: their requests arrive at once, and so do the answers.
+//!
+//! Ordinary clients reach a shard through networks, maps and routers, and seldom ask a node immediately after another
+//! node has acknowledged a write. Direct callers do. No time passes and nothing is lost between them and the node, so
+//! that a read begins at the earliest moment at which a promise binds it.
+//!
+//! *Never produced*: a request that is sent again or arrives twice; writes in sessions, with conditions, or
+//! asynchronous ones (ordinary clients make all of these). If the node's process ends, its direct callers get no
+//! answer.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kv_core::{
+    command::{Action, Condition, Write},
+    error::Error,
+    io::{Answer, Consistency, Input, Operation, Request},
+    types::{Durability, Key, RequestId, ShardId, Time, Value},
+};
+
+use super::record;
+use crate::simulator::world::{World, cluster::requests::DIRECT_CALLERS};
+
+/// How long such a request may wait in the node, in microseconds.
+const DEADLINE_MICROS: u64 = 1_000_000;
+
+/// The open requests of all direct callers.
+#[derive(Debug, Default)]
+pub(crate) struct DirectCallers {
+    asked: u64,
+    waited: BTreeMap<RequestId, Waited>,
+}
+
+#[derive(Debug)]
+struct Waited {
+    spell: u64,
+    recorded: u64,
+    operation: Operation,
+}
+
+impl World {
+    /// Reads a key linearizably at a node that [`crate::simulator::world::faults::deposed_leaders`] watches.
+    pub(crate) fn read_directly(&mut self, node: usize, shard: ShardId, key: Key, spell: u64) {
+        self.ask_directly(node, shard, Operation::Get { key, consistency: Consistency::Linearizable }, spell);
+    }
+
+    /// Writes a value to a key at the node; no other write has this value.
+    pub(crate) fn write_directly(&mut self, node: usize, shard: ShardId, key: Key, spell: u64) {
+        let value = Bytes::from(format!("b{}.", self.direct_callers.asked));
+        let action = Action::Put(Value::new(value).expect("a short value is a value"));
+        let write = Write { key, action, condition: Condition::Always, return_previous: false, session: None };
+        self.ask_directly(node, shard, Operation::Write { write, durability: Some(Durability::Sync) }, spell);
+    }
+
+    fn ask_directly(&mut self, node: usize, shard: ShardId, operation: Operation, spell: u64) {
+        let now = self.now;
+        let client = self.clients.len() + usize::from(matches!(operation, Operation::Write { .. }));
+        let machine = &mut self.machines[node];
+        let Some(process) = &mut machine.process else { return };
+        self.direct_callers.asked += 1;
+        let id = RequestId(DIRECT_CALLERS | self.direct_callers.asked);
+        let deadline = Time(machine.clock.at(now).0 + DEADLINE_MICROS);
+        process.serving.insert(id, (client, shard, operation.clone()));
+        let call = record::call(&operation, self.plan.slow_ppm_max(), self.plan.operated.async_by_default);
+        let moment = self.observer.own_moment();
+        let recorded = self.observer.history.invoke(client as u64, call, moment);
+        self.trace.note([now, id.0, recorded]);
+        self.trace.tell(now, || format!("beside n{} {recorded} is asked as {id}: {operation:?}", node + 1));
+        self.direct_callers.waited.insert(id, Waited { spell, recorded, operation: operation.clone() });
+        self.give(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
+    }
+
+    /// Records the answer to a direct caller.
+    pub(crate) fn answered_directly(&mut self, request: RequestId, result: Result<Answer, Error>) {
+        let waited = self.direct_callers.waited.remove(&request);
+        let Waited { spell, recorded, operation } = waited.expect("a direct caller's request is answered once");
+        let told = match &result {
+            Ok(answer) => record::answer(answer),
+            Err(error) => record::failure(error),
+        };
+        *self.counts.operations.entry((record::asked(&operation), record::told(&told))).or_default() += 1;
+        self.answered_in_spell(spell, &operation, &told);
+        let moment = self.observer.own_moment();
+        self.observer.history.complete(recorded, told, moment);
+    }
+}

@@ -1,0 +1,12 @@
+//! The machines of a run and what connects them: processes, turns of nodes, disk threads, clocks, and the network.
+
+pub mod clock;
+mod disk_threads;
+mod lifecycle;
+pub mod machine;
+pub mod member;
+pub mod network;
+pub(crate) mod requests;
+pub(crate) mod tape;
+mod turns;
+pub mod weather;

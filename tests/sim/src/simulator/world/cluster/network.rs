@@ -1,0 +1,227 @@
+//! The network between nodes, and between clients and nodes. It decides the fate of each envelope.
+//!
+//! Fault model: an envelope is delayed, lost, delivered twice, or very late. If `ordered` is off, envelopes of one
+//! connection overtake each other. Links are cut in one direction at a time (a two-way cut is two cuts), and cuts
+//! overlap. Envelopes that are under way when a link is cut still arrive. A link may hold its envelopes back for a
+//! while, as a congested one does. A real transport never sends a Raft message twice, so the duplicates here test more
+//! than it needs. The sender hears of a loss with the plan's probability, since a dead connection may stay unnoticed.
+//! [`crate::simulator::world::faults::storms::links`] adds harder conditions.
+//!
+//! *Never produced here*: an envelope of which only a part arrives (all its messages share its fate;
+//! [`crate::simulator::world::faults::deposed_leaders`] removes single messages); a link that is slower for larger envelopes, or
+//! that refuses more than it can hold; a message that is altered on its way.
+
+use std::rc::Rc;
+
+use fastrand::Rng;
+use kv_core::identity::{Hello, Introduction};
+
+use super::weather::{Turn, Weather};
+use crate::simulator::{
+    plan::{Links, Plan},
+    world::chance,
+};
+
+/// An end of a link: first the nodes (node 1 is end 0), then the clients.
+pub type End = usize;
+
+/// The fate of an envelope.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fate {
+    /// It arrives at the first time, and once more at the second if there is one.
+    Arrives(u64, Option<u64>),
+    /// It is lost. The time is that at which the sender hears of it, if it does.
+    Lost(Option<u64>),
+}
+
+/// All links between nodes and clients.
+#[derive(Debug)]
+pub struct Network {
+    links: Links,
+    rng: Rng,
+    ends: usize,
+    /// The number of cuts on the link from one end to another.
+    cuts: Vec<u16>,
+    /// Envelopes that are sent now on a link arrive after this time only.
+    held_until: Vec<u64>,
+    /// The time at which the last envelope of each link and lane arrives.
+    last_arrival: Vec<[u64; LANES]>,
+    /// The effects of storms on messages.
+    pub(crate) weather: Weather,
+    weather_rng: Rng,
+    /// Counts of envelopes and of their fates.
+    pub counts: NetworkCounts,
+}
+
+/// Counts of envelopes and of their fates.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct NetworkCounts {
+    /// Envelopes sent.
+    pub sent: u64,
+    /// Envelopes lost.
+    pub lost: u64,
+    /// Envelopes delivered twice.
+    pub twice: u64,
+    /// Envelopes delivered very late.
+    pub late: u64,
+}
+
+/// Connections between two ends.
+const LANES: usize = 3;
+
+impl Network {
+    /// A network of the plan, all links whole.
+    #[must_use]
+    pub fn new(plan: &Plan) -> Self {
+        let ends = (plan.machines() + plan.workload.clients) as usize;
+        Self {
+            links: plan.links,
+            rng: plan.stream("network"),
+            ends,
+            cuts: vec![0; ends * ends],
+            held_until: vec![0; ends * ends],
+            last_arrival: vec![[0; LANES]; ends * ends],
+            weather: Weather::default(),
+            weather_rng: plan.stream("weather"),
+            counts: NetworkCounts::default(),
+        }
+    }
+
+    /// Decides the fate of an envelope that is sent now.
+    pub fn send(&mut self, now: u64, from: End, to: End, lane: usize) -> Fate {
+        self.counts.sent += 1;
+        let link = from * self.ends + to;
+        let turn = self.weather.turn(&mut self.weather_rng);
+        let lost =
+            self.cuts[link] > 0 || self.chance(self.links.drop_ppm) || matches!(turn, Turn::Lost | Turn::Damaged);
+        if lost {
+            self.counts.lost += 1;
+            let reported = self.rng.u32(..100) < self.links.reported_percent || turn == Turn::Damaged;
+            return Fate::Lost(reported.then(|| now + 2 * self.links.delay_micros_min + self.jitter()));
+        }
+        let mut at = now + self.links.delay_micros_min + self.jitter();
+        if self.chance(self.links.late_ppm) {
+            self.counts.late += 1;
+            at += self.rng.u64(..=self.links.late_micros_max);
+        }
+        if self.held_until[link] > at {
+            self.counts.late += 1;
+            at = self.held_until[link] + self.jitter();
+        }
+        if let Turn::Later(micros) = turn {
+            self.counts.late += 1;
+            at += micros;
+        } else if self.links.ordered {
+            let last = &mut self.last_arrival[link][lane];
+            at = at.max(*last);
+            *last = at;
+        }
+        let mut again = None;
+        if self.chance(self.links.duplicate_ppm) {
+            self.counts.twice += 1;
+            again = Some(at + self.jitter());
+        }
+        if let Some(later) = self.weather.again(&mut self.weather_rng) {
+            self.counts.twice += 1;
+            again = Some(at + later);
+        }
+        Fate::Arrives(at, again)
+    }
+
+    /// Whether a client's request or answer is delivered once more, and how much later.
+    pub fn again(&mut self) -> Option<u64> {
+        self.weather.again(&mut self.weather_rng)
+    }
+
+    /// Cuts a link in one direction.
+    pub fn cut(&mut self, from: End, to: End) {
+        self.cuts[from * self.ends + to] += 1;
+    }
+
+    /// Cuts each of these links once.
+    pub fn cut_all(&mut self, links: &[(End, End)]) {
+        links.iter().for_each(|(from, to)| self.cut(*from, *to));
+    }
+
+    /// Holds back all that is sent on a link until `until`; 0 ends that for later envelopes.
+    pub fn hold(&mut self, from: End, to: End, until: u64) {
+        self.held_until[from * self.ends + to] = until;
+    }
+
+    /// Removes one cut from a link; does nothing if all links were healed meanwhile.
+    pub fn mend(&mut self, from: End, to: End) {
+        let cuts = &mut self.cuts[from * self.ends + to];
+        *cuts = cuts.saturating_sub(1);
+    }
+
+    /// Removes one cut from each of these links.
+    pub fn mend_all(&mut self, links: &[(End, End)]) {
+        links.iter().for_each(|(from, to)| self.mend(*from, *to));
+    }
+
+    /// Whether messages pass from one end to the other.
+    #[must_use]
+    pub fn is_open(&self, from: End, to: End) -> bool {
+        self.cuts[from * self.ends + to] == 0
+    }
+
+    /// Mends all links and ends losses, duplicates and delays.
+    pub fn heal(&mut self) {
+        self.cuts.fill(0);
+        self.held_until.fill(0);
+        self.links.drop_ppm = 0;
+        self.links.duplicate_ppm = 0;
+        self.links.late_ppm = 0;
+        self.weather = Weather::default();
+    }
+
+    fn chance(&mut self, ppm: u32) -> bool {
+        ppm > 0 && self.rng.u32(..1_000_000) < ppm
+    }
+
+    /// Draws a delay from an exponential distribution, limited to ten times its mean.
+    fn jitter(&mut self) -> u64 {
+        let mean = self.links.jitter_micros as f64;
+        chance::exponential(&mut self.rng, mean).min(10.0 * mean) as u64
+    }
+}
+
+/// A connection as its receiver knows it: the two processes and the greeting.
+#[derive(Clone, Debug)]
+pub(crate) struct Connection {
+    pub(crate) to_start: u64,
+    pub(crate) from_start: u64,
+    pub(crate) hello: Hello,
+    /// The sender's introduction, with the start of its directory.
+    pub(crate) introduction: Rc<Introduction>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::simulator::plan::Options;
+
+    #[test]
+    fn a_cut_is_one_way_and_cuts_overlap() {
+        let mut network = Network::new(&Plan::draw(1, Options { light: true, ..Options::default() }));
+        network.cut(0, 1);
+        network.cut(0, 1);
+        assert!(matches!(network.send(0, 0, 1, 0), Fate::Lost(Some(_))));
+        assert!(matches!(network.send(0, 1, 0, 0), Fate::Arrives(_, None)));
+        network.mend(0, 1);
+        assert!(!network.is_open(0, 1));
+        network.mend(0, 1);
+        assert!(network.is_open(0, 1));
+    }
+
+    #[test]
+    fn a_connection_keeps_its_order_where_the_plan_says_so() {
+        let mut network = Network::new(&Plan::draw(1, Options { light: true, ..Options::default() }));
+        let mut last = 0;
+        for now in 0..1_000 {
+            let Fate::Arrives(at, None) = network.send(now, 0, 1, 0) else { panic!("lost without a fault") };
+            assert!(at >= last);
+            last = at;
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Requests that arrive at nodes, and the answers on their way back.
+
+use kv_core::{
+    error::Error,
+    io::{Answer, Input, Operation, Request},
+    types::{NodeId, RequestId, ShardId, Time},
+};
+
+use super::network::Fate;
+use crate::simulator::world::{Event, World};
+
+/// The first number of the requests that the simulator makes itself.
+const OWN_REQUESTS: u64 = 1 << 60;
+
+/// Marks the request ids of watches.
+pub(crate) const WATCHES: u64 = 1 << 57;
+/// Marks the request ids of direct callers.
+pub(crate) const DIRECT_CALLERS: u64 = 1 << 58;
+/// Marks the number of a duplicated request, whose answer is dropped.
+pub(crate) const TWICE: u64 = 1 << 59;
+
+impl World {
+    pub(crate) fn request(&mut self, client: usize, node: usize, mut request: Request, remaining_micros: u64) {
+        let machine = &mut self.machines[node];
+        let Some(process) = &mut machine.process else {
+            // Connecting fails, and the client hears of it after a while.
+            let after = self.plan.links.delay_micros_min;
+            self.queue.push(self.now + after, Event::Broken { client, request: request.id, sent: false });
+            return;
+        };
+        request.deadline = Time(machine.clock.at(self.now).0 + remaining_micros);
+        process.serving.insert(request.id, (client, request.shard, request.operation.clone()));
+        self.trace.note([self.now, request.id.0, request.shard.0]);
+        self.give(node, Input::Request(request));
+    }
+
+    pub(crate) fn reply(&mut self, node: usize, request: RequestId, mut result: Result<Answer, Error>) {
+        if let Some(answer) = self.awaited.get_mut(&request) {
+            *answer = Some(result);
+            return;
+        }
+        if request.0 >= OWN_REQUESTS {
+            return self.order_answered(node, request, result);
+        }
+        let process = self.machines[node].process.as_mut().expect("it just took a turn");
+        let Some((client, shard, _)) = process.serving.remove(&request) else {
+            let what = format!("node {} answered request {request} twice, or without being asked", node + 1);
+            self.fail("each request is answered once", what);
+            return;
+        };
+        if self.divergence.is_altered(node, shard) {
+            // This replica may be wrong, and no node can know it yet: its answer is lost on the way.
+            return;
+        }
+        if matches!(result, Ok(Answer::Written { .. })) {
+            self.written_at.insert(shard, self.now);
+        }
+        self.trace.note([self.now, request.0, u64::from(result.is_ok())]);
+        self.trace.tell(self.now, || format!("n{} answers {request}: {result:?}", node + 1));
+        if request.0 & TWICE != 0 {
+            return;
+        }
+        if let Ok(Answer::Got { age_micros: Some(age), .. }) = &mut result {
+            // Converts the age from the node's clock to simulated time.
+            let machine = &self.machines[node];
+            *age = if *age == 0 { 0 } else { machine.last_turn.0 - machine.micros_before_turn(*age) };
+        }
+        if request.0 & DIRECT_CALLERS != 0 {
+            return self.answered_directly(request, result);
+        }
+        self.push_map(client, node);
+        if let Fate::Arrives(at, _) = self.network.send(self.now, node, self.machines.len() + client, 0) {
+            if let Some(later) = self.network.again() {
+                self.queue.push(at + later, Event::Reply { client, request, result: Box::new(result.clone()) });
+            }
+            self.queue.push(at, Event::Reply { client, request, result: Box::new(result) });
+        }
+    }
+
+    /// Asks a leader to transfer a shard, as an operator would.
+    pub(crate) fn ask_for_transfer(&mut self, node: usize, shard: ShardId, to: NodeId) {
+        self.ask_for(node, shard, Operation::TransferLeader { to });
+    }
+
+    /// Sends a request of the simulator itself, which appears in no history.
+    pub(crate) fn ask_for(&mut self, node: usize, shard: ShardId, operation: Operation) {
+        let id = self.next_own_request();
+        self.ask_as(id, node, shard, operation);
+    }
+
+    /// Sends such a request, and keeps its answer for [`Self::take_answer`].
+    pub(crate) fn ask_for_answer(&mut self, node: usize, shard: ShardId, operation: Operation) -> RequestId {
+        let id = self.next_own_request();
+        self.awaited.insert(id, None);
+        self.ask_as(id, node, shard, operation);
+        id
+    }
+
+    /// The answer to a request, if it has come.
+    pub(crate) fn take_answer(&mut self, id: RequestId) -> Option<Result<Answer, Error>> {
+        let answer = self.awaited.get_mut(&id)?.take()?;
+        self.awaited.remove(&id);
+        Some(answer)
+    }
+
+    /// The number of the simulator's next own request.
+    pub(crate) fn next_own_request(&mut self) -> RequestId {
+        self.own_requests += 1;
+        RequestId(OWN_REQUESTS + self.own_requests)
+    }
+
+    /// Sends a request of the simulator itself under this number.
+    pub(crate) fn ask_as(&mut self, id: RequestId, node: usize, shard: ShardId, operation: Operation) {
+        let deadline = Time(self.machines[node].clock.at(self.now).0 + 1_000_000);
+        self.give(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
+    }
+}

@@ -1,0 +1,124 @@
+//! Transactions, increments and writes with a time to live. No two calls of a run are the same.
+
+use kv_core::{
+    command::{Action, Command, Condition, Lifetime, Mutation, Transaction, Write},
+    error::{Error, ErrorKind},
+    io::{Answer, Operation},
+    types::{Durability, Key, Revision, Ttl, Value},
+};
+
+use super::{DataClients, KEYS, key};
+use crate::{invariants::data::atomic, simulator::world::World};
+
+impl DataClients {
+    fn draw_operation(&mut self, ttl_millis_max: u64) -> Operation {
+        let tag = self.rng.usize(..KEYS.0);
+        let ttl = Ttl::from_millis(self.rng.u64(1..=ttl_millis_max)).expect("the plan's times are short");
+        let mut key = self.key_in(tag);
+        let action = match self.rng.u32(..10) {
+            0..=2 => return Operation::Transact(Box::new(self.draw_transaction(tag, ttl))),
+            3 | 4 => {
+                key = if self.rng.u32(..8) > 0 { self::key(tag, 0) } else { key };
+                Action::Increment(
+                    self.last as i64 * if self.rng.bool() { 1 } else { -1 },
+                    self.rng.bool().then_some(ttl),
+                )
+            }
+            6 if self.keeps_deadlines && self.rng.bool() => Action::Persist,
+            7 if self.keeps_deadlines && self.rng.bool() => Action::PutKeepingTtl(self.value(0)),
+            5 | 6 => Action::Renew(ttl),
+            7 => Action::Put(self.value(0)),
+            _ => Action::PutWithTtl(self.value(0), ttl),
+        };
+        let condition = match self.rng.u32(..3) {
+            0 if !matches!(action, Action::Increment(..)) => Condition::RevisionIs(self.revision_of(&key)),
+            _ => Condition::Always,
+        };
+        let return_previous = action.value().is_some() && self.rng.u32(..4) == 0;
+        let is_async =
+            action.value().is_some() && condition == Condition::Always && !return_previous && self.rng.bool();
+        let durability = Some(if is_async { Durability::Async } else { Durability::Sync });
+        Operation::Write { write: Write { key, action, condition, return_previous, session: None }, durability }
+    }
+
+    fn draw_transaction(&mut self, tag: usize, ttl: Ttl) -> Transaction {
+        let mut transaction = Transaction::default();
+        for number in 0..KEYS.1 {
+            let key = key(tag, number);
+            if self.rng.u32(..3) == 0 {
+                transaction.requirements.push((key.clone(), self.revision_of(&key)));
+            }
+            if self.rng.bool() {
+                transaction.reads.push(key.clone());
+            }
+            if self.rng.bool() || (number + 1 == KEYS.1 && transaction.mutations.is_empty()) {
+                let put = (number > 0 && self.rng.u32(..4) > 0).then(|| (self.value(number), self.lifetime(ttl, 2)));
+                transaction.mutations.push(Mutation { key, put });
+            }
+        }
+        transaction
+    }
+
+    /// One in so many puts of transactions has this time to live. A third of the others keep the deadline.
+    pub(super) fn lifetime(&mut self, ttl: Ttl, one_in: u32) -> Lifetime {
+        match self.rng.u32(..3 * one_in) {
+            0..3 => Lifetime::For(ttl),
+            drawn if drawn.is_multiple_of(3) && self.keeps_deadlines => Lifetime::Kept,
+            _ => Lifetime::Forever,
+        }
+    }
+
+    pub(crate) fn value(&self, number: usize) -> Value {
+        Value::new(format!("d{}-{number}.", self.last)).expect("a short value is a value")
+    }
+
+    /// The revision of a key: mostly the present one, sometimes the one before.
+    pub(super) fn revision_of(&mut self, key: &Key) -> Revision {
+        let version = self.versions.of(key).iter().rev().nth(usize::from(self.rng.u32(..6) == 0));
+        version.filter(|version| version.exists()).map_or(Revision(0), |version| version.change.revision)
+    }
+}
+
+fn command_of(operation: &Operation) -> Command {
+    match operation {
+        Operation::Write { write, .. } => Command::Write(write.clone()),
+        Operation::Transact(transaction) => Command::Transact(transaction.clone()),
+        _ => unreachable!("a call is a write or a transaction"),
+    }
+}
+
+impl World {
+    pub(super) fn begin_call(&mut self, client: usize) {
+        if self.plan.data.spread_percent > 0 && self.data.rng.u32(..100) < self.plan.data.spread_percent {
+            return self.begin_spread(client);
+        }
+        let operation = self.data.draw_operation(self.plan.data.ttl_millis_max);
+        self.call(client, operation);
+    }
+
+    /// Sends a write or a transaction, unless the same was sent before.
+    pub(crate) fn call(&mut self, client: usize, operation: Operation) {
+        let (at, number) = (self.observer.own_moment(), self.data.last);
+        if self.data.atomic.called(&command_of(&operation), at) {
+            self.trace.tell(self.now, || format!("c{client} asks data {number}: {operation:?}"));
+            self.data.calls_open += 1;
+            self.open(client, operation, self.now + self.plan.workload.deadline_micros, (None, Some(number)), None);
+        }
+    }
+
+    pub(super) fn call_answered(&mut self, operation: &Operation, result: &Result<Answer, Error>) {
+        self.data.calls_open -= 1;
+        if let Err(what) = self.data.atomic.answered(&command_of(operation), result) {
+            self.fail(atomic::NAME, what);
+        }
+        let is_increment =
+            matches!(operation, Operation::Write { write, .. } if matches!(write.action, Action::Increment(..)));
+        if let Err(error) = result
+            && error.kind() == ErrorKind::Invalid
+            && !is_increment
+            && self.plan.members.older == 0
+        {
+            self.fail("who keeps to the rules is not told otherwise", format!("{operation:?} failed: {error}"));
+        }
+    }
+}

@@ -1,0 +1,270 @@
+//! The clients' scans, watches, transactions, counters and keys with deadlines.
+//!
+//! They go through the ordinary clients' routers and sessions, but are not in the history. The judges compare them with the
+//! changes that the model has made: [`atomic`], [`Spread`], [`scan`](crate::invariants::data::scan), [`watch`] and [`expiry`]. Writes have keys of their own, in a few hash
+//! tags. Scans and watches also cover the keys of the history.
+//!
+//! *Never produced*: a transaction near its bounds, an overflow, more changes than one answer holds, a watch that runs through a recovery.
+
+mod calls;
+mod scans;
+mod spread;
+mod watches;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+};
+
+use fastrand::Rng;
+use kv_core::{
+    command::Mutation,
+    error::{Error, Outcome},
+    io::{Answer, Operation},
+    range::KeyRange,
+    state::memtable::{FrozenMemtable, Memtable},
+    types::{Key, RequestId},
+    watch::{Ask, EventKind},
+};
+
+use self::{scans::Scanning, watches::Watching};
+use super::{Event, World, chance, clients::record};
+use crate::{
+    invariants::{
+        data::{
+            atomic::{self, Atomic},
+            expiry::{self, Expiry},
+            spread::Spread,
+            watch,
+        },
+        facts::versions::Versions,
+        model::Effect,
+    },
+    simulator::plan::{
+        Plan,
+        storms::{RATE_PPM_MAX, TRUE_RATE_PPM},
+    },
+};
+
+/// Most scans and calls that are under way.
+const OPEN_MAX: usize = 4;
+/// The keys of writes: so many hash tags, with so many keys each. The first key of each tag is mostly a counter.
+pub(crate) const KEYS: (usize, usize) = (6, 4);
+
+/// An event of the data clients.
+#[derive(Debug)]
+pub(crate) enum DataEvent {
+    /// The next operation begins.
+    Work,
+    /// A watch goes on after a pause.
+    Watch(usize),
+    /// A watch sends a request.
+    Ask(RequestId, Box<Ask>),
+}
+
+/// The operations under way, and the judges.
+#[derive(Debug)]
+pub(crate) struct DataClients {
+    rng: Rng,
+    /// The number of the last scan or call.
+    pub(crate) last: u64,
+    pub(crate) calls_open: usize,
+    pub(crate) scans: BTreeMap<u64, Scanning>,
+    pub(crate) watches: Vec<Watching>,
+    /// For each request of a watch: the watch, and its number there.
+    asked: BTreeMap<RequestId, (usize, u64)>,
+    /// The changes as the shards have applied them, which watches tell.
+    pub(crate) versions: Versions,
+    atomic: Atomic,
+    pub(crate) spread: Spread,
+    /// The number of transactions over shards that callers have heard to be committed.
+    pub(crate) commits: u64,
+    expiry: Expiry,
+    /// The tables that nodes have frozen, as long as something holds them.
+    tables: Vec<Weak<Memtable>>,
+    /// Decided entries were lost, so only the model judges.
+    is_after_loss: bool,
+    /// Whether calls may keep or remove deadlines. In a cluster with older builds they would only be refused.
+    keeps_deadlines: bool,
+}
+
+impl DataClients {
+    pub(crate) fn new(plan: &Plan) -> Self {
+        Self {
+            rng: plan.stream("data clients"),
+            last: 0,
+            calls_open: 0,
+            scans: BTreeMap::new(),
+            watches: Vec::new(),
+            asked: BTreeMap::new(),
+            versions: Versions::default(),
+            atomic: Atomic::default(),
+            spread: Spread::default(),
+            commits: 0,
+            expiry: Expiry::default(),
+            tables: Vec::new(),
+            is_after_loss: false,
+            keeps_deadlines: plan.members.older == 0 && plan.members.newest() >= kv_core::level::Level::GENERATIONS,
+        }
+    }
+
+    /// The cluster has lost decided entries.
+    pub(crate) fn forget(&mut self) {
+        self.is_after_loss = true;
+    }
+
+    /// A node has frozen a table for a checkpoint.
+    pub(crate) fn frozen(&mut self, table: &FrozenMemtable) {
+        self.tables.retain(|table| table.strong_count() > 0);
+        self.tables.push(Arc::downgrade(table));
+    }
+
+    /// A node's clock jumps forward.
+    pub(crate) fn clock_jumped(&mut self, micros: u64) {
+        self.expiry.jumped(micros);
+    }
+
+    fn key_in(&mut self, tag: usize) -> Key {
+        key(tag, self.rng.usize(..KEYS.1))
+    }
+
+    fn range(&mut self) -> KeyRange {
+        let tag = self.rng.usize(..KEYS.0);
+        let bound = |rng: &mut Rng| format!("k{}", rng.u32(..30)).into();
+        match self.rng.u32(..8) {
+            0 => KeyRange::key(&self.key_in(tag)),
+            1 => KeyRange::prefix(format!("{{t{tag}}}").as_bytes()),
+            2 => KeyRange::prefix(b"{"),
+            3 => KeyRange { from: bound(&mut self.rng), to: None },
+            4 => KeyRange { from: "k".into(), to: Some(bound(&mut self.rng)) },
+            _ => KeyRange::default(),
+        }
+    }
+}
+
+pub(crate) fn key(tag: usize, number: usize) -> Key {
+    Key::new(format!("{{t{tag}}}{number}")).expect("a short key is a key")
+}
+
+impl World {
+    /// Schedules the first operation and the watches.
+    pub(crate) fn schedule_data(&mut self) {
+        if self.plan.data.operations_per_second > 0 {
+            self.schedule_data_work();
+            (0..self.plan.data.watches).for_each(|_| self.draw_watch());
+        }
+    }
+
+    fn schedule_data_work(&mut self) {
+        let after = chance::exponential(&mut self.data.rng, 1e6 / self.plan.data.operations_per_second as f64);
+        self.queue.push(self.now + 1 + after as u64, Event::Data(DataEvent::Work));
+    }
+
+    pub(crate) fn data_event(&mut self, event: DataEvent) {
+        match event {
+            _ if self.data.is_after_loss => {}
+            DataEvent::Work if self.closing => {}
+            DataEvent::Work => {
+                self.schedule_data_work();
+                self.take_effects();
+                if self.data.calls_open + self.data.scans.len() < OPEN_MAX {
+                    let client = self.data.rng.usize(..self.clients.len());
+                    self.data.last += 1;
+                    if self.data.rng.u32(..4) == 0 { self.begin_scan(client) } else { self.begin_call(client) }
+                }
+            }
+            DataEvent::Watch(number) => self.go_on_watching(number),
+            DataEvent::Ask(id, ask) => self.send_ask(id, *ask),
+        }
+    }
+
+    /// An operation of a scan or a call has its final result.
+    pub(crate) fn data_answered(&mut self, number: u64, operation: &Operation, result: Result<Answer, Error>) {
+        if self.data.is_after_loss {
+            return;
+        }
+        self.take_effects();
+        self.trace.tell(self.now, || format!("data {number} is told {result:?} to {operation:?}"));
+        let told = result
+            .as_ref()
+            .map_or_else(|error| if error.outcome() == Outcome::Unknown { "unknown" } else { "failed" }, |_| "ok");
+        *self.counts.operations.entry((record::asked(operation), told)).or_default() += 1;
+        match operation {
+            Operation::Page { .. } | Operation::GetTtl { .. } => self.scan_answered(number, result),
+            Operation::Transact(transaction) if transaction.is_spread() => self.spread_answered(transaction, &result),
+            _ => self.call_answered(operation, &result),
+        }
+    }
+
+    /// Gives the judges all that was committed since the last call.
+    pub(crate) fn take_effects(&mut self) {
+        let rate_ppm =
+            if self.plan.storms.change_rates() { RATE_PPM_MAX } else { TRUE_RATE_PPM + self.plan.drift_ppm_max };
+        let mut timed = Vec::new();
+        for (at, effect) in self.observer.take_effects() {
+            match effect {
+                Effect::Timed(key, ttl) => timed.push((key, ttl)),
+                Effect::Ran(command, outcome) => match self.data.atomic.ran(&command, outcome) {
+                    Ok(called) => timed
+                        .drain(..)
+                        .for_each(|(key, ttl)| self.data.expiry.timed(key, ttl, called.unwrap_or(at).micros)),
+                    Err(what) => self.fail(atomic::NAME, what),
+                },
+                Effect::Blocked(command, entry) => {
+                    if let Err(what) = self.data.atomic.blocked(&command, entry) {
+                        self.fail(atomic::NAME, what);
+                    }
+                }
+                Effect::Committed(decide, outcome) => match self.data.spread.committed(at, &decide, &outcome) {
+                    Ok((called, transaction)) => {
+                        for Mutation { key, put } in &transaction.mutations {
+                            let ttl = put.as_ref().and_then(|(_, lifetime)| lifetime.ttl());
+                            ttl.into_iter().for_each(|ttl| self.data.expiry.timed(key.clone(), ttl, called.micros));
+                        }
+                    }
+                    Err(what) => self.fail(atomic::NAME, what),
+                },
+                Effect::Freed(lock, change) => {
+                    if let Err(what) = self.data.spread.freed(lock, change.as_ref()) {
+                        self.fail(atomic::NAME, what);
+                    }
+                    change.into_iter().for_each(|change| self.data.versions.add(at, change));
+                }
+                Effect::Changed(change) => {
+                    if let Err(what) = self.data.spread.changed(at, &change) {
+                        self.fail(atomic::NAME, what);
+                    }
+                    if change.kind == EventKind::Expired
+                        && let Err(what) = self.data.expiry.expired(&change.key, at.micros, rate_ppm)
+                    {
+                        self.fail(expiry::NAME, what);
+                    }
+                    self.data.versions.add(at, change);
+                }
+            }
+        }
+    }
+
+    /// In the quiet phase: all keys with deadlines go, all watches hear of every change, and no scan has kept a table.
+    pub(crate) fn end_data(&mut self) {
+        if self.plan.data.operations_per_second == 0 {
+            return;
+        }
+        let limit = self.now + self.plan.quiet_micros_max;
+        self.end_transactions(limit);
+        let limit = self.now + self.plan.quiet_micros_max;
+        let waits =
+            |world: &Self| world.observer.key_with_deadline().map(|key| format!("{key:?} still has a deadline"));
+        self.wait_for(limit, "in quiet, no key outlives its deadline", waits);
+        if !self.data.is_after_loss {
+            self.take_effects();
+            self.wait_for(limit, watch::NAME, Self::untold);
+        }
+        let (tables, limit) = (std::mem::take(&mut self.data.tables), self.now + self.plan.quiet_micros_max);
+        let held = |_: &Self| {
+            let count = tables.iter().filter(|table| table.strong_count() > 0).count();
+            (count > 0).then(|| format!("{count} frozen tables are still in memory"))
+        };
+        self.wait_for(limit, "in quiet, no table outlives its checkpoint", held);
+    }
+}

@@ -1,0 +1,133 @@
+//! Scans, with the merge of production. Each request asks for fewer entries than the merge wants, so that few keys make many
+//! pages. A read of one key with its time to live is judged as a scan of that key.
+
+use kv_core::{
+    error::Error,
+    io::{Answer, Consistency, Operation},
+    range::KeyRange,
+    scan::{Found, Merge, PageRequest, Scan},
+    types::Key,
+};
+
+use super::KEYS;
+use crate::{
+    invariants::data::scan::{self, Scanned},
+    simulator::world::World,
+};
+
+/// A scan under way.
+#[derive(Debug)]
+pub(crate) struct Scanning {
+    client: usize,
+    consistency: Consistency,
+    /// `None` for the read of one key.
+    merge: Option<Merge>,
+    count_max: usize,
+    unanswered: usize,
+    scanned: Scanned,
+}
+
+impl World {
+    pub(super) fn begin_scan(&mut self, client: usize) {
+        let (data, began) = (&mut self.data, self.observer.own_moment());
+        let Some(map) = self.clients[client].router.map() else { return };
+        let consistency = match data.rng.u32(..6) {
+            0 => Consistency::Stale,
+            1 => Consistency::Bounded { age_micros_max: data.rng.u64(10_000..3_000_000) },
+            _ => Consistency::Linearizable,
+        };
+        let tag = data.rng.usize(..KEYS.0);
+        let single = (data.rng.u32(..3) == 0).then(|| data.key_in(tag));
+        let range = single.as_ref().map_or_else(|| data.range(), KeyRange::key);
+        let scan = Scan { range, reverse: data.rng.bool(), keys_only: data.rng.u32(..4) == 0 };
+        let limit = (single.is_none() && data.rng.u32(..3) == 0).then(|| data.rng.u64(..20));
+        let merge = single.is_none().then(|| Merge::new(scan.clone(), limit, map));
+        let began = (consistency == Consistency::Linearizable).then_some(began);
+        let scanned = Scanned { scan, limit, began, found: Vec::new(), is_complete: false };
+        let (number, count_max) = (data.last, [2, 5, 1_000][data.rng.usize(..3)]);
+        data.scans.insert(number, Scanning { client, consistency, merge, count_max, unanswered: 0, scanned });
+        match single {
+            Some(key) => self.ask_for_scan(number, client, Operation::GetTtl { key, consistency }),
+            None => self.go_on_scanning(number),
+        }
+    }
+
+    /// Begins a linearizable scan of a whole range.
+    pub(crate) fn scan_all(&mut self, range: KeyRange) {
+        let (scan, began) = (Scan { range, ..Scan::default() }, Some(self.observer.own_moment()));
+        let merge = Some(Merge::new(scan.clone(), None, &self.membership.map));
+        let scanned = Scanned { scan, limit: None, began, found: Vec::new(), is_complete: false };
+        let consistency = Consistency::Linearizable;
+        self.data.last += 1;
+        let scanning = Scanning { client: 0, consistency, merge, count_max: usize::MAX, unanswered: 0, scanned };
+        self.data.scans.insert(self.data.last, scanning);
+        self.go_on_scanning(self.data.last);
+    }
+
+    /// Begins a linearizable read of one key.
+    pub(super) fn read_key(&mut self, client: usize, key: Key) {
+        let (scan, consistency) = (Scan { range: KeyRange::key(&key), ..Scan::default() }, Consistency::Linearizable);
+        let began = Some(self.observer.own_moment());
+        let scanned = Scanned { scan, limit: None, began, found: Vec::new(), is_complete: false };
+        self.data.last += 1;
+        self.data.scans.insert(
+            self.data.last,
+            Scanning { client, consistency, merge: None, count_max: 1, unanswered: 0, scanned },
+        );
+        self.ask_for_scan(self.data.last, client, Operation::GetTtl { key, consistency });
+    }
+
+    fn ask_for_scan(&mut self, number: u64, client: usize, operation: Operation) {
+        self.open(client, operation, self.now + self.plan.workload.deadline_micros, (None, Some(number)), None);
+    }
+
+    /// Takes pages, until the scan is done or has to ask shards.
+    fn go_on_scanning(&mut self, number: u64) {
+        let Some(scanning) = self.data.scans.get_mut(&number) else { return };
+        let merge = scanning.merge.as_mut().expect("a single read has no pages");
+        let requests = loop {
+            scanning.scanned.found.extend(merge.next_page());
+            if merge.is_done() {
+                return self.end_scan(number, true);
+            }
+            match merge.requests() {
+                requests if requests.is_empty() => {}
+                requests => break requests,
+            }
+        };
+        scanning.unanswered = requests.len();
+        let (client, consistency, count_max) = (scanning.client, scanning.consistency, scanning.count_max);
+        for request in requests {
+            let request = Box::new(PageRequest { count_max: request.count_max.min(count_max), ..request });
+            self.ask_for_scan(number, client, Operation::Page { request, consistency });
+        }
+    }
+
+    pub(super) fn scan_answered(&mut self, number: u64, result: Result<Answer, Error>) {
+        let Some(scanning) = self.data.scans.get_mut(&number) else { return };
+        match (result, &mut scanning.merge) {
+            (Ok(Answer::Page(page)), Some(merge)) => {
+                scanning.unanswered -= 1;
+                match merge.take(*page) {
+                    Err(error) => self.fail(scan::NAME, error.to_string()),
+                    Ok(()) if scanning.unanswered == 0 => self.go_on_scanning(number),
+                    Ok(()) => {}
+                }
+            }
+            (Ok(Answer::GotTtl { entry, ttl_millis }), None) => {
+                let key = Key::new(scanning.scanned.scan.range.from.clone()).expect("the range is a key");
+                scanning.scanned.found.extend(entry.map(|entry| Found { key, entry, ttl_millis }));
+                self.end_scan(number, true);
+            }
+            (Ok(other), _) => self.fail(scan::NAME, format!("a scan is answered with {other:?}")),
+            (Err(_), _) => self.end_scan(number, false),
+        }
+    }
+
+    fn end_scan(&mut self, number: u64, is_complete: bool) {
+        let Some(Scanning { scanned, .. }) = self.data.scans.remove(&number) else { return };
+        if let Err(what) = scan::check(&Scanned { is_complete, ..scanned }, self.data.spread.versions()) {
+            self.fail(scan::NAME, what);
+        }
+    }
+}

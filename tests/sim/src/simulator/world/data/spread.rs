@@ -1,0 +1,107 @@
+//! Transactions over several hash tags. They meet each other, and all other calls, on the same few keys.
+
+use kv_core::{
+    command::{Lifetime, Mutation, Transacted, Transaction},
+    error::{Error, ErrorKind},
+    io::{Answer, Operation},
+    level::Level,
+    types::{META_SHARD, Ttl},
+};
+
+use super::{DataClients, KEYS, key};
+use crate::{
+    invariants::{data::atomic, shards::nothing_left_over},
+    simulator::world::World,
+};
+
+impl DataClients {
+    /// Two to five keys. One in six of such transactions only reads.
+    fn draw_spread(&mut self, ttl_millis_max: u64) -> Transaction {
+        let ttl = Ttl::from_millis(self.rng.u64(1..=ttl_millis_max)).expect("the plan's times are short");
+        let (mut transaction, writes) = (Transaction::default(), self.rng.u32(..6) > 0);
+        let first_tag = self.rng.usize(..KEYS.0);
+        for number in 0..self.rng.usize(2..=5) {
+            let step = if number == 1 { self.rng.usize(1..KEYS.0) } else { number * self.rng.usize(..KEYS.0) };
+            let key = self.key_in((first_tag + step) % KEYS.0);
+            let is_written = transaction.mutations.iter().any(|mutation| mutation.key == key);
+            let writes = writes && !is_written && self.rng.u32(..4) > 0;
+            if self.rng.u32(..4) == 0 {
+                transaction.requirements.push((key.clone(), self.revision_of(&key)));
+            }
+            if !writes || self.rng.bool() {
+                transaction.reads.push(key.clone());
+            }
+            if writes {
+                let put = (self.rng.u32(..5) > 0).then(|| (self.value(number), self.lifetime(ttl, 3)));
+                transaction.mutations.push(Mutation { key, put });
+            }
+        }
+        transaction
+    }
+}
+
+impl World {
+    pub(super) fn begin_spread(&mut self, client: usize) {
+        let transaction = self.data.draw_spread(self.plan.data.ttl_millis_max);
+        self.call_spread(client, transaction, self.now + self.plan.workload.deadline_micros);
+    }
+
+    /// Sends a transaction, unless a like one was sent before.
+    pub(super) fn call_spread(&mut self, client: usize, transaction: Transaction, deadline: u64) {
+        let (at, number) = (self.observer.own_moment(), self.data.last);
+        if self.data.spread.called(&transaction, at) {
+            self.trace.tell(self.now, || format!("c{client} asks data {number}: {transaction:?}"));
+            self.data.calls_open += 1;
+            self.open(client, Operation::Transact(Box::new(transaction)), deadline, (None, Some(number)), None);
+        }
+    }
+
+    pub(crate) fn spread_answered(&mut self, transaction: &Transaction, result: &Result<Answer, Error>) {
+        self.data.calls_open -= 1;
+        if let Err(what) = self.data.spread.answered(transaction, result) {
+            self.fail(atomic::NAME, what);
+        }
+        match result {
+            Ok(Answer::Transacted(told)) if matches!(**told, Transacted::Committed { .. }) => {
+                self.data.commits += 1;
+                // Its locks are not finished yet, and a read must see its writes all the same.
+                if let Some(last) = transaction.mutations.last().filter(|_| !self.closing && self.data.rng.bool()) {
+                    self.read_key(0, last.key.clone());
+                }
+            }
+            Err(error) if error.kind() == ErrorKind::Invalid && self.plan.members.older == 0 => {
+                self.fail("who keeps to the rules is not told otherwise", format!("{transaction:?} failed: {error}"));
+            }
+            _ => {}
+        }
+    }
+
+    /// In the quiet phase: a transaction over all hash tags commits, and then no lock is held or listed.
+    pub(super) fn end_transactions(&mut self, limit: u64) {
+        if self.plan.data.spread_percent == 0 {
+            return;
+        }
+        let left = |world: &Self| world.observer.left_of_a_transaction();
+        self.wait_for(limit, nothing_left_over::NAME, left);
+        let (commits, can_commit) = (self.data.commits, self.observer.level(META_SHARD) >= Some(Level::MEMBERS));
+        while can_commit && !self.data.is_after_loss && self.data.commits == commits && self.failure.is_none() {
+            if self.now >= limit {
+                return self.fail(atomic::NAME, "in quiet, no transaction over shards commits".to_owned());
+            }
+            self.data.last += 1;
+            let put = |tag| Mutation { key: key(tag, 1), put: Some((self.data.value(tag), Lifetime::Forever)) };
+            // The read of a key that is never written makes each try differ.
+            let (reads, mutations) = (vec![key(0, KEYS.1 + self.data.last as usize)], (0..KEYS.0).map(put).collect());
+            self.call_spread(0, Transaction { reads, mutations, ..Transaction::default() }, self.now + 5_000_000);
+            self.run_until(self.now + 1_000_000);
+        }
+        self.wait_for(limit, nothing_left_over::NAME, left);
+        if self.data.is_after_loss {
+            return;
+        }
+        self.take_effects();
+        if let Some(owed) = self.data.spread.owed() {
+            self.fail(atomic::NAME, format!("{owed:?} is committed, and no lock is left to do it"));
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! Watches, with the watcher of production. Their readers stop for a while, and begin again from the token of any event.
+
+use std::collections::BTreeMap;
+
+use kv_core::{
+    error::{Error, ErrorKind},
+    io::{Answer, Operation, Request},
+    range::KeyRange,
+    ring,
+    shard_map::CheckedMap,
+    types::{ClusterId, Key, NodeId, RequestId, Revision, Time},
+    watch::{Ask, Changes, News, Start, WatchToken, Watcher},
+};
+use kv_judge::history::Moment;
+
+use super::DataEvent;
+use crate::{
+    invariants::{
+        data::watch::{self, Watched},
+        facts::versions::Version,
+    },
+    simulator::world::{Event, World, cluster::requests::WATCHES},
+};
+
+/// A replica is behind if it says that nothing has changed, and lacks a change that is older than so many microseconds.
+const BEHIND_MICROS: u64 = 10_000_000;
+/// So many answers in a row may be behind. A leader that was stopped needs a moment to notice that it leads no more.
+const BEHIND_ANSWERS_MAX: u32 = 3;
+
+/// One watch, over all the times that it begins again.
+#[derive(Debug)]
+pub(crate) struct Watching {
+    client: usize,
+    near: NodeId,
+    range: KeyRange,
+    start: Start,
+    map: Option<CheckedMap>,
+    watcher: Option<Watcher>,
+    /// Its reader takes nothing before this time.
+    paused_until: u64,
+    /// The number of answers in a row that were behind, by the first position of their arc.
+    behind: BTreeMap<u64, u32>,
+    /// The number of times that it has heard that its history is lost.
+    pub(crate) losses: u32,
+    pub(super) judge: Watched,
+}
+
+impl Watching {
+    /// The revision in its last token, if it follows one shard.
+    pub(crate) fn place(&self) -> Option<Revision> {
+        if let Start::After(token) = &self.start { token.first_place().0 } else { None }
+    }
+}
+
+impl World {
+    pub(super) fn draw_watch(&mut self) {
+        let (range, is_initial) = (self.data.range(), self.data.rng.bool());
+        self.add_watch(range, is_initial, self.plan.faults_micros / 4);
+    }
+
+    /// Adds a watch that begins within so many microseconds.
+    pub(crate) fn add_watch(&mut self, range: KeyRange, is_initial: bool, micros_max: u64) {
+        let data = &mut self.data;
+        let number = data.watches.len();
+        data.watches.push(Watching {
+            client: number % self.clients.len(),
+            near: NodeId(data.rng.u64(1..=self.plan.nodes)),
+            start: if is_initial { Start::Initial } else { Start::Now },
+            map: None,
+            watcher: None,
+            paused_until: 0,
+            behind: BTreeMap::new(),
+            losses: 0,
+            judge: Watched::new(range.clone(), is_initial, self.observer.moment()),
+            range,
+        });
+        let after = data.rng.u64(..=micros_max);
+        self.pause_watch(number, after);
+    }
+
+    pub(crate) fn pause_watch(&mut self, number: usize, micros: u64) {
+        self.data.watches[number].paused_until = self.now + micros;
+        self.queue.push(self.now + micros, Event::Data(DataEvent::Watch(number)));
+    }
+
+    /// Sends the requests that a watch has, unless its reader has stopped.
+    pub(super) fn go_on_watching(&mut self, number: usize) {
+        let watching = &mut self.data.watches[number];
+        let client = watching.client;
+        let newest = self.clients[client].router.map();
+        if let Some(map) = newest.filter(|map| watching.map.as_ref().is_none_or(|own| own.map() != *map)) {
+            watching.map = CheckedMap::new(map.clone()).ok().or(watching.map.take());
+        }
+        if self.now < watching.paused_until {
+            return;
+        }
+        let Some(map) = &watching.map else {
+            self.ask_for_map(client);
+            return self.pause_watch(number, 200_000);
+        };
+        let Some(watcher) = &mut watching.watcher else {
+            let watcher = Watcher::new(watching.range.clone(), watching.start.clone(), false, ClusterId(1), map);
+            let news = watching.watcher.insert(watcher.expect("range and token are the watch's own")).started();
+            return self.tell_watch(number, news);
+        };
+        for ask in watcher.asks(map, watching.near) {
+            self.data.last += 1;
+            let id = RequestId(WATCHES | self.data.last);
+            self.data.asked.insert(id, (number, ask.id));
+            self.queue.push(self.now + ask.pause_micros, Event::Data(DataEvent::Ask(id, Box::new(ask))));
+        }
+    }
+
+    pub(super) fn send_ask(&mut self, id: RequestId, ask: Ask) {
+        let Some((number, _)) = self.data.asked.get(&id) else { return };
+        let client = self.data.watches[*number].client;
+        let Some(node) = (ask.node.0 as usize).checked_sub(1) else {
+            return self.watch_answered(id, Err(Error::not_applied(ErrorKind::NoQuorum, "the map names no node")));
+        };
+        self.trace.tell(self.now, || format!("watch {number} asks {id}: {ask:?}"));
+        let operation = Operation::Changes(Box::new(ask.request));
+        let request = Request { id, shard: ask.shard, epoch: None, deadline: Time(0), operation };
+        self.queue.push(self.now + ask.deadline_micros + 1_000_000, Event::NoAnswer { client, request: id });
+        self.send_request(client, node, request, ask.deadline_micros);
+    }
+
+    /// A request of a watch has its result. Later results of the same request are ignored.
+    pub(crate) fn watch_answered(&mut self, request: RequestId, result: Result<Answer, Error>) {
+        let Some((number, id)) = self.data.asked.remove(&request).filter(|_| !self.data.is_after_loss) else { return };
+        self.take_effects();
+        *self.counts.operations.entry(("changes", if result.is_ok() { "ok" } else { "failed" })).or_default() += 1;
+        let result = match result {
+            Ok(Answer::Changes(changes)) => Ok(changes.map(|changes| *changes)),
+            Ok(other) => return self.fail(watch::NAME, format!("a watch is answered with {other:?}")),
+            Err(error) => Err(error),
+        };
+        match &result {
+            Ok(Some(changes)) => self.judge_silence(number, changes),
+            _ => self.ask_for_map(self.data.watches[number].client),
+        }
+        let watching = &mut self.data.watches[number];
+        let (Some(watcher), Some(map)) = (&mut watching.watcher, &watching.map) else { return };
+        match watcher.answered(id, result, map, Time(self.now)) {
+            Ok(mut news) => {
+                news.extend(watcher.progress());
+                self.tell_watch(number, news);
+            }
+            Err(error) if error.kind() != ErrorKind::NoQuorum => self.fail(watch::NAME, error.to_string()),
+            Err(_) => self.restart_watch(number),
+        }
+    }
+
+    /// A replica that is cut off must say so, and not that nothing has changed.
+    fn judge_silence(&mut self, number: usize, changes: &Changes) {
+        let watching = &mut self.data.watches[number];
+        let is_missed = |(key, versions): (&Key, &[Version])| {
+            let next = versions.iter().rev().take_while(|version| version.change.revision > changes.revision).last();
+            changes.arc.contains(ring::position(key.as_bytes()))
+                && next.is_some_and(|next| next.at.micros + BEHIND_MICROS < self.now)
+        };
+        let is_silent = changes.changes.is_empty() && changes.listed.is_empty() && changes.unlisted.is_none();
+        let is_behind = is_silent && self.data.versions.within(&watching.range).any(is_missed);
+        let count = watching.behind.entry(changes.arc.first.0).or_default();
+        *count = if is_behind { *count + 1 } else { 0 };
+        if *count > BEHIND_ANSWERS_MAX {
+            self.fail(
+                "a watch hears of a change or of an error",
+                format!("watch {number} is told again and again {changes:?}"),
+            );
+        }
+    }
+
+    /// Gives news to the reader, which may break off in the middle.
+    fn tell_watch(&mut self, number: usize, news: Vec<(News, WatchToken)>) {
+        let percent = if self.quiet || news.is_empty() { 0 } else { self.plan.data.interrupted_percent };
+        let is_interrupted = self.data.rng.u32(..100) < percent;
+        let breaks_off = is_interrupted && self.data.rng.bool();
+        for (news, token) in news {
+            self.trace.tell(self.now, || format!("watch {number} is told {news:?} with {token:?}"));
+            let now = self.observer.own_moment();
+            match self.read_news(number, &news, token, (breaks_off, now)) {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(what) => return self.fail(watch::NAME, format!("watch {number}: {what}")),
+            }
+        }
+        if breaks_off {
+            self.restart_watch(number);
+        } else if is_interrupted {
+            let micros = self.data.rng.u64(..self.plan.data.pause_micros_max.max(1));
+            self.pause_watch(number, micros);
+        } else {
+            self.go_on_watching(number);
+        }
+    }
+
+    /// Returns whether the reader has taken all of it.
+    fn read_news(
+        &mut self,
+        number: usize,
+        news: &News,
+        token: WatchToken,
+        (may_break_off, now): (bool, Moment),
+    ) -> Result<bool, String> {
+        let (watching, versions) = (&mut self.data.watches[number], &self.data.versions);
+        match news {
+            News::Started => watching.judge.started(now),
+            News::HistoryLost => {
+                watching.losses += 1;
+                watching.judge.history_lost(now);
+            }
+            News::Synced => watching.judge.synced(versions)?,
+            News::Events(events) => {
+                for event in events {
+                    watching.judge.told(event, versions)?;
+                    let Start::After(before) = &mut watching.start else {
+                        return Err("an event before the start".to_owned());
+                    };
+                    before.pass(event);
+                    if may_break_off && self.data.rng.bool() {
+                        return Ok(false);
+                    }
+                }
+            }
+        }
+        watching.start = Start::After(WatchToken::decode(&token.encode()).map_err(|error| error.to_string())?);
+        Ok(true)
+    }
+
+    /// Begins a watch again from its last token, as after the restart of its client.
+    pub(crate) fn restart_watch(&mut self, number: usize) {
+        self.data.watches[number].watcher = None;
+        self.data.asked.retain(|_, (watch, _)| *watch != number);
+        let micros = self.data.rng.u64(1_000..500_000);
+        self.pause_watch(number, micros);
+    }
+
+    /// Describes a change that a watch has not heard of.
+    pub(crate) fn untold(&self) -> Option<String> {
+        let lacking = |watching: &Watching| watching.judge.lacking(&self.data.versions, self.observer.moment());
+        self.data
+            .watches
+            .iter()
+            .enumerate()
+            .find_map(|(number, watching)| Some(format!("watch {number}: {}", lacking(watching)?)))
+    }
+}

@@ -1,0 +1,427 @@
+//! Leaders that do not hear that they are deposed, while callers at the same node go on reading.
+//!
+//! A leader that is cut off answers no read. A leader that hears its peers learns of a newer term from the first
+//! message that arrives. Proofs of leadership are needed for the case in between: the voters answer, but the messages
+//! that would tell the leader of the newer term are lost or late. Here the network produces that case. For a while it
+//! drops Raft messages to the leader of a shard whose term is newer than the leader's own, or holds them back until the
+//! end; all others pass. Meanwhile the leadership moves to another replica, by a transfer or because the leader's
+//! messages to its followers are lost, or it does not move at all. In some of these periods the messages that prove the
+//! leadership are also late or lost, each on its own.
+//!
+//! Runs with read leases have three further ways, in which the leader's lease or a voter's promise matters: see [`How`].
+//!
+//! Two direct callers ([`crate::simulator::world::clients::direct_callers`]) use the shard all the while. One reads a key again and
+//! again at the old leader; the other writes it at the leader of the newest term.
+//!
+//! A real network may lose or delay any single message, since the transport chooses how to cut messages into envelopes.
+//!
+//! *Never produced*: a leader that stays unaware for longer than raft lets a leader without a majority continue;
+//! messages that are lost for any part of their content but the term; such a period in the meta shard, whose state is
+//! not read by keys.
+
+use fastrand::Rng;
+use kv_core::{
+    error::{ErrorKind, Outcome},
+    io::Operation,
+    message::{PeerMessage, RaftMessageKind},
+    node::Role,
+    types::{Key, NodeId, ShardId, Term},
+};
+use kv_judge::history;
+
+use crate::simulator::{
+    plan::Plan,
+    world::{Event, World},
+};
+
+/// The most reads that are under way at once.
+const READS_MAX: usize = 8;
+
+/// A leader is asked to transfer its leadership at most so many microseconds after the period began.
+const HAND_OVER_AFTER_MICROS_MAX: u64 = 100_000;
+
+/// An event in a period in which a leader is unaware.
+#[derive(Debug)]
+pub(crate) enum Unaware {
+    /// A leader is chosen, and its period begins.
+    Begins,
+    /// The leader is asked to transfer its leadership; reads may be under way by then.
+    HandsOver {
+        /// The number of the period.
+        number: u64,
+    },
+    /// The other replicas' nodes are killed, and started again at once.
+    Restarts {
+        /// The number of the period.
+        number: u64,
+    },
+    /// The direct callers send their next requests.
+    Goes {
+        /// The number of the period.
+        number: u64,
+    },
+}
+
+/// The way in which the leader is deposed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum How {
+    /// It is asked to transfer its leadership, and does not hear of the election.
+    HandsOver,
+    /// Its messages to its followers are lost.
+    FallsSilent,
+    /// It is not deposed, but most of the answers that would prove its leadership are lost.
+    Unanswered,
+    /// As [`How::FallsSilent`], and later its questions for a proof of leadership are lost too.
+    IsCutOff,
+    /// The other replicas forget their promises in a restart, and hear nothing of the leader from then on.
+    VotersRestart,
+    /// As [`How::HandsOver`], but its order to campaign arrives after it has given the hand-over up.
+    HandsOverLate,
+}
+
+/// One of these is drawn, with equal chances.
+const HOWS: [How; 5] = [How::HandsOver, How::HandsOver, How::FallsSilent, How::Unanswered, How::Unanswered];
+/// Those of runs with read leases.
+const HOWS_WITH_LEASES: [How; 7] = [
+    How::HandsOver,
+    How::FallsSilent,
+    How::Unanswered,
+    How::IsCutOff,
+    How::IsCutOff,
+    How::VotersRestart,
+    How::HandsOverLate,
+];
+
+/// A period in which one leader is unaware.
+#[derive(Debug)]
+struct Spell {
+    number: u64,
+    /// Draws all random choices of this period.
+    rng: Rng,
+    shard: ShardId,
+    node: usize,
+    term: Term,
+    key: Key,
+    how: How,
+    until: u64,
+    /// From then on no message of the leader reaches the others.
+    cut_off_at: u64,
+    /// The delay of an order to campaign, in microseconds.
+    order_late_micros: u64,
+    /// Whether the messages that the leader must not hear arrive when the period ends; otherwise they are lost.
+    is_held: bool,
+    /// The longest delay of the leader's questions for a proof of leadership, in microseconds.
+    questions_late_micros: u64,
+    /// The longest delay of the answers to them, in microseconds.
+    answers_late_micros: u64,
+    /// Percentage of these answers that are lost.
+    answers_lost_percent: u32,
+    /// The time between two steps of the direct callers, in microseconds.
+    period: u64,
+    /// The number of reads that are under way.
+    reads: usize,
+    /// Whether a write is under way. There is one at a time, so that few have an unknown outcome.
+    writes: bool,
+    /// Whether another node was seen to lead while this one still did.
+    is_deposed: bool,
+}
+
+/// The fate of a message.
+enum Turn {
+    AsItWas,
+    Lost,
+    At(u64),
+}
+
+/// Draws the periods, and holds those that have begun.
+#[derive(Debug)]
+pub(crate) struct UnawareMaker {
+    rng: Rng,
+    /// How many periods begin in a simulated minute, on average; 0 for none.
+    often: f64,
+    /// The number of periods drawn so far.
+    drawn: u64,
+    spells: Vec<Spell>,
+}
+
+impl UnawareMaker {
+    pub(crate) fn new(plan: &Plan) -> Self {
+        Self { rng: plan.stream("unaware"), often: plan.unaware.often, drawn: 0, spells: Vec::new() }
+    }
+
+    fn spell(&mut self, number: u64) -> Option<&mut Spell> {
+        self.spells.iter_mut().find(|spell| spell.number == number)
+    }
+}
+
+impl Spell {
+    /// Decides the fate of a message that is sent now. `heard` is the leader's present term, if its process runs.
+    fn turn(&mut self, now: u64, from: usize, to: usize, message: &PeerMessage, heard: Option<Term>) -> Turn {
+        let late =
+            |rng: &mut Rng, most: u64| if most == 0 { Turn::AsItWas } else { Turn::At(now + rng.u64(most / 2..=most)) };
+        match message {
+            PeerMessage::Raft { shard, message } if *shard == self.shard => {
+                let is_news = to == self.node && heard.is_some_and(|heard| message.term > heard);
+                let is_silent = matches!(self.how, How::FallsSilent | How::IsCutOff) || now >= self.cut_off_at;
+                let is_silenced = from == self.node && is_silent;
+                let is_order = from == self.node && message.kind == RaftMessageKind::TimeoutNow;
+                match () {
+                    () if is_order && self.order_late_micros > 0 => Turn::At(now + self.order_late_micros),
+                    () if is_silenced && message.term <= self.term => Turn::Lost,
+                    () if is_news && self.how != How::Unanswered && self.is_held => Turn::At(self.until),
+                    () if is_news && self.how != How::Unanswered => Turn::Lost,
+                    () => Turn::AsItWas,
+                }
+            }
+            PeerMessage::LeadershipAsk { .. } if from == self.node && now >= self.cut_off_at => Turn::Lost,
+            PeerMessage::LeadershipAsk { .. } if from == self.node => late(&mut self.rng, self.questions_late_micros),
+            PeerMessage::LeadershipAnswer { .. } if to == self.node => {
+                if self.rng.u32(..100) < self.answers_lost_percent {
+                    return Turn::Lost;
+                }
+                late(&mut self.rng, self.answers_late_micros)
+            }
+            _ => Turn::AsItWas,
+        }
+    }
+}
+
+impl World {
+    /// Schedules the next period, if the plan has any.
+    pub(crate) fn schedule_unaware(&mut self) {
+        let UnawareMaker { rng, often, .. } = &mut self.unaware;
+        self.queue.push_by_chance(self.now, rng, *often, Event::Unaware(Unaware::Begins));
+    }
+
+    pub(crate) fn unaware_event(&mut self, unaware: &Unaware) {
+        if self.quiet {
+            return self.unaware.spells.clear();
+        }
+        match unaware {
+            Unaware::Begins => {
+                self.unaware.drawn += 1;
+                self.counts.unaware_drawn = self.unaware.drawn;
+                // A generator of its own for each period, so that the next period is the same whatever happens in this
+                // one.
+                let rng = Rng::with_seed(self.unaware.rng.u64(..));
+                if self.plan.unaware.kept.keeps(self.unaware.drawn) {
+                    self.begin_spell(rng);
+                }
+                self.schedule_unaware();
+            }
+            Unaware::HandsOver { number } => self.hand_over_unheard(*number),
+            Unaware::Restarts { number } => self.restart_voters(*number),
+            Unaware::Goes { number } => self.go_on_with_spell(*number),
+        }
+    }
+
+    fn begin_spell(&mut self, mut rng: Rng) {
+        let shard = ShardId(rng.u64(1..=self.plan.shards));
+        let Some((node, term)) = self.newest_leader(shard) else { return };
+        let keys = self.keys.in_shard(shard);
+        let number = self.unaware.drawn;
+        let election_micros = self.plan.election_micros();
+        let hows: &[How] = if self.plan.settings.read_lease { &HOWS_WITH_LEASES } else { &HOWS };
+        let how = hows[rng.usize(..hows.len())];
+        let late = |rng: &mut Rng| [0, 5_000, 50_000, election_micros][rng.usize(..4)];
+        let hands_over_after = if rng.bool() { rng.u64(..HAND_OVER_AFTER_MICROS_MAX) } else { 0 };
+        let lost = if how == How::Unanswered { [80, 100, 100] } else { [0, 0, 30] };
+        let cut_off_at = match how {
+            How::IsCutOff => self.now + rng.u64(..election_micros * 3 / 2),
+            How::VotersRestart => self.now + HAND_OVER_AFTER_MICROS_MAX + rng.u64(..election_micros),
+            _ => u64::MAX,
+        };
+        let order_late_micros =
+            if how == How::HandsOverLate { rng.u64(election_micros..2 * election_micros) } else { 0 };
+        let spell = Spell {
+            number,
+            shard,
+            node,
+            term,
+            key: keys[rng.usize(..keys.len())].clone(),
+            how,
+            until: self.now + rng.u64(election_micros..=5 * election_micros),
+            cut_off_at,
+            order_late_micros,
+            is_held: rng.bool(),
+            questions_late_micros: late(&mut rng),
+            answers_late_micros: late(&mut rng),
+            answers_lost_percent: lost[rng.usize(..3)],
+            period: rng.u64(2_000..40_000),
+            reads: 0,
+            writes: false,
+            is_deposed: false,
+            rng,
+        };
+        self.counts.unaware += 1;
+        self.trace.tell(self.now, || format!("UNAWARE {spell:?}"));
+        self.trace.mark(self.now, Some(node), || format!("unaware {number}: {how:?}, the leader of s{shard}"));
+        self.unaware.spells.push(spell);
+        self.go_on_with_spell(number);
+        match how {
+            How::HandsOver | How::HandsOverLate => {
+                self.queue.push(self.now + hands_over_after, Event::Unaware(Unaware::HandsOver { number }));
+            }
+            How::VotersRestart => self.queue.push(cut_off_at, Event::Unaware(Unaware::Restarts { number })),
+            _ => {}
+        }
+    }
+
+    fn restart_voters(&mut self, number: u64) {
+        let Some(&mut Spell { node, shard, .. }) = self.unaware.spell(number) else { return };
+        for other in (0..self.machines.len()).filter(|other| *other != node) {
+            if self.machines[other].shard_status(shard).is_some() {
+                self.stop(other, false, "is killed while it may have promised");
+                self.schedule_start(other, 0);
+            }
+        }
+    }
+
+    /// Asks the leader to transfer its leadership to another replica.
+    fn hand_over_unheard(&mut self, number: u64) {
+        let Some(spell) = self.unaware.spells.iter_mut().find(|spell| spell.number == number) else { return };
+        let (node, shard, random) = (spell.node, spell.shard, spell.rng.usize(..));
+        let stands = |other: &usize| *other != node && self.machines[*other].shard_status(shard).is_some();
+        let others: Vec<usize> = (0..self.machines.len()).filter(stands).collect();
+        if !others.is_empty() {
+            self.ask_for_transfer(node, shard, NodeId(others[random % others.len()] as u64 + 1));
+        }
+    }
+
+    /// The leader of a shard in the newest term.
+    fn newest_leader(&self, shard: ShardId) -> Option<(usize, Term)> {
+        let statuses = self.machines.iter().map(|machine| machine.shard_status(shard));
+        let leaders = statuses.enumerate().filter_map(|(node, status)| {
+            status.filter(|status| status.role == Role::Leader).map(|status| (node, status.term))
+        });
+        leaders.max_by_key(|(_, term)| *term)
+    }
+
+    /// Lets the direct callers send their next requests. The period ends when its time is over or the node no longer
+    /// leads.
+    fn go_on_with_spell(&mut self, number: u64) {
+        let Some(spell) = self.unaware.spell(number) else { return };
+        let (shard, node, key, period) = (spell.shard, spell.node, spell.key.clone(), spell.period);
+        let (reads, until, term) = (spell.reads < READS_MAX, spell.until, spell.term);
+        let is_left_alone = spell.how == How::Unanswered;
+        let status = self.machines[node].shard_status(shard);
+        let leads = status.is_some_and(|status| status.role == Role::Leader && status.term == term);
+        if !leads || self.now >= until {
+            return self.end_spell(number);
+        }
+        if reads {
+            self.unaware.spell(number).expect("it goes on").reads += 1;
+            self.read_directly(node, shard, key.clone(), number);
+        }
+        let newest = self.newest_leader(shard).filter(|(other, _)| *other != node || is_left_alone);
+        if let Some((other, _)) = newest {
+            let spell = self.unaware.spell(number).expect("it goes on");
+            self.counts.unaware_deposed += u64::from(other != node && !spell.is_deposed);
+            spell.is_deposed |= other != node;
+            if !spell.writes {
+                spell.writes = true;
+                self.write_directly(other, shard, key, number);
+            }
+        }
+        self.queue.push((self.now + period).min(until), Event::Unaware(Unaware::Goes { number }));
+    }
+
+    fn end_spell(&mut self, number: u64) {
+        let Some(place) = self.unaware.spells.iter().position(|spell| spell.number == number) else { return };
+        let spell = self.unaware.spells.remove(place);
+        if spell.writes {
+            // The node that was asked may be gone, so the outcome of the write is unknown.
+            let unknown =
+                history::Answer::Failed { kind: ErrorKind::Timeout, outcome: Outcome::Unknown, current: None };
+            self.keys.written(&spell.key, &unknown);
+        }
+    }
+
+    /// Notes that a direct caller got an answer.
+    pub(crate) fn answered_in_spell(&mut self, number: u64, operation: &Operation, told: &history::Answer) {
+        let Some(spell) = self.unaware.spell(number) else { return };
+        match operation {
+            Operation::Write { write, .. } => {
+                spell.writes = false;
+                self.keys.written(&write.key, told);
+            }
+            _ => spell.reads -= 1,
+        }
+    }
+
+    /// Removes the messages that a leader must not hear, or that its followers must not hear, and schedules those that
+    /// are only delayed.
+    pub(crate) fn keep_unaware(&mut self, from: usize, to: usize, messages: &mut Vec<PeerMessage>) {
+        if self.unaware.spells.is_empty() || self.quiet {
+            return;
+        }
+        let mut later = Vec::new();
+        let (now, machines) = (self.now, &self.machines);
+        for spell in self.unaware.spells.iter_mut().filter(|spell| spell.node == from || spell.node == to) {
+            let heard = machines[spell.node].shard_status(spell.shard).map(|status| status.term);
+            messages.retain(|message| match spell.turn(now, from, to, message, heard) {
+                Turn::AsItWas => true,
+                Turn::Lost => false,
+                Turn::At(at) => {
+                    later.push((at, message.clone()));
+                    false
+                }
+            });
+        }
+        let connection = if later.is_empty() { None } else { self.connection(from, to) };
+        for (at, message) in later {
+            let at = at + self.plan.links.delay_micros_min;
+            if self.network.is_open(from, to) {
+                let (build, connection) = (self.machines[to].build, connection.clone());
+                self.queue.push(at, Event::Envelope { from, to, build, messages: vec![message], connection });
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_core::points::Point;
+
+    use crate::simulator::{
+        plan::{Options, Plan, storms::Storm},
+        report::{Report, trace::Trace},
+        run,
+    };
+
+    #[test]
+    fn leaders_are_deposed_without_hearing_of_it_and_no_read_is_old() {
+        let mut plan = Plan::draw(1, Options { sim_secs: Some(20), light: true });
+        plan.unaware.often = 60.0;
+        let (report, _) = run(plan, Trace::new(None));
+        assert!(report.failure.is_none(), "{:?}", report.failure);
+        let counts = &report.counts;
+        assert!(counts.unaware >= 10 && counts.unaware_deposed >= 3, "{} {}", counts.unaware, counts.unaware_deposed);
+        assert!(counts.operations[&("get", "ok")] > 0 && counts.operations[&("get", "failed")] > 0);
+    }
+
+    fn with_leases(seed: u64, clock_rate_storms: f64) -> Report {
+        let mut plan = Plan::draw(seed, Options::default());
+        plan.aim_at_leases();
+        plan.storms.often[Storm::ClockRate as usize] = clock_rate_storms;
+        plan.storms.lasts_micros = 8_000_000;
+        run(plan, Trace::new(None)).0
+    }
+
+    #[test]
+    fn leases_give_no_old_read_while_clocks_keep_their_bound() {
+        let reports: Vec<Report> = (1..=6).map(|seed| with_leases(seed, 0.0)).collect();
+        for report in &reports {
+            assert!(report.failure.is_none(), "seed {}: {:?}", report.plan.seed, report.failure);
+        }
+        for point in [Point::ReadByLease, Point::LeaseRenewed, Point::LeaseGivenUp, Point::ElectionHeldByAPromise] {
+            assert!(reports.iter().any(|report| report.points.of(point) > 0), "{point:?}");
+        }
+    }
+
+    #[test]
+    fn leases_give_old_reads_where_one_clock_runs_four_times_as_fast_as_another() {
+        let failure = (1..=40).find_map(|seed| with_leases(seed, 120.0).failure).expect("a judge finds it");
+        assert!(failure.to_string().contains("revisions does not hold"), "{failure}");
+    }
+}

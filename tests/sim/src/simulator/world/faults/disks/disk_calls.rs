@@ -1,0 +1,121 @@
+//! More faults of disks than [`crate::simulator::world::faults::injector`] has, drawn from a random stream of their own: calls that
+//! fail or stall, damage while a node runs, logs that are damaged in many places at once, and lost files.
+//!
+//! Each seed leaves out each kind two times in three. The atlas decides which disks may be damaged. A stalled disk
+//! answers no call for 10 to 30 seconds, neither for the log nor for checkpoints.
+//!
+//! *Never produced*: the cases that [`super::rot`] lists; a disk that stays slow or fails again and again for longer
+//! than a run.
+
+use fastrand::Rng;
+
+use super::rot::{ANY_REPLICA, damage_log_badly};
+use crate::{
+    disk::SimDisk,
+    simulator::{
+        plan::{
+            Plan,
+            disk_faults::{DiskFault, KINDS},
+        },
+        world::{Event, World, chance},
+    },
+};
+
+/// Draws these faults.
+#[derive(Debug)]
+pub struct DiskInjector {
+    rng: Rng,
+    kinds: Vec<((DiskFault, &'static str), f64)>,
+    /// An older state of each node's disk, from which damaged logs get sectors.
+    older: Vec<Option<SimDisk>>,
+}
+
+impl DiskInjector {
+    /// The faults of a plan; none if the plan has no other faults.
+    #[must_use]
+    pub fn new(plan: &Plan) -> Self {
+        let mut rng = plan.stream("disk faults");
+        let mut kinds = KINDS.to_vec();
+        kinds.retain(|_| rng.u8(..3) == 0 && plan.faults.happen());
+        for (_, _, often) in &mut kinds {
+            *often *= 0.3 + 1.4 * rng.f64();
+        }
+        let kinds = kinds.into_iter().map(|(kind, name, often)| ((kind, name), often)).collect();
+        Self { rng, kinds, older: (0..plan.machines()).map(|_| None).collect() }
+    }
+
+    fn draw(&mut self) -> Option<(u64, (DiskFault, &'static str))> {
+        chance::next_of(&mut self.rng, &self.kinds)
+    }
+}
+
+impl World {
+    /// Schedules the next of these faults, if the plan has any.
+    pub(crate) fn schedule_disk_fault(&mut self) {
+        if let Some((after, (kind, name))) = self.disk_injector.draw() {
+            self.queue.push(self.now + after, Event::DiskFault { kind, name });
+        }
+    }
+
+    /// Injects a fault, and schedules the next.
+    pub(crate) fn inject_disk_fault(&mut self, kind: DiskFault, name: &'static str) {
+        let node = self.disk_injector.rng.usize(..self.machines.len());
+        *self.counts.disk_faults.entry(name).or_default() += 1;
+        self.trace.tell(self.now, || format!("FAULT {kind:?} (node {})", node + 1));
+        // During the founding the fault would count as damage to members that have no data yet.
+        let is_founded = self.all_are_founded();
+        let shards = self.shards();
+        self.atlas();
+        let rng = &mut self.disk_injector.rng;
+        let machine = &mut self.machines[node];
+        let start = machine.start;
+        match kind {
+            DiskFault::Stalled => machine.stalled_until = self.now + rng.u64(10_000_000..=30_000_000),
+            DiskFault::FailedWrite => machine.disk.fail_next_write(),
+            DiskFault::FailedRead if rng.bool() => {
+                self.stop(node, false, "killed before a read fails");
+                self.machines[node].disk.fail_next_read();
+                let after = self.restart_delay();
+                self.schedule_start(node, after);
+            }
+            // Unreadable data counts as damaged, and the next read may be of any file.
+            DiskFault::FailedRead => {
+                if is_founded && self.injector.atlas.admits_all_files(node, start) {
+                    // The node may still have replicas that their groups have removed. No majority needs them.
+                    for shard in shards.into_iter().filter(|shard| machine.shard_status(*shard).is_some()) {
+                        self.injector.atlas.admits_files(node, shard, start);
+                    }
+                    machine.disk.fail_next_read();
+                }
+            }
+            DiskFault::TreeLost => machine.store.lose(),
+            DiskFault::TreeFails => machine.store.fail_read_after(rng.u64(..20)),
+            DiskFault::RotRunning => {
+                let what = self.damage_file(node, ANY_REPLICA, true);
+                self.trace.tell(self.now, || format!("rot on running node {}: {what:?}", node + 1));
+            }
+            DiskFault::RotDown => {
+                self.stop(node, true, "crashed before its files rot");
+                for _ in 0..self.disk_injector.rng.u8(1..4) {
+                    let what = self.damage_file(node, ANY_REPLICA, true);
+                    self.trace.tell(self.now, || format!("rot on node {}: {what:?}", node + 1));
+                }
+                let after = self.restart_delay();
+                self.schedule_start(node, after);
+            }
+            DiskFault::RotBadly => self.rot_log_badly(node),
+        }
+        self.schedule_disk_fault();
+    }
+
+    fn rot_log_badly(&mut self, node: usize) {
+        let older = self.disk_injector.older[node].replace(self.machines[node].disk.fork());
+        if !self.all_are_founded() || !self.atlas().admits_log(node) {
+            return;
+        }
+        self.stop(node, true, "crashed before its log rots");
+        self.rot_log(node, |disk, rng| damage_log_badly(disk, older.as_ref(), rng));
+        let after = self.restart_delay();
+        self.schedule_start(node, after);
+    }
+}

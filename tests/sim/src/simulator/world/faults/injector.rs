@@ -1,0 +1,299 @@
+//! The plain faults of a run: their kinds, their times, and how long they last.
+//!
+//! Fault model. A *crash* is a loss of power. Writes that were not synced are lost, kept or torn sector by sector, as
+//! the simulated disk draws it, and a write under way is cut at any point. A *kill* ends the process only. A *pause*
+//! stops a node's threads, but not its clock. Crashed nodes start again by themselves, as under a supervisor.
+//!
+//! An [`Atlas`] bounds the damage: every shard keeps a majority of whole replicas. A node whose log is damaged may
+//! refuse to start, and then stays down. The key index may be lost or altered on any node at any time, since nothing
+//! durable depends on it. More kinds of disk fault are in [`crate::simulator::world::faults::disks::disk_calls`].
+//!
+//! *Never produced here*: a node that stays down for good though its log is whole; a pause of only one of a node's
+//! threads, or in the middle of a turn ([`crate::simulator::world::faults::storms::stalls`] stops a node between a turn and its
+//! outputs); a partition whose sides change while it lasts ([`crate::simulator::world::faults::storms::links`] has some that flap);
+//! damage that leaves a shard without a majority of whole replicas.
+
+use fastrand::Rng;
+use kv_core::types::{NodeId, ShardId};
+
+use super::atlas::Atlas;
+use crate::simulator::{
+    plan::Plan,
+    world::{World, chance},
+};
+
+/// Draws the faults.
+#[derive(Debug)]
+pub struct Injector {
+    pub(crate) rng: Rng,
+    kinds: Vec<(Kind, f64)>,
+    lasts_micros: u64,
+    pub(crate) atlas: Atlas,
+    /// The number of faults drawn whose time has come.
+    drawn: u64,
+}
+
+/// The kinds of fault, in the order of [`crate::simulator::plan::Faults::kinds`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    /// One node loses its power.
+    Crash,
+    /// All nodes lose their power at once.
+    CrashAll,
+    /// A node loses its power, and once more while it recovers.
+    CrashInRecovery,
+    /// A process is killed.
+    Kill,
+    /// A node's threads stand still.
+    Pause,
+    /// The network splits in two.
+    Partition,
+    /// One side of the network does not hear the other.
+    PartitionOneWay,
+    /// One link loses all messages in one direction.
+    Link,
+    /// A disk is slow.
+    SlowDisk,
+    /// The next sync of a disk fails.
+    FailedSync,
+    /// A disk becomes full.
+    DiskFull,
+    /// A bit flips or a sector is lost in the log of a node that is down.
+    RotLog,
+    /// A bit flips in a checkpoint file.
+    RotFile,
+    /// The key index of a node that is down is lost.
+    StoreLost,
+    /// A record in the key index of a node that is down is altered.
+    StoreAltered,
+    /// A leader is asked to transfer its leadership.
+    Transfer,
+    /// A leader stands still and is cut off from its peers.
+    Zombie,
+}
+
+impl Kind {
+    /// The node that was drawn, if this kind of fault concerns exactly that node.
+    fn node(self, drawn: usize) -> Option<usize> {
+        let others = [Self::CrashAll, Self::Partition, Self::PartitionOneWay, Self::Transfer, Self::Zombie];
+        (!others.contains(&self)).then_some(drawn)
+    }
+}
+
+const KINDS: [Kind; 17] = [
+    Kind::Crash,
+    Kind::CrashAll,
+    Kind::CrashInRecovery,
+    Kind::Kill,
+    Kind::Pause,
+    Kind::Partition,
+    Kind::PartitionOneWay,
+    Kind::Link,
+    Kind::SlowDisk,
+    Kind::FailedSync,
+    Kind::DiskFull,
+    Kind::RotLog,
+    Kind::RotFile,
+    Kind::StoreLost,
+    Kind::StoreAltered,
+    Kind::Transfer,
+    Kind::Zombie,
+];
+
+/// The end of a fault that lasts.
+#[derive(Clone, Debug)]
+pub enum Mend {
+    /// These links carry messages again.
+    Links(Vec<(usize, usize)>),
+    /// The node's disk is as fast as before.
+    SlowDisk(usize),
+    /// The node's disk has room again.
+    DiskFull(usize),
+    /// Not a repair: a fault goes on. The node stands still for this long, and is cut off for longer.
+    BecomeZombie {
+        /// The node.
+        node: usize,
+        /// How long it stands still, in microseconds.
+        pause: u64,
+    },
+}
+
+impl Injector {
+    /// The faults of a plan.
+    #[must_use]
+    pub fn new(plan: &Plan) -> Self {
+        let often = plan.faults.kinds().map(|(_, often)| often);
+        Self {
+            rng: plan.stream("faults"),
+            kinds: KINDS.into_iter().zip(often).filter(|(_, often)| *often > 0.0).collect(),
+            lasts_micros: plan.faults.lasts_micros,
+            atlas: Atlas::new(plan),
+            drawn: 0,
+        }
+    }
+
+    /// Draws the next fault and the time until then, in microseconds; `None` if the plan has no faults.
+    pub fn draw(&mut self) -> Option<(u64, Kind)> {
+        chance::next_of(&mut self.rng, &self.kinds)
+    }
+
+    /// Whether a node's log may have been damaged.
+    #[must_use]
+    pub fn may_be_damaged(&self, node: usize) -> bool {
+        self.atlas.has_damaged_log(node)
+    }
+
+    /// Draws how long a fault lasts, in microseconds, from an exponential distribution.
+    fn lasts(&mut self) -> u64 {
+        chance::lasting(&mut self.rng, self.lasts_micros)
+    }
+}
+
+impl World {
+    /// Injects a fault at a random node, and schedules the next.
+    pub(crate) fn inject(&mut self, kind: Kind) {
+        self.injector.drawn += 1;
+        if !self.plan.faults_kept.keeps(self.injector.drawn) {
+            return self.schedule_fault();
+        }
+        let node = self.injector.rng.usize(..self.machines.len());
+        self.strike(kind, node);
+        self.schedule_fault();
+    }
+
+    /// Injects a fault, at this node if the kind concerns a single one.
+    pub(crate) fn strike(&mut self, kind: Kind, node: usize) {
+        self.counts.faults[kind as usize] += 1;
+        self.trace.tell(self.now, || format!("FAULT {kind:?} (node {})", node + 1));
+        let number = self.injector.drawn;
+        self.trace.mark(self.now, kind.node(node), || format!("fault {number}: {kind:?}"));
+        match kind {
+            Kind::Crash => self.crash_for_a_while(node, false),
+            Kind::CrashInRecovery => self.crash_for_a_while(node, true),
+            Kind::CrashAll => {
+                for node in 0..self.machines.len() {
+                    self.crash_for_a_while(node, false);
+                }
+            }
+            Kind::Kill => {
+                self.stop(node, false, "killed");
+                let after = self.restart_delay();
+                self.schedule_start(node, after);
+            }
+            Kind::Pause => {
+                let lasts = self.injector.lasts();
+                self.machines[node].paused_until = self.now + lasts;
+            }
+            Kind::Partition => self.partition(true),
+            Kind::PartitionOneWay => self.partition(false),
+            Kind::Link => {
+                let other = self.injector.rng.usize(..self.machines.len());
+                if other != node {
+                    self.cut_for_a_while(vec![(node, other)]);
+                }
+            }
+            Kind::SlowDisk => {
+                let factor = [10, 100, 1_000][self.injector.rng.usize(..3)];
+                self.machines[node].slow_factor = factor;
+                self.mend_later(Mend::SlowDisk(node));
+            }
+            Kind::FailedSync => self.machines[node].disk.fail_next_sync(),
+            Kind::DiskFull => {
+                let wholly = self.injector.rng.bool();
+                let free = if wholly { 0 } else { self.plan.settings.disk_reserve_bytes / 2 };
+                self.machines[node].bound_free_bytes(Some(free));
+                self.mend_later(Mend::DiskFull(node));
+            }
+            Kind::RotLog | Kind::RotFile => self.rot(node, kind),
+            Kind::StoreLost | Kind::StoreAltered => self.damage_store(node, kind),
+            Kind::Transfer => {
+                let shard = ShardId(self.injector.rng.u64(..=self.plan.shards));
+                let to = NodeId(self.injector.rng.u64(1..=self.plan.machines()));
+                self.ask_for_transfer(node, shard, to);
+            }
+            Kind::Zombie => self.make_zombie(node),
+        }
+    }
+
+    /// Ends a fault.
+    pub(crate) fn mend(&mut self, mend: &Mend) {
+        match mend {
+            Mend::Links(links) => self.network.mend_all(links),
+            Mend::SlowDisk(node) => self.machines[*node].slow_factor = 1,
+            Mend::DiskFull(node) => self.machines[*node].bound_free_bytes(None),
+            Mend::BecomeZombie { node, pause } => self.pause_and_cut_off(*node, *pause),
+        }
+    }
+
+    fn crash_for_a_while(&mut self, node: usize, again_in_recovery: bool) {
+        self.stop(node, true, "crashed");
+        if again_in_recovery {
+            let operations = self.injector.rng.u64(1..40);
+            self.machines[node].crash_after_operations = Some(operations);
+        }
+        let after = self.restart_delay();
+        self.schedule_start(node, after);
+    }
+
+    pub(crate) fn restart_delay(&mut self) -> u64 {
+        match self.injector.rng.u32(..3) {
+            0 => self.injector.rng.u64(1_000..50_000),
+            _ => self.injector.lasts(),
+        }
+    }
+
+    /// Splits nodes and clients at random into two sides, and cuts the links between them.
+    fn partition(&mut self, both_ways: bool) {
+        let nodes = self.machines.len();
+        let ends = nodes + self.clients.len();
+        let mut side: Vec<bool> = (0..ends).map(|_| self.injector.rng.bool()).collect();
+        if side[..nodes].iter().all(|here| *here == side[0]) {
+            let alone = self.injector.rng.usize(..nodes);
+            side[alone] = !side[alone];
+        }
+        let mut links = Vec::new();
+        for from in 0..ends {
+            for to in 0..ends {
+                if side[from] != side[to] && (both_ways || side[from]) && (from < nodes || to < nodes) {
+                    links.push((from, to));
+                }
+            }
+        }
+        self.cut_for_a_while(links);
+    }
+
+    fn cut_for_a_while(&mut self, links: Vec<(usize, usize)>) {
+        self.network.cut_all(&links);
+        self.mend_later(Mend::Links(links));
+    }
+
+    fn mend_later(&mut self, mend: Mend) {
+        let after = self.injector.lasts();
+        self.schedule_mend(after, mend);
+    }
+
+    /// Makes a leader stand still, and cuts it off from the other nodes, but not from clients, for longer than that.
+    /// Whatever it answers then must not be trusted. Just before, the answers to its last questions are held back, so
+    /// that they arrive when it continues.
+    fn make_zombie(&mut self, otherwise: usize) {
+        let shard = ShardId(self.injector.rng.u64(..=self.plan.shards));
+        let node = self.leader_of(shard).unwrap_or(otherwise);
+        let election_micros = self.plan.election_micros();
+        let rng = &mut self.injector.rng;
+        let (before, pause) = (rng.u64(..200_000), election_micros + rng.u64(..2_000_000));
+        let held = before + pause + rng.u64(..election_micros);
+        for other in (0..self.machines.len()).filter(|other| *other != node) {
+            self.network.hold(other, node, self.now + held);
+        }
+        self.schedule_mend(before, Mend::BecomeZombie { node, pause });
+    }
+
+    fn pause_and_cut_off(&mut self, node: usize, pause: u64) {
+        let election_micros = self.plan.election_micros();
+        self.machines[node].paused_until = self.now + pause;
+        let links = self.peer_links_of(node);
+        links.iter().filter(|(_, to)| *to == node).for_each(|(from, to)| self.network.hold(*from, *to, 0));
+        self.network.cut_all(&links);
+        self.schedule_mend(pause + 2 * election_micros, Mend::Links(links));
+    }
+}

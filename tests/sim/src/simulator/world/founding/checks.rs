@@ -1,0 +1,88 @@
+//! The properties of every founding: one record is in force, it names the disks that adopt it, and a node that ends by
+//! itself gives a true reason.
+
+use kv_core::{founding::FoundingRecord, types::NodeId};
+
+use crate::simulator::world::{
+    World,
+    cluster::{machine::Machine, member::Member},
+};
+
+/// For so many microseconds after a node's settings were corrected, other nodes may still end because of the old ones.
+const LATELY_MICROS: u64 = 30_000_000;
+
+impl World {
+    /// Checks that no two disks hold different records.
+    pub(crate) fn check_one_record(&mut self) {
+        let mut records: Vec<FoundingRecord> = Vec::new();
+        for machine in &self.machines {
+            if let Some(record) = machine.on_disk().and_then(|file| file.record)
+                && !records.contains(&record)
+            {
+                records.push(record);
+            }
+        }
+        if records.len() > 1 {
+            let ids: Vec<_> = records.iter().map(FoundingRecord::cluster_id).collect();
+            self.fail("at most one founding record is in force", format!("there are {ids:?}"));
+        }
+    }
+
+    /// Checks that the record which a node adopts names that node's disk. Once a member other than the lowest has
+    /// adopted a record, no other record may ever be adopted.
+    pub(crate) fn check_record(&mut self, node: usize, record: &FoundingRecord) {
+        let own = self.machines[node].member.as_ref().map(Member::incarnation);
+        let named = record.member(NodeId(node as u64 + 1)).map(|member| member.incarnation);
+        if named != own {
+            let what = format!("node {} with {own:?} adopts a record that names {named:?}", node + 1);
+            self.fail("a wiped disk takes no part", what);
+        }
+        if let Some(adopted) = self.adopted.filter(|adopted| *adopted != record.cluster_id()) {
+            let what = format!("node {} adopts {} after {adopted} was adopted", node + 1, record.cluster_id());
+            self.fail("at most one founding record is in force", what);
+        }
+        if node > 0 {
+            self.adopted = Some(record.cluster_id());
+        }
+    }
+
+    /// A node stands still until this time. Messages from before a correction of settings wait for it so long.
+    pub(crate) fn held_up_until(&mut self, until: u64) {
+        if let Some(at) = self.put_right_at.as_mut().filter(|at| self.now < **at + LATELY_MICROS) {
+            *at = until.max(*at);
+        }
+    }
+
+    /// Checks that the reason for which a node ended is true.
+    pub(crate) fn check_sentence(&mut self, node: usize, sentence: &str) {
+        let id = NodeId(node as u64 + 1);
+        let current = self.machines[node].member.as_ref().map(Member::incarnation);
+        let named_otherwise = |machine: &Machine| {
+            let named = machine.on_disk().and_then(|file| Some(file.record?.member(id)?.incarnation));
+            named.is_some() && named != current
+        };
+        let wiped = is_about_a_wiped_disk(sentence) && self.machines.iter().any(named_otherwise);
+        if is_about_an_older_copy(sentence) {
+            if !self.is_put_back(node) {
+                self.fail("a node ends only for a reason", format!("node {} ended: {sentence}", node + 1));
+            }
+            return;
+        }
+        // Messages from before the correction may still be under way.
+        let lately = self.put_right_at.is_some_and(|at| self.now < at + LATELY_MICROS);
+        let is_otherwise = |machine: &Machine| machine.member.as_ref().is_some_and(|member| member.otherwise.is_some());
+        if !wiped && !lately && !self.machines.iter().any(is_otherwise) {
+            self.fail("a node ends only for a reason", format!("node {} ended: {sentence}", node + 1));
+        }
+    }
+}
+
+/// Whether this reason says that the node's disk was wiped.
+pub(crate) fn is_about_a_wiped_disk(sentence: &str) -> bool {
+    sentence.contains("the disk was wiped or replaced")
+}
+
+/// Whether this reason says that the node's disk is an older copy, or is in use elsewhere.
+pub(crate) fn is_about_an_older_copy(sentence: &str) -> bool {
+    sentence.contains("is an older copy") || sentence.contains("another process runs as node")
+}

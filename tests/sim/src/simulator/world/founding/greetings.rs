@@ -1,0 +1,166 @@
+//! Greetings between the nodes of a run that founds its cluster, and the connections that depend on them.
+//!
+//! A connection leads from one process to one other, and its greeting says what the sender was when it was made. The
+//! core judges the greeting, and decides what follows from a refusal. A message for an earlier process is lost with its
+//! connection. A message *from* an earlier process may still arrive, since its bytes may wait in the receiver's socket.
+
+use std::rc::Rc;
+
+use kv_core::{
+    founding::FoundingMessage,
+    identity::{self, Admission, Hello, Identity, PEER_PROTOCOL, Refusal, Standing},
+    types::NodeId,
+};
+
+use super::FoundingEvent;
+use crate::simulator::world::{
+    Event, World,
+    cluster::{
+        machine::Machine,
+        network::{Connection, Fate},
+    },
+};
+
+/// The lane of founding messages.
+const LANE: usize = 0;
+
+impl Machine {
+    /// The state in which the node receives a greeting; `None` if no process runs.
+    fn standing(&self) -> Option<Standing<'_>> {
+        let member = self.member.as_ref()?;
+        let record = self.record();
+        match &self.process {
+            Some(_) => {
+                let (cluster, incarnation, life) = (record.cluster_id(), member.incarnation(), member.starts.life());
+                let own = Identity { cluster, node: self.id(), incarnation, life };
+                Some(Standing::Founded { own, record })
+            }
+            None => member.founder.as_ref().map(|_| Standing::Unfounded(self.id())),
+        }
+    }
+
+    /// The node's own greeting.
+    fn hello(&self) -> Option<Hello> {
+        let member = self.member.as_ref()?;
+        let cluster = self.process.as_ref().map(|_| self.record().cluster_id());
+        let (incarnation, life) = (member.incarnation(), member.starts.life());
+        Some(Hello { protocol: PEER_PROTOCOL, cluster, node: self.id(), incarnation, life })
+    }
+}
+
+impl World {
+    pub(crate) fn founding_message(
+        &mut self,
+        from: usize,
+        to: usize,
+        connection: Connection,
+        message: FoundingMessage,
+    ) {
+        let until = self.machines[to].stands_until(self.now);
+        if until > self.now {
+            let event = FoundingEvent::Message { from, to, connection, message };
+            return self.queue.push(until, Event::Founding(event));
+        }
+        self.counts.founding_messages += 1;
+        self.founding_place_reached();
+        if self.admit(from, to, &connection).is_none() {
+            return;
+        }
+        self.trace.note([self.now, from as u64, to as u64, message.encode().len() as u64]);
+        self.trace.tell(self.now, || format!("n{} hears of n{}: {}", to + 1, from + 1, short(&message)));
+        let message = FoundingMessage::decode(message.encode());
+        let Ok(message) = message else {
+            return self.fail("what is sent decodes", format!("{message:?}"));
+        };
+        self.with_founder(to, |founder| founder.message(NodeId(from as u64 + 1), message));
+    }
+
+    /// A new connection from one node to another; `None` in runs without a founding, and for nodes that joined later:
+    /// their greetings are not simulated.
+    pub(crate) fn connection(&self, from: usize, to: usize) -> Option<Connection> {
+        self.machines[to].member.as_ref()?;
+        let hello = self.machines[from].hello()?;
+        let introduction = Rc::new(self.machines[from].member.as_ref()?.starts.own().clone());
+        let (to_start, from_start) = (self.machines[to].start, self.machines[from].start);
+        Some(Connection { to_start, from_start, hello, introduction })
+    }
+
+    /// Decides how far the receiver listens to a connection; `None` if the process that it led to is gone or refuses
+    /// it.
+    pub(crate) fn admit(&mut self, from: usize, to: usize, connection: &Connection) -> Option<Admission> {
+        let receiver = &self.machines[to];
+        if receiver.start != connection.to_start {
+            return None;
+        }
+        let greeted = identity::greet(receiver.standing()?, NodeId(to as u64 + 1), &connection.hello);
+        let met = greeted.and_then(|admission| match admission {
+            // A message may arrive long after the greeting of its connection, which was judged at the time.
+            Admission::Member if self.has_counted_since(to, from, &connection.introduction) => Ok(admission),
+            Admission::Member => self.meet(to, from, &connection.introduction).map(|()| admission),
+            Admission::FoundingOnly => Ok(admission),
+        });
+        match met {
+            Ok(admission) => {
+                if let Some(member) = &mut self.machines[from].member {
+                    member.refusals.accepted(NodeId(to as u64 + 1));
+                }
+                Some(admission)
+            }
+            Err(refusal) => {
+                self.trace.tell(self.now, || format!("n{} refuses n{}: {refusal}", to + 1, from + 1));
+                let at = self.now + self.plan.links.delay_micros_min;
+                let event = FoundingEvent::Refused { node: from, start: connection.from_start, by: to, refusal };
+                self.queue.push(at, Event::Founding(event));
+                None
+            }
+        }
+    }
+
+    pub(crate) fn founding_refused(&mut self, node: usize, start: u64, by: usize, refusal: Refusal) {
+        let nodes = self.plan.nodes as usize;
+        let machine = &mut self.machines[node];
+        let runs = machine.process.is_some() || machine.is_unfounded();
+        let Some(member) = machine.member.as_mut().filter(|_| runs && machine.start == start) else { return };
+        let words = refusal.to_string();
+        let now = machine.clock.at(self.now);
+        if let Some(expelled) = member.refusals.refused(now, NodeId(by as u64 + 1), refusal.kind(), &words, nodes) {
+            self.end_by_itself(node, expelled.sentence);
+        }
+    }
+
+    pub(crate) fn send_founding(&mut self, from: usize, to: NodeId, message: FoundingMessage) {
+        let to = to.0 as usize - 1;
+        // Wrong settings may name a node that does not exist.
+        if to >= self.plan.nodes as usize || !self.machines[to].runs() {
+            return;
+        }
+        let connection = self.connection(from, to).expect("who sends it is a member");
+        let event = || {
+            Event::Founding(FoundingEvent::Message {
+                from,
+                to,
+                connection: connection.clone(),
+                message: message.clone(),
+            })
+        };
+        if let Fate::Arrives(at, again) = self.network.send(self.now, from, to, LANE) {
+            if let Some(again) = again {
+                self.queue.push(again, event());
+            }
+            self.queue.push(at, event());
+        }
+    }
+}
+
+fn short(message: &FoundingMessage) -> String {
+    match message {
+        FoundingMessage::Unfounded(other) => format!(
+            "unfounded {:08x}, bound to {:08x?}{}",
+            other.incarnation.0 as u32,
+            other.lowest.map(|lowest| lowest.0 as u32),
+            if other.bind { ", bind" } else { "" }
+        ),
+        FoundingMessage::Offer(record) => format!("the record of {}", record.cluster_id()),
+        FoundingMessage::Refusal { reason, .. } => format!("{reason:?}"),
+    }
+}

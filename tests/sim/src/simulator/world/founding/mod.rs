@@ -1,0 +1,307 @@
+//! Nodes that found their cluster in the run. The core's protocol is driven as the shell drives it, on the simulated
+//! disks and network.
+//!
+//! A machine of such a run begins with an empty disk. Its start reads the identity file, opens or creates the log, and
+//! asks the core's `Founder` for the next steps. The founder's messages travel over the simulated network, and its file
+//! is written and synced on the simulated disk. The node begins when the founder reports that the cluster is founded.
+//! `greetings.rs` has the greetings between nodes, `faults.rs` the faults, and `restored_disks.rs` disks that are
+//! replaced by older copies of themselves.
+//!
+//! `checks.rs` checks three properties: there is one record in force, whatever happens; a node that hears that its disk
+//! was wiped, or that its settings differ, hears the truth; and in the end every node takes part or has refused.
+//!
+//! *Never produced here*: two processes with the same id at once, members that join later, a forged record. Disks are
+//! always wiped whole: a log or checkpoints without the identity file have tests of their own.
+
+mod checks;
+mod faults;
+pub(crate) mod greetings;
+mod restored_disks;
+pub mod steps;
+
+use kv_core::{
+    checkpoint::newest_footers,
+    disk::FileDisk,
+    founding::{
+        Founder, FounderOutput, FounderStart, FoundingMessage, FoundingRecord, IDENTITY_PATH, IdentityError,
+        IdentityFile,
+    },
+    identity::{Refusal, Starts},
+    io::Output,
+};
+
+use self::{
+    checks::{is_about_a_wiped_disk, is_about_an_older_copy},
+    restored_disks::StartsEvent,
+};
+use super::{
+    Event, World,
+    cluster::{
+        machine::{Directory, Machine, Opened, StartError},
+        member::Cut,
+        network::Connection,
+    },
+};
+use crate::{
+    disk::{SimDisk, SimFileDisk},
+    simulator::plan::Plan,
+};
+
+/// A supervisor restarts a node that ended by itself after so many microseconds.
+const SUPERVISED_MICROS: u64 = 500_000;
+
+/// An event of the founding.
+#[derive(Debug)]
+pub(crate) enum FoundingEvent {
+    /// A tick of a node that is not founded yet.
+    Tick { node: usize, start: u64 },
+    /// A message arrives.
+    Message { from: usize, to: usize, connection: Connection, message: FoundingMessage },
+    /// A node hears that its greeting was refused.
+    Refused { node: usize, start: u64, by: usize, refusal: Refusal },
+    /// A fault of the founding begins.
+    Fault,
+    /// A node with wrong settings is restarted with the right ones.
+    PutRight { node: usize },
+    /// An event about the starts of directories.
+    Starts(StartsEvent),
+}
+
+impl Machine {
+    /// Whether the process runs and the cluster is not founded yet.
+    pub(crate) fn is_unfounded(&self) -> bool {
+        self.process.is_none() && self.member.as_ref().is_some_and(|member| member.founder.is_some())
+    }
+
+    /// The identity file on the node's disk, synced or not.
+    pub(crate) fn on_disk(&self) -> Option<IdentityFile> {
+        // Reads a copy, since the faults of the real disk are meant for the node.
+        let bytes = self.disk.content(&SimFileDisk::path(IDENTITY_PATH))?;
+        let copy = SimDisk::new();
+        copy.files().write(IDENTITY_PATH, 0, &bytes).ok()?;
+        IdentityFile::load(&mut copy.files(), self.id()).ok().flatten()
+    }
+
+    /// Starts to count the disk's steps, and returns how many are left.
+    pub(crate) fn begin_counting(&self) -> u64 {
+        let countdown = self.member.as_ref().map(|member| member.countdown.unwrap_or(u64::MAX));
+        if let (Some(countdown), None) = (countdown, self.disk.steps_left()) {
+            self.disk.power_off_after(countdown);
+        }
+        self.disk.steps_left().unwrap_or(u64::MAX)
+    }
+
+    /// Ends the count, and subtracts the steps since `began_with` from the countdown.
+    pub(crate) fn end_counting(&mut self, began_with: u64) {
+        if let (Some(member), Some(left)) = (&mut self.member, self.disk.steps_left()) {
+            member.steps += began_with - left;
+            if let Some(countdown) = &mut member.countdown {
+                *countdown -= began_with - left;
+            }
+        }
+    }
+
+    /// Handles a loss of power within a call. The countdown, if there was one, decides what is lost.
+    pub(crate) fn lose_power(&mut self) {
+        let member = self.member.as_mut();
+        match member.and_then(|member| member.countdown.take().map(|_| member.cut)) {
+            None | Some(Cut::Power) => self.disk.crash(&mut self.rng),
+            Some(Cut::PowerAndAll) => self.disk.crash_keeping(|| false, |_, _| false),
+            Some(Cut::Kill) => self.disk.kill(),
+            Some(Cut::Disk) => self.wipe(),
+        }
+    }
+
+    /// Replaces the disk by an empty one.
+    pub(crate) fn wipe(&mut self) {
+        let lost = self.on_disk().map(|file| file.incarnation);
+        if let Some(member) = &mut self.member {
+            member.wiped.extend(lost);
+            member.is_put_back = false;
+        }
+        self.disk = SimDisk::new();
+        self.store.lose();
+        self.refused = None;
+    }
+
+    /// Whether a process runs, founded or not.
+    pub(crate) fn runs(&self) -> bool {
+        self.process.is_some() || self.is_unfounded()
+    }
+
+    pub(crate) fn try_open_member(
+        &mut self,
+        plan: &Plan,
+        now: u64,
+        outputs: &mut Vec<Output>,
+    ) -> Result<Opened, StartError> {
+        let settings = plan.log_settings();
+        let mut files = self.disk.files();
+        let on_disk = IdentityFile::load(&mut files, self.id()).map_err(|error| match error {
+            IdentityError::Disk(error) => StartError::Disk(error.to_string()),
+            damage => StartError::Corrupt(damage.to_string()),
+        })?;
+        let (log, recovered) = self.open_log(settings, on_disk.is_some())?;
+        let footers = newest_footers(&mut files).map_err(|error| StartError::Disk(format!("{error:?}")))?;
+        let record = on_disk.as_ref().and_then(|file| file.record.clone());
+        let is_used = on_disk.is_some();
+        let id = self.id();
+        let member = self.member.as_mut().expect("a member is opened");
+        let start = FounderStart {
+            node: id,
+            settings: member.otherwise.as_ref().unwrap_or(&member.settings).clone(),
+            zone: String::new(),
+            weight: 1,
+            level: self.build,
+            on_disk,
+            entropy: member.rng.u128(..),
+        };
+        let (founder, first) =
+            Founder::new(start).map_err(|error| StartError::Otherwise(error.message().to_owned()))?;
+        member.founder = Some(founder);
+        let run = member.starts_rng.u64(..);
+        member.starts = Starts::start(&mut files, is_used, run).map_err(|error| match error {
+            IdentityError::Disk(error) => StartError::Disk(error.to_string()),
+            damage => StartError::Corrupt(damage.to_string()),
+        })?;
+        let directory = Directory { log, recovered, footers };
+        match record {
+            Some(record) => {
+                self.found(record);
+                self.begin(plan, now, directory, outputs).map(Opened::Node)
+            }
+            None => {
+                member.directory = Some(directory);
+                Ok(Opened::Founding(first))
+            }
+        }
+    }
+
+    /// Writes the identity file. The power may be lost during the write.
+    fn store(&mut self, file: &IdentityFile) -> Result<(), String> {
+        let member = self.member.as_mut().expect("only a member has an identity");
+        if member.cut_percent > 0 && member.rng.u32(..100) < member.cut_percent {
+            self.disk.power_off_after(member.rng.u64(..6));
+        }
+        let began_with = self.begin_counting();
+        let stored = file.store(&mut self.disk.files());
+        if self.disk.is_off() {
+            self.lose_power();
+            return Err("the power was lost while it wrote its identity".to_owned());
+        }
+        self.end_counting(began_with);
+        self.disk.kill();
+        stored.map_err(|error| error.to_string())
+    }
+}
+
+impl World {
+    /// Starts the founding on a node: carries out the founder's first outputs, and begins its ticks.
+    pub(crate) fn begin_founding(&mut self, node: usize, start: u64, first: Vec<FounderOutput>) {
+        self.perform_founding(node, first);
+        self.queue.push(self.now, Event::Founding(FoundingEvent::Tick { node, start }));
+    }
+
+    pub(crate) fn founding_event(&mut self, event: FoundingEvent) {
+        match event {
+            FoundingEvent::Tick { node, start } => self.founding_tick(node, start),
+            FoundingEvent::Message { from, to, connection, message } => {
+                self.founding_message(from, to, connection, message);
+            }
+            FoundingEvent::Refused { node, start, by, refusal } => self.founding_refused(node, start, by, refusal),
+            FoundingEvent::Fault | FoundingEvent::PutRight { .. } if self.quiet => {}
+            FoundingEvent::Fault => self.founding_fault(),
+            FoundingEvent::PutRight { node } => self.put_right(node),
+            FoundingEvent::Starts(event) => self.starts_event(event),
+        }
+    }
+
+    fn founding_tick(&mut self, node: usize, start: u64) {
+        let machine = &self.machines[node];
+        if machine.start != start || !machine.is_unfounded() {
+            return;
+        }
+        if self.put_off(node, Event::Founding(FoundingEvent::Tick { node, start })) {
+            return;
+        }
+        let after = self.machines[node].clock.to_simulated(self.plan.settings.tick_micros);
+        self.queue.push(self.now + after, Event::Founding(FoundingEvent::Tick { node, start }));
+        self.with_founder(node, Founder::tick);
+    }
+
+    pub(crate) fn with_founder(&mut self, node: usize, call: impl FnOnce(&mut Founder) -> Vec<FounderOutput>) {
+        let founder = self.machines[node].member.as_mut().and_then(|member| member.founder.as_mut());
+        if let Some(founder) = founder {
+            let outputs = call(founder);
+            self.perform_founding(node, outputs);
+        }
+    }
+
+    /// Carries out the founder's outputs in their order, as the shell does.
+    fn perform_founding(&mut self, node: usize, mut outputs: Vec<FounderOutput>) {
+        while !outputs.is_empty() {
+            for output in std::mem::take(&mut outputs) {
+                match output {
+                    FounderOutput::Send { to, message } => self.send_founding(node, to, message),
+                    FounderOutput::Persist(file) => {
+                        if let Err(reason) = self.machines[node].store(&file) {
+                            return self.fail_stop(node, &reason);
+                        }
+                        self.trace.note([self.now, node as u64, file.incarnation.0 as u64]);
+                        self.trace.tell(self.now, || format!("n{} is {}", node + 1, told(&file)));
+                        self.check_one_record();
+                        let founder = self.machines[node].member.as_mut().and_then(|member| member.founder.as_mut());
+                        outputs.extend(founder.map(Founder::persisted).unwrap_or_default());
+                    }
+                    FounderOutput::Founded(record) => self.founded(node, record),
+                    FounderOutput::Waiting(reason) => {
+                        self.trace.tell(self.now, || format!("n{} is {reason}", node + 1));
+                        let member = self.machines[node].member.as_mut().expect("it has a founder");
+                        member.waits_for = Some(reason);
+                    }
+                    FounderOutput::Stop(sentence) => return self.end_by_itself(node, sentence),
+                }
+            }
+        }
+    }
+
+    /// Starts the node, now that the record is on its disk.
+    fn founded(&mut self, node: usize, record: FoundingRecord) {
+        let start = self.machines[node].start;
+        let Some(directory) = self.machines[node].member.as_mut().and_then(|member| member.directory.take()) else {
+            return;
+        };
+        self.trace.tell(self.now, || format!("n{} is founded in cluster {}", node + 1, record.cluster_id()));
+        self.check_record(node, &record);
+        self.machines[node].found(record);
+        let mut outputs = Vec::new();
+        match self.machines[node].begin(&self.plan, self.now, directory, &mut outputs) {
+            Ok(recovered) => self.up(node, start, &recovered, &mut outputs),
+            Err(_) => self.fail("who is founded can begin", format!("node {} could not", node + 1)),
+        }
+    }
+
+    /// Ends a node's process for a reason that it gives itself. A node whose disk was wiped or is an older copy stays
+    /// down; any other is restarted.
+    pub(crate) fn end_by_itself(&mut self, node: usize, sentence: String) {
+        self.check_sentence(node, &sentence);
+        self.counts.ended_by_themselves += 1;
+        self.stop(node, false, &format!("ends: {sentence}"));
+        let member = self.machines[node].member.as_mut().expect("only a member ends so");
+        member.ended = Some(sentence.clone());
+        if is_about_a_wiped_disk(&sentence) || is_about_an_older_copy(&sentence) {
+            self.machines[node].refused = Some(sentence);
+        } else {
+            self.schedule_start(node, SUPERVISED_MICROS);
+        }
+    }
+}
+
+fn told(file: &IdentityFile) -> String {
+    let record = file.record.as_ref().map(|record| record.cluster_id().to_string());
+    format!(
+        "{:08x}, bound to {:08x?}, of cluster {record:?}",
+        file.incarnation.0 as u32,
+        file.lowest.map(|lowest| lowest.0 as u32)
+    )
+}

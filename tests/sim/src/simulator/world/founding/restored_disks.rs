@@ -1,0 +1,212 @@
+//! Disks that are replaced by older copies of themselves, and the counts of starts by which nodes notice that. Nodes
+//! count the starts of their directories and exchange the counts as the shell does.
+//!
+//! A disk is copied at any moment, caches included. Later the copy takes the disk's place, once all other nodes have
+//! met the node with a higher number than the copy's next start will have. From then on the node may take no part: no
+//! other node may listen to it, and it ends with a message that says why. No other node may ever end for that reason.
+//! The checkers hear nothing of the copy's acts; only the clients' history shows them. Some copies have lost their
+//! count and start on a full disk, as if an older build had made them.
+//!
+//! A node that loses its power or its links may seem alive for up to three seconds. For that long its next start is
+//! refused, and only in passing.
+//!
+//! *Never produced here*: two processes at once; copies that no node, or not every node, can distinguish from the
+//! directory that went on. These are a known limit, which `faults/rot.rs` explains: a copy that was made after the last
+//! count of the node's starts, or whose later starts were met only by nodes that are down.
+
+use kv_core::{
+    disk::DiskErrorKind,
+    identity::{Introduction, Refusal, STARTS_PATH, Starts},
+    types::NodeId,
+};
+
+use super::FoundingEvent;
+use crate::simulator::world::{
+    Event, World,
+    cluster::member::{Member, Silent},
+    faults::injector::Mend,
+};
+
+/// How often nodes raise their count, in microseconds. The real interval is longer than a run.
+const COUNT_MICROS: u64 = 7_000_000;
+
+/// The longest time for which the disk of a copy is full, in microseconds.
+const FULL_MICROS_MAX: u64 = 20_000_000;
+
+/// The longest time for which an ended process may seem alive, in microseconds.
+const SEEMS_UP_MICROS: u64 = 3_000_000;
+
+/// An event about the starts of directories.
+#[derive(Debug)]
+pub(crate) enum StartsEvent {
+    /// A node raises its count.
+    Count { node: usize, start: u64 },
+    /// A disk is copied, or replaced by its copy.
+    Copy,
+}
+
+impl World {
+    /// Whether a node's disk was replaced by an older copy, so that it may take no part.
+    pub(crate) fn is_put_back(&self, node: usize) -> bool {
+        self.machines[node].member.as_ref().is_some_and(|member| member.is_put_back)
+    }
+
+    pub(crate) fn schedule_copy(&mut self) {
+        let often = self.plan.founding.put_back;
+        let event = Event::Founding(FoundingEvent::Starts(StartsEvent::Copy));
+        self.queue.push_by_chance(self.now, &mut self.copies_rng, often, event);
+    }
+
+    pub(crate) fn schedule_count(&mut self, node: usize) {
+        let start = self.machines[node].start;
+        if self.machines[node].member.is_some() {
+            let event = FoundingEvent::Starts(StartsEvent::Count { node, start });
+            self.queue.push(self.now + COUNT_MICROS, Event::Founding(event));
+        }
+    }
+
+    pub(crate) fn starts_event(&mut self, event: StartsEvent) {
+        match event {
+            StartsEvent::Count { node, start } if self.is_current(node, start) => {
+                let mut starts = self.member(node).starts.clone();
+                starts.count_up();
+                if self.store_starts(node, &starts) {
+                    self.member(node).starts = starts;
+                }
+                if self.is_current(node, start) {
+                    self.schedule_count(node);
+                }
+            }
+            StartsEvent::Count { .. } => {}
+            StartsEvent::Copy => {
+                if !self.quiet {
+                    let node = self.copies_rng.usize(..self.plan.nodes as usize);
+                    self.copy_or_put_back(node);
+                    self.schedule_copy();
+                }
+            }
+        }
+    }
+
+    /// Notes that a node's process has ended, which the other nodes may notice only later.
+    pub(crate) fn falls_silent(&mut self, node: usize, power: bool) {
+        let now = self.now;
+        if let Some(member) = &mut self.machines[node].member
+            && member.starts.own().start.number > 0
+        {
+            let is_seen = !power && member.starts_rng.u8(..4) > 0;
+            let until = if is_seen { now } else { now + member.starts_rng.u64(..=SEEMS_UP_MICROS) };
+            member.silent = Some(Silent { run: member.starts.own().start.run, until });
+        }
+    }
+
+    /// Whether a node has met the same process of another with a higher count.
+    pub(crate) fn has_counted_since(&mut self, node: usize, other: usize, met: &Introduction) -> bool {
+        let known = self.member(node).starts.known(NodeId(other as u64 + 1));
+        known.is_some_and(|known| known.run == met.start.run && known.number > met.start.number)
+    }
+
+    /// Introduces the start of another node to this one.
+    pub(crate) fn meet(&mut self, node: usize, other: usize, met: &Introduction) -> Result<(), Refusal> {
+        let (id, now) = (NodeId(other as u64 + 1), self.now);
+        let known = self.member(node).starts.known(id);
+        let silent = self.member(other).silent;
+        let answers =
+            silent.is_some_and(|silent| now < silent.until && Some(silent.run) == known.map(|start| start.run));
+        let mut starts = self.member(node).starts.clone();
+        let is_new = starts.meet(id, met, answers)?;
+        // A node whose own disk is an older copy has forgotten whom it met; no node listens to it.
+        let is_heard = !self.is_put_back(node);
+        if is_heard && self.is_put_back(other) && met.start.run == self.member(other).starts.own().start.run {
+            let what = format!("node {} listens to node {}, whose disk was put back", node + 1, other + 1);
+            self.fail("an older copy takes no part", what);
+        }
+        if is_new {
+            // If the disk is full, the node remembers the start only while its process runs.
+            self.member(node).starts = starts.clone();
+            self.store_starts(node, &starts);
+        }
+        Ok(())
+    }
+
+    /// Whether the sender has accepted the introduction of the process that a message is for. This is judged when the
+    /// message arrives.
+    pub(crate) fn is_welcome(&mut self, from: usize, to: usize) -> bool {
+        if self.machines[from].process.is_none() || self.machines[to].process.is_none() {
+            return true;
+        }
+        let met = self.member(to).starts.own().clone();
+        self.meet(from, to, &met).is_ok()
+    }
+
+    /// Stores the starts that a node remembers; returns false if there was no room, or if the failure stopped the node.
+    fn store_starts(&mut self, node: usize, starts: &Starts) -> bool {
+        match starts.store(&mut self.machines[node].disk.files()) {
+            Ok(()) => true,
+            Err(error) if error.kind == DiskErrorKind::Full => false,
+            Err(error) => {
+                self.fail_stop(node, &error.to_string());
+                false
+            }
+        }
+    }
+
+    /// Replaces a disk by its older copy if all other nodes would notice. Otherwise copies the disk.
+    fn copy_or_put_back(&mut self, node: usize) {
+        let id = NodeId(node as u64 + 1);
+        let is_founded = self.machines[node].on_disk().is_some_and(|file| file.record.is_some());
+        if !is_founded || !self.all_are_founded() || self.is_put_back(node) || self.machines[node].refused.is_some() {
+            return;
+        }
+        let remembered = |disk: &crate::disk::SimDisk| {
+            let copy = disk.fork();
+            copy.kill();
+            Starts::load(&mut copy.files()).ok().flatten()
+        };
+        // Only founding members count starts here. Others would not notice the copy.
+        let members = self.membership.map.nodes.iter().map(|known| known.node.0);
+        let are_founders = members.eq(1..=self.plan.nodes);
+        let others: Vec<usize> = (0..self.plan.nodes as usize).filter(|other| *other != node).collect();
+        let copy = self.member(node).copy.clone();
+        let next = copy.as_ref().and_then(|copy| Some(remembered(copy)?.own().start.number + 1));
+        let is_noticed = next.is_some_and(|next| {
+            are_founders
+                && !others.is_empty()
+                && others.iter().all(|other| {
+                    let known = remembered(&self.machines[*other].disk).and_then(|starts| starts.known(id));
+                    known.is_some_and(|known| known.number >= next)
+                })
+        });
+        let Some(copy) = copy.filter(|_| is_noticed) else {
+            let copy = self.machines[node].disk.fork();
+            copy.kill();
+            // Keeps an older copy for a while, since the other nodes may yet meet a later start.
+            if next.is_none() || self.copies_rng.u8(..3) == 0 {
+                self.member(node).copy = Some(copy);
+            }
+            return;
+        };
+        if !self.atlas().admits_log(node) {
+            return;
+        }
+        self.counts.put_back += 1;
+        self.stop(node, true, "has its disk put back");
+        self.machines[node].disk = copy;
+        self.membership.users.judge.disk_replaced(node);
+        self.machines[node].store.lose();
+        if self.copies_rng.u8(..4) == 0 {
+            self.machines[node].disk.lose_file(STARTS_PATH);
+            self.machines[node].bound_free_bytes(Some(0));
+            let lasts = self.copies_rng.u64(..FULL_MICROS_MAX);
+            self.schedule_mend(lasts, Mend::DiskFull(node));
+        }
+        let member = self.member(node);
+        (member.copy, member.is_put_back) = (None, true);
+        let after = self.restart_delay();
+        self.schedule_start(node, after);
+    }
+
+    fn member(&mut self, node: usize) -> &mut Member {
+        self.machines[node].member.as_mut().expect("only members count their starts")
+    }
+}

@@ -1,0 +1,113 @@
+//! The end of all changes of members: in the quiet phase the cluster's level is raised, machines have joined, and moves end
+//! and leave nothing behind.
+
+use std::collections::BTreeSet;
+
+use kv_core::{
+    disk::{FileDisk, StateStore},
+    level::Level,
+    types::{NodeId, ReplicaId},
+};
+
+use super::World;
+use crate::{
+    invariants::{
+        requests::rights,
+        shards::{
+            map_is_state,
+            moves_end::{self, MovesEnd},
+            nothing_left_over::{self, Holding},
+        },
+    },
+    simulator::world::cluster::machine::Machine,
+};
+
+/// How often the operator looks whether an order is due, in microseconds.
+const ORDERS_MICROS: u64 = 2_000_000;
+/// How often the state of the cluster is examined, in microseconds.
+const LOOK_MICROS: u64 = 100_000;
+
+impl World {
+    /// Waits until members no longer change, and judges what is there then.
+    pub(crate) fn rest(&mut self, limit: u64) {
+        if self.plan.members.newest() < Level::MEMBERS {
+            return;
+        }
+        let mut moves = MovesEnd::within(self.plan.quiet_micros_max);
+        let mut orders_at = self.now;
+        while self.failure.is_none() {
+            let lacking = match moves.look(self.now, &self.membership.map) {
+                Err(what) => return self.fail(moves_end::NAME, what),
+                Ok(false) => Some((moves_end::NAME, "there are plans".to_owned())),
+                Ok(true) => self.unrest(),
+            };
+            let Some((property, what)) = lacking else { return self.judge_splits() };
+            if self.now >= limit {
+                return self.fail(property, what);
+            }
+            if self.now >= orders_at {
+                self.give_last_orders();
+                orders_at = self.now + ORDERS_MICROS;
+            }
+            self.run_until((self.now + LOOK_MICROS).min(limit));
+        }
+    }
+
+    /// The first property that does not hold yet, with a description.
+    fn unrest(&self) -> Option<(&'static str, String)> {
+        if let Some(what) = self.still_joining() {
+            return Some(("who joins is a member", what));
+        }
+        let newest = self.plan.members.newest();
+        let lower = self.shards().into_iter().find(|shard| self.observer.level(*shard) != Some(newest));
+        if let Some(shard) = lower {
+            let levels: Vec<_> = self.machines.iter().map(|machine| machine.build).collect();
+            let what = format!(
+                "the state of shard {shard} has level {:?}, with builds {levels:?}",
+                self.observer.level(shard)
+            );
+            return Some(("in quiet, the level is raised", what));
+        }
+        if let Some(what) = self.lacks_users() {
+            return Some((rights::NAME, what));
+        }
+        let map = self.observer.map()?;
+        if let Some((shard, split)) = map.members.splits.first_key_value() {
+            return Some((moves_end::NAME, format!("shard {shard} is still being split: {split:?}")));
+        }
+        if let Some(shard) = self.shards().into_iter().find(|shard| self.observer.has_leftovers(*shard)) {
+            return Some((nothing_left_over::NAME, format!("shard {shard} has records of one that was split off")));
+        }
+        let groups = &self.observer.groups;
+        if let Err(what) = map_is_state::check(&map, groups) {
+            return Some((map_is_state::NAME, what));
+        }
+        let holdings: Vec<Holding> = self.machines.iter().filter_map(Machine::holding).collect();
+        let left = nothing_left_over::check(&map, groups, &holdings).err()?;
+        Some((nothing_left_over::NAME, left))
+    }
+}
+
+impl Machine {
+    /// What the node holds, if it runs.
+    fn holding(&self) -> Option<Holding> {
+        let status = self.process.as_ref()?.node.status();
+        let mut files = self.disk.files();
+        let mut holding = Holding {
+            node: NodeId(self.id().0),
+            replicas: status.shards.iter().map(|status| (status.shard, status.replica)).collect(),
+            trees: self.store.trees().into_iter().collect(),
+            ..Holding::default()
+        };
+        let directories: BTreeSet<String> = files.list("").unwrap_or_default().into_iter().collect();
+        for directory in directories {
+            let replica = directory.strip_prefix('r').and_then(|number| number.parse().ok()).map(ReplicaId);
+            let Some(replica) = replica else { continue };
+            holding.directories.insert(replica);
+            let inside = files.list(&directory).unwrap_or_default();
+            let staging = inside.into_iter().filter(|name| name.starts_with("staging-"));
+            holding.staging.extend(staging.map(|name| format!("{directory}/{name}")));
+        }
+        Some(holding)
+    }
+}

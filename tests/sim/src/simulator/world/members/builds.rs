@@ -1,0 +1,69 @@
+//! Clusters of several builds: some nodes begin with release 0.1.0 or 0.1.1, and get the newest build one by one, in any order.
+//!
+//! Some of them go back to the older build. That works until the cluster's level is raised. A node that goes back later
+//! finds that its directory was written by a newer build, or that no peer lets it in. It changes nothing, and works again
+//! with the newer build.
+//!
+//! *Never produced*: a node that joined and is started with the older build, which has no way to know its cluster; an older
+//! build that differs in more than its level (the tests of releases have the real one).
+
+use kv_core::level::Level;
+
+use super::{MemberEvent, World};
+use crate::simulator::world::chance;
+
+/// The longest time for which a node is down for its new build, in microseconds.
+const DOWN_MICROS_MAX: u64 = 2_000_000;
+
+impl World {
+    /// Schedules the next change of a build, if the plan has any.
+    pub(super) fn schedule_build(&mut self) {
+        let often = self.plan.members.upgrades;
+        if often > 0.0 {
+            let after = chance::exponential(&mut self.membership.builds_rng, 60_000_000.0 / often);
+            self.push_member_event(after as u64 + 1, MemberEvent::Build);
+        }
+    }
+
+    /// Upgrades a node, or lets one go back.
+    pub(super) fn change_build(&mut self) {
+        if self.quiet {
+            return;
+        }
+        let rng = &mut self.membership.builds_rng;
+        let goes_back = rng.u32(..100) < self.plan.members.back_percent;
+        let node = rng.usize(..self.plan.nodes as usize);
+        let down_micros = rng.u64(..=DOWN_MICROS_MAX);
+        let build = if goes_back { self.plan.members.older_build(node as u64 + 1) } else { self.plan.members.newest() };
+        if self.machines[node].build != build {
+            *(if goes_back { &mut self.counts.went_back } else { &mut self.counts.upgraded }) += 1;
+            self.begin_build(node, build, down_micros);
+        }
+        self.schedule_build();
+    }
+
+    fn begin_build(&mut self, node: usize, build: Level, after: u64) {
+        self.stop(node, false, &format!("gets the build of level {build}"));
+        self.machines[node].build = build;
+        if self.machines[node].refused.is_none() {
+            self.schedule_start(node, after);
+        }
+    }
+
+    /// Upgrades all nodes, when the faults end.
+    pub(crate) fn upgrade_all(&mut self) {
+        for node in 0..self.machines.len() {
+            if self.machines[node].build != self.plan.members.newest() {
+                self.begin_build(node, self.plan.members.newest(), 0);
+            }
+        }
+    }
+
+    /// A directory was written by a newer build than that which was started: the operator starts the newer one.
+    pub(crate) fn start_newer(&mut self, node: usize) {
+        self.counts.builds_refused += 1;
+        self.machines[node].build = self.plan.members.newest();
+        let after = self.membership.builds_rng.u64(..=DOWN_MICROS_MAX);
+        self.schedule_start(node, after);
+    }
+}

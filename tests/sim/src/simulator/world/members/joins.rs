@@ -1,0 +1,166 @@
+//! Machines that join the cluster while it runs.
+//!
+//! A machine draws an incarnation, and asks the members whose addresses it has in turn, until one answers. The answer has its
+//! id and the map. It stores both, and only then begins as a node. If it crashes before, it asks again with the same
+//! incarnation, and gets the same id.
+//!
+//! The machines behind the founding ones are there from the beginning, and each belongs to one id. So a machine that joins
+//! is bound to its place when it hears its id.
+//!
+//! *Never produced*: two machines with the same address, and a request to join that a member of release 0.1.0 answers.
+
+use fastrand::Rng;
+use kv_core::{
+    command::{self, ClusterCommand},
+    disk::FileDisk,
+    error::{Error, ErrorKind},
+    founding::FoundingRecord,
+    level::Level,
+    shard_map::ShardMap,
+    types::{Incarnation, NodeId},
+};
+
+use super::{MemberEvent, World, maps::client_address, orders::Order};
+use crate::simulator::world::cluster::{
+    machine::{IDENTITY, Machine},
+    member::Newcomer,
+    network::Fate,
+};
+
+/// A machine that got no answer asks the next member after so many microseconds.
+const AGAIN_MICROS: u64 = 1_000_000;
+
+/// A machine that joins.
+#[derive(Debug)]
+pub(super) struct Joiner {
+    incarnation: Incarnation,
+    /// How often it has asked.
+    asked: usize,
+    /// The machine that it has become.
+    node: Option<usize>,
+    /// An operator had the node removed before the machine had heard of its id, and it ended.
+    pub(super) was_removed: bool,
+}
+
+/// The answer to a machine that joins.
+#[derive(Debug)]
+pub(crate) struct Welcome {
+    joiner: usize,
+    node: NodeId,
+    record: FoundingRecord,
+    map: ShardMap,
+}
+
+impl Joiner {
+    pub(super) fn new(rng: &mut Rng) -> Self {
+        Self { incarnation: Incarnation(rng.u128(..)), asked: 0, node: None, was_removed: false }
+    }
+}
+
+impl Machine {
+    /// Whether the machine has joined, and crashed before it had stored what it was told.
+    pub(crate) fn has_forgotten_to_have_joined(&self) -> bool {
+        let has_no_map = self.newcomer.as_ref().is_some_and(|newcomer| newcomer.map.is_none());
+        has_no_map && matches!(self.disk.files().size(IDENTITY), Ok(None))
+    }
+}
+
+impl World {
+    /// Schedules all joins of the plan, in the first two thirds of the phase with faults.
+    pub(super) fn schedule_joins(&mut self) {
+        for joiner in 0..self.membership.joiners.len() {
+            let after = self.membership.joins_rng.u64(..=self.plan.faults_micros * 2 / 3);
+            self.push_member_event(after, MemberEvent::Join { joiner });
+        }
+    }
+
+    /// Lets a machine ask the next member, unless it has joined.
+    pub(crate) fn ask_to_join(&mut self, joiner: usize) {
+        let here = &mut self.membership.joiners[joiner];
+        if here.node.is_some() || here.was_removed {
+            return;
+        }
+        here.asked += 1;
+        // It does not know its id yet, and stands where the last machine would.
+        let (place, contact) = (self.plan.nodes as usize + joiner, here.asked % self.plan.nodes as usize);
+        let newcomer = command::Newcomer {
+            incarnation: here.incarnation,
+            peer_address: format!("joins-{joiner}:7201"),
+            client_address: client_address(NodeId(place as u64 + 1)),
+            zone: String::new(),
+            weight: 1,
+        };
+        let order = Order::new(ClusterCommand::Join(newcomer)).by_joiner(joiner);
+        if let Fate::Arrives(at, _) = self.network.send(self.now, place, contact, 0) {
+            self.push_order(at - self.now, contact, order);
+        }
+        self.push_member_event(AGAIN_MICROS, MemberEvent::Join { joiner });
+    }
+
+    /// A machine that asks to join is refused for good if it was removed meanwhile.
+    pub(super) fn join_refused(&mut self, joiner: usize, error: &Error) {
+        let here = &mut self.membership.joiners[joiner];
+        here.was_removed |=
+            error.kind() == ErrorKind::Invalid && error.message().contains("was removed from the cluster");
+    }
+
+    /// Sends a machine its id and the map, from the node that has led the join.
+    pub(super) fn welcome(&mut self, from: usize, joiner: usize, node: NodeId) {
+        let map = self.machines[from].process.as_ref().map(|process| process.node.map().clone());
+        let place = self.plan.nodes as usize + joiner;
+        if let (Some(map), Fate::Arrives(at, _)) = (map, self.network.send(self.now, from, place, 0)) {
+            let record = self.machines[from].record().clone();
+            let welcome = Box::new(Welcome { joiner, node, record, map });
+            self.push_member_event(at - self.now, MemberEvent::Welcome(welcome));
+        }
+    }
+
+    /// A machine hears its id, and begins as that node.
+    pub(super) fn join(&mut self, welcome: Welcome) {
+        let Welcome { joiner, node: id, record, map } = welcome;
+        let here = &mut self.membership.joiners[joiner];
+        let node = id.0 as usize - 1;
+        if here.node.is_some() || here.was_removed {
+            return;
+        }
+        let named = map.nodes.iter().find(|known| known.node == id && known.incarnation == here.incarnation);
+        let Some(description) = named.cloned().filter(|_| node < self.machines.len()) else {
+            let what = format!("a machine joined as node {id}, and the map with the answer has {:?}", map.nodes);
+            return self.fail("who joins is a member", what);
+        };
+        here.node = Some(node);
+        let machine = &mut self.machines[node];
+        let is_taken = machine.newcomer.as_ref().is_some_and(|known| known.description.incarnation != here.incarnation);
+        if is_taken || id.0 <= self.plan.nodes {
+            return self.fail("who joins is a member", format!("node {id} is another machine already"));
+        }
+        machine.found(record);
+        machine.newcomer = Some(Newcomer { description, map: Some(map) });
+        self.counts.joined += 1;
+        self.trace.mark(self.now, Some(node), || "joins".to_owned());
+        self.schedule_start(node, 0);
+    }
+
+    /// A machine that has lost what it was told asks again, unless it does so already.
+    pub(crate) fn join_again(&mut self, node: usize) {
+        if let Some(joiner) = self.membership.joiners.iter().position(|joiner| joiner.node == Some(node)) {
+            self.membership.joiners[joiner].node = None;
+            self.push_member_event(AGAIN_MICROS, MemberEvent::Join { joiner });
+        }
+    }
+
+    /// Machines that have not joined give up, and those that are lost with all that they were told.
+    pub(crate) fn give_up_joining(&mut self, is_lost: impl Fn(usize) -> bool) {
+        for joiner in self.membership.joiners.iter_mut().filter(|joiner| joiner.node.is_none_or(&is_lost)) {
+            joiner.was_removed = true;
+        }
+    }
+
+    /// Describes a machine that still waits to join.
+    pub(crate) fn still_joining(&self) -> Option<String> {
+        let is_waiting = |joiner: &Joiner| joiner.node.is_none() && !joiner.was_removed;
+        let waits = self.membership.joiners.iter().position(is_waiting)?;
+        let is_possible = self.plan.members.newest() >= Level::MEMBERS;
+        is_possible.then(|| format!("machine {waits} has not joined"))
+    }
+}

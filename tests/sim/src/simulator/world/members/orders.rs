@@ -1,0 +1,274 @@
+//! An operator who orders other replicas for shards, and drains and removes nodes or takes them back.
+//!
+//! The cluster plans replicas by itself too, for nodes that join, drain or leave, and for shards that have too few. The
+//! operator comes in its way.
+//!
+//! An order goes to any node, which passes it on once to the leader of the meta shard. Half of the plans move replicas away
+//! from nodes that are to have none, or replace a plan that is under way: by another one, or by what the shard had before.
+//! All others are drawn: any number of replicas on any nodes, the meta shard's included.
+//!
+//! The atlas bounds the orders: a majority of the new voters is whole.
+//!
+//! *Never produced*: an order for nodes that are down for good.
+
+use std::collections::BTreeSet;
+
+use fastrand::Rng;
+use kv_core::{
+    command::{ClusterCommand, ClusterOutcome},
+    error::{Error, Outcome},
+    io::{Answer, Operation},
+    level::Level,
+    shard_map::{ShardMap, ShardRow, Standing},
+    types::{META_SHARD, NodeId, RequestId, ShardId},
+};
+
+use super::{MemberEvent, World};
+use crate::simulator::world::{chance, cluster::network::Fate};
+
+/// The most replicas that the operator orders for a shard.
+const REPLICAS_MAX: usize = 5;
+/// The operator leaves at least so many nodes active, if there are as many.
+const ACTIVE_MIN: usize = 3;
+
+/// An order to the cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct Order {
+    command: ClusterCommand,
+    /// The machine that asks to join by it.
+    joiner: Option<usize>,
+    is_passed_on: bool,
+}
+
+/// The kinds of order that are drawn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// Other replicas for a shard.
+    Replicas,
+    /// Another standing for a node.
+    Standing,
+}
+
+/// An event about orders.
+#[derive(Debug)]
+pub(crate) enum OrderEvent {
+    /// The operator gives an order.
+    Drawn(Kind),
+    /// An order arrives at a node.
+    Arrives { node: usize, order: Box<Order> },
+}
+
+impl Order {
+    pub(super) fn new(command: ClusterCommand) -> Self {
+        Self { command, joiner: None, is_passed_on: false }
+    }
+
+    pub(super) fn by_joiner(self, joiner: usize) -> Self {
+        Self { joiner: Some(joiner), ..self }
+    }
+
+    /// The nodes that are to have the shard's replicas, if it is an order for replicas.
+    pub(super) fn voters(&self) -> Option<(ShardId, BTreeSet<usize>)> {
+        match &self.command {
+            ClusterCommand::Plan { shard, nodes, .. } => Some((*shard, places(nodes))),
+            _ => None,
+        }
+    }
+}
+
+fn places(nodes: &[NodeId]) -> BTreeSet<usize> {
+    nodes.iter().map(|node| node.0 as usize - 1).collect()
+}
+
+impl World {
+    /// Schedules the operator's next order, if the plan has any.
+    pub(super) fn schedule_orders(&mut self) {
+        let members = &self.plan.members;
+        let kinds = [(Kind::Replicas, members.moves), (Kind::Standing, members.stands)];
+        let kinds: Vec<_> = kinds.into_iter().filter(|(_, often)| *often > 0.0).collect();
+        if let Some((after, kind)) = chance::next_of(&mut self.membership.orders_rng, &kinds) {
+            self.push_member_event(after, MemberEvent::Order(OrderEvent::Drawn(kind)));
+        }
+    }
+
+    pub(super) fn order_event(&mut self, event: OrderEvent) {
+        match event {
+            OrderEvent::Arrives { node, order } => self.ask_cluster(node, *order),
+            OrderEvent::Drawn(_) if self.quiet => {}
+            OrderEvent::Drawn(kind) => {
+                self.counts.orders_drawn += 1;
+                // A generator of its own for each order, so that the next one is the same whatever becomes of this one.
+                let rng = Rng::with_seed(self.membership.orders_rng.u64(..));
+                if self.plan.members.kept.keeps(self.counts.orders_drawn) {
+                    self.give_order(kind, rng);
+                }
+                self.schedule_orders();
+            }
+        }
+    }
+
+    fn give_order(&mut self, kind: Kind, mut rng: Rng) {
+        if self.membership.map.members.level < Level::MEMBERS {
+            return;
+        }
+        let node = rng.usize(..self.machines.len());
+        let command = match kind {
+            Kind::Replicas => self.draw_replicas(&mut rng),
+            Kind::Standing => self.draw_standing(&mut rng),
+        };
+        if let Some(command) = command {
+            let number = self.counts.orders_drawn;
+            self.trace.mark(self.now, None, || format!("order {number}: {command:?}"));
+            self.push_order(0, node, Order::new(command));
+        }
+    }
+
+    /// Draws other replicas for a shard.
+    fn draw_replicas(&mut self, rng: &mut Rng) -> Option<ClusterCommand> {
+        let map = self.membership.map.clone();
+        let is_to_go = |node: NodeId| !map.members.standing(node).takes_replicas();
+        let has_to_move = |row: &&ShardRow| row.replicas.iter().any(|place| is_to_go(place.node));
+        let moves = |row: &&ShardRow| map.members.plans.contains_key(&row.shard);
+        let rows: Vec<&ShardRow> = match rng.u32(..4) {
+            0 => map.shards.iter().filter(has_to_move).collect(),
+            1 => map.shards.iter().filter(moves).collect(),
+            _ => map.shards.iter().collect(),
+        };
+        let row = *rows.get(rng.usize(..rows.len().max(1)))?;
+        let goes_back = moves(&row) && rng.bool();
+        let nodes = if goes_back {
+            row.replicas.iter().map(|place| place.node).collect()
+        } else {
+            self.draw_nodes(rng, &map, row)
+        };
+        let is_fit = !nodes.is_empty() && self.atlas().admits_voters(row.shard, &places(&nodes));
+        is_fit.then_some(ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes })
+    }
+
+    /// Draws nodes for a shard's replicas, the preferred leader first.
+    fn draw_nodes(&self, rng: &mut Rng, map: &ShardMap, row: &ShardRow) -> Vec<NodeId> {
+        let mut fit = self.fit_nodes(map);
+        rng.shuffle(&mut fit);
+        let usual = if row.shard == META_SHARD { REPLICAS_MAX } else { self.plan.replication as usize };
+        let count = match rng.u32(..6) {
+            0 => rng.usize(1..=REPLICAS_MAX),
+            1 => row.replicas.len(),
+            _ => usual,
+        };
+        // Most replicas stay where they are.
+        let stays = |node: &NodeId| row.replicas.iter().any(|place| place.node == *node);
+        fit.sort_by_key(|node| !stays(node) || rng.u32(..3) == 0);
+        fit.truncate(count);
+        rng.shuffle(&mut fit);
+        fit
+    }
+
+    /// The nodes that may get replicas: those that are active, and not down for good.
+    fn fit_nodes(&self, map: &ShardMap) -> Vec<NodeId> {
+        let is_fit = |node: &NodeId| {
+            let machine = self.machines.get(node.0 as usize - 1);
+            map.members.standing(*node).takes_replicas() && machine.is_some_and(|machine| machine.refused.is_none())
+        };
+        map.nodes.iter().map(|node| node.node).filter(is_fit).collect()
+    }
+
+    /// Draws another standing for a node.
+    fn draw_standing(&mut self, rng: &mut Rng) -> Option<ClusterCommand> {
+        let map = &self.membership.map;
+        let node = map.nodes[rng.usize(..map.nodes.len())].node;
+        let is_active = map.members.standing(node).takes_replicas();
+        let may_go = self.fit_nodes(map).len() > ACTIVE_MIN;
+        let standing = match rng.u32(..3) {
+            _ if !is_active => Standing::Active,
+            _ if !may_go => return None,
+            0 => Standing::Leaving,
+            _ => Standing::Draining,
+        };
+        Some(ClusterCommand::Stand { node, standing })
+    }
+
+    pub(super) fn push_order(&mut self, after: u64, node: usize, order: Order) {
+        self.push_member_event(after, MemberEvent::Order(OrderEvent::Arrives { node, order: Box::new(order) }));
+    }
+
+    /// Asks a node to carry an order out. A node of release 0.1.0 knows no such request.
+    fn ask_cluster(&mut self, node: usize, order: Order) {
+        // The request of a machine that has ended is gone with its connection.
+        if order.joiner.is_some_and(|joiner| self.membership.joiners[joiner].was_removed) {
+            return;
+        }
+        let is_up = self.machines[node].process.is_some() && self.machines[node].build >= Level::MEMBERS;
+        if !is_up && matches!(order.command, ClusterCommand::Split { .. }) {
+            return self.split_refused();
+        }
+        if is_up {
+            let command = Box::new(order.command.clone());
+            let request = self.next_own_request();
+            // Before the node is asked: it may answer at once.
+            self.membership.orders.insert(request, order);
+            self.ask_as(request, node, META_SHARD, Operation::ChangeCluster(command));
+        }
+    }
+
+    /// Takes the answer to a request of the simulator's own.
+    pub(crate) fn order_answered(&mut self, node: usize, request: RequestId, result: Result<Answer, Error>) {
+        let Some(order) = self.membership.orders.remove(&request) else { return };
+        self.trace.tell(self.now, || format!("n{} answers the order {:?}: {result:?}", node + 1, order.command));
+        match result {
+            Ok(Answer::ClusterChanged(outcome)) => self.order_done(node, &order, outcome),
+            Ok(other) => self.fail("each request is answered once", format!("an order was answered with {other:?}")),
+            Err(error) => {
+                let leader = error.leader().map(|leader| leader.0 as usize - 1).filter(|leader| *leader != node);
+                // As a server does: a refusal of the second attempt would hide that the first may have split the shard.
+                let may_be_split =
+                    matches!(order.command, ClusterCommand::Split { .. }) && error.outcome() == Outcome::Unknown;
+                if let Some(leader) = leader.filter(|_| !order.is_passed_on && !may_be_split)
+                    && let Fate::Arrives(at, _) = self.network.send(self.now, node, leader, 0)
+                {
+                    return self.push_order(at - self.now, leader, Order { is_passed_on: true, ..order });
+                }
+                if let Some(joiner) = order.joiner {
+                    return self.join_refused(joiner, &error);
+                }
+                if matches!(order.command, ClusterCommand::Split { .. }) && error.outcome() == Outcome::NotApplied {
+                    return self.split_refused();
+                }
+                if error.outcome() == Outcome::Unknown {
+                    // It may still be carried out, and counts for the atlas.
+                    self.membership.orders.insert(request, order);
+                }
+            }
+        }
+    }
+
+    fn order_done(&mut self, node: usize, order: &Order, outcome: ClusterOutcome) {
+        match (&order.command, outcome) {
+            (_, ClusterOutcome::Joined(id)) => {
+                let joiner = order.joiner.expect("only a machine that joins gets an id");
+                self.welcome(node, joiner, id);
+            }
+            (ClusterCommand::Ledger(command), _) => self.users_changed(command),
+            (ClusterCommand::Plan { .. }, _) => self.counts.moves += 1,
+            (ClusterCommand::Split { .. }, ClusterOutcome::NotChanged(_)) => self.split_refused(),
+            (ClusterCommand::Split { .. }, _) => self.counts.splits += 1,
+            (ClusterCommand::Stand { standing: Standing::Leaving, .. }, _) => self.counts.leaving += 1,
+            (ClusterCommand::Stand { standing: Standing::Draining, .. }, _) => self.counts.drained += 1,
+            _ => {}
+        }
+    }
+
+    /// In the quiet phase: has nodes removed that are down for good, as a person would. The cluster then makes their replicas
+    /// anew elsewhere.
+    pub(crate) fn give_last_orders(&mut self) {
+        let Some(leader) = self.leader_of(META_SHARD) else { return };
+        let is_down = |node: &NodeId| self.machines[node.0 as usize - 1].refused.is_some();
+        let map = &self.membership.map;
+        let stays = |node: &NodeId| !matches!(map.members.standing(*node), Standing::Leaving | Standing::Removed);
+        let down: Vec<NodeId> =
+            map.nodes.iter().map(|node| node.node).filter(|node| is_down(node) && stays(node)).collect();
+        for node in down {
+            let command = ClusterCommand::Stand { node, standing: Standing::Leaving };
+            self.push_order(0, leader, Order::new(command));
+        }
+    }
+}

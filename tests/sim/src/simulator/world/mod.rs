@@ -1,0 +1,466 @@
+//! The world of one run: machines, network, clients and faults under one clock, one event at a time.
+//!
+//! An event happens at a certain microsecond. It schedules its consequences and never carries them out on the side, so
+//! that a run is one sequence. A turn takes its inputs when it begins. Its outputs take effect at once, and the node is
+//! busy for the time that the turn costs. A log batch is written and synced at the end of its simulated time, so that a
+//! crash before that finds it unwritten or half written. The steps of the checkpoint thread work in the same way.
+//!
+//! This file has the state of the run and the dispatch of its events. Each folder handles the events of one subject, and
+//! imports only the folders above it:
+//!
+//! | folder | contents |
+//! |---|---|
+//! | [`cluster`] | machines, processes, turns, disk threads, clocks, the network |
+//! | [`clients`] | clients with their sessions, maps and workload |
+//! | [`data`] | the clients' scans, watches, transactions, counters and keys with deadlines |
+//! | [`faults`] | all that goes wrong in a founded cluster, one file for each kind |
+//! | [`founding`] | nodes that found their cluster in the run, and the faults of that time |
+//! | [`members`] | builds of different levels, nodes that join and leave, replicas that move |
+//! | [`observer`] | facts about replicas, taken from the outputs of nodes and given to the checkers |
+//!
+//! [`quiet_phase`] ends the faults, and checks that the cluster recovers.
+
+mod chance;
+pub mod clients;
+pub mod cluster;
+pub(crate) mod data;
+pub mod event_queue;
+pub mod faults;
+pub mod founding;
+pub(crate) mod members;
+pub mod observer;
+pub mod quiet_phase;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use fastrand::Rng;
+use kv_core::{
+    error::Error,
+    io::{Answer, Input, Output, Request},
+    level::Level,
+    message::PeerMessage,
+    node::{Role, ShardStatus},
+    router::Last,
+    types::{ClusterId, MapVersion, NodeId, RequestId, ShardId},
+};
+use kv_judge::consistency::Violation;
+
+use self::{
+    clients::{client::Client, direct_callers::DirectCallers, maps::MapEvent, workload::Keys},
+    cluster::{
+        clock::Clock,
+        machine::{LANES, Machine},
+        network::{Connection, End, Network},
+        tape::Tape,
+        weather::Mute,
+    },
+    data::{DataClients, DataEvent},
+    event_queue::Queue,
+    faults::{
+        deposed_leaders::{Unaware, UnawareMaker},
+        disks::{directories::NameFaults, disk_calls::DiskInjector, disk_full_in_merge::FullMerges},
+        injector::{Injector, Kind, Mend},
+        lost_leaders::{Loss, LossMaker},
+        planned_stops::{Operating, Operator},
+        states::{diverged_state::Divergence, refetched_files::Refetches},
+        storms::{Next, StormMaker},
+    },
+    founding::{FoundingEvent, steps::Place},
+    members::{MemberEvent, Membership},
+    observer::Observer,
+};
+use super::{
+    plan::{Plan, disk_faults::DiskFault},
+    report::{Counts, trace::Trace},
+};
+use crate::invariants::facts::Fact;
+
+/// Free bytes of a disk without a limit.
+const DISK_BYTES: u64 = 1 << 40;
+
+/// A scheduled event. `start` is the number of the process that it is for; it is ignored if the node has started again
+/// since.
+#[derive(Debug)]
+pub(super) enum Event {
+    /// A tick of a node's clock.
+    Tick { node: usize, start: u64 },
+    /// A node begins a turn.
+    Turn { node: usize, start: u64 },
+    /// The log write has taken its time.
+    LogWritten { node: usize, start: u64 },
+    /// The step of the checkpoint thread has taken its time.
+    Step { node: usize, start: u64 },
+    /// The node hears how much room its disk has.
+    DiskFree { node: usize, start: u64 },
+    /// Messages of one lane arrive. `build` is that of the receiver when they were sent: another one has other connections.
+    Envelope { from: usize, to: usize, build: Level, messages: Vec<PeerMessage>, connection: Option<Connection> },
+    /// A node hears that an envelope was lost.
+    Undelivered { node: usize, start: u64, to: usize },
+    /// A node that stood still after its last turn continues with the outputs of that turn.
+    Release { node: usize, start: u64 },
+    /// A storm begins, continues or ends.
+    Storm { next: Next },
+    /// A node's process starts.
+    Start { node: usize, start: u64 },
+    /// A client's request arrives at a node.
+    Request { client: usize, node: usize, request: Box<Request>, remaining_micros: u64 },
+    /// An answer arrives at its client.
+    Reply { client: usize, request: RequestId, result: Box<Result<Answer, Error>> },
+    /// The connection on which a client sent a request breaks, or could not be made.
+    Broken { client: usize, request: RequestId, sent: bool },
+    /// A client begins its next operation.
+    Work { client: usize },
+    /// A client continues with an operation.
+    Wake { client: usize, operation: u64, wake: u64 },
+    /// A client has waited long enough for the answer to a request.
+    NoAnswer { client: usize, request: RequestId },
+    /// A replica's state is altered.
+    Diverge,
+    /// The whole state of one replica is compared with the model.
+    Look,
+    /// An operator's action on a node.
+    Operating(Operating),
+    /// A leader is lost together with the writes that it has acknowledged.
+    Loss(Loss),
+    /// A leader is kept from hearing that it is deposed.
+    Unaware(Unaware),
+    /// Changes of names on a disk fail.
+    NameFault,
+    /// A node that receives a stream of files may be cut off.
+    StreamCut,
+    /// A fault begins.
+    Fault { kind: Kind },
+    /// A fault ends.
+    Mend { mend: Mend },
+    /// A fault of a disk begins.
+    DiskFault { kind: DiskFault, name: &'static str },
+    /// An event of the founding.
+    Founding(FoundingEvent),
+    /// A map on its way to a client.
+    Map(MapEvent),
+    /// An event about members that change.
+    Members(MemberEvent),
+    /// An event of scans, watches and transactions.
+    Data(DataEvent),
+}
+
+/// Everything of one run.
+pub struct World {
+    pub(super) plan: Plan,
+    pub(super) now: u64,
+    pub(super) queue: Queue<Event>,
+    pub(super) network: Network,
+    pub(super) machines: Vec<Machine>,
+    pub(super) clients: Vec<Client>,
+    pub(super) keys: Keys,
+    pub(super) data: DataClients,
+    pub(super) injector: Injector,
+    pub(super) storms: StormMaker,
+    pub(super) disk_injector: DiskInjector,
+    pub(super) divergence: Divergence,
+    pub(super) losses: LossMaker,
+    pub(super) unaware: UnawareMaker,
+    pub(super) direct_callers: DirectCallers,
+    pub(super) full_merges: FullMerges,
+    pub(super) refetches: Refetches,
+    pub(super) name_faults: NameFaults,
+    pub(super) operator: Operator,
+    /// Builds and members that change.
+    pub(crate) membership: Membership,
+    /// Nodes that stay away in the quiet phase until the other nodes have served everything.
+    pub(super) away: BTreeSet<usize>,
+    pub(super) observer: Observer,
+    pub(super) trace: Trace,
+    pub(super) counts: Counts,
+    /// The first violation; it ends the run.
+    pub(super) failure: Option<Violation>,
+    /// Whether the phase with faults is over.
+    pub(super) quiet: bool,
+    /// Whether clients no longer begin operations of their own.
+    pub(super) closing: bool,
+    /// The number of requests that the simulator made itself, whose answers are not recorded.
+    pub(super) own_requests: u64,
+    /// Those of them whose answer is kept, with that answer.
+    pub(super) awaited: BTreeMap<RequestId, Option<Result<Answer, Error>>>,
+    /// The record of one machine's disk, if the run makes one.
+    pub(super) tape: Option<Tape>,
+    /// Draws how much longer a sync takes that contains an install.
+    pub(super) installs_rng: Rng,
+    /// The time at which each shard last acknowledged a write.
+    pub(super) written_at: BTreeMap<ShardId, u64>,
+    pub(super) facts: Vec<Fact>,
+    pub(super) statuses: Vec<ShardStatus>,
+    pub(super) outputs: Vec<Output>,
+    pub(super) inputs: Vec<Input>,
+    pub(super) envelopes: Vec<Vec<PeerMessage>>,
+    /// Empty envelopes for reuse.
+    pub(super) spare: Vec<Vec<PeerMessage>>,
+    /// The newest map that each process of a node has pushed to each client.
+    pub(super) maps_told: BTreeMap<(usize, usize, u64), MapVersion>,
+    /// Draws the random choices of the founding.
+    pub(super) founding_rng: Rng,
+    /// Draws when disks are copied and put back.
+    pub(super) copies_rng: Rng,
+    /// The cluster whose record was adopted by a member that did not create it.
+    pub(super) adopted: Option<ClusterId>,
+    /// Damaged checkpoint files, by node; each explains one stop.
+    pub(super) damaged_paths: BTreeSet<(usize, String)>,
+    /// The last time at which a node with other settings than the rest was corrected.
+    pub(super) put_right_at: Option<u64>,
+    /// The step of the founding at which a fault is to happen.
+    pub(super) place: Option<Place>,
+    /// The messages that a scenario has lost on their arrival.
+    pub(super) mutes: Vec<Mute>,
+}
+
+impl World {
+    /// The world at time 0, with the starts of all machines scheduled.
+    #[must_use]
+    pub fn new(plan: Plan, trace: Trace) -> Self {
+        // Drops the counts that an earlier run has left in this thread.
+        let _before = kv_core::points::take();
+        let mut rng = plan.stream("machines");
+        let machines: Vec<_> = (1..=plan.machines())
+            .map(|id| {
+                let drift = plan.drift_ppm_max as i64;
+                let clock = Clock::new(rng.u64(..1 << 40), rng.i64(-drift..=drift));
+                Machine::new(NodeId(id), clock, &plan)
+            })
+            .collect();
+        let record = cluster::machine::founding_record(&plan);
+        let clients = (0..plan.workload.clients as usize).map(|index| Client::new(index, &plan, &record)).collect();
+        let mut world = Self {
+            now: 0,
+            queue: Queue::default(),
+            network: Network::new(&plan),
+            clients,
+            keys: Keys::new(&plan, record.layout()),
+            injector: Injector::new(&plan),
+            data: DataClients::new(&plan),
+            storms: StormMaker::new(&plan),
+            disk_injector: DiskInjector::new(&plan),
+            divergence: Divergence::new(&plan),
+            losses: LossMaker::new(&plan),
+            unaware: UnawareMaker::new(&plan),
+            direct_callers: DirectCallers::default(),
+            full_merges: FullMerges::new(&plan),
+            refetches: Refetches::new(&plan),
+            name_faults: NameFaults::new(&plan),
+            operator: Operator::new(&plan),
+            membership: Membership::new(&plan),
+            away: BTreeSet::new(),
+            observer: Observer::new(&plan),
+            trace,
+            counts: Counts::default(),
+            failure: None,
+            quiet: false,
+            closing: false,
+            own_requests: 0,
+            awaited: BTreeMap::new(),
+            tape: None,
+            installs_rng: plan.stream("slow installs"),
+            written_at: BTreeMap::new(),
+            facts: Vec::new(),
+            statuses: Vec::new(),
+            outputs: Vec::new(),
+            inputs: Vec::new(),
+            envelopes: (0..machines.len() * LANES).map(|_| Vec::new()).collect(),
+            spare: Vec::new(),
+            machines,
+            founding_rng: plan.stream("founding faults"),
+            copies_rng: plan.stream("older copies"),
+            adopted: None,
+            maps_told: BTreeMap::new(),
+            damaged_paths: BTreeSet::new(),
+            put_right_at: None,
+            place: None,
+            mutes: Vec::new(),
+            plan,
+        };
+        for node in 0..world.plan.nodes as usize {
+            let founding = world.plan.founding;
+            let after = if founding.from_empty { world.founding_rng.u64(..=founding.starts_within_micros) } else { 0 };
+            world.schedule_start(node, after);
+        }
+        world.schedule_founding_fault();
+        world.schedule_copy();
+        for client in 0..world.clients.len() {
+            world.schedule_work(client);
+        }
+        world.schedule_fault();
+        world.schedule_storm();
+        world.schedule_disk_fault();
+        world.schedule_divergence();
+        world.schedule_loss();
+        world.schedule_unaware();
+        world.schedule_operator();
+        world.schedule_look();
+        world.schedule_name_fault();
+        world.schedule_stream_cut();
+        world.schedule_members();
+        world.schedule_data();
+        if world.plan.names.trees_go_back {
+            world.machines.iter().for_each(|machine| machine.store.keep_journal());
+        }
+        world
+    }
+
+    /// Processes all events up to a time, or until a property does not hold.
+    pub fn run_until(&mut self, until: u64) {
+        while self.failure.is_none() && self.queue.next_at().is_some_and(|at| at <= until) {
+            let (at, event) = self.queue.pop().expect("there is a next event");
+            self.now = at;
+            self.observer.advance(at);
+            self.counts.events += 1;
+            self.happen(event);
+        }
+        if self.failure.is_none() {
+            self.now = until;
+        }
+    }
+
+    fn happen(&mut self, event: Event) {
+        match event {
+            Event::Tick { node, start } => self.tick(node, start),
+            Event::Turn { node, start } => self.turn(node, start),
+            Event::LogWritten { node, start } => self.log_written(node, start),
+            Event::Step { node, start } => self.step(node, start),
+            Event::DiskFree { node, start } => self.disk_free(node, start),
+            Event::Envelope { from, to, build, messages, connection } => {
+                self.arrive((from, to), build, messages, connection);
+            }
+            Event::Undelivered { node, start, to } => {
+                if self.is_current(node, start) {
+                    self.give(node, Input::Undelivered { to: NodeId(to as u64 + 1), shard: None });
+                }
+            }
+            Event::Release { node, start } => self.release(node, start),
+            Event::Storm { next } => self.next_of_storm(next),
+            Event::Start { node, start } => self.start(node, start),
+            Event::Request { client, node, request, remaining_micros } => {
+                self.request(client, node, *request, remaining_micros);
+            }
+            Event::Reply { client, request, result } => self.client_answer(client, request, *result),
+            Event::Broken { client, request, sent } => {
+                let last = if sent { Last::ConnectionLost } else { Last::NodeDown };
+                self.client_unanswered(client, request, last);
+            }
+            Event::NoAnswer { client, request } => self.client_unanswered(client, request, Last::NoAnswer),
+            Event::Work { client } => self.client_work(client),
+            Event::Wake { client, operation, wake } => self.client_wake(client, operation, wake),
+            Event::Diverge => self.diverge(),
+            Event::Look => self.look(),
+            Event::Operating(operating) => self.operate(&operating),
+            Event::Loss(loss) => self.loss_event(&loss),
+            Event::Unaware(unaware) => self.unaware_event(&unaware),
+            Event::NameFault => self.inject_name_fault(),
+            Event::StreamCut => self.cut_a_stream(),
+            Event::Fault { kind } => {
+                if !self.quiet {
+                    self.inject(kind);
+                }
+            }
+            Event::Mend { mend } => {
+                if !self.quiet {
+                    self.mend(&mend);
+                }
+            }
+            Event::DiskFault { kind, name } => {
+                if !self.quiet {
+                    self.inject_disk_fault(kind, name);
+                }
+            }
+            Event::Founding(event) => self.founding_event(event),
+            Event::Map(event) => self.map_event(event),
+            Event::Members(event) => self.member_event(event),
+            Event::Data(event) => self.data_event(event),
+        }
+    }
+
+    pub(super) fn is_current(&self, node: usize, start: u64) -> bool {
+        let machine = &self.machines[node];
+        machine.start == start && machine.process.is_some()
+    }
+
+    /// Postpones an event that needs the node's threads to the end of their pause; returns whether it did.
+    pub(super) fn put_off(&mut self, node: usize, event: Event) -> bool {
+        let until = self.machines[node].stands_until(self.now);
+        let paused = until > self.now;
+        if paused {
+            self.queue.push(until, event);
+            self.held_up_until(until);
+        }
+        paused
+    }
+
+    fn tick(&mut self, node: usize, start: u64) {
+        if !self.is_current(node, start) || self.put_off(node, Event::Tick { node, start }) {
+            return;
+        }
+        // After a stall the node gets one tick, not all that were missed.
+        let process = self.machines[node].process.as_ref().expect("the process is current");
+        if !process.inbox.own().any(|input| matches!(input, Input::Tick)) {
+            self.give(node, Input::Tick);
+        }
+        let after = self.machines[node].clock.to_simulated(self.plan.settings.tick_micros);
+        self.queue.push(self.now + after, Event::Tick { node, start });
+    }
+
+    fn disk_free(&mut self, node: usize, start: u64) {
+        if !self.is_current(node, start) {
+            return;
+        }
+        let bytes = self.machines[node].disk.bytes_free().unwrap_or(DISK_BYTES);
+        self.give(node, Input::DiskFree { bytes });
+        self.queue.push(self.now + 500_000, Event::DiskFree { node, start });
+    }
+
+    /// A node that leads a shard, whether or not it still serves; the one with the lowest number, if there are several.
+    pub(super) fn leader_of(&self, shard: ShardId) -> Option<usize> {
+        let leads = |machine: &Machine| machine.shard_status(shard).is_some_and(|status| status.role == Role::Leader);
+        self.machines.iter().position(leads)
+    }
+
+    /// The links between a node and the other nodes, in both directions.
+    pub(super) fn peer_links_of(&self, node: usize) -> Vec<(End, End)> {
+        let others = (0..self.machines.len()).filter(|other| *other != node);
+        others.flat_map(|other| [(node, other), (other, node)]).collect()
+    }
+
+    /// The links between a node and all other nodes and clients, in both directions.
+    pub(super) fn links_of(&self, node: usize) -> Vec<(End, End)> {
+        let clients = self.machines.len()..self.machines.len() + self.clients.len();
+        let mut links = self.peer_links_of(node);
+        links.extend(clients.flat_map(|client| [(node, client), (client, node)]));
+        links
+    }
+
+    /// The time at which a shard last acknowledged a write.
+    pub(super) fn written_at(&self, shard: ShardId) -> Option<u64> {
+        self.written_at.get(&shard).copied()
+    }
+
+    /// Schedules the next fault, if the plan has any.
+    pub(super) fn schedule_fault(&mut self) {
+        if let Some((after, kind)) = self.injector.draw() {
+            self.queue.push(self.now + after, Event::Fault { kind });
+        }
+    }
+
+    /// Schedules the next event of a storm.
+    pub(super) fn schedule_next(&mut self, after: u64, next: Next) {
+        self.queue.push(self.now + after, Event::Storm { next });
+    }
+
+    /// Schedules the end of a fault.
+    pub(super) fn schedule_mend(&mut self, after: u64, mend: Mend) {
+        self.queue.push(self.now + after, Event::Mend { mend });
+    }
+
+    /// Ends the run because a property does not hold. Only the first violation counts.
+    pub(super) fn fail(&mut self, property: &'static str, what: String) {
+        if self.failure.is_none() {
+            self.failure = Some(Violation { property, what, at: self.observer.moment() });
+        }
+    }
+}

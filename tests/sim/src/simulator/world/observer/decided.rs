@@ -1,0 +1,26 @@
+//! The decided entries that a scenario keeps, to replay them on a model after a recovery.
+
+use kv_core::{
+    command::Command,
+    configuration::ConfigurationChange,
+    types::{LogIndex, ShardId, Term},
+};
+
+use crate::invariants::facts::Fact;
+
+/// A decided entry.
+#[derive(Clone, Debug)]
+pub(crate) struct Decided {
+    pub(crate) index: LogIndex,
+    pub(crate) term: Term,
+    pub(crate) commands: Vec<Command>,
+    pub(crate) change: Option<ConfigurationChange>,
+}
+
+impl Decided {
+    /// The entry that a fact tells of.
+    pub(crate) fn of(fact: &Fact) -> Option<(ShardId, Self)> {
+        let Fact::Decided { shard, index, term, commands, change } = fact else { return None };
+        Some((*shard, Self { index: *index, term: *term, commands: commands.clone(), change: change.clone() }))
+    }
+}

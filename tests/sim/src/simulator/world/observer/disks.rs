@@ -1,0 +1,211 @@
+//! Facts about disks: the records that a log was given and has synced, and the contents that a start found.
+
+use std::collections::BTreeMap;
+
+use kv_core::{
+    configuration::ConfigurationChange,
+    log::record::{EntryKind, HardState, LogBatch, LogEntry, Record, Recovered},
+    types::{NodeId, ReplicaId, ShardId},
+};
+
+use super::{Known, Observer, World};
+use crate::invariants::facts::{EntryMark, Fact, Place, SyncedRecord, hash_entry};
+
+impl World {
+    /// Reports the records of a batch that the log is given, except those of groups with a single replica, and those with
+    /// which a single voter begins its term. They count once they are synced.
+    pub(crate) fn observe_batch(&mut self, node: usize, batch: &LogBatch, facts: &mut Vec<Fact>) {
+        let mut untold = std::mem::take(&mut self.observer.untold[node]);
+        untold.clear();
+        for record in &batch.records {
+            if self.observer.is_alone(record.shard()) || self.observer.elects_itself(node, record.shard(), batch) {
+                untold.push(record.shard());
+            } else {
+                self.recorded(node, record, facts);
+            }
+        }
+        self.observer.untold[node] = untold;
+    }
+
+    /// Reports that the node has synced a batch, and first those of its records that were not reported before.
+    pub(crate) fn observe_synced(&mut self, node: usize, batch: &LogBatch) {
+        if self.is_put_back(node) {
+            return;
+        }
+        let mut facts = std::mem::take(&mut self.facts);
+        let untold = std::mem::take(&mut self.observer.untold[node]);
+        for record in batch.records.iter().filter(|record| untold.contains(&record.shard())) {
+            self.recorded(node, record, &mut facts);
+        }
+        let mut synced: BTreeMap<Place, Vec<SyncedRecord>> = BTreeMap::new();
+        for record in &batch.records {
+            let (_, logged) = self.observer.logged(node, record.shard());
+            if let Record::Create { replica, .. } = record {
+                *logged = *replica;
+            }
+            let place = place_of(node, record.shard(), *logged);
+            synced.entry(place).or_default().extend(synced_records(record).into_iter().flatten());
+            if let Record::Tombstone { .. } = record {
+                facts.push(Fact::Removed { place });
+            }
+        }
+        facts.extend(synced.into_iter().map(|(place, records)| Fact::Synced { place, records }));
+        self.tell(&mut facts);
+        self.facts = facts;
+    }
+
+    /// Reports the contents that a start of a node found on its disk.
+    pub(crate) fn observe_start(&mut self, node: usize, recovered: &Recovered) {
+        if self.is_put_back(node) {
+            return;
+        }
+        let mut facts = std::mem::take(&mut self.facts);
+        let start = self.machines[node].start;
+        let mut untold = std::mem::take(&mut self.observer.untold[node]);
+        let mut is_back = Vec::new();
+        for shard in (0..self.observer.shards as u64).map(ShardId) {
+            let place = self.observer.place(node, shard);
+            let found = recovered.shards.get(&shard).map(|found| found.replica);
+            if place != Place::default() && found != Some(place.replica) {
+                *self.observer.known(node, shard) = Known::default();
+                // The records were those of the replica that is lost. All of an earlier one have been told.
+                untold.retain(|other| *other != shard);
+                is_back.push(shard);
+                let is_removed = recovered.tombstones.contains_key(&place.replica);
+                facts.push(if is_removed { Fact::Removed { place } } else { Fact::NotFound { place } });
+            }
+        }
+        for (shard, found) in &recovered.shards {
+            let last_index = found.entries.last().map_or(found.boundary.index, |entry| entry.index);
+            let place = place_of(node, *shard, found.replica);
+            if untold.contains(shard) || (self.plan.nodes == 1 && !is_back.contains(shard)) {
+                // A write that the crash cut short may be complete on the disk, though its records were never reported.
+                if self.observer.logged(node, *shard).0 != found.replica {
+                    let (replica, boundary) = (found.replica, found.boundary.clone());
+                    let hard_state = HardState { commit: boundary.index, ..found.hard_state };
+                    self.recorded(node, &Record::Create { shard: *shard, replica, hard_state, boundary }, &mut facts);
+                }
+                let told = self.observer.known(node, *shard).appended;
+                for entry in found.entries.iter().filter(|entry| entry.index > told) {
+                    self.observer.note_change(*shard, entry);
+                    facts.push(Fact::Appended { place, entry: mark(entry) });
+                }
+            }
+            let known = self.observer.known(node, *shard);
+            *known = Known { appended: last_index, committed: found.hard_state.commit, ..Known::default() };
+            known.view.place = place;
+            *self.observer.logged(node, *shard) = (found.replica, found.replica);
+            facts.push(Fact::Started {
+                place,
+                start,
+                term: found.hard_state.term,
+                vote: voted(found.hard_state.vote),
+                commit: found.hard_state.commit,
+                boundary: (found.boundary.index, found.boundary.term),
+                entries: found.entries.iter().map(mark).collect(),
+            });
+        }
+        self.tell(&mut facts);
+        self.facts = facts;
+    }
+
+    pub(crate) fn recorded(&mut self, node: usize, record: &Record, facts: &mut Vec<Fact>) {
+        if let Record::Entry { shard, entry } = record {
+            self.observer.note_change(*shard, entry);
+        }
+        let (logged, _) = self.observer.logged(node, record.shard());
+        if let Record::Create { replica, .. } = record {
+            *logged = *replica;
+        }
+        let logged = *logged;
+        let known = self.observer.known(node, record.shard());
+        if known.view.place.replica != logged && !matches!(record, Record::Create { .. }) {
+            // The replica was removed, and another one is there already.
+            return;
+        }
+        match record {
+            Record::Create { shard, replica, boundary, hard_state } => {
+                let place = place_of(node, *shard, *replica);
+                let known = self.observer.known_as(place);
+                known.appended = boundary.index;
+                facts.push(Fact::Started {
+                    place,
+                    start: self.machines[node].start,
+                    term: hard_state.term,
+                    vote: voted(hard_state.vote),
+                    commit: hard_state.commit,
+                    boundary: (boundary.index, boundary.term),
+                    entries: Vec::new(),
+                });
+            }
+            Record::Entry { entry, .. } => {
+                known.appended = entry.index;
+                facts.push(Fact::Appended { place: known.view.place, entry: mark(entry) });
+            }
+            Record::Install { install, .. } => {
+                known.appended = install.index;
+                known.committed = known.committed.max(install.index);
+                let place = known.view.place;
+                let (index, term, digest) = (install.index, install.term, install.digest);
+                facts.push(Fact::Installed { place, index, term, digest });
+                self.counts.installs += 1;
+                let shard = place.shard;
+                self.trace.mark(self.now, Some(node), || format!("s{shard} installed at {index}"));
+                self.observe_digest(node, place.shard, index, digest);
+            }
+            Record::HardState { .. } | Record::Boundary { .. } | Record::Tombstone { .. } => {}
+        }
+    }
+}
+
+impl Observer {
+    /// Whether the only voter of a group begins a term with this batch. It says nothing to its learners before the sync, so
+    /// after a crash it may begin the same term with other entries.
+    fn elects_itself(&mut self, node: usize, shard: ShardId, batch: &LogBatch) -> bool {
+        let own = self.place(node, shard).replica;
+        let records = || batch.records.iter().filter(|record| record.shard() == shard);
+        let is_first = |entry: &LogEntry| entry.kind == EntryKind::Commands && entry.data.is_empty();
+        self.groups.newest(shard).is_some_and(|group| group.voters == [own] && !group.is_joint())
+            && records().any(|record| matches!(record, Record::HardState { hard_state, .. } if hard_state.vote == own))
+            && records().any(|record| matches!(record, Record::Entry { entry, .. } if is_first(entry)))
+    }
+
+    /// Remembers the change of a configuration that an entry asks for.
+    fn note_change(&mut self, shard: ShardId, entry: &LogEntry) {
+        if entry.kind == EntryKind::ConfigurationV2
+            && let Ok(change) = ConfigurationChange::decode(entry.context.clone())
+        {
+            self.changes.insert((shard, entry.index, entry.term), change);
+        }
+    }
+}
+
+fn place_of(node: usize, shard: ShardId, replica: ReplicaId) -> Place {
+    Place { node: NodeId(node as u64 + 1), shard, replica }
+}
+
+fn voted(vote: ReplicaId) -> Option<ReplicaId> {
+    (vote != ReplicaId(0)).then_some(vote)
+}
+
+/// The facts that a synced record establishes for other replicas: two at most.
+fn synced_records(record: &Record) -> [Option<SyncedRecord>; 2] {
+    let hard = |state: &HardState| SyncedRecord::HardState { term: state.term, vote: voted(state.vote) };
+    match record {
+        Record::Create { hard_state, boundary, .. } => {
+            [Some(hard(hard_state)), Some(SyncedRecord::Stands { index: boundary.index })]
+        }
+        Record::Entry { entry, .. } => [Some(SyncedRecord::Entry { index: entry.index, term: entry.term }), None],
+        Record::HardState { hard_state, .. } => [Some(hard(hard_state)), None],
+        Record::Install { install, .. } => [Some(SyncedRecord::Stands { index: install.index }), None],
+        // The entries that these records remove were on the disk; the log's last index stays.
+        Record::Boundary { .. } | Record::Tombstone { .. } => [None, None],
+    }
+}
+
+fn mark(entry: &LogEntry) -> EntryMark {
+    // A change of a configuration stands in the context, in the core's own form.
+    let hash = hash_entry(entry.kind as u8, &entry.data)
+        ^ hash_entry(0, &entry.context).wrapping_mul(u64::from(!entry.context.is_empty()));
+    EntryMark { index: entry.index, term: entry.term, hash }
+}

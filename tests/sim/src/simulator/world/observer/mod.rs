@@ -1,0 +1,282 @@
+//! The observer reports facts about replicas to the checkers of [`crate::invariants`], and records the clients'
+//! history.
+//!
+//! It does not trust a node's own account. The contents of a log are taken from the batches that the node hands to its
+//! disk ([`disks`]), and its promises from the messages that it sends. Only the applied entries come from the node's
+//! report ([`outputs`]), and the checkers compare these with all other replicas and with a model. [`states`] reports
+//! the digests of whole states.
+
+pub(crate) mod decided;
+mod disks;
+mod outputs;
+mod states;
+
+use std::collections::BTreeMap;
+
+use kv_core::{
+    command::CommandOutcome,
+    configuration::ConfigurationChange,
+    level::Level,
+    shard_map::ShardMap,
+    types::{Digest, Key, LogIndex, ReplicaId, ShardId, Term},
+};
+use kv_judge::{
+    consistency::Violation,
+    history::{History, Moment, Name},
+};
+
+use self::decided::Decided;
+use super::{World, cluster::machine::founding_record};
+use crate::{
+    invariants::{
+        Checkers,
+        facts::{Bounds, Fact, Place, ReplicaView, groups::Groups},
+        model::{Effect, Model},
+    },
+    simulator::plan::Plan,
+};
+
+/// The checkers, with the knowledge about replicas that their facts need.
+pub struct Observer {
+    checkers: Checkers,
+    /// The calls and answers of all clients.
+    pub history: History,
+    /// The event from which on clients read every key for the last time.
+    pub final_reads_from: u64,
+    now: Moment,
+    /// The configurations that the shards' groups have had.
+    pub(crate) groups: Groups,
+    /// Changes of configurations that stand in some log and are not known to be decided.
+    changes: BTreeMap<(ShardId, LogIndex, Term), ConfigurationChange>,
+    /// The last reported state of the replica of each node and shard. Another replica of the shard may come to the node
+    /// later; then nothing of the earlier one is left here.
+    replicas: Vec<Known>,
+    /// The replica of each node and shard whose records the log was given last, and the one whose records it has synced
+    /// last. Records of a removed replica may wait for the disk while the next one is there already.
+    logged: Vec<(ReplicaId, ReplicaId)>,
+    /// For each node: the shards whose records in the batch that is being written were not reported.
+    untold: Vec<Vec<ShardId>>,
+    shards: usize,
+    /// The last entry of each shard that was reported as decided.
+    decided: Vec<LogIndex>,
+    /// The replica whose whole state was compared last.
+    looked_at: usize,
+    /// All decided entries, if they are kept.
+    kept: Option<BTreeMap<ShardId, Vec<Decided>>>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Known {
+    view: ReplicaView,
+    appended: LogIndex,
+    committed: LogIndex,
+    promised: Term,
+}
+
+impl Observer {
+    /// An observer at the beginning of a run.
+    #[must_use]
+    pub fn new(plan: &Plan) -> Self {
+        let shards = plan.shards_max() as usize + 1;
+        // The limit in simulated time, for the slowest clock of the plan.
+        let undecided_micros_max =
+            (plan.settings.async_micros_max * 1_000_000).div_ceil(1_000_000 - plan.slow_ppm_max()) + 1;
+        let bounds = Bounds {
+            undecided_micros_max,
+            undecided_commands_max: plan.settings.async_commands_max,
+            undecided_bytes_max: plan.settings.async_bytes_max as u64,
+            sessions: plan.settings.session_bounds,
+        };
+        let layout = founding_record(plan).layout();
+        let checkers = Checkers::new(bounds, &layout);
+        let machines = plan.machines() as usize;
+        Self {
+            groups: Groups::new(&layout),
+            changes: BTreeMap::new(),
+            untold: vec![Vec::new(); machines],
+            decided: (0..shards as u64).map(|shard| LogIndex(checkers.model().next(ShardId(shard)).0 - 1)).collect(),
+            checkers,
+            final_reads_from: u64::MAX,
+            history: History::default(),
+            now: Moment::default(),
+            replicas: vec![Known::default(); machines * shards],
+            logged: vec![(ReplicaId(0), ReplicaId(0)); machines * shards],
+            shards,
+            looked_at: 0,
+            kept: None,
+        }
+    }
+
+    /// Moves on to the next event.
+    pub fn advance(&mut self, micros: u64) {
+        self.now.event += 1;
+        self.now.micros = micros;
+    }
+
+    /// The present moment.
+    #[must_use]
+    pub fn moment(&self) -> Moment {
+        self.now
+    }
+
+    /// A new moment for a call or an answer, so that no two happen at once.
+    pub fn own_moment(&mut self) -> Moment {
+        self.now.event += 1;
+        self.now
+    }
+
+    /// The digests of all states that were decided so far.
+    #[must_use]
+    pub fn digests(&self) -> BTreeMap<(ShardId, LogIndex), Digest> {
+        self.checkers.model().digests()
+    }
+
+    fn known(&mut self, node: usize, shard: ShardId) -> &mut Known {
+        &mut self.replicas[node * self.shards + shard.0 as usize]
+    }
+
+    fn place(&mut self, node: usize, shard: ShardId) -> Place {
+        self.known(node, shard).view.place
+    }
+
+    fn logged(&mut self, node: usize, shard: ShardId) -> &mut (ReplicaId, ReplicaId) {
+        &mut self.logged[node * self.shards + shard.0 as usize]
+    }
+
+    /// What is known of a replica. It is nothing if the node had another replica of the shard before.
+    fn known_as(&mut self, place: Place) -> &mut Known {
+        let known = self.known(place.node.0 as usize - 1, place.shard);
+        if known.view.place != place {
+            *known = Known { view: ReplicaView { place, ..ReplicaView::default() }, ..Known::default() };
+        }
+        known
+    }
+
+    /// The highest index that a replica is known to hold for decided.
+    #[must_use]
+    pub fn committed(&self, node: usize, shard: ShardId, replica: ReplicaId) -> LogIndex {
+        let known = &self.replicas[node * self.shards + shard.0 as usize];
+        if known.view.place.replica == replica { known.committed } else { LogIndex(0) }
+    }
+
+    /// Whether the shard's group has a single replica. Its log counts only once it is synced: such a replica may lead before
+    /// its vote is synced, lose both in a crash, and lead again in the same term. No other node has seen anything of it.
+    fn is_alone(&self, shard: ShardId) -> bool {
+        self.groups.newest(shard).is_some_and(|configuration| configuration.nodes.len() == 1)
+    }
+
+    /// The map of the cluster, as the meta shard's entries have made it; `None` while the cluster's level is the first.
+    #[must_use]
+    pub fn map(&self) -> Option<ShardMap> {
+        self.checkers.model().map()
+    }
+
+    /// Whether a shard has records that are left of one that was split off.
+    #[must_use]
+    pub fn has_leftovers(&self, shard: ShardId) -> bool {
+        self.checkers.model().has_leftovers(shard)
+    }
+
+    /// For each split, the greatest size that its shard had with the arc that was cut.
+    #[must_use]
+    pub fn sizes_at_splits(&self) -> Vec<u64> {
+        self.checkers.model().sizes_at_splits()
+    }
+
+    /// Takes the effects of the commands that were decided since the last call.
+    pub fn take_effects(&mut self) -> Vec<(Moment, Effect)> {
+        self.checkers.take_effects()
+    }
+
+    /// A key that still waits for its deadline.
+    #[must_use]
+    pub fn key_with_deadline(&self) -> Option<&Key> {
+        self.checkers.model().key_with_deadline()
+    }
+
+    /// Describes a lock that is held or listed.
+    #[must_use]
+    pub fn left_of_a_transaction(&self) -> Option<String> {
+        self.checkers.model().left_of_a_transaction()
+    }
+
+    /// The level of a shard's state.
+    #[must_use]
+    pub fn level(&self, shard: ShardId) -> Option<Level> {
+        self.checkers.model().level(shard)
+    }
+
+    /// Judges the properties that concern the whole run.
+    ///
+    /// # Errors
+    /// The first property that does not hold.
+    pub fn finish(&self, shards: &BTreeMap<Name, ShardId>) -> Result<(), Violation> {
+        let shard_of = |key: &Name| shards.get(key).copied().unwrap_or_default();
+        self.checkers.finish(&self.history, self.final_reads_from, shard_of)
+    }
+
+    /// The digest that the model has for a shard at an index, if the index is decided.
+    #[must_use]
+    pub fn digest_at(&self, shard: ShardId, index: LogIndex) -> Option<Digest> {
+        self.checkers.model().digest_at(shard, index)
+    }
+
+    /// The outcomes that the model has for the commands at an index, if the index is decided.
+    #[must_use]
+    pub fn outcomes_at(&self, shard: ShardId, index: LogIndex) -> Option<&[CommandOutcome]> {
+        self.checkers.model().outcomes_at(shard, index)
+    }
+
+    /// Notes that a replica's state now stands at this index.
+    pub(crate) fn state_begins(&mut self, node: usize, shard: ShardId, index: LogIndex) -> Place {
+        let known = self.known(node, shard);
+        known.view.applied = index;
+        known.view.place
+    }
+
+    /// Keeps all entries that are decided from now on.
+    pub(crate) fn keep_decided(&mut self) {
+        self.kept.get_or_insert_default();
+    }
+
+    /// The decided entries of a shard, if they are kept.
+    pub(crate) fn decided(&self, shard: ShardId) -> &[Decided] {
+        self.kept.as_ref().and_then(|kept| kept.get(&shard)).map_or(&[], Vec::as_slice)
+    }
+
+    /// The cluster goes on after a loss of decided entries, with one replica of each shard. Replicas are compared with this
+    /// model from now on.
+    pub(crate) fn begin_life(&mut self, map: &ShardMap, model: Model) {
+        self.groups = Groups::new(map);
+        self.changes.clear();
+        self.replicas.fill(Known::default());
+        self.logged.fill((ReplicaId(0), ReplicaId(0)));
+        self.untold.iter_mut().for_each(Vec::clear);
+        self.decided = (0..self.shards as u64).map(|shard| LogIndex(model.next(ShardId(shard)).0 - 1)).collect();
+        self.checkers.judge_after_loss(model);
+    }
+
+    fn tell(&mut self, fact: &Fact) -> Result<(), Violation> {
+        if let Some((kept, (shard, decided))) = self.kept.as_mut().zip(Decided::of(fact)) {
+            kept.entry(shard).or_default().push(decided);
+        }
+        self.checkers.check(self.now, fact)
+    }
+}
+
+impl World {
+    /// Reports one fact, and ends the run if a property does not hold.
+    pub(crate) fn tell_one(&mut self, fact: &Fact) {
+        if let Err(violation) = self.observer.tell(fact) {
+            self.failure.get_or_insert(violation);
+        }
+    }
+
+    fn tell(&mut self, facts: &mut Vec<Fact>) {
+        for fact in facts.drain(..) {
+            if let Err(violation) = self.observer.tell(&fact) {
+                self.failure.get_or_insert(violation);
+            }
+        }
+    }
+}

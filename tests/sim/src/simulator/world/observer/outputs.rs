@@ -1,0 +1,338 @@
+//! Facts about turns: roles, promises, applied entries, answers, and the state of replicas afterwards.
+
+use kv_core::{
+    command::{Command, decode_batch, encoded_bytes_about},
+    configuration::ConfigurationChange,
+    founding,
+    io::{Answer, Consistency, Notice, Operation, Output},
+    log::record::EntryKind,
+    message::{PeerMessage, RaftMessage, RaftMessageKind},
+    node::{self, AppliedEntry, ShardStatus},
+    shard_map::{ShardRow, Split},
+    types::{LogIndex, NodeId, RequestId, ShardId, Term},
+};
+use kv_judge::history::Name;
+
+use super::{Observer, World};
+use crate::{
+    invariants::facts::{AppliedCommand, AppliedWrite, EntryMark, Fact, Place, ReplicaView, Role, hash_entry},
+    simulator::world::{clients::record, faults::states::repaired_state::Unheard},
+};
+
+impl World {
+    /// Reports the acts of a node in a turn. Roles come before messages, applied entries before answers, and the new
+    /// state of replicas last.
+    pub(crate) fn observe_turn(&mut self, node: usize, outputs: &[Output]) {
+        if self.is_put_back(node) {
+            return;
+        }
+        let mut facts = std::mem::take(&mut self.facts);
+        let mut statuses = std::mem::take(&mut self.statuses);
+        let process = self.machines[node].process.as_ref().expect("it just took a turn");
+        statuses.extend(process.node.changed_shards().iter().filter_map(|shard| process.node.shard_status(*shard)));
+        self.roles(node, &statuses, &mut facts);
+        for output in outputs {
+            match output {
+                Output::LogBatch(batch) => self.observe_batch(node, batch, &mut facts),
+                // The message of a snapshot waits for the snapshot's files and may be sent after its term has ended; it
+                // promises nothing.
+                Output::Send { message: PeerMessage::Raft { shard, message }, .. } => {
+                    self.promised(node, *shard, message, &mut facts);
+                }
+                Output::Send { message: PeerMessage::SnapshotOffer { shard, manifest, .. }, .. } => {
+                    let (place, index, digest) = (self.observer.place(node, *shard), manifest.index, manifest.digest);
+                    facts.push(Fact::Offered { place, index, digest });
+                }
+                Output::Notice(Notice::Diverged { shard, index, .. }) => {
+                    self.counts.discarded += 1;
+                    facts.push(Fact::Discarded { place: self.observer.place(node, *shard), index: *index });
+                }
+                Output::Notice(Notice::Disputed { .. }) => self.counts.disputes += 1,
+                Output::Notice(Notice::Verified { shard, index }) => {
+                    let place = self.observer.state_begins(node, *shard, *index);
+                    facts.push(Fact::StateBegins { place, index: *index });
+                }
+                _ => {}
+            }
+        }
+        self.applied(node, &statuses, &mut facts);
+        for output in outputs {
+            if let Output::Notice(Notice::StateLost { shard, .. }) = output {
+                self.observer.known(node, *shard).view.applied = LogIndex(0);
+                facts.push(Fact::StateLost { place: self.observer.place(node, *shard) });
+            }
+            if let Output::Reply { request, result: Ok(answer) } = output {
+                self.answered(node, *request, answer, &mut facts);
+            }
+        }
+        self.looks(node, &statuses, &mut facts);
+        self.tell(&mut facts);
+        self.facts = facts;
+        statuses.clear();
+        self.statuses = statuses;
+    }
+
+    fn roles(&mut self, node: usize, statuses: &[ShardStatus], facts: &mut Vec<Fact>) {
+        let process = self.machines[node].process.as_ref().expect("it just took a turn");
+        for status in statuses {
+            let shard = status.shard;
+            let place = Place { node: NodeId(node as u64 + 1), shard, replica: status.replica };
+            let known = self.observer.known_as(place);
+            let led = known.view.role == Role::Leader && known.view.term == status.term;
+            if status.role == node::Role::Leader && !led {
+                self.counts.elections += 1;
+                let mut last_index = status.last_index;
+                while process.node.entry(shard, last_index).is_some_and(|entry| entry.term == status.term) {
+                    last_index.0 -= 1;
+                }
+                facts.push(Fact::BecameLeader { place: known.view.place, term: status.term, last_index });
+            }
+        }
+    }
+
+    fn promised(&mut self, node: usize, shard: ShardId, message: &RaftMessage, facts: &mut Vec<Fact>) {
+        use RaftMessageKind as K;
+        self.trace.note([message.kind as u64, message.term.0, message.index.0, message.commit.0]);
+        let known = self.observer.known(node, shard);
+        let vote = match message.kind {
+            // The answer to a heartbeat promises nothing that a leader counts, and may be sent before its term is
+            // synced.
+            K::RequestPreVote | K::RequestPreVoteResponse | K::HeartbeatResponse => return,
+            K::RequestVote => Some(message.from),
+            K::RequestVoteResponse if !message.reject => Some(message.to),
+            _ => None,
+        };
+        let accepted = (message.kind == K::AppendResponse && !message.reject).then_some(message.index);
+        if vote.is_none() && accepted.is_none() && known.promised == message.term {
+            return;
+        }
+        known.promised = message.term;
+        let place = Place { node: NodeId(node as u64 + 1), shard, replica: message.from };
+        facts.push(Fact::Promised { place, term: message.term, vote, accepted });
+    }
+
+    fn answered(&mut self, node: usize, request: RequestId, answer: &Answer, facts: &mut Vec<Fact>) {
+        let process = self.machines[node].process.as_ref().expect("it just took a turn");
+        let Some((_, shard, operation)) = process.serving.get(&request) else { return };
+        if self.divergence.is_altered(node, *shard) {
+            return;
+        }
+        let place = self.observer.place(node, *shard);
+        match (answer, operation) {
+            (Answer::Got { entry, revision, age_micros }, Operation::Get { key, consistency }) => {
+                let entry = entry.as_ref().map(record::seen);
+                facts.push(Fact::AnsweredRead { place, key: Name::of(key.as_bytes()), entry, at: *revision });
+                if *consistency != Consistency::Linearizable {
+                    let asked_micros_max = match consistency {
+                        Consistency::Bounded { age_micros_max } => Some(*age_micros_max),
+                        _ => None,
+                    };
+                    let (told_micros, at) = (*age_micros, *revision);
+                    let current_at_micros = age_micros.map(|age| self.machines[node].micros_before_turn(age));
+                    facts.push(Fact::AnsweredOldRead { place, at, asked_micros_max, told_micros, current_at_micros });
+                }
+            }
+            (Answer::Written { revision, .. }, Operation::Write { .. }) => {
+                facts.push(Fact::AcknowledgedWrite { place, revision: *revision });
+            }
+            (Answer::Accepted { token }, Operation::Write { write, .. }) => {
+                let bytes = encoded_bytes_about(&Command::Write(write.clone())) as u64;
+                let held_micros = self.now - self.machines[node].last_turn.0;
+                facts.push(Fact::AcceptedAsync { place, token: *token, bytes, held_micros });
+            }
+            (Answer::Durable, Operation::WaitDurable { token }) => {
+                facts.push(Fact::SaidDurable { place, token: *token, durable: true });
+            }
+            (Answer::Lost, Operation::WaitDurable { token }) => {
+                facts.push(Fact::SaidDurable { place, token: *token, durable: false });
+            }
+            _ => {}
+        }
+    }
+
+    fn applied(&mut self, node: usize, statuses: &[ShardStatus], facts: &mut Vec<Fact>) {
+        let process = self.machines[node].process.as_mut().expect("it just took a turn");
+        for entry in process.node.take_applied() {
+            self.counts.applied += 1;
+            self.trace.note([entry.shard.0, entry.index.0, entry.term.0]);
+            let place = self.observer.place(node, entry.shard);
+            let status = statuses.iter().find(|status| status.shard == entry.shard);
+            let term = status.map_or(entry.term, |status| status.term);
+            self.commit(node, entry.shard, entry.index, term, facts);
+            let (commands, change) = match contents(&entry) {
+                Ok(contents) => contents,
+                Err(what) => {
+                    return self.fail("what is applied decodes", format!("{place}, index {}: {what}", entry.index));
+                }
+            };
+            let told = applied_commands(&commands, &entry);
+            let (shard, index, term) = (entry.shard, entry.index, entry.term);
+            let decided = &mut self.observer.decided[shard.0 as usize];
+            if index == decided.next() {
+                *decided = index;
+                self.decide_change(shard, index, change.as_ref(), facts);
+                let splits: Vec<Split> = commands.iter().filter_map(split_of).cloned().collect();
+                facts.push(Fact::Decided { shard, index, term, commands, change });
+                for split in splits {
+                    self.split_off(&split, index, facts);
+                }
+            }
+            let entry = EntryMark { index, term, hash: hash_entry(entry.kind as u8, &entry.data) };
+            if self.divergence.is_altered(node, shard) {
+                self.divergence.repaired.keep(node, Unheard { place, entry, commands: told });
+            } else {
+                facts.push(Fact::Applied { place, entry, commands: told });
+            }
+        }
+    }
+
+    /// Reports that entries are committed, but only those that the node has handed to its disk: the checkers know no
+    /// others.
+    fn commit(&mut self, node: usize, shard: ShardId, index: LogIndex, term: Term, facts: &mut Vec<Fact>) {
+        let known = self.observer.known(node, shard);
+        let index = index.min(known.appended);
+        if index > known.committed {
+            known.committed = index;
+            let place = known.view.place;
+            self.configured(node, shard, index, facts);
+            facts.push(Fact::Committed { place, index, term });
+        }
+    }
+
+    /// Reports the changes of a configuration that are decided with an index, as the node's own log has them.
+    fn configured(&mut self, node: usize, shard: ShardId, index: LogIndex, facts: &mut Vec<Fact>) {
+        let first = (shard, LogIndex(0), Term(0));
+        while let Some((at, _)) = self.observer.changes.range(first..=(shard, index, Term(u64::MAX))).next() {
+            let (_, at, _) = *at;
+            let process = self.machines[node].process.as_ref().expect("it just took a turn");
+            // The log may have given the entry up: then another replica has reported it, or it counts once it is applied.
+            let Some(entry) = process.node.entry(shard, at) else { return };
+            let change = self.observer.changes.get(&(shard, at, entry.term)).cloned();
+            self.decide_change(shard, at, change.as_ref(), facts);
+        }
+    }
+
+    /// Reports the configuration that follows from a decided entry, if it changes any.
+    fn decide_change(
+        &mut self,
+        shard: ShardId,
+        at: LogIndex,
+        change: Option<&ConfigurationChange>,
+        facts: &mut Vec<Fact>,
+    ) {
+        let Observer { changes, groups, .. } = &mut self.observer;
+        changes.retain(|(of, other, _), _| *of != shard || *other > at);
+        let is_known = groups.since(shard, at).first().is_some_and(|(from, _)| *from >= at);
+        let next = change.filter(|_| !is_known).and_then(|change| groups.newest(shard)?.after(change).ok());
+        if let Some(configuration) = next {
+            self.trace.tell(self.now, || format!("GROUP of shard {shard} from {at} on: {configuration:?}"));
+            let fact = Fact::Configured { shard, index: at, configuration };
+            groups.see(&fact);
+            facts.push(fact);
+        }
+    }
+
+    /// Reports the first configuration of a shard that was split off, unless that was done before.
+    fn split_off(&mut self, split: &Split, at: LogIndex, facts: &mut Vec<Fact>) {
+        let (shard, groups) = (split.child, &mut self.observer.groups);
+        if groups.newest(shard).is_none() {
+            let row = ShardRow { shard, arc: None, epoch: split.epoch, replicas: split.replicas.clone() };
+            let fact = Fact::Configured { shard, index: at, configuration: founding::configuration(&row) };
+            groups.see(&fact);
+            facts.push(fact);
+            self.observer.decided[shard.0 as usize] = at;
+            self.trace.mark(self.now, None, || format!("s{shard} is split off"));
+        }
+    }
+
+    fn looks(&mut self, node: usize, statuses: &[ShardStatus], facts: &mut Vec<Fact>) {
+        for status in statuses {
+            let shard = status.shard;
+            // Clients and other replicas may each have so many requests waiting, and the node adds its own commands.
+            let waiting_max = 2 * self.plan.settings.waiting_requests_max + node::OWN_COMMANDS_MAX;
+            if status.waiting > waiting_max {
+                let what = format!("{} requests wait for shard {shard} on node {}", status.waiting, node + 1);
+                self.fail("queues stay within their bounds", what);
+            }
+            let mut view = view(node, status);
+            if !status.live {
+                // While a replica loads its state, its applied index is unknown.
+                view.applied = self.observer.known(node, shard).view.applied;
+            }
+            // Behind the persisted entries the log may hold some that are about to be overwritten.
+            self.commit(node, shard, view.commit.min(status.persisted), status.term, facts);
+            let known = self.observer.known(node, shard);
+            if known.view != view {
+                if known.view.role != view.role {
+                    let term = status.term;
+                    let role = match view.role {
+                        Role::Leader => "leads",
+                        Role::Follower => "follows",
+                        Role::Candidate => "campaigns",
+                        Role::PreCandidate => "asks to campaign",
+                    };
+                    self.trace.mark(self.now, Some(node), || format!("s{shard} {role}, term {term}"));
+                }
+                known.view = view;
+                facts.push(Fact::View(view));
+            }
+        }
+    }
+}
+
+fn split_of(command: &Command) -> Option<&Split> {
+    match command {
+        Command::Split(split) => Some(split),
+        _ => None,
+    }
+}
+
+/// Describes a replica in the form that the checkers use.
+fn view(node: usize, status: &ShardStatus) -> ReplicaView {
+    ReplicaView {
+        place: Place { node: NodeId(node as u64 + 1), shard: status.shard, replica: status.replica },
+        role: match status.role {
+            node::Role::Leader => Role::Leader,
+            node::Role::Follower => Role::Follower,
+            node::Role::Candidate => Role::Candidate,
+            node::Role::PreCandidate => Role::PreCandidate,
+        },
+        term: status.term,
+        vote: (status.vote.0 != 0).then_some(status.vote),
+        leader: None,
+        commit: status.commit,
+        applied: status.applied,
+        first_index: status.first_index,
+        last_index: status.last_index,
+        arc: status.arc,
+        epoch: status.epoch,
+    }
+}
+
+/// The commands of an applied entry, or the change of a configuration that it asks for.
+fn contents(entry: &AppliedEntry) -> Result<(Vec<Command>, Option<ConfigurationChange>), String> {
+    if entry.kind != EntryKind::Commands {
+        let change = ConfigurationChange::decode(entry.data.clone()).map_err(|error| error.to_string())?;
+        return Ok((Vec::new(), Some(change)));
+    }
+    let commands = decode_batch(&entry.data).map_err(|error| error.to_string())?;
+    if commands.len() != entry.outcomes.len() {
+        return Err(format!("{} commands have {} outcomes", commands.len(), entry.outcomes.len()));
+    }
+    Ok((commands, None))
+}
+
+fn applied_commands(commands: &[Command], entry: &AppliedEntry) -> Vec<AppliedCommand> {
+    let told = commands.iter().zip(&entry.outcomes).map(|(command, outcome)| {
+        let write = match command {
+            Command::Write(write) if !write.action.has_result() => write,
+            _ => return AppliedCommand { stamp: None, write: None, outcome: outcome.clone() },
+        };
+        AppliedCommand {
+            stamp: write.session.map(|stamp| (stamp.session, stamp.sequence)),
+            write: Some(AppliedWrite { key: Name::of(write.key.as_bytes()), value: record::value(&write.action) }),
+            outcome: outcome.clone(),
+        }
+    });
+    told.collect()
+}
