@@ -1,7 +1,7 @@
 //! A read that may be old is no older than its answer says, nor than its caller asked for.
 //!
 //! The age of an answer reaches back from the call to some moment. The state must hold every change of the shard that
-//! any client was told of before that moment, since only decided changes are told. This is judged by the shard's
+//! any client was told of before that moment, since only committed changes are told. This is judged by the shard's
 //! revision, which covers all of its keys. Whether the entry itself was current at such a moment is judged with the
 //! order of each key ([`super::order`]).
 

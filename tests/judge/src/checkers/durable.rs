@@ -1,11 +1,11 @@
 //! The async writes that may be lost, and the answers of `wait_durable` about them.
 //!
-//! A token names a place in the log of the leader that acknowledged the write. If that place is decided otherwise, so
+//! A token names a place in the log of the leader that acknowledged the write. If that place is committed otherwise, so
 //! is every later place of that leader's term. So the writes that it acknowledged are lost from some index on, and none
-//! before it. Their number that is not decided yet is bounded. Conversely, a place that is kept keeps all earlier
+//! before it. Their number that is not committed yet is bounded. Conversely, a place that is kept keeps all earlier
 //! places of that leader: [`kept_early`] returns the writes that are known by this, for the search for an order.
 //!
-//! For all terms together: a shard has one log, so a place is decided once, and terms never fall as the index rises.
+//! For all terms together: a shard has one log, so a place is committed once, and terms never fall as the index rises.
 
 use std::{
     cmp::Reverse,
@@ -42,7 +42,7 @@ pub fn judge(operations: &[Operation], settings: &Settings) -> (Status, Status) 
     let lost_and_kept = || {
         operations.iter().find_map(|operation| {
             let (Durability::Lost, by) = *said.get(&token_of(operation)?)? else { return None };
-            let why = "the write was acknowledged as decided, and wait_durable called it lost".into();
+            let why = "the write was acknowledged as committed, and wait_durable called it lost".into();
             let is_kept = matches!(operation.answer(), Some(Answer::Written { .. }));
             is_kept.then(|| Status::violated(why, &[operation, &operations[by]], operations.len()))
         })
@@ -136,7 +136,7 @@ pub fn kept_early(operations: &[Operation]) -> HashMap<usize, usize> {
     kept
 }
 
-/// Two places of one shard that can't both be decided as clients were told.
+/// Two places of one shard that can't both be committed as clients were told.
 fn two_logs(operations: &[Operation], reigns: &BTreeMap<(ShardId, Term), Reign>) -> Option<Status> {
     let kept = reigns.iter().flat_map(|((shard, term), reign)| {
         reign.kept.iter().map(move |(index, place)| (*shard, *index, *term, *place))
@@ -149,7 +149,7 @@ fn two_logs(operations: &[Operation], reigns: &BTreeMap<(ShardId, Term), Reign>)
     })?;
     let ((shard, index, term, by), (_, other_index, other_term, other)) = (pair[0], pair[1]);
     let why = format!(
-        "of shard {shard} index {index} was decided in term {term}, and index {other_index} in term {other_term}: these are two logs"
+        "of shard {shard} index {index} was committed in term {term}, and index {other_index} in term {other_term}: these are two logs"
     );
     Some(Status::violated(why, &[&operations[by], &operations[other]], operations.len()))
 }
@@ -188,7 +188,7 @@ fn suffix(operations: &[Operation], reigns: BTreeMap<(ShardId, Term), Reign>, se
         lost_most = lost_most.max(after.len());
     }
     match accepted {
-        0 => Status::NotAsked("no write was acknowledged before it was decided"),
+        0 => Status::NotAsked("no write was acknowledged before it was committed"),
         _ => Status::Held(format!("{accepted} writes acknowledged early, {lost_most} lost at most with one leader")),
     }
 }

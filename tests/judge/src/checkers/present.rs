@@ -79,8 +79,8 @@ impl Known {
                     }
                     told(*revision, value.is_none());
                 }
-                let is_decided = is_before && !operation.is_open_write();
-                self.may_be_deleted |= value.is_none() && !is_decided;
+                let is_committed = is_before && !operation.is_open_write();
+                self.may_be_deleted |= value.is_none() && !is_committed;
                 self.is_acknowledged |= match answer {
                     Some(Answer::Written { revision, .. }) => *revision != Revision(0),
                     answer => matches!(answer, Some(Answer::Accepted { .. })),

@@ -104,10 +104,10 @@ pub fn token_of(operation: &Operation) -> Option<Token> {
 #[must_use]
 pub fn shard_told(operation: &Operation) -> Option<ShardId> {
     // The last shard that a write was sent to is the one that answered it.
-    let stamped = || operation.stamps.last().map(|stamp| stamp.shard).filter(|_| is_decided(operation));
+    let stamped = || operation.stamps.last().map(|stamp| stamp.shard).filter(|_| is_committed(operation));
     token_of(operation).map(|token| token.shard).or_else(stamped)
 }
 
-fn is_decided(operation: &Operation) -> bool {
+fn is_committed(operation: &Operation) -> bool {
     matches!(operation.answer(), Some(Answer::Written { .. } | Answer::Accepted { .. }))
 }

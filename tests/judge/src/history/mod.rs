@@ -157,7 +157,7 @@ pub enum Answer {
         /// the age by a node's own clock converts it, rounding up. 0 for a linearizable read.
         age_micros: u64,
     },
-    /// The write was decided and applied, whether it was sync or async.
+    /// The write was committed and applied, whether it was sync or async.
     Written {
         /// The new revision; 0 if the write changed nothing (the delete of an absent key).
         revision: Revision,
@@ -166,7 +166,7 @@ pub enum Answer {
         /// The write's place in the log.
         token: Option<Token>,
     },
-    /// An async write was acknowledged before it was decided, so it may still be lost.
+    /// An async write was acknowledged before it was committed, so it may still be lost.
     Accepted {
         /// The write's place in the log of the leader that acknowledged it.
         token: Token,

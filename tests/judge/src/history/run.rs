@@ -60,7 +60,7 @@ pub struct Settings {
     pub clock_drift_ppm: u64,
     /// Microseconds that are added to every age that a node tells, for the rounding of its unit.
     pub age_slack_micros: u64,
-    /// Maximum number of async writes of a shard that a leader may have acknowledged and not decided.
+    /// Maximum number of async writes of a shard that a leader may have acknowledged and not committed.
     pub async_commands_max: u64,
     /// Further settings, shown as they are.
     #[serde(flatten)]

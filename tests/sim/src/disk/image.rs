@@ -1,6 +1,6 @@
 //! Images of a disk, one before each step that changes it, and the states in which a loss of power can leave each.
 //!
-//! Two kinds of changes are undecided in an image: changes of names without a later sync of their directory, and
+//! Two kinds of changes are unsynced in an image: changes of names without a later sync of their directory, and
 //! sectors that were written and not synced and whose loss would show. Any subset of them may survive. An image is
 //! cheap, since files share their bytes until one of them is written.
 
@@ -14,15 +14,15 @@ pub struct Image {
 
 /// The changes whose fate a loss of power decides.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Undecided {
+pub struct Unsynced {
     /// The number of changes of names, in their order.
     pub names: usize,
     /// Sectors, with the paths of their files.
     pub sectors: Vec<(String, u64)>,
 }
 
-impl Undecided {
-    /// The number of undecided changes.
+impl Unsynced {
+    /// The number of unsynced changes.
     #[must_use]
     pub fn count(&self) -> usize {
         self.names + self.sectors.len()
@@ -36,15 +36,15 @@ impl Image {
 
     /// The changes that a loss of power at this moment would decide.
     #[must_use]
-    pub fn undecided(&self) -> Undecided {
-        let (names, sectors) = self.tree.undecided();
-        Undecided { names, sectors }
+    pub fn unsynced(&self) -> Unsynced {
+        let (names, sectors) = self.tree.at_risk();
+        Unsynced { names, sectors }
     }
 
     /// The disk after a loss of power at this moment. `keep` decides which changes survive, by their place in the order
-    /// of [`Undecided`].
+    /// of [`Unsynced`].
     #[must_use]
-    pub fn after_power_loss(&self, undecided: &Undecided, keep: impl Fn(usize) -> bool) -> SimDisk {
+    pub fn after_power_loss(&self, unsynced: &Unsynced, keep: impl Fn(usize) -> bool) -> SimDisk {
         let disk = self.disk();
         let mut name = 0;
         let keep_name = || {
@@ -56,14 +56,14 @@ impl Image {
             // Sectors come file by file, but the files may come in another order. Sectors whose loss would not show are
             // not listed.
             let found = |(p, s): &(String, u64)| p == path && *s == sector;
-            if !undecided.sectors.get(at).is_some_and(found) {
-                match undecided.sectors.iter().position(found) {
+            if !unsynced.sectors.get(at).is_some_and(found) {
+                match unsynced.sectors.iter().position(found) {
                     Some(position) => at = position,
                     None => return true,
                 }
             }
             at += 1;
-            keep(undecided.names + at - 1)
+            keep(unsynced.names + at - 1)
         };
         disk.crash_keeping(keep_name, keep_sector);
         disk

@@ -9,7 +9,7 @@
 //! - A failed sync marks the pages as clean: the cache still shows them, and no later sync writes them.
 //! - A failed write leaves some of its first sectors in the cache. A failed read returns nothing. A disk may be full.
 //! - A failed change of names (a file created, renamed or removed) did not happen. After a failed sync of a directory
-//!   its changes are as undecided as before.
+//!   its changes are as unsynced as before.
 //! - A disk may lie: a sync returns Ok and makes nothing durable.
 //! - Damage on request: a flipped bit, a zeroed sector, a sector with other or older data (a write that went to the
 //!   wrong place, or was lost), a lost file.

@@ -147,7 +147,7 @@ impl Tree {
     }
 
     /// The number of changes of names that a crash may lose, and the sectors whose loss would show.
-    pub(crate) fn undecided(&self) -> (usize, Vec<(String, u64)>) {
+    pub(crate) fn at_risk(&self) -> (usize, Vec<(String, u64)>) {
         let mut sectors = Vec::new();
         self.walk(ROOT, "", &mut |path, file| {
             sectors.extend(file.unsynced_and_other().map(|sector| (path.to_owned(), sector)));

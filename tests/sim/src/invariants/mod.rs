@@ -74,7 +74,7 @@ pub struct Checkers {
     bounded_age: bounded_age::BoundedAge,
     same_state_at_mark: same_state_at_mark::SameStateAtMark,
     model: model::Model,
-    /// Only the model judges: entries that were decided have been lost.
+    /// Only the model judges: entries that were committed have been lost.
     is_after_loss: bool,
 }
 
@@ -102,7 +102,7 @@ impl Checkers {
         }
     }
 
-    /// From now on only this model judges. The cluster has lost decided entries, and goes on without them.
+    /// From now on only this model judges. The cluster has lost committed entries, and goes on without them.
     pub fn judge_after_loss(&mut self, model: model::Model) {
         (self.model, self.is_after_loss) = (model, true);
     }
@@ -113,7 +113,7 @@ impl Checkers {
         &self.model
     }
 
-    /// Takes the effects of the commands that were decided since the last call.
+    /// Takes the effects of the commands that were committed since the last call.
     pub fn take_effects(&mut self) -> Vec<(Moment, model::Effect)> {
         self.model.take_effects()
     }

@@ -47,7 +47,7 @@ fn every_judge_of_facts_is_asked() {
         ),
         (
             "the model of the state",
-            vec![model::tests::decided(2, &[Command::OpenSession(UserId::NOBODY)]), applied(1, 2, 2, vec![])],
+            vec![model::tests::first_applied(2, &[Command::OpenSession(UserId::NOBODY)]), applied(1, 2, 2, vec![])],
         ),
         ("wait_durable", vec![Fact::SaidDurable { place: place(1), token, durable: true }]),
         (

@@ -5,7 +5,7 @@ use super::{
     Model,
     judge::Violation,
     scenario::Scenario,
-    tests::{CROSSING, FOREIGN_SHARD_SPLITS, HOME_KEY_MOVES, ONE_HOME, ONE_NUMBER, OWN_KEY_MOVES, READ_ONLY},
+    tests::{CROSSING, FOREIGN_SHARD_SPLITS, ONE_NUMBER, ONE_PRIMARY, OWN_KEY_MOVES, PRIMARY_KEY_MOVES, READ_ONLY},
 };
 
 /// Declares each fault together with the scenario that shows it and the violation that it causes.
@@ -32,27 +32,27 @@ faults! {
     /// A lock has no digest, so a second request under one number takes the first one's lock for its own.
     LockHasNoDigest in ONE_NUMBER => WrongValue,
     /// A lock takes a delete for no action, because a delete has no new value.
-    DeleteIsNoAction in ONE_HOME => WrongValue,
+    DeleteIsNoAction in ONE_PRIMARY => WrongValue,
 
     // Coordinators.
     /// A coordinator gives up and drops its locks without the primary shard's verdict.
     CoordinatorDropsLocks in CROSSING => FalseCompare,
     /// A coordinator reports a refused Prepare to the client without a Resolve.
-    CoordinatorReportsAbort in ONE_HOME => CommittedAndAborted,
+    CoordinatorReportsAbort in ONE_PRIMARY => CommittedAndAborted,
     /// A second coordinator answers with the values that its own late Prepares read.
     CoordinatorReportsOwnReads in READ_ONLY => WrongAnswer,
     /// A coordinator commits its locks because the outcome is "committed", though they are not on the list.
-    CommittedMeansCommit in ONE_HOME => WrongValue,
+    CommittedMeansCommit in ONE_PRIMARY => WrongValue,
     /// A coordinator drops its locks because the outcome is "forgotten", though they are on the list.
-    ForgottenMeansDrop in ONE_HOME => WrongValue,
+    ForgottenMeansDrop in ONE_PRIMARY => WrongValue,
     /// The primary shard's leader answers a Decide before a majority has the entry, and the entry is lost.
-    FinishBeforeCommit in ONE_HOME => WrongValue,
+    FinishBeforeCommit in ONE_PRIMARY => WrongValue,
 
     // Decide.
     /// Decide commits a transaction that the primary shard has aborted.
-    DecideIgnoresAbort in ONE_HOME => CommittedAndAborted,
+    DecideIgnoresAbort in ONE_PRIMARY => CommittedAndAborted,
     /// Decide takes a forgotten transaction for a new one.
-    ForgottenIsUndecided in ONE_HOME => CommittedTwice,
+    ForgottenIsUndecided in ONE_PRIMARY => CommittedTwice,
     /// Decide does not look for locks on the primary shard's own keys.
     DecideIgnoresLocks in READ_ONLY => WrongAnswer,
     /// Decide answers "aborted" for a locked key, and remembers nothing.
@@ -64,39 +64,39 @@ faults! {
 
     // Resolve and recovery.
     /// Resolve says "drop" for an undecided transaction, and leaves it undecided.
-    ResolveRemembersNothing in ONE_HOME => WrongValue,
+    ResolveRemembersNothing in ONE_PRIMARY => WrongValue,
     /// Resolve gives no verdict on a transaction that the primary shard has not heard of.
-    ResolveWaitsForDecide in ONE_HOME => LockStays,
+    ResolveWaitsForDecide in ONE_PRIMARY => LockStays,
     /// A deposed leader that has not heard of the commit gives the verdict.
-    ResolveFromMemory in ONE_HOME => WrongValue,
+    ResolveFromMemory in ONE_PRIMARY => WrongValue,
     /// A shard answers a Resolve after a split has moved the primary key away.
-    FormerPrimaryAnswers in HOME_KEY_MOVES => WrongValue,
-    /// Recovery looks only at locks, so a lost Strike never comes again.
-    RecoverySkipsLists in ONE_HOME => ListStays,
+    FormerPrimaryAnswers in PRIMARY_KEY_MOVES => WrongValue,
+    /// Recovery looks only at locks, so a lost Forget never comes again.
+    RecoverySkipsLists in ONE_PRIMARY => ListStays,
 
-    // Finish, Strike and the list.
+    // Finish, Forget and the list.
     /// Finish frees any lock of its transaction on the key.
-    FinishIgnoresRevision in ONE_HOME => WrongValue,
-    /// Strike takes all locks of a key off the list.
-    StrikeIgnoresRevision in ONE_HOME => WrongValue,
+    FinishIgnoresRevision in ONE_PRIMARY => WrongValue,
+    /// Forget takes all locks of a key off the list.
+    ForgetIgnoresRevision in ONE_PRIMARY => WrongValue,
     /// A leader that has not applied the Prepare yet says that the lock is gone.
-    GoneFromMemory in ONE_HOME => WrongValue,
+    GoneFromMemory in ONE_PRIMARY => WrongValue,
     /// The list names shards, so one child of a split speaks for the locks of both.
     ListNamesShards in FOREIGN_SHARD_SPLITS => WrongValue,
     /// The primary shard forgets the list together with the outcome.
-    ListGoesWithSession in ONE_HOME => WrongValue,
+    ListGoesWithSession in ONE_PRIMARY => WrongValue,
     /// A split moves the primary key without its list.
-    ListStaysBehind in HOME_KEY_MOVES => WrongValue,
+    ListStaysBehind in PRIMARY_KEY_MOVES => WrongValue,
 
     // Single writes and reads.
     /// A single write or an expiry changes a locked key.
-    WriteIgnoresLock in ONE_HOME => WrongValue,
+    WriteIgnoresLock in ONE_PRIMARY => WrongValue,
     /// A leader acknowledges a write early, while a Prepare for its key stands before it in the log.
-    EarlyAcknowledgement in ONE_HOME => WrongValue,
+    EarlyAcknowledgement in ONE_PRIMARY => WrongValue,
     /// A read answers with the old value at once, though the key has a lock with an action.
-    ReadDoesNotWait in ONE_HOME => StaleRead,
+    ReadDoesNotWait in ONE_PRIMARY => StaleRead,
     /// A waiting read answers once the transaction has committed, before the Finish.
-    ReadWaitsOnlyForCommit in ONE_HOME => StaleRead,
+    ReadWaitsOnlyForCommit in ONE_PRIMARY => StaleRead,
 }
 
 #[test]

@@ -178,7 +178,7 @@ impl Model {
         let lock = state.keys[name.key].lock_mut(name.revision);
         lock.is_listed = false;
         let txn = lock.owner();
-        if self.has(Fault::StrikeIgnoresRevision) {
+        if self.has(Fault::ForgetIgnoresRevision) {
             unlist(state, |key, owner| key == name.key && self.primary_key(owner) == self.primary_key(txn));
         }
         if self.has(Fault::ListNamesShards) {

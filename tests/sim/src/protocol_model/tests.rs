@@ -9,7 +9,7 @@ use super::{
 };
 
 /// Both transactions have the primary key a, so their locks on b share one list.
-pub(super) const ONE_HOME: Scenario = Scenario {
+pub(super) const ONE_PRIMARY: Scenario = Scenario {
     transactions: &[transaction(0, [put(2), put(2), UNUSED]), transaction(1, [put(3), DELETE, UNUSED])],
     maps: &[[0, 1, 1]],
     writes: &[(B, 4), (B, ABSENT)],
@@ -28,7 +28,7 @@ pub(super) const CROSSING: Scenario = Scenario {
 };
 
 /// The primary shard of T0 splits, and the primary key a goes to the new shard.
-pub(super) const HOME_KEY_MOVES: Scenario = Scenario {
+pub(super) const PRIMARY_KEY_MOVES: Scenario = Scenario {
     transactions: &[transaction(0, [put(2), put(2), put(2)]), transaction(1, [UNUSED, put(3).and_read(), READ])],
     maps: &[[0, 0, 1], [2, 0, 1]],
     writes: &[(B, 4)],
@@ -71,11 +71,11 @@ pub(super) const ONE_NUMBER: Scenario = Scenario {
         transaction(0, [put(2), put(2).and_read(), UNUSED]),
         transaction(0, [put(3), put(3).and_read(), UNUSED]),
     ],
-    ..ONE_HOME
+    ..ONE_PRIMARY
 };
 
 /// The two requests under one number have different primary shard keys. After the split, each child may commit one of them.
-const ONE_NUMBER_TWO_HOMES: Scenario = Scenario {
+const ONE_NUMBER_TWO_PRIMARIES: Scenario = Scenario {
     transactions: &[transaction(0, [put(2), UNUSED, put(2)]), transaction(0, [UNUSED, put(3), put(3).and_read()])],
     maps: &[[0, 0, 1], [0, 2, 1]],
     writes: &[(C, 4)],
@@ -98,7 +98,7 @@ fn walk(scenario: Scenario) -> usize {
 
 #[test]
 fn two_transactions_share_a_primary() {
-    assert_eq!(walk(ONE_HOME), 105_556);
+    assert_eq!(walk(ONE_PRIMARY), 105_556);
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn two_transactions_cross() {
 
 #[test]
 fn a_split_moves_the_primary_key() {
-    assert_eq!(walk(HOME_KEY_MOVES), 140_275);
+    assert_eq!(walk(PRIMARY_KEY_MOVES), 140_275);
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn two_requests_have_one_number() {
 
 #[test]
 fn two_requests_have_one_number_and_their_primary_splits() {
-    assert_eq!(walk(ONE_NUMBER_TWO_HOMES), 25_414);
+    assert_eq!(walk(ONE_NUMBER_TWO_PRIMARIES), 25_414);
 }
 
 mod large {
@@ -157,7 +157,7 @@ mod large {
     #[test]
     #[ignore = "a large scenario"]
     fn a_split_moves_the_primary_key() {
-        walk(Scenario { locks_per_key: 4, ..HOME_KEY_MOVES });
+        walk(Scenario { locks_per_key: 4, ..PRIMARY_KEY_MOVES });
     }
 
     #[test]

@@ -20,8 +20,8 @@ use kv_core::{
 };
 
 use super::{
+    format::{self, Formatter},
     host::Host,
-    words::{self, Words},
 };
 
 /// A step that takes more rounds than this is considered endless.
@@ -37,8 +37,8 @@ pub const SHARD: ShardId = ShardId(1);
 pub struct Cluster {
     /// Its nodes.
     pub hosts: BTreeMap<NodeId, Host>,
-    /// The wording of the trace, and what belongs in it.
-    pub words: Words,
+    /// The format of the trace, and what belongs in it.
+    pub formatter: Formatter,
     /// The trace since it was taken the last time.
     pub trace: Vec<String>,
     /// Requests, with their answers once they have them.
@@ -68,7 +68,7 @@ impl Cluster {
         let host = |id: u64| (NodeId(id), Host::new(NodeId(id), record.clone(), settings.clone()));
         Self {
             hosts: (1..=count).map(host).collect(),
-            words: Words::new(SHARD, replicas),
+            formatter: Formatter::new(SHARD, replicas),
             trace: Vec::new(),
             answers: BTreeMap::new(),
             cut: BTreeSet::new(),
@@ -156,7 +156,7 @@ impl Cluster {
     pub fn crash(&mut self, node: NodeId) {
         let lost = self.host(node).crash();
         self.tell(node, "crashes");
-        if let Some(lost) = lost.and_then(|batch| self.words.block(node, &batch)) {
+        if let Some(lost) = lost.and_then(|batch| self.formatter.block(node, &batch)) {
             self.tell(node, format!("loses {lost}"));
         }
         if self.have_met {
@@ -258,7 +258,7 @@ impl Cluster {
         match self.host(node).sync() {
             Ok(None) => return false,
             Ok(Some(batch)) => {
-                if let Some(block) = self.words.block(node, &batch) {
+                if let Some(block) = self.formatter.block(node, &batch) {
                     self.tell(node, format!("syncs {block}"));
                 }
             }
@@ -274,7 +274,7 @@ impl Cluster {
         }
         match self.host(node).step() {
             Ok(events) => {
-                for event in events.iter().filter_map(|event| self.words.event(event)).collect::<Vec<_>>() {
+                for event in events.iter().filter_map(|event| self.formatter.event(event)).collect::<Vec<_>>() {
                     self.tell(node, event);
                 }
             }
@@ -304,7 +304,7 @@ impl Cluster {
         }
         let applied = self.hosts.get_mut(&node).and_then(|host| host.process.as_mut());
         for entry in applied.map(|process| process.node.take_applied()).unwrap_or_default() {
-            if let Some(words) = self.words.applied(&entry) {
+            if let Some(words) = self.formatter.applied(&entry) {
                 self.tell(node, words);
             }
         }
@@ -316,13 +316,13 @@ impl Cluster {
                     assert!(process.writing.replace(batch).is_none(), "one block at a time");
                 }
                 Output::Checkpoint(job) => {
-                    if let Some(words) = self.words.job(&job) {
+                    if let Some(words) = self.formatter.job(&job) {
                         self.tell(node, words);
                     }
                     self.host(node).process.as_mut().expect("it just took a turn").submit(*job);
                 }
                 Output::Reply { request, result } => {
-                    self.trace.push(words::answer(request, &result));
+                    self.trace.push(format::answer(request, &result));
                     let waiting = self.answers.insert(request, Some(result));
                     assert!(matches!(waiting, Some(None)), "{request} was asked once and is answered once");
                 }
@@ -334,13 +334,13 @@ impl Cluster {
     }
 
     fn notice(&mut self, node: NodeId, notice: &Notice) {
-        if let Some(words) = self.words.notice(notice) {
+        if let Some(words) = self.formatter.notice(notice) {
             self.tell(node, words);
         }
     }
 
     fn send(&mut self, from: NodeId, to: NodeId, message: PeerMessage) {
-        if let Some(mut words) = self.words.message(from, to, &message) {
+        if let Some(mut words) = self.formatter.message(from, to, &message) {
             if self.cut.contains(&(from, to)) {
                 words.push_str(" (lost)");
             } else if self.held.contains(&(from, to)) {

@@ -21,7 +21,7 @@
 //! | `urge 1 3` | node 1 tells node 3 to campaign at once, as a leader does that transfers its leadership |
 //! | `tick 20 [1,2]` | gives so many ticks to all nodes, or to these |
 //! | `stall 1 500` | lets 500 ms pass on node 1's clock without a tick |
-//! | `cut 1->2`, `cut 1-2`, `cut 1`; `heal ...` | cuts links, which then lose messages; mends them, or all without an argument |
+//! | `cut 1->2`, `cut 1-2`, `cut 1`; `heal ...` | cuts links, which then lose messages; fixes them, or all without an argument |
 //! | `hold 1->2`, `release 1->2`, `lose 1->2` | holds messages back; delivers them; drops them and keeps holding |
 //! | `hold disk 1`, `release disk 1`, `sync 1` | stops the log's disk; lets it continue; syncs one block |
 //! | `hold files 1`, `release files 1`, `work 1 3` | does the same to the checkpoint worker; lets it do 3 steps |
@@ -309,13 +309,13 @@ fn crowd(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
 fn urge(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     let (from, to) = (node(words, 1)?, node(words, 2)?);
     let replica =
-        |node: NodeId| cluster.words.replicas.iter().find(|(_, at)| **at == node).map(|(replica, _)| *replica);
+        |node: NodeId| cluster.formatter.replicas.iter().find(|(_, at)| **at == node).map(|(replica, _)| *replica);
     let (own, other) = (replica(from).ok_or("no replica")?, replica(to).ok_or("no replica")?);
     let term = cluster.status(from).ok_or("it is down")?.term;
     let plain = Heartbeat { is_answer: false, to: other, from: own, term, commit: LogIndex(0) };
     let message = RaftMessage { kind: RaftMessageKind::TimeoutNow, ..plain.into() };
     let message = PeerMessage::Raft { shard: SHARD, message };
-    cluster.trace.extend(cluster.words.message(from, to, &message));
+    cluster.trace.extend(cluster.formatter.message(from, to, &message));
     cluster.host(to).give(Input::Peer { from, message });
     Ok(())
 }
@@ -427,13 +427,13 @@ fn damage(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
 
 /// The directory of shard 1's replica on a node.
 fn directory(cluster: &Cluster, node: NodeId) -> Result<String, String> {
-    let replica = cluster.words.replicas.iter().find(|(_, at)| **at == node);
+    let replica = cluster.formatter.replicas.iter().find(|(_, at)| **at == node);
     replica.map(|(replica, _)| format!("files/r{replica}/")).ok_or_else(|| format!("node {node} has no replica"))
 }
 
 fn tell(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     match words {
-        ["heartbeats"] => cluster.words.heartbeats = true,
+        ["heartbeats"] => cluster.formatter.heartbeats = true,
         ["files", _] => {
             let node = node(words, 1)?;
             let directory = directory(cluster, node)?;
@@ -448,7 +448,7 @@ fn tell(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
                 let told = match cluster.status(node) {
                     None => "down".to_owned(),
                     Some(status) => {
-                        let words = cluster.words.status(&status);
+                        let words = cluster.formatter.status(&status);
                         let names = ["role", "term", "last", "commit", "applied", "state"];
                         names.map(|name| format!("{name} {}", words[name])).join(", ")
                     }

@@ -3,7 +3,7 @@
 //! | line | condition |
 //! |---|---|
 //! | `expect c1: written` | the answer to the first request begins so; `expect c1 waits`: it has no answer yet |
-//! | `expect 2 role=leader term=3 ...` | node 2's replica has this status; the words are those of [`super::words::Words::status`] |
+//! | `expect 2 role=leader term=3 ...` | node 2's replica has this status; the words are those of [`super::format::Formatter::status`] |
 //! | `expect 2 down` | node 2 is not running |
 //! | `expect leader 2` | node 2 leads, and no other running node leads in that term or a later one |
 //! | `expect no leader` | no running node leads |
@@ -16,7 +16,7 @@ use kv_core::{
     types::{NodeId, RequestId},
 };
 
-use super::{cluster::Cluster, commands::parsed, words::answer};
+use super::{cluster::Cluster, commands::parsed, format::answer};
 
 /// Checks one line, without its first word.
 ///
@@ -106,7 +106,7 @@ fn check_same(cluster: &Cluster, nodes: &str) -> Result<(), String> {
 
 fn check_status(cluster: &Cluster, node: NodeId, fields: &[&str]) -> Result<(), String> {
     let status = cluster.status(node).ok_or("it is down")?;
-    let known = cluster.words.status(&status);
+    let known = cluster.formatter.status(&status);
     for field in fields {
         let (name, wanted) = field.split_once('=').ok_or_else(|| format!("{field}: name=value"))?;
         let found = known.get(name).ok_or_else(|| format!("there is no {name}; there are {:?}", known.keys()))?;

@@ -5,7 +5,7 @@
 //! | `founders 3` | creates so many members, none of them running |
 //! | `start 1`, `crash 1`, `wipe 1` | starts the process; ends it; ends it and empties its directory |
 //! | `hold disk 1`, `release disk 1` | holds writes back; lets them be synced |
-//! | `cut 1->2`, `heal` | cuts a link, which then loses messages; mends all links |
+//! | `cut 1->2`, `heal` | cuts a link, which then loses messages; fixes all links |
 //! | `tick 3` | gives so many ticks to all running members |
 //! | `expect 1 founded`, `unfounded`, `stopped`, `down` | the state of a member |
 //! | `expect one cluster` | all founded members have the same record |
@@ -24,7 +24,7 @@ use kv_core::{
 use super::{
     commands::{number, parsed},
     expect::check_trace,
-    words::place_of,
+    format::place_of,
 };
 
 /// The members of a future cluster.

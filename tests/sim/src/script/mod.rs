@@ -34,9 +34,9 @@ pub mod cluster;
 pub mod commands;
 pub mod expect;
 pub mod file;
+pub mod format;
 pub mod founding;
 pub mod host;
-pub mod words;
 
 use self::commands::Script;
 

@@ -19,7 +19,7 @@
 //!                    observer ──▶ checkers       facts as they happen, the history at the end
 //! ```
 //!
-//! A run has two phases. In the first, faults happen and clients work. In the second, the quiet phase, links are mended
+//! A run has two phases. In the first, faults happen and clients work. In the second, the quiet phase, links are fixed
 //! and all nodes that may run are started (in some runs a minority stays away and comes back later). Within a bounded
 //! time every shard must then have one leader, serve reads of every key, accept a write to it and read it back, and all
 //! replicas must reach the same state.

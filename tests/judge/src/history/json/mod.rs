@@ -21,7 +21,7 @@
 //! `shards`, `started` (RFC 3339), and `settings`, each of them optional: `durability` of writes that don't say it (`sync` or `async`),
 //! `sessions` (whether writes carried session numbers, so that none takes effect twice), `clock_drift_ppm` (by how many millionths a
 //! node's clock may differ from the history's), `age_slack_micros` (what is added to each age that a node tells: its rounding),
-//! `async_commands_max` (most async writes of a shard that may be acknowledged and undecided); others are shown as they are.
+//! `async_commands_max` (most async writes of a shard that may be acknowledged and uncommitted); others are shown as they are.
 //!
 //! **Every line of an operation**: `id` (its number, unlike any other's), `event` (a counter of the whole run: a call or answer that
 //! came later has a greater one, no two have the same), `micros` (microseconds since the run began, by one clock for all clients, which
@@ -37,7 +37,7 @@
 //! - `get`: `found` (`null`, or `revision` and `value`); optional `at` (the shard's revision at that state), `age_micros` (how old the
 //!   state was at most, microseconds by the node's clock: 0 if left out; `null` if the node could not say);
 //! - `put` and `delete`: `revision` (0 for the delete of an absent key); optional `previous` (`null`: absent; left out: not told), `token`;
-//! - the same with `"accepted":true` and `token` in place of `revision`: acknowledged before it was decided, it may yet be lost;
+//! - the same with `"accepted":true` and `token` in place of `revision`: acknowledged before it was committed, it may yet be lost;
 //! - `wait_durable`: `durability`: `durable`, `lost`, or `unknown` (too old to tell).
 //!
 //! **`fail`**: it took no effect and never will. **`unknown`**: it may have, or may yet. Both: optional `kind` (a word of

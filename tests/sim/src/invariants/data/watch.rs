@@ -92,7 +92,7 @@ impl Watched {
         }
     }
 
-    /// Describes a change that it has not been told yet, among those that were decided before a moment.
+    /// Describes a change that it has not been told yet, among those that were committed before a moment.
     #[must_use]
     pub fn lacking(&self, versions: &Versions, before: Moment) -> Option<String> {
         let Some(started) =

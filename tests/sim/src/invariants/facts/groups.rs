@@ -1,4 +1,4 @@
-//! The configurations that each shard's group has had, as they were decided. This is no property itself, but some
+//! The configurations that each shard's group has had, as they were committed. This is no property itself, but some
 //! properties need it.
 
 use std::collections::BTreeMap;
@@ -47,8 +47,8 @@ impl Groups {
         self.shards.get(&shard)?.last().map(|(_, configuration)| configuration)
     }
 
-    /// The configurations by which an entry may be decided: the one in force before it, and the one before that. A leader
-    /// may decide an entry before it knows that the change behind it is decided.
+    /// The configurations by which an entry may be committed: the one in force before it, and the one before that. A leader
+    /// may decide an entry before it knows that the change behind it is committed.
     #[must_use]
     pub fn deciding(&self, shard: ShardId, index: LogIndex) -> &[(LogIndex, Configuration)] {
         let all = self.all(shard);

@@ -24,13 +24,13 @@ use xxhash_rust::xxh3::xxh3_64;
 /// The limits of a run, as far as the checks need them.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// For how long an async write may be undecided at the leader that acknowledged it before later ones must wait. The
+    /// For how long an async write may be uncommitted at the leader that acknowledged it before later ones must wait. The
     /// time is simulated time, for the slowest clock of the run.
-    pub undecided_micros_max: u64,
-    /// The most async writes of a shard that are acknowledged and not decided.
-    pub undecided_commands_max: usize,
+    pub uncommitted_micros_max: u64,
+    /// The most async writes of a shard that are acknowledged and not committed.
+    pub uncommitted_commands_max: usize,
     /// The most bytes of such writes.
-    pub undecided_bytes_max: u64,
+    pub uncommitted_bytes_max: u64,
     /// The limits of the sessions that a shard remembers.
     pub sessions: SessionBounds,
 }
@@ -148,7 +148,7 @@ pub enum SyncedRecord {
     },
 }
 
-/// An event on a replica, or an act of one.
+/// An event on a replica, or something that one does.
 #[derive(Clone, Debug)]
 pub enum Fact {
     /// A replica started, in the `start`th process of its node. It remembers nothing from before.
@@ -180,7 +180,7 @@ pub enum Fact {
         /// The replica.
         place: Place,
     },
-    /// A change of a group's configuration is decided. These facts come in the order of the log, before any that rests on
+    /// A change of a group's configuration is committed. These facts come in the order of the log, before any that rests on
     /// the new configuration. The first configuration of each group is that of the founding.
     Configured {
         /// The shard.
@@ -262,9 +262,9 @@ pub enum Fact {
         /// Its commands in order, with their outcomes; empty if the entry has none.
         commands: Vec<AppliedCommand>,
     },
-    /// An entry was applied for the first time on any replica, so it is decided. This fact comes once for each index,
+    /// An entry was applied for the first time on any replica, so it is committed. This fact comes once for each index,
     /// in their order, before the replica's [`Fact::Applied`], and also if the state of that replica was altered.
-    Decided {
+    FirstApplied {
         /// The shard.
         shard: ShardId,
         /// The entry's index.
@@ -285,7 +285,7 @@ pub enum Fact {
         /// Its digest.
         digest: Digest,
     },
-    /// A leader acknowledged an async write before it was decided.
+    /// A leader acknowledged an async write before it was committed.
     AcceptedAsync {
         /// The leader.
         place: Place,
@@ -316,7 +316,7 @@ pub enum Fact {
         /// The shard's revision in the state that was read.
         at: Revision,
     },
-    /// A leader acknowledged a write that is decided.
+    /// A leader acknowledged a write that is committed.
     AcknowledgedWrite {
         /// The leader.
         place: Place,

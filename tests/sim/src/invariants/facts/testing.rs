@@ -19,9 +19,9 @@ pub(crate) const SESSIONS: SessionBounds = SessionBounds {
 
 /// The limits of production.
 pub(crate) const BOUNDS: Bounds = Bounds {
-    undecided_micros_max: 100_000,
-    undecided_commands_max: 1_000,
-    undecided_bytes_max: 1024 * 1024,
+    uncommitted_micros_max: 100_000,
+    uncommitted_commands_max: 1_000,
+    uncommitted_bytes_max: 1024 * 1024,
     sessions: SESSIONS,
 };
 

@@ -48,7 +48,7 @@ impl Versions {
     }
 }
 
-/// The number of a key's changes that were decided before a moment.
+/// The number of a key's changes that were committed before a moment.
 #[must_use]
 pub fn count_before(versions: &[Version], moment: Moment) -> usize {
     versions.partition_point(|version| version.at < moment)

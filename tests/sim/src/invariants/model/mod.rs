@@ -2,7 +2,7 @@
 //! could be right. Every replica must hold that state.
 //!
 //! Agreement between replicas is no proof, since they agree about everything that all of them forget or get wrong in
-//! the same way. The model therefore applies every decided command to a state of its own: a map of entries, a map of
+//! the same way. The model therefore applies every committed command to a state of its own: a map of entries, a map of
 //! sessions, a few counters. The outcome of each command must equal the model's on every replica. So must
 //! the digest of the whole state wherever one is reported: at each checkpoint, load and install, at regular comparisons
 //! of running replicas, and on all replicas at the end.
@@ -43,7 +43,7 @@ use super::facts::{AppliedCommand, Fact, Place};
 /// The index of the first state of a founded shard.
 const FOUNDED: LogIndex = LogIndex(1);
 
-/// An effect of a decided command, for the judges of scans, watches, transactions and expiry.
+/// An effect of a committed command, for the judges of scans, watches, transactions and expiry.
 #[derive(Clone, Debug)]
 pub enum Effect {
     /// A key has changed.
@@ -64,9 +64,9 @@ pub enum Effect {
 #[derive(Debug, Default)]
 pub struct Model {
     shards: BTreeMap<ShardId, Past>,
-    /// Digests of states that no decided entry has produced yet, with the replicas that reported them.
+    /// Digests of states that no committed entry has produced yet, with the replicas that reported them.
     early: BTreeMap<(ShardId, LogIndex), Vec<(Place, Digest)>>,
-    /// Effects that nobody has taken yet, with the moments at which they were decided.
+    /// Effects that nobody has taken yet, with the moments at which they were committed.
     effects: Vec<(Moment, Effect)>,
 }
 
@@ -144,7 +144,7 @@ impl Past {
         change: Option<&ConfigurationChange>,
     ) -> Result<(), String> {
         if index != self.index().next() || term < self.term {
-            return Err(format!("{index} of term {term} is decided after {} of term {}", self.index(), self.term));
+            return Err(format!("{index} of term {term} is committed after {} of term {}", self.index(), self.term));
         }
         self.term = term;
         self.outcomes.push(match &mut self.state {
@@ -198,7 +198,7 @@ impl Model {
     ///
     /// # Errors
     /// If it is not the next one.
-    pub fn decide(
+    pub fn commit(
         &mut self,
         shard: ShardId,
         at: (LogIndex, Term),
@@ -229,7 +229,7 @@ impl Model {
         }
     }
 
-    /// Takes the effects of the commands that were decided since the last call.
+    /// Takes the effects of the commands that were committed since the last call.
     pub fn take_effects(&mut self) -> Vec<(Moment, Effect)> {
         std::mem::take(&mut self.effects)
     }
@@ -268,15 +268,15 @@ impl Model {
     /// If a replica holds another state than the model, or reports another outcome.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let judged = match fact {
-            Fact::Decided { shard, index, term, commands, change } => {
+            Fact::FirstApplied { shard, index, term, commands, change } => {
                 if !self.shards.contains_key(shard) {
                     return Ok(());
                 }
-                let decided = self.decide(*shard, (*index, *term), commands, change.as_ref());
+                let committed = self.commit(*shard, (*index, *term), commands, change.as_ref());
                 if let Some(Past { state: State::Users(users), .. }) = self.shards.get_mut(shard) {
                     self.effects.extend(users.effects.drain(..).map(|effect| (at, effect)));
                 }
-                decided.and_then(|()| self.told_before(*shard, *index))
+                committed.and_then(|()| self.told_before(*shard, *index))
             }
             Fact::Applied { place, entry, commands, .. } => self.same_outcomes(*place, entry.index, commands),
             Fact::Held { place, index, digest } => self.same_state(*place, *index, *digest),
@@ -285,19 +285,19 @@ impl Model {
         judged.map_err(|what| Violation { property: PROPERTY, what, at })
     }
 
-    /// The index after the last one that is decided.
+    /// The index after the last one that is committed.
     #[must_use]
     pub fn next(&self, shard: ShardId) -> LogIndex {
         self.shards.get(&shard).map_or(LogIndex(0), Past::index).next()
     }
 
-    /// The digest of the state at an index, if the index is decided.
+    /// The digest of the state at an index, if the index is committed.
     #[must_use]
     pub fn digest_at(&self, shard: ShardId, index: LogIndex) -> Option<Digest> {
         self.shards.get(&shard)?.digest_at(index)
     }
 
-    /// The outcomes of the commands at an index, if the index is decided.
+    /// The outcomes of the commands at an index, if the index is committed.
     #[must_use]
     pub fn outcomes_at(&self, shard: ShardId, index: LogIndex) -> Option<&[CommandOutcome]> {
         self.shards.get(&shard)?.outcomes_at(index)

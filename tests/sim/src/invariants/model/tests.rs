@@ -27,8 +27,14 @@ pub(in crate::invariants) fn layout() -> ShardMap {
     ShardMap { shards: vec![row()], ..ShardMap::default() }
 }
 
-pub(in crate::invariants) fn decided(index: u64, commands: &[Command]) -> Fact {
-    Fact::Decided { shard: SHARD, index: LogIndex(index), term: Term(2), commands: commands.to_vec(), change: None }
+pub(in crate::invariants) fn first_applied(index: u64, commands: &[Command]) -> Fact {
+    Fact::FirstApplied {
+        shard: SHARD,
+        index: LogIndex(index),
+        term: Term(2),
+        commands: commands.to_vec(),
+        change: None,
+    }
 }
 
 fn outcome(index: u64, outcomes: &[CommandOutcome]) -> Fact {
@@ -115,7 +121,7 @@ fn told_by_the_core(bounds: SessionBounds) -> Vec<(Vec<CommandOutcome>, Digest)>
 fn facts(told: &[(Vec<CommandOutcome>, Digest)]) -> Vec<Fact> {
     let each = history().into_iter().zip(told).zip(2..);
     each.flat_map(|((commands, (outcomes, digest)), index)| {
-        [decided(index, &commands), outcome(index, outcomes), held(index, *digest)]
+        [first_applied(index, &commands), outcome(index, outcomes), held(index, *digest)]
     })
     .collect()
 }
@@ -139,14 +145,14 @@ fn the_core_comes_to_what_the_model_comes_to() {
 fn another_outcome_is_bad() {
     let commands = [Command::Write(put("a", "1")), Command::OpenSession(UserId::NOBODY)];
     let good = [written(1), CommandOutcome::SessionOpened(SessionId(1))];
-    assert_eq!(verdict(&[decided(2, &commands), outcome(2, &good)]), Ok(()));
+    assert_eq!(verdict(&[first_applied(2, &commands), outcome(2, &good)]), Ok(()));
     for bad in [
         vec![written(2), good[1].clone()],
         vec![good[0].clone(), CommandOutcome::SessionOpened(SessionId(2))],
         vec![good[0].clone()],
         vec![],
     ] {
-        verdict(&[decided(2, &commands), outcome(2, &bad)]).unwrap_err();
+        verdict(&[first_applied(2, &commands), outcome(2, &bad)]).unwrap_err();
     }
 }
 
@@ -168,13 +174,13 @@ fn a_condition_a_previous_entry_and_a_second_run_are_known() {
     let conflict = |current| CommandOutcome::Conflict { current: Revision(current) };
     let opened = CommandOutcome::SessionOpened(SessionId(1));
     let good = [opened.clone(), written(1), written(1), entry(1, "1"), conflict(2)];
-    assert_eq!(verdict(&[decided(2, &commands), outcome(2, &good)]), Ok(()));
+    assert_eq!(verdict(&[first_applied(2, &commands), outcome(2, &good)]), Ok(()));
     for (position, bad) in
         [(2, written(2)), (2, CommandOutcome::Finished), (3, entry(1, "0")), (3, written(2)), (4, conflict(1))]
     {
         let mut told = good.clone();
         told[position] = bad;
-        verdict(&[decided(2, &commands), outcome(2, &told)]).unwrap_err();
+        verdict(&[first_applied(2, &commands), outcome(2, &told)]).unwrap_err();
     }
 }
 
@@ -191,10 +197,10 @@ fn who_is_forgotten_is_known() {
         in_session(2, 1, 1, put("a", "3")),
     ];
     let good = [opened(1), opened(2), written(1), opened(3), written(2), CommandOutcome::SessionExpired];
-    assert_eq!(verdict_within(bounds, &[decided(2, &commands), outcome(2, &good)]), Ok(()));
+    assert_eq!(verdict_within(bounds, &[first_applied(2, &commands), outcome(2, &good)]), Ok(()));
     // The session that was just used was forgotten instead.
     let bad = [opened(1), opened(2), written(1), opened(3), CommandOutcome::SessionExpired, written(2)];
-    verdict_within(bounds, &[decided(2, &commands), outcome(2, &bad)]).unwrap_err();
+    verdict_within(bounds, &[first_applied(2, &commands), outcome(2, &bad)]).unwrap_err();
 }
 
 #[test]
@@ -209,14 +215,14 @@ fn a_state_that_all_replicas_forget_alike_is_bad() {
 #[test]
 fn a_digest_that_comes_before_its_entry_is_judged_with_it() {
     let digest = told_by_the_core(BOUNDS)[0].1;
-    assert_eq!(verdict(&[held(2, digest), decided(2, &[])]), Ok(()));
-    verdict(&[held(2, Digest(7)), decided(2, &[])]).unwrap_err();
+    assert_eq!(verdict(&[held(2, digest), first_applied(2, &[])]), Ok(()));
+    verdict(&[held(2, Digest(7)), first_applied(2, &[])]).unwrap_err();
 }
 
 #[test]
 fn a_gap_or_a_term_that_falls_is_bad() {
-    verdict(&[decided(3, &[])]).unwrap_err();
+    verdict(&[first_applied(3, &[])]).unwrap_err();
     verdict(&[outcome(2, &[])]).unwrap_err();
-    let falls = Fact::Decided { shard: SHARD, index: LogIndex(2), term: Term(0), commands: vec![], change: None };
+    let falls = Fact::FirstApplied { shard: SHARD, index: LogIndex(2), term: Term(0), commands: vec![], change: None };
     verdict(&[falls]).unwrap_err();
 }

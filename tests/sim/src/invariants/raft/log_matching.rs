@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn logs_that_diverge_and_are_mended_are_good() {
+    fn logs_that_diverge_and_are_fixed_are_good() {
         let facts = [
             appended(1, 2, 2, 20),
             appended(2, 2, 2, 20),

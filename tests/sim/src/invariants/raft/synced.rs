@@ -223,7 +223,7 @@ mod tests {
     fn who_votes_follows_from_the_configuration() {
         let moved = vec![configured(2, &[1, 4, 5]), synced(1, &[entry(3, 2), entry(4, 2)])];
         let by_former_voters = vec![synced(2, &[entry(3, 2), entry(4, 2)])];
-        // The leader may have decided the next entry before it heard that the change was decided.
+        // The leader may have committed the next entry before it heard that the change was committed.
         assert_eq!(verdict(&all(&[moved.clone(), by_former_voters.clone(), vec![committed(1, 3)]])), Ok(()));
         let again = vec![configured(3, &[1, 4, 6]), committed(1, 4)];
         assert!(verdict(&all(&[moved.clone(), by_former_voters, again])).is_err());

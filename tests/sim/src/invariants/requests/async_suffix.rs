@@ -1,8 +1,8 @@
 //! Async loss (ours): of the async writes that a leader acknowledged in a term, only a suffix may be lost, and never
 //! more than the bound.
 //!
-//! The bound holds whenever a write is acknowledged. It limits the number and the bytes of undecided commands (1,000
-//! and 1 MiB, unless a run draws smaller values) and the age of the oldest (100 ms). Every lost write was undecided
+//! The bound holds whenever a write is acknowledged. It limits the number and the bytes of uncommitted commands (1,000
+//! and 1 MiB, unless a run draws smaller values) and the age of the oldest (100 ms). Every lost write was uncommitted
 //! when its leader last acknowledged one, so the loss is within the bound as well.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -12,7 +12,7 @@ use kv_judge::{consistency::Violation, history::Moment};
 
 use crate::invariants::facts::{Bounds, Fact};
 
-/// The async writes that were acknowledged before they were decided, for each shard and term.
+/// The async writes that were acknowledged before they were committed, for each shard and term.
 #[derive(Debug)]
 pub struct AsyncSuffix {
     bounds: Bounds,
@@ -56,7 +56,7 @@ impl AsyncSuffix {
                     return Ok(());
                 }
                 *last = entry.index;
-                self.decide(place.shard, entry.index, entry.term).map_err(violation)
+                self.commit(place.shard, entry.index, entry.term).map_err(violation)
             }
             _ => Ok(()),
         }
@@ -64,21 +64,24 @@ impl AsyncSuffix {
 
     fn accept(&mut self, shard: ShardId, term: Term, accepted: Accepted) -> Result<(), String> {
         if self.applied.get(&shard).is_some_and(|applied| accepted.index <= *applied) {
-            // A deposed leader that does not know of it acknowledges a write at an index that is already decided. The
+            // A deposed leader that does not know of it acknowledges a write at an index that is already committed. The
             // write is lost at once.
             self.lost.entry((shard, term)).or_insert(accepted.index);
         }
-        let undecided = self.accepted.entry((shard, term)).or_default();
-        if undecided.back().is_some_and(|last| last.index > accepted.index) {
+        let uncommitted = self.accepted.entry((shard, term)).or_default();
+        if uncommitted.back().is_some_and(|last| last.index > accepted.index) {
             return Err(format!("index {} is acknowledged after a later one of term {term}", accepted.index));
         }
-        undecided.push_back(accepted);
-        let (commands, bytes) = (undecided.len(), undecided.iter().map(|accepted| accepted.bytes).sum::<u64>());
-        let oldest_micros = undecided.front().map_or(0, |oldest| accepted.at.micros - oldest.at.micros);
-        let Bounds { undecided_commands_max, undecided_bytes_max, undecided_micros_max, .. } = self.bounds;
-        if commands > undecided_commands_max || bytes > undecided_bytes_max || oldest_micros > undecided_micros_max {
+        uncommitted.push_back(accepted);
+        let (commands, bytes) = (uncommitted.len(), uncommitted.iter().map(|accepted| accepted.bytes).sum::<u64>());
+        let oldest_micros = uncommitted.front().map_or(0, |oldest| accepted.at.micros - oldest.at.micros);
+        let Bounds { uncommitted_commands_max, uncommitted_bytes_max, uncommitted_micros_max, .. } = self.bounds;
+        if commands > uncommitted_commands_max
+            || bytes > uncommitted_bytes_max
+            || oldest_micros > uncommitted_micros_max
+        {
             return Err(format!(
-                "shard {shard} in term {term} has acknowledged {commands} undecided commands of {bytes} bytes, the oldest {oldest_micros} us ago"
+                "shard {shard} in term {term} has acknowledged {commands} uncommitted commands of {bytes} bytes, the oldest {oldest_micros} us ago"
             ));
         }
         Ok(())
@@ -86,11 +89,11 @@ impl AsyncSuffix {
 
     /// Handles the first application of an index: a write that was acknowledged there is kept if it has the same term,
     /// and lost otherwise.
-    fn decide(&mut self, shard: ShardId, index: LogIndex, applied_term: Term) -> Result<(), String> {
+    fn commit(&mut self, shard: ShardId, index: LogIndex, applied_term: Term) -> Result<(), String> {
         let all_terms = (shard, Term(0))..=(shard, Term(u64::MAX));
-        for ((_, term), undecided) in self.accepted.range_mut(all_terms) {
-            while let Some(first) = undecided.front().filter(|first| first.index <= index).copied() {
-                undecided.pop_front();
+        for ((_, term), uncommitted) in self.accepted.range_mut(all_terms) {
+            while let Some(first) = uncommitted.front().filter(|first| first.index <= index).copied() {
+                uncommitted.pop_front();
                 if first.index == index && *term == applied_term {
                     if let Some(lost) = self.lost.get(&(shard, *term)) {
                         return Err(format!(
@@ -103,7 +106,7 @@ impl AsyncSuffix {
                 }
             }
         }
-        self.accepted.retain(|_, undecided| !undecided.is_empty());
+        self.accepted.retain(|_, uncommitted| !uncommitted.is_empty());
         Ok(())
     }
 }
@@ -152,8 +155,8 @@ mod tests {
         let commands: Vec<_> = (0..=101).map(|i| accepted(2, 2 + i, 1)).collect();
         assert_eq!(verdict(&commands[..101]), Ok(()));
         assert!(verdict(&commands).unwrap_err().what.contains("101000 us"));
-        assert!(verdict(&[accepted(2, 2, BOUNDS.undecided_bytes_max), accepted(2, 3, 1)]).is_err());
-        let mut property = AsyncSuffix::new(Bounds { undecided_commands_max: 7, ..BOUNDS });
+        assert!(verdict(&[accepted(2, 2, BOUNDS.uncommitted_bytes_max), accepted(2, 3, 1)]).is_err());
+        let mut property = AsyncSuffix::new(Bounds { uncommitted_commands_max: 7, ..BOUNDS });
         let many: Vec<_> = (0..9).map(|_| accepted(2, 2, 1)).collect();
         assert_eq!(judge(&many, |at, fact| property.check(at, fact)).unwrap_err().at.event, 8);
     }

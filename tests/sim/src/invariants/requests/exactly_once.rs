@@ -45,7 +45,7 @@ impl ExactlyOnce {
     /// # Errors
     /// If a write takes effect again.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
-        if let Fact::Decided { shard, commands, .. } = fact {
+        if let Fact::FirstApplied { shard, commands, .. } = fact {
             let split = |command: &Command| match command {
                 Command::Split(split) => Some((split.child, self.origin(*shard))),
                 _ => None,
@@ -195,7 +195,7 @@ mod tests {
         };
         let split = Command::Split(Box::new(Split { child: ShardId(2), ..Split::default() }));
         let (index, term) = (LogIndex(3), Term(2));
-        let split = Fact::Decided { shard: ShardId(1), index, term, commands: vec![split], change: None };
+        let split = Fact::FirstApplied { shard: ShardId(1), index, term, commands: vec![split], change: None };
         let judged = |second| verdict(&[in_shard(1, 2, at(1)), split.clone(), in_shard(2, 4, second)], "");
         assert_eq!(judged(at(1)), Ok(()));
         assert!(judged(at(2)).is_err());

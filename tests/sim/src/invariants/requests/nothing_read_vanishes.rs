@@ -1,7 +1,7 @@
 //! Nothing read ever vanishes (ours): every entry that a read of any kind returned was applied, and later linearizable
 //! reads return it or its successor.
 //!
-//! A node may only return decided values. An entry that was read must therefore be in the applied log with exactly that
+//! A node may only return committed values. An entry that was read must therefore be in the applied log with exactly that
 //! revision, at the moment of the read and not only later.
 
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ impl NothingReadVanishes {
                 commands.iter().for_each(|command| self.apply(place.shard, command));
                 Ok(())
             }
-            Fact::Decided { shard, commands, .. } => {
+            Fact::FirstApplied { shard, commands, .. } => {
                 let split = |command: &Command| match command {
                     Command::Split(split) => Some((split.child, *shard)),
                     _ => None,
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_of_what_is_not_yet_decided_is_bad() {
+    fn a_read_of_what_is_not_yet_committed_is_bad() {
         assert!(verdict(&[answered(2, "a"), put(2, "a")], "").is_err());
         assert!(verdict(&[put(2, "a"), answered(2, "b")], "").is_err());
         assert!(verdict(&[put(2, "a")], "0 c1 1@1 get k stale => 2@2 read 2:b age:5\n").is_err());

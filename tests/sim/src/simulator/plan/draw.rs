@@ -12,9 +12,10 @@ use kv_core::{
 
 use super::{
     Clients, Costs, Divergences, Faults, Founding, Kept, Links, Losses, Members, Names, Operated, Options, Plan,
-    Unaware, Workload, mix,
+    Unaware, Workload,
+    bursts::Bursts,
+    mix,
     parts::{clients::draw_session_bounds, members::draw_patience, operated::draw_nodes},
-    storms::Storms,
 };
 
 impl Plan {
@@ -65,7 +66,7 @@ impl Plan {
             faults: if nodes == 1 { draw_faults(&mut rng).for_one_node() } else { draw_faults(&mut rng) },
             inbox: Limits::default(),
             refuse_micros: 0,
-            storms: Storms::draw(Rng::with_seed(mix(seed, "storm kinds")), nodes),
+            bursts: Bursts::draw(Rng::with_seed(mix(seed, "storm kinds")), nodes),
             drift_ppm_max: [0, 200, 50_000][rng.usize(..3)],
             founding: Founding::draw(seed),
             divergences: Divergences::default(),
@@ -154,7 +155,7 @@ impl Plan {
             faults: Faults::default(),
             inbox: Limits::default(),
             refuse_micros: 0,
-            storms: Storms::default(),
+            bursts: Bursts::default(),
             drift_ppm_max: 0,
             founding: Founding::default(),
             divergences: Divergences::default(),

@@ -96,9 +96,10 @@ impl Plan {
         visit("settings.session_bytes_max", &mut bounds.bytes_max);
         visit("settings.session_open_max", &mut bounds.open_max);
         visit("settings.outcome_bytes_max", &mut bounds.outcome_bytes_max);
-        visit("storms.lasts_micros", &mut self.storms.lasts_micros);
-        let names: Vec<_> = self.storms.kinds().map(|(name, _)| name).collect();
-        for (name, often) in names.into_iter().zip(&mut self.storms.often) {
+        // Seed files call bursts `storms`.
+        visit("storms.lasts_micros", &mut self.bursts.lasts_micros);
+        let names: Vec<_> = self.bursts.kinds().map(|(name, _)| name).collect();
+        for (name, often) in names.into_iter().zip(&mut self.bursts.often) {
             visit(&format!("storms.{name}"), often);
         }
     }

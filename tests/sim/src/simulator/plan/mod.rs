@@ -7,12 +7,12 @@
 //! part of the simulator has a stream of its own, so that a change in one part leaves the choices of the others as they
 //! are.
 
+pub mod bursts;
 pub mod disk_faults;
 mod draw;
 mod fields;
 mod parts;
 mod show;
-pub mod storms;
 
 use fastrand::Rng;
 use kv_core::{
@@ -23,7 +23,7 @@ use kv_core::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use self::storms::{RATE_PPM_MIN, Storms, TRUE_RATE_PPM};
+use super::plan::bursts::{Bursts, RATE_PPM_MIN, TRUE_RATE_PPM};
 
 pub use self::parts::{
     clients::Clients, data::Data, deposed_leaders::Unaware, directories::Names, diverged_state::Divergences,
@@ -83,8 +83,8 @@ pub struct Plan {
     pub inbox: Limits,
     /// The time that a node needs to refuse a request that finds its inbox full, in microseconds.
     pub refuse_micros: u64,
-    /// How often each kind of storm happens.
-    pub storms: Storms,
+    /// How often each kind of burst happens.
+    pub bursts: Bursts,
     /// The ways in which clients are awkward.
     pub clients: Clients,
     /// The founding of the cluster, if the run does not begin with a founded one.
@@ -269,8 +269,8 @@ impl Plan {
     /// How much too slow a clock may run at most, in parts per million.
     #[must_use]
     pub fn slow_ppm_max(&self) -> u64 {
-        let storms = if self.storms.change_rates() { TRUE_RATE_PPM - RATE_PPM_MIN } else { 0 };
-        self.drift_ppm_max.max(storms)
+        let bursts = if self.bursts.change_rates() { TRUE_RATE_PPM - RATE_PPM_MIN } else { 0 };
+        self.drift_ppm_max.max(bursts)
     }
 }
 

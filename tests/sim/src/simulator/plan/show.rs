@@ -203,12 +203,12 @@ impl Plan {
             write!(f, " {name} {often:.1}")?;
         }
         write!(f, ", lasting {} ms", self.faults.lasts_micros / 1_000)?;
-        if self.storms.lasts_micros > 0 {
-            write!(f, "\n  storms a minute:")?;
-            for (name, often) in self.storms.kinds().filter(|(_, often)| *often > 0.0) {
+        if self.bursts.lasts_micros > 0 {
+            write!(f, "\n  bursts a minute:")?;
+            for (name, often) in self.bursts.kinds().filter(|(_, often)| *often > 0.0) {
                 write!(f, " {name} {often:.1}")?;
             }
-            write!(f, ", lasting {} ms", self.storms.lasts_micros / 1_000)?;
+            write!(f, ", lasting {} ms", self.bursts.lasts_micros / 1_000)?;
         }
         Ok(())
     }

@@ -33,7 +33,7 @@ const PROMISES: &[(&str, &str)] = &[
         "Of async writes only a suffix is lost, only with the leader that acknowledged them, and within the bound.",
     ),
     ("wait_durable", "What wait_durable calls durable stays, and what it calls lost never took effect."),
-    ("nothing read vanishes", "What anybody has read was decided, and is not undone."),
+    ("nothing read vanishes", "What anybody has read was committed, and is not undone."),
     ("synced before it counts", "Nothing is committed or acknowledged, and no vote counts, before the disks have it."),
     ("kept promises", "Votes and acknowledgements that left a node outlive its crash."),
     ("election safety", "A shard has at most one leader in a term."),

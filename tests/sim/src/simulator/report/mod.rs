@@ -15,7 +15,7 @@ use kv_core::{
 use kv_judge::consistency::Violation;
 
 use self::timeline::Entry;
-use super::plan::{Faults, Plan, disk_faults, storms};
+use super::plan::{Faults, Plan, bursts, disk_faults};
 
 /// Counts of everything that happened in a run.
 #[derive(Clone, Debug, Default)]
@@ -123,8 +123,8 @@ pub struct Counts {
     pub attempts: u64,
     /// Faults by kind, in the order of [`super::plan::Faults::kinds`].
     pub faults: [u64; 17],
-    /// Storms by kind, in the order of [`crate::simulator::plan::storms::Storm`].
-    pub storms: [u64; storms::KINDS],
+    /// Bursts by kind, in the order of [`crate::simulator::plan::bursts::Burst`].
+    pub bursts: [u64; bursts::KINDS],
     /// Faults of [`crate::simulator::world::faults::disks::disk_calls`] by name.
     pub disk_faults: BTreeMap<&'static str, u64>,
     /// Operations by their kind and result.
@@ -135,7 +135,7 @@ impl Counts {
     /// The number of faults of every kind, including those that did not happen.
     pub fn faults(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let drawn = Faults::default().kinds().map(|(name, _)| name).into_iter().zip(self.faults);
-        let storms = storms::names().zip(self.storms);
+        let bursts = bursts::names().zip(self.bursts);
         let of_disks = disk_faults::names().map(|name| (name, self.disk_faults.get(name).copied().unwrap_or(0)));
         let others = [
             ("asked-to-stop", self.asked_to_stop),
@@ -157,7 +157,7 @@ impl Counts {
             ("stays-away", self.away),
             ("stream-cut", self.streams_cut),
         ];
-        drawn.chain(storms).chain(of_disks).chain(others)
+        drawn.chain(bursts).chain(of_disks).chain(others)
     }
 }
 
@@ -272,7 +272,7 @@ impl fmt::Display for Report {
         for ((name, _), count) in self.plan.faults.kinds().iter().zip(counts.faults).filter(|(_, count)| *count > 0) {
             write!(f, " {name} {count}")?;
         }
-        for ((name, _), count) in self.plan.storms.kinds().zip(counts.storms).filter(|(_, count)| *count > 0) {
+        for ((name, _), count) in self.plan.bursts.kinds().zip(counts.bursts).filter(|(_, count)| *count > 0) {
             write!(f, " {name} {count}")?;
         }
         for (name, count) in &counts.disk_faults {

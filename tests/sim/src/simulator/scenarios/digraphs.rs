@@ -55,7 +55,7 @@ impl Digraph {
     ///
     /// Such a leader has no majority of its own, but its last entries reach some voters. None of the nodes with a
     /// majority hears it, and each of them needs the vote of one of these voters. The voter holds newer entries, which
-    /// may be decided for all that it knows, so Raft makes it refuse. It can't lead itself, and no other node can bring
+    /// may be committed for all that it knows, so Raft makes it refuse. It can't lead itself, and no other node can bring
     /// the entries to where they are needed.
     #[must_use]
     pub fn trap(self) -> Option<usize> {

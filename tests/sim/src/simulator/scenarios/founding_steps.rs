@@ -111,7 +111,7 @@ impl World {
         match place.what {
             What::Otherwise => self.start_otherwise(node),
             What::Cut(cut) => {
-                self.stop(node, matches!(cut, Cut::Power | Cut::PowerAndAll), "is struck");
+                self.stop(node, matches!(cut, Cut::Power | Cut::PowerAndAll), "is hit");
                 if cut == Cut::Disk {
                     self.machines[node].wipe();
                 }

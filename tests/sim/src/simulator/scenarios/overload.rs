@@ -184,7 +184,7 @@ fn bounds(plan: &Plan) -> Queues {
         requests: plan.inbox.requests_max,
         waiting: settings.waiting_requests_max,
         table_bytes: settings.tables_bytes_max + turn_bytes,
-        // Twice the entries behind the checkpoint, and those that are not decided yet.
+        // Twice the entries behind the checkpoint, and those that are not committed yet.
         kept_bytes: 2 * settings.kept_bytes_max + settings.uncommitted_bytes_max + turn_bytes,
     }
 }

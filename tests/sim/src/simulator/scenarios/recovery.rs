@@ -5,11 +5,11 @@
 //! the nodes that are left go on, without faults, and the clients with them.
 //!
 //! Each shard must go on from exactly the state that its kept log says: the model of the state is built anew from the
-//! decided entries up to where that log begins, and from the log itself. Every shard must get a leader, every operation of a
+//! committed entries up to where that log begins, and from the log itself. Every shard must get a leader, every operation of a
 //! client must end, and the cluster must make its replicas anew. If a majority of a shard is left, it must have all entries
-//! that were ever decided. No shard may let a watch go on from a place of its earlier life.
+//! that were ever committed. No shard may let a watch go on from a place of its earlier incarnation.
 //!
-//! *Left out*: the other properties of [`crate::invariants`], which don't hold over a loss of decided entries; nodes that
+//! *Left out*: the other properties of [`crate::invariants`], which don't hold over a loss of committed entries; nodes that
 //! were left behind and come back (tests of the real server have them).
 
 use std::collections::BTreeMap;
@@ -56,7 +56,7 @@ const START_UNIX_MICROS: u64 = 1_800_000_000_000_000;
 pub struct Told {
     /// Shards of which nothing was left.
     pub anew: usize,
-    /// Shards that lost decided entries.
+    /// Shards that lost committed entries.
     pub shortened: usize,
     /// Shards that kept all of them.
     pub whole: usize,
@@ -103,7 +103,7 @@ pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<
         plan.faults_micros = plan.faults_micros.min(8_000_000);
     }
     let mut world = World::new(plan, trace);
-    world.observer.keep_decided();
+    world.observer.keep_committed();
     // Half of the runs with splits end soon after one is planned.
     let (mut now, mut end) = (0, world.plan.faults_micros);
     let after_a_split = rng.bool().then(|| rng.u64(..3_000_000));
@@ -130,7 +130,7 @@ pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<
     let (recovery, remains) = world.recover(&left, leap, &mut rng, &mut told)?;
     world.membership.users.recovered(&left);
     world.data.forget();
-    world.begin_life(&recovery, &remains, &mut told)?;
+    world.begin_incarnation(&recovery, &remains, &mut told)?;
     world.settle();
     places.into_iter().for_each(|(shard, revision)| world.resume_watch(shard, revision));
     match &world.failure {
@@ -149,7 +149,7 @@ impl World {
         self.shards().into_iter().filter_map(newest).collect()
     }
 
-    /// Asks a shard for the changes behind a revision of its earlier life. The watch may have heard of changes that are lost.
+    /// Asks a shard for the changes behind a revision of its earlier incarnation. The watch may have heard of changes that are lost.
     fn resume_watch(&mut self, shard: ShardId, after: Revision) {
         let Some(leader) = self.leader_of(shard).filter(|_| self.failure.is_none()) else { return };
         let Some(arc) = self.machines[leader].shard_status(shard).and_then(|status| status.arc) else { return };
@@ -164,7 +164,7 @@ impl World {
         let id = self.ask_for_answer(leader, shard, Operation::Changes(Box::new(request)));
         self.run_until(self.now + 1_000_000);
         if let Some(Ok(Answer::Changes(Some(changes)))) = self.take_answer(id) {
-            self.fail(watch::NAME, format!("a watch at {after} of the earlier life goes on with {changes:?}"));
+            self.fail(watch::NAME, format!("a watch at {after} of the earlier incarnation goes on with {changes:?}"));
         }
     }
 
@@ -202,7 +202,7 @@ impl World {
         left.iter().map(|node| read(node).map_err(|error| format!("node {}: {error}", node + 1))).collect()
     }
 
-    /// Recovers the cluster, with interruptions. Gives what was decided at first, and what was there then.
+    /// Recovers the cluster, with interruptions. Gives what was committed at first, and what was there then.
     fn recover(
         &mut self,
         left: &[usize],
@@ -267,26 +267,26 @@ impl World {
 
     /// Judges what is on the disks now, and starts the nodes that are left. From now on replicas are compared with the model of
     /// what the kept logs say.
-    fn begin_life(&mut self, recovery: &Recovery, before: &[Remains], told: &mut Told) -> Result<(), String> {
+    fn begin_incarnation(&mut self, recovery: &Recovery, before: &[Remains], told: &mut Told) -> Result<(), String> {
         let settings = LogSettings { level_max: Level::NEWEST, ..self.plan.log_settings() };
         let left: Vec<usize> = before.iter().map(|remains| remains.node.0 as usize - 1).collect();
         let layout = self.machines[left[0]].record().layout();
         keeps_every_shard(recovery, before)?;
         let mut models = Model::default();
         for kept in &recovery.shards {
-            // A shard that was split off began from all that the older shards had decided, whatever is left of those.
+            // A shard that was split off began from all that the older shards had committed, whatever is left of those.
             let mut model = Model::new(&layout, self.plan.settings.session_bounds);
             for older in (1..kept.shard.0).map(ShardId).filter(|_| layout.row(kept.shard).is_none()) {
-                for entry in self.observer.decided(older) {
-                    model.decide(older, (entry.index, entry.term), &entry.commands, entry.change.as_ref())?;
+                for entry in self.observer.kept_entries(older) {
+                    model.commit(older, (entry.index, entry.term), &entry.commands, entry.change.as_ref())?;
                 }
             }
             let node = kept.place.node.0 as usize - 1;
             let log = Log::read(&mut self.machines[node].disk.log(), &settings).map_err(|error| error.to_string())?;
             let found = log.shards.get(&kept.shard).filter(|found| found.replica == kept.place.replica);
             let found = found.ok_or_else(|| format!("the kept replica of shard {} is gone", kept.shard))?;
-            let decided = self.observer.decided(kept.shard).to_vec();
-            let is_whole = decided.iter().all(|entry| {
+            let committed = self.observer.kept_entries(kept.shard).to_vec();
+            let is_whole = committed.iter().all(|entry| {
                 let own = found.entries.iter().find(|own| own.index == entry.index);
                 entry.index <= found.boundary.index || own.is_some_and(|own| own.term == entry.term)
             });
@@ -298,19 +298,19 @@ impl World {
                 }
                 Left::Everything { .. } if !is_whole => {
                     return Err(format!(
-                        "with a majority left, a recovery keeps all that was decided does not hold: shard {} has lost some",
+                        "with a majority left, a recovery keeps all that was committed does not hold: shard {} has lost some",
                         kept.shard
                     ));
                 }
                 _ => *(if is_whole { &mut told.whole } else { &mut told.shortened }) += 1,
             }
-            let early = decided.iter().filter(|entry| entry.index <= found.boundary.index);
+            let early = committed.iter().filter(|entry| entry.index <= found.boundary.index);
             for entry in early.filter(|_| kept.left != Left::Nothing) {
-                model.decide(kept.shard, (entry.index, entry.term), &entry.commands, entry.change.as_ref())?;
+                model.commit(kept.shard, (entry.index, entry.term), &entry.commands, entry.change.as_ref())?;
             }
             for entry in &found.entries {
                 let (commands, change) = contents(entry)?;
-                model.decide(kept.shard, (entry.index, entry.term), &commands, change.as_ref())?;
+                model.commit(kept.shard, (entry.index, entry.term), &commands, change.as_ref())?;
             }
             if models.adopt(kept.shard, model) != recovery.arc(kept.shard) {
                 return Err(format!(
@@ -319,7 +319,7 @@ impl World {
                 ));
             }
         }
-        self.observer.begin_life(&recovery.map, models);
+        self.observer.begin_incarnation(&recovery.map, models);
         left.iter().for_each(|node| self.schedule_start(*node, 0));
         Ok(())
     }

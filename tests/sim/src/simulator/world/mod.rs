@@ -59,11 +59,10 @@ use self::{
     faults::{
         deposed_leaders::{Unaware, UnawareMaker},
         disks::{directories::NameFaults, disk_calls::DiskInjector, disk_full_in_merge::FullMerges},
-        injector::{Injector, Kind, Mend},
+        injector::{Fix, Injector, Kind},
         lost_leaders::{Loss, LossMaker},
         planned_stops::{Operating, Operator},
         states::{diverged_state::Divergence, refetched_files::Refetches},
-        storms::{Next, StormMaker},
     },
     founding::{FoundingEvent, steps::Place},
     members::{MemberEvent, Membership},
@@ -72,6 +71,7 @@ use self::{
 use super::{
     plan::{Plan, disk_faults::DiskFault},
     report::{Counts, trace::Trace},
+    world::faults::bursts::{BurstMaker, Next},
 };
 use crate::invariants::facts::Fact;
 
@@ -98,8 +98,8 @@ pub(super) enum Event {
     Undelivered { node: usize, start: u64, to: usize },
     /// A node that stood still after its last turn continues with the outputs of that turn.
     Release { node: usize, start: u64 },
-    /// A storm begins, continues or ends.
-    Storm { next: Next },
+    /// A burst begins, continues or ends.
+    Burst { next: Next },
     /// A node's process starts.
     Start { node: usize, start: u64 },
     /// A client's request arrives at a node.
@@ -131,7 +131,7 @@ pub(super) enum Event {
     /// A fault begins.
     Fault { kind: Kind },
     /// A fault ends.
-    Mend { mend: Mend },
+    Fix { fix: Fix },
     /// A fault of a disk begins.
     DiskFault { kind: DiskFault, name: &'static str },
     /// An event of the founding.
@@ -155,7 +155,7 @@ pub struct World {
     pub(super) keys: Keys,
     pub(super) data: DataClients,
     pub(super) injector: Injector,
-    pub(super) storms: StormMaker,
+    pub(super) bursts: BurstMaker,
     pub(super) disk_injector: DiskInjector,
     pub(super) divergence: Divergence,
     pub(super) losses: LossMaker,
@@ -237,7 +237,7 @@ impl World {
             keys: Keys::new(&plan, record.layout()),
             injector: Injector::new(&plan),
             data: DataClients::new(&plan),
-            storms: StormMaker::new(&plan),
+            bursts: BurstMaker::new(&plan),
             disk_injector: DiskInjector::new(&plan),
             divergence: Divergence::new(&plan),
             losses: LossMaker::new(&plan),
@@ -288,7 +288,7 @@ impl World {
             world.schedule_work(client);
         }
         world.schedule_fault();
-        world.schedule_storm();
+        world.schedule_burst();
         world.schedule_disk_fault();
         world.schedule_divergence();
         world.schedule_loss();
@@ -335,7 +335,7 @@ impl World {
                 }
             }
             Event::Release { node, start } => self.release(node, start),
-            Event::Storm { next } => self.next_of_storm(next),
+            Event::Burst { next } => self.next_of_burst(next),
             Event::Start { node, start } => self.start(node, start),
             Event::Request { client, node, request, remaining_micros } => {
                 self.request(client, node, *request, remaining_micros);
@@ -360,9 +360,9 @@ impl World {
                     self.inject(kind);
                 }
             }
-            Event::Mend { mend } => {
+            Event::Fix { fix } => {
                 if !self.quiet {
-                    self.mend(&mend);
+                    self.fix(&fix);
                 }
             }
             Event::DiskFault { kind, name } => {
@@ -447,14 +447,14 @@ impl World {
         }
     }
 
-    /// Schedules the next event of a storm.
+    /// Schedules the next event of a burst.
     pub(super) fn schedule_next(&mut self, after: u64, next: Next) {
-        self.queue.push(self.now + after, Event::Storm { next });
+        self.queue.push(self.now + after, Event::Burst { next });
     }
 
     /// Schedules the end of a fault.
-    pub(super) fn schedule_mend(&mut self, after: u64, mend: Mend) {
-        self.queue.push(self.now + after, Event::Mend { mend });
+    pub(super) fn schedule_fix(&mut self, after: u64, fix: Fix) {
+        self.queue.push(self.now + after, Event::Fix { fix });
     }
 
     /// Ends the run because a property does not hold. Only the first violation counts.

@@ -5,7 +5,6 @@
 //! older than the last one that was reported as durable.
 
 mod bench;
-mod carve;
 mod crashes;
 mod damage;
 mod full_disks;
@@ -13,5 +12,6 @@ mod history;
 mod install;
 mod offers;
 mod scrub;
+mod split_copy;
 mod states;
 mod work;

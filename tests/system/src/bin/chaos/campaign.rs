@@ -1,4 +1,4 @@
-//! The book of runs that count: a file of JSON lines, one for each run with its settings and its verdict.
+//! The records of the runs that count: a file of JSON lines, one for each run with its settings and its verdict.
 //!
 //! Lines are only added, so that the files of two branches merge.
 

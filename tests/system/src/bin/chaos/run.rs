@@ -182,15 +182,15 @@ async fn run_in(
         *world.data.borrow_mut() = Some(data);
     }
     *world.load.borrow_mut() = Some(Load::start(&clients, &world.recorder, &shape));
-    let stormed = tokio::select! {
+    let injected = tokio::select! {
         _ = watch::watch(&world) => Ok(()),
-        stormed = storm(&world, options, nemeses) => stormed,
+        injected = inject_faults(&world, options, nemeses) => injected,
     };
     end::heal(&world, builder()).await?;
     world.recorder.finish().map_err(|error| format!("{}: {error}", path.display()))?;
     let (violations, silent) = finish(options, nemeses, &world, &path)?;
     // A violation counts whatever else failed. Without one, a run that tested less than it was asked to has not passed.
-    match stormed.and_then(|()| proves_something(options, nemeses, &world, &silent)) {
+    match injected.and_then(|()| proves_something(options, nemeses, &world, &silent)) {
         Err(error) if violations.is_empty() => Err(error),
         Err(error) => {
             eprintln!("chaos: {error}");
@@ -257,12 +257,12 @@ async fn connect(builder: &impl Fn() -> ClientBuilder, cluster: &mut Cluster) ->
 }
 
 /// Runs the nemeses for the time of the run.
-async fn storm(world: &World, options: &Options, nemeses: &[Nemesis]) -> Result<(), String> {
+async fn inject_faults(world: &World, options: &Options, nemeses: &[Nemesis]) -> Result<(), String> {
     sleep(CALM).await;
     let every = options.every_ms.max(2);
-    let haunts = nemeses.iter().enumerate().map(|(number, nemesis)| {
+    let runs = nemeses.iter().enumerate().map(|(number, nemesis)| {
         let random = fastrand::Rng::with_seed(options.seed ^ (number as u64 + 1).wrapping_mul(0xd134_2543_de82_ef95));
-        nemesis::haunt(*nemesis, world, random, every / 2..every * 2)
+        nemesis::repeat(*nemesis, world, random, every / 2..every * 2)
     });
     let time = async {
         let mut left = options.secs * 10;
@@ -276,16 +276,16 @@ async fn storm(world: &World, options: &Options, nemeses: &[Nemesis]) -> Result<
         world.stops.set(true);
         Ok(())
     };
-    let (haunted, _): (Vec<Result<(), String>>, Result<(), String>) = tokio::join!(
+    let (ended, _): (Vec<Result<(), String>>, Result<(), String>) = tokio::join!(
         async {
-            let haunted = join_all(haunts).await;
+            let ended = join_all(runs).await;
             // A nemesis that fails ends the run. All nemeses end when the time is over.
             world.stops.set(true);
-            haunted
+            ended
         },
         time
     );
-    haunted.into_iter().collect()
+    ended.into_iter().collect()
 }
 
 /// Judges the run, prints the result, and returns the violations and the workloads without any acknowledged write.

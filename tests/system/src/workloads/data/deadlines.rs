@@ -26,14 +26,14 @@ const GONE_WAIT: Duration = Duration::from_secs(90);
 
 #[derive(Debug)]
 struct Record {
-    lives: Vec<Life>,
+    lifetimes: Vec<Lifetime>,
     /// The keys that were still there in the end.
     left: Result<Vec<String>, String>,
 }
 
 /// A key whose write was acknowledged.
 #[derive(Debug)]
-struct Life {
+struct Lifetime {
     key: String,
     /// The time of the call of the write, or of the last acknowledged renewal.
     called: Duration,
@@ -46,7 +46,7 @@ struct Life {
 }
 
 pub(super) async fn run(mut task: Task) -> Finding {
-    let lives = join_all((0..TASKS).map(|number| write(task.fork(), number))).await;
+    let lifetimes = join_all((0..TASKS).map(|number| write(task.fork(), number))).await;
     let stopped = Instant::now();
     let left = loop {
         match task.scan().await {
@@ -54,11 +54,11 @@ pub(super) async fn run(mut task: Task) -> Finding {
             left => break left.map(|left| left.iter().map(|entry| text(&entry.key)).collect()),
         }
     };
-    task.complete(judge(&Record { lives: lives.into_iter().flatten().collect(), left }))
+    task.complete(judge(&Record { lifetimes: lifetimes.into_iter().flatten().collect(), left }))
 }
 
-async fn write(mut task: Task, number: usize) -> Vec<Life> {
-    let (mut lives, mut written) = (Vec::new(), 0_u64);
+async fn write(mut task: Task, number: usize) -> Vec<Lifetime> {
+    let (mut lifetimes, mut written) = (Vec::new(), 0_u64);
     while task.goes_on().await {
         written += 1;
         let key = task.key(&format!("{number}/{written}"));
@@ -70,52 +70,52 @@ async fn write(mut task: Task, number: usize) -> Vec<Life> {
             _ => client.put(&key, "1").ttl(ttl).durability(Durability::Sync).await.map(drop),
         };
         if task.noted(result).is_ok() {
-            let mut life = Life { key, called, ttl, is_renewed: false, found: 0, absent: None };
-            follow(&mut task, &mut life).await;
-            lives.push(life);
+            let mut lifetime = Lifetime { key, called, ttl, is_renewed: false, found: 0, absent: None };
+            follow(&mut task, &mut lifetime).await;
+            lifetimes.push(lifetime);
         }
     }
-    lives
+    lifetimes
 }
 
 /// Reads a key until it is gone, also after the other tasks have stopped.
-async fn follow(task: &mut Task, life: &mut Life) {
-    let mut renewal = (task.random.u32(..3) == 0).then(|| life.called + life.ttl.mul_f64(task.random.f64()));
-    while life.absent.is_none() && task.now() < life.called + life.ttl + FOLLOWED {
+async fn follow(task: &mut Task, lifetime: &mut Lifetime) {
+    let mut renewal = (task.random.u32(..3) == 0).then(|| lifetime.called + lifetime.ttl.mul_f64(task.random.f64()));
+    while lifetime.absent.is_none() && task.now() < lifetime.called + lifetime.ttl + FOLLOWED {
         let (client, called) = (task.client(), task.now());
         if renewal.take_if(|at| *at <= called).is_some() {
             // The time to live is the same, so a renewal with an unknown outcome can only make the key later.
-            let result = client.renew(&life.key, life.ttl).await;
+            let result = client.renew(&lifetime.key, lifetime.ttl).await;
             match task.noted(result) {
-                Ok(_) => (life.called, life.is_renewed) = (called, true),
-                Err(error) if error.kind() == ErrorKind::Conflict => life.absent = Some(task.now()),
+                Ok(_) => (lifetime.called, lifetime.is_renewed) = (called, true),
+                Err(error) if error.kind() == ErrorKind::Conflict => lifetime.absent = Some(task.now()),
                 Err(_) => {}
             }
             continue;
         }
-        let result = client.get(&life.key).consistency(Consistency::Linearizable).await;
+        let result = client.get(&lifetime.key).consistency(Consistency::Linearizable).await;
         match task.noted(result) {
-            Ok(Some(_)) => life.found += 1,
-            Ok(None) => life.absent = Some(task.now()),
+            Ok(Some(_)) => lifetime.found += 1,
+            Ok(None) => lifetime.absent = Some(task.now()),
             Err(_) => {}
         }
         // The reads are densest near the deadline, where a key that is only a little early shows.
-        let distance = (life.called + life.ttl).abs_diff(task.now());
+        let distance = (lifetime.called + lifetime.ttl).abs_diff(task.now());
         sleep((distance / 3).clamp(Duration::from_millis(10), Duration::from_millis(300))).await;
     }
 }
 
 fn judge(record: &Record) -> Finding {
-    let lives = &record.lives;
-    let renewed = lives.iter().filter(|life| life.is_renewed).count();
-    let found: usize = lives.iter().map(|life| life.found).sum();
-    let gone = lives.iter().filter(|life| life.absent.is_some()).count();
-    let summary = format!("{} keys, {renewed} renewed, {found} reads found one, {gone} seen to go", lives.len());
+    let lifetimes = &record.lifetimes;
+    let renewed = lifetimes.iter().filter(|lifetime| lifetime.is_renewed).count();
+    let found: usize = lifetimes.iter().map(|lifetime| lifetime.found).sum();
+    let gone = lifetimes.iter().filter(|lifetime| lifetime.absent.is_some()).count();
+    let summary = format!("{} keys, {renewed} renewed, {found} reads found one, {gone} seen to go", lifetimes.len());
     let mut finding = Finding::new("deadlines", summary);
-    finding.needs(lives.len(), "no write with a time to live was acknowledged");
+    finding.needs(lifetimes.len(), "no write with a time to live was acknowledged");
     finding.needs(found, "no read found a key");
     finding.needs(gone, "no read saw a key go");
-    for Life { key, called, ttl, absent, .. } in lives {
+    for Lifetime { key, called, ttl, absent, .. } in lifetimes {
         if let Some(absent) = absent.filter(|absent| *absent + *ttl / DRIFT_ONE_IN < *called + *ttl) {
             let early = *called + *ttl - absent;
             finding.violated(format!(
@@ -144,8 +144,8 @@ mod tests {
     fn record(absent_millis: Option<u64>, left: &[&str]) -> Record {
         let (called, ttl) = (Duration::from_secs(1), Duration::from_secs(2));
         let absent = absent_millis.map(Duration::from_millis);
-        let life = Life { key: "k".to_owned(), called, ttl, is_renewed: false, found: 1, absent };
-        Record { lives: vec![life], left: Ok(left.iter().map(ToString::to_string).collect()) }
+        let lifetime = Lifetime { key: "k".to_owned(), called, ttl, is_renewed: false, found: 1, absent };
+        Record { lifetimes: vec![lifetime], left: Ok(left.iter().map(ToString::to_string).collect()) }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 
 use kv_core::settings::Settings;
 
-use crate::simulator::plan::{Faults, Members, Plan, storms::Storm};
+use crate::simulator::plan::{Faults, Members, Plan, bursts::Burst};
 
 /// The clients' use of these operations.
 #[derive(Clone, Copy, Debug)]
@@ -83,8 +83,8 @@ impl Plan {
         // A shard refuses more watches than requests may wait, and those would never start.
         self.settings.waiting_requests_max = Settings::default().waiting_requests_max;
         if self.stream("clocks that jump").u32(..4) == 0 {
-            self.storms.often[Storm::ClockForward as usize] = 30.0;
-            self.storms.lasts_micros = 8_000_000;
+            self.bursts.often[Burst::ClockForward as usize] = 30.0;
+            self.bursts.lasts_micros = 8_000_000;
             self.settings.read_lease = false;
         }
         if rng.u32(..4) == 0 && self.nodes > 1 {

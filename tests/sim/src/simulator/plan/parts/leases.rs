@@ -2,7 +2,7 @@
 
 use crate::simulator::plan::{
     Data, Faults, Founding, Members, Plan,
-    storms::{Storm, Storms},
+    bursts::{Burst, Bursts},
 };
 
 /// Percentage of seeds that have leases.
@@ -16,8 +16,8 @@ impl Plan {
     pub(crate) fn draw_leases(&mut self) {
         if self.stream("leases").u32(..100) < SHARE_PERCENT {
             self.settings.read_lease = true;
-            self.storms.often[Storm::ClockRate as usize] = 0.0;
-            self.storms.often[Storm::ClockForward as usize] = 0.0;
+            self.bursts.often[Burst::ClockRate as usize] = 0.0;
+            self.bursts.often[Burst::ClockForward as usize] = 0.0;
         }
     }
 
@@ -35,7 +35,7 @@ impl Plan {
         self.workload.operations_per_second = 5;
         self.links.jitter_micros = self.links.jitter_micros.min(1_000);
         self.members = Members { moves: self.members.moves.min(6.0), ..Members::default() };
-        (self.founding, self.data, self.storms) = (Founding::default(), Data::default(), Storms::default());
+        (self.founding, self.data, self.bursts) = (Founding::default(), Data::default(), Bursts::default());
         (self.operated, self.divergences) = Default::default();
         let Faults { kill, pause, zombie, .. } = self.faults;
         self.faults = Faults { kill, pause, zombie, transfer: 6.0, lasts_micros: 300_000, ..Faults::default() };

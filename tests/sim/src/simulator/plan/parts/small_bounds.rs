@@ -10,7 +10,7 @@
 //! shard remembers. Work that takes many steps in production therefore takes many steps in these runs too.
 //!
 //! *Never produced*: bounds so small that nothing could proceed (a stream of files that must end before one file is
-//! sent), and fewer undecided bytes than one entry may hold, which raft does not accept.
+//! sent), and fewer uncommitted bytes than one entry may hold, which raft does not accept.
 
 use fastrand::Rng;
 

@@ -45,7 +45,7 @@ const SCENARIOS: &[Scenario] = &[
     ("a third of the nodes is silent", short_minutes, moves::many_silent),
     ("a voter is to go while the others disagree", frequent_marks, moves::witness_goes),
     ("two of five voters are lost while the others disagree", frequent_marks, moves::dispute_among_five),
-    ("a split stays undecided", busy, splits::undecided),
+    ("a split stays uncommitted", busy, splits::uncommitted),
     ("all nodes crash before the new shard exists", usual, splits::all_crash),
     ("one node is slow to make the new shard", usual, splits::slow_node),
     ("a crash keeps the new shard's files only", usual, splits::files_without_creation),

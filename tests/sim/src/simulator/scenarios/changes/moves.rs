@@ -17,15 +17,15 @@ fn writes_step(world: &World, node: usize, is_such: fn(&ConfigurationStep) -> bo
     })
 }
 
-/// After each step that is decided the leader is cut off from its group, so that its next proposal is lost. It still
+/// After each step that is committed the leader is cut off from its group, so that its next proposal is lost. It still
 /// reaches the meta shard.
 pub(super) fn leaders_cut_off(stage: &mut Stage) -> Reached {
     let [a, b, _, d, ..] = stage.nodes(SHARD);
     stage.order_move(SHARD, &[a, b, d])?;
     let steps: [fn(&Configuration) -> bool; 3] =
         [|group| !group.learners.is_empty(), Configuration::is_joint, |group| !group.is_joint()];
-    for is_decided in steps {
-        stage.until_group("the next step is decided", is_decided)?;
+    for is_committed in steps {
+        stage.until_group("the next step is committed", is_committed)?;
         let [leader, ..] = stage.nodes(SHARD);
         stage.isolate(&[leader], About::Shard(SHARD));
         let has_successor = |world: &World| world.leader_of(SHARD).is_some_and(|other| other != leader);
@@ -74,7 +74,7 @@ pub(super) fn silent_voter(stage: &mut Stage) -> Reached {
     stage.move_to(SHARD, &[e, b, d])
 }
 
-/// The leader is replaced while slow logs keep some writes undecided at each step.
+/// The leader is replaced while slow logs keep some writes uncommitted at each step.
 pub(super) fn leader_goes(stage: &mut Stage) -> Reached {
     let [_, b, c, d, ..] = stage.nodes(SHARD);
     stage.world.machines.iter_mut().for_each(|machine| machine.slow_factor = 20);
@@ -92,7 +92,7 @@ pub(super) fn old_majority_cut_off(stage: &mut Stage) -> Reached {
     })?;
     stage.world.network.hold(b, a, stage.world.now + SECOND / 4);
     stage.pass(SECOND / 5);
-    // `b` does not hear at once what its acknowledgements have decided.
+    // `b` does not hear at once what its acknowledgements have committed.
     stage.world.network.hold(a, b, stage.world.now + SECOND / 8);
     stage.until_voters_changed()?;
     stage.unmute();

@@ -19,7 +19,7 @@ fn propose(stage: &mut Stage, node: usize) -> Reached {
 }
 
 /// The followers' disks stall under the entry of the split. Writes queue behind it, and the leader proposes it again.
-pub(super) fn undecided(stage: &mut Stage) -> Reached {
+pub(super) fn uncommitted(stage: &mut Stage) -> Reached {
     let [a, b, c, ..] = stage.nodes(SHARD);
     propose(stage, a)?;
     for node in [b, c] {
@@ -37,7 +37,7 @@ pub(super) fn all_crash(stage: &mut Stage) -> Reached {
     for node in [a, b, c] {
         stage.restart(node);
     }
-    // They elect a leader, and so know all that is decided, before their states are loaded.
+    // They elect a leader, and so know all that is committed, before their states are loaded.
     stage.pass(3 * SECOND);
     Ok(())
 }

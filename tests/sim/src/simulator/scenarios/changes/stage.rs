@@ -144,7 +144,7 @@ impl<'a> Stage<'a> {
         self.until("the split is done", |world| world.membership.map.members.splits.is_empty())
     }
 
-    /// Waits until such a configuration of [`SHARD`] is decided.
+    /// Waits until such a configuration of [`SHARD`] is committed.
     pub(super) fn until_group(&mut self, moment: &'static str, is_such: impl Fn(&Configuration) -> bool) -> Reached {
         self.until(moment, |world| world.observer.groups.newest(SHARD).is_some_and(&is_such))
     }

@@ -170,17 +170,17 @@ impl Crasher<'_> {
             if most == 0 {
                 continue;
             }
-            let undecided = image.undecided();
-            let (chosen, complete) = subsets(undecided.count(), most as usize, &mut self.rng);
+            let unsynced = image.unsynced();
+            let (chosen, complete) = subsets(unsynced.count(), most as usize, &mut self.rng);
             self.summary.complete += u64::from(complete);
             for part in self.summary.parts.iter_mut().filter(|part| part.steps.contains(&(number as usize))) {
                 part.states += chosen.len() as u64;
             }
             for subset in chosen {
-                let disk = image.after_power_loss(&undecided, |number| subset.has(number));
+                let disk = image.after_power_loss(&unsynced, |number| subset.has(number));
                 self.summary.first += 1;
                 self.crash_twice(&disk, promise, self.states * 3 / 8 * (number + 1) / steps)
-                    .map_err(|what| format!("step {number}, {undecided:?}, of which survives {subset:?}: {what}"))?;
+                    .map_err(|what| format!("step {number}, {unsynced:?}, of which survives {subset:?}: {what}"))?;
             }
         }
         Ok(())
@@ -237,13 +237,13 @@ impl Crasher<'_> {
     }
 
     fn crash_again(&mut self, image: &Image, promise: &Promise, most: usize) -> Result<u64, String> {
-        let undecided = image.undecided();
-        let (chosen, _) = subsets(undecided.count(), most, &mut self.rng);
+        let unsynced = image.unsynced();
+        let (chosen, _) = subsets(unsynced.count(), most, &mut self.rng);
         for subset in &chosen {
-            let disk = image.after_power_loss(&undecided, |number| subset.has(number));
+            let disk = image.after_power_loss(&unsynced, |number| subset.has(number));
             self.restarter
                 .judge(disk, promise, None)
-                .map_err(|what| format!("{undecided:?}, of which survives {subset:?}: {what}"))?;
+                .map_err(|what| format!("{unsynced:?}, of which survives {subset:?}: {what}"))?;
         }
         Ok(chosen.len() as u64)
     }

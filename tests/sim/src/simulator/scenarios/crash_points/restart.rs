@@ -2,7 +2,7 @@
 //!
 //! These properties must hold. The log opens and returns exactly what was promised, with or without the batch in
 //! flight. The checkpoints that were reported as durable exist. Every state that was not lost is proven and applies all
-//! entries that the log knows to be decided, and its digest is that of the same state in the recorded run. No replica
+//! entries that the log knows to be committed, and its digest is that of the same state in the recorded run. No replica
 //! is taken out of service, no removed one keeps a file, and nothing panics.
 
 use std::collections::BTreeMap;
@@ -190,9 +190,9 @@ impl<'a> Restarter<'a> {
                 }
                 return Err(format!("the state of shard {shard} is not proven"));
             }
-            let decided = told.shards.get(&shard).map_or(LogIndex(1), |found| found.hard_state.commit);
-            if status.applied < decided {
-                return Err(format!("shard {shard} stands at {}, and {decided} is decided", status.applied));
+            let committed = told.shards.get(&shard).map_or(LogIndex(1), |found| found.hard_state.commit);
+            if status.applied < committed {
+                return Err(format!("shard {shard} stands at {}, and {committed} is committed", status.applied));
             }
             self.judge_digest(shard)?;
         }

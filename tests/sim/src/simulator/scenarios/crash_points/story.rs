@@ -130,7 +130,7 @@ fn play(world: &mut World) {
     let links = world.peer_links_of(NODE);
     world.network.cut_all(&links);
     world.run_until(5_500_000);
-    world.network.mend_all(&links);
+    world.network.fix_all(&links);
     world.run_until(7_500_000);
     world.stop(NODE, false, "killed");
     if let Some(tape) = &mut world.tape {

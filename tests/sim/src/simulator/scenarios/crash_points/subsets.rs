@@ -1,4 +1,4 @@
-//! Chooses which of the undecided disk changes survive a loss of power: all subsets of a few changes, selected ones of
+//! Chooses which of the unsynced disk changes survive a loss of power: all subsets of a few changes, selected ones of
 //! many.
 //!
 //! If all subsets are no more than are asked for, all are visited. Otherwise the selection has: none, all, each change

@@ -16,7 +16,7 @@ use fastrand::Rng;
 use kv_core::types::Time;
 
 use crate::simulator::{
-    plan::storms::{RATE_PPM_MAX, RATE_PPM_MIN, Storm, TRUE_RATE_PPM},
+    plan::bursts::{Burst, RATE_PPM_MAX, RATE_PPM_MIN, TRUE_RATE_PPM},
     world::World,
 };
 
@@ -115,12 +115,12 @@ impl Clock {
 
 impl World {
     /// Changes the rate of a node's clock, or makes it jump.
-    pub(crate) fn disturb_clock(&mut self, storm: Storm, node: usize) {
-        let rng = &mut self.storms.rng;
+    pub(crate) fn disturb_clock(&mut self, burst: Burst, node: usize) {
+        let rng = &mut self.bursts.rng;
         let clock = &mut self.machines[node].clock;
-        match storm {
-            Storm::ClockRate => clock.run_at(self.now, draw_rate_ppm(rng)),
-            Storm::ClockForward => {
+        match burst {
+            Burst::ClockRate => clock.run_at(self.now, draw_rate_ppm(rng)),
+            Burst::ClockForward => {
                 clock.jump(self.now, draw_jump_micros(rng) as i64);
                 self.data.clock_jumped(self.now);
             }

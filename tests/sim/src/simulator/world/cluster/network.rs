@@ -5,7 +5,7 @@
 //! overlap. Envelopes that are under way when a link is cut still arrive. A link may hold its envelopes back for a
 //! while, as a congested one does. A real transport never sends a Raft message twice, so the duplicates here test more
 //! than it needs. The sender hears of a loss with the plan's probability, since a dead connection may stay unnoticed.
-//! [`crate::simulator::world::faults::storms::links`] adds harder conditions.
+//! [`crate::simulator::world::faults::bursts::links`] adds harder conditions.
 //!
 //! *Never produced here*: an envelope of which only a part arrives (all its messages share its fate;
 //! [`crate::simulator::world::faults::deposed_leaders`] removes single messages); a link that is slower for larger envelopes, or
@@ -46,7 +46,7 @@ pub struct Network {
     held_until: Vec<u64>,
     /// The time at which the last envelope of each link and lane arrives.
     last_arrival: Vec<[u64; LANES]>,
-    /// The effects of storms on messages.
+    /// The effects of bursts on messages.
     pub(crate) weather: Weather,
     weather_rng: Rng,
     /// Counts of envelopes and of their fates.
@@ -149,14 +149,14 @@ impl Network {
     }
 
     /// Removes one cut from a link; does nothing if all links were healed meanwhile.
-    pub fn mend(&mut self, from: End, to: End) {
+    pub fn fix(&mut self, from: End, to: End) {
         let cuts = &mut self.cuts[from * self.ends + to];
         *cuts = cuts.saturating_sub(1);
     }
 
     /// Removes one cut from each of these links.
-    pub fn mend_all(&mut self, links: &[(End, End)]) {
-        links.iter().for_each(|(from, to)| self.mend(*from, *to));
+    pub fn fix_all(&mut self, links: &[(End, End)]) {
+        links.iter().for_each(|(from, to)| self.fix(*from, *to));
     }
 
     /// Whether messages pass from one end to the other.
@@ -165,7 +165,7 @@ impl Network {
         self.cuts[from * self.ends + to] == 0
     }
 
-    /// Mends all links and ends losses, duplicates and delays.
+    /// Fixes all links and ends losses, duplicates and delays.
     pub fn heal(&mut self) {
         self.cuts.fill(0);
         self.held_until.fill(0);
@@ -208,9 +208,9 @@ mod tests {
         network.cut(0, 1);
         assert!(matches!(network.send(0, 0, 1, 0), Fate::Lost(Some(_))));
         assert!(matches!(network.send(0, 1, 0, 0), Fate::Arrives(_, None)));
-        network.mend(0, 1);
+        network.fix(0, 1);
         assert!(!network.is_open(0, 1));
-        network.mend(0, 1);
+        network.fix(0, 1);
         assert!(network.is_open(0, 1));
     }
 

@@ -1,9 +1,9 @@
-//! Disturbances of the network that come and go: those of storms, and the messages that a scenario drops.
+//! Disturbances of the network that come and go: those of bursts, and the messages that a scenario drops.
 
 use fastrand::Rng;
 use kv_core::{message::PeerMessage, types::ShardId};
 
-use crate::simulator::plan::storms::Storm;
+use crate::simulator::plan::bursts::Burst;
 
 /// The shortest time for which a message is held when it is held for minutes, in microseconds.
 const MINUTES_MICROS_MIN: u64 = 20_000_000;
@@ -64,23 +64,23 @@ impl Weather {
     }
 
     /// Begins a disturbance of this kind.
-    pub(crate) fn disturb(&mut self, storm: Storm, rng: &mut Rng) {
-        match storm {
-            Storm::Loss => self.loss_ppm = rng.u32(..=500_000),
-            Storm::Duplicates => self.duplicate_ppm = rng.u32(..=500_000),
-            Storm::Corrupt => self.corrupt_ppm = rng.u32(..=100_000),
-            Storm::Minutes => self.minutes_ppm = rng.u32(..=30_000),
+    pub(crate) fn disturb(&mut self, burst: Burst, rng: &mut Rng) {
+        match burst {
+            Burst::Loss => self.loss_ppm = rng.u32(..=500_000),
+            Burst::Duplicates => self.duplicate_ppm = rng.u32(..=500_000),
+            Burst::Corrupt => self.corrupt_ppm = rng.u32(..=100_000),
+            Burst::Minutes => self.minutes_ppm = rng.u32(..=30_000),
             _ => self.reorder_micros_max = [5_000, 50_000, 1_000_000][rng.usize(..3)],
         }
     }
 
     /// Ends a disturbance of this kind.
-    pub(crate) fn clear(&mut self, storm: Storm) {
-        match storm {
-            Storm::Loss => self.loss_ppm = 0,
-            Storm::Duplicates => self.duplicate_ppm = 0,
-            Storm::Corrupt => self.corrupt_ppm = 0,
-            Storm::Minutes => self.minutes_ppm = 0,
+    pub(crate) fn clear(&mut self, burst: Burst) {
+        match burst {
+            Burst::Loss => self.loss_ppm = 0,
+            Burst::Duplicates => self.duplicate_ppm = 0,
+            Burst::Corrupt => self.corrupt_ppm = 0,
+            Burst::Minutes => self.minutes_ppm = 0,
             _ => self.reorder_micros_max = 0,
         }
     }
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calm_weather_draws_nothing_and_a_storm_does_what_it_says() {
+    fn calm_weather_draws_nothing_and_a_burst_does_what_it_says() {
         let mut rng = Rng::with_seed(1);
         let before = rng.clone();
         assert_eq!((Weather::default().turn(&mut rng), Weather::default().again(&mut rng)), (Turn::AsItWas, None));

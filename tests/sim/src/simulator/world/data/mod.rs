@@ -42,7 +42,7 @@ use crate::{
     },
     simulator::plan::{
         Plan,
-        storms::{RATE_PPM_MAX, TRUE_RATE_PPM},
+        bursts::{RATE_PPM_MAX, TRUE_RATE_PPM},
     },
 };
 
@@ -82,7 +82,7 @@ pub(crate) struct DataClients {
     expiry: Expiry,
     /// The tables that nodes have frozen, as long as something holds them.
     tables: Vec<Weak<Memtable>>,
-    /// Decided entries were lost, so only the model judges.
+    /// Committed entries were lost, so only the model judges.
     is_after_loss: bool,
     /// Whether calls may keep or remove deadlines. In a cluster with older builds they would only be refused.
     keeps_deadlines: bool,
@@ -108,7 +108,7 @@ impl DataClients {
         }
     }
 
-    /// The cluster has lost decided entries.
+    /// The cluster has lost committed entries.
     pub(crate) fn forget(&mut self) {
         self.is_after_loss = true;
     }
@@ -197,9 +197,9 @@ impl World {
     }
 
     /// Gives the judges all that was committed since the last call.
-    pub(crate) fn take_effects(&mut self) {
+    fn take_effects(&mut self) {
         let rate_ppm =
-            if self.plan.storms.change_rates() { RATE_PPM_MAX } else { TRUE_RATE_PPM + self.plan.drift_ppm_max };
+            if self.plan.bursts.change_rates() { RATE_PPM_MAX } else { TRUE_RATE_PPM + self.plan.drift_ppm_max };
         let mut timed = Vec::new();
         for (at, effect) in self.observer.take_effects() {
             match effect {

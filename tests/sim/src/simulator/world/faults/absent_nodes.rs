@@ -48,7 +48,7 @@ impl World {
             self.trace.mark(self.now, Some(node), || "comes back".to_owned());
             if self.plan.operated.away_cut_off {
                 let links = self.links_of(node);
-                self.network.mend_all(&links);
+                self.network.fix_all(&links);
             }
             if !self.machines[node].runs() && self.machines[node].refused.is_none() {
                 self.schedule_start(node, 0);

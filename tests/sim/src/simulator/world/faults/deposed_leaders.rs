@@ -384,7 +384,7 @@ mod tests {
     use kv_core::points::Point;
 
     use crate::simulator::{
-        plan::{Options, Plan, storms::Storm},
+        plan::{Options, Plan, bursts::Burst},
         report::{Report, trace::Trace},
         run,
     };
@@ -400,11 +400,11 @@ mod tests {
         assert!(counts.operations[&("get", "ok")] > 0 && counts.operations[&("get", "failed")] > 0);
     }
 
-    fn with_leases(seed: u64, clock_rate_storms: f64) -> Report {
+    fn with_leases(seed: u64, clock_rate_bursts: f64) -> Report {
         let mut plan = Plan::draw(seed, Options::default());
         plan.aim_at_leases();
-        plan.storms.often[Storm::ClockRate as usize] = clock_rate_storms;
-        plan.storms.lasts_micros = 8_000_000;
+        plan.bursts.often[Burst::ClockRate as usize] = clock_rate_bursts;
+        plan.bursts.lasts_micros = 8_000_000;
         run(plan, Trace::new(None)).0
     }
 

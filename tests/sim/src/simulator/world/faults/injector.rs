@@ -9,8 +9,8 @@
 //! durable depends on it. More kinds of disk fault are in [`crate::simulator::world::faults::disks::disk_calls`].
 //!
 //! *Never produced here*: a node that stays down for good though its log is whole; a pause of only one of a node's
-//! threads, or in the middle of a turn ([`crate::simulator::world::faults::storms::stalls`] stops a node between a turn and its
-//! outputs); a partition whose sides change while it lasts ([`crate::simulator::world::faults::storms::links`] has some that flap);
+//! threads, or in the middle of a turn ([`crate::simulator::world::faults::bursts::stalls`] stops a node between a turn and its
+//! outputs); a partition whose sides change while it lasts ([`crate::simulator::world::faults::bursts::links`] has some that flap);
 //! damage that leaves a shard without a majority of whole replicas.
 
 use fastrand::Rng;
@@ -102,7 +102,7 @@ const KINDS: [Kind; 17] = [
 
 /// The end of a fault that lasts.
 #[derive(Clone, Debug)]
-pub enum Mend {
+pub enum Fix {
     /// These links carry messages again.
     Links(Vec<(usize, usize)>),
     /// The node's disk is as fast as before.
@@ -157,12 +157,12 @@ impl World {
             return self.schedule_fault();
         }
         let node = self.injector.rng.usize(..self.machines.len());
-        self.strike(kind, node);
+        self.inject_at(kind, node);
         self.schedule_fault();
     }
 
     /// Injects a fault, at this node if the kind concerns a single one.
-    pub(crate) fn strike(&mut self, kind: Kind, node: usize) {
+    pub(crate) fn inject_at(&mut self, kind: Kind, node: usize) {
         self.counts.faults[kind as usize] += 1;
         self.trace.tell(self.now, || format!("FAULT {kind:?} (node {})", node + 1));
         let number = self.injector.drawn;
@@ -195,14 +195,14 @@ impl World {
             Kind::SlowDisk => {
                 let factor = [10, 100, 1_000][self.injector.rng.usize(..3)];
                 self.machines[node].slow_factor = factor;
-                self.mend_later(Mend::SlowDisk(node));
+                self.fix_later(Fix::SlowDisk(node));
             }
             Kind::FailedSync => self.machines[node].disk.fail_next_sync(),
             Kind::DiskFull => {
                 let wholly = self.injector.rng.bool();
                 let free = if wholly { 0 } else { self.plan.settings.disk_reserve_bytes / 2 };
                 self.machines[node].bound_free_bytes(Some(free));
-                self.mend_later(Mend::DiskFull(node));
+                self.fix_later(Fix::DiskFull(node));
             }
             Kind::RotLog | Kind::RotFile => self.rot(node, kind),
             Kind::StoreLost | Kind::StoreAltered => self.damage_store(node, kind),
@@ -216,12 +216,12 @@ impl World {
     }
 
     /// Ends a fault.
-    pub(crate) fn mend(&mut self, mend: &Mend) {
-        match mend {
-            Mend::Links(links) => self.network.mend_all(links),
-            Mend::SlowDisk(node) => self.machines[*node].slow_factor = 1,
-            Mend::DiskFull(node) => self.machines[*node].bound_free_bytes(None),
-            Mend::BecomeZombie { node, pause } => self.pause_and_cut_off(*node, *pause),
+    pub(crate) fn fix(&mut self, fix: &Fix) {
+        match fix {
+            Fix::Links(links) => self.network.fix_all(links),
+            Fix::SlowDisk(node) => self.machines[*node].slow_factor = 1,
+            Fix::DiskFull(node) => self.machines[*node].bound_free_bytes(None),
+            Fix::BecomeZombie { node, pause } => self.pause_and_cut_off(*node, *pause),
         }
     }
 
@@ -264,12 +264,12 @@ impl World {
 
     fn cut_for_a_while(&mut self, links: Vec<(usize, usize)>) {
         self.network.cut_all(&links);
-        self.mend_later(Mend::Links(links));
+        self.fix_later(Fix::Links(links));
     }
 
-    fn mend_later(&mut self, mend: Mend) {
+    fn fix_later(&mut self, fix: Fix) {
         let after = self.injector.lasts();
-        self.schedule_mend(after, mend);
+        self.schedule_fix(after, fix);
     }
 
     /// Makes a leader stand still, and cuts it off from the other nodes, but not from clients, for longer than that.
@@ -285,7 +285,7 @@ impl World {
         for other in (0..self.machines.len()).filter(|other| *other != node) {
             self.network.hold(other, node, self.now + held);
         }
-        self.schedule_mend(before, Mend::BecomeZombie { node, pause });
+        self.schedule_fix(before, Fix::BecomeZombie { node, pause });
     }
 
     fn pause_and_cut_off(&mut self, node: usize, pause: u64) {
@@ -294,6 +294,6 @@ impl World {
         let links = self.peer_links_of(node);
         links.iter().filter(|(_, to)| *to == node).for_each(|(from, to)| self.network.hold(*from, *to, 0));
         self.network.cut_all(&links);
-        self.schedule_mend(pause + 2 * election_micros, Mend::Links(links));
+        self.schedule_fix(pause + 2 * election_micros, Fix::Links(links));
     }
 }

@@ -11,7 +11,7 @@
 use fastrand::Rng;
 use kv_core::types::ShardId;
 
-use super::injector::Mend;
+use super::injector::Fix;
 use crate::simulator::{
     plan::Plan,
     world::{Event, World},
@@ -23,7 +23,7 @@ pub(crate) enum Loss {
     /// The leader of some shard is cut off.
     Begins,
     /// The node is lost.
-    Strikes {
+    Happens {
         /// The node that leads the shard.
         node: usize,
     },
@@ -69,7 +69,7 @@ impl World {
                 }
                 self.schedule_loss();
             }
-            Loss::Strikes { node } => self.lose(*node),
+            Loss::Happens { node } => self.lose(*node),
         }
     }
 
@@ -85,8 +85,8 @@ impl World {
         self.trace.mark(self.now, Some(node), || format!("loss {number}: cut off, the leader of s{shard}"));
         // The cut lasts at least three election timeouts, so that a leader that is only cut off is deposed.
         let lasts = cut_micros + 3 * self.plan.election_micros();
-        self.schedule_mend(lasts, Mend::Links(links));
-        self.queue.push(self.now + cut_micros, Event::Loss(Loss::Strikes { node }));
+        self.schedule_fix(lasts, Fix::Links(links));
+        self.queue.push(self.now + cut_micros, Event::Loss(Loss::Happens { node }));
     }
 
     fn lose(&mut self, node: usize) {

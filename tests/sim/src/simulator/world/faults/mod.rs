@@ -1,15 +1,15 @@
 //! The faults of a run. Each kind has a file, whose first lines say what it does and what it never produces.
-//! [`injector`] has the plain faults, [`storms`] the harder ones of network, clocks and threads, and [`atlas`] decides
+//! [`injector`] has the plain faults, [`bursts`] the harder ones of network, clocks and threads, and [`atlas`] decides
 //! how much damage is allowed.
 //!
 //! The faults of a founding are in [`super::founding`].
 
 mod absent_nodes;
 pub mod atlas;
+pub mod bursts;
 pub(crate) mod deposed_leaders;
 pub mod disks;
 pub mod injector;
 pub(crate) mod lost_leaders;
 pub(crate) mod planned_stops;
 pub(crate) mod states;
-pub mod storms;

@@ -37,7 +37,7 @@ impl World {
         if self.now < founding.early_micros {
             let kinds = [Kind::Crash, Kind::CrashInRecovery, Kind::Kill, Kind::Pause, Kind::Partition, Kind::Link];
             match self.founding_rng.usize(..kinds.len() + 4) {
-                number @ 0..6 => self.strike(kinds[number], node),
+                number @ 0..6 => self.inject_at(kinds[number], node),
                 number if number < kinds.len() + 2 => self.lose_disk(node),
                 _ => self.start_otherwise(node),
             }

@@ -4,7 +4,7 @@
 //! A disk is copied at any moment, caches included. Later the copy takes the disk's place, once all other nodes have
 //! met the node with a higher number than the copy's next start will have. From then on the node may take no part: no
 //! other node may listen to it, and it ends with a message that says why. No other node may ever end for that reason.
-//! The checkers hear nothing of the copy's acts; only the clients' history shows them. Some copies have lost their
+//! The checkers hear nothing of what the copy does; only the clients' history shows it. Some copies have lost their
 //! count and start on a full disk, as if an older build had made them.
 //!
 //! A node that loses its power or its links may seem alive for up to three seconds. For that long its next start is
@@ -24,7 +24,7 @@ use super::FoundingEvent;
 use crate::simulator::world::{
     Event, World,
     cluster::member::{Member, Silent},
-    faults::injector::Mend,
+    faults::injector::Fix,
 };
 
 /// How often nodes raise their count, in microseconds. The real interval is longer than a run.
@@ -198,7 +198,7 @@ impl World {
             self.machines[node].disk.lose_file(STARTS_PATH);
             self.machines[node].bound_free_bytes(Some(0));
             let lasts = self.copies_rng.u64(..FULL_MICROS_MAX);
-            self.schedule_mend(lasts, Mend::DiskFull(node));
+            self.schedule_fix(lasts, Fix::DiskFull(node));
         }
         let member = self.member(node);
         (member.copy, member.is_put_back) = (None, true);

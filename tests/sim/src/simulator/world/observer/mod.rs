@@ -6,7 +6,7 @@
 //! report ([`outputs`]), and the checkers compare these with all other replicas and with a model. [`states`] reports
 //! the digests of whole states.
 
-pub(crate) mod decided;
+pub(crate) mod committed;
 mod disks;
 mod outputs;
 mod states;
@@ -25,8 +25,7 @@ use kv_judge::{
     history::{History, Moment, Name},
 };
 
-use self::decided::Decided;
-use super::{World, cluster::machine::founding_record};
+use super::{World, cluster::machine::founding_record, observer::committed::CommittedEntry};
 use crate::{
     invariants::{
         Checkers,
@@ -46,7 +45,7 @@ pub struct Observer {
     now: Moment,
     /// The configurations that the shards' groups have had.
     pub(crate) groups: Groups,
-    /// Changes of configurations that stand in some log and are not known to be decided.
+    /// Changes of configurations that stand in some log and are not known to be committed.
     changes: BTreeMap<(ShardId, LogIndex, Term), ConfigurationChange>,
     /// The last reported state of the replica of each node and shard. Another replica of the shard may come to the node
     /// later; then nothing of the earlier one is left here.
@@ -57,12 +56,12 @@ pub struct Observer {
     /// For each node: the shards whose records in the batch that is being written were not reported.
     untold: Vec<Vec<ShardId>>,
     shards: usize,
-    /// The last entry of each shard that was reported as decided.
-    decided: Vec<LogIndex>,
+    /// The last entry of each shard that was reported as committed.
+    committed: Vec<LogIndex>,
     /// The replica whose whole state was compared last.
     looked_at: usize,
-    /// All decided entries, if they are kept.
-    kept: Option<BTreeMap<ShardId, Vec<Decided>>>,
+    /// All committed entries, if they are kept.
+    kept: Option<BTreeMap<ShardId, Vec<CommittedEntry>>>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -79,12 +78,12 @@ impl Observer {
     pub fn new(plan: &Plan) -> Self {
         let shards = plan.shards_max() as usize + 1;
         // The limit in simulated time, for the slowest clock of the plan.
-        let undecided_micros_max =
+        let uncommitted_micros_max =
             (plan.settings.async_micros_max * 1_000_000).div_ceil(1_000_000 - plan.slow_ppm_max()) + 1;
         let bounds = Bounds {
-            undecided_micros_max,
-            undecided_commands_max: plan.settings.async_commands_max,
-            undecided_bytes_max: plan.settings.async_bytes_max as u64,
+            uncommitted_micros_max,
+            uncommitted_commands_max: plan.settings.async_commands_max,
+            uncommitted_bytes_max: plan.settings.async_bytes_max as u64,
             sessions: plan.settings.session_bounds,
         };
         let layout = founding_record(plan).layout();
@@ -94,7 +93,7 @@ impl Observer {
             groups: Groups::new(&layout),
             changes: BTreeMap::new(),
             untold: vec![Vec::new(); machines],
-            decided: (0..shards as u64).map(|shard| LogIndex(checkers.model().next(ShardId(shard)).0 - 1)).collect(),
+            committed: (0..shards as u64).map(|shard| LogIndex(checkers.model().next(ShardId(shard)).0 - 1)).collect(),
             checkers,
             final_reads_from: u64::MAX,
             history: History::default(),
@@ -125,7 +124,7 @@ impl Observer {
         self.now
     }
 
-    /// The digests of all states that were decided so far.
+    /// The digests of all states that were committed so far.
     #[must_use]
     pub fn digests(&self) -> BTreeMap<(ShardId, LogIndex), Digest> {
         self.checkers.model().digests()
@@ -152,7 +151,7 @@ impl Observer {
         known
     }
 
-    /// The highest index that a replica is known to hold for decided.
+    /// The highest index that a replica is known to hold for committed.
     #[must_use]
     pub fn committed(&self, node: usize, shard: ShardId, replica: ReplicaId) -> LogIndex {
         let known = &self.replicas[node * self.shards + shard.0 as usize];
@@ -183,7 +182,7 @@ impl Observer {
         self.checkers.model().sizes_at_splits()
     }
 
-    /// Takes the effects of the commands that were decided since the last call.
+    /// Takes the effects of the commands that were committed since the last call.
     pub fn take_effects(&mut self) -> Vec<(Moment, Effect)> {
         self.checkers.take_effects()
     }
@@ -215,13 +214,13 @@ impl Observer {
         self.checkers.finish(&self.history, self.final_reads_from, shard_of)
     }
 
-    /// The digest that the model has for a shard at an index, if the index is decided.
+    /// The digest that the model has for a shard at an index, if the index is committed.
     #[must_use]
     pub fn digest_at(&self, shard: ShardId, index: LogIndex) -> Option<Digest> {
         self.checkers.model().digest_at(shard, index)
     }
 
-    /// The outcomes that the model has for the commands at an index, if the index is decided.
+    /// The outcomes that the model has for the commands at an index, if the index is committed.
     #[must_use]
     pub fn outcomes_at(&self, shard: ShardId, index: LogIndex) -> Option<&[CommandOutcome]> {
         self.checkers.model().outcomes_at(shard, index)
@@ -234,31 +233,31 @@ impl Observer {
         known.view.place
     }
 
-    /// Keeps all entries that are decided from now on.
-    pub(crate) fn keep_decided(&mut self) {
+    /// Keeps all entries that are committed from now on.
+    pub(crate) fn keep_committed(&mut self) {
         self.kept.get_or_insert_default();
     }
 
-    /// The decided entries of a shard, if they are kept.
-    pub(crate) fn decided(&self, shard: ShardId) -> &[Decided] {
+    /// The committed entries of a shard, if they are kept.
+    pub(crate) fn kept_entries(&self, shard: ShardId) -> &[CommittedEntry] {
         self.kept.as_ref().and_then(|kept| kept.get(&shard)).map_or(&[], Vec::as_slice)
     }
 
-    /// The cluster goes on after a loss of decided entries, with one replica of each shard. Replicas are compared with this
+    /// The cluster goes on after a loss of committed entries, with one replica of each shard. Replicas are compared with this
     /// model from now on.
-    pub(crate) fn begin_life(&mut self, map: &ShardMap, model: Model) {
+    pub(crate) fn begin_incarnation(&mut self, map: &ShardMap, model: Model) {
         self.groups = Groups::new(map);
         self.changes.clear();
         self.replicas.fill(Known::default());
         self.logged.fill((ReplicaId(0), ReplicaId(0)));
         self.untold.iter_mut().for_each(Vec::clear);
-        self.decided = (0..self.shards as u64).map(|shard| LogIndex(model.next(ShardId(shard)).0 - 1)).collect();
+        self.committed = (0..self.shards as u64).map(|shard| LogIndex(model.next(ShardId(shard)).0 - 1)).collect();
         self.checkers.judge_after_loss(model);
     }
 
     fn tell(&mut self, fact: &Fact) -> Result<(), Violation> {
-        if let Some((kept, (shard, decided))) = self.kept.as_mut().zip(Decided::of(fact)) {
-            kept.entry(shard).or_default().push(decided);
+        if let Some((kept, (shard, committed))) = self.kept.as_mut().zip(CommittedEntry::of(fact)) {
+            kept.entry(shard).or_default().push(committed);
         }
         self.checkers.check(self.now, fact)
     }

@@ -20,7 +20,7 @@ use crate::{
 };
 
 impl World {
-    /// Reports the acts of a node in a turn. Roles come before messages, applied entries before answers, and the new
+    /// Reports what a node does in a turn. Roles come before messages, applied entries before answers, and the new
     /// state of replicas last.
     pub(crate) fn observe_turn(&mut self, node: usize, outputs: &[Output]) {
         if self.is_put_back(node) {
@@ -167,12 +167,12 @@ impl World {
             };
             let told = applied_commands(&commands, &entry);
             let (shard, index, term) = (entry.shard, entry.index, entry.term);
-            let decided = &mut self.observer.decided[shard.0 as usize];
-            if index == decided.next() {
-                *decided = index;
+            let committed = &mut self.observer.committed[shard.0 as usize];
+            if index == committed.next() {
+                *committed = index;
                 self.decide_change(shard, index, change.as_ref(), facts);
                 let splits: Vec<Split> = commands.iter().filter_map(split_of).cloned().collect();
-                facts.push(Fact::Decided { shard, index, term, commands, change });
+                facts.push(Fact::FirstApplied { shard, index, term, commands, change });
                 for split in splits {
                     self.split_off(&split, index, facts);
                 }
@@ -199,7 +199,7 @@ impl World {
         }
     }
 
-    /// Reports the changes of a configuration that are decided with an index, as the node's own log has them.
+    /// Reports the changes of a configuration that are committed with an index, as the node's own log has them.
     fn configured(&mut self, node: usize, shard: ShardId, index: LogIndex, facts: &mut Vec<Fact>) {
         let first = (shard, LogIndex(0), Term(0));
         while let Some((at, _)) = self.observer.changes.range(first..=(shard, index, Term(u64::MAX))).next() {
@@ -212,7 +212,7 @@ impl World {
         }
     }
 
-    /// Reports the configuration that follows from a decided entry, if it changes any.
+    /// Reports the configuration that follows from a committed entry, if it changes any.
     fn decide_change(
         &mut self,
         shard: ShardId,
@@ -240,7 +240,7 @@ impl World {
             let fact = Fact::Configured { shard, index: at, configuration: founding::configuration(&row) };
             groups.see(&fact);
             facts.push(fact);
-            self.observer.decided[shard.0 as usize] = at;
+            self.observer.committed[shard.0 as usize] = at;
             self.trace.mark(self.now, None, || format!("s{shard} is split off"));
         }
     }

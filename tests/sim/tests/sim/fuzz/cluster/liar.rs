@@ -102,7 +102,7 @@ impl Cluster {
         }
     }
 
-    /// Writes to a shard, and reads at a follower that does not know yet that the write is decided. The liar may speak
+    /// Writes to a shard, and reads at a follower that does not know yet that the write is committed. The liar may speak
     /// between the follower's question and the leader's answer. A script can do all of these steps one by one, but
     /// seldom does them in this order. This reveals bugs that let a replica which is behind, or which hears that it is,
     /// pass for an up-to-date one.

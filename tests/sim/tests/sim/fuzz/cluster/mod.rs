@@ -6,7 +6,7 @@
 //! that no log has, entries out of order, offers of useless files, future epochs, rounds of leadership that no node
 //! asked for, and answers to questions for other nodes ([`reads`]). Beside it runs an honest node 3, whose messages the
 //! liar alters. A link may be slow for a while, so that a replica is asked for entries that it does not know to be
-//! decided yet.
+//! committed yet.
 //!
 //! # What must hold
 //!
@@ -324,7 +324,7 @@ fn each_of_the_plainest_lies_is_refused_and_counted() {
     assert!(cluster.quarantined.is_empty());
 }
 
-/// A read at a follower that is behind waits until the follower knows what was decided, and a node that was not asked
+/// A read at a follower that is behind waits until the follower knows what was committed, and a node that was not asked
 /// can't answer for the leader.
 #[test]
 fn a_follower_that_is_behind_waits_for_what_it_must_show() {

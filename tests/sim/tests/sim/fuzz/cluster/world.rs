@@ -369,7 +369,7 @@ impl Cluster {
     }
 
     /// Holds back raft's messages from one node to another until the next tick. The receiver does not hear meanwhile
-    /// what is decided, nor which node leads, but no leader is lost because of it. Network and disks are infinitely
+    /// what is committed, nor which node leads, but no leader is lost because of it. Network and disks are infinitely
     /// fast here. Without this, every replica would have applied everything that it is asked for, and bugs that need a
     /// replica which is behind would never show.
     pub(super) fn hold_back(&mut self, from: NodeId, to: NodeId) {

@@ -229,7 +229,7 @@ impl Nemesis {
             Self::Power => power::one(world, random).await,
             Self::PowerAll => power::all(world, random).await,
             Self::Clock => clock::jump(world, random).await,
-            Self::Transfer => transfer::storm(world, random).await,
+            Self::Transfer => transfer::inject_faults(world, random).await,
             Self::Flip => damage::flip(world, random).await,
             Self::LogFlip => damage::log_flip(world, random).await,
             Self::Wipe => damage::wipe(world, random).await,
@@ -263,7 +263,7 @@ impl Need {
 }
 
 /// Repeats a nemesis' fault until the run's time is over.
-pub(crate) async fn haunt(
+pub(crate) async fn repeat(
     nemesis: Nemesis,
     world: &World,
     mut random: fastrand::Rng,

@@ -14,7 +14,7 @@ use crate::world::World;
 const TRANSFER_WAIT: Duration = Duration::from_secs(2);
 
 /// Transfers several shards' leaderships to other replicas.
-pub(super) async fn storm(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
+pub(super) async fn inject_faults(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let status = world.status().await?;
     let from = world.recorder.micros();
     let (mut asked, mut done) = (0, 0);

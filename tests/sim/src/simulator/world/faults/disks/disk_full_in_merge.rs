@@ -11,7 +11,7 @@ use kv_core::checkpoint::MERGE_FILES;
 
 use crate::simulator::{
     plan::Plan,
-    world::{World, faults::injector::Mend},
+    world::{World, faults::injector::Fix},
 };
 
 /// Percentage of merges that find a full disk, while the plan has some left.
@@ -56,6 +56,6 @@ impl World {
         self.counts.full_merges += 1;
         self.machines[node].bound_free_bytes(Some(0));
         self.trace.mark(self.now, Some(node), || "its disk runs full under a merge".to_owned());
-        self.schedule_mend(lasts, Mend::DiskFull(node));
+        self.schedule_fix(lasts, Fix::DiskFull(node));
     }
 }

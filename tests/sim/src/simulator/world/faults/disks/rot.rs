@@ -134,7 +134,7 @@ impl World {
         disk.damage_any(&path, rng)
     }
 
-    /// Whether a replica has no confirmed checkpoint after a fault took a note of confirmation. No start mends that: the
+    /// Whether a replica has no confirmed checkpoint after a fault took a note of confirmation. No start fixes that: the
     /// replica has nothing to give to a peer that lags until a majority confirms another checkpoint.
     pub(crate) fn lacks_its_confirmation(&self, node: usize, shard: ShardId) -> bool {
         self.machines[node].shard_status(shard).filter(|status| status.confirmed.is_none()).is_some_and(|status| {

@@ -6,7 +6,7 @@
 //!
 //! *Never produced*: such a silence in a run whose faults end before it would.
 
-use crate::simulator::world::{Event, World, faults::injector::Mend};
+use crate::simulator::world::{Event, World, faults::injector::Fix};
 
 /// How often the run looks for a stream, in microseconds.
 const LOOK_MICROS: u64 = 100_000;
@@ -32,8 +32,8 @@ impl World {
         self.machines[node].bound_free_bytes(Some(self.plan.settings.disk_reserve_bytes / 2));
         self.counts.streams_cut += 1;
         self.trace.mark(self.now, Some(node), || "its stream is cut, and its disk nearly full".to_owned());
-        self.schedule_mend(silence_micros, Mend::Links(links));
-        self.schedule_mend(silence_micros, Mend::DiskFull(node));
+        self.schedule_fix(silence_micros, Fix::Links(links));
+        self.schedule_fix(silence_micros, Fix::DiskFull(node));
         self.schedule_stream_cut();
     }
 

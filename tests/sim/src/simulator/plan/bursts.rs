@@ -1,17 +1,17 @@
-//! The kinds of storm, and how often each comes in a run. [`crate::simulator::world::faults::storms`] makes them.
+//! The kinds of burst, and how often each comes in a run. [`crate::simulator::world::faults::bursts`] makes them.
 
 use fastrand::Rng;
 
 /// True time, in millionths.
 pub const TRUE_RATE_PPM: u64 = 1_000_000;
-/// The slowest rate that a storm draws: half of true time.
+/// The slowest rate that a burst draws: half of true time.
 pub const RATE_PPM_MIN: u64 = TRUE_RATE_PPM / 2;
-/// The fastest rate that a storm draws: twice true time.
+/// The fastest rate that a burst draws: twice true time.
 pub const RATE_PPM_MAX: u64 = TRUE_RATE_PPM * 2;
 
-/// The kinds of storm.
+/// The kinds of burst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Storm {
+pub enum Burst {
     /// A random number of nodes is cut off from the rest.
     Split,
     /// One node is cut off.
@@ -22,7 +22,7 @@ pub enum Storm {
     Bridge,
     /// Each node reaches only its neighbours on a ring.
     Ring,
-    /// Links are cut and mended again and again.
+    /// Links are cut and fixed again and again.
     Flap,
     /// Up to half of all messages are lost.
     Loss,
@@ -56,26 +56,26 @@ pub enum Storm {
 pub const KINDS: usize = 19;
 
 /// All kinds, each with its name and its approximate number in a simulated minute, in seeds that have it.
-pub(crate) const ALL: [(Storm, &str, f64); KINDS] = [
-    (Storm::Split, "split", 5.0),
-    (Storm::Isolate, "isolate", 5.0),
-    (Storm::IsolateLeader, "isolate-leader", 6.0),
-    (Storm::Bridge, "bridge", 4.0),
-    (Storm::Ring, "ring", 4.0),
-    (Storm::Flap, "flap", 4.0),
-    (Storm::Loss, "loss", 3.0),
-    (Storm::Duplicates, "duplicates", 3.0),
-    (Storm::Reorder, "reorder", 3.0),
-    (Storm::Minutes, "minutes", 2.0),
-    (Storm::Clog, "clog", 5.0),
-    (Storm::Corrupt, "corrupt", 3.0),
-    (Storm::Transfers, "transfers", 3.0),
-    (Storm::Starve, "starve", 3.0),
-    (Storm::PauseInTurn, "pause-in-turn", 8.0),
-    (Storm::PauseAfterSync, "pause-after-sync", 8.0),
-    (Storm::ClockRate, "clock-rate", 8.0),
-    (Storm::ClockForward, "clock-forward", 4.0),
-    (Storm::ClockBack, "clock-back", 4.0),
+pub(crate) const ALL: [(Burst, &str, f64); KINDS] = [
+    (Burst::Split, "split", 5.0),
+    (Burst::Isolate, "isolate", 5.0),
+    (Burst::IsolateLeader, "isolate-leader", 6.0),
+    (Burst::Bridge, "bridge", 4.0),
+    (Burst::Ring, "ring", 4.0),
+    (Burst::Flap, "flap", 4.0),
+    (Burst::Loss, "loss", 3.0),
+    (Burst::Duplicates, "duplicates", 3.0),
+    (Burst::Reorder, "reorder", 3.0),
+    (Burst::Minutes, "minutes", 2.0),
+    (Burst::Clog, "clog", 5.0),
+    (Burst::Corrupt, "corrupt", 3.0),
+    (Burst::Transfers, "transfers", 3.0),
+    (Burst::Starve, "starve", 3.0),
+    (Burst::PauseInTurn, "pause-in-turn", 8.0),
+    (Burst::PauseAfterSync, "pause-after-sync", 8.0),
+    (Burst::ClockRate, "clock-rate", 8.0),
+    (Burst::ClockForward, "clock-forward", 4.0),
+    (Burst::ClockBack, "clock-back", 4.0),
 ];
 
 /// The names of all kinds.
@@ -83,26 +83,26 @@ pub fn names() -> impl Iterator<Item = &'static str> {
     ALL.into_iter().map(|(_, name, _)| name)
 }
 
-/// The storms of a run.
+/// The bursts of a run.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Storms {
-    /// The average number of storms of each kind in a simulated minute.
+pub struct Bursts {
+    /// The average number of bursts of each kind in a simulated minute.
     pub often: [f64; KINDS],
-    /// The average length of a storm, in microseconds.
+    /// The average length of a burst, in microseconds.
     pub lasts_micros: u64,
 }
 
-impl Storms {
-    /// Draws the storms of a seed.
+impl Bursts {
+    /// Draws the bursts of a seed.
     #[must_use]
     pub fn draw(mut rng: Rng, nodes: u64) -> Self {
         if rng.bool() {
             return Self::default();
         }
-        let often = ALL.map(|(storm, _, often)| {
+        let often = ALL.map(|(burst, _, often)| {
             let chosen = rng.u32(..4) == 0;
             let often = often * (0.3 + 1.4 * rng.f64());
-            if chosen && (nodes > 1 || !storm.is_of_links()) { often } else { 0.0 }
+            if chosen && (nodes > 1 || !burst.is_of_links()) { often } else { 0.0 }
         });
         Self { often, lasts_micros: [300_000, 2_000_000, 8_000_000][rng.usize(..3)] }
     }
@@ -115,11 +115,11 @@ impl Storms {
     /// Whether clocks may run at half their rate.
     #[must_use]
     pub fn change_rates(&self) -> bool {
-        self.often[Storm::ClockRate as usize] > 0.0
+        self.often[Burst::ClockRate as usize] > 0.0
     }
 }
 
-impl Storm {
+impl Burst {
     /// Whether this kind has no effect on a cluster of one node.
     fn is_of_links(self) -> bool {
         matches!(
@@ -142,16 +142,16 @@ mod tests {
 
     #[test]
     fn kinds_are_listed_in_their_order_and_every_one_is_drawn_by_some_seed() {
-        for (place, (storm, ..)) in ALL.iter().enumerate() {
-            assert_eq!(*storm as usize, place);
+        for (place, (burst, ..)) in ALL.iter().enumerate() {
+            assert_eq!(*burst as usize, place);
         }
-        let plans = || (1..400).map(|seed| Plan::draw(seed, Options::default()).storms);
-        for (storm, ..) in ALL {
-            assert!(plans().any(|storms| storms.often[storm as usize] > 0.0), "{storm:?}");
+        let plans = || (1..400).map(|seed| Plan::draw(seed, Options::default()).bursts);
+        for (burst, ..) in ALL {
+            assert!(plans().any(|bursts| bursts.often[burst as usize] > 0.0), "{burst:?}");
         }
-        let calm = plans().filter(|storms| storms.often.iter().all(|often| *often == 0.0)).count();
+        let calm = plans().filter(|bursts| bursts.often.iter().all(|often| *often == 0.0)).count();
         assert!((150..300).contains(&calm), "{calm} of 399 seeds have none");
         let light = Plan::draw(1, Options { light: true, ..Options::default() });
-        assert!(light.storms.often.iter().all(|often| *often == 0.0));
+        assert!(light.bursts.often.iter().all(|often| *often == 0.0));
     }
 }

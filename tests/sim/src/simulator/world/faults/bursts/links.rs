@@ -1,4 +1,4 @@
-//! Storms on the network: partitions of many shapes, and disturbed messages on the links that remain.
+//! Bursts on the network: partitions of many shapes, and disturbed messages on the links that remain.
 //!
 //! Links between nodes are cut in one direction or both, and half of the time links to and from clients too. The shapes
 //! are: any number of nodes cut off; one node, or the leader of a shard, alone; two halves that share one node; a ring
@@ -26,7 +26,7 @@ use kv_core::{
 
 use super::Next;
 use crate::simulator::{
-    plan::storms::Storm,
+    plan::bursts::Burst,
     world::{World, cluster::network::End},
 };
 
@@ -35,16 +35,16 @@ pub type Cut = (End, End);
 
 impl World {
     /// Cuts the network into a shape for a while.
-    pub(crate) fn cut_shape(&mut self, storm: Storm, node: usize) {
+    pub(crate) fn cut_shape(&mut self, burst: Burst, node: usize) {
         let (nodes, clients) = (self.machines.len(), self.clients.len());
-        let node = if storm == Storm::IsolateLeader { self.some_leader().unwrap_or(node) } else { node };
-        let rng = &mut self.storms.rng;
+        let node = if burst == Burst::IsolateLeader { self.some_leader().unwrap_or(node) } else { node };
+        let rng = &mut self.bursts.rng;
         let mut order: Vec<usize> = (0..nodes).collect();
         rng.shuffle(&mut order);
-        let mut cuts: Vec<Cut> = match storm {
-            Storm::Bridge => bridge(&order),
-            Storm::Ring => ring(&order),
-            Storm::Isolate | Storm::IsolateLeader => between(nodes, |one| one == node),
+        let mut cuts: Vec<Cut> = match burst {
+            Burst::Bridge => bridge(&order),
+            Burst::Ring => ring(&order),
+            Burst::Isolate | Burst::IsolateLeader => between(nodes, |one| one == node),
             _ => {
                 let few = rng.usize(1..nodes.max(2));
                 between(nodes, |one| order.iter().position(|other| *other == one).is_some_and(|place| place < few))
@@ -61,35 +61,35 @@ impl World {
             1 => cuts.retain(|_| rng.bool()),
             _ => {}
         }
-        let lasts = self.storms.lasts();
-        if storm == Storm::Flap {
-            let period = self.storms.rng.u64(5_000..800_000);
+        let lasts = self.bursts.lasts();
+        if burst == Burst::Flap {
+            let period = self.bursts.rng.u64(5_000..800_000);
             return self.flap(cuts, false, period, self.now + 2 * lasts);
         }
         self.network.cut_all(&cuts);
-        self.schedule_next(lasts, Next::Mend(cuts));
+        self.schedule_next(lasts, Next::Fix(cuts));
     }
 
-    /// Cuts the links if they are whole, mends them if they are cut, and schedules the next change.
+    /// Cuts the links if they are whole, fixes them if they are cut, and schedules the next change.
     pub(crate) fn flap(&mut self, cuts: Vec<Cut>, are_cut: bool, period: u64, until: u64) {
         if are_cut {
-            self.network.mend_all(&cuts);
+            self.network.fix_all(&cuts);
             if self.now >= until {
                 return;
             }
         } else {
             self.network.cut_all(&cuts);
         }
-        let after = self.storms.rng.u64(period / 2..=period + period / 2);
+        let after = self.bursts.rng.u64(period / 2..=period + period / 2);
         self.schedule_next(after, Next::Flap { cuts, are_cut: !are_cut, period, until });
     }
 
     /// Makes links to a node, or links everywhere, hold back their messages.
     pub(crate) fn clog(&mut self, node: usize) {
-        let until = self.now + self.storms.lasts();
-        let everywhere = self.storms.rng.u32(..4) == 0;
+        let until = self.now + self.bursts.lasts();
+        let everywhere = self.bursts.rng.u32(..4) == 0;
         for (from, to) in between(self.machines.len(), |one| one == node || (everywhere && one % 2 == 0)) {
-            if self.storms.rng.bool() {
+            if self.bursts.rng.bool() {
                 self.network.hold(from, to, until);
             }
         }
@@ -97,8 +97,8 @@ impl World {
 
     /// Asks the leader of some shard to transfer it to some node, and schedules the next such request.
     pub(crate) fn transfer_again(&mut self, period: u64, until: u64) {
-        let shard = ShardId(self.storms.rng.u64(..=self.plan.shards));
-        let to = NodeId(self.storms.rng.u64(1..=self.plan.machines()));
+        let shard = ShardId(self.bursts.rng.u64(..=self.plan.shards));
+        let to = NodeId(self.bursts.rng.u64(1..=self.plan.machines()));
         if let Some(leader) = self.leader_of(shard) {
             self.ask_for_transfer(leader, shard, to);
         }
@@ -113,7 +113,7 @@ impl World {
     }
 
     fn some_leader(&mut self) -> Option<usize> {
-        let shard = ShardId(self.storms.rng.u64(..=self.plan.shards));
+        let shard = ShardId(self.bursts.rng.u64(..=self.plan.shards));
         self.leader_of(shard)
     }
 }

@@ -1,4 +1,4 @@
-//! Storms on a node's threads: they stand still in the middle of their work, or get a twentieth of a processor.
+//! Bursts on a node's threads: they stand still in the middle of their work, or get a twentieth of a processor.
 //!
 //! A node may stand still for half an election timeout to four of them, either after it has computed a turn and before
 //! any output takes effect, or after its log was synced and before it hears of that. A starved node runs for the first
@@ -10,24 +10,24 @@
 
 use super::Next;
 use crate::simulator::{
-    plan::storms::Storm,
+    plan::bursts::Burst,
     world::{Event, World, cluster::machine::Starved},
 };
 
 impl World {
     /// Makes a node stand still after its next turn or sync, or starves it for a while.
-    pub(crate) fn stall(&mut self, storm: Storm, node: usize) {
+    pub(crate) fn stall(&mut self, burst: Burst, node: usize) {
         let election_micros = self.plan.election_micros();
-        let pause = self.storms.rng.u64(election_micros / 2..=4 * election_micros);
+        let pause = self.bursts.rng.u64(election_micros / 2..=4 * election_micros);
         let machine = &mut self.machines[node];
-        match storm {
-            Storm::PauseInTurn => machine.pause_in_turn = Some(pause),
-            Storm::PauseAfterSync => machine.pause_after_sync = Some(pause),
+        match burst {
+            Burst::PauseInTurn => machine.pause_in_turn = Some(pause),
+            Burst::PauseAfterSync => machine.pause_after_sync = Some(pause),
             _ => {
-                let period = [20_000, 100_000, 500_000, 2_000_000][self.storms.rng.usize(..4)];
-                let phase = self.storms.rng.u64(..period);
+                let period = [20_000, 100_000, 500_000, 2_000_000][self.bursts.rng.usize(..4)];
+                let phase = self.bursts.rng.u64(..period);
                 self.machines[node].starved = Some(Starved { period, phase });
-                let lasts = 2 * self.storms.lasts();
+                let lasts = 2 * self.bursts.lasts();
                 self.schedule_next(lasts, Next::Feed(node));
             }
         }

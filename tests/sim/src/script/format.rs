@@ -1,4 +1,4 @@
-//! The wording of the trace: short descriptions of the acts of nodes.
+//! The format of the trace: short descriptions of what nodes do.
 //!
 //! `4@2` is the entry at index 4 of term 2, and the token of the writes in it. `n1@2` is node 1 sending a message in
 //! term 2. Numbers that only identify something (rounds of reads, streams, probes) appear as `r1`, `s1`, `p1`, in the
@@ -24,7 +24,7 @@ const VALUE_BYTES_SHOWN: usize = 12;
 
 /// The knowledge that the descriptions need.
 #[derive(Debug, Default)]
-pub struct Words {
+pub struct Formatter {
     /// The shard that the trace covers.
     pub shard: ShardId,
     /// The node of each of its replicas.
@@ -38,7 +38,7 @@ pub struct Words {
     probes: Vec<u64>,
 }
 
-impl Words {
+impl Formatter {
     /// A trace of this shard with these replicas.
     #[must_use]
     pub fn new(shard: ShardId, replicas: BTreeMap<ReplicaId, NodeId>) -> Self {

@@ -1,0 +1,136 @@
+//! Bursts of faults: harder conditions than the faults of [`super::injector`]. There are partitions of many shapes, links that
+//! flap, clog, or lose or duplicate half of their messages, clocks that run at half or twice their rate or jump by
+//! years, and threads that stand still in the middle of their work.
+//!
+//! Half of all seeds have no bursts. Each of the others leaves out most kinds, and draws how often the rest comes and
+//! how long it lasts (swarm testing). All random choices here come from streams of their own, so that they
+//! leave the other choices of a seed as they are.
+//!
+//! The limits of each kind are described where it is made: [`links`], [`crate::simulator::world::cluster::clock`], [`stalls`].
+
+pub mod links;
+pub(crate) mod stalls;
+
+use fastrand::Rng;
+
+use self::links::Cut;
+use crate::simulator::{
+    plan::{
+        Plan,
+        bursts::{ALL, Burst},
+    },
+    world::{World, chance},
+};
+
+/// The next event of a burst.
+#[derive(Clone, Debug)]
+pub enum Next {
+    /// A burst begins.
+    Begin(Burst),
+    /// These links carry messages again.
+    Fix(Vec<Cut>),
+    /// Links that flap are cut or fixed.
+    Flap {
+        /// The links.
+        cuts: Vec<Cut>,
+        /// Whether they are cut now.
+        are_cut: bool,
+        /// How long each state lasts, in microseconds.
+        period: u64,
+        /// The time at which the flapping ends.
+        until: u64,
+    },
+    /// Messages are no longer disturbed in this way.
+    Clear(Burst),
+    /// A leader is asked to transfer its leadership.
+    Transfer {
+        /// The time between two such requests, in microseconds.
+        period: u64,
+        /// The time at which the requests end.
+        until: u64,
+    },
+    /// The node gets all of its processor again.
+    Feed(usize),
+}
+
+/// Draws the bursts.
+#[derive(Debug)]
+pub struct BurstMaker {
+    pub(crate) rng: Rng,
+    kinds: Vec<(Burst, f64)>,
+    lasts_micros: u64,
+}
+
+impl BurstMaker {
+    /// The bursts of a plan.
+    #[must_use]
+    pub fn new(plan: &Plan) -> Self {
+        let kinds = ALL.into_iter().zip(plan.bursts.often).map(|((burst, ..), often)| (burst, often));
+        Self {
+            rng: plan.stream("storms"),
+            kinds: kinds.filter(|(_, often)| *often > 0.0).collect(),
+            lasts_micros: plan.bursts.lasts_micros,
+        }
+    }
+
+    /// Draws the next burst and the time until then, in microseconds; `None` if the plan has no bursts.
+    fn draw(&mut self) -> Option<(u64, Burst)> {
+        chance::next_of(&mut self.rng, &self.kinds)
+    }
+
+    /// Draws how long a burst lasts, in microseconds, from an exponential distribution.
+    pub(crate) fn lasts(&mut self) -> u64 {
+        chance::lasting(&mut self.rng, self.lasts_micros)
+    }
+}
+
+impl World {
+    /// Schedules the next burst, if the plan has any.
+    pub(crate) fn schedule_burst(&mut self) {
+        if let Some((after, burst)) = self.bursts.draw() {
+            self.schedule_next(after, Next::Begin(burst));
+        }
+    }
+
+    /// Handles the next event of a burst; the quiet phase ends all bursts.
+    pub(crate) fn next_of_burst(&mut self, next: Next) {
+        if self.quiet {
+            return;
+        }
+        match next {
+            Next::Begin(burst) => {
+                self.begin_burst(burst);
+                self.schedule_burst();
+            }
+            Next::Fix(cuts) => self.network.fix_all(&cuts),
+            Next::Flap { cuts, are_cut, period, until } => self.flap(cuts, are_cut, period, until),
+            Next::Clear(burst) => self.network.weather.clear(burst),
+            Next::Transfer { period, until } => self.transfer_again(period, until),
+            Next::Feed(node) => self.machines[node].starved = None,
+        }
+    }
+
+    fn begin_burst(&mut self, burst: Burst) {
+        let node = self.bursts.rng.usize(..self.machines.len());
+        self.counts.bursts[burst as usize] += 1;
+        self.trace.tell(self.now, || format!("BURST {burst:?} (node {})", node + 1));
+        match burst {
+            Burst::Split | Burst::Isolate | Burst::IsolateLeader | Burst::Bridge | Burst::Ring | Burst::Flap => {
+                self.cut_shape(burst, node);
+            }
+            Burst::Loss | Burst::Duplicates | Burst::Reorder | Burst::Minutes | Burst::Corrupt => {
+                self.network.weather.disturb(burst, &mut self.bursts.rng);
+                let lasts = self.bursts.lasts();
+                self.schedule_next(lasts, Next::Clear(burst));
+            }
+            Burst::Clog => self.clog(node),
+            Burst::Transfers => {
+                let until = self.now + self.bursts.lasts();
+                let period = self.bursts.rng.u64(20_000..500_000);
+                self.transfer_again(period, until);
+            }
+            Burst::Starve | Burst::PauseInTurn | Burst::PauseAfterSync => self.stall(burst, node),
+            Burst::ClockRate | Burst::ClockForward | Burst::ClockBack => self.disturb_clock(burst, node),
+        }
+    }
+}
