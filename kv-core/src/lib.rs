@@ -34,6 +34,9 @@ mod replica;
 #[cfg(feature = "node")]
 pub mod node;
 
+#[cfg(all(feature = "node", any(test, feature = "testing")))]
+pub mod testing;
+
 // Other crates name the modules without their layer, as kv-client and kv-server show them in their public types.
 #[cfg(feature = "node")]
 pub use self::{

@@ -1,9 +1,12 @@
-//! A few nodes on one thread with a perfect network and disk.
+//! The cluster of these tests: nodes in lock step, whose messages a test can drop or delay.
 
 use std::{cell::RefCell, collections::BTreeMap, ops::Bound, rc::Rc, sync::Arc};
 
 use super::*;
-use crate::model::level::Level;
+use crate::{
+    model::level::Level,
+    testing::{Hooks, Inboxes, LockStep},
+};
 
 type Trees = BTreeMap<ReplicaId, BTreeMap<Bytes, Bytes>>;
 /// Picks messages by their receiver and their contents.
@@ -52,12 +55,13 @@ impl StateStore for Memory {
     }
 }
 
-pub(super) struct Cluster {
-    pub(super) nodes: BTreeMap<NodeId, Node<Memory>>,
-    pub(super) stores: BTreeMap<NodeId, Memory>,
-    pub(super) inputs: BTreeMap<NodeId, Vec<Input>>,
-    pub(super) now: Time,
+pub(super) type Cluster = LockStep<Probe>;
+
+/// The faults that a test has set, and what the nodes have put out.
+#[derive(Default)]
+pub(super) struct Probe {
     pub(super) replies: BTreeMap<RequestId, Result<Answer, Error>>,
+    /// The id of the last request.
     pub(super) next: u64,
     pub(super) checkpoints: usize,
     /// Tables given back to be freed.
@@ -80,6 +84,51 @@ pub(super) struct Cluster {
     pub(super) other_jobs: Vec<CheckpointJob>,
 }
 
+impl Hooks for Probe {
+    type Store = Memory;
+
+    fn send(&mut self, now: Time, from: NodeId, to: NodeId, message: PeerMessage, inboxes: &mut Inboxes) {
+        if [from, to].map(Some).contains(&self.silent) || [[from, to], [to, from]].map(Some).contains(&self.cut) {
+            return;
+        }
+        if Some(to) == self.deaf && tells_to_campaign(&message) {
+            self.told_to_campaign.push(now);
+        } else if self.delays.as_ref().is_some_and(|delays| delays(to, &message)) {
+            self.delayed.push((to, Input::Peer { from, message }));
+        } else {
+            inboxes.get_mut(&to).unwrap().push(Input::Peer { from, message });
+        }
+    }
+
+    fn reply(&mut self, _: Time, request: RequestId, result: Result<Answer, Error>) {
+        assert!((1..=self.next).contains(&request.0), "{request} was never asked, and got {result:?}");
+        assert!(self.replies.insert(request, result).is_none(), "one reply to each request");
+    }
+
+    fn notice(&mut self, _: NodeId, notice: Notice) {
+        assert!(!matches!(notice, Notice::Quarantined { .. }), "{notice:?}");
+        if let Notice::Refused { reason, .. } = notice {
+            self.refused.push(reason);
+        }
+    }
+
+    fn see_job(&mut self, job: &CheckpointJob) {
+        match job {
+            CheckpointJob::Write { .. } => self.checkpoints += 1,
+            CheckpointJob::Free { table } => {
+                assert_eq!(Arc::strong_count(table), 1, "a turn that lets go of the last of it would free it");
+                self.freed += 1;
+            }
+            _ => {}
+        }
+    }
+
+    fn do_file_job(&mut self, job: CheckpointJob, _: &Memory) -> Option<CheckpointEvent> {
+        self.other_jobs.push(job);
+        None
+    }
+}
+
 impl Cluster {
     pub(super) fn start(count: u64, shards: u32, settings: &Settings) -> Self {
         Self::start_without(None, count, shards, settings)
@@ -93,70 +142,10 @@ impl Cluster {
     /// A cluster with so many nodes, shards, and replicas of each shard.
     pub(super) fn found(silent: Option<NodeId>, size: (u64, u32, u32), settings: &Settings) -> Self {
         let (count, shards, replication) = size;
-        let record = record(count, shards, replication);
-        let mut cluster = Self {
-            nodes: BTreeMap::new(),
-            stores: BTreeMap::new(),
-            inputs: BTreeMap::new(),
-            now: Time(1),
-            replies: BTreeMap::new(),
-            next: 0,
-            checkpoints: 0,
-            freed: 0,
-            silent,
-            cut: None,
-            delays: None,
-            delayed: Vec::new(),
-            deaf: None,
-            told_to_campaign: Vec::new(),
-            next_told: 0,
-            refused: Vec::new(),
-            other_jobs: Vec::new(),
-        };
-        for node in (1..=count).map(NodeId) {
-            let store = Memory::default();
-            let opening = Opening::first(node, record.clone(), settings.clone(), cluster.now);
-            let mut outputs = Vec::new();
-            let opened = Node::open(opening, store.clone(), &mut outputs).unwrap();
-            let mut own = opened.map().nodes.iter().find(|known| known.node == node).unwrap().clone();
-            own.client_address = format!("n{node}:2");
-            cluster.inputs.insert(node, vec![Input::Describe(own)]);
-            cluster.nodes.insert(node, opened);
-            cluster.stores.insert(node, store);
-            cluster.perform(node, outputs);
-        }
+        let mut cluster =
+            Self::open(&record(count, shards, replication), settings, Probe { silent, ..Probe::default() });
         cluster.run_ticks(40);
         cluster
-    }
-
-    pub(super) fn perform(&mut self, node: NodeId, outputs: Vec<Output>) {
-        for output in outputs {
-            match output {
-                Output::Send { to, .. } if [node, to].map(Some).contains(&self.silent) => {}
-                Output::Send { to, .. } if [[node, to], [to, node]].map(Some).contains(&self.cut) => {}
-                Output::Send { to, message } if Some(to) == self.deaf && tells_to_campaign(&message) => {
-                    self.told_to_campaign.push(self.now);
-                }
-                Output::Send { to, message } if self.delays.as_ref().is_some_and(|delays| delays(to, &message)) => {
-                    self.delayed.push((to, Input::Peer { from: node, message }));
-                }
-                Output::Send { to, message } => {
-                    self.inputs.get_mut(&to).unwrap().push(Input::Peer { from: node, message });
-                }
-                Output::LogBatch(batch) => {
-                    let report = LogReport { number: batch.number, ..LogReport::default() };
-                    self.inputs.get_mut(&node).unwrap().push(Input::Synced(report));
-                }
-                Output::Checkpoint(job) => self.checkpoint(node, *job),
-                Output::Reply { request, result } => {
-                    assert!((1..=self.next).contains(&request.0), "{request} was never asked, and got {result:?}");
-                    assert!(self.replies.insert(request, result).is_none(), "one reply to each request");
-                }
-                Output::MapChanged(_) | Output::RequireLevel(_) | Output::EnforceUsers(_) | Output::StoreUsers(_) => {}
-                Output::Notice(Notice::Refused { reason, .. }) => self.refused.push(reason),
-                Output::Notice(notice) => assert!(!matches!(notice, Notice::Quarantined { .. }), "{notice:?}"),
-            }
-        }
     }
 
     /// Tells all nodes that their peers have this build, and lets the cluster and its shards reach the newest level.
@@ -172,99 +161,28 @@ impl Cluster {
 
     /// Keeps the messages back that `picks` picks, from now on.
     pub(super) fn delay(&mut self, picks: impl Fn(NodeId, &PeerMessage) -> bool + 'static) {
-        self.delays = Some(Box::new(picks));
+        self.hooks.delays = Some(Box::new(picks));
     }
 
     /// Keeps no more messages back. The next turns get those that have waited.
     pub(super) fn end_delay(&mut self) {
-        self.delays = None;
-        for (to, input) in std::mem::take(&mut self.delayed) {
-            self.inputs.get_mut(&to).unwrap().push(input);
-        }
-    }
-
-    /// A checkpoint thread without files: the tree is all there is.
-    pub(super) fn checkpoint(&mut self, node: NodeId, job: CheckpointJob) {
-        let store = &self.stores[&node];
-        let inputs = self.inputs.get_mut(&node).unwrap();
-        match job {
-            CheckpointJob::Load { shard, replica, initial, .. } => {
-                store.reset(replica).unwrap();
-                let footer = Footer { header: initial.unwrap(), digest: Digest(0) };
-                let (sessions, nodes) = (Vec::new(), Vec::new());
-                let event = CheckpointEvent::Loaded {
-                    shard,
-                    replica,
-                    data_bytes: 0,
-                    footer,
-                    checkpoints: Vec::new(),
-                    confirmed: None,
-                    sessions,
-                    resident: nodes,
-                };
-                inputs.push(Input::Checkpoint(Box::new(event)));
-            }
-            CheckpointJob::Write { shard, replica, table, header } => {
-                self.checkpoints += 1;
-                store.write(replica, &table.sorted().collect::<Vec<_>>()).unwrap();
-                let StateHeader { index, .. } = header;
-                let footer = Footer { header, digest: Digest(1) };
-                inputs.push(Input::Checkpoint(Box::new(CheckpointEvent::Durable {
-                    shard,
-                    replica,
-                    data_bytes: 0,
-                    footer,
-                })));
-                inputs.push(Input::Checkpoint(Box::new(CheckpointEvent::Inserted { shard, replica, index })));
-            }
-            CheckpointJob::Confirmed { shard, replica, index, .. } => {
-                inputs.push(Input::Checkpoint(Box::new(CheckpointEvent::Confirmed { shard, replica, index })));
-            }
-            CheckpointJob::Free { table } => {
-                assert_eq!(Arc::strong_count(&table), 1, "a turn that lets go of the last of it would free it");
-                self.freed += 1;
-            }
-            CheckpointJob::Scrub { .. } => {}
-            other => self.other_jobs.push(other),
-        }
-    }
-
-    pub(super) fn settle(&mut self) {
-        while self.inputs.values().any(|inputs| !inputs.is_empty()) {
-            for node in self.nodes.keys().copied().collect::<Vec<_>>() {
-                let mut inputs = std::mem::take(self.inputs.get_mut(&node).unwrap());
-                if inputs.is_empty() {
-                    continue;
-                }
-                let mut outputs = Vec::new();
-                self.now = self.now.plus_micros(10);
-                self.nodes.get_mut(&node).unwrap().turn(self.now, &mut inputs, &mut outputs);
-                self.perform(node, outputs);
-            }
+        self.hooks.delays = None;
+        for (to, input) in std::mem::take(&mut self.hooks.delayed) {
+            self.give(to, input);
         }
     }
 
     #[track_caller]
     pub(super) fn assert_healthy(&self) {
-        assert!(self.other_jobs.is_empty(), "{:?}", self.other_jobs);
-        assert_eq!(self.refused, [""; 0]);
-    }
-
-    pub(super) fn run_ticks(&mut self, ticks: u64) {
-        for _ in 0..ticks {
-            self.now = self.now.plus_micros(50_000);
-            for inputs in self.inputs.values_mut() {
-                inputs.push(Input::Tick);
-            }
-            self.settle();
-        }
+        assert!(self.hooks.other_jobs.is_empty(), "{:?}", self.hooks.other_jobs);
+        assert_eq!(self.hooks.refused, [""; 0]);
     }
 
     pub(super) fn ask(&mut self, node: NodeId, shard: ShardId, operation: Operation) -> RequestId {
-        self.next += 1;
-        let (id, deadline) = (RequestId(self.next), self.now.plus_micros(5_000_000));
+        self.hooks.next += 1;
+        let (id, deadline) = (RequestId(self.hooks.next), self.now.plus_micros(5_000_000));
         let request = Request { id, shard, epoch: None, deadline, operation };
-        self.inputs.get_mut(&node).unwrap().push(Input::Request(request));
+        self.give(node, Input::Request(request));
         id
     }
 
@@ -272,7 +190,7 @@ impl Cluster {
         let id = self.ask(node, shard, operation);
         self.settle();
         self.run_ticks(4);
-        self.replies.remove(&id).expect("answered")
+        self.hooks.replies.remove(&id).expect("answered")
     }
 
     pub(super) fn leader(&self, shard: ShardId) -> NodeId {

@@ -44,5 +44,5 @@ fn what_a_conflict_met_is_told_as_long_as_it_is_there_and_nothing_else_in_its_pl
     let conflict = cluster.ask(leader, shard, absent("a", true, None));
     cluster.ask(leader, shard, put(write("a", "newest"), Durability::Sync));
     cluster.settle();
-    assert_eq!(met(&cluster.replies[&conflict]), (Some(Revision(2)), None));
+    assert_eq!(met(&cluster.hooks.replies[&conflict]), (Some(Revision(2)), None));
 }

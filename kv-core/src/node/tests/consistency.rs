@@ -32,10 +32,10 @@ fn tell(cluster: &mut Cluster, to: NodeId, from: NodeId, shard: ShardId, checkpo
 }
 
 fn give(cluster: &mut Cluster, to: NodeId, from: NodeId, shard: ShardId, report: MarkReport) {
-    cluster.next_told += 1;
-    let report = MarkReport { number: (1 << 60) + cluster.next_told, ..report };
+    cluster.hooks.next_told += 1;
+    let report = MarkReport { number: (1 << 60) + cluster.hooks.next_told, ..report };
     let input = Input::Peer { from, message: PeerMessage::Marks { shard, report } };
-    cluster.inputs.get_mut(&to).unwrap().push(input);
+    cluster.give(to, input);
 }
 
 fn others(leader: NodeId) -> [NodeId; 2] {
@@ -44,7 +44,7 @@ fn others(leader: NodeId) -> [NodeId; 2] {
 }
 
 fn outcome(cluster: &Cluster, id: RequestId) -> (ErrorKind, Outcome) {
-    let error = cluster.replies.get(&id).expect("answered").as_ref().unwrap_err();
+    let error = cluster.hooks.replies.get(&id).expect("answered").as_ref().unwrap_err();
     (error.kind(), error.outcome())
 }
 
@@ -55,7 +55,7 @@ fn whoever_waits_is_answered_when_the_state_goes() {
     cluster.ask(leader, shard, put(write("a", "1b"), Durability::Sync));
     cluster.settle();
     // Its messages are lost from here on: what is proposed stays uncommitted.
-    cluster.silent = Some(leader);
+    cluster.hooks.silent = Some(leader);
     cluster.answer(leader, shard, put(write("b", "1"), Durability::Async)).unwrap();
     let proposed = cluster.ask(leader, shard, put(write("a", "2"), Durability::Sync));
     let read = cluster.ask(leader, shard, get("a", Consistency::Linearizable));
@@ -63,14 +63,17 @@ fn whoever_waits_is_answered_when_the_state_goes() {
     let token = Token { shard, term: status.term, index: status.last_index };
     let durable = cluster.ask(leader, shard, Operation::WaitDurable { token });
     cluster.settle();
-    assert!([proposed, read, durable].iter().all(|id| !cluster.replies.contains_key(id)), "they wait");
+    assert!([proposed, read, durable].iter().all(|id| !cluster.hooks.replies.contains_key(id)), "they wait");
     let late = cluster.ask(leader, shard, put(write("a", "3"), Durability::Sync));
     let digest = MarkDigest { index: status.last_index.next(), digest: Digest(1) };
     let [one, two] = others(leader);
     tell(&mut cluster, leader, one, shard, vec![digest]);
     tell(&mut cluster, leader, two, shard, vec![digest]);
     cluster.settle();
-    assert!(!cluster.replies.contains_key(&late), "what others hold where it holds nothing is nothing against it");
+    assert!(
+        !cluster.hooks.replies.contains_key(&late),
+        "what others hold where it holds nothing is nothing against it"
+    );
     // A checkpoint of its own is contradicted by both.
     let index = diverging_checkpoint(&mut cluster, leader, shard);
     let queued = cluster.ask(leader, shard, put(write("a", "4"), Durability::Sync));
@@ -97,7 +100,7 @@ fn diverging_checkpoint(cluster: &mut Cluster, node: NodeId, shard: ShardId) -> 
     let header = StateHeader { index, term: Term(1), ..StateHeader::default() };
     let footer = Footer { header, digest: Digest(5) };
     let event = CheckpointEvent::Durable { shard, replica, data_bytes: 0, footer };
-    cluster.inputs.get_mut(&node).unwrap().push(Input::Checkpoint(Box::new(event)));
+    cluster.give(node, Input::Checkpoint(Box::new(event)));
     index
 }
 
@@ -107,7 +110,7 @@ fn where_two_contradict_each_other_the_third_stops_too_until_a_majority_agrees()
     let [one, two] = others(leader);
     let applied = cluster.nodes[&leader].shard_status(shard).unwrap().applied;
     let index = LogIndex(applied.0 + 1);
-    cluster.silent = Some(leader);
+    cluster.hooks.silent = Some(leader);
     tell(&mut cluster, leader, one, shard, vec![MarkDigest { index, digest: OTHER }]);
     cluster.settle();
     assert!(!cluster.nodes[&leader].shard_status(shard).unwrap().disputed, "one voice contradicts nobody");
@@ -124,7 +127,7 @@ fn where_two_contradict_each_other_the_third_stops_too_until_a_majority_agrees()
     tell(&mut cluster, leader, one, shard, Vec::new());
     cluster.settle();
     assert!(cluster.nodes[&leader].shard_status(shard).unwrap().disputed);
-    cluster.silent = None;
+    cluster.hooks.silent = None;
     cluster.inputs.values_mut().for_each(Vec::clear);
     cluster.answer(leader, shard, put(write("a", "3"), Durability::Sync)).unwrap_err();
     cluster.run_ticks(120);
@@ -142,8 +145,8 @@ fn accounts_that_no_replica_gives_are_refused_and_change_nothing() {
     for checkpoints in [vec![mark(7), mark(7)], vec![mark(8), mark(7)], too_many] {
         tell(&mut cluster, leader, one, shard, checkpoints);
         cluster.settle();
-        assert_eq!(cluster.refused, ["an account of marks that no replica gives"]);
-        cluster.refused.clear();
+        assert_eq!(cluster.hooks.refused, ["an account of marks that no replica gives"]);
+        cluster.hooks.refused.clear();
     }
     assert!(!cluster.nodes[&leader].shard_status(shard).unwrap().disputed);
 }
@@ -152,12 +155,12 @@ fn accounts_that_no_replica_gives_are_refused_and_change_nothing() {
 fn however_often_marks_are_asked_for_they_come_no_more_often() {
     let (mut cluster, shard, leader) = marked();
     let [one, _] = others(leader);
-    let before = cluster.checkpoints;
+    let before = cluster.hooks.checkpoints;
     for _ in 0..100 {
         give(&mut cluster, leader, one, shard, MarkReport { wants_mark: true, ..MarkReport::default() });
         cluster.run_ticks(1);
     }
-    let made = cluster.checkpoints - before;
+    let made = cluster.hooks.checkpoints - before;
     assert!((3..=3 * 11).contains(&made), "{made} checkpoints of three replicas in 100 ticks");
 }
 
@@ -174,7 +177,7 @@ fn the_only_voter_with_a_state_confirms_it_once_the_other_keeps_asking_for_one()
     let newest = cluster.nodes[&leader].shard_status(shard).unwrap().checkpoint;
     let mut ask_and_wait = |ticks: u64| {
         let message = PeerMessage::StateAsk { shard, at_least: newest.unwrap(), at_most: newest.unwrap() };
-        cluster.inputs.get_mut(&leader).unwrap().push(Input::Peer { from: other, message });
+        cluster.give(leader, Input::Peer { from: other, message });
         cluster.run_ticks(ticks);
         cluster.nodes[&leader].shard_status(shard).unwrap().confirmed >= newest
     };

@@ -15,7 +15,7 @@ fn the_commands_of_a_turn_are_cut_into_entries_of_at_most_a_mebibyte() {
         .map(|value| cluster.ask(leader, shard, put(write("a", value), Durability::Sync)));
     cluster.settle();
     for id in asked {
-        assert!(matches!(cluster.replies[&id], Ok(Answer::Written { .. })));
+        assert!(matches!(cluster.hooks.replies[&id], Ok(Answer::Written { .. })));
     }
     assert_eq!(cluster.nodes[&leader].shard_status(shard).unwrap().last_index.0, before.0 + 2);
     assert_eq!(points::take().of(Point::CommandsCut), 1);
@@ -57,7 +57,7 @@ fn a_turn_applies_a_bounded_part_and_the_next_ones_the_rest() {
         cluster.perform(node, outputs);
     }
     assert_eq!(applied_in_turns, [(1, false), (1, true), (1, true), (1, true), (1, false)]);
-    assert!(asked.iter().all(|id| matches!(cluster.replies[id], Ok(Answer::Written { .. }))));
+    assert!(asked.iter().all(|id| matches!(cluster.hooks.replies[id], Ok(Answer::Written { .. }))));
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn a_turn_reads_a_bounded_part_of_what_is_asked_for() {
     let ask = |cluster: &mut Cluster| {
         let asked: Vec<_> = (0..5).map(|_| cluster.ask(node, shard, get("a", Consistency::Linearizable))).collect();
         cluster.settle();
-        asked.iter().map(|id| cluster.replies[id].as_ref().map(|_| ()).map_err(Error::kind)).collect::<Vec<_>>()
+        asked.iter().map(|id| cluster.hooks.replies[id].as_ref().map(|_| ()).map_err(Error::kind)).collect::<Vec<_>>()
     };
     // The one with which the bound is passed is still answered, and the next turn begins anew.
     let expected = [Ok(()), Ok(()), Err(ErrorKind::Overloaded), Err(ErrorKind::Overloaded), Err(ErrorKind::Overloaded)];

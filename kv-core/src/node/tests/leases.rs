@@ -34,7 +34,7 @@ impl Leased {
         let read = self.cluster.ask(self.leader, self.shard, get("a", Consistency::Linearizable));
         self.cluster.settle();
         let is_leased = leased(&self.cluster) > before;
-        assert!(!is_leased || self.cluster.replies[&read].is_ok());
+        assert!(!is_leased || self.cluster.hooks.replies[&read].is_ok());
         is_leased
     }
 
@@ -53,9 +53,9 @@ fn a_round_gives_a_lease_of_half_an_election_timeout() {
     assert!(!leased.reads_by_lease());
     leased.keep_questions_back();
     leased.cluster.run_ticks(2);
-    assert!(leased.reads_by_lease() && leased.cluster.delayed.is_empty(), "no peer is asked");
+    assert!(leased.reads_by_lease() && leased.cluster.hooks.delayed.is_empty(), "no peer is asked");
     leased.cluster.run_ticks(2);
-    assert!(leased.reads_by_lease() && leased.cluster.delayed.len() == 2, "both peers are asked for a new lease");
+    assert!(leased.reads_by_lease() && leased.cluster.hooks.delayed.len() == 2, "both peers are asked for a new lease");
     leased.cluster.run_ticks(1);
     assert!(!leased.reads_by_lease());
 }
@@ -106,7 +106,7 @@ fn a_hand_over_waits_for_no_promise() {
 fn a_hand_over_that_is_given_up_leaves_the_term_without_leases() {
     let mut leased = Leased::start();
     let to = leased.follower();
-    leased.cluster.deaf = Some(to);
+    leased.cluster.hooks.deaf = Some(to);
     leased.cluster.ask(leased.leader, leased.shard, Operation::TransferLeader { to });
     leased.cluster.run_ticks(30);
     assert_eq!(leased.cluster.leader(leased.shard), leased.leader);

@@ -52,17 +52,17 @@ impl Scene {
 
     #[track_caller]
     fn reply(&self, id: RequestId) -> &Result<Answer, Error> {
-        self.cluster.replies.get(&id).expect("answered")
+        self.cluster.hooks.replies.get(&id).expect("answered")
     }
 
     #[track_caller]
     fn assert_waits(&self, id: RequestId) {
-        assert_eq!(self.cluster.replies.get(&id), None, "it must wait");
+        assert_eq!(self.cluster.hooks.replies.get(&id), None, "it must wait");
     }
 
     #[track_caller]
     fn assert_overloaded(&self, id: RequestId) {
-        let error = self.cluster.replies.get(&id).expect("refused at once").as_ref().unwrap_err();
+        let error = self.cluster.hooks.replies.get(&id).expect("refused at once").as_ref().unwrap_err();
         assert_eq!((error.kind(), error.outcome()), (ErrorKind::Overloaded, Outcome::NotApplied));
     }
 
@@ -249,7 +249,7 @@ fn a_coordinator_that_stops_is_idle_only_when_it_leaves_no_lock_behind() {
         let coordinator = scene.coordinator;
         scene.cluster.delay(picks);
         let id = scene.begin(Some("new"));
-        scene.cluster.inputs.get_mut(&coordinator).unwrap().push(Input::HandOver);
+        scene.cluster.give(coordinator, Input::HandOver);
         scene.cluster.run_ticks(8);
         let node = &scene.cluster.nodes[&coordinator];
         assert!(node.status().shards.iter().all(|shard| shard.role != Role::Leader), "it has handed all over");
@@ -258,7 +258,7 @@ fn a_coordinator_that_stops_is_idle_only_when_it_leaves_no_lock_behind() {
         assert!(scene.cluster.nodes[&coordinator].is_idle());
         scene.committed(id);
         // No tick passes, so no recovery can have freed the key.
-        scene.cluster.silent = Some(coordinator);
+        scene.cluster.hooks.silent = Some(coordinator);
         assert_eq!(scene.read(scene.locked.clone()).as_deref(), Some("new"));
     }
 }
@@ -313,7 +313,7 @@ fn a_bounded_get_that_waited_longer_than_its_bound_needs_a_new_proof() {
     scene.cluster.delay(move |to, _| to == follower);
     scene.cluster.settle();
     scene.write(write(&scene.free, "its entry says that the lock is gone"));
-    let first = std::mem::take(&mut scene.cluster.delayed);
+    let first = std::mem::take(&mut scene.cluster.hooks.delayed);
     scene.write(write(&scene.locked, "newest"));
     scene.cluster.run_ticks(4);
 

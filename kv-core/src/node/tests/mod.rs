@@ -131,7 +131,7 @@ fn an_async_write_is_acknowledged_before_any_disk_and_read_once_it_is_committed(
     );
     cluster.perform(leader, outputs);
     cluster.settle();
-    assert_eq!(value_of(&cluster.replies[&read]).as_deref(), Some("1"));
+    assert_eq!(value_of(&cluster.hooks.replies[&read]).as_deref(), Some("1"));
     let conditional = Write { condition: Condition::Absent, ..write("b", "1") };
     let refused = cluster.answer(leader, shard, put(conditional, Durability::Async)).unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Invalid);
@@ -201,7 +201,7 @@ fn leadership_is_handed_over_on_request_and_comes_back_to_the_preferred_leader()
     let other = *cluster.nodes.keys().find(|node| **node != preferred).unwrap();
     let begun = cluster.ask(preferred, shard, Operation::TransferLeader { to: other });
     cluster.settle();
-    assert_eq!(cluster.replies[&begun], Ok(Answer::TransferBegun));
+    assert_eq!(cluster.hooks.replies[&begun], Ok(Answer::TransferBegun));
     assert_eq!(cluster.leader(shard), other);
     cluster.run_ticks(30);
     assert_eq!(cluster.leader(shard), preferred);
@@ -216,8 +216,8 @@ fn checkpoints_free_the_log_and_the_tables() {
         let name = format!("k{}", round % 7);
         cluster.answer(leader, shard, put(write(&name, &"v".repeat(200)), Durability::Sync)).unwrap();
     }
-    assert!(cluster.checkpoints > 3);
-    assert_eq!(cluster.freed, cluster.checkpoints);
+    assert!(cluster.hooks.checkpoints > 3);
+    assert_eq!(cluster.hooks.freed, cluster.hooks.checkpoints);
     for node in cluster.nodes.values() {
         let status = node.shard_status(shard).unwrap();
         assert!(status.log_bytes < 6_000 && status.table_bytes < 6_000, "{status:?}");
@@ -246,7 +246,7 @@ fn a_leader_knows_which_follower_is_silent_and_which_is_sent_a_snapshot() {
         cluster.run_ticks(1);
         assert_eq!(seen(&cluster), (true, false, 0));
     }
-    cluster.silent = Some(silent);
+    cluster.hooks.silent = Some(silent);
     cluster.run_ticks(settings.election_ticks + 1);
     assert_eq!(seen(&cluster), (false, false, 0));
     for round in 0..40 {
@@ -257,10 +257,10 @@ fn a_leader_knows_which_follower_is_silent_and_which_is_sent_a_snapshot() {
     let (active, snapshot, lag) = seen(&cluster);
     assert!(!active && !snapshot && (40..60).contains(&lag), "{lag}");
     cluster.assert_healthy();
-    cluster.silent = None;
+    cluster.hooks.silent = None;
     cluster.run_ticks(settings.heartbeat_ticks + 2);
     assert_eq!(seen(&cluster), (true, true, lag));
-    assert!(!cluster.other_jobs.is_empty(), "the files of the snapshot are asked for");
+    assert!(!cluster.hooks.other_jobs.is_empty(), "the files of the snapshot are asked for");
 }
 
 #[test]
@@ -277,7 +277,7 @@ fn what_can_not_be_served_is_refused_with_the_reason() {
     let meta = cluster.leader(META_SHARD);
     let misplaced = cluster.answer(meta, META_SHARD, put(write("a", "1"), Durability::Sync)).unwrap_err();
     assert_eq!(misplaced.kind(), ErrorKind::NotLeader);
-    cluster.inputs.get_mut(&leader).unwrap().push(Input::DiskFree { bytes: 1 });
+    cluster.give(leader, Input::DiskFree { bytes: 1 });
     let full = cluster.answer(leader, shard, put(write("a", "1"), Durability::Sync)).unwrap_err();
     assert_eq!(full.kind(), ErrorKind::DiskFull);
 }
@@ -287,20 +287,20 @@ fn what_waits_for_a_hand_over_to_end_is_bounded_in_bytes() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.place(&key("a"));
     let silent = *cluster.nodes.keys().find(|node| **node != leader).unwrap();
-    cluster.silent = Some(silent);
+    cluster.hooks.silent = Some(silent);
     cluster.ask(leader, shard, Operation::TransferLeader { to: silent });
     cluster.settle();
     let large = "v".repeat(crate::model::types::VALUE_BYTES_MAX);
     let asked: Vec<_> =
         (0..40).map(|_| cluster.ask(leader, shard, put(write("a", &large), Durability::Sync))).collect();
     cluster.settle();
-    let refused = asked.iter().filter_map(|id| cluster.replies.get(id)).map(|reply| reply.as_ref().unwrap_err());
+    let refused = asked.iter().filter_map(|id| cluster.hooks.replies.get(id)).map(|reply| reply.as_ref().unwrap_err());
     assert!(
         refused.clone().all(|error| (error.kind(), error.outcome()) == (ErrorKind::Overloaded, Outcome::NotApplied))
     );
     assert_eq!(refused.count(), 40 - 8, "8 of a MiB each may wait");
     // The hand-over comes to nothing, and those that waited are written.
     cluster.run_ticks(2 * Settings::default().election_ticks);
-    let written = asked.iter().filter(|id| cluster.replies.get(id).is_some_and(Result::is_ok)).count();
+    let written = asked.iter().filter(|id| cluster.hooks.replies.get(id).is_some_and(Result::is_ok)).count();
     assert_eq!(written, 8);
 }

@@ -127,7 +127,7 @@ fn a_snapshot_that_differs_from_what_was_committed_while_its_files_came_does_too
     // Meanwhile that index is committed, with an entry of another term.
     let header = header(&cluster, leader);
     cluster.perform(follower, outputs);
-    cluster.other_jobs.clear();
+    cluster.hooks.other_jobs.clear();
     cluster.run_ticks(60);
     let now_leads = cluster.leader(ShardId(1));
     cluster.answer(now_leads, ShardId(1), put(write("d", "1"), Durability::Sync)).unwrap();

@@ -35,7 +35,7 @@ fn writes_whose_answers_have_no_room_are_refused_and_not_done() {
     cluster.run_ticks(4);
     for (number, id) in asked.into_iter().enumerate() {
         let left = value_of(&cluster.answer(node, shard, get(&number.to_string(), Consistency::Linearizable)));
-        match &cluster.replies[&id] {
+        match &cluster.hooks.replies[&id] {
             Ok(Answer::Written { previous: Previous::Entry(_), .. }) if number < 4 => assert!(left.is_none()),
             Err(error) if number >= 4 => assert!(error.kind() == ErrorKind::Overloaded && left.is_some()),
             other => panic!("delete {number} has the wrong answer; failed: {}", other.is_err()),
@@ -53,7 +53,7 @@ fn an_entry_is_bounded_by_what_it_may_return_also_if_the_values_are_not_written_
         let before = last_index(&cluster);
         let asked: Vec<_> = (0..KEYS).map(|number| cluster.ask(node, shard, kind(number))).collect();
         cluster.run_ticks(1);
-        assert!(asked.iter().all(|id| cluster.replies[id].is_ok()));
+        assert!(asked.iter().all(|id| cluster.hooks.replies[id].is_ok()));
         assert_eq!(last_index(&cluster) - before, KEYS as u64 / 2);
     }
 }

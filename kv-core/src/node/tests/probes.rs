@@ -36,7 +36,7 @@ impl Place {
     }
 
     fn hear(&mut self, node: NodeId, from: NodeId, message: PeerMessage) -> Vec<Output> {
-        self.cluster.inputs.get_mut(&node).unwrap().push(Input::Peer { from, message });
+        self.cluster.give(node, Input::Peer { from, message });
         self.turn(node)
     }
 
@@ -99,13 +99,13 @@ fn who_knows_no_index_is_asked_again_at_the_next_tick_and_not_before() {
     let message = PeerMessage::ReadProbeAnswer { shard: place.shard, probe, index: None };
     let outputs = place.hear(follower, place.leader, message);
     assert!(outputs.is_empty(), "{outputs:?}");
-    place.cluster.inputs.get_mut(&follower).unwrap().push(Input::Tick);
+    place.cluster.give(follower, Input::Tick);
     let outputs = place.turn(follower);
     let asks = |output: &Output| matches!(output, Output::Send { message: PeerMessage::ReadProbe { .. }, .. });
     assert_eq!(outputs.iter().filter(|output| asks(output)).count(), 1);
     place.cluster.perform(follower, outputs);
     place.cluster.settle();
-    assert!(matches!(place.cluster.replies.get(&read), Some(Ok(Answer::Got { .. }))));
+    assert!(matches!(place.cluster.hooks.replies.get(&read), Some(Ok(Answer::Got { .. }))));
 }
 
 /// A read for which no answer can be new enough is asked for until its deadline, but not as fast as the network brings
@@ -143,7 +143,7 @@ fn a_read_that_wants_a_state_too_new_is_asked_for_once_a_tick() {
     assert!(!answers(&outputs, at_leader) && asks(&outputs) == 0, "{outputs:?}");
 
     for (node, asked) in [(follower, 1), (leader, 2)] {
-        place.cluster.inputs.get_mut(&node).unwrap().push(Input::Tick);
+        place.cluster.give(node, Input::Tick);
         let outputs = place.turn(node);
         assert_eq!(asks(&outputs), asked, "{outputs:?}");
         place.cluster.perform(node, outputs);
@@ -152,7 +152,7 @@ fn a_read_that_wants_a_state_too_new_is_asked_for_once_a_tick() {
     place.cluster.settle();
     place.cluster.run_ticks(150);
     for read in [at_follower, at_leader] {
-        let error = place.cluster.replies[&read].as_ref().unwrap_err();
+        let error = place.cluster.hooks.replies[&read].as_ref().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Timeout);
     }
 }
@@ -168,7 +168,7 @@ fn an_index_that_only_an_earlier_leader_knew_is_not_waited_for_in_vain() {
     place.cluster.ask(place.leader, place.shard, Operation::TransferLeader { to: other });
     place.cluster.run_ticks(20);
     assert_eq!(place.cluster.leader(place.shard), other);
-    assert!(matches!(place.cluster.replies.get(&read), Some(Ok(Answer::Got { .. }))));
+    assert!(matches!(place.cluster.hooks.replies.get(&read), Some(Ok(Answer::Got { .. }))));
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn a_peer_that_asks_without_end_takes_no_clients_place_and_is_answered_once() {
     let refusal = outputs.iter().find(|output| matches!(output, Output::Reply { request, .. } if *request == read));
     assert!(refusal.is_none(), "{refusal:?}");
     place.cluster.perform(leader, outputs);
-    place.cluster.silent = Some(from);
+    place.cluster.hooks.silent = Some(from);
     let mut said = Vec::new();
     while let Some(node) = place.cluster.inputs.iter().find(|(_, inputs)| !inputs.is_empty()).map(|(node, _)| *node) {
         let outputs = place.turn(node);
@@ -205,7 +205,7 @@ fn a_peer_that_asks_without_end_takes_no_clients_place_and_is_answered_once() {
         place.cluster.perform(node, outputs);
     }
     assert_eq!(said, [(from, 20)]);
-    assert!(matches!(place.cluster.replies.get(&read), Some(Ok(Answer::Got { .. }))));
+    assert!(matches!(place.cluster.hooks.replies.get(&read), Some(Ok(Answer::Got { .. }))));
 }
 
 /// A replica that lags knows from the map alone who has joined its group and leads it now.
@@ -237,7 +237,7 @@ fn a_replica_that_lags_answers_the_heartbeats_of_a_new_leader() {
         for output in outputs {
             if let Output::LogBatch(batch) = output {
                 let report = LogReport { number: batch.number, ..LogReport::default() };
-                place.cluster.inputs.get_mut(&follower).unwrap().push(Input::Synced(report));
+                place.cluster.give(follower, Input::Synced(report));
             }
         }
     }
@@ -251,13 +251,13 @@ fn marks_come_under_load() {
         let mut cluster = Cluster::start(3, 1, &settings);
         let (shard, leader) = cluster.place(&key("a"));
         cluster.run_ticks(60);
-        let before = cluster.checkpoints;
+        let before = cluster.hooks.checkpoints;
         for _ in 0..400 {
             for _ in 0..writes {
                 cluster.ask(leader, shard, put(write("a", "1"), Durability::Sync));
             }
             cluster.run_ticks(1);
         }
-        assert!(cluster.checkpoints - before > 9);
+        assert!(cluster.hooks.checkpoints - before > 9);
     }
 }

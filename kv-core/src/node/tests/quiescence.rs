@@ -59,14 +59,9 @@ impl Run {
     fn step(&mut self) {
         let node = NodeId(1 + self.random.below(3));
         match self.random.below(400) {
-            0..=1 => self.cluster.silent = Some(node),
-            2..=9 => self.cluster.silent = None,
-            10 => self
-                .cluster
-                .inputs
-                .get_mut(&node)
-                .unwrap()
-                .push(Input::Undelivered { to: NodeId(node.0 % 3 + 1), shard: None }),
+            0..=1 => self.cluster.hooks.silent = Some(node),
+            2..=9 => self.cluster.hooks.silent = None,
+            10 => self.cluster.give(node, Input::Undelivered { to: NodeId(node.0 % 3 + 1), shard: None }),
             11..=15 => {
                 let name = format!("k{}", self.random.below(40));
                 let (shard, operation) = match self.random.below(3) {

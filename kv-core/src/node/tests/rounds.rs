@@ -16,7 +16,7 @@ fn turn(cluster: &mut Cluster, node: NodeId) -> Vec<Output> {
 }
 
 fn hear(cluster: &mut Cluster, node: NodeId, from: NodeId, message: PeerMessage) -> Vec<Output> {
-    cluster.inputs.get_mut(&node).unwrap().push(Input::Peer { from, message });
+    cluster.give(node, Input::Peer { from, message });
     turn(cluster, node)
 }
 
@@ -192,7 +192,7 @@ fn a_round_whose_messages_are_lost_is_asked_again() {
     let mut again = Vec::new();
     for _ in 0..settings.heartbeat_ticks {
         assert_eq!(again, [], "only when a heartbeat's time has passed");
-        cluster.inputs.get_mut(&leader).unwrap().push(Input::Tick);
+        cluster.give(leader, Input::Tick);
         let outputs = turn(&mut cluster, leader);
         again.extend(outputs.into_iter().filter_map(|output| match output {
             Output::Send { to, message: message @ PeerMessage::LeadershipAsk { .. } } => Some((to, message)),
@@ -216,7 +216,7 @@ fn a_round_whose_messages_are_lost_is_asked_again() {
 fn a_shard_is_named_once_however_often_it_asks_in_a_turn() {
     let (mut cluster, shard, leader, _, asked_before) = begin();
     for _ in 0..Settings::default().heartbeat_ticks {
-        cluster.inputs.get_mut(&leader).unwrap().push(Input::Tick);
+        cluster.give(leader, Input::Tick);
     }
     // The round is asked again, and one begins for a read that came since.
     cluster.ask(leader, shard, get("a", Consistency::Linearizable));

@@ -21,7 +21,7 @@ fn sessions_of_ended_clients_make_room_for_new_ones() {
         let own = put(Write { session: Some(stamp), ..write("a", "1") }, Durability::Sync);
         cluster.answer(cluster.leader(shard), shard, own).expect("a session that is in use stays");
         cluster.run_ticks(6);
-        assert!(asked.iter().all(|id| cluster.replies[id].is_ok()));
+        assert!(asked.iter().all(|id| cluster.hooks.replies[id].is_ok()));
     }
     cluster.run_ticks(10);
     for node in cluster.nodes.values() {

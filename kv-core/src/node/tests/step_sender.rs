@@ -11,10 +11,10 @@ fn commits(cluster: &mut Cluster, (primary, coordinator): (ShardId, NodeId), key
     };
     let transaction = Transaction { mutations: keys.iter().map(set).collect(), ..Transaction::default() };
     let id = cluster.ask(coordinator, primary, Operation::Transact(Box::new(transaction)));
-    while !cluster.replies.contains_key(&id) {
+    while !cluster.hooks.replies.contains_key(&id) {
         cluster.run_ticks(1);
     }
-    matches!(&cluster.replies[&id], Ok(Answer::Transacted(done)) if matches!(**done, Transacted::Committed { .. }))
+    matches!(&cluster.hooks.replies[&id], Ok(Answer::Transacted(done)) if matches!(**done, Transacted::Committed { .. }))
 }
 
 #[test]
@@ -45,9 +45,9 @@ fn steps_reach_a_leader_that_is_cut_off_from_the_coordinator_through_a_third_nod
     let (one, other) = (NodeId(1), NodeId(2));
     let keys = [led_by(one).unwrap(), led_by(other).unwrap()];
     let primary = cluster.place(&keys[0]);
-    cluster.cut = Some([one, other]);
+    cluster.hooks.cut = Some([one, other]);
     for (node, peer) in [(one, other), (other, one)] {
-        cluster.inputs.get_mut(&node).unwrap().push(Input::Contact { peer, level: None });
+        cluster.give(node, Input::Contact { peer, level: None });
     }
     cluster.run_ticks(100);
     assert_eq!((cluster.place(&keys[0]), cluster.place(&keys[1]).1), (primary, other));

@@ -48,7 +48,7 @@ fn a_leader_that_stops_finds_the_one_that_stays() {
         cluster.run_ticks(2 * (settings.election_ticks + 2));
         assert_eq!(cluster.leader(shard), others[stays]);
         assert!(cluster.nodes.values().all(|node| node.id() == others[stays] || node.is_idle()));
-        assert!(writes.iter().all(|id| cluster.replies[id].is_ok()));
+        assert!(writes.iter().all(|id| cluster.hooks.replies[id].is_ok()));
         let kept = get("k19", Consistency::Linearizable);
         assert_eq!(value_of(&cluster.answer(others[stays], shard, kept)).as_deref(), Some("v"));
     }
@@ -61,7 +61,7 @@ fn a_follower_that_stops_does_not_campaign_when_its_leader_is_gone() {
     let leader = cluster.leader(shard);
     let stopping = *cluster.nodes.keys().find(|node| **node != leader).unwrap();
     stop(&mut cluster, &[stopping]);
-    cluster.silent = Some(leader);
+    cluster.hooks.silent = Some(leader);
     cluster.run_ticks(60);
     let other = *cluster.nodes.keys().find(|node| ![leader, stopping].contains(*node)).unwrap();
     let status = cluster.nodes[&other].shard_status(shard).unwrap();
@@ -105,7 +105,7 @@ fn where_all_stand_aside_shards_serve_on_and_go_to_the_first_node_that_is_back()
     cluster.run_ticks(250);
     assert_eq!(cluster.leader(shard), back);
     // Without that one the others still elect a leader.
-    cluster.silent = Some(back);
+    cluster.hooks.silent = Some(back);
     cluster.run_ticks(150);
     let leads = |node: &NodeId| cluster.nodes[node].shard_status(shard).unwrap().role == Role::Leader;
     assert!(nodes.iter().filter(|node| **node != back).any(leads));

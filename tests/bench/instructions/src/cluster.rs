@@ -1,21 +1,21 @@
 //! Nodes that exchange messages in rounds. In each, every node takes its messages, then every log writes its block.
+//!
+//! The rounds are not those of [`kv_core::testing::LockStep`]: their instructions are counted too, so they must stay as
+//! they were in the releases that this tree is compared with.
 
 use std::collections::BTreeMap;
 
 use kv_core::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
     command::{Action, Condition, SessionStamp, Write},
-    founding::{FoundingRecord, Member},
     io::{Answer, Consistency, Input, Operation, Output, Request},
     log::{Log, LogSettings},
     node::{Node, Opening},
     ring,
     settings::Settings,
     shard_map::ShardMap,
-    state::record::Footer,
-    types::{
-        Digest, Durability, Incarnation, Key, NodeId, RequestId, Sequence, SessionId, ShardId, Time, UserId, Value,
-    },
+    testing::{founding_record, loaded, open_node},
+    types::{Key, NodeId, RequestId, Sequence, SessionId, ShardId, Time, UserId, Value},
 };
 
 use crate::{disk::MemoryLog, store::Empty};
@@ -52,32 +52,14 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// A cluster with its preferred leaders, and a session in each of its shards.
     pub(crate) fn start(nodes: u64, shards: u32) -> Self {
-        let member = |node| Member {
-            node: NodeId(node),
-            incarnation: Incarnation(u128::from(node)),
-            peer_address: format!("n{node}:1"),
-            zone: String::new(),
-            weight: 1,
-        };
-        let members = (1..=nodes).map(member).collect();
-        let record = FoundingRecord {
-            placement: Default::default(),
-            members,
-            shards,
-            replication: 3,
-            durability: Durability::Sync,
-        };
+        let record = founding_record(nodes, shards, 3);
         let mut hosts = BTreeMap::new();
         let now = Time(1);
         for node in (1..=nodes).map(NodeId) {
             let opening = Opening::first(node, record.clone(), Settings::default(), now);
-            let mut outputs = Vec::new();
-            let node_itself = Node::open(opening, Empty, &mut outputs).expect("a fresh node opens");
-            let mut own =
-                node_itself.map().nodes.iter().find(|known| known.node == node).cloned().expect("it is on its map");
-            own.client_address = format!("n{node}:2");
+            let (node_itself, describe, outputs) = open_node(opening, Empty);
             let log = Log::create(MemoryLog::default(), LogSettings::default()).expect("memory does not fail");
-            hosts.insert(node, Host { node: node_itself, log, inputs: vec![Input::Describe(own)], outputs });
+            hosts.insert(node, Host { node: node_itself, log, inputs: vec![describe], outputs });
         }
         let map = hosts[&NodeId(1)].node.map().clone();
         let value = Value::new(vec![b'v'; VALUE_BYTES]).expect("a small value");
@@ -188,7 +170,7 @@ impl Cluster {
                     }
                     // A new node has no data that could be damaged.
                     Output::Checkpoint(job) if matches!(*job, CheckpointJob::Scrub { .. }) => {}
-                    Output::Checkpoint(job) => host.inputs.push(Input::Checkpoint(Box::new(loaded(*job)))),
+                    Output::Checkpoint(job) => host.inputs.push(Input::Checkpoint(Box::new(load(*job)))),
                     Output::Reply { request, result } => {
                         self.unanswered -= 1;
                         match result.expect("nothing goes wrong here") {
@@ -210,18 +192,9 @@ impl Cluster {
 }
 
 /// The report of the checkpoint thread of a new node.
-fn loaded(job: CheckpointJob) -> CheckpointEvent {
+fn load(job: CheckpointJob) -> CheckpointEvent {
     let CheckpointJob::Load { shard, replica, initial: Some(header), .. } = job else {
         panic!("the load is too small for a checkpoint: {job:?}")
     };
-    CheckpointEvent::Loaded {
-        shard,
-        replica,
-        data_bytes: 0,
-        footer: Footer { header, digest: Digest(0) },
-        checkpoints: Vec::new(),
-        confirmed: None,
-        sessions: Vec::new(),
-        resident: Vec::new(),
-    }
+    loaded(shard, replica, header)
 }

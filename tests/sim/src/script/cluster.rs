@@ -4,19 +4,23 @@
 //! turn, every disk writes and syncs its block, and every checkpoint worker does one step. A link, disk or checkpoint
 //! worker that is held keeps its work until it is released. A cut link loses messages silently. A node that is down
 //! refuses them, and the sender hears of that.
+//!
+//! Unlike [`kv_core::testing::LockStep`], each node has a real log, real checkpoint files and a clock of its own, and can
+//! crash. The golden traces print the order of this file's rounds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
     command::{ClusterCommand, ClusterOutcome, Newcomer},
     error::Error,
-    founding::{FoundingRecord, Member, WEIGHT_MAX},
+    founding::{FoundingRecord, WEIGHT_MAX},
     io::{Answer, Input, Notice, Operation, Output, Request},
     level::Level,
     message::PeerMessage,
     node::ShardStatus,
     settings::Settings,
-    types::{Digest, Durability, Epoch, Incarnation, LogIndex, META_SHARD, NodeId, RequestId, ShardId},
+    testing::founding_record,
+    types::{Digest, Epoch, Incarnation, LogIndex, META_SHARD, NodeId, RequestId, ShardId},
 };
 
 use super::{
@@ -386,19 +390,9 @@ fn in_order(mut outputs: Vec<Output>) -> Vec<Output> {
 /// The record that founds a script's cluster.
 #[must_use]
 pub fn record(count: u64, shards: u32) -> FoundingRecord {
-    let member = |node| Member {
-        node: NodeId(node),
-        incarnation: Incarnation(u128::from(node)),
-        peer_address: format!("n{node}:7201"),
-        zone: String::new(),
-        // A node of great weight has many places on the ring, and becomes the preferred leader of the first shard.
-        weight: if node == 1 { WEIGHT_MAX } else { 1 },
-    };
-    FoundingRecord {
-        placement: Default::default(),
-        members: (1..=count).map(member).collect(),
-        shards,
-        replication: 3,
-        durability: Durability::Sync,
-    }
+    let mut record = founding_record(count, shards, 3);
+    record.members.iter_mut().for_each(|member| member.peer_address = format!("n{}:7201", member.node));
+    // A node of great weight has many places on the ring, and becomes the preferred leader of the first shard.
+    record.members[0].weight = WEIGHT_MAX;
+    record
 }

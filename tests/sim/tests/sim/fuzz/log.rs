@@ -26,12 +26,13 @@ use kv_core::{
     },
     node::{Node, Opening},
     settings::Settings,
+    testing::founding_record,
     types::{BatchNumber, Digest, LogIndex, NodeId, ReplicaId, ShardId, Term, Time},
 };
 use kv_judge::fuzz::Target;
 use kv_sim::disk::MemoryStore;
 
-use crate::fuzz::{bounded, founding, mode};
+use crate::fuzz::{bounded, mode};
 
 const SECTOR: usize = 512;
 const SEGMENT: usize = 4_096;
@@ -100,7 +101,7 @@ fn settings() -> LogSettings {
 
 /// Records of the founding's two shards on node 1, as that node would write them.
 fn batches() -> Vec<Vec<Record>> {
-    let map = founding(1, 3).layout();
+    let map = founding_record(3, 1, 3).layout();
     let own: Vec<(ShardId, ReplicaId)> =
         map.shards.iter().map(|row| (row.shard, row.replica_on(NodeId(1)).unwrap())).collect();
     let boundary = |shard: usize, index, term| Boundary {
@@ -238,7 +239,7 @@ fn begin(recovered: Recovered) -> String {
     let opening = Opening {
         users: None,
         node: NodeId(1),
-        record: founding(1, 3),
+        record: founding_record(3, 1, 3),
         recovered,
         map: None,
         footers: BTreeMap::new(),

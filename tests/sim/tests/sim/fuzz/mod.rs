@@ -22,11 +22,6 @@ mod reader;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use kv_core::{
-    founding::{FoundingRecord, Member},
-    types::{Durability, Incarnation, NodeId},
-};
-
 /// The memory that is allowed beyond a multiple of the input.
 const SPARE_BYTES: u64 = 64 * 1024;
 
@@ -48,24 +43,6 @@ fn mode(input: &[u8]) -> (u8, &[u8]) {
 /// An input with this first byte and this rest.
 fn with_mode(mode: u8, rest: &[u8]) -> Vec<u8> {
     [&[mode], rest].concat()
-}
-
-/// The founding of a cluster of three nodes.
-fn founding(shards: u32, replication: u32) -> FoundingRecord {
-    let member = |node| Member {
-        node: NodeId(node),
-        incarnation: Incarnation(u128::from(node)),
-        peer_address: format!("n{node}:1"),
-        zone: String::new(),
-        weight: 1,
-    };
-    FoundingRecord {
-        placement: Default::default(),
-        members: (1..=3).map(member).collect(),
-        shards,
-        replication,
-        durability: Durability::Sync,
-    }
 }
 
 #[test]

@@ -66,10 +66,10 @@ impl Cluster {
                     self.write(*node, shard, bytes);
                 }
             }
-            3 => drop(self.turns()),
+            3 => drop(self.driver.round()),
             4 | 5 => {
                 // Repeats a true message in the liar's name, altered and perhaps to another node.
-                let Some((to, message)) = self.sent.get(script.below(64)).cloned() else { return };
+                let Some((to, message)) = self.driver.hooks.sent.get(script.below(64)).cloned() else { return };
                 let to = if script.byte() & 1 == 0 { to } else { node };
                 let mut message = message;
                 alter(&mut message, script);
@@ -115,7 +115,7 @@ impl Cluster {
         self.settle();
         let age_micros_max = 10_000 * (1 + u64::from(script.byte()));
         self.read(behind, shard, Consistency::Bounded { age_micros_max });
-        self.turns();
+        self.driver.round();
         let message = match script.below(4) {
             0 => None,
             1 | 2 => Some(self.probe_answer(behind, shard, script)),
@@ -185,7 +185,7 @@ impl Cluster {
             },
             9 => PeerMessage::MapAsk { have: MapVersion(script.number(0)) },
             10 => {
-                let mut map = self.nodes[&node].map().clone();
+                let mut map = self.driver.nodes[&node].map().clone();
                 map.version = MapVersion(script.number(map.version.0));
                 let row = script.below(map.shards.len());
                 match script.below(8) {
@@ -200,7 +200,7 @@ impl Cluster {
                 PeerMessage::MapTell(map)
             }
             11 => {
-                let mut own = self.nodes[&node].map().nodes[2].clone();
+                let mut own = self.driver.nodes[&node].map().nodes[2].clone();
                 own.node = NodeId(script.number(LIAR.0));
                 own.weight = script.number(1) as u32;
                 own.zone = "z".repeat(4 * usize::from(script.byte()));
@@ -215,7 +215,7 @@ impl Cluster {
 
     /// A report about states that the liar never had, at true indexes and at others.
     fn marks_lie(&self, node: NodeId, shard: ShardId, script: &mut Script) -> MarkReport {
-        let status = self.nodes[&node].shard_status(shard);
+        let status = self.driver.nodes[&node].shard_status(shard);
         let near = status.as_ref().map_or(0, |status| status.checkpoint.unwrap_or(status.applied).0);
         let digest = status.and_then(|status| status.digest);
         let mark = |script: &mut Script| {

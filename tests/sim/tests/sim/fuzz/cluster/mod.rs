@@ -74,21 +74,23 @@ const HEAL_TICKS: usize = 200;
 /// Silences the liar, and checks that every shard whose other replicas are in service accepts a write. Returns how many
 /// shards there were.
 fn heal(cluster: &mut Cluster) -> u64 {
-    cluster.is_silent = true;
+    cluster.driver.hooks.is_silent = true;
     cluster.release();
     for node in HONEST {
-        let inputs = cluster.inputs.get_mut(&node).unwrap();
+        let inputs = cluster.driver.inputs.get_mut(&node).unwrap();
         inputs.retain(|input| !matches!(input, Input::Peer { from, .. } if *from == LIAR));
     }
     let is_fit = |node: &NodeId, shard| {
-        let status = cluster.nodes[node].shard_status(shard);
+        let status = cluster.driver.nodes[node].shard_status(shard);
         status.is_some_and(|status| !status.quarantined && status.term.0 < TERM_FIT_MAX)
     };
     let fit: Vec<ShardId> = (1..cluster.map().shards.len() as u64)
         .map(ShardId)
         // A state that came from the liar may be at an index that no other log reaches, and there are no files to
         // replace it.
-        .filter(|shard| HONEST.iter().all(|node| is_fit(node, *shard)) && !cluster.installed.contains(shard))
+        .filter(|shard| {
+            HONEST.iter().all(|node| is_fit(node, *shard)) && !cluster.driver.hooks.installed.contains(shard)
+        })
         .collect();
     fit.into_iter().map(|shard| u64::from(heal_shard(cluster, shard))).sum()
 }
@@ -99,13 +101,15 @@ fn heal_shard(cluster: &mut Cluster, shard: ShardId) -> bool {
     // An earlier leader may be deposed only now, and the effects of earlier lies may show only now.
     let (mut writes, mut reads): (Vec<RequestId>, Vec<(RequestId, Revision)>) = (Vec::new(), Vec::new());
     for tick in 0..HEAL_TICKS {
-        let written = writes.iter().filter_map(|write| cluster.clients.written.get(write)).max().copied();
-        let seen = reads.iter().find_map(|(read, due)| Some((*cluster.clients.read.get(read)?, *due)));
+        let written = writes.iter().filter_map(|write| cluster.driver.hooks.clients.written.get(write)).max().copied();
+        let seen = reads.iter().find_map(|(read, due)| Some((*cluster.driver.hooks.clients.read.get(read)?, *due)));
         if let Some((seen, due)) = seen {
             assert!(seen >= due, "shard {shard} shows revision {seen} after {due} was acknowledged");
             return true;
         }
-        if cluster.quarantined.keys().any(|(_, other)| *other == shard) || cluster.needs_files(shard, &HONEST) {
+        if cluster.driver.hooks.quarantined.keys().any(|(_, other)| *other == shard)
+            || cluster.needs_files(shard, &HONEST)
+        {
             return false;
         }
         if let Some(leader) = cluster.leader(shard, &HONEST).filter(|_| tick % 4 == 0) {
@@ -119,7 +123,7 @@ fn heal_shard(cluster: &mut Cluster, shard: ShardId) -> bool {
         }
         cluster.tick(1);
     }
-    let status = HONEST.map(|node| cluster.nodes[&node].shard_status(shard));
+    let status = HONEST.map(|node| cluster.driver.nodes[&node].shard_status(shard));
     panic!("shard {shard} takes no writes, or answers no reads: {status:#?}");
 }
 
@@ -154,17 +158,18 @@ fn run(input: &[u8], sums: &Sums) -> String {
     }
     let healed = heal(&mut cluster);
     Sums::add(&sums.runs, 1);
-    Sums::add(&sums.plain_lies, cluster.plain_lies);
+    Sums::add(&sums.plain_lies, cluster.driver.hooks.plain_lies);
     if let Some(spared) = &spared {
         Sums::add(&sums.spared[spared.why as usize], 1);
     }
-    Sums::add(&sums.reads_judged, cluster.clients.reads_judged);
+    Sums::add(&sums.reads_judged, cluster.driver.hooks.clients.reads_judged);
     Sums::add(&sums.healed, healed);
-    Sums::add(&sums.out_of_service, cluster.quarantined.len() as u64);
+    Sums::add(&sums.out_of_service, cluster.driver.hooks.quarantined.len() as u64);
     // Each line counts as news as a whole.
-    let out: Vec<_> = cluster.quarantined.iter().map(|((_, shard), reason)| (*shard == ShardId(0), reason)).collect();
+    let out: Vec<_> =
+        cluster.driver.hooks.quarantined.iter().map(|((_, shard), reason)| (*shard == ShardId(0), reason)).collect();
     let mut said = format!("healed {}, out of service {out:?}\n", "x".repeat(healed as usize));
-    for reason in cluster.refused.keys() {
+    for reason in cluster.driver.hooks.refused.keys() {
         let _ = writeln!(said, "refused: {reason}");
     }
     said
@@ -213,7 +218,7 @@ fn an_honest_cluster_refuses_nothing() {
     for mode in [2, 6] {
         let (mut cluster, spared) = Spared::begin(mode);
         let shards = cluster.map().shards.len() as u64;
-        (1..shards).for_each(|shard| cluster.clients.judge(ShardId(shard)));
+        (1..shards).for_each(|shard| cluster.driver.hooks.clients.judge(ShardId(shard)));
         for round in 0..60 {
             let shard = ShardId(1 + round % (shards - 1));
             for node in NODES {
@@ -226,10 +231,15 @@ fn an_honest_cluster_refuses_nothing() {
         cluster.settle();
         spared.unwrap().check(&mut cluster);
         heal(&mut cluster);
-        let clients = &cluster.clients;
+        let clients = &cluster.driver.hooks.clients;
         assert!(clients.written.len() > 40, "{} writes", clients.written.len());
         assert!(clients.reads_judged > 100, "{} reads", clients.reads_judged);
-        assert_eq!((cluster.refused.len(), cluster.quarantined.len()), (0, 0), "{:?}", cluster.quarantined);
+        assert_eq!(
+            (cluster.driver.hooks.refused.len(), cluster.driver.hooks.quarantined.len()),
+            (0, 0),
+            "{:?}",
+            cluster.driver.hooks.quarantined
+        );
     }
 }
 
@@ -248,7 +258,7 @@ fn from_liar(shard: ShardId, message: RaftMessage) -> Input {
 fn a_lie_that_is_not_counted_is_found() {
     let cluster = Cluster::start(&EVERYWHERE);
     let message = RaftMessage { term: Term(0), ..heartbeat(&cluster, NodeId(1), ShardId(1)) };
-    let node = &cluster.nodes[&NodeId(1)];
+    let node = &cluster.driver.nodes[&NodeId(1)];
     let lies = plain::lies(node, cluster.map(), plain::Asked::default(), &[from_liar(ShardId(1), message)]);
     plain::check(node, &lies, &[]);
 }
@@ -301,27 +311,27 @@ fn each_of_the_plainest_lies_is_refused_and_counted() {
         let shown = format!("{message:?}");
         cluster.give(node, from_liar(shard, message));
         cluster.settle();
-        assert_eq!(cluster.refused.values().sum::<u64>(), number, "{shown}");
+        assert_eq!(cluster.driver.hooks.refused.values().sum::<u64>(), number, "{shown}");
     }
     let unknown = PeerMessage::ReadProbe { shard: ShardId(77), probe: 1, is_watched: false };
-    let other = PeerMessage::DescribeNode(cluster.nodes[&node].map().nodes[0].clone());
-    let mut map = cluster.nodes[&node].map().clone();
+    let other = PeerMessage::DescribeNode(cluster.driver.nodes[&node].map().nodes[0].clone());
+    let mut map = cluster.driver.nodes[&node].map().clone();
     map.version = MapVersion(1_000_000);
     map.shards[1].epoch = Epoch(9);
     let round = LeadershipRound { run: 1, number: 1 };
     let claimed = ClaimedLeadership { shard, replica: to, term: Term(u64::MAX) };
     let ask = |leaderships| PeerMessage::LeadershipAsk { round, leaderships };
     let answer = PeerMessage::LeadershipAnswer { round, shards: Vec::new(), promise_micros: 0 };
-    let all: u64 = cluster.refused.values().sum();
+    let all: u64 = cluster.driver.hooks.refused.values().sum();
     let lies = [unknown, other, PeerMessage::MapTell(map), ask(Vec::new()), ask(vec![claimed; 5]), answer];
     let count = lies.len() as u64;
     for message in lies {
         cluster.give(node, Input::Peer { from: LIAR, message });
     }
     cluster.settle();
-    assert_eq!(cluster.refused.values().sum::<u64>(), all + count, "{:?}", cluster.refused);
+    assert_eq!(cluster.driver.hooks.refused.values().sum::<u64>(), all + count, "{:?}", cluster.driver.hooks.refused);
     heal(&mut cluster);
-    assert!(cluster.quarantined.is_empty());
+    assert!(cluster.driver.hooks.quarantined.is_empty());
 }
 
 /// A read at a follower that is behind waits until the follower knows what was committed, and a node that was not asked
@@ -336,18 +346,21 @@ fn a_follower_that_is_behind_waits_for_what_it_must_show() {
         cluster.hold_back(leader, behind);
         let write = cluster.write(leader, shard, 10).unwrap();
         cluster.settle();
-        assert!(cluster.clients.written.contains_key(&write));
+        assert!(cluster.driver.hooks.clients.written.contains_key(&write));
         let read = cluster.read(behind, shard, Consistency::Bounded { age_micros_max: 1_000_000 }).unwrap();
-        cluster.turns();
+        cluster.driver.round();
         if lie {
-            let probe = cluster.probes[&(behind, shard)];
+            let probe = cluster.driver.hooks.probes[&(behind, shard)];
             cluster.say(behind, LIAR, PeerMessage::ReadProbeAnswer { shard, probe, index: Some(LogIndex(1)) });
         }
         cluster.settle();
-        assert_eq!((cluster.clients.read.get(&read), cluster.plain_lies), (None, u64::from(lie)));
+        assert_eq!(
+            (cluster.driver.hooks.clients.read.get(&read), cluster.driver.hooks.plain_lies),
+            (None, u64::from(lie))
+        );
         cluster.tick(1);
-        assert_eq!(cluster.clients.read.get(&read), cluster.clients.written.get(&write));
-        assert_eq!(cluster.clients.reads_judged, 1);
+        assert_eq!(cluster.driver.hooks.clients.read.get(&read), cluster.driver.hooks.clients.written.get(&write));
+        assert_eq!(cluster.driver.hooks.clients.reads_judged, 1);
     }
 }
 
@@ -358,14 +371,14 @@ fn hear(read: Consistency, value_of: impl Fn(RequestId) -> RequestId, revision: 
     let leader = cluster.leader(shard, &NODES).unwrap();
     let write = cluster.write(leader, shard, 10).unwrap();
     cluster.settle();
-    assert!(cluster.clients.written.contains_key(&write));
+    assert!(cluster.driver.hooks.clients.written.contains_key(&write));
     cluster.tick(4);
     // The real answer is under way, and never arrives.
     let read = cluster.read(leader, shard, read).unwrap();
     let value = clients::Clients::value(value_of(write), 10);
     let entry = (revision > 0).then(|| Entry { value, revision: Revision(revision) });
     let answer = Answer::Got { entry, revision: Revision(revision), age_micros: Some(age_micros) };
-    cluster.clients.answered(read, &Ok(answer), cluster.now);
+    cluster.driver.hooks.clients.answered(read, &Ok(answer), cluster.driver.now);
 }
 
 #[test]

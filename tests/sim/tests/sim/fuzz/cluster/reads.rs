@@ -51,7 +51,7 @@ impl Cluster {
     }
 
     pub(super) fn leadership_answer(&self, node: NodeId, shard: ShardId, script: &mut Script) -> PeerMessage {
-        let round = round(self.asked.get(&node).copied(), script);
+        let round = round(self.driver.hooks.asked.get(&node).copied(), script);
         let shards = list(count(script), script, |script| some_shard(shard, script));
         // A node without leases must take no notice of a promise.
         PeerMessage::LeadershipAnswer { round, shards, promise_micros: u64::MAX }
@@ -59,7 +59,7 @@ impl Cluster {
 
     /// An answer to a question that a node has sent to the leader, or to one that it never sent.
     pub(super) fn probe_answer(&self, node: NodeId, shard: ShardId, script: &mut Script) -> PeerMessage {
-        let (asked, near) = (self.probes.get(&(node, shard)).copied(), self.truth(node, shard).3);
+        let (asked, near) = (self.driver.hooks.probes.get(&(node, shard)).copied(), self.truth(node, shard).3);
         let probe = if script.byte() < 200 { asked.unwrap_or(1) } else { script.number(asked.unwrap_or(1)) };
         let index = (script.byte() < 200).then(|| LogIndex(script.number(near)));
         PeerMessage::ReadProbeAnswer { shard, probe, index }

@@ -52,14 +52,14 @@ impl Spared {
         let is_foreign = spared.is_some_and(|(_, why)| why == Why::Foreign);
         let mut cluster = Cluster::start(if is_foreign { &IN_PAIRS } else { &EVERYWHERE });
         let spared = spared.map(|(shard, why)| {
-            cluster.clients.judge(shard);
+            cluster.driver.hooks.clients.judge(shard);
             Self { shard, why, stood: Self::stand(shard, &cluster) }
         });
         (cluster, spared)
     }
 
     fn stand(shard: ShardId, cluster: &Cluster) -> Vec<(Term, Option<NodeId>)> {
-        let status = NODES.iter().filter_map(|node| cluster.nodes[node].shard_status(shard));
+        let status = NODES.iter().filter_map(|node| cluster.driver.nodes[node].shard_status(shard));
         status.map(|status| (status.term, status.leader)).collect()
     }
 
@@ -101,14 +101,14 @@ impl Spared {
         let shard = self.shard;
         let stands = Self::stand(shard, cluster);
         assert_eq!(stands, self.stood, "shard {shard}, of which nobody lied, has another leader");
-        let out = cluster.quarantined.keys().find(|(_, other)| *other == shard);
+        let out = cluster.driver.hooks.quarantined.keys().find(|(_, other)| *other == shard);
         assert_eq!(out, None, "a replica of which nobody lied is out of service");
         let leader = cluster.leader(shard, &NODES).expect("a leader that did not change is there");
         if cluster.needs_files(shard, &holders(cluster.map(), shard)) {
             return;
         }
         let Some(is_written) = takes_a_write(cluster, leader, shard) else { return };
-        let status = || NODES.map(|node| cluster.nodes[&node].shard_status(shard));
+        let status = || NODES.map(|node| cluster.driver.nodes[&node].shard_status(shard));
         assert!(is_written, "shard {shard}, of which nobody lied, takes no writes: {:#?}", status());
         let reads: Vec<RequestId> = holders(cluster.map(), shard)
             .into_iter()
@@ -117,10 +117,11 @@ impl Spared {
                 cluster.read(node, shard, if node == leader { Consistency::Linearizable } else { bounded })
             })
             .collect();
-        let are_read = |cluster: &Cluster| reads.iter().all(|read| cluster.clients.read.contains_key(read));
+        let are_read =
+            |cluster: &Cluster| reads.iter().all(|read| cluster.driver.hooks.clients.read.contains_key(read));
         assert!(within(cluster, SPARED_TICKS, are_read), "shard {shard}, of which nobody lied, answers no reads");
         // A follower that was behind asks again if the answer has become too old in the meantime.
-        let are_answered = |cluster: &Cluster| cluster.clients.open(shard) == 0;
+        let are_answered = |cluster: &Cluster| cluster.driver.hooks.clients.open(shard) == 0;
         assert!(
             within(cluster, SPARED_TICKS, are_answered),
             "shard {shard}, of which nobody lied, leaves requests unanswered"
@@ -155,12 +156,12 @@ fn takes_a_write(cluster: &mut Cluster, leader: NodeId, shard: ShardId) -> Optio
     for _ in 0..SPARED_TICKS {
         writes.push(cluster.write(leader, shard, 10)?);
         cluster.settle();
-        if writes.iter().any(|write| cluster.clients.written.contains_key(write)) {
+        if writes.iter().any(|write| cluster.driver.hooks.clients.written.contains_key(write)) {
             return Some(true);
         }
         cluster.tick(1);
     }
-    Some(writes.iter().any(|write| cluster.clients.written.contains_key(write)))
+    Some(writes.iter().any(|write| cluster.driver.hooks.clients.written.contains_key(write)))
 }
 
 fn within(cluster: &mut Cluster, ticks: usize, is_so: impl Fn(&Cluster) -> bool) -> bool {

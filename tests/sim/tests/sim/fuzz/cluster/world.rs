@@ -1,6 +1,5 @@
-//! Three nodes without disks and network. A message of one node is the next input of another, and the work of the log
-//! and checkpoint threads is done at once. A link may hold raft's messages back until the next tick
-//! ([`Cluster::hold_back`]).
+//! Three nodes in lock step, and what the liar and the checks need to know of their messages. A link may hold raft's
+//! messages back until the next tick ([`Cluster::hold_back`]).
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -13,24 +12,25 @@ use kv_core::{
     command::{Action, Command, Condition, Write, encoded_bytes_about},
     configuration::Configuration,
     disk::StateStore,
+    error::Error,
     founding::FoundingRecord,
-    io::{Consistency, Input, Notice, Operation, Output, Request},
-    log::record::{Install, LogReport, StagingId},
+    io::{Answer, Consistency, Input, Notice, Operation, Output, Request},
+    log::record::{Install, StagingId},
     message::{LeadershipRound, PeerMessage},
-    node::{Node, Opening, Role},
+    node::{Node, Role},
     settings::Settings,
     shard_map::{ShardMap, ShardRow},
-    state::record::{Footer, StateHeader},
-    types::{Digest, Key, LogIndex, NodeId, ReplicaId, RequestId, ShardId, Term, Time},
+    state::record::StateHeader,
+    testing::{Hooks, Inboxes, LockStep, founding_record, loaded},
+    types::{Key, LogIndex, NodeId, ReplicaId, RequestId, ShardId, Term, Time},
 };
 use kv_sim::disk::MemoryStore;
 
 use super::{
-    LIAR, NODES,
+    LIAR,
     clients::{Clients, key_in},
     plain::{self, FreshProbes},
 };
-use crate::fuzz::founding;
 
 /// The most messages that may be in flight at once.
 const IN_FLIGHT_MAX: usize = 20_000;
@@ -62,7 +62,7 @@ pub(super) static IN_PAIRS: LazyLock<World> = LazyLock::new(|| World::found(3, 2
 
 impl World {
     fn found(shards: u32, replication: u32) -> Self {
-        let record = founding(shards, replication);
+        let record = founding_record(3, shards, replication);
         let map = record.layout();
         let key = |row: &ShardRow| {
             let arc = row.arc?;
@@ -73,16 +73,15 @@ impl World {
     }
 }
 
-pub(super) struct Cluster {
-    world: &'static World,
-    pub(super) nodes: BTreeMap<NodeId, Node<MemoryStore>>,
-    stores: BTreeMap<NodeId, MemoryStore>,
-    pub(super) inputs: BTreeMap<NodeId, Vec<Input>>,
+/// The links between the nodes, their clients, and what is known of their outputs.
+#[derive(Default)]
+pub(super) struct Wiretap {
+    /// The map of the founding, by which lies are told from the truth.
+    map: Option<&'static ShardMap>,
     /// Whether the liar is silent, so that its messages are dropped.
     pub(super) is_silent: bool,
     /// The last messages of the nodes, for the liar to alter and repeat.
     pub(super) sent: VecDeque<(NodeId, PeerMessage)>,
-    pub(super) now: Time,
     pub(super) clients: Clients,
     /// The last round of leadership that each node asked for.
     pub(super) asked: BTreeMap<NodeId, LeadershipRound>,
@@ -109,179 +108,53 @@ pub(super) struct Cluster {
     pub(super) plain_lies: u64,
 }
 
-impl Cluster {
-    pub(super) fn start(world: &'static World) -> Self {
-        let mut cluster = Self {
-            world,
-            nodes: BTreeMap::new(),
-            stores: BTreeMap::new(),
-            inputs: BTreeMap::new(),
-            is_silent: false,
-            sent: VecDeque::new(),
-            now: Time(1),
-            clients: Clients::default(),
-            asked: BTreeMap::new(),
-            probes: BTreeMap::new(),
-            fresh_probes: BTreeMap::new(),
-            held_link: None,
-            held_back: Vec::new(),
-            held_written_bytes: 0,
-            initial: BTreeMap::new(),
-            staged: BTreeMap::new(),
-            installed: BTreeSet::new(),
-            refused: BTreeMap::new(),
-            quarantined: BTreeMap::new(),
-            plain_lies: 0,
-        };
-        let settings = Settings { active_bytes_max: 16 * 1024, kept_bytes_max: 16 * 1024, ..Settings::default() };
-        for node in NODES {
-            let store = MemoryStore::default();
-            let opening = Opening::first(node, world.record.clone(), settings.clone(), cluster.now);
-            let mut outputs = Vec::new();
-            let opened = Node::open(opening, store.clone(), &mut outputs).unwrap();
-            let mut own = opened.map().nodes.iter().find(|known| known.node == node).unwrap().clone();
-            own.client_address = format!("n{node}:2");
-            cluster.inputs.insert(node, vec![Input::Describe(own)]);
-            cluster.nodes.insert(node, opened);
-            cluster.stores.insert(node, store);
-            cluster.perform(node, outputs);
-        }
-        cluster.tick(3);
-        cluster
-    }
+impl Hooks for Wiretap {
+    type Store = MemoryStore;
 
-    fn perform(&mut self, node: NodeId, outputs: Vec<Output>) {
-        for output in outputs {
-            match output {
-                Output::Send { to, message } => {
-                    self.note(node, to, &message);
-                    if self.held_link == Some((node, to)) && matches!(message, PeerMessage::Raft { .. }) {
-                        self.held_back.push((to, Input::Peer { from: node, message }));
-                        if self.held_back.len() == HELD_BACK_MAX {
-                            self.release();
-                        }
-                    } else if !(self.is_silent && (node == LIAR || to == LIAR)) {
-                        self.give(to, Input::Peer { from: node, message });
-                    }
-                }
-                Output::LogBatch(batch) => {
-                    let report = LogReport { number: batch.number, ..LogReport::default() };
-                    self.give(node, Input::Synced(report));
-                }
-                Output::Checkpoint(job) => self.checkpoint(node, *job),
-                Output::Reply { request, result } => self.clients.answered(request, &result, self.now),
-                Output::MapChanged(_) | Output::RequireLevel(_) | Output::EnforceUsers(_) | Output::StoreUsers(_) => {}
-                Output::Notice(Notice::Refused { reason, .. }) => *self.refused.entry(reason).or_default() += 1,
-                Output::Notice(Notice::Quarantined { shard, reason }) => {
-                    // The node would continue. But no message may bring raft to a state that it considers impossible.
-                    assert!(!reason.contains("must be impossible"), "node {node}, shard {shard}: {reason}");
-                    self.quarantined.insert((node, shard), reason);
-                }
-                Output::Notice(_) => {}
+    fn send(&mut self, _: Time, from: NodeId, to: NodeId, message: PeerMessage, inboxes: &mut Inboxes) {
+        self.note(from, to, &message);
+        if self.held_link == Some((from, to)) && matches!(message, PeerMessage::Raft { .. }) {
+            self.held_back.push((to, Input::Peer { from, message }));
+            if self.held_back.len() == HELD_BACK_MAX {
+                self.release(inboxes);
             }
+        } else if !(self.is_silent && (from == LIAR || to == LIAR)) {
+            deliver(inboxes, to, Input::Peer { from, message });
         }
     }
 
-    /// Remembers a message, so that the liar can alter it, or answer it in place of the node that was asked.
-    fn note(&mut self, node: NodeId, to: NodeId, message: &PeerMessage) {
-        match message {
-            PeerMessage::LeadershipAsk { round, .. } => drop(self.asked.insert(node, *round)),
-            PeerMessage::ReadProbe { shard, probe, .. } => {
-                self.probes.insert((node, *shard), *probe);
-                self.fresh_probes.entry(node).or_default().insert(*shard, (to, *probe));
+    fn reply(&mut self, now: Time, request: RequestId, result: Result<Answer, Error>) {
+        self.clients.answered(request, &result, now);
+    }
+
+    fn notice(&mut self, node: NodeId, notice: Notice) {
+        match notice {
+            Notice::Refused { reason, .. } => *self.refused.entry(reason).or_default() += 1,
+            Notice::Quarantined { shard, reason } => {
+                // The node would continue. But no message may bring raft to a state that it considers impossible.
+                assert!(!reason.contains("must be impossible"), "node {node}, shard {shard}: {reason}");
+                self.quarantined.insert((node, shard), reason);
             }
             _ => {}
         }
-        if message.bytes_about() <= KEPT_BYTES_MAX {
-            if self.sent.len() == 64 {
-                self.sent.pop_front();
-            }
-            self.sent.push_back((to, message.clone()));
+    }
+
+    fn see_job(&mut self, job: &CheckpointJob) {
+        if let CheckpointJob::Load { replica, initial: Some(header), install: None, .. } = job {
+            self.initial.insert(*replica, header.clone());
         }
     }
 
-    /// The row of a shard, which never changes.
-    pub(super) fn row(&self, shard: ShardId) -> Option<&'static ShardRow> {
-        self.map().shards.iter().find(|row| row.shard == shard)
-    }
-
-    /// The map of the founding.
-    pub(super) fn map(&self) -> &'static ShardMap {
-        &self.world.map
-    }
-
-    /// Sends a message of the liar.
-    pub(super) fn say(&mut self, to: NodeId, from: NodeId, message: PeerMessage) {
-        self.make_room(to);
-        self.give(to, Input::Peer { from, message });
-    }
-
-    /// Lets the nodes take turns if a node has too many bytes of waiting inputs, whoever sent them.
-    fn make_room(&mut self, to: NodeId) {
-        let bytes = |input: &Input| match input {
-            Input::Peer { message, .. } => size_of::<Input>() + message.bytes_about(),
-            Input::Request(Request { operation: Operation::Write { write, .. }, .. }) => {
-                size_of::<Input>() + encoded_bytes_about(&Command::Write(write.clone()))
-            }
-            _ => size_of::<Input>(),
-        };
-        let unread = self.inputs.get(&to).map_or(0, |inputs| inputs.iter().map(bytes).sum());
-        if unread > UNREAD_BYTES_MAX {
-            self.turns();
-        }
-    }
-
-    pub(super) fn give(&mut self, to: NodeId, input: Input) {
-        // The shell drops messages to nodes that do not exist.
-        if let Some(inputs) = self.inputs.get_mut(&to) {
-            inputs.push(input);
-            assert!(inputs.len() < IN_FLIGHT_MAX, "messages make ever more messages");
-        }
-    }
-
-    /// Does a job of the checkpoint thread without files: the key index has the whole state. Offers of peers can be
-    /// staged, and half of them prove to be whole.
-    fn checkpoint(&mut self, node: NodeId, job: CheckpointJob) {
-        let store = self.stores[&node].clone();
-        let loaded = |shard, replica, header| {
-            store.reset(replica).unwrap();
-            let footer = Footer { header, digest: Digest(0) };
-            let (checkpoints, sessions, resident) = (Vec::new(), Vec::new(), Vec::new());
-            CheckpointEvent::Loaded {
-                shard,
-                replica,
-                data_bytes: 0,
-                footer,
-                checkpoints,
-                confirmed: None,
-                sessions,
-                resident,
-            }
-        };
-        let event = match job {
+    /// Offers of peers can be staged, and half of them prove to be whole.
+    fn do_file_job(&mut self, job: CheckpointJob, store: &MemoryStore) -> Option<CheckpointEvent> {
+        Some(match job {
             CheckpointJob::Load { shard, replica, install: Some(Install { index, term, .. }), .. } => {
                 self.installed.insert(shard);
+                store.reset(replica).unwrap();
                 loaded(shard, replica, self.header(replica, index, term))
-            }
-            CheckpointJob::Load { shard, replica, initial: Some(header), .. } => {
-                self.initial.insert(replica, header.clone());
-                loaded(shard, replica, header)
             }
             CheckpointJob::Load { shard, replica, .. } => {
                 CheckpointEvent::LoadFailed { shard, replica, reason: "there are no files".to_owned() }
-            }
-            CheckpointJob::Write { shard, replica, table, header } => {
-                store.write(replica, &table.sorted().collect::<Vec<_>>()).unwrap();
-                let StateHeader { index, .. } = header;
-                let footer = Footer { header, digest: Digest(1) };
-                self.give(
-                    node,
-                    Input::Checkpoint(Box::new(CheckpointEvent::Durable { shard, replica, data_bytes: 0, footer })),
-                );
-                CheckpointEvent::Inserted { shard, replica, index }
-            }
-            CheckpointJob::Confirmed { shard, replica, index, .. } => {
-                CheckpointEvent::Confirmed { shard, replica, index }
             }
             CheckpointJob::Offer { stream, .. } => CheckpointEvent::OfferFailed { stream },
             CheckpointJob::ReadPiece { stream, file, offset } => {
@@ -312,14 +185,48 @@ impl Cluster {
                 shard: split_child.shard(),
                 reason: "there are no files".to_owned(),
             },
-            CheckpointJob::Free { .. }
+            CheckpointJob::Write { .. }
+            | CheckpointJob::Confirmed { .. }
+            | CheckpointJob::Free { .. }
             | CheckpointJob::FindLeftovers { .. }
             | CheckpointJob::Release { .. }
             | CheckpointJob::Discard { .. }
             | CheckpointJob::Forget { .. }
-            | CheckpointJob::Scrub { .. } => return,
+            | CheckpointJob::Scrub { .. } => return None,
+        })
+    }
+
+    /// Bounds the inputs as the shell does, and checks that the node refuses every plain lie among them.
+    fn turn(&mut self, node: &mut Node<MemoryStore>, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
+        let rest = inputs.split_off(inputs.len().min(TURN_INPUTS_MAX));
+        let asked = plain::Asked {
+            round: self.asked.get(&node.id()).copied(),
+            probes: self.fresh_probes.remove(&node.id()).unwrap_or_default(),
         };
-        self.give(node, Input::Checkpoint(Box::new(event)));
+        let lies = plain::lies(node, self.map.unwrap(), asked, inputs);
+        node.turn(now, inputs, outputs);
+        self.plain_lies += plain::check(node, &lies, outputs);
+        *inputs = rest;
+    }
+}
+
+impl Wiretap {
+    /// Remembers a message, so that the liar can alter it, or answer it in place of the node that was asked.
+    fn note(&mut self, node: NodeId, to: NodeId, message: &PeerMessage) {
+        match message {
+            PeerMessage::LeadershipAsk { round, .. } => drop(self.asked.insert(node, *round)),
+            PeerMessage::ReadProbe { shard, probe, .. } => {
+                self.probes.insert((node, *shard), *probe);
+                self.fresh_probes.entry(node).or_default().insert(*shard, (to, *probe));
+            }
+            _ => {}
+        }
+        if message.bytes_about() <= KEPT_BYTES_MAX {
+            if self.sent.len() == 64 {
+                self.sent.pop_front();
+            }
+            self.sent.push_back((to, message.clone()));
+        }
     }
 
     /// The initial state of a replica, as if it stood at another index.
@@ -330,42 +237,71 @@ impl Cluster {
         StateHeader { index, term, ..header }
     }
 
-    /// Lets each node that has inputs take a turn.
-    pub(super) fn turns(&mut self) -> bool {
-        let mut any = false;
-        for node in NODES {
-            let mut inputs = std::mem::take(self.inputs.get_mut(&node).unwrap());
-            if inputs.is_empty() && !self.nodes[&node].has_more() {
-                continue;
+    fn release(&mut self, inboxes: &mut Inboxes) {
+        self.held_link = None;
+        self.held_back.drain(..).for_each(|(to, input)| deliver(inboxes, to, input));
+    }
+}
+
+fn deliver(inboxes: &mut Inboxes, to: NodeId, input: Input) {
+    // The shell drops messages to nodes that do not exist.
+    if let Some(inputs) = inboxes.get_mut(&to) {
+        inputs.push(input);
+        assert!(inputs.len() < IN_FLIGHT_MAX, "messages make ever more messages");
+    }
+}
+
+pub(super) struct Cluster {
+    world: &'static World,
+    pub(super) driver: LockStep<Wiretap>,
+}
+
+impl Cluster {
+    pub(super) fn start(world: &'static World) -> Self {
+        let settings = Settings { active_bytes_max: 16 * 1024, kept_bytes_max: 16 * 1024, ..Settings::default() };
+        let wiretap = Wiretap { map: Some(&world.map), ..Wiretap::default() };
+        let mut cluster = Self { world, driver: LockStep::open(&world.record, &settings, wiretap) };
+        cluster.tick(3);
+        cluster
+    }
+
+    /// The row of a shard, which never changes.
+    pub(super) fn row(&self, shard: ShardId) -> Option<&'static ShardRow> {
+        self.map().shards.iter().find(|row| row.shard == shard)
+    }
+
+    /// The map of the founding.
+    pub(super) fn map(&self) -> &'static ShardMap {
+        &self.world.map
+    }
+
+    /// Sends a message of the liar.
+    pub(super) fn say(&mut self, to: NodeId, from: NodeId, message: PeerMessage) {
+        self.make_room(to);
+        self.give(to, Input::Peer { from, message });
+    }
+
+    /// Lets the nodes take turns if a node has too many bytes of waiting inputs, whoever sent them.
+    fn make_room(&mut self, to: NodeId) {
+        let bytes = |input: &Input| match input {
+            Input::Peer { message, .. } => size_of::<Input>() + message.bytes_about(),
+            Input::Request(Request { operation: Operation::Write { write, .. }, .. }) => {
+                size_of::<Input>() + encoded_bytes_about(&Command::Write(write.clone()))
             }
-            any = true;
-            if inputs.len() > TURN_INPUTS_MAX {
-                let rest = inputs.split_off(TURN_INPUTS_MAX);
-                self.inputs.insert(node, rest);
-            }
-            let asked = plain::Asked {
-                round: self.asked.get(&node).copied(),
-                probes: self.fresh_probes.remove(&node).unwrap_or_default(),
-            };
-            let lies = plain::lies(&self.nodes[&node], self.map(), asked, &inputs);
-            let mut outputs = Vec::new();
-            self.now = self.now.plus_micros(10);
-            self.nodes.get_mut(&node).unwrap().turn(self.now, &mut inputs, &mut outputs);
-            self.plain_lies += plain::check(&self.nodes[&node], &lies, &outputs);
-            self.perform(node, outputs);
+            _ => size_of::<Input>(),
+        };
+        let unread = self.driver.inputs.get(&to).map_or(0, |inputs| inputs.iter().map(bytes).sum());
+        if unread > UNREAD_BYTES_MAX {
+            self.driver.round();
         }
-        any
+    }
+
+    pub(super) fn give(&mut self, to: NodeId, input: Input) {
+        deliver(&mut self.driver.inputs, to, input);
     }
 
     pub(super) fn settle(&mut self) {
-        for _ in 0..2_000 {
-            if !self.turns() {
-                return;
-            }
-        }
-        let next: Vec<_> = self.inputs.iter().filter(|(_, inputs)| !inputs.is_empty()).collect();
-        let more: Vec<_> = NODES.iter().filter(|node| self.nodes[node].has_more()).collect();
-        panic!("nodes go on sending each other messages for ever: {next:?}, and have more: {more:?}");
+        self.driver.settle();
     }
 
     /// Holds back raft's messages from one node to another until the next tick. The receiver does not hear meanwhile
@@ -376,33 +312,26 @@ impl Cluster {
         self.release();
         // Both nodes first get everything that clients have written by now.
         self.settle();
-        (self.held_link, self.held_written_bytes) = (Some((from, to)), 0);
+        (self.driver.hooks.held_link, self.driver.hooks.held_written_bytes) = (Some((from, to)), 0);
     }
 
     /// Delivers the messages that were held back.
     pub(super) fn release(&mut self) {
-        self.held_link = None;
-        for (to, input) in std::mem::take(&mut self.held_back) {
-            self.give(to, input);
-        }
+        self.driver.hooks.release(&mut self.driver.inputs);
     }
 
     pub(super) fn tick(&mut self, ticks: usize) {
         for _ in 0..ticks {
             self.release();
-            self.now = self.now.plus_micros(50_000);
-            for node in NODES {
-                self.give(node, Input::Tick);
-            }
-            self.settle();
+            self.driver.run_ticks(1);
         }
     }
 
     /// Sends a client's write of a shard's key to a node; `None` if the shard has no key.
     pub(super) fn write(&mut self, node: NodeId, shard: ShardId, bytes: usize) -> Option<RequestId> {
         let key = self.world.keys.get(&shard)?.clone();
-        self.held_written_bytes += bytes;
-        if self.held_written_bytes > HELD_WRITTEN_BYTES_MAX {
+        self.driver.hooks.held_written_bytes += bytes;
+        if self.driver.hooks.held_written_bytes > HELD_WRITTEN_BYTES_MAX {
             self.release();
         }
         let write = |id| Write {
@@ -412,20 +341,21 @@ impl Cluster {
             return_previous: false,
             session: None,
         };
-        let asked = self.clients.ask(shard, None, |id| Operation::Write { write: write(id), durability: None });
+        let asked =
+            self.driver.hooks.clients.ask(shard, None, |id| Operation::Write { write: write(id), durability: None });
         Some(self.request(node, shard, asked))
     }
 
     /// Sends a client's read of a shard's key to a node; `None` if the shard has no key.
     pub(super) fn read(&mut self, node: NodeId, shard: ShardId, consistency: Consistency) -> Option<RequestId> {
         let key = self.world.keys.get(&shard)?.clone();
-        let asked = self.clients.ask(shard, Some(consistency), |_| Operation::Get { key, consistency });
+        let asked = self.driver.hooks.clients.ask(shard, Some(consistency), |_| Operation::Get { key, consistency });
         Some(self.request(node, shard, asked))
     }
 
     fn request(&mut self, node: NodeId, shard: ShardId, (id, operation): (RequestId, Operation)) -> RequestId {
         self.make_room(node);
-        let deadline = self.now.plus_micros(60_000_000);
+        let deadline = self.driver.now.plus_micros(60_000_000);
         self.give(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
         id
     }
@@ -433,7 +363,7 @@ impl Cluster {
     /// The node among these that leads a shard.
     pub(super) fn leader(&self, shard: ShardId, among: &[NodeId]) -> Option<NodeId> {
         let leads = |node: &&NodeId| {
-            let status = self.nodes[node].shard_status(shard);
+            let status = self.driver.nodes[node].shard_status(shard);
             status.is_some_and(|status| status.role == Role::Leader && !status.quarantined)
         };
         among.iter().find(leads).copied()
@@ -443,7 +373,7 @@ impl Cluster {
     /// follower to be gone for a while, and kept no more entries than its limit. Such a follower needs files, which do
     /// not exist here.
     pub(super) fn needs_files(&self, shard: ShardId, among: &[NodeId]) -> bool {
-        let status: Vec<_> = among.iter().filter_map(|node| self.nodes[node].shard_status(shard)).collect();
+        let status: Vec<_> = among.iter().filter_map(|node| self.driver.nodes[node].shard_status(shard)).collect();
         let first = status.iter().map(|status| status.first_index.0).max();
         let last = status.iter().map(|status| status.last_index.0).min();
         first > last.map(|last| last + 1)
@@ -454,7 +384,7 @@ impl Cluster {
     /// are 1.
     pub(super) fn truth(&self, node: NodeId, shard: ShardId) -> (ReplicaId, ReplicaId, u64, u64, u64) {
         let replica = |node| self.row(shard).and_then(|row| row.replica_on(node)).unwrap_or(ReplicaId(0));
-        let status = self.nodes.get(&node).and_then(|node| node.shard_status(shard));
+        let status = self.driver.nodes.get(&node).and_then(|node| node.shard_status(shard));
         let (term, last, commit) =
             status.map_or((1, 1, 1), |status| (status.term.0, status.last_index.0, status.commit.0));
         (replica(node), replica(LIAR), term, last, commit)

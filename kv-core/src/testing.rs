@@ -1,0 +1,207 @@
+//! A few nodes that take their turns in lock step on one thread, for tests.
+//!
+//! Network and disks are infinitely fast: a message is an input of its receiver's next turn, a block is synced at once,
+//! and a checkpoint has no files, since the key index holds the whole state. A test supplies [`Hooks`], which drop or
+//! delay messages and see all else that nodes put out. Crashes and slow disks need the simulator.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    checkpoint::job::{CheckpointEvent, CheckpointJob},
+    membership::founding::{FoundingRecord, Member},
+    model::{
+        error::Error,
+        types::{Digest, Durability, Incarnation, NodeId, ReplicaId, RequestId, ShardId, Time},
+    },
+    node::{Node, Opening},
+    state::record::{Footer, StateHeader},
+    storage::{disk::StateStore, log::record::LogReport},
+    turn::{
+        io::{Answer, Input, Notice, Output},
+        message::PeerMessage,
+        settings::Settings,
+    },
+};
+
+/// The time between two ticks.
+const TICK_MICROS: u64 = 50_000;
+/// The time that a turn takes.
+const TURN_MICROS: u64 = 10;
+/// Nodes that have not come to rest after so many rounds never will.
+const ROUNDS_MAX: usize = 2_000;
+
+/// The inputs that wait for each node's next turn.
+pub type Inboxes = BTreeMap<NodeId, Vec<Input>>;
+
+/// What a test adds to a [`LockStep`] cluster.
+pub trait Hooks {
+    /// The key index of each node.
+    type Store: StateStore + Clone + Default;
+
+    /// Puts a message into its receiver's inbox, keeps it for later, or drops it.
+    fn send(&mut self, now: Time, from: NodeId, to: NodeId, message: PeerMessage, inboxes: &mut Inboxes);
+
+    /// Takes the reply to a request.
+    fn reply(&mut self, now: Time, request: RequestId, result: Result<Answer, Error>);
+
+    /// Takes a notice of a node.
+    fn notice(&mut self, node: NodeId, notice: Notice);
+
+    /// Sees every job for the checkpoint thread, before it is done.
+    fn see_job(&mut self, job: &CheckpointJob);
+
+    /// Does a job that would need files, such as an offer to a peer. `None` leaves the node without an answer.
+    fn do_file_job(&mut self, job: CheckpointJob, store: &Self::Store) -> Option<CheckpointEvent>;
+
+    /// Runs a node's turn. Inputs that it leaves in the list wait for the next one.
+    fn turn(&mut self, node: &mut Node<Self::Store>, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
+        node.turn(now, inputs, outputs);
+    }
+}
+
+/// A cluster in lock step. A test may also call a node's turn itself, and pass the outputs to [`LockStep::perform`].
+pub struct LockStep<H: Hooks> {
+    /// The nodes.
+    pub nodes: BTreeMap<NodeId, Node<H::Store>>,
+    /// Their key indexes.
+    pub stores: BTreeMap<NodeId, H::Store>,
+    /// The inputs of their next turns.
+    pub inputs: Inboxes,
+    /// The time on all clocks.
+    pub now: Time,
+    /// The test's part.
+    pub hooks: H,
+}
+
+impl<H: Hooks> LockStep<H> {
+    /// Opens all members of a new cluster. No time passes.
+    pub fn open(record: &FoundingRecord, settings: &Settings, hooks: H) -> Self {
+        let (nodes, stores, inputs) = Default::default();
+        let mut cluster = Self { nodes, stores, inputs, now: Time(1), hooks };
+        for id in record.members.iter().map(|member| member.node) {
+            let store = H::Store::default();
+            let opening = Opening::first(id, record.clone(), settings.clone(), cluster.now);
+            let (node, describe, outputs) = open_node(opening, store.clone());
+            cluster.inputs.insert(id, vec![describe]);
+            cluster.nodes.insert(id, node);
+            cluster.stores.insert(id, store);
+            cluster.perform(id, outputs);
+        }
+        cluster
+    }
+
+    /// Adds an input to a node's next turn.
+    pub fn give(&mut self, node: NodeId, input: Input) {
+        self.inputs.get_mut(&node).expect("a node of the cluster").push(input);
+    }
+
+    /// Carries out the outputs of a node's turn.
+    pub fn perform(&mut self, node: NodeId, outputs: Vec<Output>) {
+        for output in outputs {
+            match output {
+                Output::Send { to, message } => self.hooks.send(self.now, node, to, message, &mut self.inputs),
+                Output::LogBatch(batch) => {
+                    self.give(node, Input::Synced(LogReport { number: batch.number, ..LogReport::default() }));
+                }
+                Output::Checkpoint(job) => self.checkpoint(node, *job),
+                Output::Reply { request, result } => self.hooks.reply(self.now, request, result),
+                Output::Notice(notice) => self.hooks.notice(node, notice),
+                Output::MapChanged(_) | Output::RequireLevel(_) | Output::EnforceUsers(_) | Output::StoreUsers(_) => {}
+            }
+        }
+    }
+
+    /// Does a job of a node's checkpoint thread.
+    pub fn checkpoint(&mut self, node: NodeId, job: CheckpointJob) {
+        self.hooks.see_job(&job);
+        let store = self.stores[&node].clone();
+        let event = match job {
+            CheckpointJob::Load { shard, replica, initial: Some(header), install: None, .. } => {
+                store.reset(replica).expect("the key index does not fail");
+                loaded(shard, replica, header)
+            }
+            CheckpointJob::Write { shard, replica, table, header } => {
+                store.write(replica, &table.sorted().collect::<Vec<_>>()).expect("the key index does not fail");
+                let (index, footer) = (header.index, Footer { header, digest: Digest(1) });
+                let durable = CheckpointEvent::Durable { shard, replica, data_bytes: 0, footer };
+                self.give(node, Input::Checkpoint(Box::new(durable)));
+                CheckpointEvent::Inserted { shard, replica, index }
+            }
+            CheckpointJob::Confirmed { shard, replica, index, .. } => {
+                CheckpointEvent::Confirmed { shard, replica, index }
+            }
+            CheckpointJob::Free { .. } | CheckpointJob::Scrub { .. } => return,
+            job => match self.hooks.do_file_job(job, &store) {
+                Some(event) => event,
+                None => return,
+            },
+        };
+        self.give(node, Input::Checkpoint(Box::new(event)));
+    }
+
+    /// Lets each node that has inputs or work left take one turn. Returns whether any did.
+    pub fn round(&mut self) -> bool {
+        let mut has_moved = false;
+        for id in self.nodes.keys().copied().collect::<Vec<_>>() {
+            let (node, inputs) = self.nodes.get_mut(&id).zip(self.inputs.get_mut(&id)).expect("a node has an inbox");
+            if inputs.is_empty() && !node.has_more() {
+                continue;
+            }
+            has_moved = true;
+            self.now = self.now.plus_micros(TURN_MICROS);
+            let mut outputs = Vec::new();
+            self.hooks.turn(node, self.now, inputs, &mut outputs);
+            self.perform(id, outputs);
+        }
+        has_moved
+    }
+
+    /// Runs rounds until no node has anything left to do.
+    ///
+    /// # Panics
+    /// If that never happens.
+    pub fn settle(&mut self) {
+        let comes_to_rest = (0..ROUNDS_MAX).any(|_| !self.round());
+        assert!(comes_to_rest, "the nodes never come to rest; their next inputs: {:?}", self.inputs);
+    }
+
+    /// Gives all nodes so many ticks, and settles after each.
+    pub fn run_ticks(&mut self, ticks: u64) {
+        for _ in 0..ticks {
+            self.now = self.now.plus_micros(TICK_MICROS);
+            self.inputs.values_mut().for_each(|inputs| inputs.push(Input::Tick));
+            self.settle();
+        }
+    }
+}
+
+/// The record that founds a cluster of equal nodes, with the ids from 1.
+#[must_use]
+pub fn founding_record(nodes: u64, shards: u32, replication: u32) -> FoundingRecord {
+    let member = |node| Member {
+        node: NodeId(node),
+        incarnation: Incarnation(u128::from(node)),
+        peer_address: format!("n{node}:1"),
+        zone: String::new(),
+        weight: 1,
+    };
+    let members = (1..=nodes).map(member).collect();
+    FoundingRecord { placement: Default::default(), members, shards, replication, durability: Durability::Sync }
+}
+
+/// Opens a new node. Returns it with the input that announces its address for clients, and with its first outputs.
+pub fn open_node<S: StateStore>(opening: Opening, store: S) -> (Node<S>, Input, Vec<Output>) {
+    let mut outputs = Vec::new();
+    let node = Node::open(opening, store, &mut outputs).expect("a new node opens");
+    let mut own = node.map().nodes.iter().find(|known| known.node == node.id()).expect("it is on its map").clone();
+    own.client_address = format!("n{}:2", node.id());
+    (node, Input::Describe(own), outputs)
+}
+
+/// The checkpoint thread's report that it has loaded a state without records.
+#[must_use]
+pub fn loaded(shard: ShardId, replica: ReplicaId, header: StateHeader) -> CheckpointEvent {
+    let footer = Footer { header, digest: Digest(0) };
+    let (checkpoints, sessions, resident) = Default::default();
+    CheckpointEvent::Loaded { shard, replica, data_bytes: 0, footer, checkpoints, confirmed: None, sessions, resident }
+}
