@@ -23,7 +23,7 @@
 //!
 //! - [`mod@file`]: the format.
 //! - [`host`]: one node with its disk. [`cluster`]: nodes, links, steps.
-//! - [`words`]: the wording of the trace.
+//! - [`format`](mod@format): the wording of the trace.
 //! - [`commands`], [`expect`]: the language of scripts.
 //! - [`founding`]: scripts about the founding of a cluster.
 //!

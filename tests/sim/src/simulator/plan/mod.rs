@@ -23,7 +23,7 @@ use kv_core::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::plan::bursts::{Bursts, RATE_PPM_MIN, TRUE_RATE_PPM};
+use self::bursts::{Bursts, RATE_PPM_MIN, TRUE_RATE_PPM};
 
 pub use self::parts::{
     clients::Clients, data::Data, deposed_leaders::Unaware, directories::Names, diverged_state::Divergences,

@@ -57,6 +57,7 @@ use self::{
     data::{DataClients, DataEvent},
     event_queue::Queue,
     faults::{
+        bursts::{BurstMaker, Next},
         deposed_leaders::{Unaware, UnawareMaker},
         disks::{directories::NameFaults, disk_calls::DiskInjector, disk_full_in_merge::FullMerges},
         injector::{Fix, Injector, Kind},
@@ -71,7 +72,6 @@ use self::{
 use super::{
     plan::{Plan, disk_faults::DiskFault},
     report::{Counts, trace::Trace},
-    world::faults::bursts::{BurstMaker, Next},
 };
 use crate::invariants::facts::Fact;
 

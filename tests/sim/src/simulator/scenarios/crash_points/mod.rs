@@ -2,7 +2,7 @@
 //! again on every legal state that the crash can leave.
 //!
 //! A whole cluster for each of a million states would take days. Each [`Kind`] of run is therefore recorded once:
-//! images of one machine's disk, and the promises that the machine had made by then ([`tape`]). For each image the
+//! images of one machine's disk, and the promises that the machine had made by then ([`tape`](crate::simulator::world::cluster::tape)). For each image the
 //! machine's process is started alone, with the same code as in production and with silent peers, and judged against
 //! the promises ([`restart`]). These include all that the node has reported as synced, voted and acknowledged, since
 //! nothing leaves a node before its batch is synced.

@@ -1,6 +1,6 @@
 //! The faults of a run. Each kind has a file, whose first lines say what it does and what it never produces.
-//! [`injector`] has the plain faults, [`bursts`] the harder ones of network, clocks and threads, and [`atlas`] decides
-//! how much damage is allowed.
+//! [`injector`] has the plain faults, [`bursts`] the harder ones of network, clocks and threads, [`disks`] those of disks,
+//! and [`states`] those of a replica's state. [`atlas`] decides how much damage is allowed.
 //!
 //! The faults of a founding are in [`super::founding`].
 

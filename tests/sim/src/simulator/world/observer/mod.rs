@@ -25,7 +25,8 @@ use kv_judge::{
     history::{History, Moment, Name},
 };
 
-use super::{World, cluster::machine::founding_record, observer::committed::CommittedEntry};
+use self::committed::CommittedEntry;
+use super::{World, cluster::machine::founding_record};
 use crate::{
     invariants::{
         Checkers,

@@ -18,7 +18,6 @@
 //! that passes for whole (frames carry checksums below this layer, and the fuzzers cover lying peers); a message that
 //! reaches another node than its receiver; a message of another cluster or incarnation.
 
-use fastrand::Rng;
 use kv_core::{
     io::Operation,
     types::{NodeId, ShardId},
