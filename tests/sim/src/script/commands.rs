@@ -122,7 +122,7 @@ impl Script {
 
     fn begin(&mut self, words: &[&str]) -> Result<(), String> {
         // The traces of the scripts depend on early checkpoints.
-        // A join splits no shard here, so that a trace shows only what its script orders.
+        // A join splits no shard here, so that a trace shows only what its script asks for.
         let (mut settings, mut shards) =
             (Settings { checkpoint_percent: 50, shards_per_node: 0, ..Settings::default() }, 1);
         for word in &words[2..] {

@@ -45,12 +45,12 @@ pub fn shrink(report: Report, history: History, may_go_on: &mut dyn FnMut() -> b
         let plan = &search.best.report.plan;
         let (faults, divergences) = (plan.faults_kept.clone(), plan.divergences.kept.clone());
         let (losses, unaware) = (plan.losses.kept.clone(), plan.unaware.kept.clone());
-        let orders = plan.members.kept.clone();
+        let operations = plan.members.kept.clone();
         search.leave_some_out("faults_kept", faults, |counts| counts.faults.iter().sum());
         search.leave_some_out("divergences.kept", divergences, |counts| counts.divergences_drawn);
         search.leave_some_out("losses.kept", losses, |counts| counts.losses_drawn);
         search.leave_some_out("unaware.kept", unaware, |counts| counts.unaware_drawn);
-        search.leave_some_out("members.kept", orders, |counts| counts.orders_drawn);
+        search.leave_some_out("members.kept", operations, |counts| counts.operations_drawn);
         if search.best.report.plan.to_text() == before {
             return search.best;
         }

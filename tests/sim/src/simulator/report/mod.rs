@@ -99,8 +99,8 @@ pub struct Counts {
     pub builds_refused: u64,
     /// Machines that joined.
     pub joined: u64,
-    /// Orders of the operator that were drawn.
-    pub orders_drawn: u64,
+    /// Operations of the operator that were drawn.
+    pub operations_drawn: u64,
     /// Plans for replicas that the cluster took.
     pub moves: u64,
     /// Splits of shards that the cluster took.
@@ -244,7 +244,7 @@ impl fmt::Display for Report {
             let (new, back, refused) = (counts.upgraded, counts.went_back, counts.builds_refused);
             writeln!(f, "  {new} nodes upgraded, {back} back, {refused} of these refused by their directory")?;
         }
-        if counts.orders_drawn + counts.joined > 0 {
+        if counts.operations_drawn + counts.joined > 0 {
             writeln!(
                 f,
                 "  {} machines joined; {} plans for replicas, {} created, {} removed; {} nodes drained, {} leaving, {} removed",

@@ -23,7 +23,7 @@ pub struct Members {
     pub back_percent: u32,
     /// How many machines join.
     pub joins: u64,
-    /// How often in a simulated minute an operator orders other replicas for a shard, on average.
+    /// How often in a simulated minute an operator asks for other replicas for a shard, on average.
     pub moves: f64,
     /// How often in a simulated minute an operator drains or removes a node, or takes it back, on average.
     pub stands: f64,
@@ -33,7 +33,7 @@ pub struct Members {
     pub own_splits: u64,
     /// How often in a simulated minute an operator changes the users, on average.
     pub users: f64,
-    /// The orders that are given, among those that a run draws. Shrinking keeps those that a failing run needs.
+    /// The operations that are given, among those that a run draws. Shrinking keeps those that a failing run needs.
     pub kept: Kept,
 }
 

@@ -1,7 +1,7 @@
 //! Faults that are aimed at single steps of moves and splits.
 //!
 //! A step takes milliseconds, and most rules about it matter only if two or three faults meet there. Random faults seldom
-//! do that. Each scenario here gives an order to six nodes under load, waits for a step, and injects its faults
+//! do that. Each scenario here sends an operation to six nodes under load, waits for a step, and injects its faults
 //! ([`moves`], [`splits`]). The seed chooses the scenario, and draws load and delays. All checks of an ordinary run judge
 //! it, with the quiet phase at its end.
 //!
@@ -49,7 +49,7 @@ const SCENARIOS: &[Scenario] = &[
     ("all nodes crash before the new shard exists", usual, splits::all_crash),
     ("one node is slow to make the new shard", usual, splits::slow_node),
     ("a crash keeps the new shard's files only", usual, splits::files_without_creation),
-    ("a split is ordered during a move", usual, splits::during_a_move),
+    ("a split is requested during a move", usual, splits::during_a_move),
 ];
 
 /// So many seeds in a row play each scenario once.

@@ -21,7 +21,7 @@ fn writes_step(world: &World, node: usize, is_such: fn(&ConfigurationStep) -> bo
 /// reaches the meta shard.
 pub(super) fn leaders_cut_off(stage: &mut Stage) -> Reached {
     let [a, b, _, d, ..] = stage.nodes(SHARD);
-    stage.order_move(SHARD, &[a, b, d])?;
+    stage.request_move(SHARD, &[a, b, d])?;
     let steps: [fn(&Configuration) -> bool; 3] =
         [|group| !group.learners.is_empty(), Configuration::is_joint, |group| !group.is_joint()];
     for is_committed in steps {
@@ -42,7 +42,7 @@ pub(super) fn leaders_cut_off(stage: &mut Stage) -> Reached {
 pub(super) fn silent_successor(stage: &mut Stage) -> Reached {
     let [a, _, _, d, e, _] = stage.nodes(SHARD);
     stage.lose(e);
-    stage.order_move(SHARD, &[a, d, e])?;
+    stage.request_move(SHARD, &[a, d, e])?;
     stage.pass(4 * SECOND);
     stage.lose(a);
     Ok(())
@@ -52,18 +52,18 @@ pub(super) fn silent_successor(stage: &mut Stage) -> Reached {
 pub(super) fn silent_addition(stage: &mut Stage) -> Reached {
     let [a, b, c, d, ..] = stage.nodes(SHARD);
     stage.lose(d);
-    stage.order_move(SHARD, &[a, b, c, d])?;
+    stage.request_move(SHARD, &[a, b, c, d])?;
     stage.within(3 * SECOND, |world| world.observer.groups.newest(SHARD).is_some_and(Configuration::is_joint));
     stage.lose(b);
     Ok(())
 }
 
-/// The order has to wait, since the voters that it leaves have no majority.
+/// The operation has to wait, since the voters that it leaves have no majority.
 pub(super) fn silent_survivor(stage: &mut Stage) -> Reached {
     let [a, _, c, ..] = stage.nodes(SHARD);
     stage.lose(c);
     stage.pass(2 * SECOND);
-    stage.order_move(SHARD, &[a, c])
+    stage.request_move(SHARD, &[a, c])
 }
 
 /// A silent voter is replaced, and then the leader. The second learner is newer than the checkpoint that there is.
@@ -86,7 +86,7 @@ pub(super) fn leader_goes(stage: &mut Stage) -> Reached {
 pub(super) fn old_majority_cut_off(stage: &mut Stage) -> Reached {
     let [a, b, c, d, e, _] = stage.nodes(SHARD);
     stage.isolate(&[c], About::Shard(SHARD));
-    stage.order_move(SHARD, &[a, b, c, d, e])?;
+    stage.request_move(SHARD, &[a, b, c, d, e])?;
     stage.until("the votes are proposed", |world| {
         writes_step(world, b, |step| matches!(step, ConfigurationStep::Vote { .. }))
     })?;
@@ -116,7 +116,7 @@ pub(super) fn old_majority_restarts(stage: &mut Stage) -> Reached {
 pub(super) fn commit_index_lost(stage: &mut Stage) -> Reached {
     let [a, b, c, d, e, _] = stage.nodes(SHARD);
     stage.crash(b);
-    stage.order_move(SHARD, &[a, b, c, d, e])?;
+    stage.request_move(SHARD, &[a, b, c, d, e])?;
     stage.until_voters_changed()?;
     stage.crash(c);
     stage.pass(3 * SECOND);
@@ -137,7 +137,7 @@ pub(super) fn commit_index_lost(stage: &mut Stage) -> Reached {
 /// The leader is lost when only `c` has heard that it votes no more. The others still need it for an election.
 pub(super) fn leader_lost_while_leaving(stage: &mut Stage) -> Reached {
     let [a, b, c, d, ..] = stage.nodes(SHARD);
-    stage.order_move(SHARD, &[a, b, d])?;
+    stage.request_move(SHARD, &[a, b, d])?;
     stage.until_voters_changed()?;
     stage.mute(&[a], &[b, d], About::Shard(SHARD));
     let commit = |world: &World, node: usize| world.machines[node].shard_status(SHARD).map(|status| status.commit);
@@ -152,7 +152,7 @@ pub(super) fn leader_lost_while_leaving(stage: &mut Stage) -> Reached {
 pub(super) fn outdated_plan(stage: &mut Stage) -> Reached {
     let [a, b, c, d, ..] = stage.nodes(SHARD);
     stage.crash(d);
-    stage.order_move(SHARD, &[a, b, d])?;
+    stage.request_move(SHARD, &[a, b, d])?;
     stage.pass(2 * SECOND);
     stage.isolate(&[b], About::AllBut(SHARD));
     stage.move_to(SHARD, &[a, b, c])?;
@@ -186,7 +186,7 @@ pub(super) fn removed_unawares(stage: &mut Stage) -> Reached {
 pub(super) fn crashes_at_both_ends(stage: &mut Stage) -> Reached {
     let [a, b, c, d, ..] = stage.nodes(SHARD);
     stage.world.machines[d].slow_factor = 300;
-    stage.order_move(SHARD, &[a, b, d])?;
+    stage.request_move(SHARD, &[a, b, d])?;
     stage.until("the first term is next", |world| {
         writes(world, d, |record| matches!(record, Record::HardState { shard: SHARD, .. }))
     })?;
@@ -204,7 +204,7 @@ pub(super) fn crashes_at_both_ends(stage: &mut Stage) -> Reached {
 /// Each install takes longer than the leader keeps its log for followers that lag.
 pub(super) fn slow_installs(stage: &mut Stage) -> Reached {
     let [a, b, _, d, ..] = stage.nodes(SHARD);
-    stage.order_move(SHARD, &[a, b, d])?;
+    stage.request_move(SHARD, &[a, b, d])?;
     let installs = |world: &World| writes(world, d, |record| matches!(record, Record::Install { shard: SHARD, .. }));
     stage.finish_moves(|stage| {
         if stage.within(SECOND, installs) {
@@ -240,7 +240,7 @@ pub(super) fn witness_goes(stage: &mut Stage) -> Reached {
     let [a, b, c, ..] = stage.nodes(SHARD);
     stage.isolate(&[c], About::Shard(SHARD));
     dispute(stage, a, b)?;
-    stage.order_move(SHARD, &[a, b])?;
+    stage.request_move(SHARD, &[a, b])?;
     stage.pass(2 * SECOND);
     stage.unmute();
     stage.mute(&[b], &[c], About::Shard(SHARD));
@@ -254,7 +254,7 @@ pub(super) fn dispute_among_five(stage: &mut Stage) -> Reached {
     stage.move_to(SHARD, &[a, b, c, d, e])?;
     stage.isolate(&[d, e], About::Shard(SHARD));
     dispute(stage, a, b)?;
-    stage.order_move(SHARD, &[a, b, c])?;
+    stage.request_move(SHARD, &[a, b, c])?;
     stage.until_group("the group has shrunk", |group| group.nodes.len() == 3)
 }
 

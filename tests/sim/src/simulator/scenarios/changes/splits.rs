@@ -8,13 +8,13 @@ use kv_core::{
 use super::stage::{CHILD, Reached, SECOND, SHARD, Stage, holds, writes, writes_entry};
 use crate::simulator::world::cluster::weather::About;
 
-/// Orders the split, and waits until a node is about to write its entry.
+/// Requests the split, and waits until a node is about to write its entry.
 fn propose(stage: &mut Stage, node: usize) -> Reached {
     let is_split = |entry: &LogEntry| {
         decode_batch(&entry.data)
             .is_ok_and(|commands| commands.iter().any(|command| matches!(command, Command::Split(_))))
     };
-    stage.order_split()?;
+    stage.request_split()?;
     stage.until("the split is proposed", |world| writes_entry(world, node, is_split))
 }
 
@@ -58,7 +58,7 @@ pub(super) fn slow_node(stage: &mut Stage) -> Reached {
 /// empty replica, and crashes again before that is filled.
 pub(super) fn files_without_creation(stage: &mut Stage) -> Reached {
     let [_, _, c, ..] = stage.nodes(SHARD);
-    stage.order_split()?;
+    stage.request_split()?;
     stage.until("the creation is next", |world| {
         writes(world, c, |record| matches!(record, Record::Create { shard: CHILD, .. }))
     })?;
@@ -73,10 +73,10 @@ pub(super) fn files_without_creation(stage: &mut Stage) -> Reached {
     Ok(())
 }
 
-/// The split is ordered while a learner has no state. It has to wait, since the shard is about to leave its nodes.
+/// The split is requested while a learner has no state. It has to wait, since the shard is about to leave its nodes.
 pub(super) fn during_a_move(stage: &mut Stage) -> Reached {
     let [.., d, e, f] = stage.nodes(SHARD);
-    stage.order_move(SHARD, &[d, e, f])?;
+    stage.request_move(SHARD, &[d, e, f])?;
     stage.until_group("the last learner is added", |group| group.learners.len() == 3)?;
-    stage.order_split()
+    stage.request_split()
 }

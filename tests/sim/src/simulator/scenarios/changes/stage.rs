@@ -1,4 +1,4 @@
-//! The means of a scenario: orders, waits for a certain step, and faults that last until they are ended.
+//! The means of a scenario: operations, waits for a certain step, and faults that last until they are ended.
 
 use kv_core::{
     command::ClusterCommand,
@@ -24,7 +24,7 @@ pub(crate) const SHARD: ShardId = ShardId(1);
 pub(crate) const CHILD: ShardId = ShardId(2);
 /// A second, in microseconds.
 pub(crate) const SECOND: u64 = 1_000_000;
-/// A phase with faults so long that the joins and splits of a plan come only when a scenario orders them.
+/// A phase with faults so long that the joins and splits of a plan come only when a scenario requests them.
 pub(crate) const NEVER_MICROS: u64 = 1 << 60;
 /// The longest wait for a step, or for the end of a move that nothing hinders. Such a move takes about two seconds.
 const WAIT_MICROS_MAX: u64 = 30 * SECOND;
@@ -82,8 +82,8 @@ impl<'a> Stage<'a> {
         false
     }
 
-    /// Gives an order about a shard again and again, until the map shows it.
-    fn order(
+    /// Sends an operation about a shard again and again, until the map shows it.
+    fn request(
         &mut self,
         shard: ShardId,
         command: impl Fn(&ShardRow) -> ClusterCommand,
@@ -98,23 +98,23 @@ impl<'a> Stage<'a> {
                 return Ok(());
             }
         }
-        Err("the order is taken")
+        Err("the operation is taken")
     }
 
     /// Has a shard's replicas planned on these nodes.
-    pub(super) fn order_move(&mut self, shard: ShardId, nodes: &[usize]) -> Reached {
+    pub(super) fn request_move(&mut self, shard: ShardId, nodes: &[usize]) -> Reached {
         let nodes: Vec<_> = nodes.iter().map(|node| NodeId(*node as u64 + 1)).collect();
         let are_these = |places: &[ReplicaPlace]| places.iter().map(|place| &place.node).eq(&nodes);
-        self.order(
+        self.request(
             shard,
             |row| ClusterCommand::Plan { shard, epoch: row.epoch, nodes: nodes.clone() },
             |map| map.members.plans.get(&shard).is_some_and(|plan| are_these(&plan.replicas)),
         )
     }
 
-    /// Orders a move that has to end.
+    /// Requests a move that has to end.
     pub(crate) fn move_to(&mut self, shard: ShardId, nodes: &[usize]) -> Reached {
-        self.order_move(shard, nodes)?;
+        self.request_move(shard, nodes)?;
         self.finish_moves(|stage| stage.pass(SECOND / 10));
         Ok(())
     }
@@ -132,8 +132,8 @@ impl<'a> Stage<'a> {
     }
 
     /// Has the split of [`SHARD`] planned.
-    pub(crate) fn order_split(&mut self) -> Reached {
-        self.order(
+    pub(crate) fn request_split(&mut self) -> Reached {
+        self.request(
             SHARD,
             |row| ClusterCommand::Split { shard: SHARD, epoch: row.epoch },
             |map| map.members.is_splitting(SHARD),

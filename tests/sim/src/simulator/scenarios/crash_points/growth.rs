@@ -1,7 +1,7 @@
 //! The recorded run of a fourth machine, under load: it joins, a replica moves to it, that shard is split, and the replica
 //! moves away again.
 //!
-//! The parts of the run are read from the recorded disk and its log, not from the orders that were given. A run in which
+//! The parts of the run are read from the recorded disk and its log, not from the operations that were given. A run in which
 //! one of them left no trace there fails.
 //!
 //! *Left out*: the file in which a machine keeps its incarnation before it has an id (the simulator holds that in memory),
@@ -51,7 +51,7 @@ fn grow(stage: &mut Stage) -> Reached {
     stage.world.ask_to_join(0);
     stage.until("the machine has joined", |world| world.machines[NODE].process.is_some())?;
     stage.move_to(SHARD, &[0, 1, NODE])?;
-    stage.order_split()?;
+    stage.request_split()?;
     stage.until_split()?;
     stage.pass(2 * SECOND);
     stage.move_to(SHARD, &[0, 1, 2])?;

@@ -40,7 +40,7 @@ impl World {
             return;
         }
         if request.0 >= OWN_REQUESTS {
-            return self.order_answered(node, request, result);
+            return self.operation_answered(node, request, result);
         }
         let process = self.machines[node].process.as_mut().expect("it just took a turn");
         let Some((client, shard, _)) = process.serving.remove(&request) else {

@@ -197,7 +197,7 @@ impl World {
     }
 
     /// Gives the judges all that was committed since the last call.
-    fn take_effects(&mut self) {
+    pub(crate) fn take_effects(&mut self) {
         let rate_ppm =
             if self.plan.bursts.change_rates() { RATE_PPM_MAX } else { TRUE_RATE_PPM + self.plan.drift_ppm_max };
         let mut timed = Vec::new();

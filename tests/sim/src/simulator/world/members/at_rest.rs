@@ -22,8 +22,8 @@ use crate::{
     simulator::world::cluster::machine::Machine,
 };
 
-/// How often the operator looks whether an order is due, in microseconds.
-const ORDERS_MICROS: u64 = 2_000_000;
+/// How often the operator looks whether an operation is due, in microseconds.
+const OPERATIONS_MICROS: u64 = 2_000_000;
 /// How often the state of the cluster is examined, in microseconds.
 const LOOK_MICROS: u64 = 100_000;
 
@@ -34,7 +34,7 @@ impl World {
             return;
         }
         let mut moves = MovesEnd::within(self.plan.quiet_micros_max);
-        let mut orders_at = self.now;
+        let mut operations_at = self.now;
         while self.failure.is_none() {
             let lacking = match moves.look(self.now, &self.membership.map) {
                 Err(what) => return self.fail(moves_end::NAME, what),
@@ -45,9 +45,9 @@ impl World {
             if self.now >= limit {
                 return self.fail(property, what);
             }
-            if self.now >= orders_at {
-                self.give_last_orders();
-                orders_at = self.now + ORDERS_MICROS;
+            if self.now >= operations_at {
+                self.give_last_operations();
+                operations_at = self.now + OPERATIONS_MICROS;
             }
             self.run_until((self.now + LOOK_MICROS).min(limit));
         }

@@ -2,7 +2,7 @@
 //!
 //! These sets are the voters of the newest configuration, and those of older ones that some voter still goes by, since it
 //! could not win an election without them. They are also the voters of each plan that a leader may still carry out, and of
-//! each order that may still become a plan.
+//! each operation that may still become a plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,8 +43,8 @@ impl World {
             add_voters(&mut group, replicas.values().copied().collect());
             group.replicas.extend(replicas);
         }
-        let ordered = self.membership.orders.values().filter_map(super::Order::voters);
-        ordered.filter(|(of, _)| *of == shard).for_each(|(_, voters)| add_voters(&mut group, voters));
+        let requested = self.membership.operations.values().filter_map(super::AdminOperation::voters);
+        requested.filter(|(of, _)| *of == shard).for_each(|(_, voters)| add_voters(&mut group, voters));
         Some(group)
     }
 }

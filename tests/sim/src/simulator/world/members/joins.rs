@@ -20,7 +20,7 @@ use kv_core::{
     types::{Incarnation, NodeId},
 };
 
-use super::{MemberEvent, World, maps::client_address, orders::Order};
+use super::{MemberEvent, World, maps::client_address, operator::AdminOperation};
 use crate::simulator::world::cluster::{
     machine::{IDENTITY, Machine},
     member::Newcomer,
@@ -90,9 +90,9 @@ impl World {
             zone: String::new(),
             weight: 1,
         };
-        let order = Order::new(ClusterCommand::Join(newcomer)).by_joiner(joiner);
+        let operation = AdminOperation::new(ClusterCommand::Join(newcomer)).by_joiner(joiner);
         if let Fate::Arrives(at, _) = self.network.send(self.now, place, contact, 0) {
-            self.push_order(at - self.now, contact, order);
+            self.push_operation(at - self.now, contact, operation);
         }
         self.push_member_event(AGAIN_MICROS, MemberEvent::Join { joiner });
     }

@@ -1,7 +1,7 @@
 //! Members that change: builds of different levels, nodes that join and leave, and replicas that move.
 //!
 //! [`connections`] has what a shell tells the core about its peers, and what it keeps away from them. [`builds`] upgrades
-//! nodes one by one, and sometimes back. [`joins`] has machines that join, [`splits`] shards that are split, [`orders`] an operator who orders replicas and
+//! nodes one by one, and sometimes back. [`joins`] has machines that join, [`splits`] shards that are split, [`operator`] an operator who asks for replicas and
 //! standings, and [`maps`] the maps on disks. [`groups`] says which replicas have to stay whole meanwhile, and [`at_rest`]
 //! judges the end. [`users`] has users that come and go.
 //!
@@ -16,7 +16,7 @@ pub(crate) mod connections;
 pub(crate) mod groups;
 pub(crate) mod joins;
 pub(crate) mod maps;
-pub(crate) mod orders;
+pub(crate) mod operator;
 mod splits;
 #[cfg(test)]
 mod tests;
@@ -34,8 +34,8 @@ use kv_core::{
 use self::{
     connections::Contacts,
     joins::{Joiner, Welcome},
-    orders::{Order, OrderEvent},
-    users::UserOrders,
+    operator::{AdminOperation, OperatorEvent},
+    users::UserChanges,
 };
 use super::{Event, World};
 use crate::simulator::plan::Plan;
@@ -59,8 +59,8 @@ pub(crate) enum MemberEvent {
     Users,
     /// A node tries again to store a table of users.
     StoreUsers { node: usize, start: u64, users: Arc<Users> },
-    /// An event about the operator's orders.
-    Order(OrderEvent),
+    /// An event about the operator's operations.
+    Operator(OperatorEvent),
 }
 
 /// All that is known about members and their changes.
@@ -72,13 +72,13 @@ pub(crate) struct Membership {
     plans: BTreeMap<ShardId, Vec<Replicas>>,
     contacts: Contacts,
     joiners: Vec<Joiner>,
-    /// Orders without an answer.
-    orders: BTreeMap<RequestId, Order>,
-    orders_rng: Rng,
+    /// Operations without an answer.
+    operations: BTreeMap<RequestId, AdminOperation>,
+    operations_rng: Rng,
     builds_rng: Rng,
     joins_rng: Rng,
     splits_rng: Rng,
-    pub(crate) users: UserOrders,
+    pub(crate) users: UserChanges,
 }
 
 impl Membership {
@@ -89,12 +89,12 @@ impl Membership {
             plans: BTreeMap::new(),
             contacts: Contacts::new(plan.machines() as usize),
             joiners: (0..plan.members.joins).map(|_| Joiner::new(&mut joins_rng)).collect(),
-            orders: BTreeMap::new(),
-            orders_rng: plan.stream("orders"),
+            operations: BTreeMap::new(),
+            operations_rng: plan.stream("orders"),
             builds_rng: plan.stream("builds"),
             joins_rng,
             splits_rng: plan.stream("splits"),
-            users: UserOrders::new(plan.stream("users")),
+            users: UserChanges::new(plan.stream("users")),
         }
     }
 
@@ -118,10 +118,10 @@ impl World {
     pub(crate) fn schedule_members(&mut self) {
         self.schedule_build();
         self.schedule_joins();
-        self.schedule_orders();
+        self.schedule_operations();
         self.schedule_splits();
         self.accept_plan();
-        self.order_users();
+        self.request_users();
     }
 
     pub(crate) fn member_event(&mut self, event: MemberEvent) {
@@ -131,10 +131,10 @@ impl World {
             MemberEvent::Join { joiner } => self.ask_to_join(joiner),
             MemberEvent::Welcome(welcome) => self.join(*welcome),
             MemberEvent::Accept => self.accept_plan(),
-            MemberEvent::Users => self.order_users(),
+            MemberEvent::Users => self.request_users(),
             MemberEvent::StoreUsers { node, start, users } => self.store_users(node, start, users),
-            MemberEvent::Split => self.order_split(),
-            MemberEvent::Order(event) => self.order_event(event),
+            MemberEvent::Split => self.request_split(),
+            MemberEvent::Operator(event) => self.operator_event(event),
         }
     }
 

@@ -1,6 +1,6 @@
-//! Shards that are split, by order of the operator, at random moments of the phase with faults.
+//! Shards that are split, at the operator's request, at random moments of the phase with faults.
 //!
-//! Each order is given again until the cluster takes it. One of unknown outcome may have been carried out, and is given no
+//! Each operation is sent again until the cluster takes it. One of unknown outcome may have been carried out, and is sent no
 //! more.
 
 use kv_core::{
@@ -9,10 +9,10 @@ use kv_core::{
     types::{META_SHARD, ShardId},
 };
 
-use super::{MemberEvent, World, orders::Order};
+use super::{MemberEvent, World, operator::AdminOperation};
 use crate::invariants::shards::splits_bounded;
 
-/// An order that was not taken is given again after so many microseconds.
+/// An operation that was not taken is sent again after so many microseconds.
 const AGAIN_MICROS: u64 = 500_000;
 /// The operator looks so often whether the cluster waits for acceptance, in microseconds.
 const ACCEPT_MICROS: u64 = 4_000_000;
@@ -27,7 +27,7 @@ impl World {
     }
 
     /// Has some shard split.
-    pub(super) fn order_split(&mut self) {
+    pub(super) fn request_split(&mut self) {
         if self.quiet {
             return;
         }
@@ -39,8 +39,8 @@ impl World {
         }
         let (row, node) = (rows[rng.usize(..rows.len())], rng.usize(..self.machines.len()));
         let command = ClusterCommand::Split { shard: row.shard, epoch: row.epoch };
-        self.trace.mark(self.now, None, || format!("order: {command:?}"));
-        self.push_order(0, node, Order::new(command));
+        self.trace.mark(self.now, None, || format!("operation: {command:?}"));
+        self.push_operation(0, node, AdminOperation::new(command));
     }
 
     /// Looks now and then whether the cluster waits for a person's acceptance, and gives it.
@@ -53,12 +53,12 @@ impl World {
         if members.awaits_acceptance
             && let Some(leader) = self.leader_of(META_SHARD)
         {
-            self.push_order(0, leader, Order::new(ClusterCommand::Accept));
+            self.push_operation(0, leader, AdminOperation::new(ClusterCommand::Accept));
         }
         self.push_member_event(ACCEPT_MICROS, MemberEvent::Accept);
     }
 
-    /// Judges that each split was ordered, or was due by the number of nodes or by the size of its shard.
+    /// Judges that each split was requested, or was due by the number of nodes or by the size of its shard.
     pub(super) fn judge_splits(&mut self) {
         let plan = &self.plan;
         let wanted = if plan.members.joins > 0 { plan.machines() * plan.settings.shards_per_node as u64 } else { 0 };
@@ -68,7 +68,7 @@ impl World {
         }
     }
 
-    /// An order to split a shard was not taken.
+    /// An operation to split a shard was not taken.
     pub(super) fn split_refused(&mut self) {
         self.push_member_event(AGAIN_MICROS, MemberEvent::Split);
     }

@@ -15,7 +15,7 @@ use kv_core::{
     users::{Act, LedgerCommand, Proof, Rights, TokenHash, User, UserChange, Users, load_users, store_users},
 };
 
-use super::{MemberEvent, World, orders::Order};
+use super::{MemberEvent, World, operator::AdminOperation};
 use crate::{
     invariants::requests::rights::{NAME, RightsHold},
     simulator::{
@@ -29,10 +29,10 @@ const FULL_MICROS: u64 = 1_000_000;
 
 /// The operator's knowledge, and the judge.
 #[derive(Debug)]
-pub(crate) struct UserOrders {
+pub(crate) struct UserChanges {
     rng: Rng,
     is_on: bool,
-    /// The number of the last user that was ordered. Each name is used once.
+    /// The number of the last user that was requested. Each name is used once.
     last: u64,
     added: Vec<String>,
     /// Users whose revocation was acknowledged.
@@ -40,7 +40,7 @@ pub(crate) struct UserOrders {
     pub(crate) judge: RightsHold,
 }
 
-impl UserOrders {
+impl UserChanges {
     pub(super) fn new(rng: Rng) -> Self {
         Self { rng, is_on: false, last: 0, added: Vec::new(), revoked: BTreeSet::new(), judge: RightsHold::default() }
     }
@@ -60,7 +60,7 @@ impl UserOrders {
         let change = match self.added.pop_if(|_| kind < 2 && self.is_on) {
             Some(name) => UserChange::Revoke(name),
             None if self.is_on => UserChange::Add(user(&format!("u{}", self.last))),
-            // The answer to an earlier order may have been lost.
+            // The answer to an earlier operation may have been lost.
             None if kind < 2 => UserChange::Rescue(user("admin")),
             None => UserChange::Enable(user("admin"), Vec::new()),
         };
@@ -78,28 +78,30 @@ impl Machine {
 }
 
 impl World {
-    /// Gives an order, and schedules the next one.
-    pub(super) fn order_users(&mut self) {
+    /// Sends an operation, and schedules the next one.
+    pub(super) fn request_users(&mut self) {
         if self.quiet || self.plan.members.users == 0.0 {
             return;
         }
-        let orders = &mut self.membership.users;
-        let (node, command) = (orders.rng.usize(..self.machines.len()), orders.draw());
-        if let Some((after, ())) = chance::next_of(&mut orders.rng, &[((), self.plan.members.users)]) {
+        let operations = &mut self.membership.users;
+        let (node, command) = (operations.rng.usize(..self.machines.len()), operations.draw());
+        if let Some((after, ())) = chance::next_of(&mut operations.rng, &[((), self.plan.members.users)]) {
             self.push_member_event(after, MemberEvent::Users);
         }
-        self.push_order(0, node, Order::new(ClusterCommand::Ledger(Box::new(command))));
+        self.push_operation(0, node, AdminOperation::new(ClusterCommand::Ledger(Box::new(command))));
     }
 
-    /// The cluster has carried out an order.
+    /// The cluster has carried out an operation.
     pub(super) fn users_changed(&mut self, command: &LedgerCommand) {
         let LedgerCommand::Record(Proof::Certificate(by), _, Some(change)) = command else { return };
-        let orders = &mut self.membership.users;
+        let operations = &mut self.membership.users;
         match change {
-            _ if orders.revoked.contains(by) => self.fail(NAME, format!("{by} was revoked, and could still {change}")),
-            UserChange::Add(user) => orders.added.push(user.name.clone()),
-            UserChange::Revoke(name) => drop(orders.revoked.insert(name.clone())),
-            _ => orders.is_on = true,
+            _ if operations.revoked.contains(by) => {
+                self.fail(NAME, format!("{by} was revoked, and could still {change}"))
+            }
+            UserChange::Add(user) => operations.added.push(user.name.clone()),
+            UserChange::Revoke(name) => drop(operations.revoked.insert(name.clone())),
+            _ => operations.is_on = true,
         }
     }
 

@@ -87,7 +87,7 @@ pub(super) async fn drain(world: &World, random: &mut fastrand::Rng) -> Result<b
     let (from, before) = (world.recorder.micros(), held(&layout));
     let drained = async {
         let aim = format!("node {id} is drained");
-        while !change.order(id, v1::Standing::Draining).await {
+        while !change.request(id, v1::Standing::Draining).await {
             change.look(&aim).await?;
         }
         let until = Instant::now() + Duration::from_millis(random.u64(DRAINED_MS));
@@ -95,7 +95,7 @@ pub(super) async fn drain(world: &World, random: &mut fastrand::Rng) -> Result<b
         while after.0 > 0 && Instant::now() < until && !world.stops.get() {
             after = held(&change.look(&aim).await?);
         }
-        while !change.order(id, v1::Standing::Active).await {
+        while !change.request(id, v1::Standing::Active).await {
             change.look(&format!("node {id} takes replicas again")).await?;
         }
         let has_lost = after.0 < before.0 || after.1 < before.1;
@@ -117,7 +117,7 @@ async fn dispensable<'a>(world: &'a World, random: &mut fastrand::Rng) -> Option
     Some((taken, change, layout))
 }
 
-/// Orders the removal of a node. It is killed before, or else has to end by itself. Returns its id and its fate.
+/// Requests the removal of a node. It is killed before, or else has to end by itself. Returns its id and its fate.
 async fn dismiss(
     world: &World,
     change: &mut Change<'_>,
@@ -146,11 +146,11 @@ fn is_staying(layout: &Layout, id: NodeId) -> bool {
     layout.node(id).is_some_and(|node| node.standing != Standing::Leaving)
 }
 
-/// Looks at the cluster, and orders a node to leave unless it does.
+/// Looks at the cluster, and asks a node to leave unless it does.
 async fn look_leaving(change: &mut Change<'_>, id: NodeId, aim: &str) -> Result<Layout, String> {
     let layout = change.look(aim).await?;
     if is_staying(&layout, id) {
-        change.order(id, v1::Standing::Leaving).await;
+        change.request(id, v1::Standing::Leaving).await;
     }
     Ok(layout)
 }

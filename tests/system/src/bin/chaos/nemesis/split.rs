@@ -31,7 +31,7 @@ pub(super) async fn split(world: &World, random: &mut fastrand::Rng) -> Result<b
             }
             // The cluster rightly refuses while replicas of the shard are moved.
             if let Err(error) = world.client.admin().split(shard).await {
-                aim = format!("shard {shard} is split (an order was not taken: {error})");
+                aim = format!("shard {shard} is split (an operation was not taken: {error})");
             }
         }
     };

@@ -1,4 +1,4 @@
-//! Gives orders to the cluster and follows them, for the nemeses that change members and shards.
+//! Sends operations to the cluster and follows them, for the nemeses that change members and shards.
 //!
 //! Other faults may delay a change for as long as they go on. It has failed once no fault was made for [`CALM_WAIT`],
 //! which is so at the end of a run at the latest.
@@ -25,16 +25,16 @@ use super::World;
 const CALM_WAIT: Duration = Duration::from_secs(90);
 /// Pause between two looks.
 const LOOK_PAUSE: Duration = Duration::from_millis(200);
-/// Longest wait for an answer to an order.
-const ORDER_WAIT: Duration = Duration::from_secs(2);
+/// Longest wait for an answer to an operation.
+const OPERATION_WAIT: Duration = Duration::from_secs(2);
 
 /// The changes that are under way.
 #[derive(Default)]
 pub(crate) struct Changes {
     /// Held while a node leaves. Shards may have two replicas meanwhile, and would not bear the loss of a disk.
     pub(crate) leaving: Mutex<()>,
-    /// Nodes whose standing a nemesis is changing. No other nemesis gives orders about them.
-    ordered: RefCell<BTreeSet<usize>>,
+    /// Nodes whose standing a nemesis is changing. No other nemesis sends operations about them.
+    requested: RefCell<BTreeSet<usize>>,
 }
 
 /// A change that is followed.
@@ -46,9 +46,9 @@ pub(crate) struct Change<'a> {
     calm: (u64, Instant),
     /// The time that it may take without a further fault.
     wait: Duration,
-    /// The number of orders so far. Each goes to another node than the one before.
-    orders: usize,
-    /// The reason why the last order was not taken.
+    /// The number of operations so far. Each goes to another node than the one before.
+    operations: usize,
+    /// The reason why the last operation was not taken.
     refused: Option<String>,
 }
 
@@ -95,7 +95,7 @@ pub(crate) async fn settle(world: &World) -> Result<(), String> {
 impl<'a> Change<'a> {
     /// A change that reserves no node.
     pub(crate) fn new(world: &'a World) -> Self {
-        Self { world, node: None, calm: (0, Instant::now()), wait: CALM_WAIT, orders: 0, refused: None }
+        Self { world, node: None, calm: (0, Instant::now()), wait: CALM_WAIT, operations: 0, refused: None }
     }
 
     /// Allows time for a pause that the cluster makes on purpose.
@@ -107,7 +107,7 @@ impl<'a> Change<'a> {
     /// A change of a node; `None` if another one is under way.
     pub(crate) fn of(world: &'a World, node: usize) -> Option<Self> {
         let mut change = Self::new(world);
-        change.node = Some(world.changes.ordered.borrow_mut().insert(node).then_some(node)?);
+        change.node = Some(world.changes.requested.borrow_mut().insert(node).then_some(node)?);
         Some(change)
     }
 
@@ -127,21 +127,21 @@ impl<'a> Change<'a> {
             let seen: Vec<_> = nodes.chain(layout.sentences()).chain(self.refused.take()).collect();
             return Err(format!("waited {:?} without a fault until {aim}: {}", self.wait, seen.join("; ")));
         }
-        // An order to drain that lay at a stopped node can take effect after it was cancelled.
+        // An operation to drain that lay at a stopped node can take effect after it was cancelled.
         for node in layout.nodes.iter().filter(|node| node.standing == Standing::Draining) {
             let number = self.world.cluster.borrow().node_of(node.node.0);
-            if number.is_some_and(|number| !self.world.changes.ordered.borrow().contains(&number)) {
-                self.order(node.node, v1::Standing::Active).await;
+            if number.is_some_and(|number| !self.world.changes.requested.borrow().contains(&number)) {
+                self.request(node.node, v1::Standing::Active).await;
             }
         }
         Ok(layout)
     }
 
-    /// Orders another standing of a node, once. Returns whether the cluster has recorded it.
-    pub(crate) async fn order(&mut self, node: NodeId, standing: v1::Standing) -> bool {
+    /// Requests another standing of a node, once. Returns whether the cluster has recorded it.
+    pub(crate) async fn request(&mut self, node: NodeId, standing: v1::Standing) -> bool {
         let nodes = self.world.nodes();
-        self.orders += 1;
-        let address = self.world.cluster.borrow().client_address(nodes[self.orders % nodes.len()]);
+        self.operations += 1;
+        let address = self.world.cluster.borrow().client_address(nodes[self.operations % nodes.len()]);
         let request = ChangeNodeRequest { node: node.0, standing: standing.into(), forwarded: false };
         let asked = async {
             let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"));
@@ -149,8 +149,8 @@ impl<'a> Change<'a> {
             let channel = endpoint.connect().await.map_err(|error| error.to_string())?;
             ClusterClient::new(channel).change_node(request).await.map_err(|status| status.message().to_owned())
         };
-        let answer = timeout(ORDER_WAIT, asked).await.unwrap_or_else(|_| Err("no answer".to_owned()));
-        self.refused = answer.err().map(|why| format!("the last order was not taken: {why}"));
+        let answer = timeout(OPERATION_WAIT, asked).await.unwrap_or_else(|_| Err("no answer".to_owned()));
+        self.refused = answer.err().map(|why| format!("the last operation was not taken: {why}"));
         self.refused.is_none()
     }
 }
@@ -158,7 +158,7 @@ impl<'a> Change<'a> {
 impl Drop for Change<'_> {
     fn drop(&mut self) {
         if let Some(node) = self.node {
-            self.world.changes.ordered.borrow_mut().remove(&node);
+            self.world.changes.requested.borrow_mut().remove(&node);
         }
     }
 }

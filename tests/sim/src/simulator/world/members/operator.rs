@@ -1,15 +1,15 @@
-//! An operator who orders other replicas for shards, and drains and removes nodes or takes them back.
+//! An operator who asks for other replicas for shards, and drains and removes nodes or takes them back.
 //!
 //! The cluster plans replicas by itself too, for nodes that join, drain or leave, and for shards that have too few. The
 //! operator comes in its way.
 //!
-//! An order goes to any node, which passes it on once to the leader of the meta shard. Half of the plans move replicas away
+//! An operation goes to any node, which passes it on once to the leader of the meta shard. Half of the plans move replicas away
 //! from nodes that are to have none, or replace a plan that is under way: by another one, or by what the shard had before.
 //! All others are drawn: any number of replicas on any nodes, the meta shard's included.
 //!
-//! The atlas bounds the orders: a majority of the new voters is whole.
+//! The atlas bounds the operations: a majority of the new voters is whole.
 //!
-//! *Never produced*: an order for nodes that are down for good.
+//! *Never produced*: an operation for nodes that are down for good.
 
 use std::collections::BTreeSet;
 
@@ -26,21 +26,21 @@ use kv_core::{
 use super::{MemberEvent, World};
 use crate::simulator::world::{chance, cluster::network::Fate};
 
-/// The most replicas that the operator orders for a shard.
+/// The most replicas that the operator requests for a shard.
 const REPLICAS_MAX: usize = 5;
 /// The operator leaves at least so many nodes active, if there are as many.
 const ACTIVE_MIN: usize = 3;
 
-/// An order to the cluster.
+/// An operation to the cluster.
 #[derive(Clone, Debug)]
-pub(crate) struct Order {
+pub(crate) struct AdminOperation {
     command: ClusterCommand,
     /// The machine that asks to join by it.
     joiner: Option<usize>,
     is_passed_on: bool,
 }
 
-/// The kinds of order that are drawn.
+/// The kinds of operation that are drawn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// Other replicas for a shard.
@@ -49,16 +49,16 @@ pub(crate) enum Kind {
     Standing,
 }
 
-/// An event about orders.
+/// An event about operations.
 #[derive(Debug)]
-pub(crate) enum OrderEvent {
-    /// The operator gives an order.
+pub(crate) enum OperatorEvent {
+    /// The operator sends an operation.
     Drawn(Kind),
-    /// An order arrives at a node.
-    Arrives { node: usize, order: Box<Order> },
+    /// An operation arrives at a node.
+    Arrives { node: usize, operation: Box<AdminOperation> },
 }
 
-impl Order {
+impl AdminOperation {
     pub(super) fn new(command: ClusterCommand) -> Self {
         Self { command, joiner: None, is_passed_on: false }
     }
@@ -67,7 +67,7 @@ impl Order {
         Self { joiner: Some(joiner), ..self }
     }
 
-    /// The nodes that are to have the shard's replicas, if it is an order for replicas.
+    /// The nodes that are to have the shard's replicas, if it is an operation for replicas.
     pub(super) fn voters(&self) -> Option<(ShardId, BTreeSet<usize>)> {
         match &self.command {
             ClusterCommand::Plan { shard, nodes, .. } => Some((*shard, places(nodes))),
@@ -81,33 +81,33 @@ fn places(nodes: &[NodeId]) -> BTreeSet<usize> {
 }
 
 impl World {
-    /// Schedules the operator's next order, if the plan has any.
-    pub(super) fn schedule_orders(&mut self) {
+    /// Schedules the operator's next operation, if the plan has any.
+    pub(super) fn schedule_operations(&mut self) {
         let members = &self.plan.members;
         let kinds = [(Kind::Replicas, members.moves), (Kind::Standing, members.stands)];
         let kinds: Vec<_> = kinds.into_iter().filter(|(_, often)| *often > 0.0).collect();
-        if let Some((after, kind)) = chance::next_of(&mut self.membership.orders_rng, &kinds) {
-            self.push_member_event(after, MemberEvent::Order(OrderEvent::Drawn(kind)));
+        if let Some((after, kind)) = chance::next_of(&mut self.membership.operations_rng, &kinds) {
+            self.push_member_event(after, MemberEvent::Operator(OperatorEvent::Drawn(kind)));
         }
     }
 
-    pub(super) fn order_event(&mut self, event: OrderEvent) {
+    pub(super) fn operator_event(&mut self, event: OperatorEvent) {
         match event {
-            OrderEvent::Arrives { node, order } => self.ask_cluster(node, *order),
-            OrderEvent::Drawn(_) if self.quiet => {}
-            OrderEvent::Drawn(kind) => {
-                self.counts.orders_drawn += 1;
-                // A generator of its own for each order, so that the next one is the same whatever becomes of this one.
-                let rng = Rng::with_seed(self.membership.orders_rng.u64(..));
-                if self.plan.members.kept.keeps(self.counts.orders_drawn) {
-                    self.give_order(kind, rng);
+            OperatorEvent::Arrives { node, operation } => self.ask_cluster(node, *operation),
+            OperatorEvent::Drawn(_) if self.quiet => {}
+            OperatorEvent::Drawn(kind) => {
+                self.counts.operations_drawn += 1;
+                // A generator of its own for each operation, so that the next one is the same whatever becomes of this one.
+                let rng = Rng::with_seed(self.membership.operations_rng.u64(..));
+                if self.plan.members.kept.keeps(self.counts.operations_drawn) {
+                    self.give_operation(kind, rng);
                 }
-                self.schedule_orders();
+                self.schedule_operations();
             }
         }
     }
 
-    fn give_order(&mut self, kind: Kind, mut rng: Rng) {
+    fn give_operation(&mut self, kind: Kind, mut rng: Rng) {
         if self.membership.map.members.level < Level::MEMBERS {
             return;
         }
@@ -117,9 +117,9 @@ impl World {
             Kind::Standing => self.draw_standing(&mut rng),
         };
         if let Some(command) = command {
-            let number = self.counts.orders_drawn;
-            self.trace.mark(self.now, None, || format!("order {number}: {command:?}"));
-            self.push_order(0, node, Order::new(command));
+            let number = self.counts.operations_drawn;
+            self.trace.mark(self.now, None, || format!("operation {number}: {command:?}"));
+            self.push_operation(0, node, AdminOperation::new(command));
         }
     }
 
@@ -187,64 +187,74 @@ impl World {
         Some(ClusterCommand::Stand { node, standing })
     }
 
-    pub(super) fn push_order(&mut self, after: u64, node: usize, order: Order) {
-        self.push_member_event(after, MemberEvent::Order(OrderEvent::Arrives { node, order: Box::new(order) }));
+    pub(super) fn push_operation(&mut self, after: u64, node: usize, operation: AdminOperation) {
+        self.push_member_event(
+            after,
+            MemberEvent::Operator(OperatorEvent::Arrives { node, operation: Box::new(operation) }),
+        );
     }
 
-    /// Asks a node to carry an order out. A node of release 0.1.0 knows no such request.
-    fn ask_cluster(&mut self, node: usize, order: Order) {
+    /// Asks a node to carry an operation out. A node of release 0.1.0 knows no such request.
+    fn ask_cluster(&mut self, node: usize, operation: AdminOperation) {
         // The request of a machine that has ended is gone with its connection.
-        if order.joiner.is_some_and(|joiner| self.membership.joiners[joiner].was_removed) {
+        if operation.joiner.is_some_and(|joiner| self.membership.joiners[joiner].was_removed) {
             return;
         }
         let is_up = self.machines[node].process.is_some() && self.machines[node].build >= Level::MEMBERS;
-        if !is_up && matches!(order.command, ClusterCommand::Split { .. }) {
+        if !is_up && matches!(operation.command, ClusterCommand::Split { .. }) {
             return self.split_refused();
         }
         if is_up {
-            let command = Box::new(order.command.clone());
+            let command = Box::new(operation.command.clone());
             let request = self.next_own_request();
             // Before the node is asked: it may answer at once.
-            self.membership.orders.insert(request, order);
+            self.membership.operations.insert(request, operation);
             self.ask_as(request, node, META_SHARD, Operation::ChangeCluster(command));
         }
     }
 
     /// Takes the answer to a request of the simulator's own.
-    pub(crate) fn order_answered(&mut self, node: usize, request: RequestId, result: Result<Answer, Error>) {
-        let Some(order) = self.membership.orders.remove(&request) else { return };
-        self.trace.tell(self.now, || format!("n{} answers the order {:?}: {result:?}", node + 1, order.command));
+    pub(crate) fn operation_answered(&mut self, node: usize, request: RequestId, result: Result<Answer, Error>) {
+        let Some(operation) = self.membership.operations.remove(&request) else { return };
+        self.trace
+            .tell(self.now, || format!("n{} answers the operation {:?}: {result:?}", node + 1, operation.command));
         match result {
-            Ok(Answer::ClusterChanged(outcome)) => self.order_done(node, &order, outcome),
-            Ok(other) => self.fail("each request is answered once", format!("an order was answered with {other:?}")),
+            Ok(Answer::ClusterChanged(outcome)) => self.operation_done(node, &operation, outcome),
+            Ok(other) => {
+                self.fail("each request is answered once", format!("an operation was answered with {other:?}"))
+            }
             Err(error) => {
                 let leader = error.leader().map(|leader| leader.0 as usize - 1).filter(|leader| *leader != node);
                 // As a server does: a refusal of the second attempt would hide that the first may have split the shard.
                 let may_be_split =
-                    matches!(order.command, ClusterCommand::Split { .. }) && error.outcome() == Outcome::Unknown;
-                if let Some(leader) = leader.filter(|_| !order.is_passed_on && !may_be_split)
+                    matches!(operation.command, ClusterCommand::Split { .. }) && error.outcome() == Outcome::Unknown;
+                if let Some(leader) = leader.filter(|_| !operation.is_passed_on && !may_be_split)
                     && let Fate::Arrives(at, _) = self.network.send(self.now, node, leader, 0)
                 {
-                    return self.push_order(at - self.now, leader, Order { is_passed_on: true, ..order });
+                    return self.push_operation(
+                        at - self.now,
+                        leader,
+                        AdminOperation { is_passed_on: true, ..operation },
+                    );
                 }
-                if let Some(joiner) = order.joiner {
+                if let Some(joiner) = operation.joiner {
                     return self.join_refused(joiner, &error);
                 }
-                if matches!(order.command, ClusterCommand::Split { .. }) && error.outcome() == Outcome::NotApplied {
+                if matches!(operation.command, ClusterCommand::Split { .. }) && error.outcome() == Outcome::NotApplied {
                     return self.split_refused();
                 }
                 if error.outcome() == Outcome::Unknown {
                     // It may still be carried out, and counts for the atlas.
-                    self.membership.orders.insert(request, order);
+                    self.membership.operations.insert(request, operation);
                 }
             }
         }
     }
 
-    fn order_done(&mut self, node: usize, order: &Order, outcome: ClusterOutcome) {
-        match (&order.command, outcome) {
+    fn operation_done(&mut self, node: usize, operation: &AdminOperation, outcome: ClusterOutcome) {
+        match (&operation.command, outcome) {
             (_, ClusterOutcome::Joined(id)) => {
-                let joiner = order.joiner.expect("only a machine that joins gets an id");
+                let joiner = operation.joiner.expect("only a machine that joins gets an id");
                 self.welcome(node, joiner, id);
             }
             (ClusterCommand::Ledger(command), _) => self.users_changed(command),
@@ -259,7 +269,7 @@ impl World {
 
     /// In the quiet phase: has nodes removed that are down for good, as a person would. The cluster then makes their replicas
     /// anew elsewhere.
-    pub(crate) fn give_last_orders(&mut self) {
+    pub(crate) fn give_last_operations(&mut self) {
         let Some(leader) = self.leader_of(META_SHARD) else { return };
         let is_down = |node: &NodeId| self.machines[node.0 as usize - 1].refused.is_some();
         let map = &self.membership.map;
@@ -268,7 +278,7 @@ impl World {
             map.nodes.iter().map(|node| node.node).filter(|node| is_down(node) && stays(node)).collect();
         for node in down {
             let command = ClusterCommand::Stand { node, standing: Standing::Leaving };
-            self.push_order(0, leader, Order::new(command));
+            self.push_operation(0, leader, AdminOperation::new(command));
         }
     }
 }
