@@ -53,16 +53,16 @@ instructions *args:
 # What three nodes cost while nobody asks, with so many shards each: `just idle 30 12 100 1000` measures 30 s of each.
 idle secs *shards:
     cargo build --profile dist -p kv-server -p kv-client
-    .ci/idle {{secs}} {{shards}}
+    tests/bench/scripts/idle {{secs}} {{shards}}
 
 # The time that a join, a removal and a split take with 1 GiB, and their cost to clients: `just members`, or `MIB=64 just members join repair`.
 members *parts:
     cargo build --profile dist -p kv-server -p kv-client
-    .ci/members {{parts}}
+    tests/bench/scripts/members {{parts}}
 
 # Where the CPU of three nodes goes under a load, by stage and as a flame graph: `just flame put 64`, `just flame async 64`, `just flame get 256 gets.svg`.
 flame mix out *svg:
-    .ci/flame {{mix}} {{out}} {{svg}}
+    tests/bench/scripts/flame {{mix}} {{out}} {{svg}}
 
 # Time of what each operation passes (codec, log, apply, ring) and of the checker, beside the last run's: `just micro apply` for one group.
 micro *args:

@@ -1,6 +1,6 @@
 """Measures the cost of TLS and users, and what a storm of handshakes or another user's flood does to a client.
 
-    python3 tests/python/security_cost.py target/release
+    python3 tests/bench/scripts/security_cost.py target/release
 
 It starts two clusters of three nodes on ports 18101 to 19203 of this machine, one of them with TLS and users.
 """

@@ -1,5 +1,5 @@
 # Folded stacks of the servers (thread;outermost;...;innermost WEIGHT) to a table: where the CPU of an operation goes, by stage.
-#   awk -v micros=25.5 -f .ci/stages.awk stacks        micros: CPU of all servers an operation
+#   awk -v micros=25.5 -f tests/bench/scripts/stages.awk stacks        micros: CPU of all servers an operation
 # Other threads than the loop, and the kernel, are told by what is anywhere in the stack; the rest belongs to the innermost frame that a
 # stage knows. Frames below malloc and memmove are missing.
 
