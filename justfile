@@ -40,8 +40,8 @@ sim-long:
 sim-century:
     cargo run --profile dist -p kv-sim --bin sim -- --campaign tests/records/simulated.txt --days 36525 --jobs 2 --brief
 
-# The same load on kv, etcd and Redis (Debian packages etcd-server and redis-server), in turn: an hour for all workloads.
-# `just peers --bounds` measures scans, watches, transactions and expiry beside etcd instead, and `--loops 1,2` one node by its loops.
+# The same load on kv, etcd and Redis (Debian packages etcd-server and redis-server), alternating: an hour for all workloads.
+# `just peers --bounds` measures scans, watches, transactions, expiry and failover beside etcd instead, and `--loops 1,2` one node by its loops.
 peers *args:
     cargo build --profile dist -p kv-server
     cargo run --profile dist -p kv-bench --features peers --bin peers -- {{args}}
@@ -59,6 +59,16 @@ idle secs *shards:
 members *parts:
     cargo build --profile dist -p kv-server -p kv-client
     tests/bench/scripts/members {{parts}}
+
+# Puts of new keys, and then memory, disk and the time to start: `just growth 1000000 5000000`.
+growth *counts:
+    cargo build --profile dist -p kv-server -p kv-client
+    tests/bench/scripts/growth {{counts}}
+
+# The cost of TLS and users, and the latency beside a burst of handshakes or another user's flood.
+security:
+    cargo build --profile dist -p kv-server -p kv-client
+    tests/bench/scripts/security
 
 # Where the CPU of three nodes goes under a load, by stage and as a flame graph: `just flame put 64`, `just flame async 64`, `just flame get 256 gets.svg`.
 flame mix out *svg:

@@ -6,9 +6,9 @@
 function stage(thread, stack) {
     if (thread ~ /^log-next/) return "the next segment's zeros"
     if (thread ~ /^log-/) {
-        if (stack ~ /RealLog as kv_core::disk::LogDisk>::create/) return "the next segment's zeros"
+        if (stack ~ /RealLog as kv_core::storage::disk::LogDisk>::create/) return "the next segment's zeros"
         if (stack ~ /fdatasync|ext4_sync_file/) return "log thread: sync"
-        if (stack ~ /pwrite|kv_core::log|crc32|kv_core::codec/) return "log thread: encoding, CRC, write"
+        if (stack ~ /pwrite|kv_core::storage::log|crc32|kv_core::model::codec/) return "log thread: encoding, CRC, write"
         return "log thread: waking, waiting"
     }
     if (thread !~ /^loop-/) return "checkpoints: files and key index"
@@ -24,7 +24,7 @@ function innermost(stack,    frames, count, at, frame) {
     for (at = count; at > 0; at--) {
         frame = frames[at]
         if (frame ~ /malloc|^_*c?free|^_int_free|realloc|mprotect|memmove|memcpy|memset|madvise/) return "malloc, memmove, and what has no stack"
-        if (frame ~ /kv_core::state|kv_core::checkpoint|kv_core::command/) return "turn: applying, or reading"
+        if (frame ~ /kv_core::state|kv_core::checkpoint|kv_core::model::command/) return "turn: applying, or reading"
         if (frame ~ /^<?kv_core::/) return "turn: admission, proposals, Readies, batching"
         if (frame ~ /^<?kv_(server|client)::/) return "loop: requests, answers, conversions, inbox"
         if (frame ~ /raft::|raft_proto/) return "turn: raft 0.7 itself"
