@@ -40,6 +40,10 @@ sim-long:
 sim-century:
     cargo run --profile dist -p kv-sim --bin sim -- --campaign tests/records/simulated.txt --days 36525 --jobs 2 --brief
 
+# Measures kv beside etcd and Redis for about ten minutes, and rewrites docs/benchmarks.md. `--render` only rewrites.
+benchmarks *args:
+    tests/bench/scripts/benchmarks {{args}}
+
 # The same load on kv, etcd and Redis (Debian packages etcd-server and redis-server), alternating: an hour for all workloads.
 # `just peers --bounds` measures scans, watches, transactions, expiry and failover beside etcd instead, and `--loops 1,2` one node by its loops.
 peers *args:

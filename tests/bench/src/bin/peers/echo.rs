@@ -21,8 +21,8 @@ use kv_core::{
 };
 use kv_proto::v1::{
     self,
-    batch_request_message::Message as Asked,
-    batch_response_message::Message as Said,
+    batch_request_message::Message as Incoming,
+    batch_response_message::Message as Outgoing,
     cluster_server::{Cluster, ClusterServer},
     kv_server::{Kv, KvServer},
     op::Operation,
@@ -121,16 +121,16 @@ struct Echo {
 impl Echo {
     fn answer(&self, message: v1::BatchRequestMessage) -> Result<v1::BatchResponseMessage, Status> {
         let said = match message.message {
-            Some(Asked::Hello(_)) => Said::Welcome(v1::Welcome {
+            Some(Incoming::Hello(_)) => Outgoing::Welcome(v1::Welcome {
                 cluster: self.cluster.clone(),
                 node: self.node,
                 limits: Some(v1::Limits { outstanding_max: 1_024, message_bytes_max: 1024 * 1024 }),
                 map: Some(self.map.clone()),
             }),
-            Some(Asked::Batch(batch)) => {
+            Some(Incoming::Batch(batch)) => {
                 let mut value = self.value.lock().unwrap_or_else(PoisonError::into_inner);
                 let results = batch.ops.into_iter().map(|op| result_of(op, &mut value)).collect();
-                Said::Batch(v1::BatchResponse { results, map: None })
+                Outgoing::Batch(v1::BatchResponse { results, map: None })
             }
             None => return Err(Status::invalid_argument("an empty message")),
         };
@@ -315,13 +315,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_client_takes_it_for_a_cluster() {
-        let ports = crate::ports::free::<2>().unwrap();
+        let ports = kv_tests::harness::free_ports::<2>().unwrap();
         let addresses = ports.map(|port| format!("127.0.0.1:{port}")).to_vec();
         let served = |node| {
             let addresses = addresses.clone();
             async move { serve(node, &addresses).await }
         };
-        let asked = async {
+        let calls = async {
             let client = loop {
                 if let Ok(client) = Client::builder().endpoints(addresses.clone()).connect().await {
                     break client;
@@ -338,7 +338,7 @@ mod tests {
         tokio::select! {
             ended = served(1) => panic!("{ended:?}"),
             ended = served(2) => panic!("{ended:?}"),
-            () = asked => {}
+            () = calls => {}
         }
     }
 }

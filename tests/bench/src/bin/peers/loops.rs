@@ -16,6 +16,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use kv_bench::{
+    kind::Kind,
+    results::{CPU, PER_SECOND, Series, quantile},
+};
 use kv_core::ring;
 use kv_proto::{
     PROTOCOL,
@@ -27,8 +31,8 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Streaming, client::Grpc, transport::Endpoint};
 
 use crate::{
-    Args,
     measure::Usage,
+    options::Args,
     systems::{self, System},
 };
 
@@ -53,7 +57,7 @@ struct Prepared {
 
 /// A `BatchResponseMessage` without the contents of its results.
 #[derive(Message)]
-struct Said {
+struct Response {
     #[prost(message, optional, tag = "1")]
     welcome: Option<v1::Welcome>,
     #[prost(message, optional, tag = "2")]
@@ -73,22 +77,29 @@ struct Outcome {
 }
 
 /// One measured window.
-struct Turn {
+struct Run {
     per_second: f64,
     /// The cores that the node and the generator kept busy.
     cores: [f64; 2],
+}
+
+impl Run {
+    /// The node's CPU time for an operation.
+    fn cpu_micros(&self) -> f64 {
+        1e6 * self.cores[0] / self.per_second
+    }
 }
 
 /// Runs gets and puts on a node for each number of loops, in turn, and prints a table in Markdown.
 ///
 /// # Errors
 /// If a node does not start, or an operation fails.
-pub(crate) async fn run(args: &Args) -> Result<(), String> {
-    if args.repeat == 0 || args.secs == 0 || args.keys < BATCH_OPERATIONS as u64 {
-        return Err(format!("--repeat and --secs must be at least 1, and --keys {BATCH_OPERATIONS}"));
+pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
+    if args.keys < BATCH_OPERATIONS as u64 {
+        return Err(format!("--keys must be at least {BATCH_OPERATIONS}"));
     }
     let data = systems::data(args.data.clone())?;
-    let mut nodes = Vec::new();
+    let (mut nodes, mut series) = (Vec::new(), Vec::new());
     for (number, loops) in args.loops.iter().enumerate() {
         nodes.push(start(args, *loops, &data.path().join(number.to_string())).await?);
     }
@@ -97,25 +108,28 @@ pub(crate) async fn run(args: &Args) -> Result<(), String> {
     );
     println!("|---|---|---|---|---|---|---|");
     for (name, is_put) in [("get", false), ("put", true)] {
-        let mut turns: Vec<Vec<Turn>> = nodes.iter().map(|_| Vec::new()).collect();
+        let mut runs: Vec<Vec<Run>> = nodes.iter().map(|_| Vec::new()).collect();
         for _ in 0..args.repeat {
-            for ((node, map), turns) in nodes.iter().zip(&mut turns) {
-                turns.push(measure(node, messages(map, args.keys, is_put), args.secs).await?);
+            for ((node, map), runs) in nodes.iter().zip(&mut runs) {
+                runs.push(measure(node, messages(map, args.keys, is_put), args.secs).await?);
             }
         }
-        for (loops, own) in args.loops.iter().zip(&turns) {
-            let of = |figure: &dyn Fn(&Turn) -> f64| median(own.iter().map(figure));
+        for (loops, own) in args.loops.iter().zip(&runs) {
+            let of = |figure: &dyn Fn(&Run) -> f64| median(own.iter().map(figure));
             println!(
                 "| {name} | {loops} | {:.0} | {:.2} | {:.2} | {:.2} | {:.2} |",
-                of(&|turn| turn.per_second),
-                median(own.iter().zip(&turns[0]).map(|(own, first)| own.per_second / first.per_second)),
-                of(&|turn| 1e6 * turn.cores[0] / turn.per_second),
-                of(&|turn| turn.cores[0]),
-                of(&|turn| turn.cores[1]),
+                of(&|run| run.per_second),
+                median(own.iter().zip(&runs[0]).map(|(own, first)| own.per_second / first.per_second)),
+                of(&Run::cpu_micros),
+                of(&|run| run.cores[0]),
+                of(&|run| run.cores[1]),
             );
+            let workload = format!("{name}-loops-{loops}");
+            series.push(Series::new(&workload, Kind::Kv, PER_SECOND, own.iter().map(|run| run.per_second)));
+            series.push(Series::new(&workload, Kind::Kv, CPU, own.iter().map(Run::cpu_micros)));
         }
     }
-    Ok(())
+    Ok(series)
 }
 
 /// Starts a node and writes all keys.
@@ -150,7 +164,7 @@ fn messages(map: &v1::ShardMap, keys: u64, is_put: bool) -> Vec<Bytes> {
     all.chunks(BATCH_OPERATIONS).map(|ops| v1::BatchRequest { ops: ops.to_vec() }.encode_to_vec().into()).collect()
 }
 
-async fn measure(node: &System, messages: Vec<Bytes>, secs: u64) -> Result<Turn, String> {
+async fn measure(node: &System, messages: Vec<Bytes>, secs: u64) -> Result<Run, String> {
     let (messages, answered, mut load) = (Arc::new(messages), Arc::new(AtomicU64::new(0)), JoinSet::new());
     for number in 0..CONNECTIONS {
         let (requests, mut answers, _) = connect(&node.addresses[0]).await?;
@@ -183,11 +197,13 @@ async fn measure(node: &System, messages: Vec<Bytes>, secs: u64) -> Result<Turn,
     load.shutdown().await;
     let seconds = (ended - began).as_secs_f64();
     let cores = [0, 1].map(|of| used_now[of].since(&used[of]).cpu.as_secs_f64() / seconds);
-    Ok(Turn { per_second: (count_now - count) as f64 / seconds, cores })
+    Ok(Run { per_second: (count_now - count) as f64 / seconds, cores })
 }
 
 /// Opens a stream on a connection of its own. Returns both its directions, and the node's map.
-async fn connect(address: &str) -> Result<(mpsc::UnboundedSender<Prepared>, Streaming<Said>, v1::ShardMap), String> {
+async fn connect(
+    address: &str,
+) -> Result<(mpsc::UnboundedSender<Prepared>, Streaming<Response>, v1::ShardMap), String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
     let endpoint = endpoint.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
     let mut grpc = Grpc::new(endpoint.connect().await.map_err(|error| error.to_string())?);
@@ -197,10 +213,10 @@ async fn connect(address: &str) -> Result<(mpsc::UnboundedSender<Prepared>, Stre
     requests.send(Prepared { hello: Some(hello), batch: None }).map_err(|error| error.to_string())?;
     let path = tonic::codegen::http::uri::PathAndQuery::from_static("/kv.v1.Kv/Batch");
     let call = tonic::Request::new(UnboundedReceiverStream::new(sent));
-    let opened = grpc.streaming(call, path, tonic_prost::ProstCodec::<Prepared, Said>::default()).await;
+    let opened = grpc.streaming(call, path, tonic_prost::ProstCodec::<Prepared, Response>::default()).await;
     let mut answers = opened.map_err(|status| status.to_string())?.into_inner();
     let first = answers.message().await.map_err(|status| status.to_string())?;
-    let map = first.and_then(|said| said.welcome?.map).ok_or("the node's welcome has no map")?;
+    let map = first.and_then(|response| response.welcome?.map).ok_or("the node's welcome has no map")?;
     Ok((requests, answers, map))
 }
 
@@ -209,9 +225,9 @@ fn send(requests: &mpsc::UnboundedSender<Prepared>, batch: Bytes) -> Result<(), 
 }
 
 /// Waits for a message, and returns the number of its results.
-async fn receive(answers: &mut Streaming<Said>) -> Result<usize, String> {
-    let said = answers.message().await.map_err(|status| status.to_string())?.ok_or("the stream has ended")?;
-    let results = said.batch.unwrap_or_default().results;
+async fn receive(answers: &mut Streaming<Response>) -> Result<usize, String> {
+    let response = answers.message().await.map_err(|status| status.to_string())?.ok_or("the stream has ended")?;
+    let results = response.batch.unwrap_or_default().results;
     match results.iter().find_map(|result| result.error.as_ref()) {
         Some(error) => Err(format!("an operation has failed: {}", error.message)),
         None => Ok(results.len()),
@@ -219,7 +235,5 @@ async fn receive(answers: &mut Streaming<Said>) -> Result<usize, String> {
 }
 
 fn median(figures: impl Iterator<Item = f64>) -> f64 {
-    let mut figures: Vec<f64> = figures.collect();
-    figures.sort_by(f64::total_cmp);
-    figures[figures.len() / 2]
+    quantile(&figures.collect::<Vec<_>>(), 0.5).unwrap_or(0.0)
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use kv_proto::v1;
-use procfs::process::Process;
+use procfs::{CpuInfo, Current, Meminfo, process::Process};
 
 /// The resources that some processes have used since they started, together.
 #[derive(Clone, Copy, Debug, Default)]
@@ -96,10 +96,33 @@ fn read(process: u32) -> procfs::ProcResult<Usage> {
     })
 }
 
+/// The CPUs and the memory of this machine, and the file system of a directory, in words.
+///
+/// # Errors
+/// If `/proc` does not tell them.
+pub(crate) fn machine(directory: &Path) -> Result<String, String> {
+    let directory = directory.canonicalize().map_err(|error| format!("{}: {error}", directory.display()))?;
+    let read = || {
+        let (cpus, memory) = (CpuInfo::current()?, Meminfo::current()?.mem_total);
+        let is_virtual = cpus.flags(0).is_some_and(|flags| flags.contains(&"hypervisor"));
+        let mounts = procfs::mounts()?.into_iter().filter(|mount| directory.starts_with(&mount.fs_file));
+        let mount = mounts.max_by_key(|mount| mount.fs_file.len());
+        Ok::<_, procfs::ProcError>(format!(
+            "{} {}CPUs ({}), {:.0} GiB of memory, {}",
+            cpus.num_cores(),
+            if is_virtual { "virtual " } else { "" },
+            cpus.model_name(0).unwrap_or("unknown model"),
+            memory as f64 / f64::from(1 << 30),
+            mount.map_or("an unknown file system".to_owned(), |mount| mount.fs_vfstype),
+        ))
+    };
+    read().map_err(|error| format!("this machine can't be described: {error}"))
+}
+
 /// The disk alone: one thread repeatedly writes a block over zeros and syncs it.
 const SYNC_BLOCK_BYTES: usize = 8_192;
 const SYNC_FILE_BLOCKS: u64 = 1_024;
-const SYNC_SECS: u64 = 3;
+const SYNC_SECS: u64 = 1;
 
 /// The number of fdatasyncs a second and their duration, in words.
 ///

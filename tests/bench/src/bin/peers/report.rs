@@ -2,17 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use kv_bench::{
+    kind::Kind,
+    plots::{self, About, Row},
+    results::{FIGURES, Series, quantile},
+    workload::{self, Workload},
+};
 use kv_client::load::Window;
 use serde_json::{Value, json};
 
-use crate::{
-    measure::Usage,
-    page::{self, About, Row},
-    systems::Kind,
-    workload::{self, Workload},
-};
+use crate::measure::Usage;
 
-/// One turn of one system.
+/// One run of one system.
 #[derive(Debug)]
 pub(crate) struct Cell {
     pub(crate) window: Window,
@@ -25,16 +26,25 @@ impl Cell {
         record.puts.latency.value_at_quantile(quantile).max(record.gets.latency.value_at_quantile(quantile))
     }
 
-    fn cpu_micros(&self) -> f64 {
-        self.used.cpu.as_secs_f64() * 1e6 / self.window.operations().max(1) as f64
-    }
-
-    fn switches(&self) -> f64 {
-        self.used.voluntary_switches as f64 / self.window.operations().max(1) as f64
+    /// Its values, in the order of [`FIGURES`].
+    fn figures(&self) -> Figures {
+        let operations = self.window.operations().max(1) as f64;
+        let cpu_micros = self.used.cpu.as_secs_f64() * 1e6 / operations;
+        [
+            self.window.per_second(),
+            self.latency_micros(0.5) as f64 / 1e3,
+            self.latency_micros(0.99) as f64 / 1e3,
+            cpu_micros,
+            1e6 / cpu_micros.max(1e-9),
+            self.used.voluntary_switches as f64 / operations,
+            self.window.record.failures() as f64,
+        ]
     }
 }
 
-/// All turns.
+type Figures = [f64; FIGURES.len()];
+
+/// All runs.
 #[derive(Debug)]
 pub(crate) struct Report {
     systems: Vec<String>,
@@ -43,26 +53,13 @@ pub(crate) struct Report {
     pub(crate) disk: Option<String>,
 }
 
-/// The figures of a system: name, number of digits, and access.
-pub(crate) type Figure = (&'static str, usize, fn(&Cell) -> f64);
-
-pub(crate) const FIGURES: [Figure; 7] = [
-    ("PER SECOND", 0, |cell| cell.window.per_second()),
-    ("P50 ms", 3, |cell| cell.latency_micros(0.5) as f64 / 1e3),
-    ("P99 ms", 3, |cell| cell.latency_micros(0.99) as f64 / 1e3),
-    ("CPU us/op", 2, Cell::cpu_micros),
-    ("OPS/CPU-s", 0, |cell| 1e6 / cell.cpu_micros().max(1e-9)),
-    ("WAITS/op", 3, Cell::switches),
-    ("ERRORS", 0, |cell| cell.window.record.failures() as f64),
-];
-
 impl Report {
     /// A report on these systems.
     pub(crate) fn new(systems: Vec<String>) -> Self {
         Self { systems, cells: BTreeMap::new(), disk: None }
     }
 
-    /// Adds a finished turn.
+    /// Adds a finished run.
     pub(crate) fn add(&mut self, workload: &Workload, kind: Kind, cell: Cell) {
         self.cells.entry(workload.name).or_default().entry(kind).or_default().push(cell);
     }
@@ -79,11 +76,11 @@ impl Report {
             systems.and_then(|systems| systems.iter().find(|(kind, _)| matches!(kind, Kind::Kv | Kind::KvAsync)));
         for (kind, cells) in systems.into_iter().flatten() {
             text += &format!("{:24}", kind.name());
-            for (_, digits, figure) in FIGURES {
-                text += &format!("{:12.digits$}", median(cells, figure));
+            for ((_, digits), median) in FIGURES.into_iter().zip(medians(cells)) {
+                text += &format!("{median:12.digits$}");
             }
             if let Some((_, ours)) = ours.filter(|(us, _)| *us != kind) {
-                let ratio = |index: usize| median(ours, FIGURES[index].2) / median(cells, FIGURES[index].2).max(1e-9);
+                let ratio = |index: usize| medians(ours)[index] / medians(cells)[index].max(1e-9);
                 text += &format!("{:>29.2}{:10.2}{:6.2}", ratio(0), ratio(4), ratio(2));
             }
             text += "\n";
@@ -91,16 +88,29 @@ impl Report {
         text
     }
 
+    /// Each figure of each run.
+    pub(crate) fn series(&self) -> Vec<Series> {
+        let mut all = Vec::new();
+        for (workload, systems) in &self.cells {
+            for (kind, cells) in systems {
+                for (index, (name, _)) in FIGURES.iter().enumerate() {
+                    all.push(Series::new(workload, *kind, name, values(cells, index)));
+                }
+            }
+        }
+        all
+    }
+
     /// Plots as files of their own.
     pub(crate) fn plots(&self) -> Vec<(&'static str, String)> {
-        page::files(&self.all_rows())
+        plots::files(&self.all_rows())
     }
 
     /// A page of plots.
     pub(crate) fn html(&self, command: &str) -> String {
         let rows = self.all_rows();
         let disk = self.disk.as_deref().unwrap_or("not measured");
-        page::html(&rows, &About { systems: &self.systems, disk, cores: cores(), command })
+        plots::html(&rows, &About { systems: &self.systems, disk, cores: cores(), command })
     }
 
     fn all_rows(&self) -> Vec<Row> {
@@ -111,7 +121,7 @@ impl Report {
         self.cells.get(workload.name).into_iter().flatten().map(move |(kind, cells)| Row {
             workload,
             kind: *kind,
-            figures: FIGURES.map(|(_, _, figure)| median(cells, figure)),
+            figures: medians(cells),
             latencies: latencies(cells),
         })
     }
@@ -120,10 +130,8 @@ impl Report {
     pub(crate) fn json(&self, command: &str) -> String {
         let workloads = self.cells.iter().map(|(name, systems)| {
             let systems = systems.iter().map(|(kind, cells)| {
-                let turns: Vec<_> = cells.iter().map(turn_json).collect();
-                let medians =
-                    FIGURES.iter().map(|(name, _, figure)| ((*name).to_owned(), json!(median(cells, *figure))));
-                json!({ "system": kind.name(), "median": Value::Object(medians.collect()), "turns": turns })
+                let runs: Vec<_> = cells.iter().map(run_json).collect();
+                json!({ "system": kind.name(), "median": figures_json(medians(cells)), "runs": runs })
             });
             json!({ "workload": name, "systems": systems.collect::<Vec<_>>() })
         });
@@ -142,7 +150,7 @@ fn cores() -> usize {
     std::thread::available_parallelism().map_or(0, usize::from)
 }
 
-/// Ascending latencies in milliseconds of all turns together, each with the number of operations that took about as
+/// Ascending latencies in milliseconds of all runs together, each with the number of operations that took about as
 /// long.
 fn latencies(cells: &[Cell]) -> Vec<(f64, u64)> {
     let mut counts = BTreeMap::<u64, u64>::new();
@@ -154,19 +162,25 @@ fn latencies(cells: &[Cell]) -> Vec<(f64, u64)> {
     counts.into_iter().map(|(micros, count)| (micros as f64 / 1e3, count)).collect()
 }
 
-fn turn_json(cell: &Cell) -> Value {
-    let figures = FIGURES.iter().map(|(name, _, figure)| ((*name).to_owned(), json!(figure(cell))));
-    let mut turn = Value::Object(figures.collect());
-    turn["resident_bytes"] = json!(cell.used.resident_bytes);
-    turn["errors"] = json!(cell.window.record.errors);
-    turn
+fn run_json(cell: &Cell) -> Value {
+    let mut run = figures_json(cell.figures());
+    run["resident_bytes"] = json!(cell.used.resident_bytes);
+    run["errors"] = json!(cell.window.record.errors);
+    run
 }
 
-/// The median; of an even number, the lower of the two in the middle.
-fn median(cells: &[Cell], figure: fn(&Cell) -> f64) -> f64 {
-    let mut values: Vec<_> = cells.iter().map(figure).collect();
-    values.sort_by(f64::total_cmp);
-    values.get(values.len().saturating_sub(1) / 2).copied().unwrap_or(0.0)
+/// The median of each figure; of an even number of runs, the lower of the two in the middle.
+fn medians(cells: &[Cell]) -> Figures {
+    std::array::from_fn(|index| quantile(&values(cells, index), 0.5).unwrap_or(0.0))
+}
+
+/// The value of a figure in each run.
+fn values(cells: &[Cell], index: usize) -> Vec<f64> {
+    cells.iter().map(|cell| cell.figures()[index]).collect()
+}
+
+fn figures_json(figures: Figures) -> Value {
+    FIGURES.iter().map(|(name, _)| *name).zip(figures).collect()
 }
 
 #[cfg(test)]
@@ -198,6 +212,6 @@ mod tests {
         assert!(report.html("peers").contains("10.00"), "medians are on the page too");
         let spread = latencies(&[cell(3), cell(2)]);
         assert!(spread.len() == 1 && spread[0].1 == 5 && (1.99..2.01).contains(&spread[0].0), "{spread:?}");
-        assert_eq!(median(&[cell(3), cell(1), cell(2), cell(4)], |cell| cell.window.operations() as f64), 2.0);
+        assert_eq!(medians(&[cell(3), cell(1), cell(2), cell(4)])[0], 2.0);
     }
 }

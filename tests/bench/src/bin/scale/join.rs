@@ -1,4 +1,4 @@
-//! Fills a new node. The meta shard's own state takes the planner's orders, and every group follows its plan at once. After
+//! Fills a new node. The meta shard's own state takes the planner's commands, and every group follows its plan at once. After
 //! each round a node takes the map, and tells its changes to a client.
 
 use std::time::{Duration, Instant};
@@ -60,22 +60,22 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
     let mut map = meta.apply(vec![raise, stand(Standing::Draining), stand(Standing::Active)])?;
     let (mut node, mut client) = (CheckedMap::new(map.clone()).map_err(text)?, Router::new());
     client.take_map(&map).map_err(text)?;
-    let (mut rounds, mut moved, mut bytes_most, mut last_orders) = (0, 0, 0, 0);
+    let (mut rounds, mut moved, mut bytes_most, mut last_commands) = (0, 0, 0, 0);
     let (mut planning, mut taking) = (Duration::ZERO, Duration::ZERO);
     while map.members.standing(new) == Standing::Filling {
         let began = Instant::now();
-        let orders = next_orders(&Situation {
+        let commands = next_orders(&Situation {
             map: &map,
             replication: REPLICATION,
             is_reached: |_| true,
             planner_input: &PlannerInput::default(),
         });
         planning += began.elapsed();
-        if orders.is_empty() {
+        if commands.is_empty() {
             return Err("the planner does not fill the new node".to_owned());
         }
-        let rows = orders.len() + std::mem::replace(&mut last_orders, orders.len());
-        node = node.followed_by(meta.apply(orders)?).map_err(text)?;
+        let rows = commands.len() + std::mem::replace(&mut last_commands, commands.len());
+        node = node.followed_by(meta.apply(commands)?).map_err(text)?;
         moved += moves_to(new, node.map())?;
         let changes = node.changes_since(client.map_version()).ok_or("the node tells a whole map")?;
         let bytes = changes.changed.encode().len();

@@ -1,10 +1,11 @@
-//! A cluster for one turn, and connections to it. Its processes and its directory go when it is dropped.
+//! A cluster for one run, and connections to it. Its processes and its directory go when it is dropped.
 
 use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
 
+use kv_bench::kind::Kind;
 use kv_client::{Client, Transaction};
 use tempfile::TempDir;
 use tokio::time::sleep;
@@ -13,7 +14,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::{PATIENCE, in_time, store::Store, text};
 use crate::{
     etcd::wire::{StatusRequest, maintenance_client::MaintenanceClient},
-    systems::{Kind, NODES, System, UNARY_CONNECTIONS},
+    systems::{NODES, System, UNARY_CONNECTIONS},
 };
 
 /// Pause between two looks at a cluster that is not ready.

@@ -16,19 +16,19 @@ use std::{
 };
 
 use bytes::Bytes;
+use kv_bench::{kind::Kind, results::quantile};
 use tokio::{
     task::JoinSet,
     time::{sleep, sleep_until, timeout_at},
 };
 
 use super::{
-    PATIENCE, Turn, in_time, joined, millis,
+    PATIENCE, Run, in_time, joined, millis,
     store::{Store, Visit, bytes},
-    table::{Bound, Table, quantile},
+    table::{Bound, Table},
     value,
     watches::{Watched, Watches},
 };
-use crate::systems::Kind;
 
 const PREFIX: &str = "ttl/";
 /// The keys that are watched: those whose number ends in 0.
@@ -73,13 +73,13 @@ impl Deadlines {
     }
 }
 
-/// One turn.
-pub(super) async fn measure(turn: &Turn<'_>, table: &mut Table) -> Result<(), String> {
-    let (cluster, options) = (turn.cluster(&[]).await?, &turn.args.bounds);
+/// One run.
+pub(super) async fn measure(run: &Run<'_>, table: &mut Table) -> Result<(), String> {
+    let (cluster, options) = (run.cluster(&[]).await?, &run.args.bounds);
     let (stores, prober) = (cluster.stores(WRITERS).await?, cluster.store().await?);
     let channel = cluster.channel(cluster.leader(WATCHED).await?).await?;
-    let watches = Watches::open(turn.kind, channel, &[(1, Watched::Prefix(WATCHED.to_owned()))]).await?;
-    let (keys, secs) = match turn.kind {
+    let watches = Watches::open(run.kind, channel, &[(1, Watched::Prefix(WATCHED.to_owned()))]).await?;
+    let (keys, secs) = match run.kind {
         Kind::Etcd => (options.leases, options.lease_secs),
         _ => (options.deadlines, options.deadline_secs),
     };
@@ -102,7 +102,7 @@ pub(super) async fn measure(turn: &Turn<'_>, table: &mut Table) -> Result<(), St
     sleep(Duration::from_secs(2)).await;
     in_time("end of the scan", prober.scan(PREFIX, &mut NoKey)).await?;
 
-    let mut add = |name: &str, digits, bound, value| table.row(name, digits, bound).add(turn.kind, value);
+    let mut add = |name: &str, digits, bound, value| table.row(name, digits, bound).add(run.kind, value);
     add("keys with deadlines", 0, Bound::None, keys as f64);
     add("seconds in which they were written", 1, Bound::None, writing.as_secs_f64());
     for (phase, calls) in [("while they are written", writes), ("while they expire", expiry)] {

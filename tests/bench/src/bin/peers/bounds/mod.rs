@@ -1,8 +1,8 @@
-//! `peers --bounds`: the cost of scans, watches, transactions and expiry beside etcd's, and whether each bound is met.
+//! `peers --bounds`: the cost of scans, watches, transactions, expiry and failover beside etcd's, and whether each bound is met.
 //!
-//! Each turn has a new cluster of three nodes, and only one cluster runs at a time: kv, etcd, kv, etcd. Both get the same
+//! Each run has a new cluster of three nodes, and only one cluster runs at a time: kv, etcd, kv, etcd. Both get the same
 //! keys of 16 bytes and values of 100 bytes. All writes are on the disks of a majority, and all reads are linearizable.
-//! kv-client asks the leaders, so etcd is asked at its leader too.
+//! kv-client sends its requests to the leaders, so those for etcd go to its leader too.
 //!
 //! Each workload checks its answers. A wrong answer or a failed call ends the program with an error. A missed bound
 //! does not: the table says so.
@@ -11,6 +11,7 @@
 
 mod cluster;
 mod expiry;
+mod failover;
 mod scan;
 mod store;
 mod table;
@@ -21,10 +22,14 @@ mod watches;
 use std::{cell::RefCell, collections::BTreeSet, fmt::Display, path::Path, time::Duration};
 
 use bytes::Bytes;
-use clap::{ValueEnum, value_parser};
+use clap::ValueEnum;
+use kv_bench::{kind::Kind, results::Series};
 use tokio::task::JoinSet;
 
-use crate::{Args, systems, systems::Kind};
+use crate::{
+    options::{Args, Part},
+    systems,
+};
 use cluster::Cluster;
 use table::Table;
 
@@ -33,52 +38,8 @@ const VALUE_BYTES: usize = 100;
 /// The longest wait for an answer, an event or a cluster. After it the run fails.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The options of `--bounds`.
-#[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Bounds of scans, watches, transactions and expiry")]
-pub(crate) struct Options {
-    /// Measures these parts on kv and etcd, joined by commas, or all if none is named. Prints a table in Markdown
-    #[arg(long, value_name = "PARTS", value_delimiter = ',', value_enum, num_args = 0..)]
-    #[arg(conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo"])]
-    bounds: Option<Vec<Part>>,
-    /// Keys with deadlines that kv gets
-    #[arg(long, default_value_t = 1_000_000, requires = "bounds", value_parser = value_parser!(u64).range(1..=100_000_000))]
-    deadlines: u64,
-    /// Seconds within which they are written, and then seconds within which they are due
-    #[arg(long, default_value_t = 60, requires = "bounds", value_parser = value_parser!(u64).range(2..=3_600))]
-    deadline_secs: u64,
-    /// Keys with a lease each that etcd gets. It revokes at most 1,000 leases a second
-    #[arg(long, default_value_t = 48_000, requires = "bounds", value_parser = value_parser!(u64).range(1..=100_000_000))]
-    leases: u64,
-    /// The same as --deadline-secs, for etcd
-    #[arg(long, default_value_t = 60, requires = "bounds", value_parser = value_parser!(u64).range(2..=3_600))]
-    lease_secs: u64,
-}
-
-impl Options {
-    /// Whether the command line has `--bounds`.
-    pub(crate) fn are_wanted(&self) -> bool {
-        self.bounds.is_some()
-    }
-}
-
-/// A group of workloads.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Part {
-    /// Scans of --keys entries
-    Scan,
-    /// The time from a put to its event
-    Watch,
-    /// The memory of 10,000 watchers
-    Watchers,
-    /// Transactions beside puts, for --secs each
-    Transactions,
-    /// Many keys with deadlines; one turn, whatever --repeat says
-    Expiry,
-}
-
-/// One turn of one system.
-struct Turn<'a> {
+/// One run of one system.
+struct Run<'a> {
     kind: Kind,
     args: &'a Args,
     data: &'a Path,
@@ -86,7 +47,7 @@ struct Turn<'a> {
     versions: &'a RefCell<BTreeSet<String>>,
 }
 
-impl Turn<'_> {
+impl Run<'_> {
     /// A new cluster. Only servers of kv get the settings.
     async fn cluster(&self, settings: &[&str]) -> Result<Cluster, String> {
         let cluster = Cluster::start(self.kind, self.args.server.clone(), settings, self.data).await?;
@@ -99,24 +60,22 @@ impl Turn<'_> {
 ///
 /// # Errors
 /// If a cluster does not start, a call fails, or an answer is wrong.
-pub(crate) async fn run(args: &Args) -> Result<(), String> {
-    if args.repeat == 0 || args.secs == 0 || args.keys == 0 {
-        return Err("--repeat, --secs and --keys must be at least 1".to_owned());
-    }
-    let named = args.bounds.bounds.as_deref().filter(|parts| !parts.is_empty());
+pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
+    let named = args.bounds.parts.as_deref().filter(|parts| !parts.is_empty());
     let (data, mut table) = (systems::data(args.data.clone())?, Table::default());
     let versions = RefCell::default();
     for part in named.unwrap_or(Part::value_variants()) {
         let rounds = if *part == Part::Expiry { 1 } else { args.repeat };
         for (round, kind) in (1..=rounds).flat_map(|round| [(round, Kind::Kv), (round, Kind::Etcd)]) {
             eprintln!("{part:?}, round {round} of {rounds}: {}", kind.name());
-            let turn = Turn { kind, args, data: data.path(), versions: &versions };
+            let run = Run { kind, args, data: data.path(), versions: &versions };
             let ran = match part {
-                Part::Scan => scan::measure(&turn, &mut table).await,
-                Part::Watch => watch::delay(&turn, &mut table).await,
-                Part::Watchers => watch::memory(&turn, &mut table).await,
-                Part::Transactions => transactions::measure(&turn, &mut table).await,
-                Part::Expiry => expiry::measure(&turn, &mut table).await,
+                Part::Scan => scan::measure(&run, &mut table).await,
+                Part::Watch => watch::delay(&run, &mut table).await,
+                Part::Watchers => watch::memory(&run, &mut table).await,
+                Part::Transactions => transactions::measure(&run, &mut table).await,
+                Part::Expiry => expiry::measure(&run, &mut table).await,
+                Part::Failover => failover::measure(&run, &mut table).await,
             };
             if let Err(error) = ran {
                 println!("\n{table}");
@@ -125,8 +84,8 @@ pub(crate) async fn run(args: &Args) -> Result<(), String> {
         }
     }
     versions.take().iter().for_each(|version| println!("{version}"));
-    println!("\n{table}\nrepeat with: {}", crate::command());
-    Ok(())
+    println!("\n{table}");
+    Ok(table.series())
 }
 
 /// The value with this number: random bytes, so that no layer can compress them.
@@ -156,22 +115,4 @@ async fn joined<T: 'static>(mut callers: JoinSet<Result<T, String>>) -> Result<V
         results.push(ended.map_err(text)??);
     }
     Ok(results)
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::Parser;
-
-    use super::*;
-
-    #[test]
-    fn parts_are_optional_and_other_options_are_refused() {
-        let parts = |line: &str| Args::try_parse_from(line.split(' ')).map(|args| args.bounds.bounds).ok();
-        assert_eq!(parts("peers"), Some(None));
-        assert_eq!(parts("peers --bounds --repeat 1"), Some(Some(Vec::new())));
-        assert_eq!(parts("peers --bounds scan,expiry"), Some(Some(vec![Part::Scan, Part::Expiry])));
-        for wrong in ["peers --bounds --json a", "peers --leases 100", "peers --bounds --deadlines 0"] {
-            assert_eq!(parts(wrong), None, "{wrong}");
-        }
-    }
 }

@@ -6,19 +6,20 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kv_bench::kind::Kind;
 use kv_proto::v1;
 use tokio::{task::JoinSet, time::sleep};
 use tonic::transport::Channel;
 
 use super::{
-    Turn, VALUE_BYTES,
+    Run, VALUE_BYTES,
     cluster::Cluster,
     in_time, joined, millis,
     store::{Store, Visit, bytes, ranges},
     table::{Bound, Table},
     text, value,
 };
-use crate::{measure::cpu_of_threads, systems::Kind};
+use crate::measure::cpu_of_threads;
 
 const PREFIX: &str = "scan/";
 /// While the keys are written: the number of outstanding writes, and the keys of each, for kv and for etcd. etcd gets
@@ -42,26 +43,26 @@ struct Scanned {
     first: Duration,
 }
 
-/// One turn.
-pub(super) async fn measure(turn: &Turn<'_>, table: &mut Table) -> Result<(), String> {
-    let entries: Vec<_> = (0..turn.args.keys).map(|number| (format!("{PREFIX}{number:011}"), value(number))).collect();
-    let cluster = turn.cluster(&[]).await?;
+/// One run.
+pub(super) async fn measure(run: &Run<'_>, table: &mut Table) -> Result<(), String> {
+    let entries: Vec<_> = (0..run.args.keys).map(|number| (format!("{PREFIX}{number:011}"), value(number))).collect();
+    let cluster = run.cluster(&[]).await?;
     let store = fill(&cluster, &entries).await?;
     let first = scan(&cluster, &entries, async |reader| store.scan(PREFIX, reader).await).await?;
     let later = scan(&cluster, &entries, async |reader| store.scan(PREFIX, reader).await).await?;
     let (merged, indexed) = if let Store::Etcd(channel) = &store {
         let whole = scan(&cluster, &entries, async |reader| ranges(channel, PREFIX, 0, reader).await).await?;
-        table.row("one range without pages: entries a CPU-second", 0, Bound::None).add(turn.kind, whole.per_cpu_second);
-        table.row("one range without pages: first entry, ms", 1, Bound::None).add(turn.kind, millis(whole.first));
+        table.row("one range without pages: entries a CPU-second", 0, Bound::None).add(run.kind, whole.per_cpu_second);
+        table.row("one range without pages: first entry, ms", 1, Bound::None).add(run.kind, millis(whole.first));
         (later, later)
     } else {
         let channel = cluster.channel(0).await?;
         let merged = scan(&cluster, &entries, async |reader| scan_at_node(&channel, reader).await).await?;
         drop((store, channel, cluster));
-        (merged, scan_key_index(turn, &entries).await?)
+        (merged, scan_key_index(run, &entries).await?)
     };
     for (name, scanned) in [(FIRST, first), (LATER, later), (MERGED, merged), (INDEXED, indexed)] {
-        add(table, turn.kind, name, scanned);
+        add(table, run.kind, name, scanned);
     }
     Ok(())
 }
@@ -88,9 +89,9 @@ async fn fill(cluster: &Cluster, entries: &[(String, Bytes)]) -> Result<Store, S
     Ok(stores[0].clone())
 }
 
-/// Scans a new cluster of kv whose checkpoints have moved all entries from the tables in memory to the key index.
-async fn scan_key_index(turn: &Turn<'_>, entries: &[(String, Bytes)]) -> Result<Scanned, String> {
-    let cluster = turn.cluster(&EARLY_CHECKPOINTS).await?;
+/// Scans a new cluster of kv whose checkpoints have moved all entries from the memtables to the key index.
+async fn scan_key_index(run: &Run<'_>, entries: &[(String, Bytes)]) -> Result<Scanned, String> {
+    let cluster = run.cluster(&EARLY_CHECKPOINTS).await?;
     let (store, client) = (fill(&cluster, entries).await?, cluster.client().await?);
     let written: usize = entries.iter().map(|(key, _)| key.len() + VALUE_BYTES).sum();
     let checkpointed = async {
@@ -147,7 +148,7 @@ impl Visit for Reader<'_> {
         self.first.get_or_insert_with(Instant::now);
         match self.left.split_off_first() {
             Some(expected) if expected.0.as_bytes() == key && expected.1 == value => Ok(()),
-            _ => Err(format!("the scan has {} out of turn, or with a wrong value", key.escape_ascii())),
+            _ => Err(format!("the scan has {} out of order, or with a wrong value", key.escape_ascii())),
         }
     }
 }

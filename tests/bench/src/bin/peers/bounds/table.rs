@@ -2,7 +2,10 @@
 
 use std::fmt;
 
-use crate::systems::Kind;
+use kv_bench::{
+    kind::Kind,
+    results::{Series, number, quantile},
+};
 
 /// The demand on kv's figure.
 #[derive(Clone, Copy, Debug)]
@@ -38,6 +41,13 @@ impl Table {
             self.0.len() - 1
         });
         &mut self.0[at]
+    }
+
+    /// All values.
+    pub(super) fn series(&self) -> Vec<Series> {
+        let sides = self.0.iter().flat_map(|row| [(row, Kind::Kv, &row.kv), (row, Kind::Etcd, &row.etcd)]);
+        let measured = sides.filter(|(.., values)| !values.is_empty());
+        measured.map(|(row, kind, values)| Series::new(Series::OPERATIONS, kind, &row.name, values.clone())).collect()
     }
 }
 
@@ -86,24 +96,6 @@ impl fmt::Display for Table {
     }
 }
 
-/// The least value that this share of all values does not exceed; `None` if there are none.
-pub(super) fn quantile(values: &[f64], share: f64) -> Option<f64> {
-    let mut sorted = values.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    sorted.get(((sorted.len() as f64 * share).ceil() as usize).saturating_sub(1)).copied()
-}
-
-/// A number with commas between the thousands.
-pub(super) fn number(value: f64, digits: usize) -> String {
-    let mut text = format!("{value:.digits$}");
-    let mut at = text.find('.').unwrap_or(text.len());
-    while at > 3 + usize::from(value.is_sign_negative()) {
-        at -= 3;
-        text.insert(at, ',');
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -123,12 +115,5 @@ mod tests {
         assert!(line(Bound::TimesEtcd(3.0), &[30.0], &[10.0]).ends_with("| met: 3.0 times |"));
         assert!(line(Bound::TimesEtcd(3.0), &[29.0], &[10.0]).ends_with("| **missed**: 2.9 times |"));
         assert!(line(Bound::TimesEtcd(3.0), &[29.0], &[]).ends_with("| not measured |"));
-    }
-
-    #[test]
-    fn numbers_and_quantiles() {
-        assert_eq!([number(1_234_567.0, 0), number(-123.0, 1), number(999.96, 1)], ["1,234,567", "-123.0", "1,000.0"]);
-        let values: Vec<_> = (1..=200).rev().map(f64::from).collect();
-        assert_eq!([0.0, 0.5, 0.99, 1.0].map(|share| quantile(&values, share).unwrap()), [1.0, 100.0, 198.0, 200.0]);
     }
 }

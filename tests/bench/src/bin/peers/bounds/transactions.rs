@@ -11,7 +11,7 @@ use kv_core::ring;
 use tokio::task::JoinSet;
 
 use super::{
-    Turn, joined,
+    Run, joined,
     store::Store,
     table::{Bound, Table},
     value,
@@ -31,28 +31,28 @@ enum Write {
     Transaction(usize),
 }
 
-/// One turn.
-pub(super) async fn measure(turn: &Turn<'_>, table: &mut Table) -> Result<(), String> {
-    let cluster = turn.cluster(&[]).await?;
+/// One run.
+pub(super) async fn measure(run: &Run<'_>, table: &mut Table) -> Result<(), String> {
+    let cluster = run.cluster(&[]).await?;
     let mut callers: Vec<_> = cluster.stores(CALLERS).await?.into_iter().enumerate().map(Caller::new).collect();
     let processes = cluster.system.processes();
     load(&mut callers, Write::Put, Duration::from_secs(1)).await?;
     let mut cost = async |write| {
         let before = Usage::of(&processes)?;
-        let keys = load(&mut callers, write, Duration::from_secs(turn.args.secs)).await?;
+        let keys = load(&mut callers, write, Duration::from_secs(run.args.secs)).await?;
         Ok::<_, String>(Usage::of(&processes)?.since(&before).cpu.as_secs_f64() * 1e6 / keys as f64)
     };
     let put = cost(Write::Put).await?;
-    table.row("put in one shard: CPU us", 1, Bound::None).add(turn.kind, put);
+    table.row("put in one shard: CPU us", 1, Bound::None).add(run.kind, put);
     for (name, keys) in [("transaction of 1 key", 1), ("transaction of 4 keys", 4)] {
         let per_key = cost(Write::Transaction(keys)).await?;
-        table.row(&format!("{name}: CPU us a key"), 1, Bound::None).add(turn.kind, per_key);
-        table.row(&format!("{name}: the same in puts"), 2, Bound::AtMost(1.3)).add(turn.kind, per_key / put);
+        table.row(&format!("{name}: CPU us a key"), 1, Bound::None).add(run.kind, per_key);
+        table.row(&format!("{name}: the same in puts"), 2, Bound::AtMost(1.3)).add(run.kind, per_key / put);
     }
-    let (put, spread) = latencies(&callers[0].store, Duration::from_secs(turn.args.secs)).await?;
-    table.row("put, one at a time: p50 ms", 2, Bound::None).add(turn.kind, put);
-    table.row("transaction over two shards, one at a time: p50 ms", 2, Bound::None).add(turn.kind, spread);
-    table.row("transaction over two shards: the same in puts", 2, Bound::AtMost(2.5)).add(turn.kind, spread / put);
+    let (put, spread) = latencies(&callers[0].store, Duration::from_secs(run.args.secs)).await?;
+    table.row("put, one at a time: p50 ms", 2, Bound::None).add(run.kind, put);
+    table.row("transaction over two shards, one at a time: p50 ms", 2, Bound::None).add(run.kind, spread);
+    table.row("transaction over two shards: the same in puts", 2, Bound::AtMost(2.5)).add(run.kind, spread / put);
     let mut checks = JoinSet::new();
     for caller in callers {
         checks.spawn(caller.check());

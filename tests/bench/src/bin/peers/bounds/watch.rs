@@ -2,14 +2,15 @@
 
 use std::time::{Duration, Instant};
 
+use kv_bench::results::{number, quantile};
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
 use super::{
-    Turn,
+    Run,
     cluster::Cluster,
     in_time, millis,
     store::bytes,
-    table::{Bound, Table, number, quantile},
+    table::{Bound, Table},
     value,
     watches::{Change, Watched, Watches},
 };
@@ -17,7 +18,7 @@ use crate::{measure::Usage, systems::NODES};
 
 /// The keys whose events are timed. The hash tag gives them one leader.
 const PREFIX: &str = "{watch}/";
-/// Puts for each place of the watcher in a turn.
+/// Puts for each place of the watcher in a run.
 const PUTS: u64 = 300;
 /// Pause before each of them, in which the cluster becomes idle.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -31,9 +32,9 @@ const CHECKED_EVERY: usize = 100;
 /// Streams of a connection, as in kv-client.
 const STREAMS_MAX: usize = 128;
 
-/// One turn of puts with a watcher at the leader, then with one at a follower.
-pub(super) async fn delay(turn: &Turn<'_>, table: &mut Table) -> Result<(), String> {
-    let cluster = turn.cluster(&[]).await?;
+/// One run of puts with a watcher at the leader, then with one at a follower.
+pub(super) async fn delay(run: &Run<'_>, table: &mut Table) -> Result<(), String> {
+    let cluster = run.cluster(&[]).await?;
     let leader = cluster.leader(PREFIX).await?;
     for (place, node) in [("the leader", leader), ("a follower", (leader + 1) % NODES)] {
         let (after_answer, after_call) = delays(&cluster, node).await?;
@@ -43,7 +44,7 @@ pub(super) async fn delay(turn: &Turn<'_>, table: &mut Table) -> Result<(), Stri
             ("call of the put to event, p50", &after_call, 0.5, Bound::None),
         ] {
             let delay = quantile(delays, share).ok_or("no event was timed")?;
-            table.row(&format!("watcher at {place}: {name}, ms"), 2, bound).add(turn.kind, delay);
+            table.row(&format!("watcher at {place}: {name}, ms"), 2, bound).add(run.kind, delay);
         }
     }
     if cluster.leader(PREFIX).await? != leader {
@@ -71,16 +72,16 @@ async fn delays(cluster: &Cluster, node: usize) -> Result<(Vec<f64>, Vec<f64>), 
     Ok((after_answer, after_call))
 }
 
-/// One turn of many watchers, in three forms.
-pub(super) async fn memory(turn: &Turn<'_>, table: &mut Table) -> Result<(), String> {
+/// One run of many watchers, in three forms.
+pub(super) async fn memory(run: &Run<'_>, table: &mut Table) -> Result<(), String> {
     for (name, watched, per_stream) in [
         ("keys on one stream", Watched::Key as fn(String) -> Watched, WATCHERS),
         ("prefixes on one stream", Watched::Prefix, WATCHERS),
         ("prefixes with a stream each", Watched::Prefix, 1),
     ] {
-        let grown = growth(&turn.cluster(&[]).await?, watched, per_stream as usize).await?;
+        let grown = growth(&run.cluster(&[]).await?, watched, per_stream as usize).await?;
         let name = format!("{} watchers of {name}: MiB", number(WATCHERS as f64, 0));
-        table.row(&name, 0, Bound::AtMost(100.0)).add(turn.kind, grown as f64 / f64::from(1 << 20));
+        table.row(&name, 0, Bound::AtMost(100.0)).add(run.kind, grown as f64 / f64::from(1 << 20));
     }
     Ok(())
 }

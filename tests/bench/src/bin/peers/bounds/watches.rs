@@ -4,6 +4,7 @@ use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
+use kv_bench::kind::Kind;
 use kv_proto::v1;
 use tokio::sync::Semaphore;
 use tonic::{Streaming, transport::Channel};
@@ -13,12 +14,9 @@ use super::{
     store::{bytes, end_of},
     text,
 };
-use crate::{
-    etcd::wire::{self, watch_client::WatchClient},
-    systems::Kind,
-};
+use crate::etcd::wire::{self, watch_client::WatchClient};
 
-/// Most watches of a stream that were asked for and have not begun. The next one waits, so that the memory that is
+/// Most watches of a stream that were requested and have not begun. The next one waits, so that the memory that is
 /// measured is that of running watches.
 const STARTING_MAX: usize = 16;
 

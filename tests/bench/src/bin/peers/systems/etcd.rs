@@ -2,16 +2,18 @@
 
 use std::{path::Path, process::Command};
 
+use kv_tests::harness::{Process, free_ports};
 use tonic::transport::Endpoint;
 
-use super::{Kind, NODES, System, UNARY_CONNECTIONS, spawn, version};
-use crate::{drivers::Driver, etcd::wire::kv_client::KvClient, ports};
+use super::{Kind, NODES, System, UNARY_CONNECTIONS, version};
+use crate::{drivers::Driver, etcd::wire::kv_client::KvClient};
 
-const PACKAGE: &str = "the Debian package etcd-server";
+pub(super) const PACKAGE: &str = "the Debian package etcd-server";
 
 /// Starts three members.
 pub(super) fn start(kind: Kind, place: &Path) -> Result<System, String> {
-    let ports = ports::free::<{ 2 * NODES }>()?;
+    let version = version("etcd", PACKAGE)?;
+    let ports = free_ports::<{ 2 * NODES }>()?;
     let (peers, clients) = ports.split_at(NODES);
     let url = |port: &u16| format!("http://127.0.0.1:{port}");
     let members: Vec<_> = peers.iter().enumerate().map(|(node, port)| format!("n{}={}", node + 1, url(port))).collect();
@@ -26,9 +28,9 @@ pub(super) fn start(kind: Kind, place: &Path) -> Result<System, String> {
             .args(["--initial-cluster", &members.join(","), "--initial-cluster-state", "new"])
             .arg("--data-dir")
             .arg(place.join(&name));
-        processes.push(spawn(command, PACKAGE, &place.join(format!("{name}.out")))?);
+        processes.push(Process::spawn_logged(&mut command, &place.join(format!("{name}.out")))?);
     }
-    Ok(System { kind, version: version("etcd", PACKAGE)?, addresses: clients.iter().map(url).collect(), processes })
+    Ok(System { kind, version, addresses: clients.iter().map(url).collect(), processes })
 }
 
 /// Some connections to each member; callers take them in turn.

@@ -2,55 +2,47 @@
 
 use std::{
     path::{Path, PathBuf},
-    process::Command,
     time::Duration,
 };
 
 use kv_client::{Client, Consistency, Durability, load::Kv};
 use kv_proto::v1::kv_client::KvClient;
+use kv_tests::harness::LocalCluster;
 use tonic::transport::Endpoint;
 
-use super::{Kind, NODES, System, UNARY_CONNECTIONS, spawn, version};
-use crate::{drivers::Driver, ports};
+use super::{Kind, NODES, System, UNARY_CONNECTIONS, version};
+use crate::drivers::Driver;
 
-const PACKAGE: &str = "this workspace: cargo build --release -p kv-server";
+pub(super) const PACKAGE: &str = "this workspace: cargo build --release -p kv-server";
 
-/// Starts so many nodes, up to [`NODES`], with these further settings.
-pub(super) fn start(
+/// The given server, or else the one in this program's directory.
+pub(super) fn program(given: Option<PathBuf>) -> Result<String, String> {
+    let server = match given {
+        Some(server) => server,
+        None => std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("kv-server"),
+    };
+    Ok(server.to_string_lossy().into_owned())
+}
+
+/// Starts so many nodes with these further settings.
+pub(super) async fn start(
     kind: Kind,
     nodes: usize,
     server: Option<PathBuf>,
     settings: &[&str],
     place: &Path,
 ) -> Result<System, String> {
-    let server = match server {
-        Some(server) => server,
-        None => std::env::current_exe().map_err(|error| error.to_string())?.with_file_name("kv-server"),
+    let server = program(server)?;
+    let version = version(&server, PACKAGE)?;
+    let of_kind: &[&str] = match kind {
+        Kind::KvLease => &["--read-lease"],
+        Kind::KvRedb => &["--engine", "redb"],
+        Kind::KvFiles => &["--engine", "files"],
+        _ => &[],
     };
-    let server = server.to_string_lossy().into_owned();
-    let ports = ports::free::<{ 2 * NODES }>()?;
-    let (peers, clients) = ports[..2 * nodes].split_at(nodes);
-    let members: Vec<_> =
-        peers.iter().enumerate().map(|(node, port)| format!("{}=127.0.0.1:{port}", node + 1)).collect();
-    let addresses: Vec<_> = clients.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-    let mut processes = Vec::new();
-    for (index, address) in addresses.iter().enumerate() {
-        let node = (index + 1).to_string();
-        let mut command = Command::new(&server);
-        command.args(["serve", "--node", &node, "--cluster", &members.join(","), "--client", address, "--data"]);
-        command.arg(place.join(&node)).args(settings);
-        if kind == Kind::KvLease {
-            command.arg("--read-lease");
-        }
-        if kind == Kind::KvRedb {
-            command.args(["--engine", "redb"]);
-        }
-        if kind == Kind::KvFiles {
-            command.args(["--engine", "files"]);
-        }
-        processes.push(spawn(command, PACKAGE, &place.join(format!("{node}.out")))?);
-    }
-    Ok(System { kind, version: version(&server, PACKAGE)?, addresses, processes })
+    let cluster = LocalCluster::start(Path::new(&server), place, nodes, &[settings, of_kind].concat()).await?;
+    let addresses = (1..=nodes).map(|node| cluster.addresses(node).client.clone()).collect();
+    Ok(System { kind, version, addresses, processes: cluster.into_processes() })
 }
 
 /// One client for all callers, with one connection to each node.

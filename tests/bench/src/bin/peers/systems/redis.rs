@@ -2,16 +2,19 @@
 
 use std::{path::Path, process::Command};
 
-use super::{Kind, NODES, System, spawn, version};
-use crate::{drivers::Driver, ports};
+use kv_tests::harness::{Process, free_ports};
 
-const PACKAGE: &str = "the Debian package redis-server";
+use super::{Kind, NODES, System, version};
+use crate::drivers::Driver;
+
+pub(super) const PACKAGE: &str = "the Debian package redis-server";
 /// Number of connections whose pipelines callers share.
 pub(super) const SHARED_CONNECTIONS: usize = 8;
 
 /// Starts a master and its replicas.
 pub(super) fn start(kind: Kind, place: &Path) -> Result<System, String> {
-    let ports = ports::free::<NODES>()?;
+    let version = version("redis-server", PACKAGE)?;
+    let ports = free_ports::<NODES>()?;
     let mut processes = Vec::new();
     for (index, port) in ports.iter().enumerate() {
         let data = place.join(index.to_string());
@@ -24,10 +27,10 @@ pub(super) fn start(kind: Kind, place: &Path) -> Result<System, String> {
         if index > 0 {
             command.args(["--replicaof", &format!("127.0.0.1 {}", ports[0])]);
         }
-        processes.push(spawn(command, PACKAGE, &place.join(format!("{index}.out")))?);
+        processes.push(Process::spawn_logged(&mut command, &place.join(format!("{index}.out")))?);
     }
     let addresses = vec![format!("redis://127.0.0.1:{}", ports[0])];
-    Ok(System { kind, version: version("redis-server", PACKAGE)?, addresses, processes })
+    Ok(System { kind, version, addresses, processes })
 }
 
 /// Connections to the master.

@@ -1,10 +1,8 @@
 //! The workloads for all systems.
 
-use kv_client::load::{Choice, Keys, Pace, Plan};
-
 /// The promise behind a system's answers. Only systems with the same promise are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Tier {
+pub enum Tier {
     /// A write is on the disks of a majority.
     QuorumDisk,
     /// A write is in the memory of the leader or master.
@@ -15,17 +13,17 @@ pub(crate) enum Tier {
 
 /// A load with a name.
 #[derive(Debug)]
-pub(crate) struct Workload {
+pub struct Workload {
     /// Its name.
-    pub(crate) name: &'static str,
+    pub name: &'static str,
     /// The promise that it needs.
-    pub(crate) tier: Tier,
+    pub tier: Tier,
     /// Number of outstanding operations.
-    pub(crate) out: u32,
+    pub out: u32,
     /// Size of each value in bytes.
-    pub(crate) value_bytes: usize,
+    pub value_bytes: usize,
     /// Whether each put creates a new key instead of changing an existing one.
-    pub(crate) is_new: bool,
+    pub is_new: bool,
 }
 
 const fn workload(name: &'static str, tier: Tier, out: u32, value_bytes: usize) -> Workload {
@@ -33,7 +31,7 @@ const fn workload(name: &'static str, tier: Tier, out: u32, value_bytes: usize) 
 }
 
 /// All workloads: 16-byte keys, chosen uniformly unless they are new.
-pub(crate) const ALL: &[Workload] = &[
+pub const ALL: &[Workload] = &[
     workload("put-1", Tier::QuorumDisk, 1, 128),
     workload("put-64", Tier::QuorumDisk, 64, 128),
     workload("put-256", Tier::QuorumDisk, 256, 128),
@@ -51,7 +49,7 @@ pub(crate) const ALL: &[Workload] = &[
 ///
 /// # Errors
 /// An unknown name. The message lists the known ones.
-pub(crate) fn named(names: &[String]) -> Result<Vec<&'static Workload>, String> {
+pub fn named(names: &[String]) -> Result<Vec<&'static Workload>, String> {
     if names.is_empty() {
         return Ok(ALL.iter().collect());
     }
@@ -65,8 +63,18 @@ pub(crate) fn named(names: &[String]) -> Result<Vec<&'static Workload>, String> 
 }
 
 impl Workload {
+    /// The name of its operation.
+    pub fn operation(&self) -> &'static str {
+        match self.tier {
+            Tier::Read => "get",
+            Tier::LeaderMemory => "async put",
+            Tier::QuorumDisk if self.is_new => "put of new keys",
+            Tier::QuorumDisk => "put",
+        }
+    }
+
     /// A description.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let what = match self.tier {
             Tier::QuorumDisk if self.is_new => "puts of new keys, on the disks of a majority",
             Tier::QuorumDisk => "puts, on the disks of a majority",
@@ -74,22 +82,5 @@ impl Workload {
             Tier::Read => "gets",
         };
         format!("{what}, {} outstanding, values of {} B", self.out, self.value_bytes)
-    }
-
-    /// The workload as a load. Each turn has new keys of its own.
-    pub(crate) fn plan(&self, keys: u64, turn: u32) -> Plan {
-        let (prefix, choice) = match self.is_new {
-            true => (format!("new{turn}/"), Choice::New),
-            false => ("bench/".to_owned(), Choice::Uniform),
-        };
-        Plan {
-            put_percent: if self.tier == Tier::Read { 0 } else { 100 },
-            pace: Pace::Closed,
-            out: self.out,
-            keys: Keys { prefix, bytes: 16, count: keys, choice },
-            value_bytes: self.value_bytes,
-            count: None,
-            seed: 1,
-        }
     }
 }

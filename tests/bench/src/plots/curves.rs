@@ -3,7 +3,7 @@
 use kv_judge::report::svg::{Scale, across, along, dot, line, short, text};
 
 use super::{Plot, Row, class};
-use crate::{systems::Kind, workload::Tier};
+use crate::{kind::Kind, workload::Tier};
 
 const WIDTH: f64 = 520.0;
 const HEIGHT: f64 = 360.0;
@@ -39,7 +39,7 @@ pub(super) fn plot(tier: Tier, rows: &[Row]) -> Option<Plot> {
     svg += &across(&x, TOP, bottom);
     svg += &along(&y, LEFT, right);
     svg += &text(right, HEIGHT - 12.0, "end", "tick", "operations a second");
-    svg += &text(WIDTH - RIGHT, 26.0, "end", "tick", "latency in ms, up");
+    svg += &text(WIDTH - RIGHT, 26.0, "end", "tick", "latency in ms");
     for kind in Kind::ALL {
         let mut points: Vec<_> = rows.iter().filter(|row| row.kind == kind).collect();
         points.sort_by_key(|row| row.workload.out);
@@ -68,7 +68,10 @@ fn curve(kind: Kind, points: &[&&Row], x: &Scale, y: &Scale) -> String {
             short(row.p99_ms())
         );
         svg += &dot(class, at, p50, &says);
-        svg += &text(at, p50 + 18.0, "middle", "tick", &out.to_string());
+        // All lines have the same points, and numbers on each of them would overlap.
+        if matches!(kind, Kind::Kv | Kind::KvAsync) {
+            svg += &text(at, p50 + 18.0, "middle", "tick", &out.to_string());
+        }
     }
     svg
 }

@@ -1,4 +1,4 @@
-//! The figures as one HTML page with plots inside, which needs only a browser.
+//! Plots of puts and gets: as SVG files for the manual, or as one HTML page that needs only a browser.
 
 mod cost;
 mod curves;
@@ -9,22 +9,22 @@ use kv_judge::report::svg::escaped;
 use plot::Plot;
 
 use crate::{
-    report::FIGURES,
-    systems::Kind,
+    kind::Kind,
+    results::FIGURES,
     workload::{Tier, Workload},
 };
 
-/// A system under a workload: medians of its turns, and the latencies of all of them.
+/// A system under a workload: medians of its runs, and the latencies of all of them.
 #[derive(Debug)]
-pub(crate) struct Row {
+pub struct Row {
     /// The workload.
-    pub(crate) workload: &'static Workload,
+    pub workload: &'static Workload,
     /// The system.
-    pub(crate) kind: Kind,
+    pub kind: Kind,
     /// The values, in the order of [`FIGURES`].
-    pub(crate) figures: [f64; FIGURES.len()],
+    pub figures: [f64; FIGURES.len()],
     /// Ascending latencies in milliseconds, each with the number of operations that took about as long.
-    pub(crate) latencies: Vec<(f64, u64)>,
+    pub latencies: Vec<(f64, u64)>,
 }
 
 impl Row {
@@ -47,24 +47,24 @@ impl Row {
 
 /// Further facts on the page.
 #[derive(Debug)]
-pub(crate) struct About<'a> {
+pub struct About<'a> {
     /// The descriptions of the systems.
-    pub(crate) systems: &'a [String],
+    pub systems: &'a [String],
     /// The speed of the disk alone.
-    pub(crate) disk: &'a str,
+    pub disk: &'a str,
     /// The number of the machine's cores.
-    pub(crate) cores: usize,
+    pub cores: usize,
     /// The command that repeats the run.
-    pub(crate) command: &'a str,
+    pub command: &'a str,
 }
 
 /// The page.
-pub(crate) fn html(rows: &[Row], about: &About<'_>) -> String {
+pub fn html(rows: &[Row], about: &About<'_>) -> String {
     let mut body = String::from("<h1>kv and its peers, on one machine</h1>\n");
     let cores = about.cores;
     body += &format!(
         "<p class=\"lead\">The same load on each system in turn, {cores} cores for load and servers together. Medians of all \
-         turns.</p>\n"
+         runs.</p>\n"
     );
     body += &legend(rows);
     body += "<h2>Throughput against latency</h2>\n<p>A line for each system, a point for each number of operations \
@@ -104,15 +104,14 @@ fn inline(plot: Option<Plot>) -> String {
 }
 
 /// The plots of throughput and CPU time as separate files: names and contents.
-pub(crate) fn files(rows: &[Row]) -> Vec<(&'static str, String)> {
+pub fn files(rows: &[Row]) -> Vec<(&'static str, String)> {
     let plots = [
         ("puts.svg", curves::plot(Tier::QuorumDisk, rows)),
         ("gets.svg", curves::plot(Tier::Read, rows)),
         ("async-puts.svg", curves::plot(Tier::LeaderMemory, rows)),
         ("cpu.svg", cost::plot(rows)),
     ];
-    let kinds: Vec<_> = used(rows).collect();
-    plots.into_iter().filter_map(|(name, plot)| Some((name, plot?.file(&kinds)))).collect()
+    plots.into_iter().filter_map(|(name, plot)| Some((name, plot?.file()))).collect()
 }
 
 /// The name of a system's colour.
@@ -147,13 +146,7 @@ fn short_name(workload: &Workload) -> String {
         bytes if bytes >= 1_024 => format!("{} KiB", bytes / 1_024),
         bytes => format!("{bytes} B"),
     };
-    let what = match workload.tier {
-        Tier::Read => "get",
-        _ if workload.is_new => "put, new keys",
-        _ => "put",
-    };
-    let when = if workload.tier == Tier::LeaderMemory { "async " } else { "" };
-    format!("{when}{what}, {} out, {size}", workload.out)
+    format!("{}, {} out, {size}", workload.operation(), workload.out)
 }
 
 fn table(rows: &[Row]) -> String {
@@ -164,7 +157,7 @@ fn table(rows: &[Row]) -> String {
         let (name, begins) = (row.workload.name, row.workload.name != last);
         last = name;
         let cells = FIGURES.iter().zip(row.figures);
-        let cells: String = cells.map(|((_, digits, _), value)| format!("<td>{value:.digits$}</td>")).collect();
+        let cells: String = cells.map(|((_, digits), value)| format!("<td>{value:.digits$}</td>")).collect();
         lines += &format!(
             "<tr{}><th>{}</th><th><i class=\"{}\"></i>{}</th>{cells}</tr>\n",
             if begins { " class=\"begins\"" } else { "" },
@@ -232,7 +225,7 @@ pub(crate) mod tests {
         for kind in [Kind::Kv, Kind::Etcd, Kind::Echo, Kind::Redis] {
             assert!(page.contains(&format!("class=\"{}\"></i>{}", class(kind), kind.name())), "{}", kind.name());
         }
-        assert!(!page.contains("etcd</i>Redis always") && page.contains("kv: &lt;1.0&gt;"));
+        assert!(!page.contains("etcd</i>Redis, synced") && page.contains("kv: &lt;1.0&gt;"));
         assert!(!page.contains("http"), "nothing is fetched");
         assert!(!page.contains("NaN") && !page.contains("inf\""), "every place is a number");
         // There are two plots of throughput, one of CPU time, three of latencies, and no empty one.
@@ -242,7 +235,8 @@ pub(crate) mod tests {
         assert_eq!(files.iter().map(|(name, _)| *name).collect::<Vec<_>>(), ["puts.svg", "gets.svg", "cpu.svg"]);
         for (name, svg) in &files {
             assert!(svg.starts_with("<svg xmlns=") && svg.ends_with("</svg>\n") && svg.contains("<style>"), "{name}");
-            assert!(svg.contains(&format!("class=\"name\">{}", Kind::Etcd.name())), "{name} has a legend");
+            let names = |kind: Kind| svg.contains(&format!("class=\"name\">{}", kind.name()));
+            assert_eq!([names(Kind::Etcd), names(Kind::Redis)], [*name != "gets.svg", *name != "puts.svg"], "{name}");
             assert!(!svg.contains("NaN") && !svg.contains("inf\""), "{name}");
         }
     }

@@ -3,7 +3,7 @@
 use kv_judge::report::svg::{dot, text};
 
 use super::{STYLE, class};
-use crate::systems::Kind;
+use crate::kind::Kind;
 
 /// Height of a line of the legend.
 const LINE: f64 = 22.0;
@@ -25,9 +25,11 @@ impl Plot {
         format!("<svg viewBox=\"0 0 {width} {height}\" width=\"{width}\" role=\"img\">{shapes}</svg>\n")
     }
 
-    /// The plot as a complete SVG file, with style and a legend of these systems.
-    pub(super) fn file(&self, kinds: &[Kind]) -> String {
+    /// The plot as a complete SVG file, with style and a legend of the systems that have a dot in it.
+    pub(super) fn file(&self) -> String {
         let Self { width, height, shapes } = self;
+        let has_dot = |kind: &Kind| shapes.contains(&format!("<circle class=\"{}\"", class(*kind)));
+        let kinds: Vec<_> = Kind::ALL.into_iter().filter(has_dot).collect();
         let in_line = ((width - 16.0) / NAME).floor().max(1.0);
         let mut legend = String::new();
         for (index, kind) in kinds.iter().enumerate() {

@@ -75,7 +75,7 @@ fn quantile(row: &Row, share: f64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{page::tests::row, systems::Kind};
+    use crate::{kind::Kind, plots::tests::row};
 
     #[test]
     fn a_share_of_the_operations_is_found() {

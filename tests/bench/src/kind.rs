@@ -1,0 +1,92 @@
+//! The systems that are compared.
+
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+
+use crate::workload::Tier;
+
+/// A system with its settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Kind {
+    /// kv with its defaults.
+    Kv,
+    /// kv with redb for its key index.
+    KvRedb,
+    /// kv with its checkpoints for its key index.
+    KvFiles,
+    /// kv with read leases.
+    KvLease,
+    /// kv by single calls to any node, as gRPC clients in any language make them.
+    KvUnary,
+    /// kv with async writes.
+    KvAsync,
+    /// etcd with its defaults.
+    Etcd,
+    /// Redis with `appendfsync always` on all three nodes and WAIT 1, with a connection for each caller.
+    RedisWait,
+    /// Redis with its defaults, over 8 shared connections.
+    Redis,
+    /// No store: servers that speak kv's protocol and answer every operation at once. This is the limit of the machine.
+    Echo,
+}
+
+impl Kind {
+    /// All of them, in the order of their runs.
+    pub const ALL: [Self; 10] = [
+        Self::Kv,
+        Self::KvRedb,
+        Self::KvFiles,
+        Self::KvLease,
+        Self::KvUnary,
+        Self::KvAsync,
+        Self::Etcd,
+        Self::RedisWait,
+        Self::Redis,
+        Self::Echo,
+    ];
+
+    /// Its name.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Kv => "kv",
+            Self::KvRedb => "kv on redb",
+            Self::KvFiles => "kv on files",
+            Self::KvLease => "kv, read leases",
+            Self::KvUnary => "kv, single calls",
+            Self::KvAsync => "kv async",
+            Self::Etcd => "etcd",
+            Self::RedisWait => "Redis, synced",
+            Self::Redis => "Redis, pipelined",
+            Self::Echo => "echo, the limit",
+        }
+    }
+
+    /// The promises under which it is compared.
+    pub fn tiers(self) -> &'static [Tier] {
+        match self {
+            Self::KvLease => &[Tier::Read],
+            Self::Kv | Self::KvRedb | Self::KvFiles | Self::KvUnary | Self::Etcd | Self::RedisWait => {
+                &[Tier::QuorumDisk, Tier::Read]
+            }
+            Self::KvAsync => &[Tier::LeaderMemory],
+            Self::Redis => &[Tier::LeaderMemory, Tier::Read],
+            // The echo promises nothing. It stands beside the others as the limit that they can't exceed.
+            Self::Echo => &[Tier::QuorumDisk, Tier::LeaderMemory, Tier::Read],
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_table_mixes_durabilities() {
+        for kind in Kind::ALL.into_iter().filter(|kind| *kind != Kind::Echo) {
+            let is_memory = matches!(kind, Kind::KvAsync | Kind::Redis);
+            assert_eq!(kind.tiers().contains(&Tier::LeaderMemory), is_memory, "{}", kind.name());
+            assert_eq!(kind.tiers().contains(&Tier::QuorumDisk), !is_memory, "{}", kind.name());
+        }
+    }
+}

@@ -1,0 +1,10 @@
+//! What the program `peers` compares, its results, and the tables and plots that are made of them.
+//!
+//! Nothing here starts a process or needs a client of another store. So every `cargo test` can check that
+//! docs/benchmarks.md shows the saved results.
+
+pub mod kind;
+pub mod manual;
+pub mod plots;
+pub mod results;
+pub mod workload;

@@ -1,0 +1,79 @@
+//! Writes the tables and plots of docs/benchmarks.md, and the figures of the README, from the saved results.
+//!
+//! `peers --manual` measures and saves [`RESULTS`]. This module reads nothing else, so `peers --render` can change the
+//! look of a table without a new measurement.
+
+mod tables;
+
+use std::{fs, path::Path};
+
+use kv_judge::records::page::with_parts;
+
+use crate::{
+    kind::Kind,
+    plots::{self, Row},
+    results::{FIGURES, Results},
+    workload,
+};
+
+/// The raw results of the last complete measurement. Like all paths here, it starts at the root of the repository.
+pub const RESULTS: &str = "docs/benchmarks/results.jsonl";
+/// The pages that have tables, each between `<!-- measured: NAME -->` and `<!-- end -->`.
+const PAGES: [&str; 2] = ["docs/benchmarks.md", "README.md"];
+/// The plots that the manual shows, in docs/benchmarks.
+const PLOTS: [&str; 3] = ["puts.svg", "gets.svg", "cpu.svg"];
+
+/// Rewrites the tables and plots from the saved results.
+///
+/// # Errors
+/// If a file can't be read or written, or a page asks for a figure that was not measured.
+pub fn render() -> Result<(), String> {
+    for (path, text) in rendered(Path::new("."))? {
+        fs::write(&path, text).map_err(|error| format!("{path}: {error}"))?;
+    }
+    Ok(())
+}
+
+/// The path of each page and plot, and the text that it should have.
+fn rendered(root: &Path) -> Result<Vec<(String, String)>, String> {
+    let read = |path: &str| fs::read_to_string(root.join(path)).map_err(|error| format!("{path}: {error}"));
+    let results = Results::parse(&read(RESULTS)?).map_err(|error| format!("{RESULTS}: {error}"))?;
+    let plots = plots::files(&rows(&results)).into_iter().filter(|(name, _)| PLOTS.contains(name));
+    let mut files: Vec<_> = plots.map(|(name, svg)| (format!("docs/benchmarks/{name}"), svg)).collect();
+    for path in PAGES {
+        let page = with_parts(&read(path)?, "measured", |name| tables::named(name, &results));
+        files.push((path.to_owned(), page.map_err(|error| format!("{path}: {error}"))?));
+    }
+    Ok(files)
+}
+
+/// The medians of puts and gets, as plots take them.
+fn rows(results: &Results) -> Vec<Row> {
+    let pairs = workload::ALL.iter().flat_map(|workload| Kind::ALL.map(|kind| (workload, kind)));
+    let row = |(workload, kind): (&'static workload::Workload, Kind)| {
+        let figures: Option<Vec<_>> =
+            FIGURES.iter().map(|(name, ..)| results.median(workload.name, kind, name)).collect();
+        Some(Row { workload, kind, figures: figures?.try_into().ok()?, latencies: Vec::new() })
+    };
+    pairs.filter_map(row).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn root() -> &'static Path {
+        let mut above = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
+        above.find(|directory| directory.join("Cargo.lock").is_file()).unwrap()
+    }
+
+    #[test]
+    fn pages_and_plots_show_the_saved_results() {
+        for (path, text) in rendered(root()).unwrap() {
+            assert!(
+                fs::read_to_string(root().join(&path)).unwrap() == text,
+                "{path} differs: run `just benchmarks --render`"
+            );
+        }
+    }
+}
