@@ -26,19 +26,19 @@ playground:
 
 # Simulated clusters under faults: `just sim 1 500` runs 500 seeds from 1 on.
 sim seed="1" runs="100":
-    cargo run --release -p kv-sim --bin sim -- --seed {{seed}} --runs {{runs}}
+    cargo run --profile sim -p kv-sim -- --seed {{seed}} --runs {{runs}}
 
 # Every directed network of five nodes, held and healed: 8 minutes of CPU.
 networks:
-    cargo run --release -p kv-sim --bin sim -- --networks --brief
+    cargo run --profile sim -p kv-sim -- --networks --brief
 
 # Fourteen simulated days on two cores, added up in tests/records/simulated.txt. Every point of the core that runs come to must be reached.
 sim-long:
-    cargo run --profile dist -p kv-sim --bin sim -- --campaign tests/records/simulated.txt --days 14 --jobs 2 --brief --points --points-required runs
+    cargo run --profile sim -p kv-sim -- --campaign tests/records/simulated.txt --days 14 --jobs 2 --brief --points --points-required runs
 
 # A century on two cores. Stop it when you like: what was simulated is in tests/records/simulated.txt, and the next start goes on.
 sim-century:
-    cargo run --profile dist -p kv-sim --bin sim -- --campaign tests/records/simulated.txt --days 36525 --jobs 2 --brief
+    cargo run --profile sim -p kv-sim -- --campaign tests/records/simulated.txt --days 36525 --jobs 2 --brief
 
 # Measures kv beside etcd and Redis for about ten minutes, and rewrites docs/benchmarks.md. `--render` only rewrites.
 benchmarks *args:
@@ -92,11 +92,11 @@ scale *args:
 
 # Ten times the load that a cluster can bear.
 overload:
-    cargo run --release -p kv-sim --bin sim -- --overload
+    cargo run --profile sim -p kv-sim -- --overload
 
 # Crashes one machine of a recorded run at every step of its disk, in about so many legal states of it.
 crash-points states="1000000" seed="1":
-    cargo run --release -p kv-sim --bin sim -- --crash-points --states {{states}} --seed {{seed}}
+    cargo run --profile sim -p kv-sim -- --crash-points --states {{states}} --seed {{seed}}
 
 # Real processes under faults: `just chaos --nemesis kill,partition --secs 120 --seed 7`, or `just chaos --list`.
 chaos *args:
@@ -127,7 +127,7 @@ chaos-each secs="120" seed="1":
 
 # Plants known bugs one by one: the simulator must find each.
 mutants:
-    @cargo run --release -q -p kv-sim --bin sim -- --mutants
+    @cargo run --profile sim -q -p kv-sim -- --mutants
 
 # Writes the tables of docs/reliability.md anew, from the files in tests/records: simulated.txt, chaos.jsonl, mutants.md (`just mutants > tests/records/mutants.md`), proofs.jsonl.
 reliability:

@@ -30,7 +30,7 @@ const SEEDS: std::ops::RangeInclusive<u64> = 1..=12;
 fn holds(plan: Plan, again: &str) {
     let (report, _) = run(plan, Trace::new(None));
     if let Some(violation) = report.failure {
-        panic!("{violation}\nagain: cargo run --release -p kv-sim --bin sim -- {again} --trace");
+        panic!("{violation}\nagain: cargo run --profile sim -p kv-sim -- {again} --trace");
     }
 }
 
@@ -57,7 +57,7 @@ fn seeds_that_once_found_something_hold() {
 fn clusters_that_lost_a_majority_go_on() {
     let told = (1..=30).map(|seed| {
         recovery::run(seed, Trace::new(None)).unwrap_or_else(|what| {
-            panic!("{what}\nagain: cargo run --release -p kv-sim --bin sim -- --recoveries --seed {seed} --trace")
+            panic!("{what}\nagain: cargo run --profile sim -p kv-sim -- --recoveries --seed {seed} --trace")
         })
     });
     let told = told.reduce(Told::and).unwrap();
@@ -68,7 +68,7 @@ fn clusters_that_lost_a_majority_go_on() {
 fn a_restore_does_no_harm_to_clients_that_live_on() {
     let restored = (1..=18).filter_map(|seed| {
         restores::run(seed, || Trace::new(None)).unwrap_or_else(|what| {
-            panic!("{what}\nagain: cargo run --release -p kv-sim --bin sim -- --recoveries --seed {seed} --trace")
+            panic!("{what}\nagain: cargo run --profile sim -p kv-sim -- --recoveries --seed {seed} --trace")
         })
     });
     let restored: Vec<_> = restored.collect();

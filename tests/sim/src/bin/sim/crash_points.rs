@@ -27,7 +27,7 @@ pub(crate) fn crash_everywhere(seed: u64, runs: u64, states: u64, keep_going: bo
             failed = true;
             say(format_args!("story {seed}: FAILED\n  {}", shortened(&what)));
             say(format_args!(
-                "  again: cargo run --release -p kv-sim --bin sim -- --crash-points --states {states} --seed {seed}"
+                "  again: cargo run --profile sim -p kv-sim -- --crash-points --states {states} --seed {seed}"
             ));
             if !keep_going {
                 break;

@@ -33,7 +33,7 @@ pub(super) fn bear_all(arguments: &Arguments) -> ExitCode {
             broken += 1;
             say(format_args!("network {number}: FAILED\n  {what}"));
             say(format_args!(
-                "  again: cargo run --release -p kv-sim --bin sim -- --networks --from {number} --count 1 --trace"
+                "  again: cargo run --profile sim -p kv-sim -- --networks --from {number} --count 1 --trace"
             ));
             if !arguments.keep_going {
                 break;

@@ -19,9 +19,7 @@ pub(super) fn recover_all(arguments: &Arguments) -> ExitCode {
             Ok(told) => sum = sum.and(told),
             Err(what) => {
                 say(format_args!("seed {seed}: FAILED\n  {what}"));
-                say(format_args!(
-                    "  again: cargo run --release -p kv-sim --bin sim -- --recoveries --seed {seed} --trace"
-                ));
+                say(format_args!("  again: cargo run --profile sim -p kv-sim -- --recoveries --seed {seed} --trace"));
                 failed += 1;
                 if !arguments.keep_going {
                     break;

@@ -15,7 +15,7 @@ pub(super) fn play_all(arguments: &Arguments, option: &str, run: fn(u64, Trace) 
         if let Some(violation) = failure {
             failed += 1;
             say(format_args!("seed {seed}: FAILED\n  {violation}\n  scenario: {name}"));
-            say(format_args!("  again: cargo run --release -p kv-sim --bin sim -- {option} --seed {seed} --trace"));
+            say(format_args!("  again: cargo run --profile sim -p kv-sim -- {option} --seed {seed} --trace"));
         } else if let Some(moment) = missed {
             in_vain += 1;
             say(format_args!("seed {seed}: holds, but waited in vain until {moment} ({name})"));
