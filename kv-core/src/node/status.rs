@@ -8,7 +8,7 @@ use crate::{
     model::{
         shard_map::ShardMap,
         types::{Digest, LogIndex, META_SHARD, NodeId, ShardId},
-        users::{Ledger, Users},
+        users::{UserStore, Users},
     },
     replica::{Replica, ShardStatus},
     state::{ShardState, Tree},
@@ -59,8 +59,8 @@ impl<S: StateStore> Node<S> {
 
     /// The record of users, as far as a replica of the meta shard here has applied it.
     #[must_use]
-    pub fn ledger(&self) -> Option<&Arc<Ledger>> {
-        self.replicas.state(META_SHARD).map(ShardState::ledger)
+    pub fn user_store(&self) -> Option<&Arc<UserStore>> {
+        self.replicas.state(META_SHARD).map(ShardState::user_store)
     }
 
     /// The node as it stands.

@@ -22,7 +22,7 @@ use crate::{
         range::KeyRange,
         shard_map::{Arc, NodeDescription, ShardMap},
         types::{Entry, Epoch, Key, LogIndex, LogTime, NodeId, Position, Revision, SessionId, Term, Token},
-        users::Ledger,
+        users::UserStore,
     },
     routing::scan::{Page, PageRequest},
     storage::disk::{StateStore, StoreError},
@@ -131,10 +131,10 @@ impl ShardState {
         self.meta.cluster.silences()
     }
 
-    /// Users and administrative acts, as recorded in the meta shard.
+    /// Users and audit events, as recorded in the meta shard.
     #[must_use]
-    pub fn ledger(&self) -> &std::sync::Arc<Ledger> {
-        &self.meta.cluster.ledger
+    pub fn user_store(&self) -> &std::sync::Arc<UserStore> {
+        &self.meta.cluster.user_store
     }
 
     /// The nodes of the cluster, as recorded in the meta shard.

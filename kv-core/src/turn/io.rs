@@ -171,7 +171,7 @@ pub enum Operation {
     },
     /// Changes the members of the cluster, or the plans for replicas. Only in the meta shard, and only
     /// [`ClusterCommand::Join`], [`ClusterCommand::Stand`], [`ClusterCommand::Plan`], [`ClusterCommand::Split`],
-    /// [`ClusterCommand::Accept`] and [`ClusterCommand::Ledger`].
+    /// [`ClusterCommand::Accept`] and [`ClusterCommand::UserStore`].
     ChangeCluster(Box<ClusterCommand>),
     /// Hands the shard's leadership to another node.
     TransferLeader {

@@ -11,7 +11,7 @@ use kv_core::{
     node::{Role, ShardStatus},
     shard_map::{ShardMap, Standing},
     types::META_SHARD,
-    users::{Act, LedgerCommand},
+    users::{AuditEvent, UserStoreCommand},
 };
 use tokio::time::sleep;
 
@@ -26,7 +26,7 @@ const LOOK_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) async fn record(shared: Arc<Shared>) {
     let mut maps = shared.view.subscribe();
     let Ok(Some(mut before)) = maps.wait_for(Option::is_some).await.map(|map| map.clone()) else { return };
-    let mut awaits_recovery = shared.peering.starts.life().number > 0;
+    let mut awaits_recovery = shared.peering.starts.cluster_incarnation().number > 0;
     loop {
         if awaits_recovery && is_just_recovered(before.map(), &shared) {
             awaits_recovery = false;
@@ -83,7 +83,7 @@ fn is_just_recovered(map: &ShardMap, shared: &Shared) -> bool {
 }
 
 async fn record_recovery(shared: &Arc<Shared>, map: &ShardMap) {
-    let what = format!("the cluster goes on after {}", shared.peering.starts.life());
+    let what = format!("the cluster goes on after {}", shared.peering.starts.cluster_incarnation());
     loop {
         match shared.inbox.report(&shared.stop).await.ok().and_then(|report| report.ledger) {
             Some(ledger) if ledger.has(&what) => return,
@@ -96,10 +96,10 @@ async fn record_recovery(shared: &Arc<Shared>, map: &ShardMap) {
 async fn record_one(shared: &Arc<Shared>, map: &ShardMap, what: &str) {
     let line = Line::new("", None, what);
     let (seconds, node) = (clock::seconds(), shared.identity.node());
-    let act = Act { seconds, node, user: String::new(), from: FROM.to_owned(), what: line.what.clone() };
+    let act = AuditEvent { seconds, node, user: String::new(), from: FROM.to_owned(), what: line.what.clone() };
     shared.security.audit.begin(line).end(None);
     if map.members.level >= Level::GENERATIONS
-        && let Err(error) = membership::ledger(shared, LedgerCommand::Event(act), true, false).await
+        && let Err(error) = membership::ledger(shared, UserStoreCommand::Event(act), true, false).await
     {
         tracing::warn!(%error, what, "`kv audit` may lack an event");
     }

@@ -19,10 +19,10 @@ use kv_core::{
     founding::{Admittance, FoundingRecord, WEIGHT_MAX},
     io::{Answer, Operation, Request},
     level::Level,
-    router::{Further, OperationKind, Relay},
+    router::{OperationKind, Relay, Retry},
     shard_map::{ADDRESS_BYTES_MAX, CheckedMap, NodeDescription, Standing},
     types::{ClusterId, Epoch, Incarnation, META_SHARD, NodeId, RequestId, ShardId, Time},
-    users::{LedgerCommand, Refused},
+    users::{Refused, UserStoreCommand},
 };
 use kv_proto::{
     CLUSTER,
@@ -59,7 +59,7 @@ pub(crate) enum AdminOperation {
     /// The cluster may change by itself.
     AcceptPlan(v1::AcceptPlanRequest),
     /// A command for the ledger.
-    Ledger { command: Box<LedgerCommand>, wants_acts: bool, is_forwarded: bool },
+    Ledger { command: Box<UserStoreCommand>, wants_acts: bool, is_forwarded: bool },
 }
 
 /// How an operation was carried out.
@@ -101,7 +101,7 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
     let map = timeout(OPERATION_WAIT, maps.wait_for(has_node)).await;
     match (map, shared.identity.cluster()) {
         (Ok(Ok(map)), Some(cluster)) => {
-            let life = shared.peering.starts.life();
+            let life = shared.peering.starts.cluster_incarnation();
             Ok(v1::JoinResponse {
                 node: node.0,
                 record: cluster.record.encode(),
@@ -121,7 +121,7 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
 /// If it is refused, or may not have been applied.
 pub(crate) async fn ledger(
     shared: &Arc<Shared>,
-    command: LedgerCommand,
+    command: UserStoreCommand,
     wants_acts: bool,
     is_forwarded: bool,
 ) -> Result<v1::LedgerResponse, Error> {
@@ -143,7 +143,7 @@ pub(crate) async fn ledger(
         enabled: ledger.users.is_on(),
         members: map.map().nodes.iter().map(|member| member.node.0).collect(),
         users: ledger.users.iter().filter(|_| !wants_acts).map(|user| user_to_wire(user, seconds)).collect(),
-        acts: ledger.acts.iter().filter(|_| wants_acts).map(act_to_wire).collect(),
+        acts: ledger.events.iter().filter(|_| wants_acts).map(act_to_wire).collect(),
     })
 }
 
@@ -167,7 +167,7 @@ async fn carry_out(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Do
         AdminOperation::ChangeNode(request) => (OperationKind::SessionWrite, request.forwarded),
         AdminOperation::AcceptPlan(request) => (OperationKind::SessionWrite, request.forwarded),
         AdminOperation::Ledger { command, is_forwarded, .. } => match **command {
-            LedgerCommand::Record(_, _, Some(_)) => (OperationKind::Write, *is_forwarded),
+            UserStoreCommand::Record(_, _, Some(_)) => (OperationKind::Write, *is_forwarded),
             _ => (OperationKind::SessionWrite, *is_forwarded),
         },
         AdminOperation::PlanReplicas(request) => (OperationKind::Write, request.forwarded),
@@ -191,9 +191,9 @@ async fn carry_out(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Do
             Err(error) => error,
         };
         match relay.failed(node, &error, clock::now()) {
-            Further::AtOnce => {}
-            Further::AfterPause(micros) => sleep(Duration::from_micros(micros)).await,
-            Further::No => return Err(relay.give_up(error)),
+            Retry::AtOnce => {}
+            Retry::AfterPause(micros) => sleep(Duration::from_micros(micros)).await,
+            Retry::No => return Err(relay.give_up(error)),
         }
     }
 }
@@ -214,7 +214,7 @@ pub(crate) fn command(operation: &AdminOperation) -> Result<ClusterCommand, Erro
             }
             ClusterCommand::Stand { node: NodeId(request.node), standing }
         }
-        AdminOperation::Ledger { command, .. } => ClusterCommand::Ledger(command.clone()),
+        AdminOperation::Ledger { command, .. } => ClusterCommand::UserStore(command.clone()),
         AdminOperation::AcceptPlan(_) => ClusterCommand::Accept,
         AdminOperation::PlanReplicas(request) => ClusterCommand::Plan {
             shard: ShardId(request.shard),

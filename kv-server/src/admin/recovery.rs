@@ -7,7 +7,7 @@ use std::{
 };
 
 use kv_core::{
-    identity::Life,
+    identity::ClusterIncarnation,
     leap::Leap,
     log::LogSettings,
     recovery::{Recovery, RecoveryError, Remains, carry_out, read_remains},
@@ -122,12 +122,12 @@ impl LeftCluster {
     /// # Errors
     /// If a disk fails or is full.
     pub fn carry_out(self) -> Result<(), Failure> {
-        let lives = self.remains.iter().map(|left| left.starts.life().number);
+        let lives = self.remains.iter().map(|left| left.starts.cluster_incarnation().number);
         let number = lives.max().unwrap_or_default() + 1;
         let run = random()?;
         let (disks, _locks): (Vec<_>, Vec<_>) =
             self.directories.into_iter().map(|(_, directory)| directory.into_parts()).unzip();
-        let (life, directories) = (Life { number, run }, self.remains.into_iter().zip(disks).collect());
+        let (life, directories) = (ClusterIncarnation { number, run }, self.remains.into_iter().zip(disks).collect());
         carry_out(&self.recovery, (self.cluster, life), directories, &LogSettings::default()).map_err(|error| {
             let failure = match error {
                 RecoveryError::Disk(error) => Failure::from(error),

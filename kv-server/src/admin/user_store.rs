@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use kv_core::{
     error::{Error, ErrorKind, Outcome},
     types::NodeId,
-    users::{Act, LedgerCommand, Refused, UserChange},
+    users::{AuditEvent, Refused, UserChange, UserStoreCommand},
 };
 use kv_proto::{
     limits::CONFIRM_WAIT,
@@ -28,7 +28,7 @@ const CONFIRM_PAUSE: Duration = Duration::from_millis(200);
 /// Reads the users, or the audit events.
 pub(crate) async fn read(shared: &Arc<Shared>, caller: &Caller, wants_acts: bool) -> Result<v1::LedgerResponse, Error> {
     check_tls(shared)?;
-    let command = LedgerCommand::Read(caller.proof.clone(), clock::seconds());
+    let command = UserStoreCommand::Read(caller.proof.clone(), clock::seconds());
     membership::ledger(shared, command, wants_acts, false)
         .await
         .map_err(|error| error.with_outcome(Outcome::NotApplied))
@@ -49,7 +49,8 @@ pub(crate) async fn change(
         if matches!(change, UserChange::Enable(..)) {
             check_members(shared, caller, deadline).await?;
         }
-        membership::ledger(shared, LedgerCommand::Record(caller.proof.clone(), act, Some(change)), false, false).await
+        membership::ledger(shared, UserStoreCommand::Record(caller.proof.clone(), act, Some(change)), false, false)
+            .await
     };
     let changed = changing.await;
     line.end(changed.as_ref().err());
@@ -79,7 +80,7 @@ pub(crate) async fn recorded(
     let (act, line) = (act_of(shared, &line), shared.security.audit.begin(line));
     let doing = async {
         if shared.security.users.are_on() {
-            let command = LedgerCommand::Record(caller.proof.clone(), act, None);
+            let command = UserStoreCommand::Record(caller.proof.clone(), act, None);
             membership::ledger(shared, command, false, false).await.map_err(|error| match error.is_denial() {
                 true => error.with_outcome(Outcome::NotApplied),
                 false => Error::not_applied(
@@ -155,9 +156,9 @@ async fn confirms(shared: &Shared, node: NodeId, version: u64) -> bool {
     }
 }
 
-fn act_of(shared: &Shared, line: &Line) -> Act {
+fn act_of(shared: &Shared, line: &Line) -> AuditEvent {
     let from = line.from.map_or_else(|| "data directory".to_owned(), |from| from.to_string());
-    Act {
+    AuditEvent {
         seconds: clock::seconds(),
         node: shared.identity.node(),
         user: line.user.clone(),

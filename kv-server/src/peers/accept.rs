@@ -4,7 +4,7 @@ use std::{fmt::Display, sync::Arc, time::Duration};
 
 use kv_core::{
     error::{Error, ErrorKind},
-    identity::{self, Admission, Hello, Identity, Introduction, Life, Refusal, Standing, Start},
+    identity::{self, Admission, ClusterIncarnation, Greeted, Hello, Identity, Introduction, Refusal, Start},
     level::Level,
     shard_map::CheckedMap,
     types::{ClusterId, Incarnation, NodeId},
@@ -187,7 +187,7 @@ async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Con
 
 /// How long a refusal may last in ordinary work, and so without a warning.
 fn patience_micros(shared: &Shared, hello: &v1::PeerHello, reason: v1::RefusalReason) -> u64 {
-    let is_of_this_life = !hello.cluster.is_empty() && hello.life == shared.peering.starts.life().number;
+    let is_of_this_life = !hello.cluster.is_empty() && hello.life == shared.peering.starts.cluster_incarnation().number;
     let is_replaced = shared.identity.cluster().is_some()
         && hello.to != shared.identity.node().0
         && shared.view.may_be_off(NodeId(hello.to));
@@ -215,14 +215,14 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     let own = shared.identity.cluster();
     let map = shared.view.map();
     let standing = match own {
-        None => Standing::Unfounded(shared.identity.node()),
+        None => Greeted::Unfounded(shared.identity.node()),
         Some(own) => {
             let (node, incarnation, life) =
-                (shared.identity.node(), shared.identity.incarnation(), shared.peering.starts.life());
-            let identity = Identity { cluster: own.id, node, incarnation, life };
+                (shared.identity.node(), shared.identity.incarnation(), shared.peering.starts.cluster_incarnation());
+            let identity = Identity { cluster: own.id, node, incarnation, cluster_incarnation: life };
             match map.as_deref().map(CheckedMap::map) {
-                Some(map) => Standing::Informed { own: identity, record: &own.record, map },
-                None => Standing::Founded { own: identity, record: &own.record },
+                Some(map) => Greeted::Informed { own: identity, record: &own.record, map },
+                None => Greeted::Founded { own: identity, record: &own.record },
             }
         }
     };
@@ -242,7 +242,7 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
 }
 
 /// Judges a greeting.
-pub(crate) fn judge(standing: Standing<'_>, hello: &v1::PeerHello) -> Result<Admission, v1::PeerRefusal> {
+pub(crate) fn judge(standing: Greeted<'_>, hello: &v1::PeerHello) -> Result<Admission, v1::PeerRefusal> {
     let (cluster, incarnation) = match read_ids(hello) {
         Ok(ids) => ids,
         // Another protocol version may encode ids differently.
@@ -252,17 +252,19 @@ pub(crate) fn judge(standing: Standing<'_>, hello: &v1::PeerHello) -> Result<Adm
         }
         Err(error) => return Err(refusal(v1::RefusalReason::Protocol, error.message().to_owned())),
     };
-    let life = Life { number: hello.life, run: hello.life_run };
-    let greeting = Hello { protocol: hello.protocol, cluster, node: NodeId(hello.node), incarnation, life };
+    let life = ClusterIncarnation { number: hello.life, run: hello.life_run };
+    let greeting =
+        Hello { protocol: hello.protocol, cluster, node: NodeId(hello.node), incarnation, cluster_incarnation: life };
     identity::greet(standing, NodeId(hello.to), &greeting)
         .map_err(|refused| refusal(reason(&refused), refused.to_string()))
 }
 
 fn reason(refused: &Refusal) -> v1::RefusalReason {
     match refused {
-        Refusal::Protocol { .. } | Refusal::Unfounded | Refusal::OtherLife { .. } | Refusal::OlderBuild { .. } => {
-            v1::RefusalReason::Protocol
-        }
+        Refusal::Protocol { .. }
+        | Refusal::Unfounded
+        | Refusal::OtherIncarnation { .. }
+        | Refusal::OlderBuild { .. } => v1::RefusalReason::Protocol,
         Refusal::OtherCluster { .. } => v1::RefusalReason::WrongCluster,
         Refusal::NotAMember { .. }
         | Refusal::Removed { .. }

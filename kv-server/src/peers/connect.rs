@@ -257,7 +257,7 @@ impl LaneTask {
 
 /// This node's greeting.
 pub(super) fn hello(shared: &Shared, to: NodeId, lane: Lane) -> v1::PeerHello {
-    let (own, life) = (shared.peering.starts.own(), shared.peering.starts.life());
+    let (own, life) = (shared.peering.starts.own(), shared.peering.starts.cluster_incarnation());
     v1::PeerHello {
         protocol: PROTOCOL,
         cluster: shared.identity.cluster().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),

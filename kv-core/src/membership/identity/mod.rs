@@ -19,7 +19,7 @@
 //! yet.
 //!
 //! Invariant: after a recovery from the loss of a majority the nodes that take part in it refuse all others for good
-//! ([`Life`]).
+//! ([`ClusterIncarnation`]).
 
 mod incarnation;
 mod map_file;
@@ -45,7 +45,7 @@ pub use self::{
     starts_file::STARTS_PATH,
 };
 pub use super::founding::if_lost;
-pub use crate::membership::identity::incarnation::Life;
+pub use crate::membership::identity::incarnation::ClusterIncarnation;
 
 /// The identity of a founded node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,8 +56,8 @@ pub struct Identity {
     pub node: NodeId,
     /// The incarnation of its data directory.
     pub incarnation: Incarnation,
-    /// The life of the cluster.
-    pub life: Life,
+    /// The incarnation of the cluster.
+    pub cluster_incarnation: ClusterIncarnation,
 }
 
 /// The greeting with which a node identifies itself to another.
@@ -71,13 +71,13 @@ pub struct Hello {
     pub node: NodeId,
     /// The incarnation of its data directory.
     pub incarnation: Incarnation,
-    /// The life of its cluster.
-    pub life: Life,
+    /// The incarnation of its cluster.
+    pub cluster_incarnation: ClusterIncarnation,
 }
 
 /// The state of a node that is greeted by another.
 #[derive(Clone, Copy, Debug)]
-pub enum Standing<'a> {
+pub enum Greeted<'a> {
     /// It has no founding record yet.
     Unfounded(NodeId),
     /// It is founded, and knows no other members than those of the founding.
@@ -111,11 +111,11 @@ pub enum Admission {
 ///
 /// # Errors
 /// The reason, if the connection is refused.
-pub fn greet(standing: Standing<'_>, meant: NodeId, hello: &Hello) -> Result<Admission, Refusal> {
+pub fn greet(standing: Greeted<'_>, meant: NodeId, hello: &Hello) -> Result<Admission, Refusal> {
     let (node, founded) = match standing {
-        Standing::Unfounded(node) => (node, None),
-        Standing::Founded { own, record } => (own.node, Some((own, record, None))),
-        Standing::Informed { own, record, map } => (own.node, Some((own, record, Some(map)))),
+        Greeted::Unfounded(node) => (node, None),
+        Greeted::Founded { own, record } => (own.node, Some((own, record, None))),
+        Greeted::Informed { own, record, map } => (own.node, Some((own, record, Some(map)))),
     };
     if meant != node {
         return Err(Refusal::OtherNode { node, meant });
@@ -157,11 +157,11 @@ pub fn judge(record: &FoundingRecord, map: Option<&ShardMap>, own: &Identity, he
     if theirs != own.cluster {
         return Err(Refusal::OtherCluster { ours: own.cluster, theirs });
     }
-    if hello.life.number < own.life.number {
+    if hello.cluster_incarnation.number < own.cluster_incarnation.number {
         return Err(Refusal::LeftBehind { node: hello.node });
     }
-    if hello.life != own.life {
-        return Err(Refusal::OtherLife { ours: own.life, theirs: hello.life });
+    if hello.cluster_incarnation != own.cluster_incarnation {
+        return Err(Refusal::OtherIncarnation { ours: own.cluster_incarnation, theirs: hello.cluster_incarnation });
     }
     if hello.node == own.node {
         return Err(Refusal::SameNode { node: own.node });
@@ -209,13 +209,14 @@ mod tests {
         let record = record(3, 12, 3);
         let cluster = record.cluster_id();
         let incarnation = record.members[0].incarnation;
-        let own = Identity { cluster, node: NodeId(1), incarnation, life: Life::default() };
+        let own =
+            Identity { cluster, node: NodeId(1), incarnation, cluster_incarnation: ClusterIncarnation::default() };
         let hello = Hello {
             protocol: PEER_PROTOCOL,
             cluster: Some(cluster),
             node: NodeId(2),
             incarnation: record.members[1].incarnation,
-            life: Life::default(),
+            cluster_incarnation: ClusterIncarnation::default(),
         };
         let judge = |hello| judge(&record, None, &own, &hello);
         assert_eq!(judge(hello), Ok(()));
@@ -235,7 +236,8 @@ mod tests {
     fn the_newest_map_says_who_is_a_member() {
         let record = record(3, 12, 3);
         let (cluster, incarnation) = (record.cluster_id(), record.members[0].incarnation);
-        let own = Identity { cluster, node: NodeId(1), incarnation, life: Life::default() };
+        let own =
+            Identity { cluster, node: NodeId(1), incarnation, cluster_incarnation: ClusterIncarnation::default() };
         let mut map = record.layout();
         let joined = NodeDescription { node: NodeId(4), incarnation: Incarnation(44), ..map.nodes[2].clone() };
         map.nodes.push(joined.clone());
@@ -246,11 +248,11 @@ mod tests {
             cluster: Some(own.cluster),
             node: node.node,
             incarnation: node.incarnation,
-            life: Life::default(),
+            cluster_incarnation: ClusterIncarnation::default(),
         };
         let greeted = |hello: &Hello, map: Option<&ShardMap>| {
-            let founded = Standing::Founded { own, record: &record };
-            greet(map.map_or(founded, |map| Standing::Informed { own, record: &record, map }), NodeId(1), hello)
+            let founded = Greeted::Founded { own, record: &record };
+            greet(map.map_or(founded, |map| Greeted::Informed { own, record: &record, map }), NodeId(1), hello)
         };
         let newcomer = hello(&joined);
         assert_eq!(greeted(&newcomer, Some(&map)), Ok(Admission::Member));
@@ -272,23 +274,35 @@ mod tests {
     fn only_nodes_of_one_life_talk() {
         let record = record(3, 12, 3);
         let (cluster, incarnation) = (record.cluster_id(), record.members[0].incarnation);
-        let life = |number, run| Life { number, run };
-        let told = |ours: Life, theirs: Life| {
-            let own = Identity { cluster, node: NodeId(1), incarnation, life: ours };
+        let cluster_incarnation = |number, run| ClusterIncarnation { number, run };
+        let told = |ours: ClusterIncarnation, theirs: ClusterIncarnation| {
+            let own = Identity { cluster, node: NodeId(1), incarnation, cluster_incarnation: ours };
             let member = &record.members[1];
             let hello = Hello {
                 protocol: PEER_PROTOCOL,
                 cluster: Some(cluster),
                 node: member.node,
                 incarnation: member.incarnation,
-                life: theirs,
+                cluster_incarnation: theirs,
             };
             judge(&record, None, &own, &hello).map_err(|refusal| refusal.kind())
         };
-        assert_eq!(told(life(1, 7), life(1, 7)), Ok(()));
-        assert_eq!(told(life(1, 7), Life::default()), Err(RefusalKind::Banned), "it was left behind");
-        assert_eq!(told(Life::default(), life(1, 7)), Err(RefusalKind::Passing), "this node was left behind");
-        assert_eq!(told(life(1, 7), life(1, 8)), Err(RefusalKind::Passing), "two recoveries of one cluster");
+        assert_eq!(told(cluster_incarnation(1, 7), cluster_incarnation(1, 7)), Ok(()));
+        assert_eq!(
+            told(cluster_incarnation(1, 7), ClusterIncarnation::default()),
+            Err(RefusalKind::Banned),
+            "it was left behind"
+        );
+        assert_eq!(
+            told(ClusterIncarnation::default(), cluster_incarnation(1, 7)),
+            Err(RefusalKind::Passing),
+            "this node was left behind"
+        );
+        assert_eq!(
+            told(cluster_incarnation(1, 7), cluster_incarnation(1, 8)),
+            Err(RefusalKind::Passing),
+            "two recoveries of one cluster"
+        );
     }
 
     #[test]
@@ -312,16 +326,17 @@ mod tests {
     fn a_greeting_is_judged_by_the_state_of_both_nodes() {
         let record = record(3, 12, 3);
         let (cluster, incarnation) = (record.cluster_id(), record.members[0].incarnation);
-        let own = Identity { cluster, node: NodeId(1), incarnation, life: Life::default() };
+        let own =
+            Identity { cluster, node: NodeId(1), incarnation, cluster_incarnation: ClusterIncarnation::default() };
         let member = Hello {
             protocol: PEER_PROTOCOL,
             cluster: Some(own.cluster),
             node: NodeId(2),
             incarnation: record.members[1].incarnation,
-            life: Life::default(),
+            cluster_incarnation: ClusterIncarnation::default(),
         };
         let unfounded = Hello { cluster: None, incarnation: Incarnation(7), ..member };
-        let (founded, waiting) = (Standing::Founded { own, record: &record }, Standing::Unfounded(NodeId(1)));
+        let (founded, waiting) = (Greeted::Founded { own, record: &record }, Greeted::Unfounded(NodeId(1)));
         assert_eq!(greet(founded, NodeId(1), &member), Ok(Admission::Member));
         assert_eq!(greet(founded, NodeId(1), &unfounded), Ok(Admission::FoundingOnly));
         let wiped = Hello { incarnation: Incarnation(7), ..member };

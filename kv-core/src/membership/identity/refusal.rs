@@ -1,6 +1,6 @@
 //! The reasons for which a node refuses another, in words that say what to do.
 
-use super::Life;
+use super::ClusterIncarnation;
 use crate::membership::founding::if_lost;
 use crate::model::{
     level::Level,
@@ -56,11 +56,11 @@ pub enum Refusal {
         "you belong to {theirs} of the cluster and this node to {ours}; leave only the nodes of one recovery \
          running"
     )]
-    OtherLife {
-        /// The life of the node that refuses.
-        ours: Life,
-        /// The life of the greeting node.
-        theirs: Life,
+    OtherIncarnation {
+        /// The cluster incarnation of the node that refuses.
+        ours: ClusterIncarnation,
+        /// The cluster incarnation of the greeting node.
+        theirs: ClusterIncarnation,
     },
     /// The cluster has no member with the id of the greeting node.
     #[error("cluster {cluster} has no node {node}; correct the node's id, or the addresses of the members")]
@@ -178,7 +178,7 @@ impl Refusal {
             Self::StillRuns { .. } => RefusalKind::StillRuns,
             Self::Protocol { .. }
             | Self::Unfounded
-            | Self::OtherLife { .. }
+            | Self::OtherIncarnation { .. }
             | Self::SameNode { .. }
             | Self::OtherNode { .. }
             | Self::OlderBuild { .. } => RefusalKind::Passing,

@@ -22,7 +22,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Life, Refusal};
+use super::{ClusterIncarnation, Refusal};
 use crate::model::types::NodeId;
 
 /// Number of earlier starts that a directory remembers. The oldest ones are forgotten.
@@ -57,7 +57,7 @@ pub struct Starts {
     pub(super) own: Introduction,
     pub(super) peers: BTreeMap<NodeId, Start>,
     pub(super) refused_by: Option<NodeId>,
-    pub(super) life: Life,
+    pub(super) cluster_incarnation: ClusterIncarnation,
     pub(super) is_recovering: bool,
 }
 
@@ -105,15 +105,15 @@ impl Starts {
         self.refused_by = Some(by);
     }
 
-    /// The life of the cluster in which the directory takes part.
+    /// The incarnation of the cluster in which the directory takes part.
     #[must_use]
-    pub fn life(&self) -> Life {
-        self.life
+    pub fn cluster_incarnation(&self) -> ClusterIncarnation {
+        self.cluster_incarnation
     }
 
-    /// Notes in which life of its cluster the node joins it.
-    pub fn join(&mut self, life: Life) {
-        self.life = life;
+    /// Notes in which incarnation of its cluster the node joins it.
+    pub fn join(&mut self, cluster_incarnation: ClusterIncarnation) {
+        self.cluster_incarnation = cluster_incarnation;
     }
 
     /// Whether a recovery of the cluster has begun to change the directory and did not end.
@@ -122,10 +122,11 @@ impl Starts {
         self.is_recovering
     }
 
-    /// Begins a recovery of the cluster with a new life. Starts count within a life: those of peers are forgotten, and
+    /// Begins a recovery of the cluster with a new incarnation. Starts count within an incarnation: those of peers are forgotten, and
     /// whoever has refused the directory as a copy no longer counts.
-    pub fn begin_recovery(&mut self, life: Life) {
-        *self = Self { own: std::mem::take(&mut self.own), life, is_recovering: true, ..Self::default() };
+    pub fn begin_recovery(&mut self, cluster_incarnation: ClusterIncarnation) {
+        *self =
+            Self { own: std::mem::take(&mut self.own), cluster_incarnation, is_recovering: true, ..Self::default() };
     }
 
     /// Ends a recovery: the directory may be used again.

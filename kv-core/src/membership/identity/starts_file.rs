@@ -11,7 +11,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    Life,
+    ClusterIncarnation,
     starts::{EARLIER_MAX, Introduction, PEERS_MAX, Start, Starts},
 };
 use crate::{
@@ -109,9 +109,9 @@ impl Starts {
         }
         // Nodes count from 1.
         put_varint(&mut out, self.refused_by.map_or(0, |by| by.0));
-        // Builds that know of no lives leave zeros here, which stand for the first.
-        put_varint(&mut out, self.life.number);
-        put_u64(&mut out, self.life.run);
+        // Builds that know of no incarnations leave zeros here, which stand for the first.
+        put_varint(&mut out, self.cluster_incarnation.number);
+        put_u64(&mut out, self.cluster_incarnation.run);
         put_u8(&mut out, u8::from(self.is_recovering));
         debug_assert!(out.len() <= HALF_BYTES - HASH_BYTES, "the starts fit into a half of the file");
         out.resize(HALF_BYTES - HASH_BYTES, 0);
@@ -140,9 +140,9 @@ impl Starts {
             (0..peers).map(|_| Ok((NodeId(reader.varint()?), read_start(&mut reader)?))).collect();
         let peers = peers?;
         let refused_by = Some(reader.varint()?).filter(|by| *by > 0).map(NodeId);
-        let life = Life { number: reader.varint()?, run: reader.u64()? };
+        let cluster_incarnation = ClusterIncarnation { number: reader.varint()?, run: reader.u64()? };
         let is_recovering = reader.bool()?;
-        Ok(Self { own: Introduction { start, earlier }, peers, refused_by, life, is_recovering })
+        Ok(Self { own: Introduction { start, earlier }, peers, refused_by, cluster_incarnation, is_recovering })
     }
 }
 

@@ -1,6 +1,6 @@
 //! Plans the replicas of shards when nodes join, drain, leave or die.
 //!
-//! The leader of the meta shard asks for the next commands every second ([`next_orders`]), a pure function of the map,
+//! The leader of the meta shard asks for the next commands every second ([`next_commands`]), a pure function of the map,
 //! of which nodes answer, and of their reports ([`PlannerInput`]). So a new leader goes on where the last one was.
 //!
 //! - A replica on a node that drains, leaves or is dead gets a successor on another node. The new one is there before
@@ -83,7 +83,7 @@ struct Planner<'a, F> {
 }
 
 /// The next commands, none of which depends on another.
-pub fn next_orders<F: Fn(NodeId) -> bool>(situation: &Situation<'_, F>) -> Vec<ClusterCommand> {
+pub fn next_commands<F: Fn(NodeId) -> bool>(situation: &Situation<'_, F>) -> Vec<ClusterCommand> {
     let map = situation.map;
     let takes = |node: &NodeId| map.members.standing(*node).takes_replicas();
     let active = map.nodes.iter().map(|node| node.node).filter(takes).collect();

@@ -1,6 +1,6 @@
 //! Commands of the meta shard that change the members of the cluster and the plans for replicas, with their outcomes.
 //!
-//! All need at least [`Level::MEMBERS`]. Each but those for the ledger may be sent twice: the second time it changes
+//! All need at least [`Level::MEMBERS`]. Each but those for the user store may be sent twice: the second time it changes
 //! nothing, or is refused.
 
 use std::fmt;
@@ -14,7 +14,7 @@ use crate::model::{
         rows::{decode_places, encode_places},
     },
     types::{Epoch, Incarnation, LogIndex, MapVersion, NodeId, ReplicaId, ShardId},
-    users::{LedgerCommand, Refused},
+    users::{Refused, UserStoreCommand},
 };
 
 /// A change of the members, or of the plans for replicas.
@@ -34,8 +34,8 @@ pub enum ClusterCommand {
     Join(Newcomer),
     /// Lets an upgraded cluster replace nodes and split shards by itself.
     Accept,
-    /// Changes the users, or records an administrative act.
-    Ledger(Box<LedgerCommand>),
+    /// Changes the users, or records an audit event.
+    UserStore(Box<UserStoreCommand>),
     /// Changes the standing of a node. One that becomes active is filled first.
     Stand {
         /// The node.
@@ -171,7 +171,7 @@ pub enum NotChanged {
     /// The shard can't be split: it is the meta shard, its arc is a single position, or the cluster has too many
     /// shards.
     Indivisible,
-    /// The ledger has refused.
+    /// The user store has refused.
     Users(Refused),
 }
 
@@ -234,7 +234,7 @@ impl ClusterCommand {
         match self {
             Self::Raise { level, .. } => (*level).max(Level::MEMBERS),
             Self::Recover(map) => map.members.level.max(Level::MEMBERS),
-            Self::Ledger(command) if matches!(**command, LedgerCommand::Event(_)) => Level::GENERATIONS,
+            Self::UserStore(command) if matches!(**command, UserStoreCommand::Event(_)) => Level::GENERATIONS,
             _ => Level::MEMBERS,
         }
     }
@@ -247,7 +247,7 @@ impl ClusterCommand {
             Self::Join(newcomer) => {
                 32 + newcomer.peer_address.len() + newcomer.client_address.len() + newcomer.zone.len()
             }
-            Self::Ledger(command) => command.encode().len(),
+            Self::UserStore(command) => command.encode().len(),
             Self::Accept
             | Self::Stand { .. }
             | Self::Filled { .. }
@@ -283,7 +283,7 @@ impl ClusterCommand {
                 put_varint(out, node.0);
                 put_u8(out, *standing as u8);
             }
-            Self::Ledger(command) => {
+            Self::UserStore(command) => {
                 put_u8(out, TAG_LEDGER);
                 out.extend(command.encode());
             }
@@ -354,7 +354,7 @@ impl ClusterCommand {
                 let count = reader.count(1)?;
                 Self::Minute { silent: (0..count).map(|_| reader.varint().map(NodeId)).collect::<Result<_, _>>()? }
             }
-            TAG_LEDGER => Self::Ledger(Box::new(LedgerCommand::decode(reader)?)),
+            TAG_LEDGER => Self::UserStore(Box::new(UserStoreCommand::decode(reader)?)),
             TAG_ACCEPT => Self::Accept,
             TAG_BACK => Self::Back { node: NodeId(reader.varint()?) },
             TAG_FILLED => Self::Filled { node: NodeId(reader.varint()?) },

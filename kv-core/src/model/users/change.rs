@@ -22,7 +22,7 @@ pub enum UserChange {
     Rotate(String, TokenHash, u64),
     /// Switches authentication on, with this administrator. Of all other users only those with these names stay.
     Enable(User, Vec<String>),
-    /// Adds or replaces an administrator, by order of the owner of a node's data directory.
+    /// Adds or replaces an administrator, at the request of the owner of a node's data directory.
     Rescue(User),
 }
 

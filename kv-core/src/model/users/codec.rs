@@ -1,12 +1,12 @@
-//! The encodings of users, acts and commands, in entries, records, messages and the file of users.
+//! The encodings of users, audit events and commands, in entries, records, messages and the file of users.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::{
-    ACT_BYTES_MAX, Act, FORMER_MAX, LedgerCommand, Limits, NAME_BYTES_MAX, PREFIXES_MAX, Proof, Rights, TokenHash,
-    USERS_MAX, User, UserChange, Users,
+    AUDIT_EVENT_BYTES_MAX, AuditEvent, FORMER_MAX, Limits, NAME_BYTES_MAX, PREFIXES_MAX, Proof, Rights, TokenHash,
+    USERS_MAX, User, UserChange, UserStoreCommand, Users,
 };
 use crate::model::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_varint},
@@ -46,8 +46,8 @@ impl Users {
     }
 }
 
-impl Act {
-    /// The encoding of the act.
+impl AuditEvent {
+    /// The encoding of the audit event.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
@@ -57,7 +57,7 @@ impl Act {
         out
     }
 
-    /// Reads what [`Act::encode`] wrote.
+    /// Reads what [`AuditEvent::encode`] wrote.
     ///
     /// # Errors
     /// If the bytes are damaged.
@@ -66,13 +66,13 @@ impl Act {
             seconds: reader.varint()?,
             node: NodeId(reader.varint()?),
             user: name(reader)?,
-            from: text(reader, ACT_BYTES_MAX)?,
-            what: text(reader, ACT_BYTES_MAX)?,
+            from: text(reader, AUDIT_EVENT_BYTES_MAX)?,
+            what: text(reader, AUDIT_EVENT_BYTES_MAX)?,
         })
     }
 }
 
-impl LedgerCommand {
+impl UserStoreCommand {
     /// The encoding of the command.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
@@ -83,34 +83,34 @@ impl LedgerCommand {
                 put_proof(&mut out, proof);
                 put_varint(&mut out, *seconds);
             }
-            Self::Record(proof, act, change) => {
+            Self::Record(proof, audit_event, change) => {
                 put_u8(&mut out, 2);
                 put_proof(&mut out, proof);
-                out.extend(act.encode());
+                out.extend(audit_event.encode());
                 put_option(&mut out, change.as_ref(), put_change);
             }
             Self::Restore(users) => {
                 put_u8(&mut out, 3);
                 put_bytes(&mut out, &users.encode());
             }
-            Self::Event(act) => {
+            Self::Event(audit_event) => {
                 put_u8(&mut out, 4);
-                out.extend(act.encode());
+                out.extend(audit_event.encode());
             }
         }
         out
     }
 
-    /// Reads what [`LedgerCommand::encode`] wrote.
+    /// Reads what [`UserStoreCommand::encode`] wrote.
     ///
     /// # Errors
     /// If the bytes are damaged.
     pub fn decode(reader: &mut Reader) -> Decoded<Self> {
         Ok(match reader.u8()? {
             1 => Self::Read(proof(reader)?, reader.varint()?),
-            2 => Self::Record(proof(reader)?, Act::decode(reader)?, option(reader, change)?),
+            2 => Self::Record(proof(reader)?, AuditEvent::decode(reader)?, option(reader, change)?),
             3 => Self::Restore(Arc::new(Users::decode(reader.bytes()?)?)),
-            4 => Self::Event(Act::decode(reader)?),
+            4 => Self::Event(AuditEvent::decode(reader)?),
             _ => return Err(CodecError("a known command for the ledger")),
         })
     }

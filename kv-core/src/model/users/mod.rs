@@ -1,6 +1,6 @@
 //! Users and their rights: the table by which every node decides who may do what.
 //!
-//! The meta shard holds the [`Ledger`]: the table, and the administrative acts. Once authentication is on, each node
+//! The meta shard holds the [`UserStore`]: the table, and the audit events. Once authentication is on, each node
 //! keeps a copy of the table in a file, and decides by it, with or without the meta shard.
 //!
 //! Invariant: authentication is never switched off again, and the version of a node's table never falls.
@@ -9,17 +9,17 @@
 
 mod change;
 mod codec;
-mod ledger;
 mod rights;
 #[cfg(test)]
 mod tests;
+mod user_store;
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 pub use self::{
     change::{Refused, UserChange},
-    ledger::{ACT_BYTES_MAX, ACTS_MAX, Act, Ledger, LedgerCommand},
     rights::{Need, PREFIXES_MAX, Rights},
+    user_store::{AUDIT_EVENT_BYTES_MAX, AUDIT_EVENTS_MAX, AuditEvent, UserStore, UserStoreCommand},
 };
 use crate::model::types::UserId;
 

@@ -14,27 +14,28 @@ fn writes(prefix: &'static str) -> Rights {
 }
 
 /// Applies a change at second 100, as it comes out of its encoding.
-fn change(ledger: &mut Ledger, by: u8, change: UserChange) -> Result<(), Refused> {
-    let command = LedgerCommand::Record(token(by), Act { seconds: 100, ..Act::default() }, Some(change));
-    assert_eq!(LedgerCommand::decode(&mut Reader::new(command.encode().into())).as_ref(), Ok(&command));
-    let before = ledger.clone();
-    ledger.apply(&command).inspect_err(|_| assert_eq!(*ledger, before))?;
-    assert_eq!(Users::decode(ledger.users.encode().into()).as_ref(), Ok(&*ledger.users));
+fn change(user_store: &mut UserStore, by: u8, change: UserChange) -> Result<(), Refused> {
+    let command =
+        UserStoreCommand::Record(token(by), AuditEvent { seconds: 100, ..AuditEvent::default() }, Some(change));
+    assert_eq!(UserStoreCommand::decode(&mut Reader::new(command.encode().into())).as_ref(), Ok(&command));
+    let before = user_store.clone();
+    user_store.apply(&command).inspect_err(|_| assert_eq!(*user_store, before))?;
+    assert_eq!(Users::decode(user_store.users.encode().into()).as_ref(), Ok(&*user_store.users));
     Ok(())
 }
 
 /// `admin` with token 1, and `app` with token 2.
-fn ledger() -> Ledger {
-    let mut ledger = Ledger::default();
+fn user_store() -> UserStore {
+    let mut user_store = UserStore::default();
     for added in [user(2, "app", writes("a/")), user(3, "intruder", Rights::all()), user(4, "admin", Rights::all())] {
-        change(&mut ledger, 0, UserChange::Add(added)).unwrap();
+        change(&mut user_store, 0, UserChange::Add(added)).unwrap();
     }
-    change(&mut ledger, 0, UserChange::Enable(user(1, "admin", Rights::all()), vec!["app".into()])).unwrap();
-    ledger
+    change(&mut user_store, 0, UserChange::Enable(user(1, "admin", Rights::all()), vec!["app".into()])).unwrap();
+    user_store
 }
 
-fn known(ledger: &Ledger, seconds: u64) -> Vec<u8> {
-    (0..10).filter(|number| ledger.users.identify(&token(*number), seconds).is_some()).collect()
+fn known(user_store: &UserStore, seconds: u64) -> Vec<u8> {
+    (0..10).filter(|number| user_store.users.identify(&token(*number), seconds).is_some()).collect()
 }
 
 #[test]
@@ -50,10 +51,10 @@ fn a_right_ends_at_its_prefix() {
 
 #[test]
 fn only_confirmed_users_outlive_the_switch_and_only_an_administrator_changes_them() {
-    let mut ledger = ledger();
-    assert_eq!(known(&ledger, 0), [1, 2]);
+    let mut user_store = user_store();
+    assert_eq!(known(&user_store, 0), [1, 2]);
     for nobody in [Proof::None, Proof::Certificate(String::new()), Proof::Forwarded(UserId::NOBODY), token(2)] {
-        assert_eq!(ledger.apply(&LedgerCommand::Read(nobody, 0)), Err(Refused::NoAdministrator));
+        assert_eq!(user_store.apply(&UserStoreCommand::Read(nobody, 0)), Err(Refused::NoAdministrator));
     }
     for (by, wanted, refused) in [
         (3, UserChange::Revoke("app".into()), Refused::NoAdministrator),
@@ -65,35 +66,35 @@ fn only_confirmed_users_outlive_the_switch_and_only_an_administrator_changes_the
         (1, UserChange::Add(user(5, "app", writes("a"))), Refused::Exists),
         (1, UserChange::Enable(user(5, "other", Rights::all()), Vec::new()), Refused::IsOn),
     ] {
-        assert_eq!(change(&mut ledger, by, wanted), Err(refused));
+        assert_eq!(change(&mut user_store, by, wanted), Err(refused));
     }
-    change(&mut ledger, 0, UserChange::Rescue(user(6, "admin", Rights::all()))).unwrap();
-    assert_eq!(known(&ledger, 0), [2, 6]);
+    change(&mut user_store, 0, UserChange::Rescue(user(6, "admin", Rights::all()))).unwrap();
+    assert_eq!(known(&user_store, 0), [2, 6]);
 }
 
 #[test]
 fn an_old_token_holds_until_the_overlap_ends() {
-    let mut ledger = ledger();
-    change(&mut ledger, 1, UserChange::Rotate("app".into(), TokenHash([7; 32]), 50)).unwrap();
-    assert_eq!([known(&ledger, 149), known(&ledger, 150)], [vec![1, 2, 7], vec![1, 7]]);
-    let again = |number| change(&mut ledger, 1, UserChange::Rotate("app".into(), TokenHash([number; 32]), 90));
+    let mut user_store = user_store();
+    change(&mut user_store, 1, UserChange::Rotate("app".into(), TokenHash([7; 32]), 50)).unwrap();
+    assert_eq!([known(&user_store, 149), known(&user_store, 150)], [vec![1, 2, 7], vec![1, 7]]);
+    let again = |number| change(&mut user_store, 1, UserChange::Rotate("app".into(), TokenHash([number; 32]), 90));
     assert_eq!([3, 4, 5, 6].map(again), [Ok(()), Ok(()), Ok(()), Err(Refused::Overlaps)]);
-    assert_eq!([known(&ledger, 149), known(&ledger, 150)], [vec![1, 2, 3, 4, 5, 7], vec![1, 3, 4, 5, 7]]);
-    change(&mut ledger, 1, UserChange::Rotate("app".into(), TokenHash([8; 32]), 0)).unwrap();
-    assert_eq!(known(&ledger, 0), [1, 8]);
+    assert_eq!([known(&user_store, 149), known(&user_store, 150)], [vec![1, 2, 3, 4, 5, 7], vec![1, 3, 4, 5, 7]]);
+    change(&mut user_store, 1, UserChange::Rotate("app".into(), TokenHash([8; 32]), 0)).unwrap();
+    assert_eq!(known(&user_store, 0), [1, 8]);
 }
 
 #[test]
 fn the_table_and_the_acts_stay_within_their_bounds() {
-    let mut ledger = ledger();
+    let mut user_store = user_store();
     let long = Rights { read: vec![vec![0; 4_096].into(); PREFIXES_MAX], ..Rights::default() };
-    change(&mut ledger, 1, UserChange::Add(user(5, "one", long.clone()))).unwrap();
-    assert_eq!(change(&mut ledger, 1, UserChange::Add(user(6, "two", long))), Err(Refused::Full));
-    for attempt in 0..2 * ACTS_MAX {
-        let act = Act { what: format!("order {}", attempt / 2), ..Act::default() };
-        ledger.apply(&LedgerCommand::Record(token(1), act, None)).unwrap();
+    change(&mut user_store, 1, UserChange::Add(user(5, "one", long.clone()))).unwrap();
+    assert_eq!(change(&mut user_store, 1, UserChange::Add(user(6, "two", long))), Err(Refused::Full));
+    for attempt in 0..2 * AUDIT_EVENTS_MAX {
+        let audit_event = AuditEvent { what: format!("order {}", attempt / 2), ..AuditEvent::default() };
+        user_store.apply(&UserStoreCommand::Record(token(1), audit_event, None)).unwrap();
     }
-    assert_eq!((ledger.acts.len(), ledger.acts.keys().next()), (ACTS_MAX, Some(&6)));
+    assert_eq!((user_store.events.len(), user_store.events.keys().next()), (AUDIT_EVENTS_MAX, Some(&6)));
 }
 
 #[test]
@@ -101,7 +102,9 @@ fn the_format_stays() {
     let users = Users::default().after(&UserChange::Rescue(user(9, "a", Rights::all())), 0).unwrap();
     let expected = [&[1, 1, 1, 1, 9, 0, 0, 0, 0, 0, 0, 0, 1, b'a', 0, 1, 0, 0, 1][..], &[0; 12], &[9; 32], &[0]];
     assert_eq!(users.encode(), expected.concat());
-    let act = Act { seconds: 5, user: "u".into(), from: "f".into(), what: "w".into(), ..Act::default() };
-    let command = LedgerCommand::Record(Proof::Certificate("c".into()), act, Some(UserChange::Revoke("r".into())));
+    let audit_event =
+        AuditEvent { seconds: 5, user: "u".into(), from: "f".into(), what: "w".into(), ..AuditEvent::default() };
+    let command =
+        UserStoreCommand::Record(Proof::Certificate("c".into()), audit_event, Some(UserChange::Revoke("r".into())));
     assert_eq!(command.encode(), b"\x02\x02\x01c\x05\0\x01u\x01f\x01w\x01\x04\x01r");
 }

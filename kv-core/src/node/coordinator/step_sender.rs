@@ -18,7 +18,7 @@ use crate::{
         types::{NodeId, Position, ShardId, Time},
     },
     node::{local_shards::LocalShards, replicas::Replicas, surroundings::view::NodeView},
-    routing::router::{Further, OperationKind, Relay},
+    routing::router::{OperationKind, Relay, Retry},
     storage::disk::StateStore,
     turn::{Context, io::Operation, message::PeerMessage},
 };
@@ -226,7 +226,7 @@ impl StepSender {
         failure: StepFailure,
         shards: &mut LocalShards<'_>,
         cx: &Context<'_, S>,
-    ) -> Further {
+    ) -> Retry {
         let is_elsewhere = shards.replicas.get(shard).is_none();
         let is_silent = failure.kind == ErrorKind::Timeout && is_elsewhere;
         let next = if is_silent { node_behind(from, shard, cx.map) } else { None };
@@ -242,7 +242,7 @@ impl StepSender {
         let kind = if is_patient { ErrorKind::NoQuorum } else { failure.kind };
         let error = Error::unknown(kind, "a step has failed").with(|detail| detail.leader = leader);
         debug_assert!(pending.relay.is_some(), "a step that was sent has a relay");
-        let retry = pending.relay.as_mut().map_or(Further::No, |relay| relay.failed(from, &error, cx.steady));
+        let retry = pending.relay.as_mut().map_or(Retry::No, |relay| relay.failed(from, &error, cx.steady));
         if next.is_some() {
             pending.relay = pending.relay.take().map(|relay| relay.toward(leader.or(next)));
         }
@@ -253,18 +253,18 @@ impl StepSender {
         &mut self,
         number: u64,
         mut pending: PendingStep,
-        retry: Further,
+        retry: Retry,
         failure: ErrorKind,
         shards: &mut LocalShards<'_>,
         cx: &mut Context<'_, S>,
     ) -> Option<EndedStep> {
         match retry {
-            Further::AtOnce => self.send_parts(Some(number), pending, shards, cx),
-            Further::AfterPause(micros) => {
+            Retry::AtOnce => self.send_parts(Some(number), pending, shards, cx),
+            Retry::AfterPause(micros) => {
                 (pending.sent_to, pending.due) = (None, cx.steady.plus_micros(micros));
                 self.keep(number, pending);
             }
-            Further::No => return Some(pending.end(Err(failure))),
+            Retry::No => return Some(pending.end(Err(failure))),
         }
         None
     }

@@ -1,4 +1,4 @@
-//! Gathers the facts for the planner at the leader of the meta shard, and proposes the changes that [`next_orders`]
+//! Gathers the facts for the planner at the leader of the meta shard, and proposes the changes that [`next_commands`]
 //! finds.
 //!
 //! Each second every node tells how much room it has, and the sizes of the shards that it leads. No log has these
@@ -15,7 +15,7 @@ use crate::{
     membership::{
         founding::FoundingRecord,
         placement::Tolerance,
-        planner::{DiskUsage, PlannerInput, ShardSize, Situation, next_orders},
+        planner::{DiskUsage, PlannerInput, ShardSize, Situation, next_commands},
     },
     model::{
         level::Level,
@@ -87,7 +87,7 @@ impl Planning {
         self.note_oversized(view);
         let (map, planner_input) = (view.map.map(), &self.planner_input(peers, replicas, view));
         let is_reached = |node: NodeId| peers.hears(node);
-        for command in next_orders(&Situation { map, replication: self.replication, is_reached, planner_input }) {
+        for command in next_commands(&Situation { map, replication: self.replication, is_reached, planner_input }) {
             meta::propose(command, replicas);
         }
     }

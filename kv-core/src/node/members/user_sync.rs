@@ -19,7 +19,7 @@ use crate::{
         error::{Error, ErrorKind, RETRY_LATER_MS},
         level::Level,
         types::{BatchNumber, META_SHARD, NodeId},
-        users::{LedgerCommand, Users},
+        users::{UserStoreCommand, Users},
     },
     node::{replicas::Replicas, surroundings::view::NodeView},
     replica::Replica,
@@ -81,14 +81,14 @@ impl UserSync {
             self.tell_version(peer, outputs);
         }
         if self.leads_older_meta(replicas) {
-            meta::propose(ClusterCommand::Ledger(Box::new(LedgerCommand::Restore(users))), replicas);
+            meta::propose(ClusterCommand::UserStore(Box::new(UserStoreCommand::Restore(users))), replicas);
         }
     }
 
     /// The table in the state of the meta shard here, if it is newer than the node's.
     #[inline]
     pub(crate) fn newer_in_meta<'a>(&self, replicas: &'a Replicas) -> Option<&'a Arc<Users>> {
-        Some(&replicas.state(META_SHARD)?.ledger().users).filter(|users| self.is_news(users))
+        Some(&replicas.state(META_SHARD)?.user_store().users).filter(|users| self.is_news(users))
     }
 
     /// Takes that table. The leader of the meta shard tells all peers of it.
@@ -140,7 +140,7 @@ impl UserSync {
 
     /// Holds a change of users back while the meta shard has an older table than this node.
     pub(crate) fn check_change(&self, command: &ClusterCommand, replicas: &Replicas) -> Result<(), Error> {
-        if matches!(command, ClusterCommand::Ledger(_)) && self.leads_older_meta(replicas) {
+        if matches!(command, ClusterCommand::UserStore(_)) && self.leads_older_meta(replicas) {
             return Err(Error::not_applied(ErrorKind::NoQuorum, "the meta shard does not have the newest users yet")
                 .with(|detail| detail.retry_after_ms = Some(RETRY_LATER_MS)));
         }
@@ -154,7 +154,7 @@ impl UserSync {
 
     fn leads_older_meta(&self, replicas: &Replicas) -> bool {
         let state = replicas.leading(META_SHARD).and_then(Replica::state);
-        state.is_some_and(|state| state.ledger().users.version() < self.version())
+        state.is_some_and(|state| state.user_store().users.version() < self.version())
     }
 }
 

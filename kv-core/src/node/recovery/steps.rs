@@ -15,7 +15,7 @@ use crate::{
     checkpoint::{begin_anew, newest_whole},
     membership::{
         founding::IdentityError,
-        identity::{Life, Starts, store_map},
+        identity::{ClusterIncarnation, Starts, store_map},
     },
     model::{
         level::Level,
@@ -104,7 +104,7 @@ pub fn read_remains<F: FileDisk, L: LogDisk>(
 /// If a disk fails. Then no node starts from these directories before another recovery.
 pub fn carry_out<F: FileDisk, L: LogDisk>(
     recovery: &Recovery,
-    (cluster, incarnation): (ClusterId, Life),
+    (cluster, incarnation): (ClusterId, ClusterIncarnation),
     directories: Vec<(Remains, Disks<F, L>)>,
     settings: &LogSettings,
 ) -> Result<(), RecoveryError> {

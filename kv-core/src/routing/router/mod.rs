@@ -27,7 +27,7 @@ mod window;
 pub use attempt::{
     ANSWER_MICROS_MIN, Attempt, Decision, Last, OperationKind, SENDS_PER_ROUND_MAX, WAIT_MICROS_MAX, WAIT_MICROS_MIN,
 };
-pub use relay::{Further, RELAY_PAUSE_MICROS, Relay};
+pub use relay::{RELAY_PAUSE_MICROS, Relay, Retry};
 pub use remedy::Remedy;
 pub use restore::DISSENT_MICROS_MIN;
 pub use window::{WINDOW_MAX, Window};

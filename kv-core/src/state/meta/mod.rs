@@ -32,7 +32,7 @@ use crate::{
             Members, NodeDescription, Plan, ReplicaPlace, ShardMap, ShardRow, Split, Standing, members::decode_standing,
         },
         types::{LogIndex, MapVersion, NodeId, RECOVERY_LEAP, ReplicaId, ShardId},
-        users::{Act, Ledger, LedgerCommand, Users},
+        users::{AuditEvent, UserStore, UserStoreCommand, Users},
     },
     state::{
         meta::silence::Silence,
@@ -57,7 +57,7 @@ pub struct ClusterState {
     /// Ids of shards up to this one may have been given before a recovery, or to a split that gave way.
     last_shard: ShardId,
     awaits_acceptance: bool,
-    pub(super) ledger: Arc<Ledger>,
+    pub(super) user_store: Arc<UserStore>,
 }
 
 /// The row of one shard, with its plan.
@@ -88,7 +88,7 @@ const KIND_SILENCE: u8 = 5;
 const KIND_SPLIT: u8 = 6;
 const KIND_ACCEPTANCE: u8 = 7;
 const KIND_USERS: u8 = 8;
-const KIND_ACT: u8 = 9;
+const KIND_AUDIT_EVENT: u8 = 9;
 
 /// The key of a record of this state. Those of node descriptions are shorter.
 fn key(kind: u8, id: u64) -> RecordKey {
@@ -120,9 +120,11 @@ impl ClusterState {
             }
             KIND_ACCEPTANCE if id == 0 => self.awaits_acceptance = reader.bool()?,
             KIND_USERS if id == 0 => {
-                Arc::make_mut(&mut self.ledger).users = Arc::new(Users::decode(reader.take(reader.remaining())?)?);
+                Arc::make_mut(&mut self.user_store).users = Arc::new(Users::decode(reader.take(reader.remaining())?)?);
             }
-            KIND_ACT => drop(Arc::make_mut(&mut self.ledger).acts.insert(id, Act::decode(&mut reader)?)),
+            KIND_AUDIT_EVENT => {
+                drop(Arc::make_mut(&mut self.user_store).events.insert(id, AuditEvent::decode(&mut reader)?))
+            }
             KIND_STANDING => drop(self.standings.insert(NodeId(id), decode_standing(&mut reader)?)),
             KIND_ROW => {
                 let row = ShardRow::decode(&mut reader)?;
@@ -269,7 +271,7 @@ impl ClusterState {
                 self.note_minute(silent, nodes, changes);
                 Ok(())
             }
-            ClusterCommand::Ledger(command) => self.keep_ledger(command, changes),
+            ClusterCommand::UserStore(command) => self.change_users(command, changes),
             ClusterCommand::Accept => {
                 self.await_acceptance(false, changes);
                 Ok(())
@@ -389,14 +391,14 @@ impl ClusterState {
         Ok(())
     }
 
-    fn keep_ledger(&mut self, command: &LedgerCommand, changes: &mut Changes) -> Result<(), NotChanged> {
-        let ledger = Arc::make_mut(&mut self.ledger);
-        let before = Arc::clone(&ledger.users);
-        for number in ledger.apply(command).map_err(NotChanged::Users)? {
-            changes.push((key(KIND_ACT, number), ledger.acts.get(&number).map(Act::encode)));
+    fn change_users(&mut self, command: &UserStoreCommand, changes: &mut Changes) -> Result<(), NotChanged> {
+        let user_store = Arc::make_mut(&mut self.user_store);
+        let before = Arc::clone(&user_store.users);
+        for number in user_store.apply(command).map_err(NotChanged::Users)? {
+            changes.push((key(KIND_AUDIT_EVENT, number), user_store.events.get(&number).map(AuditEvent::encode)));
         }
-        if !Arc::ptr_eq(&before, &ledger.users) {
-            changes.push((key(KIND_USERS, 0), Some(ledger.users.encode())));
+        if !Arc::ptr_eq(&before, &user_store.users) {
+            changes.push((key(KIND_USERS, 0), Some(user_store.users.encode())));
         }
         Ok(())
     }

@@ -107,7 +107,7 @@ impl MetaShard {
         // The revision is the map's version.
         let is_in_map = !matches!(
             command,
-            ClusterCommand::Raise { .. } | ClusterCommand::Minute { .. } | ClusterCommand::Ledger(_)
+            ClusterCommand::Raise { .. } | ClusterCommand::Minute { .. } | ClusterCommand::UserStore(_)
         );
         if is_in_map && (newcomer.is_some() || !changes.is_empty()) {
             header.next_revision();

@@ -2,7 +2,7 @@
 
 use super::*;
 
-pub(crate) struct Ledger {
+pub(crate) struct TestCluster {
     state: ClusterState,
     nodes: BTreeMap<NodeId, NodeDescription>,
     version: MapVersion,
@@ -10,7 +10,7 @@ pub(crate) struct Ledger {
     pub(crate) level: Level,
 }
 
-impl Ledger {
+impl TestCluster {
     pub(crate) fn new(map: &ShardMap) -> Self {
         let mut state = ClusterState::default();
         let nodes = state.found(map, &BTreeMap::new(), &mut Vec::new());

@@ -48,14 +48,14 @@ fn the_account_is_read_back_from_its_records() {
     assert_eq!(read, state);
 }
 
-fn plan_of(ledger: &testing::Ledger, shard: u64) -> Option<Plan> {
-    ledger.map().members.plans.get(&ShardId(shard)).cloned()
+fn plan_of(user_store: &testing::TestCluster, shard: u64) -> Option<Plan> {
+    user_store.map().members.plans.get(&ShardId(shard)).cloned()
 }
 
 #[test]
 fn a_late_account_ends_no_later_plan() {
-    let mut ledger = testing::Ledger::new(&record(5, 1, 3).layout());
-    let row = ledger.map().shards[1].clone();
+    let mut user_store = testing::TestCluster::new(&record(5, 1, 3).layout());
+    let row = user_store.map().shards[1].clone();
     let nodes: Vec<NodeId> = row.replicas.iter().map(|place| place.node).collect();
     let free = (1..=5).map(NodeId).find(|node| !nodes.contains(node)).unwrap();
     let plan = |nodes: Vec<NodeId>| ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes };
@@ -67,38 +67,38 @@ fn a_late_account_ends_no_later_plan() {
         voters: row.replicas.clone(),
         others: Vec::new(),
     };
-    assert_eq!(ledger.apply(&told), ClusterOutcome::Done);
-    assert_eq!(ledger.apply(&plan(vec![nodes[0], nodes[1], free])), ClusterOutcome::Done);
-    let new = plan_of(&ledger, row.shard.0).unwrap().replicas[2];
-    assert_eq!(ledger.apply(&plan(nodes)), ClusterOutcome::Done);
-    assert_eq!(ledger.apply(&told), ClusterOutcome::Done);
-    let removed = ledger.map().members.removed;
-    assert!(plan_of(&ledger, row.shard.0).is_some() && removed.is_empty(), "{new:?} is deleted: {removed:?}");
+    assert_eq!(user_store.apply(&told), ClusterOutcome::Done);
+    assert_eq!(user_store.apply(&plan(vec![nodes[0], nodes[1], free])), ClusterOutcome::Done);
+    let new = plan_of(&user_store, row.shard.0).unwrap().replicas[2];
+    assert_eq!(user_store.apply(&plan(nodes)), ClusterOutcome::Done);
+    assert_eq!(user_store.apply(&told), ClusterOutcome::Done);
+    let removed = user_store.map().members.removed;
+    assert!(plan_of(&user_store, row.shard.0).is_some() && removed.is_empty(), "{new:?} is deleted: {removed:?}");
 }
 
 #[test]
 fn a_wrong_account_spoils_no_map() {
-    let mut ledger = testing::Ledger::new(&record(5, 2, 3).layout());
-    let row = ledger.map().shards[1].clone();
+    let mut user_store = testing::TestCluster::new(&record(5, 2, 3).layout());
+    let row = user_store.map().shards[1].clone();
     let free = (1..=5).map(NodeId).find(|node| row.replica_on(*node).is_none()).unwrap();
     let nodes = vec![row.replicas[0].node, row.replicas[1].node, free];
-    ledger.apply(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
+    user_store.apply(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
     let voters = vec![ReplicaPlace { replica: ReplicaId(9_999), node: NodeId(77) }];
-    let _ = ledger.apply(&ClusterCommand::Follow {
+    let _ = user_store.apply(&ClusterCommand::Follow {
         shard: row.shard,
         index: LogIndex(u64::MAX),
         plan: MapVersion(3),
         voters,
         others: Vec::new(),
     });
-    let removed = ledger.map().members.removed;
+    let removed = user_store.map().members.removed;
     assert!(removed.is_empty(), "all replicas are deleted: {removed:?}");
-    assert!(crate::model::shard_map::CheckedMap::new(ledger.map()).is_ok());
+    assert!(crate::model::shard_map::CheckedMap::new(user_store.map()).is_ok());
 }
 
 #[test]
 fn a_node_that_was_kept_is_not_removed() {
-    let mut ledger = testing::Ledger::new(&record(3, 1, 2).layout());
+    let mut user_store = testing::TestCluster::new(&record(3, 1, 2).layout());
     let newcomer = Newcomer {
         incarnation: Incarnation(77),
         peer_address: "d:1".into(),
@@ -106,63 +106,63 @@ fn a_node_that_was_kept_is_not_removed() {
         zone: String::new(),
         weight: 1,
     };
-    let ClusterOutcome::Joined(node) = ledger.apply(&ClusterCommand::Join(newcomer)) else { panic!() };
+    let ClusterOutcome::Joined(node) = user_store.apply(&ClusterCommand::Join(newcomer)) else { panic!() };
     // The leader has proposed the last one when the person changed his mind.
     for standing in [Standing::Leaving, Standing::Active, Standing::Removed] {
-        ledger.apply(&ClusterCommand::Stand { node, standing });
+        user_store.apply(&ClusterCommand::Stand { node, standing });
     }
-    assert_ne!(ledger.map().members.standing(node), Standing::Removed);
+    assert_ne!(user_store.map().members.standing(node), Standing::Removed);
 }
 
 #[test]
 fn a_split_is_planned_once_and_gives_the_upper_half_away() {
-    let mut ledger = testing::Ledger::new(&record(3, 2, 3).layout());
-    let row = ledger.map().shards[1].clone();
+    let mut user_store = testing::TestCluster::new(&record(3, 2, 3).layout());
+    let row = user_store.map().shards[1].clone();
     let (shard, epoch, arc) = (row.shard, row.epoch, row.arc.unwrap());
     let refused = |told, reason| assert_eq!(told, ClusterOutcome::NotChanged(reason));
     let order = ClusterCommand::Split { shard, epoch };
-    assert_eq!(ledger.apply(&order), ClusterOutcome::Done);
-    refused(ledger.apply(&order), NotChanged::UnderWay);
+    assert_eq!(user_store.apply(&order), ClusterOutcome::Done);
+    refused(user_store.apply(&order), NotChanged::UnderWay);
     for node in [NodeId(1), NodeId(2)] {
-        ledger.apply(&ClusterCommand::Ready { shard, node });
+        user_store.apply(&ClusterCommand::Ready { shard, node });
     }
     let nodes = vec![NodeId(1)];
-    refused(ledger.apply(&ClusterCommand::Plan { shard, epoch, nodes }), NotChanged::UnderWay);
-    refused(ledger.apply(&ClusterCommand::Split { shard: META_SHARD, epoch: Epoch(1) }), NotChanged::Indivisible);
+    refused(user_store.apply(&ClusterCommand::Plan { shard, epoch, nodes }), NotChanged::UnderWay);
+    refused(user_store.apply(&ClusterCommand::Split { shard: META_SHARD, epoch: Epoch(1) }), NotChanged::Indivisible);
 
-    let split = ledger.map().members.splits[&shard].clone();
-    let known: BTreeSet<_> = ledger.map().shards.iter().flat_map(|row| row.replicas.clone()).collect();
+    let split = user_store.map().members.splits[&shard].clone();
+    let known: BTreeSet<_> = user_store.map().shards.iter().flat_map(|row| row.replicas.clone()).collect();
     assert!(split.replicas.iter().all(|place| known.iter().all(|other| other.replica != place.replica)));
-    assert_eq!(ledger.map().shards.len(), 3, "the new shard has no row until the arc is cut");
+    assert_eq!(user_store.map().shards.len(), 3, "the new shard has no row until the arc is cut");
     // Each step may be told twice, and the last one too early.
     let (divide, settle) =
         (ClusterCommand::Divide { shard, child: split.child }, ClusterCommand::Settle { shard, child: split.child });
     for command in [&settle, &divide, &divide] {
-        assert_eq!(ledger.apply(command), ClusterOutcome::Done);
-        assert!(ledger.map().members.splits.contains_key(&shard));
+        assert_eq!(user_store.apply(command), ClusterOutcome::Done);
+        assert!(user_store.map().members.splits.contains_key(&shard));
     }
-    let map = ledger.map();
+    let map = user_store.map();
     let arc_of = |shard| map.shards.iter().find(|row| row.shard == shard).unwrap().arc.unwrap();
     assert_eq!((arc_of(shard).first, arc_of(split.child).last), (arc.first, arc.last));
     assert_eq!(arc_of(shard).last.0 + 1, arc_of(split.child).first.0);
-    assert_eq!(ledger.apply(&settle), ClusterOutcome::Done);
-    assert_eq!(ledger.map().members, Members { splits: BTreeMap::new(), ..map.members });
-    refused(ledger.apply(&order), NotChanged::Outdated);
+    assert_eq!(user_store.apply(&settle), ClusterOutcome::Done);
+    assert_eq!(user_store.map().members, Members { splits: BTreeMap::new(), ..map.members });
+    refused(user_store.apply(&order), NotChanged::Outdated);
 }
 
 #[test]
 fn a_plan_ends_a_split_that_is_not_prepared_and_its_ids_are_not_given_again() {
-    let mut ledger = testing::Ledger::new(&record(3, 2, 3).layout());
+    let mut user_store = testing::TestCluster::new(&record(3, 2, 3).layout());
     let (shard, other, epoch) = (ShardId(1), ShardId(2), Epoch(1));
-    ledger.apply(&ClusterCommand::Split { shard, epoch });
-    ledger.apply(&ClusterCommand::Ready { shard, node: NodeId(1) });
-    let split = ledger.map().members.splits[&shard].clone();
-    assert_eq!(ledger.apply(&ClusterCommand::Plan { shard, epoch, nodes: vec![NodeId(1)] }), ClusterOutcome::Done);
-    let members = ledger.map().members;
+    user_store.apply(&ClusterCommand::Split { shard, epoch });
+    user_store.apply(&ClusterCommand::Ready { shard, node: NodeId(1) });
+    let split = user_store.map().members.splits[&shard].clone();
+    assert_eq!(user_store.apply(&ClusterCommand::Plan { shard, epoch, nodes: vec![NodeId(1)] }), ClusterOutcome::Done);
+    let members = user_store.map().members;
     assert!(members.splits.is_empty());
     assert_eq!(members.removed, split.replicas.iter().map(|place| (place.replica, place.node)).collect());
-    ledger.apply(&ClusterCommand::Split { shard: other, epoch });
-    assert!(ledger.map().members.splits[&other].child > split.child);
+    user_store.apply(&ClusterCommand::Split { shard: other, epoch });
+    assert!(user_store.map().members.splits[&other].child > split.child);
 }
 
 #[test]
@@ -172,17 +172,17 @@ fn an_order_that_is_taken_back_withdraws_its_plans_from_level_3_on() {
         (Level::GENERATIONS, Standing::Draining, true),
         (Level::MEMBERS, Standing::Leaving, false),
     ] {
-        let mut ledger = testing::Ledger::new(&record(3, 2, 3).layout());
-        ledger.level = level;
+        let mut user_store = testing::TestCluster::new(&record(3, 2, 3).layout());
+        user_store.level = level;
         let node = NodeId(2);
-        ledger.apply(&ClusterCommand::Stand { node, standing });
+        user_store.apply(&ClusterCommand::Stand { node, standing });
         for (shard, nodes) in [(1, [1, 3]), (2, [1, 2])] {
             let nodes = nodes.map(NodeId).to_vec();
-            ledger.apply(&ClusterCommand::Plan { shard: ShardId(shard), epoch: Epoch(1), nodes });
+            user_store.apply(&ClusterCommand::Plan { shard: ShardId(shard), epoch: Epoch(1), nodes });
         }
-        ledger.apply(&ClusterCommand::Stand { node, standing: Standing::Active });
-        ledger.carry_out_plans();
-        let rows = ledger.map().shards;
+        user_store.apply(&ClusterCommand::Stand { node, standing: Standing::Active });
+        user_store.carry_out_plans();
+        let rows = user_store.map().shards;
         assert_eq!(rows[1].replica_on(node).is_some(), kept, "{level:?} {standing:?}");
         assert_eq!(rows[2].nodes(), [1, 2].map(NodeId), "a plan that keeps the node goes on");
     }

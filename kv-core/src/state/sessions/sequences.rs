@@ -1,5 +1,5 @@
 //! A map whose keys are the sequences of writes. They mostly arrive in ascending order, and are mostly removed in the
-//! same order.
+//! same operation.
 //!
 //! It is a sorted queue. The highest key is added at the end and the lowest is removed from the front, both without a
 //! search. A key in between moves the entries above or below it, whichever are fewer. Unused memory is released,

@@ -10,7 +10,7 @@ use kv_core::{
     command::explain_older_refusal,
     error::{Error, ErrorKind, Outcome},
     io::{Answer, Operation},
-    router::{Further, OperationKind, Relay},
+    router::{OperationKind, Relay, Retry},
     shard_map::ShardRow,
     types::{NodeId, Position, RequestId, Time, UserId},
 };
@@ -137,9 +137,9 @@ impl<'a> Route<'a> {
                 _ => self.remember_leader(kind, row, node, false),
             }
             match further {
-                Further::AtOnce => {}
-                Further::AfterPause(micros) => sleep(Duration::from_micros(micros)).await,
-                Further::No => return Err(relay.give_up(error)),
+                Retry::AtOnce => {}
+                Retry::AfterPause(micros) => sleep(Duration::from_micros(micros)).await,
+                Retry::No => return Err(relay.give_up(error)),
             }
             if relay.must_be_sync() {
                 make_sync(call.to_mut(), operation.to_mut());

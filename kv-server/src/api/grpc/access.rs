@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use kv_core::{
     codec::Reader,
     error::Error,
-    users::{LedgerCommand, Rights, UserChange},
+    users::{Rights, UserChange, UserStoreCommand},
 };
 use kv_proto::{
     limits::{CONFIRM_WAIT, DEADLINE_MAX},
@@ -80,7 +80,7 @@ impl Access for AccessService {
 impl PeerAccess for AccessService {
     async fn apply(&self, request: Request<v1::LedgerRequest>) -> Result<Response<v1::LedgerResponse>, Status> {
         let v1::LedgerRequest { command, wants_acts } = request.into_inner();
-        let applied = match LedgerCommand::decode(&mut Reader::new(command)) {
+        let applied = match UserStoreCommand::decode(&mut Reader::new(command)) {
             Ok(command) => membership::ledger(&self.shared, command, wants_acts, true).await,
             Err(error) => Err(Error::invalid(error.to_string())),
         };

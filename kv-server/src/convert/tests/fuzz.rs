@@ -10,7 +10,7 @@ use fastrand::Rng;
 use kv_core::{
     error::Error,
     founding::{FoundingRecord, Member},
-    identity::{Admission, Identity, Life, Standing},
+    identity::{Admission, ClusterIncarnation, Greeted, Identity},
     shard_map::NodeDescription,
     types::{Durability, Incarnation, NodeId},
 };
@@ -117,7 +117,7 @@ fn a_peers_frame() {
 /// reason, which is counted.
 fn greeted(hello: &v1::PeerHello) -> String {
     let (own, record) = &*FOUNDED;
-    match judge(Standing::Founded { own: *own, record }, hello) {
+    match judge(Greeted::Founded { own: *own, record }, hello) {
         Ok(Admission::Member) => {
             // The other fields describe the caller's start and build. They are judged once it is known to be a member.
             let v1::PeerHello { protocol, cluster, node, incarnation, to, .. } = greeting();
@@ -154,8 +154,8 @@ static FOUNDED: LazyLock<(Identity, FoundingRecord)> = LazyLock::new(|| {
         replication: 2,
         durability: Durability::Sync,
     };
-    let life = Life::default();
-    (Identity { cluster: record.cluster_id(), node: NodeId(1), incarnation, life }, record)
+    let life = ClusterIncarnation::default();
+    (Identity { cluster: record.cluster_id(), node: NodeId(1), incarnation, cluster_incarnation: life }, record)
 });
 
 /// The greeting of node 2 to node 1.

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use kv_core::{
     error::ErrorKind,
     founding::{Admittance, JoinerFile},
-    identity::Life,
+    identity::ClusterIncarnation,
     shard_map::NodeDescription,
     users::Users,
 };
@@ -111,8 +111,10 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
     let mut waiting = String::new();
     for address in addresses.iter().cycle() {
         let answer = membership::send_join(shared, address, request.clone(), ANSWER_WAIT).await;
-        let life =
-            answer.as_ref().map_or_else(|_| Life::default(), |told| Life { number: told.life, run: told.life_run });
+        let life = answer.as_ref().map_or_else(
+            |_| ClusterIncarnation::default(),
+            |told| ClusterIncarnation { number: told.life, run: told.life_run },
+        );
         let users = answer.as_ref().map(|told| told.users.clone()).unwrap_or_default();
         match answer.and_then(|response| membership::admittance(response, shared.identity.incarnation())) {
             Ok(admittance) => match store_first(shared, life, users).await {
@@ -145,7 +147,7 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
 }
 
 /// Stores the parts of the answer without which the node must not begin. False if the disk has no room.
-async fn store_first(shared: &Shared, life: Life, users: Bytes) -> Result<bool, Failure> {
+async fn store_first(shared: &Shared, life: ClusterIncarnation, users: Bytes) -> Result<bool, Failure> {
     if !users.is_empty() {
         let users = Arc::new(Users::decode(users).unwrap_or_else(|_| Users::locked()));
         shared.security.enforce(Arc::clone(&users))?;

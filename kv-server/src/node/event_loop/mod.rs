@@ -306,7 +306,7 @@ impl EventLoop {
         self.open = None;
         self.shared.identity.set_node(id);
         tracing::info!(cluster = %cluster.id, "the node begins");
-        let life = self.shared.peering.starts.life();
+        let life = self.shared.peering.starts.cluster_incarnation();
         if life.number > 0 {
             tracing::info!(%life, "the cluster was recovered by `kv-server recover`, and this node goes on from that");
         }
@@ -382,7 +382,7 @@ impl EventLoop {
         Report {
             node: self.node.as_ref().map(Node::status),
             tolerance: self.node.as_ref().map(Node::tolerance).unwrap_or_default(),
-            ledger: self.node.as_ref().and_then(Node::ledger).cloned(),
+            ledger: self.node.as_ref().and_then(Node::user_store).cloned(),
             outlook: self.node.as_ref().and_then(Node::planner_status),
             members: self.node.as_ref().map(|node| node.map().members.clone()).unwrap_or_default(),
             ready: self.shared.lifecycle.is_ready(),

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 use kv_core::{
     disk::DiskError,
-    identity::{COUNT_MICROS, Introduction, Life, Refusal, Start, Starts},
+    identity::{COUNT_MICROS, ClusterIncarnation, Introduction, Refusal, Start, Starts},
     types::NodeId,
 };
 use kv_proto::v1;
@@ -74,18 +74,18 @@ impl DirectoryStarts {
     }
 
     /// The life of the cluster in which this node takes part.
-    pub(crate) fn life(&self) -> Life {
-        self.known.borrow().life()
+    pub(crate) fn cluster_incarnation(&self) -> ClusterIncarnation {
+        self.known.borrow().cluster_incarnation()
     }
 
     /// Stores in which life of its cluster the node joins it. False if the disk has no room.
     ///
     /// # Errors
     /// If the disk fails.
-    pub(crate) async fn join(&self, life: Life) -> Result<bool, DiskError> {
+    pub(crate) async fn join(&self, life: ClusterIncarnation) -> Result<bool, DiskError> {
         let _changing = self.changing.lock().await;
         let mut starts = self.known.borrow().clone();
-        if starts.life() == life {
+        if starts.cluster_incarnation() == life {
             return Ok(true);
         }
         starts.join(life);

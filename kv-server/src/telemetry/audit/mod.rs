@@ -22,7 +22,7 @@ use std::{
 use kv_core::{
     codec::hex,
     error::{Error, ErrorKind, Outcome},
-    users::ACT_BYTES_MAX,
+    users::AUDIT_EVENT_BYTES_MAX,
 };
 use prometheus::IntCounter;
 use serde_json::json;
@@ -86,9 +86,10 @@ pub(crate) struct Line {
 impl Line {
     /// A line without a key. A long description is cut.
     pub(crate) fn new(user: &str, from: Option<SocketAddr>, what: &str) -> Self {
-        let what = match what.len() > ACT_BYTES_MAX {
+        let what = match what.len() > AUDIT_EVENT_BYTES_MAX {
             true => {
-                (0..=ACT_BYTES_MAX - 3).rev().find_map(|end| what.get(..end)).unwrap_or_default().to_owned() + "..."
+                (0..=AUDIT_EVENT_BYTES_MAX - 3).rev().find_map(|end| what.get(..end)).unwrap_or_default().to_owned()
+                    + "..."
             }
             false => what.to_owned(),
         };

@@ -12,12 +12,12 @@ use crate::{
         command::{ClusterOutcome, Newcomer},
         types::Incarnation,
     },
-    state::meta::testing::Ledger,
+    state::meta::testing::TestCluster,
 };
 
 /// A cluster in which every order is carried out at once.
 struct Cluster {
-    ledger: Ledger,
+    ledger: TestCluster,
     replication: usize,
     silent: BTreeSet<NodeId>,
     moved: usize,
@@ -30,7 +30,7 @@ impl Cluster {
     }
 
     fn founded(record: &FoundingRecord) -> Self {
-        let (ledger, replication) = (Ledger::new(&record.layout()), record.replication as usize);
+        let (ledger, replication) = (TestCluster::new(&record.layout()), record.replication as usize);
         Self { ledger, replication, silent: BTreeSet::new(), moved: 0, planner_input: PlannerInput::default() }
     }
 
@@ -71,7 +71,7 @@ impl Cluster {
         for _ in 0..1_000 {
             let map = self.map();
             let is_reached = |node: NodeId| !self.silent.contains(&node);
-            let commands = next_orders(&Situation {
+            let commands = next_commands(&Situation {
                 map: &map,
                 replication: self.replication,
                 planner_input: &self.planner_input,
@@ -253,7 +253,7 @@ fn one_never_becomes_two() {
     cluster.join(1);
     let map = cluster.map();
     // The third has an id, and is not connected yet.
-    let commands = next_orders(&Situation {
+    let commands = next_commands(&Situation {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
@@ -322,7 +322,7 @@ fn plans_that_hang_stop_no_others() {
     let other = map.shards[0].replicas.iter().map(|place| place.node).find(|node| !pair.contains(node)).unwrap();
     cluster.stand(other.0, Standing::Leaving);
     let map = cluster.map();
-    let commands = next_orders(&Situation {
+    let commands = next_commands(&Situation {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
@@ -339,7 +339,7 @@ fn a_removed_node_is_replaced_before_it_goes() {
     let mut cluster = Cluster::new(4, 24, 3);
     cluster.stand(2, Standing::Leaving);
     let map = cluster.map();
-    let commands = next_orders(&Situation {
+    let commands = next_commands(&Situation {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
@@ -369,7 +369,7 @@ fn a_group_that_has_grown_does_not_shrink_again() {
     // The group may have three voters by now. The row does not show it yet.
     cluster.stand(3, Standing::Draining);
     let map = cluster.map();
-    let commands = next_orders(&Situation {
+    let commands = next_commands(&Situation {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
@@ -390,7 +390,7 @@ fn a_plan_ends_for_a_node_that_leaves_meanwhile() {
     cluster.silent.insert(nodes[1]);
     cluster.stand(nodes[1].0, Standing::Leaving);
     let map = cluster.map();
-    let commands = next_orders(&Situation {
+    let commands = next_commands(&Situation {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,

@@ -33,7 +33,7 @@ const HINTS_AT_ONCE: u32 = 2;
 
 /// The next step after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Further {
+pub enum Retry {
     /// Ask the next node at once.
     AtOnce,
     /// Ask the next node after this number of microseconds.
@@ -114,7 +114,7 @@ impl Relay {
     }
 
     /// Records an error: the node's answer, or the reason why there is none. Returns the next step.
-    pub fn failed(&mut self, node: NodeId, error: &Error, now: Time) -> Further {
+    pub fn failed(&mut self, node: NodeId, error: &Error, now: Time) -> Retry {
         let is_write = matches!(self.kind, OperationKind::Write | OperationKind::SessionWrite);
         self.unknown |= is_write && error.outcome() == Outcome::Unknown;
         let waited = now.micros_since(self.asked_at);
@@ -133,12 +133,12 @@ impl Relay {
         let is_harmless = !(self.unknown && self.kind == OperationKind::Write);
         let is_in_time = now.plus_micros(pause) < self.deadline;
         if self.is_here_only || !elsewhere || !is_harmless || !is_in_time {
-            return Further::No;
+            return Retry::No;
         }
         self.tries = self.tries.saturating_add(1);
         self.asked_own |= node == self.own;
         self.hint = error.leader().filter(|leader| *leader != node && !self.is_skipped(*leader, now));
-        if self.hint.is_some() && self.tries <= HINTS_AT_ONCE { Further::AtOnce } else { Further::AfterPause(pause) }
+        if self.hint.is_some() && self.tries <= HINTS_AT_ONCE { Retry::AtOnce } else { Retry::AfterPause(pause) }
     }
 
     /// Whether a write must now be sent as sync, even if its caller asked for async. A token would say nothing about

@@ -33,13 +33,13 @@ fn silence() -> Error {
     Error::unknown(ErrorKind::Timeout, "it did not answer in time")
 }
 
-const PAUSE: Further = Further::AfterPause(RELAY_PAUSE_MICROS);
+const PAUSE: Retry = Retry::AfterPause(RELAY_PAUSE_MICROS);
 
 #[test]
 fn the_own_replica_is_asked_first_then_a_named_leader_then_all_in_turn() {
     let mut relay = relay(3, OperationKind::Write);
     assert_eq!(asks(&mut relay, 1), 3);
-    assert_eq!(relay.failed(NodeId(3), &led_by(4), Time(1)), Further::AtOnce);
+    assert_eq!(relay.failed(NodeId(3), &led_by(4), Time(1)), Retry::AtOnce);
     assert_eq!(asks(&mut relay, 1), 4);
     assert_eq!(relay.failed(NodeId(4), &refused(ErrorKind::NoQuorum), Time(1)), PAUSE);
     let mut asked = Vec::new();
@@ -59,7 +59,7 @@ fn the_known_leader_is_asked_first_then_the_own_replica() {
     assert_eq!(asks(&mut relay, 1), 4);
     assert_eq!(relay.failed(NodeId(4), &refused(ErrorKind::NoQuorum), Time(1)), PAUSE);
     assert_eq!(asks(&mut relay, 1), 3, "the own replica knows best which node leads now");
-    assert_eq!(relay.failed(NodeId(3), &led_by(2), Time(1)), Further::AtOnce);
+    assert_eq!(relay.failed(NodeId(3), &led_by(2), Time(1)), Retry::AtOnce);
     assert_eq!(asks(&mut relay, 1), 2);
 }
 
@@ -68,7 +68,7 @@ fn nodes_that_name_each_other_are_not_asked_in_a_tight_circle() {
     let mut relay = relay(2, OperationKind::Read);
     let further: Vec<_> =
         (0..5).map(|turn| relay.failed(NodeId(2 + turn % 2), &led_by(3 - turn % 2), Time(1))).collect();
-    assert_eq!(further[..2], [Further::AtOnce; 2]);
+    assert_eq!(further[..2], [Retry::AtOnce; 2]);
     assert_eq!(further[2..], [PAUSE; 3]);
     assert_eq!(relay.failed(NodeId(3), &led_by(3), Time(1)), PAUSE, "a node that names itself is no hint");
 }
@@ -79,7 +79,7 @@ fn a_write_that_may_have_run_is_asked_of_a_second_node_only_in_a_session() {
         let unknown = Error::unknown(kind, "lost");
         for operation in KINDS {
             let (mut asked, mut asked_again) = (relay(2, operation), relay(2, operation));
-            let expected = if operation == OperationKind::Write { Further::No } else { PAUSE };
+            let expected = if operation == OperationKind::Write { Retry::No } else { PAUSE };
             assert_eq!(asked.failed(NodeId(2), &unknown, Time(1)), expected, "{kind:?} {operation:?}");
             assert_eq!(asked_again.failed(NodeId(2), &refused(kind), Time(1)), PAUSE, "{kind:?} {operation:?}");
         }
@@ -90,7 +90,7 @@ fn a_write_that_may_have_run_is_asked_of_a_second_node_only_in_a_session() {
 fn it_ends_where_nothing_is_won_and_in_time() {
     let mut late = relay(2, OperationKind::Read);
     let last = Time(DEADLINE.0 - RELAY_PAUSE_MICROS);
-    assert_eq!(late.failed(NodeId(2), &refused(ErrorKind::NotLeader), last), Further::No);
+    assert_eq!(late.failed(NodeId(2), &refused(ErrorKind::NotLeader), last), Retry::No);
     for kind in [
         ErrorKind::Overloaded,
         ErrorKind::DiskFull,
@@ -99,11 +99,11 @@ fn it_ends_where_nothing_is_won_and_in_time() {
         ErrorKind::SessionExpired,
         ErrorKind::Internal,
     ] {
-        assert_eq!(relay(2, OperationKind::Read).failed(NodeId(2), &refused(kind), Time(1)), Further::No, "{kind:?}");
+        assert_eq!(relay(2, OperationKind::Read).failed(NodeId(2), &refused(kind), Time(1)), Retry::No, "{kind:?}");
     }
     let mut here = Relay::new(NodeId(9), DEADLINE, OperationKind::Read, true).toward(Some(NodeId(2)));
     assert_eq!(asks(&mut here, 1), 9, "the caller has chosen this node");
-    assert_eq!(here.failed(NodeId(9), &led_by(2), Time(1)), Further::No);
+    assert_eq!(here.failed(NodeId(9), &led_by(2), Time(1)), Retry::No);
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn a_silent_leader_is_left_for_others_although_they_still_name_it() {
         let mut relay = relay(3, kind).toward(Some(NodeId(4)));
         assert_eq!(relay.next(&row(), Time(0)), (NodeId(4), ANSWER_MICROS_MIN));
         let mut now = ANSWER_MICROS_MIN;
-        let looks = Further::AfterPause(SILENCE_PAUSE_MICROS);
+        let looks = Retry::AfterPause(SILENCE_PAUSE_MICROS);
         assert_eq!(relay.failed(NodeId(4), &silence(), Time(now)), looks);
         assert_eq!(relay.next(&row(), Time(now)), (NodeId(3), 2 * ANSWER_MICROS_MIN), "it was patient enough once");
         let mut asked = Vec::new();
@@ -125,7 +125,7 @@ fn a_silent_leader_is_left_for_others_although_they_still_name_it() {
         assert!(asked.contains(&2) && asked.contains(&3) && !asked.contains(&4), "{asked:?}");
         // The node was only slow, and still leads.
         let node = asks(&mut relay, now);
-        assert_ne!(relay.failed(NodeId(node), &led_by(4), Time(now)), Further::No);
+        assert_ne!(relay.failed(NodeId(node), &led_by(4), Time(now)), Retry::No);
         assert_eq!(asks(&mut relay, now), 4);
     }
 }
@@ -136,7 +136,7 @@ fn a_new_leader_is_asked_as_soon_as_it_is_named() {
     asks(&mut relay, 0);
     relay.failed(NodeId(4), &silence(), Time(ANSWER_MICROS_MIN));
     assert_eq!(asks(&mut relay, ANSWER_MICROS_MIN), 3);
-    assert_eq!(relay.failed(NodeId(3), &led_by(2), Time(ANSWER_MICROS_MIN)), Further::AtOnce);
+    assert_eq!(relay.failed(NodeId(3), &led_by(2), Time(ANSWER_MICROS_MIN)), Retry::AtOnce);
     assert_eq!(asks(&mut relay, ANSWER_MICROS_MIN), 2);
 }
 
@@ -147,7 +147,7 @@ fn a_node_that_no_connection_reaches_is_silent_too_and_one_that_refuses_is_not()
         // Also for a write without a session, because it was not sent.
         let mut relay = relay(3, OperationKind::Write).toward(Some(NodeId(4)));
         assert_eq!(relay.next(&row(), Time(0)), (NodeId(4), DEADLINE.0));
-        assert_ne!(relay.failed(NodeId(4), &unreachable, Time(waited)), Further::No);
+        assert_ne!(relay.failed(NodeId(4), &unreachable, Time(waited)), Retry::No);
         assert_eq!(asks(&mut relay, waited), 3);
         relay.failed(NodeId(3), &led_by(4), Time(waited));
         assert_eq!(asks(&mut relay, waited) == 4, !is_silent);
@@ -160,7 +160,7 @@ fn a_call_that_is_stuck_behind_others_is_asked_elsewhere_and_one_that_is_refused
         let mut relay = relay(3, OperationKind::Read).toward(Some(NodeId(4)));
         asks(&mut relay, 0);
         let further = relay.failed(NodeId(4), &Error::overloaded("too much waits for it", 20), Time(waited));
-        assert_eq!(further != Further::No, goes_on, "after {waited}");
+        assert_eq!(further != Retry::No, goes_on, "after {waited}");
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use kv_core::{
     command::{ClusterCommand, Command},
-    planner::{PlannerInput, Situation, next_orders},
+    planner::{PlannerInput, Situation, next_commands},
     router::Router,
     shard_map::{CheckedMap, ShardMap, Standing},
     state::{ShardState, Tree, record::StateHeader},
@@ -64,7 +64,7 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
     let (mut planning, mut taking) = (Duration::ZERO, Duration::ZERO);
     while map.members.standing(new) == Standing::Filling {
         let began = Instant::now();
-        let commands = next_orders(&Situation {
+        let commands = next_commands(&Situation {
             map: &map,
             replication: REPLICATION,
             is_reached: |_| true,

@@ -20,7 +20,7 @@ use kv_core::{
     command::{Command, decode_batch},
     configuration::ConfigurationChange,
     disk::FileDisk,
-    identity::Life,
+    identity::ClusterIncarnation,
     io::{Answer, Operation},
     leap::Leap,
     level::Level,
@@ -228,7 +228,7 @@ impl World {
                 let disks = self.disks(remains.node.0 as usize - 1);
                 (remains, disks)
             });
-            let life = Life { number: attempt, run: rng.u64(1..) };
+            let life = ClusterIncarnation { number: attempt, run: rng.u64(1..) };
             let carried_out = carry_out(&recovery, (record.cluster_id(), life), directories.collect(), &settings);
             let kept: Vec<_> = recovery.shards.iter().map(|shard| (shard.shard, shard.place)).collect();
             let first_recovery = first_recovery.get_or_insert(recovery);

@@ -28,7 +28,7 @@ use kv_core::{
         ClusterId, Digest, Durability, Entry, Epoch, Incarnation, Key, LogIndex, LogTime, MapVersion, NodeId, Position,
         ReplicaId, Revision, Sequence, SessionId, ShardId, Term, Ttl, UserId, Value,
     },
-    users::{Act, LedgerCommand, Proof, Rights, TokenHash, User, UserChange, Users},
+    users::{AuditEvent, Proof, Rights, TokenHash, User, UserChange, UserStoreCommand, Users},
 };
 use kv_judge::fuzz::Target;
 use xxhash_rust::xxh3::xxh3_64;
@@ -186,10 +186,12 @@ fn user_commands() -> Vec<Command> {
         UserChange::Rotate(name(), token, 9),
     ];
     let users = changes.iter().fold(Users::default(), |users, change| users.after(change, 1).unwrap());
-    let records = changes.map(|change| LedgerCommand::Record(Proof::Certificate(name()), Act::default(), Some(change)));
-    let all =
-        records.into_iter().chain([LedgerCommand::Restore(users.into()), LedgerCommand::Read(Proof::Token(token), 1)]);
-    all.map(|command| Command::Cluster(ClusterCommand::Ledger(command.into()).into()))
+    let records =
+        changes.map(|change| UserStoreCommand::Record(Proof::Certificate(name()), AuditEvent::default(), Some(change)));
+    let all = records
+        .into_iter()
+        .chain([UserStoreCommand::Restore(users.into()), UserStoreCommand::Read(Proof::Token(token), 1)]);
+    all.map(|command| Command::Cluster(ClusterCommand::UserStore(command.into()).into()))
         .chain([Command::OpenSession(UserId(5))])
         .collect()
 }

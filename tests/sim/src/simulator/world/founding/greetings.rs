@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use kv_core::{
     founding::FoundingMessage,
-    identity::{self, Admission, Hello, Identity, PEER_PROTOCOL, Refusal, Standing},
+    identity::{self, Admission, Greeted, Hello, Identity, PEER_PROTOCOL, Refusal},
     types::NodeId,
 };
 
@@ -26,16 +26,17 @@ const LANE: usize = 0;
 
 impl Machine {
     /// The state in which the node receives a greeting; `None` if no process runs.
-    fn standing(&self) -> Option<Standing<'_>> {
+    fn standing(&self) -> Option<Greeted<'_>> {
         let member = self.member.as_ref()?;
         let record = self.record();
         match &self.process {
             Some(_) => {
-                let (cluster, incarnation, life) = (record.cluster_id(), member.incarnation(), member.starts.life());
-                let own = Identity { cluster, node: self.id(), incarnation, life };
-                Some(Standing::Founded { own, record })
+                let (cluster, incarnation, life) =
+                    (record.cluster_id(), member.incarnation(), member.starts.cluster_incarnation());
+                let own = Identity { cluster, node: self.id(), incarnation, cluster_incarnation: life };
+                Some(Greeted::Founded { own, record })
             }
-            None => member.founder.as_ref().map(|_| Standing::Unfounded(self.id())),
+            None => member.founder.as_ref().map(|_| Greeted::Unfounded(self.id())),
         }
     }
 
@@ -43,8 +44,8 @@ impl Machine {
     fn hello(&self) -> Option<Hello> {
         let member = self.member.as_ref()?;
         let cluster = self.process.as_ref().map(|_| self.record().cluster_id());
-        let (incarnation, life) = (member.incarnation(), member.starts.life());
-        Some(Hello { protocol: PEER_PROTOCOL, cluster, node: self.id(), incarnation, life })
+        let (incarnation, life) = (member.incarnation(), member.starts.cluster_incarnation());
+        Some(Hello { protocol: PEER_PROTOCOL, cluster, node: self.id(), incarnation, cluster_incarnation: life })
     }
 }
 

@@ -257,7 +257,7 @@ impl World {
                 let joiner = operation.joiner.expect("only a machine that joins gets an id");
                 self.welcome(node, joiner, id);
             }
-            (ClusterCommand::Ledger(command), _) => self.users_changed(command),
+            (ClusterCommand::UserStore(command), _) => self.users_changed(command),
             (ClusterCommand::Plan { .. }, _) => self.counts.moves += 1,
             (ClusterCommand::Split { .. }, ClusterOutcome::NotChanged(_)) => self.split_refused(),
             (ClusterCommand::Split { .. }, _) => self.counts.splits += 1,

@@ -12,7 +12,7 @@ use kv_core::{
     disk::{DiskError, DiskErrorKind},
     level::Level,
     types::UserId,
-    users::{Act, LedgerCommand, Proof, Rights, TokenHash, User, UserChange, Users, load_users, store_users},
+    users::{AuditEvent, Proof, Rights, TokenHash, User, UserChange, UserStoreCommand, Users, load_users, store_users},
 };
 
 use super::{MemberEvent, World, operator::AdminOperation};
@@ -52,7 +52,7 @@ impl UserChanges {
         self.is_on = false;
     }
 
-    fn draw(&mut self) -> LedgerCommand {
+    fn draw(&mut self) -> UserStoreCommand {
         self.last += 1;
         let token = TokenHash(std::array::from_fn(|_| self.rng.u8(..)));
         let user = |name: &str| User::new(UserId(self.last), name, Rights::all(), token);
@@ -65,7 +65,7 @@ impl UserChanges {
             None => UserChange::Enable(user("admin"), Vec::new()),
         };
         let by = revoked.filter(|_| kind == 3).map_or("admin", String::as_str);
-        LedgerCommand::Record(Proof::Certificate(by.to_owned()), Act::default(), Some(change))
+        UserStoreCommand::Record(Proof::Certificate(by.to_owned()), AuditEvent::default(), Some(change))
     }
 }
 
@@ -88,12 +88,12 @@ impl World {
         if let Some((after, ())) = chance::next_of(&mut operations.rng, &[((), self.plan.members.users)]) {
             self.push_member_event(after, MemberEvent::Users);
         }
-        self.push_operation(0, node, AdminOperation::new(ClusterCommand::Ledger(Box::new(command))));
+        self.push_operation(0, node, AdminOperation::new(ClusterCommand::UserStore(Box::new(command))));
     }
 
     /// The cluster has carried out an operation.
-    pub(super) fn users_changed(&mut self, command: &LedgerCommand) {
-        let LedgerCommand::Record(Proof::Certificate(by), _, Some(change)) = command else { return };
+    pub(super) fn users_changed(&mut self, command: &UserStoreCommand) {
+        let UserStoreCommand::Record(Proof::Certificate(by), _, Some(change)) = command else { return };
         let operations = &mut self.membership.users;
         match change {
             _ if operations.revoked.contains(by) => {
@@ -146,7 +146,7 @@ impl World {
         let judge = &self.membership.users.judge;
         self.membership.map.nodes.iter().find_map(|member| {
             let node = member.node.0 as usize - 1;
-            let ledger = self.machines[node].process.as_ref().filter(|_| !self.is_put_back(node))?.node.ledger();
+            let ledger = self.machines[node].process.as_ref().filter(|_| !self.is_put_back(node))?.node.user_store();
             let version = ledger.map_or(u64::MAX, |ledger| ledger.users.version()).min(judge.version_of(node));
             (version < judge.newest()).then(|| format!("node {} has version {version} of {}", node + 1, judge.newest()))
         })

@@ -1,0 +1,112 @@
+//! The meta shard's store of users and audit events.
+//!
+//! Invariant: the user store judges the caller of each command again, by the table at that place of the log. So an
+//! administrator who was revoked can't act through a node that has not heard of it yet.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use super::{Need, Proof, Refused, UserChange, Users};
+use crate::model::types::NodeId;
+
+/// Most audit events that the user store keeps. Past it the oldest one goes.
+pub const AUDIT_EVENTS_MAX: usize = 2_048;
+/// Longest description of an audit event, in bytes. The node cuts a longer one.
+pub const AUDIT_EVENT_BYTES_MAX: usize = 1_024;
+
+/// An audit event.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AuditEvent {
+    /// Its time in seconds since 1970, by the clock of the node that was asked.
+    pub seconds: u64,
+    /// That node.
+    pub node: NodeId,
+    /// The caller's name; empty if it has none.
+    pub user: String,
+    /// The caller's address.
+    pub from: String,
+    /// A description for people.
+    pub what: String,
+}
+
+impl AuditEvent {
+    /// Whether it is the same operation from the same host within a minute. Retries must not push other audit events out.
+    fn repeats(&self, last: &Self) -> bool {
+        let [host, last_host] = [self, last].map(|audit_event| audit_event.from.rsplit_once(':').map(|(host, _)| host));
+        (&self.user, &self.what, host) == (&last.user, &last.what, last_host)
+            && self.seconds.abs_diff(last.seconds) < 60
+    }
+}
+
+/// A command for the user store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "it travels in a box")]
+pub enum UserStoreCommand {
+    /// Changes nothing. A read of the user store after it is linearizable, and its caller an administrator at this time.
+    Read(Proof, u64),
+    /// Records an audit event, and makes its change if it has one.
+    Record(Proof, AuditEvent, Option<UserChange>),
+    /// Takes the table that the nodes have, if it is newer. That happens only after a recovery.
+    Restore(Arc<Users>),
+    /// Records an event that no user has requested, unless the user store has it already. It needs
+    /// [`Level::GENERATIONS`](crate::model::level::Level::GENERATIONS).
+    Event(AuditEvent),
+}
+
+/// Users and audit events.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UserStore {
+    /// The table.
+    pub users: Arc<Users>,
+    /// The last audit events, numbered from 1.
+    pub events: BTreeMap<u64, AuditEvent>,
+}
+
+impl UserStore {
+    /// Applies a command. Returns the numbers of the audit events that came or went.
+    ///
+    /// # Errors
+    /// If it is refused. Then nothing has changed.
+    pub fn apply(&mut self, command: &UserStoreCommand) -> Result<Vec<u64>, Refused> {
+        match command {
+            UserStoreCommand::Read(proof, seconds) => self.judge(proof, *seconds)?,
+            UserStoreCommand::Restore(users) if users.version > self.users.version && users.is_on => {
+                self.users = Arc::clone(users);
+            }
+            UserStoreCommand::Restore(_) => {}
+            UserStoreCommand::Record(proof, audit_event, change) => {
+                if !matches!(change, Some(UserChange::Rescue(_))) {
+                    self.judge(proof, audit_event.seconds)?;
+                }
+                if let Some(change) = change {
+                    self.users = Arc::new(self.users.after(change, audit_event.seconds)?);
+                }
+                if change.is_none() && self.events.last_key_value().is_some_and(|(_, last)| audit_event.repeats(last)) {
+                    return Ok(Vec::new());
+                }
+                return Ok(self.push(audit_event));
+            }
+            UserStoreCommand::Event(audit_event) if !self.has(&audit_event.what) => return Ok(self.push(audit_event)),
+            UserStoreCommand::Event(_) => {}
+        }
+        Ok(Vec::new())
+    }
+
+    /// Whether it has an audit event with this description.
+    #[must_use]
+    pub fn has(&self, what: &str) -> bool {
+        self.events.values().any(|audit_event| audit_event.what == what)
+    }
+
+    /// Adds an audit event. Returns the numbers of the audit events that came or went.
+    fn push(&mut self, audit_event: &AuditEvent) -> Vec<u64> {
+        let number = self.events.last_key_value().map_or(1, |(last, _)| last.saturating_add(1));
+        self.events.insert(number, audit_event.clone());
+        let gone = if self.events.len() > AUDIT_EVENTS_MAX { self.events.pop_first() } else { None };
+        gone.map(|(oldest, _)| oldest).into_iter().chain([number]).collect()
+    }
+
+    fn judge(&self, proof: &Proof, seconds: u64) -> Result<(), Refused> {
+        let may = self.users.identify(proof, seconds).is_some_and(|user| user.rights.allow(Need::Admin));
+        if may || !self.users.is_on { Ok(()) } else { Err(Refused::NoAdministrator) }
+    }
+}
