@@ -52,7 +52,7 @@ async fn leads(shared: &Shared) -> bool {
     shared.inbox.report(&shared.stop).await.is_ok_and(|report| report.shards().iter().any(is_led))
 }
 
-/// The events between two maps. The ledger keeps each text once, so those that can happen again name the map's version.
+/// The events between two maps. The user store keeps each text once, so those that can happen again name the map's version.
 fn events(before: &ShardMap, map: &ShardMap) -> Vec<String> {
     let mut events = Vec::new();
     for now in &map.nodes {
@@ -85,8 +85,8 @@ fn is_just_recovered(map: &ShardMap, shared: &Shared) -> bool {
 async fn record_recovery(shared: &Arc<Shared>, map: &ShardMap) {
     let what = format!("the cluster goes on after {}", shared.peering.starts.cluster_incarnation());
     loop {
-        match shared.inbox.report(&shared.stop).await.ok().and_then(|report| report.ledger) {
-            Some(ledger) if ledger.has(&what) => return,
+        match shared.inbox.report(&shared.stop).await.ok().and_then(|report| report.user_store) {
+            Some(store) if store.has(&what) => return,
             Some(_) => return record_one(shared, map, &what).await,
             None => sleep(LOOK_PAUSE).await,
         }
@@ -96,10 +96,10 @@ async fn record_recovery(shared: &Arc<Shared>, map: &ShardMap) {
 async fn record_one(shared: &Arc<Shared>, map: &ShardMap, what: &str) {
     let line = Line::new("", None, what);
     let (seconds, node) = (clock::seconds(), shared.identity.node());
-    let act = AuditEvent { seconds, node, user: String::new(), from: FROM.to_owned(), what: line.what.clone() };
+    let event = AuditEvent { seconds, node, user: String::new(), from: FROM.to_owned(), what: line.what.clone() };
     shared.security.audit.begin(line).end(None);
     if map.members.level >= Level::GENERATIONS
-        && let Err(error) = membership::ledger(shared, UserStoreCommand::Event(act), true, false).await
+        && let Err(error) = membership::apply_to_user_store(shared, UserStoreCommand::Event(event), true, false).await
     {
         tracing::warn!(%error, what, "`kv audit` may lack an event");
     }

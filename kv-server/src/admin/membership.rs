@@ -34,7 +34,7 @@ use tonic::{Status, transport::Channel};
 
 use crate::{
     convert::{
-        UNKNOWN_CALL, act_to_wire, checked_map_from_wire, error_from_status, id_from_wire, map_to_wire,
+        UNKNOWN_CALL, audit_event_to_wire, checked_map_from_wire, error_from_status, id_from_wire, map_to_wire,
         standing_from_wire, user_to_wire,
     },
     net::dial::Pings,
@@ -58,8 +58,8 @@ pub(crate) enum AdminOperation {
     SplitShard(v1::SplitShardRequest),
     /// The cluster may change by itself.
     AcceptPlan(v1::AcceptPlanRequest),
-    /// A command for the ledger.
-    Ledger { command: Box<UserStoreCommand>, wants_acts: bool, is_forwarded: bool },
+    /// A command for the user store.
+    UserStore { command: Box<UserStoreCommand>, wants_acts: bool, is_forwarded: bool },
 }
 
 /// How an operation was carried out.
@@ -68,8 +68,8 @@ enum Done {
     Here(ClusterOutcome),
     /// By another one, which has admitted a new node.
     Joined(Box<v1::JoinResponse>),
-    /// By another one, which tells of its ledger.
-    Ledger(v1::LedgerResponse),
+    /// By another one, which tells of its user store.
+    UserStore(v1::LedgerResponse),
     /// By another one.
     Elsewhere,
 }
@@ -101,13 +101,13 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
     let map = timeout(OPERATION_WAIT, maps.wait_for(has_node)).await;
     match (map, shared.identity.cluster()) {
         (Ok(Ok(map)), Some(cluster)) => {
-            let life = shared.peering.starts.cluster_incarnation();
+            let cluster_incarnation = shared.peering.starts.cluster_incarnation();
             Ok(v1::JoinResponse {
                 node: node.0,
                 record: cluster.record.encode(),
                 map: map.as_ref().map(|map| map_to_wire(map.map())),
-                life: life.number,
-                life_run: life.run,
+                life: cluster_incarnation.number,
+                life_run: cluster_incarnation.run,
                 users: shared.security.users.table().map(|users| users.encode().into()).unwrap_or_default(),
             })
         }
@@ -115,22 +115,22 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
     }
 }
 
-/// Has a command for the ledger applied, and reads the ledger after it.
+/// Has a command for the user store applied, and reads the user store after it.
 ///
 /// # Errors
 /// If it is refused, or may not have been applied.
-pub(crate) async fn ledger(
+pub(crate) async fn apply_to_user_store(
     shared: &Arc<Shared>,
     command: UserStoreCommand,
     wants_acts: bool,
     is_forwarded: bool,
 ) -> Result<v1::LedgerResponse, Error> {
-    let operation = AdminOperation::Ledger { command: Box::new(command), wants_acts, is_forwarded };
-    if let Done::Ledger(response) = carry_out(shared, operation).await? {
+    let operation = AdminOperation::UserStore { command: Box::new(command), wants_acts, is_forwarded };
+    if let Done::UserStore(response) = carry_out(shared, operation).await? {
         return Ok(response);
     }
-    let (Some(ledger), Ok(map)) =
-        (shared.inbox.report(&shared.stop).await.ok().and_then(|report| report.ledger), shared.view.known_map())
+    let (Some(store), Ok(map)) =
+        (shared.inbox.report(&shared.stop).await.ok().and_then(|report| report.user_store), shared.view.known_map())
     else {
         return Err(Error::unknown(
             ErrorKind::Timeout,
@@ -139,11 +139,11 @@ pub(crate) async fn ledger(
     };
     let seconds = clock::seconds();
     Ok(v1::LedgerResponse {
-        version: ledger.users.version(),
-        enabled: ledger.users.is_on(),
+        version: store.users.version(),
+        enabled: store.users.is_on(),
         members: map.map().nodes.iter().map(|member| member.node.0).collect(),
-        users: ledger.users.iter().filter(|_| !wants_acts).map(|user| user_to_wire(user, seconds)).collect(),
-        acts: ledger.events.iter().filter(|_| wants_acts).map(act_to_wire).collect(),
+        users: store.users.iter().filter(|_| !wants_acts).map(|user| user_to_wire(user, seconds)).collect(),
+        acts: store.events.iter().filter(|_| wants_acts).map(audit_event_to_wire).collect(),
     })
 }
 
@@ -166,7 +166,7 @@ async fn carry_out(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Do
         AdminOperation::Join(request) => (OperationKind::SessionWrite, request.forwarded),
         AdminOperation::ChangeNode(request) => (OperationKind::SessionWrite, request.forwarded),
         AdminOperation::AcceptPlan(request) => (OperationKind::SessionWrite, request.forwarded),
-        AdminOperation::Ledger { command, is_forwarded, .. } => match **command {
+        AdminOperation::UserStore { command, is_forwarded, .. } => match **command {
             UserStoreCommand::Record(_, _, Some(_)) => (OperationKind::Write, *is_forwarded),
             _ => (OperationKind::SessionWrite, *is_forwarded),
         },
@@ -214,7 +214,7 @@ pub(crate) fn command(operation: &AdminOperation) -> Result<ClusterCommand, Erro
             }
             ClusterCommand::Stand { node: NodeId(request.node), standing }
         }
-        AdminOperation::Ledger { command, .. } => ClusterCommand::UserStore(command.clone()),
+        AdminOperation::UserStore { command, .. } => ClusterCommand::UserStore(command.clone()),
         AdminOperation::AcceptPlan(_) => ClusterCommand::Accept,
         AdminOperation::PlanReplicas(request) => ClusterCommand::Plan {
             shard: ShardId(request.shard),
@@ -312,9 +312,9 @@ async fn send(channel: Channel, operation: AdminOperation) -> Result<Done, Statu
             drop(client.split_shard(v1::SplitShardRequest { forwarded, ..request }).await?)
         }
         AdminOperation::AcceptPlan(_) => drop(client.accept_plan(v1::AcceptPlanRequest { forwarded }).await?),
-        AdminOperation::Ledger { command, wants_acts, .. } => {
+        AdminOperation::UserStore { command, wants_acts, .. } => {
             let request = v1::LedgerRequest { command: command.encode().into(), wants_acts };
-            return Ok(Done::Ledger(PeerAccessClient::new(channel).apply(request).await?.into_inner()));
+            return Ok(Done::UserStore(PeerAccessClient::new(channel).apply(request).await?.into_inner()));
         }
         AdminOperation::Join(_) => {}
     }

@@ -127,8 +127,9 @@ impl LeftCluster {
         let run = random()?;
         let (disks, _locks): (Vec<_>, Vec<_>) =
             self.directories.into_iter().map(|(_, directory)| directory.into_parts()).unzip();
-        let (life, directories) = (ClusterIncarnation { number, run }, self.remains.into_iter().zip(disks).collect());
-        carry_out(&self.recovery, (self.cluster, life), directories, &LogSettings::default()).map_err(|error| {
+        let (cluster_incarnation, directories) =
+            (ClusterIncarnation { number, run }, self.remains.into_iter().zip(disks).collect());
+        carry_out(&self.recovery, (self.cluster, cluster_incarnation), directories, &LogSettings::default()).map_err(|error| {
             let failure = match error {
                 RecoveryError::Disk(error) => Failure::from(error),
                 other => Failure::new(Trouble::Disk, other.to_string()),

@@ -109,7 +109,8 @@ async fn answer(mut stream: UnixStream, shared: &Arc<Shared>) -> io::Result<()> 
     let adding = async {
         let (token, user) = token::new_user(&name, Rights::all())?;
         let changed =
-            user_store::change(shared, &Caller::LOCAL, UserChange::Rescue(user), Instant::now() + CALL_WAIT).await?;
+            user_store::change(shared, &Caller::LOCAL, UserChange::NewAdministrator(user), Instant::now() + CALL_WAIT)
+                .await?;
         Ok((token, changed.unconfirmed))
     };
     let answer: Answer = adding.await.map_err(|error: Error| error.to_string());

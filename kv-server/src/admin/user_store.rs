@@ -29,7 +29,7 @@ const CONFIRM_PAUSE: Duration = Duration::from_millis(200);
 pub(crate) async fn read(shared: &Arc<Shared>, caller: &Caller, wants_acts: bool) -> Result<v1::LedgerResponse, Error> {
     check_tls(shared)?;
     let command = UserStoreCommand::Read(caller.proof.clone(), clock::seconds());
-    membership::ledger(shared, command, wants_acts, false)
+    membership::apply_to_user_store(shared, command, wants_acts, false)
         .await
         .map_err(|error| error.with_outcome(Outcome::NotApplied))
 }
@@ -44,22 +44,27 @@ pub(crate) async fn change(
     check_tls(shared)?;
     change.check().map_err(|refused| Error::invalid(refused.to_string()))?;
     let line = caller.line(&shared.security, &change.to_string());
-    let (act, line) = (act_of(shared, &line), shared.security.audit.begin(line));
+    let (event, line) = (event_of(shared, &line), shared.security.audit.begin(line));
     let changing = async {
         if matches!(change, UserChange::Enable(..)) {
             check_members(shared, caller, deadline).await?;
         }
-        membership::ledger(shared, UserStoreCommand::Record(caller.proof.clone(), act, Some(change)), false, false)
-            .await
+        membership::apply_to_user_store(
+            shared,
+            UserStoreCommand::Record(caller.proof.clone(), event, Some(change)),
+            false,
+            false,
+        )
+        .await
     };
     let changed = changing.await;
     line.end(changed.as_ref().err());
-    let ledger = changed?;
-    let unconfirmed = unconfirmed(shared, &ledger, deadline).await;
-    Ok(v1::ChangeUserResponse { token: String::new(), unconfirmed, enabled: ledger.enabled })
+    let store = changed?;
+    let unconfirmed = unconfirmed(shared, &store, deadline).await;
+    Ok(v1::ChangeUserResponse { token: String::new(), unconfirmed, enabled: store.enabled })
 }
 
-/// Records an operation, and then carries it out. One without a description is part of an operation that was recorded: the ledger
+/// Records an operation, and then carries it out. One without a description is part of an operation that was recorded: the user store
 /// only judges its caller.
 pub(crate) async fn recorded(
     shared: &Arc<Shared>,
@@ -77,16 +82,18 @@ pub(crate) async fn recorded(
         return operation.await;
     };
     let line = caller.line(&shared.security, what);
-    let (act, line) = (act_of(shared, &line), shared.security.audit.begin(line));
+    let (event, line) = (event_of(shared, &line), shared.security.audit.begin(line));
     let doing = async {
         if shared.security.users.are_on() {
-            let command = UserStoreCommand::Record(caller.proof.clone(), act, None);
-            membership::ledger(shared, command, false, false).await.map_err(|error| match error.is_denial() {
-                true => error.with_outcome(Outcome::NotApplied),
-                false => Error::not_applied(
-                    ErrorKind::NoQuorum,
-                    format!("the meta shard can't record the order: {}", error.message()),
-                ),
+            let command = UserStoreCommand::Record(caller.proof.clone(), event, None);
+            membership::apply_to_user_store(shared, command, false, false).await.map_err(|error| {
+                match error.is_denial() {
+                    true => error.with_outcome(Outcome::NotApplied),
+                    false => Error::not_applied(
+                        ErrorKind::NoQuorum,
+                        format!("the meta shard can't record the order: {}", error.message()),
+                    ),
+                }
             })?;
         }
         operation.await
@@ -96,9 +103,9 @@ pub(crate) async fn recorded(
     done
 }
 
-/// The members that don't confirm the users of a ledger in time. While authentication is off, none has to.
-pub(crate) async fn unconfirmed(shared: &Shared, ledger: &v1::LedgerResponse, deadline: Instant) -> Vec<u64> {
-    if ledger.enabled { ask_members(shared, &ledger.members, ledger.version, deadline).await } else { Vec::new() }
+/// The members that don't confirm the users of a user store in time. While authentication is off, none has to.
+pub(crate) async fn unconfirmed(shared: &Shared, store: &v1::LedgerResponse, deadline: Instant) -> Vec<u64> {
+    if store.enabled { ask_members(shared, &store.members, store.version, deadline).await } else { Vec::new() }
 }
 
 /// Refuses at a node that would send or take tokens without TLS.
@@ -114,12 +121,12 @@ pub(crate) fn check_tls(shared: &Shared) -> Result<(), Error> {
 
 /// Checks that authentication can be switched on: every member runs, and requires TLS.
 async fn check_members(shared: &Arc<Shared>, caller: &Caller, deadline: Instant) -> Result<(), Error> {
-    let ledger = read(shared, caller, false).await?;
-    if ledger.enabled {
+    let store = read(shared, caller, false).await?;
+    if store.enabled {
         return Err(Error::invalid(Refused::IsOn.to_string()));
     }
     let others: Vec<_> =
-        ask_members(shared, &ledger.members, 0, deadline).await.iter().map(|node| format!("node {node}")).collect();
+        ask_members(shared, &store.members, 0, deadline).await.iter().map(|node| format!("node {node}")).collect();
     if others.is_empty() {
         return Ok(());
     }
@@ -156,7 +163,7 @@ async fn confirms(shared: &Shared, node: NodeId, version: u64) -> bool {
     }
 }
 
-fn act_of(shared: &Shared, line: &Line) -> AuditEvent {
+fn event_of(shared: &Shared, line: &Line) -> AuditEvent {
     let from = line.from.map_or_else(|| "data directory".to_owned(), |from| from.to_string());
     AuditEvent {
         seconds: clock::seconds(),

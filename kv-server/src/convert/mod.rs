@@ -31,5 +31,5 @@ pub(crate) use self::{
     peer::{FromPeer, batch_from_wire, count_of, founding_to_wire, message_to_wire},
     read::{page_request_to_wire, scan_from_wire},
     timeout::parse_timeout,
-    users::{act_to_wire, rights_from_wire, user_to_wire},
+    users::{audit_event_to_wire, rights_from_wire, user_to_wire},
 };

@@ -42,7 +42,7 @@ pub(crate) fn user_to_wire(user: &User, seconds: u64) -> v1::User {
 }
 
 /// Encodes an act with its number.
-pub(crate) fn act_to_wire((number, act): (&u64, &AuditEvent)) -> v1::Act {
-    let AuditEvent { seconds, node, user, from, what } = act.clone();
+pub(crate) fn audit_event_to_wire((number, event): (&u64, &AuditEvent)) -> v1::Act {
+    let AuditEvent { seconds, node, user, from, what } = event.clone();
     v1::Act { number: *number, seconds, node: node.0, user, address: from, what }
 }

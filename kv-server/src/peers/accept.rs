@@ -187,14 +187,15 @@ async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Con
 
 /// How long a refusal may last in ordinary work, and so without a warning.
 fn patience_micros(shared: &Shared, hello: &v1::PeerHello, reason: v1::RefusalReason) -> u64 {
-    let is_of_this_life = !hello.cluster.is_empty() && hello.life == shared.peering.starts.cluster_incarnation().number;
+    let is_of_this_incarnation =
+        !hello.cluster.is_empty() && hello.life == shared.peering.starts.cluster_incarnation().number;
     let is_replaced = shared.identity.cluster().is_some()
         && hello.to != shared.identity.node().0
         && shared.view.may_be_off(NodeId(hello.to));
     match reason {
         v1::RefusalReason::StillRuns => STILL_RUNS_PATIENCE_MICROS,
         // The caller has just joined and the map here lacks it, or it has just been removed.
-        v1::RefusalReason::NotAMember if is_of_this_life => ABSENCE_MICROS,
+        v1::RefusalReason::NotAMember if is_of_this_incarnation => ABSENCE_MICROS,
         // This node has the address of one that it replaces.
         v1::RefusalReason::WrongNode if is_replaced => u64::MAX,
         v1::RefusalReason::WrongNode if hello.node != shared.identity.node().0 => ABSENCE_MICROS,
@@ -217,9 +218,9 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     let standing = match own {
         None => Greeted::Unfounded(shared.identity.node()),
         Some(own) => {
-            let (node, incarnation, life) =
+            let (node, incarnation, cluster_incarnation) =
                 (shared.identity.node(), shared.identity.incarnation(), shared.peering.starts.cluster_incarnation());
-            let identity = Identity { cluster: own.id, node, incarnation, cluster_incarnation: life };
+            let identity = Identity { cluster: own.id, node, incarnation, cluster_incarnation };
             match map.as_deref().map(CheckedMap::map) {
                 Some(map) => Greeted::Informed { own: identity, record: &own.record, map },
                 None => Greeted::Founded { own: identity, record: &own.record },
@@ -252,9 +253,9 @@ pub(crate) fn judge(standing: Greeted<'_>, hello: &v1::PeerHello) -> Result<Admi
         }
         Err(error) => return Err(refusal(v1::RefusalReason::Protocol, error.message().to_owned())),
     };
-    let life = ClusterIncarnation { number: hello.life, run: hello.life_run };
+    let cluster_incarnation = ClusterIncarnation { number: hello.life, run: hello.life_run };
     let greeting =
-        Hello { protocol: hello.protocol, cluster, node: NodeId(hello.node), incarnation, cluster_incarnation: life };
+        Hello { protocol: hello.protocol, cluster, node: NodeId(hello.node), incarnation, cluster_incarnation };
     identity::greet(standing, NodeId(hello.to), &greeting)
         .map_err(|refused| refusal(reason(&refused), refused.to_string()))
 }

@@ -257,7 +257,7 @@ impl LaneTask {
 
 /// This node's greeting.
 pub(super) fn hello(shared: &Shared, to: NodeId, lane: Lane) -> v1::PeerHello {
-    let (own, life) = (shared.peering.starts.own(), shared.peering.starts.cluster_incarnation());
+    let (own, cluster_incarnation) = (shared.peering.starts.own(), shared.peering.starts.cluster_incarnation());
     v1::PeerHello {
         protocol: PROTOCOL,
         cluster: shared.identity.cluster().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
@@ -274,8 +274,8 @@ pub(super) fn hello(shared: &Shared, to: NodeId, lane: Lane) -> v1::PeerHello {
         run: own.start.run,
         earlier: starts::earlier_to_wire(own.earlier),
         level: level_to_wire(shared.identity.level),
-        life: life.number,
-        life_run: life.run,
+        life: cluster_incarnation.number,
+        life_run: cluster_incarnation.run,
         address: shared.view.addresses.own.clone(),
         searches: false,
     }

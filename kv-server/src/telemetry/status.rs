@@ -19,7 +19,7 @@ pub(crate) struct Report {
     /// The failures that the cluster can bear, as this node sees it.
     pub(crate) tolerance: Tolerance,
     /// Users and audit events, if the node has a replica of the meta shard.
-    pub(crate) ledger: Option<Arc<UserStore>>,
+    pub(crate) user_store: Option<Arc<UserStore>>,
     /// The changes of members that the node's map shows.
     pub(crate) members: Members,
     /// Whether the node serves requests.

@@ -23,7 +23,7 @@ pub enum UserChange {
     /// Switches authentication on, with this administrator. Of all other users only those with these names stay.
     Enable(User, Vec<String>),
     /// Adds or replaces an administrator, at the request of the owner of a node's data directory.
-    Rescue(User),
+    NewAdministrator(User),
 }
 
 /// The reason why the table was not changed.
@@ -76,7 +76,7 @@ impl UserChange {
     /// If a name or the rights are not allowed.
     pub fn check(&self) -> Result<(), Refused> {
         let (name, rights, kept) = match self {
-            Self::Add(user) | Self::Rescue(user) => (&user.name, Some(&user.rights), &[][..]),
+            Self::Add(user) | Self::NewAdministrator(user) => (&user.name, Some(&user.rights), &[][..]),
             Self::Enable(user, kept) => (&user.name, Some(&user.rights), &kept[..]),
             Self::Rights(name, rights) => (name, Some(rights), &[][..]),
             Self::Revoke(name) | Self::Limit(name, _) | Self::Rotate(name, ..) => (name, None, &[][..]),
@@ -113,7 +113,7 @@ impl fmt::Display for UserChange {
                 write!(f, "enable authentication with administrator {}", user.name)?;
                 kept.iter().try_for_each(|name| write!(f, ", keep {name}"))
             }
-            Self::Rescue(user) => write!(f, "new administrator {}", user.name),
+            Self::NewAdministrator(user) => write!(f, "new administrator {}", user.name),
         }
     }
 }
@@ -141,7 +141,7 @@ impl Users {
         let known = |name: &String| self.by_name.get(name).map(|user| User::clone(user)).ok_or(Refused::NoUser);
         let changed = match change {
             UserChange::Add(user) if users.contains_key(&user.name) => return Err(Refused::Exists),
-            UserChange::Add(user) | UserChange::Rescue(user) => Some(user.clone()),
+            UserChange::Add(user) | UserChange::NewAdministrator(user) => Some(user.clone()),
             UserChange::Revoke(name) => users.remove(name).map(|_| None).ok_or(Refused::NoUser)?,
             UserChange::Rights(name, rights) => Some(User { rights: rights.clone(), ..known(name)? }),
             UserChange::Limit(name, [operations, bytes, connections]) => {
@@ -159,7 +159,7 @@ impl Users {
             }
         };
         users.extend(changed.map(|user| (user.name.clone(), Arc::new(user))));
-        let is_on = self.is_on || matches!(change, UserChange::Enable(..) | UserChange::Rescue(_));
+        let is_on = self.is_on || matches!(change, UserChange::Enable(..) | UserChange::NewAdministrator(_));
         let next = Self::new(self.version.saturating_add(1), is_on, users);
         if is_on && !next.iter().any(|user| user.rights.admin) {
             return Err(Refused::LastAdministrator);

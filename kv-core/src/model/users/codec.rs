@@ -111,14 +111,14 @@ impl UserStoreCommand {
             2 => Self::Record(proof(reader)?, AuditEvent::decode(reader)?, option(reader, change)?),
             3 => Self::Restore(Arc::new(Users::decode(reader.bytes()?)?)),
             4 => Self::Event(AuditEvent::decode(reader)?),
-            _ => return Err(CodecError("a known command for the ledger")),
+            _ => return Err(CodecError("a known command for the user store")),
         })
     }
 }
 
 fn put_change(out: &mut Vec<u8>, change: &UserChange) {
     match change {
-        UserChange::Add(user) | UserChange::Rescue(user) => {
+        UserChange::Add(user) | UserChange::NewAdministrator(user) => {
             put_u8(out, if matches!(change, UserChange::Add(_)) { 1 } else { 2 });
             put_user(out, user);
         }
@@ -148,7 +148,7 @@ fn change(reader: &mut Reader) -> Decoded<UserChange> {
     let limit = |reader: &mut Reader| option(reader, Reader::u32);
     Ok(match reader.u8()? {
         1 => UserChange::Add(user(reader)?),
-        2 => UserChange::Rescue(user(reader)?),
+        2 => UserChange::NewAdministrator(user(reader)?),
         3 => UserChange::Enable(user(reader)?, list(reader, USERS_MAX, name)?),
         4 => UserChange::Revoke(name(reader)?),
         5 => UserChange::Rights(name(reader)?, rights(reader)?),

@@ -68,7 +68,7 @@ fn only_confirmed_users_outlive_the_switch_and_only_an_administrator_changes_the
     ] {
         assert_eq!(change(&mut user_store, by, wanted), Err(refused));
     }
-    change(&mut user_store, 0, UserChange::Rescue(user(6, "admin", Rights::all()))).unwrap();
+    change(&mut user_store, 0, UserChange::NewAdministrator(user(6, "admin", Rights::all()))).unwrap();
     assert_eq!(known(&user_store, 0), [2, 6]);
 }
 
@@ -99,7 +99,7 @@ fn the_table_and_the_acts_stay_within_their_bounds() {
 
 #[test]
 fn the_format_stays() {
-    let users = Users::default().after(&UserChange::Rescue(user(9, "a", Rights::all())), 0).unwrap();
+    let users = Users::default().after(&UserChange::NewAdministrator(user(9, "a", Rights::all())), 0).unwrap();
     let expected = [&[1, 1, 1, 1, 9, 0, 0, 0, 0, 0, 0, 0, 1, b'a', 0, 1, 0, 0, 1][..], &[0; 12], &[9; 32], &[0]];
     assert_eq!(users.encode(), expected.concat());
     let audit_event =

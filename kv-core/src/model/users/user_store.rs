@@ -74,7 +74,7 @@ impl UserStore {
             }
             UserStoreCommand::Restore(_) => {}
             UserStoreCommand::Record(proof, audit_event, change) => {
-                if !matches!(change, Some(UserChange::Rescue(_))) {
+                if !matches!(change, Some(UserChange::NewAdministrator(_))) {
                     self.judge(proof, audit_event.seconds)?;
                 }
                 if let Some(change) = change {

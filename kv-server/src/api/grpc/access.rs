@@ -59,10 +59,10 @@ impl Access for AccessService {
     ) -> Result<Response<v1::ListUsersResponse>, Status> {
         let (caller, deadline) = (Caller::of(request.extensions()), deadline_of(&request));
         self.counted(async {
-            let ledger = user_store::read(&self.shared, &caller, false).await?;
+            let store = user_store::read(&self.shared, &caller, false).await?;
             let unconfirmed =
-                user_store::unconfirmed(&self.shared, &ledger, deadline.min(Instant::now() + LIST_WAIT)).await;
-            Ok(v1::ListUsersResponse { enabled: ledger.enabled, users: ledger.users, unconfirmed })
+                user_store::unconfirmed(&self.shared, &store, deadline.min(Instant::now() + LIST_WAIT)).await;
+            Ok(v1::ListUsersResponse { enabled: store.enabled, users: store.users, unconfirmed })
         })
         .await
     }
@@ -81,7 +81,7 @@ impl PeerAccess for AccessService {
     async fn apply(&self, request: Request<v1::LedgerRequest>) -> Result<Response<v1::LedgerResponse>, Status> {
         let v1::LedgerRequest { command, wants_acts } = request.into_inner();
         let applied = match UserStoreCommand::decode(&mut Reader::new(command)) {
-            Ok(command) => membership::ledger(&self.shared, command, wants_acts, true).await,
+            Ok(command) => membership::apply_to_user_store(&self.shared, command, wants_acts, true).await,
             Err(error) => Err(Error::invalid(error.to_string())),
         };
         applied.map(Response::new).map_err(|error| error_to_status(&error))

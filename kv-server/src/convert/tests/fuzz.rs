@@ -154,8 +154,8 @@ static FOUNDED: LazyLock<(Identity, FoundingRecord)> = LazyLock::new(|| {
         replication: 2,
         durability: Durability::Sync,
     };
-    let life = ClusterIncarnation::default();
-    (Identity { cluster: record.cluster_id(), node: NodeId(1), incarnation, cluster_incarnation: life }, record)
+    let cluster_incarnation = ClusterIncarnation::default();
+    (Identity { cluster: record.cluster_id(), node: NodeId(1), incarnation, cluster_incarnation }, record)
 });
 
 /// The greeting of node 2 to node 1.

@@ -111,13 +111,13 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
     let mut waiting = String::new();
     for address in addresses.iter().cycle() {
         let answer = membership::send_join(shared, address, request.clone(), ANSWER_WAIT).await;
-        let life = answer.as_ref().map_or_else(
+        let cluster_incarnation = answer.as_ref().map_or_else(
             |_| ClusterIncarnation::default(),
             |told| ClusterIncarnation { number: told.life, run: told.life_run },
         );
         let users = answer.as_ref().map(|told| told.users.clone()).unwrap_or_default();
         match answer.and_then(|response| membership::admittance(response, shared.identity.incarnation())) {
-            Ok(admittance) => match store_first(shared, life, users).await {
+            Ok(admittance) => match store_first(shared, cluster_incarnation, users).await {
                 Ok(true) => {
                     tracing::info!(node = %admittance.node, %address, "the cluster has admitted this node");
                     return shared.inbox.push(Event::Admitted(Box::new(admittance)));
@@ -147,7 +147,7 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
 }
 
 /// Stores the parts of the answer without which the node must not begin. False if the disk has no room.
-async fn store_first(shared: &Shared, life: ClusterIncarnation, users: Bytes) -> Result<bool, Failure> {
+async fn store_first(shared: &Shared, cluster_incarnation: ClusterIncarnation, users: Bytes) -> Result<bool, Failure> {
     if !users.is_empty() {
         let users = Arc::new(Users::decode(users).unwrap_or_else(|_| Users::locked()));
         shared.security.enforce(Arc::clone(&users))?;
@@ -155,5 +155,5 @@ async fn store_first(shared: &Shared, life: ClusterIncarnation, users: Bytes) ->
             return Ok(false);
         }
     }
-    Ok(shared.peering.starts.join(life).await?)
+    Ok(shared.peering.starts.join(cluster_incarnation).await?)
 }

@@ -382,7 +382,7 @@ impl EventLoop {
         Report {
             node: self.node.as_ref().map(Node::status),
             tolerance: self.node.as_ref().map(Node::tolerance).unwrap_or_default(),
-            ledger: self.node.as_ref().and_then(Node::user_store).cloned(),
+            user_store: self.node.as_ref().and_then(Node::user_store).cloned(),
             outlook: self.node.as_ref().and_then(Node::planner_status),
             members: self.node.as_ref().map(|node| node.map().members.clone()).unwrap_or_default(),
             ready: self.shared.lifecycle.is_ready(),

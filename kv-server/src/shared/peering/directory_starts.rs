@@ -82,13 +82,13 @@ impl DirectoryStarts {
     ///
     /// # Errors
     /// If the disk fails.
-    pub(crate) async fn join(&self, life: ClusterIncarnation) -> Result<bool, DiskError> {
+    pub(crate) async fn join(&self, cluster_incarnation: ClusterIncarnation) -> Result<bool, DiskError> {
         let _changing = self.changing.lock().await;
         let mut starts = self.known.borrow().clone();
-        if starts.cluster_incarnation() == life {
+        if starts.cluster_incarnation() == cluster_incarnation {
             return Ok(true);
         }
-        starts.join(life);
+        starts.join(cluster_incarnation);
         let is_stored = self.store(&starts).await?;
         if is_stored {
             self.known.send_replace(starts);

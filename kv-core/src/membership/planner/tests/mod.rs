@@ -1,6 +1,6 @@
 //! The orders are carried out by the meta shard's own state, as if every group followed at once.
 
-mod surveys;
+mod inputs;
 mod zones;
 
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ use crate::{
 
 /// A cluster in which every order is carried out at once.
 struct Cluster {
-    ledger: TestCluster,
+    meta: TestCluster,
     replication: usize,
     silent: BTreeSet<NodeId>,
     moved: usize,
@@ -30,12 +30,12 @@ impl Cluster {
     }
 
     fn founded(record: &FoundingRecord) -> Self {
-        let (ledger, replication) = (TestCluster::new(&record.layout()), record.replication as usize);
-        Self { ledger, replication, silent: BTreeSet::new(), moved: 0, planner_input: PlannerInput::default() }
+        let (meta, replication) = (TestCluster::new(&record.layout()), record.replication as usize);
+        Self { meta, replication, silent: BTreeSet::new(), moved: 0, planner_input: PlannerInput::default() }
     }
 
     fn map(&self) -> ShardMap {
-        self.ledger.map()
+        self.meta.map()
     }
 
     fn join(&mut self, weight: u32) -> NodeId {
@@ -51,7 +51,7 @@ impl Cluster {
             zone: zone.to_owned(),
             weight,
         };
-        match self.ledger.apply(&ClusterCommand::Join(newcomer)) {
+        match self.meta.apply(&ClusterCommand::Join(newcomer)) {
             ClusterOutcome::Joined(node) => node,
             other => panic!("{other:?}"),
         }
@@ -62,12 +62,12 @@ impl Cluster {
     }
 
     fn plan(&mut self, order: &ClusterCommand) {
-        assert_eq!(self.ledger.apply(order), ClusterOutcome::Done, "{order:?}");
+        assert_eq!(self.meta.apply(order), ClusterOutcome::Done, "{order:?}");
     }
 
     /// Carries out orders until there is none, and counts new replicas.
     fn settle(&mut self) {
-        self.moved += self.ledger.carry_out_plans();
+        self.moved += self.meta.carry_out_plans();
         for _ in 0..1_000 {
             let map = self.map();
             let is_reached = |node: NodeId| !self.silent.contains(&node);
@@ -83,7 +83,7 @@ impl Cluster {
             }
             commands.iter().for_each(|order| zones::check_order(&map, order));
             commands.iter().for_each(|order| self.plan(order));
-            self.moved += self.ledger.carry_out_plans();
+            self.moved += self.meta.carry_out_plans();
         }
         panic!("the commands do not end");
     }

@@ -71,13 +71,13 @@ fn a_zone_that_was_drained_gets_a_replica_of_each_shard_again() {
 fn an_older_founding_is_repaired_at_level_3_once_accepted_and_only_where_it_must_be() {
     let mut map = FoundingRecord { placement: Placement::ByLoad, ..zoned("aabbc", 12, 3) }.layout();
     map.members.awaits_acceptance = true;
-    let mut cluster = Cluster { ledger: TestCluster::new(&map), ..Cluster::new(5, 12, 3) };
+    let mut cluster = Cluster { meta: TestCluster::new(&map), ..Cluster::new(5, 12, 3) };
     cluster.settle();
-    cluster.ledger.level = Level::MEMBERS;
+    cluster.meta.level = Level::MEMBERS;
     cluster.plan(&ClusterCommand::Accept);
     cluster.settle();
     assert_eq!((cluster.moved, doubled(&cluster)), (0, 3));
-    cluster.ledger.level = Level::GENERATIONS;
+    cluster.meta.level = Level::GENERATIONS;
     cluster.settle();
     assert_eq!((cluster.moved, doubled(&cluster)), (3, 0));
 }

@@ -184,7 +184,7 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
         20 => {
             let user = User::new(UserId(random.u64(1..)), "admin", Rights::all(), TokenHash([random.u8(..); 32]));
             PeerMessage::UsersTell {
-                users: Users::default().after(&UserChange::Rescue(user), 0).unwrap().into(),
+                users: Users::default().after(&UserChange::NewAdministrator(user), 0).unwrap().into(),
                 is_current: random.bool(),
             }
         }

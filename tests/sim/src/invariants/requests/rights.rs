@@ -75,7 +75,7 @@ mod tests {
     fn an_older_table_a_missing_one_and_a_second_one_of_a_version_are_refused() {
         let with = |users: &Users, name| {
             let user = User::new(UserId(1), name, Rights::all(), TokenHash([0; 32]));
-            Arc::new(users.after(&UserChange::Rescue(user), 0).unwrap())
+            Arc::new(users.after(&UserChange::NewAdministrator(user), 0).unwrap())
         };
         let (mut judge, first) = (RightsHold::default(), with(&Users::default(), "a"));
         judge.decides_by(0, Some(&with(&first, "b"))).unwrap();

@@ -61,7 +61,7 @@ impl UserChanges {
             Some(name) => UserChange::Revoke(name),
             None if self.is_on => UserChange::Add(user(&format!("u{}", self.last))),
             // The answer to an earlier operation may have been lost.
-            None if kind < 2 => UserChange::Rescue(user("admin")),
+            None if kind < 2 => UserChange::NewAdministrator(user("admin")),
             None => UserChange::Enable(user("admin"), Vec::new()),
         };
         let by = revoked.filter(|_| kind == 3).map_or("admin", String::as_str);
@@ -146,8 +146,8 @@ impl World {
         let judge = &self.membership.users.judge;
         self.membership.map.nodes.iter().find_map(|member| {
             let node = member.node.0 as usize - 1;
-            let ledger = self.machines[node].process.as_ref().filter(|_| !self.is_put_back(node))?.node.user_store();
-            let version = ledger.map_or(u64::MAX, |ledger| ledger.users.version()).min(judge.version_of(node));
+            let store = self.machines[node].process.as_ref().filter(|_| !self.is_put_back(node))?.node.user_store();
+            let version = store.map_or(u64::MAX, |store| store.users.version()).min(judge.version_of(node));
             (version < judge.newest()).then(|| format!("node {} has version {version} of {}", node + 1, judge.newest()))
         })
     }

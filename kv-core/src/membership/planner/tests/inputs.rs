@@ -46,7 +46,7 @@ fn a_split_waits_for_acceptance_for_room_and_for_all_its_nodes() {
     let shards = |prepare: fn(&mut Cluster)| {
         let mut map = record(3, 1, 3).layout();
         map.members.awaits_acceptance = true;
-        let mut cluster = Cluster { ledger: TestCluster::new(&map), ..Cluster::new(3, 1, 3) };
+        let mut cluster = Cluster { meta: TestCluster::new(&map), ..Cluster::new(3, 1, 3) };
         let (oversized, bytes) = ([ShardId(1)].into(), [(ShardId(1), 100)].into());
         cluster.planner_input = PlannerInput { oversized, bytes, shards_max: 2, ..PlannerInput::default() };
         cluster.settle();
