@@ -7,6 +7,50 @@ use tracing_subscriber::EnvFilter;
 
 use crate::output;
 
+/// The modules that log, by their paths in release 0.1.1 and today.
+const MOVED: &[(&str, &str)] = &[
+    ("access", "shared::security"),
+    ("audit", "telemetry::audit"),
+    ("connections::call_errors", "net::accept::call_errors"),
+    ("connections::listener", "net::accept::listener"),
+    ("connections::memory", "net::limits::memory"),
+    ("connections::serve", "net::accept::serve"),
+    ("connections::socket", "net::accept::socket"),
+    ("dial", "net::dial"),
+    ("http", "api::http"),
+    ("memory_budget", "config::memory_budget"),
+    ("metrics", "telemetry::metrics"),
+    ("node::contact_list", "node::tasks::contact_list"),
+    ("node::disk_space", "node::tasks::disk_space"),
+    ("node::founding", "node::entry::founding"),
+    ("node::joining", "node::entry::joining"),
+    ("node::log_thread", "node::threads::log_thread"),
+    ("node::notice_log", "node::event_loop::notice_log"),
+    ("node::slow_operations", "node::event_loop::slow_requests"),
+    ("node::slow_operations", "support::slow_steps"),
+    ("rescue", "admin::socket"),
+    ("services::cluster", "api::grpc::cluster"),
+    ("shared::directory_starts", "shared::peering::directory_starts"),
+    ("shared::peer_contacts", "shared::peering::contacts"),
+    ("shared::refused_messages", "shared::peering::refused_messages"),
+    ("shared::users", "shared::security::users"),
+    ("stop", "support::stop"),
+    ("tls", "net::tls"),
+];
+
+/// Adds today's path to a filter for each module that it names by an old one. The filter's own words come last, and win.
+fn with_moved_modules(filter: &str) -> String {
+    let mut named: Vec<_> =
+        filter.split(',').filter_map(|word| word.trim().strip_prefix("kv_server::")?.rsplit_once('=')).collect();
+    // Of two words for one module, the one with the longer path decides.
+    named.sort_by_key(|(path, _)| path.len());
+    let added = named.into_iter().flat_map(|(path, level)| {
+        let moved = MOVED.iter().filter(move |(old, _)| old.starts_with(path));
+        moved.map(move |(_, new)| format!("kv_server::{new}={level},"))
+    });
+    added.collect::<String>() + filter
+}
+
 /// Whether a word of the filter is a level, or sets a level for a target or a span.
 fn is_directive(word: &str) -> bool {
     let is_level =
@@ -27,7 +71,7 @@ pub(crate) fn begin(level: &str) -> Result<(), Failure> {
     if let Some(word) = level.split(',').map(str::trim).find(|word| !is_directive(word)) {
         return Err(mistake(&format!("`{word}` is no level")));
     }
-    let filter = EnvFilter::try_new(level).map_err(|error| mistake(&error.to_string()))?;
+    let filter = EnvFilter::try_new(with_moved_modules(level)).map_err(|error| mistake(&error.to_string()))?;
     let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| output::Log);
     if std::io::stderr().is_terminal() {
         logs.init();
@@ -35,4 +79,22 @@ pub(crate) fn begin(level: &str) -> Result<(), Failure> {
         logs.json().flatten_event(true).with_span_list(false).init();
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn a_filter_for_an_old_module_covers_its_new_place() {
+        assert_eq!(with_moved_modules("info,kv_server=debug"), "info,kv_server=debug");
+        assert_eq!(with_moved_modules("info,kv_server::tls=off"), "kv_server::net::tls=off,info,kv_server::tls=off");
+        assert!(with_moved_modules("kv_server::connections=off").contains("kv_server::net::limits::memory=off,"));
+        for (_, new) in MOVED {
+            let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(new.replace("::", "/"));
+            assert!(path.is_dir() || path.with_extension("rs").is_file(), "{new} has moved again");
+        }
+    }
 }
