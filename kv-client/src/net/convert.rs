@@ -119,7 +119,10 @@ pub(crate) fn bytes_about(operation: &v1::op::Operation) -> usize {
         Operation::OpenSession(_) | Operation::WaitDurable(_) => 0,
         Operation::Transact(transaction) => {
             let required = transaction.requirements.iter().map(|requirement| requirement.key.len());
-            let written = transaction.mutations.iter().map(|mutation| mutation.key.len() + mutation.value.len());
+            let written = transaction
+                .mutations
+                .iter()
+                .map(|mutation| mutation.key.len() + mutation.key_keeping_ttl.len() + mutation.value.len());
             required.chain(written).chain(transaction.reads.iter().map(|key| key.len())).map(|bytes| 64 + bytes).sum()
         }
         Operation::GetTtl(get) => get.key.len(),
@@ -276,4 +279,19 @@ pub(crate) fn status(status: &tonic::Status) -> CoreError {
 /// The cluster's id; `None` if it does not have 16 bytes.
 pub(crate) fn cluster(bytes: &Bytes) -> Option<ClusterId> {
     id_from_wire(bytes, "the id of a cluster").ok().map(ClusterId)
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+
+    #[test]
+    fn the_estimate_counts_keys_that_keep_their_deadlines() {
+        let mutation = v1::Mutation { key_keeping_ttl: vec![b'k'; 4096].into(), ..v1::Mutation::default() };
+        let request = v1::TransactRequest { mutations: vec![mutation; 128], ..v1::TransactRequest::default() };
+        let bytes = request.encoded_len();
+        assert!(bytes_about(&v1::op::Operation::Transact(request)) >= bytes);
+    }
 }
