@@ -62,7 +62,7 @@ impl Replica {
         | CheckpointEvent::Durable { footer, data_bytes, .. } = &event
         {
             let header = &footer.header;
-            let has_leftovers = !header.split_children.is_empty() || header.leftovers_since > LogIndex(0);
+            let has_leftovers = !header.offshoots.is_empty() || header.strays_since > LogIndex(0);
             self.size = ShardSize { bytes: *data_bytes, arc: header.arc.filter(|_| !has_leftovers) };
         }
         let Self { consensus, machine, .. } = self;

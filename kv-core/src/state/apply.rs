@@ -246,10 +246,10 @@ impl ShardState {
     /// All splits end here: the arc ends at `last`, and the records beyond it are leftover records.
     fn recover(&mut self, level: Level, last: Position, leap: Option<Leap>) -> CommandOutcome {
         let Some(arc) = &mut self.header.arc else { return CommandOutcome::Misplaced };
-        if arc.last != last || !self.header.split_children.is_empty() {
+        if arc.last != last || !self.header.offshoots.is_empty() {
             arc.last = last.max(arc.first);
-            self.header.split_children.clear();
-            self.header.leftovers_since = self.header.index;
+            self.header.offshoots.clear();
+            self.header.strays_since = self.header.index;
         }
         self.header.level = self.header.level.max(level);
         if let Some(leap) = leap {

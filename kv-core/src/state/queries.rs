@@ -194,7 +194,7 @@ impl ShardState {
     /// The split child that has this position, until the split is settled.
     #[must_use]
     pub fn split_child_at(&self, position: Position) -> Option<&SplitChild> {
-        self.header.split_children.iter().find(|child| child.arc().contains(position))
+        self.header.offshoots.iter().find(|child| child.arc().contains(position))
     }
 
     /// The lock of a key, whether or not the key is in the arc.

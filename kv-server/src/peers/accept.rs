@@ -262,10 +262,9 @@ pub(crate) fn judge(standing: Greeted<'_>, hello: &v1::PeerHello) -> Result<Admi
 
 fn reason(refused: &Refusal) -> v1::RefusalReason {
     match refused {
-        Refusal::Protocol { .. }
-        | Refusal::Unfounded
-        | Refusal::OtherIncarnation { .. }
-        | Refusal::OlderBuild { .. } => v1::RefusalReason::Protocol,
+        Refusal::Protocol { .. } | Refusal::Unfounded | Refusal::OtherLife { .. } | Refusal::OlderBuild { .. } => {
+            v1::RefusalReason::Protocol
+        }
         Refusal::OtherCluster { .. } => v1::RefusalReason::WrongCluster,
         Refusal::NotAMember { .. }
         | Refusal::Removed { .. }

@@ -185,7 +185,7 @@ impl SplitCopyTask {
         let merge = MergedReader::open(&mut cx.files, &source, &names)?;
         let header = merge.readers().last().map(|newest| newest.end().footer.footer.header.clone()).unwrap_or_default();
         let split_child = match &self.goal {
-            Goal::First(split_child) if header.split_children.contains(split_child) => (**split_child).clone(),
+            Goal::First(split_child) if header.offshoots.contains(split_child) => (**split_child).clone(),
             // The job has waited for so long that the parent may have discarded the records.
             Goal::First(_) => return Err(Damaged("the split is settled already".to_owned()).into()),
             Goal::Base(split) => {

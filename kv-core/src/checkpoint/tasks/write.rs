@@ -250,7 +250,7 @@ impl WriteTask {
     }
 
     fn drop_finished_search<F, S>(&self, cx: &mut WorkerContext<F, S>) {
-        if self.header.leftovers_since == LogIndex(0) {
+        if self.header.strays_since == LogIndex(0) {
             // Another leader has finished the search.
             cx.searches.remove(&self.replica);
         }

@@ -46,6 +46,9 @@ pub use self::{
 };
 pub use super::founding::if_lost;
 pub use crate::membership::identity::incarnation::ClusterIncarnation;
+/// Its name in release 0.1.1.
+#[doc(hidden)]
+pub use crate::membership::identity::incarnation::ClusterIncarnation as Life;
 
 /// The identity of a founded node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -161,7 +164,7 @@ pub fn judge(record: &FoundingRecord, map: Option<&ShardMap>, own: &Identity, he
         return Err(Refusal::LeftBehind { node: hello.node });
     }
     if hello.cluster_incarnation != own.cluster_incarnation {
-        return Err(Refusal::OtherIncarnation { ours: own.cluster_incarnation, theirs: hello.cluster_incarnation });
+        return Err(Refusal::OtherLife { ours: own.cluster_incarnation, theirs: hello.cluster_incarnation });
     }
     if hello.node == own.node {
         return Err(Refusal::SameNode { node: own.node });

@@ -56,7 +56,7 @@ pub enum Refusal {
         "you belong to {theirs} of the cluster and this node to {ours}; leave only the nodes of one recovery \
          running"
     )]
-    OtherIncarnation {
+    OtherLife {
         /// The cluster incarnation of the node that refuses.
         ours: ClusterIncarnation,
         /// The cluster incarnation of the greeting node.
@@ -178,7 +178,7 @@ impl Refusal {
             Self::StillRuns { .. } => RefusalKind::StillRuns,
             Self::Protocol { .. }
             | Self::Unfounded
-            | Self::OtherIncarnation { .. }
+            | Self::OtherLife { .. }
             | Self::SameNode { .. }
             | Self::OtherNode { .. }
             | Self::OlderBuild { .. } => RefusalKind::Passing,

@@ -105,6 +105,13 @@ impl Starts {
         self.refused_by = Some(by);
     }
 
+    /// The name of [`Self::cluster_incarnation`] in release 0.1.1.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn life(&self) -> ClusterIncarnation {
+        self.cluster_incarnation
+    }
+
     /// The incarnation of the cluster in which the directory takes part.
     #[must_use]
     pub fn cluster_incarnation(&self) -> ClusterIncarnation {

@@ -344,7 +344,7 @@ fn candidates<'a>(shard: ShardId, founding: &ShardMap, remains: &'a [Remains]) -
             recovered,
             configuration: configuration_of(recovered),
             last: last_of(recovered),
-            extent: arc.map(|arc| Extent::new(arc, header.map_or(&[], |header| &header.split_children), later)),
+            extent: arc.map(|arc| Extent::new(arc, header.map_or(&[], |header| &header.offshoots), later)),
         })
     };
     remains.iter().filter_map(candidate).collect()

@@ -122,7 +122,7 @@ impl SplitCopies {
         let Some(state) = replica.state() else { return false };
         // Only a checkpoint on which a majority agrees is copied: a damaged state must not found a new group.
         let (from, confirmed) = (replica.id(), replica.confirmed_index());
-        let children = &state.header().split_children;
+        let children = &state.header().offshoots;
         for child in children.iter().filter(|child| confirmed >= Some(child.index)) {
             if let Some(to) = replica_on(scope.view.node, &child.split)
                 && scope.is_wanted(child.shard(), to)
@@ -205,7 +205,7 @@ fn replica_on(node: NodeId, split: &Split) -> Option<ReplicaId> {
 
 /// A child whose parent has a replica here that still keeps the frozen half.
 fn cut_off_here(child: ShardId, replicas: &Replicas) -> Option<&SplitChild> {
-    let mut children = replicas.iter().filter_map(Replica::state).flat_map(|state| &state.header().split_children);
+    let mut children = replicas.iter().filter_map(Replica::state).flat_map(|state| &state.header().offshoots);
     children.find(|cut_off| cut_off.shard() == child)
 }
 

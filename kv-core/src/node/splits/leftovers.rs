@@ -41,7 +41,7 @@ impl Leftovers {
     /// Begins a search if the shard has leftover records, once the key index has all of them.
     pub(super) fn begin_search(&mut self, shard: ShardId, replicas: &Replicas) {
         let Some(leader) = replicas.leading(shard) else { return };
-        let since = leader.state().map_or(LogIndex(0), |state| state.header().leftovers_since);
+        let since = leader.state().map_or(LogIndex(0), |state| state.header().strays_since);
         let is_begun = self.searches.get(&shard).is_some_and(|search| search.since == since);
         if since > LogIndex(0) && !is_begun && !self.reading.contains(&leader.id()) && leader.has_inserted(since) {
             self.searches.insert(shard, Search { since, term: leader.term(), next: Some(Bytes::new()) });
@@ -58,9 +58,8 @@ impl Leftovers {
             let Some(state) = leader.state() else { return false };
             if let Some(from) = search.next.take() {
                 // The records of children that are not settled yet are no leftovers: a node may still copy them.
-                let StateHeader { arc, split_children, .. } = state.header();
-                let header =
-                    StateHeader { arc: *arc, split_children: split_children.clone(), ..StateHeader::default() };
+                let StateHeader { arc, offshoots, .. } = state.header();
+                let header = StateHeader { arc: *arc, offshoots: offshoots.clone(), ..StateHeader::default() };
                 let (shard, replica, header) = (*shard, leader.id(), Box::new(header));
                 let is_only_slice = self.reading.insert(replica);
                 debug_assert!(is_only_slice, "one slice of a replica is read at a time");

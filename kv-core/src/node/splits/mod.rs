@@ -105,8 +105,7 @@ impl Splits {
         }
         if self.is_retry_tick() {
             // The map may be past a split that a replica here is not past, so the states are asked too.
-            let has_split =
-                |header: &StateHeader| !header.split_children.is_empty() || header.leftovers_since > LogIndex(0);
+            let has_split = |header: &StateHeader| !header.offshoots.is_empty() || header.strays_since > LogIndex(0);
             let is_parent = |replica: &&Replica| replica.state().is_some_and(|state| has_split(state.header()));
             let parents: Vec<ShardId> = scope.replicas.iter().filter(is_parent).map(Replica::shard).collect();
             for parent in parents {
@@ -215,7 +214,7 @@ fn settle_children(parent: ShardId, replicas: &mut Replicas, map: &CheckedMap) {
     let goes_on = |child: &ShardId| {
         map.row(*child).is_some() && !map.map().members.splits.values().any(|split| split.child == *child)
     };
-    let settled: Vec<ShardId> = state.header().split_children.iter().map(SplitChild::shard).filter(goes_on).collect();
+    let settled: Vec<ShardId> = state.header().offshoots.iter().map(SplitChild::shard).filter(goes_on).collect();
     for child in settled {
         replicas.queue(parent, Command::Settle(child));
     }

@@ -235,12 +235,12 @@ fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuratio
         configuration.encode(out);
     }
     if header.level > Level::FIRST {
-        put_varint(out, header.split_children.len() as u64);
-        header.split_children.iter().for_each(|split_child| split_child.encode(out));
-        put_varint(out, header.leftovers_since.0);
+        put_varint(out, header.offshoots.len() as u64);
+        header.offshoots.iter().for_each(|split_child| split_child.encode(out));
+        put_varint(out, header.strays_since.0);
         if has_time {
             put_varint(out, header.time.0);
-            header.split_children.iter().for_each(|split_child| put_varint(out, split_child.time.0));
+            header.offshoots.iter().for_each(|split_child| put_varint(out, split_child.time.0));
         }
     }
     if header.level >= Level::GENERATIONS {
@@ -249,10 +249,7 @@ fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuratio
             put_varint(out, generation.0);
             put_varint(out, begins_after.0);
         }
-        header
-            .split_children
-            .iter()
-            .for_each(|split_child| put_varint(out, Generation::number(split_child.generation)));
+        header.offshoots.iter().for_each(|split_child| put_varint(out, Generation::number(split_child.generation)));
     }
 }
 
@@ -295,12 +292,12 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
     if !configurations.is_sorted_by(|a, b| a.0 < b.0) {
         return Err(CodecError("configurations that rise"));
     }
-    let (mut split_children, mut leftovers_since) = (Vec::new(), LogIndex(0));
+    let (mut split_children, mut strays_since) = (Vec::new(), LogIndex(0));
     if level > Level::FIRST {
         for _ in 0..reader.count(24)? {
             split_children.push(SplitChild::decode(reader)?);
         }
-        leftovers_since = LogIndex(reader.varint()?);
+        strays_since = LogIndex(reader.varint()?);
     }
     let time = if format == HEADER_FORMAT_WITH_TIME { decode_times(reader, &mut split_children)? } else { LogTime(0) };
     let generations =
@@ -315,8 +312,8 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
         terms,
         configurations,
         level,
-        split_children,
-        leftovers_since,
+        offshoots: split_children,
+        strays_since,
         time,
         generations,
     })

@@ -33,10 +33,10 @@ pub struct StateHeader {
     pub configurations: Vec<(LogIndex, Configuration)>,
     /// The state's level.
     pub level: Level,
-    /// Split children that do not serve by themselves yet.
-    pub split_children: Vec<SplitChild>,
+    /// Split children that do not serve by themselves yet. This name and the next are public since release 0.1.1.
+    pub offshoots: Vec<SplitChild>,
     /// The index at which the last split was settled, as long as records of the other shard may be left here; else 0.
-    pub leftovers_since: LogIndex,
+    pub strays_since: LogIndex,
     /// The shard's time.
     pub time: LogTime,
     /// The recent generations, the newest last, each with the last revision before it.

@@ -113,13 +113,20 @@ fn position_of(key: &[u8]) -> Option<Position> {
 }
 
 impl StateHeader {
+    /// The name of [`Self::is_leftover`] in release 0.1.1.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_stray(&self, key: &[u8]) -> bool {
+        self.is_leftover(key)
+    }
+
     /// Whether a record is of a split child and goes on by itself.
     #[must_use]
     pub fn is_leftover(&self, key: &[u8]) -> bool {
         let Some(arc) = self.arc else { return false };
         let is_foreign = key.first() == Some(&SPACE_HANDED) || position_of(key).is_some_and(|at| !arc.contains(at));
         // A node may still have to copy the records of a child that is not settled.
-        is_foreign && self.split_children.iter().all(|split_child| split_child.own_key(key).is_none())
+        is_foreign && self.offshoots.iter().all(|split_child| split_child.own_key(key).is_none())
     }
 
     /// Gives the positions from the cut on to a split child. The cut lies inside `arc`, which is the shard's.
@@ -131,24 +138,24 @@ impl StateHeader {
             kept.first <= kept.last && child.split.cut <= child.last,
             "a split leaves both shards a position"
         );
-        self.split_children.push(child);
+        self.offshoots.push(child);
         (self.arc, self.epoch) = (Some(kept), split.epoch);
     }
 
     /// The child serves by itself, so its records here become leftover records.
     pub(crate) fn settle(&mut self, child: ShardId) {
-        let before = self.split_children.len();
-        self.split_children.retain(|split_child| split_child.shard() != child);
-        if self.split_children.len() < before {
-            self.leftovers_since = self.index;
+        let before = self.offshoots.len();
+        self.offshoots.retain(|split_child| split_child.shard() != child);
+        if self.offshoots.len() < before {
+            self.strays_since = self.index;
         }
     }
 
-    /// A search that began when `leftovers_since` was `since` has found and discarded all leftover records.
+    /// A search that began when `strays_since` was `since` has found and discarded all leftover records.
     pub(crate) fn swept(&mut self, since: LogIndex) {
         // Another split may have been settled during the search, which then has missed some of its records.
-        if self.leftovers_since <= since {
-            self.leftovers_since = LogIndex(0);
+        if self.strays_since <= since {
+            self.strays_since = LogIndex(0);
         }
     }
 }
@@ -180,8 +187,8 @@ mod tests {
             generation: None,
         };
         let arc = Some(Arc { first: Position(0), last: Position(half.0 - 1) });
-        let header = StateHeader { arc, split_children: vec![split_child.clone()], ..StateHeader::default() };
-        let settled = StateHeader { split_children: Vec::new(), ..header.clone() };
+        let header = StateHeader { arc, offshoots: vec![split_child.clone()], ..StateHeader::default() };
+        let settled = StateHeader { offshoots: Vec::new(), ..header.clone() };
         let keys = (0..64).map(|number| Key::new(format!("key-{number}")).unwrap());
         let mut gone = 0;
         for key in keys {

@@ -65,7 +65,7 @@ impl Kept {
 impl History {
     /// The history of a state that was just loaded.
     pub(super) fn new(state: &ShardState) -> Self {
-        let (since, splits) = (state.revision(), state.header().split_children.clone());
+        let (since, splits) = (state.revision(), state.header().offshoots.clone());
         Self { since, splits, forgotten: Forgotten::up_to(since), ..Self::default() }
     }
 
@@ -88,7 +88,7 @@ impl History {
                 return;
             }
             let header = state.header();
-            self.splits.extend(header.split_children.iter().filter(|split| split.index == header.index).cloned());
+            self.splits.extend(header.offshoots.iter().filter(|split| split.index == header.index).cloned());
             commands
                 .iter()
                 .zip(outcomes)

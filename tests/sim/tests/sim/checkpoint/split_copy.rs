@@ -82,7 +82,7 @@ impl Parent {
 
     fn split(&mut self, split: Box<Split>) -> SplitChild {
         self.checkpoint(&[Command::Split(split)]);
-        self.state.header().split_children.last().expect("the shard is split").clone()
+        self.state.header().offshoots.last().expect("the shard is split").clone()
     }
 
     /// Makes the new replica, loads it and checks its keys. Gives the number of records that the worker has handled.

@@ -392,8 +392,8 @@ fn state() {
         terms: vec![(Term(1), LogIndex(1)), (Term(3), LogIndex(9))],
         configurations: vec![(LogIndex(1), configuration.clone()), (LogIndex(2), configuration)],
         level: Level::MEMBERS,
-        split_children: vec![split_child],
-        leftovers_since: LogIndex(33),
+        offshoots: vec![split_child],
+        strays_since: LogIndex(33),
         time: LogTime(9),
     };
     let mut footer = Vec::new();

@@ -168,9 +168,8 @@ impl Shard {
             }
             Command::Recover { level, last, leap } => {
                 let arc = self.header.arc.map(|arc| Arc { last: *last, ..arc });
-                if arc != self.header.arc || !self.header.split_children.is_empty() {
-                    (self.header.arc, self.header.split_children, self.header.leftovers_since) =
-                        (arc, Vec::new(), at.0);
+                if arc != self.header.arc || !self.header.offshoots.is_empty() {
+                    (self.header.arc, self.header.offshoots, self.header.strays_since) = (arc, Vec::new(), at.0);
                     self.leftover_bytes = 0;
                 }
                 self.header.level = self.header.level.max(*level);
@@ -181,10 +180,10 @@ impl Shard {
             }
             Command::Split(split) => self.split(split),
             Command::Settle(shard) => {
-                let before = self.header.split_children.len();
-                self.header.split_children.retain(|split_child| split_child.split.child != *shard);
-                if self.header.split_children.len() < before {
-                    self.header.leftovers_since = at.0;
+                let before = self.header.offshoots.len();
+                self.header.offshoots.retain(|split_child| split_child.split.child != *shard);
+                if self.header.offshoots.len() < before {
+                    self.header.strays_since = at.0;
                 }
                 CommandOutcome::Divided
             }
@@ -193,8 +192,8 @@ impl Shard {
                 CommandOutcome::Divided
             }
             Command::Swept(since) => {
-                if self.header.leftovers_since <= *since {
-                    self.header.leftovers_since = LogIndex(0);
+                if self.header.strays_since <= *since {
+                    self.header.strays_since = LogIndex(0);
                 }
                 CommandOutcome::Divided
             }
@@ -264,7 +263,7 @@ impl Shard {
         self.leftover_bytes += new.bytes;
         self.sizes_at_splits.push(std::mem::take(&mut self.bytes_most));
         self.split_off.push((split.child, index, new));
-        self.header.split_children.push(split_child);
+        self.header.offshoots.push(split_child);
         self.header.arc = Some(Arc { first: arc.first, last: Position(split.cut.0 - 1) });
         self.header.epoch = split.epoch;
         CommandOutcome::Divided
@@ -273,7 +272,7 @@ impl Shard {
     /// Removes a record if it is left of a shard that was split off.
     fn discard(&mut self, record: &[u8]) {
         let arc = self.header.arc.expect("only the meta shard has none");
-        let split_children = &self.header.split_children;
+        let split_children = &self.header.offshoots;
         let is_kept = |at| arc.contains(at) || split_children.iter().any(|split_child| split_child.arc().contains(at));
         let leftover = |name: &[u8]| Key::new(name.to_vec()).ok().filter(|_| !is_kept(ring::position(name)));
         match record.split_first() {
