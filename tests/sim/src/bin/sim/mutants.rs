@@ -1,4 +1,4 @@
-//! Shows that the simulator finds bugs: builds a copy of itself with the [planted](kv_sim::planted) bugs, and runs it with
+//! Shows that the simulator finds bugs: builds a copy of itself with the [planted] bugs, and runs it with
 //! each of them.
 //!
 //! The copy runs seeds from 1 on until one fails, for at most a minute of CPU time for each bug. That seed must hold
