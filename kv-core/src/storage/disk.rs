@@ -14,8 +14,10 @@
 
 use bytes::Bytes;
 
-pub use super::span::{Scanned, Span, StoreError};
-use crate::model::types::ReplicaId;
+pub use super::{
+    span::{Scanned, Span, StoreError},
+    store::{Change, StateStore},
+};
 
 /// The kind of a disk error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -192,98 +194,6 @@ pub trait FileDisk {
     /// # Errors
     /// If it can't.
     fn remove(&mut self, path: &str) -> Result<(), DiskError>;
-}
-
-/// A change of a record: its key, and the new value or, to remove the record, `None`.
-pub type Change<'a> = (&'a [u8], Option<&'a [u8]>);
-
-/// The key index: one ordered tree for each replica. It is a cache that can be rebuilt from files and log; nothing
-/// durable depends on it.
-///
-/// Handles are shared: a clone sees the same trees. Writes are not atomic, and need no sync. A tree exists only after
-/// [`StateStore::reset`]. If a tree was lost, for example because a fresh directory replaced a damaged one, calls on it
-/// return an error, never an empty result.
-pub trait StateStore: Clone {
-    /// The way to fill the trees, if they read the checkpoints' files themselves. [`StateStore::write`] is then never
-    /// called.
-    #[cfg(feature = "node")]
-    fn file_trees(&self) -> Option<&dyn crate::storage::file_tree::FileTrees> {
-        None
-    }
-
-    /// Checks that there is an index, and tries to open one if not. That may be impossible for a while, if the disk is
-    /// full or the process has too many open files; callers that need a tree try again later. Only for the checkpoint
-    /// thread.
-    ///
-    /// # Errors
-    /// If there is none now.
-    fn ready(&self) -> Result<(), StoreError> {
-        Ok(())
-    }
-
-    /// The trees that exist; none if the index can't be opened now, or keeps nothing over a restart. Only for the
-    /// checkpoint thread.
-    fn trees(&self) -> Vec<ReplicaId> {
-        Vec::new()
-    }
-
-    /// Announces that the caller will prove the whole tree before any replica uses it. An index that may have lost
-    /// writes fails all calls on a tree until this, or a reset.
-    fn begin_proof(&self, _tree: ReplicaId) {}
-
-    /// The value of a key.
-    ///
-    /// # Errors
-    /// If the tree does not exist or can't be read.
-    fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
-
-    /// The values of some keys, in the order of the keys. If the keys ascend, this costs less than a call for each. Not
-    /// while the tree is being written.
-    ///
-    /// # Errors
-    /// If the tree does not exist or can't be read.
-    fn get_many(&self, tree: ReplicaId, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StoreError> {
-        keys.iter().map(|key| self.get(tree, key)).collect()
-    }
-
-    /// Up to `count_max` records with keys at or after `from`, ascending. Not while the tree is being written.
-    ///
-    /// # Errors
-    /// If the tree does not exist or can't be read.
-    fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
-
-    /// The first records of a span, in its direction. Another thread may write the tree meanwhile: every record that it
-    /// leaves alone comes exactly once. There are fewer than the span allows only if no more are left.
-    ///
-    /// # Errors
-    /// If the tree does not exist or can't be read.
-    fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError>;
-
-    /// The same for a turn, whose work is bounded. A tree that must pass deleted or hidden records may end early.
-    ///
-    /// # Errors
-    /// If the tree does not exist or can't be read.
-    fn scan_in_turn(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Scanned, StoreError> {
-        Ok(Scanned::of(self.scan(tree, span)?, span))
-    }
-
-    /// Inserts (`Some`) and removes (`None`) records in this order. Not atomic.
-    ///
-    /// # Errors
-    /// If the tree does not exist or can't be written.
-    fn write(&self, tree: ReplicaId, changes: &[Change<'_>]) -> Result<(), StoreError>;
-
-    /// Makes an empty tree, in place of an existing one.
-    ///
-    /// # Errors
-    /// If it can't.
-    fn reset(&self, tree: ReplicaId) -> Result<(), StoreError>;
-
-    /// Removes a tree. Does nothing if it does not exist.
-    ///
-    /// # Errors
-    /// If it can't.
-    fn remove(&self, tree: ReplicaId) -> Result<(), StoreError>;
 }
 
 /// Replaces a small file at the top of a directory. After a crash it is either complete or that of before.

@@ -6,4 +6,5 @@ pub mod file_tree;
 #[cfg(feature = "node")]
 pub mod log;
 mod span;
+mod store;
 pub(crate) mod users_file;
