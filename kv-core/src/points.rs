@@ -232,21 +232,25 @@ points! {
     LogKeptLongEnough: "log was no longer kept for a replica that took too long over its snapshot",
     LogPinned: "a shard gave up all log behind its checkpoint, to free the oldest segment",
     LogRelieved: "a node with too much log gave up even what a replica being sent a snapshot needs next",
-    LoadHadItsTurn: "a load that checkpoints of other shards had overtaken had its turn",
+    CheckpointBesideLoad: "a checkpoint went on while another replica was being loaded",
     StateDistrusted: "a state that served could not be trusted any more, and was loaded again",
     LoadOvertaken: "a load ended after another had begun: only the last counts",
     StateLost: "a replica found no checkpoint of use, and waited for a peer's",
     OlderCheckpointTried: "a checkpoint was damaged, and an older one tried",
     BeganFromTheLogAlone: "no checkpoint was of use, and the log had all since the beginning",
-    TreeWasBehind: "the key index was brought up by the deltas above its mark",
+    LoadedFromIndexes: "a start took a state from stored indexes, without reading its files",
+    FileReindexed: "a stored index was missing or too large, and was rebuilt from its file alone",
+    ProofFoundDamage: "the proof after a start found a damaged file",
     TreeFailed: "the key index failed while a state was being loaded, or was found wrong",
-    TreeRebuilt: "the key index did not say where it stands, and was made anew from the files",
-    TreeLied: "the key index did not hold what the checkpoint does, and was made anew",
+    TreeRebuilt: "a start lacked stored indexes, and read all files of a replica",
+    StoredIndexWrong: "a stored index was damaged",
     ScrubPassed: "the scrub came to the end of a replica's files and tree",
     ScrubFoundDamage: "the scrub found a file or a record that is not what was written",
     FileTreeMerged: "a merged file took the place of its sources in a tree of files",
     SectionRotten: "a read from a tree of files found that a file has changed",
     DeltasMerged: "many unconfirmed deltas became one",
+    SimilarDeltasMerged: "confirmed deltas became one, and the base stayed",
+    MergeGaveWay: "a merge was given up because one of its sources was confirmed or pinned",
     BaseMerged: "a base and its deltas were merged into a new base",
     MergeHadNoRoom: "a merge was given up because the disk was full",
     MergeFoundDamage: "a merge found a damaged file",
@@ -363,12 +367,12 @@ mod tests {
         let _before = take();
         point!(TornBlockCut);
         point!(TornBlockCut if 1 > 0);
-        point!(TreeLied if 1 > 2);
+        point!(TreeFailed if 1 > 2);
         let mut counts = take();
-        assert_eq!((counts.of(Point::TornBlockCut), counts.of(Point::TreeLied)), (2, 0));
-        point!(TreeLied);
+        assert_eq!((counts.of(Point::TornBlockCut), counts.of(Point::TreeFailed)), (2, 0));
+        point!(TreeFailed);
         counts.add(&take());
-        assert_eq!((counts.of(Point::TornBlockCut), counts.of(Point::TreeLied)), (2, 1));
+        assert_eq!((counts.of(Point::TornBlockCut), counts.of(Point::TreeFailed)), (2, 1));
         assert_eq!(take(), Counts::default());
     }
 

@@ -4,7 +4,9 @@
 //! and a checkpoint has no files, since the key index holds the whole state. A test supplies [`Hooks`], which drop or
 //! delay messages and see all else that nodes put out. Crashes and slow disks need the simulator.
 
-use std::collections::BTreeMap;
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
+
+use bytes::Bytes;
 
 use crate::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
@@ -15,7 +17,10 @@ use crate::{
     },
     node::{Node, Opening},
     state::record::{Footer, StateHeader},
-    storage::{disk::StateStore, log::record::LogReport},
+    storage::{
+        disk::{Change, Span, StateStore, StoreError},
+        log::record::LogReport,
+    },
     turn::{
         io::{Answer, Input, Notice, Output},
         message::PeerMessage,
@@ -204,4 +209,49 @@ pub fn loaded(shard: ShardId, replica: ReplicaId, header: StateHeader) -> Checkp
     let footer = Footer { header, digest: Digest(0) };
     let (checkpoints, sessions, resident) = Default::default();
     CheckpointEvent::Loaded { shard, replica, data_bytes: 0, footer, checkpoints, confirmed: None, sessions, resident }
+}
+
+/// Trees in memory, into which the driver writes the records of checkpoints. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct MemoryTrees(Rc<RefCell<BTreeMap<ReplicaId, BTreeMap<Bytes, Bytes>>>>);
+
+impl MemoryTrees {
+    fn with<T>(&self, tree: ReplicaId, call: impl FnOnce(&mut BTreeMap<Bytes, Bytes>) -> T) -> Result<T, StoreError> {
+        self.0.borrow_mut().get_mut(&tree).map(call).ok_or_else(|| StoreError(format!("replica {tree} has no tree")))
+    }
+}
+
+impl StateStore for MemoryTrees {
+    fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.with(tree, |records| records.get(key).cloned())
+    }
+
+    fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        self.scan(tree, &Span { from, to: &[u8::MAX], reverse: false, count_max, bytes_max: usize::MAX })
+    }
+
+    fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        self.with(tree, |records| span.read(records))
+    }
+
+    fn write(&self, tree: ReplicaId, changes: &[Change<'_>]) -> Result<(), StoreError> {
+        self.with(tree, |records| {
+            for (key, value) in changes {
+                match value {
+                    Some(value) => records.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)),
+                    None => records.remove(*key),
+                };
+            }
+        })
+    }
+
+    fn reset(&self, tree: ReplicaId) -> Result<(), StoreError> {
+        self.0.borrow_mut().insert(tree, BTreeMap::new());
+        Ok(())
+    }
+
+    fn remove(&self, tree: ReplicaId) -> Result<(), StoreError> {
+        self.0.borrow_mut().remove(&tree);
+        Ok(())
+    }
 }

@@ -62,10 +62,8 @@ impl Manifest {
 /// Work for the checkpoint thread.
 #[derive(Clone, Debug)]
 pub enum CheckpointJob {
-    /// Loads a replica's state and verifies its key index. First completes an install whose files are still in staging,
-    /// if one is given. Then brings the tree up to the newest checkpoint, and scans it against the footer's digest; on
-    /// any mismatch the tree is rebuilt from the files and scanned again. Ends in `Loaded`, `LoadFailed` or
-    /// `LoadPutOff`.
+    /// Loads a replica's newest intact checkpoint into its key index. First completes an install whose files are still
+    /// in staging, if one is given. Ends in `Loaded`, `LoadFailed` or `LoadPutOff`.
     Load {
         /// The shard.
         shard: ShardId,
@@ -78,8 +76,8 @@ pub enum CheckpointJob {
         /// The state to start from if no checkpoint is useful. Only given while no log has been given up.
         initial: Option<StateHeader>,
     },
-    /// Writes a checkpoint. Computes the digest, writes and syncs the delta file and reads it back (`Durable`), inserts
-    /// its records into the tree (`Inserted`), and merges base and deltas if they have grown. The checkpoint is based
+    /// Writes a checkpoint. Computes the digest, writes and syncs the delta file and reads it back (`Durable`), gives
+    /// the file to the tree (`Inserted`), and merges files if that is due. The checkpoint is based
     /// on the replica's previous one, which the worker has known since `Loaded`. On a full disk the job ends in
     /// `NoRoom`.
     Write {
@@ -144,7 +142,7 @@ pub enum CheckpointJob {
         split_child: Box<SplitChild>,
     },
     /// Looks in a replica's tree for records that are left of split children. Ends in `Leftovers`, after
-    /// `TreeFailed` if the tree differs from its checkpoint.
+    /// `TreeFailed` if the tree can't be read.
     FindLeftovers {
         /// The shard.
         shard: ShardId,
@@ -152,10 +150,10 @@ pub enum CheckpointJob {
         replica: ReplicaId,
         /// As much of its state's header as says what is left of others.
         header: Box<StateHeader>,
-        /// The key at which the last report ended. With any other key, or in a new tree, the search begins anew.
+        /// The key at which the last report ended.
         from: Bytes,
     },
-    /// Reads a slice of a replica's files or of its tree again. Ends in `TreeFailed` if the content is damaged,
+    /// Reads a slice of a replica's files again. Ends in `TreeFailed` if the content is damaged,
     /// otherwise without an event. At most one such job waits: a further one is dropped.
     Scrub {
         /// The shard.
@@ -228,7 +226,7 @@ pub enum CheckpointJob {
 /// Events of the checkpoint thread.
 #[derive(Clone, Debug)]
 pub enum CheckpointEvent {
-    /// The replica's state is loaded: the key index is verified to equal this checkpoint.
+    /// The replica's state is loaded: the key index reads this checkpoint.
     Loaded {
         /// The shard.
         shard: ShardId,

@@ -2,21 +2,20 @@
 //!
 //! A checkpoint is a *base* (a whole state) and *deltas* (changes since then), each of which names the state that it is
 //! based on. The [`worker::Worker`] runs on the checkpoint thread and in the simulator, on any
-//! [`crate::storage::disk::FileDisk`] and [`crate::storage::disk::StateStore`]. It guarantees:
+//! [`crate::storage::disk::FileDisk`] and [`crate::storage::file_tree::FileTrees`]. It guarantees:
 //!
 //! - `Durable` means that the checkpoint is synced, was read back from the device, and has its final name. The log up
 //!   to it may be given up once it is also confirmed ([`chain::confirmed`]).
-//! - `Loaded` means that every record of the files and of the tree was read, and that both match the newest footer's
-//!   digest.
-//! - Damage that occurs while a replica runs is found by a slow, continuous pass over its files and its tree
-//!   ([`tasks::scrub`]).
+//! - `Loaded` means that the tree reads only bytes that were verified, in this run or in an earlier one. In the latter
+//!   case a [proof](tasks::proof) follows.
+//! - Damage that occurs while a replica runs is found by the read that meets it, or by a slow, continuous pass over its
+//!   files ([`tasks::scrub`]).
 //! - A file is removed only after its replacement is durable and verified. Nothing is removed when a load fails.
 //! - A crash between any two steps leaves the last durable checkpoint, or a newer one.
 //! - Files and tree may be missing, damaged or wrong. Then the worker uses an older checkpoint, rebuilds the tree, or
 //!   reports `LoadFailed`. It never returns a wrong state.
 //!
-//! Invariant: the tree is a cache, and nothing durable depends on it. It can be rebuilt from base, deltas and log. A
-//! replica applies and serves nothing before its tree has given the digest of the newest checkpoint.
+//! Invariant: the tree is a cache, and nothing durable depends on it. It can be rebuilt from the files.
 //!
 //! The replica decides when checkpoints are made and which log they free, and compares digests with other replicas. On
 //! a full disk, checkpoints, merges and files from peers are given up and can be tried again. Any other failed write or
@@ -28,9 +27,9 @@
 //! |---|---|
 //! | [`job`], [`step`] | the jobs that a turn gives, the events that come back, and the bounds of one step of work |
 //! | [`mod@format`] | one file: its bytes, its writer and its readers |
-//! | [`chain`] | the files of one replica, which of them are confirmed, and its tree |
+//! | [`chain`] | the files of one replica, which of them are confirmed, and which to merge |
 //! | [`transfer`] | files for and from peers |
-//! | [`tasks`] | load, write, merge, scrub, and the copy of a split child |
+//! | [`tasks`] | load, write, merge, proof, scrub, and the copy of a split child |
 //! | [`worker`] | the lanes in which the tasks take turns |
 //! | [`offline`] | the same files while no node runs |
 
@@ -50,6 +49,6 @@ pub use self::{
 };
 pub use crate::checkpoint::step::{SLICE_BYTES_MAX, SLICE_RECORDS_MAX, StepReport};
 pub use crate::checkpoint::{
-    tasks::merge::{FILES_MAX, MERGE_BYTES_MIN, MERGE_FILES},
+    chain::merge_policy::{FILES_MAX, MERGE_FILES, MERGE_WIDTH},
     transfer::offers::OFFERS_MAX,
 };

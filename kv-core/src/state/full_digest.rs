@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     ShardState, Tree,
-    record::{RecordKey, TREE_MARK, digest::RecordSum},
+    record::{RecordKey, digest::RecordSum},
 };
 use crate::{
     model::types::Digest,
@@ -33,7 +33,7 @@ impl ShardState {
         let mut from = Bytes::new();
         loop {
             let records = tree.range(&from, RANGE_RECORDS)?;
-            for (key, value) in records.iter().filter(|(key, _)| key != TREE_MARK && !changed.contains_key(&key[..])) {
+            for (key, value) in records.iter().filter(|(key, _)| !changed.contains_key(&key[..])) {
                 sum.add(key, value);
             }
             match records.last() {

@@ -15,13 +15,6 @@ pub type Change<'a> = (&'a [u8], Option<&'a [u8]>);
 /// [`StateStore::reset`]. If a tree was lost, for example because a fresh directory replaced a damaged one, calls on it
 /// return an error, never an empty result.
 pub trait StateStore: Clone {
-    /// The way to fill the trees, if they read the checkpoints' files themselves. [`StateStore::write`] is then never
-    /// called.
-    #[cfg(feature = "node")]
-    fn file_trees(&self) -> Option<&dyn crate::storage::file_tree::FileTrees> {
-        None
-    }
-
     /// Checks that there is an index, and tries to open one if not. That may be impossible for a while, if the disk is
     /// full or the process has too many open files; callers that need a tree try again later. Only for the checkpoint
     /// thread.
@@ -37,10 +30,6 @@ pub trait StateStore: Clone {
     fn trees(&self) -> Vec<ReplicaId> {
         Vec::new()
     }
-
-    /// Announces that the caller will prove the whole tree before any replica uses it. An index that may have lost
-    /// writes fails all calls on a tree until this, or a reset.
-    fn begin_proof(&self, _tree: ReplicaId) {}
 
     /// The value of a key.
     ///
@@ -78,11 +67,14 @@ pub trait StateStore: Clone {
         Ok(Scanned::of(self.scan(tree, span)?, span))
     }
 
-    /// Inserts (`Some`) and removes (`None`) records in this order. Not atomic.
+    /// Inserts (`Some`) and removes (`None`) records in this order. Not atomic. A node never writes the trees that it
+    /// reads: they get whole files.
     ///
     /// # Errors
     /// If the tree does not exist or can't be written.
-    fn write(&self, tree: ReplicaId, changes: &[Change<'_>]) -> Result<(), StoreError>;
+    fn write(&self, _tree: ReplicaId, _changes: &[Change<'_>]) -> Result<(), StoreError> {
+        Err(StoreError("a tree of files takes no single records".to_owned()))
+    }
 
     /// Makes an empty tree, in place of an existing one.
     ///

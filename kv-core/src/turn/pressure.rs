@@ -10,7 +10,7 @@ use crate::model::error::{Error, ErrorKind, RETRY_LATER_MS, RETRY_MUCH_LATER_MS,
 /// refused when the reserve is reached, so that a store that has filled its disk can still be emptied.
 const RESERVE_PARTS_FOR_DELETES: u64 = 2;
 
-/// The content of memtables goes to the disk twice, to a checkpoint's file and to the key index.
+/// The content of memtables goes to the disk twice for a while: to a delta, and to the file into which that is merged.
 const MEMTABLE_COPIES: u64 = 2;
 
 /// An empty block is written so many ticks after the last one, while the log is past its bound.

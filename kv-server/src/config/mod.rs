@@ -103,10 +103,9 @@ pub struct Config {
     /// Limit of client connections. At the limit, connections without an open call are closed to make room for new
     /// ones; if there are none, new ones are refused.
     pub connections_max: usize,
-    /// The storage engine of the key index.
+    /// Has no effect: there is one engine.
     pub engine: Engine,
-    /// Whether the key index reads the checkpoints' files themselves, and has no engine with a second copy of the data.
-    /// `engine` is then unused.
+    /// Has no effect: the key index always reads the checkpoint files.
     pub index_on_files: bool,
     /// Number of event loops, each on a thread of its own. The first runs the shards. The others, if there are any, serve the
     /// connections of clients.

@@ -28,6 +28,7 @@ pub struct RealFiles {
     unsynced: BTreeMap<PathBuf, File>,
     /// Directories whose entries are synced.
     durable: BTreeSet<PathBuf>,
+    written_bytes: u64,
 }
 
 impl RealFiles {
@@ -46,7 +47,12 @@ impl RealFiles {
 
     /// Uses a root directory that exists.
     pub(crate) fn at(root: impl Into<PathBuf>) -> Self {
-        Self { root: root.into(), unsynced: BTreeMap::new(), durable: BTreeSet::new() }
+        Self { root: root.into(), unsynced: BTreeMap::new(), durable: BTreeSet::new(), written_bytes: 0 }
+    }
+
+    /// The bytes written since the last call.
+    pub(crate) fn take_written_bytes(&mut self) -> u64 {
+        std::mem::take(&mut self.written_bytes)
     }
 
     fn path(&self, relative: &str) -> Result<PathBuf, DiskError> {
@@ -124,6 +130,7 @@ impl FileDisk for RealFiles {
                 .map_err(|error| disk_error("open", &path, &error))?;
             self.unsynced.insert(path.clone(), file);
         }
+        self.written_bytes += bytes.len() as u64;
         self.unsynced[&path].write_all_at(bytes, offset).map_err(|error| disk_error("write", &path, &error))
     }
 

@@ -9,12 +9,11 @@
 mod directory;
 mod file_store;
 mod files;
-mod index;
-mod key_index;
 mod log;
 mod next_segment;
 mod offline_directory;
 mod promises;
+mod stored;
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -30,18 +29,15 @@ use rustix::io::Errno;
 pub use kv_core::founding::DATA_FORMAT;
 
 pub(crate) use self::{
-    directory::unusable_starts,
-    index::{FilterShare, INDEX_CACHE_BYTES, INDEX_FILTER_BYTES, IndexMemory},
-    key_index::{IndexChoice, KeyIndex},
-    promises::keep_promises,
+    directory::unusable_starts, file_store::KeyIndex, promises::keep_promises, stored::SLED_CACHE_BYTES,
 };
 pub(crate) use crate::disk::offline_directory::OfflineDirectory;
 
 pub use self::{
     directory::{DataDirectory, DirectoryError},
     files::RealFiles,
-    index::{Engine, IndexStore},
     log::RealLog,
+    stored::{Engine, IndexStore},
 };
 
 /// Converts a system error, with what was attempted on which path.
@@ -103,6 +99,20 @@ fn patiently<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         }
     }
     call()
+}
+
+/// Size of all files below a directory; 0 if it does not exist.
+fn bytes_below(directory: &Path) -> io::Result<u64> {
+    let mut bytes = 0;
+    let entries = match fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        bytes += if entry.file_type()?.is_dir() { bytes_below(&entry.path())? } else { entry.metadata()?.len() };
+    }
+    Ok(bytes)
 }
 
 /// Syncs the entries of a directory.

@@ -11,7 +11,7 @@ use kv_core::{
 };
 
 use super::{
-    RealFiles, RealLog,
+    RealFiles, RealLog, bytes_below,
     directory::{DirectoryError, DirectoryLock, lock, unusable},
     disk_error,
 };
@@ -78,18 +78,4 @@ impl OfflineDirectory {
 fn newest_file(directory: &Path) -> io::Result<SystemTime> {
     let written = fs::read_dir(directory)?.map(|entry| entry?.metadata()?.modified());
     Ok(written.collect::<io::Result<Vec<_>>>()?.into_iter().max().unwrap_or(SystemTime::UNIX_EPOCH))
-}
-
-/// Size of all files below a directory; 0 if it does not exist.
-fn bytes_below(directory: &Path) -> io::Result<u64> {
-    let mut bytes = 0;
-    let entries = match fs::read_dir(directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
-        entries => entries?,
-    };
-    for entry in entries {
-        let entry = entry?;
-        bytes += if entry.file_type()?.is_dir() { bytes_below(&entry.path())? } else { entry.metadata()?.len() };
-    }
-    Ok(bytes)
 }

@@ -29,7 +29,7 @@
 //! copies nothing. Together these are 12 to 17 copies for three replicas. The kernel adds eight, for sockets and page
 //! caches.
 //!
-//! A checkpoint copies the value to the block of its file, and to the key index if that has an engine. A get copies it out of the table or the
+//! A checkpoint copies the value to the block of its file. A get copies it out of the table or the
 //! key index, and again to the message of the response. The first copy is not needed if the value is in the table and
 //! takes more than 4 KiB with its revision.
 

@@ -30,7 +30,7 @@ use tokio::sync::watch;
 use super::{event_loop::description::OwnDescription, running::Surroundings};
 use crate::{
     config::{Config, Listeners},
-    disk::{DATA_FORMAT, DataDirectory, DirectoryError, IndexChoice, KeyIndex, RealFiles, RealLog, keep_promises},
+    disk::{DATA_FORMAT, DataDirectory, DirectoryError, KeyIndex, RealFiles, RealLog, keep_promises},
     net::tls::NodeTls,
     node::{
         entry::{Entry, known_cluster::Membership},
@@ -106,7 +106,7 @@ impl Server {
         let (log, recovered) = open_log(&directory, &config)?;
         let mut files = RealFiles::open(directory.join("checkpoints"))?;
         let footers = newest_footers(&mut files)?;
-        let store = KeyIndex::open(directory.path(), index_choice(&config, &shared), &shared.metrics);
+        let store = KeyIndex::open(directory.path(), shared.memory.index_bytes as u64, &shared.metrics);
         let description = describe(&config, &addresses, shared.security.tls.as_deref());
         if let Some(tls) = &shared.security.tls {
             tls.serve_clients_at(host_of(&description.client_address));
@@ -134,7 +134,8 @@ impl Server {
         let (inbox, stop) = (Arc::clone(&shared.inbox), Arc::clone(&shared.stop));
         let workers = [
             log_thread::start(log, batches_in, Arc::clone(&shared)).map_err(no_thread)?,
-            checkpoint_thread::start(files, store, jobs_in, &shared.identity, inbox, stop).map_err(no_thread)?,
+            checkpoint_thread::start(files, store, jobs_in, &shared.identity, &shared.metrics, inbox, stop)
+                .map_err(no_thread)?,
         ];
         let (ended, has_ended) = watch::channel(false);
         let thread = start_loop_thread(parts, Surroundings { config, listeners, data }, move || {
@@ -304,16 +305,6 @@ fn check_level(config: &Config, directory: &DataDirectory) -> Result<(), Failure
         return Err(DirectoryError::UnknownFormat(message).into());
     }
     Ok(())
-}
-
-fn index_choice(config: &Config, shared: &Shared) -> IndexChoice {
-    // This also creates the metrics of the filters, which every scrape has.
-    let engine_memory = shared.memory.index(&shared.metrics);
-    if config.index_on_files {
-        IndexChoice::Files { memory_bytes_max: shared.memory.file_indexes_bytes() as u64 }
-    } else {
-        IndexChoice::Engine(config.engine, engine_memory)
-    }
 }
 
 fn open_log(directory: &DataDirectory, config: &Config) -> Result<(Log<RealLog>, Recovered), Failure> {

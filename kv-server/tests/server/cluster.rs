@@ -8,7 +8,7 @@ use std::{
 
 use kv_client::{Client, Durability, Followed, NodeId, ShardStatus};
 use kv_proto::v1::{self, kv_client::KvClient};
-use kv_server::{Ending, Trouble, disk::Engine, testing::TestCluster};
+use kv_server::{Ending, Trouble, testing::TestCluster};
 use tonic::{Code, Request, transport::Channel};
 
 use crate::support::{http_get, read_all, start_cluster, write_all};
@@ -215,7 +215,7 @@ async fn the_key_index_may_be_deleted_or_damaged() {
     }
     fs::remove_dir_all(cluster.data(1).join("index")).unwrap();
     for entry in fs::read_dir(cluster.data(2).join("index")).unwrap() {
-        let database = entry.unwrap().path().join("engine/db");
+        let database = entry.unwrap().path().join("db");
         let mut bytes = fs::read(&database).unwrap();
         bytes.iter_mut().step_by(7).for_each(|byte| *byte ^= 0x55);
         fs::write(&database, bytes).unwrap();
@@ -225,28 +225,6 @@ async fn the_key_index_may_be_deleted_or_damaged() {
     }
     cluster.ready().await.unwrap();
     read_all(&client, 0..20).await;
-}
-
-/// Each node changes to another engine and builds a new index, starts again and finds that index, and then returns to
-/// its first engine, whose index is gone.
-#[tokio::test]
-async fn the_engine_of_the_key_index_may_be_changed_at_any_start() {
-    let mut cluster = start_cluster(3, 4, |_| {}).await;
-    let client = cluster.client().await.unwrap();
-    let mut keys = 0..20;
-    for engine in [Engine::Redb, Engine::Redb, Engine::Sled] {
-        write_all(&client, keys.clone()).await;
-        for node in 1..=3 {
-            cluster.kill(node).unwrap();
-        }
-        for node in 1..=3 {
-            cluster.configure(node, |config| config.engine = engine).unwrap();
-            cluster.restart(node).unwrap();
-        }
-        cluster.ready().await.unwrap();
-        read_all(&client, 0..keys.end).await;
-        keys = keys.end..keys.end + 20;
-    }
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use super::{ChainFile, set_directory};
 use crate::{
-    checkpoint::format::Kind,
+    checkpoint::format::{Kind, stored_index::StateSize},
     model::types::{LogIndex, ReplicaId},
     state::record::Footer,
 };
@@ -16,13 +16,11 @@ pub(crate) struct ReplicaFiles {
     pub(crate) files: Vec<ChainFile>,
     /// The footer of the newest checkpoint, or the initial state.
     pub(crate) footer: Footer,
-    /// Bytes of the users' entries in that state.
-    pub(crate) data_bytes: u64,
     /// The newest checkpoint that is known to be confirmed by a majority; 0 for none.
     pub(crate) confirmed: LogIndex,
-    /// The newest checkpoint whose records are all in the tree.
-    pub(crate) inserted: LogIndex,
-    /// Whether the tree has been verified, and is kept up to date with the files.
+    /// The checkpoint that was loaded from stored indexes, until its files were read and have given their digest.
+    pub(crate) unproven: Option<LogIndex>,
+    /// Whether the tree reads these files, and no damage is known.
     pub(crate) is_loaded: bool,
     /// Whether the last attempt to load from this set failed.
     pub(crate) has_failed: bool,
@@ -33,10 +31,20 @@ impl ReplicaFiles {
         set_directory(replica, self.set)
     }
 
+    /// The size of the newest state.
+    pub(crate) fn size(&self) -> StateSize {
+        self.files.last().and_then(|newest| newest.size).unwrap_or_default()
+    }
+
     /// The files of the newest confirmed checkpoint; empty if it is not among the files.
     pub(crate) fn confirmed_files(&self) -> &[ChainFile] {
         let newest = self.files.iter().position(|file| file.index == self.confirmed);
         newest.map_or(&[], |newest| &self.files[..=newest])
+    }
+
+    /// Notes that all files up to a checkpoint were read, and have given its digest.
+    pub(crate) fn note_proven(&mut self, index: LogIndex) {
+        self.unproven.take_if(|loaded| *loaded <= index);
     }
 
     /// Checks the rules of a chain in debug builds, after each change of it.
@@ -49,6 +57,6 @@ impl ReplicaFiles {
             "the newest file holds the newest checkpoint"
         );
         debug_assert!(self.confirmed <= self.footer.header.index, "only a durable checkpoint is confirmed");
-        debug_assert!(self.inserted <= self.footer.header.index, "the tree has no record that is in no file");
+        debug_assert!(self.files.last().is_none_or(|newest| newest.size.is_some()), "the newest state has a size");
     }
 }

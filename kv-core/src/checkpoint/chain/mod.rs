@@ -6,7 +6,7 @@
 
 pub(crate) mod confirmed;
 pub(crate) mod known;
-pub(crate) mod tree;
+pub(crate) mod merge_policy;
 
 use std::collections::BTreeMap;
 
@@ -16,6 +16,7 @@ use crate::{
             FileFooter, Kind,
             file_reader::{FileEnd, read_end},
             file_writer::{UNFINISHED, parse_file_name},
+            stored_index::StateSize,
         },
         job::FileDescription,
         step::Damaged,
@@ -36,14 +37,13 @@ pub(crate) struct ChainFile {
     /// The index of the state that the chain up to this file holds.
     pub(crate) index: LogIndex,
     pub(crate) digest: Digest,
-    /// Bytes of older records that this file makes obsolete, minus those of its own records. Counted when it is
-    /// written, and 0 after a start.
-    pub(crate) freed_bytes: u64,
+    /// The size of that state. It is always known for the newest file of a loaded replica.
+    pub(crate) size: Option<StateSize>,
 }
 
 impl ChainFile {
     pub(crate) fn new(description: FileDescription, kind: Kind, footer: &Footer) -> Self {
-        Self { description, kind, index: footer.header.index, digest: footer.digest, freed_bytes: 0 }
+        Self { description, kind, index: footer.header.index, digest: footer.digest, size: None }
     }
 }
 

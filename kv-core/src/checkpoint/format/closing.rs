@@ -5,7 +5,11 @@
 
 use std::collections::VecDeque;
 
-use super::{file_reader::FileReader, file_writer::FileWriter};
+use super::{
+    file_reader::FileReader,
+    file_writer::FileWriter,
+    stored_index::{StateSize, StoredIndex},
+};
 use crate::{
     checkpoint::{
         job::FileDescription,
@@ -13,8 +17,8 @@ use crate::{
     },
     model::types::ReplicaId,
     storage::{
-        disk::{DiskError, DiskErrorKind, FileDisk, StateStore, StoreError},
-        file_tree::IndexPlan,
+        disk::{DiskError, DiskErrorKind, FileDisk, StoreError},
+        file_tree::{FileTrees, IndexPlan},
     },
 };
 
@@ -26,6 +30,8 @@ pub(crate) struct ClosingFile {
     reader: Option<Box<FileReader>>,
     /// Present if the file is indexed while it is read back.
     plan: Option<IndexPlan>,
+    /// The index, once it is stored.
+    index: Option<Box<StoredIndex>>,
 }
 
 #[derive(Clone, Copy)]
@@ -39,22 +45,32 @@ enum Close {
 impl ClosingFile {
     pub(crate) fn new(writer: Box<FileWriter>, description: FileDescription) -> Self {
         let steps = [Close::Sync, Close::ReadBack, Close::Name, Close::SyncName].into();
-        Self { writer, description, steps, reader: None, plan: None }
+        Self { writer, description, steps, reader: None, plan: None, index: None }
     }
 
-    /// The same for a file that a tree may have to read.
-    pub(crate) fn for_tree(writer: Box<FileWriter>, description: FileDescription, store: &impl StateStore) -> Self {
-        let plan = store.file_trees().map(|trees| trees.plan(description.bytes));
-        Self { plan, ..Self::new(writer, description) }
+    /// The same for a file that a tree will read.
+    pub(crate) fn for_tree(writer: Box<FileWriter>, description: FileDescription, store: &impl FileTrees) -> Self {
+        Self { plan: Some(store.plan(description.bytes)), ..Self::new(writer, description) }
     }
 
-    /// Gives the durable file to its tree. Returns `false` if the tree is not one of files.
-    pub(crate) fn attach(&mut self, store: &impl StateStore, tree: ReplicaId) -> Result<bool, StoreError> {
+    /// Whether the next step gives the file its final name.
+    pub(crate) fn is_read_back(&self) -> bool {
+        matches!(self.steps.front(), Some(Close::Name))
+    }
+
+    /// Stores the index if the file has just been read back, so that a start finds one for each file with a final name.
+    /// To be called before each step.
+    pub(crate) fn store_index(&mut self, store: &impl FileTrees, tree: ReplicaId, size: Option<StateSize>) {
+        if let Some(index) = self.reader.as_mut().and_then(|reader| reader.take_index(size)) {
+            index.store(store, tree);
+            self.index = Some(Box::new(index));
+        }
+    }
+
+    /// Gives the durable file to its tree.
+    pub(crate) fn attach(&mut self, store: &impl FileTrees, tree: ReplicaId) -> Result<(), StoreError> {
         debug_assert!(self.steps.is_empty(), "a tree reads only durable files");
-        let Some(trees) = store.file_trees() else { return Ok(false) };
-        let index = self.reader.as_mut().and_then(|reader| reader.take_index());
-        trees.attach(tree, &self.writer.path(), index.expect("the file was read back, with a plan"))?;
-        Ok(true)
+        store.attach(tree, &self.writer.path(), self.index.take().expect("it was stored before the rename").index)
     }
 
     /// Runs one step. Returns the file's description once it is durable under its final name.
@@ -95,11 +111,8 @@ impl ClosingFile {
         }
         let reader = self.reader.as_mut().expect("it was opened above");
         let mut slice = Slice::default();
-        while !slice.is_full() {
-            let Some((key, value)) = reader.advance(files)? else { break };
-            slice.count(&key, value.as_deref());
-        }
+        let is_end = reader.skip(files, &mut slice)?;
         slice.report(step);
-        Ok(!slice.is_full() && reader.head().is_none())
+        Ok(is_end)
     }
 }

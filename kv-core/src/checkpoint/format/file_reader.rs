@@ -11,14 +11,15 @@ use crate::{
         format::{
             BLOCK_HEAD_BYTES, FileFooter, HASH_BYTES, HEAD_BYTES, Kind, TAIL_BYTES, check_head, checksum,
             decode_file_footer, decode_tail, read_block_head, read_record,
+            stored_index::{StateSize, StoredIndex},
         },
         job::FileDescription,
-        step::Damaged,
+        step::{Damaged, Slice},
     },
     model::codec::{CodecError, Reader},
     storage::{
         disk::{DiskError, FileDisk},
-        file_tree::{FileIndex, IndexBuilder, IndexPlan},
+        file_tree::{IndexBuilder, IndexPlan},
     },
 };
 
@@ -74,12 +75,7 @@ pub(crate) struct FileReader {
 }
 
 impl FileReader {
-    /// Reads the end and the first record.
-    pub(crate) fn open<F: FileDisk>(files: &mut F, directory: &str, name: &str) -> Result<Self, Damaged> {
-        Self::open_to_index(files, directory, name, None)
-    }
-
-    /// The same. With a plan, the reader also makes the file's index.
+    /// Reads the end and the first record. With a plan, the reader also makes the file's index.
     pub(crate) fn open_to_index<F: FileDisk>(
         files: &mut F,
         directory: &str,
@@ -114,8 +110,18 @@ impl FileReader {
     }
 
     /// Takes the file's index, if one was made and the file is verified.
-    pub(crate) fn take_index(&mut self) -> Option<FileIndex> {
-        self.index.take_if(|_| self.proven).map(|index| index.finish())
+    pub(crate) fn take_index(&mut self, size: Option<StateSize>) -> Option<StoredIndex> {
+        let index = self.index.take_if(|_| self.proven)?.finish();
+        Some(StoredIndex { file_hash: self.end.description.hash, index, size })
+    }
+
+    /// Passes the next records, up to the bound of the slice. Returns `true` at the end, when the file is verified.
+    pub(crate) fn skip<F: FileDisk>(&mut self, files: &mut F, slice: &mut Slice) -> Result<bool, Damaged> {
+        while !slice.is_full() {
+            let Some((key, value)) = self.advance(files)? else { return Ok(true) };
+            slice.count(&key, value.as_deref());
+        }
+        Ok(false)
     }
 
     /// The next record; `None` at the end, when the file is verified.

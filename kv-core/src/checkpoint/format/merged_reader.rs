@@ -7,21 +7,24 @@ use bytes::Bytes;
 
 use crate::{
     checkpoint::{
-        format::file_reader::FileReader,
+        format::{
+            file_reader::FileReader,
+            stored_index::{StateSize, StoredIndex},
+        },
         step::{Damaged, Slice},
     },
     model::types::Digest,
     state::record::{StateHeader, digest::RecordSum},
-    storage::{
-        disk::FileDisk,
-        file_tree::{FileIndex, IndexPlan},
-    },
+    storage::{disk::FileDisk, file_tree::IndexPlan},
 };
 
 /// Several files that are read side by side, the oldest first.
 pub(crate) struct MergedReader {
     readers: Vec<FileReader>,
+    /// The readers that are not at their end. The last has the least key, and of those with that key the newest file.
+    order: Vec<usize>,
     sum: RecordSum,
+    size: StateSize,
 }
 
 impl MergedReader {
@@ -38,12 +41,32 @@ impl MergedReader {
         plan: Option<IndexPlan>,
     ) -> Result<Self, Damaged> {
         let readers = names.iter().map(|name| FileReader::open_to_index(files, directory, name, plan));
-        Ok(Self { readers: readers.collect::<Result<_, _>>()?, sum: RecordSum::default() })
+        let readers = readers.collect::<Result<_, _>>()?;
+        let mut merged = Self { readers, order: Vec::new(), sum: RecordSum::default(), size: StateSize::default() };
+        (0..names.len()).for_each(|number| merged.line_up(number));
+        Ok(merged)
     }
 
-    /// Takes the indexes of the files that are verified, the oldest first.
-    pub(crate) fn take_indexes(&mut self) -> Vec<FileIndex> {
-        self.readers.iter_mut().filter_map(FileReader::take_index).collect()
+    /// Takes the indexes of a whole chain that was read to its end, the oldest first.
+    pub(crate) fn take_indexes(&mut self) -> Vec<StoredIndex> {
+        let (count, size) = (self.readers.len(), self.size);
+        let readers = self.readers.iter_mut().zip(1..);
+        readers.filter_map(|(reader, number)| reader.take_index((number == count).then_some(size))).collect()
+    }
+
+    /// The size of all live records returned so far.
+    pub(crate) fn size(&self) -> StateSize {
+        self.size
+    }
+
+    /// Checks that a whole chain, which was read to its end, holds the state of its newest footer.
+    pub(crate) fn prove(&self) -> Result<(), Damaged> {
+        match self.readers.last().map(|newest| &newest.end().footer.footer) {
+            Some(footer) if self.digest(&footer.header) != footer.digest => {
+                Err(Damaged(format!("the files of checkpoint {} do not add up to its digest", footer.header.index)))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// The files, the oldest first.
@@ -77,6 +100,7 @@ impl MergedReader {
             slice.count(&key, value.as_deref());
             if let Some(value) = &value {
                 self.sum.add(&key, value);
+                self.size.add(&key, value);
             }
             records.push((key, value));
         }
@@ -90,21 +114,25 @@ impl MergedReader {
 
     /// The next key with its newest record, which may be a tombstone.
     fn next<F: FileDisk>(&mut self, files: &mut F) -> Result<Option<(Bytes, Option<Bytes>)>, Damaged> {
-        let mut newest: Option<(usize, &Bytes)> = None;
-        for (number, reader) in self.readers.iter().enumerate() {
-            if let Some((key, _)) = reader.head()
-                && newest.is_none_or(|(_, least)| key <= least)
-            {
-                newest = Some((number, key));
-            }
+        let Some(newest) = self.order.pop() else { return Ok(None) };
+        while let Some(older) = self.order.last().copied().filter(|older| self.key(*older) == self.key(newest)) {
+            self.order.pop();
+            self.readers[older].advance(files)?;
+            self.line_up(older);
         }
-        let Some((number, key)) = newest else { return Ok(None) };
-        let key = key.clone();
-        for older in &mut self.readers[..number] {
-            if older.head().is_some_and(|(head, _)| *head == key) {
-                older.advance(files)?;
-            }
-        }
-        self.readers[number].advance(files)
+        let record = self.readers[newest].advance(files)?;
+        self.line_up(newest);
+        Ok(record)
+    }
+
+    fn key(&self, number: usize) -> Option<&[u8]> {
+        self.readers[number].head().map(|(key, _)| &key[..])
+    }
+
+    /// Puts a reader into the order. Most records come from the largest file, which finds its place by one comparison.
+    fn line_up(&mut self, number: usize) {
+        let key @ Some(_) = self.key(number) else { return };
+        let later = self.order.iter().rposition(|other| (self.key(*other), number) > (key, *other));
+        self.order.insert(later.map_or(0, |later| later + 1), number);
     }
 }

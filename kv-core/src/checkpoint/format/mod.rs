@@ -18,6 +18,7 @@ pub(crate) mod closing;
 pub(crate) mod file_reader;
 pub(crate) mod file_writer;
 pub(crate) mod merged_reader;
+pub(crate) mod stored_index;
 
 use bytes::Bytes;
 use crc32fast::Hasher;

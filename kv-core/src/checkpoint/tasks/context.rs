@@ -2,18 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-
 use super::scrub::Scrub;
 use crate::{
     checkpoint::{
-        chain::{directory, known::ReplicaFiles, set_directory, sets, tree::TreeScan},
+        chain::{directory, known::ReplicaFiles, set_directory, sets},
+        format::stored_index::StateSize,
         step::{Failure, SLICE_RECORDS_MAX, Slice, StepReport},
         transfer::{offers::Offers, staging::Stagings},
     },
-    model::types::{Digest, LogIndex, ReplicaId, SessionId},
+    model::types::{Digest, LogIndex, ReplicaId},
     state::record::Footer,
-    storage::disk::{DiskError, FileDisk, StateStore},
+    storage::{
+        disk::{DiskError, FileDisk},
+        file_tree::FileTrees,
+    },
 };
 
 /// A state of a split child that was copied from its parent.
@@ -26,12 +28,7 @@ pub(crate) struct CopiedState {
     /// How often it was brought up to a newer checkpoint.
     pub(crate) catch_ups: u32,
     pub(crate) footer: Footer,
-    /// Bytes of the users' entries.
-    pub(crate) data_bytes: u64,
-    /// The sessions, ascending. They come with the split.
-    pub(crate) sessions: Vec<(SessionId, Bytes)>,
-    /// The other records that stay in memory.
-    pub(crate) resident: BTreeMap<Bytes, Bytes>,
+    pub(crate) size: StateSize,
 }
 
 /// The disks, and the known state of their content.
@@ -45,8 +42,6 @@ pub(crate) struct WorkerContext<F, S> {
     pub(crate) offers: Offers,
     pub(crate) stagings: Stagings,
     pub(crate) scrubs: BTreeMap<ReplicaId, Scrub>,
-    /// Searches for leftover records that are under way.
-    pub(crate) searches: BTreeMap<ReplicaId, TreeScan>,
     /// Bases of replicas of shards that are about to be split off.
     pub(crate) prepared: BTreeMap<ReplicaId, CopiedState>,
     /// First states of such replicas, until they are loaded.
@@ -54,10 +49,15 @@ pub(crate) struct WorkerContext<F, S> {
 }
 
 impl<F, S> WorkerContext<F, S> {
-    /// Forgets all scans of a tree that is replaced or removed.
-    pub(crate) fn drop_scans(&mut self, replica: ReplicaId) {
-        self.scrubs.remove(&replica);
-        self.searches.remove(&replica);
+    /// The newest checkpoint of a replica on which a receiver or a split child builds.
+    pub(crate) fn pin(&self, replica: ReplicaId) -> Option<LogIndex> {
+        let copied = self.prepared.values().filter(|base| base.from == replica).map(|base| base.source.0);
+        self.offers.pins(replica).chain(copied).max()
+    }
+
+    /// Whether a replica serves from files that this process has not read yet.
+    pub(crate) fn is_unproven(&self, replica: ReplicaId) -> bool {
+        self.replicas.get(&replica).is_some_and(|known| known.is_loaded && known.unproven.is_some())
     }
 
     /// The bound for a new step.
@@ -66,7 +66,7 @@ impl<F, S> WorkerContext<F, S> {
     }
 }
 
-impl<F: FileDisk, S: StateStore> WorkerContext<F, S> {
+impl<F: FileDisk, S: FileTrees> WorkerContext<F, S> {
     /// A context that knows no replica yet.
     pub(crate) fn new(files: F, store: S) -> Self {
         Self {
@@ -77,7 +77,6 @@ impl<F: FileDisk, S: StateStore> WorkerContext<F, S> {
             offers: Offers::default(),
             stagings: Stagings::default(),
             scrubs: BTreeMap::new(),
-            searches: BTreeMap::new(),
             prepared: BTreeMap::new(),
             copied: BTreeMap::new(),
         }
@@ -108,12 +107,9 @@ impl<F: FileDisk, S: StateStore> WorkerContext<F, S> {
     /// again that its state differs.
     pub(crate) fn forget(&mut self, replica: ReplicaId) -> Result<(), DiskError> {
         self.offers.drop_replica(replica);
-        self.drop_scans(replica);
+        self.scrubs.remove(&replica);
         self.copied.remove(&replica);
-        if self.store.file_trees().is_some() {
-            // The tree would keep the files open, and so their room. Otherwise the next load replaces it.
-            let _left = self.store.remove(replica);
-        }
+        self.remove_tree(replica);
         let root = directory(replica);
         let names = self.files.list(&root)?;
         let numbers = sets(&names);
@@ -132,15 +128,20 @@ impl<F: FileDisk, S: StateStore> WorkerContext<F, S> {
     pub(crate) fn destroy(&mut self, replica: ReplicaId) -> Result<(), DiskError> {
         point!(ReplicaDestroyed);
         self.offers.drop_replica(replica);
-        self.drop_scans(replica);
+        self.scrubs.remove(&replica);
         self.prepared.remove(&replica);
         self.copied.remove(&replica);
         self.stagings.drop_replica(replica);
         self.replicas.remove(&replica);
         self.remove_directory(replica)?;
-        // The tree is a cache. What is left of it is never read, and the next start tries again.
-        let _left = self.store.remove(replica);
+        self.remove_tree(replica);
         Ok(())
+    }
+
+    /// Removes a tree, which keeps files open, and its stored indexes. After a failure the next start tries again.
+    pub(crate) fn remove_tree(&self, replica: ReplicaId) {
+        let _left = self.store.remove(replica);
+        self.store.retain_indexes(replica, |_| false);
     }
 
     /// Removes the directory of a replica for good, if it has one.

@@ -5,13 +5,12 @@ use bytes::Bytes;
 use super::context::WorkerContext;
 use crate::{
     checkpoint::{
-        chain::tree::TreeScan,
         job::CheckpointEvent,
-        step::{Progress, Slice, StepReport},
+        step::{Progress, SLICE_BYTES_MAX, StepReport},
     },
     model::types::{ReplicaId, ShardId},
     state::record::StateHeader,
-    storage::disk::{StateStore, StoreError},
+    storage::disk::{Span, StateStore, StoreError},
 };
 
 /// Leftover records in one report: one entry discards them.
@@ -20,13 +19,7 @@ const LEFTOVERS_MAX: usize = 1_024;
 /// Bytes of their keys past which a report ends.
 const LEFTOVERS_BYTES_MAX: usize = 64 * 1024;
 
-/// Number of records that are read from the tree in one call. Values may have 1 MiB each, and are all returned at once.
-const RANGE_RECORDS: usize = 16;
-
 /// Looks through a replica's tree for records of split children.
-///
-/// The search sums all records, and ends only if the sum is that of the checkpoint. A leftover record that a damaged
-/// tree lacks would else stay in the files for ever. A tree of files needs no sum, since each of its reads is verified.
 pub(crate) struct LeftoverTask {
     shard: ShardId,
     replica: ReplicaId,
@@ -57,49 +50,40 @@ impl LeftoverTask {
         cx: &mut WorkerContext<F, S>,
         step: &mut StepReport,
     ) -> Result<Progress, StoreError> {
-        let mut slice: Slice = cx.slice();
+        let mut slice = cx.slice();
         // A tree that is being made anew lacks records.
         let Some(known) = cx.replicas.get_mut(&self.replica).filter(|known| known.is_loaded) else {
             return Err(StoreError("the key index is being proven".to_owned()));
         };
-        let scan = cx.searches.entry(self.replica).or_insert_with(TreeScan::new);
-        if scan.position() != self.from {
-            *scan = TreeScan::new();
-        }
-        let mut is_end = false;
-        while !slice.is_full() && !is_end && self.keys.len() < LEFTOVERS_MAX && self.bytes < LEFTOVERS_BYTES_MAX {
-            let read = scan.read(&cx.store, self.replica, &mut slice, RANGE_RECORDS, |key| {
-                if self.header.is_leftover(key) {
-                    self.bytes += key.len();
-                    self.keys.push(Bytes::copy_from_slice(key));
-                }
-            });
-            if let (Err(error), Some(_)) = (&read, cx.store.file_trees()) {
-                known.is_loaded = false;
-                let (shard, replica, reason) = (self.shard, self.replica, error.to_string());
-                step.events.push(CheckpointEvent::TreeFailed { shard, replica, reason });
-            }
-            is_end = read?;
-            scan.sessions.clear();
-            scan.resident.clear();
-            self.from = Bytes::copy_from_slice(scan.position());
-        }
-        slice.report(step);
-        if !is_end && self.keys.len() < LEFTOVERS_MAX && self.bytes < LEFTOVERS_BYTES_MAX {
-            return Ok(Progress::More);
-        }
-        let (shard, replica, keys) = (self.shard, self.replica, std::mem::take(&mut self.keys));
-        let proof = if is_end && cx.store.file_trees().is_none() { scan.prove(known) } else { Ok(is_end) };
-        let is_proven = proof.unwrap_or_else(|error| {
+        let (shard, replica) = (self.shard, self.replica);
+        let count_max = slice.records_left();
+        let span = Span { from: &self.from, to: &[u8::MAX], reverse: false, count_max, bytes_max: SLICE_BYTES_MAX };
+        let records = cx.store.scan(replica, &span).inspect_err(|error| {
             known.is_loaded = false;
             step.events.push(CheckpointEvent::TreeFailed { shard, replica, reason: error.to_string() });
-            false
-        });
-        if is_proven {
-            cx.searches.remove(&replica);
+        })?;
+        for (key, value) in records {
+            slice.count(&key, Some(&value));
+            self.from = [&key[..], &[0]].concat().into();
+            if self.header.is_leftover(&key) {
+                self.bytes += key.len();
+                self.keys.push(key);
+            }
+            if self.keys.len() >= LEFTOVERS_MAX || self.bytes >= LEFTOVERS_BYTES_MAX {
+                step.events.push(self.put_off());
+                return Ok(Progress::Done);
+            }
         }
-        let next = (!is_proven).then(|| self.from.clone());
-        step.events.push(CheckpointEvent::Leftovers { shard, replica, keys, next });
+        slice.report(step);
+        if slice.is_full() {
+            return Ok(Progress::More);
+        }
+        step.events.push(CheckpointEvent::Leftovers {
+            shard,
+            replica,
+            keys: std::mem::take(&mut self.keys),
+            next: None,
+        });
         Ok(Progress::Done)
     }
 }

@@ -1,16 +1,14 @@
 //! Loading: finds a replica's newest intact checkpoint, and makes the tree hold exactly that state.
 //!
-//! Every file is read to its end, and the digest is computed from all records, so that nothing is used without
-//! verification in this run. Then the deltas above the tree's mark are inserted into the tree, and the tree is scanned
-//! against the same digest. If anything is wrong with the tree, it is rebuilt from the files and scanned again. Files
-//! that are not part of the loaded checkpoint are removed only after the load has succeeded: if no checkpoint is
+//! The first load after a start trusts the files' [stored indexes](crate::checkpoint::format::stored_index), and reads
+//! only the records that stay in memory. A [proof](super::proof) follows while the replica serves. A missing index is
+//! rebuilt from its file alone, unless it is the newest: only that one has the size of the state.
+//!
+//! A replica is loaded a second time because something was damaged. That load deletes the stored indexes, reads every
+//! file to its end, and computes the digest from all records. It takes time in proportion to the size of the state.
+//!
+//! Files that are not part of the loaded checkpoint are removed only after the load has succeeded: if no checkpoint is
 //! useful, all files stay.
-//!
-//! A [tree of files](crate::storage::file_tree) gets the files with their indexes when they are verified, and is
-//! scanned like any other.
-//!
-//! All this takes time in proportion to the size of the state. Only a state that was just [copied](super::split_copy)
-//! is taken as it is.
 
 use std::collections::VecDeque;
 
@@ -24,17 +22,19 @@ use crate::{
             directory,
             known::ReplicaFiles,
             set_directory, sets, staging_directory, staging_name, sync_names,
-            tree::{TreeScan, mark_tree, read_mark},
         },
-        format::{file_reader::FileReader, merged_reader::MergedReader},
+        format::{file_reader::FileReader, merged_reader::MergedReader, stored_index::StoredIndex},
         job::CheckpointEvent,
-        step::{Damaged, Failure, Progress, StepReport},
+        step::{Damaged, Failure, Progress, SLICE_BYTES_MAX, StepReport},
         tasks::context::WorkerContext,
     },
     model::types::{Digest, LogIndex, ReplicaId, ShardId},
-    state::record::{Footer, StateHeader, digest::RecordSum},
+    state::record::{
+        Footer, SPACE_HANDED, SPACE_LOCKS, StateHeader, codec::session_of_key, digest::RecordSum, is_resident,
+    },
     storage::{
-        disk::{DiskError, FileDisk, StateStore, StoreError},
+        disk::{DiskError, FileDisk, Span},
+        file_tree::FileTrees,
         log::record::Install,
     },
 };
@@ -64,27 +64,39 @@ pub(crate) struct LoadTask {
     /// The errors of those that could not be used.
     reasons: Vec<String>,
     rebuilds: u32,
+    trust: Trust,
+    /// Sessions and the other records that stay in memory, ascending, as far as they are read.
+    resident: Vec<(Bytes, Bytes)>,
     phase: Phase,
+}
+
+/// What is known of the files before they are read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Trust {
+    /// Nothing: all must be read.
+    None,
+    /// An earlier process has verified them and stored their indexes.
+    Stored,
+    /// This process has.
+    Proven,
 }
 
 enum Phase {
     Begin,
     /// Takes the next candidate.
     Next,
-    /// Reads all files to verify them.
+    /// Empties the tree.
+    Reset,
+    /// Reads all files to verify and index them.
     Prove(MergedReader),
-    /// Reads the mark of the tree.
-    Tree,
-    /// Inserts deltas into the tree.
-    Insert {
-        next: usize,
-        reader: Option<Box<FileReader>>,
-    },
-    /// Fills an empty tree.
-    Rebuild(Option<MergedReader>),
-    Scan(TreeScan),
+    /// Gives the file with this number to the tree, with its stored index.
+    Attach(usize),
+    /// Reads that file, because its stored index is of no use.
+    Reindex(usize, Box<FileReader>),
+    /// Reads the records that stay in memory.
+    Resident,
     /// Removes files that are not part of the loaded checkpoint.
-    Clean(TreeScan),
+    Clean,
 }
 
 impl LoadTask {
@@ -99,11 +111,13 @@ impl LoadTask {
             chain,
             reasons: Vec::new(),
             rebuilds: 0,
+            trust: Trust::None,
+            resident: Vec::new(),
             phase: Phase::Begin,
         }
     }
 
-    pub(crate) fn step<F: FileDisk, S: StateStore>(
+    pub(crate) fn step<F: FileDisk, S: FileTrees>(
         &mut self,
         cx: &mut WorkerContext<F, S>,
         step: &mut StepReport,
@@ -113,11 +127,13 @@ impl LoadTask {
             Err(Failure::Files(Damaged(reason))) if !matches!(self.phase, Phase::Next) => {
                 point!(OlderCheckpointTried if !self.candidates.is_empty());
                 self.reasons.push(reason);
-                self.phase = Phase::Next;
+                (self.trust, self.phase) = (Trust::None, Phase::Next);
                 Ok(Progress::More)
             }
-            Err(Failure::Store(error)) => {
-                self.tree_is_bad(error)?;
+            Err(Failure::Store(_)) if self.rebuilds < REBUILDS_MAX => {
+                point!(TreeFailed);
+                self.rebuilds += 1;
+                (self.trust, self.phase) = (Trust::None, Phase::Reset);
                 Ok(Progress::More)
             }
             other => other,
@@ -133,7 +149,7 @@ impl LoadTask {
         CheckpointEvent::LoadFailed { shard, replica, reason: reasons.join("; ") }
     }
 
-    fn work<F: FileDisk, S: StateStore>(
+    fn work<F: FileDisk, S: FileTrees>(
         &mut self,
         cx: &mut WorkerContext<F, S>,
         step: &mut StepReport,
@@ -142,11 +158,11 @@ impl LoadTask {
             Phase::Begin => self.begin(cx)?,
             Phase::Next => self.try_next(cx)?,
             Phase::Prove(_) => self.prove(cx, step)?,
-            Phase::Tree => self.look_at_tree(cx)?,
-            Phase::Insert { .. } => self.insert(cx, step)?,
-            Phase::Rebuild(_) => self.rebuild(cx, step)?,
-            Phase::Scan(_) => self.scan(cx, step)?,
-            Phase::Clean(_) => {
+            Phase::Reset => self.reset(cx)?,
+            &mut Phase::Attach(number) => self.attach_stored(cx, number)?,
+            Phase::Reindex(..) => self.reindex(cx, step)?,
+            Phase::Resident => self.read_resident(cx, step)?,
+            Phase::Clean => {
                 if !self.chain.files.is_empty() {
                     sync_names(&mut cx.files, self.wanted.replica, self.set)?;
                 }
@@ -162,7 +178,8 @@ impl LoadTask {
     fn begin<F: FileDisk, S>(&mut self, cx: &mut WorkerContext<F, S>) -> Result<(), Failure> {
         let replica = self.wanted.replica;
         cx.offers.drop_replica(replica);
-        cx.drop_scans(replica);
+        cx.scrubs.remove(&replica);
+        self.trust = if cx.replicas.contains_key(&replica) { Trust::None } else { Trust::Stored };
         let had_failed = cx.replicas.remove(&replica).is_some_and(|known| known.has_failed);
         let names = cx.files.list(&directory(replica))?;
         self.set = sets(&names).last().copied().unwrap_or(0);
@@ -188,8 +205,8 @@ impl LoadTask {
         Ok(())
     }
 
-    fn try_next<F: FileDisk, S: StateStore>(&mut self, cx: &mut WorkerContext<F, S>) -> Result<(), Failure> {
-        while let Some(chain) = self.candidates.pop_front() {
+    fn try_next<F: FileDisk, S: FileTrees>(&mut self, cx: &mut WorkerContext<F, S>) -> Result<(), Failure> {
+        while let Some(mut chain) = self.candidates.pop_front() {
             let header = &chain.footer.header;
             if header.index < self.wanted.at_least {
                 break;
@@ -201,27 +218,15 @@ impl LoadTask {
             }
             if let Some(copied) = cx.copied.remove(&self.wanted.replica)
                 && copied.footer == chain.footer
-                && (cx.store.file_trees().is_some()
-                    || read_mark(&cx.store, self.wanted.replica).is_ok_and(|mark| mark == Some(header.index)))
+                && let Some(newest) = chain.files.last_mut()
             {
                 point!(SplitChildServedAtOnce);
-                let mut scan = TreeScan::new();
-                (scan.sessions, scan.data_bytes) = (copied.sessions, copied.data_bytes);
-                scan.resident = copied.resident.into_iter().collect();
-                (self.chain, self.phase) = (chain, Phase::Clean(scan));
-                return Ok(());
+                (newest.size, self.trust, self.phase) = (Some(copied.size), Trust::Proven, Phase::Resident);
+            } else {
+                self.phase = Phase::Reset;
             }
-            match self.open_to_prove(cx, &chain) {
-                Ok(merge) => {
-                    self.chain = chain;
-                    self.phase = Phase::Prove(merge);
-                    return Ok(());
-                }
-                Err(Damaged(reason)) => {
-                    point!(OlderCheckpointTried if !self.candidates.is_empty());
-                    self.reasons.push(reason);
-                }
-            }
+            self.chain = chain;
+            return Ok(());
         }
         let Wanted { at_least, install, .. } = &self.wanted;
         let at_least = *at_least;
@@ -231,27 +236,36 @@ impl LoadTask {
             point!(BeganFromTheLogAlone if !self.reasons.is_empty());
             let digest = RecordSum::default().digest(&initial);
             self.chain = Chain { files: Vec::new(), footer: Footer { header: initial, digest } };
-            self.phase = Phase::Rebuild(None);
+            (self.trust, self.phase) = (Trust::None, Phase::Reset);
             return Ok(());
         }
         Err(Failure::Files(Damaged(format!("no checkpoint at or above index {at_least} can be read"))))
     }
 
-    fn open_to_prove<F: FileDisk, S: StateStore>(
-        &self,
-        cx: &mut WorkerContext<F, S>,
-        chain: &Chain,
-    ) -> Result<MergedReader, Damaged> {
-        let bytes = chain.files.iter().map(|file| file.description.bytes).sum();
-        let plan = cx.store.file_trees().map(|trees| {
-            // The old tree gives its memory back first.
-            let _replaced_later = cx.store.remove(self.wanted.replica);
-            trees.plan(bytes)
-        });
-        MergedReader::open_to_index(&mut cx.files, &set_directory(self.wanted.replica, self.set), &chain.names(), plan)
+    fn directory(&self) -> String {
+        set_directory(self.wanted.replica, self.set)
     }
 
-    fn prove<F: FileDisk, S: StateStore>(
+    fn reset<F: FileDisk, S: FileTrees>(&mut self, cx: &mut WorkerContext<F, S>) -> Result<(), Failure> {
+        // The old tree gives its memory back before the new one is planned.
+        cx.store.reset(self.wanted.replica)?;
+        self.resident.clear();
+        self.phase = if self.trust == Trust::None {
+            cx.store.retain_indexes(self.wanted.replica, |_| false);
+            let plan = cx.store.plan(self.chain.files.iter().map(|file| file.description.bytes).sum());
+            Phase::Prove(MergedReader::open_to_index(
+                &mut cx.files,
+                &self.directory(),
+                &self.chain.names(),
+                Some(plan),
+            )?)
+        } else {
+            Phase::Attach(0)
+        };
+        Ok(())
+    }
+
+    fn prove<F: FileDisk, S: FileTrees>(
         &mut self,
         cx: &mut WorkerContext<F, S>,
         step: &mut StepReport,
@@ -261,131 +275,91 @@ impl LoadTask {
         let is_end = merge.slice(&mut cx.files, &mut slice, &mut Vec::new())?;
         slice.report(step);
         if is_end {
-            if merge.digest(&self.chain.footer.header) != self.chain.footer.digest {
-                let index = self.chain.footer.header.index;
-                return Err(Damaged(format!("the files of checkpoint {index} do not add up to its digest")).into());
+            merge.prove()?;
+            for (number, index) in merge.take_indexes().into_iter().enumerate() {
+                index.store(&cx.store, self.wanted.replica);
+                self.attach(&cx.store, number, index)?;
             }
-            let Some(trees) = cx.store.file_trees() else {
-                self.phase = Phase::Tree;
-                return Ok(());
-            };
-            let (replica, directory) = (self.wanted.replica, set_directory(self.wanted.replica, self.set));
-            cx.store.reset(replica)?;
-            for (name, index) in self.chain.names().iter().zip(merge.take_indexes()) {
-                trees.attach(replica, &format!("{directory}/{name}"), index)?;
-            }
-            self.phase = Phase::Scan(TreeScan::new());
+            self.phase = Phase::Resident;
         }
         Ok(())
     }
 
-    fn look_at_tree<F, S: StateStore>(&mut self, cx: &mut WorkerContext<F, S>) -> Result<(), Failure> {
-        cx.store.begin_proof(self.wanted.replica);
-        let mark = read_mark(&cx.store, self.wanted.replica)?;
-        let stands_at = mark.and_then(|mark| self.chain.files.iter().position(|file| file.index == mark));
-        self.phase = match stands_at {
-            Some(at) => Phase::Insert { next: at + 1, reader: None },
-            None => {
-                point!(TreeRebuilt);
-                Phase::Rebuild(None)
-            }
-        };
+    fn attach_stored<F: FileDisk, S: FileTrees>(
+        &mut self,
+        cx: &mut WorkerContext<F, S>,
+        number: usize,
+    ) -> Result<(), Failure> {
+        let file = &self.chain.files[number].description;
+        let stored = StoredIndex::load(&cx.store, self.wanted.replica, file.hash);
+        let (size, plan) = (stored.as_ref().and_then(|stored| stored.size), cx.store.plan(file.bytes));
+        // Without the index of the base most has to be read anyway, which may as well prove it.
+        if (number == 0 && stored.is_none()) || (number + 1 == self.chain.files.len() && size.is_none()) {
+            point!(TreeRebuilt);
+            (self.trust, self.phase) = (Trust::None, Phase::Reset);
+        } else if let Some(stored) =
+            stored.filter(|stored| cx.store.stored_indexes_fit() || !stored.index.exceeds(plan))
+        {
+            self.attach(&cx.store, number, stored)?;
+        } else {
+            point!(FileReindexed);
+            let reader = FileReader::open_to_index(&mut cx.files, &self.directory(), &file.name, Some(plan))?;
+            (self.chain.files[number].size, self.phase) = (size, Phase::Reindex(number, Box::new(reader)));
+        }
         Ok(())
     }
 
-    fn insert<F: FileDisk, S: StateStore>(
+    fn reindex<F: FileDisk, S: FileTrees>(
         &mut self,
         cx: &mut WorkerContext<F, S>,
         step: &mut StepReport,
     ) -> Result<(), Failure> {
-        let replica = self.wanted.replica;
-        let Phase::Insert { next, reader } = &mut self.phase else { return Ok(()) };
-        let Some(file) = self.chain.files.get(*next) else {
-            mark_tree(&cx.store, replica, self.chain.footer.header.index)?;
-            self.phase = Phase::Scan(TreeScan::new());
-            return Ok(());
-        };
-        if reader.is_none() {
-            point!(TreeWasBehind);
-            let directory = set_directory(replica, self.set);
-            *reader = Some(Box::new(FileReader::open(&mut cx.files, &directory, &file.description.name)?));
-        }
-        let open = reader.as_mut().expect("it was opened above");
+        let &mut Phase::Reindex(number, ref mut reader) = &mut self.phase else { return Ok(()) };
         let mut slice = cx.slice();
-        let mut records = Vec::new();
-        while !slice.is_full() {
-            let Some((key, value)) = open.advance(&mut cx.files)? else { break };
-            slice.count(&key, value.as_deref());
-            records.push((key, value));
+        reader.skip(&mut cx.files, &mut slice)?;
+        slice.report(step);
+        let Some(index) = reader.take_index(self.chain.files[number].size) else { return Ok(()) };
+        index.store(&cx.store, self.wanted.replica);
+        self.attach(&cx.store, number, index)
+    }
+
+    /// Gives a file to the tree, and goes on with the next.
+    fn attach(&mut self, store: &impl FileTrees, number: usize, stored: StoredIndex) -> Result<(), Failure> {
+        let file = &self.chain.files[number].description;
+        let path = format!("{}/{}", self.directory(), file.name);
+        if stored.file_hash != file.hash {
+            return Err(Damaged(format!("{path} has changed while it was loaded")).into());
         }
-        let changes: Vec<_> = records.iter().map(|(key, value)| (&key[..], value.as_deref())).collect();
-        cx.store.write(replica, &changes)?;
+        store.attach(self.wanted.replica, &path, stored.index)?;
+        self.chain.files[number].size = stored.size;
+        self.phase = if number + 1 < self.chain.files.len() { Phase::Attach(number + 1) } else { Phase::Resident };
+        Ok(())
+    }
+
+    /// Locks and sessions come from the files, since a store of indexes could lose one of them without a sign.
+    fn read_resident<F, S: FileTrees>(
+        &mut self,
+        cx: &WorkerContext<F, S>,
+        step: &mut StepReport,
+    ) -> Result<(), Failure> {
+        let mut slice = cx.slice();
+        let from = self.resident.last().map_or(vec![SPACE_LOCKS], |(last, _)| [&last[..], &[0]].concat());
+        let count_max = slice.records_left();
+        let span = Span { from: &from, to: &[SPACE_HANDED], reverse: false, count_max, bytes_max: SLICE_BYTES_MAX };
+        for (key, value) in cx.store.scan(self.wanted.replica, &span)? {
+            slice.count(&key, Some(&value));
+            self.resident.push((key, value));
+        }
         slice.report(step);
         if !slice.is_full() {
-            (*next, *reader) = (*next + 1, None);
+            self.phase = Phase::Clean;
         }
-        Ok(())
-    }
-
-    fn rebuild<F: FileDisk, S: StateStore>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<(), Failure> {
-        if cx.store.file_trees().is_some() {
-            self.phase = Phase::Prove(self.open_to_prove(cx, &self.chain)?);
-            return Ok(());
-        }
-        let replica = self.wanted.replica;
-        let Phase::Rebuild(merge) = &mut self.phase else { return Ok(()) };
-        let Some(merge) = merge else {
-            cx.store.reset(replica)?;
-            let directory = set_directory(replica, self.set);
-            *merge = Some(MergedReader::open(&mut cx.files, &directory, &self.chain.names())?);
-            return Ok(());
-        };
-        let mut slice = cx.slice();
-        let mut live: Vec<(Bytes, Bytes)> = Vec::new();
-        let is_end = merge.slice(&mut cx.files, &mut slice, &mut live)?;
-        let changes: Vec<_> = live.iter().map(|(key, value)| (&key[..], Some(&value[..]))).collect();
-        cx.store.write(replica, &changes)?;
-        slice.report(step);
-        if is_end {
-            mark_tree(&cx.store, replica, self.chain.footer.header.index)?;
-            self.phase = Phase::Scan(TreeScan::new());
-        }
-        Ok(())
-    }
-
-    fn scan<F, S: StateStore>(&mut self, cx: &mut WorkerContext<F, S>, step: &mut StepReport) -> Result<(), Failure> {
-        let Phase::Scan(scan) = &mut self.phase else { return Ok(()) };
-        let mut slice = cx.slice();
-        let is_end = scan.slice(&cx.store, self.wanted.replica, &mut slice)?;
-        slice.report(step);
-        if is_end {
-            if scan.digest(&self.chain.footer.header) != self.chain.footer.digest {
-                point!(TreeLied);
-                return Err(StoreError("it does not hold what the checkpoint does".to_owned()).into());
-            }
-            let scan = std::mem::replace(scan, TreeScan::new());
-            self.phase = Phase::Clean(scan);
-        }
-        Ok(())
-    }
-
-    fn tree_is_bad(&mut self, error: StoreError) -> Result<(), Failure> {
-        point!(TreeFailed);
-        if self.rebuilds >= REBUILDS_MAX {
-            return Err(error.into());
-        }
-        self.rebuilds += 1;
-        self.phase = Phase::Rebuild(None);
         Ok(())
     }
 
     /// Removes all files of the replica except those of the loaded checkpoint, and staging directories that are not in
     /// use.
-    fn clean<F: FileDisk, S>(&mut self, cx: &mut WorkerContext<F, S>) -> Result<(), Failure> {
+    fn clean<F: FileDisk, S: FileTrees>(&mut self, cx: &mut WorkerContext<F, S>) -> Result<(), Failure> {
         let replica = self.wanted.replica;
         let root = directory(replica);
         let set = format!("set-{}", self.set);
@@ -394,6 +368,7 @@ impl LoadTask {
                 cx.files.remove(&format!("{root}/{name}"))?;
             }
         }
+        cx.store.retain_indexes(replica, |hash| self.chain.files.iter().any(|file| file.description.hash == hash));
         let mut keep = self.chain.names();
         keep.extend(self.confirmed().map(|(index, digest)| confirmed_name(*index, *digest)));
         for name in cx.files.list(&set_directory(replica, self.set))? {
@@ -413,9 +388,9 @@ impl LoadTask {
 
     fn loaded<F, S>(&mut self, cx: &mut WorkerContext<F, S>, step: &mut StepReport) {
         let confirmed = self.confirmed().map(|(index, _)| *index).max();
-        let Phase::Clean(scan) = &mut self.phase else { return };
+        point!(LoadedFromIndexes if self.trust == Trust::Stored);
         let Wanted { shard, replica, .. } = self.wanted;
-        let (footer, data_bytes) = (self.chain.footer.clone(), scan.data_bytes);
+        let footer = self.chain.footer.clone();
         let files = std::mem::take(&mut self.chain.files);
         let checkpoints = files.iter().map(|file| (file.index, file.digest)).collect();
         cx.replicas.insert(
@@ -424,16 +399,18 @@ impl LoadTask {
                 set: self.set,
                 files,
                 footer: footer.clone(),
-                data_bytes,
                 confirmed: confirmed.unwrap_or_default(),
-                inserted: footer.header.index,
+                unproven: (self.trust == Trust::Stored).then_some(footer.header.index),
                 is_loaded: true,
                 has_failed: false,
             },
         );
         cx.replicas[&replica].assert_chain();
         debug_assert!(footer.header.index >= self.wanted.at_least, "the log reaches back to the loaded state");
-        let (sessions, resident) = (std::mem::take(&mut scan.sessions), std::mem::take(&mut scan.resident));
+        let data_bytes = cx.replicas[&replica].size().data_bytes;
+        let mut resident = std::mem::take(&mut self.resident);
+        let sessions = resident.iter().filter_map(|(key, value)| Some((session_of_key(key)?, value.clone()))).collect();
+        resident.retain(|(key, _)| is_resident(key));
         step.events.push(CheckpointEvent::Loaded {
             shard,
             replica,

@@ -1,16 +1,13 @@
-//! Merges files of a checkpoint: a base and its deltas into a new base, or many unconfirmed deltas into one.
+//! Merges adjacent files of a replica: a base and deltas into a new base, or deltas into one delta. The
+//! [policy](crate::checkpoint::chain::merge_policy) says which.
 //!
-//! The files up to the newest confirmed checkpoint are merged into a base. This is still the newest confirmed
-//! checkpoint, and can be given to peers.
-//!
-//! Invariant: deltas above a confirmed checkpoint are never merged into a base. Otherwise the replica would have
-//! nothing to give to a peer that lags, and if another replica were lost, no checkpoint could ever be confirmed again.
-//! If there are too many of these deltas, they are merged into one delta on top of the confirmed checkpoint. The new
-//! delta has the name of the newest one and replaces it by a rename.
+//! A merged delta has the name of its newest source, and replaces that by a rename. One step renames the new file, gives
+//! it to the tree and removes the sources. So other tasks see either the old files or the new one, and until then the
+//! merge can be abandoned.
 //!
 //! For a new base, the digest is computed from all records and compared with the one that was updated from delta to
 //! delta. If they differ, a file is wrong, or the tree from which old records were read, and nothing is replaced.
-//! Deltas alone have no digest of their own: each is verified by its hash, and their sum by the next load or the next
+//! Deltas alone have no digest of their own: each is verified by its hash, and their sum by the next proof or the next
 //! base. Checkpoints that are written during a merge need not wait, because the merged file holds the same state as the
 //! newest of its sources.
 
@@ -21,61 +18,19 @@ use bytes::Bytes;
 use crate::{
     checkpoint::{
         chain::{ChainFile, known::ReplicaFiles, names},
-        format::{Kind, closing::ClosingFile, file_writer::FileWriter, merged_reader::MergedReader},
+        format::{
+            Kind, closing::ClosingFile, file_writer::FileWriter, merged_reader::MergedReader, stored_index::StateSize,
+        },
         step::{Damaged, Failure, Progress, StepReport},
         tasks::context::WorkerContext,
     },
     model::types::{Digest, LogIndex, ReplicaId},
     state::record::Footer,
-    storage::disk::{DiskError, FileDisk, StateStore},
+    storage::{
+        disk::{DiskError, DiskErrorKind, FileDisk},
+        file_tree::FileTrees,
+    },
 };
-
-/// Deltas are merged once they have more bytes than this and more bytes than the base. Only confirmed files are merged
-/// into a base, so that the newest confirmed checkpoint can be given to peers.
-pub const MERGE_BYTES_MIN: u64 = 16 * 1024 * 1024;
-/// Deltas are merged once the merge frees more bytes than this and more than half of the base. Deleted records stay on
-/// the disk until then.
-pub(crate) const MERGE_FREED_BYTES_MIN: u64 = 1024 * 1024;
-/// Deltas are merged once there are this many.
-pub const MERGE_FILES: usize = 32;
-/// With this many files, a replica writes no further checkpoint until some of them are merged, because more could not
-/// be offered to a peer.
-pub const FILES_MAX: usize = 60;
-
-/// The numbers of files at which merges are due: [`MERGE_FILES`] and [`FILES_MAX`], or fewer in simulations.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct MergeBounds {
-    pub(crate) deltas: usize,
-    pub(crate) files_max: usize,
-}
-
-impl MergeBounds {
-    /// Bounds with this number of deltas, and a number of files in the same proportion.
-    pub(crate) fn of(deltas: usize) -> Self {
-        let deltas = deltas.clamp(2, MERGE_FILES);
-        Self { deltas, files_max: (deltas * FILES_MAX).div_ceil(MERGE_FILES) }
-    }
-}
-
-/// The files of a replica to merge now, as a range of [`ReplicaFiles::files`]: those of its newest confirmed checkpoint
-/// if they have grown enough, otherwise those above it if there are too many. If no checkpoint is confirmed, all files
-/// may become a base.
-pub(crate) fn due(known: &ReplicaFiles, bounds: MergeBounds) -> Option<Range<usize>> {
-    let confirmed = known.confirmed_files();
-    if have_grown(confirmed, bounds) {
-        return Some(0..confirmed.len());
-    }
-    (known.files.len() >= bounds.files_max).then_some(confirmed.len()..known.files.len())
-}
-
-fn have_grown(files: &[ChainFile], bounds: MergeBounds) -> bool {
-    let Some((base, deltas)) = files.split_first() else { return false };
-    let bytes: u64 = deltas.iter().map(|file| file.description.bytes).sum();
-    let freed_bytes: u64 = deltas.iter().map(|file| file.freed_bytes).sum();
-    deltas.len() >= bounds.deltas
-        || bytes > base.description.bytes.max(MERGE_BYTES_MIN)
-        || freed_bytes > (base.description.bytes / 2).max(MERGE_FREED_BYTES_MIN)
-}
 
 pub(crate) struct MergeTask {
     replica: ReplicaId,
@@ -83,8 +38,8 @@ pub(crate) struct MergeTask {
     merged: Vec<ChainFile>,
     /// The state that the first of them is based on, if they are deltas.
     based_on: Option<(LogIndex, Digest)>,
-    /// Whether none of them is confirmed.
-    is_unconfirmed: bool,
+    /// The size of the state that they lead to.
+    size: Option<StateSize>,
     /// The footer of the newest, known once they are open.
     footer: Footer,
     phase: Phase,
@@ -94,38 +49,31 @@ enum Phase {
     Open,
     Records(MergedReader, Box<FileWriter>),
     Close(ClosingFile),
-    Remove,
 }
 
 impl MergeTask {
     /// Merges this range of a replica's files.
     pub(crate) fn new(replica: ReplicaId, known: &ReplicaFiles, places: Range<usize>) -> Self {
         let based_on = known.files[..places.start].last().map(|file| (file.index, file.digest));
-        let is_unconfirmed = places.start >= known.confirmed_files().len();
-        debug_assert!(
-            is_unconfirmed || places == (0..known.confirmed_files().len()),
-            "a merge never takes confirmed and unconfirmed files together"
-        );
         let (directory, merged) = (known.directory(replica), known.files[places].to_vec());
-        Self { replica, directory, merged, based_on, is_unconfirmed, footer: Footer::default(), phase: Phase::Open }
+        let size = merged.last().and_then(|newest| newest.size);
+        let task = Self { replica, directory, merged, based_on, size, footer: Footer::default(), phase: Phase::Open };
+        debug_assert!(!task.removes(known.confirmed), "a merge never takes confirmed and unconfirmed files together");
+        task
     }
 
-    pub(crate) fn replica(&self) -> ReplicaId {
-        self.replica
+    /// The checkpoints of its oldest and its newest source.
+    pub(crate) fn sources(&self) -> (LogIndex, LogIndex) {
+        (self.merged[0].index, self.merged[self.merged.len() - 1].index)
     }
 
-    /// Whether the merge would remove the file of a checkpoint that has just been confirmed, or change it while a peer
-    /// reads it.
-    pub(crate) fn conflicts_with(&self, confirmed: LogIndex) -> bool {
-        self.is_unconfirmed && self.merged.iter().any(|file| file.index == confirmed)
+    /// Whether no file will hold this checkpoint after the merge.
+    pub(crate) fn removes(&self, checkpoint: LogIndex) -> bool {
+        let (oldest, newest) = self.sources();
+        (oldest..newest).contains(&checkpoint)
     }
 
-    /// Whether the merge can still be abandoned without effect on the existing files.
-    pub(crate) fn may_be_abandoned(&self) -> bool {
-        matches!(self.phase, Phase::Open | Phase::Records(..))
-    }
-
-    pub(crate) fn step<F: FileDisk, S: StateStore>(
+    pub(crate) fn step<F: FileDisk, S: FileTrees>(
         &mut self,
         cx: &mut WorkerContext<F, S>,
         step: &mut StepReport,
@@ -133,54 +81,62 @@ impl MergeTask {
         match &mut self.phase {
             Phase::Open => {
                 let merge = MergedReader::open(&mut cx.files, &self.directory, &names(&self.merged))?;
+                // Deltas alone have no digest that would show a whole file in the place of another.
+                let found = merge.readers().iter().map(|reader| &reader.end().description);
+                if !found.eq(self.merged.iter().map(|file| &file.description)) {
+                    return Err(Damaged(format!("files in {} have changed", self.directory)).into());
+                }
                 let newest = merge.readers().last().ok_or_else(|| Damaged("there is nothing to merge".to_owned()))?;
                 self.footer = newest.end().footer.footer.clone();
                 let writer = FileWriter::new(self.directory.clone(), self.footer.header.index, self.based_on);
                 self.phase = Phase::Records(merge, Box::new(writer));
             }
             Phase::Records(..) => self.records(cx, step)?,
-            Phase::Close(closing) => {
-                if let Some(description) = closing.step(&mut cx.files, step)? {
-                    let kind = if self.based_on.is_some() { Kind::Delta } else { Kind::Base };
-                    let freed_bytes = match kind {
-                        Kind::Base => 0,
-                        Kind::Delta => self.merged.iter().map(|file| file.freed_bytes).sum(),
-                    };
-                    let file = ChainFile { freed_bytes, ..ChainFile::new(description, kind, &self.footer) };
-                    let known = cx
-                        .replicas
-                        .get_mut(&self.replica)
-                        .expect("the merge of a replica that is loaded again is abandoned");
-                    point!(BaseMerged if kind == Kind::Base);
-                    point!(DeltasMerged if kind == Kind::Delta);
-                    let first = known.files.iter().position(|file| file.index == self.merged[0].index);
-                    let first = first.expect("only a merge takes files away, and a replica has one at a time");
-                    debug_assert_eq!(
-                        Some(file.index),
-                        self.merged.last().map(|newest| newest.index),
-                        "a merged file holds the state of its newest source"
-                    );
-                    known.files.splice(first..first + self.merged.len(), [file]);
-                    known.assert_chain();
-                    closing.attach(&cx.store, self.replica)?;
-                    self.phase = Phase::Remove;
-                }
-            }
-            Phase::Remove => {
-                let mut old = names(&self.merged);
-                if self.based_on.is_some() {
-                    // The new file has replaced the newest one under its name.
-                    old.pop();
-                }
-                let old = old.into_iter().map(|name| format!("{}/{name}", self.directory));
-                cx.offers.remove_unless_offered(&mut cx.files, old)?;
-                return Ok(Progress::Done);
-            }
+            Phase::Close(closing) if !closing.is_read_back() => drop(closing.step(&mut cx.files, step)?),
+            Phase::Close(_) => return self.switch(cx, step).map(|()| Progress::Done),
         }
         Ok(Progress::More)
     }
 
-    fn records<F: FileDisk, S: StateStore>(
+    /// Puts the new file in the place of its sources.
+    fn switch<F: FileDisk, S: FileTrees>(
+        &mut self,
+        cx: &mut WorkerContext<F, S>,
+        step: &mut StepReport,
+    ) -> Result<(), Failure> {
+        let Phase::Close(closing) = &mut self.phase else { return Ok(()) };
+        let mut old: Vec<_> = names(&self.merged).iter().map(|name| format!("{}/{name}", self.directory)).collect();
+        old.iter().for_each(|path| cx.store.keep_open(self.replica, path));
+        closing.store_index(&cx.store, self.replica, self.size);
+        closing.step(&mut cx.files, step)?;
+        // After the rename there is no way back, so even a full disk stops the process.
+        let synced =
+            closing.step(&mut cx.files, step).map_err(|error| DiskError::new(DiskErrorKind::Io, error.message));
+        let description = synced?.expect("the sync of the name is the last step");
+
+        let kind = if self.based_on.is_some() { Kind::Delta } else { Kind::Base };
+        let file = ChainFile { size: self.size, ..ChainFile::new(description, kind, &self.footer) };
+        let known =
+            cx.replicas.get_mut(&self.replica).expect("the merge of a replica that is loaded again is abandoned");
+        point!(BaseMerged if kind == Kind::Base);
+        point!(DeltasMerged if kind == Kind::Delta && file.index > known.confirmed);
+        point!(SimilarDeltasMerged if kind == Kind::Delta && file.index <= known.confirmed);
+        if kind == Kind::Base {
+            known.note_proven(file.index);
+        }
+        let first = known.files.iter().position(|file| file.index == self.merged[0].index);
+        let first = first.expect("only a merge takes files away, and no two merges share one");
+        debug_assert!(known.files[first..].starts_with(&self.merged), "the sources of a merge stay as they are");
+        known.files.splice(first..first + self.merged.len(), [file]);
+        known.assert_chain();
+        closing.attach(&cx.store, self.replica)?;
+
+        cx.store.retain_indexes(self.replica, |hash| self.merged.iter().all(|file| file.description.hash != hash));
+        old.retain(|path| *path != closing.writer.path());
+        Ok(cx.offers.remove_unless_offered(&mut cx.files, old)?)
+    }
+
+    fn records<F: FileDisk, S: FileTrees>(
         &mut self,
         cx: &mut WorkerContext<F, S>,
         step: &mut StepReport,
@@ -200,12 +156,12 @@ impl MergeTask {
         if !is_end {
             return Ok(());
         }
-        if self.based_on.is_none() && merge.digest(&self.footer.header) != self.footer.digest {
-            let what = format!("the files in {} do not add up to their digest", self.directory);
-            return Err(Damaged(what).into());
+        if self.based_on.is_none() {
+            merge.prove()?;
+            self.size = Some(merge.size());
         }
         let description = writer.finish(&mut cx.files, self.footer.clone())?;
-        if let Phase::Records(_, writer) = std::mem::replace(&mut self.phase, Phase::Remove) {
+        if let Phase::Records(_, writer) = std::mem::replace(&mut self.phase, Phase::Open) {
             self.phase = Phase::Close(ClosingFile::for_tree(writer, description, &cx.store));
         }
         Ok(())
@@ -216,7 +172,7 @@ impl MergeTask {
         match &self.phase {
             Phase::Records(_, writer) => files.remove(&writer.unfinished_path()),
             Phase::Close(closing) => files.remove(&closing.writer.unfinished_path()),
-            Phase::Open | Phase::Remove => Ok(()),
+            Phase::Open => Ok(()),
         }
     }
 }

@@ -4,6 +4,7 @@ pub(crate) mod context;
 pub(crate) mod leftovers;
 pub(crate) mod load;
 pub(crate) mod merge;
+pub(crate) mod proof;
 pub(crate) mod scrub;
 pub(crate) mod split_copy;
 pub(crate) mod write;

@@ -1,13 +1,8 @@
-//! The scrub: slowly reads files and tree of a running replica again. So damage in data that is rarely read is found
+//! The scrub: slowly reads the files of a running replica again. So damage in data that is rarely read is found
 //! while other replicas still have an intact copy.
 //!
-//! Each step reads a slice of one replica, when the node asks for it. First come the files, each compared with its
-//! hash, then the tree, whose sum must match the newest checkpoint. Checkpoints go on meanwhile. If they change keys
-//! that were read already, the sum is updated, so that a pass never has to start over, however often a shard is
-//! written.
-//!
-//! A [tree of files](crate::storage::file_tree) has nothing else on the disk. Its pass ends with the checksums of its
-//! indexes.
+//! The node names a replica each second, of which the worker reads [some slices](slices_due). Each file is compared with
+//! its hash. A pass ends with the checksums of the indexes in memory.
 //!
 //! The scrub repairs nothing itself. After an error the replica is loaded again, which rebuilds the tree from the
 //! files, uses an older checkpoint, or asks a peer.
@@ -21,24 +16,35 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::{
     checkpoint::{
-        chain::{known::ReplicaFiles, tree::TreeScan},
+        chain::known::ReplicaFiles,
         format::HASH_BYTES,
         job::FileDescription,
-        step::{Damaged, Failure, SLICE_BYTES_MAX, Slice, StepReport},
+        step::{Damaged, Failure, SLICE_BYTES_MAX, StepReport},
     },
     model::types::ReplicaId,
-    storage::disk::{DiskError, FileDisk, StateStore},
+    storage::{
+        disk::{DiskError, FileDisk},
+        file_tree::FileTrees,
+    },
 };
 
 /// Most files that one slice reads. Each is opened again.
 const SLICE_FILES_MAX: usize = 16;
+
+/// The longest time of a pass: six days, which leaves one for slices that were dropped.
+const PASS_SECONDS: u64 = 6 * 24 * 3_600;
+
+/// The slices to read of a replica that has its turn once in so many seconds as its node has replicas.
+pub(crate) fn slices_due(known: &ReplicaFiles, replicas: usize) -> u64 {
+    let bytes: u64 = known.files.iter().map(|file| file.description.bytes).sum();
+    bytes.saturating_mul(replicas as u64) / (PASS_SECONDS * SLICE_BYTES_MAX as u64) + 1
+}
 
 /// The progress of a pass over one replica.
 pub(crate) struct Scrub {
     /// Files that are still to be read. The first may have been read in part.
     files: VecDeque<FileDescription>,
     part: Part,
-    pub(crate) tree: TreeScan,
 }
 
 /// The progress within a file.
@@ -52,11 +58,11 @@ struct Part {
 impl Scrub {
     pub(crate) fn new(known: &ReplicaFiles) -> Self {
         let files = known.files.iter().map(|file| file.description.clone()).collect();
-        Self { files, part: Part::default(), tree: TreeScan::new() }
+        Self { files, part: Part::default() }
     }
 
     /// Reads the next slice. Returns `true` at the end of the pass.
-    pub(crate) fn step<F: FileDisk, S: StateStore>(
+    pub(crate) fn step<F: FileDisk, S: FileTrees>(
         &mut self,
         (files, store): (&mut F, &S),
         replica: ReplicaId,
@@ -64,19 +70,11 @@ impl Scrub {
         step: &mut StepReport,
     ) -> Result<bool, Failure> {
         if !self.files.is_empty() {
-            self.read_files(files, replica, known, store.file_trees().is_some(), step)?;
+            self.read_files(files, replica, known, step)?;
             return Ok(false);
         }
-        if let Some(trees) = store.file_trees() {
-            trees.check_indexes(replica)?;
-            return Ok(true);
-        }
-        let mut slice = Slice::default();
-        let is_end = self.tree.slice(store, replica, &mut slice)?;
-        slice.report(step);
-        self.tree.sessions.clear();
-        self.tree.resident.clear();
-        Ok(is_end && self.tree.prove(known)?)
+        store.check_indexes(replica)?;
+        Ok(true)
     }
 
     fn read_files<F: FileDisk>(
@@ -84,7 +82,6 @@ impl Scrub {
         files: &mut F,
         replica: ReplicaId,
         known: &ReplicaFiles,
-        serves_reads: bool,
         step: &mut StepReport,
     ) -> Result<(), Damaged> {
         let directory = known.directory(replica);
@@ -92,7 +89,7 @@ impl Scrub {
         for _ in 0..SLICE_FILES_MAX {
             let Some(file) = self.files.front().filter(|_| left > 0) else { return Ok(()) };
             if known.files.iter().any(|have| have.description == *file) {
-                let read = self.part.read(files, &format!("{directory}/{}", file.name), file, left, serves_reads)?;
+                let read = self.part.read(files, &format!("{directory}/{}", file.name), file, left)?;
                 step.bytes += read;
                 left -= read.min(left);
                 if self.part.offset < file.bytes {
@@ -114,15 +111,10 @@ impl Part {
         path: &str,
         file: &FileDescription,
         bytes_max: usize,
-        serves_reads: bool,
     ) -> Result<usize, Damaged> {
         let unreadable = |error: DiskError| Damaged(format!("{path}: {error}"));
         // Otherwise the system would return pages from its cache, which say nothing about the disk.
-        if serves_reads {
-            files.forget_cached_part(path, self.offset, bytes_max as u64).map_err(unreadable)?;
-        } else {
-            files.forget_cached(path).map_err(unreadable)?;
-        }
+        files.forget_cached_part(path, self.offset, bytes_max as u64).map_err(unreadable)?;
         let bytes = files.read(path, self.offset, bytes_max).map_err(unreadable)?;
         let hashed = (file.bytes - HASH_BYTES as u64).saturating_sub(self.offset).min(bytes.len() as u64);
         let (hashed, tail) = bytes.split_at(usize::try_from(hashed).unwrap_or(bytes.len()));

@@ -11,19 +11,17 @@
 //! If part 1 is missing, or a merge has replaced the deltas that part 2 needs, part 2 copies everything. That is
 //! slower, and gives the same state: the parent changes no record of the child until the split is settled.
 //!
-//! Records go into the child's file and into its tree at once, and the digest is summed on the way, as at any
-//! checkpoint. The file is read back. So the child's first load has nothing left to verify, and reads nothing again.
+//! The digest is summed on the way, and each file is read back and given to the child's tree, as at any checkpoint. So
+//! the child's first load has nothing left to verify.
 //!
 //! Invariant: these files count for nothing before the log has a record that creates the replica. The next attempt
 //! removes what an interrupted one has left.
-
-use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use crate::{
     checkpoint::{
-        chain::{confirmed::note_confirmed, names, set_directory, sync_names, tree::mark_tree},
+        chain::{confirmed::note_confirmed, names, set_directory, sync_names},
         format::{closing::ClosingFile, file_writer::FileWriter, merged_reader::MergedReader},
         job::CheckpointEvent,
         step::{Damaged, Failure, Progress, StepReport},
@@ -36,8 +34,11 @@ use crate::{
         shard_map::Split,
         types::{LogIndex, ReplicaId, ShardId},
     },
-    state::record::{Footer, RecordKey, SplitChild, codec::session_of_key, data_bytes, digest::RecordSum, is_resident},
-    storage::disk::{DiskError, FileDisk, StateStore},
+    state::record::{Footer, RecordKey, SplitChild, digest::RecordSum},
+    storage::{
+        disk::{DiskError, FileDisk},
+        file_tree::FileTrees,
+    },
 };
 
 /// How often a base is brought up to a newer checkpoint before the split. Each time adds a file.
@@ -85,6 +86,15 @@ impl SplitCopyTask {
         self.from
     }
 
+    /// The checkpoint of the parent that is being copied.
+    pub(crate) fn pin(&self) -> Option<LogIndex> {
+        match &self.phase {
+            Phase::Begin => None,
+            Phase::Copy(copy) => Some(copy.made.source.0),
+            Phase::Close { made, .. } => Some(made.source.0),
+        }
+    }
+
     pub(crate) fn to(&self) -> ReplicaId {
         self.to
     }
@@ -96,7 +106,7 @@ impl SplitCopyTask {
         }
     }
 
-    pub(crate) fn step<F: FileDisk, S: StateStore>(
+    pub(crate) fn step<F: FileDisk, S: FileTrees>(
         &mut self,
         cx: &mut WorkerContext<F, S>,
         step: &mut StepReport,
@@ -109,10 +119,9 @@ impl SplitCopyTask {
                 }
             }
             Phase::Close { closing, made } => {
+                closing.store_index(&cx.store, self.to, Some(made.size));
                 if closing.step(&mut cx.files, step)?.is_some() {
-                    if !closing.attach(&cx.store, self.to)? {
-                        mark_tree(&cx.store, self.to, made.footer.header.index)?;
-                    }
+                    closing.attach(&cx.store, self.to)?;
                     let made = std::mem::take(&mut **made);
                     return self.complete(made, cx, step);
                 }
@@ -122,14 +131,14 @@ impl SplitCopyTask {
     }
 
     /// Removes what was made.
-    pub(crate) fn abandon<F: FileDisk, S: StateStore>(&self, cx: &mut WorkerContext<F, S>) -> Result<(), DiskError> {
+    pub(crate) fn abandon<F: FileDisk, S: FileTrees>(&self, cx: &mut WorkerContext<F, S>) -> Result<(), DiskError> {
         cx.prepared.remove(&self.to);
         cx.copied.remove(&self.to);
-        let _left_for_the_next_attempt = cx.store.remove(self.to);
+        cx.remove_tree(self.to);
         cx.remove_directory(self.to)
     }
 
-    fn begin<F: FileDisk, S: StateStore>(
+    fn begin<F: FileDisk, S: FileTrees>(
         &mut self,
         cx: &mut WorkerContext<F, S>,
         step: &mut StepReport,
@@ -166,7 +175,8 @@ impl SplitCopyTask {
             // A base from a checkpoint before an earlier split has the records of that split's shard too.
             Goal::First(split_child) => base.footer.header.arc == Some(split_child.arc()),
         });
-        let (data_bytes, resident) = base.map(|base| (base.data_bytes, base.resident.clone())).unwrap_or_default();
+        let size = base.map(|base| base.size);
+        let read = files.last().map(|newest| (newest.index, newest.digest)).unwrap_or_default();
         // The base is of use only while the parent still has the file that it was copied from, and so the deltas behind
         // it.
         let base = base.and_then(|base| {
@@ -201,8 +211,8 @@ impl SplitCopyTask {
         let made = CopiedState {
             from: self.from,
             catch_ups,
-            data_bytes: if base.is_some() { data_bytes } else { 0 },
-            resident: if base.is_some() { resident } else { BTreeMap::new() },
+            source: read,
+            size: size.filter(|_| base.is_some()).unwrap_or_default(),
             ..CopiedState::default()
         };
         let copy = Copy { made, merge, writer, sum: sum.unwrap_or_default(), split_child, is_delta: base.is_some() };
@@ -210,7 +220,7 @@ impl SplitCopyTask {
         Ok(Progress::More)
     }
 
-    fn complete<F: FileDisk, S: StateStore>(
+    fn complete<F: FileDisk, S: FileTrees>(
         &mut self,
         made: CopiedState,
         cx: &mut WorkerContext<F, S>,
@@ -238,7 +248,7 @@ impl SplitCopyTask {
 
 impl Copy {
     /// Copies the next records. Returns the next phase after the last one.
-    fn step<F: FileDisk, S: StateStore>(
+    fn step<F: FileDisk, S: FileTrees>(
         &mut self,
         to: ReplicaId,
         cx: &mut WorkerContext<F, S>,
@@ -258,47 +268,32 @@ impl Copy {
                 for (key, old) in keys.iter().zip(cx.store.get_many(to, &keys)?) {
                     if let Some(old) = old {
                         self.sum.subtract(key, &old);
-                        self.made.data_bytes = self.made.data_bytes.saturating_sub(data_bytes(key, &old));
+                        self.made.size.subtract(key, &old);
                     }
                 }
             }
             for (key, value) in some.iter().filter(|(_, value)| value.is_some() || self.is_delta) {
                 if let Some(value) = value {
                     self.sum.add(key, value);
-                    self.made.data_bytes += data_bytes(key, value);
-                    self.made.sessions.extend(session_of_key(key).map(|session| (session, value.clone())));
-                }
-                if is_resident(key) {
-                    // Copies, so that a lock does not keep a whole block of the file alive.
-                    match value {
-                        Some(value) => {
-                            self.made.resident.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))
-                        }
-                        None => self.made.resident.remove(&key[..]),
-                    };
+                    self.made.size.add(key, value);
                 }
                 self.writer.push(key, value.as_deref());
-            }
-            if cx.store.file_trees().is_none() {
-                let changes: Vec<_> = some.iter().map(|(key, value)| (&key[..], value.as_deref())).collect();
-                cx.store.write(to, &changes)?;
             }
         }
         self.writer.flush(&mut cx.files)?;
         if !is_end {
             return Ok(None);
         }
-        let read = self.merge.readers().last().map(|newest| newest.end().footer.footer.clone()).unwrap_or_default();
         // Only a whole chain adds up to its digest. Deltas alone were verified by their hashes.
-        if !self.is_delta && self.merge.digest(&read.header) != read.digest {
-            return Err(Damaged("the files do not add up to their digest".to_owned()).into());
+        if !self.is_delta {
+            self.merge.prove()?;
         }
         let header = self.split_child.header();
         let footer = Footer { digest: self.sum.digest(&header), header };
         let description = self.writer.finish(&mut cx.files, footer.clone())?;
         let writer = std::mem::replace(&mut self.writer, FileWriter::new(String::new(), LogIndex(0), None));
         let closing = ClosingFile::for_tree(Box::new(writer), description, &cx.store);
-        let made = CopiedState { footer, source: (read.header.index, read.digest), ..std::mem::take(&mut self.made) };
+        let made = CopiedState { footer, ..std::mem::take(&mut self.made) };
         Ok(Some(Phase::Close { closing, made: Box::new(made) }))
     }
 }

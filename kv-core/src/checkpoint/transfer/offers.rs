@@ -15,7 +15,7 @@ use crate::{
         format::file_reader::read_end,
         job::{CheckpointEvent, MANIFEST_FILES_MAX, Manifest},
     },
-    model::types::{ReplicaId, ShardId},
+    model::types::{LogIndex, ReplicaId, ShardId},
     state::record::Footer,
     storage::disk::{DiskError, FileDisk},
 };
@@ -31,6 +31,7 @@ pub const OFFERS_MAX: usize = 16;
 struct Offer {
     shard: ShardId,
     replica: ReplicaId,
+    index: LogIndex,
     paths: Vec<String>,
     reading: Option<Reading>,
 }
@@ -94,7 +95,7 @@ impl Offers {
             return failed;
         }
         let paths = names(files).iter().map(|name| format!("{directory}/{name}")).collect();
-        self.offers.insert(stream, Offer { shard, replica, paths, reading: None });
+        self.offers.insert(stream, Offer { shard, replica, index: header.index, paths, reading: None });
         let files = files.iter().map(|file| file.description.clone()).collect();
         let manifest = Manifest { files, index: header.index, term: header.term, digest };
         CheckpointEvent::Offered { stream, manifest, header }
@@ -121,6 +122,11 @@ impl Offers {
         self.offers.remove(&stream);
         let unneeded = std::mem::take(&mut self.unneeded);
         self.remove_unless_offered(files, unneeded)
+    }
+
+    /// The checkpoints of a replica on which receivers build.
+    pub(crate) fn pins(&self, replica: ReplicaId) -> impl Iterator<Item = LogIndex> {
+        self.offers.values().filter(move |offer| offer.replica == replica).map(|offer| offer.index)
     }
 
     /// Ends all offers of a replica, because its files are about to change.

@@ -1,32 +1,86 @@
-//! The lane of merges. It merges the files of one replica at a time.
+//! The lane of merges and proofs. One small merge and one *long* task take turns, so that deltas don't pile up behind
+//! gigabytes. A long task reads a whole state: it is a base merge or a proof.
 //!
-//! This module decides when a merge begins, what its failures mean, and when it is abandoned.
-//! [`crate::checkpoint::tasks::merge`] does the merge itself.
+//! This module decides when these begin, what their failures mean, and when they are abandoned. The
+//! [policy](crate::checkpoint::chain::merge_policy) chooses their files.
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::split_children::SplitLane;
 use crate::{
     checkpoint::{
+        chain::merge_policy::{Due, MERGE_FILES, MergeBounds},
         job::CheckpointEvent,
         step::{Failure, Progress, StepReport},
-        tasks::{
-            context::WorkerContext,
-            merge::{self, MERGE_FILES, MergeBounds, MergeTask},
-        },
+        tasks::{context::WorkerContext, merge::MergeTask, proof::ProofTask},
     },
     model::types::{LogIndex, ReplicaId, ShardId},
-    storage::disk::{DiskError, DiskErrorKind, FileDisk, StateStore},
+    storage::{
+        disk::{DiskError, DiskErrorKind, FileDisk},
+        file_tree::FileTrees,
+    },
 };
 
 /// Number of scrub slices after which a merge without room is tried again. A replica has a slice each second, or, with
 /// more replicas on its node, one in as many seconds as there are replicas.
 const SCRUBS_WITHOUT_ROOM: u32 = 16;
+/// Number of scrub slices, and so of seconds, for which proofs leave the disk to loads and to the replay of the log.
+const SCRUBS_BEFORE_PROOFS: u32 = 4;
+
+enum Task {
+    Merge(MergeTask),
+    Proof(ProofTask),
+}
+
+struct Running {
+    shard: ShardId,
+    replica: ReplicaId,
+    task: Task,
+    /// The replica's pin when the task began.
+    pin: Option<LogIndex>,
+    is_late: bool,
+}
+
+/// One task at a time, and the replicas that may need the next.
+#[derive(Default)]
+struct Slot {
+    queued: VecDeque<(ShardId, ReplicaId)>,
+    running: Option<Running>,
+}
+
+impl Slot {
+    fn has_work(&self) -> bool {
+        self.running.is_some() || !self.queued.is_empty()
+    }
+
+    fn running_for(&self, replica: ReplicaId) -> Option<&Running> {
+        self.running.as_ref().filter(|running| running.replica == replica)
+    }
+
+    fn has(&self, replica: ReplicaId) -> bool {
+        self.running_for(replica).is_some() || self.queued.iter().any(|(_, queued)| *queued == replica)
+    }
+
+    fn abandon(&mut self, files: &mut impl FileDisk, replica: ReplicaId) -> Result<(), DiskError> {
+        match self.running.take_if(|running| running.replica == replica) {
+            Some(Running { task: Task::Merge(task), .. }) => task.abandon(files),
+            _ => Ok(()),
+        }
+    }
+}
 
 pub(super) struct MergeLane {
     /// The numbers of files at which merges are due.
     pub(super) bounds: MergeBounds,
-    queued: VecDeque<(ShardId, ReplicaId)>,
-    running: Option<(ShardId, MergeTask)>,
+    small: Slot,
+    long: Slot,
+    /// Whether the last step was one of the long slot.
+    was_long: bool,
+    /// Replicas that wait for their proof.
+    unproven: BTreeMap<ReplicaId, ShardId>,
+    /// Whether the last long task was a proof. Proofs and base merges alternate.
+    was_proof: bool,
+    scrubs_before_proofs: u32,
     /// Replicas whose files could not be merged for lack of room, with the number of scrub slices after which the merge
     /// is tried again. Nothing else may trigger the merge, since a full disk refuses writes.
     without_room: BTreeMap<ReplicaId, u32>,
@@ -36,117 +90,191 @@ impl MergeLane {
     pub(super) fn new() -> Self {
         Self {
             bounds: MergeBounds::of(MERGE_FILES),
-            queued: VecDeque::new(),
-            running: None,
+            small: Slot::default(),
+            long: Slot::default(),
+            was_long: false,
+            unproven: BTreeMap::new(),
+            was_proof: false,
+            scrubs_before_proofs: SCRUBS_BEFORE_PROOFS,
             without_room: BTreeMap::new(),
         }
     }
 
     pub(super) fn has_work(&self) -> bool {
-        self.running.is_some() || !self.queued.is_empty()
+        self.small.has_work() || self.long.has_work() || self.next_proof().is_some()
     }
 
-    /// The merge that is under way.
-    pub(super) fn running(&self) -> Option<&MergeTask> {
-        self.running.as_ref().map(|(_, task)| task)
+    /// Whether merges don't keep up with checkpoints.
+    pub(super) fn is_late(&self) -> bool {
+        self.long.running.as_ref().is_some_and(|running| running.is_late)
     }
 
-    /// Runs a step of the current merge, or begins the next one. Returns whether there was work. `copying` is the
-    /// replica from which a split child is being copied.
-    pub(super) fn step<F: FileDisk, S: StateStore>(
+    /// The number of replicas whose proof waits or runs.
+    pub(super) fn unproven(&self) -> usize {
+        self.unproven.len() + usize::from(matches!(self.long.running, Some(Running { task: Task::Proof(_), .. })))
+    }
+
+    /// Whether a task on a replica's files is running, or a merge is queued.
+    pub(super) fn is_merging(&self, replica: ReplicaId) -> bool {
+        self.small.has(replica) || self.long.has(replica)
+    }
+
+    /// Runs a step of a task, or begins the next one. Returns whether there was work.
+    pub(super) fn step<F: FileDisk, S: FileTrees>(
         &mut self,
         cx: &mut WorkerContext<F, S>,
-        copying: Option<ReplicaId>,
+        splits: &SplitLane,
         step: &mut StepReport,
     ) -> Result<bool, DiskError> {
-        let Some((shard, task)) = &mut self.running else {
-            let Some((shard, replica)) = self.queued.pop_front() else { return Ok(false) };
-            let bounds = self.bounds;
-            let known = cx.replicas.get(&replica).filter(|known| known.is_loaded);
-            let due = known.and_then(|known| Some((known, merge::due(known, bounds)?)));
-            // A merge would take the files away that a split copies. The first checkpoint after the split asks again.
-            let is_copied = || copying == Some(replica) || cx.prepared.values().any(|base| base.from == replica);
-            let due = due.filter(|(known, _)| known.files.len() >= bounds.files_max || !is_copied());
-            self.running = due.map(|(known, places)| (shard, MergeTask::new(replica, known, places)));
+        if self.long.running.is_none() && self.begin_long(cx, splits) {
+            if let Some(long) = &self.long.running {
+                self.small.abandon(&mut cx.files, long.replica)?;
+            }
             return Ok(true);
+        }
+        if self.small.running.is_none()
+            && let Some((shard, replica)) = self.small.queued.pop_front()
+        {
+            let pin = self.pin(cx, splits, replica);
+            let task = |places| Task::Merge(MergeTask::new(replica, &cx.replicas[&replica], places));
+            let task = self.due(cx, replica, pin).small.map(task);
+            self.small.running = task.map(|task| Running { shard, replica, task, pin, is_late: false });
+            self.queue_if_due(cx, splits, shard, replica);
+            return Ok(true);
+        }
+        self.was_long = self.long.running.is_some() && (self.small.running.is_none() || !self.was_long);
+        let slot = if self.was_long { &mut self.long } else { &mut self.small };
+        let Some(running) = &mut slot.running else { return Ok(false) };
+        let (shard, replica) = (running.shard, running.replica);
+        let is_in_the_way = running.is_in_the_way(cx, splits, self.was_long);
+        point!(MergeGaveWay if is_in_the_way);
+        let result = match &mut running.task {
+            Task::Merge(task) if is_in_the_way => task.abandon(&mut cx.files).map(|()| Ok(Progress::Done))?,
+            Task::Merge(task) => task.step(cx, step),
+            Task::Proof(task) => task.step(cx, step),
         };
-        let (shard, replica) = (*shard, task.replica());
-        match task.step(cx, step) {
-            Ok(Progress::More) => return Ok(true),
-            Ok(Progress::Done) => {}
-            // Without room the deltas stay as they are. The merge is tried again after the next checkpoint, or after a
+        match result {
+            Ok(Progress::More) => {}
+            Ok(Progress::Done) => {
+                slot.running = None;
+                self.queue_if_due(cx, splits, shard, replica);
+            }
+            // Without room the files stay as they are. The merge is tried again after the next checkpoint, or after a
             // while.
             Err(Failure::Disk(error)) if error.kind == DiskErrorKind::Full => {
                 point!(MergeHadNoRoom);
+                slot.abandon(&mut cx.files, replica)?;
                 self.without_room.insert(replica, SCRUBS_WITHOUT_ROOM);
-                task.abandon(&mut cx.files)?;
             }
             Err(failure) => {
                 let reason = failure.reason()?;
-                task.abandon(&mut cx.files)?;
-                if let Some(known) = cx.replicas.get_mut(&replica) {
-                    known.is_loaded = false;
-                }
-                point!(MergeFoundDamage);
+                point!(MergeFoundDamage if matches!(running.task, Task::Merge(_)));
+                point!(ProofFoundDamage if matches!(running.task, Task::Proof(_)));
+                slot.abandon(&mut cx.files, replica)?;
+                self.abandon(&mut cx.files, replica)?;
+                cx.replicas.entry(replica).and_modify(|known| known.is_loaded = false);
                 step.events.push(CheckpointEvent::TreeFailed { shard, replica, reason });
             }
         }
-        self.running = None;
         Ok(true)
     }
 
-    /// Called when a checkpoint is confirmed. Abandons a merge that would remove its file, if that is still possible;
-    /// returns `false` if not.
-    pub(super) fn abandon_conflicting(
+    fn next_proof(&self) -> Option<ReplicaId> {
+        self.unproven.keys().next().copied().filter(|_| self.scrubs_before_proofs == 0)
+    }
+
+    /// Takes the next replica that waits for a long task, and begins that if it is still due. False if none waits.
+    fn begin_long<F, S>(&mut self, cx: &WorkerContext<F, S>, splits: &SplitLane) -> bool {
+        let awaited = splits.parents().find(|parent| self.unproven.contains_key(parent));
+        let proof = awaited.or_else(|| self.next_proof().filter(|_| !self.was_proof || self.long.queued.is_empty()));
+        self.was_proof = proof.is_some();
+        if let Some((replica, shard)) = proof.and_then(|replica| self.unproven.remove_entry(&replica)) {
+            // A base merge may have proven it meanwhile.
+            let task = cx.is_unproven(replica).then(|| Task::Proof(ProofTask::new(replica, &cx.replicas[&replica])));
+            self.long.running = task.map(|task| Running { shard, replica, task, pin: None, is_late: false });
+            return true;
+        }
+        let Some((shard, replica)) = self.long.queued.pop_front() else { return false };
+        let pin = self.pin(cx, splits, replica);
+        let Due { base, is_late, .. } = self.due(cx, replica, pin);
+        let task = base.map(|places| Task::Merge(MergeTask::new(replica, &cx.replicas[&replica], places)));
+        self.long.running = task.map(|task| Running { shard, replica, task, pin, is_late });
+        self.queue_if_due(cx, splits, shard, replica);
+        true
+    }
+
+    /// The newest checkpoint of a replica whose files a receiver, a split or the long task needs.
+    fn pin<F, S>(&self, cx: &WorkerContext<F, S>, splits: &SplitLane, replica: ReplicaId) -> Option<LogIndex> {
+        let long = self.long.running_for(replica).map(|long| match &long.task {
+            Task::Merge(task) => task.sources().1,
+            Task::Proof(task) => task.index,
+        });
+        long.max(cx.pin(replica)).max(splits.pin(replica))
+    }
+
+    fn due<F, S>(&self, cx: &WorkerContext<F, S>, replica: ReplicaId, pin: Option<LogIndex>) -> Due {
+        let known = cx.replicas.get(&replica).filter(|known| known.is_loaded);
+        known.map(|known| self.bounds.due(replica, known, pin)).unwrap_or_default()
+    }
+
+    /// Queues the merges of a replica's files that are due.
+    pub(super) fn queue_if_due<F, S>(
         &mut self,
-        files: &mut impl FileDisk,
+        cx: &WorkerContext<F, S>,
+        splits: &SplitLane,
+        shard: ShardId,
         replica: ReplicaId,
-        confirmed: LogIndex,
-    ) -> Result<bool, DiskError> {
-        let Some((_, task)) = &self.running else { return Ok(true) };
-        if task.replica() != replica || !task.conflicts_with(confirmed) {
-            return Ok(true);
-        }
-        let may = task.may_be_abandoned();
-        if may {
-            self.abandon(files, replica)?;
-        }
-        Ok(may)
-    }
-
-    /// Queues a merge of a replica's files if one is due.
-    pub(super) fn queue_if_due<F, S>(&mut self, cx: &WorkerContext<F, S>, shard: ShardId, replica: ReplicaId) {
-        let bounds = self.bounds;
-        let is_due = cx.replicas.get(&replica).is_some_and(|known| merge::due(known, bounds).is_some());
-        if is_due && !self.is_merging(replica) {
-            self.queued.push_back((shard, replica));
+    ) {
+        let due = self.due(cx, replica, self.pin(cx, splits, replica));
+        for (slot, places) in [(&mut self.long, due.base), (&mut self.small, due.small)] {
+            if places.is_some() && !slot.has(replica) {
+                slot.queued.push_back((shard, replica));
+            }
         }
     }
 
-    /// Called for each slice of the scrub, as a measure of time. After some of them, queues the merge of files that had
-    /// no room.
-    pub(super) fn count_scrub<F, S>(&mut self, cx: &WorkerContext<F, S>, shard: ShardId, replica: ReplicaId) {
-        let Some(scrubs) = self.without_room.get_mut(&replica) else { return };
-        *scrubs -= 1;
-        if *scrubs == 0 {
-            self.without_room.remove(&replica);
-            self.queue_if_due(cx, shard, replica);
+    /// Queues the proof of a replica that was just loaded from stored indexes.
+    pub(super) fn queue_proof(&mut self, shard: ShardId, replica: ReplicaId) {
+        self.unproven.insert(replica, shard);
+        self.scrubs_before_proofs = SCRUBS_BEFORE_PROOFS;
+    }
+
+    /// Called whenever the scrub comes to a replica, as a measure of time. Queues the merges that no checkpoint will
+    /// trigger: those that a pin, a restart or a full disk has held up.
+    pub(super) fn count_scrub<F, S>(
+        &mut self,
+        cx: &WorkerContext<F, S>,
+        splits: &SplitLane,
+        shard: ShardId,
+        replica: ReplicaId,
+    ) {
+        self.scrubs_before_proofs = self.scrubs_before_proofs.saturating_sub(1);
+        match self.without_room.remove(&replica) {
+            Some(scrubs @ 2..) => drop(self.without_room.insert(replica, scrubs - 1)),
+            _ => self.queue_if_due(cx, splits, shard, replica),
         }
     }
 
-    /// Whether a merge of a replica's files is running or queued.
-    pub(super) fn is_merging(&self, replica: ReplicaId) -> bool {
-        self.queued.iter().any(|(_, queued)| *queued == replica)
-            || self.running.as_ref().is_some_and(|(_, task)| task.replica() == replica)
-    }
-
-    /// Abandons the merge of a replica, whether it is running or queued.
+    /// Abandons all work on a replica's files, whether it is running or queued.
     pub(super) fn abandon(&mut self, files: &mut impl FileDisk, replica: ReplicaId) -> Result<(), DiskError> {
-        self.queued.retain(|(_, queued)| *queued != replica);
-        if let Some((_, task)) = self.running.take_if(|(_, task)| task.replica() == replica) {
-            point!(MergeAbandoned);
-            task.abandon(files)?;
+        self.unproven.remove(&replica);
+        self.without_room.remove(&replica);
+        for slot in [&mut self.small, &mut self.long] {
+            point!(MergeAbandoned if slot.running_for(replica).is_some());
+            slot.queued.retain(|(_, queued)| *queued != replica);
+            slot.abandon(files, replica)?;
         }
         Ok(())
+    }
+}
+
+impl Running {
+    /// Whether a checkpoint among the sources of a merge was confirmed or pinned since it began.
+    fn is_in_the_way<F, S>(&self, cx: &WorkerContext<F, S>, splits: &SplitLane, is_base: bool) -> bool {
+        let Task::Merge(task) = &self.task else { return false };
+        let is_pinned = cx.pin(self.replica).max(splits.pin(self.replica)) >= Some(task.sources().0);
+        // A base merge that began in spite of a pin can't wait. It takes no name, and offered files outlive it.
+        let is_forced = is_base && self.pin.is_some();
+        (is_pinned && !is_forced) || cx.replicas.get(&self.replica).is_some_and(|known| task.removes(known.confirmed))
     }
 }

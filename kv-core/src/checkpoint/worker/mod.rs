@@ -1,8 +1,8 @@
 //! The work of the checkpoint thread, in bounded steps.
 //!
-//! Five lanes take turns: pieces for peers; files from peers; loading and writing states; merges; splits. Within a lane
-//! jobs run one after the other, in the given order. So jobs of one replica never access its files at the same time,
-//! and a long merge delays neither a checkpoint nor a stream. A slice of the scrub runs when there is nothing else to
+//! Five lanes take turns: pieces for peers; files from peers; loading and writing states; merges and proofs; splits.
+//! Within a lane the jobs of one replica run in the given order. A long merge delays neither a checkpoint nor a stream.
+//! A slice of the scrub runs when there is nothing else to
 //! do, or after [`SCRUB_WAITS_STEPS_MAX`] other steps. A step handles some hundred records, or syncs one file, so that
 //! a simulated crash can happen between any two steps. Only a scan over a tree of files passes any number of deleted
 //! keys.
@@ -24,18 +24,18 @@ use self::{
     states::{OtherLanes, StateLane},
 };
 use super::{
-    chain::{confirmed::note_confirmed, directory, set_directory},
+    chain::{confirmed::note_confirmed, directory, merge_policy::MergeBounds, set_directory},
     job::{CheckpointEvent, CheckpointJob},
     step::{SLICE_RECORDS_MAX, StepReport},
-    tasks::{
-        context::WorkerContext,
-        merge::{MergeBounds, MergeTask},
-    },
+    tasks::{context::WorkerContext, scrub::slices_due},
     transfer::offers::{CHUNK_BYTES_MAX, DamagedFile},
 };
 use crate::{
     model::types::{Digest, LogIndex, ReplicaId, ShardId},
-    storage::disk::{DiskError, DiskErrorKind, FileDisk, StateStore},
+    storage::{
+        disk::{DiskError, DiskErrorKind, FileDisk},
+        file_tree::FileTrees,
+    },
 };
 
 /// Runs the jobs of a node's replicas on its disks.
@@ -48,8 +48,8 @@ pub struct Worker<F, S> {
     splits: SplitLane,
     /// The lane that has the next turn.
     turn: usize,
-    /// The next slice of the scrub, if one was asked for.
-    scrub: Option<(ShardId, ReplicaId)>,
+    /// The replica that the scrub reads next, with the number of slices that are due.
+    scrub: Option<(ShardId, ReplicaId, u64)>,
     /// Number of steps for which it has waited.
     scrub_waited: u32,
     /// Whether the first step was taken.
@@ -62,7 +62,7 @@ const LANES: usize = 5;
 /// Number of steps of other work after which a slice of the scrub runs.
 const SCRUB_WAITS_STEPS_MAX: u32 = 64;
 
-impl<F: FileDisk, S: StateStore> Worker<F, S> {
+impl<F: FileDisk, S: FileTrees> Worker<F, S> {
     /// A worker that knows no replica yet. Each must be loaded before any other job.
     pub fn new(files: F, store: S) -> Self {
         Self {
@@ -108,7 +108,9 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
     pub fn submit(&mut self, job: CheckpointJob) {
         let queue = match &job {
             CheckpointJob::Scrub { shard, replica } => {
-                self.scrub.get_or_insert((*shard, *replica));
+                let slices = self.cx.replicas.get(replica).map_or(1, |known| slices_due(known, self.cx.replicas.len()));
+                self.scrub.get_or_insert((*shard, *replica, slices));
+                self.merges.count_scrub(&self.cx, &self.splits, *shard, *replica);
                 return;
             }
             // The memtable is dropped here, with the job, because that takes a while.
@@ -182,6 +184,18 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
         self.merges.has_work()
     }
 
+    /// The number of replicas that serve from stored indexes, and whose files were not read yet.
+    #[must_use]
+    pub fn unproven_replicas(&self) -> usize {
+        self.merges.unproven()
+    }
+
+    /// Whether a replica is loaded, and this process has read all its files and found no damage.
+    #[must_use]
+    pub fn is_proven(&self, replica: ReplicaId) -> bool {
+        self.cx.replicas.get(&replica).is_some_and(|known| known.is_loaded && known.unproven.is_none())
+    }
+
     /// The disk with the checkpoint files.
     pub fn files(&mut self) -> &mut F {
         &mut self.cx.files
@@ -194,20 +208,16 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
             0 => self.offers(step),
             1 => stagings.step(cx, step),
             2 => states.step(cx, OtherLanes { merges, splits, stagings }, step),
-            3 => merges.step(cx, splits.copying(), step),
-            _ => splits.step(cx, merges.running().map(MergeTask::replica), step),
+            3 => merges.step(cx, splits, step),
+            _ => splits.step(cx, step),
         }
     }
 
     /// Runs the slice of the scrub that was asked for. Returns whether there was one.
     fn scrub(&mut self, step: &mut StepReport) -> bool {
-        let Some((shard, replica)) = self.scrub.take() else { return false };
+        let Some((shard, replica, slices)) = self.scrub else { return false };
         self.scrub_waited = 0;
-        self.merges.count_scrub(&self.cx, shard, replica);
-        if self.merges.running().is_some_and(|task| task.replica() == replica && !task.may_be_abandoned()) {
-            // The merge may have replaced a file already, while `known` still describes the old one.
-            return true;
-        }
+        self.scrub = (slices > 1).then(|| (shard, replica, slices - 1));
         if let Err(failure) = self.cx.scrub(replica, step) {
             // The scrub only reads, so even a failure of the disk is damage of this replica alone.
             let reason = failure.reason().unwrap_or_else(|error| error.message);
@@ -247,8 +257,8 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
         Ok(true)
     }
 
-    /// Removes the trees that have no files. The index is never synced, so a crash can bring back the tree of a copy
-    /// that was deleted, and that no tombstone names. After a failure the next start tries again.
+    /// Removes the stored indexes of replicas that have no files. A crash can bring back those of a copy that was
+    /// deleted, and that no tombstone names. After a failure the next start tries again.
     fn remove_trees_without_files(&mut self) {
         let trees = self.cx.store.trees();
         if !trees.is_empty()
@@ -256,7 +266,7 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
         {
             let names = BTreeSet::from_iter(names);
             for tree in trees.into_iter().filter(|tree| !names.contains(&directory(*tree))) {
-                let _left = self.cx.store.remove(tree);
+                self.cx.remove_tree(tree);
             }
         }
     }
@@ -269,10 +279,6 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
         (index, digest): (LogIndex, Digest),
         step: &mut StepReport,
     ) -> Result<(), DiskError> {
-        if !self.merges.abandon_conflicting(&mut self.cx.files, replica, index)? {
-            // The replica will report it again; by then the merge is over.
-            return Ok(());
-        }
         let Some(known) = self.cx.replicas.get_mut(&replica).filter(|known| known.is_loaded) else { return Ok(()) };
         let is_here = |note| known.files.iter().any(|file| (file.index, file.digest) == note);
         if !is_here((index, digest)) || index < known.confirmed {
@@ -287,7 +293,7 @@ impl<F: FileDisk, S: StateStore> Worker<F, S> {
         known.confirmed = index;
         known.assert_chain();
         step.events.push(CheckpointEvent::Confirmed { shard, replica, index });
-        self.merges.queue_if_due(&self.cx, shard, replica);
+        self.merges.queue_if_due(&self.cx, &self.splits, shard, replica);
         Ok(())
     }
 }

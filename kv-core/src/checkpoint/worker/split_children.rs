@@ -12,8 +12,11 @@ use crate::{
             split_copy::{Goal, SplitCopyTask},
         },
     },
-    model::types::ReplicaId,
-    storage::disk::{DiskError, FileDisk, StateStore},
+    model::types::{LogIndex, ReplicaId},
+    storage::{
+        disk::{DiskError, FileDisk},
+        file_tree::FileTrees,
+    },
 };
 
 enum Task {
@@ -28,24 +31,16 @@ pub(super) struct SplitLane {
 }
 
 impl SplitLane {
-    /// Runs a step of the current task, or begins the next one. Returns whether there was work. `merging` is the
-    /// replica whose files are being merged.
-    pub(super) fn step<F: FileDisk, S: StateStore>(
+    /// Runs a step of the current task, or begins the next one. Returns whether there was work.
+    pub(super) fn step<F: FileDisk, S: FileTrees>(
         &mut self,
         cx: &mut WorkerContext<F, S>,
-        merging: Option<ReplicaId>,
         step: &mut StepReport,
     ) -> Result<bool, DiskError> {
         let Some(task) = &mut self.task else {
-            let Some(job) = self.jobs.pop_front() else { return Ok(false) };
-            if let CheckpointJob::Prepare { from, to, .. } = &job
-                && !cx.prepared.contains_key(to)
-                && merging == Some(*from)
-            {
-                // The files are about to be replaced.
-                self.jobs.push_back(job);
-                return Ok(false);
-            }
+            // A child counts as proven, so its copy waits for the proof of the parent.
+            let next = self.jobs.iter().position(|job| parent(job).is_none_or(|parent| !cx.is_unproven(parent)));
+            let Some(job) = next.and_then(|next| self.jobs.remove(next)) else { return Ok(false) };
             self.task = Some(match job {
                 CheckpointJob::Prepare { from, to, split } => {
                     Task::SplitCopy(Box::new(SplitCopyTask::new(from, to, Goal::Base(split))))
@@ -88,13 +83,19 @@ impl SplitLane {
         self.task.is_some() || !self.jobs.is_empty()
     }
 
-    /// The replica from which a split child is being copied.
-    pub(super) fn copying(&self) -> Option<ReplicaId> {
-        if let Some(Task::SplitCopy(task)) = &self.task { Some(task.from()) } else { None }
+    /// The checkpoint of a replica from which a split child is being copied.
+    pub(super) fn pin(&self, replica: ReplicaId) -> Option<LogIndex> {
+        let Some(Task::SplitCopy(task)) = &self.task else { return None };
+        task.pin().filter(|_| task.from() == replica)
+    }
+
+    /// The replicas from which children wait to be copied.
+    pub(super) fn parents(&self) -> impl Iterator<Item = ReplicaId> {
+        self.jobs.iter().filter_map(parent)
     }
 
     /// Drops all work for a replica that is gone, or on its files.
-    pub(super) fn drop_replica<F: FileDisk, S: StateStore>(
+    pub(super) fn drop_replica<F: FileDisk, S: FileTrees>(
         &mut self,
         cx: &mut WorkerContext<F, S>,
         replica: ReplicaId,
@@ -128,5 +129,13 @@ impl SplitLane {
             reason: reason.to_owned(),
         }));
         Ok(())
+    }
+}
+
+fn parent(job: &CheckpointJob) -> Option<ReplicaId> {
+    if let CheckpointJob::Prepare { from, .. } | CheckpointJob::SplitCopy { from, .. } = job {
+        Some(*from)
+    } else {
+        None
     }
 }

@@ -12,7 +12,6 @@
 //! | `p` | the positions of a primary shard and of a lock, the lock's revision (8 bytes each, big-endian) | nothing | until a `Forget` |
 //! | `s` | session id (8 bytes, big-endian) | the session with its outcomes | until evicted |
 //! | `t` | id of a split child, session id (8 bytes each, big-endian) | the session as it was at the split | until that shard goes on by itself |
-//! | 0 | the byte alone: a single key | index (varint) up to which the tree has all deltas | only in the tree |
 
 use smallvec::SmallVec;
 
@@ -31,10 +30,6 @@ pub const SPACE_SESSIONS: u8 = b's';
 /// First byte of the record keys of sessions that are kept for a split child. It is above that of sessions, so
 /// that the new shard has its records in their order.
 pub const SPACE_HANDED: u8 = b't';
-
-/// The key of the tree's mark: the index up to which the tree has all deltas. It is in no file and no digest. It only
-/// saves work: the tree is verified in any case.
-pub const TREE_MARK: &[u8] = &[0];
 
 /// Whether a state keeps a record in memory, other than as a session.
 #[must_use]

@@ -15,6 +15,6 @@ pub use self::{
     header::{Footer, SESSION_BITS, SplitChild, StateHeader, TERMS_MAX},
     keys::{
         RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_HANDED, SPACE_LISTED, SPACE_LOCKS, SPACE_NODES,
-        SPACE_SESSIONS, TREE_MARK, data_bytes, is_resident,
+        SPACE_SESSIONS, data_bytes, is_resident,
     },
 };

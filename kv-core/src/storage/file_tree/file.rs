@@ -15,6 +15,9 @@ pub trait OpenFile {
 
     /// Its path when it was opened, for messages.
     fn path(&self) -> &str;
+
+    /// Counts a lookup of a key that no file of the tree has, for metrics.
+    fn count_absent_key(&self, _has_passed_a_filter: bool) {}
 }
 
 #[derive(Debug)]

@@ -29,14 +29,20 @@ pub use self::{
 };
 use crate::{
     model::types::ReplicaId,
-    storage::span::{Scanned, Span, StoreError},
+    storage::{
+        span::{Scanned, Span, StoreError},
+        store::StateStore,
+    },
 };
 
 /// Bytes of files after which a scan in a turn ends.
 pub const TURN_READ_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// The calls by which the checkpoint thread fills a key index of [`FileTree`]s.
-pub trait FileTrees {
+///
+/// Indexes are *stored* under the hashes of their files, for the next start. The store may lose or alter them without
+/// notice, so its calls report no errors.
+pub trait FileTrees: StateStore {
     /// The plan for the indexes of further files, which have so many bytes together.
     fn plan(&self, file_bytes: u64) -> IndexPlan;
 
@@ -52,6 +58,21 @@ pub trait FileTrees {
     /// # Errors
     /// If the tree does not exist, or an index has changed.
     fn check_indexes(&self, tree: ReplicaId) -> Result<(), StoreError>;
+
+    /// Keeps a file of a tree readable, although its name is about to be taken or removed.
+    fn keep_open(&self, tree: ReplicaId, path: &str);
+
+    /// Stores the index of a file. It outlives a reset or removal of the tree.
+    fn store_index(&self, tree: ReplicaId, file_hash: u128, bytes: &[u8]);
+
+    /// The stored index of a file.
+    fn stored_index(&self, tree: ReplicaId, file_hash: u128) -> Option<Bytes>;
+
+    /// Deletes the stored indexes of a tree, except for those of files whose hash `keep` accepts.
+    fn retain_indexes(&self, tree: ReplicaId, keep: impl Fn(u128) -> bool);
+
+    /// Whether all stored indexes fit into memory. They may have been made for a larger budget.
+    fn stored_indexes_fit(&self) -> bool;
 }
 
 /// The files of a checkpoint, the oldest first. Clones share them.
@@ -96,6 +117,11 @@ impl<F: OpenFile> FileTree<F> {
         Ok(Self { files })
     }
 
+    /// Its files, the oldest first.
+    pub fn files(&self) -> impl Iterator<Item = &F> {
+        self.files.iter().map(|file| &file.file)
+    }
+
     /// Compares the filters and first keys with their checksums. A flipped bit there would send a lookup to an older
     /// file.
     ///
@@ -135,12 +161,17 @@ impl<F: OpenFile> FileTree<F> {
         key: &[u8],
         mut read: impl FnMut(usize, usize) -> Result<Section, StoreError>,
     ) -> Result<Option<Bytes>, StoreError> {
+        let mut has_read = false;
         for (position, file) in self.files.iter().enumerate().rev() {
             let Some(number) = file.index.section_for(key) else { continue };
             // A tombstone ends the search too: it hides the values in older files.
             if let Some(value) = read(position, number)?.find(key)? {
                 return Ok(value);
             }
+            has_read = true;
+        }
+        if let Some(base) = self.files.first() {
+            base.file.count_absent_key(has_read);
         }
         Ok(None)
     }
@@ -192,7 +223,7 @@ impl<F: OpenFile> FileTree<F> {
                     cursor.advance()?;
                 }
             }
-            // The scan after a load passes here, and so proves that a lookup finds each key.
+            // Outside a turn there is time to check that a lookup would find the key.
             if !is_in_turn && !self.files[newest].index.may_have(&key) {
                 return Err(StoreError(format!("the filter of {} lacks a key", self.files[newest].file.path())));
             }

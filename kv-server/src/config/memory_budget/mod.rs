@@ -1,16 +1,16 @@
 //! Divides the memory that a node may use among its limits.
 //!
 //! A node holds changes that are in no checkpoint yet, log entries for lagging followers, recent changes for watches,
-//! pages and filters of its key index, unread responses, and queues for turns and connections. Each has a limit, and all
+//! the indexes of its checkpoint files, unread responses, and queues for turns and connections. Each has a limit, and all
 //! limits follow from one budget. A large budget gives the default limits; a smaller one shrinks all by the same factor.
-//! When a limit is reached, the node refuses writes as overloaded. Only the limit of the filters grows beyond its
-//! default, because they need memory for each key.
+//! When a limit is reached, the node refuses writes as overloaded. The indexes grow with the data, so they get at least a
+//! fifth of any budget, and most of what is more than ample. The rest of that raises the limits of tables and log.
 //!
 //! Invariant: all memory limits follow from this budget, except those of sessions and locks, which must be equal on all replicas.
 //! A new limit needs a row in [`PARTS`].
 //!
-//! A limit counts less than the memory that is really used: tables have an index, the allocator keeps freed memory, and
-//! the engines hold pages beyond their caches. [`PARTS`] contains these factors, measured as resident memory under a
+//! A limit counts less than the memory that is really used: tables have an index, and the allocator keeps freed memory.
+//! [`PARTS`] contains these factors, measured as resident memory under a
 //! load of new keys.
 //!
 //! *Not included*: sessions, up to 256 MiB a node, and the locks of transactions, up to 16 MiB a replica, because their limits
@@ -22,15 +22,13 @@
 #[cfg(target_os = "linux")]
 mod system_limit;
 
-use std::sync::Arc;
-
 use kv_core::{
     inbox::Limits,
     settings::{Settings, shrunk_bytes},
 };
 
 use crate::{
-    disk::{FilterShare, INDEX_CACHE_BYTES, INDEX_FILTER_BYTES, IndexMemory},
+    disk::SLED_CACHE_BYTES,
     net::limits::memory::{UNREAD_BYTES_LEAST, UNREAD_BYTES_MAX},
     telemetry::metrics::Metrics,
 };
@@ -41,26 +39,24 @@ pub(crate) const MEMORY_BYTES_LEAST: usize = 128 * MIB;
 /// Memory of an empty node, which no limit counts: threads, and buffers of the log and of checkpoints.
 const BASE_BYTES: usize = 64 * MIB;
 /// A budget that is enough for all default limits.
-const AMPLE_BYTES: usize = 1_536 * MIB;
-/// The filters get one byte of so many by which a budget is more than ample, up to [`FILTER_BYTES_MAX`].
-const FILTER_DIVISOR: usize = 64;
-/// Highest limit of the filters: enough for about 600 million keys.
-const FILTER_BYTES_MAX: usize = 1_024 * MIB;
-/// The memory that an engine takes, in percent of its cache.
-const INDEX_CACHE_PERCENT: usize = 200;
+const AMPLE_BYTES: usize = 2_048 * MIB;
+/// The share of the indexes in a budget that is less than ample, beyond [`BASE_BYTES`].
+const INDEX_PERCENT: usize = 30;
+/// The limits of tables and log each grow by one of so many bytes by which a budget is more than ample.
+const GROWTH_DIVISOR: usize = 16;
+/// They grow by at most so much. Checkpoints are due at half of the tables' limit, and at 512 MiB of log in any case.
+const GROWTH_BYTES_MAX: usize = 768 * MIB;
 
 /// Default limits, and the memory that each byte of them costs, in percent.
-const PARTS: [(usize, usize); 10] = [
+const PARTS: [(usize, usize); 8] = [
     (256 * MIB, 150), // tables
     (256 * MIB, 120), // log entries kept for followers
-    (INDEX_CACHE_BYTES, INDEX_CACHE_PERCENT),
     (UNREAD_BYTES_MAX, 100),
     (64 * MIB, 100), // values read in a turn
     (64 * MIB, 100), // requests that wait for a turn
     (32 * MIB, 100), // peer messages that wait for a turn
     (288 * MIB, 50), // queues to two peers, which share most of their memory with the log
     (64 * MIB, 100), // history for watches, which may outlive the log entries that it shares its values with
-    (INDEX_FILTER_BYTES, 100),
 ];
 
 /// Memory limits of a node.
@@ -68,10 +64,8 @@ const PARTS: [(usize, usize); 10] = [
 pub(crate) struct MemoryBudget {
     /// The budget that the others follow from.
     pub(crate) budget_bytes: usize,
-    /// Cache of the key index.
-    pub(crate) index_cache_bytes: usize,
-    /// Bloom filters of the key index.
-    pub(crate) index_filter_bytes: usize,
+    /// Indexes of checkpoint files, with their filters.
+    pub(crate) index_bytes: usize,
     /// Unread responses of clients.
     pub(crate) unread_bytes_max: usize,
     /// Events that wait for a turn.
@@ -94,11 +88,20 @@ impl MemoryBudget {
             0 => shrunk(UNREAD_BYTES_MAX).max(UNREAD_BYTES_LEAST),
             set => set,
         };
-        let spare_bytes = budget_bytes.saturating_sub(AMPLE_BYTES);
+        let growth = (budget_bytes.saturating_sub(AMPLE_BYTES) / GROWTH_DIVISOR).min(GROWTH_BYTES_MAX);
+        let mut settings = settings.clone().shrunk_to(thousandths);
+        let mut others = BASE_BYTES + shrunk(parts_bytes());
+        for (limit, (usual, percent)) in
+            [&mut settings.tables_bytes_max, &mut settings.kept_node_bytes_max].into_iter().zip(PARTS)
+        {
+            if *limit == usual {
+                *limit += growth;
+                others += growth / 100 * percent;
+            }
+        }
         Self {
             budget_bytes,
-            index_cache_bytes: shrunk(INDEX_CACHE_BYTES),
-            index_filter_bytes: (shrunk(INDEX_FILTER_BYTES) + spare_bytes / FILTER_DIVISOR).min(FILTER_BYTES_MAX),
+            index_bytes: budget_bytes.saturating_sub(others).max(budget_bytes / 5),
             unread_bytes_max,
             inbox: Limits {
                 requests_bytes_max: shrunk(usual.requests_bytes_max),
@@ -106,19 +109,8 @@ impl MemoryBudget {
                 ..usual
             },
             thousandths,
-            settings: settings.clone().shrunk_to(thousandths),
+            settings,
         }
-    }
-
-    /// The part of the key index, whose filters report to these metrics.
-    pub(crate) fn index(&self, metrics: &Metrics) -> IndexMemory {
-        let filters = Arc::new(FilterShare::new(self.index_filter_bytes).with_metrics(metrics));
-        IndexMemory { cache_bytes: self.index_cache_bytes, filters }
-    }
-
-    /// The memory of the indexes of checkpoint files. It is all that an engine would take with its cache and its filters.
-    pub(crate) fn file_indexes_bytes(&self) -> usize {
-        self.index_cache_bytes / 100 * INDEX_CACHE_PERCENT + self.index_filter_bytes
     }
 
     /// Publishes the budget and its parts as metrics.
@@ -151,11 +143,11 @@ impl MemoryBudget {
             "Limit of the recent changes kept for watches: a watch that falls further behind loses its history.",
             settings.watch_history_bytes,
         );
-        tell("kv_memory_index_cache_max_bytes", "Pages that the key index keeps in memory.", self.index_cache_bytes);
+        tell("kv_memory_index_cache_max_bytes", "Cache of sled, which stores small indexes.", SLED_CACHE_BYTES);
         tell(
             "kv_memory_index_filter_max_bytes",
-            "Limit of the key index's Bloom filters: keys beyond it have none.",
-            self.index_filter_bytes,
+            "Limit of the indexes of checkpoint files with their filters: near it they get sparser.",
+            self.index_bytes,
         );
         tell(
             "kv_memory_unread_max_bytes",
@@ -189,8 +181,14 @@ pub(crate) fn budget_bytes(nodes: usize) -> usize {
 
 /// Factor for the limits, in thousandths of their defaults.
 fn thousandths(budget_bytes: usize) -> usize {
-    let whole: usize = PARTS.iter().map(|(bytes, percent)| bytes / 100 * percent).sum();
-    (budget_bytes.saturating_sub(BASE_BYTES) / (whole / 1_000)).min(1_000)
+    let free = budget_bytes.saturating_sub(BASE_BYTES);
+    let index_bytes = (free / 100 * INDEX_PERCENT).max(budget_bytes / 5);
+    (free.saturating_sub(index_bytes) / (parts_bytes() / 1_000)).min(1_000)
+}
+
+/// The memory that the default limits cost.
+fn parts_bytes() -> usize {
+    PARTS.iter().map(|(bytes, percent)| bytes / 100 * percent).sum()
 }
 
 #[cfg(test)]
@@ -203,36 +201,36 @@ mod tests {
 
     #[test]
     fn a_large_budget_gives_the_default_limits() {
-        let memory = memory(1_536);
+        let memory = memory(2_048);
         assert_eq!((&memory.settings, memory.inbox), (&Settings::default(), Limits::default()));
-        assert_eq!((memory.index_cache_bytes, memory.unread_bytes_max), (INDEX_CACHE_BYTES, UNREAD_BYTES_MAX));
+        assert_eq!(memory.unread_bytes_max, UNREAD_BYTES_MAX);
         assert_eq!((PARTS[0].0, PARTS[1].0), (memory.settings.tables_bytes_max, memory.settings.kept_node_bytes_max));
         let waiting = (memory.inbox.requests_bytes_max, memory.inbox.peer_bytes_max);
-        assert_eq!((PARTS[4].0, (PARTS[5].0, PARTS[6].0)), (memory.settings.answer_bytes_max, waiting));
-        assert_eq!(PARTS[8].0, memory.settings.watch_history_bytes);
+        assert_eq!((PARTS[3].0, (PARTS[4].0, PARTS[5].0)), (memory.settings.answer_bytes_max, waiting));
+        assert_eq!(PARTS[7].0, memory.settings.watch_history_bytes);
     }
 
     #[test]
     fn the_cost_of_all_limits_stays_within_the_budget() {
-        for budget_mib in [MEMORY_BYTES_LEAST / MIB, 192, 256, 384, 512, 1_024] {
-            let MemoryBudget { settings, inbox, index_cache_bytes, index_filter_bytes, unread_bytes_max, .. } =
-                memory(budget_mib);
+        for budget_mib in [MEMORY_BYTES_LEAST / MIB, 192, 256, 384, 512, 1_024, 2_047, 4_096, 65_536] {
+            let MemoryBudget { settings, inbox, index_bytes, unread_bytes_max, .. } = memory(budget_mib);
             let (tables, log) = (settings.tables_bytes_max, settings.kept_node_bytes_max);
             let waiting = [inbox.requests_bytes_max, inbox.peer_bytes_max];
-            let bounds = [tables, log, index_cache_bytes, unread_bytes_max, settings.answer_bytes_max];
-            let queues = shrunk_bytes(PARTS[7].0, thousandths(budget_mib * MIB));
-            let rest = [queues, settings.watch_history_bytes, index_filter_bytes];
+            let bounds = [tables, log, unread_bytes_max, settings.answer_bytes_max];
+            let queues = shrunk_bytes(PARTS[6].0, thousandths(budget_mib * MIB));
+            let rest = [queues, settings.watch_history_bytes];
             let bounds = bounds.into_iter().chain(waiting).chain(rest).zip(PARTS);
-            let cost: usize = bounds.map(|(bytes, (_, percent))| bytes / 100 * percent).sum();
+            let cost = index_bytes + bounds.map(|(bytes, (_, percent))| bytes / 100 * percent).sum::<usize>();
             assert!(BASE_BYTES + cost <= (budget_mib + 1) * MIB, "{} MiB of {budget_mib}", (BASE_BYTES + cost) / MIB);
             assert!(BASE_BYTES + cost >= (budget_mib - 2) * MIB, "{} MiB of {budget_mib}", (BASE_BYTES + cost) / MIB);
         }
     }
 
     #[test]
-    fn the_filters_get_a_part_of_a_budget_that_is_more_than_ample() {
-        let filters = [1_536, 4_096, 1_000_000].map(|budget_mib| memory(budget_mib).index_filter_bytes);
-        assert_eq!(filters, [INDEX_FILTER_BYTES, 64 * MIB, FILTER_BYTES_MAX]);
+    fn indexes_get_a_fifth_of_any_budget_and_most_of_a_large_one() {
+        assert!((128..2_000).all(|budget_mib| memory(budget_mib).index_bytes >= budget_mib * MIB / 5));
+        let large = memory(32_768);
+        assert!(large.index_bytes > 28_000 * MIB && large.settings.tables_bytes_max == 1_024 * MIB);
     }
 
     #[test]

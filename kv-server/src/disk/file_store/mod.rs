@@ -1,49 +1,59 @@
-//! The key index without an engine: [`FileTree`]s on the real files of the checkpoints.
+//! The key index: [`FileTree`]s on the real files of the checkpoints.
 //!
-//! Only their indexes are in memory, and the system's page cache holds the records. Nothing is stored, so there are no trees
-//! after a start.
-//!
-//! Each file stays open, up to an eighth of the files that the process may open. Any further file is opened for each read.
-//! Such a read fails if a merge has just replaced the file or too many are open, and the replica is then loaded again.
+//! Their indexes are in memory, and [stored](super::stored) for the next start. The system's page cache holds the records.
+//! The files that were read last stay open, up to an eighth of those that the process may open.
+
+mod meters;
 
 use std::{
     collections::BTreeMap,
-    fs::{self, DirEntry, File},
+    fs::File,
     hash::{BuildHasher, RandomState},
     io,
+    num::NonZeroUsize,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use bytes::Bytes;
 use kv_core::{
-    disk::{Change, Scanned, Span, StateStore, StoreError},
+    disk::{Scanned, Span, StateStore, StoreError},
     file_tree::{FileIndex, FileTree, FileTrees, IndexPlan, OpenFile, SECTION_BYTES},
     types::ReplicaId,
 };
-use prometheus::Gauge;
+use lru::LruCache;
 
-use super::{disk_error, patiently};
-use crate::support::{locks::lock, log_rate_limit::LogRateLimit};
+use self::meters::Meters;
+use super::{bytes_below, disk_error, patiently, stored::StoredIndexes};
+use crate::{
+    support::{faults::Faults, locks::lock, log_rate_limit::LogRateLimit, open_files::open_files_max},
+    telemetry::metrics::Metrics,
+};
 
+/// Of so many files that the process may open, the index may keep one open. The ports take up to eleven sixteenths.
+const FILES_DIVISOR: u64 = 8;
 /// With less memory for each MiB of files, small records get poor filters or none.
 const SHORT_BYTES_PER_MIB: u64 = 10 * 1024;
 
 /// The trees of a node. Clones share them.
 #[derive(Clone)]
-pub(crate) struct FileStore {
+pub(crate) struct KeyIndex {
     /// Never locked during a read, so that a turn does not wait for the checkpoint thread.
     trees: Arc<Mutex<BTreeMap<ReplicaId, Arc<FileTree<TreeFile>>>>>,
     share: Arc<Share>,
+    faults: Faults,
 }
 
-/// The limits of a [`FileStore`].
-pub(crate) struct FileLimits {
+/// The limits of a [`KeyIndex`].
+struct FileLimits {
     /// Memory of all indexes. Each file has a least index beyond it.
-    pub(crate) memory_bytes_max: u64,
+    memory_bytes_max: u64,
     /// Files that stay open.
-    pub(crate) open_max: u64,
+    open_max: u64,
 }
 
 struct Share {
@@ -54,8 +64,12 @@ struct Share {
     /// Drawn at each start, so that nobody can choose keys that are false positives.
     seed: u64,
     used: Mutex<Used>,
-    memory: Gauge,
-    too_many: LogRateLimit,
+    stored: StoredIndexes,
+    stored_indexes_fit: bool,
+    /// By the numbers of the [`TreeFile`]s.
+    open: Mutex<LruCache<u64, Arc<File>>>,
+    next_number: AtomicU64,
+    meters: Meters,
     too_large: LogRateLimit,
 }
 
@@ -64,24 +78,16 @@ struct Share {
 struct Used {
     memory_bytes: u64,
     file_bytes: u64,
-    open: u64,
+    filter_bytes: u64,
 }
 
 struct TreeFile {
     path: String,
-    /// `None` if it is opened for each read.
-    open: Option<File>,
+    number: u64,
+    /// Present once the path may name another file, or none.
+    kept: OnceLock<Arc<File>>,
     used: Used,
     share: Arc<Share>,
-}
-
-/// The size of all files below a directory, as far as it can be read.
-fn bytes_below(directory: &Path) -> u64 {
-    let bytes = |entry: DirEntry| match entry.metadata() {
-        Ok(data) if data.is_dir() => bytes_below(&entry.path()),
-        other => other.map_or(0, |data| data.len()),
-    };
-    fs::read_dir(directory).into_iter().flatten().flatten().map(bytes).sum()
 }
 
 impl Share {
@@ -91,18 +97,37 @@ impl Share {
         *used = Used {
             memory_bytes: operation(used.memory_bytes, part.memory_bytes),
             file_bytes: operation(used.file_bytes, part.file_bytes),
-            open: operation(used.open, part.open),
+            filter_bytes: operation(used.filter_bytes, part.filter_bytes),
         };
-        self.memory.set(used.memory_bytes as f64);
+        self.meters.memory.set(used.memory_bytes as f64);
+        self.meters.filter_memory.set(used.filter_bytes as f64);
+    }
+}
+
+impl TreeFile {
+    /// The file, if it is open.
+    fn opened(&self) -> Option<Arc<File>> {
+        self.kept.get().cloned().or_else(|| lock(&self.share.open).get(&self.number).cloned())
     }
 
-    fn open(&self, path: &str) -> io::Result<File> {
-        File::open(self.root.join(path))
+    fn open(&self) -> io::Result<Arc<File>> {
+        if let Some(file) = self.opened() {
+            return Ok(file);
+        }
+        let file = File::open(self.share.root.join(&self.path));
+        // A merge keeps a file before it takes its name. So if it is not kept now, the path was still its own.
+        if let Some(kept) = self.kept.get() {
+            return Ok(Arc::clone(kept));
+        }
+        let file = Arc::new(file?);
+        let _closed_without_the_lock = lock(&self.share.open).push(self.number, Arc::clone(&file));
+        Ok(file)
     }
 }
 
 impl Drop for TreeFile {
     fn drop(&mut self) {
+        let _closed_without_the_lock = lock(&self.share.open).pop(&self.number);
         self.share.count(self.used, u64::saturating_sub);
         let mut at_start = lock(&self.share.file_bytes_at_start);
         *at_start = at_start.saturating_sub(self.used.file_bytes);
@@ -112,10 +137,9 @@ impl Drop for TreeFile {
 impl OpenFile for TreeFile {
     fn read_at(&self, offset: u64, count: usize) -> Result<Bytes, StoreError> {
         let mut bytes = vec![0; count];
-        let read = match &self.open {
-            Some(file) => file.read_exact_at(&mut bytes, offset),
-            None => self.share.open(&self.path).and_then(|file| file.read_exact_at(&mut bytes, offset)),
-        };
+        let read = self.open().and_then(|file| file.read_exact_at(&mut bytes, offset));
+        self.share.meters.reads.inc();
+        self.share.meters.read_bytes.inc_by(count as u64);
         read.map_err(|error| StoreError(disk_error("read", &self.share.root.join(&self.path), &error).message))?;
         Ok(bytes.into())
     }
@@ -123,15 +147,44 @@ impl OpenFile for TreeFile {
     fn path(&self) -> &str {
         &self.path
     }
+
+    fn count_absent_key(&self, has_passed_a_filter: bool) {
+        let meters = &self.share.meters;
+        if has_passed_a_filter { meters.false_positives.inc() } else { meters.skipped.inc() }
+    }
 }
 
-impl FileStore {
-    /// A store without trees, for the checkpoints below `root`. The gauge shows the memory of the indexes.
-    pub(crate) fn new(root: PathBuf, limits: FileLimits, memory: Gauge) -> Self {
-        let (seed, file_bytes_at_start) = (RandomState::new().hash_one(0), Mutex::new(bytes_below(&root)));
-        let (used, too_many, too_large) = Default::default();
-        let share = Share { root, limits, file_bytes_at_start, seed, used, memory, too_many, too_large };
-        Self { trees: Arc::default(), share: Arc::new(share) }
+impl KeyIndex {
+    /// Opens the index of a data directory. It has no trees yet.
+    pub(crate) fn open(directory: &Path, memory_bytes_max: u64, metrics: &Metrics) -> Self {
+        let limits = FileLimits { memory_bytes_max, open_max: open_files_max() / FILES_DIVISOR };
+        let meters =
+            Meters::new(|name, text| metrics.own_counter(name, text), |name, text| metrics.own_gauge(name, text));
+        Self::new(directory, limits, meters)
+    }
+
+    fn new(directory: &Path, limits: FileLimits, meters: Meters) -> Self {
+        let (root, stored) = (directory.join("checkpoints"), StoredIndexes::open(&directory.join("index")));
+        let open_max = usize::try_from(limits.open_max).ok().and_then(NonZeroUsize::new).unwrap_or(NonZeroUsize::MIN);
+        let share = Share {
+            file_bytes_at_start: Mutex::new(bytes_below(&root).unwrap_or(0)),
+            seed: RandomState::new().hash_one(0),
+            used: Mutex::default(),
+            stored_indexes_fit: stored.bytes() <= limits.memory_bytes_max,
+            open: Mutex::new(LruCache::sparse(open_max)),
+            next_number: AtomicU64::new(0),
+            too_large: LogRateLimit::default(),
+            root,
+            limits,
+            stored,
+            meters,
+        };
+        Self { trees: Arc::default(), share: Arc::new(share), faults: Faults::default() }
+    }
+
+    /// The same index with injected faults, for replicas but not for the checkpoint thread.
+    pub(crate) fn with_faults(self, faults: Faults) -> Self {
+        Self { faults, ..self }
     }
 
     fn tree(&self, tree: ReplicaId) -> Result<Arc<FileTree<TreeFile>>, StoreError> {
@@ -150,16 +203,16 @@ impl FileStore {
     }
 }
 
-impl FileTrees for FileStore {
-    /// Where memory is short, the files of a start share four fifths of the limit evenly. Later files get a part of the rest,
-    /// by which the indexes settle at four fifths again. So there is room for the files that replace them.
+impl FileTrees for KeyIndex {
+    /// Where memory is short, the files of a start share eight ninths of the limit evenly. Later files get a part of the rest,
+    /// by which the indexes settle at eight ninths again. So there is room for the files that replace them.
     fn plan(&self, file_bytes: u64) -> IndexPlan {
         let (used, limits) = (*lock(&self.share.used), &self.share.limits);
         let per_mib = |memory: u64, files: u64| memory.saturating_mul(1 << 20) / files.max(1);
         let (free, all) = (limits.memory_bytes_max.saturating_sub(used.memory_bytes), used.file_bytes + file_bytes);
         let at_start = *lock(&self.share.file_bytes_at_start);
         let share =
-            if all <= at_start { per_mib(limits.memory_bytes_max / 5 * 4, at_start) } else { per_mib(free, all / 4) };
+            if all <= at_start { per_mib(limits.memory_bytes_max / 9 * 8, at_start) } else { per_mib(free, all / 8) };
         let bytes_per_mib = share.min(per_mib(free, 2 * file_bytes));
         if bytes_per_mib < SHORT_BYTES_PER_MIB
             && let Some(unsaid) = self.share.too_large.check()
@@ -179,32 +232,53 @@ impl FileTrees for FileStore {
 
     fn attach(&self, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError> {
         let (old, share) = (self.tree(tree)?, Arc::clone(&self.share));
-        // The last quarter is for bases, which most reads go to.
-        let open_max = share.limits.open_max - if index.is_of_base() { 0 } else { share.limits.open_max / 4 };
-        let has_room = lock(&share.used).open < open_max;
-        if !has_room && let Some(unsaid) = share.too_many.check() {
-            tracing::warn!(
-                open_max,
-                unsaid,
-                "the key index can't keep all checkpoint files open, which slows reads; allow the process more (ulimit -n)"
-            );
-        }
-        // If the file can't be opened now, each read tries again and reports the cause.
-        let open = has_room.then(|| patiently(|| share.open(path)).ok()).flatten();
-        let used =
-            Used { memory_bytes: index.memory_bytes(), file_bytes: index.file_bytes(), open: open.is_some().into() };
+        let used = Used {
+            memory_bytes: index.memory_bytes(),
+            file_bytes: index.file_bytes(),
+            filter_bytes: index.filter_bytes(),
+        };
         share.count(used, u64::saturating_add);
-        self.set(tree, Some(old.with(TreeFile { path: path.to_owned(), open, used, share }, index)?));
+        let number = share.next_number.fetch_add(1, Ordering::Relaxed);
+        let file = TreeFile { path: path.to_owned(), number, kept: OnceLock::new(), used, share };
+        // If the file can't be opened now, the first read tries again and reports the cause.
+        let _opened = patiently(|| file.open());
+        self.set(tree, Some(old.with(file, index)?));
         Ok(())
+    }
+
+    fn keep_open(&self, tree: ReplicaId, path: &str) {
+        if let Ok(tree) = self.tree(tree)
+            && let Some(file) = tree.files().find(|file| file.path == path)
+            && let Ok(open) = patiently(|| file.open())
+        {
+            file.kept.get_or_init(|| open);
+        }
+    }
+
+    fn store_index(&self, tree: ReplicaId, file_hash: u128, bytes: &[u8]) {
+        self.share.stored.put(tree, file_hash, bytes);
+    }
+
+    fn stored_index(&self, tree: ReplicaId, file_hash: u128) -> Option<Bytes> {
+        self.share.stored.get(tree, file_hash)
+    }
+
+    fn retain_indexes(&self, tree: ReplicaId, keep: impl Fn(u128) -> bool) {
+        self.share.stored.retain(tree, keep);
+    }
+
+    fn stored_indexes_fit(&self) -> bool {
+        self.share.stored_indexes_fit
     }
 }
 
-impl StateStore for FileStore {
-    fn file_trees(&self) -> Option<&dyn FileTrees> {
-        Some(self)
+impl StateStore for KeyIndex {
+    fn trees(&self) -> Vec<ReplicaId> {
+        self.share.stored.replicas()
     }
 
     fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.faults.in_lookup();
         self.tree(tree)?.get(key)
     }
 
@@ -221,11 +295,8 @@ impl StateStore for FileStore {
     }
 
     fn scan_in_turn(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Scanned, StoreError> {
+        self.faults.in_lookup();
         self.tree(tree)?.scan_in_turn(span)
-    }
-
-    fn write(&self, _tree: ReplicaId, _changes: &[Change<'_>]) -> Result<(), StoreError> {
-        Err(StoreError("a tree of files takes no single records".to_owned()))
     }
 
     fn reset(&self, tree: ReplicaId) -> Result<(), StoreError> {

@@ -9,15 +9,18 @@ use kv_core::{
 use tempfile::TempDir;
 
 use super::*;
-use crate::{disk::RealFiles, telemetry::metrics::unlisted_gauge};
+use crate::{
+    disk::RealFiles,
+    telemetry::metrics::{unlisted_counter, unlisted_gauge},
+};
 
 const SHARD: ShardId = ShardId(1);
 
 /// A worker on real files.
 struct Bench {
     directory: TempDir,
-    store: FileStore,
-    worker: Worker<RealFiles, FileStore>,
+    store: KeyIndex,
+    worker: Worker<RealFiles, KeyIndex>,
 }
 
 fn header(index: u64) -> StateHeader {
@@ -34,9 +37,10 @@ impl Bench {
     }
 
     fn on(directory: TempDir, memory_bytes_max: u64, open_max: u64) -> Self {
-        let store =
-            FileStore::new(directory.path().into(), FileLimits { memory_bytes_max, open_max }, unlisted_gauge());
-        let worker = Worker::new(RealFiles::at(directory.path()), store.clone()).with_merges_of(4);
+        let meters = Meters::new(|_, _| unlisted_counter(), |_, _| unlisted_gauge());
+        let store = KeyIndex::new(directory.path(), FileLimits { memory_bytes_max, open_max }, meters);
+        let files = RealFiles::open(directory.path().join("checkpoints")).unwrap();
+        let worker = Worker::new(files, store.clone()).with_merges_of(4);
         Self { directory, store, worker }
     }
 
@@ -74,7 +78,7 @@ impl Bench {
 
 #[test]
 fn trees_read_the_same_with_few_open_files_and_give_everything_back() {
-    for open_max in [0, 2, 100] {
+    for open_max in [1, 2, 100] {
         let (mut bench, replica) = (Bench::new(1 << 20, open_max), ReplicaId(1));
         bench.load(replica);
         for index in 2..9 {
@@ -85,10 +89,14 @@ fn trees_read_the_same_with_few_open_files_and_give_everything_back() {
                 let value = (2..600).contains(&number).then(|| vec![number.min(8) as u8; 130].into());
                 assert_eq!(bench.store.get(replica, &key(number)).unwrap(), value);
             }
-            assert!(bench.used().open <= open_max);
+            assert!((lock(&bench.store.share.open).len() as u64) <= open_max);
             bench.load(replica);
         }
-        assert_eq!(bench.used().open, open_max.min(3), "a base of five checkpoints, and two deltas");
+        assert_eq!(
+            lock(&bench.store.share.open).len() as u64,
+            open_max.min(3),
+            "a base of five checkpoints, and two deltas"
+        );
         bench.run(CheckpointJob::Forget { replica });
         assert_eq!(bench.used(), Used::default());
         assert!(bench.store.get(replica, &key(5)).is_err(), "no tree is not an empty tree");
@@ -97,12 +105,12 @@ fn trees_read_the_same_with_few_open_files_and_give_everything_back() {
 
 #[test]
 fn a_reader_keeps_the_files_that_a_merge_removes() {
-    let (mut bench, replica) = (Bench::new(1 << 20, 100), ReplicaId(1));
+    let (mut bench, replica) = (Bench::new(1 << 20, 1), ReplicaId(1));
     bench.load(replica);
     bench.write(replica, 2, 0..10);
     let old = bench.store.tree(replica).unwrap();
     (3..7).for_each(|index| bench.write(replica, index, 0..10));
-    assert!(!bench.directory.path().join("r1/set-1/base-2").exists());
+    assert!(!bench.directory.path().join("checkpoints/r1/set-1/base-2").exists());
     assert_eq!(old.get(&key(1)).unwrap().unwrap(), [2; 130][..]);
 }
 
@@ -111,7 +119,7 @@ fn a_damaged_or_shortened_file_is_an_error_that_names_it() {
     let (mut bench, replica) = (Bench::new(1 << 20, 100), ReplicaId(1));
     bench.load(replica);
     bench.write(replica, 2, 0..10);
-    let file = File::options().write(true).open(bench.directory.path().join("r1/set-1/base-2")).unwrap();
+    let file = File::options().write(true).open(bench.directory.path().join("checkpoints/r1/set-1/base-2")).unwrap();
     file.write_all_at(b"x", 100).unwrap();
     assert!(bench.store.get(replica, &key(0)).unwrap_err().0.contains("base-2 has changed"));
     file.set_len(100).unwrap();
@@ -131,6 +139,8 @@ fn indexes_keep_to_a_limit_that_is_too_low_for_them() {
     }
     assert!((limit / 2..limit + limit / 10).contains(&bench.used().memory_bytes), "{:?}", bench.used());
 
+    drop((bench.store, bench.worker));
+    std::fs::remove_dir_all(bench.directory.path().join("index")).unwrap();
     let mut bench = Bench::on(bench.directory, limit, 100);
     for replica in 1..=8 {
         let before = bench.used().memory_bytes;

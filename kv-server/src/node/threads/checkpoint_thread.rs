@@ -21,7 +21,10 @@ use crate::{
         inbox::{Event, Inbox},
     },
     support::stop::{Stop, Trouble},
+    telemetry::metrics::Metrics,
 };
+
+type RealWorker = Worker<RealFiles, KeyIndex>;
 
 /// Starts the thread. It ends when the sender of jobs is dropped, or after its current step if the node is killed.
 pub(crate) fn start(
@@ -29,20 +32,27 @@ pub(crate) fn start(
     store: KeyIndex,
     jobs: JobReceiver,
     identity: &NodeIdentity,
+    metrics: &Metrics,
     inbox: Arc<Inbox>,
     stop: Arc<Stop>,
 ) -> std::io::Result<JoinHandle<()>> {
+    let written = metrics.own_counter("kv_checkpoint_written_bytes_total", "Bytes written to checkpoint files.");
+    let unproven = metrics.own_gauge("kv_replicas_unproven", "Replicas whose files were not read yet since the start.");
+    let measure = move |worker: &mut RealWorker| {
+        written.inc_by(worker.files().take_written_bytes());
+        unproven.set(worker.unproven_replicas() as f64);
+    };
     let span = identity.span();
     thread::Builder::new().name(format!("checkpoint-{}", identity.node())).spawn(move || {
         let _span = span.entered();
         let mut worker = Worker::new(files, store);
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&mut worker, &jobs, &inbox, &stop))) {
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&mut worker, &jobs, &inbox, &stop, measure))) {
             stop.panicked("the checkpoint thread", panic.as_ref());
         }
     })
 }
 
-fn run(worker: &mut Worker<RealFiles, KeyIndex>, jobs: &JobReceiver, inbox: &Inbox, stop: &Stop) {
+fn run(worker: &mut RealWorker, jobs: &JobReceiver, inbox: &Inbox, stop: &Stop, measure: impl Fn(&mut RealWorker)) {
     while !stop.is_abrupt() {
         if worker.is_idle() {
             let Ok(job) = jobs.recv() else { return };
@@ -55,7 +65,9 @@ fn run(worker: &mut Worker<RealFiles, KeyIndex>, jobs: &JobReceiver, inbox: &Inb
                 Err(TryRecvError::Disconnected) => return,
             }
         }
-        for event in worker.step().events {
+        let events = worker.step().events;
+        measure(worker);
+        for event in events {
             if let CheckpointEvent::DiskFailed { reason } = event {
                 stop.fail(Trouble::Disk, reason);
                 return;

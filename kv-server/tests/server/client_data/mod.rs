@@ -26,7 +26,7 @@ const PATIENCE: Duration = Duration::from_secs(90);
 async fn cluster() -> (TestCluster, Client) {
     let cluster = start_cluster(3, 3, |config| {
         (config.settings.raise_ticks, config.settings.checkpoint_ticks) = (20, 20);
-        (config.index_on_files, config.loops) = (config.node.0 > 1, config.node.0 as usize);
+        config.loops = config.node.0 as usize;
     })
     .await;
     let client = connect(&cluster).await;

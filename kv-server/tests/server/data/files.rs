@@ -1,4 +1,4 @@
-//! Nodes whose key index reads the checkpoints' files.
+//! Reads from checkpoint files, after starts and beside rot.
 
 use std::{
     fs::{self, File},
@@ -35,7 +35,7 @@ async fn read_all(client: &Client, keys: &[Bytes], value_bytes: usize) {
 }
 
 #[tokio::test]
-async fn a_node_changes_to_files_and_back_and_keeps_no_second_copy_meanwhile() {
+async fn a_killed_node_serves_from_its_files_and_proves_them_whichever_engine_is_named() {
     let (mut cluster, client) = cluster(1, 1, |config| config.settings.checkpoint_ticks = 4).await;
     let mut keys = Vec::new();
     for (round, on_files) in [true, true, false].into_iter().enumerate() {
@@ -49,15 +49,15 @@ async fn a_node_changes_to_files_and_back_and_keeps_no_second_copy_meanwhile() {
         cluster.ready().await.unwrap();
         read_all(&client, &keys, 12_000).await;
         assert_eq!(client.get("0/0000").await.unwrap(), None);
-        assert_eq!(files(&cluster.data(1).join("index")).is_empty(), on_files);
-        until(async || (metric(&cluster, 1, "kv_index_files_bytes").await > 0.0) == on_files).await;
+        until(async || metric(&cluster, 1, "kv_index_files_bytes").await > 0.0).await;
     }
+    until(async || metric(&cluster, 1, "kv_replicas_unproven").await == 0.0).await;
 }
 
 #[tokio::test]
 async fn files_that_rot_under_a_running_node_give_no_wrong_answer() {
     let (cluster, client) = cluster(3, 3, |config| {
-        (config.index_on_files, config.settings.checkpoint_ticks) = (true, 4);
+        config.settings.checkpoint_ticks = 4;
     })
     .await;
     let keys = fill(&client, "k", 30, 12_000).await;

@@ -1,23 +1,9 @@
 //! Trees that read the checkpoints' files on a simulated disk, so that damage of a file reaches the lookups.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
-use kv_core::{
-    disk::StoreError,
-    file_tree::{FileIndex, FileTree, IndexPlan, OpenFile},
-    types::ReplicaId,
-};
+use kv_core::{disk::StoreError, file_tree::OpenFile};
 
 use super::{SimDisk, SimFileDisk, tree::Inode};
-
-/// The trees of one process.
-#[derive(Debug)]
-pub(super) struct SimFileTrees {
-    pub(super) disk: SimDisk,
-    pub(super) plan: IndexPlan,
-    pub(super) trees: BTreeMap<ReplicaId, FileTree<SimOpenFile>>,
-}
 
 /// A file that a tree has opened.
 #[derive(Debug)]
@@ -29,15 +15,12 @@ pub(super) struct SimOpenFile {
     opened: Bytes,
 }
 
-impl SimFileTrees {
-    pub(super) fn attach(&mut self, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError> {
+impl SimOpenFile {
+    pub(super) fn open(disk: &SimDisk, path: &str) -> Result<Self, StoreError> {
         let path = SimFileDisk::path(path);
-        let found = self.disk.inner.borrow().tree.find(&path).zip(self.disk.content(&path));
+        let found = disk.inner.borrow().tree.find(&path).zip(disk.content(&path));
         let (inode, opened) = found.ok_or_else(|| StoreError(format!("{path} is missing")))?;
-        let file = SimOpenFile { disk: self.disk.clone(), path, inode, opened: opened.into() };
-        let files = self.trees.get_mut(&tree).ok_or_else(|| super::store::missing(tree))?;
-        *files = files.with(file, index)?;
-        Ok(())
+        Ok(Self { disk: disk.clone(), path, inode, opened: opened.into() })
     }
 }
 

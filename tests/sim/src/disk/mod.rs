@@ -37,7 +37,12 @@ use kv_core::disk::{DiskError, DiskErrorKind};
 
 use self::{file::SimFile, tree::Tree};
 
-pub use self::{file::SECTOR_BYTES, files::SimFileDisk, log::SimLogDisk, store::MemoryStore};
+pub use self::{
+    file::SECTOR_BYTES,
+    files::SimFileDisk,
+    log::SimLogDisk,
+    store::{AMPLE_PLAN, MemoryStore},
+};
 
 /// The disk of one node.
 #[derive(Clone, Debug)]

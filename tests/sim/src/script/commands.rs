@@ -410,7 +410,7 @@ fn damage(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
         }
         "lietree" => {
             let lied = host.store.flip(&mut fastrand::Rng::with_seed(1));
-            lied.ok_or("there is no record in the tree")?;
+            lied.ok_or("there is no stored index")?;
         }
         _ => {
             let kind = words.get(2).copied().unwrap_or_default();

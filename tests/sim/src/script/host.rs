@@ -14,7 +14,7 @@ use kv_core::{
     types::{NodeId, ShardId, Time},
 };
 
-use crate::disk::{MemoryStore, SimDisk, SimFileDisk, SimLogDisk};
+use crate::disk::{AMPLE_PLAN, MemoryStore, SimDisk, SimFileDisk, SimLogDisk};
 
 /// The size of a segment of the log, in bytes.
 const SEGMENT_BYTES: usize = 256 * 1024;
@@ -115,6 +115,7 @@ impl Host {
             now: self.now(),
         };
         let mut outputs = Vec::new();
+        self.store.begin(&self.disk, AMPLE_PLAN);
         let mut node = Node::open(opening, self.store.clone(), &mut outputs).map_err(|error| error.to_string())?;
         node.watch_applied();
         let worker = Worker::new(files, self.store.clone());

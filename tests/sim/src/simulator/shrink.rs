@@ -143,7 +143,6 @@ impl Search<'_> {
                             "streams_cut",
                             "full_merges",
                             "refetched",
-                            "file_trees_percent",
                             "members.upgrades",
                             "members.moves",
                             "members.stands",

@@ -59,7 +59,6 @@ impl Plan {
             chunk_bytes_max: draw_chunk(seed),
             slice_records_max: draw_slice(seed),
             merge_deltas: draw_merges(seed),
-            file_trees_percent: 0,
             costs: Costs { install_micros_max: draw_install(seed), ..draw_costs(&mut rng) },
             links: draw_links(&mut rng, &settings),
             workload: draw_workload(&mut rng),
@@ -94,7 +93,6 @@ impl Plan {
         plan.draw_growth();
         plan.draw_data();
         plan.draw_leases();
-        plan.draw_file_trees();
         // At 50 records a second a single checkpoint takes a minute, and a move needs several.
         if plan.costs.step_micros / plan.slice_records_max as u64 >= 20_000 {
             plan.quiet_micros_max *= 3;
@@ -118,7 +116,6 @@ impl Plan {
             chunk_bytes_max: CHUNK_BYTES_MAX,
             slice_records_max: SLICE_RECORDS_MAX,
             merge_deltas: MERGE_FILES,
-            file_trees_percent: 0,
             costs: Costs {
                 turn_micros: 20,
                 input_micros: 2,

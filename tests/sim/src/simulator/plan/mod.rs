@@ -67,10 +67,8 @@ pub struct Plan {
     pub chunk_bytes_max: usize,
     /// The most records that the checkpoint thread handles in one step.
     pub slice_records_max: usize,
-    /// The number of deltas that starts a merge into a base.
+    /// The number of deltas that starts a merge whatever their sizes.
     pub merge_deltas: usize,
-    /// The percentage of starts after which a node's key index reads the checkpoints' files.
-    pub file_trees_percent: u32,
     /// The simulated time that work takes on a node.
     pub costs: Costs,
     /// The behaviour of the network.

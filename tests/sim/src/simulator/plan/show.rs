@@ -81,7 +81,7 @@ impl Plan {
         writeln!(
             f,
             "  clients: {}, {}, {}, answers within {} ms, requests held up to {} ms but {} %, {} % of writes in new sessions; {} sessions \
-             of {} B a shard, {} writes open in one, outcomes of {} B; files in pieces of {} B, {} records a step, {} deltas to merge, trees of files at {} % of starts",
+             of {} B a shard, {} writes open in one, outcomes of {} B; files in pieces of {} B, {} records a step, {} deltas to merge",
             if clients.one_endpoint { "one address" } else { "all addresses" },
             if clients.old_map { "an old map" } else { "a map" },
             if clients.pushes { "maps pushed" } else { "maps asked for" },
@@ -96,7 +96,6 @@ impl Plan {
             self.chunk_bytes_max,
             self.slice_records_max,
             self.merge_deltas,
-            self.file_trees_percent
         )
     }
 

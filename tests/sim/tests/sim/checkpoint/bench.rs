@@ -8,13 +8,12 @@ use kv_core::{
         StepReport, Worker,
         job::{CheckpointEvent, CheckpointJob},
     },
-    codec::Reader,
     disk::StateStore,
     log::record::Install,
-    state::record::{Footer, StateHeader, TREE_MARK},
+    state::record::{Footer, StateHeader},
     types::{LogIndex, ReplicaId, SessionId, ShardId},
 };
-use kv_sim::disk::{MemoryStore, SimDisk, SimFileDisk};
+use kv_sim::disk::{AMPLE_PLAN, MemoryStore, SimDisk, SimFileDisk};
 
 use crate::checkpoint::history::{History, Records};
 
@@ -44,6 +43,7 @@ impl Bench {
     }
 
     pub(crate) fn on(disk: SimDisk, store: MemoryStore) -> Self {
+        store.begin(&disk, AMPLE_PLAN);
         let worker = Worker::new(disk.files(), store.clone());
         Self { disk, store, worker, confirmed: None }
     }
@@ -164,16 +164,24 @@ impl Bench {
         footer.header.index
     }
 
-    /// All records in the tree except its mark.
+    /// All records in the tree.
     pub(crate) fn tree(&self) -> Records {
         let records = self.store.range(REPLICA, b"", usize::MAX).expect("the tree is there");
-        records.into_iter().filter(|(key, _)| key != TREE_MARK).collect()
+        records.into_iter().collect()
     }
 
-    /// The mark of the tree.
-    pub(crate) fn mark(&self) -> Option<LogIndex> {
-        let value = self.store.get(REPLICA, TREE_MARK).ok()??;
-        Reader::new(value).varint().ok().map(LogIndex)
+    /// Lets a second pass in which the scrub reads nothing.
+    pub(crate) fn pass_second(&mut self) {
+        self.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica: ReplicaId(0) });
+    }
+
+    /// Lets so many seconds pass, with a slice of the scrub in each, and returns the events.
+    pub(crate) fn scrub(&mut self, slices: usize) -> Vec<CheckpointEvent> {
+        let slice = |_| {
+            self.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica: REPLICA });
+            self.run()
+        };
+        (0..slices).flat_map(slice).collect()
     }
 }
 

@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 
 use kv_core::{
-    checkpoint::{MERGE_FILES, job::CheckpointEvent},
+    checkpoint::{MERGE_WIDTH, job::CheckpointEvent},
     types::LogIndex,
 };
 use kv_sim::disk::{MemoryStore, SimDisk};
 
 use crate::checkpoint::{
-    bench::{Bench, Load},
+    bench::{Bench, Load, REPLICA},
     history::History,
 };
 
@@ -157,13 +157,13 @@ fn a_tree_that_is_wrong_is_made_anew() {
         bench = bench.restart();
         let loaded = bench.load(history.index(6), None, None);
         assert_eq!(bench.check(&history, loaded), history.index(6));
-        assert_eq!(bench.mark(), Some(history.index(6)));
+        assert_eq!(bench.store.indexed_files().len(), 6);
     }
 }
 
 #[test]
 fn a_tree_that_fails_costs_the_checkpoint_and_nothing_else() {
-    let history = History::new(9, 4, 20, 30);
+    let history = History::new(9, 4, 300, 30);
     let mut failures = 0;
     for reads in 0..25 {
         let mut bench = Bench::found(&history);
@@ -197,15 +197,15 @@ fn a_tree_that_fails_costs_the_checkpoint_and_nothing_else() {
 /// the merge must notice that, and no wrong state may be returned.
 #[test]
 fn a_tree_that_lies_while_a_checkpoint_is_written_is_found_out() {
-    let history = History::new(10, MERGE_FILES + 2, 20, 30);
+    let history = History::new(10, MERGE_WIDTH + 2, 20, 30);
     let (mut refused, mut merges_refused) = (0, 0);
     for seed in 0..40 {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut bench = Bench::found(&history);
-        let lie_at = random.usize(2..MERGE_FILES);
-        for number in 1..=MERGE_FILES + 1 {
+        let lie_at = random.usize(2..MERGE_WIDTH);
+        for number in 1..=MERGE_WIDTH + 1 {
             if number == lie_at {
-                bench.store.flip(&mut random);
+                bench.store.flip_in(REPLICA, &mut random);
             }
             bench.submit_write(&history, number);
             let mut events = VecDeque::from(bench.run());
@@ -217,12 +217,16 @@ fn a_tree_that_lies_while_a_checkpoint_is_written_is_found_out() {
                 }
             }
         }
-        bench = bench.restart();
         match bench.load(LogIndex(1), None, None) {
             Load::Failed(_) => panic!("what was written before the lie is still good"),
+            // A missed delete leaves files that add up. The digest tells the other replicas that this one differs.
+            Load::Loaded(footer, _) if footer.digest != history.at(footer.header.index).footer.digest => {
+                assert_ne!(bench.tree(), history.at(footer.header.index).records);
+                refused += u32::from(footer.header.index < history.index(MERGE_WIDTH + 1));
+            }
             loaded => {
                 let index = bench.check(&history, loaded);
-                refused += u32::from(index < history.index(MERGE_FILES + 1));
+                refused += u32::from(index < history.index(MERGE_WIDTH + 1));
             }
         }
     }

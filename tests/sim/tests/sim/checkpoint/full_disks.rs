@@ -1,17 +1,6 @@
 //! Disks that run full: what happens to checkpoints meanwhile, and how a disk that kv has filled is emptied.
 
-use std::{cell::Cell, rc::Rc};
-
-use bytes::Bytes;
-use kv_core::{
-    checkpoint::{
-        Worker,
-        job::{CheckpointEvent, CheckpointJob},
-    },
-    disk::{Change, Span, StateStore, StoreError},
-    types::{LogIndex, ReplicaId},
-};
-use kv_sim::disk::MemoryStore;
+use kv_core::checkpoint::job::{CheckpointEvent, CheckpointJob};
 
 use crate::checkpoint::{
     bench::{Bench, REPLICA, SHARD},
@@ -66,75 +55,18 @@ fn files_that_had_no_room_to_be_merged_are_merged_when_there_is_whatever_is_writ
     assert_eq!(bench.checkpoint_files().len(), 1);
 }
 
-/// A key index that for a while can't be opened, or fails every call.
-#[derive(Clone, Default)]
-struct Refused {
-    store: MemoryStore,
-    is_closed: Rc<Cell<bool>>,
-    fails: Rc<Cell<bool>>,
-}
-
-impl Refused {
-    fn store(&self) -> Result<&MemoryStore, StoreError> {
-        if self.fails.get() { Err(StoreError("there is no room".to_owned())) } else { Ok(&self.store) }
-    }
-}
-
-impl StateStore for Refused {
-    fn ready(&self) -> Result<(), StoreError> {
-        if self.is_closed.get() { Err(StoreError("there is no room".to_owned())) } else { Ok(()) }
-    }
-
-    fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.store()?.get(tree, key)
-    }
-
-    fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        self.store()?.range(tree, from, count_max)
-    }
-
-    fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        self.store()?.scan(tree, span)
-    }
-
-    fn write(&self, tree: ReplicaId, changes: &[Change<'_>]) -> Result<(), StoreError> {
-        self.store()?.write(tree, changes)
-    }
-
-    fn reset(&self, tree: ReplicaId) -> Result<(), StoreError> {
-        self.store()?.reset(tree)
-    }
-
-    fn remove(&self, tree: ReplicaId) -> Result<(), StoreError> {
-        self.store()?.remove(tree)
-    }
-}
-
 #[test]
 fn a_state_is_not_given_up_for_an_index_that_can_not_be_used_for_now() {
     let history = History::new(31, 3, 20, 40);
     let mut bench = Bench::found(&history);
     bench.write(&history, 1..=3);
-    let index = Refused::default();
-    let mut worker = Worker::new(bench.disk.files(), index.clone());
-    let mut load = || {
-        let at_least = LogIndex(1);
-        worker.submit(CheckpointJob::Load { shard: SHARD, replica: REPLICA, at_least, install: None, initial: None });
-        let mut events = Vec::new();
-        while !worker.is_idle() {
-            events.append(&mut worker.step().events);
-        }
-        events
-    };
-
-    index.is_closed.set(true);
-    bench.disk.take_counters();
-    assert!(matches!(load()[..], [CheckpointEvent::LoadPutOff { .. }]));
-    assert_eq!(bench.disk.take_counters().bytes_read, 0, "no file is read in vain");
-    index.is_closed.set(false);
-    index.fails.set(true);
-    assert!(matches!(load()[..], [CheckpointEvent::LoadPutOff { .. }]));
-    index.fails.set(false);
-    let [CheckpointEvent::Loaded { footer, .. }] = &load()[..] else { panic!("nothing was wrong with its files") };
-    assert_eq!(*footer, history.points[3].footer);
+    let (mut bench, at_least, mut events) = (bench.restart(), history.index(1), Vec::new());
+    bench.worker.submit(CheckpointJob::Load { shard: SHARD, replica: REPLICA, at_least, install: None, initial: None });
+    while !bench.worker.is_idle() {
+        bench.store.fail_read_after(0);
+        events.append(&mut bench.step().events);
+    }
+    assert!(matches!(events[..], [CheckpointEvent::LoadPutOff { .. }]), "{events:?}");
+    let loaded = bench.load(at_least, None, None);
+    assert_eq!(bench.check(&history, loaded), history.index(3), "nothing was wrong with its files");
 }

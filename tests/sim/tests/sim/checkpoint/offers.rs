@@ -1,7 +1,7 @@
 //! Checkpoints that are read for peers while the replica continues.
 
 use kv_core::checkpoint::{
-    MERGE_FILES, OFFERS_MAX,
+    MERGE_WIDTH, OFFERS_MAX,
     job::{CheckpointEvent, CheckpointJob, Manifest},
 };
 
@@ -26,26 +26,24 @@ fn read_all(bench: &mut Bench, stream: u64, manifest: &Manifest) -> Vec<Vec<u8>>
 }
 
 #[test]
-fn offered_files_stay_until_they_are_released_even_if_they_are_merged() {
-    let history = History::new(14, MERGE_FILES + 1, 5, 40);
+fn offered_files_stay_until_they_are_released_and_are_merged_then() {
+    let history = History::new(14, MERGE_WIDTH + 1, 5, 40);
     let mut bench = Bench::found(&history);
     assert!(offer(&mut bench, 1).is_none(), "the initial state has no files");
-    bench.write(&history, 1..=MERGE_FILES);
+    bench.write(&history, 1..=MERGE_WIDTH);
     let manifest = offer(&mut bench, 1).unwrap();
     let same = offer(&mut bench, 2).unwrap();
     assert_eq!(manifest, same);
     let before = read_all(&mut bench, 1, &manifest);
-    bench.write(&history, [MERGE_FILES + 1]);
+    bench.write(&history, [MERGE_WIDTH + 1]);
     assert_eq!(read_all(&mut bench, 1, &manifest), before);
-    let merged = offer(&mut bench, 3).unwrap();
-    assert_eq!(merged.files.len(), 1, "all were merged into one base");
     bench.worker.submit(CheckpointJob::Release { stream: 1 });
     assert!(bench.run().is_empty());
     assert_eq!(read_all(&mut bench, 2, &manifest), before, "another stream still needs them");
     assert!(piece(&mut bench, 1, 0, 0).is_empty(), "a stream that has ended reads nothing");
     assert!(piece(&mut bench, 2, 99, 0).is_empty() && piece(&mut bench, 2, 0, 1 << 40).is_empty());
     bench.worker.submit(CheckpointJob::Release { stream: 2 });
-    assert!(bench.run().is_empty());
+    assert!(bench.scrub(2).is_empty());
     assert_eq!(bench.checkpoint_files().len(), 1, "{:?}", bench.disk.paths());
 }
 

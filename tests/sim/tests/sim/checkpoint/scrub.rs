@@ -17,25 +17,15 @@ use crate::checkpoint::{
 /// More slices than one pass over these checkpoints needs.
 const SLICES: usize = 40;
 
-/// Requests slices one by one, and returns what they find.
-fn scrub(bench: &mut Bench, slices: usize) -> Vec<CheckpointEvent> {
-    (0..slices)
-        .flat_map(|_| {
-            bench.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica: REPLICA });
-            bench.run()
-        })
-        .collect()
-}
-
 #[test]
-fn a_record_that_rots_in_the_tree_is_found_and_the_tree_made_anew() {
+fn a_filter_that_misses_a_key_is_found_and_the_tree_made_anew() {
     let history = History::new(31, 6, 800, 40);
     let mut bench = Bench::found(&history);
     bench.write(&history, 1..=6);
-    assert!(scrub(&mut bench, SLICES).is_empty(), "nothing is wrong");
+    assert!(bench.scrub(SLICES).is_empty(), "nothing is wrong");
     assert!(points::take().of(Point::ScrubPassed) > 0);
-    bench.store.flip(&mut fastrand::Rng::with_seed(1)).unwrap();
-    let found = scrub(&mut bench, SLICES);
+    bench.store.flip_in(REPLICA, &mut fastrand::Rng::with_seed(1)).unwrap();
+    let found = bench.scrub(SLICES);
     assert!(matches!(found[..], [CheckpointEvent::TreeFailed { .. }]), "once: {found:?}");
     let loaded = bench.load(history.index(6), None, None);
     assert_eq!(bench.check(&history, loaded), history.index(6));
@@ -53,7 +43,7 @@ fn a_bit_that_flips_anywhere_in_a_file_is_found() {
             let loaded = bench.load(history.index(3), None, None);
             bench.check(&history, loaded);
             bench.disk.flip_bit(path, bit);
-            let found = scrub(&mut bench, SLICES);
+            let found = bench.scrub(SLICES);
             assert!(matches!(&found[..], [CheckpointEvent::TreeFailed { reason, .. }] if reason.contains("set-1")));
         }
     }

@@ -151,7 +151,7 @@ fn nothing_is_copied_once_the_split_is_settled() {
 #[test]
 fn a_start_removes_the_tree_of_a_deleted_copy_that_a_crash_has_brought_back() {
     let bench = Parent::new(10).bench;
-    bench.store.reset(NEW).unwrap();
+    kv_core::file_tree::FileTrees::store_index(&bench.store, NEW, 1, b"index");
     let mut bench = bench.restart();
     bench.step();
     assert_eq!(bench.store.trees(), [REPLICA]);
@@ -159,7 +159,7 @@ fn a_start_removes_the_tree_of_a_deleted_copy_that_a_crash_has_brought_back() {
 
 #[test]
 fn a_search_for_leftovers_that_fails_reports_those_that_it_has_passed() {
-    let mut parent = Parent::new(100);
+    let mut parent = Parent::new(700);
     let child = parent.split(split(2, 1)).shard();
     parent.checkpoint(&[Command::Settle(child)]);
     parent.bench.store.fail_read_after(2);
@@ -170,8 +170,9 @@ fn a_search_for_leftovers_that_fails_reports_those_that_it_has_passed() {
         let Some(CheckpointEvent::Leftovers { keys, next, .. }) = parent.bench.run().pop() else { panic!("no report") };
         found.push(keys.len());
         from = next;
+        parent.bench.load(parent.state.applied().0, None, None);
     }
-    assert!(found.len() == 2 && found[0] > 0 && found[0] + found[1] == 100, "{found:?}");
+    assert!(found.len() == 2 && found[0] > 0 && found[0] + found[1] == 700, "{found:?}");
 }
 
 #[test]
@@ -179,7 +180,7 @@ fn a_search_for_leftovers_does_not_end_in_a_tree_that_lacks_one() {
     let mut parent = Parent::new(100);
     let child = parent.split(split(2, 1)).shard();
     parent.checkpoint(&[Command::Settle(child)]);
-    parent.bench.store.write(REPLICA, &[(b"kkey-7", None)]).expect("the tree works");
+    parent.bench.store.flip_in(REPLICA, &mut fastrand::Rng::with_seed(1)).unwrap();
     let (header, from) = (Box::new(parent.state.header().clone()), bytes::Bytes::new());
     parent.bench.worker.submit(CheckpointJob::FindLeftovers { shard: SHARD, replica: REPLICA, header, from });
     let events = parent.bench.run();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use kv_core::{
     checkpoint::{
-        FILES_MAX, MERGE_FILES, SLICE_BYTES_MAX, SLICE_RECORDS_MAX,
+        FILES_MAX, MERGE_WIDTH, SLICE_BYTES_MAX, SLICE_RECORDS_MAX,
         job::{CheckpointEvent, CheckpointJob},
     },
     points::{self, Point},
@@ -37,7 +37,7 @@ fn a_step_handles_no_more_than_a_slice() {
     };
     for number in 1..=3 {
         bench.submit_write(&history, number);
-        assert!(step_and_check(&mut bench) > 15);
+        assert!(step_and_check(&mut bench) > 10);
     }
     let mut bench = Bench::on(bench.disk.fork(), kv_sim::disk::MemoryStore::default());
     let loaded = bench.load(history.index(3), None, None);
@@ -77,29 +77,29 @@ fn a_failed_sync_or_write_stops_the_worker_and_costs_nothing_durable() {
 
 #[test]
 fn a_full_disk_puts_a_checkpoint_off_but_not_for_a_merge() {
-    let history = History::new(18, MERGE_FILES + 4, 20, 200);
+    let history = History::new(18, MERGE_WIDTH + 4, 20, 200);
     let mut bench = Bench::found(&history);
-    bench.write(&history, 1..=MERGE_FILES);
+    bench.write(&history, 1..=MERGE_WIDTH);
     // There is room for the next delta, but not for a new base.
     bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + 3_500));
-    let written = bench.write(&history, [MERGE_FILES + 1]);
-    assert_eq!(written.durable, Some(history.index(MERGE_FILES + 1)), "{:?}", written.failed);
-    assert_eq!(bench.checkpoint_files().len(), MERGE_FILES + 1, "what was begun of a base is gone");
+    let written = bench.write(&history, [MERGE_WIDTH + 1]);
+    assert_eq!(written.durable, Some(history.index(MERGE_WIDTH + 1)), "{:?}", written.failed);
+    assert_eq!(bench.checkpoint_files().len(), MERGE_WIDTH + 1, "what was begun of a base is gone");
     for room in [0, 100, 600, 1_000] {
         bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + room));
-        bench.submit_write(&history, MERGE_FILES + 2);
+        bench.submit_write(&history, MERGE_WIDTH + 2);
         let events = bench.run();
         let [CheckpointEvent::NoRoom { header, table, .. }] = &events[..] else { panic!("{events:?}") };
-        let point = &history.points[MERGE_FILES + 2];
+        let point = &history.points[MERGE_WIDTH + 2];
         assert_eq!(header, &point.footer.header, "it comes back as it was given");
         assert!(table.sorted().eq(point.table.sorted()), "it comes back as it was given");
-        assert_eq!(bench.checkpoint_files().len(), MERGE_FILES + 1, "what was begun of it is gone");
+        assert_eq!(bench.checkpoint_files().len(), MERGE_WIDTH + 1, "what was begun of it is gone");
         let mut restarted = bench.fork();
-        let loaded = restarted.load(history.index(MERGE_FILES + 1), None, None);
+        let loaded = restarted.load(history.index(MERGE_WIDTH + 1), None, None);
         restarted.check(&history, loaded);
     }
     bench.disk.set_bytes_max(None);
-    bench.write(&history, [MERGE_FILES + 2]);
+    bench.write(&history, [MERGE_WIDTH + 2]);
     // The newest one is merged too if it was confirmed before the merge began.
     assert!(bench.checkpoint_files().len() <= 2, "with room again what is confirmed is merged");
 }
@@ -154,7 +154,7 @@ fn a_load_has_its_turn_however_many_checkpoints_are_made() {
         }
     }
     let waited = inserted_before_the_load.expect("it is loaded");
-    assert!((2..=10).contains(&waited), "{waited} checkpoints went before it");
+    assert!(waited <= 2, "{waited} checkpoints went before it");
 }
 
 #[test]

@@ -15,7 +15,8 @@ use kv_core::{
     },
     codec::Reader,
     configuration::Configuration,
-    disk::{Change, DiskError, DiskErrorKind, FileDisk, Span, StateStore, StoreError},
+    disk::{DiskError, DiskErrorKind, FileDisk, Span, StateStore, StoreError},
+    file_tree::{FileIndex, FileTrees, IndexPlan},
     log::record::StagingId,
     state::{
         ShardState,
@@ -29,7 +30,7 @@ use kv_core::{
     types::{Epoch, Key, LogIndex, ReplicaId, Revision, SessionId, ShardId, Term},
 };
 use kv_judge::fuzz::Target;
-use kv_sim::disk::MemoryStore;
+use kv_sim::disk::{AMPLE_PLAN, MemoryStore, SimDisk};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::fuzz::{bounded, mode};
@@ -107,9 +108,47 @@ impl FileDisk for Files {
     }
 }
 
-/// A key index whose memory is not counted, since it stands for a disk.
-#[derive(Clone, Default)]
-struct Uncounted(MemoryStore);
+/// A key index that reads copies of the files and stores nothing. The copies stand for a disk, and are not counted.
+#[derive(Clone)]
+struct Uncounted(MemoryStore, Files);
+
+fn worker(files: &Files) -> Worker<Files, Uncounted> {
+    Worker::new(files.clone(), Uncounted(MemoryStore::default(), files.clone()))
+}
+
+impl FileTrees for Uncounted {
+    fn plan(&self, _file_bytes: u64) -> IndexPlan {
+        AMPLE_PLAN
+    }
+
+    fn attach(&self, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError> {
+        let mut result = Ok(());
+        allocation_counter::opt_out(|| {
+            let disk = SimDisk::new();
+            disk.files().write("copy", 0, &self.1.0.borrow()[path]).unwrap();
+            result = self.0.attach_from(&disk, tree, "copy", index);
+        });
+        result
+    }
+
+    fn check_indexes(&self, tree: ReplicaId) -> Result<(), StoreError> {
+        self.0.check_indexes(tree)
+    }
+
+    fn keep_open(&self, _tree: ReplicaId, _path: &str) {}
+
+    fn store_index(&self, _tree: ReplicaId, _file_hash: u128, _bytes: &[u8]) {}
+
+    fn stored_index(&self, _tree: ReplicaId, _file_hash: u128) -> Option<Bytes> {
+        None
+    }
+
+    fn retain_indexes(&self, _tree: ReplicaId, _keep: impl Fn(u128) -> bool) {}
+
+    fn stored_indexes_fit(&self) -> bool {
+        true
+    }
+}
 
 impl StateStore for Uncounted {
     fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
@@ -122,14 +161,6 @@ impl StateStore for Uncounted {
 
     fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.0.scan(tree, span)
-    }
-
-    fn write(&self, tree: ReplicaId, changes: &[Change<'_>]) -> Result<(), StoreError> {
-        let mut result = Ok(());
-        allocation_counter::opt_out(|| {
-            result = self.0.write(tree, changes);
-        });
-        result
     }
 
     fn reset(&self, tree: ReplicaId) -> Result<(), StoreError> {
@@ -165,7 +196,7 @@ fn header(index: u64) -> StateHeader {
 /// The files of a replica after each of three checkpoints.
 fn seeds() -> Vec<Vec<u8>> {
     let files = Files::default();
-    let mut worker = Worker::new(files.clone(), Uncounted::default());
+    let mut worker = worker(&files);
     let (shard, replica, at_least) = (SHARD, REPLICA, LogIndex(1));
     worker.submit(CheckpointJob::Load { shard, replica, at_least, install: None, initial: Some(header(1)) });
     assert!(matches!(run(&mut worker)[..], [CheckpointEvent::Loaded { .. }]));
@@ -307,7 +338,7 @@ fn files(input: &[u8]) -> Vec<(String, Vec<u8>)> {
 }
 
 fn load_from(disk: &Files) -> Vec<CheckpointEvent> {
-    let mut worker = Worker::new(disk.clone(), Uncounted::default());
+    let mut worker = worker(disk);
     let (shard, replica, at_least) = (SHARD, REPLICA, LogIndex(1));
     worker.submit(CheckpointJob::Load { shard, replica, at_least, install: None, initial: None });
     run(&mut worker)
@@ -365,7 +396,7 @@ fn gather(files: Vec<(String, Vec<u8>)>) -> String {
     };
     let (replica, staging): (_, StagingId) = (REPLICA, manifest.staging());
     let disk = Files::default();
-    let mut worker = Worker::new(disk.clone(), Uncounted::default());
+    let mut worker = worker(&disk);
     let mut events = bounded(TIMES, bytes, || {
         worker.submit(CheckpointJob::Stage { replica, manifest });
         run(&mut worker)

@@ -151,8 +151,7 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_SHARDS_PER_NODE", value_parser = typed::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     shards_per_node: Option<usize>,
-    /// Storage engine of the key index: sled, redb, or files, which reads the checkpoints and keeps no second copy of the
-    /// data [default: sled]. It may be changed at any start; the index is then rebuilt.
+    /// Has no effect: sled, redb and files all mean the one engine [default: sled].
     #[arg(long, env = "KV_ENGINE")]
     engine: Option<String>,
     /// Number of event loops, 1 to 16. The first runs the shards, and the others serve the connections of clients. More than

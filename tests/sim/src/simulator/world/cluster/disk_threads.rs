@@ -73,6 +73,7 @@ impl World {
             self.refetches.see(node, &event);
             self.give(node, Input::Checkpoint(Box::new(event)));
         }
+        self.note_proofs(node);
         if !idle {
             self.fill_under_a_merge(node);
             self.schedule_step(node);

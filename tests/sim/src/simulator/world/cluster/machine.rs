@@ -125,7 +125,9 @@ pub struct Process {
     /// The node.
     pub node: Node<MemoryStore>,
     log: Log<SimLogDisk>,
-    worker: Worker<SimFileDisk, MemoryStore>,
+    pub(crate) worker: Worker<SimFileDisk, MemoryStore>,
+    /// The shards whose state is loaded, but whose files may not have been read yet.
+    pub(crate) unproven: Vec<ShardId>,
     /// The inputs that wait for the next turn.
     pub inbox: Inbox<Input>,
     /// The batch that the log is writing.
@@ -305,7 +307,7 @@ impl Machine {
             run: self.rng.u64(..),
             now: self.clock.at(now),
         };
-        self.store.begin(&self.disk, plan.file_trees(opening.seed));
+        self.store.begin(&self.disk, Plan::indexes(opening.seed));
         let mut node =
             Node::open(opening, self.store.clone(), outputs).map_err(|error| StartError::Corrupt(error.to_string()))?;
         node.watch_applied();
@@ -317,6 +319,7 @@ impl Machine {
             node,
             log,
             worker,
+            unproven: Vec::new(),
             inbox: Inbox::new(plan.inbox),
             writing: None,
             held: Vec::new(),

@@ -151,9 +151,8 @@ impl World {
                 self.note(node, || Note::StateLost(*shard));
             }
             Notice::Verified { shard, .. } => {
-                if !self.divergence.repaired.has_spoiled(node, *shard) && !self.lacks_its_confirmation(node, *shard) {
-                    self.injector.atlas.proven(node, *shard, self.machines[node].start);
-                }
+                self.machines[node].process.iter_mut().for_each(|process| process.unproven.push(*shard));
+                self.note_proofs(node);
                 self.note(node, || Note::Verified(*shard));
             }
             Notice::Quarantined { shard, reason } => {

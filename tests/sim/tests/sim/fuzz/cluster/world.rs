@@ -21,10 +21,9 @@ use kv_core::{
     settings::Settings,
     shard_map::{ShardMap, ShardRow},
     state::record::StateHeader,
-    testing::{Hooks, Inboxes, LockStep, founding_record, loaded},
+    testing::{Hooks, Inboxes, LockStep, MemoryTrees, founding_record, loaded},
     types::{Key, LogIndex, NodeId, ReplicaId, RequestId, ShardId, Term, Time},
 };
-use kv_sim::disk::MemoryStore;
 
 use super::{
     LIAR,
@@ -109,7 +108,7 @@ pub(super) struct Wiretap {
 }
 
 impl Hooks for Wiretap {
-    type Store = MemoryStore;
+    type Store = MemoryTrees;
 
     fn send(&mut self, _: Time, from: NodeId, to: NodeId, message: PeerMessage, inboxes: &mut Inboxes) {
         self.note(from, to, &message);
@@ -146,7 +145,7 @@ impl Hooks for Wiretap {
     }
 
     /// Offers of peers can be staged, and half of them prove to be whole.
-    fn do_file_job(&mut self, job: CheckpointJob, store: &MemoryStore) -> Option<CheckpointEvent> {
+    fn do_file_job(&mut self, job: CheckpointJob, store: &MemoryTrees) -> Option<CheckpointEvent> {
         Some(match job {
             CheckpointJob::Load { shard, replica, install: Some(Install { index, term, .. }), .. } => {
                 self.installed.insert(shard);
@@ -197,7 +196,7 @@ impl Hooks for Wiretap {
     }
 
     /// Bounds the inputs as the shell does, and checks that the node refuses every plain lie among them.
-    fn turn(&mut self, node: &mut Node<MemoryStore>, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
+    fn turn(&mut self, node: &mut Node<MemoryTrees>, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
         let rest = inputs.split_off(inputs.len().min(TURN_INPUTS_MAX));
         let asked = plain::Asked {
             round: self.asked.get(&node.id()).copied(),

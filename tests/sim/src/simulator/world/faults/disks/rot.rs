@@ -1,4 +1,4 @@
-//! Damage to data on disks: bits, sectors and whole files of logs and checkpoints, and records of the key index.
+//! Damage to data on disks: bits, sectors and whole files of logs and checkpoints, and stored indexes.
 //!
 //! Logs are damaged while their node is down, since they are read only at a start. The damage is any number of flipped
 //! bits, of sectors that are zeroed or hold other or older data, and of segments that are cut short or lost. The result
@@ -9,8 +9,7 @@
 //! knew of the damage would have to do the same. Damage that leaves the stamps intact is not covered by the exception,
 //! not even in the very last block: a log that ends there has cut off a block that it could have known to be synced.
 //!
-//! Checkpoint files are damaged in running nodes too. So is the key index, except that the index of a running node is
-//! not silently altered: only a scan would find that, and reads would return the altered record.
+//! Checkpoint files are damaged in running nodes too. Stored indexes are read only at a start.
 //!
 //! *Left out*: damage to identity files; a disk that lies about syncs, and an old image of a whole disk that no peer
 //! can distinguish from the disk that went on (`founding/restored_disks.rs` has the other old images). kv does not
@@ -132,6 +131,22 @@ impl World {
             return Some(format!("{path} is lost"));
         }
         disk.damage_any(&path, rng)
+    }
+
+    /// Tells the atlas of the loaded states whose files the checkpoint thread has now read. Until then they may be rotten.
+    pub(crate) fn note_proofs(&mut self, node: usize) {
+        let Some(process) = &mut self.machines[node].process else { return };
+        let is_proven = |shard: &mut ShardId| {
+            process
+                .node
+                .shard_status(*shard)
+                .is_some_and(|status| status.live && process.worker.is_proven(status.replica))
+        };
+        for shard in process.unproven.extract_if(.., is_proven).collect::<Vec<_>>() {
+            if !self.divergence.repaired.has_spoiled(node, shard) && !self.lacks_its_confirmation(node, shard) {
+                self.injector.atlas.proven(node, shard, self.machines[node].start);
+            }
+        }
     }
 
     /// Whether a replica has no confirmed checkpoint after a fault took a note of confirmation. No start fixes that: the

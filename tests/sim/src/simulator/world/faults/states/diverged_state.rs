@@ -1,5 +1,5 @@
 //! Replicas whose state is made to differ from their group's while their process runs. A record changes in memory
-//! without a log entry, as by a flipped bit or a bug of ours, or in the key index, as by a rotting disk.
+//! without a log entry, as by a flipped bit or a bug of ours, or the key index misses it, as by a flipped bit in a filter.
 //!
 //! The changes are drawn from a random stream of their own and bounded by the atlas: a majority of each shard stays
 //! right. Until the replica is right again, its answers to clients are lost on the way, and the checkers do not hear
@@ -138,7 +138,7 @@ impl World {
         true
     }
 
-    /// Alters a record in a replica's key index; returns false if there is none.
+    /// Makes a replica's key index miss a record; returns false if there is none.
     pub(crate) fn alter_tree(&mut self, node: usize, shard: ShardId) -> bool {
         let machine = &mut self.machines[node];
         let Some(status) = machine.shard_status(shard).filter(|status| status.live) else { return false };

@@ -1,0 +1,215 @@
+//! Decides which files of a replica to merge, by their sizes.
+//!
+//! A *small merge* makes one delta of about eight adjacent deltas of similar size. So the number of files, and the
+//! number of times that a byte is rewritten, grow with the logarithm of the data. A *base merge* rewrites everything. It
+//! is due when it frees about a quarter of the state's size, or when the deltas outweigh the base.
+//!
+//! Invariant: no merge has sources on both sides of the confirmed checkpoint. Otherwise the replica would have nothing
+//! to give to a peer that lags, and if another replica were lost, no checkpoint could ever be confirmed again.
+//!
+//! Invariant: no small merge takes a file at or below a *pin*, a checkpoint whose files somebody reads by their names.
+//! The merged delta takes the name of its newest source.
+
+use std::ops::Range;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{ChainFile, known::ReplicaFiles};
+use crate::model::types::{LogIndex, ReplicaId};
+
+const MIB: u64 = 1024 * 1024;
+
+/// So many deltas of similar size are merged.
+pub const MERGE_WIDTH: usize = 8;
+/// With so many deltas, the smallest are merged even if their sizes differ.
+pub const MERGE_FILES: usize = 32;
+/// With this many files, a replica writes no further checkpoint until some of them are merged, because more could not
+/// be offered to a peer.
+pub const FILES_MAX: usize = 60;
+/// Fewer bytes of deltas or of obsolete records are not worth the syncs of a base merge.
+const WORTHWHILE_BYTES: u64 = 4 * MIB;
+/// The same for a shard of which most was deleted.
+const EMPTIED_BYTES: u64 = MIB;
+/// All files below this size count as similar.
+const TINY_FILE_BYTES: u64 = 64 * 1024;
+/// The obsolete bytes at which a base merge is due, in percent of the state. Each replica has its own value, so that
+/// shards under an even load don't merge at the same time.
+const OBSOLETE_PERCENT: Range<u64> = 22..33;
+
+/// The numbers of files at which merges are due: [`MERGE_FILES`] and [`FILES_MAX`], or fewer in simulations.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MergeBounds {
+    deltas: usize,
+    pub(crate) files_max: usize,
+}
+
+/// The merges that are due, as ranges of [`ReplicaFiles::files`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Due {
+    pub(crate) base: Option<Range<usize>>,
+    pub(crate) small: Option<Range<usize>>,
+    /// Whether the base merge is so late that the disk would fill if checkpoints did not give way.
+    pub(crate) is_late: bool,
+}
+
+impl MergeBounds {
+    /// Bounds with this number of deltas, and a number of files in the same proportion.
+    pub(crate) fn of(deltas: usize) -> Self {
+        let deltas = deltas.clamp(2, MERGE_FILES);
+        Self { deltas, files_max: (deltas * FILES_MAX).div_ceil(MERGE_FILES) }
+    }
+
+    /// The merges that are due for a replica, whose newest pin is given.
+    pub(crate) fn due(self, replica: ReplicaId, known: &ReplicaFiles, pin: Option<LogIndex>) -> Due {
+        let (files, confirmed) = (&known.files, known.confirmed_files());
+        let is_full = files.len() >= self.files_max;
+        let unpinned = files.partition_point(|file| Some(file.index) <= pin);
+        let Some((base, deltas)) = confirmed.split_first() else {
+            return Due { base: is_full.then_some(0..files.len()), ..Due::default() };
+        };
+        let is_crowded = deltas.len() >= self.deltas;
+        let free = unpinned.clamp(1, confirmed.len())..confirmed.len();
+        let small = match self.similar(files, free.clone()) {
+            None if is_crowded => self.cheapest(files, free, is_full),
+            None if is_full => Some(unpinned.max(confirmed.len())..files.len()).filter(|above| above.len() > 1),
+            similar => similar,
+        };
+
+        let live = confirmed.last().and_then(|newest| newest.size).unwrap_or(known.size()).live_bytes;
+        let obsolete = bytes(confirmed).saturating_sub(live);
+        let frees = |percent: u64| obsolete > (live / 100 * percent).max(WORTHWHILE_BYTES);
+        let is_due = if pin.is_some() {
+            // A receiver would have to fetch the new base, and a split to copy it. But neither may fill the disk.
+            frees(100) || (is_full && small.is_none())
+        } else {
+            let spread = xxh3_64(&replica.0.to_le_bytes()) % (OBSOLETE_PERCENT.end - OBSOLETE_PERCENT.start);
+            frees(OBSOLETE_PERCENT.start + spread)
+                || obsolete > (2 * live).max(EMPTIED_BYTES)
+                || bytes(deltas) > base.description.bytes.max(if small.is_some() { 0 } else { WORTHWHILE_BYTES })
+        };
+        let base = (is_due && !deltas.is_empty()).then_some(0..confirmed.len());
+        // The base merge takes these deltas too. But it may have to wait for those of other replicas.
+        let small = small.filter(|_| base.is_none() || is_crowded || is_full);
+        let is_late = obsolete > (live / 100 * OBSOLETE_PERCENT.end).max(4 * WORTHWHILE_BYTES);
+        Due { is_late: is_late && base.is_some(), base, small }
+    }
+
+    fn width(self) -> usize {
+        self.deltas.min(MERGE_WIDTH)
+    }
+
+    /// The oldest run of enough files in which none is much larger than the others.
+    fn similar(self, files: &[ChainFile], within: Range<usize>) -> Option<Range<usize>> {
+        within.clone().find_map(|start| {
+            let (mut sum, mut largest, mut run) = (0, 0, None);
+            for (file, count) in files[start..within.end].iter().zip(1..) {
+                let bytes = file.description.bytes.max(TINY_FILE_BYTES);
+                (sum, largest) = (sum + bytes, largest.max(bytes));
+                if count >= self.width() && 4 * sum >= 3 * largest * self.width() as u64 {
+                    run = Some(start..start + count);
+                }
+            }
+            run
+        })
+    }
+
+    /// The run with the fewest bytes. If the replica can't go on without a merge, two files are enough.
+    fn cheapest(self, files: &[ChainFile], within: Range<usize>, is_full: bool) -> Option<Range<usize>> {
+        let width = if is_full { within.len().clamp(2, self.width()) } else { self.width() };
+        let runs = within.clone().map(|start| start..start + width).filter(|run| run.end <= within.end);
+        runs.min_by_key(|run| bytes(&files[run.clone()]))
+    }
+}
+
+fn bytes(files: &[ChainFile]) -> u64 {
+    files.iter().map(|file| file.description.bytes).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        checkpoint::{
+            format::{Kind, stored_index::StateSize},
+            job::FileDescription,
+        },
+        model::types::Digest,
+    };
+
+    /// A shard of constant size, whose deltas never share a key. Each merge happens as soon as it is due.
+    #[derive(Default)]
+    struct Model {
+        known: ReplicaFiles,
+        live_bytes: u64,
+        pin: Option<LogIndex>,
+        written: u64,
+        most_files: usize,
+        most_bytes: u64,
+    }
+
+    impl Model {
+        fn of(live_bytes: u64) -> Self {
+            let mut model = Self { live_bytes, ..Self::default() };
+            model.checkpoint(live_bytes);
+            Self { written: 0, ..model }
+        }
+
+        fn file(&mut self, index: LogIndex, bytes: u64) -> ChainFile {
+            self.written += bytes;
+            let description = FileDescription { name: String::new(), bytes, hash: 0 };
+            let size = Some(StateSize { data_bytes: 0, live_bytes: self.live_bytes });
+            ChainFile { description, kind: Kind::Delta, index, digest: Digest(0), size }
+        }
+
+        fn checkpoint(&mut self, delta_bytes: u64) {
+            self.known.confirmed = self.known.confirmed.next();
+            let file = self.file(self.known.confirmed, delta_bytes);
+            self.known.files.push(file);
+            self.most_files = self.most_files.max(self.known.files.len());
+            self.most_bytes = self.most_bytes.max(bytes(&self.known.files));
+            loop {
+                let due = MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &self.known, self.pin);
+                let Some(run) = due.base.or(due.small) else { return };
+                let bytes = if run.start == 0 { self.live_bytes } else { bytes(&self.known.files[run.clone()]) };
+                let file = self.file(self.known.files[run.end - 1].index, bytes);
+                self.known.files.splice(run, [file]);
+            }
+        }
+    }
+
+    #[test]
+    fn overwrites_are_written_at_most_nine_times_into_few_files_at_any_size() {
+        for (shard_mib, delta_kib) in [(40, 2_000), (400, 2_000), (4_096, 10_000), (4_096, 1_000)] {
+            let (mut model, mut put) = (Model::of(shard_mib * MIB), 0_u64);
+            while put < 2 * model.live_bytes {
+                let bytes = delta_kib * (512 + xxh3_64(&put.to_le_bytes()) % 1_024);
+                model.checkpoint(bytes);
+                put += bytes;
+            }
+            assert!(model.written <= 9 * put, "{shard_mib} MiB: {} for {put}", model.written);
+            assert!(model.most_files <= MERGE_FILES + 1 && model.most_bytes < model.live_bytes / 10 * 14);
+        }
+    }
+
+    #[test]
+    fn few_puts_never_rewrite_a_large_base_but_deletes_do() {
+        let mut model = Model::of(424 * MIB);
+        (0..500).for_each(|_| model.checkpoint(700));
+        assert!(model.written < 5 * MIB, "{}", model.written);
+        model.live_bytes = 300 * MIB;
+        model.checkpoint(700);
+        assert_eq!(bytes(&model.known.files), 300 * MIB);
+    }
+
+    #[test]
+    fn pinned_files_stay_until_the_disk_has_twice_the_state() {
+        let mut model = Model::of(400 * MIB);
+        (0..5).for_each(|_| model.checkpoint(MIB));
+        let pinned = model.known.files.clone();
+        model.pin = Some(model.known.confirmed);
+        (0..390).for_each(|_| model.checkpoint(MIB));
+        assert!(model.known.files.starts_with(&pinned) && model.most_files <= MERGE_FILES);
+        (0..10).for_each(|_| model.checkpoint(MIB));
+        assert!(bytes(&model.known.files) < 410 * MIB);
+    }
+}

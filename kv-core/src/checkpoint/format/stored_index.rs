@@ -1,0 +1,136 @@
+//! What is stored of a file for the next start: its index, and the size of the state that it leads to.
+//!
+//! | part | bytes |
+//! |---|---|
+//! | format | 1 |
+//! | size | 0 if it is unknown, or 1 with the bytes of data and of all live records (varints) |
+//! | index | see `file_tree/index/codec.rs` |
+//! | checksum | xxh3-128 of all before, XOR the hash of the file (16) |
+//!
+//! Invariant: a stored index is a cache. One that is missing, damaged or of another file is rebuilt, and never used.
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::{
+    model::{
+        codec::{CodecError, Reader, put_u8, put_u128, put_varint},
+        types::ReplicaId,
+    },
+    state::record::data_bytes,
+    storage::file_tree::{FileIndex, FileTrees},
+};
+
+const FORMAT: u8 = 1;
+/// Bytes that a record of usual size takes in a file, beside its key and value.
+const RECORD_OVERHEAD_BYTES: usize = 4;
+
+/// The size of a state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct StateSize {
+    /// Of the users' entries.
+    pub(crate) data_bytes: u64,
+    /// Of a base that holds it. A merge into a base frees all that the files have beyond this.
+    pub(crate) live_bytes: u64,
+}
+
+impl StateSize {
+    pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) {
+        self.data_bytes += data_bytes(key, value);
+        self.live_bytes += (key.len() + value.len() + RECORD_OVERHEAD_BYTES) as u64;
+    }
+
+    pub(crate) fn subtract(&mut self, key: &[u8], value: &[u8]) {
+        self.data_bytes = self.data_bytes.saturating_sub(data_bytes(key, value));
+        self.live_bytes = self.live_bytes.saturating_sub((key.len() + value.len() + RECORD_OVERHEAD_BYTES) as u64);
+    }
+}
+
+/// An index with what is stored beside it.
+#[derive(Debug)]
+pub(crate) struct StoredIndex {
+    pub(crate) file_hash: u128,
+    pub(crate) index: FileIndex,
+    /// A read of a whole chain tells the size of its newest state only.
+    pub(crate) size: Option<StateSize>,
+}
+
+impl StoredIndex {
+    pub(crate) fn store(&self, store: &impl FileTrees, tree: ReplicaId) {
+        store.store_index(tree, self.file_hash, &self.encode());
+    }
+
+    /// The stored index of a file, if it is there and intact.
+    pub(crate) fn load(store: &impl FileTrees, tree: ReplicaId, file_hash: u128) -> Option<Self> {
+        let decoded = Self::decode(store.stored_index(tree, file_hash)?, file_hash);
+        point!(StoredIndexWrong if decoded.is_err());
+        decoded.ok()
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(usize::try_from(self.index.memory_bytes()).unwrap_or(0));
+        put_u8(&mut out, FORMAT);
+        put_u8(&mut out, u8::from(self.size.is_some()));
+        if let Some(size) = self.size {
+            put_varint(&mut out, size.data_bytes);
+            put_varint(&mut out, size.live_bytes);
+        }
+        self.index.encode(&mut out);
+        let checksum = xxh3_128(&out) ^ self.file_hash;
+        put_u128(&mut out, checksum);
+        out
+    }
+
+    fn decode(mut bytes: Bytes, file_hash: u128) -> Result<Self, CodecError> {
+        let checksum = Reader::new(bytes.split_off(bytes.len().saturating_sub(size_of::<u128>()))).u128()?;
+        if checksum != xxh3_128(&bytes) ^ file_hash {
+            return Err(CodecError("the checksum of a stored index"));
+        }
+        let mut reader = Reader::new(bytes);
+        if reader.u8()? != FORMAT {
+            return Err(CodecError("a stored index of format 1"));
+        }
+        let size = if reader.bool()? {
+            Some(StateSize { data_bytes: reader.varint()?, live_bytes: reader.varint()? })
+        } else {
+            None
+        };
+        let index = FileIndex::decode(&mut reader)?;
+        reader.finish()?;
+        Ok(Self { file_hash, index, size })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        model::{codec::hex, types::LogIndex},
+        storage::file_tree::{IndexBuilder, IndexPlan},
+    };
+
+    fn sample() -> Vec<u8> {
+        let plan = IndexPlan { bytes_per_mib: 1 << 20, section_bytes: 12, seed: 1 };
+        let mut builder = IndexBuilder::new(plan, (Some(LogIndex(2)), LogIndex(5)), 1_000, 5);
+        builder.block(500, &Bytes::from_static(b"\x04kaaa\0\x04kabb\0\x04kbcc\0\x04kbdd\0\x04kcee\0")).unwrap();
+        let size = Some(StateSize { data_bytes: 7, live_bytes: 9 });
+        StoredIndex { file_hash: 77, index: builder.finish(), size }.encode()
+    }
+
+    #[test]
+    fn the_bytes_of_a_stored_index() {
+        assert_eq!(hex(&sample()), "GOLDEN");
+        assert_eq!(StoredIndex::decode(sample().into(), 77).unwrap().encode(), sample());
+    }
+
+    #[test]
+    fn an_index_that_is_altered_cut_or_of_another_file_is_refused() {
+        assert!(StoredIndex::decode(sample().into(), 78).is_err());
+        for bit in 0..sample().len() * 8 {
+            let mut bytes = sample();
+            assert!(StoredIndex::decode(bytes[..bit / 8].to_vec().into(), 77).is_err());
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            assert!(StoredIndex::decode(bytes.into(), 77).is_err());
+        }
+    }
+}

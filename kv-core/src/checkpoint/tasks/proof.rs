@@ -1,0 +1,52 @@
+//! Proves a checkpoint that was loaded from stored indexes: reads all its files, and compares their sum with the digest.
+//!
+//! Until then the files may be rotten, and the replica serves all the same. Each read is checked against the checksum of
+//! its section, each merge against the hashes of its sources, and a peer verifies what it receives. Only a split waits.
+
+use super::context::WorkerContext;
+use crate::{
+    checkpoint::{
+        chain::{known::ReplicaFiles, names},
+        format::merged_reader::MergedReader,
+        step::{Failure, Progress, StepReport},
+    },
+    model::types::{LogIndex, ReplicaId},
+    storage::disk::FileDisk,
+};
+
+pub(crate) struct ProofTask {
+    replica: ReplicaId,
+    directory: String,
+    names: Vec<String>,
+    /// The checkpoint that is read. No merge may take its files.
+    pub(crate) index: LogIndex,
+    reader: Option<MergedReader>,
+}
+
+impl ProofTask {
+    /// Proves the newest checkpoint of a replica.
+    pub(crate) fn new(replica: ReplicaId, known: &ReplicaFiles) -> Self {
+        let (directory, index) = (known.directory(replica), known.footer.header.index);
+        Self { replica, directory, names: names(&known.files), index, reader: None }
+    }
+
+    pub(crate) fn step<F: FileDisk, S>(
+        &mut self,
+        cx: &mut WorkerContext<F, S>,
+        step: &mut StepReport,
+    ) -> Result<Progress, Failure> {
+        let reader = match &mut self.reader {
+            Some(reader) => reader,
+            None => self.reader.insert(MergedReader::open(&mut cx.files, &self.directory, &self.names)?),
+        };
+        let mut slice = cx.slice();
+        let is_end = reader.slice_with_tombstones(&mut cx.files, &mut slice, &mut Vec::new())?;
+        slice.report(step);
+        if !is_end {
+            return Ok(Progress::More);
+        }
+        reader.prove()?;
+        cx.replicas.entry(self.replica).and_modify(|known| known.note_proven(self.index));
+        Ok(Progress::Done)
+    }
+}

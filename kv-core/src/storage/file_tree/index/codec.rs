@@ -1,0 +1,76 @@
+//! The bytes of an index.
+//!
+//! | part | bytes |
+//! |---|---|
+//! | states | that on which the file is based plus one, or 0; its own (varints) |
+//! | file | its size (varint) |
+//! | filter | [`filter_fingerprint`] (8), seed (8), number of hashes (1), count (varint) and words (8 each) |
+//! | bounds | their length (varint), their bytes |
+//! | places | count (varint); for each its extent (8), CRC32 (4) and the end of its bound (4) |
+
+use fastbloom::BloomFilter;
+
+use super::{FileIndex, HASHES_MAX, PackedPlace};
+use crate::model::{
+    codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_varint},
+    types::LogIndex,
+};
+
+/// Changes if the library of the filter sets other bits for a hash. Its older filters would then hide keys.
+fn filter_fingerprint() -> u64 {
+    let mut filter = BloomFilter::with_num_bits(64 * 37).seed(&0).hashes(HASHES_MAX as u32);
+    filter.insert_hash(0x9e37_79b9_7f4a_7c15);
+    filter.iter().fold(0, |sum, word| sum.wrapping_mul(31).wrapping_add(word))
+}
+
+impl FileIndex {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.based_on.map_or(0, |index| index.0 + 1));
+        put_varint(out, self.state.0);
+        put_varint(out, self.file_bytes);
+        put_u64(out, filter_fingerprint());
+        put_u64(out, self.seed);
+        put_u8(out, self.filter.as_ref().map_or(0, |filter| filter.num_hashes() as u8));
+        put_varint(out, self.filter_bytes() / 8);
+        self.filter.iter().flat_map(BloomFilter::iter).for_each(|word| put_u64(out, word));
+        put_bytes(out, &self.keys);
+        put_varint(out, self.places.len() as u64);
+        for place in &self.places {
+            put_u64(out, place.extent);
+            put_u32(out, place.crc);
+            put_u32(out, place.key_end);
+        }
+    }
+
+    pub(crate) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
+        let based_on = reader.varint()?.checked_sub(1).map(LogIndex);
+        let (state, file_bytes) = (LogIndex(reader.varint()?), reader.varint()?);
+        if reader.u64()? != filter_fingerprint() {
+            return Err(CodecError("a filter of this build"));
+        }
+        let (seed, hashes) = (reader.u64()?, reader.u8()?);
+        let words = list(reader, Reader::u64)?;
+        let filter =
+            (hashes > 0 && !words.is_empty()).then(|| BloomFilter::from_vec(words).seed(&0).hashes(hashes.into()));
+        let keys = reader.bytes()?.to_vec();
+        let places = list(reader, |reader| {
+            Ok(PackedPlace { extent: reader.u64()?, crc: reader.u32()?, key_end: reader.u32()? })
+        })?;
+        let keys_end = places.last().map_or(0, |last| last.key_end as usize);
+        if based_on >= Some(state) || keys_end != keys.len() || !places.is_sorted_by_key(|place| place.key_end) {
+            return Err(CodecError("states and bounds that follow each other"));
+        }
+        let index = Self { based_on, state, file_bytes, seed, filter, keys, places, checksum: 0 };
+        Ok(Self { checksum: index.sum(), ..index })
+    }
+}
+
+/// Reads a count and its items, into a vector without spare capacity.
+fn list<T>(reader: &mut Reader, item: impl Fn(&mut Reader) -> Result<T, CodecError>) -> Result<Vec<T>, CodecError> {
+    let count = reader.count(size_of::<T>())?;
+    let mut items = Vec::with_capacity(count);
+    for _ in 0..count {
+        items.push(item(reader)?);
+    }
+    Ok(items)
+}

@@ -1,0 +1,32 @@
+//! The metrics of the key index.
+
+use prometheus::{Gauge, IntCounter};
+
+pub(super) struct Meters {
+    pub(super) memory: Gauge,
+    pub(super) filter_memory: Gauge,
+    pub(super) skipped: IntCounter,
+    pub(super) false_positives: IntCounter,
+    pub(super) reads: IntCounter,
+    pub(super) read_bytes: IntCounter,
+}
+
+impl Meters {
+    /// Makes each from its name and its description.
+    pub(super) fn new(
+        counter: impl Fn(&'static str, &'static str) -> IntCounter,
+        gauge: impl Fn(&'static str, &'static str) -> Gauge,
+    ) -> Self {
+        Self {
+            memory: gauge("kv_index_files_bytes", "Memory of the indexes of checkpoint files, with their filters."),
+            filter_memory: gauge("kv_index_filter_bytes", "Memory of the key index's Bloom filters."),
+            skipped: counter("kv_index_filter_skipped_total", "Lookups of absent keys that needed no read."),
+            false_positives: counter(
+                "kv_index_filter_false_positives_total",
+                "Lookups of absent keys that needed one.",
+            ),
+            reads: counter("kv_index_reads_total", "Sections that lookups and scans have read from checkpoint files."),
+            read_bytes: counter("kv_index_read_bytes_total", "Bytes of these sections."),
+        }
+    }
+}

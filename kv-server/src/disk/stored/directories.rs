@@ -1,0 +1,85 @@
+//! The directories of sled's databases, whose names end with a *generation*, and those of earlier releases.
+
+use std::{
+    fs::{self, OpenOptions},
+    path::{Path, PathBuf},
+};
+
+const PREFIX: &str = "sled-indexes-";
+
+pub(super) fn newest_generation(root: &Path) -> u64 {
+    names(root).iter().filter_map(|name| name.strip_prefix(PREFIX)?.parse().ok()).max().unwrap_or(1)
+}
+
+pub(super) fn directory(root: &Path, generation: u64) -> PathBuf {
+    root.join(format!("{PREFIX}{generation}"))
+}
+
+pub(super) fn names(root: &Path) -> Vec<String> {
+    let entries = fs::read_dir(root).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+}
+
+/// Whether this version or an earlier one gives a directory such a name: an engine, perhaps the layout of its data, and
+/// the generation. Everything else in the root belongs to somebody else.
+fn is_ours(name: &str) -> bool {
+    let mut parts = name.split('-');
+    let engine = parts.next().is_some_and(|engine| ["sled", "redb"].contains(&engine));
+    let is_generation = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
+    engine
+        && parts.next_back().is_some_and(is_generation)
+        && parts.all(|layout| ["blocks", "values", "indexes"].contains(&layout))
+}
+
+/// Removes all databases in the root but one.
+pub(super) fn remove_all(root: &Path, kept: &Path) {
+    for path in names(root).into_iter().filter(|name| is_ours(name)).map(|name| root.join(name)) {
+        let is_directory = path.symlink_metadata().is_ok_and(|data| data.is_dir());
+        if path != kept && is_directory {
+            empty(&path);
+            if let Err(error) = fs::remove_dir_all(&path) {
+                tracing::warn!(%error, path = %path.display(), "an old key index can't be removed");
+            }
+        }
+    }
+}
+
+/// Truncates all files. The database of a failed index is never closed, and an open file keeps its disk space when it
+/// is removed.
+fn empty(directory: &Path) {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        let Ok(kind) = entry.file_type() else { continue };
+        if kind.is_dir() {
+            empty(&entry.path());
+        } else if kind.is_file() {
+            // If this fails, the file is only removed.
+            let _ = OpenOptions::new().write(true).open(entry.path()).and_then(|file| file.set_len(0));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_databases_are_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        let kept = ["photos", "sled", "sled-", "sled-blocks", "sled-old-1", "redb-1-backup", "sled-values-2"];
+        for name in kept.iter().chain(&["sled-1", "sled-blocks-7", "redb-1", "redb-values-12", "sled-values-3"]) {
+            fs::create_dir(root.join(name)).unwrap();
+        }
+        #[cfg(unix)]
+        std::os::unix::fs::symlink(root.join("photos"), root.join("redb-5")).unwrap();
+        fs::write(root.join("photos/one"), "picture").unwrap();
+        remove_all(root, &root.join("sled-values-2"));
+        let mut left = names(root);
+        left.retain(|name| name != "redb-5");
+        left.sort();
+        let mut kept = kept.to_vec();
+        kept.sort_unstable();
+        assert_eq!(left, kept);
+        assert_eq!(fs::read(root.join("photos/one")).unwrap(), b"picture");
+    }
+}

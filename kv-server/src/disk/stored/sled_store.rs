@@ -1,0 +1,239 @@
+//! Ordered trees in sled, one for each replica.
+//!
+//! A single damaged byte can make sled panic, so every call catches panics. A database that has failed is leaked, since
+//! its shutdown could panic again or hang. A new directory replaces it, in which no tree exists until it is reset. Only
+//! after a lack of disk space, memory or open files the same directory is opened again.
+
+use std::{
+    convert::Infallible,
+    fmt,
+    panic::{AssertUnwindSafe, catch_unwind},
+    path::PathBuf,
+    sync::{Arc, Mutex},
+    thread,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use kv_core::{
+    disk::{Change, Span, StateStore, StoreError},
+    types::ReplicaId,
+};
+use sled::Db;
+
+use super::directories::{directory, newest_generation, remove_all};
+use crate::{
+    disk::may_pass,
+    support::{caught_panic, locks::lock},
+};
+
+/// The cache of sled. A node reads each value once, when it starts.
+pub(crate) const SLED_CACHE_BYTES: usize = 1024 * 1024;
+/// sled releases its files some time after it was dropped. These are the attempts to open them again, and the pause
+/// between them.
+const LOCKED_TRIES: u32 = 20;
+const LOCKED_PAUSE: Duration = Duration::from_millis(50);
+/// The first byte of the keys that say which trees exist, and of those of their records.
+const TREES: u8 = b'T';
+const RECORDS: u8 = b'r';
+
+/// The names of engines that earlier releases had. All mean the one engine: the checkpoint files, with indexes in sled.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Engine {
+    /// `sled`
+    #[default]
+    Sled,
+    /// `redb`
+    Redb,
+}
+
+impl Engine {
+    /// Finds an engine by its name.
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        [Self::Sled, Self::Redb].into_iter().find(|engine| engine.to_string() == name)
+    }
+}
+
+impl fmt::Display for Engine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if *self == Self::Sled { "sled" } else { "redb" })
+    }
+}
+
+/// The trees in which a node stores small indexes. Clones share them.
+#[derive(Clone)]
+pub struct IndexStore {
+    state: Arc<Mutex<State>>,
+}
+
+struct State {
+    root: PathBuf,
+    /// Part of the directory's name. It grows whenever a database is given up.
+    generation: u64,
+    database: Option<Db>,
+}
+
+impl State {
+    fn database(&mut self) -> sled::Result<&Db> {
+        let database = self.database.take().map_or_else(|| self.open(), Ok)?;
+        Ok(self.database.insert(database))
+    }
+
+    fn open(&self) -> sled::Result<Db> {
+        let path = directory(&self.root, self.generation);
+        // First, since the new database may need their room.
+        remove_all(&self.root, &path);
+        let configuration = sled::Config::new().path(path).cache_capacity(SLED_CACHE_BYTES as u64).flush_every_ms(None);
+        for _ in 0..LOCKED_TRIES {
+            match configuration.open() {
+                Err(error) if error.to_string().contains("could not acquire lock") => thread::sleep(LOCKED_PAUSE),
+                opened => return opened,
+            }
+        }
+        configuration.open()
+    }
+}
+
+impl IndexStore {
+    /// Opens the trees below this directory, or begins without any if they can't be used. This never fails: each call
+    /// tries again.
+    pub fn open(root: impl Into<PathBuf>, _engine: Engine) -> Self {
+        let root = root.into();
+        let state = State { generation: newest_generation(&root), root, database: None };
+        let store = Self { state: Arc::new(Mutex::new(state)) };
+        let _tried_again_later = store.ready();
+        store
+    }
+
+    /// Does nothing. Programs for release 0.1.1 may call it.
+    #[doc(hidden)]
+    pub fn begin_proof(&self, _tree: ReplicaId) {}
+
+    /// These are no trees of files. Programs for release 0.1.1 may ask.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn file_trees(&self) -> Option<Infallible> {
+        None
+    }
+
+    pub(super) fn flush(&self) -> Result<(), StoreError> {
+        self.call(|database| database.flush().map(drop))
+    }
+
+    fn call<T>(&self, call: impl FnOnce(&Db) -> sled::Result<T>) -> Result<T, StoreError> {
+        let mut state = lock(&self.state);
+        let reason = match catch_unwind(AssertUnwindSafe(|| call(state.database()?))) {
+            Ok(Ok(result)) => return Ok(result),
+            Ok(Err(sled::Error::Io(error))) if may_pass(&error) => {
+                let _closed = catch_unwind(AssertUnwindSafe(|| state.database = None));
+                return Err(StoreError(error.to_string()));
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(panic) => format!("sled panicked: {}", caught_panic::message(panic.as_ref())),
+        };
+        if let Some(database) = state.database.take() {
+            tracing::warn!(%reason, "the store of indexes failed; the next start rebuilds them");
+            std::mem::forget(database);
+        }
+        state.generation += 1;
+        Err(StoreError(reason))
+    }
+
+    fn on_tree<T>(&self, tree: ReplicaId, call: impl FnOnce(&Db) -> sled::Result<T>) -> Result<T, StoreError> {
+        let found = self.call(|database| database.get(key_of(TREES, tree, b""))?.map(|_| call(database)).transpose());
+        found?.ok_or_else(|| StoreError(format!("replica {tree} has no tree")))
+    }
+
+    /// The records from a key on, while `takes` accepts their keys.
+    fn read(
+        &self,
+        tree: ReplicaId,
+        from: &[u8],
+        mut takes: impl FnMut(&[u8]) -> bool,
+    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        self.on_tree(tree, |database| {
+            let (prefix, mut found) = (key_of(RECORDS, tree, b""), Vec::new());
+            for record in database.range(key_of(RECORDS, tree, from)..) {
+                let (key, value) = record?;
+                let Some(key) = key.strip_prefix(&prefix[..]).filter(|key| takes(key)) else { break };
+                found.push((Bytes::copy_from_slice(key), Bytes::from_owner(value)));
+            }
+            Ok(found)
+        })
+    }
+}
+
+fn key_of(space: u8, tree: ReplicaId, key: &[u8]) -> Vec<u8> {
+    [&[space][..], &tree.0.to_be_bytes(), key].concat()
+}
+
+impl StateStore for IndexStore {
+    fn ready(&self) -> Result<(), StoreError> {
+        self.call(|_| Ok(()))
+    }
+
+    fn trees(&self) -> Vec<ReplicaId> {
+        let keys: Vec<_> = self.call(|database| database.scan_prefix([TREES]).keys().collect()).unwrap_or_default();
+        keys.iter().filter_map(|key| Some(ReplicaId(u64::from_be_bytes(*key.last_chunk()?)))).collect()
+    }
+
+    fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        Ok(self.on_tree(tree, |database| database.get(key_of(RECORDS, tree, key)))?.map(Bytes::from_owner))
+    }
+
+    fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        let mut places = 0..count_max;
+        self.read(tree, from, |_| places.next().is_some())
+    }
+
+    /// Reads the whole span forwards: sled's backward iteration goes wrong with keys that have many bytes of 255.
+    fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        Ok(span.read(&self.read(tree, span.from, |key| key < span.to)?.into_iter().collect()))
+    }
+
+    fn write(&self, tree: ReplicaId, changes: &[Change<'_>]) -> Result<(), StoreError> {
+        self.on_tree(tree, |database| {
+            changes.iter().try_for_each(|(key, value)| match value {
+                Some(value) => database.insert(key_of(RECORDS, tree, key), *value).map(drop),
+                None => database.remove(key_of(RECORDS, tree, key)).map(drop),
+            })
+        })
+    }
+
+    fn reset(&self, tree: ReplicaId) -> Result<(), StoreError> {
+        self.remove(tree)?;
+        self.call(|database| database.insert(key_of(TREES, tree, b""), b"").map(drop))
+    }
+
+    fn remove(&self, tree: ReplicaId) -> Result<(), StoreError> {
+        self.call(|database| {
+            let records = database.scan_prefix(key_of(RECORDS, tree, b"")).keys();
+            records.chain([Ok(key_of(TREES, tree, b"").into())]).try_for_each(|key| database.remove(key?).map(drop))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::directories::names, *};
+
+    #[test]
+    fn trees_are_apart_outlive_a_full_disk_and_are_replaced_after_a_panic() {
+        let (root, [one, two]) = (tempfile::tempdir().unwrap(), [1, 2].map(ReplicaId));
+        let store = IndexStore::open(root.path(), Engine::Redb);
+        for tree in [one, two] {
+            store.reset(tree).unwrap();
+            store.write(tree, &[(b"a", Some(b"1")), (b"b", Some(b"2")), (b"c", Some(b"3")), (b"c", None)]).unwrap();
+        }
+        assert!(store.call::<()>(|_| Err(sled::Error::Io(std::io::ErrorKind::StorageFull.into()))).is_err());
+        let last = Span { from: b"", to: b"z", reverse: true, count_max: 1, bytes_max: 9 };
+        assert_eq!(store.scan(one, &last).unwrap(), [("b".into(), "2".into())]);
+        assert_eq!(store.range(one, b"", 9).unwrap().len(), 2);
+
+        assert!(store.call::<()>(|_| panic!("a damaged page")).is_err());
+        assert!(store.get(one, b"a").is_err(), "a lost tree is not an empty one");
+        store.reset(one).unwrap();
+        assert_eq!((store.trees(), names(root.path())), (vec![one], vec!["sled-indexes-2".to_owned()]));
+    }
+}

@@ -1,0 +1,75 @@
+//! Small merges beside a large base: under crashes, offers, and a base merge.
+
+use kv_core::{
+    checkpoint::{MERGE_WIDTH, job::CheckpointEvent},
+    points::{self, Point},
+};
+
+use crate::checkpoint::{bench::Bench, history::History, install::offer};
+
+/// The checkpoint after which the first small merge is due.
+const DUE: usize = MERGE_WIDTH + 1;
+
+/// A base of so many values, and deltas that each overwrite one of them and delete another.
+fn changes(values: usize, deltas: usize) -> Vec<Vec<(usize, Option<usize>)>> {
+    let base = (0..values).map(|key| (key, Some(200))).collect();
+    [base].into_iter().chain((0..deltas).map(|number| vec![(number % 3, Some(number)), (10 + number, None)])).collect()
+}
+
+#[test]
+fn a_crash_at_any_step_of_a_small_merge_loses_nothing() {
+    let (history, mut random) = (History::of(&changes(50, DUE)), fastrand::Rng::with_seed(1));
+    for attempt in 0.. {
+        let mut bench = Bench::found(&history);
+        bench.write(&history, 1..DUE);
+        bench.disk.power_off_after(attempt / 8);
+        let written = bench.write(&history, [DUE]);
+        if written.failed.is_none() {
+            assert_eq!(bench.checkpoint_files(), ["files/r7/set-1/base-11", "files/r7/set-1/delta-91"]);
+            assert_eq!(bench.store.indexed_files().len(), 2);
+            break;
+        }
+        bench.disk.crash(&mut random);
+        let mut bench = bench.restart();
+        let loaded = bench.load(written.durable.unwrap_or(history.index(DUE - 1)), None, None);
+        bench.check(&history, loaded);
+        assert!(bench.confirmed >= Some(history.index(DUE - 1)) && bench.scrub(8).is_empty());
+    }
+}
+
+#[test]
+fn an_offer_at_any_step_of_a_small_merge_gives_whole_files() {
+    let history = History::of(&changes(50, DUE));
+    for steps in 0..12 {
+        let mut bench = Bench::found(&history);
+        bench.write(&history, 1..DUE);
+        bench.submit_write(&history, DUE);
+        bench.run();
+        bench.confirm(&history.points[DUE].footer);
+        (0..=steps).for_each(|_| drop(bench.step()));
+        let manifest = offer(&mut bench, 1).unwrap();
+        Bench::new().take(&mut bench, &manifest);
+    }
+    let points = points::take();
+    assert!(points.of(Point::MergeGaveWay) > 2 && points.of(Point::SimilarDeltasMerged) > 0);
+}
+
+#[test]
+fn a_small_merge_overtakes_a_base_merge() {
+    let mut changes = changes(10, MERGE_WIDTH);
+    changes.insert(1, (0..30_000).map(|key| (key, Some(150))).collect());
+    let history = History::of(&changes);
+    let mut bench = Bench::found(&history);
+    (1..=changes.len()).for_each(|number| bench.submit_write(&history, number));
+    let mut merged = Vec::new();
+    while !bench.worker.is_idle() {
+        if let Some(CheckpointEvent::Durable { footer, .. }) = bench.step().events.first() {
+            bench.confirm(footer);
+        }
+        let points = points::take();
+        merged
+            .extend([Point::SimilarDeltasMerged, Point::BaseMerged].into_iter().filter(|point| points.of(*point) > 0));
+    }
+    assert_eq!(merged, [Point::SimilarDeltasMerged, Point::BaseMerged]);
+    assert_eq!(bench.tree(), history.points[changes.len()].records);
+}
