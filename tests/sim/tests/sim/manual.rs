@@ -11,7 +11,7 @@ fn sim_takes_the_arguments_that_are_written() {
     let files = [".", "docs", "tests"].into_iter().flat_map(|folder| fs::read_dir(root.join(folder)).unwrap());
     let pages = files.map(|file| file.unwrap().path()).filter(|path| path.extension().is_some_and(|end| end == "md"));
     let text: String = pages.map(|page| fs::read_to_string(page).unwrap()).collect();
-    let commands = text.lines().filter(|line| line.starts_with("cargo ") && line.contains("--bin sim "));
+    let commands = text.lines().filter(|line| line.starts_with("cargo ") && line.contains("-p kv-sim -- "));
     let commands: Vec<_> = commands.map(|line| line.split_once(" -- ").unwrap().1).collect();
     assert!(!commands.is_empty(), "sim is shown nowhere");
     for arguments in commands {
