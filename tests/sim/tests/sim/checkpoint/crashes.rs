@@ -115,7 +115,7 @@ fn a_worker_dropped_between_any_two_of_its_steps_leaves_what_was_durable() {
             break;
         }
     }
-    assert!(steps_max > 15, "writing, inserting and merging take many steps: {steps_max}");
+    assert!(steps_max > 12, "writing and merging take many steps: {steps_max}");
 }
 
 #[test]

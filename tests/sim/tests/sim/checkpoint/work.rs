@@ -172,7 +172,7 @@ fn many_checkpoints_that_nobody_confirms_become_one_above_the_confirmed_one_whic
         newest_only(&mut bench, number);
     }
     assert_eq!(points::take().of(Point::DeltasMerged), 1);
-    assert_eq!(bench.checkpoint_files().len(), 5, "{:?}", bench.checkpoint_files());
+    assert_eq!(bench.checkpoint_files().len(), 2, "a base of the confirmed ones: {:?}", bench.checkpoint_files());
     let given = |bench: &mut Bench| offer(bench, 1).map(|manifest| manifest.index);
     assert_eq!(given(&mut bench), Some(history.index(4)), "there is still something to give");
     bench.worker.submit(CheckpointJob::Release { stream: 1 });
