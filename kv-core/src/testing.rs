@@ -22,7 +22,7 @@ use crate::{
         log::record::LogReport,
     },
     turn::{
-        io::{Answer, Input, Notice, Output},
+        io::{Answer, Fetch, Input, Notice, Output},
         message::PeerMessage,
         settings::Settings,
     },
@@ -54,6 +54,11 @@ pub trait Hooks {
 
     /// Sees every job for the checkpoint thread, before it is done.
     fn see_job(&mut self, job: &CheckpointJob);
+
+    /// Takes a fetch. Only a key index that misses causes one.
+    fn fetch(&mut self, fetch: Fetch) {
+        unreachable!("nobody gives {fetch:?} back");
+    }
 
     /// Does a job that would need files, such as an offer to a peer. `None` leaves the node without an answer.
     fn do_file_job(&mut self, job: CheckpointJob, store: &Self::Store) -> Option<CheckpointEvent>;
@@ -111,6 +116,7 @@ impl<H: Hooks> LockStep<H> {
                 Output::Checkpoint(job) => self.checkpoint(node, *job),
                 Output::Reply { request, result } => self.hooks.reply(self.now, request, result),
                 Output::Notice(notice) => self.hooks.notice(node, notice),
+                Output::Fetch(fetch) => self.hooks.fetch(*fetch),
                 Output::MapChanged(_) | Output::RequireLevel(_) | Output::EnforceUsers(_) | Output::StoreUsers(_) => {}
             }
         }

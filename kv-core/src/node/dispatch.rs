@@ -32,7 +32,7 @@ use crate::{
     replica::{Replica, consensus::validate::NO_MEMBER},
     storage::disk::StateStore,
     turn::{
-        io::{Input, LogReport, Operation, Output, Request},
+        io::{Fetch, Input, LogReport, Operation, Output, Request},
         message::PeerMessage,
     },
 };
@@ -49,6 +49,7 @@ impl<S: StateStore> Node<S> {
             Input::Request(request) => self.request(request, outputs),
             Input::Synced(report) => self.synced(&report, outputs),
             Input::Checkpoint(event) => self.checkpoint_event(*event, outputs),
+            Input::Fetched(fetch) => self.fetched(&fetch, outputs),
             Input::Undelivered { to, shard } => {
                 self.replicas.undelivered(to, shard, &mut self.surroundings.lend(outputs))
             }
@@ -250,6 +251,14 @@ impl<S: StateStore> Node<S> {
         self.user_sync.synced(report.number, cx.outputs);
         for shard in &report.pinned_by {
             self.replicas.work_on(*shard, cx, |replica, cx| replica.unpin_log(cx));
+        }
+    }
+
+    fn fetched(&mut self, fetch: &Fetch, outputs: &mut Vec<Output>) {
+        self.surroundings.outbox.fetches.end(fetch);
+        if self.replicas.get(fetch.shard).is_some_and(|replica| replica.id() == fetch.replica) {
+            let cx = &mut self.surroundings.lend(outputs);
+            self.replicas.work_on(fetch.shard, cx, |replica, cx| replica.fetched(fetch, cx));
         }
     }
 

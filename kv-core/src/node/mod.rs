@@ -1,7 +1,7 @@
 //! A node: all replicas of one loop, behind one plain function.
 //!
 //! [`Node::turn`] takes inputs and returns outputs. It reads no clock, draws no random number and does no
-//! IO; the only calls out of it read the key index ([`StateStore::get`], [`StateStore::scan`]).
+//! IO; the only calls out of it read the key index ([`StateStore::try_get`], [`StateStore::try_scan`]).
 //!
 //! A turn, in order: inputs go to their replicas; writes are proposed, all reads share a round; raft's Readies are
 //! taken until no replica has one; committed entries are applied and answered; checkpoints begin where they are due;
@@ -111,6 +111,7 @@ impl<S: StateStore> Node<S> {
             self.clock_went_back(self.surroundings.clock.now().micros_since(now));
         }
         self.surroundings.begin_turn(now, self.replicas.begin_turn());
+        self.surroundings.budget.share_among(self.replicas.shards().len());
         let (mut has_ticked, first_output) = (false, outputs.len());
         for input in inputs.drain(..) {
             has_ticked |= matches!(input, Input::Tick);

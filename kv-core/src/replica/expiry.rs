@@ -6,26 +6,49 @@
 use super::{consensus::Consensus, machine::Machine, requests::Requests};
 use crate::{
     model::command::Command,
-    state::ShardState,
+    state::{ShardState, Tree},
     storage::disk::{StateStore, StoreError},
-    turn::Context,
+    turn::{
+        Context,
+        fetch::{Purpose, SPAN_MISSES_MAX},
+    },
 };
+
+/// The search for due keys, as far as it has missed.
+#[derive(Default)]
+pub(super) struct Search {
+    pub(super) is_fetching: bool,
+    misses: u8,
+}
 
 /// Queues the expiry of the keys that are due, if this replica is the one to decide that.
 ///
 /// # Errors
 /// If the key index fails.
 pub(super) fn queue_due<S: StateStore>(
+    search: &mut Search,
     requests: &mut Requests,
     consensus: &Consensus,
     machine: &mut Machine,
-    cx: &Context<'_, S>,
+    cx: &mut Context<'_, S>,
 ) -> Result<(), StoreError> {
-    if requests.is_expiring() {
+    if search.is_fetching || requests.is_expiring() {
         return Ok(());
     }
     let keeps_time = keeps_time(consensus, machine);
-    let mut due = if keeps_time { machine.due(cx)? } else { Vec::new() };
+    let mut due = Vec::new();
+    if keeps_time {
+        let may_wait = search.misses >= SPAN_MISSES_MAX && cx.budget.take_wait_of_shard();
+        match Tree::attempt(cx.store, consensus.id(), may_wait, |tree| machine.due(tree, cx))? {
+            Ok(found) => (due, search.misses) = (found, 0),
+            Err(miss) => {
+                point!(ExpiryWaitedForAFetch);
+                *search = Search { is_fetching: true, misses: search.misses.saturating_add(1) };
+                cx.fetch(consensus.shard(), consensus.id(), miss.lookup, Purpose::Expiry);
+                return Ok(());
+            }
+        }
+    }
     let Some(state) = machine.state() else { return Ok(()) };
     requests.spare_locked(&mut due, state);
     // An expiry without keys only notes the time.

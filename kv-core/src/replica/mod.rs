@@ -40,11 +40,12 @@ use crate::{
     },
     state::record::StateHeader,
     storage::{
-        disk::StateStore,
+        disk::{Lookup, StateStore},
         log::record::{Boundary, RecoveredShard},
     },
     turn::{
         Context,
+        fetch::{Fetch, Purpose},
         io::{Durability, Notice, Request},
         message::RaftMessage,
         settings::Settings,
@@ -59,6 +60,7 @@ pub(crate) struct Replica {
     consensus: Consensus,
     machine: Machine,
     requests: Requests,
+    search: expiry::Search,
     /// The size of the newest checkpoint.
     size: ShardSize,
 }
@@ -85,6 +87,7 @@ impl Replica {
             consensus: Consensus::open(shard, recovered, checkpoint, seed, settings)?,
             machine: Machine::new(shard, id, seed, initial, install),
             requests: Requests::new(shard, id),
+            search: expiry::Search::default(),
             size: ShardSize::default(),
         })
     }
@@ -139,10 +142,27 @@ impl Replica {
 
     fn expire_keys<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
         self.machine.tick_clock(&self.consensus, cx);
-        let queued = expiry::queue_due(&mut self.requests, &self.consensus, &mut self.machine, cx);
-        self.check(queued, cx);
+        self.queue_due(cx);
         let time = expiry::keeps_time(&self.consensus, &self.machine).then(|| self.machine.time(cx));
         self.consensus.note_before_hand_over(time);
+    }
+
+    fn queue_due<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+        let queued = expiry::queue_due(&mut self.search, &mut self.requests, &self.consensus, &mut self.machine, cx);
+        self.check(queued, cx);
+    }
+
+    /// A fetch has ended: the work that waited for it goes on.
+    pub(crate) fn fetched<S: StateStore>(&mut self, fetch: &Fetch, cx: &mut Context<'_, S>) {
+        match (fetch.purpose, &fetch.lookup) {
+            (Purpose::Read(number), _) => self.requests.fetched(number),
+            (Purpose::Apply, Lookup::Key(key)) => self.machine.fetched(key),
+            (Purpose::Apply, Lookup::Span(_)) => unreachable!("entries look up single keys"),
+            (Purpose::Expiry, _) => {
+                self.search.is_fetching = false;
+                self.queue_due(cx);
+            }
+        }
     }
 
     /// Proposes, syncs, applies and answers until nothing is left, or the turn may do no more. Gives raft's messages
@@ -256,6 +276,7 @@ impl Replica {
 
             let (index, is_mark) = (applied.index, applied.commands.iter().any(Command::is_mark));
             let answered = self.requests.answer_applied(applied, &self.consensus, &self.machine, cx);
+            self.machine.end_entry();
             if is_mark {
                 self.machine.pass_mark(index, &self.consensus, cx);
             }

@@ -24,6 +24,7 @@ mod entries;
 mod full_digest;
 pub mod memtable;
 pub mod meta;
+mod old_records;
 mod queries;
 pub mod record;
 pub mod sessions;

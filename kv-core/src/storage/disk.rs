@@ -15,6 +15,7 @@
 use bytes::Bytes;
 
 pub use super::{
+    lookup::{Lookup, NotRead, OwnedSpan},
     span::{Scanned, Span, StoreError},
     store::{Change, StateStore},
 };

@@ -5,6 +5,7 @@ pub mod disk;
 pub mod file_tree;
 #[cfg(feature = "node")]
 pub mod log;
+mod lookup;
 mod span;
 mod store;
 pub(crate) mod users_file;

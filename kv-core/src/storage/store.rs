@@ -2,11 +2,17 @@
 
 use bytes::Bytes;
 
-use super::span::{Scanned, Span, StoreError};
+use super::{
+    lookup::NotRead,
+    span::{Scanned, Span, StoreError},
+};
 use crate::model::types::ReplicaId;
 
 /// A change of a record: its key, and the new value or, to remove the record, `None`.
 pub type Change<'a> = (&'a [u8], Option<&'a [u8]>);
+
+/// Number of records that are read at once if their sizes are not known. Values may have 1 MiB each.
+const LOOKUP_RECORDS_MAX: usize = 16;
 
 /// The key index: one ordered tree for each replica. It is a cache that can be rebuilt from files and log; nothing
 /// durable depends on it.
@@ -37,6 +43,22 @@ pub trait StateStore: Clone {
     /// If the tree does not exist or can't be read.
     fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
+    /// As [`StateStore::get`], without waiting for the disk.
+    ///
+    /// # Errors
+    /// Also if it would have to wait.
+    fn try_get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, NotRead> {
+        Ok(self.get(tree, key)?)
+    }
+
+    /// As [`StateStore::scan_in_turn`], without waiting for the disk.
+    ///
+    /// # Errors
+    /// Also if it would have to wait.
+    fn try_scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Scanned, NotRead> {
+        Ok(self.scan_in_turn(tree, span)?)
+    }
+
     /// The values of some keys, in the order of the keys. If the keys ascend, this costs less than a call for each. Not
     /// while the tree is being written.
     ///
@@ -44,6 +66,14 @@ pub trait StateStore: Clone {
     /// If the tree does not exist or can't be read.
     fn get_many(&self, tree: ReplicaId, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StoreError> {
         keys.iter().map(|key| self.get(tree, key)).collect()
+    }
+
+    /// The same for the first of these keys: at least one, and no more than fit into memory if their values are large.
+    ///
+    /// # Errors
+    /// If the tree does not exist or can't be read.
+    fn get_first(&self, tree: ReplicaId, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        self.get_many(tree, &keys[..keys.len().min(LOOKUP_RECORDS_MAX)])
     }
 
     /// Up to `count_max` records with keys at or after `from`, ascending. Not while the tree is being written.

@@ -4,24 +4,54 @@
 //! A piece of work begins while anything is left, and is charged afterwards. So a turn may exceed each budget by one
 //! piece, and no piece is too large to be done.
 
-use super::settings::Settings;
+use super::{fetch::TURN_WAITS_MAX, settings::Settings};
 
-/// The bytes that the present turn has left.
+/// The work that the present turn has left.
 #[derive(Debug, Default)]
 pub(crate) struct TurnBudget {
-    /// Of entries to apply.
+    /// Bytes of entries to apply.
     apply_bytes: usize,
     /// Of values to read for answers.
     answer_bytes: usize,
     /// Of records to order and to read for scans and watches.
     scan_bytes: usize,
+    /// Lookups for clients' reads that have waited for the disk.
+    waits_of_reads: usize,
+    /// The same for entries and expiry.
+    waits_of_shards: usize,
+    replicas: usize,
 }
 
 impl TurnBudget {
     /// The budget at the start of a turn.
     pub(crate) fn new(settings: &Settings) -> Self {
         let Settings { apply_bytes_max, answer_bytes_max, .. } = *settings;
-        Self { apply_bytes: apply_bytes_max, answer_bytes: answer_bytes_max, scan_bytes: apply_bytes_max }
+        Self {
+            apply_bytes: apply_bytes_max,
+            answer_bytes: answer_bytes_max,
+            scan_bytes: apply_bytes_max,
+            ..Self::default()
+        }
+    }
+
+    /// Notes how many replicas share the node.
+    pub(crate) fn share_among(&mut self, replicas: usize) {
+        self.replicas = replicas;
+    }
+
+    /// That number, and at least 1.
+    pub(crate) fn replicas(&self) -> usize {
+        self.replicas.max(1)
+    }
+
+    /// Whether a further lookup for a client's read may wait for the disk.
+    pub(crate) fn take_wait_of_read(&mut self) -> bool {
+        take_wait(&mut self.waits_of_reads)
+    }
+
+    /// The same for an entry or for expiry.
+    pub(crate) fn take_wait_of_shard(&mut self) -> bool {
+        take_wait(&mut self.waits_of_shards)
     }
 
     pub(crate) fn may_apply(&self) -> bool {
@@ -62,4 +92,12 @@ impl TurnBudget {
     pub(crate) fn scan_bytes_mut(&mut self) -> &mut usize {
         &mut self.scan_bytes
     }
+}
+
+fn take_wait(waits: &mut usize) -> bool {
+    let may_wait = *waits < TURN_WAITS_MAX / 2;
+    point!(LookupWaitedForTheDisk if may_wait);
+    point!(LookupFetchedOnceMore if !may_wait);
+    *waits += usize::from(may_wait);
+    may_wait
 }

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+pub use super::fetch::{Fetch, TURN_WAITS_MAX};
 use super::message::PeerMessage;
 pub use crate::model::types::Durability;
 pub use crate::storage::log::record::LogReport;
@@ -60,6 +61,8 @@ pub enum Input {
     Synced(LogReport),
     /// An event of the checkpoint thread.
     Checkpoint(Box<CheckpointEvent>),
+    /// A fetch has ended.
+    Fetched(Box<Fetch>),
     /// The free space on the disk, reported about once a second.
     DiskFree {
         /// Free bytes for this process.
@@ -89,6 +92,8 @@ pub enum Output {
     LogBatch(LogBatch),
     /// A job for the checkpoint thread.
     Checkpoint(Box<CheckpointJob>),
+    /// A lookup for a thread that may wait for the disk.
+    Fetch(Box<Fetch>),
     /// The answer to a request; exactly one for each.
     Reply {
         /// The request.

@@ -3,6 +3,7 @@
 //!
 //! - [`inbox`]: inputs wait here for the next turn.
 //! - [`io`] and [`message`]: the inputs and outputs, and the messages between nodes.
+//! - [`fetch`]: lookups that would wait for the disk leave the turn.
 //! - [`settings`]: the node's timing and bounds.
 //! - [`WritePressure`]: which of these bounds are reached. [`TurnBudget`]: how much work the turn has left.
 //! - [`Outbox`]: effects that all shards share. [`batcher`] gathers their records into one block of the log, and
@@ -10,6 +11,7 @@
 
 pub(crate) mod batcher;
 mod budget;
+pub(crate) mod fetch;
 pub mod inbox;
 pub mod io;
 pub mod message;
@@ -25,6 +27,7 @@ pub(crate) use self::{
     pressure::{ShardPressure, WriteKind, WritePressure},
 };
 use self::{
+    fetch::{Fetch, Purpose},
     io::{Answer, Notice, Output},
     message::PeerMessage,
     settings::Settings,
@@ -34,9 +37,9 @@ use crate::{
     model::{
         error::Error,
         shard_map::CheckedMap,
-        types::{NodeId, RequestId, ShardId, Time},
+        types::{NodeId, ReplicaId, RequestId, ShardId, Time},
     },
-    storage::disk::StateStore,
+    storage::disk::{Lookup, StateStore},
 };
 
 /// Numbers that this node never uses twice, over all its starts: the start's own number plus a counter.
@@ -92,6 +95,11 @@ impl<S: StateStore> Context<'_, S> {
     /// Reports a message that no honest peer sends.
     pub(crate) fn refuse_message(&mut self, from: NodeId, shard: ShardId, reason: &'static str) {
         self.notice(Notice::Refused { from, shard: Some(shard), reason });
+    }
+
+    /// Has the shell bring the bytes of a lookup into memory.
+    pub(crate) fn fetch(&mut self, shard: ShardId, replica: ReplicaId, lookup: Lookup, purpose: Purpose) {
+        self.outputs.push(Output::Fetch(Box::new(Fetch { replica, lookup, shard, purpose })));
     }
 
     /// Gives the checkpoint thread a job.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{batcher::Batcher, rounds::LeadershipRounds, settings::Settings};
+use super::{batcher::Batcher, fetch::ReadFetches, rounds::LeadershipRounds, settings::Settings};
 use crate::{
     model::{
         command::CommandOutcome,
@@ -16,6 +16,7 @@ use crate::{
 pub(crate) struct Outbox {
     pub(crate) batcher: Batcher,
     pub(crate) rounds: LeadershipRounds,
+    pub(crate) fetches: ReadFetches,
     pub(crate) applied: AppliedEntries,
 }
 
@@ -23,7 +24,7 @@ impl Outbox {
     /// `run` is the random number of this start of the node.
     pub(crate) fn new(run: u64, settings: &Settings) -> Self {
         let (batcher, rounds) = (Batcher::new(settings.block_bytes_max), LeadershipRounds::new(run));
-        Self { batcher, rounds, applied: AppliedEntries(None) }
+        Self { batcher, rounds, fetches: ReadFetches::default(), applied: AppliedEntries(None) }
     }
 }
 

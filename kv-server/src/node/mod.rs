@@ -3,8 +3,9 @@
 //!
 //! # Threads
 //!
-//! * `loop-ID` runs the event loop with all connections, on a single-threaded runtime. It waits for a disk only where a
-//!   read of the key index misses the caches. The results of other threads arrive as events.
+//! * `loop-ID` runs the event loop with all connections, on a single-threaded runtime. The results of other threads
+//!   arrive as events.
+//! * Up to 64 threads named `reader` start once lookups miss the page cache, and wait for the disk in the loop's place.
 //! * `clients-ID` are the `client_loops`, if the node has more than one loop. They take the connections of the port for clients.
 //! * `log-ID` writes and syncs the log.
 //! * `checkpoint-ID` writes the checkpoint files and the key index. It also frees tables whose records are in the

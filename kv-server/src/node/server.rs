@@ -128,13 +128,14 @@ impl Server {
             open,
             batches,
             jobs,
+            index: store.clone(),
             tick: Duration::from_micros(config.settings.tick_micros),
             description: OwnDescription::new(description, &config),
         };
         let (inbox, stop) = (Arc::clone(&shared.inbox), Arc::clone(&shared.stop));
         let workers = [
             log_thread::start(log, batches_in, Arc::clone(&shared)).map_err(no_thread)?,
-            checkpoint_thread::start(files, store, jobs_in, &shared.identity, &shared.metrics, inbox, stop)
+            checkpoint_thread::start(files, store.clone(), jobs_in, &shared.identity, &shared.metrics, inbox, stop)
                 .map_err(no_thread)?,
         ];
         let (ended, has_ended) = watch::channel(false);
@@ -144,6 +145,7 @@ impl Server {
                 // Panics of these threads were caught and reported.
                 let _told = worker.join();
             }
+            store.close();
             drop(audit);
             // From here on nobody writes to the directory.
             drop(directory_lock);

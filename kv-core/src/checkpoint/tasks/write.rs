@@ -135,20 +135,19 @@ impl WriteTask {
     ) -> Result<(), Failure> {
         let Phase::Records { writer, sum, done } = &mut self.phase else { return Ok(()) };
         let mut slice = cx.slice();
+        let (mut keys, mut values) = (Vec::new(), Vec::new());
         while !slice.is_full() && *done < self.order.len() {
-            let (mut keys, mut values) = (Vec::new(), Vec::new());
-            for place in self.order[*done..].iter().take(LOOKUP_RECORDS_MAX) {
-                if slice.is_full() {
-                    break;
-                }
-                let (key, value) = self.table.record(*place);
-                slice.count(key, value);
-                keys.push(key);
-                values.push(value);
-            }
-            *done += keys.len();
-            let old = cx.store.get_many(self.replica, &keys)?;
-            for ((key, value), old) in keys.into_iter().zip(values).zip(old) {
+            let (key, value) = self.table.record(self.order[*done]);
+            slice.count(key, value);
+            keys.push(key);
+            values.push(value);
+            *done += 1;
+        }
+        let mut looked_up = 0;
+        while looked_up < keys.len() {
+            for old in cx.store.get_first(self.replica, &keys[looked_up..])? {
+                let (key, value) = (keys[looked_up], values[looked_up]);
+                looked_up += 1;
                 if let Some(old) = &old {
                     sum.subtract(key, old);
                     self.size.subtract(key, old);

@@ -1,11 +1,19 @@
 //! The cluster of these tests: nodes in lock step, whose messages a test can drop or delay.
 
-use std::{cell::RefCell, collections::BTreeMap, ops::Bound, rc::Rc, sync::Arc};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    ops::Bound,
+    rc::Rc,
+    sync::Arc,
+};
 
 use super::*;
 use crate::{
     model::level::Level,
+    storage::disk::NotRead,
     testing::{Hooks, Inboxes, LockStep},
+    turn::io::Fetch,
 };
 
 type Trees = BTreeMap<ReplicaId, BTreeMap<Bytes, Bytes>>;
@@ -13,27 +21,41 @@ type Trees = BTreeMap<ReplicaId, BTreeMap<Bytes, Bytes>>;
 type Filter = Box<dyn Fn(NodeId, &PeerMessage) -> bool>;
 
 #[derive(Clone, Default)]
-pub(super) struct Memory(Rc<RefCell<Trees>>);
+pub(super) struct Memory {
+    trees: Rc<RefCell<Trees>>,
+    /// Whether lookups of keys miss.
+    pub(super) is_cold: Rc<Cell<bool>>,
+    /// Lookups of keys that would have waited for the disk.
+    pub(super) waits: Rc<Cell<usize>>,
+}
 
 impl StateStore for Memory {
+    fn try_get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, NotRead> {
+        if self.is_cold.get() {
+            return Err(NotRead::Cold { record_bytes: 0 });
+        }
+        Ok(self.range(tree, key, 1)?.pop().filter(|(found, _)| found == key).map(|(_, value)| value))
+    }
+
     fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let trees = self.0.borrow();
+        self.waits.set(self.waits.get() + 1);
+        let trees = self.trees.borrow();
         Ok(trees.get(&tree).ok_or_else(|| StoreError("no tree".into()))?.get(key).cloned())
     }
 
     fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        let trees = self.0.borrow();
+        let trees = self.trees.borrow();
         let tree = trees.get(&tree).ok_or_else(|| StoreError("no tree".into()))?;
         let range = (Bound::Included(Bytes::copy_from_slice(from)), Bound::Unbounded);
         Ok(tree.range(range).take(count_max).map(|(key, value)| (key.clone(), value.clone())).collect())
     }
 
     fn scan(&self, tree: ReplicaId, span: &crate::storage::disk::Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        Ok(span.read(self.0.borrow().get(&tree).ok_or_else(|| StoreError("no tree".into()))?))
+        Ok(span.read(self.trees.borrow().get(&tree).ok_or_else(|| StoreError("no tree".into()))?))
     }
 
     fn write(&self, tree: ReplicaId, changes: &[crate::storage::disk::Change<'_>]) -> Result<(), StoreError> {
-        let mut trees = self.0.borrow_mut();
+        let mut trees = self.trees.borrow_mut();
         let tree = trees.get_mut(&tree).ok_or_else(|| StoreError("no tree".into()))?;
         for (key, value) in changes {
             match value {
@@ -45,12 +67,12 @@ impl StateStore for Memory {
     }
 
     fn reset(&self, tree: ReplicaId) -> Result<(), StoreError> {
-        self.0.borrow_mut().insert(tree, BTreeMap::new());
+        self.trees.borrow_mut().insert(tree, BTreeMap::new());
         Ok(())
     }
 
     fn remove(&self, tree: ReplicaId) -> Result<(), StoreError> {
-        self.0.borrow_mut().remove(&tree);
+        self.trees.borrow_mut().remove(&tree);
         Ok(())
     }
 }
@@ -80,6 +102,8 @@ pub(super) struct Probe {
     pub(super) next_told: u64,
     /// Why messages of peers were refused.
     pub(super) refused: Vec<&'static str>,
+    /// Fetches that the test has not given back.
+    pub(super) fetches: Vec<Fetch>,
     /// Jobs that a healthy cluster asks for none of.
     pub(super) other_jobs: Vec<CheckpointJob>,
 }
@@ -110,6 +134,10 @@ impl Hooks for Probe {
         if let Notice::Refused { reason, .. } = notice {
             self.refused.push(reason);
         }
+    }
+
+    fn fetch(&mut self, fetch: Fetch) {
+        self.fetches.push(fetch);
     }
 
     fn see_job(&mut self, job: &CheckpointJob) {

@@ -33,6 +33,7 @@ mod cluster;
 mod conflicts;
 mod consistency;
 mod cut;
+mod fetches;
 mod full_disk;
 mod hand_over;
 mod leases;

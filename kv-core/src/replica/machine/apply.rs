@@ -27,9 +27,9 @@ pub(crate) struct Applied {
 }
 
 impl Machine {
-    /// Applies the next committed entry; `None` if there is none, or if the turn may apply no more. With `is_first` an
-    /// entry is applied however little the turn has left, so that a shard does not wait until others are through.
-    /// Requests wait for the entries from `awaited` on.
+    /// Applies the next committed entry; `None` if there is none, it waits for a fetch, or the turn may apply no more.
+    /// With `is_first` an entry is applied however little the turn has left, so that a shard does not wait until others
+    /// are through. Requests wait for the entries from `awaited` on.
     ///
     /// # Errors
     /// If the key index fails, or the entry can't be applied.
@@ -47,6 +47,9 @@ impl Machine {
         }
         if !is_first && !cx.budget.may_apply() {
             point!(ApplyCut);
+            return Ok(None);
+        }
+        if !self.gathering.advance(state, consensus, cx)? {
             return Ok(None);
         }
         let entry = consensus.entry(index).ok_or(Fault::BadLog("an entry to apply is not in the log"))?;
@@ -78,6 +81,10 @@ impl Machine {
         let holds_values = || commands.iter().any(|command| command.held_bytes_max() > 0);
         // Otherwise the first entries of many shards would add up.
         if !cx.budget.may_apply() && !cx.budget.may_answer() && holds_values() {
+            return Ok(None);
+        }
+        self.gathering.list(&commands, state);
+        if !self.gathering.advance(state, consensus, cx)? {
             return Ok(None);
         }
         let is_awaited = awaited.is_some_and(|awaited| awaited <= index) || cx.outbox.applied.is_watched();
@@ -113,6 +120,20 @@ impl Machine {
         Ok(Some(Applied { index, term, commands, outcomes }))
     }
 
+    /// The entry that was applied last is answered, and needs its old records no more.
+    #[inline]
+    pub(crate) fn end_entry(&mut self) {
+        self.gathering.end();
+        if let Phase::Live(state) = &mut self.phase {
+            state.forget_gathered();
+        }
+    }
+
+    /// The record of this key was fetched for an entry.
+    pub(crate) fn fetched(&mut self, key: &[u8]) {
+        self.gathering.fetched(key);
+    }
+
     /// Whether the node's memtables have room. If not, the replica applies nothing until a checkpoint has taken a
     /// memtable over; its log goes on.
     pub(crate) fn may_apply<S: StateStore>(cx: &Context<'_, S>) -> bool {
@@ -123,6 +144,6 @@ impl Machine {
     /// Whether committed entries are left that only the bound of this turn kept from being applied.
     pub(crate) fn has_more_to_apply<S: StateStore>(&self, consensus: &Consensus, cx: &Context<'_, S>) -> bool {
         let is_behind = self.applied().is_some_and(|applied| applied < consensus.handed_out());
-        is_behind && !cx.pressure.are_memtables_full()
+        is_behind && !cx.pressure.are_memtables_full() && !self.gathering.waits()
     }
 }

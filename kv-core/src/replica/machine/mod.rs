@@ -10,7 +10,7 @@
 //!
 //! Three files drive the [`Machine`]:
 //!
-//! - [`apply`] applies one entry after the other.
+//! - [`apply`] applies one entry after the other, once [`gathering`] has the old records that it reads.
 //! - [`checkpoints`] makes checkpoints and gives up log. **Start there**: it explains checkpoints and marks.
 //! - [`load`] reads and proves the state, and gives it up.
 //!
@@ -24,6 +24,7 @@
 mod apply;
 mod checkpoints;
 mod clock;
+mod gathering;
 mod history;
 mod load;
 mod marks;
@@ -33,8 +34,8 @@ mod transfer;
 
 pub(crate) use self::{apply::Applied, history::History, load::LoadedState, offer::Offer};
 use self::{
-    checkpoints::Checkpointing, clock::ShardClock, load::Loads, marks::Marks, retained::RetainedLogs,
-    transfer::Receiver,
+    checkpoints::Checkpointing, clock::ShardClock, gathering::Gathering, load::Loads, marks::Marks,
+    retained::RetainedLogs, transfer::Receiver,
 };
 use super::consensus::Consensus;
 use crate::{
@@ -57,6 +58,7 @@ pub(crate) struct Machine {
     /// The state of a shard without entries. It is of use while nothing of the log has been given up.
     initial: Option<StateHeader>,
     loads: Loads,
+    gathering: Gathering,
     checkpointing: Checkpointing,
     pub(crate) marks: Marks,
     pub(crate) receiver: Receiver,
@@ -124,6 +126,7 @@ impl Machine {
             phase: Phase::Loading,
             initial,
             loads: Loads::new(install),
+            gathering: Gathering::default(),
             checkpointing: Checkpointing::default(),
             marks: Marks::default(),
             receiver: Receiver::new(shard, replica),
@@ -247,10 +250,14 @@ impl Machine {
     }
 
     /// The first keys that are due now.
-    pub(crate) fn due<S: StateStore>(&mut self, cx: &Context<'_, S>) -> Result<Vec<(LogTime, Key)>, StoreError> {
+    pub(crate) fn due<S: StateStore>(
+        &mut self,
+        tree: &Tree<'_, S>,
+        cx: &Context<'_, S>,
+    ) -> Result<Vec<(LogTime, Key)>, StoreError> {
         let now = self.time(cx);
         let Phase::Live(state) = &mut self.phase else { return Ok(Vec::new()) };
-        state.due(&Tree::new(cx.store, self.replica), now)
+        state.due(tree, now)
     }
 
     /// Whether the replica waits for the estimates of others, and must write no time meanwhile.

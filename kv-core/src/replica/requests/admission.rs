@@ -62,7 +62,8 @@ impl Requests {
             "no request waits for a replica that is out of service"
         );
         let waiting = Waiting { request: id, deadline, answered: false };
-        let read = |target, consistency| Read { request: id, target, epoch, consistency, deadline, asked: false };
+        let read =
+            |target, consistency| Read { request: id, target, epoch, consistency, deadline, asked: false, misses: 0 };
         match operation {
             Operation::Get { key, consistency } => {
                 return self.queue_read(read(Target::Key(key, KeyRead::Entry), consistency), consensus, machine, cx);
@@ -195,10 +196,13 @@ impl Requests {
             (Operation::Transact(transaction), Some(state)) => (&transaction.reads[..], state),
             _ => return Ok(true),
         };
-        let (tree, mut bytes) = (Tree::new(cx.store, self.replica), 0);
+        let mut bytes = 0;
         for key in keys {
-            let entry = state.get(&tree, key).inspect_err(|_| cx.reply(request.id, Err(not_serving(machine))))?;
-            bytes += entry.map_or(0, |entry| entry.value.as_bytes().len());
+            let found = Tree::attempt(cx.store, self.replica, false, |tree| state.get(tree, key));
+            bytes += match found.inspect_err(|_| cx.reply(request.id, Err(not_serving(machine))))? {
+                Ok(entry) => entry.map_or(0, |entry| entry.value.as_bytes().len()),
+                Err(miss) => miss.record_bytes,
+            };
             if bytes > TRANSACTION_BYTES_MAX {
                 break;
             }

@@ -3,6 +3,7 @@
 
 use super::{
     Requests,
+    cold::{ColdGet, age_after_fetch, begin_fetch},
     proposals::Waiting,
     reads::{Proven, Read, Target, Waiter},
     refusals::{check_row, hint, not_serving},
@@ -11,17 +12,18 @@ use crate::{
     model::{
         command::{ClusterOutcome, Command, CommandOutcome, NotChanged, Transaction},
         error::{Error, ErrorKind, RETRY_AT_ONCE_MS},
-        types::{Entry, Revision, Token},
+        types::{Entry, Revision, Time, Token},
         users::Refused,
     },
     replica::{
         consensus::Consensus,
         machine::{Applied, Machine},
     },
-    state::{ShardState, TokenState, Tree, transactions::locks::Intent},
+    state::{ShardState, TokenState, Tree, memtable::tree::Miss, transactions::locks::Intent},
     storage::disk::{StateStore, StoreError},
     turn::{
         Context,
+        fetch::KEY_MISSES_MAX,
         io::{Answer, Consistency, KeyRead},
         message::PeerMessage,
     },
@@ -124,6 +126,9 @@ impl Requests {
         cx: &mut Context<'_, S>,
     ) -> Result<(), StoreError> {
         let Some(state) = machine.state() else { return Ok(()) };
+        if !self.cold.fetched.is_empty() {
+            self.answer_fetched(state, (consensus, machine), cx)?;
+        }
         self.answer_proven(state, consensus, machine, cx)?;
         self.answer_durable_waits(state, cx);
         Ok(())
@@ -133,6 +138,44 @@ impl Requests {
     pub(crate) fn settle_probe(&mut self, machine: &Machine) {
         if let Some(applied) = machine.applied() {
             self.reads.follower.settle_probe(applied);
+        }
+    }
+
+    #[inline(never)]
+    fn answer_fetched<S: StateStore>(
+        &mut self,
+        state: &ShardState,
+        replica: (&Consensus, &Machine),
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), StoreError> {
+        let mut looked_up = Ok(());
+        for get in std::mem::take(&mut self.cold.fetched) {
+            if get.index > state.applied().0 || looked_up.is_err() {
+                self.cold.fetched.push(get);
+            } else if let Some(age_micros) = age_after_fetch(&get.read, get.as_of, cx.now) {
+                looked_up = self.answer_from(state, &get.read, age_micros, replica, cx);
+                self.cold.fetched.extend(looked_up.is_err().then_some(get));
+            } else {
+                self.reads.too_late.push(get.read);
+            }
+        }
+        looked_up
+    }
+
+    /// Lets a get wait for the fetch of its record.
+    #[cold]
+    fn put_aside<S: StateStore>(
+        &mut self,
+        mut get: ColdGet,
+        miss: Miss,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) {
+        point!(GetWaitedForAFetch);
+        // Otherwise one turn could take on any number of large answers.
+        cx.budget.take_answer_bytes(miss.record_bytes);
+        if let Some(number) = begin_fetch(&mut get.read, miss.lookup, consensus, cx) {
+            self.cold.fetching.insert(number, get);
         }
     }
 
@@ -205,7 +248,7 @@ impl Requests {
         }
     }
 
-    /// Answers a read from the state as it is, unless it must wait for a lock.
+    /// Answers a read from the state as it is, unless it must wait for a lock or a fetch.
     pub(super) fn answer_read<S: StateStore>(
         &mut self,
         read: &Read,
@@ -243,15 +286,24 @@ impl Requests {
                 || age_micros.is_some_and(|age| age_if_within(read.consistency, age) == Some(age)),
             "a read is answered only from a state that is proven to be new enough"
         );
+        let as_of = |now: Time| age_micros.map(|age| now.minus_micros(age));
         let Target::Key(key, kind) = &read.target else {
-            self.ranges.queue_proven(read.clone(), state.applied().0);
+            self.ranges.queue_proven(read.clone(), state.applied().0, as_of(cx.now));
             return Ok(());
         };
         let result = match check_row(state, read.epoch, key, consensus, cx) {
             Err(error) => Err(error),
             Ok(()) if !cx.budget.may_answer() => Err(too_many_answers()),
             Ok(()) => {
-                let stored = state.stored(&Tree::new(cx.store, self.replica), key)?;
+                let may_wait = read.misses >= KEY_MISSES_MAX && cx.budget.take_wait_of_read();
+                let stored = match Tree::attempt(cx.store, self.replica, may_wait, |tree| state.stored(tree, key))? {
+                    Ok(stored) => stored,
+                    Err(miss) => {
+                        let get = ColdGet { read: read.clone(), index: state.applied().0, as_of: as_of(cx.now) };
+                        self.put_aside(get, *miss, consensus, cx);
+                        return Ok(());
+                    }
+                };
                 let ttl_millis = stored
                     .as_ref()
                     .and_then(|stored| stored.deadline.and_then(|_| stored.ttl_millis(machine.time(cx))));

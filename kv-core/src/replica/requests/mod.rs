@@ -1,12 +1,13 @@
 //! The requests that wait for one replica: writes until their entry is applied, reads until the state is proven to be
 //! new enough. Each gets exactly one answer.
 //!
-//! [`admission`] refuses a request at once, with one of the [`refusals`], or puts it into one of four queues:
+//! [`admission`] refuses a request at once, with one of the [`refusals`], or puts it into one of five queues:
 //!
 //! - [`proposals`]: commands on their way into the log.
 //! - [`reads`]: reads that wait for the proof that the state is new enough.
 //! - [`ranges`]: scans and watches, which share a budget in each turn.
 //! - [`blocked`]: reads and writes that wait for the lock of a transaction over shards.
+//! - [`cold`]: gets that wait for the disk.
 //!
 //! [`answers`] takes requests out of them when the state has moved on. This file has what concerns all queues: ticks,
 //! deadlines, and the loss of the leadership or of the state.
@@ -14,6 +15,7 @@
 mod admission;
 mod answers;
 mod blocked;
+mod cold;
 mod proposals;
 mod ranges;
 mod reads;
@@ -22,6 +24,7 @@ mod refusals;
 pub use self::admission::OWN_COMMANDS_MAX;
 use self::{
     blocked::Blocked,
+    cold::ColdGets,
     proposals::Proposals,
     ranges::Ranges,
     reads::{Read, Reads, Waiter},
@@ -37,7 +40,7 @@ use crate::{
         types::{LogIndex, NodeId, ReplicaId, RequestId, ShardId, Time, Token},
     },
     storage::disk::StateStore,
-    turn::{Context, io::Consistency, message::PeerMessage},
+    turn::{Context, fetch::FetchNumber, io::Consistency, message::PeerMessage},
 };
 
 /// The requests that wait for one replica.
@@ -48,6 +51,7 @@ pub(crate) struct Requests {
     reads: Reads,
     ranges: Ranges,
     blocked: Blocked,
+    cold: ColdGets,
     /// Requests that ask whether a write became durable.
     durable_waits: Vec<DurableWait>,
 }
@@ -67,6 +71,7 @@ impl Requests {
             reads: Reads::default(),
             ranges: Ranges::new(shard, replica),
             blocked: Blocked::default(),
+            cold: ColdGets::default(),
             durable_waits: Vec::new(),
         }
     }
@@ -74,7 +79,7 @@ impl Requests {
     /// How many requests wait, but for scans and watches. Unless they wait for a lock, those have a bound of their own,
     /// so that they keep no write out.
     pub(crate) fn len(&self) -> usize {
-        self.proposals.len() + self.reads.len() + self.blocked.len() + self.durable_waits.len()
+        self.proposals.len() + self.reads.len() + self.blocked.len() + self.cold.len() + self.durable_waits.len()
     }
 
     /// Whether no request waits, and no round and no probe is under way.
@@ -83,6 +88,7 @@ impl Requests {
             && self.reads.is_idle()
             && self.durable_waits.is_empty()
             && self.blocked.len() == 0
+            && self.cold.len() == 0
             && self.ranges.is_idle()
     }
 
@@ -190,6 +196,14 @@ impl Requests {
         debug_assert_eq!(self.ranges.len() + self.blocked.len(), 0, "no client waits for a state that may not come");
     }
 
+    /// The fetch for a read has ended. The read may be gone.
+    pub(crate) fn fetched(&mut self, number: FetchNumber) {
+        match self.cold.fetching.remove(&number) {
+            Some(get) => self.cold.fetched.push(get),
+            None => self.ranges.fetched(number),
+        }
+    }
+
     /// The state is lost. The next one may be older, so the age that was proven is forgotten.
     pub(crate) fn state_lost(&mut self) {
         self.reads.follower.fresh_as_of = None;
@@ -205,6 +219,7 @@ impl Requests {
         self.proposals.clock_went_back(micros);
         self.reads.clock_went_back(micros);
         self.blocked.clock_went_back(micros);
+        self.cold.clock_went_back(micros);
         self.ranges.clock_went_back(micros);
         for wait in &mut self.durable_waits {
             wait.deadline = wait.deadline.minus_micros(micros);
@@ -215,6 +230,7 @@ impl Requests {
     fn retain_reads(&mut self, mut keep: impl FnMut(&Read) -> bool) {
         self.ranges.retain(&mut keep);
         self.blocked.retain_reads(&mut keep);
+        self.cold.retain(&mut keep);
         self.reads.retain(keep);
     }
 

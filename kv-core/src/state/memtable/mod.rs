@@ -5,6 +5,7 @@ mod arena;
 mod order;
 mod table;
 pub mod tables;
+pub(crate) mod tree;
 
 pub use self::{
     arena::Place,

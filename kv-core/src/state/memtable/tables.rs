@@ -3,16 +3,18 @@
 //! The memtables also have tombstones, so that a record that was deleted after the tree was written is not found in the
 //! tree.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 
+pub use super::tree::Tree;
 use super::{
     order::{MergedKeys, Order, RUN_RECORDS_MAX},
     table::{FrozenMemtable, Memtable},
 };
 use crate::{
-    model::types::{LogIndex, ReplicaId},
+    model::types::LogIndex,
+    state::record::RecordKey,
     storage::disk::{Scanned, Span, StateStore, StoreError},
 };
 
@@ -30,28 +32,6 @@ pub(crate) struct Walked {
     pub(crate) cost: usize,
 }
 
-/// A replica's tree in the key index.
-#[derive(Clone, Copy, Debug)]
-pub struct Tree<'a, S> {
-    store: &'a S,
-    replica: ReplicaId,
-}
-
-impl<'a, S: StateStore> Tree<'a, S> {
-    /// The tree of a replica.
-    pub fn new(store: &'a S, replica: ReplicaId) -> Self {
-        Self { store, replica }
-    }
-
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.store.get(self.replica, key)
-    }
-
-    pub(crate) fn range(&self, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        self.store.range(self.replica, from, count_max)
-    }
-}
-
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Memtables {
     seed: u64,
@@ -59,6 +39,10 @@ pub(crate) struct Memtables {
     pub(crate) frozen: Option<(LogIndex, FrozenMemtable)>,
     active_order: Order,
     frozen_order: Order,
+    /// Records of the tree that the next entry reads. They are right until it is applied: a checkpoint changes only
+    /// keys of the frozen memtable, which has none of these.
+    gathered: BTreeMap<RecordKey, Option<Bytes>>,
+    gathered_bytes: usize,
 }
 
 impl Memtables {
@@ -68,7 +52,39 @@ impl Memtables {
     }
 
     pub(crate) fn get<S: StateStore>(&self, tree: &Tree<'_, S>, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.changed(key).map_or_else(|| tree.get(key), Ok)
+        self.changed(key).map_or_else(|| self.gathered.get(key).cloned().map_or_else(|| tree.get(key), Ok), Ok)
+    }
+
+    /// Whether a lookup of this key ends before the tree.
+    pub(crate) fn has(&self, key: &[u8]) -> bool {
+        self.changed(key).is_some() || self.gathered.contains_key(key)
+    }
+
+    /// See [`ShardState::gather`](crate::state::ShardState::gather).
+    pub(crate) fn gather<S: StateStore>(
+        &mut self,
+        tree: &Tree<'_, S>,
+        key: &RecordKey,
+        bytes_max: usize,
+    ) -> Result<usize, StoreError> {
+        if self.has(key) {
+            return Ok(0);
+        }
+        let record = tree.get(key)?;
+        let bytes = RECORD_COST_BYTES + key.len() + record.as_ref().map_or(0, Bytes::len);
+        if self.gathered_bytes + bytes > bytes_max {
+            return Ok(bytes);
+        }
+        self.gathered_bytes += bytes;
+        self.gathered.insert(key.clone(), record);
+        Ok(0)
+    }
+
+    #[inline]
+    pub(crate) fn forget_gathered(&mut self) {
+        if self.gathered_bytes > 0 {
+            (self.gathered, self.gathered_bytes) = Default::default();
+        }
     }
 
     pub(crate) fn freeze(&mut self, index: LogIndex) -> FrozenMemtable {
@@ -105,7 +121,7 @@ impl Memtables {
     /// here.
     pub(crate) fn walk<S: StateStore>(&self, tree: &Tree<'_, S>, span: &Span<'_>) -> Result<Walked, StoreError> {
         debug_assert!(self.active_order.is_complete(&self.active), "a walk would miss keys that are not ordered yet");
-        let Scanned { records: stored, has_more, read_bytes } = tree.store.scan_in_turn(tree.replica, span)?;
+        let Scanned { records: stored, has_more, read_bytes } = tree.scan(span)?;
         let mut cost = read_bytes + RECORD_COST_BYTES * stored.len();
         let frozen = self.frozen.as_ref().map(|(_, table)| (&**table, &self.frozen_order));
 

@@ -169,6 +169,10 @@ impl Locks {
         self.keys.contains_key(&lock)
     }
 
+    pub(crate) fn get(&self, lock: LockId) -> Option<&Lock> {
+        self.by_key.get(self.keys.get(&lock)?)
+    }
+
     /// All locks, ascending by key.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Lock> {
         self.by_key.values()

@@ -8,12 +8,18 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::{
-    file::{IndexedFile, OpenFile},
+    file::{IndexedFile, OpenFile, ReadExtent},
     section::{Record, Section, undecodable},
 };
 use crate::storage::span::{Span, StoreError};
 
-pub(super) struct Cursor<'a, F> {
+/// A cursor announces as many bytes as it has read, once these are so many. So a short scan reads nothing in vain.
+const AHEAD_BYTES_LEAST: usize = 8 * 1024;
+/// Most bytes that it announces at once.
+const AHEAD_BYTES_MAX: usize = 256 * 1024;
+
+pub(super) struct Cursor<'a, F, E> {
+    read_extent: ReadExtent<'a, F, E>,
     file: &'a IndexedFile<F>,
     span: &'a Span<'a>,
     /// The sections that it has not come to yet.
@@ -25,14 +31,29 @@ pub(super) struct Cursor<'a, F> {
     left: Vec<Record>,
     /// The bytes that it has read from the file.
     pub(super) read_bytes: usize,
+    /// The value of `read_bytes` at which it announces further reads.
+    announces_at: usize,
 }
 
-impl<'a, F: OpenFile> Cursor<'a, F> {
+impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
     /// A cursor at the first record of the span.
-    pub(super) fn new(file: &'a IndexedFile<F>, span: &'a Span<'a>) -> Result<Self, StoreError> {
+    pub(super) fn new(
+        file: &'a IndexedFile<F>,
+        span: &'a Span<'a>,
+        read_extent: ReadExtent<'a, F, E>,
+    ) -> Result<Self, E> {
         let ahead = file.index.sections_within(span.from, span.to);
-        let mut cursor =
-            Self { file, span, ahead, unread: None, section: Section::default(), left: Vec::new(), read_bytes: 0 };
+        let mut cursor = Self {
+            file,
+            span,
+            ahead,
+            unread: None,
+            section: Section::default(),
+            left: Vec::new(),
+            read_bytes: 0,
+            announces_at: AHEAD_BYTES_LEAST,
+            read_extent,
+        };
         cursor.advance()?;
         Ok(cursor)
     }
@@ -46,7 +67,7 @@ impl<'a, F: OpenFile> Cursor<'a, F> {
     }
 
     /// The current key with its value or tombstone. Only where there is a [key](Self::key).
-    pub(super) fn record(&mut self) -> Result<(Bytes, Option<Bytes>), StoreError> {
+    pub(super) fn record(&mut self) -> Result<(Bytes, Option<Bytes>), E> {
         if let Some(number) = self.unread.take() {
             self.read(number)?;
         }
@@ -56,7 +77,7 @@ impl<'a, F: OpenFile> Cursor<'a, F> {
     }
 
     /// Goes to the next record.
-    pub(super) fn advance(&mut self) -> Result<(), StoreError> {
+    pub(super) fn advance(&mut self) -> Result<(), E> {
         self.unread = None;
         self.left.pop();
         while self.key().is_none() {
@@ -73,9 +94,16 @@ impl<'a, F: OpenFile> Cursor<'a, F> {
         Ok(())
     }
 
-    fn read(&mut self, number: usize) -> Result<(), StoreError> {
-        self.section = self.file.read(number)?;
-        self.read_bytes += self.file.index.place(number).bytes as usize;
+    fn read(&mut self, number: usize) -> Result<(), E> {
+        let mut extent = self.file.extent(number);
+        if self.read_bytes >= self.announces_at && !self.ahead.is_empty() {
+            let count = self.read_bytes.min(AHEAD_BYTES_MAX);
+            self.announces_at = self.read_bytes + count;
+            let (begin, end, count) = (extent.offset, extent.offset + extent.bytes as u64, count as u64);
+            extent.ahead = if self.span.reverse { begin.saturating_sub(count)..end } else { begin..end + count };
+        }
+        self.section = self.file.check(number, (self.read_extent)(&self.file.file, &extent)?)?;
+        self.read_bytes += extent.bytes;
         for record in self.section.records() {
             let record = record.map_err(undecodable)?;
             if self.is_within(self.section.key(&record)) {

@@ -1,9 +1,27 @@
 //! One file of a tree, with its index. Every read of it is checked.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use super::{index::FileIndex, section::Section};
 use crate::storage::span::StoreError;
+
+/// The bytes of a section in its file.
+#[derive(Clone, Debug)]
+pub struct Extent {
+    /// The first.
+    pub offset: u64,
+    /// Their number.
+    pub bytes: usize,
+    /// Whether the section has one record only.
+    pub is_one_record: bool,
+    /// The bytes that a scan expects to read next; mostly none.
+    pub(super) ahead: Range<u64>,
+}
+
+/// A way to read a section, which may fail with `E`.
+pub type ReadExtent<'a, F, E> = &'a dyn Fn(&F, &Extent) -> Result<Bytes, E>;
 
 /// An open file. It should stay readable when it is replaced or removed; otherwise a read beside a merge may fail.
 pub trait OpenFile {
@@ -12,6 +30,28 @@ pub trait OpenFile {
     /// # Errors
     /// If not all of them can be read.
     fn read_at(&self, offset: u64, count: usize) -> Result<Bytes, StoreError>;
+
+    /// Announces reads of these bytes, which may reach past the end.
+    fn read_ahead(&self, _bytes: Range<u64>) {}
+
+    /// Reads a section, and announces those that follow it.
+    ///
+    /// # Errors
+    /// As [`OpenFile::read_at`].
+    fn read(&self, extent: &Extent) -> Result<Bytes, StoreError> {
+        if !extent.ahead.is_empty() {
+            self.read_ahead(extent.ahead.clone());
+        }
+        self.read_at(extent.offset, extent.bytes)
+    }
+
+    /// Reads sections, if possible at the same time. Returns them in the given order.
+    ///
+    /// # Errors
+    /// As [`OpenFile::read_at`].
+    fn read_all(extents: &[(&Self, Extent)]) -> Result<Vec<Bytes>, StoreError> {
+        extents.iter().map(|(file, extent)| file.read(extent)).collect()
+    }
 
     /// Its path when it was opened, for messages.
     fn path(&self) -> &str;
@@ -27,9 +67,14 @@ pub(super) struct IndexedFile<F> {
 }
 
 impl<F: OpenFile> IndexedFile<F> {
-    pub(super) fn read(&self, number: usize) -> Result<Section, StoreError> {
+    pub(super) fn extent(&self, number: usize) -> Extent {
         let place = self.index.place(number);
-        let bytes = self.file.read_at(place.offset, place.bytes as usize)?;
+        Extent { offset: place.offset, bytes: place.bytes as usize, is_one_record: place.is_single, ahead: 0..0 }
+    }
+
+    /// The section with this number, from the bytes that were read for it.
+    pub(super) fn check(&self, number: usize, bytes: Bytes) -> Result<Section, StoreError> {
+        let place = self.index.place(number);
         if crc32fast::hash(&bytes) != place.crc {
             point!(SectionRotten);
             let path = self.file.path();

@@ -10,6 +10,7 @@
 //! Invariant: bytes that differ from those which the index was made from are never used. They are an error, and the
 //! replica is loaded again.
 
+mod batch;
 mod cursor;
 mod file;
 mod index;
@@ -22,14 +23,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub(crate) use self::index::IndexBuilder;
-use self::{cursor::Cursor, file::IndexedFile, section::Section};
+use self::{cursor::Cursor, file::IndexedFile};
 pub use self::{
-    file::OpenFile,
+    file::{Extent, OpenFile, ReadExtent},
     index::{FileIndex, IndexPlan, SECTION_BYTES},
 };
 use crate::{
     model::types::ReplicaId,
     storage::{
+        lookup::{Lookup, NotRead},
         span::{Scanned, Span, StoreError},
         store::StateStore,
     },
@@ -139,41 +141,62 @@ impl<F: OpenFile> FileTree<F> {
     /// # Errors
     /// If a file can't be read or has changed.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.find(key, |file, number| self.files[file].read(number))
+        self.find(key, &F::read, true)
     }
 
-    /// The values of some keys, in their order. Keys that follow each other in one section share its read.
+    /// The same by reads that do not wait.
+    ///
+    /// # Errors
+    /// Also at the first read that would.
+    pub fn try_get(&self, key: &[u8], read: ReadExtent<'_, F, NotRead>) -> Result<Option<Bytes>, NotRead> {
+        self.find(key, read, true)
+    }
+
+    /// As [`FileTree::scan_in_turn`], by reads that do not wait.
+    ///
+    /// # Errors
+    /// Also at the first read that would.
+    pub fn try_scan(&self, span: &Span<'_>, read: ReadExtent<'_, F, NotRead>) -> Result<Scanned, NotRead> {
+        self.merge(span, read, true)
+    }
+
+    /// Reads all sections that a lookup in a turn needs.
     ///
     /// # Errors
     /// If a file can't be read or has changed.
-    pub fn get_many(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StoreError> {
-        let mut last: Vec<Option<(usize, Section)>> = vec![None; self.files.len()];
-        let mut read = |file: usize, number| match &last[file] {
-            Some((read, section)) if *read == number => Ok(section.clone()),
-            _ => Ok(last[file].insert((number, self.files[file].read(number)?)).1.clone()),
-        };
-        keys.iter().map(|key| self.find(key, &mut read)).collect()
+    pub fn fetch(&self, lookup: &Lookup, read: ReadExtent<'_, F, StoreError>) -> Result<(), StoreError> {
+        match lookup {
+            Lookup::Key(key) => self.find(key, read, false).map(drop),
+            Lookup::Span(span) => self.merge(&span.span(), read, true).map(drop),
+        }
     }
 
-    /// Finds a value. `read` gives a section by the numbers of its file and of itself.
-    fn find(
+    fn find<E: From<StoreError>>(
         &self,
         key: &[u8],
-        mut read: impl FnMut(usize, usize) -> Result<Section, StoreError>,
-    ) -> Result<Option<Bytes>, StoreError> {
+        read: ReadExtent<'_, F, E>,
+        is_counted: bool,
+    ) -> Result<Option<Bytes>, E> {
         let mut has_read = false;
-        for (position, file) in self.files.iter().enumerate().rev() {
+        for file in self.files.iter().rev() {
             let Some(number) = file.index.section_for(key) else { continue };
+            let section = file.check(number, read(&file.file, &file.extent(number))?)?;
             // A tombstone ends the search too: it hides the values in older files.
-            if let Some(value) = read(position, number)?.find(key)? {
+            if let Some(value) = section.find(key)? {
                 return Ok(value);
             }
             has_read = true;
         }
+        if is_counted {
+            self.count_absent_key(has_read);
+        }
+        Ok(None)
+    }
+
+    fn count_absent_key(&self, has_read: bool) {
         if let Some(base) = self.files.first() {
             base.file.count_absent_key(has_read);
         }
-        Ok(None)
     }
 
     /// The first records of a span, for a turn. Deleted keys count for the span's bounds, and the call ends with the
@@ -182,7 +205,7 @@ impl<F: OpenFile> FileTree<F> {
     /// # Errors
     /// If a file can't be read or has changed.
     pub fn scan_in_turn(&self, span: &Span<'_>) -> Result<Scanned, StoreError> {
-        self.merge(span, true)
+        self.merge(span, &F::read, true)
     }
 
     /// The first records of a span. The call passes any number of deleted keys, so no turn may make it.
@@ -190,7 +213,12 @@ impl<F: OpenFile> FileTree<F> {
     /// # Errors
     /// If a file can't be read or has changed.
     pub fn scan(&self, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        Ok(self.merge(span, false)?.records.into_iter().filter_map(|(key, value)| Some((key, value?))).collect())
+        Ok(self
+            .merge(span, &F::read, false)?
+            .records
+            .into_iter()
+            .filter_map(|(key, value)| Some((key, value?)))
+            .collect())
     }
 
     /// Up to `count_max` records with keys at or after `from`, as [`FileTree::scan`] reads them.
@@ -202,8 +230,14 @@ impl<F: OpenFile> FileTree<F> {
         self.scan(&Span { from, to: &[u8::MAX], reverse: false, count_max, bytes_max: usize::MAX })
     }
 
-    fn merge(&self, span: &Span<'_>, is_in_turn: bool) -> Result<Scanned, StoreError> {
-        let mut cursors: Vec<_> = self.files.iter().map(|file| Cursor::new(file, span)).collect::<Result<_, _>>()?;
+    fn merge<E: From<StoreError>>(
+        &self,
+        span: &Span<'_>,
+        read: ReadExtent<'_, F, E>,
+        is_in_turn: bool,
+    ) -> Result<Scanned, E> {
+        let mut cursors: Vec<_> =
+            self.files.iter().map(|file| Cursor::new(file, span, read)).collect::<Result<_, E>>()?;
         let (mut found, mut bytes) = (Scanned::default(), 0);
         loop {
             found.read_bytes = cursors.iter().map(|cursor| cursor.read_bytes).sum();
@@ -225,7 +259,7 @@ impl<F: OpenFile> FileTree<F> {
             }
             // Outside a turn there is time to check that a lookup would find the key.
             if !is_in_turn && !self.files[newest].index.may_have(&key) {
-                return Err(StoreError(format!("the filter of {} lacks a key", self.files[newest].file.path())));
+                return Err(StoreError(format!("the filter of {} lacks a key", self.files[newest].file.path())).into());
             }
             if value.is_some() || is_in_turn {
                 bytes += key.len() + value.as_ref().map_or(0, Bytes::len);

@@ -191,3 +191,14 @@ fn a_turn_counts_hidden_records_and_ends_at_its_bound() {
     assert!(scanned.has_more && (90..110).contains(&scanned.records.len()), "{}", scanned.records.len());
     assert!((TURN_READ_BYTES_MAX..TURN_READ_BYTES_MAX + 20 * SECTION_BYTES).contains(&scanned.read_bytes));
 }
+
+#[test]
+fn a_batch_ends_at_its_bytes_and_keys_share_their_sections() {
+    let keys: Vec<_> = (0..20).map(key).collect();
+    let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+    for (value_bytes, block_records, expected) in [(10, 20, (20, 1)), (1 << 20, 1, (4, 4))] {
+        let (tree, memories) = tree_of(&[numbered(20, Some(value_bytes))], block_records, AMPLE);
+        assert_eq!((tree.get_first(&keys).unwrap().len(), reads(&memories)), expected);
+        assert_eq!(tree.get_many(&keys).unwrap().iter().flatten().count(), 20);
+    }
+}

@@ -8,6 +8,7 @@ pub(super) struct Meters {
     pub(super) skipped: IntCounter,
     pub(super) false_positives: IntCounter,
     pub(super) reads: IntCounter,
+    pub(super) fetches: IntCounter,
     pub(super) read_bytes: IntCounter,
 }
 
@@ -26,6 +27,7 @@ impl Meters {
                 "Lookups of absent keys that needed one.",
             ),
             reads: counter("kv_index_reads_total", "Sections that lookups and scans have read from checkpoint files."),
+            fetches: counter("kv_index_fetches_total", "Lookups that the event loop has left to reader threads."),
             read_bytes: counter("kv_index_read_bytes_total", "Bytes of these sections."),
         }
     }

@@ -4,6 +4,11 @@
 //! The files that were read last stay open, up to an eighth of those that the process may open.
 
 mod meters;
+mod page_cache;
+mod readers;
+mod reads;
+mod section_cache;
+mod stalls;
 
 use std::{
     collections::BTreeMap,
@@ -11,24 +16,23 @@ use std::{
     hash::{BuildHasher, RandomState},
     io,
     num::NonZeroUsize,
-    os::unix::fs::FileExt,
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, OnceLock,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
 use bytes::Bytes;
 use kv_core::{
-    disk::{Scanned, Span, StateStore, StoreError},
-    file_tree::{FileIndex, FileTree, FileTrees, IndexPlan, OpenFile, SECTION_BYTES},
+    disk::{NotRead, Scanned, Span, StateStore, StoreError},
+    file_tree::{FileIndex, FileTree, FileTrees, IndexPlan, SECTION_BYTES},
     types::ReplicaId,
 };
 use lru::LruCache;
 
-use self::meters::Meters;
-use super::{bytes_below, disk_error, patiently, stored::StoredIndexes};
+use self::{meters::Meters, readers::Readers, section_cache::SectionCache, stalls::Stalls};
+use super::{bytes_below, patiently, stored::StoredIndexes};
 use crate::{
     support::{faults::Faults, locks::lock, log_rate_limit::LogRateLimit, open_files::open_files_max},
     telemetry::metrics::Metrics,
@@ -69,6 +73,11 @@ struct Share {
     /// By the numbers of the [`TreeFile`]s.
     open: Mutex<LruCache<u64, Arc<File>>>,
     next_number: AtomicU64,
+    readers: Readers,
+    sections: SectionCache,
+    stalls: Mutex<Stalls>,
+    /// Whether the system has turned out to have no reads that fail in place of waiting.
+    lacks_cached_reads: AtomicBool,
     meters: Meters,
     too_large: LogRateLimit,
 }
@@ -120,6 +129,7 @@ impl TreeFile {
             return Ok(Arc::clone(kept));
         }
         let file = Arc::new(file?);
+        page_cache::expect_random_reads(&file);
         let _closed_without_the_lock = lock(&self.share.open).push(self.number, Arc::clone(&file));
         Ok(file)
     }
@@ -131,26 +141,6 @@ impl Drop for TreeFile {
         self.share.count(self.used, u64::saturating_sub);
         let mut at_start = lock(&self.share.file_bytes_at_start);
         *at_start = at_start.saturating_sub(self.used.file_bytes);
-    }
-}
-
-impl OpenFile for TreeFile {
-    fn read_at(&self, offset: u64, count: usize) -> Result<Bytes, StoreError> {
-        let mut bytes = vec![0; count];
-        let read = self.open().and_then(|file| file.read_exact_at(&mut bytes, offset));
-        self.share.meters.reads.inc();
-        self.share.meters.read_bytes.inc_by(count as u64);
-        read.map_err(|error| StoreError(disk_error("read", &self.share.root.join(&self.path), &error).message))?;
-        Ok(bytes.into())
-    }
-
-    fn path(&self) -> &str {
-        &self.path
-    }
-
-    fn count_absent_key(&self, has_passed_a_filter: bool) {
-        let meters = &self.share.meters;
-        if has_passed_a_filter { meters.false_positives.inc() } else { meters.skipped.inc() }
     }
 }
 
@@ -173,6 +163,10 @@ impl KeyIndex {
             stored_indexes_fit: stored.bytes() <= limits.memory_bytes_max,
             open: Mutex::new(LruCache::sparse(open_max)),
             next_number: AtomicU64::new(0),
+            readers: Readers::default(),
+            sections: SectionCache::new(),
+            stalls: Mutex::default(),
+            lacks_cached_reads: AtomicBool::new(false),
             too_large: LogRateLimit::default(),
             root,
             limits,
@@ -280,6 +274,20 @@ impl StateStore for KeyIndex {
     fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.faults.in_lookup();
         self.tree(tree)?.get(key)
+    }
+
+    fn try_get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, NotRead> {
+        self.faults.in_lookup();
+        self.tree(tree)?.try_get(key, &TreeFile::try_read)
+    }
+
+    fn try_scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Scanned, NotRead> {
+        self.faults.in_lookup();
+        self.tree(tree)?.try_scan(span, &TreeFile::try_read)
+    }
+
+    fn get_first(&self, tree: ReplicaId, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        self.tree(tree)?.get_first(keys)
     }
 
     fn get_many(&self, tree: ReplicaId, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StoreError> {

@@ -1,8 +1,14 @@
+use std::{
+    os::unix::fs::FileExt,
+    time::{Duration, Instant},
+};
+
 use kv_core::{
     checkpoint::{
         Worker,
         job::{CheckpointEvent, CheckpointJob},
     },
+    disk::{Lookup, OwnedSpan},
     state::{memtable::Memtable, record::StateHeader},
     types::{LogIndex, ShardId, Term},
 };
@@ -153,4 +159,41 @@ fn indexes_keep_to_a_limit_that_is_too_low_for_them() {
         bench.run(CheckpointJob::Destroy { replica });
     }
     assert!(bench.store.plan(10_000).bytes_per_mib > 5 * short, "the memory of replicas that left is free for others");
+}
+
+#[test]
+fn a_loop_that_may_not_read_finds_exactly_what_was_fetched() {
+    let (mut bench, replica) = (Bench::new(1 << 20, 100), ReplicaId(1));
+    bench.load(replica);
+    bench.write(replica, 2, 0..2_000);
+    let (store, tree) = (&bench.store, bench.store.tree(replica).unwrap());
+    lock(&store.share.stalls).note_read(Instant::now(), Duration::from_secs(86_400), 0);
+    for (reverse, from) in [(false, 500), (true, 1_000)] {
+        let span = Span { from: &key(from), to: &key(from + 400), reverse, count_max: 300, bytes_max: usize::MAX };
+        assert_eq!(store.try_scan(replica, &span), Err(NotRead::Cold { record_bytes: 0 }));
+        tree.fetch(&Lookup::Span(OwnedSpan::new(&span)), &TreeFile::fetch).unwrap();
+        assert_eq!(store.try_scan(replica, &span).unwrap(), store.scan_in_turn(replica, &span).unwrap());
+    }
+    let before = store.share.meters.reads.get();
+    assert_eq!(store.try_get(replica, &key(7)), Err(NotRead::Cold { record_bytes: 0 }));
+    tree.fetch(&Lookup::Key(key(7).into()), &TreeFile::fetch).unwrap();
+    assert_eq!(store.try_get(replica, &key(7)).unwrap().unwrap(), [2; 130][..]);
+    assert_eq!(store.share.meters.reads.get() - before, 1);
+}
+
+#[test]
+fn reader_threads_do_the_lookups_of_a_checkpoint_that_the_page_cache_does_not_answer() {
+    let (mut bench, replica) = (Bench::new(1 << 20, 1), ReplicaId(1));
+    bench.store.share.lacks_cached_reads.store(true, Ordering::Relaxed);
+    bench.load(replica);
+    bench.write(replica, 2, 0..3_000);
+    bench.write(replica, 3, (0..3_000).step_by(30));
+    // This proves the digest, which the old records went into.
+    bench.load(replica);
+    let keys: Vec<_> = (0..3_100).step_by(10).map(key).collect();
+    let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+    let single: Vec<_> = keys.iter().map(|key| bench.store.get(replica, key).unwrap()).collect();
+    assert_eq!(bench.store.get_first(replica, &keys).unwrap(), single);
+    assert_eq!(bench.store.try_get(replica, keys[0]).unwrap(), single[0], "the loop reads until reads are slow");
+    assert!(!bench.store.share.readers.close().is_empty());
 }

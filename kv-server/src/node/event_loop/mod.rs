@@ -2,7 +2,7 @@
 //! returned effects.
 //!
 //! The output of a turn is sent together: one envelope to a peer, one block to the log, one message to a client's
-//! stream. The event loop blocks only for reads of the key index; the log and the checkpoints have their own threads.
+//! stream. The event loop leaves the disk to the threads for the log, for checkpoints, and for reads that miss.
 //!
 //! A turn takes a limited part of the waiting events, and applies a limited part of the committed entries: after a long
 //! absence there may be hundreds of MiB of them. Between two turns the loop handles ticks and connections.
@@ -63,6 +63,7 @@ pub(crate) struct EventLoopParts {
     pub(crate) open: Option<OpenNode>,
     pub(crate) batches: mpsc::Sender<LogBatch>,
     pub(crate) jobs: JobSender,
+    pub(crate) index: KeyIndex,
     pub(crate) tick: Duration,
     pub(crate) description: OwnDescription,
 }
@@ -114,6 +115,7 @@ pub(crate) struct EventLoop {
     open: Option<OpenNode>,
     batches: mpsc::Sender<LogBatch>,
     jobs: JobSender,
+    index: KeyIndex,
     tick: Duration,
     description: OwnDescription,
     readiness: Readiness,
@@ -129,7 +131,7 @@ pub(crate) struct EventLoop {
 impl EventLoop {
     /// Creates the event loop. Must be called inside its runtime.
     pub(crate) fn new(parts: EventLoopParts) -> Self {
-        let EventLoopParts { shared, entry, node, open, batches, jobs, tick, description } = parts;
+        let EventLoopParts { shared, entry, node, open, batches, jobs, index, tick, description } = parts;
         let peers = Peers::start(&shared);
         let has_client_loops = !shared.clients.loops().is_empty();
         let call_backlog = has_client_loops.then(|| CallBacklog::new(shared.memory.settings.answer_bytes_max));
@@ -142,6 +144,7 @@ impl EventLoop {
             open,
             batches,
             jobs,
+            index,
             tick,
             description,
             readiness: Readiness::new(clock::now()),
@@ -206,6 +209,7 @@ impl EventLoop {
     fn turn(&mut self, events: &mut Vec<Event>) {
         let began = Instant::now();
         let count = events.len();
+        self.index.begin_turn();
         self.now = clock::now();
         for event in events.drain(..) {
             self.take(event);
@@ -356,6 +360,10 @@ impl EventLoop {
                     if self.jobs.send(*job).is_err() {
                         self.shared.stop.fail(Trouble::Internal, "the checkpoint thread is gone");
                     }
+                }
+                Output::Fetch(fetch) => {
+                    let inbox = Arc::clone(&self.shared.inbox);
+                    self.index.fetch(fetch, move |fetch| inbox.push(Event::Input(Input::Fetched(fetch))));
                 }
                 Output::Reply { request, result } => self.answers.reply(request, result, self.now),
                 Output::MapChanged(map) => self.take_map(map),

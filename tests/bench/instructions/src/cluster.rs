@@ -180,7 +180,8 @@ impl Cluster {
                         }
                     }
                     Output::MapChanged(map) => self.map = map,
-                    Output::Notice(_) | Output::RequireLevel(_) | Output::EnforceUsers(_) | Output::StoreUsers(_) => {}
+                    // Releases differ in the other outputs.
+                    _ => {}
                 }
             }
         }

@@ -331,6 +331,7 @@ impl Cluster {
                     assert!(matches!(waiting, Some(None)), "{request} was asked once and is answered once");
                 }
                 Output::MapChanged(map) => self.host(node).map = Some(map),
+                Output::Fetch(_) => unreachable!("the key index of scripts never misses"),
                 Output::RequireLevel(_) | Output::EnforceUsers(_) | Output::StoreUsers(_) => {}
                 Output::Notice(notice) => self.notice(node, &notice),
             }

@@ -135,6 +135,7 @@ impl Search<'_> {
                         || name.starts_with("storms.")
                         || [
                             "divergences.often",
+                            "cold.miss_percent",
                             "losses.often",
                             "unaware.often",
                             "names.often",

@@ -8,10 +8,11 @@
 
 mod watches;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use self::watches::Watches;
 use super::{
+    cold::{age_after_fetch, begin_fetch},
     reads::{Read, Reads, Target},
     refusals::elsewhere,
 };
@@ -33,11 +34,17 @@ use crate::{
     },
     state::{ShardState, Tree, memtable::tables::RECORD_COST_BYTES, record::generations::Fit},
     storage::disk::{StateStore, StoreError},
-    turn::{Context, io::Answer},
+    turn::{
+        Context,
+        fetch::{FetchNumber, SPAN_MISSES_MAX},
+        io::Answer,
+    },
 };
 
 /// A replica whose reads have had no turn for so many ticks makes one even if other shards have used the budget up.
 const STARVED_TICKS: u64 = 2;
+/// Bytes of work for which a read counts that has missed.
+const MISS_COST_BYTES: usize = 64 * 1024;
 /// An answer ends when it has looked at so many changes.
 const CHANGES_LOOKED_AT_MAX: usize = 16_384;
 /// Most entries that one answer lists. A watch has answers of several shards under way.
@@ -54,6 +61,8 @@ pub(super) struct Ranges {
     queue: VecDeque<RangeRead>,
     /// Ticks for which they have had no turn.
     starved_ticks: u64,
+    /// Those that wait for a fetch.
+    cold: BTreeMap<FetchNumber, RangeRead>,
     /// Those that wait for changes.
     pub(super) watches: Watches,
 }
@@ -64,6 +73,8 @@ struct RangeRead {
     read: Read,
     /// The state must have applied this index. It may be lost and loaded again while the read waits.
     index: LogIndex,
+    /// The time at which the state at that index was current, if that is known.
+    as_of: Option<Time>,
     /// Ticks for which it has waited for changes.
     ticks: u64,
     /// It is answered after so many even without changes.
@@ -84,21 +95,28 @@ enum Proof {
 
 impl Ranges {
     pub(super) fn new(shard: ShardId, replica: ReplicaId) -> Self {
-        Self { shard, replica, queue: VecDeque::new(), starved_ticks: 0, watches: Watches::default() }
+        Self {
+            shard,
+            replica,
+            queue: VecDeque::new(),
+            starved_ticks: 0,
+            cold: BTreeMap::new(),
+            watches: Watches::default(),
+        }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.queue.len() + self.watches.len()
+        self.queue.len() + self.cold.len() + self.watches.len()
     }
 
     /// Whether none waits, and nobody has watched this replica lately.
     pub(super) fn is_idle(&self) -> bool {
-        self.queue.is_empty() && self.watches.is_idle()
+        self.queue.is_empty() && self.cold.is_empty() && self.watches.is_idle()
     }
 
     /// Queues a read for which the state at this index is proven to be new enough.
-    pub(super) fn queue_proven(&mut self, read: Read, index: LogIndex) {
-        self.queue.push_back(RangeRead { read, index, ticks: 0, ticks_max: 0, proof: Proof::Given });
+    pub(super) fn queue_proven(&mut self, read: Read, index: LogIndex, as_of: Option<Time>) {
+        self.queue.push_back(RangeRead { read, index, as_of, ticks: 0, ticks_max: 0, proof: Proof::Given });
     }
 
     /// Queues a request for the changes behind a revision. It needs no proof.
@@ -106,7 +124,21 @@ impl Ranges {
         let micros = PROGRESS_MICROS.min(read.deadline.micros_since(cx.now) / 2);
         let ticks_max = (micros / cx.settings.tick_micros).max(1);
         self.watches.note_request();
-        self.queue.push_back(RangeRead { read, index: LogIndex(0), ticks: 0, ticks_max, proof: Proof::NotNeeded });
+        self.queue.push_back(RangeRead {
+            read,
+            index: LogIndex(0),
+            as_of: None,
+            ticks: 0,
+            ticks_max,
+            proof: Proof::NotNeeded,
+        });
+    }
+
+    /// The fetch for a read has ended. The read comes first, while its bytes are in memory.
+    pub(super) fn fetched(&mut self, number: FetchNumber) {
+        if let Some(range) = self.cold.remove(&number) {
+            self.queue.push_front(range);
+        }
     }
 
     /// One tick. `fresh_as_of` is the time at which a follower's state was last proven to be current.
@@ -124,11 +156,13 @@ impl Ranges {
     /// Keeps only the reads for which `keep` says so.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&Read) -> bool) {
         self.queue.retain(|range| keep(&range.read));
+        self.cold.retain(|_, range| keep(&range.read));
         self.watches.waiting.retain(|range| keep(&range.read));
     }
 
     pub(super) fn clock_went_back(&mut self, micros: u64) {
-        for range in self.queue.iter_mut().chain(&mut self.watches.waiting) {
+        for range in self.queue.iter_mut().chain(self.cold.values_mut()).chain(&mut self.watches.waiting) {
+            range.as_of = None;
             range.read.deadline = range.read.deadline.minus_micros(micros);
         }
     }
@@ -158,13 +192,27 @@ impl Ranges {
             if needs_order && !machine.order(cx.budget.scan_bytes_mut()) {
                 break;
             }
-            let (Some(state), Some(range)) = (machine.state(), self.queue.pop_front()) else { break };
+            let (Some(state), Some(mut range)) = (machine.state(), self.queue.pop_front()) else { break };
             if matches!(range.read.target, Target::Changes(_)) {
                 self.watches.expect_more();
             }
-            match self.read_range(&range, state, (consensus, machine), cx) {
-                Ok(Some(result)) => cx.reply(range.read.request, result),
-                Ok(None) => self.watches.wait_for_changes(range, reads, state, consensus, cx),
+            if range.read.misses > 0 && age_after_fetch(&range.read, range.as_of, cx.now).is_none() {
+                reads.too_late.push(range.read);
+                continue;
+            }
+            let may_wait = range.read.misses >= SPAN_MISSES_MAX && cx.budget.take_wait_of_read();
+            let found = Tree::attempt(cx.store, self.replica, may_wait, |tree| {
+                self.read_range(&range, (state, tree), (consensus, machine), cx)
+            });
+            match found {
+                Ok(Ok(Some(result))) => cx.reply(range.read.request, result),
+                Ok(Ok(None)) => self.watches.wait_for_changes(range, reads, state, consensus, cx),
+                Ok(Err(miss)) => {
+                    point!(RangeWaitedForAFetch);
+                    cx.budget.take_scan_bytes(MISS_COST_BYTES);
+                    let number = begin_fetch(&mut range.read, miss.lookup, consensus, cx);
+                    self.cold.extend(number.map(|number| (number, range)));
+                }
                 Err(error) => {
                     self.queue.push_front(range);
                     return Err(error);
@@ -184,7 +232,7 @@ impl Ranges {
     fn read_range<S: StateStore>(
         &self,
         range: &RangeRead,
-        state: &ShardState,
+        (state, tree): (&ShardState, &Tree<'_, S>),
         (consensus, machine): (&Consensus, &Machine),
         cx: &mut Context<'_, S>,
     ) -> Result<Option<Result<Answer, Error>>, StoreError> {
@@ -197,7 +245,7 @@ impl Ranges {
         let request = match &range.read.target {
             Target::Page(request) => {
                 let Some(arc) = own(request.arc) else { return refusal(request.arc, cx) };
-                let (page, cost) = state.page(&Tree::new(cx.store, self.replica), request, arc, machine.time(cx))?;
+                let (page, cost) = state.page(tree, request, arc, machine.time(cx))?;
                 cx.budget.take_scan_bytes(cost + RECORD_COST_BYTES);
                 return Ok(Some(Ok(Answer::Page(Box::new(page)))));
             }
@@ -231,7 +279,7 @@ impl Ranges {
             } else if !is_at_end {
                 told.shard = self.shard;
             } else if request.unlisted.is_some() {
-                self.add_listed(&mut told, request, state, cx)?;
+                Self::add_listed(&mut told, request, state, tree, cx)?;
             } else if told.changes.is_empty() && arc == request.arc && range.ticks < range.ticks_max {
                 return Ok(None);
             }
@@ -242,17 +290,17 @@ impl Ranges {
     }
 
     fn add_listed<S: StateStore>(
-        &self,
         told: &mut Changes,
         request: &ChangesRequest,
         state: &ShardState,
+        tree: &Tree<'_, S>,
         cx: &mut Context<'_, S>,
     ) -> Result<(), StoreError> {
         let range = request.range.clone().and(KeyRange { from: told.unlisted.take().unwrap_or_default(), to: None });
         let scan = Scan { range, reverse: false, keys_only: request.keys_only };
         let (count_max, bytes_max) = (LISTED_ENTRIES_MAX, LISTED_BYTES_MAX);
         let request = PageRequest { scan, arc: told.arc, count_max, bytes_max, entry_bytes_max: None };
-        let (page, cost) = state.page(&Tree::new(cx.store, self.replica), &request, told.arc, state.time())?;
+        let (page, cost) = state.page(tree, &request, told.arc, state.time())?;
         cx.budget.take_scan_bytes(cost);
         let event = |Found { key, entry, .. }| Event {
             kind: EventKind::Exists,

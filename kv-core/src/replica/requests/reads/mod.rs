@@ -45,6 +45,8 @@ pub(super) struct Read {
     pub(super) deadline: Time,
     /// A probe was sent for it.
     pub(super) asked: bool,
+    /// How often its lookup has missed.
+    pub(super) misses: u8,
 }
 
 /// The thing that is read.

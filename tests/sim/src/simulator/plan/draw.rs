@@ -75,6 +75,7 @@ impl Plan {
             streams_cut: 0,
             full_merges: 0,
             refetched: 0,
+            cold: Default::default(),
             data: Default::default(),
             operated: Operated::draw(seed, nodes),
             members: Members::draw(seed, nodes),
@@ -89,6 +90,7 @@ impl Plan {
         plan.streams_cut = u64::from(has_faults && plan.stream("cut streams").u32(..6) == 0);
         plan.draw_full_merges();
         plan.draw_refetched();
+        plan.draw_cold_reads();
         plan.tighten();
         plan.draw_growth();
         plan.draw_data();
@@ -162,6 +164,7 @@ impl Plan {
             streams_cut: 0,
             full_merges: 0,
             refetched: 0,
+            cold: Default::default(),
             data: Default::default(),
             operated: Operated::default(),
             members: Members::default(),

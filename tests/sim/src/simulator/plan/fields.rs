@@ -85,6 +85,7 @@ impl Plan {
             divergences: often trees kept;
             losses: often cut_micros_max kept;
             unaware: often kept;
+            cold: miss_percent lost_percent fetch_micros_max;
             operated: async_by_default stops away away_cut_off;
             members: level older second upgrades back_percent joins moves stands splits own_splits users kept;
             clients: one_endpoint old_map pushes answer_micros_max held_micros_max prompt_percent churn_percent;

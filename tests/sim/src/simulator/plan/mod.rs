@@ -26,8 +26,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use self::bursts::{Bursts, RATE_PPM_MIN, TRUE_RATE_PPM};
 
 pub use self::parts::{
-    clients::Clients, data::Data, deposed_leaders::Unaware, directories::Names, diverged_state::Divergences,
-    founding::Founding, lost_leaders::Losses, members::Members, operated::Operated,
+    clients::Clients, cold_reads::ColdReads, data::Data, deposed_leaders::Unaware, directories::Names,
+    diverged_state::Divergences, founding::Founding, lost_leaders::Losses, members::Members, operated::Operated,
 };
 
 /// The options of a run besides its seed.
@@ -102,6 +102,8 @@ pub struct Plan {
     /// How many checkpoints from peers rot as soon as they have arrived, and are fetched again while their node is
     /// killed.
     pub refetched: u64,
+    /// Lookups that miss.
+    pub cold: ColdReads,
     /// How the cluster is operated.
     pub operated: Operated,
     /// How its members change.

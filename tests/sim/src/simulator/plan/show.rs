@@ -143,6 +143,13 @@ impl Plan {
         if self.refetched > 0 {
             writeln!(f, "  files that rot and are fetched again: {}", self.refetched)?;
         }
+        if self.cold.miss_percent > 0 {
+            let super::ColdReads { miss_percent, lost_percent, fetch_micros_max } = self.cold;
+            writeln!(
+                f,
+                "  cold lookups: {miss_percent} %, fetched in {fetch_micros_max} us, {lost_percent} % in vain"
+            )?;
+        }
         if self.full_merges > 0 {
             writeln!(f, "  merges that find the disk full: {}", self.full_merges)?;
         }

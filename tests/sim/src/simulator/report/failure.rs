@@ -74,6 +74,7 @@ const PROMISES: &[(&str, &str)] = &[
         "Once faults end, every key can be written and read again.",
     ),
     ("who keeps to the rules is not told otherwise", "A request that may be asked is never called invalid."),
+    ("no turn waits for the disk", "A lookup waits only after its fetches were in vain, and only a few in a turn."),
     ("in quiet, every shard gets one leader", "Once faults end, every shard finds one leader."),
     ("in quiet, every operation ends", "Once faults end, nobody waits for ever."),
     (

@@ -90,6 +90,8 @@ pub(super) enum Event {
     LogWritten { node: usize, start: u64 },
     /// The step of the checkpoint thread has taken its time.
     Step { node: usize, start: u64 },
+    /// A fetch has taken its time.
+    Fetched { node: usize, start: u64, fetch: Box<kv_core::io::Fetch> },
     /// The node hears how much room its disk has.
     DiskFree { node: usize, start: u64 },
     /// Messages of one lane arrive. `build` is that of the receiver when they were sent: another one has other connections.
@@ -324,6 +326,7 @@ impl World {
             Event::Tick { node, start } => self.tick(node, start),
             Event::Turn { node, start } => self.turn(node, start),
             Event::LogWritten { node, start } => self.log_written(node, start),
+            Event::Fetched { node, start, fetch } => self.fetched(node, start, fetch),
             Event::Step { node, start } => self.step(node, start),
             Event::DiskFree { node, start } => self.disk_free(node, start),
             Event::Envelope { from, to, build, messages, connection } => {

@@ -1,6 +1,7 @@
 //! The choices about one subject each, and how they are drawn from the seed.
 
 pub(super) mod clients;
+pub(super) mod cold_reads;
 pub(super) mod data;
 pub(super) mod deposed_leaders;
 pub(super) mod directories;

@@ -38,6 +38,7 @@ use kv_core::{
 
 use super::{
     clock::Clock,
+    cold_store::ColdStore,
     member::{Member, Newcomer},
 };
 use crate::{
@@ -123,7 +124,8 @@ pub(crate) enum Opened {
 /// A running process.
 pub struct Process {
     /// The node.
-    pub node: Node<MemoryStore>,
+    pub node: Node<ColdStore>,
+    pub(super) store: ColdStore,
     log: Log<SimLogDisk>,
     pub(crate) worker: Worker<SimFileDisk, MemoryStore>,
     /// The shards whose state is loaded, but whose files may not have been read yet.
@@ -308,8 +310,9 @@ impl Machine {
             now: self.clock.at(now),
         };
         self.store.begin(&self.disk, Plan::indexes(opening.seed));
+        let store = ColdStore::new(self.store.clone(), plan.cold, opening.run);
         let mut node =
-            Node::open(opening, self.store.clone(), outputs).map_err(|error| StartError::Corrupt(error.to_string()))?;
+            Node::open(opening, store.clone(), outputs).map_err(|error| StartError::Corrupt(error.to_string()))?;
         node.watch_applied();
         let worker = Worker::new(self.disk.files(), self.store.clone())
             .with_chunks_of(plan.chunk_bytes_max)
@@ -317,6 +320,7 @@ impl Machine {
             .with_merges_of(plan.merge_deltas);
         self.process = Some(Process {
             node,
+            store,
             log,
             worker,
             unproven: Vec::new(),

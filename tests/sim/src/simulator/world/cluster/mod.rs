@@ -1,6 +1,7 @@
 //! The machines of a run and what connects them: processes, turns of nodes, disk threads, clocks, and the network.
 
 pub mod clock;
+pub mod cold_store;
 mod disk_threads;
 mod lifecycle;
 pub mod machine;

@@ -66,6 +66,7 @@ impl World {
         let count = inputs.len();
         let refused = late.len() as u64 * self.plan.refuse_micros;
         let panicked = process.turn(local, &mut inputs, &mut outputs).err();
+        let waited = process.store.end_turn();
         inputs.clear();
         self.inputs = inputs;
         outputs.extend(late.into_iter().filter_map(|input| match input {
@@ -83,6 +84,9 @@ impl World {
         self.trace.note([self.now, node as u64, count as u64, outputs.len() as u64]);
         if let Some(message) = panicked {
             self.fail("no node panics", format!("node {} panicked in a turn: {message}", node + 1));
+        }
+        if let Err(what) = waited {
+            self.fail("no turn waits for the disk", format!("node {} {what}", node + 1));
         }
         if self.pauses_in_turn(node, start) {
             let process = self.machines[node].process.as_mut().expect("it just took a turn");
@@ -117,6 +121,7 @@ impl World {
                     self.machines[node].process.as_mut().expect("it just took a turn").submit(*job);
                     self.schedule_step(node);
                 }
+                Output::Fetch(fetch) => self.schedule_fetch(node, fetch),
                 Output::Reply { request, result } => self.reply(node, request, result),
                 Output::MapChanged(map) => new_map = Some(map),
                 Output::EnforceUsers(_) => self.judge_users(node),

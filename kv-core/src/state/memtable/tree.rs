@@ -1,0 +1,82 @@
+//! A replica's view of its tree in the key index, which either waits for the disk or gives up.
+
+use std::cell::Cell;
+
+use bytes::Bytes;
+
+use crate::{
+    model::types::ReplicaId,
+    storage::disk::{Lookup, NotRead, OwnedSpan, Scanned, Span, StateStore, StoreError},
+};
+
+/// A replica's tree in the key index.
+pub struct Tree<'a, S> {
+    store: &'a S,
+    replica: ReplicaId,
+    may_wait: bool,
+    miss: Cell<Option<Box<Miss>>>,
+}
+
+/// A lookup that would have waited for the disk.
+pub(crate) struct Miss {
+    pub(crate) lookup: Lookup,
+    /// As in [`NotRead::Cold`].
+    pub(crate) record_bytes: usize,
+}
+
+impl<'a, S: StateStore> Tree<'a, S> {
+    /// The tree of a replica. Its lookups wait for the disk.
+    pub fn new(store: &'a S, replica: ReplicaId) -> Self {
+        Self { store, replica, may_wait: true, miss: Cell::new(None) }
+    }
+
+    /// Runs `read` on the tree of a replica. Unless it `may_wait`, the first miss ends it as an error would. So it must
+    /// change no state.
+    ///
+    /// # Errors
+    /// If the key index fails.
+    #[inline]
+    pub(crate) fn attempt<T>(
+        store: &'a S,
+        replica: ReplicaId,
+        may_wait: bool,
+        read: impl FnOnce(&Self) -> Result<T, StoreError>,
+    ) -> Result<Result<T, Box<Miss>>, StoreError> {
+        let tree = Self { store, replica, may_wait, miss: Cell::new(None) };
+        match read(&tree) {
+            Ok(found) => Ok(Ok(found)),
+            Err(error) => tree.miss.into_inner().map(Err).ok_or(error),
+        }
+    }
+
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        if self.may_wait {
+            return self.store.get(self.replica, key);
+        }
+        let found = self.store.try_get(self.replica, key);
+        found.map_err(|reason| self.give_up(reason, Lookup::Key(Bytes::copy_from_slice(key))))
+    }
+
+    pub(super) fn scan(&self, span: &Span<'_>) -> Result<Scanned, StoreError> {
+        if self.may_wait {
+            return self.store.scan_in_turn(self.replica, span);
+        }
+        let found = self.store.try_scan(self.replica, span);
+        found.map_err(|reason| self.give_up(reason, Lookup::Span(OwnedSpan::new(span))))
+    }
+
+    pub(crate) fn range(&self, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        self.store.range(self.replica, from, count_max)
+    }
+
+    #[cold]
+    fn give_up(&self, reason: NotRead, lookup: Lookup) -> StoreError {
+        match reason {
+            NotRead::Failed(error) => error,
+            NotRead::Cold { record_bytes } => {
+                self.miss.set(Some(Box::new(Miss { lookup, record_bytes })));
+                StoreError(String::new())
+            }
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! The old records that an entry reads. They are *gathered* first, since applying can't stop halfway.
+//!
+//! The state is the same whatever is gathered. A key that is left out here only makes a turn wait for the disk.
+
+use super::{
+    ShardState, Tree,
+    record::{RecordKey, codec::entry_key},
+    transactions::locks::{Intent, Lock},
+};
+use crate::{
+    model::{
+        command::{
+            Action, Command, Condition, Lifetime, Transaction,
+            two_phase::{Resolution, Step},
+        },
+        types::Key,
+    },
+    storage::disk::{StateStore, StoreError},
+};
+
+impl ShardState {
+    /// Calls `note` with the key of each record that these commands may read from the tree.
+    #[inline]
+    pub(crate) fn lacking_records(&self, commands: &[Command], mut note: impl FnMut(RecordKey)) {
+        for command in commands.iter().filter(|command| !is_plain_put(command)) {
+            self.keys_read_by(command, |key| {
+                let record_key = entry_key(key);
+                if !self.memtables.has(&record_key) {
+                    note(record_key);
+                }
+            });
+        }
+    }
+
+    /// Reads a record for the next entry, and keeps it unless the kept ones would exceed `bytes_max`. Returns
+    /// the bytes that it has read and not kept.
+    pub(crate) fn gather<S: StateStore>(
+        &mut self,
+        tree: &Tree<'_, S>,
+        key: &RecordKey,
+        bytes_max: usize,
+    ) -> Result<usize, StoreError> {
+        self.memtables.gather(tree, key, bytes_max)
+    }
+
+    /// Drops the gathered records. This must follow each entry, which may have changed them.
+    #[inline]
+    pub(crate) fn forget_gathered(&mut self) {
+        self.memtables.forget_gathered();
+    }
+
+    #[inline(never)]
+    fn keys_read_by(&self, command: &Command, mut note: impl FnMut(&Key)) {
+        match command {
+            Command::Write(write) => note(&write.key),
+            Command::Transact(transaction) => keys_read_in(transaction).for_each(note),
+            Command::Expire(due) => due.iter().for_each(|(_, key)| note(key)),
+            Command::Step(step) => match &**step {
+                Step::Finish(locks) => {
+                    let committed = locks.iter().filter(|(_, resolution)| *resolution == Resolution::Commit);
+                    let reads = |lock: &&Lock| !matches!(lock.intent, Intent::Keep | Intent::Put(_, Lifetime::Forever));
+                    committed.filter_map(|(id, _)| self.locks.get(*id)).filter(reads).for_each(|lock| note(&lock.key));
+                }
+                step => {
+                    step.transaction().into_iter().flat_map(keys_read_in).filter(|key| self.owns(key)).for_each(note)
+                }
+            },
+            _ => {}
+        }
+    }
+}
+
+#[inline]
+fn is_plain_put(command: &Command) -> bool {
+    let Command::Write(write) = command else { return false };
+    matches!((&write.action, write.condition, write.return_previous), (Action::Put(_), Condition::Always, false))
+}
+
+fn keys_read_in(transaction: &Transaction) -> impl Iterator<Item = &Key> {
+    let changed = transaction.mutations.iter().filter(|mutation| !matches!(mutation.put, Some((_, Lifetime::Forever))));
+    let required = transaction.requirements.iter().map(|(key, _)| key);
+    required.chain(&transaction.reads).chain(changed.map(|mutation| &mutation.key))
+}

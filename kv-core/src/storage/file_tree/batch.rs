@@ -1,0 +1,67 @@
+//! Lookups of many keys, whose sections are read together. A disk serves many reads in about the time of one.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::{FileTree, OpenFile};
+use crate::storage::span::StoreError;
+
+/// Bytes of sections after which a batch goes on only for its first key.
+const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+impl<F: OpenFile> FileTree<F> {
+    /// The values of some keys, in their order.
+    ///
+    /// # Errors
+    /// If a file can't be read or has changed.
+    pub fn get_many(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        let mut values = Vec::with_capacity(keys.len());
+        while values.len() < keys.len() {
+            values.append(&mut self.get_first(&keys[values.len()..])?);
+        }
+        Ok(values)
+    }
+
+    /// The values of the first of these keys: at least one, and as many as some MiB hold.
+    ///
+    /// # Errors
+    /// If a file can't be read or has changed.
+    pub fn get_first(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        let mut values: Vec<Option<Bytes>> = vec![None; keys.len()];
+        // The position of each key that is not found yet, and the number of files that may still have it.
+        let mut open: Vec<_> = (0..keys.len()).map(|at| (at, self.files.len())).collect();
+        while !open.is_empty() {
+            let mut bytes: usize = values.iter().flatten().map(Bytes::len).sum();
+            let (mut wanted, mut slots, mut sections) = (Vec::new(), BTreeMap::new(), Vec::new());
+            for (at, files) in std::mem::take(&mut open) {
+                if bytes >= BATCH_BYTES_MAX && at > 0 {
+                    values.truncate(at);
+                    break;
+                }
+                let section_in = |file: usize| Some((file, self.files[file].index.section_for(keys[at])?));
+                let Some((file, number)) = (0..files).rev().find_map(section_in) else {
+                    self.count_absent_key(files < self.files.len());
+                    continue;
+                };
+                let slot = *slots.entry((file, number)).or_insert_with(|| {
+                    bytes += self.files[file].extent(number).bytes;
+                    sections.push((&self.files[file], number));
+                    sections.len() - 1
+                });
+                wanted.push((at, file, slot));
+            }
+            let extents: Vec<_> = sections.iter().map(|(file, number)| (&file.file, file.extent(*number))).collect();
+            let read = sections.into_iter().zip(F::read_all(&extents)?);
+            let read: Vec<_> =
+                read.map(|((file, number), bytes)| file.check(number, bytes)).collect::<Result<_, _>>()?;
+            for (at, file, slot) in wanted {
+                match read[slot].find(keys[at])? {
+                    Some(value) => values[at] = value,
+                    None => open.push((at, file)),
+                }
+            }
+        }
+        Ok(values)
+    }
+}

@@ -1,0 +1,146 @@
+//! The threads that wait for the disk in place of the event loop and the checkpoint thread.
+//!
+//! They start when there is work for them, so a node whose files are in the page cache has none. Their queues are
+//! bounded by those who fill them: the core counts its fetches, and the checkpoint thread waits for each batch.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Condvar, Mutex, PoisonError},
+    thread::{self, JoinHandle},
+};
+
+use crate::support::locks::lock;
+
+/// Most threads, and so most reads at a time.
+const THREADS_MAX: usize = 64;
+/// Most threads that work for each [`Lane`]. A scan holds its thread for many reads, and some MiB.
+const LANE_THREADS_MAX: [usize; LANES] = [THREADS_MAX, THREADS_MAX, 16, CHECKPOINT_THREADS_MAX];
+pub(super) const CHECKPOINT_THREADS_MAX: usize = 32;
+const LANES: usize = 4;
+const STACK_BYTES: usize = 512 * 1024;
+
+/// The queues take turns, so that a flood in one holds up no other.
+#[derive(Clone, Copy)]
+pub(super) enum Lane {
+    /// Entries and expiry.
+    Shards,
+    Gets,
+    Scans,
+    Checkpoints,
+}
+
+type Job = Box<dyn FnOnce() + Send>;
+
+#[derive(Default)]
+pub(super) struct Readers(Arc<Pool>);
+
+#[derive(Default)]
+struct Pool {
+    state: Mutex<State>,
+    filled: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    queues: [VecDeque<Job>; LANES],
+    running: [usize; LANES],
+    last_lane: usize,
+    threads: Vec<JoinHandle<()>>,
+    is_closed: bool,
+}
+
+impl State {
+    fn take(&mut self) -> Option<(usize, Job)> {
+        let mut lanes = (1..=LANES).map(|step| (self.last_lane + step) % LANES);
+        let lane =
+            lanes.find(|lane| !self.queues[*lane].is_empty() && self.running[*lane] < LANE_THREADS_MAX[*lane])?;
+        self.last_lane = lane;
+        self.running[lane] += 1;
+        Some((lane, self.queues[lane].pop_front()?))
+    }
+
+    fn threads_wanted(&self) -> usize {
+        let of_lane = |lane: usize| (self.running[lane] + self.queues[lane].len()).min(LANE_THREADS_MAX[lane]);
+        (0..LANES).map(of_lane).sum::<usize>().min(THREADS_MAX)
+    }
+}
+
+impl Readers {
+    /// Queues a job, which must not panic. If the system allows not even one thread, the caller runs it.
+    pub(super) fn run(&self, lane: Lane, job: impl FnOnce() + Send + 'static) {
+        let mut state = lock(&self.0.state);
+        state.queues[lane as usize].push_back(Box::new(job));
+        if state.threads.len() < state.threads_wanted() {
+            let (pool, builder) = (Arc::clone(&self.0), thread::Builder::new().name("reader".to_owned()));
+            state.threads.extend(builder.stack_size(STACK_BYTES).spawn(move || pool.work()));
+        }
+        let has_idle = state.running.iter().sum::<usize>() < state.threads.len();
+        let own = if state.threads.is_empty() { state.queues[lane as usize].pop_back() } else { None };
+        drop(state);
+        if let Some(job) = own {
+            job();
+        } else if has_idle {
+            self.0.filled.notify_one();
+        }
+    }
+
+    /// Drops the jobs that wait, and returns the threads. Each ends after its job.
+    pub(super) fn close(&self) -> Vec<JoinHandle<()>> {
+        let mut state = lock(&self.0.state);
+        state.is_closed = true;
+        let (_dropped_without_the_lock, threads) =
+            (std::mem::take(&mut state.queues), std::mem::take(&mut state.threads));
+        drop(state);
+        self.0.filled.notify_all();
+        threads
+    }
+}
+
+impl Drop for Readers {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+impl Pool {
+    fn work(&self) {
+        let mut state = lock(&self.state);
+        while !state.is_closed {
+            if let Some((lane, job)) = state.take() {
+                drop(state);
+                job();
+                state = lock(&self.state);
+                state.running[lane] -= 1;
+            } else {
+                state = self.filled.wait(state).unwrap_or_else(PoisonError::into_inner);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{RwLock, mpsc};
+
+    use super::*;
+
+    #[test]
+    fn threads_are_bounded_and_scans_that_hang_hold_up_no_get() {
+        let (readers, disk, (done, ended)) = (Readers::default(), Arc::new(RwLock::new(())), mpsc::channel());
+        let hangs = disk.write().unwrap();
+        let flood = |lane| {
+            for _ in 0..100 {
+                let (disk, done) = (Arc::clone(&disk), done.clone());
+                readers.run(lane, move || done.send(disk.read().is_ok()).unwrap());
+            }
+        };
+        flood(Lane::Scans);
+        let get = done.clone();
+        readers.run(Lane::Gets, move || get.send(true).unwrap());
+        assert!(ended.recv().unwrap());
+        flood(Lane::Gets);
+        drop(hangs);
+        assert_eq!(ended.iter().take(200).count(), 200);
+        assert_eq!(readers.close().into_iter().map(JoinHandle::join).filter(Result::is_ok).count(), THREADS_MAX);
+    }
+}

@@ -1,0 +1,160 @@
+//! The ways to read a section: waiting, without waiting, as a fetch for the event loop, and many at a time.
+
+use std::{
+    fs::File,
+    io,
+    ops::Range,
+    os::unix::fs::FileExt,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::{atomic::Ordering, mpsc},
+    time::Instant,
+};
+
+use bytes::Bytes;
+use kv_core::{
+    disk::{Lookup, NotRead, StoreError},
+    file_tree::{Extent, OpenFile},
+    io::Fetch,
+};
+
+use super::{
+    KeyIndex, TreeFile, page_cache,
+    readers::{CHECKPOINT_THREADS_MAX, Lane},
+};
+use crate::{disk::disk_error, support::locks::lock};
+
+impl KeyIndex {
+    /// Has a reader thread bring the sections of a lookup into memory, and then call `ended`.
+    pub(crate) fn fetch(&self, fetch: Box<Fetch>, ended: impl FnOnce(Box<Fetch>) + Send + 'static) {
+        let lane = match fetch.lookup {
+            _ if !fetch.is_for_a_read() => Lane::Shards,
+            Lookup::Key(_) => Lane::Gets,
+            Lookup::Span(_) => Lane::Scans,
+        };
+        self.share.meters.fetches.inc();
+        let index = self.clone();
+        self.share.readers.run(lane, move || {
+            index.share.sections.wait_for_room();
+            let read = || index.tree(fetch.replica)?.fetch(&fetch.lookup, &TreeFile::fetch);
+            // The turn that repeats the lookup meets the same failure, and deals with it.
+            let _failed = catch_unwind(AssertUnwindSafe(read));
+            ended(fetch);
+        });
+    }
+
+    /// The event loop has taken the fetches that have ended.
+    pub(crate) fn begin_turn(&self) {
+        self.share.sections.begin_turn();
+    }
+
+    /// Ends the reader threads, whose jobs would keep the index open. Nothing may be read afterwards.
+    pub(crate) fn close(self) {
+        for thread in self.share.readers.close() {
+            let _jobs_do_not_panic = thread.join();
+        }
+    }
+}
+
+impl TreeFile {
+    /// Reads for the event loop. A failure counts as a miss: if it lasts, a read that waits reports it.
+    pub(super) fn try_read(&self, extent: &Extent) -> Result<Bytes, NotRead> {
+        let read = self.share.sections.get((self.number, extent.offset)).or_else(|| {
+            let (mut stalls, began) = (lock(&self.share.stalls), Instant::now());
+            if !stalls.allow_a_read(began) {
+                return None;
+            }
+            let read = self.read_cached(extent).unwrap_or_else(|_| self.read_at(extent.offset, extent.bytes).ok());
+            stalls.note_read(began, began.elapsed(), extent.bytes);
+            read
+        });
+        read.ok_or(NotRead::Cold { record_bytes: if extent.is_one_record { extent.bytes } else { 0 } })
+    }
+
+    pub(super) fn fetch(&self, extent: &Extent) -> Result<Bytes, StoreError> {
+        let (sections, place) = (&self.share.sections, (self.number, extent.offset));
+        sections.get(place).map_or_else(|| self.read(extent).inspect(|read| sections.put(place, read.clone())), Ok)
+    }
+
+    /// The bytes, if the page cache has them.
+    ///
+    /// # Errors
+    /// If the system can't tell.
+    fn read_cached(&self, extent: &Extent) -> io::Result<Option<Bytes>> {
+        let lacks = &self.share.lacks_cached_reads;
+        if lacks.load(Ordering::Relaxed) {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        let (file, mut bytes) = (self.open()?, vec![0; extent.bytes]);
+        let read = page_cache::read_cached(&file, &mut bytes, extent.offset);
+        Ok(read.inspect_err(|_| lacks.store(true, Ordering::Relaxed))?.then(|| self.counted(bytes)))
+    }
+
+    fn counted(&self, bytes: Vec<u8>) -> Bytes {
+        self.share.meters.reads.inc();
+        self.share.meters.read_bytes.inc_by(bytes.len() as u64);
+        bytes.into()
+    }
+
+    fn failed(&self, error: &io::Error) -> StoreError {
+        StoreError(disk_error("read", &self.share.root.join(&self.path), error).message)
+    }
+}
+
+impl OpenFile for TreeFile {
+    fn read_at(&self, offset: u64, count: usize) -> Result<Bytes, StoreError> {
+        let read = self.open().and_then(|file| read_waiting(&file, offset, count));
+        Ok(self.counted(read.map_err(|error| self.failed(&error))?))
+    }
+
+    fn read_ahead(&self, bytes: Range<u64>) {
+        if let Ok(file) = self.open() {
+            page_cache::read_ahead(&file, bytes);
+        }
+    }
+
+    fn read_all(extents: &[(&Self, Extent)]) -> Result<Vec<Bytes>, StoreError> {
+        let (mut all, mut cold) = (vec![Bytes::new(); extents.len()], Vec::new());
+        // One handle for each file, however few the cache of open files keeps.
+        let mut handles = std::collections::BTreeMap::new();
+        for (at, (file, extent)) in extents.iter().enumerate() {
+            if let Ok(Some(bytes)) = file.read_cached(extent) {
+                all[at] = bytes;
+            } else {
+                let handle =
+                    handles.entry(file.number).or_insert_with(|| file.open().map_err(|error| file.failed(&error)));
+                cold.push((at, handle.clone()?, extent.offset, extent.bytes));
+            }
+        }
+        if cold.is_empty() {
+            return Ok(all);
+        }
+        let (done, results) = mpsc::channel();
+        for part in cold.chunks(cold.len().div_ceil(CHECKPOINT_THREADS_MAX)) {
+            let (part, done) = (part.to_vec(), done.clone());
+            extents[0].0.share.readers.run(Lane::Checkpoints, move || {
+                let read = part.into_iter().map(|(at, file, offset, count)| (at, read_waiting(&file, offset, count)));
+                let _another_has_failed = done.send(read.collect::<Vec<_>>());
+            });
+        }
+        drop(done);
+        for (at, read) in results.into_iter().flatten() {
+            let file = extents[at].0;
+            all[at] = file.counted(read.map_err(|error| file.failed(&error))?);
+        }
+        Ok(all)
+    }
+
+    fn path(&self) -> &str {
+        &self.path
+    }
+
+    fn count_absent_key(&self, has_passed_a_filter: bool) {
+        let meters = &self.share.meters;
+        if has_passed_a_filter { meters.false_positives.inc() } else { meters.skipped.inc() }
+    }
+}
+
+fn read_waiting(file: &File, offset: u64, count: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; count];
+    file.read_exact_at(&mut bytes, offset).map(|()| bytes)
+}
