@@ -1,7 +1,9 @@
 //! Liveness, readiness and metrics.
 //!
 //! Rendering metrics needs a report from the event loop, so it happens at most [`METRICS_PER_SECOND_MAX`] times a
-//! second; other requests get the last result.
+//! second; other requests get the last result. With thousands of shards the text takes longer than an election timeout,
+//! so another thread writes it, one text at a time. Requests that wait meanwhile, at most one for each connection or
+//! stream of the port, share the next one.
 
 use std::{
     sync::Arc,
@@ -16,32 +18,35 @@ use axum::{
     routing::get,
 };
 use bytes::Bytes;
-use kv_core::error::Error;
-use tokio::sync::Mutex;
+use kv_core::error::{Error, ErrorKind};
+use tokio::{sync::Mutex, task::spawn_blocking};
 
-use crate::shared::Shared;
+use crate::{shared::Shared, telemetry::status::Report};
 
 /// How often metrics are rendered in a second. Beyond it requests get the last result.
 const METRICS_PER_SECOND_MAX: u32 = 20;
 
 /// The three pages.
 pub(super) fn routes(shared: &Arc<Shared>) -> Router {
+    let last = Arc::new(Mutex::new(RenderedMetrics::empty()));
     Router::new()
         .route("/health", get(|| async { "alive\n" }))
         .route("/ready", get(ready))
         .route("/metrics", get(metrics))
-        .with_state(Arc::new(Pages { shared: Arc::clone(shared), metrics: Mutex::new(RenderedMetrics::empty()) }))
+        .with_state(Arc::new(Pages { shared: Arc::clone(shared), metrics: last }))
 }
 
 /// State of the request handlers.
 struct Pages {
     shared: Arc<Shared>,
-    metrics: Mutex<RenderedMetrics>,
+    metrics: Arc<Mutex<RenderedMetrics>>,
 }
 
 /// The metrics as last rendered.
 struct RenderedMetrics {
     text: Bytes,
+    /// When the report for the text was requested; `None` before the first text.
+    as_of: Option<Instant>,
     /// Start of the second in which `times` are counted.
     since: Instant,
     times: u32,
@@ -49,7 +54,7 @@ struct RenderedMetrics {
 
 impl RenderedMetrics {
     fn empty() -> Self {
-        Self { text: Bytes::new(), since: Instant::now(), times: 0 }
+        Self { text: Bytes::new(), as_of: None, since: Instant::now(), times: 0 }
     }
 
     /// Whether the metrics may be rendered once more.
@@ -70,7 +75,8 @@ async fn ready(State(pages): State<Arc<Pages>>) -> impl IntoResponse {
 }
 
 async fn metrics(State(pages): State<Arc<Pages>>) -> impl IntoResponse {
-    match pages.metrics().await {
+    let (report, metrics) = (pages.shared.inbox.report(&pages.shared.stop), Arc::clone(&pages.shared.metrics));
+    match scrape(&pages.metrics, Instant::now(), report, move |report| metrics.render(report)).await {
         Ok(text) => {
             let headers = [(header::CONTENT_TYPE, "text/plain; version=0.0.4")];
             (StatusCode::OK, headers, text).into_response()
@@ -79,20 +85,68 @@ async fn metrics(State(pages): State<Arc<Pages>>) -> impl IntoResponse {
     }
 }
 
-impl Pages {
-    async fn metrics(&self) -> Result<Bytes, Error> {
-        let mut rendered = self.metrics.lock().await;
-        if rendered.may_render(Instant::now()) || rendered.text.is_empty() {
-            rendered.text =
-                Bytes::from(self.shared.metrics.render(&self.shared.inbox.report(&self.shared.stop).await?));
-        }
-        Ok(rendered.text.clone())
+/// The text for a request that arrived at this time. `report` and `render` run only if the last text won't do.
+async fn scrape(
+    last: &Arc<Mutex<RenderedMetrics>>,
+    arrived: Instant,
+    report: impl Future<Output = Result<Report, Error>>,
+    render: impl FnOnce(&Report) -> String + Send + 'static,
+) -> Result<Bytes, Error> {
+    let mut last = Arc::clone(last).lock_owned().await;
+    let now = Instant::now();
+    if last.as_of.is_some_and(|as_of| as_of > arrived || !last.may_render(now)) {
+        return Ok(last.text.clone());
     }
+    let report = report.await?;
+    // The thread owns the lock, so clients that hang up can't start more threads.
+    let rendered = spawn_blocking(move || {
+        (last.text, last.as_of) = (Bytes::from(render(&report)), Some(now));
+        last.text.clone()
+    });
+    let failed = |error| Error::not_applied(ErrorKind::Internal, format!("no metrics were rendered: {error}"));
+    rendered.await.map_err(failed)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::{future, thread};
+
+    use tokio::sync::oneshot;
+
     use super::*;
+
+    fn report() -> impl Future<Output = Result<Report, Error>> {
+        future::ready(Ok(Report::default()))
+    }
+
+    #[tokio::test]
+    async fn the_loop_runs_during_a_rendering_and_an_abandoned_one_keeps_others_out() {
+        let last = Arc::new(Mutex::new(RenderedMetrics::empty()));
+        let ((begin, begun), (end, ended)) = (oneshot::channel(), oneshot::channel());
+        let event_loop = thread::current().id();
+        let render = move |_: &Report| {
+            assert_ne!(thread::current().id(), event_loop);
+            begin.send(()).unwrap();
+            ended.blocking_recv().unwrap()
+        };
+        tokio::select! {
+            text = scrape(&last, Instant::now(), report(), render) => panic!("it ended early: {text:?}"),
+            begun = begun => begun.unwrap(),
+        }
+        assert!(last.try_lock().is_err());
+        end.send("text".to_owned()).unwrap();
+        assert_eq!(last.lock().await.text, "text");
+    }
+
+    #[tokio::test]
+    async fn requests_share_a_text_that_was_begun_after_they_arrived() {
+        let last = Arc::new(Mutex::new(RenderedMetrics::empty()));
+        let ask = |arrived, text: &'static str| scrape(&last, arrived, report(), |_| text.to_owned());
+        let earlier = Instant::now().checked_sub(Duration::from_millis(1)).unwrap();
+        assert_eq!(ask(earlier, "first").await.unwrap(), "first");
+        assert_eq!(ask(earlier, "second").await.unwrap(), "first");
+        assert_eq!(ask(Instant::now(), "third").await.unwrap(), "third");
+    }
 
     #[test]
     fn metrics_are_rendered_at_a_limited_rate() {
