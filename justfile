@@ -59,15 +59,17 @@ idle secs *shards:
     cargo build --profile dist -p kv-server -p kv-client
     tests/bench/scripts/idle {{secs}} {{shards}}
 
-# The time that a join, a removal and a split take with 1 GiB, and their cost to clients: `just members`, or `MIB=64 just members join repair`.
+# The time that the replacement of a dead node takes with 1 GiB, and its cost to clients: `just members`, or `MIB=64 just members repair`.
 members *parts:
     cargo build --profile dist -p kv-server -p kv-client
     tests/bench/scripts/members {{parts}}
 
-# Puts of new keys, and then memory, disk and the time to start: `just growth 1000000 5000000`.
-growth *counts:
+# Data far larger than memory, beside etcd; rewrites docs/large-data.md. `just large long start gets` runs two parts on one set of data.
+[positional-arguments]
+large *args:
     cargo build --profile dist -p kv-server -p kv-client
-    tests/bench/scripts/growth {{counts}}
+    cargo build --release -p kv-bench --features peers --bin peers
+    python3 -B tests/bench/scripts/large "$@"
 
 # The cost of TLS and users, and the latency beside a burst of handshakes or another user's flood.
 security:
@@ -81,10 +83,6 @@ flame mix out *svg:
 # Time of what each operation passes (codec, log, apply, ring) and of the checker, beside the last run's: `just micro apply` for one group.
 micro *args:
     cargo bench -p kv-bench --features micro --bench micro -- {{args}}
-
-# The key index on sled, redb and fjall, under the load of checkpoints.
-engines records="1000000":
-    cargo bench -p kv-bench --features engines --bench engines -- {{records}}
 
 # The planner and the maps with 1,000 nodes and 100,000 shards, without data: a join, the bytes of its changes, the time of routing.
 scale *args:

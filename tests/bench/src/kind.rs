@@ -11,10 +11,6 @@ use crate::workload::Tier;
 pub enum Kind {
     /// kv with its defaults.
     Kv,
-    /// kv with redb for its key index.
-    KvRedb,
-    /// kv with its checkpoints for its key index.
-    KvFiles,
     /// kv with read leases.
     KvLease,
     /// kv by single calls to any node, as gRPC clients in any language make them.
@@ -33,25 +29,13 @@ pub enum Kind {
 
 impl Kind {
     /// All of them, in the order of their runs.
-    pub const ALL: [Self; 10] = [
-        Self::Kv,
-        Self::KvRedb,
-        Self::KvFiles,
-        Self::KvLease,
-        Self::KvUnary,
-        Self::KvAsync,
-        Self::Etcd,
-        Self::RedisWait,
-        Self::Redis,
-        Self::Echo,
-    ];
+    pub const ALL: [Self; 8] =
+        [Self::Kv, Self::KvLease, Self::KvUnary, Self::KvAsync, Self::Etcd, Self::RedisWait, Self::Redis, Self::Echo];
 
     /// Its name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Kv => "kv",
-            Self::KvRedb => "kv on redb",
-            Self::KvFiles => "kv on files",
             Self::KvLease => "kv, read leases",
             Self::KvUnary => "kv, single calls",
             Self::KvAsync => "kv async",
@@ -66,9 +50,7 @@ impl Kind {
     pub fn tiers(self) -> &'static [Tier] {
         match self {
             Self::KvLease => &[Tier::Read],
-            Self::Kv | Self::KvRedb | Self::KvFiles | Self::KvUnary | Self::Etcd | Self::RedisWait => {
-                &[Tier::QuorumDisk, Tier::Read]
-            }
+            Self::Kv | Self::KvUnary | Self::Etcd | Self::RedisWait => &[Tier::QuorumDisk, Tier::Read],
             Self::KvAsync => &[Tier::LeaderMemory],
             Self::Redis => &[Tier::LeaderMemory, Tier::Read],
             // The echo promises nothing. It stands beside the others as the limit that they can't exceed.

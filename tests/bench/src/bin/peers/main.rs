@@ -9,7 +9,8 @@
 //!
 //! With `--bounds` it measures scans, watches, transactions, expiry and failover instead: see [`bounds`]. With `--loops`
 //! it measures one node by the number of its event loops: see [`loops`]. With `--manual` it runs a fixed set of all
-//! three, and writes docs/benchmarks.md: see [`steps`].
+//! three, and writes docs/benchmarks.md: see [`steps`]. With `--etcd` it is only the client of an etcd that runs: see
+//! [`large`].
 //!
 //! *Caveats*: the load and the servers share the machine. Redis can lose acknowledged writes, as its manual says, and
 //! is linearizable in none of its settings. State that a system keeps between repetitions (page cache, compaction)
@@ -20,6 +21,7 @@ mod compare;
 mod drivers;
 mod echo;
 mod etcd;
+mod large;
 mod loops;
 mod measure;
 mod options;
@@ -45,6 +47,7 @@ fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let ran = runtime.map_err(|error| error.to_string()).and_then(|runtime| match args.echo {
         Some(node) => runtime.block_on(echo::serve(node, &args.echo_addresses)),
+        None if !args.etcd.is_empty() => runtime.block_on(large::run(&args)),
         None if args.render => manual::render(),
         None if args.manual => runtime.block_on(steps::run(&args, measure)),
         None => runtime.block_on(measure(&args)).map(drop),

@@ -61,6 +61,13 @@ pub(crate) struct Args {
     /// Rewrites the tables and plots of docs/benchmarks.md from the saved results, without measuring
     #[arg(long, exclusive = true)]
     pub(crate) render: bool,
+    /// Starts nothing, but gets --keys keys for --secs from these members of etcd, joined by commas. Prints JSON
+    #[arg(long, value_name = "URLS", value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds", "loops", "manual"])]
+    pub(crate) etcd: Vec<String>,
+    /// With --etcd: writes each key once instead, with a value of 1 KiB, but stops after --secs
+    #[arg(long, requires = "etcd")]
+    pub(crate) fill: bool,
     #[command(flatten)]
     pub(crate) bounds: Bounds,
 }

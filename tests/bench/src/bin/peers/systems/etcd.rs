@@ -34,9 +34,9 @@ pub(super) fn start(kind: Kind, place: &Path) -> Result<System, String> {
 }
 
 /// Some connections to each member; callers take them in turn.
-pub(super) async fn drivers(system: &System) -> Result<Vec<Driver>, String> {
+pub(crate) async fn drivers(addresses: &[String]) -> Result<Vec<Driver>, String> {
     let mut drivers = Vec::new();
-    for address in system.addresses.iter().cycle().take(UNARY_CONNECTIONS * NODES) {
+    for address in addresses.iter().cycle().take(UNARY_CONNECTIONS * addresses.len()) {
         let endpoint = Endpoint::from_shared(address.clone()).map_err(|error| error.to_string())?;
         drivers.push(Driver::Etcd(KvClient::new(endpoint.connect().await.map_err(|error| error.to_string())?)));
     }

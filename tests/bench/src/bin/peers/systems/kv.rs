@@ -1,4 +1,4 @@
-//! Our own server, as `serve` runs it, with its defaults; only the engine differs where engines are compared.
+//! Our own server, as `serve` runs it, with its defaults.
 
 use std::{
     path::{Path, PathBuf},
@@ -36,8 +36,6 @@ pub(super) async fn start(
     let version = version(&server, PACKAGE)?;
     let of_kind: &[&str] = match kind {
         Kind::KvLease => &["--read-lease"],
-        Kind::KvRedb => &["--engine", "redb"],
-        Kind::KvFiles => &["--engine", "files"],
         _ => &[],
     };
     let cluster = LocalCluster::start(Path::new(&server), place, nodes, &[settings, of_kind].concat()).await?;

@@ -2,7 +2,7 @@
 //! dropped.
 
 mod echo;
-mod etcd;
+pub(crate) mod etcd;
 mod kv;
 mod redis;
 
@@ -54,7 +54,7 @@ impl System {
         let place = data.join(kind.name().replace([' ', ',', '+'], "-"));
         fs::create_dir_all(&place).map_err(|error| format!("{}: {error}", place.display()))?;
         let system = match kind {
-            Kind::Kv | Kind::KvRedb | Kind::KvFiles | Kind::KvLease | Kind::KvUnary | Kind::KvAsync => {
+            Kind::Kv | Kind::KvLease | Kind::KvUnary | Kind::KvAsync => {
                 kv::start(kind, NODES, server, settings, &place).await?
             }
             Kind::Etcd => etcd::start(kind, &place)?,
@@ -100,11 +100,9 @@ impl System {
     /// If it does not answer.
     pub(crate) async fn drivers(&self, callers: u32) -> Result<Vec<Driver>, String> {
         match self.kind {
-            Kind::Kv | Kind::KvRedb | Kind::KvFiles | Kind::KvLease | Kind::KvAsync | Kind::Echo => {
-                kv::drivers(self).await
-            }
+            Kind::Kv | Kind::KvLease | Kind::KvAsync | Kind::Echo => kv::drivers(self).await,
             Kind::KvUnary => kv::unary_drivers(self).await,
-            Kind::Etcd => etcd::drivers(self).await,
+            Kind::Etcd => etcd::drivers(&self.addresses).await,
             Kind::RedisWait => redis::drivers(self, callers as usize, 1).await,
             Kind::Redis => redis::drivers(self, redis::SHARED_CONNECTIONS, 0).await,
         }

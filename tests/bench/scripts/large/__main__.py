@@ -1,0 +1,192 @@
+"""Measures kv with data far larger than its memory, beside etcd, and rewrites the tables of docs/large-data.md.
+
+A set of data is written once for all its parts. It needs Linux, a C compiler, and a disk (not tmpfs) with 30 GB free.
+"""
+
+import json
+import os
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from argparse import ArgumentParser, Namespace, RawDescriptionHelpFormatter
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import changes
+import results
+import storage
+from etcd import Etcd
+from host import MIB, Failure, machine, output
+from nodes import Cluster
+
+Part = Callable[[Any], results.Figures]
+ONE_NODE: list[Part] = [storage.fill, storage.overwrite, storage.start, storage.gets, storage.cold_puts, changes.member]
+SETS: dict[str, list[Part]] = {
+    "long": ONE_NODE,
+    "short": ONE_NODE,
+    "shard": [storage.trickle],
+    "cluster": [storage.elections, changes.move],
+    "tight": [changes.join],
+    "whole": [changes.split, changes.busy_split],
+    "little": [storage.in_turn],
+    "etcd": [Etcd.start, Etcd.gets, Etcd.member],
+}
+
+
+def system(name: str, size: str, options: Namespace) -> Cluster | Etcd:
+    scale = options.scale / (10 if size == "small" else 1)
+    if name == "etcd":
+        return Etcd(options, round(1024 * scale * (options.mib if size == "small" else options.etcd_mib)))
+    # A join would otherwise split shards too.
+    usual, tight = (f"--shards-per-node 0 --memory-bytes {mib * MIB}" for mib in (512, 128))
+    alone = f"{usual} --replication 1 --move-bytes-per-second 0"
+    tight += f" --shards {changes.JOIN_SHARDS} --move-bytes-per-second {options.move_mib * MIB:.0f}"
+    founders, flags, keys, value_bytes = {
+        "long": (1, alone, options.mib * 1024, 1024),
+        "short": (1, alone, options.short_keys, 128),
+        "shard": (1, f"{alone} --shards 1", 424 * 1024, 1024),
+        "cluster": (3, usual, 1024 * 1024, 1024),
+        "tight": (3, tight, 320 * 1024, 1024),
+        "whole": (3, f"{usual} --shards 1", 1024 * 1024, 1024),
+        "little": (3, "", 100_000, 128),
+    }[name]
+    return Cluster(options, name, founders, flags, max(1, round(keys * scale)), value_bytes)
+
+
+def named(part: Part) -> str:
+    return part.__name__.replace("_", "-")
+
+
+def parse() -> Namespace:
+    listed = "".join(f"\n  {name:9}{' '.join(map(named, parts))}" for name, parts in SETS.items())
+    parser = ArgumentParser("just large", None, __doc__, f"sets and parts:{listed}", [], RawDescriptionHelpFormatter)
+
+    def option(name: str, kind: type, default: object, text: str) -> None:
+        parser.add_argument(name, type=kind, default=default, help=f"{text} (%(default)s)" if default else text)
+
+    target = Path(os.environ.get("CARGO_TARGET_DIR", "target"))
+    parser.add_argument("names", nargs="*", metavar="SET|PART", help="only these sets, and only these parts")
+    parser.add_argument("--size", choices=["large", "small"], help="only this size; small is a tenth")
+    parser.add_argument("--render", action="store_true", help="only rewrite the page from the saved results")
+    option("--server", Path, target / "dist/kv-server", "the server to measure")
+    option("--baseline", Path, None, "the server that `in-turn` compares it with; without one that part is left out")
+    option("--kv", Path, target / "dist/kv", "the command line")
+    option("--peers", Path, target / "release/peers", "etcd's client")
+    option("--flags", str, "", "further flags for every kv-server")
+    option("--data", Path, None, "keep kv's data here, for later runs; otherwise they are below TMPDIR, and deleted")
+    option("--results", Path, None, "append results to this file and write the page beside it, not into docs/")
+    option("--mib", int, 8192, "MiB of values in the set `long`")
+    option("--short-keys", int, 20_000_000, "keys in the set `short`")
+    option("--etcd-mib", int, 5120, "MiB of values in the set `etcd`")
+    option("--scale", float, 1, "a factor for the sizes of all sets, to try the setup")
+    option("--move-mib", float, 4, "the move rate of `join`, in MiB a second")
+    option("--overwrite-share", float, 0.6, "puts for each key in `overwrite`")
+    option("--secs", int, 10, "length of a timed load; some take half")
+    option("--fill-secs", int, 360, "after this time a set goes on with the keys that it has")
+    option("--overwrite-secs", int, 150, "after this time `overwrite` stops writing")
+    option("--limit-secs", int, 240, "a part fails after this time, beyond those two")
+    options = parser.parse_intermixed_args()
+    parts = {named(part) for parts in SETS.values() for part in parts}
+    if unknown := set(options.names) - parts - set(SETS):
+        parser.error(f"no such set or part: {', '.join(unknown)}")
+    parts = (parts & set(options.names) or parts) - (set() if options.baseline else {"in-turn"})
+    sets = [name for name in options.names if name in SETS] or list(SETS)
+    options.plan = {name: some for name in sets if (some := [part for part in SETS[name] if named(part) in parts])}
+    if not options.plan:
+        parser.error("these sets have none of these parts, or `in-turn` lacks --baseline")
+    programs = [options.server, options.kv, options.baseline] if set(options.plan) != {"etcd"} else []
+    for program in ["cc", *programs, *(["etcd", options.peers] if "etcd" in options.plan else [])]:
+        if program and not options.render and not shutil.which(program):
+            parser.error(f"{program} is missing")
+    return options
+
+
+def out_of_time(*_: object) -> None:
+    # The part may still collect its figures, but not for ever.
+    signal.alarm(70)
+    raise Failure("not done within the time limit")
+
+
+def measure(part: Part, subject: Cluster | Etcd, options: Namespace) -> dict[str, Any]:
+    """Runs a part within its time limit. If it fails, the figures until then are kept."""
+    figures: dict[str, float | str | None] = {}
+
+    def note(name: str, figure: float | str | None) -> None:
+        figures[name] = figure
+        print(f"  {name}: {results.cell(figure) or 'not counted'}", flush=True)
+
+    try:
+        signal.alarm(options.fill_secs + options.limit_secs)
+        if part not in (storage.fill, storage.in_turn):
+            subject.prepare()
+            signal.alarm(options.limit_secs + (options.overwrite_secs if part is storage.overwrite else 0))
+        subject.reports.clear()
+        for node in subject.nodes:
+            node.reset_peak()
+        for name, figure in part(subject):
+            note(name, results.stored(figure))
+        if subject.nodes:
+            note("peak memory of a node, MiB", results.stored(max(node.usage()["VmHWM"] for node in subject.nodes)))
+    except Exception as error:
+        signal.alarm(0)
+        note("failed", " ".join(str(error).split()) if isinstance(error, Failure) else repr(error))
+        subject.close()
+    signal.alarm(0)
+    if errors := sum(sum(report["errors"].values()) for report in subject.reports):
+        note("failed operations", errors)
+    is_long = subject.value_bytes == 1024
+    column = f"{subject.keys / 1024:,.0f} MiB" if is_long else f"{subject.keys:,} of {subject.value_bytes} B"
+    return {
+        "part": named(part),
+        "column": f"etcd, {column}" if isinstance(subject, Etcd) else column,
+        "figures": figures,
+        "server": output(subject.server, "--version").splitlines()[0].replace("Version: ", ""),
+        "machine": machine(options.data),
+        "options": {name: value for name, value in vars(options).items() if isinstance(value, int | float | str)},
+        "reports": subject.reports,
+    }
+
+
+def main() -> None:
+    options = parse()
+    raw = options.results or results.RESULTS
+    page = Path(f"{raw}.md") if options.results else results.PAGE
+    page.write_text(results.page(raw))
+    if options.render:
+        return
+    # Settings in the environment would change what is measured, or whom `kv` asks.
+    for variable in [variable for variable in os.environ if variable.startswith(("KV_", "ETCD_"))]:
+        del os.environ[variable]
+    signal.signal(signal.SIGALRM, out_of_time)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    is_kept, has_failed, began = bool(options.data), False, time.monotonic()
+    options.data = Path(options.data or tempfile.mkdtemp(prefix="kv-large-")).resolve()
+    options.data.mkdir(parents=True, exist_ok=True)
+    options.shim = options.data / "slow_reads.so"
+    output("cc", "-O2", "-shared", "-fPIC", "-o", options.shim, Path(__file__).with_name("slow_reads.c"), "-ldl")
+    sizes = [options.size] if options.size else ["large", "small"]
+    for size, name in ((size, name) for size in sizes for name in options.plan if (size, name) != ("small", "little")):
+        with closing(system(name, size, options)) as subject:
+            try:
+                for part in options.plan[name]:
+                    print(f"[{time.monotonic() - began:.0f} s] {name}, {size}: {named(part)}", flush=True)
+                    run = {"set": name, "size": size} | measure(part, subject, options)
+                    has_failed |= "failed" in run["figures"]
+                    with raw.open("a") as file:
+                        print(json.dumps(run, ensure_ascii=False, separators=(",", ":")), file=file)
+                    page.write_text(results.page(raw))
+            finally:
+                if not is_kept:
+                    subject.wipe()
+    if has_failed:
+        sys.exit(f"a part has failed; the servers' output is in {options.data}")
+    if not is_kept:
+        shutil.rmtree(options.data)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,201 @@
+"""The parts on writes, starts and reads. docs/large-data.md has their method."""
+
+import os
+import re
+import statistics
+from collections.abc import Mapping
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from host import MIB, Failure, cache, disk_bytes, every, evict, output
+from nodes import KEY_BYTES, WRITTEN, Cluster
+from results import Figures
+
+# Gets find in the page cache what was read within this time.
+EVICT_SECS = 0.05
+# Checkpoints read ahead, which more frequent evictions would undo.
+EVICT_BESIDE_WRITES_SECS = 1
+
+
+def ms(report: Any, operation: str, quantile: str) -> float:
+    return float(report[operation]["latency_micros"][quantile] / 1000)
+
+
+def put_figures(report: Any, used: Mapping[str, float], cluster: Cluster) -> Figures:
+    put_bytes = report["operations"] * (KEY_BYTES + cluster.value_bytes)
+    yield "puts per second", report["operations_per_second"]
+    yield "p99, ms", ms(report, "put", "p99")
+    yield "CPU per put, µs", used["cpu"] * 1e6 / report["operations"]
+    yield "bytes to checkpoint files per byte put", used[WRITTEN] / put_bytes
+    yield "bytes to the device per byte put, with the log", used["write_bytes"] / put_bytes
+
+
+def fill(cluster: Cluster) -> Figures:
+    report = cluster.fill()
+    yield from put_figures(report, cluster.counts(), cluster)
+
+
+def overwrite(cluster: Cluster) -> Figures:
+    node, options = cluster.nodes[0], cluster.options
+    sizes: list[float] = []
+    bases = set(node.bases())
+    bases_before = len(bases)
+
+    def look() -> None:
+        beside_log = (path for path in node.directory.iterdir() if path.name != "log")
+        sizes.append(disk_bytes(*beside_log) / cluster.data_bytes)
+        bases.update(node.bases())
+
+    cluster.cache()
+    before = cluster.counts()
+    with every(0.2, look):
+        count = round(cluster.keys * options.overwrite_share)
+        report = cluster.bench(f"--mix put --out 512 --count {count}", options.overwrite_secs)
+        # Merges that are due belong to the cost of these puts.
+        cluster.settle()
+    yield "puts per key", report["operations"] / cluster.keys
+    yield "base merges", len(bases) - bases_before
+    yield from put_figures(report, cluster.counts() - before, cluster)
+    yield "disk without the log per byte of data, median", statistics.median(sizes)
+    yield "the same at the peak", max(sizes)
+    yield "the same afterwards", sizes[-1]
+
+
+def cold_puts(cluster: Cluster) -> Figures:
+    before = cluster.counts()
+    with every(EVICT_BESIDE_WRITES_SECS, cluster.evict):
+        began = cluster.nodes[0].age()
+        report = cluster.bench(f"--mix put --out 512 --warm-up 0s --duration {cluster.options.secs}s")
+        cluster.settle()
+        took = cluster.nodes[0].age() - began - 1
+    used, puts = cluster.counts() - before, report["operations"]
+    yield "puts per second", report["operations_per_second"]
+    yield "the same until checkpoints have caught up", puts / took
+    yield "CPU per put, µs", used["cpu"] * 1e6 / puts
+    yield "KB from the device per put", used["read_bytes"] / 1000 / puts
+
+
+def trickle(cluster: Cluster) -> Figures:
+    cluster.close()
+    cluster.start("--checkpoint-ticks 2")
+    node = cluster.nodes[0]
+
+    def checkpoint(puts: int) -> None:
+        cluster.bench(f"--mix put --out {puts} --count {puts}", value_bytes=128)
+        node.until(lambda: node.counts()["kv_shard_table_bytes"] == 0, 0.05)
+
+    checkpoint(1)
+    cluster.settle()
+    before = cluster.counts()
+    for puts in [8] + [4] * 48:
+        checkpoint(puts)
+    cluster.settle()
+    used = cluster.counts() - before
+    yield "MiB to checkpoint files", used[WRITTEN] / MIB
+    yield "MiB to the device, with the log", used["write_bytes"] / MIB
+
+
+def start(cluster: Cluster) -> Figures:
+    node = cluster.nodes[0]
+
+    def restart(*cached: Path) -> dict[str, float]:
+        node.kill()
+        os.sync()
+        evict(node.directory)
+        for directory in cached:
+            cache(directory)
+        node.start()
+        node.until_ready()
+        return node.usage()
+
+    beside_log = restart(node.directory / "log")["read_bytes"]
+    used = restart()
+    ready = node.age()
+    yield from start_figures(ready, used)
+    yield "read beside the log, % of the data", 100 * beside_log / cluster.data_bytes
+    node.until_proven()
+    if "kv_replicas_unproven" in node.counts():
+        yield "proof afterwards, s", node.age() - ready
+        yield "CPU of the proof, s", node.usage()["cpu"] - used["cpu"]
+
+
+def start_figures(secs: float, used: Mapping[str, float]) -> Figures:
+    yield "until it serves, s", secs
+    yield "CPU, s", used["cpu"]
+    yield "MiB from the device", used["read_bytes"] / MIB
+
+
+def cold_gets(cluster: Cluster, out: int, secs: float) -> tuple[Any, int]:
+    """The report, and the number of gets with those that were outstanding at its end."""
+    with every(EVICT_SECS, cluster.evict):
+        # A stream takes 1,024 operations.
+        callers = f"--out {out} --connections {out // 1024 + 1}"
+        report = cluster.bench(f"--mix get {callers} --warm-up 0s --duration {secs * 1000:.0f}ms")
+    return report, report["operations"] + out
+
+
+def get_figures(report: Any, count: int, used: Mapping[str, float]) -> Figures:
+    yield "gets per second", report["operations_per_second"]
+    yield "p99, ms", ms(report, "get", "p99")
+    yield "CPU per get, µs", used["cpu"] * 1e6 / count
+    yield "KB from the device per get", used["read_bytes"] / 1000 / count
+
+
+def gets(cluster: Cluster) -> Figures:
+    cluster.settle()
+    cluster.evict()
+    before = cluster.counts()
+    report, count = cold_gets(cluster, 256, cluster.options.secs / 2)
+    used = cluster.counts() - before
+    yield from get_figures(report, count, used)
+    yield "sections read per get", used["kv_index_reads_total"] / count
+    yield "KB of sections per get", used["kv_index_read_bytes_total"] / 1000 / count
+    yield from slow_gets(cluster, 1, 256, cluster.options.secs / 2)
+
+
+def slow_gets(cluster: Cluster, delay_ms: int, out: int, secs: float) -> Figures:
+    shared, name = cluster.slow_reads, f"reads of {delay_ms} ms"
+    shared[0], shared[1], shared[2] = delay_ms * 1000, 0, 0
+    try:
+        report, count = cold_gets(cluster, out, secs)
+    finally:
+        shared[0] = 0
+    yield f"{name}: gets per second", report["operations_per_second"]
+    yield f"{name}: delayed reads per 100 gets", 100 * (shared[1] + shared[2]) / count
+    yield f"{name}: of these on the event loop", 100 * shared[1] / count
+
+
+def elections(cluster: Cluster) -> Figures:
+    def terms() -> int:
+        return sum(shard["term"] for shard in cluster.kv("status --wait 1h")["shards"])
+
+    cluster.kv("status --wait 1h --settled")
+    for delay_ms in (1, 8):
+        before = terms()
+        yield from slow_gets(cluster, delay_ms, 3072, cluster.options.secs)
+        elected = terms() - before
+        yield f"reads of {delay_ms} ms: elections", elected
+        if elected:
+            # Leaderships would return to their preferred nodes in the next measurement, up to a minute later.
+            cluster.close()
+            cluster.start()
+
+
+def in_turn(cluster: Cluster) -> Figures:
+    options = cluster.options
+    with closing(Cluster(options, "baseline", 3, cluster.flags, cluster.keys, cluster.value_bytes)) as baseline:
+        baseline.server, baseline.reports = options.baseline, cluster.reports
+        version = re.search(r"\d\S+", output(baseline.server, "--version"))
+        if not version:
+            raise Failure("the baseline names no version")
+        for each in (cluster, baseline):
+            each.fill()
+        for mix in ("put", "get"):
+            words = f"--mix {mix} --out 256 --warm-up 300ms --duration {options.secs * 200}ms"
+            rounds = [[each.bench(words) for each in (cluster, baseline)] for _ in range(5)]
+            for name, reports in zip(("", f", version {version[0]}"), zip(*rounds, strict=True), strict=True):
+                yield f"{mix}s per second{name}", statistics.median(one["operations_per_second"] for one in reports)
+                cpu = statistics.median(one["servers"]["cpu_micros_per_operation"] for one in reports)
+                yield f"CPU per {mix}, µs{name}", cpu
+        baseline.wipe()
