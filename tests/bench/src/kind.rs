@@ -68,7 +68,9 @@ mod tests {
         for kind in Kind::ALL.into_iter().filter(|kind| *kind != Kind::Echo) {
             let is_memory = matches!(kind, Kind::KvAsync | Kind::Redis);
             assert_eq!(kind.tiers().contains(&Tier::LeaderMemory), is_memory, "{}", kind.name());
-            assert_eq!(kind.tiers().contains(&Tier::QuorumDisk), !is_memory, "{}", kind.name());
+            // Leases change only reads, so that system is in no table of puts.
+            let is_synced = !is_memory && kind != Kind::KvLease;
+            assert_eq!(kind.tiers().contains(&Tier::QuorumDisk), is_synced, "{}", kind.name());
         }
     }
 }
