@@ -31,7 +31,11 @@ class Counts(dict[str, float]):
         self[name] = self.get(name, 0) + count
 
     def __sub__(self, before: "Counts") -> "Counts":
-        return Counts({name: count - before[name] for name, count in self.items()})
+        return Counts({name: count - before.get(name, 0) for name, count in self.items()})
+
+    def served(self, method: str) -> float:
+        """Unlike the report of a timed load, this has the operations just before and after its window."""
+        return self[f'kv_request_seconds_count{{method="{method}",outcome="ok"}}']
 
 
 class Node(Server):
@@ -42,10 +46,11 @@ class Node(Server):
         super().__init__(directory, command + own, environment)
 
     def counts(self) -> Counts:
-        """Its usage, and each metric summed over its labels."""
+        """Its usage, and each metric with its labels and summed over them."""
         counts = Counts(self.usage())
-        for name, count in re.findall(r"^(kv_\w+).* (\S+)$", fetch(self.http, "/metrics"), re.MULTILINE):
-            counts.add(name, float(count))
+        for name, labels, count in re.findall(r"^(kv_\w+)(.*) (\S+)$", fetch(self.http, "/metrics"), re.MULTILINE):
+            for each in {name, name + labels}:
+                counts.add(each, float(count))
         return counts
 
     def bases(self) -> dict[Path, os.stat_result]:
@@ -189,7 +194,10 @@ class Cluster:
     def counts(self) -> Counts:
         total = Counts()
         for node in self.nodes:
-            for name, count in node.counts().items():
+            counts = node.counts()
+            if "kv_ready" not in counts:
+                raise Failure(f"server {node.directory.name} gives no metrics")
+            for name, count in counts.items():
                 total.add(name, count)
         return total
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from host import MIB, Failure, cache, disk_bytes, every, evict, output
-from nodes import KEY_BYTES, WRITTEN, Cluster
+from nodes import KEY_BYTES, WRITTEN, Cluster, Counts
 from results import Figures
 
 # Gets find in the page cache what was read within this time.
@@ -69,7 +69,8 @@ def cold_puts(cluster: Cluster) -> Figures:
         report = cluster.bench(f"--mix put --out 512 --warm-up 0s --duration {cluster.options.secs}s")
         cluster.settle()
         took = cluster.nodes[0].age() - began - 1
-    used, puts = cluster.counts() - before, report["operations"]
+    used = cluster.counts() - before
+    puts = used.served("put")
     yield "puts per second", report["operations_per_second"]
     yield "the same until checkpoints have caught up", puts / took
     yield "CPU per put, µs", used["cpu"] * 1e6 / puts
@@ -126,16 +127,16 @@ def start_figures(secs: float, used: Mapping[str, float]) -> Figures:
     yield "MiB from the device", used["read_bytes"] / MIB
 
 
-def cold_gets(cluster: Cluster, out: int, secs: float) -> tuple[Any, int]:
-    """The report, and the number of gets with those that were outstanding at its end."""
+def cold_gets(cluster: Cluster, out: int, secs: float) -> tuple[Any, Counts]:
+    before = cluster.counts()
     with every(EVICT_SECS, cluster.evict):
         # A stream takes 1,024 operations.
         callers = f"--out {out} --connections {out // 1024 + 1}"
         report = cluster.bench(f"--mix get {callers} --warm-up 0s --duration {secs * 1000:.0f}ms")
-    return report, report["operations"] + out
+    return report, cluster.counts() - before
 
 
-def get_figures(report: Any, count: int, used: Mapping[str, float]) -> Figures:
+def get_figures(report: Any, count: float, used: Mapping[str, float]) -> Figures:
     yield "gets per second", report["operations_per_second"]
     yield "p99, ms", ms(report, "get", "p99")
     yield "CPU per get, µs", used["cpu"] * 1e6 / count
@@ -144,10 +145,8 @@ def get_figures(report: Any, count: int, used: Mapping[str, float]) -> Figures:
 
 def gets(cluster: Cluster) -> Figures:
     cluster.settle()
-    cluster.evict()
-    before = cluster.counts()
-    report, count = cold_gets(cluster, 256, cluster.options.secs / 2)
-    used = cluster.counts() - before
+    report, used = cold_gets(cluster, 256, cluster.options.secs / 2)
+    count = used.served("get")
     yield from get_figures(report, count, used)
     yield "sections read per get", used["kv_index_reads_total"] / count
     yield "KB of sections per get", used["kv_index_read_bytes_total"] / 1000 / count
@@ -158,9 +157,10 @@ def slow_gets(cluster: Cluster, delay_ms: int, out: int, secs: float) -> Figures
     shared, name = cluster.slow_reads, f"reads of {delay_ms} ms"
     shared[0], shared[1], shared[2] = delay_ms * 1000, 0, 0
     try:
-        report, count = cold_gets(cluster, out, secs)
+        report, used = cold_gets(cluster, out, secs)
     finally:
         shared[0] = 0
+    count = used.served("get")
     yield f"{name}: gets per second", report["operations_per_second"]
     yield f"{name}: delayed reads per 100 gets", 100 * (shared[1] + shared[2]) / count
     yield f"{name}: of these on the event loop", 100 * shared[1] / count
