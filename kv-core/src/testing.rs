@@ -63,6 +63,11 @@ pub trait Hooks {
     /// Does a job that would need files, such as an offer to a peer. `None` leaves the node without an answer.
     fn do_file_job(&mut self, job: CheckpointJob, store: &Self::Store) -> Option<CheckpointEvent>;
 
+    /// Whether a node that has work left takes further turns by itself. If not, a test can meet it amid that work.
+    fn turns_without_inputs(&self) -> bool {
+        true
+    }
+
     /// Runs a node's turn. Inputs that it leaves in the list wait for the next one.
     fn turn(&mut self, node: &mut Node<Self::Store>, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
         node.turn(now, inputs, outputs);
@@ -152,10 +157,10 @@ impl<H: Hooks> LockStep<H> {
 
     /// Lets each node that has inputs or work left take one turn. Returns whether any did.
     pub fn round(&mut self) -> bool {
-        let mut has_moved = false;
+        let (mut has_moved, goes_on) = (false, self.hooks.turns_without_inputs());
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
             let (node, inputs) = self.nodes.get_mut(&id).zip(self.inputs.get_mut(&id)).expect("a node has an inbox");
-            if inputs.is_empty() && !node.has_more() {
+            if inputs.is_empty() && !(goes_on && node.has_more()) {
                 continue;
             }
             has_moved = true;

@@ -1,28 +1,21 @@
 //! The cluster of these tests: nodes in lock step, whose messages a test can drop or delay.
 
-use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeMap,
-    ops::Bound,
-    rc::Rc,
-    sync::Arc,
-};
+use std::{cell::Cell, collections::BTreeMap, rc::Rc, sync::Arc};
 
 use super::*;
 use crate::{
     model::level::Level,
     storage::disk::NotRead,
-    testing::{Hooks, Inboxes, LockStep},
+    testing::{Hooks, Inboxes, LockStep, MemoryTrees},
     turn::io::Fetch,
 };
 
-type Trees = BTreeMap<ReplicaId, BTreeMap<Bytes, Bytes>>;
 /// Picks messages by their receiver and their contents.
 type Filter = Box<dyn Fn(NodeId, &PeerMessage) -> bool>;
 
 #[derive(Clone, Default)]
 pub(super) struct Memory {
-    trees: Rc<RefCell<Trees>>,
+    trees: MemoryTrees,
     /// Whether lookups of keys miss.
     pub(super) is_cold: Rc<Cell<bool>>,
     /// Lookups of keys that would have waited for the disk.
@@ -34,46 +27,32 @@ impl StateStore for Memory {
         if self.is_cold.get() {
             return Err(NotRead::Cold { record_bytes: 0 });
         }
-        Ok(self.range(tree, key, 1)?.pop().filter(|(found, _)| found == key).map(|(_, value)| value))
+        Ok(self.trees.get(tree, key)?)
     }
 
     fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.waits.set(self.waits.get() + 1);
-        let trees = self.trees.borrow();
-        Ok(trees.get(&tree).ok_or_else(|| StoreError("no tree".into()))?.get(key).cloned())
+        self.trees.get(tree, key)
     }
 
     fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        let trees = self.trees.borrow();
-        let tree = trees.get(&tree).ok_or_else(|| StoreError("no tree".into()))?;
-        let range = (Bound::Included(Bytes::copy_from_slice(from)), Bound::Unbounded);
-        Ok(tree.range(range).take(count_max).map(|(key, value)| (key.clone(), value.clone())).collect())
+        self.trees.range(tree, from, count_max)
     }
 
     fn scan(&self, tree: ReplicaId, span: &crate::storage::disk::Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        Ok(span.read(self.trees.borrow().get(&tree).ok_or_else(|| StoreError("no tree".into()))?))
+        self.trees.scan(tree, span)
     }
 
     fn write(&self, tree: ReplicaId, changes: &[crate::storage::disk::Change<'_>]) -> Result<(), StoreError> {
-        let mut trees = self.trees.borrow_mut();
-        let tree = trees.get_mut(&tree).ok_or_else(|| StoreError("no tree".into()))?;
-        for (key, value) in changes {
-            match value {
-                Some(value) => tree.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)),
-                None => tree.remove(&key[..]),
-            };
-        }
-        Ok(())
+        self.trees.write(tree, changes)
     }
 
     fn reset(&self, tree: ReplicaId) -> Result<(), StoreError> {
-        self.trees.borrow_mut().insert(tree, BTreeMap::new());
-        Ok(())
+        self.trees.reset(tree)
     }
 
     fn remove(&self, tree: ReplicaId) -> Result<(), StoreError> {
-        self.trees.borrow_mut().remove(&tree);
-        Ok(())
+        self.trees.remove(tree)
     }
 }
 
@@ -102,6 +81,8 @@ pub(super) struct Probe {
     pub(super) next_told: u64,
     /// Why messages of peers were refused.
     pub(super) refused: Vec<&'static str>,
+    /// Whether nodes take a turn only for an input.
+    pub(super) waits_for_inputs: bool,
     /// Fetches that the test has not given back.
     pub(super) fetches: Vec<Fetch>,
     /// Jobs that a healthy cluster asks for none of.
@@ -138,6 +119,10 @@ impl Hooks for Probe {
 
     fn fetch(&mut self, fetch: Fetch) {
         self.fetches.push(fetch);
+    }
+
+    fn turns_without_inputs(&self) -> bool {
+        !self.waits_for_inputs
     }
 
     fn see_job(&mut self, job: &CheckpointJob) {

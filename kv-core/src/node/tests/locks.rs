@@ -141,6 +141,7 @@ fn a_leader_that_applies_its_log_again_acknowledges_no_write_early() {
     }
     let before_lock = scene.status().applied;
     scene.lock(Some("new"));
+    scene.cluster.hooks.waits_for_inputs = true;
     let reason = "a test says so".to_owned();
     let failed = CheckpointEvent::TreeFailed { shard: scene.shard, replica: before.replica, reason };
     scene.cluster.inputs.get_mut(&scene.leader).unwrap().push(Input::Checkpoint(Box::new(failed)));

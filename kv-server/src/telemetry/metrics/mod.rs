@@ -43,11 +43,13 @@ const COUNT_BUCKETS: [f64; 13] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 2
 pub(crate) static LOG_LINES_LOST: AtomicU64 = AtomicU64::new(0);
 
 /// A counter that no scrape shows, for a part that runs without a node.
+#[cfg(test)]
 pub(crate) fn unlisted_counter() -> IntCounter {
     IntCounter::new("unlisted", "No scrape shows it.").expect("the name is valid")
 }
 
 /// The same for a gauge.
+#[cfg(test)]
 pub(crate) fn unlisted_gauge() -> Gauge {
     Gauge::new("unlisted", "No scrape shows it.").expect("the name is valid")
 }

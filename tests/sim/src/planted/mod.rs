@@ -115,7 +115,8 @@ pub fn planted_sources(root: &Path, bugs: &[Bug]) -> Result<BTreeMap<PathBuf, St
     let mut sources = BTreeMap::new();
     for folder in SEARCHED {
         for path in files(root, Path::new(folder))? {
-            let is_left_out = path.iter().skip(2).any(|part| ["tests", "tests.rs", "bin"].iter().any(|no| part == *no));
+            let is_left_out =
+                path.iter().skip(2).any(|part| ["tests", "tests.rs", "bin", "planted"].iter().any(|no| part == *no));
             if !is_left_out && path.extension().is_some_and(|end| end == "rs") {
                 let text = read(&root.join(&path))?;
                 sources.insert(path, text);
