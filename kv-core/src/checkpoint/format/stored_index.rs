@@ -119,7 +119,17 @@ mod tests {
 
     #[test]
     fn the_bytes_of_a_stored_index() {
-        assert_eq!(hex(&sample()), "GOLDEN");
+        assert_eq!(
+            hex(&sample()),
+            concat!(
+                "01010709",
+                "0305e807",
+                "3e8500a134785dfd0100000000000000060200022800908201020084a8020123e300",
+                "076b6b626b636565",
+                "03f401000000160000a7342b8801000000000200000016000085d4ad4f030000000c020000000b00002d6bb4bb07000000",
+                "18b0d39cd01443a62a2306ad80cdac5c"
+            )
+        );
         assert_eq!(StoredIndex::decode(sample().into(), 77).unwrap().encode(), sample());
     }
 
