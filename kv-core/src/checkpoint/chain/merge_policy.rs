@@ -59,13 +59,13 @@ impl MergeBounds {
         Self { deltas, files_max: (deltas * FILES_MAX).div_ceil(MERGE_FILES) }
     }
 
-    /// The merges that are due for a replica, whose newest pin is given.
-    pub(crate) fn due(self, replica: ReplicaId, known: &ReplicaFiles, pin: Option<LogIndex>) -> Due {
+    /// The merges that are due for a replica, whose newest pin is given. Without room for a base, small merges go on.
+    pub(crate) fn due(self, replica: ReplicaId, known: &ReplicaFiles, pin: Option<LogIndex>, has_room: bool) -> Due {
         let (files, confirmed) = (&known.files, known.confirmed_files());
         let is_full = files.len() >= self.files_max;
         let unpinned = files.partition_point(|file| Some(file.index) <= pin);
         let Some((base, deltas)) = confirmed.split_first() else {
-            return Due { base: is_full.then_some(0..files.len()), ..Due::default() };
+            return Due { base: (is_full && has_room).then_some(0..files.len()), ..Due::default() };
         };
         let is_crowded = deltas.len() >= self.deltas;
         let free = unpinned.clamp(1, confirmed.len())..confirmed.len();
@@ -87,7 +87,7 @@ impl MergeBounds {
                 || obsolete > (2 * live).max(EMPTIED_BYTES)
                 || bytes(deltas) > base.description.bytes.max(if small.is_some() { 0 } else { WORTHWHILE_BYTES })
         };
-        let base = (is_due && !deltas.is_empty()).then_some(0..confirmed.len());
+        let base = (is_due && has_room && !deltas.is_empty()).then_some(0..confirmed.len());
         // The base merge takes these deltas too. But it may have to wait for those of other replicas.
         let small = small.filter(|_| base.is_none() || is_crowded || is_full);
         let is_late = obsolete > (live / 100 * OBSOLETE_PERCENT.end).max(4 * WORTHWHILE_BYTES);
@@ -168,7 +168,7 @@ mod tests {
             self.most_files = self.most_files.max(self.known.files.len());
             self.most_bytes = self.most_bytes.max(bytes(&self.known.files));
             loop {
-                let due = MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &self.known, self.pin);
+                let due = MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &self.known, self.pin, true);
                 let Some(run) = due.base.or(due.small) else { return };
                 let bytes = if run.start == 0 { self.live_bytes } else { bytes(&self.known.files[run.clone()]) };
                 let file = self.file(self.known.files[run.end - 1].index, bytes);

@@ -159,8 +159,8 @@ impl MergeLane {
                 slot.running = None;
                 self.queue_if_due(cx, splits, shard, replica);
             }
-            // Without room the files stay as they are. The merge is tried again after the next checkpoint, or after a
-            // while.
+            // Without room the files stay as they are. A small merge is tried again after the next checkpoint. A base merge
+            // waits for a while, since each attempt fills the disk.
             Err(Failure::Disk(error)) if error.kind == DiskErrorKind::Full => {
                 point!(MergeHadNoRoom);
                 slot.abandon(&mut cx.files, replica)?;
@@ -214,7 +214,9 @@ impl MergeLane {
 
     fn due<F, S>(&self, cx: &WorkerContext<F, S>, replica: ReplicaId, pin: Option<LogIndex>) -> Due {
         let known = cx.replicas.get(&replica).filter(|known| known.is_loaded);
-        known.map(|known| self.bounds.due(replica, known, pin)).unwrap_or_default()
+        known
+            .map(|known| self.bounds.due(replica, known, pin, !self.without_room.contains_key(&replica)))
+            .unwrap_or_default()
     }
 
     /// Queues the merges of a replica's files that are due.

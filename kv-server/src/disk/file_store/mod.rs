@@ -214,7 +214,7 @@ impl FileTrees for KeyIndex {
             tracing::warn!(
                 memory_bytes_max = limits.memory_bytes_max,
                 unsaid,
-                "the key index has too little memory for its files, which slows reads; raise --memory-bytes, or add nodes"
+                "the key index has too little memory for its files, which slows reads; add nodes, or stop this one, delete its directory `index` and raise --memory-bytes"
             );
         }
         IndexPlan { bytes_per_mib, section_bytes: SECTION_BYTES, seed: self.share.seed }

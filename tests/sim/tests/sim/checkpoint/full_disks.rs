@@ -70,3 +70,16 @@ fn a_state_is_not_given_up_for_an_index_that_can_not_be_used_for_now() {
     let loaded = bench.load(at_least, None, None);
     assert_eq!(bench.check(&history, loaded), history.index(3), "nothing was wrong with its files");
 }
+
+#[test]
+fn deltas_are_merged_while_there_is_no_room_for_a_base() {
+    let mut changes =
+        vec![(0..40).map(|key| (key, Some(VALUE_BYTES))).collect(), (0..30).map(|key| (key, None)).collect()];
+    changes.extend((0..70).map(|bytes| vec![(100, Some(bytes))]));
+    let history = History::of(&changes);
+    let mut bench = Bench::found(&history);
+    bench.write(&history, [1]);
+    bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + VALUE_BYTES as u64));
+    bench.write(&history, 2..=changes.len());
+    assert!((2..10).contains(&bench.checkpoint_files().len()), "{:?}", bench.checkpoint_files());
+}

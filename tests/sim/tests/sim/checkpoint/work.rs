@@ -100,6 +100,7 @@ fn a_full_disk_puts_a_checkpoint_off_but_not_for_a_merge() {
     }
     bench.disk.set_bytes_max(None);
     bench.write(&history, [MERGE_WIDTH + 2]);
+    bench.scrub(20);
     // The newest one is merged too if it was confirmed before the merge began.
     assert!(bench.checkpoint_files().len() <= 2, "with room again what is confirmed is merged");
 }
