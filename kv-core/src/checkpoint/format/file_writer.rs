@@ -16,6 +16,9 @@ use crate::{
 /// Suffix of the name of an unfinished file.
 pub(crate) const UNFINISHED: &str = ".new";
 
+/// A long file is synced after every so many bytes. One sync of gigabytes would hold up the log and all other tasks.
+const UNSYNCED_BYTES_MAX: u64 = 8 * 1024 * 1024;
+
 /// A file being written.
 pub(crate) struct FileWriter {
     directory: String,
@@ -77,13 +80,16 @@ impl FileWriter {
             files.remove(&path)?;
         }
         files.write(&path, self.offset, &self.ready)?;
+        if self.offset % UNSYNCED_BYTES_MAX + self.ready.len() as u64 >= UNSYNCED_BYTES_MAX {
+            files.sync(&path)?;
+        }
         self.hasher.update(&self.ready);
         self.offset += self.ready.len() as u64;
         self.ready.clear();
         Ok(())
     }
 
-    /// Writes the remaining blocks, the footer and the tail. Nothing is synced.
+    /// Writes the remaining blocks, the footer and the tail. The caller syncs them.
     pub(crate) fn finish<F: FileDisk>(&mut self, files: &mut F, footer: Footer) -> Result<FileDescription, DiskError> {
         self.close_block();
         let offset = self.offset + self.ready.len() as u64;

@@ -20,8 +20,8 @@ use crate::{
     turn::{Context, Outbox, TurnBudget, Unique, WritePressure, io::Output, settings::Settings},
 };
 
-/// Bytes on a disk for a byte of data: checkpoint files, the key index, and a merge of the files.
-const DISK_BYTES_PER_BYTE: u64 = 4;
+/// Bytes on a disk for a byte of data: checkpoint files with their obsolete records, and a merge of them.
+const DISK_BYTES_PER_BYTE: u64 = 2;
 
 /// The owner of all that a [`Context`] refers to.
 pub(super) struct Surroundings<S> {
