@@ -5,8 +5,8 @@
 //! all keys before it, so long keys cost little. A section with one record keeps its whole key. The index is made while
 //! the file is read and verified.
 //!
-//! Invariant: an index keeps to the memory of its [`IndexPlan`], by a smaller filter and longer sections. There are two
-//! exceptions: it always has one section for each block, and the filter of a delta may take twice the plan.
+//! Invariant: an index keeps to the memory of its [`IndexPlan`], by a smaller filter and longer sections. The exception
+//! is one section for each block, which it always has.
 
 mod codec;
 
@@ -187,16 +187,15 @@ impl IndexBuilder {
     ) -> Self {
         // No index needs more than its file has, whatever number of records a footer claims.
         let bytes_max = part(file_bytes, plan.bytes_per_mib, 1 << 20).min(file_bytes);
-        // A lookup reads from every file whose filter passes it, so the filter comes first.
-        let share = part(bytes_max, 2, 3);
+        // A lookup reads from every file whose filter passes it, so the filter comes first, above all in a delta.
         let bits = match based_on {
-            None => records.saturating_mul(BASE_BITS_PER_KEY).min(share * 8),
-            Some(_) => records.saturating_mul(DELTA_BITS_PER_KEY).min((2 * bytes_max).min(file_bytes) * 8),
+            None => records.saturating_mul(BASE_BITS_PER_KEY).min(part(bytes_max, 2 * 8, 3)),
+            Some(_) => records.saturating_mul(DELTA_BITS_PER_KEY).min(part(bytes_max, 9 * 8, 10)),
         };
         let hashes = part(bits, 2, records.max(1).saturating_mul(3)).min(HASHES_MAX);
         let size = usize::try_from(bits).ok().filter(|_| hashes > 0);
         let filter = size.map(|bits| BloomFilter::with_num_bits(bits).seed(&0).hashes(hashes as u32));
-        let sections_bytes_max = (bytes_max - size.map_or(0, |_| share.min(bits / 8))).min(u64::from(u32::MAX / 2));
+        let sections_bytes_max = (bytes_max - size.map_or(0, |_| bits / 8)).min(u64::from(u32::MAX / 2));
         let (keys, places) = (Vec::new(), Vec::new());
         let index = FileIndex { based_on, state, file_bytes, seed: plan.seed, filter, keys, places, checksum: 0 };
         Self { index, section_bytes: plan.section_bytes, sections_bytes_max, last_key: Vec::new() }
