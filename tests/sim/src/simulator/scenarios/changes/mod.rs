@@ -2,7 +2,7 @@
 //!
 //! A step takes milliseconds, and most rules about it matter only if two or three faults meet there. Random faults seldom
 //! do that. Each scenario here sends an operation to six nodes under load, waits for a step, and injects its faults
-//! ([`moves`], [`splits`]). The seed chooses the scenario, and draws load and delays. All checks of an ordinary run judge
+//! ([`moves`], [`rounds`], [`splits`]). The seed chooses the scenario, and draws load and delays. All checks of an ordinary run judge
 //! it, with the quiet phase at its end.
 //!
 //! A scenario that waits in vain for its step is reported as *missed*. That is no violation, so it never counts as the
@@ -11,6 +11,7 @@
 //! *Left out*: random faults at the same time, and changes of several shards at once. The ordinary runs have both.
 
 mod moves;
+mod rounds;
 mod splits;
 pub(crate) mod stage;
 
@@ -50,6 +51,9 @@ const SCENARIOS: &[Scenario] = &[
     ("one node is slow to make the new shard", usual, splits::slow_node),
     ("a crash keeps the new shard's files only", usual, splits::files_without_creation),
     ("a split is requested during a move", usual, splits::during_a_move),
+    ("a move outlasts the log in memory", rounds::little_memory, rounds::move_under_writes),
+    ("a move outlasts its streams", rounds::short_streams, rounds::move_under_writes),
+    ("a move outlasts the log on disk", rounds::little_log, rounds::move_under_writes),
 ];
 
 /// So many seeds in a row play each scenario once.

@@ -32,6 +32,7 @@ use crate::{
         Checkers,
         facts::{Bounds, Fact, Place, ReplicaView, groups::Groups},
         model::{Effect, Model},
+        shards::base_sent_once::BaseSentOnce,
     },
     simulator::plan::Plan,
 };
@@ -46,6 +47,8 @@ pub struct Observer {
     now: Moment,
     /// The configurations that the shards' groups have had.
     pub(crate) groups: Groups,
+    /// The bases that were sent to replicas.
+    pub(crate) bases: BaseSentOnce,
     /// Changes of configurations that stand in some log and are not known to be committed.
     changes: BTreeMap<(ShardId, LogIndex, Term), ConfigurationChange>,
     /// The last reported state of the replica of each node and shard. Another replica of the shard may come to the node
@@ -92,6 +95,7 @@ impl Observer {
         let machines = plan.machines() as usize;
         Self {
             groups: Groups::new(&layout),
+            bases: BaseSentOnce::default(),
             changes: BTreeMap::new(),
             untold: vec![Vec::new(); machines],
             committed: (0..shards as u64).map(|shard| LogIndex(checkers.model().next(ShardId(shard)).0 - 1)).collect(),

@@ -43,6 +43,7 @@ impl World {
                     let (place, index, digest) = (self.observer.place(node, *shard), manifest.index, manifest.digest);
                     facts.push(Fact::Offered { place, index, digest });
                 }
+                Output::Send { to, message } => self.observer.bases.see(*to, message),
                 Output::Notice(Notice::Diverged { shard, index, .. }) => {
                     self.counts.discarded += 1;
                     facts.push(Fact::Discarded { place: self.observer.place(node, *shard), index: *index });
