@@ -190,6 +190,16 @@ pub trait FileDisk {
     /// `NotFound`, or `Io`.
     fn rename(&mut self, from: &str, to: &str) -> Result<(), DiskError>;
 
+    /// Gives a file a second name, which must not exist yet: a hard link. Durable after the file and the new name's
+    /// directory are synced. Returns `false` if the disk makes no such link, so that the file has to be copied.
+    ///
+    /// # Errors
+    /// If the disk has failed.
+    fn link(&mut self, from: &str, to: &str) -> Result<bool, DiskError> {
+        let _ = (from, to);
+        Ok(false)
+    }
+
     /// Removes a file, or a directory with all in it. Does nothing if it does not exist.
     ///
     /// # Errors

@@ -190,6 +190,11 @@ impl FileDisk for RealFiles {
         fs::rename(&from, &to).map_err(|error| disk_error("rename", &from, &error))
     }
 
+    fn link(&mut self, from: &str, to: &str) -> Result<bool, DiskError> {
+        // File systems refuse links with many different errors. One that is full or broken fails the copy as well.
+        Ok(fs::hard_link(self.path(from)?, self.path(to)?).is_ok())
+    }
+
     fn remove(&mut self, path: &str) -> Result<(), DiskError> {
         let path = self.path(path)?;
         self.forget(&path);
@@ -226,7 +231,9 @@ mod tests {
         assert_eq!(files.read("1/none", 0, 1).unwrap_err().kind, DiskErrorKind::NotFound);
         files.rename("1/staging/b", "1/a").unwrap();
         assert_eq!(files.list("1").unwrap(), ["a", "staging"]);
+        assert_eq!([files.link("1/a", "c"), files.link("1/none", "d")], [Ok(true), Ok(false)]);
         files.remove("1").unwrap();
+        assert_eq!(files.size("c").unwrap(), Some(11));
         files.remove("1").unwrap();
         assert_eq!(files.size("1/a").unwrap(), None);
     }

@@ -15,11 +15,18 @@ pub struct SimFileDisk {
     disk: SimDisk,
     /// Directories whose names were synced through this handle.
     durable: BTreeSet<String>,
+    has_links: bool,
 }
 
 impl SimFileDisk {
     pub(crate) fn new(disk: SimDisk) -> Self {
-        Self { disk, durable: BTreeSet::new() }
+        Self { disk, durable: BTreeSet::new(), has_links: true }
+    }
+
+    /// The same on a file system without hard links.
+    #[must_use]
+    pub fn without_links(self) -> Self {
+        Self { has_links: false, ..self }
     }
 
     fn forget(&mut self, path: &str) {
@@ -83,6 +90,13 @@ impl FileDisk for SimFileDisk {
     fn rename(&mut self, from: &str, to: &str) -> Result<(), DiskError> {
         self.forget(&Self::path(from));
         self.disk.inner.borrow_mut().rename(&Self::path(from), &Self::path(to))
+    }
+
+    fn link(&mut self, from: &str, to: &str) -> Result<bool, DiskError> {
+        let mut inner = self.disk.inner.borrow_mut();
+        inner.step()?;
+        inner.fail_names(to)?;
+        Ok(self.has_links && inner.tree.link(&Self::path(from), &Self::path(to)).is_some())
     }
 
     fn remove(&mut self, path: &str) -> Result<(), DiskError> {

@@ -8,7 +8,7 @@
 //!   sync of their directory has followed.
 //! - A failed sync marks the pages as clean: the cache still shows them, and no later sync writes them.
 //! - A failed write leaves some of its first sectors in the cache. A failed read returns nothing. A disk may be full.
-//! - A failed change of names (a file created, renamed or removed) did not happen. After a failed sync of a directory
+//! - A failed change of names (a file created, linked, renamed or removed) did not happen. After a failed sync of a directory
 //!   its changes are as unsynced as before.
 //! - A disk may lie: a sync returns Ok and makes nothing durable.
 //! - Damage on request: a flipped bit, a zeroed sector, a sector with other or older data (a write that went to the
@@ -342,8 +342,8 @@ impl Inner {
     }
 
     fn bytes_used(&self) -> u64 {
-        let paths = self.tree.paths();
-        paths.iter().filter_map(|path| self.tree.file(path)).map(|file| file.content().len() as u64).sum()
+        let inodes: BTreeSet<_> = self.tree.paths().iter().filter_map(|path| self.tree.find(path)).collect();
+        inodes.iter().filter_map(|inode| self.tree.file_of(*inode)).map(|file| file.content().len() as u64).sum()
     }
 
     /// Creates a directory with its parents, and syncs their names unless they are known to be durable.

@@ -100,6 +100,14 @@ impl Tree {
         Some(())
     }
 
+    /// Gives a file a further name; `None` if there is no such file, or the name is taken.
+    pub(crate) fn link(&mut self, from: &str, to: &str) -> Option<()> {
+        let inode = self.find(from).filter(|_| self.find(to).is_none())?;
+        let (parent, name) = self.parent(to)?;
+        self.change(vec![(parent, name, Some(inode))]);
+        Some(())
+    }
+
     /// Removes a file, or a directory after all of its contents. Each removal is a change of its own.
     pub(crate) fn remove(&mut self, path: &str) -> Option<()> {
         let inode = self.find(path)?;
