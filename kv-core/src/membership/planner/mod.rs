@@ -45,7 +45,7 @@ use crate::{
 
 /// New replicas that one node is sent at a time.
 const INCOMING_MAX: usize = 2;
-/// Plans that are carried out at a time.
+/// Plans that are begun at once. As many are carried out at a time, or one for each node of a larger cluster.
 const PLANS_MAX: usize = 8;
 
 /// All that the commands follow from.
@@ -93,7 +93,7 @@ pub fn next_commands<F: Fn(NodeId) -> bool>(situation: &Situation<'_, F>) -> Vec
     // A shard without a majority carries out nothing, perhaps for ever: its plan must not hold up the others.
     let planned = map.members.plans.keys().filter_map(|shard| map.row(*shard));
     let going_on = planned.filter(|row| 2 * planner.reached(row) > row.replicas.len()).count();
-    planner.plans_left = PLANS_MAX.saturating_sub(going_on);
+    planner.plans_left = PLANS_MAX.max(planner.active.len()).saturating_sub(going_on).min(PLANS_MAX);
     planner.repair();
     planner.spread();
     for stage in [Planner::balance_replicas, Planner::split, Planner::balance_leaders, Planner::note_filled] {

@@ -402,3 +402,18 @@ fn a_plan_ends_for_a_node_that_leaves_meanwhile() {
     };
     assert!(commands.iter().any(names), "{commands:?}");
 }
+
+#[test]
+fn a_larger_cluster_moves_more_shards_at_a_time() {
+    for (nodes, plans) in [(7, PLANS_MAX), (31, 30)] {
+        let mut cluster = Cluster::new(nodes, 512, 3);
+        cluster.stand(nodes, Standing::Draining);
+        for _ in 0..6 {
+            let (map, planner_input) = (&cluster.map(), &PlannerInput::default());
+            let commands = next_commands(&Situation { map, replication: 3, planner_input, is_reached: |_| true });
+            assert!(commands.len() <= PLANS_MAX);
+            commands.iter().for_each(|order| cluster.plan(order));
+        }
+        assert_eq!(cluster.map().members.plans.len(), plans);
+    }
+}
