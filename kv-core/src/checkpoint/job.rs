@@ -185,7 +185,15 @@ pub enum CheckpointJob {
         /// The sender's number for the stream.
         stream: u64,
     },
-    /// Prepares a staging directory for files from a peer. Files that are here already are copied into it, and the
+    /// Keeps merges away from a replica's files up to a checkpoint, since a further snapshot may build on them. Replaces
+    /// the replica's last pin, takes effect at once, and has no event.
+    Pin {
+        /// The replica.
+        replica: ReplicaId,
+        /// The checkpoint; `None` ends the pin.
+        index: Option<LogIndex>,
+    },
+    /// Prepares a staging directory for files from a peer. Files that are here already are linked into it, and the
     /// event names those that are missing. Ends in `Staged` or `StageFailed`.
     Stage {
         /// The replica that receives.
@@ -206,13 +214,15 @@ pub enum CheckpointJob {
         /// The bytes.
         bytes: Bytes,
     },
-    /// Syncs a staging directory, reads it back, and verifies all hashes and the footer. Ends in `Verified` or
-    /// `StageFailed`.
+    /// Syncs a staging directory, reads it back, and verifies all hashes and the digest, or goes on with that. Ends in
+    /// `VerifiedPart`, `Verified` or `StageFailed`.
     Verify {
         /// The replica that receives.
         replica: ReplicaId,
         /// The staging directory.
         staging: StagingId,
+        /// The job ends with the step that reaches so many bytes of records; at least 1.
+        bytes_max: u64,
     },
     /// Removes a staging directory.
     Discard {
@@ -359,7 +369,7 @@ pub enum CheckpointEvent {
         /// The reason, for people.
         reason: String,
     },
-    /// A piece was written into the staging directory, but not synced yet.
+    /// A piece was written into the staging directory, and may not be synced yet.
     PieceWritten {
         /// The replica that receives.
         replica: ReplicaId,
@@ -369,6 +379,15 @@ pub enum CheckpointEvent {
         file: u32,
         /// The offset of the next piece.
         next_offset: u64,
+    },
+    /// A verification has read as much as it may, and waits for the next `Verify`.
+    VerifiedPart {
+        /// The replica that receives.
+        replica: ReplicaId,
+        /// The staging directory.
+        staging: StagingId,
+        /// Bytes of the records that the job has read.
+        bytes: u64,
     },
     /// The staging directory is synced, and its content matches the manifest.
     Verified {

@@ -169,8 +169,8 @@ impl<S: StateStore> Node<S> {
                 return refuse(from, Some(shard), reason, cx.outputs);
             }
             PeerMessage::Raft { message, .. } => return replicas.step(from, shard, message, cx),
-            &PeerMessage::SnapshotWant { stream, file, offset, .. } => {
-                return self.snapshot_sender.piece_wanted(from, stream, file, offset, cx.settings, cx.outputs);
+            &PeerMessage::SnapshotWant { stream, file, offset, ahead, .. } => {
+                return self.snapshot_sender.piece_wanted(from, stream, (file, offset), ahead, cx.settings, cx.outputs);
             }
             &PeerMessage::SnapshotEnd { stream, complete, .. } => {
                 return self.snapshot_sender.receiver_ended(from, stream, complete, replicas, cx);
@@ -250,7 +250,7 @@ impl<S: StateStore> Node<S> {
         self.lifecycle.synced(report.number, cx.outputs);
         self.user_sync.synced(report.number, cx.outputs);
         for shard in &report.pinned_by {
-            self.replicas.work_on(*shard, cx, |replica, cx| replica.unpin_log(cx));
+            self.replicas.work_on(*shard, cx, |replica, cx| replica.relieve_log(cx));
         }
     }
 
@@ -276,6 +276,7 @@ impl<S: StateStore> Node<S> {
             | CheckpointEvent::Staged { replica, .. }
             | CheckpointEvent::StageFailed { replica, .. }
             | CheckpointEvent::PieceWritten { replica, .. }
+            | CheckpointEvent::VerifiedPart { replica, .. }
             | CheckpointEvent::Verified { replica, .. } => *replica,
             CheckpointEvent::Offered { .. }
             | CheckpointEvent::OfferFailed { .. }

@@ -91,6 +91,7 @@ impl Replica {
             CheckpointEvent::NoRoom { table, header, .. } => machine.checkpoint_has_no_room(table, header),
             CheckpointEvent::Confirmed { index, .. } => machine.confirmation_noted(index, consensus, cx),
             CheckpointEvent::Staged { staging, lacking, .. } => machine.receiver.staged(staging, &lacking, cx),
+            CheckpointEvent::VerifiedPart { staging, bytes, .. } => machine.receiver.verified_part(staging, bytes, cx),
             CheckpointEvent::StageFailed { staging, .. } => machine.receiver.stage_failed(staging, consensus, cx),
             CheckpointEvent::PieceWritten { staging, file, next_offset, .. } => {
                 machine.receiver.piece_written(staging, file, next_offset, cx);
@@ -198,7 +199,7 @@ impl Replica {
         self.machine.want_checkpoint();
     }
 
-    /// The shard keeps the log's oldest segment: it gives up all log behind its checkpoint.
+    /// Gives up all log behind the checkpoint that no receiver of a snapshot needs.
     pub(crate) fn unpin_log<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
         self.machine.unpin_log(&mut self.consensus, cx);
     }
@@ -213,14 +214,20 @@ impl Replica {
 impl Replica {
     /// Keeps the log above an index for a replica that is being sent a snapshot.
     pub(crate) fn retain_log_for(&mut self, replica: ReplicaId, index: LogIndex, ticks: u64) {
-        self.machine.retained.keep_for(replica, index, ticks);
+        self.machine.retained.keep_log_for(replica, index, ticks);
+    }
+
+    /// Keeps the files up to a checkpoint as they are, since a replica was sent them.
+    pub(crate) fn retain_files_for<S: StateStore>(&mut self, to: ReplicaId, index: LogIndex, cx: &mut Context<'_, S>) {
+        self.machine.retained.keep_files_for(to, index, cx.settings.stream_ticks_max);
+        self.machine.retained.pin(&self.consensus, cx);
     }
 
     /// A snapshot that raft wanted sent has arrived, or has not.
     pub(crate) fn snapshot_sent(&mut self, to: ReplicaId, is_complete: bool) {
         if !self.machine.is_quarantined() {
             if !is_complete {
-                self.machine.retained.release(to);
+                self.machine.retained.release_log(to);
             }
             self.consensus.snapshot_sent(to, is_complete);
         }

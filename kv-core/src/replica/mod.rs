@@ -301,7 +301,7 @@ impl Replica {
     pub(crate) fn tick_checkpoints<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
         self.machine.tick_checkpoints(&self.consensus, cx);
         self.checkpoint_if_due(cx);
-        self.machine.retained.release_caught_up(&self.consensus);
+        self.machine.retained.release_caught_up(self.machine.applied(), &self.consensus, cx);
     }
 }
 

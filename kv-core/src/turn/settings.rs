@@ -77,8 +77,8 @@ pub struct Settings {
     /// A minute, in which a node was silent or not. After ten silent minutes within an hour its replicas are made anew
     /// on other nodes.
     pub silence_ticks: u64,
-    /// Bytes of files that the node sends to new replicas in a second; 0 for no limit. It never holds up a voter that
-    /// lags.
+    /// Bytes of files that the node sends to new replicas in a second, and that each of its own new replicas verifies;
+    /// 0 for no limit. It never holds up a voter that lags.
     pub move_bytes_per_second: u64,
     /// Bytes of keys and values beyond which a shard is split; 0 for never. The leader of the meta shard decides by its
     /// own value, as with the next two.
@@ -126,6 +126,11 @@ impl Settings {
     #[must_use]
     pub fn stream_ticks(&self, is_verifying: bool) -> u64 {
         self.stream_ticks_max.saturating_mul(if is_verifying { 10 } else { 1 })
+    }
+
+    /// The share of a tick in `move_bytes_per_second`.
+    pub(crate) fn move_bytes_per_tick(&self) -> u64 {
+        self.move_bytes_per_second.saturating_mul(self.tick_micros).div_ceil(1_000_000)
     }
 
     /// Settings for a node with less memory: each bound on memory is reduced to this many thousandths of its default.

@@ -79,8 +79,8 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
             manifest: Some(manifest_to_wire(manifest)),
             message: message.map(|message| raft_to_wire(*message)),
         }),
-        PeerMessage::SnapshotWant { stream, file, offset, .. } => {
-            Body::SnapshotWant(v1::SnapshotWant { stream, file, offset })
+        PeerMessage::SnapshotWant { stream, file, offset, ahead, .. } => {
+            Body::SnapshotWant(v1::SnapshotWant { stream, file, offset, ahead })
         }
         PeerMessage::SnapshotChunk { stream, file, offset, bytes, .. } => {
             Body::SnapshotChunk(v1::SnapshotChunk { stream, file, offset, data: bytes })
@@ -181,9 +181,13 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
             )?,
             message: offer.message.map(|message| raft_from_wire(message).map(Box::new)).transpose()?,
         },
-        Body::SnapshotWant(want) => {
-            PeerMessage::SnapshotWant { shard, stream: want.stream, file: want.file, offset: want.offset }
-        }
+        Body::SnapshotWant(want) => PeerMessage::SnapshotWant {
+            shard,
+            stream: want.stream,
+            file: want.file,
+            offset: want.offset,
+            ahead: want.ahead,
+        },
         Body::SnapshotChunk(chunk) => {
             if chunk.data.len() > CHUNK_BYTES_MAX {
                 return Err(Error::invalid(format!("a piece of {} bytes of a file", chunk.data.len())));

@@ -5075,6 +5075,10 @@ pub struct SnapshotWant {
     /// The offset of the piece in the file.
     #[prost(uint64, tag = "3")]
     pub offset: u64,
+    /// So many further pieces of the file may follow without a request. A request with a higher offset than the last one
+    /// then only makes room for more. A sender may ignore this.
+    #[prost(uint32, tag = "4")]
+    pub ahead: u32,
 }
 /// A piece of a file.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

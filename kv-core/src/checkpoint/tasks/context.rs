@@ -127,6 +127,7 @@ impl<F: FileDisk, S: FileTrees> WorkerContext<F, S> {
     /// Removes everything of a replica. A crash in between leaves a part, which the next start removes.
     pub(crate) fn destroy(&mut self, replica: ReplicaId) -> Result<(), DiskError> {
         point!(ReplicaDestroyed);
+        self.offers.pin(replica, None);
         self.offers.drop_replica(replica);
         self.scrubs.remove(&replica);
         self.prepared.remove(&replica);

@@ -4,7 +4,9 @@
 //! only the records that stay in memory. A [proof](super::proof) follows while the replica serves. A missing index is
 //! rebuilt from its file alone, unless it is the newest: only that one has the size of the state.
 //!
-//! A replica is loaded a second time because something was damaged. That load deletes the stored indexes, reads every
+//! The load of an install trusts the indexes that its verification has stored, and needs no proof.
+//!
+//! Otherwise a replica is loaded again because something was damaged. That load deletes the stored indexes, reads every
 //! file to its end, and computes the digest from all records. It takes time in proportion to the size of the state.
 //!
 //! Files that are not part of the loaded checkpoint are removed only after the load has succeeded: if no checkpoint is
@@ -193,7 +195,9 @@ impl LoadTask {
                 point!(InstallFinishedByLoad);
                 cx.files.rename(&staging_directory(replica, install.staging), &next)?;
                 cx.files.sync_directory(&directory(replica))?;
-                cx.stagings.installed(replica, install.staging);
+                if cx.stagings.installed(replica, install.staging) {
+                    self.trust = Trust::Proven;
+                }
                 self.set += 1;
                 content = chains(&mut cx.files, &next)?;
             }

@@ -2,3 +2,4 @@
 
 pub(crate) mod offers;
 pub(crate) mod staging;
+pub(crate) mod verify;

@@ -12,8 +12,8 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::{
     checkpoint::{
         chain::{known::ReplicaFiles, names},
-        format::file_reader::read_end,
-        job::{CheckpointEvent, MANIFEST_FILES_MAX, Manifest},
+        format::{file_reader::read_end, file_writer::parse_file_name},
+        job::{CheckpointEvent, FileDescription, MANIFEST_FILES_MAX, Manifest},
     },
     model::types::{LogIndex, ReplicaId, ShardId},
     state::record::Footer,
@@ -62,11 +62,18 @@ pub(crate) struct Offers {
     offers: BTreeMap<u64, Offer>,
     /// Files that only offers still need.
     unneeded: BTreeSet<String>,
+    /// The checkpoints on which further snapshots may build, between their streams.
+    pins: BTreeMap<ReplicaId, LogIndex>,
 }
 
 impl Default for Offers {
     fn default() -> Self {
-        Self { chunk_bytes_max: CHUNK_BYTES_MAX, offers: BTreeMap::new(), unneeded: BTreeSet::new() }
+        Self {
+            chunk_bytes_max: CHUNK_BYTES_MAX,
+            offers: BTreeMap::new(),
+            unneeded: BTreeSet::new(),
+            pins: BTreeMap::new(),
+        }
     }
 }
 
@@ -117,6 +124,14 @@ impl Offers {
         (CheckpointEvent::PieceRead { stream, file, offset, bytes }, damage)
     }
 
+    /// Sets or ends the pin of a replica that outlives its offers.
+    pub(crate) fn pin(&mut self, replica: ReplicaId, index: Option<LogIndex>) {
+        match index {
+            Some(index) => self.pins.insert(replica, index),
+            None => self.pins.remove(&replica),
+        };
+    }
+
     /// Ends an offer, and removes the files that only this offer still needed.
     pub(crate) fn release<F: FileDisk>(&mut self, files: &mut F, stream: u64) -> Result<(), DiskError> {
         self.offers.remove(&stream);
@@ -126,7 +141,8 @@ impl Offers {
 
     /// The checkpoints of a replica on which receivers build.
     pub(crate) fn pins(&self, replica: ReplicaId) -> impl Iterator<Item = LogIndex> {
-        self.offers.values().filter(move |offer| offer.replica == replica).map(|offer| offer.index)
+        let offered = self.offers.values().filter(move |offer| offer.replica == replica).map(|offer| offer.index);
+        offered.chain(self.pins.get(&replica).copied())
     }
 
     /// Ends all offers of a replica, because its files are about to change.
@@ -171,7 +187,8 @@ impl Offer {
         if offset == 0 {
             self.reading = Some(Reading { file, offset: 0, hasher: Box::default() });
         }
-        let next = self.reading.take().filter(|reading| reading.file == file && reading.offset == offset);
+        // Pieces that are sent again leave the hash as it is.
+        let next = self.reading.take_if(|reading| reading.file == file && reading.offset == offset);
         let Some(mut reading) = next else { return Some((bytes, None)) };
         let hashed = size.saturating_sub(HASH_BYTES).saturating_sub(offset).min(bytes.len() as u64);
         reading.hasher.update(&bytes[..usize::try_from(hashed).map_or(0, |hashed| hashed)]);
@@ -191,4 +208,9 @@ impl std::fmt::Debug for Reading {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Reading").field("file", &self.file).field("offset", &self.offset).finish_non_exhaustive()
     }
+}
+
+/// The index of the checkpoint that an offered file leads to.
+pub(crate) fn index_of(file: &FileDescription) -> Option<LogIndex> {
+    parse_file_name(&file.name).map(|(_, index)| index)
 }

@@ -113,6 +113,12 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
                 self.merges.count_scrub(&self.cx, &self.splits, *shard, *replica);
                 return;
             }
+            &CheckpointJob::Pin { replica, index } => {
+                if index.is_none() {
+                    self.cx.stagings.end_rounds(replica);
+                }
+                return self.cx.offers.pin(replica, index);
+            }
             // The memtable is dropped here, with the job, because that takes a while.
             CheckpointJob::Free { .. } => return,
             CheckpointJob::Load { .. }

@@ -1,17 +1,19 @@
-//! The lane of files from peers: collects and verifies one staging directory at a time.
+//! The lane of files from peers: collects and verifies staging directories. A verification takes many jobs, so that the
+//! pieces of other streams are written in between.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use crate::{
     checkpoint::{
         job::{CheckpointEvent, CheckpointJob},
         step::{Failure, Progress, StepReport},
         tasks::context::WorkerContext,
-        transfer::staging::{StageTask, VerifyTask},
+        transfer::{staging::StageTask, verify::VerifyTask},
     },
     model::types::ReplicaId,
     storage::{
         disk::{DiskError, FileDisk},
+        file_tree::FileTrees,
         log::record::StagingId,
     },
 };
@@ -20,18 +22,20 @@ use crate::{
 pub(super) struct StagingLane {
     pub(super) jobs: VecDeque<CheckpointJob>,
     task: Option<StagingTask>,
+    /// Verifications that wait for their next job.
+    paused: BTreeMap<ReplicaId, Box<VerifyTask>>,
 }
 
 enum StagingTask {
     Stage(Box<StageTask>),
-    Verify(VerifyTask),
+    Verify { task: Box<VerifyTask>, bytes: u64, bytes_max: u64 },
 }
 
 impl StagingTask {
     fn id(&self) -> (ReplicaId, StagingId) {
         match self {
             Self::Stage(task) => task.id(),
-            Self::Verify(task) => task.id(),
+            Self::Verify { task, .. } => task.id(),
         }
     }
 }
@@ -42,7 +46,7 @@ impl StagingLane {
     }
 
     /// Runs a step of the current task, or the next job. Returns whether there was work.
-    pub(super) fn step<F: FileDisk, S>(
+    pub(super) fn step<F: FileDisk, S: FileTrees>(
         &mut self,
         cx: &mut WorkerContext<F, S>,
         step: &mut StepReport,
@@ -52,9 +56,11 @@ impl StagingLane {
                 let known = cx.replicas.get(&task.id().0);
                 (task.id(), task.step(&mut cx.files, &mut cx.stagings, known, step))
             }
-            Some(StagingTask::Verify(task)) => {
-                let slice = cx.slice();
-                (task.id(), task.step(&mut cx.files, &mut cx.stagings, slice, step))
+            Some(StagingTask::Verify { task, bytes, .. }) => {
+                let (known, slice) = (cx.replicas.get(&task.id().0), cx.slice());
+                let result = task.step((&mut cx.files, &cx.store), &mut cx.stagings, known, slice, step);
+                *bytes += step.bytes as u64;
+                (task.id(), result)
             }
             None => {
                 let Some(job) = self.jobs.pop_front() else { return Ok(false) };
@@ -62,11 +68,17 @@ impl StagingLane {
                 (id, result.map(|()| Progress::More))
             }
         };
-        if !matches!(result, Ok(Progress::More)) {
-            self.task = None;
+        match self.task.take().filter(|_| matches!(result, Ok(Progress::More))) {
+            Some(StagingTask::Verify { task, bytes, bytes_max }) if bytes >= bytes_max => {
+                self.paused.insert(replica, task);
+                step.events.push(CheckpointEvent::VerifiedPart { replica, staging, bytes });
+            }
+            task => self.task = task,
         }
         if let Err(failure) = result {
             let reason = failure.reason_even_if_full()?;
+            // The damage may be in a file that was linked without being read.
+            cx.stagings.end_rounds(replica);
             cx.stagings.discard(&mut cx.files, replica, staging)?;
             step.events.push(CheckpointEvent::StageFailed { replica, staging, reason });
         }
@@ -81,13 +93,16 @@ impl StagingLane {
     ) -> ((ReplicaId, StagingId), Result<(), Failure>) {
         match job {
             CheckpointJob::Stage { replica, manifest } => {
+                self.paused.remove(&replica);
                 let task = StageTask::new(replica, manifest);
                 let id = task.id();
                 self.task = Some(StagingTask::Stage(Box::new(task)));
                 (id, Ok(()))
             }
-            CheckpointJob::Verify { replica, staging } => {
-                self.task = Some(StagingTask::Verify(VerifyTask::new(replica, staging)));
+            CheckpointJob::Verify { replica, staging, bytes_max } => {
+                let paused = self.paused.remove(&replica).filter(|task| task.id() == (replica, staging));
+                let task = paused.unwrap_or_else(|| Box::new(VerifyTask::new(replica, staging)));
+                self.task = Some(StagingTask::Verify { task, bytes: 0, bytes_max });
                 ((replica, staging), Ok(()))
             }
             CheckpointJob::WritePiece { replica, staging, file, offset, bytes } => {
@@ -97,6 +112,7 @@ impl StagingLane {
                 (id, written.map(|event| step.events.push(event)))
             }
             CheckpointJob::Discard { replica, staging } => {
+                self.paused.remove(&replica);
                 ((replica, staging), cx.stagings.discard(&mut cx.files, replica, staging).map_err(Failure::from))
             }
             _ => unreachable!("submit puts only these here"),
@@ -112,6 +128,7 @@ impl StagingLane {
             | CheckpointJob::Discard { replica: of, .. } => *of != replica,
             _ => true,
         });
+        self.paused.remove(&replica);
         self.task.take_if(|task| task.id().0 == replica);
     }
 }

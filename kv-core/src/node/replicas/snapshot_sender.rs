@@ -1,10 +1,10 @@
 //! Sends checkpoints to other replicas, each as a stream of pieces.
 //!
-//! The receiver asks for one piece at a time, so nothing queues here. At most [`STREAMS_MAX`] streams leave a node, and
-//! one a shard; raft always hears how a snapshot that it wanted sent has ended, or it would wait for ever.
+//! A stream runs only [a few pieces](super::piece_window) ahead of its receiver, so nothing queues here. raft always hears
+//! how a snapshot that it wanted sent has ended, or it would wait for ever.
 //!
-//! Streams to new replicas share the rate `move_bytes_per_second`. A request for a piece waits for the next tick while
-//! the node has sent more than that.
+//! Streams to new replicas share the rate `move_bytes_per_second`: a piece waits for the next tick while the node has
+//! sent more than that. A majority may depend on a voter, so streams to voters have no rate, and places of their own.
 //!
 //! Invariant: however often a receiver asks, the node has one piece read at a time for each stream.
 
@@ -12,9 +12,12 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use bytes::Bytes;
 
-use super::Replicas;
+use super::{Replicas, piece_window::PieceWindow};
 use crate::{
-    checkpoint::job::{CheckpointEvent, CheckpointJob, Manifest},
+    checkpoint::{
+        job::{CheckpointEvent, CheckpointJob, FileDescription, Manifest},
+        transfer::offers::index_of,
+    },
     model::types::{LogIndex, NodeId, ReplicaId, ShardId},
     replica::{Replica, ShardStatus},
     state::record::StateHeader,
@@ -27,7 +30,8 @@ use crate::{
     },
 };
 
-/// Streams out of a node at a time; a further one is refused, and raft asks again.
+/// Streams out of a node at a time to new replicas, and as many to voters, each of another shard.
+/// A further one is refused, and raft asks again.
 const STREAMS_MAX: usize = 2;
 /// Ticks without a request of the receiver's after which a stream is given up.
 const QUIET_TICKS_MAX: u64 = 400;
@@ -47,15 +51,13 @@ struct Stream {
     demand: Demand,
     quiet_ticks: u64,
     ticks: u64,
-    /// A piece is being read. Requests for others are ignored meanwhile, so that a receiver can't queue them without
-    /// end.
+    window: PieceWindow,
     is_reading: bool,
     /// Whether the receiver is a new replica, so that the rate holds.
-    is_paced: bool,
-    /// The file and offset of a piece that waits for the rate.
-    delayed: Option<(u32, u64)>,
-    /// Bytes of each file.
-    files: Vec<u64>,
+    is_new: bool,
+    files: Vec<FileDescription>,
+    /// The checkpoint of the newest file of which a piece was sent.
+    sent_index: Option<LogIndex>,
     /// Bytes of all files up to the end of the last piece.
     sent_bytes: u64,
     /// The receiver has its pieces, and asks only to keep the stream.
@@ -90,13 +92,13 @@ impl SnapshotSender {
         let (replica, index) = (message.to, wanted_index(&message));
         let to = replicas.run(shard, cx, |own, _| own.node_of(replica)).flatten();
         let is_begun = to.is_some_and(|to| {
-            self.forget_streams(shard, to, cx.outputs);
+            self.forget_streams(shard, to, replicas, cx);
             self.open(shard, to, Demand::Snapshot { replica, message: Box::new(message) }, replicas, cx)
         });
         replicas.work_on(shard, cx, |own, cx| {
-            if is_begun {
-                own.retain_log_for(replica, index, cx.settings.stream_ticks_max);
-            } else {
+            // Also without a stream: the files of a receiver that waits for its next round stay pinned.
+            own.retain_log_for(replica, index, cx.settings.stream_ticks_max);
+            if !is_begun {
                 own.snapshot_sent(replica, false);
             }
         });
@@ -143,12 +145,12 @@ impl SnapshotSender {
         replicas: &Replicas,
         cx: &mut Context<'_, S>,
     ) -> bool {
-        debug_assert!(self.streams.len() <= STREAMS_MAX, "the streams stay within their bound");
+        debug_assert!(self.streams.len() <= 2 * STREAMS_MAX, "the streams stay within their bound");
         let is_new = cx.map.row(shard).is_some_and(|row| row.replica_on(to).is_none());
-        if self.streams.len() >= STREAMS_MAX || self.streams.values().any(|other| other.shard == shard) {
+        let is_full = self.streams.values().filter(|other| other.is_new == is_new).count() >= STREAMS_MAX;
+        let is_in_the_way = |other: &Stream| other.shard == shard && (other.is_new == is_new || other.to == to);
+        if is_full || self.streams.values().any(is_in_the_way) {
             point!(StreamRefused);
-            // A majority may depend on a voter, so the streams before it hurry.
-            self.streams.values_mut().for_each(|other| other.is_paced &= is_new);
             return false;
         }
         let Some(replica) = replicas.get(shard).map(Replica::id) else { return false };
@@ -161,9 +163,10 @@ impl SnapshotSender {
             quiet_ticks: 0,
             ticks: 0,
             is_reading: false,
-            is_paced: is_new && cx.settings.move_bytes_per_second > 0,
-            delayed: None,
+            window: PieceWindow::default(),
+            is_new,
             files: Vec::new(),
+            sent_index: None,
             sent_bytes: 0,
             is_verifying: false,
         };
@@ -185,6 +188,7 @@ impl SnapshotSender {
             CheckpointEvent::OfferFailed { stream } => self.end(stream, Ending::GivenUp, replicas, cx),
             CheckpointEvent::PieceRead { stream, file, offset, bytes } => {
                 self.piece_read(stream, file, offset, bytes, cx.outputs);
+                self.read_next_piece(stream, cx.settings, cx.outputs);
             }
             _ => debug_assert!(false, "the node gives the snapshot sender only its own events"),
         }
@@ -220,7 +224,7 @@ impl SnapshotSender {
                 Some(message.clone())
             }
         };
-        stream.files = manifest.files.iter().map(|file| file.bytes).collect();
+        stream.files = manifest.files.clone();
         cx.send(stream.to, PeerMessage::SnapshotOffer { shard, stream: number, manifest, message });
     }
 
@@ -229,8 +233,8 @@ impl SnapshotSender {
         &mut self,
         from: NodeId,
         number: u64,
-        file: u32,
-        offset: u64,
+        (file, offset): (u32, u64),
+        ahead: u32,
         settings: &Settings,
         outputs: &mut Vec<Output>,
     ) {
@@ -238,26 +242,34 @@ impl SnapshotSender {
         stream.quiet_ticks = 0;
         stream.is_verifying = file == KEEP_STREAM && stream.sent_bytes > 0;
         point!(PieceAskedTwice if stream.is_reading && file != KEEP_STREAM);
-        if file == KEEP_STREAM || stream.is_reading {
-            return;
+        if file != KEEP_STREAM {
+            stream.window.request((file, offset), ahead);
+            self.read_next_piece(number, settings, outputs);
         }
-        debug_assert!(stream.delayed.is_none(), "a piece that waits for the rate counts as being read");
-        stream.is_reading = true;
-        if stream.is_paced && self.owed_bytes >= move_bytes_per_tick(settings) {
+    }
+
+    /// Has a piece read, if the receiver and the rate allow it.
+    fn read_next_piece(&mut self, number: u64, settings: &Settings, outputs: &mut Vec<Output>) {
+        let Some(stream) = self.streams.get_mut(&number).filter(|stream| !stream.is_reading) else { return };
+        let Some((file, offset)) = stream.window.next() else { return };
+        if stream.is_new && (1..=self.owed_bytes).contains(&settings.move_bytes_per_tick()) {
             point!(PieceWaitedForTheRate);
-            stream.delayed = Some((file, offset));
         } else {
+            stream.is_reading = true;
             outputs.push(job(CheckpointJob::ReadPiece { stream: number, file, offset }));
         }
     }
 
     fn piece_read(&mut self, number: u64, file: u32, offset: u64, bytes: Bytes, outputs: &mut Vec<Output>) {
         let Some(stream) = self.streams.get_mut(&number) else { return };
-        debug_assert!(stream.is_reading && stream.delayed.is_none(), "one piece of a stream is read at a time");
+        debug_assert!(stream.is_reading, "one piece of a stream is read at a time");
         stream.is_reading = false;
-        let before: u64 = stream.files.iter().take(file as usize).sum();
+        let description = stream.files.get(file as usize);
+        stream.window.note_sent((file, offset), bytes.len() as u64, description.map_or(0, |file| file.bytes));
+        stream.sent_index = stream.sent_index.max(description.and_then(index_of));
+        let before: u64 = stream.files.iter().take(file as usize).map(|file| file.bytes).sum();
         stream.sent_bytes = offset.saturating_add(before + bytes.len() as u64);
-        if stream.is_paced {
+        if stream.is_new {
             self.owed_bytes += bytes.len() as u64;
         }
         let message = PeerMessage::SnapshotChunk { shard: stream.shard, stream: number, file, offset, bytes };
@@ -280,8 +292,7 @@ impl SnapshotSender {
 
     /// Ends a stream, and tells raft.
     fn end<S: StateStore>(&mut self, number: u64, ending: Ending, replicas: &mut Replicas, cx: &mut Context<'_, S>) {
-        let Some(stream) = self.streams.remove(&number) else { return };
-        cx.outputs.push(job(CheckpointJob::Release { stream: number }));
+        let Some(stream) = self.close(number, replicas, cx) else { return };
         if let Demand::Snapshot { replica, .. } = stream.demand {
             replicas.work_on(stream.shard, cx, |own, _| own.snapshot_sent(replica, ending == Ending::Complete));
         }
@@ -289,15 +300,33 @@ impl SnapshotSender {
 
     /// Forgets streams to a replica without telling raft: they are for an earlier snapshot that raft wanted sent, and
     /// their end must not be taken for that of the new one.
-    fn forget_streams(&mut self, shard: ShardId, to: NodeId, outputs: &mut Vec<Output>) {
-        self.streams.retain(|number, stream| {
-            let is_old = stream.shard == shard && stream.to == to;
-            if is_old {
-                point!(StreamForgotten);
-                outputs.push(job(CheckpointJob::Release { stream: *number }));
-            }
-            !is_old
-        });
+    fn forget_streams<S: StateStore>(
+        &mut self,
+        shard: ShardId,
+        to: NodeId,
+        replicas: &mut Replicas,
+        cx: &mut Context<'_, S>,
+    ) {
+        while let Some((&number, _)) = self.streams.iter().find(|(_, stream)| (stream.shard, stream.to) == (shard, to))
+        {
+            point!(StreamForgotten);
+            self.close(number, replicas, cx);
+        }
+    }
+
+    /// Removes a stream. The files that it has sent are pinned before its offer lets go of them.
+    fn close<S: StateStore>(
+        &mut self,
+        number: u64,
+        replicas: &mut Replicas,
+        cx: &mut Context<'_, S>,
+    ) -> Option<Stream> {
+        let stream = self.streams.remove(&number)?;
+        if let (Demand::Snapshot { replica, .. }, Some(index)) = (&stream.demand, stream.sent_index) {
+            replicas.work_on(stream.shard, cx, |own, cx| own.retain_files_for(*replica, index, cx));
+        }
+        cx.outputs.push(job(CheckpointJob::Release { stream: number }));
+        Some(stream)
     }
 
     /// Has the pieces read that have waited for the rate. Gives up streams whose receiver asks for nothing, that take
@@ -323,15 +352,9 @@ impl SnapshotSender {
     }
 
     fn pace(&mut self, settings: &Settings, outputs: &mut Vec<Output>) {
-        let allowed = move_bytes_per_tick(settings);
-        self.owed_bytes = self.owed_bytes.saturating_sub(allowed);
-        if self.owed_bytes >= allowed {
-            return;
-        }
-        for (number, stream) in &mut self.streams {
-            if let Some((file, offset)) = stream.delayed.take() {
-                outputs.push(job(CheckpointJob::ReadPiece { stream: *number, file, offset }));
-            }
+        self.owed_bytes = self.owed_bytes.saturating_sub(settings.move_bytes_per_tick());
+        for number in self.streams.keys().copied().collect::<Vec<_>>() {
+            self.read_next_piece(number, settings, outputs);
         }
     }
 
@@ -340,7 +363,7 @@ impl SnapshotSender {
         let mut status = replica.status();
         for stream in self.streams.values().filter(|stream| stream.shard == status.shard) {
             if let Some(follower) = status.followers.iter_mut().find(|follower| follower.node == stream.to) {
-                follower.snapshot_bytes = stream.files.iter().sum();
+                follower.snapshot_bytes = stream.files.iter().map(|file| file.bytes).sum();
                 follower.snapshot_sent_bytes = stream.sent_bytes.min(follower.snapshot_bytes);
             }
         }
@@ -351,10 +374,6 @@ impl SnapshotSender {
 /// The lowest index of a checkpoint that serves as the snapshot of this message.
 fn wanted_index(message: &RaftMessage) -> LogIndex {
     message.snapshot.as_ref().map_or(LogIndex(0), |mark| mark.index)
-}
-
-fn move_bytes_per_tick(settings: &Settings) -> u64 {
-    settings.move_bytes_per_second.saturating_mul(settings.tick_micros).div_ceil(1_000_000)
 }
 
 fn job(job: CheckpointJob) -> Output {

@@ -74,19 +74,31 @@ impl Upkeep {
 
 /// Past the node's bound of kept entries, of which it has `total` bytes, the shards with the most of them give up what
 /// is behind their checkpoints. Returns the bytes that are left. Any above the bound wait for marks to be confirmed.
+///
+/// Entries that receivers of snapshots need go last.
 pub(crate) fn trim_logs<S: StateStore>(mut total: usize, replicas: &mut Replicas, cx: &mut Context<'_, S>) -> usize {
     let bound = cx.settings.kept_node_bytes_max;
     if total <= bound {
         return total;
     }
     let mut sizes: Vec<_> = replicas.iter().map(|replica| (replica.log_bytes(), replica.shard())).collect();
-    sizes.sort_unstable();
-    while let Some((bytes, shard)) = sizes.pop()
-        && total > bound
-    {
-        replicas.work_on(shard, cx, |replica, cx| replica.relieve_log(cx));
+    sizes.sort_unstable_by(|a, b| b.cmp(a));
+    // Each shard that gives up log makes a checkpoint. That does not pay for those which together hold a quarter.
+    let large = sizes.partition_point(|(bytes, _)| *bytes > bound / 4 / sizes.len());
+    for (attempt, (_, shard)) in sizes[..large].iter().chain(&sizes).enumerate() {
+        if total <= bound {
+            break;
+        }
         point!(NodeHeldTooMuchLog);
-        total -= bytes - replicas.get(shard).map_or(0, Replica::log_bytes).min(bytes);
+        replicas.work_on(*shard, cx, |replica, cx| {
+            let before = replica.log_bytes();
+            if attempt < large {
+                replica.unpin_log(cx);
+            } else {
+                replica.relieve_log(cx);
+            }
+            total -= before.saturating_sub(replica.log_bytes());
+        });
     }
     total
 }

@@ -49,7 +49,6 @@
 use super::{
     Fault, Machine, Phase,
     marks::{Heard, Outvoted},
-    retained::RetainedLogs,
 };
 use crate::{
     checkpoint::job::CheckpointJob,
@@ -372,19 +371,17 @@ impl Machine {
         self.checkpointing.is_wanted = true;
     }
 
-    /// The shard keeps the log's oldest segment: all log behind the checkpoint is given up, and a newer checkpoint is
-    /// made.
+    /// Gives up all log behind the checkpoint that no receiver of a snapshot needs, and has a newer checkpoint made.
     pub(crate) fn unpin_log<S: StateStore>(&mut self, consensus: &mut Consensus, cx: &mut Context<'_, S>) {
         self.checkpointing.is_pinned = true;
         self.checkpointing.is_wanted = true;
         self.give_up_log(consensus, cx);
     }
 
-    /// The node holds too much log. The replica gives up even the log that a replica being sent a snapshot needs next,
-    /// which will need another snapshot.
+    /// The node holds too much log, in memory or on disk. The replica gives up even the log that a replica being sent a
+    /// snapshot needs next, which will need a further round.
     pub(crate) fn relieve_log<S: StateStore>(&mut self, consensus: &mut Consensus, cx: &mut Context<'_, S>) {
-        point!(LogRelieved if !self.retained.is_empty());
-        self.retained = RetainedLogs::default();
+        self.retained.release_logs_below(consensus.confirmed_checkpoint());
         self.unpin_log(consensus, cx);
     }
 

@@ -50,9 +50,8 @@ impl Loads {
         self.running == 0 && self.retry_in_ticks.is_none()
     }
 
-    /// Whether the files of this staging directory are about to become the replica's own.
-    pub(super) fn is_switching_to(&self, staging: StagingId) -> bool {
-        self.running > 0 && self.install.as_ref().is_some_and(|install| install.staging == staging)
+    pub(super) fn is_running(&self) -> bool {
+        self.running > 0
     }
 
     /// Counts a load that begins, and returns the install whose files it may have to switch.
@@ -118,7 +117,7 @@ impl Machine {
         self.phase = Phase::Loading;
         // The initial state stands for the log's beginning: it is of use while all of the log is here.
         let initial = self.initial.clone().filter(|header| header.index >= boundary.index);
-
+        self.retained.pin(consensus, cx);
         cx.start_job(CheckpointJob::Load {
             shard: self.shard,
             replica: self.replica,
@@ -151,6 +150,7 @@ impl Machine {
     /// A snapshot takes the place of the state. There is none until the snapshot's files are switched and proven.
     pub(crate) fn begin_install(&mut self, install: Install, consensus: &mut Consensus) {
         self.lose_state(consensus);
+        self.retained.keep_installed(install.index);
         self.loads.install = Some(install);
     }
 

@@ -15,8 +15,9 @@
 //! - [`load`] reads and proves the state, and gives it up.
 //!
 //! The other files are its parts. [`marks`] compares checkpoints with those of the other replicas. [`transfer`]
-//! receives one that a peer has sent an [`offer`] of, and [`retained`] keeps log for peers that receive one. [`clock`]
-//! estimates the shard's time, and [`history`] keeps recent changes for watches.
+//! receives one that a peer has sent an [`offer`] of, with [`pieces`] and [`verification`], and [`retained`] keeps log
+//! and files until a receiver has caught up. [`clock`] estimates the shard's time, and [`history`] keeps recent changes
+//! for watches.
 //!
 //! A function that finds the state or the log unfit returns a [`Fault`]. The replica deals with it, since requests may
 //! wait for the state.
@@ -29,13 +30,15 @@ mod history;
 mod load;
 mod marks;
 mod offer;
+mod pieces;
 mod retained;
 mod transfer;
+mod verification;
 
 pub(crate) use self::{apply::Applied, history::History, load::LoadedState, offer::Offer};
 use self::{
-    checkpoints::Checkpointing, clock::ShardClock, gathering::Gathering, load::Loads, marks::Marks,
-    retained::RetainedLogs, transfer::Receiver,
+    checkpoints::Checkpointing, clock::ShardClock, gathering::Gathering, load::Loads, marks::Marks, retained::Retained,
+    transfer::Receiver,
 };
 use super::consensus::Consensus;
 use crate::{
@@ -62,7 +65,7 @@ pub(crate) struct Machine {
     checkpointing: Checkpointing,
     pub(crate) marks: Marks,
     pub(crate) receiver: Receiver,
-    pub(crate) retained: RetainedLogs,
+    pub(crate) retained: Retained,
     clock: ShardClock,
     pub(crate) history: History,
 }
@@ -125,12 +128,12 @@ impl Machine {
             table_seed,
             phase: Phase::Loading,
             initial,
+            retained: Retained::new(install.as_ref().map(|install| install.index)),
             loads: Loads::new(install),
             gathering: Gathering::default(),
             checkpointing: Checkpointing::default(),
             marks: Marks::default(),
             receiver: Receiver::new(shard, replica),
-            retained: RetainedLogs::default(),
             clock: ShardClock::default(),
             history: History::default(),
         }

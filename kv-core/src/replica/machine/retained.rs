@@ -1,56 +1,115 @@
-//! Entries that a leader keeps for replicas to which it sends a snapshot.
+//! Entries and files that are kept until the receiver of a snapshot has caught up.
 //!
-//! Such a replica needs the entries behind the snapshot next. If the leader gave them up meanwhile, it would have to
-//! send another snapshot, and under steady writes the replica might never catch up.
+//! A receiver needs the entries behind its snapshot next, so the leader keeps them while the node's bounds allow it.
+//! Otherwise raft sends another snapshot. That *further round* carries only the deltas since the last one, because both
+//! replicas *pin* the files that they share, and no merge replaces those. So rounds get shorter as long as files move
+//! faster than the shard is written, until the log bridges one.
+//!
+//! *Left out*: a new leader has other files, and may have to send all of them.
 
 use std::collections::BTreeMap;
 
 use crate::{
+    checkpoint::job::CheckpointJob,
     model::types::{LogIndex, ReplicaId},
     replica::consensus::Consensus,
+    storage::disk::StateStore,
+    turn::Context,
 };
 
-/// For each such replica, the index above which the log is kept.
 #[derive(Debug, Default)]
-pub(crate) struct RetainedLogs(BTreeMap<ReplicaId, Retained>);
+pub(crate) struct Retained {
+    receivers: BTreeMap<ReplicaId, Needs>,
+    /// The snapshot that this replica has installed, until it has caught up itself.
+    installed: Option<LogIndex>,
+    /// The pin that the checkpoint thread has.
+    pinned: Option<LogIndex>,
+}
 
-#[derive(Debug)]
-struct Retained {
-    index: LogIndex,
+/// What a leader keeps for one receiver.
+#[derive(Debug, Default)]
+struct Needs {
+    log_above: Option<LogIndex>,
+    files_up_to: Option<LogIndex>,
     ticks_left: u64,
 }
 
-impl RetainedLogs {
-    /// Keeps the log above an index for a replica, for at most so many ticks.
-    pub(crate) fn keep_for(&mut self, replica: ReplicaId, index: LogIndex, ticks: u64) {
-        self.0.insert(replica, Retained { index, ticks_left: ticks });
+impl Retained {
+    /// For a replica that starts, with the last install in its log.
+    pub(super) fn new(installed: Option<LogIndex>) -> Self {
+        Self { installed, ..Self::default() }
     }
 
-    /// Keeps nothing for a replica whose snapshot did not arrive.
-    pub(crate) fn release(&mut self, replica: ReplicaId) {
-        self.0.remove(&replica);
+    /// Keeps the log above an index for a replica. It is given up after so many ticks.
+    pub(crate) fn keep_log_for(&mut self, replica: ReplicaId, index: LogIndex, ticks: u64) {
+        let needs = self.receivers.entry(replica).or_default();
+        (needs.log_above, needs.ticks_left) = (Some(index), ticks);
     }
 
-    /// Keeps nothing for replicas that have caught up, nor at a replica that does not lead.
-    pub(crate) fn release_caught_up(&mut self, consensus: &Consensus) {
-        let is_behind =
-            |replica: ReplicaId, index: LogIndex| consensus.matched(replica).is_some_and(|matched| matched < index);
-        self.0.retain(|replica, retained| consensus.leads() && is_behind(*replica, retained.index));
+    /// The same for the files up to a checkpoint.
+    pub(crate) fn keep_files_for(&mut self, replica: ReplicaId, index: LogIndex, ticks: u64) {
+        let needs = self.receivers.entry(replica).or_default();
+        (needs.files_up_to, needs.ticks_left) = (Some(index), ticks);
     }
 
+    pub(super) fn keep_installed(&mut self, index: LogIndex) {
+        self.installed = Some(index);
+    }
+
+    /// Keeps no log for a replica whose snapshot did not arrive: the next will be of the newest checkpoint.
+    pub(crate) fn release_log(&mut self, replica: ReplicaId) {
+        self.receivers.entry(replica).and_modify(|needs| needs.log_above = None);
+    }
+
+    /// Keeps no log for the replicas that need entries which a checkpoint covers.
+    pub(super) fn release_logs_below(&mut self, checkpoint: Option<LogIndex>) {
+        for needs in self.receivers.values_mut() {
+            let released = needs.log_above.take_if(|above| Some(*above) < checkpoint);
+            point!(LogRelieved if released.is_some());
+        }
+    }
+
+    /// Each tick: keeps nothing for replicas that have caught up or are gone, nor at a replica that does not lead.
+    pub(crate) fn release_caught_up<S: StateStore>(
+        &mut self,
+        applied: Option<LogIndex>,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) {
+        self.receivers.retain(|replica, needs| {
+            let Some(matched) = consensus.matched(*replica).filter(|_| consensus.leads()) else { return false };
+            needs.log_above = needs.log_above.map(|above| above.max(matched));
+            // A learner gets its vote when it has caught up.
+            Some(matched) < consensus.confirmed_checkpoint().max(needs.log_above) || !consensus.is_voter(*replica)
+        });
+        self.installed
+            .take_if(|index| applied > Some(*index) && consensus.has_caught_up() && consensus.is_voter(consensus.id()));
+        self.pin(consensus, cx);
+    }
+
+    /// Tells the checkpoint thread which files are needed, if that has changed.
+    pub(crate) fn pin<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        let index = self.receivers.values().filter_map(|needs| needs.files_up_to).chain(self.installed).max();
+        if std::mem::replace(&mut self.pinned, index) != index {
+            cx.start_job(CheckpointJob::Pin { replica: consensus.id(), index });
+        }
+    }
+
+    /// Whether nothing is kept for other replicas.
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.receivers.is_empty()
     }
 
+    /// The index above which the log is kept.
     pub(super) fn lowest(&self) -> Option<LogIndex> {
-        self.0.values().map(|retained| retained.index).min()
+        self.receivers.values().filter_map(|needs| needs.log_above).min()
     }
 
     pub(super) fn tick(&mut self) {
-        self.0.retain(|_, Retained { ticks_left, .. }| {
-            *ticks_left = ticks_left.saturating_sub(1);
-            point!(LogKeptLongEnough if *ticks_left == 0);
-            *ticks_left > 0
+        self.receivers.retain(|_, needs| {
+            needs.ticks_left = needs.ticks_left.saturating_sub(1);
+            point!(LogKeptLongEnough if needs.ticks_left == 0);
+            needs.ticks_left > 0 && needs.log_above.or(needs.files_up_to).is_some()
         });
     }
 }

@@ -11,9 +11,7 @@
 //!
 //! A replica whose own checkpoint can't be read fetches one in the same way, without raft: its log goes on from there.
 
-use std::collections::VecDeque;
-
-use super::{Fault, Phase, load::Loads, offer::Offer};
+use super::{Fault, Phase, load::Loads, offer::Offer, pieces::Pieces, verification::Verification};
 use crate::{
     checkpoint::job::{CheckpointJob, Manifest},
     model::{
@@ -31,7 +29,7 @@ use crate::{
     },
     turn::{
         Context,
-        message::{KEEP_STREAM, PeerMessage, RaftMessage, SnapshotMark},
+        message::{KEEP_STREAM, PIECES_AHEAD_MAX, PeerMessage, RaftMessage, SnapshotMark},
     },
 };
 
@@ -80,10 +78,10 @@ struct Transfer {
 enum Stage {
     /// The checkpoint thread makes the directory.
     Staging,
-    /// Pieces are fetched, one at a time: of these files, from these offsets on.
-    Fetching { lacking: VecDeque<(u32, u64)>, writing: bool },
+    /// Pieces are fetched.
+    Fetching(Pieces),
     /// The checkpoint thread syncs and verifies.
-    Verifying,
+    Verifying(Verification),
     /// raft has the snapshot: a Ready of this turn brings it, or raft has no need of it.
     Stepped,
 }
@@ -167,15 +165,20 @@ impl Receiver {
         cx: &mut Context<'_, S>,
     ) {
         let staging = manifest.staging();
-        // A second stream of the same files must not touch files that are being switched to.
-        if consensus.is_installing() || loads.is_switching_to(staging) {
+        // A second stream of the same files must not touch files that are being switched to. And until a load has ended,
+        // nobody knows which files are here already.
+        if consensus.is_installing() || loads.is_running() {
             point!(OfferWhileInstalling);
             return self.end_stream(from, stream, StreamEnd::Failed, cx);
         }
         if let Some(old) = &mut self.transfer {
             // A peer that offers one checkpoint after another must not fill the checkpoint thread's queue: it is still
             // making the last directory.
-            if old.staging != staging && matches!(old.stage, Stage::Staging) {
+            // Nor are complete files thrown away because their sender has lost patience: a further round builds on them.
+            let is_same_sender =
+                old.from == from && old.message.as_ref().map(|old| old.term) == message.as_ref().map(|new| new.term);
+            let is_busy = matches!((&old.stage, is_same_sender), (Stage::Staging, _) | (Stage::Verifying(_), true));
+            if old.staging != staging && is_busy {
                 point!(OfferWhileStaging);
                 return self.end_stream(from, stream, StreamEnd::Failed, cx);
             }
@@ -208,7 +211,7 @@ impl Receiver {
         let Some(transfer) = self.transfer_at(staging) else { return };
         if matches!(transfer.stage, Stage::Staging) {
             transfer.quiet_ticks = 0;
-            transfer.stage = Stage::Fetching { lacking: lacking.iter().copied().collect(), writing: false };
+            transfer.stage = Stage::Fetching(Pieces::new(lacking));
             self.request_next_piece(cx);
         }
     }
@@ -222,25 +225,26 @@ impl Receiver {
         bytes: bytes::Bytes,
         cx: &mut Context<'_, S>,
     ) {
-        let replica = self.replica;
         let Some(transfer) = &mut self.transfer else { return };
         if (transfer.from, transfer.stream) != (from, stream) {
             return;
         }
-        let staging = transfer.staging;
-        let Stage::Fetching { lacking, writing } = &mut transfer.stage else { return };
-        if *writing || lacking.front() != Some(&(file, offset)) {
-            point!(PieceOutOfTurn);
+        let Stage::Fetching(pieces) = &mut transfer.stage else { return };
+        pieces.receive(file, offset, bytes);
+        self.write_next_piece(cx);
+    }
+
+    fn write_next_piece<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+        let Some(Transfer { stage: Stage::Fetching(pieces), staging, quiet_ticks, .. }) = &mut self.transfer else {
             return;
-        }
+        };
+        let Some((file, offset, bytes)) = pieces.begin_write() else { return };
         if bytes.is_empty() {
             point!(PieceUnreadable);
             return self.suspend_transfer(cx);
         }
-        *writing = true;
-        transfer.quiet_ticks = 0;
-        let job = CheckpointJob::WritePiece { replica, staging, file, offset, bytes };
-        cx.start_job(job);
+        *quiet_ticks = 0;
+        cx.start_job(CheckpointJob::WritePiece { replica: self.replica, staging: *staging, file, offset, bytes });
     }
 
     /// A piece is in staging.
@@ -253,30 +257,39 @@ impl Receiver {
     ) {
         let Some(transfer) = self.transfer_at(staging) else { return };
         let bytes = transfer.manifest.files.get(file as usize).map_or(0, |file| file.bytes);
-        let Stage::Fetching { lacking, writing } = &mut transfer.stage else { return };
-        let Some((_, offset)) = lacking.front_mut().filter(|(first, _)| *first == file) else { return };
-        *writing = false;
-        *offset = next_offset;
-        if next_offset >= bytes {
-            lacking.pop_front();
-        }
+        let Stage::Fetching(pieces) = &mut transfer.stage else { return };
+        pieces.written(file, next_offset, bytes);
         self.request_next_piece(cx);
+        self.write_next_piece(cx);
     }
 
     /// Requests the next piece, or has the files verified if none is lacking.
     fn request_next_piece<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
         let Some(transfer) = &mut self.transfer else { return };
-        let Stage::Fetching { lacking, writing: false } = &transfer.stage else { return };
-        match lacking.front().copied() {
-            Some((file, offset)) => {
-                let stream = transfer.stream;
-                cx.send(transfer.from, PeerMessage::SnapshotWant { shard: self.shard, stream, file, offset });
-            }
-            None => {
-                transfer.stage = Stage::Verifying;
-                let job = CheckpointJob::Verify { replica: self.replica, staging: transfer.staging };
-                cx.start_job(job);
-            }
+        let Stage::Fetching(pieces) = &transfer.stage else { return };
+        let Some((file, offset)) = pieces.wanted() else {
+            transfer.stage = Stage::Verifying(Verification::default());
+            return self.verify_next_part(cx);
+        };
+        if !pieces.is_writing() {
+            let (shard, stream, ahead) = (self.shard, transfer.stream, PIECES_AHEAD_MAX);
+            cx.send(transfer.from, PeerMessage::SnapshotWant { shard, stream, file, offset, ahead });
+        }
+    }
+
+    fn verify_next_part<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+        if let Some(Transfer { stage: Stage::Verifying(verification), staging, ticks, .. }) = &mut self.transfer
+            && let Some(bytes_max) = verification.begin_job(self.shard, *ticks, cx)
+        {
+            cx.start_job(CheckpointJob::Verify { replica: self.replica, staging: *staging, bytes_max });
+        }
+    }
+
+    /// A job has verified so many bytes, and more are left.
+    pub(crate) fn verified_part<S: StateStore>(&mut self, staging: StagingId, bytes: u64, cx: &mut Context<'_, S>) {
+        if let Some(Transfer { stage: Stage::Verifying(verification), .. }) = self.transfer_at(staging) {
+            verification.end_job(bytes);
+            self.verify_next_part(cx);
         }
     }
 
@@ -295,7 +308,7 @@ impl Receiver {
     ) -> Result<Option<Install>, Fault> {
         let Some(transfer) = self.transfer_at(staging) else { return Ok(None) };
         let configuration = header.configurations.last().map(|(_, configuration)| configuration.clone());
-        let is_expected = matches!(transfer.stage, Stage::Verifying)
+        let is_expected = matches!(transfer.stage, Stage::Verifying(_))
             && !consensus.is_installing()
             && (header.index, header.term) == (transfer.manifest.index, transfer.manifest.term);
         let Some(configuration) = configuration.filter(|_| is_expected) else {
@@ -384,13 +397,16 @@ impl Receiver {
             "a transfer ends when raft has refused or installed its snapshot"
         );
         transfer.ticks += 1;
-        let ticks_max = cx.settings.stream_ticks(matches!(transfer.stage, Stage::Verifying));
+        let ticks_max = cx.settings.stream_ticks(matches!(transfer.stage, Stage::Verifying(_)));
         if transfer.ticks > ticks_max && !matches!(transfer.stage, Stage::Stepped) {
             point!(StreamTooLong);
             return self.suspend_transfer(cx);
         }
+        if let Stage::Verifying(verification) = &mut transfer.stage {
+            verification.tick(cx.settings.move_bytes_per_tick());
+        }
         match transfer.stage {
-            Stage::Fetching { .. } => {
+            Stage::Fetching(_) => {
                 transfer.quiet_ticks += 1;
                 if transfer.quiet_ticks > QUIET_TICKS_MAX {
                     point!(StreamStalled);
@@ -401,12 +417,13 @@ impl Receiver {
                 }
             }
             // The checkpoint thread is at work here: the sender must not take the silence for an end.
-            Stage::Staging | Stage::Verifying if transfer.ticks.is_multiple_of(RESEND_TICKS) => {
-                let (stream, file) = (transfer.stream, KEEP_STREAM);
-                cx.send(transfer.from, PeerMessage::SnapshotWant { shard: self.shard, stream, file, offset: 0 });
+            Stage::Staging | Stage::Verifying(_) if transfer.ticks.is_multiple_of(RESEND_TICKS) => {
+                let (shard, stream, file) = (self.shard, transfer.stream, KEEP_STREAM);
+                cx.send(transfer.from, PeerMessage::SnapshotWant { shard, stream, file, offset: 0, ahead: 0 });
             }
-            Stage::Staging | Stage::Verifying | Stage::Stepped => {}
+            Stage::Staging | Stage::Verifying(_) | Stage::Stepped => {}
         }
+        self.verify_next_part(cx);
     }
 
     /// Without a state: requests one from a peer, at once and then now and again.
@@ -437,7 +454,7 @@ impl Receiver {
         let stage = self.transfer.as_ref().map(|transfer| &transfer.stage);
         // Files that are being verified may turn out to be others than the manifest's, or whole when there is no stream
         // to take them.
-        if !matches!(stage, Some(Stage::Staging | Stage::Fetching { .. })) {
+        if !matches!(stage, Some(Stage::Staging | Stage::Fetching(_))) {
             return self.drop_transfer(StreamEnd::Failed, cx);
         }
         let Some(transfer) = self.transfer.take() else { return };

@@ -4,8 +4,8 @@
 //! own types. Messages that raft uses within one process (proposals, ReadIndex, leader transfers, unreachable reports)
 //! do not exist here, so that a peer can't send them.
 //!
-//! Invariant: everything that a peer can request has a bound. A stream has one piece of a file under way, and a replica
-//! stages one offer at a time. A question names at most [`LEADERSHIPS_MAX`] shards, a batch has at most
+//! Invariant: everything that a peer can request has a bound. A stream runs [`PIECES_AHEAD_MAX`] pieces ahead, and a
+//! replica stages one offer at a time. A question names at most [`LEADERSHIPS_MAX`] shards, a batch has at most
 //! [`BATCH_COMMANDS_MAX`](crate::model::command::BATCH_COMMANDS_MAX) commands, and a configuration at most
 //! [`REPLICAS_MAX`](crate::model::configuration::REPLICAS_MAX) replicas of a kind.
 
@@ -107,6 +107,8 @@ pub enum PeerMessage {
         file: u32,
         /// The offset of the piece in the file.
         offset: u64,
+        /// So many further pieces of the file may follow without a request. Releases up to 0.1.1 allow and send none.
+        ahead: u32,
     },
     /// A piece of a file.
     SnapshotChunk {
@@ -266,6 +268,10 @@ pub const MARKS_TOLD_MAX: usize = 8;
 
 /// The file number of a [`PeerMessage::SnapshotWant`] that requests no data, and only keeps the stream alive.
 pub const KEEP_STREAM: u32 = u32::MAX;
+
+/// Most pieces that are sent beyond the one that was requested; a receiver drops further ones. With 1 MiB under way, a
+/// stream reaches the default rate of moves up to a round trip of 30 ms.
+pub const PIECES_AHEAD_MAX: u32 = 3;
 
 /// Appends with more bytes than this use the bulk connection, so that they don't delay heartbeats.
 pub const MAIN_LANE_BYTES_MAX: usize = 64 * 1024;

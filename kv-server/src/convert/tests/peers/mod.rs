@@ -132,7 +132,7 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
         },
         5 => {
             let (file, offset) = (random.u32(..), number_of(random));
-            PeerMessage::SnapshotWant { shard, stream: number_of(random), file, offset }
+            PeerMessage::SnapshotWant { shard, stream: number_of(random), file, offset, ahead: random.u32(..) }
         }
         6 => PeerMessage::SnapshotChunk {
             shard,

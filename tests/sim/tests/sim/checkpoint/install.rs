@@ -12,7 +12,7 @@ use crate::checkpoint::{
     history::History,
 };
 
-const STREAM: u64 = 1;
+pub(crate) const STREAM: u64 = 1;
 
 pub(crate) fn offer(sender: &mut Bench, stream: u64) -> Option<Manifest> {
     sender.worker.submit(CheckpointJob::Offer { shard: SHARD, replica: REPLICA, stream });
@@ -34,7 +34,7 @@ pub(crate) fn piece(sender: &mut Bench, stream: u64, file: u32, offset: u64) -> 
     }
 }
 
-fn install_of(manifest: &Manifest) -> Install {
+pub(crate) fn install_of(manifest: &Manifest) -> Install {
     Install {
         index: manifest.index,
         term: manifest.term,
@@ -45,14 +45,14 @@ fn install_of(manifest: &Manifest) -> Install {
 }
 
 /// The result of gathering, with the number of files sent.
-enum Gathered {
+pub(crate) enum Gathered {
     Verified(usize),
     Failed(String),
     DiskFailed,
 }
 
 /// Sends the missing files and has them verified; `spoil` may change a piece on its way.
-fn gather(
+pub(crate) fn gather(
     sender: &mut Bench,
     receiver: &mut Bench,
     manifest: &Manifest,
@@ -62,7 +62,11 @@ fn gather(
         Ok(sent) => sent,
         Err(end) => return end,
     };
-    receiver.worker.submit(CheckpointJob::Verify { replica: REPLICA, staging: manifest.staging() });
+    receiver.worker.submit(CheckpointJob::Verify {
+        replica: REPLICA,
+        staging: manifest.staging(),
+        bytes_max: u64::MAX,
+    });
     match receiver.run().pop() {
         Some(CheckpointEvent::Verified { header, .. }) => {
             assert_eq!((header.index, header.term), (manifest.index, manifest.term));
@@ -75,7 +79,7 @@ fn gather(
 }
 
 /// Sends the missing files, and leaves them unsynced and unproven. Returns how many files were sent.
-fn send(
+pub(crate) fn send(
     sender: &mut Bench,
     receiver: &mut Bench,
     manifest: &Manifest,
@@ -109,6 +113,11 @@ fn send(
 }
 
 impl Bench {
+    /// Pins the files up to a checkpoint, as both ends of a stream do.
+    fn pin(&mut self, index: LogIndex) {
+        self.worker.submit(CheckpointJob::Pin { replica: REPLICA, index: Some(index) });
+    }
+
     /// Gathers the offered checkpoint, and proves it.
     pub(crate) fn take(&mut self, sender: &mut Bench, manifest: &Manifest) {
         assert!(matches!(gather(sender, self, manifest, |_, _| {}), Gathered::Verified(_)));
@@ -143,6 +152,7 @@ fn only_what_is_lacking_is_sent_and_the_replica_goes_on_from_there() {
         let install = install_of(&manifest);
         let loaded = receiver.load(manifest.index, Some(install.clone()), None);
         assert_eq!(receiver.check(&history, loaded), history.index(8));
+        receiver.pin(manifest.index);
         receiver.write(&history, 9..=10);
         // The log still names the install. Checkpoints that were written since then must not be lost to it.
         let mut receiver = receiver.restart();
@@ -256,6 +266,7 @@ fn a_replica_that_lost_its_own_takes_an_older_one_that_its_log_goes_on_from() {
     let mut receiver = sender.fork();
     let loaded = receiver.load(history.index(8), None, None);
     receiver.check(&history, loaded);
+    receiver.pin(history.index(8));
     receiver.write(&history, 9..=10);
     let base = receiver.disk.paths().into_iter().find(|path| path.ends_with("base-11")).unwrap();
     receiver.disk.flip_bit(&base, 200);
@@ -387,6 +398,7 @@ fn a_later_stream_sends_only_what_is_lacking_and_one_of_other_files_what_they_do
     let left = first.files[3].bytes - 1;
     let lacking = gather_some(&mut sender, &mut receiver, &first, 0).unwrap();
     assert_eq!((lacking.len(), lacking[0]), (5, (3, left)), "it goes on in the middle of a file");
+    sender.pin(first.index);
     sender.worker.submit(CheckpointJob::Release { stream: STREAM });
     sender.run();
     sender.write(&history, 9..=10);
@@ -430,6 +442,7 @@ fn a_crash_at_any_step_of_a_stream_that_goes_on_leaves_the_old_state() {
     let mut later = sender.fork();
     let loaded = later.load(history.index(8), None, None);
     later.check(&history, loaded);
+    later.pin(first.index);
     later.write(&history, 9..=10);
     let second = offer(&mut later, STREAM).unwrap();
     let mut random = fastrand::Rng::with_seed(14);

@@ -12,6 +12,7 @@ mod history;
 mod install;
 mod merges;
 mod offers;
+mod rounds;
 mod scrub;
 mod split_copy;
 mod starts;

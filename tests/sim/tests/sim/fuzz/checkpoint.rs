@@ -418,7 +418,7 @@ fn gather(files: Vec<(String, Vec<u8>)>) -> String {
         events.append(&mut run(&mut worker));
     }
     events.append(&mut bounded(TIMES, bytes, || {
-        worker.submit(CheckpointJob::Verify { replica, staging });
+        worker.submit(CheckpointJob::Verify { replica, staging, bytes_max: u64::MAX });
         run(&mut worker)
     }));
     match events.pop() {

@@ -54,6 +54,7 @@ const SCENARIOS: &[Scenario] = &[
     ("a move outlasts the log in memory", rounds::little_memory, rounds::move_under_writes),
     ("a move outlasts its streams", rounds::short_streams, rounds::move_under_writes),
     ("a move outlasts the log on disk", rounds::little_log, rounds::move_under_writes),
+    ("the power goes in a further round", rounds::little_memory, rounds::crash_in_a_further_round),
 ];
 
 /// So many seeds in a row play each scenario once.

@@ -1,8 +1,8 @@
 //! Moves of a shard that is written so fast that its leader can't keep the log: the new replica catches up by files.
 
-use kv_core::types::NodeId;
+use kv_core::{log::record::Record, types::NodeId};
 
-use super::stage::{Reached, SECOND, SHARD, Stage};
+use super::stage::{Reached, SECOND, SHARD, Stage, writes};
 use crate::{
     invariants::shards::base_sent_once,
     simulator::{plan::Plan, world::World},
@@ -12,33 +12,71 @@ use crate::{
 pub(super) fn little_memory(plan: &mut Plan) {
     (plan.workload.keys, plan.workload.value_bytes_max, plan.workload.deletes_percent) = (1_000, 1_000, 0);
     (plan.settings.kept_bytes_max, plan.settings.kept_node_bytes_max) = (12 * 1024, 32 * 1024);
-    (plan.settings.move_bytes_per_second, plan.chunk_bytes_max) = (44 * 1024, 1024);
+    (plan.settings.move_bytes_per_second, plan.chunk_bytes_max) = (48 * 1024, 1024);
 }
 
-/// The same with streams that end before the base is sent.
+/// The same with streams that end before the files are sent.
 pub(super) fn short_streams(plan: &mut Plan) {
     little_memory(plan);
-    plan.settings.stream_ticks_max = 60;
+    plan.settings.stream_ticks_max = 40;
 }
 
 /// The same with enough memory, but with a log on disk that the move would fill.
 pub(super) fn little_log(plan: &mut Plan) {
     little_memory(plan);
     (plan.settings.kept_node_bytes_max, plan.settings.block_bytes_max) = (1024 * 1024, 8 * 1024);
-    (plan.segment_bytes, plan.log_bytes_max, plan.settings.log_bytes_max) = (32 * 1024, 256 * 1024, 256 * 1024);
+    (plan.segment_bytes, plan.log_bytes_max, plan.settings.log_bytes_max) = (64 * 1024, 192 * 1024, 192 * 1024);
 }
 
-/// The move has to end, and to send one base.
+/// The move has to end and to send one base, while the leader's log stays within its bound.
 pub(super) fn move_under_writes(stage: &mut Stage) -> Reached {
-    stage.pass(25 * SECOND);
-    let [a, b, _, d, ..] = stage.nodes(SHARD);
-    stage.request_move(SHARD, &[a, b, d])?;
-    let streams = |world: &World| world.observer.bases.streams(SHARD, NodeId(d as u64 + 1));
+    let (leader, receiver) = begin(stage)?;
     stage.finish_moves(|stage| {
         stage.pass(SECOND / 10);
-        if let Err(what) = streams(stage.world) {
-            stage.world.fail(base_sent_once::NAME, what);
+        let world = &mut *stage.world;
+        if let Err(what) = streams(world, receiver) {
+            world.fail(base_sent_once::NAME, what);
+        }
+        let segments = world.machines[leader].disk.paths().iter().filter(|path| path.starts_with("log/")).count();
+        if segments as u64 * world.plan.segment_bytes as u64 > world.plan.log_bytes_max {
+            world.fail("a move does not fill the log of its sender", format!("it has {segments} segments"));
         }
     });
-    streams(stage.world).is_ok_and(|streams| streams > 1).then_some(()).ok_or("a further stream is needed")
+    stage.world.shorten_values();
+    streams(stage.world, receiver).is_ok_and(|streams| streams > 1).then_some(()).ok_or("a further stream is needed")
+}
+
+/// The receiver loses its power at one of the disk's steps around the install of its second snapshot.
+pub(super) fn crash_in_a_further_round(stage: &mut Stage) -> Reached {
+    let (_, receiver) = begin(stage)?;
+    stage.until("a further round begins", |world| {
+        streams(world, receiver) != Ok(0) && streams(world, receiver) != Ok(1)
+    })?;
+    stage.until("its install is next", |world| {
+        writes(world, receiver, |record| matches!(record, Record::Install { shard: SHARD, .. }))
+    })?;
+    let steps = stage.world.plan.stream("steps before the crash").u64(..12);
+    stage.world.machines[receiver].disk.power_off_after(steps);
+    // A process that only reads would not notice.
+    if stage.within(SECOND, |world| world.machines[receiver].disk.is_off()) {
+        stage.restart(receiver);
+    }
+    // For so long the sender may wait for a stream that the receiver has forgotten.
+    stage.within(20 * SECOND, |world| world.membership.map.members.plans.is_empty());
+    stage.finish_moves(|stage| stage.pass(SECOND / 10));
+    stage.world.shorten_values();
+    Ok(())
+}
+
+/// Fills the shard and requests a move. Returns its leader and the node of the new replica.
+fn begin(stage: &mut Stage) -> Result<(usize, usize), &'static str> {
+    let micros = stage.world.plan.stream("time to fill").u64(20 * SECOND..26 * SECOND);
+    stage.pass(micros);
+    let [a, b, _, d, ..] = stage.nodes(SHARD);
+    stage.request_move(SHARD, &[a, b, d])?;
+    Ok((a, d))
+}
+
+fn streams(world: &World, to: usize) -> Result<usize, String> {
+    world.observer.bases.streams(SHARD, NodeId(to as u64 + 1))
 }

@@ -140,6 +140,11 @@ impl Client {
 }
 
 impl World {
+    /// The quiet phase writes all keys at once. With short values, that entry fits into a small segment.
+    pub(crate) fn shorten_values(&mut self) {
+        self.clients.iter_mut().for_each(|client| client.workload.shorten_values());
+    }
+
     /// Schedules a client's next operation.
     pub(crate) fn schedule_work(&mut self, client: usize) {
         let work = self.plan.workload;

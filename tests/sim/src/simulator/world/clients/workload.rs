@@ -185,6 +185,11 @@ impl Workload {
         Operation::Write { write: Write { key, action, condition, return_previous, session: None }, durability }
     }
 
+    /// From now on values are as short as they can be.
+    pub fn shorten_values(&mut self) {
+        self.shares.value_bytes_max = 0;
+    }
+
     /// A synchronous put of a new value.
     pub fn final_put(&mut self, rng: &mut Rng, key: Key) -> Operation {
         let write =

@@ -170,6 +170,7 @@ impl Cluster {
                 stream: script.number(node.0 << 32),
                 file: script.number(0) as u32,
                 offset: script.number(0),
+                ahead: number as u32,
             },
             6 | 7 => PeerMessage::SnapshotChunk {
                 shard: asked,

@@ -171,7 +171,7 @@ impl Hooks for Wiretap {
                 let next_offset = offset.saturating_add(bytes.len() as u64);
                 CheckpointEvent::PieceWritten { replica, staging, file, next_offset }
             }
-            CheckpointJob::Verify { replica, staging } => match self.staged.get(&(replica, staging)) {
+            CheckpointJob::Verify { replica, staging, .. } => match self.staged.get(&(replica, staging)) {
                 Some((index, term)) if index.0.is_multiple_of(2) => {
                     CheckpointEvent::Verified { replica, staging, header: self.header(replica, *index, *term) }
                 }
@@ -188,6 +188,7 @@ impl Hooks for Wiretap {
             | CheckpointJob::Confirmed { .. }
             | CheckpointJob::Free { .. }
             | CheckpointJob::FindLeftovers { .. }
+            | CheckpointJob::Pin { .. }
             | CheckpointJob::Release { .. }
             | CheckpointJob::Discard { .. }
             | CheckpointJob::Forget { .. }
