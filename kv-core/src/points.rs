@@ -106,6 +106,7 @@ points! {
     SplitChildServedAtOnce: "such a replica served without reading its state again",
     SplitChildNotMade: "such a replica could not be made, or was not needed any more",
     ReplicaMissing: "a node made an empty replica of a shard that was split off while it was away",
+    SplitChildDropped: "one entry dropped all records of a shard that was split off",
     LeftoversDiscarded: "records that were left of a shard that was split off were discarded",
     NodeDeclaredDead: "a node was declared dead after a long silence",
     NodeDeclaredBack: "a dead node had answered for long enough to get replicas again",

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::{
     model::{
         codec::put_u128,
-        shard_map::Split,
+        shard_map::{DroppedChild, Split},
         types::{Digest, LogIndex, ReplicaId, SessionId, ShardId, Term},
     },
     state::{
@@ -140,6 +140,16 @@ pub enum CheckpointJob {
         to: ReplicaId,
         /// The split child.
         split_child: Box<SplitChild>,
+    },
+    /// Sums the records of a split child in its parent's newest confirmed checkpoint. Ends in `ChildSummed`, after
+    /// `TreeFailed` if the files are damaged.
+    SumChild {
+        /// The parent.
+        shard: ShardId,
+        /// Its replica.
+        replica: ReplicaId,
+        /// The split child.
+        child: ShardId,
     },
     /// Looks in a replica's tree for records that are left of split children. Ends in `Leftovers`, after
     /// `TreeFailed` if the tree can't be read.
@@ -427,6 +437,13 @@ pub enum CheckpointEvent {
         replica: ReplicaId,
         /// The reason, for people.
         reason: String,
+    },
+    /// The records of a split child are summed.
+    ChildSummed {
+        /// The parent's replica.
+        replica: ReplicaId,
+        /// The result; `None` if there is none now.
+        child: Option<DroppedChild>,
     },
     /// Records that are left of split children.
     Leftovers {

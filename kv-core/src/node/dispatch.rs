@@ -286,6 +286,7 @@ impl<S: StateStore> Node<S> {
             CheckpointEvent::Prepared { .. }
             | CheckpointEvent::SplitCopied { .. }
             | CheckpointEvent::SplitCopyFailed { .. }
+            | CheckpointEvent::ChildSummed { .. }
             | CheckpointEvent::Leftovers { .. } => {
                 return self.splits.checkpoint_event(event, replicas, &mut self.lifecycle, cx);
             }

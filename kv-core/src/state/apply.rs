@@ -16,7 +16,7 @@ use crate::{
         configuration::{ConfigurationChange, NotAdmitted},
         leap::Leap,
         level::Level,
-        shard_map::Split,
+        shard_map::{DroppedChild, Split},
         types::{Generation, Key, LogIndex, LogTime, Position, RECOVERY_LEAP, Revision, Term, UserId},
     },
     storage::disk::{StateStore, StoreError},
@@ -87,6 +87,7 @@ impl ShardState {
                     self.header.settle(*shard);
                     CommandOutcome::Divided
                 }
+                Command::Drop(child) => self.drop_child(child),
                 Command::Discard(keys) => self.discard(keys),
                 Command::Swept(since) => {
                     self.header.swept(*since);
@@ -245,6 +246,7 @@ impl ShardState {
     ///
     /// All splits end here: the arc ends at `last`, and the records beyond it are leftover records.
     fn recover(&mut self, level: Level, last: Position, leap: Option<Leap>) -> CommandOutcome {
+        let last = last.min(self.header.last_not_dropped());
         let Some(arc) = &mut self.header.arc else { return CommandOutcome::Misplaced };
         if arc.last != last || !self.header.offshoots.is_empty() {
             arc.last = last.max(arc.first);
@@ -266,7 +268,8 @@ impl ShardState {
         let Some(arc) = self.header.arc else { return CommandOutcome::Misplaced };
         // A leader may propose the same split again. Its cut then lies outside the arc.
         let is_inside = arc.first < split.cut && split.cut <= arc.last;
-        if !is_inside || self.header.level < Level::MEMBERS {
+        let is_id_used = self.header.dropped.iter().any(|child| child.shard == split.child);
+        if !is_inside || is_id_used || self.header.level < Level::MEMBERS {
             return CommandOutcome::Divided;
         }
         point!(ShardSplit);
@@ -275,6 +278,13 @@ impl ShardState {
             self.memtables.active.set(&handed_key(split.child, id), Some(&encode_session(session)));
         }
         self.header.cut(split, arc);
+        CommandOutcome::Divided
+    }
+
+    fn drop_child(&mut self, child: &DroppedChild) -> CommandOutcome {
+        self.header.drop_child(child);
+        // They count for the bounds of locks, and a replica that loads this state will not have them.
+        self.locks.forget_all(|key| self.header.is_dropped(key));
         CommandOutcome::Divided
     }
 

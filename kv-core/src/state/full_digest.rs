@@ -33,7 +33,9 @@ impl ShardState {
         let mut from = Bytes::new();
         loop {
             let records = tree.range(&from, RANGE_RECORDS)?;
-            for (key, value) in records.iter().filter(|(key, _)| !changed.contains_key(&key[..])) {
+            for (key, value) in
+                records.iter().filter(|(key, _)| !changed.contains_key(&key[..]) && !self.header.is_dropped(key))
+            {
                 sum.add(key, value);
             }
             match records.last() {
@@ -42,7 +44,7 @@ impl ShardState {
             }
         }
         for (key, value) in changed {
-            if let Some(value) = value {
+            if let Some(value) = value.filter(|_| !self.header.is_dropped(&key)) {
                 sum.add(&key, &value);
             }
         }

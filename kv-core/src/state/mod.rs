@@ -84,7 +84,7 @@ impl ShardState {
             }
             sessions.restore(id, encoded)?;
         }
-        for (key, encoded) in resident {
+        for (key, encoded) in resident.into_iter().filter(|(key, _)| !header.is_dropped(key)) {
             match key.first() {
                 Some(&(SPACE_LOCKS | SPACE_LISTED)) => locks.restore(&key, encoded)?,
                 _ => meta.restore(&key, encoded)?,

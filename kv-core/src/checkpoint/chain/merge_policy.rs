@@ -2,7 +2,8 @@
 //!
 //! A *small merge* makes one delta of about eight adjacent deltas of similar size. So the number of files, and the
 //! number of times that a byte is rewritten, grow with the logarithm of the data. A *base merge* rewrites everything. It
-//! is due when it frees about a quarter of the state's size, or when the deltas outweigh the base.
+//! is due when it frees about a quarter of the state's size, when the deltas outweigh the base, or when a split child
+//! was dropped.
 //!
 //! Invariant: no merge has sources on both sides of the confirmed checkpoint. Otherwise the replica would have nothing
 //! to give to a peer that lags, and if another replica were lost, no checkpoint could ever be confirmed again.
@@ -76,7 +77,10 @@ impl MergeBounds {
         };
 
         let live = confirmed.last().and_then(|newest| newest.size).unwrap_or(known.size()).live_bytes;
-        let obsolete = bytes(confirmed).saturating_sub(live);
+        // Dropped records don't grow, so they are no reason to break a pin or to slow checkpoints down.
+        let newest = deltas.last().unwrap_or(base);
+        let dropped = newest.dropped_bytes.saturating_sub(base.dropped_bytes);
+        let obsolete = bytes(confirmed).saturating_sub(live).saturating_sub(dropped);
         let frees = |percent: u64| obsolete > (live / 100 * percent).max(WORTHWHILE_BYTES);
         let is_due = if pin.is_some() {
             // A receiver would have to fetch the new base, and a split to copy it. But neither may fill the disk.
@@ -84,6 +88,7 @@ impl MergeBounds {
         } else {
             let spread = xxh3_64(&replica.0.to_le_bytes()) % (OBSOLETE_PERCENT.end - OBSOLETE_PERCENT.start);
             frees(OBSOLETE_PERCENT.start + spread)
+                || newest.dropped_children > base.dropped_children
                 || obsolete > (2 * live).max(EMPTIED_BYTES)
                 || bytes(deltas) > base.description.bytes.max(if small.is_some() { 0 } else { WORTHWHILE_BYTES })
         };
@@ -158,7 +163,15 @@ mod tests {
             self.written += bytes;
             let description = FileDescription { name: String::new(), bytes, hash: 0 };
             let size = Some(StateSize { data_bytes: 0, live_bytes: self.live_bytes });
-            ChainFile { description, kind: Kind::Delta, index, digest: Digest(0), size }
+            ChainFile {
+                description,
+                kind: Kind::Delta,
+                index,
+                digest: Digest(0),
+                size,
+                dropped_children: 0,
+                dropped_bytes: 0,
+            }
         }
 
         fn checkpoint(&mut self, delta_bytes: u64) {
@@ -199,6 +212,17 @@ mod tests {
         model.live_bytes = 300 * MIB;
         model.checkpoint(700);
         assert_eq!(bytes(&model.known.files), 300 * MIB);
+    }
+
+    #[test]
+    fn a_dropped_half_is_merged_at_once_but_neither_against_a_pin_nor_in_a_hurry() {
+        let mut model = Model::of(1_000 * MIB);
+        (model.live_bytes, model.known.confirmed) = (490 * MIB, LogIndex(2));
+        let delta = ChainFile { dropped_children: 1, dropped_bytes: 510 * MIB, ..model.file(LogIndex(2), 700) };
+        model.known.files.push(delta);
+        let due = |pin| MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, pin, true);
+        assert_eq!(due(None), Due { base: Some(0..2), ..Due::default() });
+        assert_eq!(due(Some(LogIndex(2))), Due::default());
     }
 
     #[test]

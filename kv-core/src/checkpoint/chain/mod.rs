@@ -39,11 +39,22 @@ pub(crate) struct ChainFile {
     pub(crate) digest: Digest,
     /// The size of that state. It is always known for the newest file of a loaded replica.
     pub(crate) size: Option<StateSize>,
+    /// The number of split children that this state has dropped, and the bytes that their records took in a base.
+    pub(crate) dropped_children: usize,
+    pub(crate) dropped_bytes: u64,
 }
 
 impl ChainFile {
     pub(crate) fn new(description: FileDescription, kind: Kind, footer: &Footer) -> Self {
-        Self { description, kind, index: footer.header.index, digest: footer.digest, size: None }
+        Self {
+            description,
+            kind,
+            index: footer.header.index,
+            digest: footer.digest,
+            size: None,
+            dropped_children: footer.header.dropped.len(),
+            dropped_bytes: StateSize::of_dropped(&footer.header.dropped).live_bytes,
+        }
     }
 }
 

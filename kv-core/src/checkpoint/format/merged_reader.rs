@@ -1,7 +1,8 @@
 //! Merges the records of a base and its deltas into one ascending stream, in which the newest file wins.
 //!
 //! Reading the stream to its end verifies every file. The sum over its records shows that together they are the state
-//! in the newest footer.
+//! in the newest footer. The stream leaves out the records that this footer lists as
+//! [dropped](crate::state::record::dropped).
 
 use bytes::Bytes;
 
@@ -14,7 +15,7 @@ use crate::{
         step::{Damaged, Slice},
     },
     model::types::Digest,
-    state::record::{StateHeader, digest::RecordSum},
+    state::record::{Footer, StateHeader, digest::RecordSum},
     storage::{disk::FileDisk, file_tree::IndexPlan},
 };
 
@@ -61,12 +62,17 @@ impl MergedReader {
 
     /// Checks that a whole chain, which was read to its end, holds the state of its newest footer.
     pub(crate) fn prove(&self) -> Result<(), Damaged> {
-        match self.readers.last().map(|newest| &newest.end().footer.footer) {
+        match self.footer() {
             Some(footer) if self.digest(&footer.header) != footer.digest => {
                 Err(Damaged(format!("the files of checkpoint {} do not add up to its digest", footer.header.index)))
             }
             _ => Ok(()),
         }
+    }
+
+    /// The footer of the newest file.
+    pub(crate) fn footer(&self) -> Option<&Footer> {
+        self.readers.last().map(|newest| &newest.end().footer.footer)
     }
 
     /// The files, the oldest first.
@@ -98,6 +104,9 @@ impl MergedReader {
         while !slice.is_full() {
             let Some((key, value)) = self.next(files)? else { return Ok(true) };
             slice.count(&key, value.as_deref());
+            if self.footer().is_some_and(|footer| footer.header.is_dropped(&key)) {
+                continue;
+            }
             if let Some(value) = &value {
                 self.sum.add(&key, value);
                 self.size.add(&key, value);

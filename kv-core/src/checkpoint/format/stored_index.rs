@@ -15,6 +15,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::{
     model::{
         codec::{CodecError, Reader, put_u8, put_u128, put_varint},
+        shard_map::DroppedChild,
         types::ReplicaId,
     },
     state::record::data_bytes,
@@ -35,6 +36,23 @@ pub(crate) struct StateSize {
 }
 
 impl StateSize {
+    /// The size of the records of dropped children.
+    pub(crate) fn of_dropped(children: &[DroppedChild]) -> Self {
+        children.iter().fold(Self::default(), |size, child| {
+            let overhead = child.records.saturating_mul(RECORD_OVERHEAD_BYTES as u64);
+            Self {
+                data_bytes: size.data_bytes.saturating_add(child.data_bytes),
+                live_bytes: size.live_bytes.saturating_add(child.bytes).saturating_add(overhead),
+            }
+        })
+    }
+
+    pub(crate) fn subtract_dropped(&mut self, children: &[DroppedChild]) {
+        let dropped = Self::of_dropped(children);
+        self.data_bytes = self.data_bytes.saturating_sub(dropped.data_bytes);
+        self.live_bytes = self.live_bytes.saturating_sub(dropped.live_bytes);
+    }
+
     pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) {
         self.data_bytes += data_bytes(key, value);
         self.live_bytes += (key.len() + value.len() + RECORD_OVERHEAD_BYTES) as u64;

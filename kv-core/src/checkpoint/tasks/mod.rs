@@ -1,5 +1,6 @@
 //! The long tasks of the checkpoint thread. Each advances in bounded steps, so that none delays the others.
 
+pub(crate) mod child_sum;
 pub(crate) mod context;
 pub(crate) mod leftovers;
 pub(crate) mod load;

@@ -16,7 +16,7 @@ use crate::{
     model::types::{ReplicaId, ShardId},
     state::{
         memtable::{FrozenMemtable, Place},
-        record::{Footer, StateHeader, digest::RecordSum},
+        record::{Footer, StateHeader, digest::RecordSum, dropped::is_of_any},
     },
     storage::{
         disk::{DiskError, FileDisk},
@@ -134,6 +134,7 @@ impl WriteTask {
         step: &mut StepReport,
     ) -> Result<(), Failure> {
         let Phase::Records { writer, sum, done } = &mut self.phase else { return Ok(()) };
+        let dropped = self.header.dropped_since(&cx.replicas[&self.replica].footer.header);
         let mut slice = cx.slice();
         let (mut keys, mut values) = (Vec::new(), Vec::new());
         while !slice.is_full() && *done < self.order.len() {
@@ -156,8 +157,9 @@ impl WriteTask {
                     sum.add(key, value);
                     self.size.add(key, value);
                 }
-                // A tombstone is needed only where it has a record to hide.
-                if value.is_some() || old.is_some() {
+                // A tombstone is needed only where it has a record to hide. No merge would come for a first base
+                // with dropped records.
+                if (value.is_some() || old.is_some()) && !is_of_any(dropped, key) {
                     writer.push(key, value);
                 }
             }
@@ -165,6 +167,8 @@ impl WriteTask {
         writer.flush(&mut cx.files)?;
         slice.report(step);
         if *done == self.order.len() {
+            sum.subtract_dropped(dropped);
+            self.size.subtract_dropped(dropped);
             let footer = Footer { digest: sum.digest(&self.header), header: self.header.clone() };
             let description = writer.finish(&mut cx.files, footer.clone())?;
             if let Phase::Records { writer, .. } = std::mem::replace(&mut self.phase, Phase::Begin) {

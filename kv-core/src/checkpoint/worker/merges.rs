@@ -28,8 +28,8 @@ const SCRUBS_WITHOUT_ROOM: u32 = 16;
 const SCRUBS_BEFORE_PROOFS: u32 = 4;
 
 enum Task {
-    Merge(MergeTask),
-    Proof(ProofTask),
+    Merge(Box<MergeTask>),
+    Proof(Box<ProofTask>),
 }
 
 struct Running {
@@ -136,7 +136,7 @@ impl MergeLane {
             && let Some((shard, replica)) = self.small.queued.pop_front()
         {
             let pin = self.pin(cx, splits, replica);
-            let task = |places| Task::Merge(MergeTask::new(replica, &cx.replicas[&replica], places));
+            let task = |places| Task::Merge(Box::new(MergeTask::new(replica, &cx.replicas[&replica], places)));
             let task = self.due(cx, replica, pin).small.map(task);
             self.small.running = task.map(|task| Running { shard, replica, task, pin, is_late: false });
             self.queue_if_due(cx, splits, shard, replica);
@@ -190,14 +190,15 @@ impl MergeLane {
         self.was_proof = proof.is_some();
         if let Some((replica, shard)) = proof.and_then(|replica| self.unproven.remove_entry(&replica)) {
             // A base merge may have proven it meanwhile.
-            let task = cx.is_unproven(replica).then(|| Task::Proof(ProofTask::new(replica, &cx.replicas[&replica])));
+            let task =
+                cx.is_unproven(replica).then(|| Task::Proof(Box::new(ProofTask::new(replica, &cx.replicas[&replica]))));
             self.long.running = task.map(|task| Running { shard, replica, task, pin: None, is_late: false });
             return true;
         }
         let Some((shard, replica)) = self.long.queued.pop_front() else { return false };
         let pin = self.pin(cx, splits, replica);
         let Due { base, is_late, .. } = self.due(cx, replica, pin);
-        let task = base.map(|places| Task::Merge(MergeTask::new(replica, &cx.replicas[&replica], places)));
+        let task = base.map(|places| Task::Merge(Box::new(MergeTask::new(replica, &cx.replicas[&replica], places))));
         self.long.running = task.map(|task| Running { shard, replica, task, pin, is_late });
         self.queue_if_due(cx, splits, shard, replica);
         true

@@ -119,6 +119,7 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
                 }
                 return self.cx.offers.pin(replica, index);
             }
+            CheckpointJob::SumChild { shard, replica, child } => return self.splits.sum(*shard, *replica, *child),
             // The memtable is dropped here, with the job, because that takes a while.
             CheckpointJob::Free { .. } => return,
             CheckpointJob::Load { .. }

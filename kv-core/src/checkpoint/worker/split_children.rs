@@ -1,4 +1,4 @@
-//! The lane of splits: makes the first checkpoints of split children, and finds their leftover records in the parent.
+//! The lane of splits: makes the first checkpoints of split children, and sums or finds their records in the parent.
 
 use std::collections::VecDeque;
 
@@ -7,12 +7,13 @@ use crate::{
         job::{CheckpointEvent, CheckpointJob},
         step::{Failure, Progress, StepReport},
         tasks::{
+            child_sum::ChildSumTask,
             context::WorkerContext,
             leftovers::LeftoverTask,
             split_copy::{Goal, SplitCopyTask},
         },
     },
-    model::types::{LogIndex, ReplicaId},
+    model::types::{LogIndex, ReplicaId, ShardId},
     storage::{
         disk::{DiskError, FileDisk},
         file_tree::FileTrees,
@@ -28,6 +29,8 @@ enum Task {
 pub(super) struct SplitLane {
     pub(super) jobs: VecDeque<CheckpointJob>,
     task: Option<Task>,
+    /// At most one for each replica. They give way to all other tasks, since callers may wait for a copy.
+    sums: VecDeque<ChildSumTask>,
 }
 
 impl SplitLane {
@@ -40,7 +43,7 @@ impl SplitLane {
         let Some(task) = &mut self.task else {
             // A child counts as proven, so its copy waits for the proof of the parent.
             let next = self.jobs.iter().position(|job| parent(job).is_none_or(|parent| !cx.is_unproven(parent)));
-            let Some(job) = next.and_then(|next| self.jobs.remove(next)) else { return Ok(false) };
+            let Some(job) = next.and_then(|next| self.jobs.remove(next)) else { return Ok(self.step_sum(cx, step)) };
             self.task = Some(match job {
                 CheckpointJob::Prepare { from, to, split } => {
                     Task::SplitCopy(Box::new(SplitCopyTask::new(from, to, Goal::Base(split))))
@@ -79,14 +82,28 @@ impl SplitLane {
         Ok(true)
     }
 
-    pub(super) fn has_work(&self) -> bool {
-        self.task.is_some() || !self.jobs.is_empty()
+    /// Queues the sum of a child's records in a replica of its parent.
+    pub(super) fn sum(&mut self, parent: ShardId, replica: ReplicaId, child: ShardId) {
+        self.sums.push_back(ChildSumTask::new(parent, replica, child));
     }
 
-    /// The checkpoint of a replica from which a split child is being copied.
+    fn step_sum<F: FileDisk, S>(&mut self, cx: &mut WorkerContext<F, S>, step: &mut StepReport) -> bool {
+        let Some(task) = self.sums.front_mut() else { return false };
+        if matches!(task.step(cx, step), Progress::Done) {
+            self.sums.pop_front();
+        }
+        true
+    }
+
+    pub(super) fn has_work(&self) -> bool {
+        self.task.is_some() || !self.jobs.is_empty() || !self.sums.is_empty()
+    }
+
+    /// The checkpoint of a replica from which a split child is being copied or summed.
     pub(super) fn pin(&self, replica: ReplicaId) -> Option<LogIndex> {
-        let Some(Task::SplitCopy(task)) = &self.task else { return None };
-        task.pin().filter(|_| task.from() == replica)
+        let summed = self.sums.front().filter(|task| task.replica == replica).and_then(ChildSumTask::pin);
+        let Some(Task::SplitCopy(task)) = &self.task else { return summed };
+        task.pin().filter(|_| task.from() == replica).max(summed)
     }
 
     /// The replicas from which children wait to be copied.

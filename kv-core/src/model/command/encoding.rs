@@ -10,7 +10,7 @@ use crate::model::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_varint},
     leap::Leap,
     level::Level,
-    shard_map::{NodeDescription, Split},
+    shard_map::{DroppedChild, NodeDescription, Split},
     transaction::fields::{decode_key, decode_stamp, decode_ttl, decode_value, encode_stamp},
     types::{Generation, LogIndex, LogTime, Position, Revision, ShardId, Ttl, UserId},
 };
@@ -37,6 +37,7 @@ const TAG_EXPIRE: u8 = 15;
 const TAG_STEP: u8 = 16;
 const TAG_GENERATION: u8 = 17;
 const TAG_TRIM_SESSIONS: u8 = 18;
+const TAG_DROP: u8 = 19;
 
 const FLAG_DELETE: u8 = 1;
 const FLAG_ABSENT: u8 = 2;
@@ -138,6 +139,7 @@ pub fn encoded_bytes_about(command: &Command) -> usize {
         | Command::Recover { .. }
         | Command::Settle(_)
         | Command::Swept(_) => 64,
+        Command::Drop(_) => 80,
         Command::Split(split) => 64 + split.bytes_about(),
         Command::Discard(keys) => 64 + keys.iter().map(|key| 10 + key.len()).sum::<usize>(),
         Command::Cluster(command) => command.encoded_bytes_about(),
@@ -202,6 +204,10 @@ fn encode(command: &Command, out: &mut Vec<u8>) {
         Command::Settle(shard) => {
             put_u8(out, TAG_SETTLE);
             put_varint(out, shard.0);
+        }
+        Command::Drop(child) => {
+            put_u8(out, TAG_DROP);
+            child.encode(out);
         }
         Command::Discard(keys) => {
             put_u8(out, TAG_DISCARD);
@@ -305,6 +311,7 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
         }
         TAG_SPLIT => Ok(Command::Split(Box::new(Split::decode(reader)?))),
         TAG_SETTLE => Ok(Command::Settle(ShardId(reader.varint()?))),
+        TAG_DROP => Ok(Command::Drop(Box::new(DroppedChild::decode(reader)?))),
         TAG_DISCARD => {
             let count = reader.count(1)?;
             // A key takes far more memory than the byte that it needs here at least.

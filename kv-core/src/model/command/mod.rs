@@ -25,7 +25,7 @@ use crate::model::{
     error::{Error, ErrorKind},
     leap::Leap,
     level::Level,
-    shard_map::{NodeDescription, Split},
+    shard_map::{DroppedChild, NodeDescription, Split},
     transaction::TRANSACTION_BYTES_MAX,
     types::{
         Entry, Generation, Key, LogIndex, LogTime, Position, Revision, SessionId, ShardId, Ttl, UserId,
@@ -78,6 +78,8 @@ pub enum Command {
     Swept(LogIndex),
     /// Changes the members of the cluster, or the plans for replicas. Only in the meta shard.
     Cluster(Box<ClusterCommand>),
+    /// Settles a split child, and takes all its records out of the state at once.
+    Drop(Box<DroppedChild>),
 }
 
 impl Command {
@@ -99,7 +101,7 @@ impl Command {
             | Self::Discard(_)
             | Self::Swept(_) => Level::MEMBERS,
             Self::Raise(level) | Self::Recover { level, .. } => (*level).max(Level::MEMBERS),
-            Self::BeginGeneration(_) | Self::TrimSessions(_) => Level::GENERATIONS,
+            Self::BeginGeneration(_) | Self::TrimSessions(_) | Self::Drop(_) => Level::GENERATIONS,
             Self::Cluster(command) => command.level(),
         }
     }
@@ -146,7 +148,7 @@ impl Command {
     /// Whether every replica freezes its state right after this command's entry.
     #[must_use]
     pub fn is_mark(&self) -> bool {
-        matches!(self, Self::Mark | Self::Split(_))
+        matches!(self, Self::Mark | Self::Split(_) | Self::Drop(_))
     }
 }
 

@@ -21,7 +21,7 @@ pub use changes::MapChanges;
 pub use checked::{CheckedMap, MapError};
 pub use members::{Members, Plan, Standing};
 pub use rows::{ADDRESS_BYTES_MAX, Arc, NodeDescription, ReplicaPlace, ShardRow};
-pub use split::Split;
+pub use split::{DroppedChild, Split};
 
 /// The whole map: nodes and shards, at one version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

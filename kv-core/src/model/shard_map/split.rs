@@ -1,9 +1,9 @@
 //! A split of a shard: a part of its arc goes to a new shard.
 
 use crate::model::{
-    codec::{CodecError, Reader, put_u64, put_varint},
+    codec::{CodecError, Reader, put_u64, put_u128, put_varint},
     shard_map::{
-        ReplicaPlace,
+        Arc, ReplicaPlace,
         rows::{decode_places, encode_places},
     },
     types::{Epoch, NodeId, Position, ShardId},
@@ -62,5 +62,47 @@ impl Split {
     #[must_use]
     pub fn bytes_about(&self) -> usize {
         50 + 30 * self.replicas.len()
+    }
+}
+
+/// The records that a shard has of a split child, which it drops all at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DroppedChild {
+    /// The child. The sessions that were copied for it have this id in their keys.
+    pub shard: ShardId,
+    /// Its arc at the split.
+    pub arc: Arc,
+    /// What the records add to the parent's digest.
+    pub sum: u128,
+    /// Their number.
+    pub records: u64,
+    /// Bytes of their keys and values.
+    pub bytes: u64,
+    /// The same for the entries of users alone.
+    pub data_bytes: u64,
+}
+
+impl DroppedChild {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.shard.0);
+        put_u64(out, self.arc.first.0);
+        put_u64(out, self.arc.last.0);
+        put_u128(out, self.sum);
+        for number in [self.records, self.bytes, self.data_bytes] {
+            put_varint(out, number);
+        }
+    }
+
+    pub(crate) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
+        let shard = ShardId(reader.varint()?);
+        let arc = Arc { first: Position(reader.u64()?), last: Position(reader.u64()?) };
+        Ok(Self {
+            shard,
+            arc,
+            sum: reader.u128()?,
+            records: reader.varint()?,
+            bytes: reader.varint()?,
+            data_bytes: reader.varint()?,
+        })
     }
 }

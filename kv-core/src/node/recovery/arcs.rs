@@ -37,7 +37,9 @@ pub(super) struct Extent {
 /// The data of an entry, without the commands that don't concern arcs.
 pub(super) fn commands_on_arcs(entry: &LogEntry) -> Bytes {
     let mut commands = commands(entry);
-    commands.retain(|command| matches!(command, Command::Split(_) | Command::Settle(_) | Command::Recover { .. }));
+    commands.retain(|command| {
+        matches!(command, Command::Split(_) | Command::Settle(_) | Command::Drop(_) | Command::Recover { .. })
+    });
     if commands.is_empty() { Bytes::new() } else { encode_batch(&commands) }
 }
 
@@ -64,6 +66,7 @@ impl Extent {
                     splits.push(*split);
                 }
                 Command::Settle(shard) => drop(kept.remove(&shard)),
+                Command::Drop(child) => drop(kept.remove(&child.shard)),
                 Command::Recover { last, .. } => {
                     arc.last = last.max(arc.first);
                     kept.clear();

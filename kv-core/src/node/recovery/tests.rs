@@ -83,16 +83,23 @@ fn the_entries_leave_one_voter_from_any_configuration() {
 
 #[test]
 fn the_kept_replicas_divide_the_ring_whether_or_not_the_map_knows_a_split() {
-    use crate::model::{shard_map::Split, types::Position};
+    use crate::model::{
+        shard_map::{DroppedChild, Split},
+        types::Position,
+    };
     let (child, cut) = (ShardId(2), Position(1 << 63));
     let before = record(3, 1, 3).layout();
     let after = record(3, 2, 3).layout();
     let [whole, lower, upper] = [&before.shards[1], &after.shards[1], &after.shards[2]].map(|row| row.arc.unwrap());
     let split = Split { child, cut, epoch: Epoch(2), replicas: after.shards[2].replicas.clone(), ready: Vec::new() };
-    let log = [Command::Split(Box::new(split)), Command::Settle(child)]
-        .map(|command| LogEntry { data: encode_batch(&[command]), ..entry(2, 2) });
+    let dropped = DroppedChild { shard: child, arc: upper, sum: 0, records: 0, bytes: 0, data_bytes: 0 };
+    let [settled, dropped] = [Command::Settle(child), Command::Drop(Box::new(dropped))].map(|last| {
+        [Command::Split(Box::new(split.clone())), last]
+            .map(|command| LogEntry { data: encode_batch(&[command]), ..entry(2, 2) })
+            .map(|entry| LogEntry { data: arcs::commands_on_arcs(&entry), ..entry })
+    });
     let halves = BTreeMap::from([(SHARD, lower), (child, upper)]);
-    for map in [&before, &after] {
+    for (map, log) in [(&before, &settled), (&after, &settled), (&before, &dropped), (&after, &dropped)] {
         for entries in 0..=2 {
             let (old, new) = (Extent::new(whole, &[], log[..entries].iter()), Extent::new(upper, &[], [].iter()));
             assert_eq!(divide_ring(map, [(SHARD, &old), (child, &new)].into_iter(), child), halves);

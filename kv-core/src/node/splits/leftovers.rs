@@ -1,4 +1,4 @@
-//! Discards the records that a parent has left of the half that it has given up.
+//! Discards the records that a parent has left of a half that it gave up below level 3, or in a recovery.
 //!
 //! Records are ordered by key, not by position on the ring, so that half is no range that could be dropped. The leader
 //! has the checkpoint thread search the key index slice by slice, and proposes the keys that it finds. Since they go by
@@ -58,8 +58,13 @@ impl Leftovers {
             let Some(state) = leader.state() else { return false };
             if let Some(from) = search.next.take() {
                 // The records of children that are not settled yet are no leftovers: a node may still copy them.
-                let StateHeader { arc, offshoots, .. } = state.header();
-                let header = StateHeader { arc: *arc, offshoots: offshoots.clone(), ..StateHeader::default() };
+                let StateHeader { arc, offshoots, dropped, .. } = state.header();
+                let header = StateHeader {
+                    arc: *arc,
+                    offshoots: offshoots.clone(),
+                    dropped: dropped.clone(),
+                    ..StateHeader::default()
+                };
                 let (shard, replica, header) = (*shard, leader.id(), Box::new(header));
                 let is_only_slice = self.reading.insert(replica);
                 debug_assert!(is_only_slice, "one slice of a replica is read at a time");

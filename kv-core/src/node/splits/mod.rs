@@ -17,7 +17,7 @@
 //!   |<-- 4 Divide ---------------|                          |   creates its child replica
 //!   |   the child is on the map  |                          |
 //!   |<-- 5 Settle, from the child's leader -----------------|
-//!   |-- the split is done ------>| 6 Settle, 7 Discard      |
+//!   |-- the split is done ------>| 6 Drop ----------------->| 7 merges its base
 //! ```
 //!
 //! 1. The meta shard draws the position of the cut and all ids, once. Each node copies the upper half ahead
@@ -28,8 +28,9 @@
 //!    the upper half is frozen, all come to the same state, whichever checkpoint they use.
 //! 4. The meta shard hears of the cut. Only now does the map send callers to the child.
 //! 5. The child's leader commits an entry of its term. That proves that a majority of the child's replicas exists.
-//! 6. Only then does the parent give up the frozen half.
-//! 7. The parent's leader finds the records that are left of it, and has them discarded ([`leftovers`]).
+//! 6. Only then does the parent give up the frozen half, by one entry ([`settling`]).
+//! 7. Each node merges the parent's files into a base without that half. Below level 3 the parent's leader finds the
+//!    records instead, and has them discarded ([`leftovers`]).
 //!
 //! # If a node crashes
 //!
@@ -45,6 +46,7 @@
 //!   its restart.
 //! - **If it stays down past step 6**: the node creates an empty replica, which gets a snapshot from the child's
 //!   leader. By step 5 such nodes are a minority, so they can't elect one of themselves.
+//! - **Before its merge**: the headers of its files show that the base is from before the drop, so the merge is due.
 //! - **While leftovers are discarded**: the parent's state says that some are left until the search has ended. The
 //!   next leader searches anew.
 //!
@@ -54,18 +56,20 @@
 mod copies;
 mod cuts;
 mod leftovers;
+mod settling;
 
 pub(super) use self::copies::SplitScope;
 use self::{
     copies::{Occasion, SplitCopies},
     cuts::{Cuts, RETRY_TICKS},
     leftovers::Leftovers,
+    settling::Settling,
 };
 use crate::{
     checkpoint::job::CheckpointEvent,
     model::{
-        command::{ClusterCommand, Command},
-        shard_map::{CheckedMap, Split},
+        command::ClusterCommand,
+        shard_map::Split,
         types::{LogIndex, ShardId},
     },
     node::{
@@ -73,10 +77,7 @@ use crate::{
         replicas::Replicas,
     },
     replica::Replica,
-    state::{
-        ShardState,
-        record::{SplitChild, StateHeader},
-    },
+    state::{ShardState, record::StateHeader},
     storage::disk::StateStore,
     turn::Context,
 };
@@ -90,6 +91,7 @@ pub(super) struct Splits {
     ticks: u64,
     copies: SplitCopies,
     cuts: Cuts,
+    settling: Settling,
     leftovers: Leftovers,
 }
 
@@ -110,12 +112,13 @@ impl Splits {
             let parents: Vec<ShardId> = scope.replicas.iter().filter(is_parent).map(Replica::shard).collect();
             for parent in parents {
                 self.make_children(parent, scope);
-                settle_children(parent, scope.replicas, scope.view.map);
+                self.settling.settle_child(parent, scope);
                 self.leftovers.begin_search(parent, scope.replicas);
             }
             self.copies.create_missing(scope);
             self.copies.forget_ended(scope);
             self.cuts.forget_ended(members);
+            self.settling.forget_removed(scope.replicas);
         }
         self.leftovers.tick(scope.replicas, scope.outputs);
     }
@@ -178,7 +181,7 @@ impl Splits {
         self.make_children(parent, scope);
     }
 
-    /// Takes the checkpoint thread's report on a copy or on leftover records.
+    /// Takes the checkpoint thread's report on a copy, a sum or leftover records.
     pub(super) fn checkpoint_event<S: StateStore>(
         &mut self,
         event: CheckpointEvent,
@@ -199,23 +202,11 @@ impl Splits {
                 point!(SplitChildNotMade);
                 lifecycle.end_copy(replica);
             }
+            CheckpointEvent::ChildSummed { replica, child } => self.settling.summed(replica, child),
             CheckpointEvent::Leftovers { shard, replica, keys, next } => {
                 self.leftovers.found(shard, replica, keys, next, replicas);
             }
             _ => debug_assert!(false, "the node gives the splits only their own events"),
         }
-    }
-}
-
-/// Step 6: the leader of a shard has it give up the children that go on by themselves.
-fn settle_children(parent: ShardId, replicas: &mut Replicas, map: &CheckedMap) {
-    let Some(state) = replicas.leading(parent).and_then(Replica::state) else { return };
-    // A child that has a row and no split is past step 5. Without the row, the map may be from before step 1.
-    let goes_on = |child: &ShardId| {
-        map.row(*child).is_some() && !map.map().members.splits.values().any(|split| split.child == *child)
-    };
-    let settled: Vec<ShardId> = state.header().offshoots.iter().map(SplitChild::shard).filter(goes_on).collect();
-    for child in settled {
-        replicas.queue(parent, Command::Settle(child));
     }
 }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::{
+    dropped::DROPPED_MAX,
     generations::GENERATIONS_MAX,
     header::{Footer, SplitChild, StateHeader, TERMS_MAX},
     keys::{RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_HANDED, SPACE_LISTED, SPACE_NODES, SPACE_SESSIONS},
@@ -15,7 +16,7 @@ use crate::model::{
     command::two_phase::LockId,
     configuration::Configuration,
     level::Level,
-    shard_map::{self, Split},
+    shard_map::{self, DroppedChild, Split},
     types::{
         Digest, Entry, Epoch, Generation, Key, LogIndex, LogTime, NodeId, Position, Revision, SessionId, ShardId, Term,
         Value,
@@ -250,6 +251,8 @@ fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuratio
             put_varint(out, begins_after.0);
         }
         header.offshoots.iter().for_each(|split_child| put_varint(out, Generation::number(split_child.generation)));
+        put_varint(out, header.dropped.len() as u64);
+        header.dropped.iter().for_each(|child| child.encode(out));
     }
 }
 
@@ -316,7 +319,16 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
         strays_since,
         time,
         generations,
+        dropped: if level >= Level::GENERATIONS { decode_dropped(reader)? } else { Vec::new() },
     })
+}
+
+fn decode_dropped(reader: &mut Reader) -> Result<Vec<DroppedChild>, CodecError> {
+    let count = reader.count(36)?;
+    if count > DROPPED_MAX {
+        return Err(CodecError("at most 64 dropped children"));
+    }
+    (0..count).map(|_| DroppedChild::decode(reader)).collect()
 }
 
 /// Reads the shard's generations, and gives each split its own.

@@ -14,7 +14,7 @@
 use xxhash_rust::xxh3::{xxh3_128, xxh3_128_with_seed};
 
 use crate::{
-    model::{codec::put_bytes, types::Digest},
+    model::{codec::put_bytes, shard_map::DroppedChild, types::Digest},
     state::record::{StateHeader, codec::encode_header_for_digest},
 };
 
@@ -33,6 +33,17 @@ impl RecordSum {
     #[must_use]
     pub fn of_footer(digest: Digest, header: &StateHeader) -> Self {
         Self { sum: digest.0.wrapping_sub(header_hash(header)), buffer: Vec::new() }
+    }
+
+    /// Removes the records of dropped children from the sum.
+    pub(crate) fn subtract_dropped(&mut self, children: &[DroppedChild]) {
+        self.sum = children.iter().fold(self.sum, |sum, child| sum.wrapping_sub(child.sum));
+    }
+
+    /// The sum as a number.
+    #[must_use]
+    pub fn value(&self) -> u128 {
+        self.sum
     }
 
     /// Adds a record to the sum.

@@ -4,7 +4,7 @@ use crate::model::{
     configuration::Configuration,
     level::Level,
     ring,
-    shard_map::{self, Split},
+    shard_map::{self, DroppedChild, Split},
     types::{Digest, Epoch, Generation, Key, LogIndex, LogTime, Position, Revision, SessionId, Term},
 };
 
@@ -41,6 +41,8 @@ pub struct StateHeader {
     pub time: LogTime,
     /// The recent generations, the newest last, each with the last revision before it.
     pub generations: Vec<(Generation, Revision)>,
+    /// Split children whose records are [dropped](super::dropped), the newest last.
+    pub dropped: Vec<DroppedChild>,
 }
 
 impl StateHeader {

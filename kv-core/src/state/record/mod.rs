@@ -5,6 +5,7 @@
 
 pub mod codec;
 pub mod digest;
+pub mod dropped;
 pub mod generations;
 mod header;
 mod keys;

@@ -1,16 +1,17 @@
 //! A split, as the shard that is split (the *parent*) records it in its state.
 //!
 //! The new shard is the *split child*. No data crosses the network for it: each node makes its replica of the child
-//! from its own replica of the parent. The parent's log takes four commands:
+//! from its own replica of the parent. The parent's log takes these commands:
 //!
 //! | command | effect on the parent's state |
 //! |---|---|
 //! | `Split` | Its arc ends before the cut. Its header gets a [`SplitChild`], and its records get a copy of all sessions. |
-//! | `Settle` | A majority of the child's replicas serves. The header drops the [`SplitChild`]. |
-//! | `Discard` | Deletes some *leftover records*: those of a settled child, which the parent's leader searches for. |
+//! | `Drop` | A majority of the child's replicas serves. The [`SplitChild`] goes, and its records are [dropped](super::dropped). |
+//! | `Settle` | The same below level 3, but the records stay. |
+//! | `Discard` | Deletes some *leftover records*: those that a `Settle` or a recovery has left. The leader searches for them. |
 //! | `Swept` | The search has ended. |
 //!
-//! Between `Split` and `Settle` the parent refuses writes beyond the cut, but keeps the records there. So these records
+//! Between `Split` and `Drop` the parent refuses writes beyond the cut, but keeps the records there. So these records
 //! are the same in every checkpoint that names the child. Nodes may copy them at different times and from different
 //! checkpoints, and all come to the state at the split. [`SplitChild::own_key`] picks the records,
 //! [`SplitChild::header`] gives the header, and `checkpoint/tasks/split_copy.rs` writes the files.
@@ -103,7 +104,7 @@ impl SplitChild {
 
 /// The position whose shard has a record: that of its key, or of the primary shard that lists a lock. `None` for other
 /// records.
-fn position_of(key: &[u8]) -> Option<Position> {
+pub(super) fn position_of(key: &[u8]) -> Option<Position> {
     match key.split_first()? {
         (&(SPACE_ENTRIES | SPACE_LOCKS), name) => Some(ring::position(name)),
         (&SPACE_DEADLINES, _) => Some(ring::position(deadline_of_key(key)?.1)),
@@ -120,13 +121,15 @@ impl StateHeader {
         self.is_leftover(key)
     }
 
-    /// Whether a record is of a split child and goes on by itself.
+    /// Whether a record is of a split child that goes on by itself, and waits for a `Discard`.
     #[must_use]
     pub fn is_leftover(&self, key: &[u8]) -> bool {
         let Some(arc) = self.arc else { return false };
         let is_foreign = key.first() == Some(&SPACE_HANDED) || position_of(key).is_some_and(|at| !arc.contains(at));
         // A node may still have to copy the records of a child that is not settled.
-        is_foreign && self.offshoots.iter().all(|split_child| split_child.own_key(key).is_none())
+        is_foreign
+            && !self.is_dropped(key)
+            && self.offshoots.iter().all(|split_child| split_child.own_key(key).is_none())
     }
 
     /// Gives the positions from the cut on to a split child. The cut lies inside `arc`, which is the shard's.

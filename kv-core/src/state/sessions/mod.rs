@@ -96,6 +96,7 @@ pub fn session_bytes_added_max(command: &Command) -> usize {
         | Command::Recover { .. }
         | Command::Split(_)
         | Command::Settle(_)
+        | Command::Drop(_)
         | Command::Discard(_)
         | Command::Swept(_)
         | Command::Cluster(_) => 0,

@@ -4,6 +4,7 @@
 //! its tree and loaded again at any time, and must then behave like one for which that never happened.
 
 mod data;
+mod dropped;
 mod golden;
 mod model;
 mod replicas;

@@ -26,7 +26,7 @@ impl Model {
             Command::TrimSessions(_) => return CommandOutcome::Trimmed,
             Command::Recover { .. } => return CommandOutcome::Recovered,
             Command::Mark => return CommandOutcome::Marked,
-            Command::Split(_) | Command::Settle(_) | Command::Discard(_) | Command::Swept(_) => {
+            Command::Split(_) | Command::Settle(_) | Command::Drop(_) | Command::Discard(_) | Command::Swept(_) => {
                 return CommandOutcome::Divided;
             }
             Command::Write(write) => write,

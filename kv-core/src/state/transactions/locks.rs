@@ -2,8 +2,8 @@
 //! as their primary shard.
 //!
 //! Both are records like all others, so digests, checkpoints and splits cover them. A state also has all of them in
-//! memory. That includes the leftover records of a split, until they are discarded: a recovery may bring their arc
-//! back.
+//! memory. That includes the records of a split child, until they are dropped or discarded: a recovery may bring their
+//! arc back.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -156,6 +156,13 @@ impl Locks {
             self.list.remove(&listed);
         }
         debug_assert!(!self.by_key.is_empty() || self.bytes == 0, "the last lock takes the last bytes along");
+    }
+
+    /// Forgets all records with such keys.
+    pub(crate) fn forget_all(&mut self, is_gone: impl Fn(&[u8]) -> bool) {
+        let gone: Vec<_> = self.iter().map(|lock| lock_key(&lock.key)).filter(|key| is_gone(key)).collect();
+        gone.iter().for_each(|key| self.forget(key));
+        self.list.retain(|(primary, lock)| !is_gone(&listed_key(*primary, *lock)));
     }
 
     /// The lock of a key.

@@ -397,6 +397,7 @@ fn is_upkeep(command: &Command) -> bool {
             | Command::TrimSessions(_)
             | Command::Split(_)
             | Command::Settle(_)
+            | Command::Drop(_)
             | Command::Discard(_)
             | Command::Swept(_)
     )

@@ -229,6 +229,15 @@ impl Model {
         }
     }
 
+    /// The header of a shard of users' keys.
+    #[must_use]
+    pub fn header(&self, shard: ShardId) -> Option<&StateHeader> {
+        match &self.shards.get(&shard)?.state {
+            State::Users(users) => Some(users.header()),
+            State::Meta(_) => None,
+        }
+    }
+
     /// Takes the effects of the commands that were committed since the last call.
     pub fn take_effects(&mut self) -> Vec<(Moment, Effect)> {
         std::mem::take(&mut self.effects)

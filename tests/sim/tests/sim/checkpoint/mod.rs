@@ -7,6 +7,7 @@
 mod bench;
 mod crashes;
 mod damage;
+mod dropped;
 mod full_disks;
 mod history;
 mod install;

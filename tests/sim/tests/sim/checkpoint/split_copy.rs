@@ -19,25 +19,25 @@ use crate::checkpoint::bench::{Bench, REPLICA, SHARD};
 const NEW: ReplicaId = ReplicaId(8);
 
 /// A replica of a shard with the whole ring.
-struct Parent {
-    bench: Bench,
-    state: ShardState,
+pub(super) struct Parent {
+    pub(super) bench: Bench,
+    pub(super) state: ShardState,
     keys: Vec<Key>,
 }
 
-fn split(child: u64, cut: u64) -> Box<Split> {
+pub(super) fn split(child: u64, cut: u64) -> Box<Split> {
     let replicas = vec![ReplicaPlace { replica: NEW, node: NodeId(1) }];
     Box::new(Split { child: ShardId(child), cut: Position(cut), epoch: Epoch(child), replicas, ready: Vec::new() })
 }
 
 impl Parent {
-    fn new(keys: usize) -> Self {
+    pub(super) fn new(keys: usize) -> Self {
         let (index, term, arc) = (LogIndex(1), Term(1), ring::arcs(1).pop());
         let header = StateHeader {
             index,
             term,
             arc,
-            level: Level::MEMBERS,
+            level: Level::NEWEST,
             terms: vec![(term, index)],
             ..StateHeader::default()
         };
@@ -49,7 +49,7 @@ impl Parent {
         parent
     }
 
-    fn put(&mut self, count: usize) {
+    pub(super) fn put(&mut self, count: usize) {
         let keys: Vec<_> =
             (self.keys.len()..).take(count).map(|number| Key::new(format!("key-{number}")).expect("a key")).collect();
         let action = Action::Put(Value::new("value").expect("a value"));
@@ -65,7 +65,7 @@ impl Parent {
     }
 
     /// Applies an entry and confirms a checkpoint of it, while other jobs go on.
-    fn checkpoint(&mut self, commands: &[Command]) {
+    pub(super) fn checkpoint(&mut self, commands: &[Command]) {
         let (tree, index) = (Tree::new(&self.bench.store, REPLICA), self.state.applied().0.next());
         self.state.apply(&tree, index, Term(1), commands, &mut Vec::new()).expect("the tree works");
         let (table, header) = self.state.freeze();
@@ -80,7 +80,7 @@ impl Parent {
         self.state.drop_frozen(index);
     }
 
-    fn split(&mut self, split: Box<Split>) -> SplitChild {
+    pub(super) fn split(&mut self, split: Box<Split>) -> SplitChild {
         self.checkpoint(&[Command::Split(split)]);
         self.state.header().offshoots.last().expect("the shard is split").clone()
     }

@@ -16,7 +16,10 @@ use kv_core::{
         ConfigurationDigest, FoundingMessage, FoundingRecord, FoundingRefusal, IdentityFile, Member, Unfounded,
     },
     level::Level,
-    shard_map::{Arc, CheckedMap, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, ShardRow, Split, Standing},
+    shard_map::{
+        Arc, CheckedMap, DroppedChild, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, ShardRow, Split,
+        Standing,
+    },
     state::{
         ShardState,
         record::{
@@ -129,6 +132,7 @@ fn cluster_commands() -> Vec<Command> {
     let splits = [
         Command::Split(Box::new(split())),
         Command::Settle(ShardId(9)),
+        Command::Drop(Box::new(DROPPED)),
         Command::Discard(vec![Bytes::from_static(b"kkey"), Bytes::from_static(b"kother")]),
         Command::Swept(LogIndex(7)),
     ];
@@ -195,6 +199,15 @@ fn user_commands() -> Vec<Command> {
         .chain([Command::OpenSession(UserId(5))])
         .collect()
 }
+
+const DROPPED: DroppedChild = DroppedChild {
+    shard: ShardId(9),
+    arc: Arc { first: Position(7), last: Position(9) },
+    sum: 5,
+    records: 6,
+    bytes: 301,
+    data_bytes: 300,
+};
 
 fn split() -> Split {
     let replicas = vec![ReplicaPlace { replica: ReplicaId(91), node: NodeId(3) }];
@@ -383,6 +396,7 @@ fn state() {
     };
     let header = StateHeader {
         generations: Vec::new(),
+        dropped: Vec::new(),
         index: LogIndex(40),
         term: Term(3),
         arc: Some(Arc { first: Position(0), last: Position(u64::MAX) }),
@@ -398,6 +412,9 @@ fn state() {
     };
     let mut footer = Vec::new();
     encode_footer(&Footer { header: header.clone(), digest: Digest(5) }, &mut footer);
+    let mut with_dropped = Vec::new();
+    let newest = StateHeader { level: Level::NEWEST, dropped: vec![DROPPED], ..header.clone() };
+    encode_footer(&Footer { header: newest, digest: Digest(5) }, &mut with_dropped);
     let mut node = Vec::new();
     description(2).encode(&mut node);
     let mut session = Vec::new();
@@ -419,6 +436,7 @@ fn state() {
     }
     let seeds = vec![
         with_mode(0, &footer),
+        with_mode(0, &with_dropped),
         with_mode(1, &session),
         with_mode(2, &node),
         with_mode(

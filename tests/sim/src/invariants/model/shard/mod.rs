@@ -10,11 +10,11 @@ use kv_core::{
     configuration::ConfigurationChange,
     level::Level,
     ring,
-    shard_map::{Arc, Split},
+    shard_map::{Arc, DroppedChild, Split},
     state::{
         record::{
             SplitChild, StateHeader, TERMS_MAX,
-            codec::{Stored, deadline_of_key, entry_key, listed_of_key},
+            codec::{Stored, deadline_key, deadline_of_key, entry_key, listed_key, listed_of_key},
             digest::RecordSum,
             generations::GENERATIONS_MAX,
         },
@@ -88,6 +88,10 @@ impl Shard {
             || !self.locks.keys().all(|key| self.owns(key))
             || !self.list.iter().all(|(primary, _)| self.has(*primary))
             || !self.entries.keys().chain(self.rows.iter().map(|(_, key)| key)).all(|key| self.owns(key))
+    }
+
+    pub(super) fn header(&self) -> &StateHeader {
+        &self.header
     }
 
     /// A key of its arc that has a deadline, or has had one that is still recorded.
@@ -187,6 +191,7 @@ impl Shard {
                 }
                 CommandOutcome::Divided
             }
+            Command::Drop(child) => self.drop_child(child.shard),
             Command::Discard(keys) => {
                 keys.iter().for_each(|key| self.discard(key));
                 CommandOutcome::Divided
@@ -266,6 +271,38 @@ impl Shard {
         self.header.offshoots.push(split_child);
         self.header.arc = Some(Arc { first: arc.first, last: Position(split.cut.0 - 1) });
         self.header.epoch = split.epoch;
+        CommandOutcome::Divided
+    }
+
+    /// Deletes a child's records one by one. The header gets the sum and size that they really had, so the digest of a
+    /// replica differs if the entry states others.
+    fn drop_child(&mut self, shard: ShardId) -> CommandOutcome {
+        let Some(at) = self.header.offshoots.iter().position(|child| child.split.child == shard) else {
+            return CommandOutcome::Divided;
+        };
+        let (arc, sum, data_bytes) = (self.header.offshoots.remove(at).arc(), self.sum.value(), self.bytes);
+        let has_left = |key: &Key| arc.contains(ring::position(key.as_bytes()));
+        let entries = self.entries.iter().filter(|(key, _)| has_left(key));
+        let rows = self.rows.iter().filter(|(_, key)| has_left(key));
+        let locks = self.locks.values().filter(|lock| has_left(&lock.key)).map(Lock::record);
+        let listed = self.list.iter().filter(|(primary, _)| arc.contains(*primary));
+        let handed = self.handed.iter().filter(|(key, _)| key[1..9] == shard.0.to_be_bytes());
+        let gone: Vec<_> = entries
+            .map(|(key, stored)| (entry_key(key).to_vec(), stored.encode().len()))
+            .chain(rows.map(|(deadline, key)| (deadline_key(*deadline, key).to_vec(), 0)))
+            .chain(locks.map(|(key, value)| (key.to_vec(), value.len())))
+            .chain(listed.map(|(primary, lock)| (listed_key(*primary, *lock).to_vec(), 0)))
+            .chain(handed.map(|(key, value)| (key.clone(), value.len())))
+            .collect();
+        gone.iter().for_each(|(key, _)| self.discard(key));
+        self.header.dropped.push(DroppedChild {
+            shard,
+            arc,
+            sum: sum.wrapping_sub(self.sum.value()),
+            records: gone.len() as u64,
+            bytes: gone.iter().map(|(key, value_bytes)| (key.len() + value_bytes) as u64).sum(),
+            data_bytes: data_bytes - self.bytes,
+        });
         CommandOutcome::Divided
     }
 

@@ -55,6 +55,10 @@ const SCENARIOS: &[Scenario] = &[
     ("a move outlasts its streams", rounds::short_streams, rounds::move_under_writes),
     ("a move outlasts the log on disk", rounds::little_log, rounds::move_under_writes),
     ("the power goes in a further round", rounds::little_memory, rounds::crash_in_a_further_round),
+    ("the leader crashes with the drop, and all before their merges", frequent_marks, splits::drop_interrupted),
+    ("a replica applies two splits and their drops at once", two_splits, splits::drops_replayed),
+    ("a shard moves before its dropped half is merged away", short_log, splits::move_after_drop),
+    ("all nodes crash in a split below level 3, which discards each key", second_level, splits::all_crash),
 ];
 
 /// So many seeds in a row play each scenario once.
@@ -91,6 +95,14 @@ pub fn run(seed: u64, trace: Trace) -> Played {
 }
 
 fn usual(_: &mut Plan) {}
+
+fn second_level(plan: &mut Plan) {
+    plan.members.level = 2;
+}
+
+fn two_splits(plan: &mut Plan) {
+    plan.members.splits = 2;
+}
 
 fn small_blocks(plan: &mut Plan) {
     plan.settings.block_bytes_max = 1024;

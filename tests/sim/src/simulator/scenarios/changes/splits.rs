@@ -80,3 +80,54 @@ pub(super) fn during_a_move(stage: &mut Stage) -> Reached {
     stage.until_group("the last learner is added", |group| group.learners.len() == 3)?;
     stage.request_split()
 }
+
+/// The leader's sum is lost with it. After the next leader's drop, all load files that still have the child's records.
+pub(super) fn drop_interrupted(stage: &mut Stage) -> Reached {
+    let [a, b, c, ..] = stage.nodes(SHARD);
+    let is_drop = |entry: &LogEntry| {
+        decode_batch(&entry.data)
+            .is_ok_and(|commands| commands.iter().any(|command| matches!(command, Command::Drop(_))))
+    };
+    stage.request_split()?;
+    stage.until_split()?;
+    stage.isolate(&[a], About::Shard(SHARD));
+    stage.within(SECOND, |world| writes_entry(world, a, is_drop));
+    stage.restart(a);
+    stage.unmute();
+    until_drop_confirmed(stage, b)?;
+    for node in [a, b, c] {
+        stage.restart(node);
+    }
+    Ok(())
+}
+
+/// A node is down from before the first cut. It is busy with the first mark while it applies all that follows, so its
+/// next checkpoint has writes to a half and the drop of that half.
+pub(super) fn drops_replayed(stage: &mut Stage) -> Reached {
+    let [_, _, c, ..] = stage.nodes(SHARD);
+    stage.crash(c);
+    for children in 1..=2 {
+        stage.request_split()?;
+        stage.until_dropped(children)?;
+    }
+    stage.world.schedule_start(c, 0);
+    Ok(())
+}
+
+/// The new replica is requested while checkpoint threads are slow, so it may get a base that has the child's records.
+pub(super) fn move_after_drop(stage: &mut Stage) -> Reached {
+    let [a, b, _, d, ..] = stage.nodes(SHARD);
+    stage.request_split()?;
+    until_drop_confirmed(stage, a)?;
+    stage.move_to(SHARD, &[a, b, d])
+}
+
+/// Waits until a node's merge of the drop is due. Checkpoint threads are slow from then on.
+fn until_drop_confirmed(stage: &mut Stage, node: usize) -> Reached {
+    stage.until_dropped(1)?;
+    let index = stage.world.observer.header(SHARD).map(|header| header.index);
+    stage.slow_checkpoints(Some(SECOND / 20));
+    stage.until("the drop is confirmed", |world| {
+        world.machines[node].shard_status(SHARD).is_some_and(|status| status.confirmed >= index)
+    })
+}

@@ -144,6 +144,13 @@ impl<'a> Stage<'a> {
         self.until("the split is done", |world| world.membership.map.members.splits.is_empty())
     }
 
+    /// Waits until [`SHARD`] has committed the drop of so many children.
+    pub(crate) fn until_dropped(&mut self, children: usize) -> Reached {
+        self.until("the child is dropped", |world| {
+            world.observer.header(SHARD).is_some_and(|header| header.dropped.len() >= children)
+        })
+    }
+
     /// Waits until such a configuration of [`SHARD`] is committed.
     pub(super) fn until_group(&mut self, moment: &'static str, is_such: impl Fn(&Configuration) -> bool) -> Reached {
         self.until(moment, |world| world.observer.groups.newest(SHARD).is_some_and(&is_such))

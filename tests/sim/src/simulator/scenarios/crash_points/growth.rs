@@ -53,6 +53,8 @@ fn grow(stage: &mut Stage) -> Reached {
     stage.move_to(SHARD, &[0, 1, NODE])?;
     stage.request_split()?;
     stage.until_split()?;
+    stage.until_dropped(1)?;
+    stage.until("the dropped half is merged away", |world| world.dropped_on_disk(NODE).is_none())?;
     stage.pass(2 * SECOND);
     stage.move_to(SHARD, &[0, 1, 2])?;
     stage.until("the replica is gone", |world| world.membership.map.members.removed.is_empty())

@@ -83,8 +83,24 @@ impl World {
             return Some((map_is_state::NAME, what));
         }
         let holdings: Vec<Holding> = self.machines.iter().filter_map(Machine::holding).collect();
-        let left = nothing_left_over::check(&map, groups, &holdings).err()?;
+        let left = nothing_left_over::check(&map, groups, &holdings).err();
+        let left = left.or_else(|| (0..self.machines.len()).find_map(|node| self.dropped_on_disk(node)))?;
         Some((nothing_left_over::NAME, left))
+    }
+
+    /// Describes a record that a shard has dropped, and that the files of a running node still have.
+    pub(crate) fn dropped_on_disk(&self, node: usize) -> Option<String> {
+        let machine = &self.machines[node];
+        // A read that is about to fail must fail for the node, not for the observer.
+        if machine.store.is_about_to_fail() {
+            return None;
+        }
+        self.shards().into_iter().find_map(|shard| {
+            let header = self.observer.header(shard).filter(|header| !header.dropped.is_empty())?;
+            let records = machine.store.range(machine.shard_status(shard)?.replica, b"", usize::MAX).ok()?;
+            let (key, _) = records.into_iter().find(|(key, _)| header.is_dropped(key))?;
+            Some(format!("the files of node {} have {key:?}, which shard {shard} has dropped", node + 1))
+        })
     }
 }
 

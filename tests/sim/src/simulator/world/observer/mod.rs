@@ -18,6 +18,7 @@ use kv_core::{
     configuration::ConfigurationChange,
     level::Level,
     shard_map::ShardMap,
+    state::record::StateHeader,
     types::{Digest, Key, LogIndex, ReplicaId, ShardId, Term},
 };
 use kv_judge::{
@@ -179,6 +180,11 @@ impl Observer {
     #[must_use]
     pub fn has_leftovers(&self, shard: ShardId) -> bool {
         self.checkers.model().has_leftovers(shard)
+    }
+
+    /// The header of a shard of users' keys, by its committed entries.
+    pub fn header(&self, shard: ShardId) -> Option<&StateHeader> {
+        self.checkers.model().header(shard)
     }
 
     /// For each split, the greatest size that its shard had with the arc that was cut.

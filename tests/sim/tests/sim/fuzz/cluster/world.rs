@@ -187,6 +187,7 @@ impl Hooks for Wiretap {
             CheckpointJob::Write { .. }
             | CheckpointJob::Confirmed { .. }
             | CheckpointJob::Free { .. }
+            | CheckpointJob::SumChild { .. }
             | CheckpointJob::FindLeftovers { .. }
             | CheckpointJob::Pin { .. }
             | CheckpointJob::Release { .. }
