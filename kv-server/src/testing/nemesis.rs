@@ -192,7 +192,7 @@ impl TestCluster {
         Ok(())
     }
 
-    fn with_faults(&self, node: u64, change: impl FnOnce(&crate::Faults)) {
+    fn with_faults(&self, node: u64, change: impl FnOnce(&crate::support::faults::Faults)) {
         if let Some(faults) = self.faults(node) {
             change(faults);
         }
