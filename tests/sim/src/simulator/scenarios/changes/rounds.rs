@@ -38,7 +38,7 @@ pub(super) fn move_under_writes(stage: &mut Stage) -> Reached {
             world.fail(base_sent_once::NAME, what);
         }
         let segments = world.machines[leader].disk.paths().iter().filter(|path| path.starts_with("log/")).count();
-        if segments as u64 * world.plan.segment_bytes as u64 > world.plan.log_bytes_max {
+        if segments as u64 * world.plan.segment_bytes > world.plan.log_bytes_max {
             world.fail("a move does not fill the log of its sender", format!("it has {segments} segments"));
         }
     });
