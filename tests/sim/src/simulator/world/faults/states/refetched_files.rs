@@ -93,6 +93,10 @@ impl World {
             Stage::Waits | Stage::Taken => return,
             Stage::Switched => {
                 let is_rotten = self.damage_file(node, &format!("{own}set-"), false).is_some();
+                if is_rotten {
+                    // Without stored indexes the next start finds the rot, and loads nothing before the files are back.
+                    self.machines[node].store.lose();
+                }
                 (if is_rotten { Stage::Rotten { kills: 0 } } else { Stage::Waits }, false)
             }
             Stage::Rotten { kills } => {
