@@ -170,7 +170,7 @@ impl Machine {
         self.try_again_for_room(cx);
         self.try_to_load_again(consensus, cx);
         self.checkpointing.is_wanted |= self.marks.tick(self.is_disputed(), consensus, cx);
-        self.retained.tick();
+        self.retained.tick(!self.receiver.is_receiving() && self.loads.is_idle());
         if self.state().is_some_and(|state| self.checkpointing.is_full(state, cx.settings)) {
             self.checkpointing.full_ticks += 1;
             point!(MarkOverdue if self.checkpointing.full_ticks == OVERDUE_TICKS);

@@ -17,11 +17,16 @@ use crate::{
     turn::Context,
 };
 
+/// A voter that gets neither an entry nor a further round for so many ticks has caught up: its shard is idle.
+const IDLE_TICKS: u64 = 200;
+
 #[derive(Debug, Default)]
 pub(crate) struct Retained {
     receivers: BTreeMap<ReplicaId, Needs>,
     /// The snapshot that this replica has installed, until it has caught up itself.
     installed: Option<LogIndex>,
+    /// Ticks since it last received or loaded files.
+    idle_ticks: u64,
     /// The pin that the checkpoint thread has.
     pinned: Option<LogIndex>,
 }
@@ -53,7 +58,7 @@ impl Retained {
     }
 
     pub(super) fn keep_installed(&mut self, index: LogIndex) {
-        self.installed = Some(index);
+        (self.installed, self.idle_ticks) = (Some(index), 0);
     }
 
     /// Keeps no log for a replica whose snapshot did not arrive: the next will be of the newest checkpoint.
@@ -82,8 +87,8 @@ impl Retained {
             // A learner gets its vote when it has caught up.
             Some(matched) < consensus.confirmed_checkpoint().max(needs.log_above) || !consensus.is_voter(*replica)
         });
-        self.installed
-            .take_if(|index| applied > Some(*index) && consensus.has_caught_up() && consensus.is_voter(consensus.id()));
+        let has_caught_up = (applied > self.installed && consensus.has_caught_up()) || self.idle_ticks >= IDLE_TICKS;
+        self.installed.take_if(|_| has_caught_up && consensus.is_voter(consensus.id()));
         self.pin(consensus, cx);
     }
 
@@ -95,9 +100,9 @@ impl Retained {
         }
     }
 
-    /// Whether nothing is kept for other replicas.
+    /// Whether nothing is kept.
     pub(super) fn is_empty(&self) -> bool {
-        self.receivers.is_empty()
+        self.receivers.is_empty() && self.installed.is_none()
     }
 
     /// The index above which the log is kept.
@@ -105,7 +110,8 @@ impl Retained {
         self.receivers.values().filter_map(|needs| needs.log_above).min()
     }
 
-    pub(super) fn tick(&mut self) {
+    pub(super) fn tick(&mut self, is_idle: bool) {
+        self.idle_ticks = if is_idle { self.idle_ticks + 1 } else { 0 };
         self.receivers.retain(|_, needs| {
             needs.ticks_left = needs.ticks_left.saturating_sub(1);
             point!(LogKeptLongEnough if needs.ticks_left == 0);
