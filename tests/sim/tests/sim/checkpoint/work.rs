@@ -99,9 +99,8 @@ fn a_full_disk_puts_a_checkpoint_off_but_not_for_a_merge() {
         restarted.check(&history, loaded);
     }
     bench.disk.set_bytes_max(None);
-    bench.write(&history, [MERGE_WIDTH + 2]);
     bench.scrub(20);
-    // The newest one is merged too if it was confirmed before the merge began.
+    bench.write(&history, [MERGE_WIDTH + 2]);
     assert!(bench.checkpoint_files().len() <= 2, "with room again what is confirmed is merged");
 }
 
