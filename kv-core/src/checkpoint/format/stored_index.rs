@@ -1,4 +1,4 @@
-//! What is stored of a file for the next start: its index, and the size of the state that it leads to.
+//! The worker stores each file's index for the next start, with the size of the state that the file leads to.
 //!
 //! | part | bytes |
 //! |---|---|

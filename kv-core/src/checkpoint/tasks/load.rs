@@ -72,7 +72,7 @@ pub(crate) struct LoadTask {
     phase: Phase,
 }
 
-/// What is known of the files before they are read.
+/// The load's knowledge of the files before it reads them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Trust {
     /// Nothing: all must be read.

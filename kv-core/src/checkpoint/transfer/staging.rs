@@ -214,7 +214,7 @@ impl StageTask {
         };
         let from = format!("{}/{}", known.directory(self.replica), file.name);
         let to = format!("{}/{}", staging_directory(self.replica, self.staging), file.name);
-        // What an earlier stream has left under this name may have come from a peer.
+        // An earlier stream may have left a peer's bytes under this name.
         files.remove(&to)?;
         self.received[self.next] = 0;
         let is_linked = files.link(&from, &to)?;

@@ -72,7 +72,7 @@ pub struct DroppedChild {
     pub shard: ShardId,
     /// Its arc at the split.
     pub arc: Arc,
-    /// What the records add to the parent's digest.
+    /// The records' part of the parent's digest.
     pub sum: u128,
     /// Their number.
     pub records: u64,

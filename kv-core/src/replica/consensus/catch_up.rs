@@ -8,7 +8,8 @@
 //! its own term is committed. From then on the commit index that comes with entries tells whether the replica falls
 //! behind, after a pause or an absence.
 //!
-//! No decision of the core depends on this. It is for operators: before the next node of a cluster is stopped, all must
+//! In the core only the pin of an installed snapshot depends on this.
+//! It is for operators: before the next node of a cluster is stopped, all must
 //! have caught up.
 
 use crate::model::types::LogIndex;

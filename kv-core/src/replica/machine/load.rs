@@ -1,8 +1,7 @@
 //! Loading the state from checkpoints and proving it, and losing it.
 //!
-//! Invariant: a replica applies and serves nothing before its state is proven. The key index is only a cache, which
-//! base, deltas and log can rebuild. It must give the digest in the footer of the newest checkpoint, or it is made anew
-//! from the files.
+//! Invariant: a replica applies and serves only verified bytes. After a start the checksums of stored indexes guard each
+//! read, and the proof of the digest follows. After damage the load proves all files first.
 //!
 //! The checkpoint thread reads and proves; it answers by [`LoadedState`], or that no checkpoint is of use. The log
 //! above the checkpoint is then applied to the state as if it had just been committed.

@@ -31,7 +31,7 @@ pub(crate) struct Retained {
     pinned: Option<LogIndex>,
 }
 
-/// What a leader keeps for one receiver.
+/// The log and the files that a leader keeps for one receiver.
 #[derive(Debug, Default)]
 struct Needs {
     log_above: Option<LogIndex>,
