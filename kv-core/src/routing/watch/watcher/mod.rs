@@ -106,6 +106,8 @@ struct Tries {
     rounds: u32,
     failing_since: Option<Time>,
     answered_at: Option<Time>,
+    /// Whether the last answer named another shard for the arc. That one exists, even if the map lacks it.
+    is_referred: bool,
 }
 
 impl Watcher {
@@ -160,7 +162,7 @@ impl Watcher {
                 }
                 listing += 1;
             }
-            let row = row_of(place, map, tries.rounds);
+            let row = row_of(place, map, tries);
             let shard = row.map_or(place.shard, |row| row.shard);
             let (node, pause_micros) = tries.next_node(row, near);
             self.last_id += 1;
@@ -237,7 +239,8 @@ impl Watcher {
                 // A replica answers early without changes if its history is about to leave the place behind.
                 let is_early = tries.answered_at.is_none_or(|last| now.micros_since(last) < PROGRESS_MICROS / 10 * 9);
                 self.owes_progress |= is_early && after.is_some_and(|after| after < changes.revision);
-                *tries = Tries { node: after.map(|_| node), answered_at: Some(now), ..Tries::default() };
+                let is_referred = changes.shard != shard;
+                *tries = Tries { node: after.map(|_| node), answered_at: Some(now), is_referred, ..Tries::default() };
                 return self.take(at, changes, now);
             }
             Ok(None) => {
@@ -366,11 +369,13 @@ fn first_places(range: &KeyRange, is_listing: bool, map: &CheckedMap) -> Vec<Pla
 }
 
 /// The row of the shard to ask. A shard that the map lacks was just split off, or is gone since a recovery.
-fn row_of<'a>(place: &Place, map: &'a CheckedMap, rounds: u32) -> Option<&'a ShardRow> {
+fn row_of<'a>(place: &Place, map: &'a CheckedMap, tries: &Tries) -> Option<&'a ShardRow> {
     if place.shard == META_SHARD || place.after.is_none() {
         return map.row_at(place.arc.first);
     }
-    map.row(place.shard).or_else(|| map.row_at(place.arc.first).filter(|_| rounds >= UNKNOWN_ROUNDS))
+    // The parent would only refer the watch again, which would hide that nobody serves it.
+    let may_be_gone = tries.rounds >= UNKNOWN_ROUNDS && !tries.is_referred;
+    map.row(place.shard).or_else(|| map.row_at(place.arc.first).filter(|_| may_be_gone))
 }
 
 #[cfg(test)]

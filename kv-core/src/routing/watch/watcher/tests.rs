@@ -92,3 +92,15 @@ fn the_token_of_a_listing_has_few_keys_however_many_shards_there_are() {
         }
     }
 }
+
+#[test]
+fn a_watch_that_is_referred_to_a_shard_which_never_serves_ends_with_an_error() {
+    let (mut watcher, map) = started();
+    let error = (1..100).find_map(|count| {
+        let ask = watcher.asks(&map, NodeId(1)).remove(0);
+        let referral = nothing_up_to(7, &ask, None).unwrap().map(|changes| Changes { shard: ShardId(2), ..changes });
+        let result = if ask.shard == ShardId(1) { Ok(referral) } else { silent(ask.node) };
+        watcher.answered(ask.id, result, &map, Time(count * 400_000)).err()
+    });
+    assert_eq!(error.map(|error| error.kind()), Some(ErrorKind::NoQuorum));
+}
