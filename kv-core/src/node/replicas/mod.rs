@@ -8,6 +8,7 @@
 //! - [`snapshot_sender`]: checkpoints on their way to other nodes.
 //! - [`upkeep`]: the node's bounds on logs, histories and sessions, and the scrub.
 
+mod long_move;
 mod piece_window;
 pub(super) mod read_rounds;
 mod replica_loops;

@@ -5,6 +5,7 @@
 //!
 //! Streams to new replicas share the rate `move_bytes_per_second`: a piece waits for the next tick while the node has
 //! sent more than that. A majority may depend on a voter, so streams to voters have no rate, and places of their own.
+//! Shards that take more than a second [move one at a time](super::long_move).
 //!
 //! Invariant: however often a receiver asks, the node has one piece read at a time for each stream.
 
@@ -12,7 +13,7 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use bytes::Bytes;
 
-use super::{Replicas, piece_window::PieceWindow};
+use super::{Replicas, long_move::LongMove, piece_window::PieceWindow};
 use crate::{
     checkpoint::{
         job::{CheckpointEvent, CheckpointJob, FileDescription, Manifest},
@@ -42,6 +43,7 @@ pub(crate) struct SnapshotSender {
     streams: BTreeMap<u64, Stream>,
     /// Bytes that were sent to new replicas and that no tick has paid for yet.
     owed_bytes: u64,
+    long_move: LongMove,
 }
 
 #[derive(Debug)]
@@ -149,7 +151,9 @@ impl SnapshotSender {
         let is_new = cx.map.row(shard).is_some_and(|row| row.replica_on(to).is_none());
         let is_full = self.streams.values().filter(|other| other.is_new == is_new).count() >= STREAMS_MAX;
         let is_in_the_way = |other: &Stream| other.shard == shard && (other.is_new == is_new || other.to == to);
-        if is_full || self.streams.values().any(is_in_the_way) {
+        let bytes = replicas.get(shard).map_or(0, |replica| replica.size().bytes);
+        let is_long = is_new && (1..bytes).contains(&cx.settings.move_bytes_per_second);
+        if is_full || self.streams.values().any(is_in_the_way) || (is_long && !self.long_move.admits(shard, to)) {
             point!(StreamRefused);
             return false;
         }
@@ -240,6 +244,7 @@ impl SnapshotSender {
     ) {
         let Some(stream) = self.streams.get_mut(&number).filter(|stream| stream.to == from) else { return };
         stream.quiet_ticks = 0;
+        self.long_move.note_request(stream.shard, from);
         stream.is_verifying = file == KEEP_STREAM && stream.sent_bytes > 0;
         point!(PieceAskedTwice if stream.is_reading && file != KEEP_STREAM);
         if file != KEEP_STREAM {
@@ -333,6 +338,7 @@ impl SnapshotSender {
     /// too long, or whose replica no longer leads.
     pub(crate) fn tick<S: StateStore>(&mut self, replicas: &mut Replicas, cx: &mut Context<'_, S>) {
         self.pace(cx.settings, cx.outputs);
+        self.long_move.tick(|shard, to| cx.map.row(shard).is_none_or(|row| row.replica_on(to).is_some()));
         let mut over = Vec::new();
         for (number, stream) in &mut self.streams {
             stream.ticks += 1;

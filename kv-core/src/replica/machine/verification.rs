@@ -1,9 +1,13 @@
-//! The pace at which received files are verified: a new replica reads them at the rate of moves, and a voter at once.
+//! The pace at which received files are verified: a new replica reads them at a multiple of the rate of moves, and a
+//! voter at once.
 
 use crate::{model::types::ShardId, turn::Context};
 
 /// Most bytes of one job. The pieces of other streams wait for so long.
 const JOB_BYTES_MAX: u64 = 2 * 1024 * 1024;
+
+/// That multiple. The sender waits meanwhile, and the next round grows by all that is written.
+const RATE_FACTOR: u64 = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Verification {
@@ -15,7 +19,7 @@ pub(super) struct Verification {
 impl Verification {
     /// The bytes of the next job, if one may begin now in a stream of so many ticks.
     pub(super) fn begin_job<S>(&mut self, shard: ShardId, ticks: u64, cx: &Context<'_, S>) -> Option<u64> {
-        let allowed = cx.settings.move_bytes_per_tick();
+        let allowed = cx.settings.move_bytes_per_tick().saturating_mul(RATE_FACTOR);
         let is_new = cx.map.row(shard).is_some_and(|row| row.replica_on(cx.node).is_none());
         // No later stream resumes a verification, so a low rate must not make it outlast its own.
         let is_paced = is_new && allowed > 0 && ticks < cx.settings.stream_ticks(true) / 2;
@@ -28,7 +32,7 @@ impl Verification {
         (self.owed_bytes, self.is_running) = (self.owed_bytes + bytes, false);
     }
 
-    pub(super) fn tick(&mut self, allowed_bytes: u64) {
-        self.owed_bytes = self.owed_bytes.saturating_sub(allowed_bytes);
+    pub(super) fn tick(&mut self, move_bytes: u64) {
+        self.owed_bytes = self.owed_bytes.saturating_sub(move_bytes.saturating_mul(RATE_FACTOR));
     }
 }
