@@ -25,6 +25,11 @@ pub(crate) fn seconds() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
 }
 
+/// The CPU time of the process without this thread.
+pub(crate) fn cpu_of_other_threads() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default().saturating_sub(cpu())
+}
+
 /// The CPU time of this thread.
 pub(crate) fn cpu() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()

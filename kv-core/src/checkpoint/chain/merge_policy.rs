@@ -27,6 +27,8 @@ pub const MERGE_FILES: usize = 32;
 /// With this many files, a replica writes no further checkpoint until some of them are merged, because more could not
 /// be offered to a peer.
 pub const FILES_MAX: usize = 60;
+/// A long task should pin no more files than this, so that checkpoints and small merges can go on above them.
+pub(crate) const FILES_NEARLY_MAX: usize = FILES_MAX - 2 * MERGE_WIDTH;
 /// Fewer bytes of deltas or of obsolete records are not worth the syncs of a base merge.
 const WORTHWHILE_BYTES: u64 = 4 * MIB;
 /// The same for a shard of which most was deleted.
@@ -70,7 +72,8 @@ impl MergeBounds {
         };
         let is_crowded = deltas.len() >= self.deltas;
         let free = unpinned.clamp(1, confirmed.len())..confirmed.len();
-        let small = match self.similar(files, free.clone()) {
+        // A merge of all similar files would take long, and free no place until its end.
+        let small = match self.similar(files, free.clone()).filter(|_| confirmed.len() <= FILES_NEARLY_MAX) {
             None if is_crowded => self.cheapest(files, free, is_full),
             None if is_full => Some(unpinned.max(confirmed.len())..files.len()).filter(|above| above.len() > 1),
             similar => similar,
@@ -92,7 +95,9 @@ impl MergeBounds {
                 || obsolete > (2 * live).max(EMPTIED_BYTES)
                 || bytes(deltas) > base.description.bytes.max(if small.is_some() { 0 } else { WORTHWHILE_BYTES })
         };
-        let base = (is_due && has_room && !deltas.is_empty()).then_some(0..confirmed.len());
+        // A base merge pins its sources for long. With few places left above them, writes would soon wait for its end.
+        let lacks_places = files.len() > FILES_NEARLY_MAX && small.is_some();
+        let base = (is_due && has_room && !lacks_places && !deltas.is_empty()).then_some(0..confirmed.len());
         // The base merge takes these deltas too. But it may have to wait for those of other replicas.
         let small = small.filter(|_| base.is_none() || is_crowded || is_full);
         let is_late = obsolete > (live / 100 * OBSOLETE_PERCENT.end).max(4 * WORTHWHILE_BYTES);
@@ -223,6 +228,18 @@ mod tests {
         let due = |pin| MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, pin, true);
         assert_eq!(due(None), Due { base: Some(0..2), ..Due::default() });
         assert_eq!(due(Some(LogIndex(2))), Due::default());
+    }
+
+    #[test]
+    fn a_base_merge_leaves_places_for_the_checkpoints_that_come_meanwhile() {
+        // The pin of a split follows the checkpoints, so none of them is merged.
+        let mut model = Model { pin: Some(LogIndex(u64::MAX)), ..Model::of(1_000 * MIB) };
+        (2..FILES_MAX).for_each(|_| model.checkpoint(10 * MIB));
+        let due = MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, None, true);
+        assert!(due.base.is_none() && due.small.is_some(), "{due:?}");
+        model.pin = None;
+        model.checkpoint(MIB);
+        assert_eq!(model.known.files.len(), 1);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::{
 pub(crate) const UNFINISHED: &str = ".new";
 
 /// A long file is synced after every so many bytes. One sync of gigabytes would hold up the log and all other tasks.
-const UNSYNCED_BYTES_MAX: u64 = 8 * 1024 * 1024;
+const UNSYNCED_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// A file being written.
 pub(crate) struct FileWriter {

@@ -67,6 +67,11 @@ impl MergeTask {
         (self.merged[0].index, self.merged[self.merged.len() - 1].index)
     }
 
+    /// Whether a split child was dropped since its oldest source.
+    pub(crate) fn follows_a_drop(&self) -> bool {
+        self.merged[0].dropped_children < self.merged[self.merged.len() - 1].dropped_children
+    }
+
     /// Whether no file will hold this checkpoint after the merge.
     pub(crate) fn removes(&self, checkpoint: LogIndex) -> bool {
         let (oldest, newest) = self.sources();

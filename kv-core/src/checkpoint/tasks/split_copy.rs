@@ -21,7 +21,7 @@ use bytes::Bytes;
 
 use crate::{
     checkpoint::{
-        chain::{confirmed::note_confirmed, names, set_directory, sync_names},
+        chain::{confirmed::note_confirmed, merge_policy::FILES_NEARLY_MAX, names, set_directory, sync_names},
         format::{closing::ClosingFile, file_writer::FileWriter, merged_reader::MergedReader},
         job::CheckpointEvent,
         step::{Damaged, Failure, Progress, StepReport},
@@ -43,6 +43,8 @@ use crate::{
 
 /// How often a base is brought up to a newer checkpoint before the split. Each time adds a file.
 const CATCH_UPS_MAX: u32 = 24;
+/// So many of the first copies may be slowed down. The later ones are short, and have to outrun the writes.
+const PATIENT_COPIES: u32 = 3;
 
 pub(crate) struct SplitCopyTask {
     /// The replica that is read.
@@ -93,6 +95,16 @@ impl SplitCopyTask {
             Phase::Copy(copy) => Some(copy.made.source.0),
             Phase::Close { made, .. } => Some(made.source.0),
         }
+    }
+
+    /// Whether no caller waits for the copy.
+    pub(crate) fn can_wait(&self) -> bool {
+        let made = match &self.phase {
+            Phase::Begin => return false,
+            Phase::Copy(copy) => &copy.made,
+            Phase::Close { made, .. } => made,
+        };
+        matches!(self.goal, Goal::Base(_)) && made.catch_ups < PATIENT_COPIES
     }
 
     pub(crate) fn to(&self) -> ReplicaId {
@@ -153,7 +165,8 @@ impl SplitCopyTask {
         if let (Goal::Base(_), Some(base)) = (&self.goal, cx.prepared.get(&self.to)) {
             let last = |footer: &Footer| footer.header.arc.map(|arc| arc.last);
             let is_behind = known.confirmed > base.source.0 && last(&known.footer) == last(&base.footer);
-            if !is_behind || catch_ups > CATCH_UPS_MAX {
+            // The pin follows the copy, so the parent can't merge the files that it has passed.
+            if !is_behind || catch_ups > CATCH_UPS_MAX || files.len() > FILES_NEARLY_MAX {
                 step.events.push(CheckpointEvent::Prepared { shard, replica });
                 return Ok(Progress::Done);
             }

@@ -104,6 +104,15 @@ impl MergeLane {
         self.small.has_work() || self.long.has_work() || self.next_proof().is_some()
     }
 
+    /// Whether the lane has nothing to do, or only deletes the dropped half of a split.
+    pub(super) fn can_wait(&self) -> bool {
+        let is_patient = |long: &Running| matches!(&long.task, Task::Merge(merge) if merge.follows_a_drop());
+        !self.small.has_work()
+            && self.long.queued.is_empty()
+            && self.next_proof().is_none()
+            && self.long.running.as_ref().is_none_or(is_patient)
+    }
+
     /// Whether merges don't keep up with checkpoints.
     pub(super) fn is_late(&self) -> bool {
         self.long.running.as_ref().is_some_and(|running| running.is_late)

@@ -185,6 +185,17 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
         self.is_stopped || !has_work
     }
 
+    /// Whether only the long tasks of a split are left. Nobody waits for them, so the thread may pause between steps.
+    #[must_use]
+    pub fn can_wait(&self) -> bool {
+        (self.merges.has_work() || self.splits.has_work())
+            && self.offer_jobs.is_empty()
+            && !self.stagings.has_work()
+            && !self.states.has_work()
+            && self.merges.can_wait()
+            && self.splits.can_wait()
+    }
+
     /// Whether a merge is under way or waits.
     #[must_use]
     pub fn has_merges(&self) -> bool {

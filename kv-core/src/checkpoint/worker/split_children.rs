@@ -99,6 +99,12 @@ impl SplitLane {
         self.task.is_some() || !self.jobs.is_empty() || !self.sums.is_empty()
     }
 
+    /// Whether no caller waits for the lane's work.
+    pub(super) fn can_wait(&self) -> bool {
+        let is_patient = |task: &Task| matches!(task, Task::SplitCopy(copy) if copy.can_wait());
+        self.jobs.is_empty() && self.task.as_ref().is_none_or(is_patient)
+    }
+
     /// The checkpoint of a replica from which a split child is being copied or summed.
     pub(super) fn pin(&self, replica: ReplicaId) -> Option<LogIndex> {
         let summed = self.sums.front().filter(|task| task.replica == replica).and_then(ChildSumTask::pin);

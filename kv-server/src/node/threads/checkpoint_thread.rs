@@ -1,11 +1,12 @@
 //! The thread that writes checkpoints, maintains the key index, and reads and writes the files of snapshots.
 //!
-//! It works in small steps, so that a new job waits for at most one step.
+//! It works in small steps, so that a new job waits for at most one step or [pause](super::pauses).
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, mpsc::TryRecvError},
     thread::{self, JoinHandle},
+    time::Instant,
 };
 
 use kv_core::{
@@ -15,12 +16,15 @@ use kv_core::{
 
 use crate::{
     disk::{KeyIndex, RealFiles},
-    node::threads::checkpoint_jobs::JobReceiver,
+    node::threads::{checkpoint_jobs::JobReceiver, pauses::Pauses},
     shared::{
         identity::NodeIdentity,
         inbox::{Event, Inbox},
     },
-    support::stop::{Stop, Trouble},
+    support::{
+        clock,
+        stop::{Stop, Trouble},
+    },
     telemetry::metrics::Metrics,
 };
 
@@ -53,6 +57,7 @@ pub(crate) fn start(
 }
 
 fn run(worker: &mut RealWorker, jobs: &JobReceiver, inbox: &Inbox, stop: &Stop, measure: impl Fn(&mut RealWorker)) {
+    let mut pauses = Pauses::new(Instant::now());
     while !stop.is_abrupt() {
         if worker.is_idle() {
             let Ok(job) = jobs.recv() else { return };
@@ -65,7 +70,15 @@ fn run(worker: &mut RealWorker, jobs: &JobReceiver, inbox: &Inbox, stop: &Stop, 
                 Err(TryRecvError::Disconnected) => return,
             }
         }
+        let (can_wait, began) = (worker.can_wait(), Instant::now());
+        if can_wait && let Some(pause) = pauses.take() {
+            thread::sleep(pause);
+            continue;
+        }
         let events = worker.step().events;
+        if can_wait {
+            pauses.count_step(began, Instant::now(), clock::cpu_of_other_threads);
+        }
         measure(worker);
         for event in events {
             if let CheckpointEvent::DiskFailed { reason } = event {
