@@ -9,7 +9,8 @@
 //! to give to a peer that lags, and if another replica were lost, no checkpoint could ever be confirmed again.
 //!
 //! Invariant: no small merge takes a file at or below a *pin*, a checkpoint whose files somebody reads by their names.
-//! The merged delta takes the name of its newest source.
+//! The merged delta takes the name of its newest source. Only the deltas that the copy of a split has *passed* are
+//! merged among themselves: its pin follows the checkpoints, so they would pile up.
 
 use std::ops::Range;
 
@@ -28,7 +29,7 @@ pub const MERGE_FILES: usize = 32;
 /// be offered to a peer.
 pub const FILES_MAX: usize = 60;
 /// A long task should pin no more files than this, so that checkpoints and small merges can go on above them.
-pub(crate) const FILES_NEARLY_MAX: usize = FILES_MAX - 2 * MERGE_WIDTH;
+const FILES_NEARLY_MAX: usize = FILES_MAX - 2 * MERGE_WIDTH;
 /// Fewer bytes of deltas or of obsolete records are not worth the syncs of a base merge.
 const WORTHWHILE_BYTES: u64 = 4 * MIB;
 /// The same for a shard of which most was deleted.
@@ -102,6 +103,13 @@ impl MergeBounds {
         let small = small.filter(|_| base.is_none() || is_crowded || is_full);
         let is_late = obsolete > (live / 100 * OBSOLETE_PERCENT.end).max(4 * WORTHWHILE_BYTES);
         Due { is_late: is_late && base.is_some(), base, small }
+    }
+
+    /// The small merge that is due among the deltas up to a checkpoint, which stays.
+    pub(crate) fn due_up_to(self, known: &ReplicaFiles, passed: LogIndex) -> Option<Range<usize>> {
+        let files = known.confirmed_files();
+        let end = files.partition_point(|file| file.index <= passed);
+        self.cheapest(files, 1..end, false).filter(|_| files.len() > self.deltas)
     }
 
     fn width(self) -> usize {
@@ -232,11 +240,13 @@ mod tests {
 
     #[test]
     fn a_base_merge_leaves_places_for_the_checkpoints_that_come_meanwhile() {
-        // The pin of a split follows the checkpoints, so none of them is merged.
+        // A pin that follows the checkpoints, as those of moves and splits do.
         let mut model = Model { pin: Some(LogIndex(u64::MAX)), ..Model::of(1_000 * MIB) };
         (2..FILES_MAX).for_each(|_| model.checkpoint(10 * MIB));
         let due = MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, None, true);
         assert!(due.base.is_none() && due.small.is_some(), "{due:?}");
+        let passed = |index| MergeBounds::of(MERGE_FILES).due_up_to(&model.known, LogIndex(index));
+        assert_eq!((passed(8), passed(9)), (None, Some(1..9)));
         model.pin = None;
         model.checkpoint(MIB);
         assert_eq!(model.known.files.len(), 1);

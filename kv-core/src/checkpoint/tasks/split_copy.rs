@@ -21,7 +21,7 @@ use bytes::Bytes;
 
 use crate::{
     checkpoint::{
-        chain::{confirmed::note_confirmed, merge_policy::FILES_NEARLY_MAX, names, set_directory, sync_names},
+        chain::{confirmed::note_confirmed, names, set_directory, sync_names},
         format::{closing::ClosingFile, file_writer::FileWriter, merged_reader::MergedReader},
         job::CheckpointEvent,
         step::{Damaged, Failure, Progress, StepReport},
@@ -165,8 +165,7 @@ impl SplitCopyTask {
         if let (Goal::Base(_), Some(base)) = (&self.goal, cx.prepared.get(&self.to)) {
             let last = |footer: &Footer| footer.header.arc.map(|arc| arc.last);
             let is_behind = known.confirmed > base.source.0 && last(&known.footer) == last(&base.footer);
-            // The pin follows the copy, so the parent can't merge the files that it has passed.
-            if !is_behind || catch_ups > CATCH_UPS_MAX || files.len() > FILES_NEARLY_MAX {
+            if !is_behind || catch_ups > CATCH_UPS_MAX {
                 step.events.push(CheckpointEvent::Prepared { shard, replica });
                 return Ok(Progress::Done);
             }

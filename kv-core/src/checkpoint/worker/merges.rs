@@ -146,7 +146,7 @@ impl MergeLane {
         {
             let pin = self.pin(cx, splits, replica);
             let task = |places| Task::Merge(Box::new(MergeTask::new(replica, &cx.replicas[&replica], places)));
-            let task = self.due(cx, replica, pin).small.map(task);
+            let task = self.due(cx, splits, replica).small.map(task);
             self.small.running = task.map(|task| Running { shard, replica, task, pin, is_late: false });
             self.queue_if_due(cx, splits, shard, replica);
             return Ok(true);
@@ -206,7 +206,7 @@ impl MergeLane {
         }
         let Some((shard, replica)) = self.long.queued.pop_front() else { return false };
         let pin = self.pin(cx, splits, replica);
-        let Due { base, is_late, .. } = self.due(cx, replica, pin);
+        let Due { base, is_late, .. } = self.due(cx, splits, replica);
         let task = base.map(|places| Task::Merge(Box::new(MergeTask::new(replica, &cx.replicas[&replica], places))));
         self.long.running = task.map(|task| Running { shard, replica, task, pin, is_late });
         self.queue_if_due(cx, splits, shard, replica);
@@ -222,11 +222,12 @@ impl MergeLane {
         long.max(cx.pin(replica)).max(splits.pin(replica))
     }
 
-    fn due<F, S>(&self, cx: &WorkerContext<F, S>, replica: ReplicaId, pin: Option<LogIndex>) -> Due {
-        let known = cx.replicas.get(&replica).filter(|known| known.is_loaded);
-        known
-            .map(|known| self.bounds.due(replica, known, pin, !self.without_room.contains_key(&replica)))
-            .unwrap_or_default()
+    fn due<F, S>(&self, cx: &WorkerContext<F, S>, splits: &SplitLane, replica: ReplicaId) -> Due {
+        let Some(known) = cx.replicas.get(&replica).filter(|known| known.is_loaded) else { return Due::default() };
+        let due =
+            self.bounds.due(replica, known, self.pin(cx, splits, replica), !self.without_room.contains_key(&replica));
+        let passed = splits.passed(cx, replica).filter(|_| self.long.running_for(replica).is_none());
+        Due { small: due.small.or_else(|| self.bounds.due_up_to(known, passed?)), ..due }
     }
 
     /// Queues the merges of a replica's files that are due.
@@ -237,7 +238,7 @@ impl MergeLane {
         shard: ShardId,
         replica: ReplicaId,
     ) {
-        let due = self.due(cx, replica, self.pin(cx, splits, replica));
+        let due = self.due(cx, splits, replica);
         for (slot, places) in [(&mut self.long, due.base), (&mut self.small, due.small)] {
             if places.is_some() && !slot.has(replica) {
                 slot.queued.push_back((shard, replica));
@@ -284,7 +285,8 @@ impl Running {
     /// Whether a checkpoint among the sources of a merge was confirmed or pinned since it began.
     fn is_in_the_way<F, S>(&self, cx: &WorkerContext<F, S>, splits: &SplitLane, is_base: bool) -> bool {
         let Task::Merge(task) = &self.task else { return false };
-        let is_pinned = cx.pin(self.replica).max(splits.pin(self.replica)) >= Some(task.sources().0);
+        let is_passed = !is_base && splits.passed(cx, self.replica) >= Some(task.sources().1);
+        let is_pinned = !is_passed && cx.pin(self.replica).max(splits.pin(self.replica)) >= Some(task.sources().0);
         // A base merge that began in spite of a pin can't wait. It takes no name, and offered files outlive it.
         let is_forced = is_base && self.pin.is_some();
         (is_pinned && !is_forced) || cx.replicas.get(&self.replica).is_some_and(|known| task.removes(known.confirmed))

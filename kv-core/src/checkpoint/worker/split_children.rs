@@ -112,6 +112,15 @@ impl SplitLane {
         task.pin().filter(|_| task.from() == replica).max(summed)
     }
 
+    /// The checkpoint up to which a child has copied a replica's files, if no task here and no receiver reads those.
+    pub(super) fn passed<F, S>(&self, cx: &WorkerContext<F, S>, replica: ReplicaId) -> Option<LogIndex> {
+        let copies_all = |task: &SplitCopyTask| task.from() == replica && !cx.prepared.contains_key(&task.to());
+        let are_read = matches!(&self.task, Some(Task::SplitCopy(task)) if copies_all(task))
+            || self.sums.iter().any(|task| task.replica == replica)
+            || cx.offers.pins(replica).next().is_some();
+        cx.prepared.values().filter(|base| base.from == replica && !are_read).map(|base| base.source.0).min()
+    }
+
     /// The replicas from which children wait to be copied.
     pub(super) fn parents(&self) -> impl Iterator<Item = ReplicaId> {
         self.jobs.iter().filter_map(parent)
