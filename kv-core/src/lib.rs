@@ -50,7 +50,7 @@ pub use self::{
     model::{
         codec,
         command::{self, counter},
-        configuration, error, leap, level, range, ring, shard_map, types,
+        configuration, error, leap, level, policy, range, ring, shard_map, types,
     },
     routing::{router, scan, watch},
     storage::disk,

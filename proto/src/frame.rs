@@ -96,6 +96,8 @@ macro_rules! without_long_lists {
 without_long_lists!(
     AcceptPlanRequest,
     AcceptPlanResponse,
+    ChangePolicyRequest,
+    ChangePolicyResponse,
     BatchResponseMessage,
     ChangeUserResponse,
     ConfirmRequest,

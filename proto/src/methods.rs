@@ -94,6 +94,8 @@ methods! {
     SplitShard { path: "/kv.v1.Cluster/SplitShard", label: "other", effect: Write, need: Admin, peers: Members }
     /// Lets an upgraded cluster change by itself.
     AcceptPlan { path: "/kv.v1.Cluster/AcceptPlan", label: "other", effect: Write, need: Admin, peers: Members }
+    /// Holds the level, or invites hosts for good.
+    ChangePolicy { path: "/kv.v1.Cluster/ChangePolicy", label: "other", effect: Write, need: Admin, peers: Members }
     /// Lets a host join.
     Invite { path: "/kv.v1.Cluster/Invite", label: "other", effect: Write, need: Admin, peers: Never }
 

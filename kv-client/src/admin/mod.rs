@@ -29,6 +29,7 @@
 mod format;
 mod handle;
 mod members;
+mod policy;
 pub(crate) mod status;
 #[cfg(test)]
 mod tests;

@@ -9,6 +9,7 @@ pub mod configuration;
 pub mod error;
 pub mod leap;
 pub mod level;
+pub mod policy;
 pub mod range;
 pub mod ring;
 pub mod shard_map;

@@ -62,6 +62,8 @@ impl<S: StateStore> Node<S> {
             Input::DiskFree { bytes } => outputs.extend(pressure.note_disk_free(bytes, settings).map(Output::Notice)),
             Input::Describe(own) => self.map_sync.describe(own),
             Input::StandAside(stands_aside) => pressure.stand_aside(stands_aside),
+            Input::Claim(by) => self.claims.claimed(&by, &mut self.peers, &mut self.replicas, self.surroundings.view()),
+            Input::HoldLevel(is_held) => self.levels.hold(is_held),
             Input::HandOver => {
                 pressure.stop();
                 self.replicas.wake_all(Replica::prepare_to_stop);
@@ -77,6 +79,7 @@ impl<S: StateStore> Node<S> {
         self.snapshot_sender.tick(&mut self.replicas, &mut self.surroundings.lend(outputs));
         self.map_sync.tick(&mut self.replicas, self.surroundings.view(), outputs);
         self.peers.tick();
+        self.claims.tick(&self.peers);
         if self.surroundings.clock.tick().is_multiple_of(MEMBERS_TICKS) {
             self.tick_members(outputs);
         }

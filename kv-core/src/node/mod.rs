@@ -44,7 +44,7 @@ use self::{
     local_shards::LocalShards,
     members::{
         levels::Levels, lifecycle::Lifecycle, map_sync::MapSync, peers::Peers, planning::Planning, repair::Repair,
-        user_sync::UserSync,
+        replacement::Claims, user_sync::UserSync,
     },
     replicas::{
         Replicas,
@@ -89,6 +89,7 @@ pub struct Node<S> {
     levels: Levels,
     lifecycle: Lifecycle,
     repair: Repair,
+    claims: Claims,
     planning: Planning,
     splits: Splits,
     coordinator: Coordinator,

@@ -128,6 +128,7 @@ impl<S: StateStore> Node<S> {
             levels,
             lifecycle,
             repair: Repair::default(),
+            claims: Default::default(),
             planning: Planning::new(&record),
             splits: Splits::default(),
             coordinator: Coordinator::default(),

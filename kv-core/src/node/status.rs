@@ -6,6 +6,7 @@ use super::{Node, members::planning::PlannerStatus, surroundings::Surroundings};
 use crate::{
     membership::placement::Tolerance,
     model::{
+        policy::Policy,
         shard_map::ShardMap,
         types::{Digest, LogIndex, META_SHARD, NodeId, ShardId},
         users::{UserStore, Users},
@@ -61,6 +62,12 @@ impl<S: StateStore> Node<S> {
     #[must_use]
     pub fn user_store(&self) -> Option<&Arc<UserStore>> {
         self.replicas.state(META_SHARD).map(ShardState::user_store)
+    }
+
+    /// The standing decisions of administrators, if the node has a replica of the meta shard.
+    #[must_use]
+    pub fn policy(&self) -> Option<&Policy> {
+        self.replicas.state(META_SHARD).map(ShardState::policy)
     }
 
     /// The node as it stands.

@@ -19,6 +19,7 @@ use crate::{
     model::{
         command::two_phase::{LockId, Owner},
         level::Level,
+        policy::Policy,
         range::KeyRange,
         shard_map::{Arc, NodeDescription, ShardMap},
         types::{Entry, Epoch, Key, LogIndex, LogTime, NodeId, Position, Revision, SessionId, Term, Token},
@@ -135,6 +136,12 @@ impl ShardState {
     #[must_use]
     pub fn user_store(&self) -> &std::sync::Arc<UserStore> {
         &self.meta.cluster.user_store
+    }
+
+    /// The standing decisions of administrators, as recorded in the meta shard.
+    #[must_use]
+    pub fn policy(&self) -> &Policy {
+        &self.meta.cluster.policy
     }
 
     /// The nodes of the cluster, as recorded in the meta shard.

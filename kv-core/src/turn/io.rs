@@ -13,7 +13,7 @@ use crate::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
     model::{
         command::{
-            ClusterCommand, ClusterOutcome, Previous, Transacted, Transaction, Write,
+            ClusterCommand, ClusterOutcome, Newcomer, Previous, Transacted, Transaction, Write,
             two_phase::{Step, StepAnswer},
         },
         error::Error,
@@ -76,6 +76,10 @@ pub enum Input {
     /// Whether no client can connect to this node, as after its certificate has expired. Meanwhile it votes and serves
     /// its open connections, but leads only where no other node will.
     StandAside(bool),
+    /// A node that asks to join wants to replace the member at its address.
+    Claim(Box<Newcomer>),
+    /// Whether this node keeps the cluster's level where it is.
+    HoldLevel(bool),
 }
 
 /// An output of `Node::turn`. Outputs are carried out in order.
@@ -176,7 +180,7 @@ pub enum Operation {
     },
     /// Changes the members of the cluster, or the plans for replicas. Only in the meta shard, and only
     /// [`ClusterCommand::Join`], [`ClusterCommand::Stand`], [`ClusterCommand::Plan`], [`ClusterCommand::Split`],
-    /// [`ClusterCommand::Accept`] and [`ClusterCommand::UserStore`].
+    /// [`ClusterCommand::Accept`], [`ClusterCommand::Policy`] and [`ClusterCommand::UserStore`].
     ChangeCluster(Box<ClusterCommand>),
     /// Hands the shard's leadership to another node.
     TransferLeader {
@@ -207,6 +211,7 @@ impl Operation {
             Self::Write { write, .. } => write.action.level(),
             Self::Transact(transaction) => transaction.level(),
             Self::Step(step) => step.level(),
+            Self::ChangeCluster(command) if matches!(**command, ClusterCommand::Policy(_)) => command.level(),
             _ => Level::FIRST,
         }
     }

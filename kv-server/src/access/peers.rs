@@ -56,6 +56,7 @@ pub(super) fn allowed_to_node(
         Attempt::Join(request) => match host_of(&request.peer_address) {
             host if !names(certificate, host) => Err(denied("the new node's certificate does not name its host")),
             host if shared.security.invitations.has(host, clock::now()) => Ok(()),
+            host if shared.security.invitations.has_standing(host) => Ok(()),
             host => Err(denied(&format!("{host} is not invited; run `kv node invite {host}`"))),
         },
     }

@@ -17,17 +17,21 @@ use kv_core::{
     command::{ClusterCommand, ClusterOutcome, Newcomer},
     error::{Error, ErrorKind},
     founding::{Admittance, FoundingRecord, WEIGHT_MAX},
-    io::{Answer, Operation, Request},
+    io::{Answer, Input, Operation, Request},
     level::Level,
+    policy::PolicyChange,
     router::{OperationKind, Relay, Retry},
     shard_map::{ADDRESS_BYTES_MAX, CheckedMap, NodeDescription, Standing},
-    types::{ClusterId, Epoch, Incarnation, META_SHARD, NodeId, RequestId, ShardId, Time},
+    types::{Epoch, Incarnation, META_SHARD, NodeId, RequestId, ShardId, Time},
     users::{Refused, UserStoreCommand},
 };
 use kv_proto::{
     CLUSTER,
     limits::PEER_MESSAGE_BYTES_MAX,
-    v1::{self, cluster_client::ClusterClient, peer_access_client::PeerAccessClient, peer_client::PeerClient},
+    v1::{
+        self, change_policy_request::Change, cluster_client::ClusterClient, peer_access_client::PeerAccessClient,
+        peer_client::PeerClient,
+    },
 };
 use tokio::time::{sleep, timeout};
 use tonic::{Status, transport::Channel};
@@ -37,8 +41,8 @@ use crate::{
         UNKNOWN_CALL, audit_event_to_wire, checked_map_from_wire, error_from_status, id_from_wire, map_to_wire,
         standing_from_wire, user_to_wire,
     },
-    net::dial::Pings,
-    shared::Shared,
+    net::{dial::Pings, tls::Authority},
+    shared::{Shared, inbox::Event},
     support::clock,
 };
 
@@ -58,6 +62,8 @@ pub(crate) enum AdminOperation {
     SplitShard(v1::SplitShardRequest),
     /// The cluster may change by itself.
     AcceptPlan(v1::AcceptPlanRequest),
+    /// The policy is read or changed.
+    Policy(v1::ChangePolicyRequest),
     /// A command for the user store.
     UserStore { command: Box<UserStoreCommand>, wants_acts: bool, is_forwarded: bool },
 }
@@ -70,6 +76,8 @@ enum Done {
     Joined(Box<v1::JoinResponse>),
     /// By another one, which tells of its user store.
     UserStore(v1::LedgerResponse),
+    /// By another one, which tells of its policy.
+    Policy(v1::ChangePolicyResponse),
     /// By another one.
     Elsewhere,
 }
@@ -147,6 +155,21 @@ pub(crate) async fn apply_to_user_store(
     })
 }
 
+/// Has a change of the policy applied, and reads the policy after it.
+///
+/// # Errors
+/// If it is refused, or may not have been applied.
+pub(super) async fn apply_to_policy(
+    shared: &Arc<Shared>,
+    request: v1::ChangePolicyRequest,
+) -> Result<v1::ChangePolicyResponse, Error> {
+    if let Done::Policy(response) = carry_out(shared, AdminOperation::Policy(request)).await? {
+        return Ok(response);
+    }
+    let policy = shared.inbox.report(&shared.stop).await.ok().and_then(|report| report.policy).ok_or_else(no_answer)?;
+    Ok(v1::ChangePolicyResponse { holds_level: policy.holds_level, invited: Vec::from_iter(policy.invited) })
+}
+
 /// Carries out an operation that has no answer.
 ///
 /// # Errors
@@ -164,6 +187,7 @@ async fn carry_out(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Do
     let command = command(&operation)?;
     let (kind, is_forwarded) = match &operation {
         AdminOperation::Join(request) => (OperationKind::SessionWrite, request.forwarded),
+        AdminOperation::Policy(request) => (OperationKind::SessionWrite, request.forwarded),
         AdminOperation::ChangeNode(request) => (OperationKind::SessionWrite, request.forwarded),
         AdminOperation::AcceptPlan(request) => (OperationKind::SessionWrite, request.forwarded),
         AdminOperation::UserStore { command, is_forwarded, .. } => match **command {
@@ -181,6 +205,11 @@ async fn carry_out(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Do
         let row = map.row(META_SHARD).ok_or_else(|| Error::not_applied(ErrorKind::Internal, "no meta shard"))?;
         let (node, answer_micros_max) = relay.next(row, clock::now());
         let tried = if node == shared.identity.node() {
+            if let (AdminOperation::Join(request), ClusterCommand::Join(newcomer)) = (&operation, &command)
+                && request.replaces
+            {
+                shared.inbox.push(Event::Input(Input::Claim(Box::new(newcomer.clone()))));
+            }
             ask_here(shared, command.clone(), deadline).await.map(Done::Here)
         } else {
             let patience = Duration::from_micros(answer_micros_max);
@@ -206,6 +235,7 @@ fn level(shared: &Shared) -> Level {
 /// The change of the meta shard that carries out an operation.
 pub(crate) fn command(operation: &AdminOperation) -> Result<ClusterCommand, Error> {
     Ok(match operation {
+        AdminOperation::Policy(request) => ClusterCommand::Policy(policy_change(request)?),
         AdminOperation::Join(request) => ClusterCommand::Join(newcomer(request)?),
         AdminOperation::ChangeNode(request) => {
             let standing = standing_from_wire(request.standing)?;
@@ -224,6 +254,21 @@ pub(crate) fn command(operation: &AdminOperation) -> Result<ClusterCommand, Erro
         AdminOperation::SplitShard(request) => {
             ClusterCommand::Split { shard: ShardId(request.shard), epoch: Epoch(request.epoch) }
         }
+    })
+}
+
+pub(super) fn policy_change(request: &v1::ChangePolicyRequest) -> Result<PolicyChange, Error> {
+    let pattern = |text: &str| {
+        let pattern = text.trim().trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase();
+        let advice = "this is no pattern of hosts; write a name or an IP address without a port, with at most one `*`";
+        Authority::host(&pattern.replacen('*', "1", 1)).map_err(|_| Error::invalid(advice))?;
+        if pattern.len() > ADDRESS_BYTES_MAX { Err(Error::invalid(advice)) } else { Ok(pattern) }
+    };
+    Ok(match &request.change {
+        None => PolicyChange::Read,
+        Some(Change::HoldLevel(holds)) => PolicyChange::HoldLevel(*holds),
+        Some(Change::Invite(text)) => PolicyChange::Invite(pattern(text)?),
+        Some(Change::Withdraw(text)) => PolicyChange::Withdraw(pattern(text)?),
     })
 }
 
@@ -316,6 +361,10 @@ async fn send(channel: Channel, operation: AdminOperation) -> Result<Done, Statu
             let request = v1::LedgerRequest { command: command.encode().into(), wants_acts };
             return Ok(Done::UserStore(PeerAccessClient::new(channel).apply(request).await?.into_inner()));
         }
+        AdminOperation::Policy(request) => {
+            let request = v1::ChangePolicyRequest { forwarded, ..request };
+            return Ok(Done::Policy(client.change_policy(request).await?.into_inner()));
+        }
         AdminOperation::Join(_) => {}
     }
     Ok(Done::Elsewhere)
@@ -331,6 +380,7 @@ pub(crate) fn join_request(own: &NodeDescription) -> v1::JoinRequest {
         weight: own.weight,
         forwarded: false,
         level: 0,
+        replaces: false,
     }
 }
 
@@ -344,8 +394,8 @@ pub(crate) async fn send_join(
     request: v1::JoinRequest,
     patience: Duration,
 ) -> Result<v1::JoinResponse, Error> {
-    let (mut request, cluster) = (tonic::Request::new(request), shared.identity.cluster_id());
-    if cluster != ClusterId::default()
+    let mut request = tonic::Request::new(request);
+    if let Some(cluster) = shared.identity.required_cluster()
         && let Ok(id) = cluster.to_string().parse()
     {
         request.metadata_mut().insert(CLUSTER, id);

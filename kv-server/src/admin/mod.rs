@@ -7,6 +7,7 @@
 
 pub(crate) mod cluster_events;
 pub(crate) mod membership;
+pub(crate) mod policy;
 pub mod recovery;
 pub(crate) mod socket;
 pub(crate) mod user_store;

@@ -1,6 +1,7 @@
 //! The configuration of a server. The binary reads it from a file, flags and the environment.
 
 pub(crate) mod memory_budget;
+mod peer_list;
 mod sites;
 
 use std::{
@@ -14,10 +15,10 @@ use kv_core::{
     founding::{FoundingSettings, REPLICATION_DEFAULT, SHARDS_DEFAULT, WEIGHT_MAX},
     settings::Settings,
     shard_map::ADDRESS_BYTES_MAX,
-    types::{Durability, NodeId},
+    types::{ClusterId, Durability, NodeId},
 };
 
-pub(crate) use self::sites::Sites;
+pub(crate) use self::{peer_list::resolve_peers, sites::Sites};
 use crate::{
     config::memory_budget::MEMORY_BYTES_LEAST,
     disk::Engine,
@@ -56,6 +57,13 @@ pub struct Config {
     /// For a node that joins a cluster: addresses for peers of some members. They are asked in turn. Once the node has
     /// joined, it asks there only while it misses peers.
     pub join: Vec<String>,
+    /// In place of `node`, `members` and `join`: addresses for peers, the same at every node. The listed nodes found the
+    /// cluster, all others join it, and an empty node replaces the silent member at its address.
+    pub peers: Vec<String>,
+    /// The only cluster to which the node may belong. It founds none.
+    pub cluster_id: Option<ClusterId>,
+    /// Keeps the cluster's level where it is, until an administrator finishes the upgrade.
+    pub hold_level: bool,
     /// The address at which peers reach this node. Defaults to that in `members`; a node that joins must have one.
     pub peer_address: Option<String>,
     /// Where to listen for peers. Defaults to the address at which they reach the node.
@@ -126,6 +134,9 @@ impl Config {
             node,
             members,
             join: Vec::new(),
+            peers: Vec::new(),
+            cluster_id: None,
+            hold_level: false,
             peer_address: None,
             peer_listen: None,
             client_listen: "127.0.0.1:0".to_owned(),
@@ -191,7 +202,9 @@ impl Config {
     /// `Configuration`, with what to change.
     pub fn check(&self) -> Result<(), Failure> {
         let mistake = |message: String| Err(Failure::new(Trouble::Configuration, message));
-        if !self.join.is_empty() {
+        if !self.peers.is_empty() {
+            peer_list::check(self)?;
+        } else if !self.join.is_empty() {
             self.check_join()?;
         } else if !self.members.contains_key(&self.node) {
             let members: Vec<_> = self.members.keys().map(ToString::to_string).collect();
@@ -201,7 +214,7 @@ impl Config {
                 members.join(", ")
             ));
         }
-        if self.join.is_empty()
+        if !self.members.is_empty()
             && let Err(error) = self.founding().check()
         {
             return mistake(error.message().to_owned());

@@ -157,6 +157,16 @@ impl DataDirectory {
         self.lock.clone()
     }
 
+    /// A handle for whoever takes the directory over from the owner of this one.
+    pub(crate) fn successor(&self) -> Self {
+        Self {
+            path: self.path.clone(),
+            identity: self.identity.clone(),
+            joiner: self.joiner.clone(),
+            lock: self.lock(),
+        }
+    }
+
     /// Its path.
     #[must_use]
     pub fn path(&self) -> &Path {

@@ -29,7 +29,7 @@ use tokio::sync::watch;
 
 use super::{event_loop::description::OwnDescription, running::Surroundings};
 use crate::{
-    config::{Config, Listeners},
+    config::{Config, Listeners, resolve_peers},
     disk::{DATA_FORMAT, DataDirectory, DirectoryError, KeyIndex, RealFiles, RealLog, keep_promises},
     net::tls::NodeTls,
     node::{
@@ -95,8 +95,7 @@ impl Server {
         let addresses = addresses(&listeners).map_err(|error| Failure::new(Trouble::Address, error.to_string()))?;
         let tls = config.tls.as_ref().map(|tls| NodeTls::open(tls, host_of(config.own_address().unwrap_or_default())));
         let tls = tls.transpose().map_err(|reason| Failure::new(Trouble::Configuration, reason))?;
-        let directory = DataDirectory::open_to_serve(&config.data, config.node, !config.join.is_empty())?;
-        check_level(&config, &directory)?;
+        let directory = open_directory(&mut config)?;
         keep_promises(directory.path(), &mut config.settings)?;
         let known = directory.identity().map(|identity| identity.node).filter(|node| *node != NodeId(0));
         let node = known.or(Some(config.node).filter(|_| config.join.is_empty()));
@@ -214,6 +213,16 @@ impl Server {
         self.shared.stop.ending()
     }
 
+    /// Whether its event loop still takes turns.
+    pub async fn is_responsive(&self) -> bool {
+        self.shared.inbox.report(&self.shared.stop).await.is_ok()
+    }
+
+    /// Makes the node unready for good while it goes on serving, so that load balancers drop it before its shutdown.
+    pub fn announce_shutdown(&self) {
+        self.shared.lifecycle.announce_stop();
+    }
+
     /// Transfers its leaderships, completes accepted requests, and ends. Returns at once; [`Server::ended`] waits for
     /// the end. From now on the node is not ready.
     pub fn shutdown(&self) {
@@ -298,6 +307,32 @@ fn opener(
         let node = Node::open(opening, store, &mut outputs).map_err(open_failure)?;
         Ok(OpenedNode { node, outputs, id, cluster })
     }))
+}
+
+/// Opens the data directory, and completes the configuration by what it holds.
+fn open_directory(config: &mut Config) -> Result<DataDirectory, Failure> {
+    let directory = DataDirectory::open_to_serve(&config.data, config.node, config.members.is_empty())?;
+    check_level(config, &directory)?;
+    let stored = directory.identity().and_then(|identity| identity.record.as_ref()).map(|record| record.cluster_id());
+    let path = directory.path().display();
+    let refuse = |message| Err(Failure::new(Trouble::DataDirectory, message));
+    match (config.cluster_id, stored) {
+        (Some(wanted), Some(stored)) if wanted != stored => {
+            return refuse(format!(
+                "{path} belongs to cluster {stored}, not to {wanted}; correct --cluster-id or --data"
+            ));
+        }
+        (Some(wanted), None) if !config.members.is_empty() => {
+            return refuse(format!("{path} is empty; to add it to cluster {wanted}, use --peers or --join"));
+        }
+        _ => {}
+    }
+    if !config.peers.is_empty() {
+        resolve_peers(config, stored.is_none() && directory.joiner().is_none());
+    }
+    // No older build has run on a new directory, and a new cluster would stay at the first level.
+    config.hold_level &= stored.is_some();
+    Ok(directory)
 }
 
 /// A node that plays an older build refuses the directory of one that joined, as that build does.

@@ -20,7 +20,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::{frames::Receiving, search};
 use crate::{
     access::{self, Attempt, EXCHANGE, Origin},
-    admin::membership,
+    admin::{membership, policy},
     convert::{
         FromPeer, batch_from_wire, count_of, error_to_status, id_from_wire, id_to_wire, level_from_wire, level_to_wire,
         unknown_call,
@@ -28,6 +28,7 @@ use crate::{
     net::{accept::connection::Connection, port::Port},
     shared::{
         Shared,
+        inbox::Event,
         peering::{contacts::ABSENCE_MICROS, directory_starts as starts},
     },
     support::clock,
@@ -52,6 +53,8 @@ struct AcceptedPeer {
     admission: Admission,
     /// Whether this node was founded at the time of the handshake.
     judged_founded: bool,
+    /// Whether it held the cluster's level then.
+    held_level: bool,
     /// The start of its data directory.
     start: Start,
     /// The incarnation of its data directory.
@@ -100,6 +103,7 @@ impl Peer for PeerService {
         if !membership::is_supported(&self.shared) {
             return Err(unknown_call());
         }
+        policy::read_invitations(&self.shared, request.get_ref()).await.map_err(|error| error_to_status(&error))?;
         access::check(&self.shared, &Origin::of(request.extensions()), Attempt::Join(request.get_ref()))?;
         let cluster = self.shared.identity.cluster_id().to_string();
         if request.metadata().get(CLUSTER).is_some_and(|theirs| theirs.as_bytes() != cluster.as_bytes()) {
@@ -164,7 +168,7 @@ async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Con
                 start: start.number,
                 run: start.run,
                 earlier: starts::earlier_to_wire(earlier),
-                level: level_to_wire(shared.identity.level),
+                level: level_to_wire(shared.peering.level_greeted()),
                 takes_frames: takes_frames(shared),
                 addresses: if is_member && hello.searches { search::known_addresses(shared) } else { Vec::new() },
             };
@@ -194,6 +198,8 @@ fn patience_micros(shared: &Shared, hello: &v1::PeerHello, reason: v1::RefusalRe
         && shared.view.may_be_off(NodeId(hello.to));
     match reason {
         v1::RefusalReason::StillRuns => STILL_RUNS_PATIENCE_MICROS,
+        // The caller will join instead.
+        v1::RefusalReason::Wiped if hello.listed => ABSENCE_MICROS,
         // The caller has just joined and the map here lacks it, or it has just been removed.
         v1::RefusalReason::NotAMember if is_of_this_incarnation => ABSENCE_MICROS,
         // This node has the address of one that it replaces.
@@ -212,6 +218,11 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     if shared.identity.node() == NodeId(0) {
         // The others may have heard of this node before the answer to its request has arrived.
         return Err(refusal(v1::RefusalReason::Unspecified, "the node is still joining the cluster".to_owned()));
+    }
+    if shared.identity.is_listed_and_unfounded()
+        && let Ok((Some(cluster), _)) = read_ids(hello)
+    {
+        shared.inbox.push(Event::Greeted(cluster));
     }
     let own = shared.identity.cluster();
     let map = shared.view.map();
@@ -239,7 +250,15 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     let level = level_from_wire(hello.level);
     identity::check_level(node, level, shared.peering.level_needed()).map_err(say)?;
     let incarnation = id_from_wire(&hello.incarnation, "an incarnation").map(Incarnation).unwrap_or_default();
-    Ok(AcceptedPeer { node, admission, judged_founded: own.is_some(), start: met.start, incarnation, level })
+    Ok(AcceptedPeer {
+        node,
+        admission,
+        judged_founded: own.is_some(),
+        held_level: shared.peering.hold.holds(),
+        start: met.start,
+        incarnation,
+        level,
+    })
 }
 
 /// Judges a greeting.
@@ -256,7 +275,9 @@ pub(crate) fn judge(standing: Greeted<'_>, hello: &v1::PeerHello) -> Result<Admi
     let cluster_incarnation = ClusterIncarnation { number: hello.life, run: hello.life_run };
     let greeting =
         Hello { protocol: hello.protocol, cluster, node: NodeId(hello.node), incarnation, cluster_incarnation };
-    identity::greet(standing, NodeId(hello.to), &greeting)
+    let listed = if hello.listed { identity::check_listed(standing, &greeting) } else { Ok(()) };
+    listed
+        .and_then(|()| identity::greet(standing, NodeId(hello.to), &greeting))
         .map_err(|refused| refusal(reason(&refused), refused.to_string()))
 }
 
@@ -349,6 +370,8 @@ async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
         () = shared.peering.starts.replaced(peer.node, peer.start), if is_member => {}
         () = shared.view.until_no_member(peer.node, peer.incarnation), if is_member => {}
         () = shared.peering.until_too_old(peer.level) => {}
+        // The peer learns this build's level from the next answer to its greeting.
+        () = shared.peering.hold.until_released(), if peer.held_level => {}
         // A greeting that was accepted before the founding must be repeated, even if the cluster was founded before
         // this task started.
         () = shared.identity.until_founded(), if !peer.judged_founded => {}

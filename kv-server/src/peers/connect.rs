@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use super::{
     link::{Greeted, Link},
     queue::LaneQueue,
-    refusals::Refusals,
+    refusals::{self, Refusals},
 };
 use crate::{
     convert::{id_to_wire, level_from_wire, level_to_wire},
@@ -153,7 +153,14 @@ impl LaneTask {
         }
         let hello = || hello(&self.shared, self.to, self.lane);
         let pings = if self.lane == Lane::Main { Pings::Frequent } else { Pings::Rare };
-        let by_grpc = async { self.welcomed(Link::by_grpc(&self.shared.dialer, address, pings, hello).await).await };
+        let listed = self.shared.identity.is_listed_and_unfounded().then(|| self.shared.identity.incarnation());
+        let by_grpc = async {
+            let greeted = Link::by_grpc(&self.shared.dialer, address, pings, hello).await;
+            if let (Ok((_, Some(Content::Refusal(refusal)))), Some(incarnation)) = (&greeted, listed) {
+                refusals::check_listed(&self.shared, self.to, refusal, incarnation)?;
+            }
+            self.welcomed(greeted).await
+        };
         let mut welcomed = match timeout(2 * CONNECT_WAIT, by_grpc).await {
             Ok(Ok(welcomed)) => welcomed,
             Ok(Err(reason)) => return Broken::NotMade(reason),
@@ -273,10 +280,11 @@ pub(super) fn hello(shared: &Shared, to: NodeId, lane: Lane) -> v1::PeerHello {
         start: own.start.number,
         run: own.start.run,
         earlier: starts::earlier_to_wire(own.earlier),
-        level: level_to_wire(shared.identity.level),
+        level: level_to_wire(shared.peering.level_greeted()),
         life: cluster_incarnation.number,
         life_run: cluster_incarnation.run,
         address: shared.view.addresses.own.clone(),
         searches: false,
+        listed: shared.identity.is_listed_and_unfounded(),
     }
 }

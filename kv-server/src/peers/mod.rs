@@ -76,6 +76,11 @@ impl Peers {
         self.connect_to(&map.nodes.iter().map(|node| node.node).collect());
     }
 
+    /// Ends the connections of a founding that the node has left.
+    pub(crate) fn disconnect(&mut self) {
+        self.connect_to(&BTreeSet::new());
+    }
+
     /// Requires this level of all peers' builds from now on. Connections to older ones end.
     pub(crate) fn need_level(&self, level: Level) {
         self.shared.peering.need_level(level);

@@ -3,13 +3,15 @@
 use std::sync::Mutex;
 
 use kv_core::{
+    founding::{FoundingMessage, FoundingRefusal},
     identity::{self, Refusal, RefusalKind},
-    types::{MapVersion, NodeId},
+    types::{ClusterId, Incarnation, MapVersion, NodeId},
 };
 use kv_proto::v1;
 
 use crate::{
-    shared::Shared,
+    convert::FromPeer,
+    shared::{Shared, inbox::Event},
     support::{
         clock,
         locks::lock,
@@ -26,6 +28,7 @@ pub(super) struct Refusals {
 impl Refusals {
     /// Handles a refused handshake, and returns why the peer is not reached.
     pub(super) fn refused(&self, shared: &Shared, by: NodeId, refusal: v1::PeerRefusal) -> String {
+        shared.peering.hold.refused(shared.identity.node(), shared.peering.level_needed(), &refusal.message);
         let kind = match refusal.reason() {
             v1::RefusalReason::Wiped | v1::RefusalReason::NotAMember => RefusalKind::Banned,
             v1::RefusalReason::OlderCopy => RefusalKind::OlderCopy,
@@ -73,4 +76,23 @@ impl Refusals {
     pub(super) fn accepted(&self, by: NodeId) {
         lock(&self.told).accepted(by);
     }
+}
+
+/// A listed node that a member bans does not end, but joins. The founding protocol decides that, since the node may have
+/// another incarnation by now than the one with which it greeted.
+///
+/// # Errors
+/// Why the peer is not reached, if the refusal is such a ban.
+pub(super) fn check_listed(
+    shared: &Shared,
+    by: NodeId,
+    refusal: &v1::PeerRefusal,
+    incarnation: Incarnation,
+) -> Result<(), String> {
+    if !matches!(refusal.reason(), v1::RefusalReason::Wiped | v1::RefusalReason::NotAMember) {
+        return Ok(());
+    }
+    let reason = FoundingRefusal::NotNamed { cluster: ClusterId::default() };
+    shared.inbox.push(Event::Peer(by, FromPeer::Founding(FoundingMessage::Refusal { incarnation, reason })));
+    Err("its cluster exists without this data directory".to_owned())
 }

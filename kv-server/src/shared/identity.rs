@@ -12,7 +12,7 @@ use kv_core::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::support::locks::lock;
+use crate::{config::Config, support::locks::lock};
 
 /// The cluster, once it is founded.
 #[derive(Debug)]
@@ -31,6 +31,10 @@ pub(crate) struct NodeIdentity {
     span: tracing::Span,
     /// The level of this build.
     pub(crate) level: Level,
+    /// Whether it was started with `--peers`.
+    pub(crate) has_peer_list: bool,
+    /// The cluster that `--cluster-id` names.
+    wanted_cluster: Option<ClusterId>,
     /// It may change until the cluster is founded.
     incarnation: Mutex<Incarnation>,
     cluster: OnceLock<Cluster>,
@@ -39,11 +43,13 @@ pub(crate) struct NodeIdentity {
 
 impl NodeIdentity {
     /// A node without a cluster. It has no id yet if it is to join one.
-    pub(super) fn new(node: Option<NodeId>, level: Level) -> Self {
+    pub(super) fn new(node: Option<NodeId>, config: &Config) -> Self {
         let identity = Self {
             node: AtomicU64::new(0),
             span: tracing::error_span!("node", id = tracing::field::Empty),
-            level,
+            level: config.settings.level,
+            has_peer_list: !config.peers.is_empty(),
+            wanted_cluster: config.cluster_id,
             incarnation: Mutex::default(),
             cluster: OnceLock::new(),
             founded: CancellationToken::new(),
@@ -90,6 +96,16 @@ impl NodeIdentity {
     /// The cluster's id; zero if it is not founded.
     pub(crate) fn cluster_id(&self) -> ClusterId {
         self.cluster.get().map(|cluster| cluster.id).unwrap_or_default()
+    }
+
+    /// The only cluster that the node may ask to admit it.
+    pub(crate) fn required_cluster(&self) -> Option<ClusterId> {
+        self.cluster.get().map(|cluster| cluster.id).or(self.wanted_cluster)
+    }
+
+    /// Whether it was started with `--peers`, and belongs to no cluster yet.
+    pub(crate) fn is_listed_and_unfounded(&self) -> bool {
+        self.has_peer_list && self.cluster.get().is_none()
     }
 
     /// The cluster, once it is founded.

@@ -21,7 +21,7 @@ use kv_core::{
     founding::Admittance,
     inbox,
     io::{Answer, Input, Request},
-    types::{NodeId, Time},
+    types::{ClusterId, NodeId, Time},
 };
 use tokio::sync::{Notify, oneshot};
 
@@ -53,6 +53,8 @@ pub(crate) enum Event {
     Peer(NodeId, FromPeer),
     /// The cluster has admitted this node.
     Admitted(Box<Admittance>),
+    /// A member of this cluster has greeted the node, which has none yet.
+    Greeted(ClusterId),
     /// A question for the node's status.
     Status(oneshot::Sender<Report>),
 }

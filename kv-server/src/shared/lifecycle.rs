@@ -1,6 +1,9 @@
 //! Whether the node is ready, and how far its shutdown has come.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use kv_core::{
     error::{Error, ErrorKind},
@@ -14,6 +17,7 @@ use crate::support::{clock, stop::Stop};
 /// The phases of a node between its start and its end. [`Stop`] decides that it ends.
 pub(crate) struct Lifecycle {
     stop: Arc<Stop>,
+    is_stop_announced: AtomicBool,
     started: Time,
     unready: watch::Sender<Option<String>>,
     is_idle: watch::Sender<bool>,
@@ -29,6 +33,7 @@ impl Lifecycle {
     pub(super) fn new(stop: &Arc<Stop>) -> Self {
         Self {
             stop: Arc::clone(stop),
+            is_stop_announced: AtomicBool::new(false),
             started: clock::now(),
             unready: watch::Sender::new(Some(STARTING.to_owned())),
             is_idle: watch::Sender::new(false),
@@ -59,12 +64,19 @@ impl Lifecycle {
 
     /// Sets why the node is not ready. After a request to stop, that is always the reason.
     pub(crate) fn set_unready(&self, reason: Option<String>) {
-        let reason = if self.stop.ending().is_some() { Some("the node stops".to_owned()) } else { reason };
+        let stops = self.is_stop_announced.load(Ordering::Relaxed) || self.stop.ending().is_some();
+        let reason = if stops { Some("the node stops".to_owned()) } else { reason };
         self.unready.send_if_modified(|current| {
             let changed = *current != reason;
             *current = reason;
             changed
         });
+    }
+
+    /// Makes the node unready ahead of that request.
+    pub(crate) fn announce_stop(&self) {
+        self.is_stop_announced.store(true, Ordering::Relaxed);
+        self.set_unready(None);
     }
 
     /// The error for a request before the cluster is founded.

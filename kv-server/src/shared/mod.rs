@@ -63,10 +63,10 @@ impl Shared {
         memory.publish(&metrics);
         let lifecycle = Arc::new(Lifecycle::new(&stop));
         Arc::new(Self {
-            identity: NodeIdentity::new(node, config.settings.level),
+            identity: NodeIdentity::new(node, config),
             inbox: Arc::new(Inbox::new(memory.inbox)),
             view: Arc::new(ClusterView::new(config, &lifecycle, files.clone())),
-            peering: Peering::new(config.links.clone(), files.clone()),
+            peering: Peering::new(config, files.clone()),
             dialer: Arc::new(Dialer::new(tls.clone())),
             clients: Clients::new(&memory, &metrics),
             security: Security::new(tls, files, &metrics),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use kv_core::{
     node::{NodeStatus, PlannerStatus, ShardStatus},
     placement::Tolerance,
+    policy::Policy,
     shard_map::Members,
     users::UserStore,
 };
@@ -22,6 +23,8 @@ pub(crate) struct Report {
     pub(crate) user_store: Option<Arc<UserStore>>,
     /// The changes of members that the node's map shows.
     pub(crate) members: Members,
+    /// The standing decisions of administrators, if the node has a replica of the meta shard.
+    pub(crate) policy: Option<Policy>,
     /// Whether the node serves requests.
     pub(crate) ready: bool,
     /// Whether all its replicas have caught up, so that the next node may be stopped.

@@ -855,6 +855,9 @@ pub struct StatusResponse {
     /// Why it is not ready; empty if it is. Not set by older builds.
     #[prost(string, tag = "20")]
     pub unready_reason: ::prost::alloc::string::String,
+    /// Whether it keeps the cluster's level where it is: by --hold-level, or by its replica of the meta shard.
+    #[prost(bool, tag = "29")]
+    pub holds_level: bool,
 }
 /// A peer that a node can't reach.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1094,6 +1097,42 @@ pub struct InviteRequest {
 /// The node has noted the invitation.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InviteResponse {}
+/// Asks for the policy, or changes it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangePolicyRequest {
+    /// Set by a node that passes the request on, which happens once.
+    #[prost(bool, tag = "4")]
+    pub forwarded: bool,
+    /// Not set for a read.
+    #[prost(oneof = "change_policy_request::Change", tags = "1, 2, 3")]
+    pub change: ::core::option::Option<change_policy_request::Change>,
+}
+/// Nested message and enum types in `ChangePolicyRequest`.
+pub mod change_policy_request {
+    /// Not set for a read.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Change {
+        /// Begins or ends the hold of the cluster's level. The end also lifts this node's --hold-level, at any level.
+        #[prost(bool, tag = "1")]
+        HoldLevel(bool),
+        /// Lets nodes join a cluster with TLS on all hosts that match. One `*` stands for any text without a dot.
+        #[prost(string, tag = "2")]
+        Invite(::prost::alloc::string::String),
+        /// Takes such a pattern back.
+        #[prost(string, tag = "3")]
+        Withdraw(::prost::alloc::string::String),
+    }
+}
+/// The policy after the change.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangePolicyResponse {
+    /// Whether the meta shard holds the level.
+    #[prost(bool, tag = "1")]
+    pub holds_level: bool,
+    /// The patterns of invited hosts, ascending.
+    #[prost(string, repeated, tag = "2")]
+    pub invited: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 /// The standing of a node in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -1547,6 +1586,31 @@ pub mod cluster_client {
             req.extensions_mut().insert(GrpcMethod::new("kv.v1.Cluster", "Invite"));
             self.inner.unary(req, path, codec).await
         }
+        /// Reads or changes the standing decisions of administrators. Any node takes the request. It needs level 3.
+        pub async fn change_policy(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangePolicyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangePolicyResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/kv.v1.Cluster/ChangePolicy",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("kv.v1.Cluster", "ChangePolicy"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1634,6 +1698,14 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::InviteRequest>,
         ) -> std::result::Result<tonic::Response<super::InviteResponse>, tonic::Status>;
+        /// Reads or changes the standing decisions of administrators. Any node takes the request. It needs level 3.
+        async fn change_policy(
+            &self,
+            request: tonic::Request<super::ChangePolicyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangePolicyResponse>,
+            tonic::Status,
+        >;
     }
     /// For clients without an open stream, and for operators. Any node answers.
     #[derive(Debug)]
@@ -2097,6 +2169,51 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = InviteSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kv.v1.Cluster/ChangePolicy" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangePolicySvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::ChangePolicyRequest>
+                    for ChangePolicySvc<T> {
+                        type Response = super::ChangePolicyResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangePolicyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::change_policy(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangePolicySvc(inner);
                         let codec = crate::frame::FrameCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -4537,6 +4654,9 @@ pub struct JoinRequest {
     /// The level of the node's build; 0 = absent: 2.
     #[prost(uint32, tag = "7")]
     pub level: u32,
+    /// Whether the node is to replace a silent member at its address.
+    #[prost(bool, tag = "8")]
+    pub replaces: bool,
 }
 /// The node is a member now.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4631,6 +4751,9 @@ pub struct PeerHello {
     /// The caller misses peers, and wants only the answer. Any node of the cluster gives it, whatever `to` says.
     #[prost(bool, tag = "14")]
     pub searches: bool,
+    /// Set by an unfounded node whose id is its place in --peers. Any member refuses it as wiped, unless it is a founder.
+    #[prost(bool, tag = "15")]
+    pub listed: bool,
 }
 /// One start of a data directory.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -73,6 +73,7 @@ impl Layout {
             outlook: leader.and_then(|leader| leader.status.outlook.as_ref()).map(Outlook::new),
             map_version: map.version,
             level: map.members.level.0,
+            is_level_held: answers.values().any(|answer| answer.status.holds_level),
             nodes: nodes.collect(),
             removed: removed.map(|(node, _)| *node).collect(),
             shards: map.shards.iter().map(|row| shard(row, map, groups.get(&row.shard))).collect(),

@@ -29,6 +29,8 @@ pub struct Layout {
     pub map_version: MapVersion,
     /// The cluster's level. From 2 on its members can change.
     pub level: u32,
+    /// Whether the level stays until [`Admin::finish_upgrade`](crate::admin::Admin::finish_upgrade).
+    pub is_level_held: bool,
     /// All members, ascending by id.
     pub nodes: Vec<Node>,
     /// Nodes that were removed. They never come back under their ids.

@@ -60,6 +60,34 @@ impl ClusterDetail {
         self.status.nodes.iter().all(|node| has_caught_up(node) || self.layout.can_spare(node.node))
             && self.status.shards.iter().all(|shard| shard.leader.is_some())
     }
+
+    /// The shards that would have no majority that has caught up if this node stopped now. A shard whose replicas are being
+    /// moved needs one among the planned replicas too.
+    #[must_use]
+    pub fn shards_that_need(&self, node: NodeId) -> Vec<ShardId> {
+        let stays = |other: NodeId| {
+            other != node
+                && self.layout.node(other).is_some_and(|other| other.report.as_ref().is_ok_and(|report| report.ready))
+                && self.nodes.get(&other).is_some_and(|detail| detail.caught_up != Some(false))
+        };
+        let is_sound = |replica: &&ReplicaStatus| {
+            let follows = replica.followed.is_some_and(|followed| followed.active && !followed.snapshot);
+            let serves =
+                |own: &ReplicaReport| own.verified && own.trouble.is_empty() && (follows || own.role == Role::Leader);
+            stays(replica.node) && replica.report.as_ref().is_some_and(serves)
+        };
+        let needs_it = |shard: &&ShardStatus| {
+            let sound: Vec<_> = shard.replicas.iter().filter(is_sound).map(|replica| replica.node).collect();
+            let plan = self.layout.shard(shard.shard).and_then(|shard| shard.plan.as_ref());
+            2 * sound.len() <= shard.replicas.len()
+                || plan.is_some_and(|plan| {
+                    let planned = || plan.replicas.iter().map(|replica| replica.node);
+                    planned().any(|planned| planned == node)
+                        && 2 * planned().filter(|planned| sound.contains(planned)).count() <= plan.replicas.len()
+                })
+        };
+        self.status.shards.iter().filter(needs_it).map(|shard| shard.shard).collect()
+    }
 }
 
 /// Most maps that are followed, each newer than the last, before the answers must do as they are.

@@ -260,7 +260,7 @@ pub(super) fn error_of(node: NodeId, status: &Status) -> Error {
 
 /// The nodes that answer. A node that is cut off from the others would keep a call until its deadline, so the leader of the
 /// meta shard comes first.
-fn nodes_to_ask(status: &ClusterStatus) -> Vec<NodeId> {
+pub(super) fn nodes_to_ask(status: &ClusterStatus) -> Vec<NodeId> {
     let leader = status.shards.iter().find(|shard| shard.shard == META_SHARD).and_then(|meta| meta.leader);
     let mut nodes: Vec<_> = status.nodes.iter().filter(|node| node.report.is_ok()).map(|node| node.node).collect();
     nodes.sort_by_key(|node| Some(*node) != leader);

@@ -13,7 +13,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use args::{Args, Command};
 use commands::{
     bench,
-    cluster::{nodes, shards, status, users},
+    cluster::{maintenance, nodes, shards, status, users},
     context,
     data::{export, import, keys, lock, scan, txn, watch},
 };
@@ -42,7 +42,7 @@ fn main() -> std::process::ExitCode {
 
 async fn run(matches: &ArgMatches) -> Result<(), Exit> {
     let mut args = Args::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
-    if !matches!(args.command, Command::Context(_) | Command::Completion { .. }) {
+    if !matches!(args.command, Command::Context(_) | Command::Completion { .. } | Command::Man { .. }) {
         context::settle(&mut args.common, matches)?;
     }
     let output = Output::new(args.common.output);
@@ -78,11 +78,15 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
         Command::Status(wanted) => status::run(&args.common, wanted, &output).await,
         Command::Node(command) => nodes::run(&args.common, command, &output).await,
         Command::Shard(command) => shards::run(&args.common, command, &output).await,
+        Command::Upgrade(command) => maintenance::upgrade(&args.common, command, &output).await,
         Command::Auth(command) => users::auth(&args.common, command, &output).await,
         Command::User(command) => users::run(&args.common, command, &output).await,
         Command::Audit => users::audit(&args.common, &output).await,
         Command::Context(command) => context::run(command, &args.common, &output).await,
         Command::Bench(bench) => bench::run(&args.common, *bench, &output).await,
+        Command::Man { directory } => std::fs::create_dir_all(&directory)
+            .and_then(|()| clap_mangen::generate_to(Args::command(), &directory))
+            .map_err(|error| Exit::Failure(format!("the pages can't be written: {error}"))),
         Command::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Args::command(), "kv", &mut script);

@@ -268,6 +268,13 @@ impl Cluster for Service {
         Err(Status::unimplemented("these nodes have no TLS"))
     }
 
+    async fn change_policy(
+        &self,
+        _: Request<v1::ChangePolicyRequest>,
+    ) -> Result<Response<v1::ChangePolicyResponse>, Status> {
+        Err(Status::unimplemented("this node has no policy"))
+    }
+
     async fn accept_plan(&self, _: Request<v1::AcceptPlanRequest>) -> Result<Response<v1::AcceptPlanResponse>, Status> {
         let map = &mut self.store.lock().map;
         (map.version, map.awaits_acceptance) = (map.version + 1, false);

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128};
 
 use crate::{
     membership::placement::{place, place_by_zones, place_meta},
@@ -86,6 +86,13 @@ impl FoundingSettings {
     #[must_use]
     pub fn digest(&self) -> ConfigurationDigest {
         digest(self.members.keys().copied(), self.shards, self.replication, self.durability)
+    }
+}
+
+impl ConfigurationDigest {
+    /// The digest of nodes whose ids are their places in a list of addresses, which therefore must be the same too.
+    pub(super) fn with_addresses<'a>(self, addresses: impl Iterator<Item = &'a String>) -> Self {
+        Self(addresses.fold(self.0, |digest, address| xxh3_64_with_seed(address.as_bytes(), digest)))
     }
 }
 

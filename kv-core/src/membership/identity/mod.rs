@@ -184,6 +184,17 @@ pub fn judge(record: &FoundingRecord, map: Option<&ShardMap>, own: &Identity, he
     }
 }
 
+/// Judges, before [`greet`], an unfounded node whose id is its place in a list. After replacements the places say nothing
+/// about the members' ids, so it learns that it must join from whichever member it reaches.
+///
+/// # Errors
+/// Unless it is a founder that still waits for the record.
+pub fn check_listed(standing: Greeted<'_>, hello: &Hello) -> Result<(), Refusal> {
+    let (Greeted::Founded { record, .. } | Greeted::Informed { record, .. }) = standing else { return Ok(()) };
+    let is_named = record.member(hello.node).is_some_and(|member| member.incarnation == hello.incarnation);
+    if is_named || hello.cluster.is_some() { Ok(()) } else { Err(Refusal::Wiped { node: hello.node }) }
+}
+
 /// Judges the level of a node's build, after everything else about its greeting was accepted.
 ///
 /// # Errors

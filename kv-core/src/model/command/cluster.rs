@@ -8,6 +8,7 @@ use std::fmt;
 use crate::model::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_u128, put_varint},
     level::Level,
+    policy::PolicyChange,
     shard_map::{
         ADDRESS_BYTES_MAX, ReplicaPlace, ShardMap, Standing,
         members::decode_standing,
@@ -36,6 +37,8 @@ pub enum ClusterCommand {
     Accept,
     /// Changes the users, or records an audit event.
     UserStore(Box<UserStoreCommand>),
+    /// Changes the standing decisions of administrators.
+    Policy(PolicyChange),
     /// Changes the standing of a node. One that becomes active is filled first.
     Stand {
         /// The node.
@@ -171,8 +174,18 @@ pub enum NotChanged {
     /// The shard can't be split: it is the meta shard, its arc is a single position, or the cluster has too many
     /// shards.
     Indivisible,
+    /// The cluster has as many standing invitations as it can have.
+    TooManyInvited,
     /// The user store has refused.
     Users(Refused),
+}
+
+impl NotChanged {
+    /// Whether a refusal's words, which are all that the wire has of it, are those of [`Self::AddressInUse`].
+    #[must_use]
+    pub fn is_address_in_use(words: &str) -> bool {
+        words.contains("this is the address of node")
+    }
 }
 
 impl fmt::Display for NotChanged {
@@ -199,6 +212,7 @@ impl fmt::Display for NotChanged {
                  lost, remove the node first: kv node remove {node}"
             ),
             Self::TooMany => f.write_str("the cluster has 100 nodes, and can't have more; remove one first"),
+            Self::TooManyInvited => f.write_str("the cluster has 64 standing invitations; withdraw one first"),
             Self::UnderWay => f.write_str(
                 "the shard is being split, or its replicas are being moved; `kv shard list` shows when that is done",
             ),
@@ -226,6 +240,7 @@ const TAG_SETTLE: u8 = 13;
 const TAG_READY: u8 = 14;
 const TAG_ACCEPT: u8 = 15;
 const TAG_LEDGER: u8 = 16;
+const TAG_POLICY: u8 = 24;
 
 impl ClusterCommand {
     /// The level that a build needs to read it.
@@ -233,6 +248,7 @@ impl ClusterCommand {
     pub fn level(&self) -> Level {
         match self {
             Self::Raise { level, .. } => (*level).max(Level::MEMBERS),
+            Self::Policy(_) => Level::GENERATIONS,
             Self::Recover(map) => map.members.level.max(Level::MEMBERS),
             Self::UserStore(command) if matches!(**command, UserStoreCommand::Event(_)) => Level::GENERATIONS,
             _ => Level::MEMBERS,
@@ -244,6 +260,7 @@ impl ClusterCommand {
     pub fn encoded_bytes_about(&self) -> usize {
         64 + match self {
             Self::Raise { map, .. } | Self::Recover(map) => map.encode().len(),
+            Self::Policy(_) => ADDRESS_BYTES_MAX,
             Self::Join(newcomer) => {
                 32 + newcomer.peer_address.len() + newcomer.client_address.len() + newcomer.zone.len()
             }
@@ -291,6 +308,10 @@ impl ClusterCommand {
             Self::Back { node } => {
                 put_u8(out, TAG_BACK);
                 put_varint(out, node.0);
+            }
+            Self::Policy(change) => {
+                put_u8(out, TAG_POLICY);
+                change.encode(out);
             }
             Self::Minute { silent } => {
                 put_u8(out, TAG_MINUTE);
@@ -348,6 +369,7 @@ impl ClusterCommand {
         Ok(match reader.u8()? {
             TAG_RAISE => Self::Raise { level: Level::decode(reader)?, map: ShardMap::decode(reader.bytes()?)? },
             TAG_RECOVER => Self::Recover(ShardMap::decode(reader.bytes()?)?),
+            TAG_POLICY => Self::Policy(PolicyChange::decode(reader)?),
             TAG_JOIN => Self::Join(Newcomer::decode(reader)?),
             TAG_STAND => Self::Stand { node: NodeId(reader.varint()?), standing: decode_standing(reader)? },
             TAG_MINUTE => {

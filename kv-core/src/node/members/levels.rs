@@ -29,12 +29,24 @@ pub(crate) struct Levels {
     raising: Option<Level>,
     /// The level that the shell was told to require.
     required: Level,
+    /// This node was told to keep the level, whatever the meta shard has stored.
+    is_held: bool,
 }
 
 impl Levels {
     /// Begins with the log as the start has found it.
     pub(crate) fn new(log: &Recovered) -> Self {
-        Self { is_first_start: log.shards.is_empty(), log_level: log.level, raising: None, required: Level::FIRST }
+        Self {
+            is_first_start: log.shards.is_empty(),
+            log_level: log.level,
+            raising: None,
+            required: Level::FIRST,
+            is_held: false,
+        }
+    }
+
+    pub(crate) fn hold(&mut self, is_held: bool) {
+        self.is_held = is_held;
     }
 
     /// Tells the shell if connections need a higher level than before, or no longer do.
@@ -52,7 +64,8 @@ impl Levels {
     pub(crate) fn raise_cluster<S>(&mut self, peers: &Peers, replicas: &mut Replicas, cx: &mut Context<'_, S>) {
         let view = NodeView::of(cx);
         let present = view.level();
-        let is_due = meta::is_led_here(replicas) && present < view.settings.level;
+        let is_held = self.is_held || replicas.state(META_SHARD).is_some_and(|meta| meta.policy().holds_level);
+        let is_due = !is_held && meta::is_led_here(replicas) && present < view.settings.level;
         let begun = self.raising.take().filter(|level| is_due && *level > present);
         let agreed = || peers.agreed_level(view).filter(|level| *level > present);
         let Some(level) = begun.or_else(|| is_due.then(agreed)?) else { return };

@@ -13,6 +13,7 @@
 //! | [`lifecycle`] | the replicas that come and go |
 //! | **at the leader of the meta shard** | |
 //! | [`repair`] | which nodes are silent for good |
+//! | [`replacement`] | which members give way to an empty node at their address |
 //! | [`planning`] | which replicas move, and which shards split |
 
 pub(super) mod levels;
@@ -22,4 +23,5 @@ pub(super) mod meta;
 pub(super) mod peers;
 pub(super) mod planning;
 pub(super) mod repair;
+pub(super) mod replacement;
 pub(super) mod user_sync;

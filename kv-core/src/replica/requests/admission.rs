@@ -169,6 +169,7 @@ impl Requests {
             Operation::OpenSession(_, key) => self.check_open_session(key.as_ref(), consensus, machine, cx),
             Operation::ChangeCluster(_) => {
                 check_leading(consensus, machine, cx)?;
+                check_extended(machine, request.operation.level(), false, consensus)?;
                 self.check_room(WriteKind::Essential, consensus, machine, cx)
             }
         }

@@ -11,6 +11,7 @@
 //! reason. An id that a plan has dropped before the group had it is listed too: the replica may exist on its node.
 
 mod plans;
+mod policy;
 pub(super) mod shard;
 pub mod silence;
 mod splits;
@@ -28,6 +29,7 @@ use crate::{
         codec::{CodecError, Reader, put_u8, put_varint},
         command::{ClusterCommand, ClusterOutcome, Newcomer, NotChanged},
         level::Level,
+        policy::{Policy, PolicyChange},
         shard_map::{
             Members, NodeDescription, Plan, ReplicaPlace, ShardMap, ShardRow, Split, Standing, members::decode_standing,
         },
@@ -52,6 +54,7 @@ pub struct ClusterState {
     silences: BTreeMap<NodeId, Silence>,
     /// Splits that are under way, by the shard that is split.
     splits: BTreeMap<ShardId, Split>,
+    pub(super) policy: Policy,
     last_node: NodeId,
     last_replica: ReplicaId,
     /// Ids of shards up to this one may have been given before a recovery, or to a split that gave way.
@@ -89,6 +92,7 @@ const KIND_SPLIT: u8 = 6;
 const KIND_ACCEPTANCE: u8 = 7;
 const KIND_USERS: u8 = 8;
 const KIND_AUDIT_EVENT: u8 = 9;
+const KIND_POLICY: u8 = 18;
 
 /// The key of a record of this state. Those of node descriptions are shorter.
 fn key(kind: u8, id: u64) -> RecordKey {
@@ -126,6 +130,7 @@ impl ClusterState {
                 drop(Arc::make_mut(&mut self.user_store).events.insert(id, AuditEvent::decode(&mut reader)?))
             }
             KIND_STANDING => drop(self.standings.insert(NodeId(id), decode_standing(&mut reader)?)),
+            KIND_POLICY if id == 0 => self.policy = Policy::decode(&mut reader)?,
             KIND_ROW => {
                 let row = ShardRow::decode(&mut reader)?;
                 let followed = LogIndex(reader.varint()?);
@@ -253,8 +258,11 @@ impl ClusterState {
         changes: &mut Changes,
     ) -> (ClusterOutcome, Option<NodeDescription>) {
         let changed = match command {
-            // The state itself has dealt with them.
-            ClusterCommand::Raise { .. } | ClusterCommand::Recover(_) => Ok(()),
+            // The state itself has dealt with it.
+            ClusterCommand::Raise { .. } => Ok(()),
+            // A recovery writes at the level of its own build, so no node can go back.
+            ClusterCommand::Recover(_) => self.change_policy(&PolicyChange::HoldLevel(false), changes),
+            ClusterCommand::Policy(change) => self.change_policy(change, changes),
             ClusterCommand::Join(newcomer) => match self.join(newcomer, nodes, changes) {
                 Ok(node) => return (ClusterOutcome::Joined(node.node), Some(node)),
                 Err(refused) => Err(refused),

@@ -7,6 +7,7 @@ use futures_util::{Stream, StreamExt, stream};
 use kv_core::{
     error::Error,
     io::{Operation, Request as CoreRequest},
+    level::Level,
     node::{PlannerStatus, RepairHold, Role, ShardStatus},
     shard_map::{CheckedMap, ShardMap, Standing},
     types::{MapVersion, NodeId, RequestId, ShardId},
@@ -19,7 +20,7 @@ use crate::{
     access::Caller,
     admin::{
         membership::{self, AdminOperation},
-        user_store,
+        policy, user_store,
     },
     convert::{durability_to_wire, error_to_status, id_to_wire, map_to_wire_since, unknown_call},
     shared::Shared,
@@ -83,6 +84,7 @@ impl Cluster for ClusterService {
             map_version,
             uptime_ms: shared.lifecycle.uptime_micros() / 1_000,
             ready: report.ready,
+            holds_level: shared.peering.hold.holds() || report.policy.as_ref().is_some_and(|policy| policy.holds_level),
             shards: report.shards().iter().map(shard_status).collect(),
             log_bytes: report.log_bytes,
             disk_free_bytes: report.disk_free_bytes,
@@ -172,6 +174,21 @@ impl Cluster for ClusterService {
         self.audited(&caller, Some(&format!("invite {host:?}")), false, invited).await?;
         tracing::info!(host, "new nodes on this host may join for an hour");
         Ok(Response::new(v1::InviteResponse {}))
+    }
+
+    async fn change_policy(
+        &self,
+        request: Request<v1::ChangePolicyRequest>,
+    ) -> Result<Response<v1::ChangePolicyResponse>, Status> {
+        if self.shared.identity.level < Level::GENERATIONS {
+            return Err(unknown_call());
+        }
+        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
+        let what = policy::describe(&request).map_err(|error| error_to_status(&error))?;
+        let (is_forwarded, mut response) = (request.forwarded, v1::ChangePolicyResponse::default());
+        let change = async { policy::change(&self.shared, request).await.map(|policy| response = policy) };
+        self.audited(&caller, what.as_deref(), is_forwarded, change).await?;
+        Ok(Response::new(response))
     }
 
     async fn split_shard(

@@ -16,7 +16,7 @@ pub(crate) struct Certificates {
     #[arg(value_name = "DIR")]
     directory: PathBuf,
     /// Make or renew the certificate of the node on this host. Give it once for each node. If a node has several names or
-    /// IP addresses, separate them by commas.
+    /// IP addresses, separate them by commas. Nodes that share a certificate can have a wildcard: *.kv.example.
     #[arg(long = "host", value_name = "HOST")]
     hosts: Vec<String>,
     /// Make or renew the certificate of this user. A new authority also makes one for `admin`.
@@ -33,7 +33,7 @@ pub(crate) fn run(Certificates { directory, hosts, mut users }: Certificates) ->
         ));
     }
     let nodes: Vec<Vec<_>> = hosts.iter().map(|names| names.split(',').map(str::trim).collect()).collect();
-    nodes.iter().flatten().try_for_each(|host| Authority::host(host).map(drop))?;
+    nodes.iter().flatten().try_for_each(|host| Authority::hosts(host).map(drop))?;
     users.iter().try_for_each(|user| Authority::user_name(user).map(drop))?;
     let authority = Authority::open(directory)?;
     if authority.is_new() {

@@ -13,12 +13,17 @@ mod output;
 mod playground;
 mod recover;
 mod serve;
+mod supervisor;
 mod tokens;
 
-use std::process::ExitCode;
+use std::{
+    fs,
+    io::{self, Write},
+    process::ExitCode,
+};
 
-use clap::Parser;
-use kv_server::Trouble;
+use clap::{CommandFactory, Parser};
+use kv_server::{Failure, Trouble};
 
 use crate::cli::{Cli, Command};
 
@@ -42,10 +47,25 @@ fn main() -> ExitCode {
         Some(Command::Recover(recover)) => recover::run(&recover),
         Some(Command::Certificates(wanted)) => certificates::run(wanted),
         Some(Command::NewAdministrator(wanted)) => administrator::run(&wanted),
+        Some(Command::Completion { shell }) => {
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "kv-server", &mut script);
+            written("the script", io::stdout().write_all(&script))
+        }
+        Some(Command::Man { directory }) => {
+            let pages =
+                fs::create_dir_all(&directory).and_then(|()| clap_mangen::generate_to(Cli::command(), &directory));
+            written("the pages", pages)
+        }
         None => Ok(ExitCode::SUCCESS),
     };
     ran.unwrap_or_else(|failure| {
         output::print_error(format_args!("kv-server: {failure}"));
         ExitCode::from(failure.trouble.exit_code())
     })
+}
+
+fn written(what: &str, result: io::Result<()>) -> Result<ExitCode, Failure> {
+    result.map_err(|error| Failure::new(Trouble::Disk, format!("{what} can't be written: {error}")))?;
+    Ok(ExitCode::SUCCESS)
 }

@@ -1,6 +1,6 @@
 //! `kv-server serve` runs one node until a signal or a failure ends it.
 
-use std::{collections::BTreeMap, process::ExitCode};
+use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 
 use kv_server::{
     Config, Ending, Failure, Server, Trouble,
@@ -13,9 +13,10 @@ use rustix::{
 use tokio::{
     runtime,
     signal::unix::{Signal, SignalKind, signal},
+    time::{Instant, sleep_until},
 };
 
-use crate::{cli, logging, output::print_line};
+use crate::{cli, logging, output::print_line, supervisor};
 
 /// A busy node may need more files than a lower limit allows.
 const FILES_WANTED: u64 = 16_384;
@@ -28,10 +29,10 @@ const WITH_USERS: &str = "TLS required, authentication on: peers need certificat
 pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
     let keys = serve.keys()?;
     logging::begin(keys.log_level())?;
-    let config = keys.config()?;
+    let (stop_delay, config) = (keys.stop_delay(), keys.config()?);
     raise_file_limit();
     let (members, join, protection) = (config.members.clone(), config.join.join(","), protection(&config));
-    let serves_data = config.http_data;
+    let (serves_data, peers) = (config.http_data, config.peers.join(","));
     let data = config.data.display().to_string();
     let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
     let ending = runtime.block_on(async {
@@ -43,6 +44,7 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
         let addresses = server.addresses();
         print_line(cli::version());
         match server.node() {
+            _ if !peers.is_empty() => print_line(format_args!("a node of the cluster at {peers}, data in {data}")),
             Some(node) if join.is_empty() => {
                 print_line(format_args!("node {node} of {}, data in {data}", list(&members)))
             }
@@ -53,7 +55,10 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
         let keys = if serves_data { "  with keys under /v1/" } else { "" };
         print_line(format_args!("clients {}  peers {}  http {http}{keys}", addresses.client, addresses.peer));
         print_line(if server.has_users() { WITH_USERS } else { protection });
-        Ok::<_, Failure>(until_ended(&server, &mut terminate, &mut interrupt, &mut hangup).await)
+        tokio::select! {
+            ending = until_ended(&server, stop_delay, [&mut terminate, &mut interrupt, &mut hangup]) => Ok::<_, Failure>(ending),
+            never = supervisor::report_running(&server) => match never {},
+        }
     })?;
     match ending {
         Ending::Shutdown => Ok(ExitCode::SUCCESS),
@@ -62,12 +67,17 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
     }
 }
 
-/// The first signal shuts the node down, the second kills it.
-async fn until_ended(server: &Server, terminate: &mut Signal, interrupt: &mut Signal, hangup: &mut Signal) -> Ending {
-    let mut is_stopping = false;
+/// The first signal shuts the node down after the delay, the second kills it.
+async fn until_ended(server: &Server, delay: Duration, [terminate, interrupt, hangup]: [&mut Signal; 3]) -> Ending {
+    let (mut is_stopping, mut shutdown_at) = (false, None);
     loop {
         tokio::select! {
             ending = server.ended() => return ending,
+            () = sleep_until(shutdown_at.unwrap_or_else(Instant::now)), if shutdown_at.is_some() => {
+                server.shutdown();
+                shutdown_at = None;
+                continue;
+            }
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
             _ = hangup.recv() => {
@@ -78,7 +88,9 @@ async fn until_ended(server: &Server, terminate: &mut Signal, interrupt: &mut Si
         if is_stopping {
             server.kill();
         } else {
-            server.shutdown();
+            server.announce_shutdown();
+            supervisor::report_stopping();
+            shutdown_at = Some(Instant::now() + delay);
         }
         is_stopping = true;
     }

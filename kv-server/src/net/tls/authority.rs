@@ -4,6 +4,7 @@ use std::{
     fmt,
     fs::{DirBuilder, File, Permissions},
     io::{self, Write},
+    net::IpAddr,
     os::unix::fs::{DirBuilderExt, PermissionsExt},
     path::{Path, PathBuf},
     time::SystemTime,
@@ -108,8 +109,8 @@ impl Authority {
     /// # Errors
     /// If one of them is no host, or the files can't be written.
     pub fn node(&self, hosts: &[&str]) -> Result<Issued, Failure> {
-        let mut names = hosts.iter().map(|host| Self::host(host)).collect::<Result<Vec<_>, _>>()?;
-        let first = names.first().ok_or_else(|| mistake("a node's certificate needs a host"))?.replace(':', "_");
+        let mut names = hosts.iter().map(|host| Self::hosts(host)).collect::<Result<Vec<_>, _>>()?;
+        let first = names.first().ok_or_else(|| mistake("a node's certificate needs a host"))?.replace([':', '*'], "_");
         names.extend(OWN_MACHINE.into_iter().chain([NODE_NAME]).map(str::to_owned));
         names.sort();
         names.dedup();
@@ -137,6 +138,19 @@ impl Authority {
                 let text: String = text.chars().take(255).collect();
                 Err(mistake(format!("{text:?} is no host; write a DNS name or an IP address, without a port")))
             }
+        }
+    }
+
+    /// The same, or a wildcard such as `*.kv.example`.
+    ///
+    /// # Errors
+    /// If the text is none of these.
+    pub fn hosts(text: &str) -> Result<String, Failure> {
+        let Some(domain) = text.trim().strip_prefix("*.") else { return Self::host(text) };
+        // webpki matches a wildcard only before at least two labels.
+        match Self::host(domain)? {
+            domain if domain.contains('.') && domain.parse::<IpAddr>().is_err() => Ok(format!("*.{domain}")),
+            _ => Err(mistake("a wildcard needs a domain of at least two labels, as in *.kv.example")),
         }
     }
 

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use kv_core::{
     founding::{Founder, FounderOutput, FounderStart, FoundingMessage, FoundingRecord, FoundingSettings},
-    types::NodeId,
+    shard_map::NodeDescription,
+    types::{ClusterId, NodeId},
 };
 
 use crate::{
     config::Config,
     disk::DataDirectory,
-    node::entry::known_cluster::Membership,
+    node::entry::{joining::Joining, known_cluster::Membership},
     peers::Peers,
     shared::Shared,
     support::stop::{Failure, Trouble},
@@ -24,6 +25,8 @@ pub(crate) struct Founding {
     shared: Arc<Shared>,
     /// Outputs from the start that are carried out once the event loop runs.
     first: Vec<FounderOutput>,
+    /// Configuration, description and entropy, for a listed node that has to join after all.
+    as_joiner: Box<(Config, NodeDescription, u128)>,
 }
 
 impl Founding {
@@ -36,6 +39,7 @@ impl Founding {
         directory: DataDirectory,
         entropy: u128,
         shared: &Arc<Shared>,
+        own: &NodeDescription,
     ) -> Result<Self, Failure> {
         let record = directory.identity().and_then(|identity| identity.record.as_ref());
         let start = FounderStart {
@@ -47,7 +51,9 @@ impl Founding {
             on_disk: directory.identity().cloned(),
             entropy,
         };
-        let (founder, first) = Founder::new(start).map_err(|error| {
+        let begun =
+            if config.peers.is_empty() { Founder::new(start) } else { Founder::listed(start, config.cluster_id) };
+        let (founder, first) = begun.map_err(|error| {
             let was_used = directory.identity().is_some();
             let trouble = if was_used { Trouble::DataDirectory } else { Trouble::Configuration };
             Failure::new(trouble, error.message().to_owned())
@@ -55,7 +61,25 @@ impl Founding {
         shared.identity.set_incarnation(founder.identity().incarnation);
         // The low half reveals nothing about the incarnation, which is a hash of the whole.
         shared.peering.starts.count_start(&directory, entropy as u64)?;
-        Ok(Self { founder, directory, shared: Arc::clone(shared), first })
+        // Incarnations are hashes of the entropy, and that of the joiner must be none that the founding has seen.
+        let as_joiner = Box::new((config.clone(), own.clone(), !entropy));
+        Ok(Self { founder, directory, shared: Arc::clone(shared), first, as_joiner })
+    }
+
+    pub(super) fn greeted_by(&mut self, cluster: ClusterId) {
+        self.founder.greeted_by(cluster);
+    }
+
+    /// Gives up the node's id and begins to join, if the protocol says so.
+    pub(super) fn join_instead(&self) -> Option<Joining> {
+        if !self.founder.must_join() {
+            return None;
+        }
+        tracing::info!("the cluster exists without this data directory; the node joins it under a new id");
+        self.shared.identity.set_node(NodeId(0));
+        let (config, own, entropy) = &*self.as_joiner;
+        let joining = Joining::begin(config, self.directory.successor(), *entropy, &self.shared, own);
+        joining.map_err(|failure| self.shared.stop.failed(failure)).ok()
     }
 
     pub(super) fn membership(&self) -> Result<Option<Membership>, Failure> {

@@ -12,6 +12,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kv_core::{
+    command::NotChanged,
     error::ErrorKind,
     founding::{Admittance, JoinerFile},
     identity::ClusterIncarnation,
@@ -73,8 +74,13 @@ impl Joining {
             shared.lifecycle.set_unready(Some("the node asks the cluster to take it in".to_owned()));
         }
         let incarnation = id_to_wire(file.incarnation.0);
-        let request = v1::JoinRequest { incarnation, level: shared.identity.level.0, ..membership::join_request(own) };
-        Ok(Self { directory, shared: Arc::clone(shared), file, ask: config.join.clone(), request })
+        let request = v1::JoinRequest {
+            incarnation,
+            level: shared.identity.level.0,
+            replaces: shared.identity.has_peer_list,
+            ..membership::join_request(own)
+        };
+        Ok(Self { directory, shared: Arc::clone(shared), file, ask: config.contacts(), request })
     }
 
     pub(super) fn membership(&self) -> Result<Option<Membership>, Failure> {
@@ -125,6 +131,11 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
                 Ok(false) => drop(reasons.insert(address, "it has answered, but this node's disk is full".to_owned())),
                 Err(failure) => return shared.stop.failed(failure),
             },
+            Err(error) if request.replaces && NotChanged::is_address_in_use(error.message()) => {
+                let reason = "a member has this address; the cluster replaces it once it is silent and each of its \
+                              shards has a majority without it, or after `kv node remove`";
+                reasons.insert(address, reason.to_owned());
+            }
             Err(error) if error.kind() == ErrorKind::Invalid => {
                 let sentence = format!("the cluster does not take this node: {}", error.message());
                 return shared.stop.fail(Trouble::DataDirectory, sentence);

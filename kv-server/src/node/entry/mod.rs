@@ -2,7 +2,7 @@
 //!
 //! The data directory says which. An empty one joins if the configuration names nodes to ask, and otherwise takes part
 //! in a founding. One with an identity goes on as it began: then all configured addresses only say where members may be
-//! found.
+//! found. Only a node that `--peers` lists changes its way: it joins if it learns that the cluster exists.
 
 mod founding;
 mod joining;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use kv_core::{
     founding::{Admittance, FoundingMessage},
     shard_map::NodeDescription,
-    types::NodeId,
+    types::{ClusterId, NodeId},
 };
 
 use crate::{
@@ -65,7 +65,7 @@ impl Entry {
             )),
             (_, Some(_)) => Joining::begin(config, directory, entropy, shared, own).map(Self::Joining),
             (None, None) if joins => Joining::begin(config, directory, entropy, shared, own).map(Self::Joining),
-            _ => Founding::begin(config, directory, entropy, shared).map(Self::Founding),
+            _ => Founding::begin(config, directory, entropy, shared, own).map(Self::Founding),
         }
     }
 
@@ -100,10 +100,21 @@ impl Entry {
     }
 
     /// Handles a founding message. A node that joined leaves them to the founding members.
-    pub(crate) fn message(&mut self, from: NodeId, message: FoundingMessage, peers: &Peers) -> bool {
-        match self {
-            Self::Founding(founding) => founding.message(from, message, peers),
-            Self::Joining(_) => false,
+    pub(crate) fn message(&mut self, from: NodeId, message: FoundingMessage, peers: &mut Peers) -> bool {
+        let Self::Founding(founding) = self else { return false };
+        let is_member = founding.message(from, message, peers);
+        if let Some(joining) = founding.join_instead() {
+            peers.disconnect();
+            joining.ask();
+            *self = Self::Joining(joining);
+        }
+        is_member
+    }
+
+    /// A member of this cluster has greeted the node.
+    pub(crate) fn greeted_by(&mut self, cluster: ClusterId) {
+        if let Self::Founding(founding) = self {
+            founding.greeted_by(cluster);
         }
     }
 

@@ -251,13 +251,14 @@ impl EventLoop {
                 }
             }
             Event::Peer(from, FromPeer::Founding(message)) => {
-                let is_member = self.entry.message(from, message, &self.peers);
+                let is_member = self.entry.message(from, message, &mut self.peers);
                 self.entered(is_member);
             }
             Event::Admitted(admittance) => {
                 let is_member = self.entry.admitted(*admittance);
                 self.entered(is_member);
             }
+            Event::Greeted(cluster) => self.entry.greeted_by(cluster),
             Event::Status(asked) => {
                 // The receiver may have stopped waiting.
                 let _gone = asked.send(self.report());
@@ -287,6 +288,7 @@ impl EventLoop {
             Some(node) => {
                 let is_idle = node.is_idle() || (node.map().nodes.len() == 1 && !node.has_undecided());
                 self.inputs.extend(self.readiness.tick(node, &self.shared, self.now));
+                self.inputs.push(Input::HoldLevel(self.shared.peering.hold.holds()));
                 self.shared.lifecycle.set_idle(is_idle);
             }
         }
@@ -392,6 +394,7 @@ impl EventLoop {
             tolerance: self.node.as_ref().map(Node::tolerance).unwrap_or_default(),
             user_store: self.node.as_ref().and_then(Node::user_store).cloned(),
             outlook: self.node.as_ref().and_then(Node::planner_status),
+            policy: self.node.as_ref().and_then(Node::policy).cloned(),
             members: self.node.as_ref().map(|node| node.map().members.clone()).unwrap_or_default(),
             ready: self.shared.lifecycle.is_ready(),
             caught_up: self.node.as_ref().is_some_and(|node| node.lagging_shard().is_none()),

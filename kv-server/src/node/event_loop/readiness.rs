@@ -3,7 +3,8 @@
 use kv_core::{
     io::Input,
     node::{Node, ShardStatus},
-    types::{ShardId, Time},
+    shard_map::Standing,
+    types::{NodeId, ShardId, Time},
 };
 
 use crate::{disk::KeyIndex, shared::Shared};
@@ -43,7 +44,10 @@ impl Readiness {
         }
         let awaits_others = now.micros_since(self.began) < ADDRESSES_MICROS;
         let shards = voting_shards(node);
-        let unready = self.check(&shards, lagging_shard(node), is_on_map(node, awaits_others));
+        let unready = match predecessor(node).filter(|_| shared.identity.has_peer_list && !self.has_been_ready) {
+            Some(old) => Some(format!("the replicas of node {old}, which this node replaces, are being rebuilt")),
+            None => self.check(&shards, lagging_shard(node), is_on_map(node, awaits_others)),
+        };
         let uncalled = why_uncalled(shared, node, &shards, unready.is_some());
         let uncertified = shared.security.tls.as_ref().and_then(|tls| tls.why_refused());
         let stood_aside = std::mem::replace(&mut self.stands_aside, uncertified.is_some());
@@ -65,6 +69,14 @@ impl Readiness {
         self.has_been_ready |= unready.is_none();
         unready
     }
+}
+
+/// The member that had this node's address, until it is removed. A rolling restart must not go on before that.
+fn predecessor(node: &Node<KeyIndex>) -> Option<NodeId> {
+    let map = node.map();
+    let own = map.nodes.iter().find(|known| known.node == node.id())?;
+    let earlier = map.nodes.iter().filter(|known| known.node < own.node && known.peer_address == own.peer_address);
+    earlier.map(|known| known.node).find(|old| map.members.standing(*old) == Standing::Leaving)
 }
 
 /// Why a replica does not serve.

@@ -2,13 +2,16 @@
 
 pub(crate) mod contacts;
 pub(crate) mod directory_starts;
+mod level_hold;
 mod refused_messages;
 
 use kv_core::level::Level;
 use tokio::sync::watch;
 
-use self::{contacts::PeerContacts, directory_starts::DirectoryStarts, refused_messages::RefusedMessages};
-use crate::{shared::small_files::SmallFiles, support::partitions::Links};
+use self::{
+    contacts::PeerContacts, directory_starts::DirectoryStarts, level_hold::LevelHold, refused_messages::RefusedMessages,
+};
+use crate::{config::Config, shared::small_files::SmallFiles, support::partitions::Links};
 
 /// The node's relations with its peers.
 pub(crate) struct Peering {
@@ -20,16 +23,19 @@ pub(crate) struct Peering {
     pub(crate) refused_messages: RefusedMessages,
     /// Which links to peers are allowed.
     pub(crate) links: Links,
+    /// Keeps the cluster's level where it is.
+    pub(crate) hold: LevelHold,
     level_needed: watch::Sender<Level>,
 }
 
 impl Peering {
-    pub(super) fn new(links: Links, files: SmallFiles) -> Self {
+    pub(super) fn new(config: &Config, files: SmallFiles) -> Self {
         Self {
             contacts: PeerContacts::default(),
             starts: DirectoryStarts::new(files),
             refused_messages: RefusedMessages::default(),
-            links,
+            links: config.links.clone(),
+            hold: LevelHold::new(config.settings.level, config.hold_level),
             level_needed: watch::Sender::new(Level::FIRST),
         }
     }
@@ -37,6 +43,11 @@ impl Peering {
     /// The level that the builds of peers need.
     pub(crate) fn level_needed(&self) -> Level {
         *self.level_needed.borrow()
+    }
+
+    /// The level that this node tells its peers.
+    pub(crate) fn level_greeted(&self) -> Level {
+        self.hold.greeted(self.level_needed())
     }
 
     /// Requires this level from now on.

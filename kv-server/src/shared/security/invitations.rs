@@ -1,8 +1,9 @@
-//! The hosts on which new nodes may join through this node. They are kept in memory only.
+//! The hosts on which new nodes may join through this node. Invitations for an hour are kept in memory only, and
+//! standing ones in the meta shard.
 
 use std::{collections::BTreeMap, sync::Mutex};
 
-use kv_core::{error::Error, types::Time};
+use kv_core::{error::Error, policy, types::Time};
 
 use crate::{net::tls::Authority, support::locks::lock};
 
@@ -11,15 +12,20 @@ const VALID_MICROS: u64 = 3_600 * 1_000_000;
 /// Invitations at a time. A further one is refused.
 const HOSTS_MAX: usize = 1_024;
 
-/// Invited hosts, each with the end of its invitation.
+/// Both kinds of invitation.
 #[derive(Debug, Default)]
-pub(crate) struct Invitations(Mutex<BTreeMap<String, Time>>);
+pub(crate) struct Invitations {
+    /// Invited hosts, each with the end of its invitation.
+    hosts: Mutex<BTreeMap<String, Time>>,
+    /// The patterns that the meta shard has told for the last request to join.
+    standing: Mutex<Vec<String>>,
+}
 
 impl Invitations {
     /// Invites a host, or prolongs its invitation.
     pub(crate) fn add(&self, host: &str, now: Time) -> Result<(), Error> {
         let host = Authority::host(host).map_err(|mistake| Error::invalid(mistake.message))?;
-        let mut hosts = lock(&self.0);
+        let mut hosts = lock(&self.hosts);
         hosts.retain(|known, until| *until > now && *known != host);
         if hosts.len() >= HOSTS_MAX {
             return Err(Error::overloaded(
@@ -31,9 +37,19 @@ impl Invitations {
         Ok(())
     }
 
-    /// Whether a host is invited.
+    pub(crate) fn set_standing(&self, patterns: Vec<String>) {
+        *lock(&self.standing) = patterns;
+    }
+
+    /// Whether a host has a standing invitation.
+    pub(crate) fn has_standing(&self, host: &str) -> bool {
+        Authority::host(host)
+            .is_ok_and(|host| lock(&self.standing).iter().any(|pattern| policy::matches(pattern, &host)))
+    }
+
+    /// Whether a host is invited for an hour.
     pub(crate) fn has(&self, host: &str, now: Time) -> bool {
-        let hosts = lock(&self.0);
+        let hosts = lock(&self.hosts);
         Authority::host(host).is_ok_and(|host| hosts.get(&host).is_some_and(|until| *until > now))
     }
 }

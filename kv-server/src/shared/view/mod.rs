@@ -33,6 +33,8 @@ pub(crate) struct ClusterView {
     map: watch::Sender<Option<Arc<CheckedMap>>>,
     /// Members with their configured peer addresses. The map may have others.
     members: BTreeMap<NodeId, String>,
+    /// Whether their ids are only places in `--peers`, which say nothing once there is a map.
+    are_listed: bool,
     /// Addresses for peers that the map may lack.
     pub(crate) addresses: PeerAddresses,
     /// Leaders on other nodes.
@@ -47,6 +49,7 @@ impl ClusterView {
         Self {
             map: watch::Sender::new(None),
             members: config.members.clone(),
+            are_listed: !config.peers.is_empty(),
             addresses: PeerAddresses::new(config),
             leaders: KnownLeaders::default(),
             lifecycle: Arc::clone(lifecycle),
@@ -101,7 +104,8 @@ impl ClusterView {
 
     /// A node's addresses for peers: the configured one, and the one in the map.
     pub(crate) fn peer_addresses(&self, peer: NodeId) -> Vec<String> {
-        let mut addresses: Vec<_> = self.members.get(&peer).cloned().into_iter().collect();
+        let configured = self.members.get(&peer).filter(|_| !self.are_listed || self.map.borrow().is_none());
+        let mut addresses: Vec<_> = configured.cloned().into_iter().collect();
         if let Some(map) = &*self.map.borrow()
             && let Some(node) = map.node(peer)
         {

@@ -2,6 +2,8 @@
 
 mod addresses;
 mod log;
+mod maintenance;
+mod peer_list;
 mod settings;
 
 use std::time::Duration;

@@ -22,6 +22,7 @@ use crate::tls::support::{Caller, admin, certified, made};
 /// `+` served, `u` unauthenticated, `d` permission denied, `-` no such method.
 const TABLE: &[(&str, &str, &str, &str)] = &[
     ("/kv.v1.Kv/Batch", "uuu+dd", "uuudd+", "uuu++++"),
+    ("/kv.v1.Cluster/ChangePolicy", "uuu+dd", "uuudd+", "uuuddd+"),
     ("/kv.v1.Cluster/AcceptPlan", "uuu+dd", "uuudd+", "uuuddd+"),
     ("/kv.v1.Cluster/ChangeNode", "uuu+dd", "uuudd+", "uuuddd+"),
     ("/kv.v1.Cluster/PlanReplicas", "uuu+dd", "uuudd+", "uuuddd+"),

@@ -5,6 +5,7 @@ mod checkpoint;
 mod crash_points;
 mod fuzz;
 mod hard_places;
+mod listed_nodes;
 mod log;
 mod manual;
 mod points;

@@ -11,6 +11,7 @@ use crate::{
     commands::{
         bench,
         cluster::{
+            maintenance::UpgradeCommand,
             nodes::NodeCommand,
             shards::ShardCommand,
             status::Status,
@@ -73,12 +74,15 @@ pub(crate) enum Command {
     Import(Import),
     /// Show nodes, shards, leaders, terms and lag
     Status(Status),
-    /// List, invite, drain and remove nodes
+    /// List, invite, drain and remove nodes, and ask whether one can stop
     #[command(subcommand)]
     Node(NodeCommand),
     /// List shards, move their replicas and leaderships
     #[command(subcommand)]
     Shard(ShardCommand),
+    /// Keep the way back open during an upgrade, and close it
+    #[command(subcommand)]
+    Upgrade(UpgradeCommand),
     /// Switch authentication on
     #[command(subcommand)]
     Auth(AuthCommand),
@@ -96,6 +100,12 @@ pub(crate) enum Command {
     Completion {
         /// The shell
         shell: clap_complete::Shell,
+    },
+    /// Write manual pages
+    Man {
+        /// The directory for them
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
     },
 }
 

@@ -21,19 +21,25 @@
 //! adopted the record is refused, which leaves the cluster one node short until it is replaced. Two processes with the
 //! lowest id can found two clusters, of which at most one gets followers.
 
+mod listed;
+mod refusals;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
+use self::{
+    listed::Listed,
+    refusals::{check, refusal_sentence},
+};
 use super::{
-    FoundingMessage, FoundingRecord, FoundingRefusal, FoundingSettings, IdentityFile, Member, Placement, Unfounded,
-    WEIGHT_MAX, if_lost,
+    ConfigurationDigest, FoundingMessage, FoundingRecord, FoundingRefusal, FoundingSettings, IdentityFile, Member,
+    Placement, Unfounded, WEIGHT_MAX,
 };
 use crate::model::{
     error::Error,
     level::Level,
-    shard_map::ADDRESS_BYTES_MAX,
-    types::{Incarnation, NodeId},
+    types::{ClusterId, Incarnation, NodeId},
 };
 
 /// An action that the shell carries out for a [`Founder`]. Actions are carried out in order.
@@ -89,6 +95,7 @@ pub struct Founder {
     misconfigured: BTreeSet<NodeId>,
     is_misconfigured: bool,
     waiting: String,
+    listed: Option<Listed>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,6 +104,7 @@ enum Phase {
     Persisting,
     Unfounded,
     Founded,
+    Joining,
     Stopped,
 }
 
@@ -107,6 +115,18 @@ impl Founder {
     /// `Invalid`, with advice for people, if the settings are out of bounds, do not include the node, or differ from
     /// those in the data directory.
     pub fn new(start: FounderStart) -> Result<(Self, Vec<FounderOutput>), Error> {
+        Self::begin(start, None)
+    }
+
+    /// The same for a [listed] node. With the id of a cluster it founds no other.
+    ///
+    /// # Errors
+    /// Those of [`Founder::new`].
+    pub fn listed(start: FounderStart, cluster: Option<ClusterId>) -> Result<(Self, Vec<FounderOutput>), Error> {
+        Self::begin(start, Some(Listed::new(cluster)))
+    }
+
+    fn begin(start: FounderStart, listed: Option<Listed>) -> Result<(Self, Vec<FounderOutput>), Error> {
         check(&start)?;
         let mut founder = Self {
             file: IdentityFile { node: start.node, incarnation: Incarnation(0), lowest: None, record: None },
@@ -117,6 +137,7 @@ impl Founder {
             misconfigured: BTreeSet::new(),
             is_misconfigured: false,
             waiting: String::new(),
+            listed,
         };
         let mut outputs = Vec::new();
         match founder.start.on_disk.take() {
@@ -147,9 +168,27 @@ impl Founder {
             for to in self.others() {
                 self.send(to, self.announcement(), &mut outputs);
             }
+            if let Some(listed) = &mut self.listed {
+                listed.tick();
+                self.record_if_all_are_bound(&mut outputs);
+            }
             self.report_waiting(&mut outputs);
         }
         outputs
+    }
+
+    /// A member of this cluster has greeted the node, whichever node it expected.
+    pub fn greeted_by(&mut self, cluster: ClusterId) {
+        if let Some(listed) = &mut self.listed {
+            listed.greeted_by(cluster);
+        }
+    }
+
+    /// Whether a listed node has learnt that its cluster exists without this directory. It has left the protocol, and
+    /// must join with a new incarnation.
+    #[must_use]
+    pub fn must_join(&self) -> bool {
+        self.phase == Phase::Joining
     }
 
     /// Handles a message from a member, or from a node that believes it is one.
@@ -163,11 +202,15 @@ impl Founder {
             (Phase::Unfounded, FoundingMessage::Refusal { incarnation, reason })
                 if incarnation == self.file.incarnation =>
             {
+                if self.listed.is_some() && !matches!(reason, FoundingRefusal::OtherConfiguration { .. }) {
+                    self.phase = Phase::Joining;
+                    return outputs;
+                }
                 self.is_misconfigured = !matches!(reason, FoundingRefusal::Wiped { .. });
                 let sentence = refusal_sentence(self.start.node, from, reason);
                 self.stop(sentence, &mut outputs);
             }
-            (Phase::Persisting | Phase::Stopped | Phase::Founded | Phase::Unfounded, _) => {}
+            (Phase::Persisting | Phase::Joining | Phase::Stopped | Phase::Founded | Phase::Unfounded, _) => {}
         }
         outputs
     }
@@ -218,12 +261,12 @@ impl Founder {
     }
 
     fn heard_unfounded(&mut self, from: NodeId, other: Unfounded, outputs: &mut Vec<FounderOutput>) {
-        if from == self.start.node {
+        if from == self.start.node || !self.may_found() {
             return;
         }
         // The digest covers the members' ids, but a peer's digest can't be trusted.
         let is_member = self.start.settings.members.contains_key(&from);
-        if !is_member || other.digest != self.start.settings.digest() {
+        if !is_member || other.digest != self.digest() {
             return self.heard_other_configuration(from, outputs);
         }
         self.misconfigured.remove(&from);
@@ -261,8 +304,9 @@ impl Founder {
     fn heard_other_configuration(&mut self, from: NodeId, outputs: &mut Vec<FounderOutput>) {
         if from < self.start.node {
             point!(FoundedOtherwise);
+            let members = if self.listed.is_some() { "--peers" } else { "member ids" };
             let sentence = format!(
-                "node {} was started with another configuration than node {from}: member ids, number of shards, \
+                "node {} was started with another configuration than node {from}: {members}, number of shards, \
                  replication, durability and ring version must be the same; start both alike",
                 self.start.node
             );
@@ -277,6 +321,9 @@ impl Founder {
     }
 
     fn offered(&mut self, record: FoundingRecord, outputs: &mut Vec<FounderOutput>) {
+        if self.listed.as_ref().is_some_and(|listed| !listed.may_adopt(record.cluster_id())) {
+            return;
+        }
         let names_this_node =
             record.member(self.start.node).is_some_and(|own| own.incarnation == self.file.incarnation);
         let is_from_the_bound_member =
@@ -294,19 +341,24 @@ impl Founder {
     fn answer_founded(&self, from: NodeId, other: &Unfounded, outputs: &mut Vec<FounderOutput>) {
         let Some(record) = &self.file.record else { return };
         let cluster = record.cluster_id();
+        let digest = record.configuration_digest();
+        let digests = [digest, digest.with_addresses(record.members.iter().map(|member| &member.peer_address))];
         let reason = match record.member(from) {
             None => FoundingRefusal::NotNamed { cluster },
             Some(known) if known.incarnation != other.incarnation => {
                 point!(WipedMemberRefused);
                 FoundingRefusal::Wiped { known: known.incarnation }
             }
-            Some(_) if other.digest != record.configuration_digest() => FoundingRefusal::OtherConfiguration { cluster },
+            Some(_) if !digests.contains(&other.digest) => FoundingRefusal::OtherConfiguration { cluster },
             Some(_) => return self.send(from, FoundingMessage::Offer(record.clone()), outputs),
         };
         self.send(from, FoundingMessage::Refusal { incarnation: other.incarnation, reason }, outputs);
     }
 
     fn record_if_all_are_bound(&mut self, outputs: &mut Vec<FounderOutput>) {
+        if !self.may_found() {
+            return;
+        }
         let all_are_bound = self.heard.values().all(|other| other.lowest == self.file.lowest);
         if self.phase != Phase::Unfounded || !self.is_lowest() || !self.all_are_unfounded() || !all_are_bound {
             return;
@@ -353,7 +405,7 @@ impl Founder {
     fn announcement(&self) -> FoundingMessage {
         FoundingMessage::Unfounded(Unfounded {
             incarnation: self.file.incarnation,
-            digest: self.start.settings.digest(),
+            digest: self.digest(),
             lowest: self.file.lowest,
             bind: if self.is_lowest() { self.all_are_unfounded() } else { self.can_place_by_zones() },
             zone: self.start.zone.clone(),
@@ -383,6 +435,7 @@ impl Founder {
             (true, false) => format!("waiting for {}: a cluster's first start needs all members", names.join(", ")),
             (false, _) => format!("waiting for {} to found the cluster", names.join(", ")),
         };
+        let sentence = self.listed.as_ref().and_then(Listed::waits_for).unwrap_or(sentence);
         if self.waiting != sentence {
             self.waiting.clone_from(&sentence);
             outputs.push(FounderOutput::Waiting(sentence));
@@ -393,6 +446,15 @@ impl Founder {
         let drawn = self.incarnations_drawn;
         self.incarnations_drawn += 1;
         Incarnation(xxh3_128_with_seed(&self.start.entropy.to_le_bytes(), drawn))
+    }
+
+    fn digest(&self) -> ConfigurationDigest {
+        let settings = &self.start.settings;
+        settings.digest().with_addresses(settings.members.values().filter(|_| self.listed.is_some()))
+    }
+
+    fn may_found(&self) -> bool {
+        self.listed.as_ref().is_none_or(Listed::may_found)
     }
 
     fn lowest(&self) -> Option<NodeId> {
@@ -413,70 +475,6 @@ impl Founder {
 
     fn all_are_unfounded(&self) -> bool {
         self.heard.len() + 1 == self.start.settings.members.len()
-    }
-}
-
-fn check(start: &FounderStart) -> Result<(), Error> {
-    let (node, settings) = (start.node, &start.settings);
-    settings.check()?;
-    if !settings.members.contains_key(&node) {
-        return Err(Error::invalid(format!("node {node} is not among the members; add it, or correct its id")));
-    }
-    if start.weight == 0 || start.weight > WEIGHT_MAX {
-        return Err(Error::invalid(format!("the weight is {}; it can be 1 to {WEIGHT_MAX}", start.weight)));
-    }
-    if start.zone.len() > ADDRESS_BYTES_MAX {
-        return Err(Error::invalid(format!("the zone's name is longer than {ADDRESS_BYTES_MAX} bytes")));
-    }
-    let Some(file) = &start.on_disk else { return Ok(()) };
-    if file.node != node {
-        return Err(Error::invalid(format!(
-            "the data directory belongs to node {}, not to node {node}; correct the id or the directory",
-            file.node
-        )));
-    }
-    let Some(record) = &file.record else {
-        // The node is bound to another member, whose record may name it. It must not take part in a second founding
-        // with the same incarnation.
-        let is_lowest = settings.members.keys().next() == Some(&node);
-        if is_lowest && file.lowest.is_some_and(|lowest| lowest != file.incarnation) {
-            return Err(Error::invalid(format!(
-                "the data directory has taken part in the founding of a cluster in which another member than node \
-                 {node} had the lowest id; start the node with that cluster's members, or with an empty directory"
-            )));
-        }
-        return Ok(());
-    };
-    if record.configuration_digest() != settings.digest() {
-        let ids: Vec<_> = record.members.iter().map(|member| member.node.to_string()).collect();
-        return Err(Error::invalid(format!(
-            "cluster {} was founded with members {}, {} shards, replication {} and durability {:?}; start the node \
-             with the same settings, or with the directory of the cluster that you mean",
-            record.cluster_id(),
-            ids.join(", "),
-            record.shards,
-            record.replication,
-            record.durability,
-        )));
-    }
-    Ok(())
-}
-
-fn refusal_sentence(own: NodeId, from: NodeId, reason: FoundingRefusal) -> String {
-    match reason {
-        FoundingRefusal::Wiped { .. } => format!(
-            "the cluster knows node {own} with another data directory (says node {from}): the disk was wiped or \
-             replaced. Put that very directory back. {}",
-            if_lost(own)
-        ),
-        FoundingRefusal::NotNamed { cluster } => format!(
-            "node {from} belongs to cluster {cluster}, which was founded without node {own}; correct the addresses of \
-             the members"
-        ),
-        FoundingRefusal::OtherConfiguration { cluster } => format!(
-            "node {from} belongs to cluster {cluster}, which was founded with other settings than node {own} was \
-             started with: member ids, shards, replication, durability; start the node with the cluster's"
-        ),
     }
 }
 

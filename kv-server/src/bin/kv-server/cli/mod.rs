@@ -65,6 +65,17 @@ pub(crate) enum Command {
     ///
     /// Run it on the machine of a running node, as the node's user. The audit log records it.
     NewAdministrator(NewAdministrator),
+    /// Print a completion script for a shell.
+    Completion {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
+    /// Write manual pages.
+    Man {
+        /// The directory for them.
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+    },
 }
 
 #[derive(Debug, Args)]

@@ -26,6 +26,7 @@ pub(super) fn before(cluster: &LeftCluster) -> String {
         );
     }
     lines.append(&mut sentences(cluster.recovery()));
+    lines.push("A recovery ends the hold of an upgrade: older versions then refuse these directories.".to_owned());
     lines.join("\n")
 }
 

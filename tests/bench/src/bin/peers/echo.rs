@@ -299,6 +299,13 @@ impl Cluster for Echo {
         not_here()
     }
 
+    async fn change_policy(
+        &self,
+        _: Request<v1::ChangePolicyRequest>,
+    ) -> Result<Response<v1::ChangePolicyResponse>, Status> {
+        Err(Status::unimplemented("this node has no policy"))
+    }
+
     async fn accept_plan(&self, _: Request<v1::AcceptPlanRequest>) -> Result<Response<v1::AcceptPlanResponse>, Status> {
         not_here()
     }

@@ -1,5 +1,6 @@
 //! Commands that show and change the nodes, shards and users of a cluster.
 
+pub(crate) mod maintenance;
 pub(crate) mod nodes;
 mod notes;
 pub(crate) mod shards;

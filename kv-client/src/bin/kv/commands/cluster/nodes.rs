@@ -12,7 +12,10 @@ use kv_client::{
 };
 use serde_json::{Value, json};
 
-use super::notes::{lost_majorities, nodes_that, notes, under_way, version};
+use super::{
+    maintenance::{Named, can_stop},
+    notes::{lost_majorities, nodes_that, notes, under_way, version},
+};
 use crate::{
     input,
     options::{Common, typed},
@@ -39,7 +42,23 @@ pub(crate) enum NodeCommand {
     /// Let new nodes on a host join a cluster with TLS, for an hour
     Invite {
         /// The name or IP address in the new node's --peer
-        host: String,
+        #[arg(required_unless_present = "standing")]
+        host: Option<String>,
+        /// Invite until it is cancelled; HOST may have one *, as in '*.kv.example'. Without HOST, list such invitations
+        #[arg(long)]
+        standing: bool,
+        /// Take a standing invitation back
+        #[arg(long, requires_all = ["standing", "host"])]
+        cancel: bool,
+    },
+    /// Exit with 0 if every shard keeps a majority that has caught up without a node, and else with 1
+    CanStop {
+        /// The node, as in 2, or its address for peers
+        #[arg(env = "KV_PEER", value_parser = Named::parse)]
+        node: Named,
+        /// Wait for that, at most this long, as in 2m
+        #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
+        wait: Option<Duration>,
     },
     /// Move all replicas and leaderships of a node to others; it stays a member
     Drain {
@@ -55,9 +74,9 @@ pub(crate) enum NodeCommand {
     },
     /// Remove nodes for good; their replicas are made anew on other nodes first, so they may be dead
     Remove {
-        /// The nodes, as in 2 3
-        #[arg(required = true, value_name = "NODE", value_parser = typed::nodes)]
-        nodes: Vec<Vec<NodeId>>,
+        /// The nodes, as in 2 3, or their addresses for peers
+        #[arg(required = true, value_name = "NODE", value_parser = Named::parse_list)]
+        nodes: Vec<Vec<Named>>,
         /// Do not ask before shards get fewer replicas
         #[arg(short, long)]
         yes: bool,
@@ -72,7 +91,8 @@ pub(crate) enum NodeCommand {
 
 /// Runs a subcommand.
 pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) -> Result<(), Exit> {
-    let admin = common.connect().await?.admin();
+    let client = common.connect().await?;
+    let admin = client.admin();
     match command {
         NodeCommand::List { plan: true, accept } => plan(&admin, accept, output).await,
         NodeCommand::List { .. } => {
@@ -82,7 +102,9 @@ pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) 
                 Format::Table | Format::Raw => as_table(&layout),
             })
         }
-        NodeCommand::Invite { host } => invite(&admin, &host, output).await,
+        NodeCommand::Invite { host: Some(host), standing: false, .. } => invite(&admin, &host, output).await,
+        NodeCommand::Invite { host, cancel, .. } => invite_standing(&admin, host.as_deref(), cancel, output).await,
+        NodeCommand::CanStop { node, wait } => can_stop(&client, &node, wait.unwrap_or_default(), output).await,
         NodeCommand::Drain { node, wait, cancel: false } => {
             let (begun, done) =
                 (format!("node {node} is being drained"), format!("node {node} holds no replica any more"));
@@ -98,8 +120,15 @@ pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) 
             )
             .await
         }
-        NodeCommand::Remove { nodes, wait, cancel: true, .. } => keep(&admin, &nodes.concat(), wait, output).await,
-        NodeCommand::Remove { nodes, yes, wait, .. } => remove(&admin, nodes.concat(), yes, wait, output).await,
+        NodeCommand::Remove { nodes, yes, cancel, wait } => {
+            let layout = admin.layout().await?;
+            let nodes = nodes.iter().flatten().map(|named| named.find(&layout)).collect::<Result<Vec<_>, _>>()?;
+            if cancel {
+                keep(&admin, &nodes, wait, output).await
+            } else {
+                remove(&admin, nodes, yes, wait, output).await
+            }
+        }
     }
 }
 
@@ -143,6 +172,20 @@ async fn invite(admin: &Admin, host: &str, output: &Output) -> Result<(), Exit> 
     output.line(match output.format {
         Format::Json => json!({ "host": host, "through": ids }).to_string(),
         Format::Table | Format::Raw => format!("{nodes_let} {host} join within an hour"),
+    })
+}
+
+async fn invite_standing(admin: &Admin, pattern: Option<&str>, cancel: bool, output: &Output) -> Result<(), Exit> {
+    let patterns = match pattern {
+        Some(pattern) if cancel => admin.withdraw_standing(pattern).await,
+        Some(pattern) => admin.invite_standing(pattern).await,
+        None => admin.standing_invitations().await,
+    };
+    let patterns = patterns.map_err(Exit::Order)?;
+    output.line(match output.format {
+        Format::Json => json!({ "standing": patterns }).to_string(),
+        _ if patterns.is_empty() => "there is no standing invitation".to_owned(),
+        _ => format!("nodes may join on {}", patterns.join(", ")),
     })
 }
 
@@ -305,6 +348,7 @@ fn as_json(layout: &Layout) -> Value {
         "broken_links": links.collect::<Vec<_>>(),
         "map_version": layout.map_version.0,
         "level": layout.level,
+        "level_held": layout.is_level_held,
         "awaits_acceptance": layout.awaits_acceptance,
         "nodes": nodes.collect::<Vec<_>>(),
         "removed": layout.removed.iter().map(|node| node.0).collect::<Vec<_>>(),

@@ -78,6 +78,12 @@ pub(crate) fn lost_majorities(layout: &Layout) -> Option<String> {
 }
 
 fn upgrade(layout: &Layout) -> Option<String> {
+    if layout.is_level_held {
+        return Some(format!(
+            "the level is held at {}, so that nodes can go back; `kv upgrade finish` ends that",
+            layout.level
+        ));
+    }
     if layout.level >= Level::NEWEST.0 {
         return None;
     }

@@ -2,10 +2,10 @@
 
 mod tls;
 
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use clap::Args;
-use kv_core::types::{Durability, NodeId};
+use kv_core::types::{ClusterId, Durability, NodeId};
 use kv_server::{Config, Failure, Trouble, disk::Engine};
 use serde::Deserialize;
 
@@ -14,6 +14,15 @@ use super::{toml_values, typed};
 /// All settings. clap requires none of them: a missing one is reported with a message that says what to do.
 #[derive(Clone, Debug, Default, Args, Deserialize)]
 pub(crate) struct Keys {
+    /// Addresses for peers of the first nodes, the same at every node: HOST:PORT,HOST:PORT. These found the cluster, other
+    /// nodes join it, and an empty node replaces the silent member at its address. Needs --peer, and stands for --node,
+    /// --cluster and --join.
+    #[arg(long, env = "KV_PEERS")]
+    #[serde(default, deserialize_with = "toml_values::text_or_list")]
+    peers: Option<String>,
+    /// The id that `kv status` shows. The node then founds no cluster, and belongs to no other. Set it after the first start.
+    #[arg(long, env = "KV_CLUSTER_ID", value_name = "ID")]
+    cluster_id: Option<String>,
     /// This node's id, one of those in `cluster`.
     #[arg(long, env = "KV_NODE", value_parser = typed::number::<u64>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
@@ -28,7 +37,8 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_JOIN")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     join: Option<String>,
-    /// The address at which peers reach this node: HOST:PORT. Needed with --join; otherwise it is the one in `cluster`.
+    /// The address at which peers reach this node: HOST:PORT. Needed with --peers and --join; otherwise it is the one
+    /// in `cluster`.
     #[arg(long, env = "KV_PEER")]
     peer: Option<String>,
     /// Where to listen for peers, if not at the address at which they reach this node.
@@ -107,6 +117,15 @@ pub(crate) struct Keys {
     /// The contents of the audit log beside refusals: acts, also writes, or also reads [default: acts].
     #[arg(long, env = "KV_AUDIT")]
     audit: Option<String>,
+    /// Keep the cluster's level where it is until `kv upgrade finish`, so that upgraded nodes can go back.
+    #[arg(long, env = "KV_HOLD_LEVEL", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[serde(default, deserialize_with = "toml_values::switch")]
+    hold_level: Option<bool>,
+    /// Milliseconds for which the node goes on serving after a signal to stop, while it is not ready, so that load
+    /// balancers drop it first [default: 0].
+    #[arg(long, env = "KV_STOP_DELAY_MS", value_parser = typed::number::<u32>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    stop_delay_ms: Option<u32>,
     /// What to log: error, warn, info, debug, or a filter [default: info].
     #[arg(long, env = "KV_LOG_LEVEL")]
     log_level: Option<String>,
@@ -193,6 +212,7 @@ impl Keys {
     /// These keys, with those of `other` where they lack one.
     pub(super) fn or(self, other: Self) -> Self {
         first_of!(self, other;
+            peers, cluster_id, hold_level, stop_delay_ms,
             node, cluster, join, peer, peer_listen, client, client_address, http, data, shards, replication, durability, zone, weight,
             tls_cert, tls_key, tls_ca, tls_mode, client_certificates, audit_log, audit,
             http_data, http_hosts, http_origins, watch_history_bytes,
@@ -202,7 +222,14 @@ impl Keys {
 
     /// The keys with their texts, words and paths as they were meant.
     pub(super) fn tidied(mut self) -> Self {
-        let texts = [&mut self.cluster, &mut self.join, &mut self.zone, &mut self.log_level];
+        let texts = [
+            &mut self.peers,
+            &mut self.cluster_id,
+            &mut self.cluster,
+            &mut self.join,
+            &mut self.zone,
+            &mut self.log_level,
+        ];
         let addresses = [&mut self.peer, &mut self.peer_listen, &mut self.client, &mut self.client_address];
         let http = [&mut self.http, &mut self.http_hosts, &mut self.http_origins];
         for key in texts.into_iter().chain(addresses).chain(http) {
@@ -217,6 +244,7 @@ impl Keys {
         }
         // An empty variable must not hide the zone in the file.
         self.zone = self.zone.filter(|zone| !zone.is_empty());
+        self.cluster_id = self.cluster_id.filter(|id| !id.is_empty());
         self
     }
 
@@ -225,12 +253,19 @@ impl Keys {
         self.log_level.as_deref().unwrap_or("info")
     }
 
+    /// The time from a signal to the shutdown.
+    pub(crate) fn stop_delay(&self) -> Duration {
+        Duration::from_millis(self.stop_delay_ms.unwrap_or(0).into())
+    }
+
     /// A configuration that says to which cluster the node belongs, and where its data is.
     fn place(&self) -> Result<Config, Failure> {
-        let join = self.join.as_deref().map(parse_join).transpose()?.unwrap_or_default();
+        let (join, peers) =
+            (parse_addresses("join", self.join.as_deref())?, parse_addresses("peers", self.peers.as_deref())?);
+        let has_no_id = !join.is_empty() || !peers.is_empty();
         let node = match self.node {
             Some(node) => NodeId(node),
-            None if !join.is_empty() => NodeId(0),
+            None if has_no_id => NodeId(0),
             None => {
                 return Err(mistake(
                     "no node id is given; pass --node ID, or set `node` in the file. A new node of a cluster that \
@@ -240,7 +275,7 @@ impl Keys {
         };
         let members = match &self.cluster {
             Some(cluster) => parse_cluster(cluster)?,
-            None if !join.is_empty() => BTreeMap::new(),
+            None if has_no_id => BTreeMap::new(),
             None => return Err(mistake("no cluster is given; pass --cluster 1=HOST:PORT,2=HOST:PORT,3=HOST:PORT")),
         };
         let data = match &self.data {
@@ -252,7 +287,8 @@ impl Keys {
             }
             None => PathBuf::from(format!("data/{node}")),
         };
-        Ok(Config { join, ..Config::new(node, members, data) })
+        let cluster_id = self.cluster_id.as_deref().map(parse_cluster_id).transpose()?;
+        Ok(Config { join, peers, cluster_id, ..Config::new(node, members, data) })
     }
 
     /// The server's configuration.
@@ -286,6 +322,7 @@ impl Keys {
         config.loops = self.loops.unwrap_or(config.loops);
         config.zone = self.zone.unwrap_or_default();
         (config.weight, config.sets_weight) = (self.weight.unwrap_or(config.weight), self.weight.is_some());
+        config.hold_level = self.hold_level.unwrap_or(false);
         config.insecure = self.insecure.unwrap_or(false);
         config.connections_max = self.connections_max.unwrap_or(config.connections_max);
         config.memory_bytes = self.memory_bytes;
@@ -309,20 +346,28 @@ fn parse_list(text: Option<&str>) -> Vec<String> {
     text.unwrap_or_default().split(',').map(str::trim).filter(|part| !part.is_empty()).map(str::to_owned).collect()
 }
 
-fn parse_join(text: &str) -> Result<Vec<String>, Failure> {
+fn parse_cluster_id(text: &str) -> Result<ClusterId, Failure> {
+    let id = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32);
+    id.map(ClusterId).ok_or_else(|| mistake("`cluster_id` is not the 32 hexadecimal digits that `kv status` shows"))
+}
+
+fn parse_addresses(key: &str, text: Option<&str>) -> Result<Vec<String>, Failure> {
+    let Some(text) = text else { return Ok(Vec::new()) };
     let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
     let addresses = parts.map(|part| {
         let (host, port) = part.rsplit_once(':').unwrap_or_default();
         if host.is_empty() || host.contains('=') || !port.parse::<u16>().is_ok_and(|port| port > 0) {
             return Err(mistake(format!(
-                "`{part}` in `join` is not HOST:PORT, such as 127.0.0.1:7201; no id goes before it"
+                "`{part}` in `{key}` is not HOST:PORT, such as 127.0.0.1:7201; no id goes before it"
             )));
         }
         Ok(part.to_owned())
     });
     let addresses = addresses.collect::<Result<Vec<_>, _>>()?;
     if addresses.is_empty() {
-        return Err(mistake("`join` names nobody; pass --join HOST:PORT, the address for peers of any member"));
+        return Err(mistake(format!(
+            "`{key}` names nobody; pass --{key} HOST:PORT, the address for peers of any member"
+        )));
     }
     Ok(addresses)
 }

@@ -2,7 +2,7 @@
 //!
 //! A step takes milliseconds, and most rules about it matter only if two or three faults meet there. Random faults seldom
 //! do that. Each scenario here sends an operation to six nodes under load, waits for a step, and injects its faults
-//! ([`moves`], [`rounds`], [`splits`]). The seed chooses the scenario, and draws load and delays. All checks of an ordinary run judge
+//! ([`moves`], [`replacements`], [`rounds`], [`splits`]). The seed chooses the scenario, and draws load and delays. All checks of an ordinary run judge
 //! it, with the quiet phase at its end.
 //!
 //! A scenario that waits in vain for its step is reported as *missed*. That is no violation, so it never counts as the
@@ -11,6 +11,7 @@
 //! *Left out*: random faults at the same time, and changes of several shards at once. The ordinary runs have both.
 
 mod moves;
+mod replacements;
 mod rounds;
 mod splits;
 pub(crate) mod stage;
@@ -59,6 +60,9 @@ const SCENARIOS: &[Scenario] = &[
     ("a replica applies two splits and their drops at once", two_splits, splits::drops_replayed),
     ("a shard moves before its dropped half is merged away", short_log, splits::move_after_drop),
     ("all nodes crash in a split below level 3, which discards each key", second_level, splits::all_crash),
+    ("an empty node claims the address of a living member", replacements::spares, replacements::living_member),
+    ("a disk is lost while its shard has no majority", replacements::spares, replacements::no_majority),
+    ("a disk is lost twice among partitions", replacements::spares, replacements::lost_twice),
 ];
 
 /// So many seeds in a row play each scenario once.

@@ -7,7 +7,7 @@
 //! The machines behind the founding ones are there from the beginning, and each belongs to one id. So a machine that joins
 //! is bound to its place when it hears its id.
 //!
-//! *Never produced*: two machines with the same address, and a request to join that a member of release 0.1.0 answers.
+//! *Never produced*: a request to join that a member of release 0.1.0 answers.
 
 use fastrand::Rng;
 use kv_core::{
@@ -34,6 +34,8 @@ const AGAIN_MICROS: u64 = 1_000_000;
 #[derive(Debug)]
 pub(super) struct Joiner {
     incarnation: Incarnation,
+    /// The address of the member that it wants to replace.
+    pub(super) claims: Option<String>,
     /// How often it has asked.
     asked: usize,
     /// The machine that it has become.
@@ -53,7 +55,7 @@ pub(crate) struct Welcome {
 
 impl Joiner {
     pub(super) fn new(rng: &mut Rng) -> Self {
-        Self { incarnation: Incarnation(rng.u128(..)), asked: 0, node: None, was_removed: false }
+        Self { incarnation: Incarnation(rng.u128(..)), claims: None, asked: 0, node: None, was_removed: false }
     }
 }
 
@@ -74,6 +76,12 @@ impl World {
         }
     }
 
+    /// Lets an empty machine ask to join in the place of the member at this address.
+    pub(crate) fn ask_to_replace(&mut self, joiner: usize, address: String) {
+        self.membership.joiners[joiner].claims = Some(address);
+        self.ask_to_join(joiner);
+    }
+
     /// Lets a machine ask the next member, unless it has joined.
     pub(crate) fn ask_to_join(&mut self, joiner: usize) {
         let here = &mut self.membership.joiners[joiner];
@@ -85,7 +93,7 @@ impl World {
         let (place, contact) = (self.plan.nodes as usize + joiner, here.asked % self.plan.nodes as usize);
         let newcomer = command::Newcomer {
             incarnation: here.incarnation,
-            peer_address: format!("joins-{joiner}:7201"),
+            peer_address: here.claims.clone().unwrap_or_else(|| format!("joins-{joiner}:7201")),
             client_address: client_address(NodeId(place as u64 + 1)),
             zone: String::new(),
             weight: 1,

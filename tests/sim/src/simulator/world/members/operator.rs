@@ -17,7 +17,7 @@ use fastrand::Rng;
 use kv_core::{
     command::{ClusterCommand, ClusterOutcome},
     error::{Error, Outcome},
-    io::{Answer, Operation},
+    io::{Answer, Input, Operation},
     level::Level,
     shard_map::{ShardMap, ShardRow, Standing},
     types::{META_SHARD, NodeId, RequestId, ShardId},
@@ -203,6 +203,11 @@ impl World {
         let is_up = self.machines[node].process.is_some() && self.machines[node].build >= Level::MEMBERS;
         if !is_up && matches!(operation.command, ClusterCommand::Split { .. }) {
             return self.split_refused();
+        }
+        if let (ClusterCommand::Join(newcomer), Some(joiner), true) = (&operation.command, operation.joiner, is_up)
+            && self.membership.joiners[joiner].claims.is_some()
+        {
+            self.give(node, Input::Claim(Box::new(newcomer.clone())));
         }
         if is_up {
             let command = Box::new(operation.command.clone());

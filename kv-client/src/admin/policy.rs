@@ -1,0 +1,103 @@
+//! The standing decisions of administrators: the hold of the cluster's level, and invitations without an end.
+
+use futures_util::future::join_all;
+use kv_core::{level::Level, types::NodeId};
+use kv_proto::v1::{ChangePolicyRequest, change_policy_request::Change, cluster_client::ClusterClient};
+use tokio::time::timeout_at;
+use tonic::Code;
+
+use super::{
+    handle::Admin,
+    status::ask_all,
+    users::{error_of, nodes_to_ask},
+};
+use crate::model::error::{Error, ErrorKind, Outcome, Result};
+
+impl Admin {
+    /// Keeps the cluster's level where it is, so that upgraded nodes can go back, until [`Admin::finish_upgrade`].
+    ///
+    /// # Errors
+    /// `Unsupported` below level 3, where only the servers' `--hold-level` can do that.
+    pub async fn hold_upgrade(&self) -> Result<()> {
+        let level = self.layout().await?.level;
+        if level < Level::GENERATIONS.0 {
+            let message = format!(
+                "a cluster at level {level} can't store a hold; start each upgraded node with --hold-level instead"
+            );
+            return Err(Error::not_applied(ErrorKind::Unsupported, message));
+        }
+        self.change_policy(Some(Change::HoldLevel(true))).await.map(drop)
+    }
+
+    /// Ends that hold, and the `--hold-level` of every node. The level then rises for good within a minute.
+    ///
+    /// # Errors
+    /// If a node does not answer or is not upgraded. Others may have ended their hold; repeat the call.
+    pub async fn finish_upgrade(&self) -> Result<()> {
+        let nodes = self.nodes().await?;
+        if let Some(silent) = nodes.iter().find(|node| node.report.is_err()) {
+            let message = format!("node {} does not answer; bring it back, or remove it", silent.node);
+            return Err(Error::not_applied(ErrorKind::Unavailable, message));
+        }
+        // The read finds nodes that are not upgraded, before any hold ends.
+        for change in [None, Some(Change::HoldLevel(false))] {
+            let told = join_all(nodes.iter().map(|node| self.tell_policy(node.node, change.clone()))).await;
+            let outcome = if change.is_none() { Outcome::NotApplied } else { Outcome::Unknown };
+            told.into_iter().try_for_each(|told| told.map(drop).map_err(|error| error.with_outcome(outcome)))?;
+        }
+        Ok(())
+    }
+
+    /// Lets nodes join a cluster with TLS on all hosts that match a pattern, in which one `*` stands for any text without a
+    /// dot. They also need a node's certificate that names their host. Returns all such patterns.
+    ///
+    /// # Errors
+    /// `Invalid` if the cluster has no TLS or 64 patterns, or the text is none.
+    pub async fn invite_standing(&self, pattern: &str) -> Result<Vec<String>> {
+        self.change_policy(Some(Change::Invite(pattern.to_owned()))).await
+    }
+
+    /// Takes a standing invitation back. Returns the patterns that are left.
+    ///
+    /// # Errors
+    /// If the meta shard does not answer.
+    pub async fn withdraw_standing(&self, pattern: &str) -> Result<Vec<String>> {
+        self.change_policy(Some(Change::Withdraw(pattern.to_owned()))).await
+    }
+
+    /// The patterns of the standing invitations.
+    ///
+    /// # Errors
+    /// If the meta shard does not answer.
+    pub async fn standing_invitations(&self) -> Result<Vec<String>> {
+        self.change_policy(None).await
+    }
+
+    async fn change_policy(&self, change: Option<Change>) -> Result<Vec<String>> {
+        let detail = ask_all(self.backend.cluster(self.backend.end_of_call(None)).await?).await?;
+        match nodes_to_ask(&detail.status).first() {
+            Some(node) => self.tell_policy(*node, change).await,
+            None => Err(Error::not_applied(ErrorKind::Unavailable, "no node answers")),
+        }
+    }
+
+    async fn tell_policy(&self, node: NodeId, change: Option<Change>) -> Result<Vec<String>> {
+        let deadline = self.backend.end_of_call(None);
+        let cluster = self.backend.cluster(deadline).await?;
+        let address = cluster.routing.address(node).unwrap_or_default();
+        let channel = cluster.dialer.channel(&address).await;
+        let channel =
+            channel.map_err(|reason| Error::not_applied(ErrorKind::Unavailable, format!("{address}: {reason}")))?;
+        let request = cluster.dialer.request(ChangePolicyRequest { change, forwarded: false });
+        match timeout_at(deadline, ClusterClient::new(channel).change_policy(request)).await {
+            Ok(Ok(policy)) => Ok(policy.into_inner().invited),
+            Ok(Err(status)) if status.code() == Code::Unimplemented => Err(Error::not_applied(
+                ErrorKind::Unsupported,
+                format!("node {node} runs an older version; upgrade it first"),
+            )),
+            Ok(Err(status)) => Err(error_of(node, &status)),
+            Err(_) => Err(Error::not_applied(ErrorKind::Timeout, format!("node {node} has not answered in time"))
+                .with_outcome(Outcome::Unknown)),
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! `upgrade` and `node can-stop`: the steps of a rolling restart.
+
+use std::time::{Duration, Instant};
+
+use clap::Subcommand;
+use kv_client::{Client, NodeId, admin::Layout};
+use serde_json::json;
+
+use super::notes::shards_have;
+use crate::{
+    options::{Common, typed},
+    output::{Format, Output, exit::Exit, progress::report},
+};
+
+/// Time between two looks at the cluster, with `--wait`.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+
+/// The subcommands of `upgrade`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum UpgradeCommand {
+    /// Keep the cluster's level where it is, so that upgraded nodes can go back
+    Hold,
+    /// Let the level rise for good; older versions then refuse the data
+    Finish,
+}
+
+/// A node as a person or a script names it.
+#[derive(Clone, Debug)]
+pub(crate) enum Named {
+    Id(NodeId),
+    /// By its address for peers, which outlasts a replacement.
+    Peer(String),
+}
+
+impl Named {
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        if text.contains(':') { Ok(Self::Peer(text.trim().to_owned())) } else { typed::node(text).map(Self::Id) }
+    }
+
+    pub(super) fn parse_list(text: &str) -> Result<Vec<Self>, String> {
+        if text.contains(':') {
+            text.split(',').map(Self::parse).collect()
+        } else {
+            Ok(typed::nodes(text)?.into_iter().map(Self::Id).collect())
+        }
+    }
+
+    /// Its id. Of two members at one address the newer one runs there.
+    pub(super) fn find(&self, layout: &Layout) -> Result<NodeId, Exit> {
+        match self {
+            Self::Id(node) => Ok(*node),
+            Self::Peer(address) => {
+                let found = layout.nodes.iter().rfind(|node| node.peer_address == *address).map(|node| node.node);
+                found.ok_or_else(|| {
+                    Exit::Usage(format!("no node has the address {address:?} for peers; see `kv node list`"))
+                })
+            }
+        }
+    }
+}
+
+pub(crate) async fn upgrade(common: &Common, command: UpgradeCommand, output: &Output) -> Result<(), Exit> {
+    let admin = common.connect().await?.admin();
+    let (changed, sentence) = match command {
+        UpgradeCommand::Hold => (admin.hold_upgrade().await, "the level stays where it is until `kv upgrade finish`"),
+        UpgradeCommand::Finish => {
+            (admin.finish_upgrade().await, "the level rises to that of the nodes within a minute")
+        }
+    };
+    changed.map_err(Exit::Order)?;
+    report(sentence, true, output)
+}
+
+/// Succeeds once every shard can do without the node.
+pub(super) async fn can_stop(client: &Client, named: &Named, wait: Duration, output: &Output) -> Result<(), Exit> {
+    let began = Instant::now();
+    loop {
+        let detail = client.detailed_status().await?;
+        let node = named.find(&detail.layout)?;
+        if detail.layout.node(node).is_none() {
+            return Err(Exit::Usage(format!("the cluster has no node {node}; see `kv node list`")));
+        }
+        let needing = detail.shards_that_need(node);
+        if !needing.is_empty() && began.elapsed() + LOOK_EVERY <= wait {
+            tokio::time::sleep(LOOK_EVERY).await;
+            continue;
+        }
+        let ids: Vec<_> = needing.iter().map(|shard| shard.0).collect();
+        match output.format {
+            Format::Json => output.line(json!({ "node": node.0, "can_stop": ids.is_empty(), "needed_by": ids }))?,
+            _ if ids.is_empty() => output.line(format!("node {node} can stop"))?,
+            _ => {}
+        }
+        return shards_have(&detail.layout, |shard| needing.contains(&shard.shard)).map_or(Ok(()), |shards| {
+            Err(Exit::Failure(format!("without node {node}, {shards} no majority that has caught up; see `kv status`")))
+        });
+    }
+}

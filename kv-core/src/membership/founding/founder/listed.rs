@@ -1,0 +1,52 @@
+//! *Listed* nodes: all have one command line with a list of addresses, and a node's id is its place there.
+//!
+//! Such a node can't tell from its empty directory whether its cluster is new or has lost this disk. It runs the founding
+//! protocol, and joins instead if a member refuses it. Members that are not listed can't refuse it, but they keep
+//! greeting its address.
+//!
+//! Invariant: a node that knows of a cluster binds to nobody, makes no record, and adopts only that cluster's. So a second
+//! cluster needs all listed nodes to be empty, without `--cluster-id`, and out of reach of all other members.
+
+use crate::model::types::ClusterId;
+
+/// Ticks for which a node waits for greetings. A member takes up to four seconds to notice that its connection is dead.
+const LISTEN_TICKS: u64 = 100;
+
+#[derive(Clone, Debug)]
+pub(super) struct Listed {
+    ticks: u64,
+    known: Option<ClusterId>,
+}
+
+impl Listed {
+    pub(super) fn new(known: Option<ClusterId>) -> Self {
+        Self { ticks: 0, known }
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.ticks += 1;
+    }
+
+    pub(super) fn greeted_by(&mut self, cluster: ClusterId) {
+        self.known.get_or_insert(cluster);
+    }
+
+    pub(super) fn may_found(&self) -> bool {
+        self.known.is_none() && self.ticks >= LISTEN_TICKS
+    }
+
+    pub(super) fn may_adopt(&self, cluster: ClusterId) -> bool {
+        self.known.is_none_or(|known| known == cluster)
+    }
+
+    /// Why it founds no cluster now.
+    pub(super) fn waits_for(&self) -> Option<String> {
+        match self.known {
+            Some(cluster) => Some(format!(
+                "waiting for a member of cluster {cluster} among --peers. If all of these are empty, use --join with \
+                 another member; to found a new cluster, stop the old one's nodes, and restart without --cluster-id"
+            )),
+            None => (!self.may_found()).then(|| "waiting a moment for members of a cluster that exists".to_owned()),
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Why a node can't take part in a founding, in words that say what to do.
+
+use super::FounderStart;
+use crate::{
+    membership::founding::{FoundingRefusal, WEIGHT_MAX, if_lost},
+    model::{error::Error, shard_map::ADDRESS_BYTES_MAX, types::NodeId},
+};
+
+pub(super) fn check(start: &FounderStart) -> Result<(), Error> {
+    let (node, settings) = (start.node, &start.settings);
+    settings.check()?;
+    if !settings.members.contains_key(&node) {
+        return Err(Error::invalid(format!("node {node} is not among the members; add it, or correct its id")));
+    }
+    if start.weight == 0 || start.weight > WEIGHT_MAX {
+        return Err(Error::invalid(format!("the weight is {}; it can be 1 to {WEIGHT_MAX}", start.weight)));
+    }
+    if start.zone.len() > ADDRESS_BYTES_MAX {
+        return Err(Error::invalid(format!("the zone's name is longer than {ADDRESS_BYTES_MAX} bytes")));
+    }
+    let Some(file) = &start.on_disk else { return Ok(()) };
+    if file.node != node {
+        return Err(Error::invalid(format!(
+            "the data directory belongs to node {}, not to node {node}; correct the id or the directory",
+            file.node
+        )));
+    }
+    let Some(record) = &file.record else {
+        // The node is bound to another member, whose record may name it. It must not take part in a second founding
+        // with the same incarnation.
+        let is_lowest = settings.members.keys().next() == Some(&node);
+        if is_lowest && file.lowest.is_some_and(|lowest| lowest != file.incarnation) {
+            return Err(Error::invalid(format!(
+                "the data directory has taken part in the founding of a cluster in which another member than node \
+                 {node} had the lowest id; start the node with that cluster's members, or with an empty directory"
+            )));
+        }
+        return Ok(());
+    };
+    if record.configuration_digest() != settings.digest() {
+        let ids: Vec<_> = record.members.iter().map(|member| member.node.to_string()).collect();
+        return Err(Error::invalid(format!(
+            "cluster {} was founded with members {}, {} shards, replication {} and durability {:?}; start the node \
+             with the same settings, or with the directory of the cluster that you mean",
+            record.cluster_id(),
+            ids.join(", "),
+            record.shards,
+            record.replication,
+            record.durability,
+        )));
+    }
+    Ok(())
+}
+
+pub(super) fn refusal_sentence(own: NodeId, from: NodeId, reason: FoundingRefusal) -> String {
+    match reason {
+        FoundingRefusal::Wiped { .. } => format!(
+            "the cluster knows node {own} with another data directory (says node {from}): the disk was wiped or \
+             replaced. Put that very directory back. {}",
+            if_lost(own)
+        ),
+        FoundingRefusal::NotNamed { cluster } => format!(
+            "node {from} belongs to cluster {cluster}, which was founded without node {own}; correct the addresses of \
+             the members"
+        ),
+        FoundingRefusal::OtherConfiguration { cluster } => format!(
+            "node {from} belongs to cluster {cluster}, which was founded with other settings than node {own} was \
+             started with: member ids, shards, replication, durability; start the node with the cluster's"
+        ),
+    }
+}

@@ -1,0 +1,129 @@
+//! The standing decisions of a cluster's administrators. The meta shard stores them from level 3 on.
+
+use std::collections::BTreeSet;
+
+use super::{
+    codec::{CodecError, Reader, put_bytes, put_u8, put_varint},
+    shard_map::ADDRESS_BYTES_MAX,
+};
+
+/// Most standing invitations. A further one is refused.
+pub const INVITED_MAX: usize = 64;
+
+/// The decisions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Policy {
+    /// The level does not rise, so that upgraded nodes can go back.
+    pub holds_level: bool,
+    /// Patterns of the hosts on which nodes may join a cluster with TLS.
+    pub invited: BTreeSet<String>,
+}
+
+/// A change of them. A second one of the same kind changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PolicyChange {
+    /// None. A read of the policy after it is linearizable.
+    Read,
+    /// Begins or ends the hold of the level.
+    HoldLevel(bool),
+    /// Adds a pattern of hosts.
+    Invite(String),
+    /// Removes one.
+    Withdraw(String),
+}
+
+/// Whether a host matches a pattern, in which one `*` stands for any text without a dot or a colon.
+#[must_use]
+pub fn matches(pattern: &str, host: &str) -> bool {
+    let Some((before, after)) = pattern.split_once('*') else { return pattern == host };
+    host.strip_prefix(before).and_then(|rest| rest.strip_suffix(after)).is_some_and(|any| !any.contains(['.', ':']))
+}
+
+impl Policy {
+    /// The policy after a change; `None` if it would have too many invitations.
+    pub(crate) fn after(&self, change: &PolicyChange) -> Option<Self> {
+        let mut next = self.clone();
+        match change {
+            PolicyChange::Read => {}
+            PolicyChange::HoldLevel(holds) => next.holds_level = *holds,
+            PolicyChange::Invite(pattern) => drop(next.invited.insert(pattern.clone())),
+            PolicyChange::Withdraw(pattern) => drop(next.invited.remove(pattern)),
+        }
+        (next.invited.len() <= INVITED_MAX).then_some(next)
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut out = vec![u8::from(self.holds_level)];
+        put_varint(&mut out, self.invited.len() as u64);
+        self.invited.iter().for_each(|pattern| put_bytes(&mut out, pattern.as_bytes()));
+        out
+    }
+
+    pub(crate) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
+        let holds_level = reader.bool()?;
+        let invited = (0..reader.count(1)?).map(|_| decode_pattern(reader)).collect::<Result<_, _>>()?;
+        Ok(Self { holds_level, invited })
+    }
+}
+
+impl PolicyChange {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Read => put_u8(out, 0),
+            Self::HoldLevel(holds) => out.extend([1, u8::from(*holds)]),
+            Self::Invite(pattern) | Self::Withdraw(pattern) => {
+                put_u8(out, if matches!(self, Self::Invite(_)) { 2 } else { 3 });
+                put_bytes(out, pattern.as_bytes());
+            }
+        }
+    }
+
+    pub(super) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
+        match reader.u8()? {
+            0 => Ok(Self::Read),
+            1 => reader.bool().map(Self::HoldLevel),
+            2 => decode_pattern(reader).map(Self::Invite),
+            3 => decode_pattern(reader).map(Self::Withdraw),
+            _ => Err(CodecError("a known change of the policy")),
+        }
+    }
+}
+
+fn decode_pattern(reader: &mut Reader) -> Result<String, CodecError> {
+    let text = String::from_utf8(reader.bytes()?.to_vec()).ok();
+    text.filter(|text| text.len() <= ADDRESS_BYTES_MAX).ok_or(CodecError("a pattern of hosts"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_star_stays_within_one_label() {
+        for (pattern, host) in [("*.kv", "a.kv"), ("kv-*.db", "kv-12.db"), ("10.0.0.*", "10.0.0.7"), ("a", "a")] {
+            assert!(matches(pattern, host), "{pattern} {host}");
+        }
+        for (pattern, host) in
+            [("*.kv", "a.b.kv"), ("*.kv", "a.kv.org"), ("ab*ba", "aba"), ("::*", "::1:2"), ("a", "ab")]
+        {
+            assert!(!matches(pattern, host), "{pattern} {host}");
+        }
+    }
+
+    #[test]
+    fn changes_and_the_policy_keep_their_bytes() {
+        use PolicyChange::{HoldLevel, Invite, Read, Withdraw};
+        let changes = [Read, HoldLevel(true), Invite("a".into()), Invite("b".into()), Withdraw("a".into())];
+        let mut bytes = Vec::new();
+        changes.iter().for_each(|change| change.encode(&mut bytes));
+        assert_eq!(bytes, b"\0\x01\x01\x02\x01a\x02\x01b\x03\x01a");
+        let mut reader = Reader::new(bytes.into());
+        changes.iter().for_each(|change| assert_eq!(&PolicyChange::decode(&mut reader).unwrap(), change));
+        let policy = changes.iter().try_fold(Policy::default(), |policy, change| policy.after(change)).unwrap();
+        assert_eq!(policy.encode(), b"\x01\x01\x01b");
+        assert_eq!(Policy::decode(&mut Reader::new(policy.encode().into())).unwrap(), policy);
+        let invite =
+            |count| (0..count).try_fold(policy.clone(), |policy, host| policy.after(&Invite(format!("{host}"))));
+        assert!(invite(INVITED_MAX - 1).is_some() && invite(INVITED_MAX).is_none());
+    }
+}

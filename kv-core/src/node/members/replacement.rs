@@ -1,0 +1,71 @@
+//! Lets an empty node take the place of the member at its address.
+//!
+//! The node *claims* the address with each request to join. The leader of the meta shard then has the member removed, as
+//! an operator would, and admits the node under a new id.
+//!
+//! Invariant: the leader replaces no member that it hears, and none of whose shards it hears less than a majority. The
+//! old disk may be all that can bring such a shard back.
+
+use std::collections::BTreeMap;
+
+use super::{meta, peers::Peers};
+use crate::{
+    model::{
+        command::{ClusterCommand, Newcomer},
+        level::Level,
+        shard_map::{ShardRow, Standing},
+        types::{Incarnation, NodeId},
+    },
+    node::{replicas::Replicas, surroundings::view::NodeView},
+};
+
+/// Ticks for which a node must keep up its claim. A late request of a node that is gone must not count, nor the moment
+/// before the leader has connected to a member.
+const CLAIM_TICKS: u64 = 60;
+/// Ticks after which a claim is forgotten.
+const CLAIM_TICKS_MAX: u64 = 1_200;
+
+/// For each silent member: the directory that claims its address, and the ticks since it began to.
+#[derive(Debug, Default)]
+pub(crate) struct Claims(BTreeMap<NodeId, (Incarnation, u64)>);
+
+impl Claims {
+    pub(crate) fn tick(&mut self, peers: &Peers) {
+        self.0.retain(|member, (_, ticks)| {
+            *ticks += 1;
+            *ticks <= CLAIM_TICKS_MAX && may_be_lost(*member, peers)
+        });
+    }
+
+    pub(crate) fn claimed(&mut self, by: &Newcomer, peers: &mut Peers, replicas: &mut Replicas, view: NodeView<'_>) {
+        let map = view.map.map();
+        if !meta::is_led_here(replicas) || map.nodes.iter().any(|node| node.incarnation == by.incarnation) {
+            return;
+        }
+        for node in map.nodes.iter().filter(|node| node.peer_address == by.peer_address).map(|node| node.node) {
+            let claim = self.0.entry(node).or_insert((by.incarnation, 0));
+            if claim.0 != by.incarnation {
+                *claim = (by.incarnation, 0);
+            }
+            // The address of a dead member is free, so this request is the node's last.
+            let has_lasted = claim.1 >= CLAIM_TICKS || map.members.standing(node) == Standing::Dead;
+            let survives = |row: &ShardRow| {
+                2 * row.replicas.iter().filter(|place| peers.hears(place.node)).count() > row.replicas.len()
+            };
+            let can_be_rebuilt = map.shards.iter().filter(|row| row.replica_on(node).is_some()).all(survives);
+            if has_lasted && may_be_lost(node, peers) && can_be_rebuilt {
+                let removal = ClusterCommand::Stand { node, standing: Standing::Leaving };
+                if view.level() >= Level::MEMBERS {
+                    meta::propose(removal, replicas);
+                } else {
+                    // The level then rises without the member, and a later claim goes on.
+                    let _refused = peers.refuse_change(&removal, view);
+                }
+            }
+        }
+    }
+}
+
+fn may_be_lost(member: NodeId, peers: &Peers) -> bool {
+    !peers.hears(member)
+}

@@ -1,0 +1,58 @@
+//! The hold of the cluster's level, and standing invitations.
+
+use std::sync::Arc;
+
+use kv_client::transport::host_of;
+use kv_core::{error::Error, level::Level, policy::PolicyChange};
+use kv_proto::v1::{self, change_policy_request::Change};
+
+use super::membership;
+use crate::{shared::Shared, support::clock};
+
+/// The words of the audit; `None` for a read.
+pub(crate) fn describe(request: &v1::ChangePolicyRequest) -> Result<Option<String>, Error> {
+    Ok(match membership::policy_change(request)? {
+        PolicyChange::Read => None,
+        PolicyChange::HoldLevel(true) => Some("hold the level".to_owned()),
+        PolicyChange::HoldLevel(false) => Some("finish the upgrade".to_owned()),
+        PolicyChange::Invite(pattern) => Some(format!("invite {pattern:?} for good")),
+        PolicyChange::Withdraw(pattern) => Some(format!("withdraw the invitation of {pattern:?}")),
+    })
+}
+
+/// Carries out the request of an administrator.
+///
+/// # Errors
+/// If it is refused, or may not have been applied.
+pub(crate) async fn change(
+    shared: &Arc<Shared>,
+    request: v1::ChangePolicyRequest,
+) -> Result<v1::ChangePolicyResponse, Error> {
+    let level = shared.view.known_map()?.map().members.level;
+    if request.change == Some(Change::HoldLevel(false)) {
+        shared.peering.hold.release();
+    }
+    match request.change {
+        Some(Change::Invite(_)) if shared.security.tls.is_none() => {
+            Err(Error::invalid("a cluster without TLS needs no invitation"))
+        }
+        None | Some(Change::HoldLevel(false)) if level < Level::GENERATIONS => Ok(v1::ChangePolicyResponse::default()),
+        _ => membership::apply_to_policy(shared, request).await,
+    }
+}
+
+/// Fetches the standing invitations if a request to join may need one. The leader of the meta shard tells them anew each
+/// time, so that one which was withdrawn admits nobody.
+///
+/// # Errors
+/// If the meta shard does not answer. It could not admit the node either.
+pub(crate) async fn read_invitations(shared: &Arc<Shared>, request: &v1::JoinRequest) -> Result<(), Error> {
+    let invitations = &shared.security.invitations;
+    if shared.security.tls.is_some()
+        && !request.forwarded
+        && !invitations.has(host_of(&request.peer_address), clock::now())
+    {
+        invitations.set_standing(change(shared, v1::ChangePolicyRequest::default()).await?.invited);
+    }
+    Ok(())
+}

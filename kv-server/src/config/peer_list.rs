@@ -1,0 +1,39 @@
+//! `--peers`: one list for every node, from which each finds out whether it founds the cluster or joins it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kv_core::{founding::FoundingSettings, types::NodeId};
+
+use super::{Config, check_peer_address};
+use crate::support::stop::{Failure, Trouble};
+
+/// The founders: each has its place in the sorted list as its id.
+fn founders(config: &Config) -> BTreeMap<NodeId, String> {
+    (1..).map(NodeId).zip(BTreeSet::from_iter(config.peers.clone())).collect()
+}
+
+pub(super) fn check(config: &Config) -> Result<(), Failure> {
+    let mistake = |message: &str| Err(Failure::new(Trouble::Configuration, message));
+    if config.node != NodeId(0) || !config.members.is_empty() || !config.join.is_empty() {
+        return mistake("`peers` stands for `node`, `cluster` and `join`; leave those out");
+    }
+    if config.peer_address.is_none() {
+        return mistake("`peers` needs this node's own address too; pass --peer HOST:PORT, spelt as in the list");
+    }
+    config.peers.iter().try_for_each(|address| check_peer_address(address))?;
+    let members = founders(config);
+    if members.len() < config.peers.len() {
+        return mistake("`peers` names an address twice");
+    }
+    FoundingSettings { members, ..config.founding() }.check().or_else(|error| mistake(error.message()))
+}
+
+/// Fills in `node` and `members` for a listed node that may still found the cluster, and otherwise `join`.
+pub(crate) fn resolve_peers(config: &mut Config, may_found: bool) {
+    let members = founders(config);
+    let place = members.iter().find(|(_, address)| config.peer_address.as_ref() == Some(address));
+    (config.node, config.members, config.join) = match place {
+        Some((&node, _)) if may_found => (node, members, Vec::new()),
+        _ => (NodeId(0), BTreeMap::new(), config.peers.clone()),
+    };
+}

@@ -1,0 +1,62 @@
+//! `--hold-level`: the node greets with the cluster's present level in place of its build's. A cluster rises only to the
+//! lowest level of its members, so one such node holds all, whichever build leads.
+
+use kv_core::{identity::check_level, level::Level, types::NodeId};
+use tokio_util::sync::CancellationToken;
+
+/// Whether the hold still lasts.
+pub(crate) struct LevelHold {
+    build: Level,
+    released: CancellationToken,
+}
+
+impl LevelHold {
+    pub(super) fn new(build: Level, holds: bool) -> Self {
+        let hold = Self { build, released: CancellationToken::new() };
+        if !holds {
+            hold.release();
+        }
+        hold
+    }
+
+    pub(crate) fn holds(&self) -> bool {
+        !self.released.is_cancelled()
+    }
+
+    /// The level with which the node greets, in a cluster of this one.
+    pub(super) fn greeted(&self, present: Level) -> Level {
+        if self.holds() { present.min(self.build) } else { self.build }
+    }
+
+    pub(crate) fn release(&self) {
+        self.released.cancel();
+    }
+
+    /// Ends the hold if a peer's refusal shows that the level has risen while this node was away. It would otherwise
+    /// never be let in again. Only the words tell that refusal from others.
+    pub(crate) fn refused(&self, own: NodeId, present: Level, words: &str) {
+        let refusal = |needed| check_level(own, present, Level(needed)).err();
+        if (present.0..=self.build.0).filter_map(refusal).any(|refusal| refusal.to_string() == words) {
+            self.release();
+        }
+    }
+
+    pub(crate) async fn until_released(&self) {
+        self.released.cancelled().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_has_missed_the_raise_gives_up_its_hold() {
+        let (hold, own, present) = (LevelHold::new(Level::NEWEST, true), NodeId(2), Level::MEMBERS);
+        let refusal = |theirs, needed| check_level(own, theirs, needed).unwrap_err().to_string();
+        hold.refused(own, present, &refusal(Level::FIRST, present));
+        assert_eq!(hold.greeted(present), present);
+        hold.refused(own, present, &refusal(present, Level::NEWEST));
+        assert_eq!(hold.greeted(present), Level::NEWEST);
+    }
+}

@@ -1,0 +1,57 @@
+//! Rolling restarts and upgrades: whether a node can stop, and the hold of the level.
+
+use kv_client::{ErrorKind, NodeId};
+use kv_core::level::Level;
+use kv_server::testing::until;
+
+use super::*;
+use crate::support::{read_all, until_layout, write_all};
+
+#[tokio::test]
+async fn a_node_can_stop_unless_another_is_down_or_about_to_stop() {
+    let mut cluster = start(3, |_| {}).await;
+    let client = client(&cluster).await;
+    let needs = async |node| client.detailed_status().await.unwrap().shards_that_need(NodeId(node)).len();
+    until(async || needs(1).await == 0).await;
+    cluster.server(2).unwrap().announce_shutdown();
+    assert_eq!(needs(1).await, 3);
+    write_all(&client, 0..10).await;
+    stop(&mut cluster, 2).await;
+    assert_eq!(needs(1).await, 3);
+    until(async || needs(2).await == 0).await;
+    cluster.restart(2).unwrap();
+    until(async || needs(1).await == 0).await;
+}
+
+#[tokio::test]
+async fn one_node_holds_the_level_so_that_each_can_go_back_until_the_upgrade_is_finished() {
+    let mut cluster =
+        start(3, |config| (config.settings.level, config.settings.raise_ticks) = (Level::MEMBERS, 1)).await;
+    let client = client(&cluster).await;
+    let admin = client.admin();
+    until_layout(&admin, |layout| layout.level == 2).await;
+    assert!(admin.hold_upgrade().await.unwrap_err().to_string().contains("--hold-level"));
+    assert_eq!(admin.finish_upgrade().await.unwrap_err().kind(), ErrorKind::Unsupported);
+    // A restart moves the leadership of the meta shard, so the node with the flag both leads and follows.
+    let (old, new) = (Level::MEMBERS, Level::NEWEST);
+    for (node, level) in [(1, new), (2, new), (3, new), (1, new), (2, new), (3, old), (3, new)] {
+        cluster.configure(node, |config| (config.settings.level, config.hold_level) = (level, node == 1)).unwrap();
+        restart(&mut cluster, node).await;
+        write_all(&client, 0..20).await;
+        let has_run = |known: Node| known.report.is_ok_and(|report| report.uptime > Duration::from_secs(2));
+        until(async || member(&client, node).await.is_some_and(has_run)).await;
+        assert_eq!(until_layout(&admin, |layout| layout.is_level_held).await.level, 2);
+    }
+    admin.finish_upgrade().await.unwrap();
+    until_layout(&admin, |layout| layout.level == 3 && !layout.is_level_held).await;
+    read_all(&client, 0..20).await;
+
+    // From level 3 on the meta shard stores the hold.
+    until(async || admin.hold_upgrade().await.ok()).await;
+    cluster.configure(1, |config| config.hold_level = false).unwrap();
+    (1..=3).for_each(|node| cluster.kill(node).unwrap());
+    (1..=3).for_each(|node| cluster.restart(node).unwrap());
+    until_layout(&admin, |layout| layout.is_level_held).await;
+    until(async || admin.finish_upgrade().await.ok()).await;
+    until_layout(&admin, |layout| !layout.is_level_held).await;
+}

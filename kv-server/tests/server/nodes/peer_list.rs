@@ -1,0 +1,128 @@
+//! Nodes that all have the same `--peers`.
+
+use std::{fs, net::TcpListener};
+
+use kv_core::types::{ClusterId, NodeId};
+use kv_server::{Failure, Listeners, Server, Trouble, testing::until};
+use tempfile::TempDir;
+
+use super::*;
+use crate::support::{read_all, write_all};
+
+/// Four hosts, of which the first three are listed. Their ports stay bound while their nodes are down.
+struct Hosts {
+    directory: TempDir,
+    ports: [[TcpListener; 2]; 4],
+    servers: [Option<Server>; 4],
+    cluster_id: Option<ClusterId>,
+}
+
+impl Hosts {
+    async fn founded(count: usize) -> (Self, Client) {
+        let ports = [(); 4].map(|()| [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap()));
+        let mut hosts =
+            Self { directory: TempDir::new().unwrap(), ports, servers: Default::default(), cluster_id: None };
+        (0..count).for_each(|host| hosts.start(host).unwrap());
+        hosts.ready().await;
+        let endpoints = hosts.servers.iter().flatten().map(|server| server.addresses().client.to_string());
+        let client = Client::builder().endpoints(endpoints).deadline(PATIENCE).connect().await.unwrap();
+        (hosts, client)
+    }
+
+    fn start(&mut self, host: usize) -> Result<(), Failure> {
+        self.servers[host] = None;
+        let address = |host: usize| self.ports[host][0].local_addr().unwrap().to_string();
+        let mut config = Config::joining(Vec::new(), address(host), self.directory.path().join(host.to_string()));
+        // The order of the list does not matter.
+        config.peers = (host..host + 3).map(|listed| address(listed % 3)).collect();
+        (config.cluster_id, config.shards, config.settings.shards_per_node) = (self.cluster_id, 2, 0);
+        let [peer, client] = self.ports[host].each_ref().map(|port| port.try_clone().unwrap());
+        self.servers[host] = Some(Server::start_with(config, Listeners { peer, client, http: None })?);
+        Ok(())
+    }
+
+    fn wipe(&mut self, host: usize) {
+        self.servers[host] = None;
+        fs::remove_dir_all(self.directory.path().join(host.to_string())).unwrap();
+    }
+
+    async fn ready(&self) {
+        let running = || self.servers.iter().flatten().inspect(|server| assert!(server.ending().is_none()));
+        until(async || running().all(|server| server.unready().is_none())).await;
+    }
+
+    async fn waits_with(&self, host: usize, words: &str) {
+        until(async || self.servers[host].as_ref().unwrap().unready().unwrap().contains(words)).await;
+    }
+}
+
+#[tokio::test]
+async fn each_emptied_node_replaces_the_member_at_its_address_even_when_no_founder_is_left() {
+    let (mut hosts, client) = Hosts::founded(3).await;
+    write_all(&client, 0..20).await;
+    for (host, id) in [(0, 4), (1, 5), (2, 6), (0, 7)] {
+        hosts.wipe(host);
+        hosts.start(host).unwrap();
+        // Being ready must be enough for the next disk to go.
+        hosts.ready().await;
+        assert_eq!(hosts.servers[host].as_ref().unwrap().node(), Some(NodeId(id)));
+        hosts.cluster_id = Some(client.status().await.unwrap().cluster);
+    }
+    (0..3).for_each(|host| hosts.start(host).unwrap());
+    read_all(&client, 0..20).await;
+    hosts.cluster_id = Some(ClusterId(7));
+    assert_eq!(hosts.start(0).unwrap_err().trouble, Trouble::DataDirectory);
+}
+
+#[tokio::test]
+async fn listed_nodes_that_are_all_emptied_found_nothing_if_they_know_of_their_cluster() {
+    let (mut hosts, client) = Hosts::founded(4).await;
+    let cluster = client.status().await.unwrap().cluster;
+    for cluster_id in [None, Some(cluster)] {
+        hosts.cluster_id = cluster_id;
+        (0..3).for_each(|host| hosts.wipe(host));
+        for host in 0..3 {
+            hosts.start(host).unwrap();
+            hosts.waits_with(host, &format!("waiting for a member of cluster {cluster}")).await;
+        }
+        hosts.servers[3] = None;
+    }
+}
+
+#[tokio::test]
+async fn a_standing_invitation_outlasts_a_restart_and_ends_when_it_is_withdrawn() {
+    let mut tls = None;
+    let start = TestCluster::start_encrypted_with(3, None, |config| (tls, config.shards) = (config.tls.clone(), 2));
+    let mut cluster = start.await.unwrap();
+    let admin = client(&cluster).await.admin();
+    assert_eq!(until(async || admin.invite_standing("127.0.0.*").await.ok()).await, ["127.0.0.*"]);
+    assert!(admin.invite_standing("*.*.kv").await.unwrap_err().to_string().contains("no pattern"));
+    (1..=3).for_each(|node| cluster.kill(node).unwrap());
+    (1..=3).for_each(|node| cluster.restart(node).unwrap());
+    let join = |node| {
+        let [peer, client] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let peers = vec![cluster.addresses(2).unwrap().peer.to_string()];
+        let config = Config::joining(Vec::new(), peer.local_addr().unwrap().to_string(), cluster.data(node));
+        Server::start_with(Config { peers, tls: tls.clone(), ..config }, Listeners { peer, client, http: None })
+            .unwrap()
+    };
+    let invited = join(4);
+    until(async || invited.unready().is_none()).await;
+    assert!(until(async || admin.withdraw_standing("127.0.0.*").await.ok()).await.is_empty());
+    let refused = join(5);
+    until(async || refused.unready().unwrap().contains("is not invited")).await;
+}
+
+#[test]
+fn a_wrong_list_is_refused() {
+    let refusal = |peers: &[&str], change: fn(&mut Config)| {
+        let mut config = Config::joining(Vec::new(), "a:1", "data");
+        config.peers = peers.iter().map(ToString::to_string).collect();
+        change(&mut config);
+        config.check().unwrap_err().message
+    };
+    assert!(refusal(&["a:1", "a:1"], |_| {}).contains("twice"));
+    assert!(refusal(&["a:1", "0.0.0.0:1"], |_| {}).contains("can't connect"));
+    assert!(refusal(&["a:1"], |config| config.node = NodeId(1)).contains("leave those out"));
+    assert!(refusal(&["a:1"], |config| config.peer_address = None).contains("--peer "));
+}

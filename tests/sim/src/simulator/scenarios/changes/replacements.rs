@@ -1,0 +1,90 @@
+//! Empty nodes that ask to replace the member at their address.
+
+use kv_core::{
+    shard_map::Standing,
+    types::{META_SHARD, NodeId},
+};
+
+use super::stage::{Reached, SECOND, SHARD, Stage};
+use crate::simulator::{plan::Plan, world::World};
+
+pub(super) fn spares(plan: &mut Plan) {
+    plan.members.joins = 2;
+}
+
+/// The member runs, and restarts now and then. So does the leader that has to judge the claim.
+pub(super) fn living_member(stage: &mut Stage) -> Reached {
+    let mut rng = stage.world.plan.stream("restarts");
+    let member = rng.usize(..6);
+    claim(stage, 0, member);
+    for _ in 0..4 {
+        keeps(stage, member, rng.u64(5..9), "no living member is replaced");
+        let restarted = if rng.bool() { member } else { stage.nodes(META_SHARD)[0] };
+        stage.crash(restarted);
+        stage.world.schedule_start(restarted, 3 * SECOND / 2);
+    }
+    stage.pass(2 * SECOND);
+    stage.lose(member);
+    until_replaced(stage, member)
+}
+
+/// The replacement waits until the partition ends.
+pub(super) fn no_majority(stage: &mut Stage) -> Reached {
+    let [_, lost, away, ..] = stage.nodes(SHARD);
+    cut_off(stage.world, away);
+    stage.pass(4 * SECOND);
+    stage.lose(lost);
+    claim(stage, 0, lost);
+    keeps(stage, lost, 15, "no member is replaced whose shard has no majority");
+    stage.world.network.heal();
+    until_replaced(stage, lost)
+}
+
+/// The first replacement is lost too, at any step of its filling.
+pub(super) fn lost_twice(stage: &mut Stage) -> Reached {
+    let mut rng = stage.world.plan.stream("partitions");
+    let (lost, successor) = (stage.nodes(SHARD)[rng.usize(..3)], 6);
+    stage.lose(lost);
+    claim(stage, 0, lost);
+    for _ in 0..rng.u32(..5) {
+        cut_off(stage.world, rng.usize(..6));
+        stage.pass(rng.u64(..5 * SECOND));
+        stage.world.network.heal();
+    }
+    stage.until("the empty node has joined", |world| world.machines[successor].process.is_some())?;
+    stage.pass(rng.u64(..3 * SECOND));
+    stage.lose(successor);
+    claim(stage, 1, lost);
+    until_replaced(stage, lost).and_then(|()| until_replaced(stage, successor))
+}
+
+fn claim(stage: &mut Stage, joiner: usize, founder: usize) {
+    let address = stage.world.machines[founder].record().members[founder].peer_address.clone();
+    stage.world.ask_to_replace(joiner, address);
+}
+
+fn cut_off(world: &mut World, node: usize) {
+    for other in (0..world.machines.len()).filter(|other| *other != node) {
+        world.network.cut_all(&[(node, other), (other, node)]);
+    }
+}
+
+fn standing(world: &World, node: usize) -> Standing {
+    world.membership.map.members.standing(NodeId(node as u64 + 1))
+}
+
+/// Fails the run if the cluster gives a member up within so many seconds.
+fn keeps(stage: &mut Stage, member: usize, seconds: u64, property: &'static str) {
+    if stage.within(seconds * SECOND, |world| !standing(world, member).takes_replicas()) {
+        stage.world.fail(property, format!("node {} is being removed", member + 1));
+    }
+}
+
+fn until_replaced(stage: &mut Stage, member: usize) -> Reached {
+    if !stage.within(60 * SECOND, |world| standing(world, member) == Standing::Removed) {
+        stage.world.fail("an empty node replaces the member at its address", format!("node {} stays", member + 1));
+    }
+    // The other spare machine joins at an address of its own.
+    stage.world.ask_to_join(1);
+    Ok(())
+}

@@ -1,0 +1,196 @@
+//! Three nodes with one list of peers, and a fourth that is not listed, under partitions, restarts and wiped disks.
+//!
+//! The founding and the greetings are the core's. A join is one step here; the scenarios of `sim --changes` have the rest.
+
+use fastrand::Rng;
+use kv_core::{
+    founding::{
+        Founder, FounderOutput, FounderStart, FoundingMessage, FoundingRecord, FoundingRefusal, FoundingSettings,
+        IdentityFile,
+    },
+    identity::{ClusterIncarnation, Greeted, Hello, Identity, PEER_PROTOCOL, check_listed},
+    level::Level,
+    types::{ClusterId, Incarnation, NodeId},
+};
+
+const LISTED: usize = 3;
+
+#[derive(Default)]
+struct Host {
+    file: Option<IdentityFile>,
+    /// `None` for a node that joins.
+    founder: Option<Founder>,
+    member_of: Option<FoundingRecord>,
+    /// The cluster that this process was told of first, by its command line or by a greeting.
+    told_of: Option<ClusterId>,
+    is_cut_off: bool,
+}
+
+struct Run {
+    rng: Rng,
+    hosts: [Host; LISTED + 1],
+    under_way: Vec<(usize, usize, FoundingMessage)>,
+    cluster_id: Option<ClusterId>,
+    /// The planted bug.
+    ignores_greetings: bool,
+    second_clusters: u32,
+    replacements: u32,
+}
+
+type Verdict = Result<(), &'static str>;
+
+fn id(host: usize) -> NodeId {
+    NodeId(host as u64 + 1)
+}
+
+fn start(host: usize, list: [&str; LISTED], on_disk: Option<IdentityFile>, entropy: u128) -> FounderStart {
+    let settings = FoundingSettings::new((0..).map(id).zip(list.map(str::to_owned)).collect());
+    FounderStart { node: id(host), settings, zone: String::new(), weight: 1, level: Level::NEWEST, on_disk, entropy }
+}
+
+impl Run {
+    fn start(&mut self, host: usize) -> Verdict {
+        let start = start(host, ["a:1", "b:1", "c:1"], self.hosts[host].file.clone(), self.rng.u128(..));
+        let (founder, outputs) = Founder::listed(start, self.cluster_id).unwrap();
+        (self.hosts[host].founder, self.hosts[host].told_of) = (Some(founder), self.cluster_id);
+        self.perform(host, outputs)
+    }
+
+    fn call(&mut self, host: usize, call: impl FnOnce(&mut Founder) -> Vec<FounderOutput>) -> Verdict {
+        let outputs = self.hosts[host].founder.as_mut().map(call).unwrap_or_default();
+        self.hosts[host].founder.take_if(|founder| founder.must_join());
+        self.perform(host, outputs)
+    }
+
+    fn perform(&mut self, host: usize, outputs: Vec<FounderOutput>) -> Verdict {
+        outputs.into_iter().try_for_each(|output| match output {
+            FounderOutput::Send { to, message } => {
+                self.under_way.push((host, to.0 as usize - 1, message));
+                Ok(())
+            }
+            FounderOutput::Persist(file) => {
+                self.judge(host, &file)?;
+                (self.hosts[host].member_of, self.hosts[host].file) = (file.record.clone(), Some(file));
+                self.call(host, Founder::persisted)
+            }
+            FounderOutput::Stop(_) => Err("a node with the right command line ends"),
+            FounderOutput::Founded(_) | FounderOutput::Waiting(_) => Ok(()),
+        })
+    }
+
+    fn judge(&mut self, host: usize, file: &IdentityFile) -> Verdict {
+        let Some(record) = &file.record else { return Ok(()) };
+        let is_of_another = |other: &Host| other.member_of.as_ref().is_some_and(|other| other != record);
+        self.second_clusters += u32::from(is_of_another(&self.hosts[LISTED]));
+        if record.member(id(host)).unwrap().incarnation != file.incarnation {
+            Err("an empty disk takes an old id")
+        } else if self.hosts[..LISTED].iter().any(is_of_another) {
+            Err("a second cluster is founded beside a listed member")
+        } else if self.hosts[host].told_of.is_some_and(|cluster| cluster != record.cluster_id()) {
+            Err("a node that knows of a cluster founds another")
+        } else {
+            Ok(())
+        }
+    }
+
+    fn reaches(&self, from: usize, to: usize) -> bool {
+        self.hosts[from].is_cut_off == self.hosts[to].is_cut_off
+    }
+
+    /// A member and a node without a cluster connect to each other.
+    fn meet(&mut self, member: usize, other: usize) {
+        let Some(record) = self.hosts[member].member_of.clone() else { return };
+        let (cluster, host) = (record.cluster_id(), &mut self.hosts[other]);
+        let Some(founder) = &mut host.founder else {
+            self.replacements += u32::from(member < LISTED && other < LISTED);
+            host.member_of = Some(record).filter(|_| member < LISTED);
+            return;
+        };
+        host.told_of.get_or_insert(cluster);
+        if !self.ignores_greetings {
+            founder.greeted_by(cluster);
+        }
+        let (incarnation, cluster_incarnation) = (founder.identity().incarnation, ClusterIncarnation::default());
+        let hello = Hello { protocol: PEER_PROTOCOL, cluster: None, node: id(other), incarnation, cluster_incarnation };
+        let own = Identity { cluster, node: id(member), incarnation: Incarnation(0), cluster_incarnation };
+        if member < LISTED && check_listed(Greeted::Founded { own, record: &record }, &hello).is_err() {
+            let reason = FoundingRefusal::NotNamed { cluster };
+            self.under_way.push((member, other, FoundingMessage::Refusal { incarnation, reason }));
+        }
+    }
+
+    fn tick(&mut self) -> Verdict {
+        (0..LISTED).try_for_each(|host| self.call(host, Founder::tick))?;
+        let (member, other) = (self.rng.usize(..=LISTED), self.rng.usize(..=LISTED));
+        if self.reaches(member, other) && self.hosts[other].member_of.is_none() {
+            self.meet(member, other);
+        }
+        for (from, to, message) in std::mem::take(&mut self.under_way) {
+            match self.rng.u32(..4) {
+                0 | 1 => self.under_way.push((from, to, message)),
+                2 if self.reaches(from, to) => self.call(to, |founder| founder.message(id(from), message))?,
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn fault(&mut self) -> Verdict {
+        let host = self.rng.usize(..LISTED);
+        let mut wiped = match self.rng.u32(..12) {
+            0..4 => host..host + 1,
+            4 | 5 => 0..LISTED,
+            6 if self.hosts[host].founder.is_some() => return self.start(host),
+            7 => {
+                self.cluster_id = self.hosts[host].member_of.as_ref().map(FoundingRecord::cluster_id);
+                0..0
+            }
+            _ => {
+                self.hosts.iter_mut().for_each(|host| host.is_cut_off = self.rng.u32(..4) == 0);
+                0..0
+            }
+        };
+        wiped.try_for_each(|host| {
+            self.hosts[host] = Host { is_cut_off: self.hosts[host].is_cut_off, ..Host::default() };
+            self.start(host)
+        })
+    }
+}
+
+/// The numbers of second clusters and of replacements.
+fn run(seed: u64, ignores_greetings: bool) -> Result<(u32, u32), &'static str> {
+    let (hosts, under_way, cluster_id, second_clusters, replacements) = Default::default();
+    let rng = Rng::with_seed(seed);
+    let mut run = Run { rng, hosts, under_way, cluster_id, ignores_greetings, second_clusters, replacements };
+    (0..LISTED).try_for_each(|host| run.start(host))?;
+    for _ in 0..10 {
+        (0..run.rng.u32(..200)).try_for_each(|_| run.tick())?;
+        run.fault()?;
+    }
+    Ok((run.second_clusters, run.replacements))
+}
+
+#[test]
+fn no_empty_disk_takes_an_old_id_and_only_nodes_that_know_of_no_cluster_found_one() {
+    let counts: Vec<_> = (0..200).map(|seed| run(seed, false).unwrap_or_else(|why| panic!("{seed}: {why}"))).collect();
+    assert!(counts.iter().any(|(second_clusters, _)| *second_clusters > 0));
+    assert!(counts.iter().any(|(_, replacements)| *replacements > 3));
+}
+
+#[test]
+fn the_judge_finds_nodes_that_ignore_greetings() {
+    let found = (0..200).find_map(|seed| run(seed, true).err());
+    assert_eq!(found, Some("a node that knows of a cluster founds another"));
+}
+
+#[test]
+fn a_node_with_another_list_ends() {
+    let [(_, announced), (mut second, _)] = [(0, "c:1"), (1, "d:1")].map(|(host, last)| {
+        let (mut founder, _) = Founder::listed(start(host, ["a:1", "b:1", last], None, 7), None).unwrap();
+        let outputs = founder.persisted();
+        (0..200).for_each(|_| drop(founder.tick()));
+        (founder, outputs)
+    });
+    let FounderOutput::Send { message, .. } = announced[0].clone() else { panic!("{announced:?}") };
+    assert!(matches!(&second.message(id(0), message)[..], [FounderOutput::Stop(why)] if why.contains("--peers")));
+}
