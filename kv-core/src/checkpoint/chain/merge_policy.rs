@@ -40,6 +40,12 @@ const TINY_FILE_BYTES: u64 = 64 * 1024;
 /// shards under an even load don't merge at the same time.
 const OBSOLETE_PERCENT: Range<u64> = 22..33;
 
+/// For each so many percent beyond that, checkpoints leave one more turn to a base merge. Memtables then fill, and slow the
+/// clients down by degrees. All turns at once would nearly stop a shard that is just a little late.
+const LATENESS_PERCENT: u64 = 3;
+/// Most such turns. That is about twice the work which merges have with each record, so they catch up.
+const LATENESS_MAX: u64 = 15;
+
 /// The numbers of files at which merges are due: [`MERGE_FILES`] and [`FILES_MAX`], or fewer in simulations.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MergeBounds {
@@ -52,8 +58,8 @@ pub(crate) struct MergeBounds {
 pub(crate) struct Due {
     pub(crate) base: Option<Range<usize>>,
     pub(crate) small: Option<Range<usize>>,
-    /// Whether the base merge is so late that the disk would fill if checkpoints did not give way.
-    pub(crate) is_late: bool,
+    /// The turns that a checkpoint leaves to the base merge for each of its own, so that the disk does not fill.
+    pub(crate) lateness: u32,
 }
 
 impl MergeBounds {
@@ -91,7 +97,8 @@ impl MergeBounds {
             frees(100) || (is_full && small.is_none())
         } else {
             let spread = xxh3_64(&replica.0.to_le_bytes()) % (OBSOLETE_PERCENT.end - OBSOLETE_PERCENT.start);
-            frees(OBSOLETE_PERCENT.start + spread)
+            // The drop of a child that is cut off will have the base rewritten anyway.
+            frees(if known.footer.header.offshoots.is_empty() { OBSOLETE_PERCENT.start + spread } else { 100 })
                 || newest.dropped_children > base.dropped_children
                 || obsolete > (2 * live).max(EMPTIED_BYTES)
                 || bytes(deltas) > base.description.bytes.max(if small.is_some() { 0 } else { WORTHWHILE_BYTES })
@@ -101,8 +108,9 @@ impl MergeBounds {
         let base = (is_due && has_room && !lacks_places && !deltas.is_empty()).then_some(0..confirmed.len());
         // The base merge takes these deltas too. But it may have to wait for those of other replicas.
         let small = small.filter(|_| base.is_none() || is_crowded || is_full);
-        let is_late = obsolete > (live / 100 * OBSOLETE_PERCENT.end).max(4 * WORTHWHILE_BYTES);
-        Due { is_late: is_late && base.is_some(), base, small }
+        let percent = if obsolete > 4 * WORTHWHILE_BYTES { obsolete / ((live + dropped) / 100).max(1) } else { 0 };
+        let lateness = (percent.saturating_sub(OBSOLETE_PERCENT.end) / LATENESS_PERCENT).min(LATENESS_MAX) as u32;
+        Due { lateness: if base.is_some() { lateness } else { 0 }, base, small }
     }
 
     /// The small merge that is due among the deltas up to a checkpoint, which stays.
@@ -250,6 +258,16 @@ mod tests {
         model.pin = None;
         model.checkpoint(MIB);
         assert_eq!(model.known.files.len(), 1);
+    }
+
+    #[test]
+    fn checkpoints_give_way_to_a_late_merge_by_degrees() {
+        let lateness = |obsolete_mib| {
+            let mut model = Model { pin: Some(LogIndex(1)), ..Model::of(1_000 * MIB) };
+            model.checkpoint(obsolete_mib * MIB);
+            MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, None, true).lateness
+        };
+        assert_eq!([340, 400, 600, 900].map(lateness), [0, 2, 9, 15]);
     }
 
     #[test]

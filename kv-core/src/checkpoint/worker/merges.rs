@@ -38,7 +38,7 @@ struct Running {
     task: Task,
     /// The replica's pin when the task began.
     pin: Option<LogIndex>,
-    is_late: bool,
+    lateness: u32,
 }
 
 /// One task at a time, and the replicas that may need the next.
@@ -113,9 +113,9 @@ impl MergeLane {
             && self.long.running.as_ref().is_none_or(is_patient)
     }
 
-    /// Whether merges don't keep up with checkpoints.
-    pub(super) fn is_late(&self) -> bool {
-        self.long.running.as_ref().is_some_and(|running| running.is_late)
+    /// The [`Due::lateness`] of the running base merge.
+    pub(super) fn lateness(&self) -> u32 {
+        self.long.running.as_ref().map_or(0, |running| running.lateness)
     }
 
     /// The number of replicas whose proof waits or runs.
@@ -147,7 +147,7 @@ impl MergeLane {
             let pin = self.pin(cx, splits, replica);
             let task = |places| Task::Merge(Box::new(MergeTask::new(replica, &cx.replicas[&replica], places)));
             let task = self.due(cx, splits, replica).small.map(task);
-            self.small.running = task.map(|task| Running { shard, replica, task, pin, is_late: false });
+            self.small.running = task.map(|task| Running { shard, replica, task, pin, lateness: 0 });
             self.queue_if_due(cx, splits, shard, replica);
             return Ok(true);
         }
@@ -201,14 +201,14 @@ impl MergeLane {
             // A base merge may have proven it meanwhile.
             let task =
                 cx.is_unproven(replica).then(|| Task::Proof(Box::new(ProofTask::new(replica, &cx.replicas[&replica]))));
-            self.long.running = task.map(|task| Running { shard, replica, task, pin: None, is_late: false });
+            self.long.running = task.map(|task| Running { shard, replica, task, pin: None, lateness: 0 });
             return true;
         }
         let Some((shard, replica)) = self.long.queued.pop_front() else { return false };
         let pin = self.pin(cx, splits, replica);
-        let Due { base, is_late, .. } = self.due(cx, splits, replica);
+        let Due { base, lateness, .. } = self.due(cx, splits, replica);
         let task = base.map(|places| Task::Merge(Box::new(MergeTask::new(replica, &cx.replicas[&replica], places))));
-        self.long.running = task.map(|task| Running { shard, replica, task, pin, is_late });
+        self.long.running = task.map(|task| Running { shard, replica, task, pin, lateness });
         self.queue_if_due(cx, splits, shard, replica);
         true
     }
@@ -227,7 +227,9 @@ impl MergeLane {
         let due =
             self.bounds.due(replica, known, self.pin(cx, splits, replica), !self.without_room.contains_key(&replica));
         let passed = splits.passed(cx, replica).filter(|_| self.long.running_for(replica).is_none());
-        Due { small: due.small.or_else(|| self.bounds.due_up_to(known, passed?)), ..due }
+        // That also frees the places for which a base merge would break the pin.
+        let small = passed.filter(|_| due.small.is_none()).and_then(|passed| self.bounds.due_up_to(known, passed));
+        if small.is_some() { Due { small, ..Due::default() } } else { due }
     }
 
     /// Queues the merges of a replica's files that are due.

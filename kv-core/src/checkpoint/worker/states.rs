@@ -34,10 +34,6 @@ struct Loading {
     had_failed: bool,
 }
 
-/// While merges are late, a checkpoint takes one of so many turns. That is about twice the work which merges have with
-/// each record, so they catch up. Memtables fill meanwhile, and slow the clients down.
-const LATE_MERGE_TURNS: u32 = 16;
-
 #[derive(Default)]
 pub(super) struct StateLane {
     pub(super) jobs: VecDeque<CheckpointJob>,
@@ -69,7 +65,7 @@ impl StateLane {
             return self.begin(job, cx, others, step).map(|()| true);
         }
         self.turns = self.turns.wrapping_add(1);
-        let write_turns = if others.merges.is_late() { LATE_MERGE_TURNS } else { 1 + u32::from(self.load.is_some()) };
+        let write_turns = 1 + others.merges.lateness().max(self.load.is_some().into());
         if self.write.is_some() && self.turns.is_multiple_of(write_turns) {
             point!(CheckpointBesideLoad if self.load.is_some());
             self.step_write(cx, others, step)

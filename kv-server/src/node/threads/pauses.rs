@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 /// That multiple.
-const REST_FACTOR: u32 = 4;
+const REST_FACTOR: u32 = 2;
 /// The longest pause, and so the longest time for which it delays a new job.
 const PAUSE_MAX: Duration = Duration::from_millis(10);
 /// Most rest that is owed. A step in which the disk hung must not stop the work for long.
