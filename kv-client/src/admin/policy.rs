@@ -29,15 +29,15 @@ impl Admin {
         self.change_policy(Some(Change::HoldLevel(true))).await.map(drop)
     }
 
-    /// Ends that hold, and the `--hold-level` of every node. The level then rises for good within a minute.
+    /// Ends that hold, and the `--hold-level` of every node that answers. The level rises for good a minute after all do.
     ///
     /// # Errors
-    /// If a node does not answer or is not upgraded. Others may have ended their hold; repeat the call.
+    /// `Unsupported` if a node is not upgraded. After an unknown outcome, repeat the call.
     pub async fn finish_upgrade(&self) -> Result<()> {
-        let nodes = self.nodes().await?;
-        if let Some(silent) = nodes.iter().find(|node| node.report.is_err()) {
-            let message = format!("node {} does not answer; bring it back, or remove it", silent.node);
-            return Err(Error::not_applied(ErrorKind::Unavailable, message));
+        let mut nodes = self.nodes().await?;
+        nodes.retain(|node| node.report.is_ok());
+        if nodes.is_empty() {
+            return Err(Error::not_applied(ErrorKind::Unavailable, "no node answers"));
         }
         // The read finds nodes that are not upgraded, before any hold ends.
         for change in [None, Some(Change::HoldLevel(false))] {

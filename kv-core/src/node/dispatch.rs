@@ -79,7 +79,7 @@ impl<S: StateStore> Node<S> {
         self.snapshot_sender.tick(&mut self.replicas, &mut self.surroundings.lend(outputs));
         self.map_sync.tick(&mut self.replicas, self.surroundings.view(), outputs);
         self.peers.tick();
-        self.claims.tick(&self.peers);
+        self.claims.tick(self.surroundings.settings.tick_micros, &self.peers);
         if self.surroundings.clock.tick().is_multiple_of(MEMBERS_TICKS) {
             self.tick_members(outputs);
         }
@@ -238,6 +238,7 @@ impl<S: StateStore> Node<S> {
             if meta::is_led_here(&self.replicas) && view.level() < Level::MEMBERS {
                 return Err(self.peers.refuse_change(command, view));
             }
+            self.claims.check_join(command, view)?;
             self.user_sync.check_change(command, &self.replicas)?;
         }
         self.peers.check_operation(operation, view.map.map())

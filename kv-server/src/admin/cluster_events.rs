@@ -59,6 +59,8 @@ fn events(before: &ShardMap, map: &ShardMap) -> Vec<String> {
         let (id, zone, weight, version) = (now.node, &now.zone, now.weight, map.version);
         let Some(known) = before.node(id) else {
             events.push(format!("node {id} joins at {:?}, in zone {zone:?}, with weight {weight}", now.peer_address));
+            let replaced = before.nodes.iter().filter(|old| old.peer_address == now.peer_address);
+            events.extend(replaced.map(|old| format!("node {id} takes the address of node {}", old.node)));
             continue;
         };
         match (before.members.standing(id), map.members.standing(id)) {

@@ -32,6 +32,9 @@ pub(super) fn check(config: &Config) -> Result<(), Failure> {
 pub(crate) fn resolve_peers(config: &mut Config, may_found: bool) {
     let members = founders(config);
     let place = members.iter().find(|(_, address)| config.peer_address.as_ref() == Some(address));
+    if place.is_none() && may_found {
+        tracing::info!("--peer is not among --peers, so this node only joins");
+    }
     (config.node, config.members, config.join) = match place {
         Some((&node, _)) if may_found => (node, members, Vec::new()),
         _ => (NodeId(0), BTreeMap::new(), config.peers.clone()),

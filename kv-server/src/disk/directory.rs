@@ -157,6 +157,13 @@ impl DataDirectory {
         self.lock.clone()
     }
 
+    /// Counts the directory as empty if it has only asked to join. It has promised nothing then.
+    pub(crate) fn forget_unanswered_join(&mut self) {
+        if self.joiner.take_if(|joiner| joiner.admittance.is_none()).is_some() {
+            self.identity = None;
+        }
+    }
+
     /// A handle for whoever takes the directory over from the owner of this one.
     pub(crate) fn successor(&self) -> Self {
         Self {

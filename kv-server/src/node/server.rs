@@ -311,7 +311,11 @@ fn opener(
 
 /// Opens the data directory, and completes the configuration by what it holds.
 fn open_directory(config: &mut Config) -> Result<DataDirectory, Failure> {
-    let directory = DataDirectory::open_to_serve(&config.data, config.node, config.members.is_empty())?;
+    let mut directory = DataDirectory::open_to_serve(&config.data, config.node, config.members.is_empty())?;
+    // A misspelt address may have made a founder ask to join.
+    if config.peer_address.as_ref().is_some_and(|own| config.peers.contains(own)) {
+        directory.forget_unanswered_join();
+    }
     check_level(config, &directory)?;
     let stored = directory.identity().and_then(|identity| identity.record.as_ref()).map(|record| record.cluster_id());
     let path = directory.path().display();
@@ -328,10 +332,8 @@ fn open_directory(config: &mut Config) -> Result<DataDirectory, Failure> {
         _ => {}
     }
     if !config.peers.is_empty() {
-        resolve_peers(config, stored.is_none() && directory.joiner().is_none());
+        resolve_peers(config, stored.is_none());
     }
-    // No older build has run on a new directory, and a new cluster would stay at the first level.
-    config.hold_level &= stored.is_some();
     Ok(directory)
 }
 

@@ -215,14 +215,17 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     if !shared.peering.links.allows(node, shared.identity.node()) {
         return Err(refusal(v1::RefusalReason::Unspecified, "the link is cut".to_owned()));
     }
-    if shared.identity.node() == NodeId(0) {
-        // The others may have heard of this node before the answer to its request has arrived.
-        return Err(refusal(v1::RefusalReason::Unspecified, "the node is still joining the cluster".to_owned()));
-    }
     if shared.identity.is_listed_and_unfounded()
         && let Ok((Some(cluster), _)) = read_ids(hello)
     {
         shared.inbox.push(Event::Greeted(cluster));
+        if !hello.searches {
+            shared.peering.taken_for_member.cancel();
+        }
+    }
+    if shared.identity.node() == NodeId(0) {
+        // The others may have heard of this node before the answer to its request has arrived.
+        return Err(refusal(v1::RefusalReason::Unspecified, "the node is still joining the cluster".to_owned()));
     }
     let own = shared.identity.cluster();
     let map = shared.view.map();
@@ -239,7 +242,7 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
         }
     };
     let admission = judge(standing, hello)?;
-    // Nothing of the greeting is stored before this.
+    // Nothing of the greeting is written to the disk before this.
     access::check(shared, origin, Attempt::Greet(node))
         .map_err(|denial| refusal(v1::RefusalReason::Protocol, denial.message().to_owned()))?;
     let say = |refused: Refusal| refusal(reason(&refused), refused.to_string());

@@ -95,7 +95,7 @@ impl Peers {
         match names(map.nodes.iter().map(|node| node.node).filter(is_older)) {
             names if names.is_empty() => Ok(()),
             names => Err(Error::invalid(format!(
-                "nodes {names} run an older version that can't do this; upgrade them first"
+                "nodes {names} run an older version that can't do this; upgrade them first, and end any hold with `kv upgrade finish`"
             ))),
         }
     }
@@ -123,7 +123,7 @@ impl Peers {
                 .with(|detail| detail.retry_after_ms = Some(RETRY_AGREEMENT_MS));
         }
         Error::invalid(format!(
-            "nodes {older} are silent, or run an older version that can't do this; upgrade them first"
+            "nodes {older} are silent, or run an older version that can't do this; upgrade them first, and end any hold with `kv upgrade finish`"
         ))
     }
 }

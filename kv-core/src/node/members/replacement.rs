@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 use super::{meta, peers::Peers};
 use crate::{
     model::{
-        command::{ClusterCommand, Newcomer},
+        command::{ClusterCommand, Newcomer, NotChanged},
+        error::Error,
         level::Level,
         shard_map::{ShardRow, Standing},
         types::{Incarnation, NodeId},
@@ -19,22 +20,31 @@ use crate::{
     node::{replicas::Replicas, surroundings::view::NodeView},
 };
 
-/// Ticks for which a node must keep up its claim. A late request of a node that is gone must not count, nor the moment
+/// Time for which a node must keep up its claim. A late request of a node that is gone must not count, nor the moment
 /// before the leader has connected to a member.
-const CLAIM_TICKS: u64 = 60;
-/// Ticks after which a claim is forgotten.
-const CLAIM_TICKS_MAX: u64 = 1_200;
+const CLAIM_MICROS: u64 = 3_000_000;
+/// Time after which a claim is forgotten.
+const CLAIM_MICROS_MAX: u64 = 60_000_000;
 
-/// For each silent member: the directory that claims its address, and the ticks since it began to.
+/// For each silent member: the directory that claims its address, and the microseconds since it began to.
 #[derive(Debug, Default)]
 pub(crate) struct Claims(BTreeMap<NodeId, (Incarnation, u64)>);
 
 impl Claims {
-    pub(crate) fn tick(&mut self, peers: &Peers) {
-        self.0.retain(|member, (_, ticks)| {
-            *ticks += 1;
-            *ticks <= CLAIM_TICKS_MAX && may_be_lost(*member, peers)
+    pub(crate) fn tick(&mut self, tick_micros: u64, peers: &Peers) {
+        self.0.retain(|member, (_, micros)| {
+            *micros += tick_micros;
+            *micros <= CLAIM_MICROS_MAX && may_be_lost(*member, peers)
         });
+    }
+
+    /// Refuses a node until its claim has succeeded. The meta shard would give it a dead member's address at once, and
+    /// nobody would then remove that member.
+    pub(crate) fn check_join(&self, command: &ClusterCommand, view: NodeView<'_>) -> Result<(), Error> {
+        let ClusterCommand::Join(newcomer) = command else { return Ok(()) };
+        let mut claimed = self.0.iter().filter(|(_, (by, _))| *by == newcomer.incarnation).map(|(member, _)| *member);
+        let dead = claimed.find(|member| view.members().standing(*member) == Standing::Dead);
+        dead.map_or(Ok(()), |member| Err(Error::invalid(NotChanged::AddressInUse(member).to_string())))
     }
 
     pub(crate) fn claimed(&mut self, by: &Newcomer, peers: &mut Peers, replicas: &mut Replicas, view: NodeView<'_>) {
@@ -47,8 +57,7 @@ impl Claims {
             if claim.0 != by.incarnation {
                 *claim = (by.incarnation, 0);
             }
-            // The address of a dead member is free, so this request is the node's last.
-            let has_lasted = claim.1 >= CLAIM_TICKS || map.members.standing(node) == Standing::Dead;
+            let has_lasted = claim.1 >= CLAIM_MICROS;
             let survives = |row: &ShardRow| {
                 2 * row.replicas.iter().filter(|place| peers.hears(place.node)).count() > row.replicas.len()
             };

@@ -51,8 +51,11 @@ impl Founding {
             on_disk: directory.identity().cloned(),
             entropy,
         };
-        let begun =
-            if config.peers.is_empty() { Founder::new(start) } else { Founder::listed(start, config.cluster_id) };
+        let begun = if config.peers.is_empty() {
+            Founder::new(start)
+        } else {
+            Founder::listed(start, config.cluster_id, config.settings.tick_micros)
+        };
         let (founder, first) = begun.map_err(|error| {
             let was_used = directory.identity().is_some();
             let trouble = if was_used { Trouble::DataDirectory } else { Trouble::Configuration };
@@ -122,7 +125,11 @@ impl Founding {
                         outputs.extend(self.founder.persisted());
                     }
                     // The record is in the directory by now.
-                    FounderOutput::Founded(_) => is_founded = true,
+                    FounderOutput::Founded(_) => {
+                        is_founded = true;
+                        // No older build has run here, and the new cluster would stay at the first level.
+                        self.shared.peering.hold.release();
+                    }
                     FounderOutput::Waiting(reason) => {
                         tracing::info!(%reason, "the cluster is not founded yet");
                         self.shared.lifecycle.set_unready(Some(reason));

@@ -20,7 +20,7 @@ use kv_core::{
     users::Users,
 };
 use kv_proto::v1;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::{
     admin::membership,
@@ -34,6 +34,8 @@ use crate::{
 
 /// How long one node may take to answer. It may have to wait for the node that leads the meta shard.
 const ANSWER_WAIT: Duration = Duration::from_secs(15);
+/// How long a node with `--peers` first waits for calls to a member at its address. Peers repeat them twice a second.
+const CALL_WAIT: Duration = Duration::from_secs(2);
 /// Pause before the next address is asked.
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -74,12 +76,7 @@ impl Joining {
             shared.lifecycle.set_unready(Some("the node asks the cluster to take it in".to_owned()));
         }
         let incarnation = id_to_wire(file.incarnation.0);
-        let request = v1::JoinRequest {
-            incarnation,
-            level: shared.identity.level.0,
-            replaces: shared.identity.has_peer_list,
-            ..membership::join_request(own)
-        };
+        let request = v1::JoinRequest { incarnation, level: shared.identity.level.0, ..membership::join_request(own) };
         Ok(Self { directory, shared: Arc::clone(shared), file, ask: config.contacts(), request })
     }
 
@@ -115,8 +112,15 @@ impl Joining {
 async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinRequest) {
     let mut reasons: BTreeMap<&String, String> = BTreeMap::new();
     let mut waiting = String::new();
+    let (has_peer_list, taken_for_member) = (shared.identity.has_peer_list, &shared.peering.taken_for_member);
+    if has_peer_list {
+        let _has_a_new_address = timeout(CALL_WAIT, taken_for_member.cancelled()).await;
+    }
     for address in addresses.iter().cycle() {
-        let answer = membership::send_join(shared, address, request.clone(), ANSWER_WAIT).await;
+        // Only calls that arrive here show that the address is this node's. One with a copy of a member's configuration
+        // would otherwise replace that member at its next restart.
+        let request = v1::JoinRequest { replaces: taken_for_member.is_cancelled(), ..request.clone() };
+        let answer = membership::send_join(shared, address, request, ANSWER_WAIT).await;
         let cluster_incarnation = answer.as_ref().map_or_else(
             |_| ClusterIncarnation::default(),
             |told| ClusterIncarnation { number: told.life, run: told.life_run },
@@ -131,9 +135,9 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
                 Ok(false) => drop(reasons.insert(address, "it has answered, but this node's disk is full".to_owned())),
                 Err(failure) => return shared.stop.failed(failure),
             },
-            Err(error) if request.replaces && NotChanged::is_address_in_use(error.message()) => {
-                let reason = "a member has this address; the cluster replaces it once it is silent and each of its \
-                              shards has a majority without it, or after `kv node remove`";
+            Err(error) if has_peer_list && NotChanged::is_address_in_use(error.message()) => {
+                let reason = "a member has this address; the cluster replaces it once it is silent, its peers reach this \
+                              node instead, and each of its shards has a majority without it. Check --peer and `kv status`";
                 reasons.insert(address, reason.to_owned());
             }
             Err(error) if error.kind() == ErrorKind::Invalid => {

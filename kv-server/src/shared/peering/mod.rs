@@ -7,6 +7,7 @@ mod refused_messages;
 
 use kv_core::level::Level;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use self::{
     contacts::PeerContacts, directory_starts::DirectoryStarts, level_hold::LevelHold, refused_messages::RefusedMessages,
@@ -23,6 +24,8 @@ pub(crate) struct Peering {
     pub(crate) refused_messages: RefusedMessages,
     /// Which links to peers are allowed.
     pub(crate) links: Links,
+    /// Cancelled once a peer has expected a member at this node's port, before the node had a cluster.
+    pub(crate) taken_for_member: CancellationToken,
     /// Keeps the cluster's level where it is.
     pub(crate) hold: LevelHold,
     level_needed: watch::Sender<Level>,
@@ -35,6 +38,7 @@ impl Peering {
             starts: DirectoryStarts::new(files),
             refused_messages: RefusedMessages::default(),
             links: config.links.clone(),
+            taken_for_member: CancellationToken::new(),
             hold: LevelHold::new(config.settings.level, config.hold_level),
             level_needed: watch::Sender::new(Level::FIRST),
         }

@@ -22,6 +22,8 @@ impl Hosts {
         let ports = [(); 4].map(|()| [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap()));
         let mut hosts =
             Self { directory: TempDir::new().unwrap(), ports, servers: Default::default(), cluster_id: None };
+        // A first start with an address that is not listed must not keep a node out of the founding.
+        hosts.start_as(0, 3).unwrap();
         (0..count).for_each(|host| hosts.start(host).unwrap());
         hosts.ready().await;
         let endpoints = hosts.servers.iter().flatten().map(|server| server.addresses().client.to_string());
@@ -30,9 +32,14 @@ impl Hosts {
     }
 
     fn start(&mut self, host: usize) -> Result<(), Failure> {
+        self.start_as(host, host)
+    }
+
+    /// Starts a node with the `--peer` of a host.
+    fn start_as(&mut self, host: usize, peer: usize) -> Result<(), Failure> {
         self.servers[host] = None;
         let address = |host: usize| self.ports[host][0].local_addr().unwrap().to_string();
-        let mut config = Config::joining(Vec::new(), address(host), self.directory.path().join(host.to_string()));
+        let mut config = Config::joining(Vec::new(), address(peer), self.directory.path().join(host.to_string()));
         // The order of the list does not matter.
         config.peers = (host..host + 3).map(|listed| address(listed % 3)).collect();
         (config.cluster_id, config.shards, config.settings.shards_per_node) = (self.cluster_id, 2, 0);
@@ -72,6 +79,19 @@ async fn each_emptied_node_replaces_the_member_at_its_address_even_when_no_found
     read_all(&client, 0..20).await;
     hosts.cluster_id = Some(ClusterId(7));
     assert_eq!(hosts.start(0).unwrap_err().trouble, Trouble::DataDirectory);
+}
+
+#[tokio::test]
+async fn a_node_with_a_copied_address_does_not_replace_a_member_that_restarts() {
+    let (mut hosts, client) = Hosts::founded(3).await;
+    hosts.start_as(3, 2).unwrap();
+    hosts.waits_with(3, "a member has this address").await;
+    hosts.servers[2] = None;
+    // A claim would have succeeded by then.
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    hosts.start(2).unwrap();
+    let nodes = client.admin().nodes().await.unwrap();
+    assert!(nodes.len() == 3 && nodes.iter().all(|node| node.standing.takes_replicas()), "{nodes:?}");
 }
 
 #[tokio::test]

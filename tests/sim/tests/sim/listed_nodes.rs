@@ -14,6 +14,7 @@ use kv_core::{
 };
 
 const LISTED: usize = 3;
+const TICK_MICROS: u64 = 50_000;
 
 #[derive(Default)]
 struct Host {
@@ -51,7 +52,7 @@ fn start(host: usize, list: [&str; LISTED], on_disk: Option<IdentityFile>, entro
 impl Run {
     fn start(&mut self, host: usize) -> Verdict {
         let start = start(host, ["a:1", "b:1", "c:1"], self.hosts[host].file.clone(), self.rng.u128(..));
-        let (founder, outputs) = Founder::listed(start, self.cluster_id).unwrap();
+        let (founder, outputs) = Founder::listed(start, self.cluster_id, TICK_MICROS).unwrap();
         (self.hosts[host].founder, self.hosts[host].told_of) = (Some(founder), self.cluster_id);
         self.perform(host, outputs)
     }
@@ -186,7 +187,7 @@ fn the_judge_finds_nodes_that_ignore_greetings() {
 #[test]
 fn a_node_with_another_list_ends() {
     let [(_, announced), (mut second, _)] = [(0, "c:1"), (1, "d:1")].map(|(host, last)| {
-        let (mut founder, _) = Founder::listed(start(host, ["a:1", "b:1", last], None, 7), None).unwrap();
+        let (mut founder, _) = Founder::listed(start(host, ["a:1", "b:1", last], None, 7), None, TICK_MICROS).unwrap();
         let outputs = founder.persisted();
         (0..200).for_each(|_| drop(founder.tick()));
         (founder, outputs)

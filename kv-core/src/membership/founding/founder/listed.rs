@@ -9,22 +9,22 @@
 
 use crate::model::types::ClusterId;
 
-/// Ticks for which a node waits for greetings. A member takes up to four seconds to notice that its connection is dead.
-const LISTEN_TICKS: u64 = 100;
+/// Time for which a node waits for greetings. A member takes up to four seconds to notice that its connection is dead.
+const LISTEN_MICROS: u64 = 5_000_000;
 
 #[derive(Clone, Debug)]
 pub(super) struct Listed {
-    ticks: u64,
+    ticks_left: u64,
     known: Option<ClusterId>,
 }
 
 impl Listed {
-    pub(super) fn new(known: Option<ClusterId>) -> Self {
-        Self { ticks: 0, known }
+    pub(super) fn new(known: Option<ClusterId>, tick_micros: u64) -> Self {
+        Self { ticks_left: LISTEN_MICROS.div_ceil(tick_micros.max(1)), known }
     }
 
     pub(super) fn tick(&mut self) {
-        self.ticks += 1;
+        self.ticks_left = self.ticks_left.saturating_sub(1);
     }
 
     pub(super) fn greeted_by(&mut self, cluster: ClusterId) {
@@ -32,7 +32,7 @@ impl Listed {
     }
 
     pub(super) fn may_found(&self) -> bool {
-        self.known.is_none() && self.ticks >= LISTEN_TICKS
+        self.known.is_none() && self.ticks_left == 0
     }
 
     pub(super) fn may_adopt(&self, cluster: ClusterId) -> bool {

@@ -122,8 +122,12 @@ impl Founder {
     ///
     /// # Errors
     /// Those of [`Founder::new`].
-    pub fn listed(start: FounderStart, cluster: Option<ClusterId>) -> Result<(Self, Vec<FounderOutput>), Error> {
-        Self::begin(start, Some(Listed::new(cluster)))
+    pub fn listed(
+        start: FounderStart,
+        cluster: Option<ClusterId>,
+        tick_micros: u64,
+    ) -> Result<(Self, Vec<FounderOutput>), Error> {
+        Self::begin(start, Some(Listed::new(cluster, tick_micros)))
     }
 
     fn begin(start: FounderStart, listed: Option<Listed>) -> Result<(Self, Vec<FounderOutput>), Error> {

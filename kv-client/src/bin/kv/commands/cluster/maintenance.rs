@@ -3,7 +3,10 @@
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
-use kv_client::{Client, NodeId, admin::Layout};
+use kv_client::{
+    Client, NodeId,
+    admin::{Layout, Node},
+};
 use serde_json::json;
 
 use super::notes::shards_have;
@@ -45,16 +48,20 @@ impl Named {
         }
     }
 
-    /// Its id. Of two members at one address the newer one runs there.
-    pub(super) fn find(&self, layout: &Layout) -> Result<NodeId, Exit> {
-        match self {
-            Self::Id(node) => Ok(*node),
-            Self::Peer(address) => {
-                let found = layout.nodes.iter().rfind(|node| node.peer_address == *address).map(|node| node.node);
-                found.ok_or_else(|| {
-                    Exit::Usage(format!("no node has the address {address:?} for peers; see `kv node list`"))
-                })
-            }
+    /// Its id. A node shares its address with the one that it replaces for a while, so `counts` may choose.
+    pub(super) fn find(&self, layout: &Layout, counts: impl Fn(&Node) -> bool) -> Result<NodeId, Exit> {
+        let address = match self {
+            Self::Id(node) => return Ok(*node),
+            Self::Peer(address) => address,
+        };
+        let mut found: Vec<_> = layout.nodes.iter().filter(|node| node.peer_address == *address).collect();
+        if found.len() > 1 {
+            found.retain(|node| counts(node));
+        }
+        match found[..] {
+            [node] => Ok(node.node),
+            [] => Err(Exit::Usage(format!("no node has the address {address:?} for peers; see `kv node list`"))),
+            _ => Err(Exit::Usage(format!("several nodes have the address {address:?}; name one by its number"))),
         }
     }
 }
@@ -64,7 +71,7 @@ pub(crate) async fn upgrade(common: &Common, command: UpgradeCommand, output: &O
     let (changed, sentence) = match command {
         UpgradeCommand::Hold => (admin.hold_upgrade().await, "the level stays where it is until `kv upgrade finish`"),
         UpgradeCommand::Finish => {
-            (admin.finish_upgrade().await, "the level rises to that of the nodes within a minute")
+            (admin.finish_upgrade().await, "the level rises within a minute, if all nodes answer")
         }
     };
     changed.map_err(Exit::Order)?;
@@ -76,7 +83,7 @@ pub(super) async fn can_stop(client: &Client, named: &Named, wait: Duration, out
     let began = Instant::now();
     loop {
         let detail = client.detailed_status().await?;
-        let node = named.find(&detail.layout)?;
+        let node = named.find(&detail.layout, |node| node.standing.takes_replicas())?;
         if detail.layout.node(node).is_none() {
             return Err(Exit::Usage(format!("the cluster has no node {node}; see `kv node list`")));
         }

@@ -122,7 +122,8 @@ pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) 
         }
         NodeCommand::Remove { nodes, yes, cancel, wait } => {
             let layout = admin.layout().await?;
-            let nodes = nodes.iter().flatten().map(|named| named.find(&layout)).collect::<Result<Vec<_>, _>>()?;
+            let nodes =
+                nodes.iter().flatten().map(|named| named.find(&layout, |_| true)).collect::<Result<Vec<_>, _>>()?;
             if cancel {
                 keep(&admin, &nodes, wait, output).await
             } else {

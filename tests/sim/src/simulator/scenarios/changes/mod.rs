@@ -63,6 +63,7 @@ const SCENARIOS: &[Scenario] = &[
     ("an empty node claims the address of a living member", replacements::spares, replacements::living_member),
     ("a disk is lost while its shard has no majority", replacements::spares, replacements::no_majority),
     ("a disk is lost twice among partitions", replacements::spares, replacements::lost_twice),
+    ("an empty node comes after its member was declared dead", replacements::short_minutes, replacements::dead_member),
 ];
 
 /// So many seeds in a row play each scenario once.

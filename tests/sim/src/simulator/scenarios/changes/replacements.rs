@@ -12,6 +12,20 @@ pub(super) fn spares(plan: &mut Plan) {
     plan.members.joins = 2;
 }
 
+pub(super) fn short_minutes(plan: &mut Plan) {
+    spares(plan);
+    plan.settings.silence_ticks = 20;
+}
+
+/// The address is free by then, but the member has to go all the same.
+pub(super) fn dead_member(stage: &mut Stage) -> Reached {
+    let lost = stage.nodes(SHARD)[1];
+    stage.lose(lost);
+    stage.until("it is dead", |world| standing(world, lost) == Standing::Dead)?;
+    claim(stage, 0, lost);
+    until_replaced(stage, lost)
+}
+
 /// The member runs, and restarts now and then. So does the leader that has to judge the claim.
 pub(super) fn living_member(stage: &mut Stage) -> Reached {
     let mut rng = stage.world.plan.stream("restarts");
