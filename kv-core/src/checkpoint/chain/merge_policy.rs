@@ -34,6 +34,8 @@ const FILES_NEARLY_MAX: usize = FILES_MAX - 2 * MERGE_WIDTH;
 const WORTHWHILE_BYTES: u64 = 4 * MIB;
 /// The same for a shard of which most was deleted.
 const EMPTIED_BYTES: u64 = MIB;
+/// A merge of fewer bytes ends before checkpoints have piled up.
+const LARGE_MERGE_BYTES: u64 = 64 * MIB;
 /// All files below this size count as similar.
 const TINY_FILE_BYTES: u64 = 64 * 1024;
 /// The obsolete bytes at which a base merge is due, in percent of the state. Each replica has its own value, so that
@@ -50,13 +52,15 @@ const LATENESS_MAX: u64 = 15;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MergeBounds {
     deltas: usize,
+    large_bytes: u64,
     pub(crate) files_max: usize,
 }
 
 /// The merges that are due, as ranges of [`ReplicaFiles::files`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Due {
-    pub(crate) base: Option<Range<usize>>,
+    /// A base merge, or one of deltas so large that small merges must go on beside it.
+    pub(crate) long: Option<Range<usize>>,
     pub(crate) small: Option<Range<usize>>,
     /// The turns that a checkpoint leaves to the base merge for each of its own, so that the disk does not fill.
     pub(crate) lateness: u32,
@@ -66,7 +70,9 @@ impl MergeBounds {
     /// Bounds with this number of deltas, and a number of files in the same proportion.
     pub(crate) fn of(deltas: usize) -> Self {
         let deltas = deltas.clamp(2, MERGE_FILES);
-        Self { deltas, files_max: (deltas * FILES_MAX).div_ceil(MERGE_FILES) }
+        // Simulations have no files of that size.
+        let large_bytes = if deltas == MERGE_FILES { LARGE_MERGE_BYTES } else { 0 };
+        Self { deltas, large_bytes, files_max: (deltas * FILES_MAX).div_ceil(MERGE_FILES) }
     }
 
     /// The merges that are due for a replica, whose newest pin is given. Without room for a base, small merges go on.
@@ -75,13 +81,15 @@ impl MergeBounds {
         let is_full = files.len() >= self.files_max;
         let unpinned = files.partition_point(|file| Some(file.index) <= pin);
         let Some((base, deltas)) = confirmed.split_first() else {
-            return Due { base: (is_full && has_room).then_some(0..files.len()), ..Due::default() };
+            return Due { long: (is_full && has_room).then_some(0..files.len()), ..Due::default() };
         };
         let is_crowded = deltas.len() >= self.deltas;
         let free = unpinned.clamp(1, confirmed.len())..confirmed.len();
-        // A merge of all similar files would take long, and free no place until its end.
-        let small = match self.similar(files, free.clone()).filter(|_| confirmed.len() <= FILES_NEARLY_MAX) {
-            None if is_crowded => self.cheapest(files, free, is_full),
+        let large = self.similar(files, free.clone()).next().filter(|run| self.is_large(files, run));
+        let small = match self.similar(files, free.clone()).find(|run| !self.is_large(files, run)) {
+            None if is_crowded => {
+                self.cheapest(files, free, is_full).filter(|run| is_full || !self.is_large(files, run))
+            }
             None if is_full => Some(unpinned.max(confirmed.len())..files.len()).filter(|above| above.len() > 1),
             similar => similar,
         };
@@ -101,32 +109,43 @@ impl MergeBounds {
             frees(if known.footer.header.offshoots.is_empty() { OBSOLETE_PERCENT.start + spread } else { 100 })
                 || newest.dropped_children > base.dropped_children
                 || obsolete > (2 * live).max(EMPTIED_BYTES)
-                || bytes(deltas) > base.description.bytes.max(if small.is_some() { 0 } else { WORTHWHILE_BYTES })
+                || bytes(deltas)
+                    > base.description.bytes.max(if small.is_some() || large.is_some() { 0 } else { WORTHWHILE_BYTES })
         };
-        // A base merge pins its sources for long. With few places left above them, writes would soon wait for its end.
+        // A long merge pins its sources. With few places left above them, writes would soon wait for its end.
         let lacks_places = files.len() > FILES_NEARLY_MAX && small.is_some();
         let base = (is_due && has_room && !lacks_places && !deltas.is_empty()).then_some(0..confirmed.len());
         // The base merge takes these deltas too. But it may have to wait for those of other replicas.
         let small = small.filter(|_| base.is_none() || is_crowded || is_full);
         let percent = if obsolete > 4 * WORTHWHILE_BYTES { obsolete / ((live + dropped) / 100).max(1) } else { 0 };
         let lateness = (percent.saturating_sub(OBSOLETE_PERCENT.end) / LATENESS_PERCENT).min(LATENESS_MAX) as u32;
-        Due { lateness: if base.is_some() { lateness } else { 0 }, base, small }
+        Due {
+            lateness: if base.is_some() { lateness } else { 0 },
+            long: base.or(large.filter(|_| has_room && !lacks_places)),
+            small,
+        }
     }
 
     /// The small merge that is due among the deltas up to a checkpoint, which stays.
     pub(crate) fn due_up_to(self, known: &ReplicaFiles, passed: LogIndex) -> Option<Range<usize>> {
         let files = known.confirmed_files();
         let end = files.partition_point(|file| file.index <= passed);
-        self.cheapest(files, 1..end, false).filter(|_| files.len() > self.deltas)
+        self.cheapest(files, 1..end, false).filter(|run| files.len() > self.deltas && !self.is_large(files, run))
+    }
+
+    /// Whether many checkpoints could come during the merge of a run.
+    fn is_large(self, files: &[ChainFile], run: &Range<usize>) -> bool {
+        let newest = files.last().map_or(0, |file| file.description.bytes);
+        bytes(&files[run.clone()]) > (2 * self.width() as u64 * newest).max(self.large_bytes)
     }
 
     fn width(self) -> usize {
         self.deltas.min(MERGE_WIDTH)
     }
 
-    /// The oldest run of enough files in which none is much larger than the others.
-    fn similar(self, files: &[ChainFile], within: Range<usize>) -> Option<Range<usize>> {
-        within.clone().find_map(|start| {
+    /// The runs of enough files in which none is much larger than the others, the oldest first.
+    fn similar(self, files: &[ChainFile], within: Range<usize>) -> impl Iterator<Item = Range<usize>> {
+        within.clone().filter_map(move |start| {
             let (mut sum, mut largest, mut run) = (0, 0, None);
             for (file, count) in files[start..within.end].iter().zip(1..) {
                 let bytes = file.description.bytes.max(TINY_FILE_BYTES);
@@ -203,7 +222,7 @@ mod tests {
             self.most_bytes = self.most_bytes.max(bytes(&self.known.files));
             loop {
                 let due = MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &self.known, self.pin, true);
-                let Some(run) = due.base.or(due.small) else { return };
+                let Some(run) = due.long.or(due.small) else { return };
                 let bytes = if run.start == 0 { self.live_bytes } else { bytes(&self.known.files[run.clone()]) };
                 let file = self.file(self.known.files[run.end - 1].index, bytes);
                 self.known.files.splice(run, [file]);
@@ -242,7 +261,7 @@ mod tests {
         let delta = ChainFile { dropped_children: 1, dropped_bytes: 510 * MIB, ..model.file(LogIndex(2), 700) };
         model.known.files.push(delta);
         let due = |pin| MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, pin, true);
-        assert_eq!(due(None), Due { base: Some(0..2), ..Due::default() });
+        assert_eq!(due(None), Due { long: Some(0..2), ..Due::default() });
         assert_eq!(due(Some(LogIndex(2))), Due::default());
     }
 
@@ -252,7 +271,7 @@ mod tests {
         let mut model = Model { pin: Some(LogIndex(u64::MAX)), ..Model::of(1_000 * MIB) };
         (2..FILES_MAX).for_each(|_| model.checkpoint(10 * MIB));
         let due = MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, None, true);
-        assert!(due.base.is_none() && due.small.is_some(), "{due:?}");
+        assert!(due.long.is_none() && due.small.is_some(), "{due:?}");
         let passed = |index| MergeBounds::of(MERGE_FILES).due_up_to(&model.known, LogIndex(index));
         assert_eq!((passed(8), passed(9)), (None, Some(1..9)));
         model.pin = None;
@@ -268,6 +287,14 @@ mod tests {
             MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, None, true).lateness
         };
         assert_eq!([340, 400, 600, 900].map(lateness), [0, 2, 9, 15]);
+    }
+
+    #[test]
+    fn small_merges_go_on_beside_one_of_large_deltas() {
+        let mut model = Model { pin: Some(LogIndex(u64::MAX)), ..Model::of(4_000 * MIB) };
+        [[100; 8], [2; 8]].concat().into_iter().for_each(|mib| model.checkpoint(mib * MIB));
+        let due = MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, None, true);
+        assert_eq!((due.long, due.small), (Some(1..17), Some(9..17)));
     }
 
     #[test]

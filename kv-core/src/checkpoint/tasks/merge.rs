@@ -67,6 +67,10 @@ impl MergeTask {
         (self.merged[0].index, self.merged[self.merged.len() - 1].index)
     }
 
+    pub(crate) fn is_base(&self) -> bool {
+        self.based_on.is_none()
+    }
+
     /// Whether a split child was dropped since its oldest source.
     pub(crate) fn follows_a_drop(&self) -> bool {
         self.merged[0].dropped_children < self.merged[self.merged.len() - 1].dropped_children

@@ -1,5 +1,5 @@
 //! The lane of merges and proofs. One small merge and one *long* task take turns, so that deltas don't pile up behind
-//! gigabytes. A long task reads a whole state: it is a base merge or a proof.
+//! gigabytes. A long task is a base merge, a merge of large deltas, or a proof.
 //!
 //! This module decides when these begin, what their failures mean, and when they are abandoned. The
 //! [policy](crate::checkpoint::chain::merge_policy) chooses their files.
@@ -155,7 +155,7 @@ impl MergeLane {
         let slot = if self.was_long { &mut self.long } else { &mut self.small };
         let Some(running) = &mut slot.running else { return Ok(false) };
         let (shard, replica) = (running.shard, running.replica);
-        let is_in_the_way = running.is_in_the_way(cx, splits, self.was_long);
+        let is_in_the_way = running.is_in_the_way(cx, splits);
         point!(MergeGaveWay if is_in_the_way);
         let result = match &mut running.task {
             Task::Merge(task) if is_in_the_way => task.abandon(&mut cx.files).map(|()| Ok(Progress::Done))?,
@@ -206,8 +206,8 @@ impl MergeLane {
         }
         let Some((shard, replica)) = self.long.queued.pop_front() else { return false };
         let pin = self.pin(cx, splits, replica);
-        let Due { base, lateness, .. } = self.due(cx, splits, replica);
-        let task = base.map(|places| Task::Merge(Box::new(MergeTask::new(replica, &cx.replicas[&replica], places))));
+        let Due { long, lateness, .. } = self.due(cx, splits, replica);
+        let task = long.map(|places| Task::Merge(Box::new(MergeTask::new(replica, &cx.replicas[&replica], places))));
         self.long.running = task.map(|task| Running { shard, replica, task, pin, lateness });
         self.queue_if_due(cx, splits, shard, replica);
         true
@@ -241,7 +241,7 @@ impl MergeLane {
         replica: ReplicaId,
     ) {
         let due = self.due(cx, splits, replica);
-        for (slot, places) in [(&mut self.long, due.base), (&mut self.small, due.small)] {
+        for (slot, places) in [(&mut self.long, due.long), (&mut self.small, due.small)] {
             if places.is_some() && !slot.has(replica) {
                 slot.queued.push_back((shard, replica));
             }
@@ -285,12 +285,12 @@ impl MergeLane {
 
 impl Running {
     /// Whether a checkpoint among the sources of a merge was confirmed or pinned since it began.
-    fn is_in_the_way<F, S>(&self, cx: &WorkerContext<F, S>, splits: &SplitLane, is_base: bool) -> bool {
+    fn is_in_the_way<F, S>(&self, cx: &WorkerContext<F, S>, splits: &SplitLane) -> bool {
         let Task::Merge(task) = &self.task else { return false };
-        let is_passed = !is_base && splits.passed(cx, self.replica) >= Some(task.sources().1);
+        let is_passed = !task.is_base() && splits.passed(cx, self.replica) >= Some(task.sources().1);
         let is_pinned = !is_passed && cx.pin(self.replica).max(splits.pin(self.replica)) >= Some(task.sources().0);
         // A base merge that began in spite of a pin can't wait. It takes no name, and offered files outlive it.
-        let is_forced = is_base && self.pin.is_some();
+        let is_forced = task.is_base() && self.pin.is_some();
         (is_pinned && !is_forced) || cx.replicas.get(&self.replica).is_some_and(|known| task.removes(known.confirmed))
     }
 }
