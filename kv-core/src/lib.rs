@@ -5,7 +5,10 @@
 //! functions that would make two runs with the same input differ.
 //!
 //! Invariant: clients link no consensus code. They use this crate without its feature `node`: types, ring, map and
-//! router.
+//! router. The feature `files` adds states and their files, for the reader of backups.
+
+// That reader uses few of the items that a node does.
+#![cfg_attr(all(feature = "files", not(feature = "node")), allow(dead_code, unused_imports))]
 
 #[macro_use]
 pub mod points;
@@ -19,10 +22,10 @@ mod membership;
 
 mod routing;
 
-#[cfg(feature = "node")]
+#[cfg(feature = "files")]
 pub mod state;
 
-#[cfg(feature = "node")]
+#[cfg(feature = "files")]
 pub mod checkpoint;
 
 #[cfg(feature = "node")]
@@ -38,11 +41,12 @@ pub mod node;
 pub mod testing;
 
 // Other crates name the modules without their layer, as kv-client and kv-server show them in their public types.
+#[cfg(feature = "files")]
+pub use self::storage::{file_tree, log};
 #[cfg(feature = "node")]
 pub use self::{
     membership::planner,
     node::recovery,
-    storage::{file_tree, log},
     turn::{inbox, io, message, settings},
 };
 pub use self::{
@@ -55,6 +59,13 @@ pub use self::{
     routing::{router, scan, watch},
     storage::disk,
 };
+
+/// Backups and restores: their requests, the cut, and the reader of their files.
+pub mod backup {
+    #[cfg(feature = "files")]
+    pub use crate::checkpoint::{FileSource, backup_reader::*, transfer::offers::CHUNK_BYTES_MAX};
+    pub use crate::{model::backup::*, routing::backup_cut::*};
+}
 
 /// Users, their rights, and the file in which a node keeps them.
 pub mod users {

@@ -14,7 +14,7 @@ use tonic::{
 };
 use tonic_prost::ProstEncoder;
 
-use crate::v1;
+use crate::{limits::BACKUP_STEPS_MAX, v1};
 
 /// A message that is decoded from the network.
 pub trait Frame: Message + Default + Send + 'static {
@@ -88,6 +88,14 @@ impl Frame for v1::ChangeUserRequest {
     ];
 }
 
+impl Frame for v1::RunStepsRequest {
+    const LISTS: &'static [List] = &[List { path: &[2], items_max: BACKUP_STEPS_MAX }];
+}
+
+impl Frame for v1::PutRestoredRequest {
+    const LISTS: &'static [List] = &[List { path: &[3], items_max: STEPS_MAX }];
+}
+
 macro_rules! without_long_lists {
     ($($message:ident),* $(,)?) => { $(impl Frame for v1::$message {})* };
 }
@@ -108,6 +116,11 @@ without_long_lists!(
     ListActsResponse,
     ListUsersRequest,
     ListUsersResponse,
+    NoteBackupRequest,
+    NoteResponse,
+    NoteRestoreRequest,
+    PutRestoredResponse,
+    RunStepsResponse,
     DeleteRequest,
     GetRequest,
     GetResponse,

@@ -34,3 +34,9 @@ pub const PEER_KEEPALIVE_WAIT: Duration = Duration::from_secs(2);
 
 /// How long a node waits for all members to confirm a change of users.
 pub const CONFIRM_WAIT: Duration = Duration::from_secs(10);
+
+/// Most steps of a backup in one call. The offers of so many shards fit into one message.
+pub const BACKUP_STEPS_MAX: usize = 256;
+
+/// Most of them that read a piece of a file. A call with more of either is refused.
+pub const BACKUP_READS_MAX: usize = 4;

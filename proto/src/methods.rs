@@ -106,6 +106,15 @@ methods! {
     /// Lists the audit events.
     ListActs { path: "/kv.v1.Access/ListActs", label: "other", effect: Read, need: Admin, peers: Never }
 
+    /// Runs steps of a backup.
+    RunSteps { path: "/kv.v1.Backup/RunSteps", label: "other", effect: Read, need: Backup, peers: Never }
+    /// Notes the time of a backup.
+    NoteBackup { path: "/kv.v1.Backup/NoteBackup", label: "other", effect: Write, need: Backup, peers: Never }
+    /// Notes how far a restore is.
+    NoteRestore { path: "/kv.v1.Backup/NoteRestore", label: "other", effect: Write, need: Admin, peers: Never }
+    /// Writes entries of a restore.
+    PutRestored { path: "/kv.v1.Backup/PutRestored", label: "other", effect: Write, need: Admin, peers: Never }
+
     /// Carries the messages of a peer.
     Exchange { path: "/kv.v1.Peer/Exchange", label: "other", effect: Write, need: Admin, peers: AnyNode }
     /// Admits a new node.
@@ -153,7 +162,7 @@ pub enum Peers {
 pub const KV_SERVICE: &str = "/kv.v1.Kv/";
 
 /// The same for all services that clients call.
-pub const CLIENT_SERVICES: [&str; 3] = [KV_SERVICE, "/kv.v1.Access/", "/kv.v1.Cluster/"];
+pub const CLIENT_SERVICES: [&str; 4] = [KV_SERVICE, "/kv.v1.Access/", "/kv.v1.Backup/", "/kv.v1.Cluster/"];
 
 impl Method {
     /// The method of an operation as received, which may be missing.

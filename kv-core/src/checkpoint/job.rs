@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 
+pub use crate::model::backup::FileDescription;
 use crate::{
     model::{
         codec::put_u128,
@@ -17,17 +18,6 @@ use crate::{
     },
     storage::log::record::{Install, StagingId},
 };
-
-/// A file of a checkpoint.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FileDescription {
-    /// Its name within the replica's directory.
-    pub name: String,
-    /// Its size in bytes.
-    pub bytes: u64,
-    /// The hash at its end (xxh3-128), which covers all bytes before it.
-    pub hash: u128,
-}
 
 /// The files of one checkpoint: a base and its deltas, the oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -179,6 +169,15 @@ pub enum CheckpointJob {
         /// The replica.
         replica: ReplicaId,
         /// The sender's number for the stream.
+        stream: u64,
+    },
+    /// The same for a backup, which needs all shards at once. The node bounds the number of these.
+    Keep {
+        /// The shard.
+        shard: ShardId,
+        /// The replica.
+        replica: ReplicaId,
+        /// The node's number for the stream.
         stream: u64,
     },
     /// Reads a piece of an offered file. Ends in `PieceRead`.

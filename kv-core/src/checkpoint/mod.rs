@@ -31,8 +31,9 @@
 //! | [`transfer`] | files for and from peers |
 //! | [`tasks`] | load, write, merge, proof, scrub, and the copy of a split child |
 //! | [`worker`] | the lanes in which the tasks take turns |
-//! | [`offline`] | the same files while no node runs |
+//! | [`offline`], [`backup_reader`] | the same files while no node runs, and in a backup |
 
+pub(crate) mod backup_reader;
 mod chain;
 mod format;
 pub mod job;
@@ -44,6 +45,7 @@ mod worker;
 
 pub use self::{
     chain::newest_footers,
+    format::file_reader::FileSource,
     offline::{begin_anew, newest_whole},
     worker::Worker,
 };

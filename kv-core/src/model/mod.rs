@@ -2,6 +2,7 @@
 //!
 //! They know how to encode and check themselves, and nothing of disks, peers or time.
 
+pub(crate) mod backup;
 mod bounds;
 pub mod codec;
 pub mod command;

@@ -24,6 +24,8 @@ use super::{
 use crate::{
     checkpoint::job::CheckpointEvent,
     model::{
+        backup::BackupRequest,
+        command::{ClusterCommand, NotChanged},
         error::Error,
         level::Level,
         shard_map::Standing,
@@ -77,6 +79,7 @@ impl<S: StateStore> Node<S> {
         let sessions_bytes = self.replicas.tick(&mut self.surroundings.lend(outputs));
         self.surroundings.pressure.note_sessions_bytes(sessions_bytes);
         self.snapshot_sender.tick(&mut self.replicas, &mut self.surroundings.lend(outputs));
+        self.backup_files.advance(&mut self.replicas, &mut self.surroundings.lend(outputs));
         self.map_sync.tick(&mut self.replicas, self.surroundings.view(), outputs);
         self.peers.tick();
         self.claims.tick(self.surroundings.settings.tick_micros, &self.peers);
@@ -219,6 +222,12 @@ impl<S: StateStore> Node<S> {
         if let Err(error) = self.check_operation(&request.operation) {
             return outputs.push(Output::Reply { request: request.id, result: Err(error) });
         }
+        if let Operation::Backup(backup) = &request.operation
+            && let (&BackupRequest::Step(cut, step), Some(_)) = (&**backup, self.replicas.get(request.shard))
+        {
+            let cx = &mut self.surroundings.lend(outputs);
+            return self.backup_files.step(request.id, (request.shard, cut), step, &mut self.replicas, cx);
+        }
         let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
         match &request.operation {
             Operation::Transact(transaction)
@@ -239,6 +248,10 @@ impl<S: StateStore> Node<S> {
                 return Err(self.peers.refuse_change(command, view));
             }
             self.claims.check_join(command, view)?;
+            let is_too_new = matches!(&**command, ClusterCommand::UserStore(users) if users.level() > view.level());
+            if is_too_new && meta::is_led_here(&self.replicas) {
+                return Err(Error::invalid(NotChanged::Level.to_string()));
+            }
             self.user_sync.check_change(command, &self.replicas)?;
         }
         self.peers.check_operation(operation, view.map.map())
@@ -282,9 +295,10 @@ impl<S: StateStore> Node<S> {
             | CheckpointEvent::PieceWritten { replica, .. }
             | CheckpointEvent::VerifiedPart { replica, .. }
             | CheckpointEvent::Verified { replica, .. } => *replica,
-            CheckpointEvent::Offered { .. }
-            | CheckpointEvent::OfferFailed { .. }
-            | CheckpointEvent::PieceRead { .. } => {
+            CheckpointEvent::Offered { stream, .. }
+            | CheckpointEvent::OfferFailed { stream }
+            | CheckpointEvent::PieceRead { stream, .. } => {
+                let Some(event) = self.backup_files.checkpoint_event(*stream, event, replicas, cx) else { return };
                 return self.snapshot_sender.checkpoint_event(event, replicas, cx);
             }
             CheckpointEvent::Prepared { .. }
@@ -303,6 +317,7 @@ impl<S: StateStore> Node<S> {
         let is_confirmed = matches!(event, CheckpointEvent::Confirmed { .. });
         replicas.work_on(shard, cx, |replica, cx| replica.checkpoint_event(event, cx));
         if is_confirmed {
+            self.backup_files.advance(replicas, cx);
             let (splits, mut scope) = self.lend_to_splits(outputs);
             splits.checkpoint_confirmed(shard, &mut scope);
         }

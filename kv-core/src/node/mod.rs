@@ -48,6 +48,7 @@ use self::{
     },
     replicas::{
         Replicas,
+        backup_files::BackupFiles,
         snapshot_sender::SnapshotSender,
         upkeep::{self, Upkeep},
     },
@@ -83,6 +84,7 @@ pub struct Node<S> {
     replicas: Replicas,
     upkeep: Upkeep,
     snapshot_sender: SnapshotSender,
+    backup_files: BackupFiles,
     peers: Peers,
     map_sync: MapSync,
     user_sync: UserSync,

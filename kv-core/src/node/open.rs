@@ -9,7 +9,7 @@ use super::{
         levels::Levels, lifecycle::Lifecycle, map_sync::MapSync, peers::Peers, planning::Planning, repair::Repair,
         user_sync::UserSync,
     },
-    replicas::{Replicas, replica_seed, snapshot_sender::SnapshotSender, upkeep::Upkeep},
+    replicas::{Replicas, backup_files::BackupFiles, replica_seed, snapshot_sender::SnapshotSender, upkeep::Upkeep},
     splits::Splits,
     surroundings::{Surroundings, clock::Clock},
 };
@@ -122,6 +122,7 @@ impl<S: StateStore> Node<S> {
             replicas: Replicas::new(replicas, record.durability, seed),
             upkeep: Upkeep::default(),
             snapshot_sender: SnapshotSender::default(),
+            backup_files: BackupFiles::default(),
             peers: Peers::new(node),
             map_sync,
             user_sync: UserSync::new(users),

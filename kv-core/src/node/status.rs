@@ -6,6 +6,7 @@ use super::{Node, members::planning::PlannerStatus, surroundings::Surroundings};
 use crate::{
     membership::placement::Tolerance,
     model::{
+        backup::BackupNotes,
         policy::Policy,
         shard_map::ShardMap,
         types::{Digest, LogIndex, META_SHARD, NodeId, ShardId},
@@ -68,6 +69,12 @@ impl<S: StateStore> Node<S> {
     #[must_use]
     pub fn policy(&self) -> Option<&Policy> {
         self.replicas.state(META_SHARD).map(ShardState::policy)
+    }
+
+    /// The last backup and the last restore; `None` unless this node leads the meta shard.
+    #[must_use]
+    pub fn backup_notes(&self) -> Option<BackupNotes> {
+        Some(self.replicas.leading(META_SHARD)?.state()?.header().notes)
     }
 
     /// The node as it stands.

@@ -14,8 +14,9 @@
 //! A [`Fault`] of the state concerns all three: [`Replica::handle`] is the one place that deals with it.
 //!
 //! This file has the turn. [`events`] has the replica's other inputs, [`status`] the queries on it, and
-//! [`quiescence`] its rest. [`expiry`] decides when a leader expires keys.
+//! [`quiescence`] its rest. [`expiry`] decides when a leader expires keys, and [`backup_cut`] is its part in a backup.
 
+mod backup_cut;
 pub(crate) mod consensus;
 mod events;
 mod expiry;
@@ -61,6 +62,7 @@ pub(crate) struct Replica {
     machine: Machine,
     requests: Requests,
     search: expiry::Search,
+    cut: Option<Box<backup_cut::LeaderCut>>,
     /// The size of the newest checkpoint.
     size: ShardSize,
 }
@@ -88,6 +90,7 @@ impl Replica {
             machine: Machine::new(shard, id, seed, initial, install),
             requests: Requests::new(shard, id),
             search: expiry::Search::default(),
+            cut: None,
             size: ShardSize::default(),
         })
     }
@@ -97,6 +100,9 @@ impl Replica {
 impl Replica {
     /// Takes a request; it is answered now, or later, exactly once.
     pub(crate) fn request<S: StateStore>(&mut self, request: Request, default: Durability, cx: &mut Context<'_, S>) {
+        if let Some(cut) = self.cut.as_mut().filter(|cut| cut.holds_back(&request.operation)) {
+            return cut.hold(request, cx);
+        }
         let admitted = self.requests.admit(request, default, &mut self.consensus, &self.machine, cx);
         self.check(admitted, cx);
     }
@@ -107,12 +113,13 @@ impl Replica {
         transaction: &Transaction,
         cx: &Context<'_, S>,
     ) -> Result<(), Error> {
+        requests::backups::check_open(&self.machine)?;
         self.requests.check_transaction(transaction, None, &self.consensus, &self.machine, cx)
     }
 
-    /// Queues a command of the node's own, unless too many wait. No request waits for it.
+    /// Queues a command of the node's own, unless too many wait or it would disturb a backup. No request waits for it.
     pub(crate) fn queue_own(&mut self, command: Command) -> bool {
-        self.requests.queue_own(command)
+        !(self.cut.is_some() && command.is_mark()) && self.requests.queue_own(command)
     }
 
     /// Takes a message of the group from another node.
@@ -177,6 +184,11 @@ impl Replica {
             // Before anything is applied: a deposed leader must not take the outcomes of another's entry for its own.
             self.observe_role(cx);
             self.apply_and_answer(cx);
+            if self.cut.is_some() {
+                self.advance_cut(cx);
+                // The steps that a cut has let go.
+                self.propose(cx);
+            }
             let can_go_on = self.requests.can_begin_round(&self.consensus) || self.requests.can_unblock(&self.machine);
             if !self.consensus.has_ready() && !can_go_on {
                 break;
@@ -279,6 +291,7 @@ impl Replica {
             self.machine.end_entry();
             if is_mark {
                 self.machine.pass_mark(index, &self.consensus, cx);
+                self.cut_marked(cx);
             }
             answered?;
         }
@@ -343,6 +356,7 @@ impl Replica {
     /// The replica was removed from its group: it answers all that waits, and takes part in nothing any more.
     pub(crate) fn retire<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
         self.machine.retire();
+        self.end_cut("the replica has moved", cx);
         self.consensus.take_out_of_service();
         self.requests.give_up_proposals(&self.consensus, cx);
         self.requests.refuse_all(&self.machine, cx);

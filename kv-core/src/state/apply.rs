@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{
     model::{
+        backup::{Note, Noted},
         command::{Command, CommandOutcome, SessionStamp, Transaction, Write},
         configuration::{ConfigurationChange, NotAdmitted},
         leap::Leap,
@@ -82,6 +83,7 @@ impl ShardState {
                     CommandOutcome::Trimmed
                 }
                 Command::Recover { level, last, leap } => self.recover(*level, *last, *leap),
+                Command::Note(note) => self.note(note),
                 Command::Split(split) => self.split(split),
                 Command::Settle(shard) => {
                     self.header.settle(*shard);
@@ -262,6 +264,18 @@ impl ShardState {
         }
         self.deadlines = Deadlines::unknown(&self.header);
         CommandOutcome::Recovered
+    }
+
+    fn note(&mut self, note: &Note) -> CommandOutcome {
+        let header = &mut self.header;
+        if header.level < Level::GENERATIONS {
+            return CommandOutcome::Misplaced;
+        }
+        header.notes.take(note.notes);
+        if header.arc.is_some() {
+            header.revision = header.revision.max(note.floor.min(Note::FLOOR_MAX));
+        }
+        CommandOutcome::Noted(Box::new(Noted { arc: header.arc, notes: header.notes }))
     }
 
     fn split(&mut self, split: &Split) -> CommandOutcome {

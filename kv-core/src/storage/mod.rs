@@ -1,9 +1,9 @@
 //! The disk as traits, and what the core keeps on it: the log, the key index over checkpoint files, the table of users.
 
 pub mod disk;
-#[cfg(feature = "node")]
+#[cfg(feature = "files")]
 pub mod file_tree;
-#[cfg(feature = "node")]
+#[cfg(feature = "files")]
 pub mod log;
 mod lookup;
 mod span;

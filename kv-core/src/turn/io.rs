@@ -12,6 +12,7 @@ pub use crate::storage::log::record::LogReport;
 use crate::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
     model::{
+        backup::{BackupAnswer, BackupRequest},
         command::{
             ClusterCommand, ClusterOutcome, Newcomer, Previous, Transacted, Transaction, Write,
             two_phase::{Step, StepAnswer},
@@ -182,6 +183,8 @@ pub enum Operation {
     /// [`ClusterCommand::Join`], [`ClusterCommand::Stand`], [`ClusterCommand::Plan`], [`ClusterCommand::Split`],
     /// [`ClusterCommand::Accept`], [`ClusterCommand::Policy`] and [`ClusterCommand::UserStore`].
     ChangeCluster(Box<ClusterCommand>),
+    /// A request of a backup or a restore.
+    Backup(Box<BackupRequest>),
     /// Hands the shard's leadership to another node.
     TransferLeader {
         /// The node that is to lead.
@@ -200,8 +203,20 @@ impl Operation {
             Self::Transact(transaction) => Need::Transact(transaction),
             Self::Write { write, .. } => Need::Write(write.key.as_bytes()),
             Self::OpenSession(..) | Self::WaitDurable { .. } => Need::Any,
+            Self::Backup(request) => match &**request {
+                BackupRequest::Step(..) => Need::Backup,
+                BackupRequest::Note(_) => Need::Admin,
+                BackupRequest::Put(_, puts) => Need::Transact(puts),
+            },
             Self::Step(_) | Self::ChangeCluster(_) | Self::TransferLeader { .. } => Need::Admin,
         }
+    }
+
+    /// Whether it reads or writes keys for a client. A restore keeps these out.
+    #[must_use]
+    pub fn is_on_keys(&self) -> bool {
+        use Operation::{Changes, Get, GetTtl, Page, Transact, Write};
+        matches!(self, Get { .. } | GetTtl { .. } | Page { .. } | Changes(_) | Write { .. } | Transact(_))
     }
 
     /// The level that the entry needs which it writes.
@@ -227,6 +242,10 @@ impl Operation {
             Self::Page { request, .. } => request.scan.range.bytes(),
             Self::Changes(request) => request.range.bytes(),
             Self::Transact(transaction) => transaction.bytes(),
+            Self::Backup(request) => match &**request {
+                BackupRequest::Put(_, puts) => puts.bytes(),
+                _ => 0,
+            },
             Self::Step(_)
             | Self::OpenSession(..)
             | Self::WaitDurable { .. }
@@ -327,6 +346,8 @@ pub enum Answer {
     Lost,
     /// To `WaitDurable`: the write is older than the terms that the shard remembers, so its fate can't be determined.
     Forgotten,
+    /// To `Backup`.
+    Backup(Box<BackupAnswer>),
     /// To `ChangeCluster`.
     ClusterChanged(ClusterOutcome),
     /// To `TransferLeader`: the transfer has begun. The status shows whether it succeeds.

@@ -138,7 +138,7 @@ impl<'a> Admission<'a> {
                     .or_else(|| keys.find(|key| lacks(Need::Read(key))))
                     .or(first)
             }
-            Need::Any | Need::Monitor | Need::Admin => None,
+            Need::Any | Need::Monitor | Need::Admin | Need::Backup => None,
         };
         Line { key: key.map(<[u8]>::to_vec), ..self.caller.line_as(user, what) }
     }

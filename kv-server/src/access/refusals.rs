@@ -30,6 +30,7 @@ pub(super) fn lacks(name: &str, need: Need<'_>) -> String {
             format!("user {name} may not read all keys of this transaction, or not write all that it changes")
         }
         Need::Monitor => format!("user {name} may not see the status and the metrics; that needs --monitor"),
+        Need::Backup => format!("user {name} may not take backups; that needs --backup"),
         Need::Admin => format!("user {name} may not do this; it needs --admin"),
     }
 }

@@ -14,7 +14,7 @@ pub(crate) fn rights_from_wire(rights: v1::UserRights) -> Result<Rights, Error> 
     }
     let prefixes = |some, all| if all { vec![Bytes::new()] } else { some };
     let (read, write) = (prefixes(rights.read, rights.read_all), prefixes(rights.write, rights.write_all));
-    Ok(Rights { read, write, monitor: rights.monitor, admin: rights.admin })
+    Ok(Rights { read, write, monitor: rights.monitor, admin: rights.admin, backup: rights.backup })
 }
 
 /// Encodes a user at this time, in seconds since 1970.
@@ -22,10 +22,19 @@ pub(crate) fn user_to_wire(user: &User, seconds: u64) -> v1::User {
     let prefixes =
         |all: &[Bytes]| if all.iter().any(Bytes::is_empty) { (Vec::new(), true) } else { (all.to_vec(), false) };
     let ((read, read_all), (write, write_all)) = (prefixes(&user.rights.read), prefixes(&user.rights.write));
-    let (Rights { monitor, admin, .. }, Limits { operations, bytes, connections }) = (&user.rights, user.limits);
+    let (Rights { monitor, admin, backup, .. }, Limits { operations, bytes, connections }) =
+        (&user.rights, user.limits);
     v1::User {
         name: user.name.clone(),
-        rights: Some(v1::UserRights { read, write, read_all, write_all, monitor: *monitor, admin: *admin }),
+        rights: Some(v1::UserRights {
+            read,
+            write,
+            read_all,
+            write_all,
+            monitor: *monitor,
+            admin: *admin,
+            backup: *backup,
+        }),
         limits: Some(v1::UserLimits {
             operations: Some(operations),
             bytes: Some(bytes),

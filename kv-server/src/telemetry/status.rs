@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use kv_core::{
+    backup::BackupNotes,
     node::{NodeStatus, PlannerStatus, ShardStatus},
     placement::Tolerance,
     policy::Policy,
@@ -17,6 +18,8 @@ pub(crate) struct Report {
     pub(crate) node: Option<NodeStatus>,
     /// At the leader of the meta shard: the changes that the cluster is about to make by itself.
     pub(crate) outlook: Option<PlannerStatus>,
+    /// At that leader too: the last backup and the last restore.
+    pub(crate) backups: Option<BackupNotes>,
     /// The failures that the cluster can bear, as this node sees it.
     pub(crate) tolerance: Tolerance,
     /// Users and audit events, if the node has a replica of the meta shard.

@@ -124,6 +124,7 @@ macro_rules! reflection {
                     "grpc.reflection.v1.ServerReflection",
                     "grpc.reflection.v1alpha.ServerReflection",
                     "kv.v1.Access",
+                    "kv.v1.Backup",
                     "kv.v1.Cluster",
                     "kv.v1.Kv",
                 ]

@@ -4,6 +4,7 @@
 //! Received data is checked here: a decoder gives a value, or an error with a message, and never panics. Encoding can't fail.
 //! Operations and messages between nodes have types that only a node has, so the server converts those itself.
 
+mod backup;
 mod error;
 mod map;
 mod scan;
@@ -11,4 +12,4 @@ mod transaction;
 mod values;
 mod watch;
 
-pub use self::{error::*, map::*, scan::*, transaction::*, values::*, watch::*};
+pub use self::{backup::*, error::*, map::*, scan::*, transaction::*, values::*, watch::*};

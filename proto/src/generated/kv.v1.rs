@@ -20,6 +20,9 @@ pub struct UserRights {
     /// The user may also change the cluster and its users.
     #[prost(bool, tag = "6")]
     pub admin: bool,
+    /// The user may take backups, which hold all keys and all users. Older builds ignore it.
+    #[prost(bool, tag = "7")]
+    pub backup: bool,
 }
 /// The limits of a user at each node. 0 is no limit. A change leaves those as they are that are not set.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -41,7 +44,7 @@ pub struct ChangeUserRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// The change.
-    #[prost(oneof = "change_user_request::Change", tags = "2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "change_user_request::Change", tags = "2, 3, 4, 5, 6, 7, 8")]
     pub change: ::core::option::Option<change_user_request::Change>,
 }
 /// Nested message and enum types in `ChangeUserRequest`.
@@ -67,6 +70,9 @@ pub mod change_user_request {
         /// Makes it the first administrator, with a new token, and switches authentication on for good.
         #[prost(message, tag = "7")]
         Enable(super::KeptUsers),
+        /// Adds it as a backup has stored it, with its token of that time.
+        #[prost(bytes, tag = "8")]
+        Restore(::prost::bytes::Bytes),
     }
 }
 /// The users that stay when authentication is switched on. All others are removed.
@@ -855,9 +861,35 @@ pub struct StatusResponse {
     /// Why it is not ready; empty if it is. Not set by older builds.
     #[prost(string, tag = "20")]
     pub unready_reason: ::prost::alloc::string::String,
+    /// Set only by the leader of the meta shard, and not by older builds.
+    #[prost(message, optional, tag = "21")]
+    pub backups: ::core::option::Option<BackupNotes>,
     /// Whether it keeps the cluster's level where it is: by --hold-level, or by its replica of the meta shard.
     #[prost(bool, tag = "29")]
     pub holds_level: bool,
+}
+/// The last backup and the last restore.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupNotes {
+    /// The time of the backup in seconds since 1970; 0 = absent.
+    #[prost(uint64, tag = "1")]
+    pub backup_seconds: u64,
+    /// The restore.
+    #[prost(message, optional, tag = "2")]
+    pub restore: ::core::option::Option<RestoreProgress>,
+}
+/// A restore of a whole backup.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreProgress {
+    /// Counts the restores of the cluster; 0 = absent.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// The id of the backup.
+    #[prost(fixed64, tag = "2")]
+    pub backup: u64,
+    /// How many of the backup's shards are written. The highest number means ended, the one below it cancelled.
+    #[prost(uint64, tag = "3")]
+    pub progress: u64,
 }
 /// A peer that a node can't reach.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4575,6 +4607,725 @@ pub mod kv_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "kv.v1.Kv";
     impl<T> tonic::server::NamedService for KvServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// A step for one replica.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupStep {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The step.
+    #[prost(enumeration = "BackupStepKind", tag = "2")]
+    pub kind: i32,
+    /// For OFFER: the index that MARK has returned.
+    #[prost(uint64, tag = "3")]
+    pub index: u64,
+    /// For READ: the number of the file in the offer.
+    #[prost(uint32, tag = "4")]
+    pub file: u32,
+    /// For READ: the offset.
+    #[prost(uint64, tag = "5")]
+    pub offset: u64,
+}
+/// Steps of one backup.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RunStepsRequest {
+    /// A random number, and a new one for each attempt.
+    #[prost(fixed64, tag = "1")]
+    pub cut: u64,
+    /// At most 256, of which at most 4 read.
+    #[prost(message, repeated, tag = "2")]
+    pub steps: ::prost::alloc::vec::Vec<BackupStep>,
+}
+/// The results of steps.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RunStepsResponse {
+    /// One for each step, in their order.
+    #[prost(message, repeated, tag = "1")]
+    pub results: ::prost::alloc::vec::Vec<BackupStepResult>,
+}
+/// The result of a step.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackupStepResult {
+    /// Absent if the step is done and returns nothing.
+    #[prost(oneof = "backup_step_result::Result", tags = "1, 2, 3, 4")]
+    pub result: ::core::option::Option<backup_step_result::Result>,
+}
+/// Nested message and enum types in `BackupStepResult`.
+pub mod backup_step_result {
+    /// Absent if the step is done and returns nothing.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Result {
+        /// It has failed.
+        #[prost(message, tag = "1")]
+        Error(super::ErrorDetail),
+        /// To PREPARE and MARK.
+        #[prost(message, tag = "2")]
+        Applied(super::AppliedState),
+        /// To OFFER.
+        #[prost(message, tag = "3")]
+        Offered(super::OfferedFiles),
+        /// To READ.
+        #[prost(bytes, tag = "4")]
+        Piece(::prost::bytes::Bytes),
+    }
+}
+/// A leader's state at one entry.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AppliedState {
+    /// The index of the entry.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// Its term.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    /// Absent in the meta shard.
+    #[prost(message, optional, tag = "3")]
+    pub arc: ::core::option::Option<Arc>,
+    /// The last revision.
+    #[prost(uint64, tag = "4")]
+    pub revision: u64,
+    /// The shard's time, in microseconds.
+    #[prost(uint64, tag = "5")]
+    pub time: u64,
+}
+/// One replica's files of a checkpoint.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OfferedFiles {
+    /// The digest of the state; 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub digest: ::prost::bytes::Bytes,
+    /// Bytes of its keys and values.
+    #[prost(uint64, tag = "2")]
+    pub data_bytes: u64,
+    /// A base and its deltas, the oldest first.
+    #[prost(message, repeated, tag = "3")]
+    pub files: ::prost::alloc::vec::Vec<OfferedFile>,
+}
+/// A file of a checkpoint.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OfferedFile {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its size.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// Its xxh3-128; 16 bytes.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub hash: ::prost::bytes::Bytes,
+}
+/// Tells of a complete backup.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NoteBackupRequest {
+    /// The time since its cut.
+    #[prost(uint64, tag = "1")]
+    pub age_seconds: u64,
+}
+/// Tells how far a restore is.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NoteRestoreRequest {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The shard takes it only if it is further than what it knows. Without it the call reads.
+    #[prost(message, optional, tag = "2")]
+    pub restore: ::core::option::Option<RestoreProgress>,
+    /// The shard's revisions go on from here at least.
+    #[prost(uint64, tag = "3")]
+    pub floor: u64,
+}
+/// A shard after a note.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NoteResponse {
+    /// Absent in the meta shard.
+    #[prost(message, optional, tag = "1")]
+    pub arc: ::core::option::Option<Arc>,
+    /// Its notes.
+    #[prost(message, optional, tag = "2")]
+    pub notes: ::core::option::Option<BackupNotes>,
+}
+/// Entries of a restore.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PutRestoredRequest {
+    /// The shard of all keys.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The number of the restore.
+    #[prost(uint64, tag = "2")]
+    pub restore: u64,
+    /// Within the limits of a transaction.
+    #[prost(message, repeated, tag = "3")]
+    pub puts: ::prost::alloc::vec::Vec<Mutation>,
+}
+/// The entries are durable.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PutRestoredResponse {}
+/// The steps of a backup, in their order. Each of the first five begins when all shards have answered the one before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum BackupStepKind {
+    /// Refused.
+    Unspecified = 0,
+    /// The leader stops its own checkpoints.
+    Prepare = 1,
+    /// It holds back the decisions of transactions over shards, for at most 500 ms.
+    Hold = 2,
+    /// It has all replicas make a checkpoint.
+    Mark = 3,
+    /// It ends the hold, and proves that this has lasted.
+    Prove = 4,
+    /// Any replica lists the files of that checkpoint, and keeps them for a minute.
+    Offer = 5,
+    /// It reads 256 KiB of a file, or its rest.
+    Read = 6,
+    /// It keeps the files for another minute, and at most for a day.
+    Renew = 7,
+    /// It lets them go.
+    Release = 8,
+}
+impl BackupStepKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "BACKUP_STEP_KIND_UNSPECIFIED",
+            Self::Prepare => "BACKUP_STEP_KIND_PREPARE",
+            Self::Hold => "BACKUP_STEP_KIND_HOLD",
+            Self::Mark => "BACKUP_STEP_KIND_MARK",
+            Self::Prove => "BACKUP_STEP_KIND_PROVE",
+            Self::Offer => "BACKUP_STEP_KIND_OFFER",
+            Self::Read => "BACKUP_STEP_KIND_READ",
+            Self::Renew => "BACKUP_STEP_KIND_RENEW",
+            Self::Release => "BACKUP_STEP_KIND_RELEASE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "BACKUP_STEP_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "BACKUP_STEP_KIND_PREPARE" => Some(Self::Prepare),
+            "BACKUP_STEP_KIND_HOLD" => Some(Self::Hold),
+            "BACKUP_STEP_KIND_MARK" => Some(Self::Mark),
+            "BACKUP_STEP_KIND_PROVE" => Some(Self::Prove),
+            "BACKUP_STEP_KIND_OFFER" => Some(Self::Offer),
+            "BACKUP_STEP_KIND_READ" => Some(Self::Read),
+            "BACKUP_STEP_KIND_RENEW" => Some(Self::Renew),
+            "BACKUP_STEP_KIND_RELEASE" => Some(Self::Release),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+pub mod backup_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// No node passes these calls on: the caller asks the replica or the leader itself.
+    #[derive(Debug, Clone)]
+    pub struct BackupClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl BackupClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> BackupClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> BackupClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            BackupClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Runs steps of a backup at this node's replicas, all at once.
+        pub async fn run_steps(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RunStepsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RunStepsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kv.v1.Backup/RunSteps");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kv.v1.Backup", "RunSteps"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Tells the leader of the meta shard of a complete backup.
+        pub async fn note_backup(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NoteBackupRequest>,
+        ) -> std::result::Result<tonic::Response<super::NoteResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kv.v1.Backup/NoteBackup");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kv.v1.Backup", "NoteBackup"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Tells a shard's leader how far a restore is. A shard serves no client while it knows of a running one.
+        pub async fn note_restore(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NoteRestoreRequest>,
+        ) -> std::result::Result<tonic::Response<super::NoteResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kv.v1.Backup/NoteRestore");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kv.v1.Backup", "NoteRestore"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Writes entries of the running restore, at their shard's leader.
+        pub async fn put_restored(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PutRestoredRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PutRestoredResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kv.v1.Backup/PutRestored");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kv.v1.Backup", "PutRestored"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod backup_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with BackupServer.
+    #[async_trait]
+    pub trait Backup: std::marker::Send + std::marker::Sync + 'static {
+        /// Runs steps of a backup at this node's replicas, all at once.
+        async fn run_steps(
+            &self,
+            request: tonic::Request<super::RunStepsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RunStepsResponse>,
+            tonic::Status,
+        >;
+        /// Tells the leader of the meta shard of a complete backup.
+        async fn note_backup(
+            &self,
+            request: tonic::Request<super::NoteBackupRequest>,
+        ) -> std::result::Result<tonic::Response<super::NoteResponse>, tonic::Status>;
+        /// Tells a shard's leader how far a restore is. A shard serves no client while it knows of a running one.
+        async fn note_restore(
+            &self,
+            request: tonic::Request<super::NoteRestoreRequest>,
+        ) -> std::result::Result<tonic::Response<super::NoteResponse>, tonic::Status>;
+        /// Writes entries of the running restore, at their shard's leader.
+        async fn put_restored(
+            &self,
+            request: tonic::Request<super::PutRestoredRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PutRestoredResponse>,
+            tonic::Status,
+        >;
+    }
+    /// No node passes these calls on: the caller asks the replica or the leader itself.
+    #[derive(Debug)]
+    pub struct BackupServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> BackupServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for BackupServer<T>
+    where
+        T: Backup,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/kv.v1.Backup/RunSteps" => {
+                    #[allow(non_camel_case_types)]
+                    struct RunStepsSvc<T: Backup>(pub Arc<T>);
+                    impl<T: Backup> tonic::server::UnaryService<super::RunStepsRequest>
+                    for RunStepsSvc<T> {
+                        type Response = super::RunStepsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RunStepsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Backup>::run_steps(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RunStepsSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kv.v1.Backup/NoteBackup" => {
+                    #[allow(non_camel_case_types)]
+                    struct NoteBackupSvc<T: Backup>(pub Arc<T>);
+                    impl<T: Backup> tonic::server::UnaryService<super::NoteBackupRequest>
+                    for NoteBackupSvc<T> {
+                        type Response = super::NoteResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::NoteBackupRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Backup>::note_backup(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = NoteBackupSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kv.v1.Backup/NoteRestore" => {
+                    #[allow(non_camel_case_types)]
+                    struct NoteRestoreSvc<T: Backup>(pub Arc<T>);
+                    impl<
+                        T: Backup,
+                    > tonic::server::UnaryService<super::NoteRestoreRequest>
+                    for NoteRestoreSvc<T> {
+                        type Response = super::NoteResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::NoteRestoreRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Backup>::note_restore(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = NoteRestoreSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kv.v1.Backup/PutRestored" => {
+                    #[allow(non_camel_case_types)]
+                    struct PutRestoredSvc<T: Backup>(pub Arc<T>);
+                    impl<
+                        T: Backup,
+                    > tonic::server::UnaryService<super::PutRestoredRequest>
+                    for PutRestoredSvc<T> {
+                        type Response = super::PutRestoredResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PutRestoredRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Backup>::put_restored(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PutRestoredSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for BackupServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "kv.v1.Backup";
+    impl<T> tonic::server::NamedService for BackupServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

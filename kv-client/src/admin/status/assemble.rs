@@ -1,13 +1,16 @@
 //! Puts a [`Layout`] together from the shard map and the answers of the nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, UNIX_EPOCH},
+};
 
 use kv_core::{
     placement::Tolerance,
     shard_map::{self, ReplicaPlace, ShardMap, ShardRow},
     types::{META_SHARD, NodeId, ShardId},
 };
-use kv_proto::v1;
+use kv_proto::{convert::restore_from_wire, v1};
 
 use super::{
     broken_links::{BrokenLink, is_unreachable},
@@ -64,7 +67,11 @@ impl Layout {
         let removed = map.members.standings.iter().filter(|(_, standing)| **standing == shard_map::Standing::Removed);
         let leader = groups.get(&META_SHARD).and_then(|group| answers.get(&group.leader?));
         let founding = answers.values().map(|answer| &answer.status).find(|status| status.replication > 0);
+        let notes = leader.and_then(|leader| leader.status.backups).unwrap_or_default();
+        let (seconds, restore) = (notes.backup_seconds, restore_from_wire(notes.restore));
         let mut layout = Self {
+            last_backup: UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).filter(|_| seconds > 0),
+            restoring: restore.is_running().then(|| format!("{:016x}", restore.backup)),
             replication: founding.map(|status| status.replication as usize),
             founded_shards: founding.map(|status| status.founded_shards),
             tolerance: Tolerance::default(),

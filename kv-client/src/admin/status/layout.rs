@@ -49,6 +49,10 @@ pub struct Layout {
     pub tolerance: Tolerance,
     /// Nodes that answer, and that peers can't reach.
     pub broken_links: Vec<BrokenLink>,
+    /// The time of the last backup; `None` if there was none, or no leader of the meta shard tells it.
+    pub last_backup: Option<std::time::SystemTime>,
+    /// The id of the backup that is being restored. Until that has ended, the cluster serves no keys.
+    pub restoring: Option<String>,
 }
 
 /// The standing of a node in its cluster.

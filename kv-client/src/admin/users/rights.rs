@@ -22,6 +22,8 @@ pub struct Rights {
     pub monitor: bool,
     /// The user may also change the cluster and its users.
     pub admin: bool,
+    /// The user may take backups.
+    pub backup: bool,
 }
 
 impl Rights {
@@ -57,15 +59,20 @@ impl Rights {
         Self { admin: true, ..self }
     }
 
+    /// Allows taking backups, which hold all keys and all users.
+    pub fn backup(self) -> Self {
+        Self { backup: true, ..self }
+    }
+
     pub(super) fn into_wire(self) -> v1::UserRights {
-        let Self { read, write, read_all, write_all, monitor, admin } = self;
-        v1::UserRights { read, write, read_all, write_all, monitor, admin }
+        let Self { read, write, read_all, write_all, monitor, admin, backup } = self;
+        v1::UserRights { read, write, read_all, write_all, monitor, admin, backup }
     }
 
     pub(super) fn from_wire(
-        v1::UserRights { read, write, read_all, write_all, monitor, admin }: v1::UserRights,
+        v1::UserRights { read, write, read_all, write_all, monitor, admin, backup }: v1::UserRights,
     ) -> Self {
-        Self { read, write, read_all, write_all, monitor, admin }
+        Self { read, write, read_all, write_all, monitor, admin, backup }
     }
 }
 
@@ -74,7 +81,7 @@ impl fmt::Display for Rights {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let prefixes = |some: &[Bytes], all| if all { vec![Bytes::new()] } else { some.to_vec() };
         let (read, write) = (prefixes(&self.read, self.read_all), prefixes(&self.write, self.write_all));
-        kv_core::users::Rights { read, write, monitor: self.monitor, admin: self.admin }.fmt(f)
+        kv_core::users::Rights { read, write, monitor: self.monitor, admin: self.admin, backup: self.backup }.fmt(f)
     }
 }
 

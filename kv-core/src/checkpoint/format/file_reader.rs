@@ -28,6 +28,31 @@ const READ_BYTES: usize = 256 * 1024;
 /// Most bytes of a footer: 4,096 terms take up to 80 KiB, and configurations little. A larger one is refused.
 const FOOTER_BYTES_MAX: usize = 16 * 1024 * 1024;
 
+/// Files that can be read: those of a disk, or those of a backup.
+pub trait FileSource {
+    /// As [`FileDisk::size`].
+    ///
+    /// # Errors
+    /// If it can't be determined.
+    fn size_of(&mut self, path: &str) -> Result<Option<u64>, DiskError>;
+
+    /// As [`FileDisk::read`].
+    ///
+    /// # Errors
+    /// If it can't be read.
+    fn read_at(&mut self, path: &str, offset: u64, bytes_max: usize) -> Result<Bytes, DiskError>;
+}
+
+impl<F: FileDisk> FileSource for F {
+    fn size_of(&mut self, path: &str) -> Result<Option<u64>, DiskError> {
+        self.size(path)
+    }
+
+    fn read_at(&mut self, path: &str, offset: u64, bytes_max: usize) -> Result<Bytes, DiskError> {
+        self.read(path, offset, bytes_max)
+    }
+}
+
 /// The footer of a file. The rest of the file has not been read.
 #[derive(Clone, Debug)]
 pub(crate) struct FileEnd {
@@ -37,10 +62,10 @@ pub(crate) struct FileEnd {
 }
 
 /// Reads the end of a file.
-pub(crate) fn read_end<F: FileDisk>(files: &mut F, directory: &str, name: &str) -> Result<FileEnd, Damaged> {
+pub(crate) fn read_end<F: FileSource>(files: &mut F, directory: &str, name: &str) -> Result<FileEnd, Damaged> {
     let path = format!("{directory}/{name}");
     let damaged = |what: CodecError| Damaged(format!("{path}: {what}"));
-    let size = files.size(&path).map_err(|error| unreadable(&path, &error))?;
+    let size = files.size_of(&path).map_err(|error| unreadable(&path, &error))?;
     let size = size.ok_or_else(|| Damaged(format!("{path} is missing")))?;
     let Some(tail_offset) = size.checked_sub(TAIL_BYTES as u64) else {
         return Err(damaged(CodecError("a tail")));
@@ -76,7 +101,7 @@ pub(crate) struct FileReader {
 
 impl FileReader {
     /// Reads the end and the first record. With a plan, the reader also makes the file's index.
-    pub(crate) fn open_to_index<F: FileDisk>(
+    pub(crate) fn open_to_index<F: FileSource>(
         files: &mut F,
         directory: &str,
         name: &str,
@@ -116,7 +141,7 @@ impl FileReader {
     }
 
     /// Passes the next records, up to the bound of the slice. Returns `true` at the end, when the file is verified.
-    pub(crate) fn skip<F: FileDisk>(&mut self, files: &mut F, slice: &mut Slice) -> Result<bool, Damaged> {
+    pub(crate) fn skip<F: FileSource>(&mut self, files: &mut F, slice: &mut Slice) -> Result<bool, Damaged> {
         while !slice.is_full() {
             let Some((key, value)) = self.advance(files)? else { return Ok(true) };
             slice.count(&key, value.as_deref());
@@ -130,7 +155,7 @@ impl FileReader {
     }
 
     /// Returns the next record, and reads the one after it.
-    pub(crate) fn advance<F: FileDisk>(&mut self, files: &mut F) -> Result<Option<(Bytes, Option<Bytes>)>, Damaged> {
+    pub(crate) fn advance<F: FileSource>(&mut self, files: &mut F) -> Result<Option<(Bytes, Option<Bytes>)>, Damaged> {
         if self.proven {
             return Ok(None);
         }
@@ -152,7 +177,7 @@ impl FileReader {
         Ok(self.head.replace(record))
     }
 
-    fn next_block<F: FileDisk>(&mut self, files: &mut F) -> Result<(), Damaged> {
+    fn next_block<F: FileSource>(&mut self, files: &mut F) -> Result<(), Damaged> {
         let at = self.at();
         if at > self.end.footer_offset {
             return Err(self.damaged(CodecError("blocks that end at the footer")));
@@ -171,7 +196,7 @@ impl FileReader {
     }
 
     /// Reads the rest of the file from the footer on, and checks the hash of the file and the count of records.
-    fn prove<F: FileDisk>(&mut self, files: &mut F) -> Result<(), Damaged> {
+    fn prove<F: FileSource>(&mut self, files: &mut F) -> Result<(), Damaged> {
         let rest = self.end.description.bytes - HASH_BYTES as u64 - self.at();
         let rest = usize::try_from(rest).map_err(|_| self.damaged(CodecError("a footer")))?;
         self.take(files, rest)?;
@@ -191,7 +216,7 @@ impl FileReader {
     }
 
     /// Takes the next bytes of the file, and adds them to the hash.
-    fn take<F: FileDisk>(&mut self, files: &mut F, count: usize) -> Result<Bytes, Damaged> {
+    fn take<F: FileSource>(&mut self, files: &mut F, count: usize) -> Result<Bytes, Damaged> {
         if self.buffer.len() < count {
             let more = (count - self.buffer.len()).max(READ_BYTES);
             let left = self.end.description.bytes.saturating_sub(self.offset);
@@ -220,8 +245,8 @@ impl FileReader {
     }
 }
 
-fn read_exactly<F: FileDisk>(files: &mut F, path: &str, offset: u64, count: usize) -> Result<Bytes, Damaged> {
-    let bytes = files.read(path, offset, count).map_err(|error| unreadable(path, &error))?;
+fn read_exactly<F: FileSource>(files: &mut F, path: &str, offset: u64, count: usize) -> Result<Bytes, Damaged> {
+    let bytes = files.read_at(path, offset, count).map_err(|error| unreadable(path, &error))?;
     if bytes.len() == count { Ok(bytes) } else { Err(Damaged(format!("{path} is shorter than it was"))) }
 }
 

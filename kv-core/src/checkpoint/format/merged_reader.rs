@@ -9,14 +9,14 @@ use bytes::Bytes;
 use crate::{
     checkpoint::{
         format::{
-            file_reader::FileReader,
+            file_reader::{FileReader, FileSource},
             stored_index::{StateSize, StoredIndex},
         },
         step::{Damaged, Slice},
     },
     model::types::Digest,
     state::record::{Footer, StateHeader, digest::RecordSum},
-    storage::{disk::FileDisk, file_tree::IndexPlan},
+    storage::file_tree::IndexPlan,
 };
 
 /// Several files that are read side by side, the oldest first.
@@ -30,12 +30,12 @@ pub(crate) struct MergedReader {
 
 impl MergedReader {
     /// Opens all files.
-    pub(crate) fn open<F: FileDisk>(files: &mut F, directory: &str, names: &[String]) -> Result<Self, Damaged> {
+    pub(crate) fn open<F: FileSource>(files: &mut F, directory: &str, names: &[String]) -> Result<Self, Damaged> {
         Self::open_to_index(files, directory, names, None)
     }
 
     /// The same. With a plan, the reader also makes the files' indexes.
-    pub(crate) fn open_to_index<F: FileDisk>(
+    pub(crate) fn open_to_index<F: FileSource>(
         files: &mut F,
         directory: &str,
         names: &[String],
@@ -82,7 +82,7 @@ impl MergedReader {
 
     /// Appends the next live records, up to the bound of the slice. Returns `true` at the end, when all files are
     /// verified.
-    pub(crate) fn slice<F: FileDisk>(
+    pub(crate) fn slice<F: FileSource>(
         &mut self,
         files: &mut F,
         slice: &mut Slice,
@@ -95,7 +95,7 @@ impl MergedReader {
     }
 
     /// The same, including tombstones: keys that the newest file with the key has deleted.
-    pub(crate) fn slice_with_tombstones<F: FileDisk>(
+    pub(crate) fn slice_with_tombstones<F: FileSource>(
         &mut self,
         files: &mut F,
         slice: &mut Slice,
@@ -122,7 +122,7 @@ impl MergedReader {
     }
 
     /// The next key with its newest record, which may be a tombstone.
-    fn next<F: FileDisk>(&mut self, files: &mut F) -> Result<Option<(Bytes, Option<Bytes>)>, Damaged> {
+    fn next<F: FileSource>(&mut self, files: &mut F) -> Result<Option<(Bytes, Option<Bytes>)>, Damaged> {
         let Some(newest) = self.order.pop() else { return Ok(None) };
         while let Some(older) = self.order.last().copied().filter(|older| self.key(*older) == self.key(newest)) {
             self.order.pop();

@@ -23,7 +23,7 @@ use crate::{
 /// Most bytes of a file in one chunk for a peer.
 pub const CHUNK_BYTES_MAX: usize = 256 * 1024;
 
-/// Most offers at a time; one more fails.
+/// Most offers for peers at a time; one more fails.
 pub const OFFERS_MAX: usize = 16;
 
 /// The files of one stream, by their number in the manifest.
@@ -34,6 +34,8 @@ struct Offer {
     index: LogIndex,
     paths: Vec<String>,
     reading: Option<Reading>,
+    /// Otherwise it is for a backup.
+    is_for_peer: bool,
 }
 
 /// A file that is being read from its start, piece by piece.
@@ -86,9 +88,11 @@ impl Offers {
         stream: u64,
         (shard, replica): (ShardId, ReplicaId),
         known: Option<&ReplicaFiles>,
+        is_for_peer: bool,
     ) -> CheckpointEvent {
         let failed = CheckpointEvent::OfferFailed { stream };
-        let Some(known) = known.filter(|known| known.is_loaded && self.offers.len() < OFFERS_MAX) else {
+        let has_room = !is_for_peer || self.offers.values().filter(|offer| offer.is_for_peer).count() < OFFERS_MAX;
+        let Some(known) = known.filter(|known| known.is_loaded && has_room) else {
             return failed;
         };
         let files = known.confirmed_files();
@@ -102,7 +106,7 @@ impl Offers {
             return failed;
         }
         let paths = names(files).iter().map(|name| format!("{directory}/{name}")).collect();
-        self.offers.insert(stream, Offer { shard, replica, index: header.index, paths, reading: None });
+        self.offers.insert(stream, Offer { shard, replica, index: header.index, paths, reading: None, is_for_peer });
         let files = files.iter().map(|file| file.description.clone()).collect();
         let manifest = Manifest { files, index: header.index, term: header.term, digest };
         CheckpointEvent::Offered { stream, manifest, header }

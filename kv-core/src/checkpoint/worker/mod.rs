@@ -127,6 +127,7 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
             | CheckpointJob::Forget { .. }
             | CheckpointJob::Destroy { .. } => &mut self.states.jobs,
             CheckpointJob::Offer { .. }
+            | CheckpointJob::Keep { .. }
             | CheckpointJob::ReadPiece { .. }
             | CheckpointJob::Release { .. }
             | CheckpointJob::Confirmed { .. } => &mut self.offer_jobs,
@@ -248,9 +249,10 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
         let Some(job) = self.offer_jobs.pop_front() else { return Ok(false) };
         let cx = &mut self.cx;
         match job {
-            CheckpointJob::Offer { shard, replica, stream } => {
+            CheckpointJob::Offer { shard, replica, stream } | CheckpointJob::Keep { shard, replica, stream } => {
+                let is_for_peer = matches!(job, CheckpointJob::Offer { .. });
                 let known = cx.replicas.get(&replica);
-                step.events.push(cx.offers.offer(&mut cx.files, stream, (shard, replica), known));
+                step.events.push(cx.offers.offer(&mut cx.files, stream, (shard, replica), known, is_for_peer));
             }
             CheckpointJob::ReadPiece { stream, file, offset } => {
                 let (event, damage) = cx.offers.read(&mut cx.files, stream, file, offset);

@@ -250,7 +250,7 @@ impl ClusterCommand {
             Self::Raise { level, .. } => (*level).max(Level::MEMBERS),
             Self::Policy(_) => Level::GENERATIONS,
             Self::Recover(map) => map.members.level.max(Level::MEMBERS),
-            Self::UserStore(command) if matches!(**command, UserStoreCommand::Event(_)) => Level::GENERATIONS,
+            Self::UserStore(command) => command.level(),
             _ => Level::MEMBERS,
         }
     }

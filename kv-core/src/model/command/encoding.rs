@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::{Action, ClusterCommand, Command, Condition, Transaction, Write, two_phase::Step};
 use crate::model::{
+    backup::{BackupNotes, Note},
     codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_varint},
     leap::Leap,
     level::Level,
@@ -38,6 +39,7 @@ const TAG_STEP: u8 = 16;
 const TAG_GENERATION: u8 = 17;
 const TAG_TRIM_SESSIONS: u8 = 18;
 const TAG_DROP: u8 = 19;
+const TAG_NOTE: u8 = 20;
 
 const FLAG_DELETE: u8 = 1;
 const FLAG_ABSENT: u8 = 2;
@@ -137,6 +139,7 @@ pub fn encoded_bytes_about(command: &Command) -> usize {
         | Command::BeginGeneration(_)
         | Command::TrimSessions(_)
         | Command::Recover { .. }
+        | Command::Note(_)
         | Command::Settle(_)
         | Command::Swept(_) => 64,
         Command::Drop(_) => 80,
@@ -208,6 +211,11 @@ fn encode(command: &Command, out: &mut Vec<u8>) {
         Command::Drop(child) => {
             put_u8(out, TAG_DROP);
             child.encode(out);
+        }
+        Command::Note(note) => {
+            put_u8(out, TAG_NOTE);
+            note.notes.encode(out);
+            put_varint(out, note.floor.0);
         }
         Command::Discard(keys) => {
             put_u8(out, TAG_DISCARD);
@@ -312,6 +320,9 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
         TAG_SPLIT => Ok(Command::Split(Box::new(Split::decode(reader)?))),
         TAG_SETTLE => Ok(Command::Settle(ShardId(reader.varint()?))),
         TAG_DROP => Ok(Command::Drop(Box::new(DroppedChild::decode(reader)?))),
+        TAG_NOTE => {
+            Ok(Command::Note(Box::new(Note { notes: BackupNotes::decode(reader)?, floor: Revision(reader.varint()?) })))
+        }
         TAG_DISCARD => {
             let count = reader.count(1)?;
             // A key takes far more memory than the byte that it needs here at least.

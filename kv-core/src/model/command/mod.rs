@@ -22,6 +22,7 @@ use self::{
 };
 pub use super::transaction::{self, Lifetime, Mutation, SessionStamp, Transacted, Transaction};
 use crate::model::{
+    backup::{Note, Noted},
     error::{Error, ErrorKind},
     leap::Leap,
     level::Level,
@@ -80,6 +81,8 @@ pub enum Command {
     Cluster(Box<ClusterCommand>),
     /// Settles a split child, and takes all its records out of the state at once.
     Drop(Box<DroppedChild>),
+    /// Notes a backup, or the progress of a restore.
+    Note(Box<Note>),
 }
 
 impl Command {
@@ -101,7 +104,7 @@ impl Command {
             | Self::Discard(_)
             | Self::Swept(_) => Level::MEMBERS,
             Self::Raise(level) | Self::Recover { level, .. } => (*level).max(Level::MEMBERS),
-            Self::BeginGeneration(_) | Self::TrimSessions(_) | Self::Drop(_) => Level::GENERATIONS,
+            Self::BeginGeneration(_) | Self::TrimSessions(_) | Self::Drop(_) | Self::Note(_) => Level::GENERATIONS,
             Self::Cluster(command) => command.level(),
         }
     }
@@ -312,6 +315,8 @@ pub enum CommandOutcome {
     Recovered,
     /// The shard is split, or what it has left of a split is gone. That may have been so before.
     Divided,
+    /// The note was taken, as far as it was news.
+    Noted(Box<Noted>),
     /// The outcome of a change of the cluster.
     Cluster(ClusterOutcome),
     /// Not done: the shard does not know the session. If the write was sent before, it may have been done then.

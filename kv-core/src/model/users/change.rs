@@ -70,16 +70,26 @@ impl fmt::Display for Refused {
 }
 
 impl UserChange {
+    /// The rights that it grants.
+    pub(super) fn rights(&self) -> Option<&Rights> {
+        match self {
+            Self::Add(user) | Self::NewAdministrator(user) | Self::Enable(user, _) => Some(&user.rights),
+            Self::Rights(_, rights) => Some(rights),
+            Self::Revoke(_) | Self::Limit(..) | Self::Rotate(..) => None,
+        }
+    }
+
     /// Checks the parts that no table could take.
     ///
     /// # Errors
     /// If a name or the rights are not allowed.
     pub fn check(&self) -> Result<(), Refused> {
-        let (name, rights, kept) = match self {
-            Self::Add(user) | Self::NewAdministrator(user) => (&user.name, Some(&user.rights), &[][..]),
-            Self::Enable(user, kept) => (&user.name, Some(&user.rights), &kept[..]),
-            Self::Rights(name, rights) => (name, Some(rights), &[][..]),
-            Self::Revoke(name) | Self::Limit(name, _) | Self::Rotate(name, ..) => (name, None, &[][..]),
+        let (name, kept) = match self {
+            Self::Add(user) | Self::NewAdministrator(user) => (&user.name, &[][..]),
+            Self::Enable(user, kept) => (&user.name, &kept[..]),
+            Self::Rights(name, _) | Self::Revoke(name) | Self::Limit(name, _) | Self::Rotate(name, ..) => {
+                (name, &[][..])
+            }
         };
         if !kept.iter().chain([name]).all(|name| is_name(name)) {
             return Err(Refused::Name);
@@ -92,7 +102,7 @@ impl UserChange {
                 && rights.read.len() + rights.write.len() <= PREFIXES_MAX
                 && rights.read.iter().chain(&rights.write).all(|prefix| prefix.len() <= KEY_BYTES_MAX)
         };
-        if rights.is_none_or(fits) { Ok(()) } else { Err(Refused::Rights) }
+        if self.rights().is_none_or(fits) { Ok(()) } else { Err(Refused::Rights) }
     }
 }
 

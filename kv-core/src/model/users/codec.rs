@@ -46,6 +46,26 @@ impl Users {
     }
 }
 
+impl User {
+    /// The encoding of the user, with the hashes of its tokens.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        put_user(&mut out, self);
+        out
+    }
+
+    /// Reads what [`User::encode`] wrote.
+    ///
+    /// # Errors
+    /// If the bytes are not exactly one user.
+    pub fn decode(bytes: Bytes) -> Decoded<Self> {
+        let mut reader = Reader::new(bytes);
+        let user = user(&mut reader)?;
+        reader.finish().map(|()| user)
+    }
+}
+
 impl AuditEvent {
     /// The encoding of the audit event.
     #[must_use]
@@ -218,13 +238,15 @@ impl UserId {
 fn put_rights(out: &mut Vec<u8>, rights: &Rights) {
     put_list(out, &rights.read);
     put_list(out, &rights.write);
-    out.extend([rights.monitor, rights.admin].map(u8::from));
+    out.extend([u8::from(rights.monitor) | u8::from(rights.backup) << 1, u8::from(rights.admin)]);
 }
 
 fn rights(reader: &mut Reader) -> Decoded<Rights> {
     // A copy, so that a prefix does not keep a whole message alive.
     let mut prefixes = || list(reader, PREFIXES_MAX, |reader| Ok(Bytes::copy_from_slice(&reader.bytes()?)));
-    Ok(Rights { read: prefixes()?, write: prefixes()?, monitor: reader.bool()?, admin: reader.bool()? })
+    let (read, write) = (prefixes()?, prefixes()?);
+    let roles = Some(reader.u8()?).filter(|roles| *roles < 4).ok_or(CodecError("known rights"))?;
+    Ok(Rights { read, write, monitor: roles & 1 != 0, backup: roles & 2 != 0, admin: reader.bool()? })
 }
 
 fn token(reader: &mut Reader) -> Decoded<TokenHash> {

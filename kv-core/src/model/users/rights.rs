@@ -20,6 +20,8 @@ pub struct Rights {
     pub monitor: bool,
     /// The user may also change the cluster and its users. This alone gives no right to keys.
     pub admin: bool,
+    /// The user may take backups, which hold all keys and all users. It needs level 3.
+    pub backup: bool,
 }
 
 /// The right that a call or an operation needs.
@@ -39,6 +41,8 @@ pub enum Need<'a> {
     Monitor,
     /// To administer the cluster.
     Admin,
+    /// To take backups. An administrator who may read all keys has this right too.
+    Backup,
 }
 
 impl Rights {
@@ -63,6 +67,7 @@ impl Rights {
             }
             Need::Monitor => self.monitor || self.admin,
             Need::Admin => self.admin,
+            Need::Backup => self.backup || (self.admin && self.allow(Need::Read(b""))),
         }
     }
 
@@ -71,13 +76,15 @@ impl Rights {
     pub fn include(&self, others: &Self) -> bool {
         others.read.iter().all(|prefix| self.allow(Need::Read(prefix)))
             && others.write.iter().all(|prefix| self.allow(Need::Write(prefix)))
-            && [Need::Monitor, Need::Admin].into_iter().all(|need| self.allow(need) || !others.allow(need))
+            && [Need::Monitor, Need::Admin, Need::Backup]
+                .into_iter()
+                .all(|need| self.allow(need) || !others.allow(need))
     }
 }
 
 impl fmt::Display for Rights {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let roles = [(self.admin, "admin"), (self.monitor, "monitor")];
+        let roles = [(self.admin, "admin"), (self.monitor, "monitor"), (self.backup, "backup")];
         let mut parts: Vec<_> = roles.iter().filter(|(has, _)| *has).map(|(_, name)| (*name).to_owned()).collect();
         for (verb, prefixes) in [("write", &self.write), ("read", &self.read)] {
             parts.extend(prefixes.iter().map(|prefix| match std::str::from_utf8(prefix) {

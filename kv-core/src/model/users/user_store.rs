@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use super::{Need, Proof, Refused, UserChange, Users};
-use crate::model::types::NodeId;
+use crate::model::{level::Level, types::NodeId};
 
 /// Most audit events that the user store keeps. Past it the oldest one goes.
 pub const AUDIT_EVENTS_MAX: usize = 2_048;
@@ -48,8 +48,24 @@ pub enum UserStoreCommand {
     /// Takes the table that the nodes have, if it is newer. That happens only after a recovery.
     Restore(Arc<Users>),
     /// Records an event that no user has requested, unless the user store has it already. It needs
-    /// [`Level::GENERATIONS`](crate::model::level::Level::GENERATIONS).
+    /// [`Level::GENERATIONS`].
     Event(AuditEvent),
+}
+
+impl UserStoreCommand {
+    /// The level that a build needs to read it.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        let is_newer = match self {
+            Self::Read(..) => false,
+            Self::Record(_, _, change) => {
+                change.as_ref().and_then(UserChange::rights).is_some_and(|rights| rights.backup)
+            }
+            Self::Restore(users) => users.iter().any(|user| user.rights.backup),
+            Self::Event(_) => true,
+        };
+        if is_newer { Level::GENERATIONS } else { Level::MEMBERS }
+    }
 }
 
 /// Users and audit events.

@@ -5,9 +5,10 @@
 //!
 //! - [`slots`]: the arrays. [`replica_loops`]: the loops over them.
 //! - [`read_rounds`]: one message proves the leadership of many shards.
-//! - [`snapshot_sender`]: checkpoints on their way to other nodes.
+//! - [`snapshot_sender`]: checkpoints on their way to other nodes. [`backup_files`]: those that backups read.
 //! - [`upkeep`]: the node's bounds on logs, histories and sessions, and the scrub.
 
+pub(super) mod backup_files;
 mod long_move;
 mod piece_window;
 pub(super) mod read_rounds;

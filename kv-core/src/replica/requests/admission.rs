@@ -3,9 +3,10 @@
 use super::{
     DurableWait, Requests,
     answers::too_many_answers,
+    backups::check_open,
     proposals::{Queued, Waiting, check_async},
     reads::{Read, Target, Waiter},
-    refusals::{check_row, not_leading, not_serving},
+    refusals::{check_leading, check_row, not_leading, not_serving},
 };
 use crate::{
     model::{
@@ -102,6 +103,10 @@ impl Requests {
                 let command = Command::Cluster(command);
                 self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
             }
+            Operation::Backup(request) => {
+                let queued = self.queue_backup(waiting, *request, consensus, machine, cx);
+                queued.unwrap_or_else(|error| cx.reply(id, Err(error)));
+            }
             Operation::WaitDurable { token } => {
                 self.durable_waits.push(DurableWait { request: id, token, deadline });
                 if let Some(state) = machine.state() {
@@ -138,8 +143,12 @@ impl Requests {
             point!(CameTooLate);
             return Err(Error::not_applied(ErrorKind::Timeout, "the deadline passed before the request was looked at"));
         }
+        if request.operation.is_on_keys() {
+            check_open(machine)?;
+        }
         match &request.operation {
             Operation::TransferLeader { .. } => Ok(()),
+            Operation::Backup(_) => check_leading(consensus, machine, cx),
             Operation::Get { consistency: Consistency::Linearizable, .. }
             | Operation::GetTtl { consistency: Consistency::Linearizable, .. }
             | Operation::Page { consistency: Consistency::Linearizable, .. } => check_leading(consensus, machine, cx),
@@ -389,7 +398,7 @@ impl Requests {
     }
 
     /// Checks that the node and this shard have room for another command.
-    fn check_room<S: StateStore>(
+    pub(super) fn check_room<S: StateStore>(
         &self,
         kind: WriteKind,
         consensus: &Consensus,
@@ -422,18 +431,13 @@ fn kind_of(transaction: &Transaction) -> WriteKind {
     }
 }
 
-fn check_leading<S: StateStore>(consensus: &Consensus, machine: &Machine, cx: &Context<'_, S>) -> Result<(), Error> {
-    let (leads, has_state, is_disputed) = (consensus.leads(), machine.state().is_some(), machine.is_disputed());
-    point!(RefusedUnproven if leads && !has_state);
-    point!(RefusedInDispute if leads && is_disputed);
-    if machine.is_quarantined() || (leads && (!has_state || is_disputed)) {
-        return Err(not_serving(machine));
-    }
-    if leads { Ok(()) } else { Err(not_leading(consensus, cx)) }
-}
-
 /// Whether the shard takes commands of a level, and its leader knows the time if they need it.
-fn check_extended(machine: &Machine, level: Level, needs_time: bool, consensus: &Consensus) -> Result<(), Error> {
+pub(super) fn check_extended(
+    machine: &Machine,
+    level: Level,
+    needs_time: bool,
+    consensus: &Consensus,
+) -> Result<(), Error> {
     let state = machine.state().ok_or_else(|| not_serving(machine))?;
     let (message, retry_ms) = if state.level() < level {
         (

@@ -3,6 +3,7 @@
 
 use super::{
     Requests,
+    backups::check_open,
     cold::{ColdGet, age_after_fetch, begin_fetch},
     proposals::Waiting,
     reads::{Proven, Read, Target, Waiter},
@@ -10,6 +11,7 @@ use super::{
 };
 use crate::{
     model::{
+        backup::BackupAnswer,
         command::{ClusterOutcome, Command, CommandOutcome, NotChanged, Transaction},
         error::{Error, ErrorKind, RETRY_AT_ONCE_MS},
         types::{Entry, Revision, Time, Token},
@@ -261,6 +263,11 @@ impl Requests {
             cx.reply(read.request, Err(not_serving(machine)));
             return Ok(());
         };
+        // The read may have come while the state was being loaded, or lagged.
+        if let Err(error) = check_open(machine) {
+            cx.reply(read.request, Err(error));
+            return Ok(());
+        }
         if self.blocked.holds_up(read, age_micros, state, cx) {
             return Ok(());
         }
@@ -424,6 +431,7 @@ fn answer_of<S: StateStore>(
         CommandOutcome::Counted { revision, number } => Ok(Answer::Counted { revision, number }),
         CommandOutcome::NotCounted(reason) => Err(reason.into()),
         CommandOutcome::Transacted(transacted) => Ok(Answer::Transacted(transacted)),
+        CommandOutcome::Noted(noted) => Ok(Answer::Backup(Box::new(BackupAnswer::Noted(*noted)))),
         CommandOutcome::TooLarge => Err(Transaction::too_large()),
         CommandOutcome::Stepped(stepped) => Ok(Answer::Stepped(Box::new(stepped.answer))),
         CommandOutcome::Locked => Err(Error::overloaded("a transaction has locked the key", RETRY_AT_ONCE_MS)),

@@ -14,6 +14,7 @@
 
 mod admission;
 mod answers;
+pub(super) mod backups;
 mod blocked;
 mod cold;
 mod proposals;

@@ -58,6 +58,22 @@ pub(super) fn not_serving(machine: &Machine) -> Error {
     Error::not_applied(kind, message).with(|detail| detail.retry_after_ms = Some(NO_LEADER_RETRY_MS))
 }
 
+/// Checks that the replica leads, with a state that it may show.
+#[inline]
+pub(super) fn check_leading<S: StateStore>(
+    consensus: &Consensus,
+    machine: &Machine,
+    cx: &Context<'_, S>,
+) -> Result<(), Error> {
+    let (leads, has_state, is_disputed) = (consensus.leads(), machine.state().is_some(), machine.is_disputed());
+    point!(RefusedUnproven if leads && !has_state);
+    point!(RefusedInDispute if leads && is_disputed);
+    if machine.is_quarantined() || (leads && (!has_state || is_disputed)) {
+        return Err(not_serving(machine));
+    }
+    if leads { Ok(()) } else { Err(not_leading(consensus, cx)) }
+}
+
 /// Checks arc and epoch against the replicated state. Once members can change, a row's epoch also grows when its
 /// replicas change, of which the state knows nothing: then only the key decides.
 ///

@@ -102,6 +102,11 @@ fn key(kind: u8, id: u64) -> RecordKey {
     key
 }
 
+/// Whether a record is the table of users.
+pub(crate) fn is_users_key(record_key: &[u8]) -> bool {
+    *record_key == *key(KIND_USERS, 0)
+}
+
 /// Whether a key of [`SPACE_NODES`] is one of a record of this state.
 pub(super) fn is_cluster_key(key: &[u8]) -> bool {
     key.len() == 10

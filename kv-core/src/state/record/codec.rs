@@ -12,6 +12,7 @@ use super::{
     keys::{RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_HANDED, SPACE_LISTED, SPACE_NODES, SPACE_SESSIONS},
 };
 use crate::model::{
+    backup::{BackupNotes, Restore},
     codec::{CodecError, Reader, put_u8, put_u64, put_u128, put_varint},
     command::two_phase::LockId,
     configuration::Configuration,
@@ -28,6 +29,8 @@ const HEADER_FORMAT: u8 = 1;
 const HEADER_FORMAT_WITH_LEVEL: u8 = 2;
 /// The same for a shard that has a time. That follows the header, with the time of each split.
 const HEADER_FORMAT_WITH_TIME: u8 = 3;
+/// A flag of these two, from level 3 on: the notes of backups come last, with the restore of each split.
+const HEADER_WITH_NOTES: u8 = 0x80;
 
 /// The record key of a user's key.
 #[must_use]
@@ -209,10 +212,12 @@ pub(crate) fn encode_header_for_digest(header: &StateHeader) -> Vec<u8> {
 
 fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuration)], out: &mut Vec<u8>) {
     let has_time = header.time > LogTime(0);
+    let has_notes = header.notes != BackupNotes::default();
     if header.level == Level::FIRST {
         put_u8(out, HEADER_FORMAT);
     } else {
-        put_u8(out, if has_time { HEADER_FORMAT_WITH_TIME } else { HEADER_FORMAT_WITH_LEVEL });
+        let format = if has_time { HEADER_FORMAT_WITH_TIME } else { HEADER_FORMAT_WITH_LEVEL };
+        put_u8(out, if has_notes { format | HEADER_WITH_NOTES } else { format });
         put_varint(out, u64::from(header.level.0));
     }
     put_varint(out, header.index.0);
@@ -254,10 +259,14 @@ fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuratio
         put_varint(out, header.dropped.len() as u64);
         header.dropped.iter().for_each(|child| child.encode(out));
     }
+    if has_notes {
+        header.notes.encode(out);
+        header.offshoots.iter().for_each(|split_child| split_child.restore.encode(out));
+    }
 }
 
 fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
-    let format = reader.u8()?;
+    let (format, has_notes) = reader.u8().map(|byte| (byte & !HEADER_WITH_NOTES, byte & HEADER_WITH_NOTES != 0))?;
     let level = match format {
         HEADER_FORMAT => Level::FIRST,
         HEADER_FORMAT_WITH_LEVEL | HEADER_FORMAT_WITH_TIME => match Level::decode(reader)? {
@@ -305,6 +314,8 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
     let time = if format == HEADER_FORMAT_WITH_TIME { decode_times(reader, &mut split_children)? } else { LogTime(0) };
     let generations =
         if level >= Level::GENERATIONS { decode_generations(reader, &mut split_children)? } else { Vec::new() };
+    let dropped = if level >= Level::GENERATIONS { decode_dropped(reader)? } else { Vec::new() };
+    let notes = if has_notes { decode_notes(reader, level, &mut split_children)? } else { BackupNotes::default() };
     Ok(StateHeader {
         index,
         term,
@@ -319,8 +330,23 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
         strays_since,
         time,
         generations,
-        dropped: if level >= Level::GENERATIONS { decode_dropped(reader)? } else { Vec::new() },
+        dropped,
+        notes,
     })
+}
+
+/// Reads the shard's notes, and gives each split its restore.
+fn decode_notes(
+    reader: &mut Reader,
+    level: Level,
+    split_children: &mut [SplitChild],
+) -> Result<BackupNotes, CodecError> {
+    let notes = BackupNotes::decode(reader)?;
+    for split_child in split_children {
+        split_child.restore = Restore::decode(reader)?;
+    }
+    let is_right = level >= Level::GENERATIONS && notes != BackupNotes::default();
+    if is_right { Ok(notes) } else { Err(CodecError("notes at level 3, or no flag for them")) }
 }
 
 fn decode_dropped(reader: &mut Reader) -> Result<Vec<DroppedChild>, CodecError> {
@@ -381,6 +407,7 @@ impl SplitChild {
             level: Level::decode(reader)?,
             time: LogTime(0),
             generation: None,
+            restore: Restore::default(),
         })
     }
 }

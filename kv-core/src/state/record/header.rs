@@ -1,6 +1,7 @@
 //! The state header: the part of a shard's state that is in no record.
 
 use crate::model::{
+    backup::{BackupNotes, Restore},
     configuration::Configuration,
     level::Level,
     ring,
@@ -43,6 +44,8 @@ pub struct StateHeader {
     pub generations: Vec<(Generation, Revision)>,
     /// Split children whose records are [dropped](super::dropped), the newest last.
     pub dropped: Vec<DroppedChild>,
+    /// The last backup and the last restore.
+    pub notes: BackupNotes,
 }
 
 impl StateHeader {
@@ -97,4 +100,6 @@ pub struct SplitChild {
     pub time: LogTime,
     /// The generation that drew that revision. Watches take it along to the new shard.
     pub generation: Option<Generation>,
+    /// The last restore before the split.
+    pub restore: Restore,
 }

@@ -28,6 +28,7 @@ use super::{
 use crate::{
     membership::founding::configuration,
     model::{
+        backup::BackupNotes,
         configuration::Configuration,
         ring,
         shard_map::{Arc, ShardRow, Split},
@@ -41,7 +42,17 @@ impl SplitChild {
     pub fn of(split: &Split, last: Position, header: &StateHeader) -> Self {
         let StateHeader { index, term, revision, level, time, .. } = *header;
         let generation = header.generation_of(revision);
-        Self { split: split.clone(), last, index, term, revision, level, time, generation }
+        Self {
+            split: split.clone(),
+            last,
+            index,
+            term,
+            revision,
+            level,
+            time,
+            generation,
+            restore: header.notes.restore,
+        }
     }
 
     /// The new shard.
@@ -85,6 +96,7 @@ impl SplitChild {
             level: self.level,
             time: self.time,
             generations: self.generation.map(|generation| (generation, Revision(0))).into_iter().collect(),
+            notes: BackupNotes { backup_seconds: 0, restore: self.restore },
             ..StateHeader::default()
         }
     }
@@ -180,6 +192,7 @@ mod tests {
         let place = crate::model::shard_map::ReplicaPlace { replica: ReplicaId(9), node: NodeId(1) };
         let split = Split { child: ShardId(7), cut: half, epoch: Epoch(2), replicas: vec![place], ready: Vec::new() };
         let split_child = SplitChild {
+            restore: Default::default(),
             split,
             last: Position(u64::MAX),
             index: LogIndex(5),

@@ -14,7 +14,7 @@
 //! command.
 
 mod outcomes;
-#[cfg(feature = "node")]
+#[cfg(feature = "files")]
 pub(crate) mod sequences;
 mod session;
 
@@ -94,6 +94,7 @@ pub fn session_bytes_added_max(command: &Command) -> usize {
         | Command::Raise(_)
         | Command::BeginGeneration(_)
         | Command::Recover { .. }
+        | Command::Note(_)
         | Command::Split(_)
         | Command::Settle(_)
         | Command::Drop(_)

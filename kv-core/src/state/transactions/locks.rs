@@ -92,7 +92,7 @@ impl Lock {
         (lock_key(&self.key).into(), out.into())
     }
 
-    fn decode(name: Bytes, record: Bytes) -> Result<Self, CodecError> {
+    pub(crate) fn decode(name: Bytes, record: Bytes) -> Result<Self, CodecError> {
         const NO_LOCK: CodecError = CodecError("a lock");
         let mut reader = Reader::new(record);
         let (owner, revision) = (Owner::decode(&mut reader)?, Revision(reader.varint()?));

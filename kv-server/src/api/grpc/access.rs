@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use kv_core::{
     codec::Reader,
     error::Error,
-    users::{Rights, UserChange, UserStoreCommand},
+    users::{Rights, User, UserChange, UserStoreCommand},
 };
 use kv_proto::{
     limits::{CONFIRM_WAIT, DEADLINE_MAX},
@@ -124,6 +124,10 @@ fn change_of(v1::ChangeUserRequest { name, change }: v1::ChangeUserRequest) -> R
         Some(Change::Limits(limits)) => {
             Ok((String::new(), UserChange::Limit(name, [limits.operations, limits.bytes, limits.connections])))
         }
+        Some(Change::Restore(user)) => match User::decode(user) {
+            Ok(user) if user.name == name => Ok((String::new(), UserChange::Add(user))),
+            _ => Err(Error::invalid("these bytes are not that user of a backup")),
+        },
         Some(Change::Revoke(true)) => Ok((String::new(), UserChange::Revoke(name))),
         Some(Change::Revoke(false)) | None => {
             Err(Error::invalid("the request names no change that this version knows"))

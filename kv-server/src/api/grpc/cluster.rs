@@ -108,6 +108,7 @@ impl Cluster for ClusterService {
             founded_shards: record.map_or(0, |record| record.shards),
             unreached: unreached.collect(),
             unready_reason: shared.lifecycle.unready().unwrap_or_default(),
+            backups: report.backups.map(kv_proto::convert::notes_to_wire),
         }))
     }
 

@@ -1,6 +1,7 @@
 //! The gRPC services for clients and for peers, each on its own port.
 
 mod access;
+mod backup;
 mod cluster;
 mod health;
 mod kv;
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use kv_proto::{
     limits::{MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX},
     v1::{
-        access_server::AccessServer, cluster_server::ClusterServer, kv_server::KvServer,
+        access_server::AccessServer, backup_server::BackupServer, cluster_server::ClusterServer, kv_server::KvServer,
         peer_access_server::PeerAccessServer, peer_server::PeerServer,
     },
 };
@@ -22,7 +23,9 @@ use prost_types::FileDescriptorSet;
 use tonic::{codec::CompressionEncoding, service::Routes};
 use tonic_health::pb::health_server::HealthServer;
 
-use self::{access::AccessService, cluster::ClusterService, health::HealthService, kv::KvService};
+use self::{
+    access::AccessService, backup::BackupService, cluster::ClusterService, health::HealthService, kv::KvService,
+};
 use crate::{
     access::guard,
     net::{
@@ -47,7 +50,8 @@ pub(crate) async fn serve_clients(listener: PortListener, shared: Arc<Shared>) {
         .max_decoding_message_size(HEALTH_BYTES_MAX);
     let access =
         AccessServer::new(AccessService { shared: Arc::clone(&shared) }).accept_compressed(CompressionEncoding::Gzip);
-    let routes = store_routes(&shared).add_service(health).add_service(access);
+    let backup = BackupServer::new(BackupService { shared: Arc::clone(&shared) });
+    let routes = store_routes(&shared).add_service(health).add_service(access).add_service(backup);
     let reflection = "the committed descriptors decode";
     let routes = routes.add_service(descriptions().build_v1().expect(reflection));
     let routes = routes.add_service(descriptions().build_v1alpha().expect(reflection));

@@ -164,7 +164,9 @@ pub(crate) fn method_of(operation: &Operation) -> Method {
         Operation::Changes(_) => Method::Changes,
         Operation::OpenSession(..) => Method::OpenSession,
         Operation::WaitDurable { .. } => Method::WaitDurable,
-        Operation::Step(_) | Operation::ChangeCluster(_) | Operation::TransferLeader { .. } => Method::Other,
+        Operation::Step(_) | Operation::Backup(_) | Operation::ChangeCluster(_) | Operation::TransferLeader { .. } => {
+            Method::Other
+        }
     }
 }
 
@@ -194,6 +196,7 @@ pub(crate) fn kind_of(operation: &Operation) -> OperationKind {
         | Operation::OpenSession(..)
         | Operation::WaitDurable { .. }
         | Operation::Step(_)
+        | Operation::Backup(_)
         | Operation::ChangeCluster(_)
         | Operation::TransferLeader { .. } => OperationKind::SessionWrite,
     }
@@ -283,6 +286,7 @@ pub(crate) fn values_in(answer: &Answer) -> (usize, bool) {
         | Answer::Changes(_)
         | Answer::Counted { .. }
         | Answer::Stepped(_)
+        | Answer::Backup(_)
         | Answer::SessionOpened(_)
         | Answer::Durable
         | Answer::Lost
@@ -346,7 +350,9 @@ pub(crate) fn answer_to_wire(answer: Answer) -> Result<result::Result, Error> {
         Answer::Durable => Ok(fate(v1::Fate::Durable)),
         Answer::Lost => Ok(fate(v1::Fate::Lost)),
         Answer::Forgotten => Ok(fate(v1::Fate::Unknown)),
-        other @ (Answer::Stepped(_) | Answer::ClusterChanged(_) | Answer::TransferBegun) => Err(mismatch(&other)),
+        other @ (Answer::Stepped(_) | Answer::Backup(_) | Answer::ClusterChanged(_) | Answer::TransferBegun) => {
+            Err(mismatch(&other))
+        }
     }
 }
 

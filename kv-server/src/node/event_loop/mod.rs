@@ -392,6 +392,7 @@ impl EventLoop {
         Report {
             node: self.node.as_ref().map(Node::status),
             tolerance: self.node.as_ref().map(Node::tolerance).unwrap_or_default(),
+            backups: self.node.as_ref().and_then(Node::backup_notes),
             user_store: self.node.as_ref().and_then(Node::user_store).cloned(),
             outlook: self.node.as_ref().and_then(Node::planner_status),
             policy: self.node.as_ref().and_then(Node::policy).cloned(),

@@ -8,11 +8,11 @@ use kv_core::{
 use prometheus::{Gauge, GaugeVec, IntCounter};
 
 use super::registry::{Registry, take_over};
-use crate::telemetry::status::Report;
+use crate::{support::clock, telemetry::status::Report};
 
 type Row<T> = (&'static str, &'static str, fn(&T) -> f64);
 
-const OF_NODE: [Row<Report>; 18] = [
+const OF_NODE: [Row<Report>; 19] = [
     ("kv_ready", "1 if the node takes traffic.", |report| f64::from(u8::from(report.ready))),
     ("kv_inbox_events", "Events that wait for a turn.", |report| report.inbox_events as f64),
     ("kv_requests_outstanding", "Requests taken and not yet answered.", |report| report.requests_outstanding as f64),
@@ -40,6 +40,14 @@ const OF_NODE: [Row<Report>; 18] = [
         "kv_cluster_zone_failures_tolerated",
         "Further zones that may fail before a shard loses its majority.",
         |report| report.tolerance.zone_failures as f64,
+    ),
+    (
+        "kv_cluster_backup_age_seconds",
+        "At the leader of the meta shard: the age of the last backup, if any.",
+        |report| {
+            let last = report.backups.map(|notes| notes.backup_seconds).filter(|seconds| *seconds > 0);
+            last.map_or(0.0, |seconds| clock::seconds().saturating_sub(seconds).max(1) as f64)
+        },
     ),
     ("kv_cluster_zones", "Zones that the nodes name.", |report| report.tolerance.zones as f64),
     ("kv_cluster_shards_missing_replicas", "Shards with fewer live replicas than they should have.", |report| {

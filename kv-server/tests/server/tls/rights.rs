@@ -46,6 +46,10 @@ const TABLE: &[(&str, &str, &str, &str)] = &[
     ("/kv.v1.Access/ChangeUser", "uuu+dd", "uuud--", "uuuddd+"),
     ("/kv.v1.Access/ListUsers", "uuu+dd", "uuud--", "uuuddd+"),
     ("/kv.v1.Access/ListActs", "uuu+dd", "uuud--", "uuuddd+"),
+    ("/kv.v1.Backup/RunSteps", "uuu+dd", "uuud--", "uuudddd"),
+    ("/kv.v1.Backup/NoteBackup", "uuu+dd", "uuud--", "uuudddd"),
+    ("/kv.v1.Backup/NoteRestore", "uuu+dd", "uuud--", "uuuddd+"),
+    ("/kv.v1.Backup/PutRestored", "uuu+dd", "uuud--", "uuuddd+"),
     ("/kv.v1.PeerAccess/Apply", "uuu-dd", "uuudd+", "uuuddd-"),
     ("/kv.v1.PeerAccess/Confirm", "uuu-dd", "uuudd+", "uuuddd-"),
     ("/kv.v1.Peer/Exchange", "uuu-dd", "uuud++", "uuuddd-"),
@@ -222,6 +226,20 @@ async fn every_method_answers_each_user_as_the_table_says() {
             assert!(response.starts_with(&format!("HTTP/1.1 {code}")), "{path}: {response}");
         }
     }
+}
+
+#[tokio::test]
+async fn the_right_to_backups_allows_their_calls_and_no_others() {
+    let cluster = TestCluster::start_secure(1).await.unwrap();
+    until(async || admin(&cluster).layout().await.unwrap().level == kv_core::level::Level::NEWEST.0).await;
+    let user = [Caller::added(&cluster, "nightly", Rights::default().backup()).await];
+    let port = cluster.addresses(1).unwrap().client;
+    for (path, .., for_users) in TABLE {
+        let is_of_backups = ["/RunSteps", "/NoteBackup"].iter().any(|name| path.ends_with(name));
+        assert_eq!(answers(&user, port, path).await, if is_of_backups { "+" } else { &for_users[3..4] }, "{path}");
+    }
+    let as_a_monitor = operations().map(|(.., answers)| answers.as_bytes()[2] == b'd');
+    assert_eq!(denials(&user[0], port, 0).await, as_a_monitor);
 }
 
 const OPERATIONS: usize = 20;

@@ -25,11 +25,12 @@
 //! | A watch tells each change once, in order, or says that it can't | ours | [`data::watch`] | each event, and in quiet |
 //! | A transaction runs once, within its call, and its caller hears that outcome | ours | [`data::atomic`] | each answer |
 //! | No key goes early | ours | [`data::expiry`] | each expiry |
+//! | A backup has every write from before it, and tears no transaction | ours | [`data::backup`] | each backup |
 //! | Plans for replicas are carried out | ours | [`shards::moves_end`] | in quiet |
 //! | No learner, joint group, or part of a removed replica remains | ours | [`shards::nothing_left_over`] | in quiet |
 //! | The map's rows are what the groups have | ours | [`shards::map_is_state`] | in quiet |
 //!
-//! [`Checkers`] checks them all but for the last seven. The simulator's clients call four of them, and it judges the
+//! [`Checkers`] checks them all but for the last eight. The simulator's clients call five of them, and it judges the
 //! other three once faults have ended. A check does not trust any node and keeps its own records. Each costs a map lookup or
 //! two per fact, so that the checks do not slow a simulation down.
 

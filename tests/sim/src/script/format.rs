@@ -322,6 +322,7 @@ pub fn answer(request: RequestId, result: &Result<Answer, Error>) -> String {
         Ok(Answer::Durable) => "durable".to_owned(),
         Ok(Answer::Lost) => "lost".to_owned(),
         Ok(Answer::Forgotten) => "too old to be known".to_owned(),
+        Ok(Answer::Backup(answer)) => format!("{answer:?}"),
         Ok(Answer::TransferBegun) => "transfer begun".to_owned(),
         Ok(Answer::ClusterChanged(ClusterOutcome::Joined(node))) => format!("joined as node {node}"),
         Ok(Answer::ClusterChanged(_)) => "done".to_owned(),

@@ -1,6 +1,8 @@
 //! Plays each scenario twice; `sim --changes` and `sim --limits` play them with many more seeds.
 
 use kv_sim::simulator::{
+    self,
+    plan::{Options, Plan},
     report::trace::Trace,
     scenarios::{
         changes::{self, Played},
@@ -23,4 +25,16 @@ fn faults_at_single_steps_of_moves_and_splits_break_no_promise() {
 #[test]
 fn scans_watches_expiry_and_transactions_keep_their_limits() {
     play_twice(limits::SEEDS_FOR_ALL, limits::run);
+}
+
+#[test]
+fn backups_under_faults_are_complete_and_tear_no_transaction() {
+    let judged = (1..=6).map(|seed| {
+        let mut plan = Plan::draw(seed, Options::default());
+        plan.aim_at_backups();
+        let (report, _) = simulator::run(plan, Trace::new(None));
+        assert_eq!(report.failure, None, "sim --backups --seed {seed}");
+        report.counts.operations[&("backup", "ok")]
+    });
+    assert!(judged.sum::<u64>() > 12, "most of them before the faults have ended");
 }

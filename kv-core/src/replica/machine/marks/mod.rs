@@ -98,6 +98,8 @@ pub(crate) struct Marks {
 
     /// The committed entries above the confirmed checkpoint have too many bytes.
     is_unconfirmed_full: bool,
+    /// The leader takes part in the cut of a backup, which proposes the next mark.
+    pub(crate) is_paused: bool,
 }
 
 /// A majority of the voters holds another state than this replica.
@@ -429,6 +431,7 @@ impl Marks {
         if consensus.leads() {
             // Unless memory forces it, the next mark waits for the slow replicas, or they would skip every other one.
             let may_propose = !consensus.is_handing_over()
+                && !self.is_paused
                 && self.outstanding_ticks.is_none()
                 && self.since_mark_ticks >= PAUSE_TICKS
                 && (is_full || self.is_last_mark_settled(consensus));
@@ -446,7 +449,8 @@ impl Marks {
         false
     }
 
-    fn is_last_mark_settled(&self, consensus: &Consensus) -> bool {
+    /// Whether the newest checkpoint is confirmed, or no further report on it is worth a wait.
+    pub(crate) fn is_last_mark_settled(&self, consensus: &Consensus) -> bool {
         let Some(newest) = self.reports.newest().filter(|_| self.is_newest_open(consensus)) else {
             return true;
         };

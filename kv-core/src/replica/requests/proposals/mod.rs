@@ -171,6 +171,17 @@ impl Proposals {
         self.marks > 0 || self.queued.iter().any(|queued| queued.command == Command::Mark)
     }
 
+    /// Whether commands wait to be proposed.
+    pub(super) fn has_queued(&self) -> bool {
+        !self.queued.is_empty()
+    }
+
+    /// Whether a leader's state has all entries of earlier terms, and all that this leader has applied before.
+    pub(super) fn is_caught_up(&self, state: &ShardState, term: Term) -> bool {
+        let (index, last_term) = state.applied();
+        last_term == term && index >= self.taken
+    }
+
     /// Whether a split waits.
     pub(super) fn has_split(&self) -> bool {
         self.splits > 0 || self.queued.iter().any(|queued| matches!(queued.command, Command::Split(_)))

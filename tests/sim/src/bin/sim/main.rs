@@ -80,6 +80,9 @@ struct Arguments {
     /// Short runs in which leaders with read leases are deposed again and again.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions"])]
     leases: bool,
+    /// Runs with one backup after the other, most of them with many transactions over shards, moves and splits.
+    #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions", "leases"])]
+    backups: bool,
     /// Writes all events as text to this file (`-` is the standard output).
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     trace: Option<PathBuf>,
@@ -211,6 +214,9 @@ fn plan(arguments: &Arguments, seed: u64) -> Result<Plan, String> {
     }
     if arguments.transactions {
         plan.aim_at_transactions();
+    }
+    if arguments.backups {
+        plan.aim_at_backups();
     }
     if arguments.leases {
         plan.aim_at_leases();

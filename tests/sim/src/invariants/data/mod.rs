@@ -1,6 +1,7 @@
-//! What scans, watches, expiry and transactions promise.
+//! What scans, watches, expiry, transactions and backups promise.
 
 pub mod atomic;
+pub mod backup;
 pub mod expiry;
 pub mod scan;
 pub mod spread;

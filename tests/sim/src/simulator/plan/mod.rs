@@ -26,8 +26,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use self::bursts::{Bursts, RATE_PPM_MIN, TRUE_RATE_PPM};
 
 pub use self::parts::{
-    clients::Clients, cold_reads::ColdReads, data::Data, deposed_leaders::Unaware, directories::Names,
-    diverged_state::Divergences, founding::Founding, lost_leaders::Losses, members::Members, operated::Operated,
+    backups::Backups, clients::Clients, cold_reads::ColdReads, data::Data, deposed_leaders::Unaware,
+    directories::Names, diverged_state::Divergences, founding::Founding, lost_leaders::Losses, members::Members,
+    operated::Operated,
 };
 
 /// The options of a run besides its seed.
@@ -110,6 +111,8 @@ pub struct Plan {
     pub members: Members,
     /// Scans, watches, expiry, counters and transactions.
     pub data: Data,
+    /// Backups.
+    pub backups: Backups,
     /// The largest drift of a clock, in parts per million too fast or too slow.
     pub drift_ppm_max: u64,
 }

@@ -13,6 +13,7 @@
 //! | [`cluster`] | machines, processes, turns, disk threads, clocks, the network |
 //! | [`clients`] | clients with their sessions, maps and workload |
 //! | [`data`] | the clients' scans, watches, transactions, counters and keys with deadlines |
+//! | [`backups`] | operators who take backups |
 //! | [`faults`] | all that goes wrong in a founded cluster, one file for each kind |
 //! | [`founding`] | nodes that found their cluster in the run, and the faults of that time |
 //! | [`members`] | builds of different levels, nodes that join and leave, replicas that move |
@@ -20,6 +21,7 @@
 //!
 //! [`quiet_phase`] ends the faults, and checks that the cluster recovers.
 
+pub(crate) mod backups;
 mod chance;
 pub mod clients;
 pub mod cluster;
@@ -46,6 +48,7 @@ use kv_core::{
 use kv_judge::consistency::Violation;
 
 use self::{
+    backups::{BackupEvent, Backups},
     clients::{client::Client, direct_callers::DirectCallers, maps::MapEvent, workload::Keys},
     cluster::{
         clock::Clock,
@@ -144,6 +147,8 @@ pub(super) enum Event {
     Members(MemberEvent),
     /// An event of scans, watches and transactions.
     Data(DataEvent),
+    /// An event of a backup.
+    Backup(BackupEvent),
 }
 
 /// Everything of one run.
@@ -156,6 +161,7 @@ pub struct World {
     pub(super) clients: Vec<Client>,
     pub(super) keys: Keys,
     pub(super) data: DataClients,
+    pub(super) backups: Backups,
     pub(super) injector: Injector,
     pub(super) bursts: BurstMaker,
     pub(super) disk_injector: DiskInjector,
@@ -239,6 +245,7 @@ impl World {
             keys: Keys::new(&plan, record.layout()),
             injector: Injector::new(&plan),
             data: DataClients::new(&plan),
+            backups: Backups::new(&plan),
             bursts: BurstMaker::new(&plan),
             disk_injector: DiskInjector::new(&plan),
             divergence: Divergence::new(&plan),
@@ -301,6 +308,7 @@ impl World {
         world.schedule_stream_cut();
         world.schedule_members();
         world.schedule_data();
+        (0..world.plan.backups.operators).for_each(|_| world.schedule_backup());
         if world.plan.names.trees_go_back {
             world.machines.iter().for_each(|machine| machine.store.keep_journal());
         }
@@ -377,6 +385,7 @@ impl World {
             Event::Map(event) => self.map_event(event),
             Event::Members(event) => self.member_event(event),
             Event::Data(event) => self.data_event(event),
+            Event::Backup(event) => self.backup_event(event),
         }
     }
 

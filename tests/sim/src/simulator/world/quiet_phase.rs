@@ -80,6 +80,7 @@ impl World {
         }
         self.rest(self.now.max(limit) + self.plan.quiet_micros_max);
         let before = self.now;
+        self.end_backups();
         self.end_data();
         limit += self.now - before;
         self.wait_for(limit, "in quiet, every replica catches up", Self::lagging);

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use kv_core::{
+    backup::{BackupNotes, Restore},
     codec::Reader,
     command::{
         Action, BATCH_COMMANDS_MAX, ClusterCommand, Command, Condition, Mutation, Newcomer, SessionStamp, Transaction,
@@ -141,6 +142,7 @@ fn cluster_commands() -> Vec<Command> {
         Command::Recover { level: Level::MEMBERS, last: Position(9), leap: None },
         Command::BeginGeneration(kv_core::types::Generation(7)),
         Command::TrimSessions(9),
+        Command::Note(Box::default()),
         Command::Recover { level: Level::GENERATIONS, last: Position(9), leap: Some(kv_core::leap::Leap::new(0, 7)) },
     ];
     levels.into_iter().chain(splits).chain(cluster).chain(data_commands()).collect()
@@ -393,10 +395,12 @@ fn state() {
         level: Level::MEMBERS,
         time: LogTime(5),
         generation: None,
+        restore: Restore::default(),
     };
     let header = StateHeader {
         generations: Vec::new(),
         dropped: Vec::new(),
+        notes: BackupNotes::default(),
         index: LogIndex(40),
         term: Term(3),
         arc: Some(Arc { first: Position(0), last: Position(u64::MAX) }),
@@ -413,7 +417,8 @@ fn state() {
     let mut footer = Vec::new();
     encode_footer(&Footer { header: header.clone(), digest: Digest(5) }, &mut footer);
     let mut with_dropped = Vec::new();
-    let newest = StateHeader { level: Level::NEWEST, dropped: vec![DROPPED], ..header.clone() };
+    let notes = BackupNotes { backup_seconds: 9, restore: Restore { number: 1, backup: 7, progress: 2 } };
+    let newest = StateHeader { level: Level::NEWEST, dropped: vec![DROPPED], notes, ..header.clone() };
     encode_footer(&Footer { header: newest, digest: Digest(5) }, &mut with_dropped);
     let mut node = Vec::new();
     description(2).encode(&mut node);

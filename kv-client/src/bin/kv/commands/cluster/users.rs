@@ -91,6 +91,9 @@ pub(crate) struct Grant {
     /// It may see the status and the metrics
     #[arg(long, group = "right")]
     monitor: bool,
+    /// It may take backups, which hold all keys and all users
+    #[arg(long, group = "right")]
+    backup: bool,
     /// It may also change the cluster and its users
     #[arg(long, group = "right")]
     admin: bool,
@@ -108,7 +111,7 @@ impl Grant {
         let mut rights = self.write.iter().fold(rights, |rights, prefix| rights.write(prefix.as_bytes()));
         [rights.read_all, rights.write_all] =
             [KeyRight::Read, KeyRight::Write].map(|right| self.all_keys == Some(right));
-        (rights.monitor, rights.admin) = (self.monitor, self.admin);
+        (rights.monitor, rights.admin, rights.backup) = (self.monitor, self.admin, self.backup);
         rights
     }
 }
@@ -239,7 +242,8 @@ fn as_json(User { name, rights, limits, old_token_until, .. }: &User) -> Value {
     let [read, write] = [&rights.read, &rights.write].map(|prefixes| prefixes.iter().map(prefix).collect::<Vec<_>>());
     json!({
         "name": name, "read": read, "write": write, "read_all": rights.read_all, "write_all": rights.write_all,
-        "monitor": rights.monitor, "admin": rights.admin, "old_token_until": old_token_until.map(time),
+        "monitor": rights.monitor, "admin": rights.admin, "backup": rights.backup,
+        "old_token_until": old_token_until.map(time),
         "limits": { "operations": limits.operations, "bytes": limits.bytes, "connections": limits.connections },
     })
 }

@@ -182,6 +182,7 @@ impl Shard {
                 self.header.last_session.0 += if leap.is_none() { RECOVERY_LEAP } else { 0 };
                 CommandOutcome::Recovered
             }
+            Command::Note(_) => unreachable!("no run restores a backup"),
             Command::Split(split) => self.split(split),
             Command::Settle(shard) => {
                 let before = self.header.offshoots.len();
@@ -236,8 +237,17 @@ impl Shard {
         let StateHeader { index, term, revision, level, time, .. } = self.header;
         let drawn = self.header.generations.iter().rfind(|(_, begins_after)| *begins_after != revision);
         let generation = drawn.map(|(generation, _)| *generation);
-        let split_child =
-            SplitChild { split: split.clone(), last: arc.last, index, term, revision, level, time, generation };
+        let split_child = SplitChild {
+            restore: Default::default(),
+            split: split.clone(),
+            last: arc.last,
+            index,
+            term,
+            revision,
+            level,
+            time,
+            generation,
+        };
         for (session, record) in self.sessions.records() {
             let key = [&b"t"[..], &split.child.0.to_be_bytes(), &session.0.to_be_bytes()].concat();
             self.sum.add(&key, &record);

@@ -1,5 +1,6 @@
 //! The choices about one subject each, and how they are drawn from the seed.
 
+pub(super) mod backups;
 pub(super) mod clients;
 pub(super) mod cold_reads;
 pub(super) mod data;

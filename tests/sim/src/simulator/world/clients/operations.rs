@@ -25,7 +25,7 @@ pub(super) fn routing(operation: &Operation) -> (OperationKind, Destination) {
         }
         Operation::OpenSession(..) => (OperationKind::SessionWrite, Destination::Shard(ShardId(0))),
         Operation::WaitDurable { token } => (OperationKind::Read, Destination::Shard(token.shard)),
-        Operation::Step(_) | Operation::TransferLeader { .. } | Operation::ChangeCluster(_) => {
+        Operation::Step(_) | Operation::Backup(_) | Operation::TransferLeader { .. } | Operation::ChangeCluster(_) => {
             (OperationKind::Write, Destination::Shard(ShardId(0)))
         }
     }

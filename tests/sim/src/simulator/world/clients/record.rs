@@ -95,6 +95,7 @@ pub fn asked(operation: &Operation) -> &'static str {
         Operation::WaitDurable { .. } => "wait-durable",
         Operation::OpenSession(..) => "open-session",
         Operation::TransferLeader { .. } => "transfer",
+        Operation::Backup(_) => "backup",
         Operation::ChangeCluster(_) => "change-cluster",
     }
 }

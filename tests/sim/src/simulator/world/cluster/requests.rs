@@ -39,6 +39,9 @@ impl World {
             *answer = Some(result);
             return;
         }
+        if self.backups.awaits(request) {
+            return self.backup_answered(request, result);
+        }
         if request.0 >= OWN_REQUESTS {
             return self.operation_answered(node, request, result);
         }

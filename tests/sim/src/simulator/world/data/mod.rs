@@ -18,7 +18,7 @@ use std::{
 
 use fastrand::Rng;
 use kv_core::{
-    command::Mutation,
+    command::{Command, CommandOutcome, Mutation},
     error::{Error, Outcome},
     io::{Answer, Operation},
     range::KeyRange,
@@ -33,6 +33,7 @@ use crate::{
     invariants::{
         data::{
             atomic::{self, Atomic},
+            backup::BackupJudge,
             expiry::{self, Expiry},
             spread::Spread,
             watch,
@@ -77,6 +78,7 @@ pub(crate) struct DataClients {
     pub(crate) versions: Versions,
     atomic: Atomic,
     pub(crate) spread: Spread,
+    pub(crate) backups: BackupJudge,
     /// The number of transactions over shards that callers have heard to be committed.
     pub(crate) commits: u64,
     expiry: Expiry,
@@ -100,6 +102,7 @@ impl DataClients {
             versions: Versions::default(),
             atomic: Atomic::default(),
             spread: Spread::default(),
+            backups: BackupJudge::default(),
             commits: 0,
             expiry: Expiry::default(),
             tables: Vec::new(),
@@ -202,6 +205,13 @@ impl World {
             if self.plan.bursts.change_rates() { RATE_PPM_MAX } else { TRUE_RATE_PPM + self.plan.drift_ppm_max };
         let mut timed = Vec::new();
         for (at, effect) in self.observer.take_effects() {
+            match &effect {
+                Effect::Ran(Command::Transact(ran), CommandOutcome::Transacted(outcome)) => {
+                    self.data.backups.ran(ran, outcome)
+                }
+                Effect::Committed(decide, outcome) => self.data.backups.ran(&decide.transaction, outcome),
+                _ => {}
+            }
             match effect {
                 Effect::Timed(key, ttl) => timed.push((key, ttl)),
                 Effect::Ran(command, outcome) => match self.data.atomic.ran(&command, outcome) {

@@ -155,7 +155,9 @@ impl Hooks for Wiretap {
             CheckpointJob::Load { shard, replica, .. } => {
                 CheckpointEvent::LoadFailed { shard, replica, reason: "there are no files".to_owned() }
             }
-            CheckpointJob::Offer { stream, .. } => CheckpointEvent::OfferFailed { stream },
+            CheckpointJob::Offer { stream, .. } | CheckpointJob::Keep { stream, .. } => {
+                CheckpointEvent::OfferFailed { stream }
+            }
             CheckpointJob::ReadPiece { stream, file, offset } => {
                 CheckpointEvent::PieceRead { stream, file, offset, bytes: Bytes::new() }
             }

@@ -1,0 +1,152 @@
+//! What a backup asks of the nodes, and what they answer.
+//!
+//! A backup is one checkpoint of each shard. Their marks form a *cut*, which tears no transaction:
+//!
+//! | step | to | effect |
+//! |---|---|---|
+//! | `Prepare` | each replica; the leader accepts | It proposes no marks or splits of its own, and waits for its last checkpoint. |
+//! | `Hold` | the leader | It holds back `Decide` and `Forget`, and waits until it has applied its log. |
+//! | `Mark` | the leader | It proposes a mark, and waits until it has applied that. |
+//! | `Prove` | the leader | It checks that it still holds, ends the hold, and proves that it still leads. |
+//! | `Offer` | each replica | It waits until the mark's checkpoint is confirmed, and keeps its files. |
+//!
+//! A step begins when all shards have answered the one before. So no transaction is decided or forgotten between the
+//! first mark and the last. Each lock of a committed one was granted before the first mark. In the backup it is either
+//! finished, or still on the list of its primary shard.
+//!
+//! Invariant: a cut writes only entries of the first level, so it works while an upgrade is held.
+
+mod notes;
+
+use bytes::Bytes;
+
+pub use self::notes::{BackupNotes, Note, Noted, Restore};
+use super::{
+    shard_map::Arc,
+    transaction::Transaction,
+    types::{Digest, LogIndex, LogTime, Revision, Term},
+};
+
+/// A leader holds back transactions for at most so many microseconds. Then the cut fails.
+pub const HOLD_MICROS_MAX: u64 = 500_000;
+/// A node keeps the files of a backup for so many microseconds after the last step about them.
+pub const KEEP_MICROS: u64 = 60_000_000;
+
+/// The random name of one attempt at a cut.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CutId(pub u64);
+
+/// A request of a backup or a restore to one shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BackupRequest {
+    /// A step of a backup.
+    Step(CutId, BackupStep),
+    /// Changes the shard's notes.
+    Note(Note),
+    /// Writes entries for the restore with this number. All keys must be in the shard's arc.
+    Put(u64, Transaction),
+}
+
+/// A step of a backup. A node must get none of the first four twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupStep {
+    /// Stops the leader's own marks. It ends any earlier cut there.
+    Prepare,
+    /// Holds back the decisions of transactions.
+    Hold,
+    /// Proposes the mark.
+    Mark,
+    /// Ends the hold, and proves that it has lasted.
+    Prove,
+    /// Keeps the files of the checkpoint at this index.
+    Offer(LogIndex),
+    /// Reads a piece of a kept file.
+    Read {
+        /// The number of the file in the offer.
+        file: u32,
+        /// The offset of the piece.
+        offset: u64,
+    },
+    /// Keeps the files for another [`KEEP_MICROS`].
+    Renew,
+    /// Ends the cut, and lets the files go.
+    Release,
+}
+
+/// The answer to a [`BackupRequest`], but for `Put`, which is answered as a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BackupAnswer {
+    /// To `Prepare` and `Mark`.
+    Applied(AppliedState),
+    /// To `Offer`.
+    Offered(OfferedFiles),
+    /// To `Read`; never empty.
+    Piece(Bytes),
+    /// To the other steps.
+    Done,
+    /// To `Note`.
+    Noted(Noted),
+}
+
+/// A leader's state at one entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AppliedState {
+    /// The index of the entry.
+    pub index: LogIndex,
+    /// Its term.
+    pub term: Term,
+    /// The arc; `None` in the meta shard.
+    pub arc: Option<Arc>,
+    /// The last revision.
+    pub revision: Revision,
+    /// The shard's time, from which the times to live in a backup count.
+    pub time: LogTime,
+}
+
+/// One replica's files of a checkpoint. Replicas merge at different times, so their files differ.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OfferedFiles {
+    /// The digest of the state.
+    pub digest: Digest,
+    /// Bytes of its keys and values.
+    pub data_bytes: u64,
+    /// A base and its deltas, the oldest first.
+    pub files: Vec<FileDescription>,
+}
+
+/// A file of a checkpoint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FileDescription {
+    /// Its name within the replica's directory.
+    pub name: String,
+    /// Its size in bytes.
+    pub bytes: u64,
+    /// The hash at its end (xxh3-128), which covers all bytes before it.
+    pub hash: u128,
+}
+
+/// Whether these arcs have each position of the ring exactly once.
+pub fn cover_the_ring(arcs: impl IntoIterator<Item = Arc>) -> bool {
+    let mut arcs: Vec<_> = arcs.into_iter().collect();
+    arcs.sort_unstable();
+    let follow = |next: Option<u64>, arc: &Arc| (next == Some(arc.first.0)).then(|| arc.last.0.checked_add(1));
+    arcs.iter().try_fold(Some(0), follow) == Some(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::types::Position;
+
+    #[test]
+    fn arcs_cover_the_ring_without_a_gap_or_an_overlap() {
+        const END: u64 = u64::MAX;
+        let cover = |arcs: &[(u64, u64)]| {
+            cover_the_ring(arcs.iter().map(|&(first, last)| Arc { first: Position(first), last: Position(last) }))
+        };
+        assert!(cover(&[(0, END)]) && cover(&[(5, END), (0, 4)]));
+        for wrong in [&[][..], &[(1, END)], &[(0, 4)], &[(0, 3), (5, END)], &[(0, END), (5, END)]] {
+            assert!(!cover(wrong), "{wrong:?}");
+        }
+    }
+}

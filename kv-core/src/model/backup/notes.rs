@@ -1,0 +1,121 @@
+//! What a shard's state notes of backups and restores, from level 3 on.
+//!
+//! The meta shard notes the time of the last backup, and decides which restore runs. That restore then closes every
+//! other shard to clients by the same note, and opens it again in the end. A split child inherits the note.
+//!
+//! Invariant: a restore only moves forward, so a note that comes late or twice closes no shard again.
+
+use crate::model::{
+    codec::{CodecError, Reader, put_varint},
+    shard_map::Arc,
+    types::Revision,
+};
+
+/// A restore of a whole backup. The default stands for none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Restore {
+    /// Counts the restores of a cluster, from 1 on.
+    pub number: u64,
+    /// The id of the backup.
+    pub backup: u64,
+    /// How many of the backup's shards are written, or [`Self::CANCELLED`], or [`Self::ENDED`].
+    pub progress: u64,
+}
+
+/// The notes of a shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BackupNotes {
+    /// The time of the last backup, in seconds since 1970; 0 for none.
+    pub backup_seconds: u64,
+    /// The last restore.
+    pub restore: Restore,
+}
+
+/// A change of the notes. The default changes nothing, and so reads them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Note {
+    /// The news.
+    pub notes: BackupNotes,
+    /// Revisions go on from here at least. The meta shard ignores it.
+    pub floor: Revision,
+}
+
+/// A shard after a [`Note`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Noted {
+    /// Its arc; `None` in the meta shard.
+    pub arc: Option<Arc>,
+    /// Its notes.
+    pub notes: BackupNotes,
+}
+
+impl Restore {
+    /// The progress of a restore that writes no more, and has yet to open some shards.
+    pub const CANCELLED: u64 = u64::MAX - 1;
+    /// The progress of a restore that is over.
+    pub const ENDED: u64 = u64::MAX;
+
+    /// Whether it has begun and not ended.
+    #[inline]
+    #[must_use]
+    pub fn is_running(&self) -> bool {
+        self.number > 0 && self.progress != Self::ENDED
+    }
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        [self.number, self.backup, self.progress].into_iter().for_each(|number| put_varint(out, number));
+    }
+
+    pub(crate) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
+        Ok(Self { number: reader.varint()?, backup: reader.varint()?, progress: reader.varint()? })
+    }
+}
+
+impl BackupNotes {
+    /// Takes news. Of two restores with one number the first stays.
+    pub fn take(&mut self, Self { backup_seconds, restore }: Self) {
+        if backup_seconds > 0 {
+            self.backup_seconds = backup_seconds;
+        }
+        let own = self.restore;
+        let is_same = (restore.number, restore.backup) == (own.number, own.backup);
+        if restore.number > own.number || (is_same && restore.progress > own.progress) {
+            self.restore = restore;
+        }
+    }
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.backup_seconds);
+        self.restore.encode(out);
+    }
+
+    pub(crate) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
+        Ok(Self { backup_seconds: reader.varint()?, restore: Restore::decode(reader)? })
+    }
+}
+
+impl Note {
+    /// A higher floor counts as this one, so that revisions stay exact in JSON.
+    pub const FLOOR_MAX: Revision = Revision(3 << 51);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_only_moves_forward() {
+        let mut notes = BackupNotes::default();
+        let mut take = |number, backup, progress| {
+            notes.take(BackupNotes { backup_seconds: 0, restore: Restore { number, backup, progress } });
+            (notes.restore.backup, notes.restore.progress, notes.restore.is_running())
+        };
+        assert_eq!(take(0, 0, 0), (0, 0, false));
+        assert_eq!(take(1, 7, 2), (7, 2, true));
+        assert_eq!(take(1, 8, 3), (7, 2, true), "another backup");
+        assert_eq!(take(1, 7, Restore::ENDED), (7, Restore::ENDED, false));
+        assert_eq!(take(1, 7, 0), (7, Restore::ENDED, false), "a late beginning");
+        assert_eq!(take(2, 7, 0), (7, 0, true));
+        assert_eq!(take(1, 7, Restore::ENDED), (7, 0, true), "a late end");
+    }
+}

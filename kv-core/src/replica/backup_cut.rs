@@ -1,0 +1,208 @@
+//! A leader's part in the [cut](crate::model::backup) of a backup.
+//!
+//! It is in memory only. It ends with the leader's term or its state, after a time, and before it would make the shard
+//! refuse writes. Each later step of that cut fails then.
+
+use bytes::Bytes;
+
+use super::Replica;
+use crate::{
+    model::{
+        backup::{AppliedState, BackupAnswer, BackupStep, CutId, HOLD_MICROS_MAX},
+        command::{Command, two_phase::Step},
+        error::{Error, ErrorKind, RETRY_SOON_MS},
+        types::{Durability, LogIndex, RequestId, Term, Time},
+    },
+    storage::disk::StateStore,
+    turn::{
+        Context,
+        io::{Answer, Operation, Request},
+    },
+};
+
+/// A leader proposes no marks of its own for so many microseconds before the hold, and as long after it.
+const PAUSE_MICROS_MAX: u64 = 10_000_000;
+/// Most bytes of the steps that a leader holds back. It refuses further ones, and their coordinators send them again.
+const HELD_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// The cut in which a leader takes part.
+pub(super) struct LeaderCut {
+    id: CutId,
+    term: Term,
+    stage: Stage,
+    /// The cut ends at this time of the steady clock.
+    until: Time,
+    /// The request that has begun the stage, until it is answered.
+    waiting: Option<RequestId>,
+    held: Vec<Request>,
+    held_bytes: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Prepare,
+    /// With the last entry that may decide a transaction, once all earlier commands are proposed.
+    Hold(Option<LogIndex>),
+    /// With the mark, once it is applied.
+    Mark(Option<LogIndex>),
+    /// The commit of the entry at `proof` shows that no other replica has led before it was proposed.
+    Prove {
+        mark: LogIndex,
+        proof: LogIndex,
+    },
+}
+
+impl LeaderCut {
+    /// Whether an operation must wait for the end of the hold.
+    pub(super) fn holds_back(&self, operation: &Operation) -> bool {
+        let (Stage::Hold(_) | Stage::Mark(_), Operation::Step(step)) = (self.stage, operation) else { return false };
+        matches!(**step, Step::Decide(_) | Step::Forget(_))
+    }
+
+    /// Keeps such a request until then.
+    #[cold]
+    pub(super) fn hold<S: StateStore>(&mut self, request: Request, cx: &mut Context<'_, S>) {
+        match &request.operation {
+            Operation::Step(step) if self.held_bytes < HELD_BYTES_MAX => {
+                self.held_bytes += step.bytes_about();
+                self.held.push(request);
+            }
+            _ => cx.reply(request.id, Err(Error::overloaded("a backup holds transactions back", RETRY_SOON_MS))),
+        }
+    }
+
+    fn answer<S: StateStore>(&mut self, answer: BackupAnswer, cx: &mut Context<'_, S>) {
+        if let Some(request) = self.waiting.take() {
+            cx.reply(request, Ok(Answer::Backup(Box::new(answer))));
+        }
+    }
+}
+
+impl Replica {
+    /// Takes one of the four steps that a leader does.
+    pub(crate) fn cut_step<S: StateStore>(
+        &mut self,
+        request: RequestId,
+        id: CutId,
+        step: BackupStep,
+        cx: &mut Context<'_, S>,
+    ) {
+        self.advance_cut(cx);
+        match self.begin_stage(id, step, cx) {
+            Ok(cut) => cut.waiting = Some(request),
+            Err(error) => cx.reply(request, Err(error)),
+        }
+    }
+
+    fn begin_stage<S: StateStore>(
+        &mut self,
+        id: CutId,
+        step: BackupStep,
+        cx: &mut Context<'_, S>,
+    ) -> Result<&mut LeaderCut, Error> {
+        self.requests.check_backup(&self.consensus, &self.machine, cx)?;
+        let pause_end = cx.steady.plus_micros(PAUSE_MICROS_MAX);
+        if step == BackupStep::Prepare {
+            self.end_cut("another backup has begun", cx);
+            self.machine.marks.is_paused = true;
+            let (term, stage, held) = (self.term(), Stage::Prepare, Vec::new());
+            let cut = LeaderCut { id, term, stage, until: pause_end, waiting: None, held, held_bytes: 0 };
+            return Ok(self.cut.insert(Box::new(cut)));
+        }
+        let is_over = || failed("the cut took too long, the leader has changed, or another backup has begun");
+        let cut = self.cut.as_mut().filter(|cut| cut.id == id && cut.waiting.is_none()).ok_or_else(is_over)?;
+        match (cut.stage, step) {
+            (Stage::Prepare, BackupStep::Hold) => {
+                (cut.stage, cut.until) = (Stage::Hold(None), cx.steady.plus_micros(HOLD_MICROS_MAX));
+            }
+            (Stage::Hold(_), BackupStep::Mark) if self.requests.queue_own(Command::Mark) => {
+                cut.stage = Stage::Mark(None)
+            }
+            (Stage::Mark(Some(mark)), BackupStep::Prove) if !self.consensus.is_handing_over() => {
+                let proof = self.consensus.propose(Bytes::new()).map_err(|_| failed("the leader is overloaded"))?;
+                (cut.stage, cut.until) = (Stage::Prove { mark, proof }, pause_end);
+                // All marks are applied, so transactions need not wait for the proof.
+                let held = std::mem::take(&mut cut.held);
+                self.admit_held(held, cx);
+            }
+            _ => return Err(is_over()),
+        }
+        self.cut.as_deref_mut().ok_or_else(is_over)
+    }
+
+    /// Answers the step whose wait is over, and ends a cut that can't go on.
+    #[cold]
+    pub(super) fn advance_cut<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+        let state = self.applied_state(cx);
+        let Self { consensus, machine, requests, cut: Some(cut), .. } = self else { return };
+        let Some(state) = state.filter(|_| consensus.leads() && consensus.term() == cut.term) else {
+            return self.end_cut("the leader has changed", cx);
+        };
+        if cx.steady >= cut.until || machine.marks.is_unconfirmed_full() {
+            return self.end_cut("the cut took too long; disks or links are slow, or writes are too many", cx);
+        }
+        if cut.stage == Stage::Hold(None) && !requests.has_queued() {
+            cut.stage = Stage::Hold(Some(consensus.last_index()));
+        }
+        let is_ready = || !machine.is_busy() && !requests.has_mark() && machine.marks.is_last_mark_settled(consensus);
+        match cut.stage {
+            Stage::Prepare if state.term == cut.term && is_ready() => cut.answer(BackupAnswer::Applied(state), cx),
+            Stage::Hold(Some(last)) if state.index >= last => cut.answer(BackupAnswer::Done, cx),
+            Stage::Prove { mark, proof } if state.index >= proof => {
+                cut.answer(BackupAnswer::Done, cx);
+                if !machine.is_busy() && machine.checkpoint_index() != Some(mark) {
+                    self.end_cut("the leader has skipped the mark", cx);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// A mark was just applied. During the hold only the cut proposes one.
+    pub(super) fn cut_marked<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+        if let (Some(state), Some(cut)) = (self.applied_state(cx), &mut self.cut)
+            && (cut.stage, cut.term) == (Stage::Mark(None), state.term)
+        {
+            cut.stage = Stage::Mark(Some(state.index));
+            cut.answer(BackupAnswer::Applied(state), cx);
+        }
+    }
+
+    /// Ends this cut, if the replica still takes part in it.
+    pub(crate) fn release_cut<S: StateStore>(&mut self, id: CutId, cx: &mut Context<'_, S>) {
+        if self.cut.as_ref().is_some_and(|cut| cut.id == id) {
+            self.end_cut("the backup was given up", cx);
+        }
+    }
+
+    pub(super) fn end_cut<S: StateStore>(&mut self, reason: &'static str, cx: &mut Context<'_, S>) {
+        let Some(cut) = self.cut.take() else { return };
+        self.machine.marks.is_paused = false;
+        cut.waiting.into_iter().for_each(|request| cx.reply(request, Err(failed(reason))));
+        self.admit_held(cut.held, cx);
+    }
+
+    fn admit_held<S: StateStore>(&mut self, held: Vec<Request>, cx: &mut Context<'_, S>) {
+        held.into_iter().for_each(|request| self.request(request, Durability::Sync, cx));
+    }
+
+    /// Whether the checkpoint at a mark is the confirmed one here, or may still become it.
+    pub(crate) fn may_confirm(&self, mark: LogIndex) -> bool {
+        let may_write = |applied| applied < mark || self.machine.is_busy();
+        self.confirmed_index() <= Some(mark)
+            && self
+                .machine
+                .applied()
+                .is_some_and(|applied| may_write(applied) || self.machine.checkpoint_index() >= Some(mark))
+    }
+
+    fn applied_state<S: StateStore>(&self, cx: &Context<'_, S>) -> Option<AppliedState> {
+        let state = self.state()?;
+        let ((index, term), time) = (state.applied(), self.machine.time(cx));
+        Some(AppliedState { index, term, arc: state.arc(), revision: state.revision(), time })
+    }
+}
+
+fn failed(reason: &'static str) -> Error {
+    Error::not_applied(ErrorKind::NoQuorum, reason)
+}

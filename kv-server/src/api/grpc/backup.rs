@@ -1,0 +1,130 @@
+//! The service `Backup`. It gives each request to this node's replica; the caller leads the backup or the restore.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use kv_core::{
+    backup::{BackupAnswer, BackupNotes, BackupRequest, CutId, Note, Restore},
+    error::Error,
+    io::{Answer, Operation, Request as CoreRequest},
+    types::{META_SHARD, RequestId, Revision, ShardId, UserId},
+};
+use kv_proto::{
+    convert::{
+        arc_to_wire, backup_result_to_wire, backup_step_from_wire, notes_to_wire, restore_from_wire,
+        transaction_from_wire, unexpected_answer,
+    },
+    limits::{BACKUP_READS_MAX, DEADLINE_DEFAULT},
+    v1::{self, BackupStepKind, backup_server::Backup},
+};
+use tonic::{Request, Response, Status};
+
+use crate::{
+    access::{Admission, Caller},
+    admin::user_store,
+    convert::{answer_to_wire, error_to_status},
+    shared::Shared,
+    support::clock,
+    telemetry::metrics::Method,
+};
+
+/// The service.
+pub(super) struct BackupService {
+    pub(super) shared: Arc<Shared>,
+}
+
+#[tonic::async_trait]
+impl Backup for BackupService {
+    async fn run_steps(&self, request: Request<v1::RunStepsRequest>) -> Result<Response<v1::RunStepsResponse>, Status> {
+        let (caller, v1::RunStepsRequest { cut, steps }) = (Caller::of(request.extensions()), request.into_inner());
+        let count = |kind| steps.iter().filter(|step| step.kind() == kind).count();
+        self.counted(async {
+            if count(BackupStepKind::Read) > BACKUP_READS_MAX {
+                return Err(Error::invalid(format!("a call reads at most {BACKUP_READS_MAX} pieces")));
+            }
+            if count(BackupStepKind::Offer) > 0 {
+                let security = &self.shared.security;
+                security.audit.begin(caller.line(security, "take a backup")).end(None);
+            }
+            let results = steps.iter().map(|step| async move {
+                self.ask(ShardId(step.shard), BackupRequest::Step(CutId(cut), backup_step_from_wire(step)?)).await
+            });
+            Ok(v1::RunStepsResponse {
+                results: join_all(results).await.into_iter().map(backup_result_to_wire).collect(),
+            })
+        })
+        .await
+    }
+
+    async fn note_backup(&self, request: Request<v1::NoteBackupRequest>) -> Result<Response<v1::NoteResponse>, Status> {
+        let backup_seconds = clock::seconds().saturating_sub(request.get_ref().age_seconds);
+        let notes = BackupNotes { backup_seconds, ..BackupNotes::default() };
+        self.counted(self.note(META_SHARD, Note { notes, ..Note::default() })).await
+    }
+
+    async fn note_restore(
+        &self,
+        request: Request<v1::NoteRestoreRequest>,
+    ) -> Result<Response<v1::NoteResponse>, Status> {
+        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
+        let (shard, restore) = (ShardId(request.shard), restore_from_wire(request.restore));
+        let note = Note { notes: BackupNotes { backup_seconds: 0, restore }, floor: Revision(request.floor) };
+        let verb = match restore.progress {
+            _ if shard != META_SHARD || restore.number == 0 => None,
+            0 => Some("begin"),
+            Restore::CANCELLED => Some("cancel"),
+            Restore::ENDED => Some("end"),
+            _ => None,
+        };
+        let what = verb.map(|verb| format!("{verb} the restore of backup {:016x}", restore.backup));
+        self.counted(async {
+            let mut response = v1::NoteResponse::default();
+            let noted = async { self.note(shard, note).await.map(|noted| response = noted) };
+            user_store::recorded(&self.shared, &caller, what.as_deref(), noted).await?;
+            Ok(response)
+        })
+        .await
+    }
+
+    async fn put_restored(
+        &self,
+        request: Request<v1::PutRestoredRequest>,
+    ) -> Result<Response<v1::PutRestoredResponse>, Status> {
+        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
+        self.counted(async {
+            let puts = transaction_from_wire(v1::TransactRequest { mutations: request.puts, ..Default::default() })?;
+            let mut operation = Operation::Backup(Box::new(BackupRequest::Put(request.restore, puts)));
+            let charge = Admission::new(&self.shared.security, &caller).admit(&mut operation, UserId::NOBODY)?;
+            let result = self.call(ShardId(request.shard), operation).await.and_then(answer_to_wire);
+            charge.into_iter().for_each(|charge| charge.answered(&result));
+            result.map(|_| v1::PutRestoredResponse {})
+        })
+        .await
+    }
+}
+
+impl BackupService {
+    async fn counted<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<Response<T>, Status> {
+        let counted = self.shared.metrics.requests.call(Method::Other);
+        counted.answered(call.await).map(Response::new).map_err(|error| error_to_status(&error))
+    }
+
+    async fn note(&self, shard: ShardId, note: Note) -> Result<v1::NoteResponse, Error> {
+        let BackupAnswer::Noted(noted) = self.ask(shard, BackupRequest::Note(note)).await? else {
+            return Err(unexpected_answer());
+        };
+        Ok(v1::NoteResponse { arc: noted.arc.map(arc_to_wire), notes: Some(notes_to_wire(noted.notes)) })
+    }
+
+    async fn ask(&self, shard: ShardId, request: BackupRequest) -> Result<BackupAnswer, Error> {
+        match self.call(shard, Operation::Backup(Box::new(request))).await? {
+            Answer::Backup(answer) => Ok(*answer),
+            _ => Err(unexpected_answer()),
+        }
+    }
+
+    async fn call(&self, shard: ShardId, operation: Operation) -> Result<Answer, Error> {
+        let deadline = clock::now().plus_micros(DEADLINE_DEFAULT.as_micros() as u64);
+        self.shared.inbox.call(CoreRequest { id: RequestId(0), shard, epoch: None, deadline, operation }).await
+    }
+}

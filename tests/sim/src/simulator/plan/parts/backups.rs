@@ -1,0 +1,34 @@
+//! Runs with backups; see [`crate::simulator::world::backups`]. No seed draws them by itself.
+
+use crate::simulator::plan::Plan;
+
+/// The operator's backups.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Backups {
+    /// The number of operators, each of whom takes one backup after the other.
+    pub operators: usize,
+    /// The longest pause between two of them, in microseconds.
+    pub pause_micros_max: u64,
+    /// The longest delay of a step of the cut, in microseconds. One step in fifty takes ten times as long.
+    pub delay_micros_max: u64,
+}
+
+impl Plan {
+    /// Adds backups. Three runs in four become short ones with many transactions over shards, moves and splits. The
+    /// others keep all that they have drawn, such as joins, older builds and altered states.
+    pub fn aim_at_backups(&mut self) {
+        let mut rng = self.stream("aimed at backups");
+        if rng.u32(..4) > 0 {
+            self.aim_at_transactions();
+            self.data.watches = 0;
+            self.members.moves = [0.0, 12.0][rng.usize(..2)];
+        } else {
+            self.faults_micros = self.faults_micros.min(40_000_000);
+        }
+        self.backups = Backups {
+            operators: [1, 1, 1, 2][rng.usize(..4)],
+            pause_micros_max: [200_000, 2_000_000][rng.usize(..2)],
+            delay_micros_max: [1_000, 30_000, 100_000][rng.usize(..3)],
+        };
+    }
+}

@@ -1,0 +1,256 @@
+//! Operators who take backups with the core's own [`Cut`], copy the files, and have the entries
+//! [judged](crate::invariants::data::backup).
+//!
+//! Their steps are late or lost, and reach a node across any partition, so they also meet deposed leaders. Now and then
+//! an operator vanishes in the middle of a backup, and releases nothing.
+//!
+//! *Never produced*: a fault of the store, and a restore. The client's tests have both.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use fastrand::Rng;
+use kv_core::{
+    backup::{
+        BACKUP_DIRECTORY, BackupAnswer, BackupReader, BackupRequest, BackupShard, BackupStep, Call, Cut, CutId,
+        FileCheck, FileDescription, FileSource, OfferedFiles,
+    },
+    disk::DiskError,
+    error::{Error, ErrorKind},
+    io::{Answer, Operation},
+    types::{NodeId, RequestId, ShardId},
+};
+use kv_judge::history::Moment;
+
+use super::{Event, World};
+use crate::simulator::plan::Plan;
+
+/// An operator hears of a lost step after so many microseconds, and looks as often whether its node has stopped.
+const LOOK_MICROS: u64 = 200_000;
+
+/// An event of an operator.
+#[derive(Debug)]
+pub(crate) enum BackupEvent {
+    /// A backup begins.
+    Begin,
+    /// A step arrives at its node.
+    Arrive(RequestId, CutId, Call),
+    /// The step fails, unless this process of this node still has it.
+    Look(RequestId, Option<(usize, u64)>),
+}
+
+/// The backups under way, and the store.
+#[derive(Debug)]
+pub(crate) struct Backups {
+    rng: Rng,
+    running: BTreeMap<CutId, Running>,
+    asked: BTreeMap<RequestId, (CutId, Call)>,
+    store: Store,
+    /// The time at which the last complete backup began.
+    last_began: u64,
+    last_error: Option<Error>,
+}
+
+#[derive(Debug)]
+struct Running {
+    began: Moment,
+    cut: Cut,
+    awaited: usize,
+    results: Vec<(Call, Result<BackupAnswer, Error>)>,
+    /// Empty until the cut is complete.
+    copies: BTreeMap<ShardId, Copying>,
+}
+
+#[derive(Debug)]
+struct Copying {
+    node: NodeId,
+    offer: OfferedFiles,
+    /// The file that is being read, and its bytes so far.
+    file: usize,
+    read: Vec<u8>,
+}
+
+/// Files by their paths.
+#[derive(Debug, Default)]
+struct Store(BTreeMap<String, Bytes>);
+
+impl FileSource for Store {
+    fn size_of(&mut self, path: &str) -> Result<Option<u64>, DiskError> {
+        Ok(self.0.get(path).map(|file| file.len() as u64))
+    }
+
+    fn read_at(&mut self, path: &str, offset: u64, bytes_max: usize) -> Result<Bytes, DiskError> {
+        Ok(self.0[path].slice(offset as usize..offset as usize + bytes_max))
+    }
+}
+
+fn path_of(file: &FileDescription) -> String {
+    format!("{BACKUP_DIRECTORY}/{}", file.hash)
+}
+
+impl Backups {
+    pub(crate) fn new(plan: &Plan) -> Self {
+        let (running, asked, store) = Default::default();
+        Self { rng: plan.stream("backups"), running, asked, store, last_began: 0, last_error: None }
+    }
+
+    /// Whether an operator waits for this request.
+    pub(crate) fn awaits(&self, request: RequestId) -> bool {
+        self.asked.contains_key(&request)
+    }
+}
+
+impl Running {
+    /// Takes the results of a round, and returns the next one: none if all files are in the store.
+    fn advance(&mut self, store: &mut Store, rng: &mut Rng) -> Result<Vec<Call>, Error> {
+        let mut results = std::mem::take(&mut self.results);
+        if self.copies.is_empty() {
+            self.cut.advance(std::mem::take(&mut results))?;
+            let Some(parts) = self.cut.complete() else { return Ok(self.cut.calls()) };
+            for (shard, part) in parts {
+                let (node, offer) = rng.choice(&part.offers).expect("each part has an offer").clone();
+                self.copies.insert(*shard, Copying { node, offer, file: 0, read: Vec::new() });
+            }
+        }
+        for (call, result) in results {
+            let (BackupAnswer::Piece(piece), Some(copy)) = (result?, self.copies.get_mut(&call.shard)) else {
+                unreachable!("a read is answered with a piece");
+            };
+            copy.read.extend_from_slice(&piece);
+            let file = &copy.offer.files[copy.file];
+            if copy.read.len() as u64 >= file.bytes {
+                let mut check = FileCheck::new(file);
+                check.take(&copy.read);
+                if !check.is_whole() {
+                    return Err(Error::not_applied(ErrorKind::Corrupt, "a file has rotted on its node"));
+                }
+                store.0.insert(path_of(file), std::mem::take(&mut copy.read).into());
+            }
+        }
+        let reads = self.copies.iter_mut().filter_map(|(&shard, copy)| {
+            if copy.read.is_empty() {
+                copy.file = copy.offer.files.iter().position(|file| !store.0.contains_key(&path_of(file)))?;
+            }
+            let step = BackupStep::Read { file: copy.file as u32, offset: copy.read.len() as u64 };
+            Some(Call { node: copy.node, shard, step })
+        });
+        Ok(reads.collect())
+    }
+}
+
+impl World {
+    /// Schedules the next backup of an operator.
+    pub(super) fn schedule_backup(&mut self) {
+        let after = 50_000 + self.backups.rng.u64(..=self.plan.backups.pause_micros_max);
+        self.queue.push(self.now + after, Event::Backup(BackupEvent::Begin));
+    }
+
+    pub(super) fn backup_event(&mut self, event: BackupEvent) {
+        match event {
+            BackupEvent::Begin if self.quiet => {}
+            BackupEvent::Begin => self.begin_backup(),
+            BackupEvent::Arrive(id, cut, call) => {
+                let node = call.node.0 as usize - 1;
+                self.trace.tell(self.now, || format!("backup {}: {call:?}", cut.0));
+                self.backup_event(BackupEvent::Look(id, Some((node, self.machines[node].start))));
+                self.ask_as(id, node, call.shard, Operation::Backup(Box::new(BackupRequest::Step(cut, call.step))));
+            }
+            BackupEvent::Look(id, Some((node, start))) if self.backups.awaits(id) && self.is_current(node, start) => {
+                self.queue.push(self.now + LOOK_MICROS, Event::Backup(event));
+            }
+            BackupEvent::Look(id, _) => self.backup_answered(id, Err(Error::unknown(ErrorKind::Timeout, "no answer"))),
+        }
+    }
+
+    /// Begins with the map of any node, however old it is.
+    fn begin_backup(&mut self) {
+        let asked = self.backups.rng.choice(&self.machines).and_then(|machine| machine.process.as_ref());
+        let Some(cut) = asked.map(|process| Cut::new(process.node.map())) else { return self.schedule_backup() };
+        let (id, calls, began) = (CutId(self.backups.rng.u64(..)), cut.calls(), self.observer.own_moment());
+        let running = Running { began, cut, awaited: calls.len(), results: Vec::new(), copies: BTreeMap::new() };
+        self.backups.running.insert(id, running);
+        self.send_steps(id, calls);
+    }
+
+    fn send_steps(&mut self, cut: CutId, calls: Vec<Call>) {
+        for call in calls {
+            let (id, delay_max) = (self.next_own_request(), self.plan.backups.delay_micros_max);
+            let Backups { rng, asked, .. } = &mut self.backups;
+            asked.insert(id, (cut, call));
+            let arrive = BackupEvent::Arrive(id, cut, call);
+            let (after, event) = match rng.u32(..500) {
+                _ if self.quiet || matches!(call.step, BackupStep::Read { .. }) => (100, arrive),
+                0 => (LOOK_MICROS, BackupEvent::Look(id, None)),
+                1..=10 => (rng.u64(..=10 * delay_max), arrive),
+                _ => (rng.u64(..=delay_max), arrive),
+            };
+            self.queue.push(self.now + after, Event::Backup(event));
+        }
+    }
+
+    /// A step has its result.
+    pub(crate) fn backup_answered(&mut self, request: RequestId, result: Result<Answer, Error>) {
+        let Backups { rng, running, asked, store, .. } = &mut self.backups;
+        let Some((id, call)) = asked.remove(&request) else { return };
+        let Some(backup) = running.get_mut(&id) else { return };
+        let result =
+            result.map(|answer| if let Answer::Backup(answer) = answer { *answer } else { BackupAnswer::Done });
+        backup.results.push((call, result));
+        if backup.results.len() < backup.awaited {
+            return;
+        }
+        let vanishes = !self.quiet && backup.copies.is_empty() && rng.u32(..200) == 0;
+        let ended = match backup.advance(store, rng) {
+            Ok(_) if vanishes => Err(Error::unknown(ErrorKind::Timeout, "the operator has vanished")),
+            Ok(calls) if !calls.is_empty() => {
+                backup.awaited = calls.len();
+                return self.send_steps(id, calls);
+            }
+            ended => ended.map(drop),
+        };
+        let backup = running.remove(&id).expect("it was found above");
+        self.trace.tell(self.now, || format!("backup {} ends: {ended:?}", id.0));
+        *self.counts.operations.entry(("backup", if ended.is_ok() { "ok" } else { "failed" })).or_default() += 1;
+        match ended.map(|()| self.judge_backup(&backup)) {
+            Ok(Ok(())) => self.backups.last_began = self.backups.last_began.max(backup.began.micros),
+            Ok(Err((property, what))) => self.fail(property, format!("backup {}: {what}", id.0)),
+            Err(error) => self.backups.last_error = Some(error),
+        }
+        if !vanishes {
+            self.send_steps(id, backup.cut.releases());
+        }
+        self.schedule_backup();
+    }
+
+    fn judge_backup(&mut self, backup: &Running) -> Result<(), (&'static str, String)> {
+        self.take_effects();
+        let shards = backup.cut.complete().into_iter().flatten().map(|(shard, part)| {
+            let OfferedFiles { digest, files, .. } = &backup.copies[shard].offer;
+            let files = files.iter().map(|file| file.hash.to_string()).collect();
+            BackupShard { arc: part.state.arc, time: part.state.time, digest: *digest, files }
+        });
+        let (shards, store): (Vec<_>, _) = (shards.collect(), &mut self.backups.store);
+        let (mut reader, mut entries) = (BackupReader::default(), Vec::new());
+        let unreadable = |what| ("a backup can be read", what);
+        shards.iter().try_for_each(|shard| reader.survey(store, shard)).map_err(unreadable)?;
+        for shard in &shards {
+            reader.entries(store, shard, |found| entries.push((found.key, found.entry))).map_err(unreadable)?;
+        }
+        self.data.backups.judge(self.data.spread.versions(), backup.began, entries)
+    }
+
+    /// In the quiet phase: a backup succeeds.
+    pub(super) fn end_backups(&mut self) {
+        let since = self.now;
+        while self.plan.backups.operators > 0 && self.backups.last_began < since && self.failure.is_none() {
+            if self.now >= since + self.plan.quiet_micros_max {
+                return self
+                    .fail("in quiet, a backup succeeds", format!("the last error: {:?}", self.backups.last_error));
+            }
+            if self.backups.running.is_empty() {
+                self.begin_backup();
+            }
+            self.run_until(self.now + 1_000_000);
+        }
+    }
+}
