@@ -42,7 +42,9 @@ const TINY_FILE_BYTES: u64 = 64 * 1024;
 /// shards under an even load don't merge at the same time.
 const OBSOLETE_PERCENT: Range<u64> = 22..33;
 
-/// For each so many percent beyond that, checkpoints leave one more turn to a base merge. Memtables then fill, and slow the
+/// The same in spite of a pin. A move under writes at a quarter of its rate ends at about half of this.
+const PINNED_PERCENT: u64 = 200;
+/// For each so many percent beyond [`OBSOLETE_PERCENT`], checkpoints leave one more turn to a base merge. Memtables then fill, and slow the
 /// clients down by degrees. All turns at once would nearly stop a shard that is just a little late.
 const LATENESS_PERCENT: u64 = 3;
 /// Most such turns. That is about twice the work which merges have with each record, so they catch up.
@@ -102,7 +104,7 @@ impl MergeBounds {
         let frees = |percent: u64| obsolete > (live / 100 * percent).max(WORTHWHILE_BYTES);
         let is_due = if pin.is_some() {
             // A receiver would have to fetch the new base, and a split to copy it. But neither may fill the disk.
-            frees(100) || (is_full && small.is_none())
+            frees(PINNED_PERCENT) || (is_full && small.is_none())
         } else {
             let spread = xxh3_64(&replica.0.to_le_bytes()) % (OBSOLETE_PERCENT.end - OBSOLETE_PERCENT.start);
             // The drop of a child that is cut off will have the base rewritten anyway.
@@ -298,12 +300,12 @@ mod tests {
     }
 
     #[test]
-    fn pinned_files_stay_until_the_disk_has_twice_the_state() {
+    fn pinned_files_stay_until_the_disk_has_three_times_the_state() {
         let mut model = Model::of(400 * MIB);
         (0..5).for_each(|_| model.checkpoint(MIB));
         let pinned = model.known.files.clone();
         model.pin = Some(model.known.confirmed);
-        (0..390).for_each(|_| model.checkpoint(MIB));
+        (0..790).for_each(|_| model.checkpoint(MIB));
         assert!(model.known.files.starts_with(&pinned) && model.most_files <= MERGE_FILES);
         (0..10).for_each(|_| model.checkpoint(MIB));
         assert!(bytes(&model.known.files) < 410 * MIB);

@@ -269,7 +269,7 @@ impl Keys {
             None => {
                 return Err(mistake(
                     "no node id is given; pass --node ID, or set `node` in the file. A new node of a cluster that \
-                     exists has none yet: pass --join HOST:PORT",
+                     exists has none yet: pass --join HOST:PORT. Or give every node the same `peers`, and its own `peer`",
                 ));
             }
         };
