@@ -12,6 +12,7 @@
 
 mod plans;
 mod policy;
+mod recovery;
 pub(super) mod shard;
 pub mod silence;
 mod splits;
@@ -33,7 +34,7 @@ use crate::{
         shard_map::{
             Members, NodeDescription, Plan, ReplicaPlace, ShardMap, ShardRow, Split, Standing, members::decode_standing,
         },
-        types::{LogIndex, MapVersion, NodeId, RECOVERY_LEAP, ReplicaId, ShardId},
+        types::{LogIndex, MapVersion, NodeId, ReplicaId, ShardId},
         users::{AuditEvent, UserStore, UserStoreCommand, Users},
     },
     state::{
@@ -201,53 +202,6 @@ impl ClusterState {
         }
         self.await_acceptance(map.members.awaits_acceptance, changes);
         self.last_node = map.nodes.iter().map(|node| node.node).max().unwrap_or_default();
-        changes.push(self.counters());
-        let is_new = |node: &&NodeDescription| !nodes.contains_key(&node.node);
-        map.nodes.iter().filter(is_new).cloned().collect()
-    }
-
-    /// Takes the nodes and replicas that a recovery from the loss of a majority has left. All other nodes are removed.
-    /// Gives the nodes that were not described yet.
-    pub(super) fn recover(
-        &mut self,
-        map: &ShardMap,
-        nodes: &BTreeMap<NodeId, NodeDescription>,
-        changes: &mut Changes,
-    ) -> Vec<NodeDescription> {
-        let is_left = |node: &NodeId| map.nodes.iter().any(|left| left.node == *node);
-        for shard in std::mem::take(&mut self.rows).into_keys() {
-            changes.push((key(KIND_ROW, shard.0), None));
-        }
-        for row in &map.shards {
-            let row = ClusterRow { row: row.clone(), followed: LogIndex(0), plan: None };
-            changes.push(row.record());
-            self.rows.insert(row.row.shard, row);
-        }
-        // Each node that is left deletes its other replicas by itself.
-        for replica in std::mem::take(&mut self.removed).into_keys() {
-            changes.push((key(KIND_REMOVED, replica.0), None));
-        }
-        for node in std::mem::take(&mut self.silences).into_keys() {
-            changes.push((key(KIND_SILENCE, node.0), None));
-        }
-        for shard in std::mem::take(&mut self.splits).into_keys() {
-            changes.push((key(KIND_SPLIT, shard.0), None));
-        }
-        for node in nodes.keys().filter(|node| !is_left(node)) {
-            self.note_standing(*node, Standing::Removed, changes);
-        }
-        for node in map.nodes.iter().map(|node| node.node) {
-            if matches!(self.standing(node), Standing::Active | Standing::Dead | Standing::Removed) {
-                self.note_standing(node, Standing::Filling, changes);
-            }
-        }
-        let replicas = map.shards.iter().flat_map(|row| &row.replicas).map(|place| place.replica).max();
-        let last_node = map.nodes.iter().map(|node| node.node).chain(nodes.keys().copied()).max();
-        let last_node = self.last_node.max(last_node.unwrap_or_default());
-        self.last_node = NodeId((last_node.0 / RECOVERY_LEAP_OF_NODES + 1) * RECOVERY_LEAP_OF_NODES);
-        self.last_replica = ReplicaId(self.last_replica.max(replicas.unwrap_or_default()).0 + RECOVERY_LEAP);
-        let last_shard = map.shards.last().map(|row| row.shard).unwrap_or_default().max(self.last_shard);
-        self.last_shard = ShardId(last_shard.0 + RECOVERY_LEAP_OF_SHARDS);
         changes.push(self.counters());
         let is_new = |node: &&NodeDescription| !nodes.contains_key(&node.node);
         map.nodes.iter().filter(is_new).cloned().collect()
