@@ -40,10 +40,11 @@
 //! * Sessions end with the process. After a restart, an application can't find out the outcome of a write from before.
 //!
 //! # Features
-//! * `cli`, on by default: the command line `kv`. It enables `load`.
+//! * `cli`, on by default: the command line `kv`. It enables the other two.
+//! * `backup`: the module `backup`, for backups and restores.
 //! * `load`: the module `load`, a load generator.
 //!
-//! An application that embeds the client needs neither: set `default-features = false`.
+//! An application that embeds the client needs none: set `default-features = false`.
 //!
 //! # Testing an application
 //! [`testing::MemoryKv`] gives a [`Client`] on a store in memory. A test can make chosen operations fail.
@@ -59,6 +60,9 @@ mod net;
 mod api;
 
 pub mod admin;
+
+#[cfg(feature = "backup")]
+pub mod backup;
 
 pub mod testing;
 

@@ -198,7 +198,7 @@ impl Admin {
     }
 
     /// The token is empty if the change makes none.
-    async fn change(&self, name: &str, change: Change) -> Result<NewToken> {
+    pub(crate) async fn change(&self, name: &str, change: Change) -> Result<NewToken> {
         let message = v1::ChangeUserRequest { name: name.to_owned(), change: Some(change) };
         let made = self.ask(message, true, |mut node, request| async move { node.change_user(request).await }).await?;
         let unconfirmed = made.unconfirmed.into_iter().map(NodeId).collect();

@@ -12,7 +12,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
 use args::{Args, Command};
 use commands::{
-    bench,
+    backup, bench,
     cluster::{maintenance, nodes, shards, status, users},
     context,
     data::{export, import, keys, lock, scan, txn, watch},
@@ -75,6 +75,8 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
             let source = import::open(&wanted)?;
             import::run(args.common.connect().await?, wanted, source, &output).await
         }
+        Command::Backup(command) => backup::run(&args.common, command, &output).await,
+        Command::Restore(wanted) => backup::restore::run(&args.common, wanted, &output).await,
         Command::Status(wanted) => status::run(&args.common, wanted, &output).await,
         Command::Node(command) => nodes::run(&args.common, command, &output).await,
         Command::Shard(command) => shards::run(&args.common, command, &output).await,

@@ -1,7 +1,8 @@
-//! The commands on ranges, expiry, counters, transactions, watches and locks: the program `kv` against real nodes.
+//! The commands on ranges, expiry, counters, transactions, watches, locks and backups: `kv` against real nodes.
 //!
 //! No test sleeps for a fixed time. Each waits for a line or a state, with a limit that only a broken build reaches.
 
+mod backups;
 mod files;
 mod keys;
 mod running;
@@ -27,6 +28,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// One node with three shards.
 struct Cluster {
     nodes: TestCluster,
+    /// Further variables for `kv`.
+    variables: Vec<(&'static str, String)>,
     _runtime: tokio::runtime::Runtime,
 }
 
@@ -47,16 +50,21 @@ struct Running {
 
 impl Cluster {
     fn start() -> Self {
+        Self::of(TestCluster::start_with(1, None, |config| config.shards = 3))
+    }
+
+    /// Other nodes than that one.
+    fn of(starting: impl Future<Output = Result<TestCluster, kv_server::Failure>>) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let nodes = runtime.block_on(TestCluster::start_with(1, None, |config| config.shards = 3)).unwrap();
-        Self { nodes, _runtime: runtime }
+        let nodes = runtime.block_on(starting).unwrap();
+        Self { nodes, variables: Vec::new(), _runtime: runtime }
     }
 
     /// `kv` with these arguments, and with pipes.
     fn command(&self, arguments: &[&[u8]]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv"));
         command.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
-        command.env("KV_ENDPOINTS", self.nodes.url()).env("KV_TIMEOUT", "60s");
+        command.env("KV_ENDPOINTS", self.nodes.url()).env("KV_TIMEOUT", "60s").envs(self.variables.clone());
         command.args(arguments.iter().map(|argument| OsStr::from_bytes(argument)));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command

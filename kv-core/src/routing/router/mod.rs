@@ -106,6 +106,12 @@ impl Router {
         self.map.as_ref().map(CheckedMap::map)
     }
 
+    /// The same with its index by position.
+    #[must_use]
+    pub fn checked_map(&self) -> Option<&CheckedMap> {
+        self.map.as_ref()
+    }
+
     /// The map's version; 0 before there is one.
     #[must_use]
     pub fn map_version(&self) -> MapVersion {

@@ -173,7 +173,10 @@ fn no_hit_is_older_than_its_bound_in_whatever_order_things_happen() {
         }
         let NearCacheStatistics { hits, evictions, invalidations, resets, failures, bytes, .. } =
             world.cache.statistics;
-        assert_eq!(bytes, world.cache.entries.iter().map(|(key, one)| bytes_of(key, one.entry.as_ref())).sum());
+        assert_eq!(
+            bytes,
+            world.cache.entries.iter().map(|(key, one)| bytes_of(key, one.entry.as_ref())).sum::<usize>()
+        );
         sums.iter_mut().zip([hits, evictions, invalidations, resets, failures]).for_each(|(sum, one)| *sum += one);
     }
     assert!(sums[0] > 10_000 && sums.iter().all(|sum| *sum > 200), "the runs reach every case: {sums:?}");

@@ -9,6 +9,7 @@ use kv_client::console::options;
 
 use crate::{
     commands::{
+        backup::{BackupCommand, restore::Restore},
         bench,
         cluster::{
             maintenance::UpgradeCommand,
@@ -72,6 +73,10 @@ pub(crate) enum Command {
     Export(options::Range),
     /// Write the keys of an export to the cluster
     Import(Import),
+    /// Back the cluster up to a directory or an object store; list and verify backups
+    Backup(BackupCommand),
+    /// Restore a backup into an empty cluster, or the keys with a prefix into any
+    Restore(Restore),
     /// Show nodes, shards, leaders, terms and lag
     Status(Status),
     /// List, invite, drain and remove nodes, and ask whether one can stop

@@ -156,7 +156,7 @@ fn as_table(detail: &ClusterDetail) -> String {
     let (meta, shards): (Vec<_>, Vec<_>) = status.shards.iter().partition(|shard| shard.shard == META);
     let rows = shards.iter().chain(&meta).map(|shard| shard_row(shard)).collect();
     format!(
-        "cluster {}  map {}  {} nodes  {} shards\n\n{}\n\n{}\n\n{}{}",
+        "cluster {}  map {}  {} nodes  {} shards\n\n{}\n\n{}\n\n{}{}{}",
         status.cluster,
         status.map_version,
         status.nodes.len(),
@@ -164,8 +164,23 @@ fn as_table(detail: &ClusterDetail) -> String {
         table(["NODE", "ADDRESS", "ZONE", "STATE", "LEADS", "UPTIME", "LOG", "DISK FREE", "VERSION"], nodes),
         table(["SHARD", "PREFERRED", "LEADER", "TERM", "COMMIT", "REPLICAS (node: entries behind)"], rows),
         tolerance(&detail.layout),
+        backups(&detail.layout),
         under_way(&detail.layout),
     )
+}
+
+/// Lines on the last backup, and on a restore under way.
+fn backups(layout: &Layout) -> String {
+    let last = layout.last_backup.map(|time| {
+        let age = humantime::format_duration(Duration::from_secs(time.elapsed().unwrap_or_default().as_secs()));
+        format!("\nthe last backup is of {}, {age} ago", humantime::format_rfc3339_seconds(time))
+    });
+    let restoring = layout.restoring.as_ref().map(|id| {
+        format!(
+            "\nno key is served until backup {id} is restored; if that was interrupted, run the same `kv restore` again"
+        )
+    });
+    last.into_iter().chain(restoring).collect()
 }
 
 fn shard_name(shard: &ShardStatus) -> String {
@@ -259,6 +274,8 @@ fn as_json(detail: &ClusterDetail) -> Value {
     json!({
         "cluster": status.cluster.to_string(),
         "map_version": status.map_version.0,
+        "last_backup": detail.layout.last_backup.map(|time| humantime::format_rfc3339_seconds(time).to_string()),
+        "restoring": detail.layout.restoring,
         "whole": status.is_whole(),
         "caught_up": detail.is_caught_up(),
         "node_failures_tolerated": detail.layout.tolerance.node_failures,

@@ -109,7 +109,7 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
         .map_err(|error| Exit::Failure(format!("no thread can be started: {error}")))?;
     let bar = progress::bar("importing", total);
     let mut next_line = import.from_line;
-    let written = write(&client, read, import.parallel.into(), &mut next_line, &bar, interrupted()).await;
+    let written = write(&client, read, import.parallel.into(), &mut next_line, &bar, input::interrupted()).await;
     let imported = bar.position();
     bar.finish_and_clear();
     if written.is_ok() && imported == 0 && import.from_line == 1 {
@@ -128,18 +128,6 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
         (Ok(()), Format::Json) => output.line(json!({ "imported": imported })),
         (Ok(()), Format::Raw) => output.line(imported),
         (Ok(()), Format::Table) => output.line(format!("OK  {} written", counted(imported))),
-    }
-}
-
-/// Waits for SIGINT or SIGTERM.
-async fn interrupted() {
-    match tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()) {
-        Ok(mut terminate) => tokio::select! {
-            Ok(()) = tokio::signal::ctrl_c() => {}
-            _ = terminate.recv() => {}
-        },
-        // Then the signals end the process.
-        Err(_) => std::future::pending().await,
     }
 }
 

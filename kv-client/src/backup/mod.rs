@@ -1,0 +1,39 @@
+//! Backups of a running cluster in a directory or an object store, and their restore. It needs the feature `backup`.
+//!
+//! A backup has every sync write that was acknowledged before it began, and each transaction whole or not at all. This
+//! process fetches the files from the nodes, and alone opens the store.
+//!
+//! ```no_run
+//! # async fn example(old: kv_client::Client, new: kv_client::Client) -> kv_client::backup::Result<()> {
+//! use kv_client::backup::{At, BackupOptions, Store, StoreOptions};
+//!
+//! let store = Store::create("s3://backups/kv", StoreOptions::default()).await?;
+//! store.back_up(&old, &BackupOptions::default()).await?;
+//!
+//! let backup = store.find(&At::Newest).await?;
+//! store.verify(&backup).await?.restore(&new).await?;
+//! # Ok(())
+//! # }
+//! ```
+
+mod error;
+mod nodes;
+mod prefix;
+mod restore;
+mod store;
+mod take;
+mod tracker;
+mod verify;
+
+pub use self::{
+    error::{Error, Result},
+    prefix::Preview,
+    restore::{cancel_restore, check_restore},
+    store::{
+        Store, StoreOptions,
+        manifest::{At, Backup},
+    },
+    take::{BYTES_PER_SECOND_DEFAULT, BackupOptions, Taken},
+    tracker::{Progress, Tracker},
+    verify::Verified,
+};

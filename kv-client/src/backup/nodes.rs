@@ -1,0 +1,164 @@
+//! The calls of the service `Backup`, on connections of their own.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use kv_core::{
+    backup::{BackupAnswer, BackupStep, Call, CutId},
+    error::{Error, ErrorKind},
+    router::Remedy,
+    shard_map::{CheckedMap, ShardRow},
+    types::{NodeId, ShardId},
+};
+use kv_proto::{
+    convert::{backup_result_from_wire, backup_step_to_wire, unexpected_answer},
+    limits::BACKUP_STEPS_MAX,
+    v1::{self, backup_client::BackupClient},
+};
+use tokio::{
+    sync::OnceCell,
+    time::{Instant, sleep, timeout},
+};
+use tonic::{Code, Request, Response, Status, transport::Channel};
+
+use crate::{
+    api::{backend::TIMEOUT_MAX, client::Client},
+    model::poison::lock,
+    net::{cluster::Cluster, convert},
+};
+
+/// A step that fails is tried for this long, or for the client's deadline if that is longer.
+const PATIENCE_MIN: Duration = Duration::from_secs(60);
+/// Time for one call. A silent follower must not use up the 10 s for which a leader waits for the hold.
+const CALL_WAIT: Duration = Duration::from_secs(7);
+/// The same for a call that waits for a checkpoint or for the disk.
+const DISK_WAIT: Duration = Duration::from_secs(25);
+
+/// The nodes of a cluster.
+pub(super) struct Nodes {
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) patience: Duration,
+    channels: Mutex<BTreeMap<NodeId, Arc<OnceCell<Channel>>>>,
+    /// The node to ask next for a shard, unless that is its preferred leader.
+    leaders: Mutex<BTreeMap<ShardId, NodeId>>,
+}
+
+/// The attempts at one step.
+pub(super) struct Retries<'a> {
+    nodes: &'a Nodes,
+    until: Instant,
+    pause: Duration,
+}
+
+impl Nodes {
+    pub(super) async fn of(client: &Client) -> super::Result<Self> {
+        let cluster = Arc::clone(client.backend.cluster(client.backend.end_of_call(None)).await?);
+        let patience = client.backend.deadline().min(TIMEOUT_MAX).max(PATIENCE_MIN);
+        Ok(Self { cluster, patience, channels: Mutex::default(), leaders: Mutex::default() })
+    }
+
+    /// Looks at the client's map.
+    pub(super) fn with_map<T>(&self, look: impl FnOnce(&CheckedMap) -> Option<T>) -> Result<T, Error> {
+        let found = self.cluster.routing.router().checked_map().and_then(look);
+        found.ok_or_else(|| Error::not_applied(ErrorKind::StaleEpoch, "the map lacks a shard"))
+    }
+
+    pub(super) fn retries(&self) -> Retries<'_> {
+        Retries { nodes: self, until: Instant::now() + self.patience, pause: Duration::from_millis(10) }
+    }
+
+    /// Sends steps once, all at the same time. Those for one node keep their order among the results.
+    pub(super) async fn run(&self, cut: CutId, mut calls: Vec<Call>) -> Vec<(Call, Result<BackupAnswer, Error>)> {
+        calls.sort_by_key(|call| call.node);
+        let mut batches = Vec::new();
+        for to_one in calls.chunk_by(|one, next| one.node == next.node) {
+            batches.extend(to_one.chunks(BACKUP_STEPS_MAX).map(|calls| self.run_at_one(cut, calls)));
+        }
+        join_all(batches).await.concat()
+    }
+
+    async fn run_at_one(&self, cut: CutId, calls: &[Call]) -> Vec<(Call, Result<BackupAnswer, Error>)> {
+        let steps = calls.iter().map(|call| backup_step_to_wire(call.shard, call.step)).collect();
+        let Call { node, step, .. } = calls[0];
+        let wait = if matches!(step, BackupStep::Offer(_) | BackupStep::Read { .. }) { DISK_WAIT } else { CALL_WAIT };
+        let request = v1::RunStepsRequest { cut: cut.0, steps };
+        let response = self.call(node, wait, request, |mut node, request| async move { node.run_steps(request).await });
+        let mut results = response.await.map(|response| response.results.into_iter());
+        let mut next = || {
+            let results = results.as_mut().map_err(|error| error.clone())?;
+            backup_result_from_wire(results.next().ok_or_else(unexpected_answer)?)
+        };
+        calls.iter().map(|call| (*call, next())).collect()
+    }
+
+    /// Calls the likely leader of a shard once. After a failure the next call goes to a likelier one.
+    pub(super) async fn call_leader<M, A, F: Future<Output = Result<Response<A>, Status>>>(
+        &self,
+        shard: ShardId,
+        message: M,
+        send: impl FnOnce(BackupClient<Channel>, Request<M>) -> F,
+    ) -> Result<A, Error> {
+        let nodes = self.with_map(|map| map.row(shard).map(ShardRow::nodes).filter(|nodes| !nodes.is_empty()))?;
+        let node = lock(&self.leaders).get(&shard).copied().unwrap_or(nodes[0]);
+        self.call(node, CALL_WAIT, message, send).await.inspect_err(|error| {
+            if Remedy::of(error.kind()) == Remedy::AnotherNode {
+                let next = nodes.iter().position(|other| *other == node).map_or(0, |at| (at + 1) % nodes.len());
+                lock(&self.leaders).insert(shard, error.leader().unwrap_or(nodes[next]));
+            }
+        })
+    }
+
+    async fn call<M, A, F: Future<Output = Result<Response<A>, Status>>>(
+        &self,
+        node: NodeId,
+        wait: Duration,
+        message: M,
+        send: impl FnOnce(BackupClient<Channel>, Request<M>) -> F,
+    ) -> Result<A, Error> {
+        let Cluster { routing, dialer, .. } = &*self.cluster;
+        let address = routing.address(node).unwrap_or_default();
+        let unreached = |reason: &str| {
+            lock(&self.channels).remove(&node);
+            let reason = self.cluster.could_not_reach(node, &address, reason.into());
+            Error::not_applied(ErrorKind::NoQuorum, format!("node {node} at {address}: {reason}"))
+        };
+        let channel = Arc::clone(lock(&self.channels).entry(node).or_default());
+        let calling = async {
+            let channel = channel.get_or_try_init(|| dialer.channel(&address)).await;
+            let client = BackupClient::new(channel.map_err(|reason| unreached(&reason.to_string()))?.clone());
+            let sent = send(client, dialer.request(message)).await;
+            sent.map(Response::into_inner).map_err(|status| match status.code() {
+                Code::Unimplemented => {
+                    Error::invalid(format!("node {node} runs a version without backups; upgrade it first"))
+                }
+                _ if convert::is_denial(&status) => Error::denied(status.message().to_owned()),
+                _ if status.details().is_empty() => unreached(status.message()),
+                _ => convert::status(&status),
+            })
+        };
+        timeout(wait, calling).await.unwrap_or_else(|_| Err(unreached("no answer in time")))
+    }
+}
+
+impl Retries<'_> {
+    /// Waits before the next attempt, and has the map refreshed.
+    ///
+    /// # Errors
+    /// This error, if it is final or the time is over.
+    pub(super) async fn after(&mut self, error: Error) -> Result<(), Error> {
+        match Remedy::of(error.kind()) {
+            _ if Instant::now() >= self.until => return Err(error),
+            Remedy::Nothing => return Err(error),
+            Remedy::Time => {}
+            _ => self.nodes.cluster.routing.map_wanted.notify_one(),
+        }
+        tracing::debug!(%error, "a step of a backup or a restore is tried again");
+        sleep(self.pause.mul_f64(0.5 + fastrand::f64())).await;
+        self.pause = (2 * self.pause).min(Duration::from_secs(1));
+        Ok(())
+    }
+}

@@ -1,0 +1,59 @@
+//! Follows the work on a store from another task, and interrupts it.
+
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::watch;
+
+use super::error::{Error, Result};
+use crate::model::poison::lock;
+
+/// Follows and interrupts the calls on one [`Store`](super::Store). Its clones are the same tracker.
+#[derive(Clone, Debug, Default)]
+pub struct Tracker {
+    progress: Arc<Mutex<Progress>>,
+    is_interrupted: watch::Sender<bool>,
+}
+
+/// How far a call is.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Progress {
+    /// A word for people, such as "copying".
+    pub doing: &'static str,
+    /// Bytes of files that are done.
+    pub done_bytes: u64,
+    /// Bytes of all files.
+    pub total_bytes: u64,
+}
+
+impl Tracker {
+    /// The progress now.
+    #[must_use]
+    pub fn progress(&self) -> Progress {
+        *lock(&self.progress)
+    }
+
+    /// Ends the running call and all later ones. A backup frees the store first; one that is only dropped keeps other
+    /// backups out for a minute.
+    pub fn interrupt(&self) {
+        self.is_interrupted.send_replace(true);
+    }
+
+    pub(super) fn begin(&self, doing: &'static str, total_bytes: u64) {
+        *lock(&self.progress) = Progress { doing, done_bytes: 0, total_bytes };
+    }
+
+    pub(super) fn add(&self, bytes: usize) {
+        lock(&self.progress).done_bytes += bytes as u64;
+    }
+
+    /// Does the work, or drops it at an interruption.
+    pub(super) async fn run<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let mut is_interrupted = self.is_interrupted.subscribe();
+        tokio::select! {
+            biased;
+            _ = is_interrupted.wait_for(|is_so| *is_so) => Err(Error::Interrupted),
+            result = work => result,
+        }
+    }
+}

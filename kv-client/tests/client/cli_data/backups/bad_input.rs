@@ -1,0 +1,95 @@
+//! Damaged backups, stores that fail, and wrong commands. None may lose data or leave what looks like a backup.
+
+use std::{fs, path::Path, process::Command};
+
+use super::{
+    Cluster, backed_up, files,
+    s3::{S3, Trouble, URL},
+};
+
+#[test]
+fn a_missing_cut_or_altered_file_is_named_and_nothing_is_restored() {
+    let ((cluster, url), new) = (backed_up(), Cluster::start());
+    let refused = |file: &Path, cause| {
+        for line in [format!("backup verify {url}"), format!("restore {url}")] {
+            let ran = new.kv(&line);
+            ran.fails(1, cause);
+            ran.fails(1, file.file_name().unwrap().to_str().unwrap());
+        }
+        assert!(new.content().is_empty());
+    };
+    for (folder, cut) in [("backups", "cut short"), ("files", "bytes, not")] {
+        let file = files(&url, folder).pop().unwrap();
+        let whole = fs::read(&file).unwrap();
+        for at in [0, whole.len() / 2, whole.len() - 1] {
+            fs::write(&file, &whole[..at]).unwrap();
+            refused(&file, cut);
+            fs::write(&file, [&whole[..at], &[whole[at] ^ 1], &whole[at + 1..]].concat()).unwrap();
+            refused(&file, "altered");
+        }
+        fs::write(&file, whole).unwrap();
+    }
+    let file = files(&url, "files").pop().unwrap();
+    fs::remove_file(&file).unwrap();
+    refused(&file, "is missing");
+
+    cluster.ok(&format!("backup {url}"));
+    new.ok(&format!("restore {url}"));
+    assert_eq!(new.content(), cluster.content());
+}
+
+#[test]
+fn a_restore_into_the_wrong_cluster_changes_nothing() {
+    let ((_cluster, url), wrong) = (backed_up(), Cluster::start());
+    wrong.ok("put precious data");
+    wrong.kv(&format!("restore {url}")).fails(2, "is not empty");
+    wrong.kv(&format!("restore {url} --prefix key")).fails(2, "another cluster");
+    assert_eq!(wrong.content().len(), 1);
+}
+
+#[test]
+fn wrong_places_and_times_are_refused() {
+    let (cluster, url) = backed_up();
+    for wrong in ["s3:/bucket", "ftp://127.0.0.1/path", "file://relative/path"] {
+        cluster.kv(&format!("backup {wrong}")).fails(2, "the place of backups is");
+    }
+    cluster.kv(&format!("backup {url} --keep 0")).fails(2, "--keep");
+    cluster.kv(&format!("backup list {url}/absent")).fails(5, "can't open");
+    cluster.kv(&format!("backup verify {url}/files")).fails(2, "has no backup");
+    cluster.kv(&format!("restore {url} --at yesterday")).fails(2, "a time in UTC");
+    cluster.kv(&format!("restore {url} --at 1999-01-01T00:00:00Z")).fails(2, "no such backup");
+    cluster.ok(&format!("backup verify file://{url} --at 2999-01-01T00:00:00Z"));
+}
+
+/// A limit on the size of files stands in for the full disk, which would need root.
+#[test]
+fn a_full_disk_leaves_the_earlier_backup_whole() {
+    let (cluster, url) = backed_up();
+    cluster.fill(100, 1000);
+    let mut limited = Command::new("sh");
+    limited.args(["-c", "trap '' XFSZ; ulimit -f 8; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_kv")]).env_clear();
+    let ran = limited.args(["backup", &url, "--keep", "1", "--endpoints", &cluster.nodes.url()]).output().unwrap();
+    assert!(ran.status.code() == Some(5) && String::from_utf8_lossy(&ran.stderr).contains("File too large"), "{ran:?}");
+    assert_eq!(cluster.ok(&format!("backup verify {url}")).lines().count(), 1);
+    cluster.ok(&format!("backup {url} --keep 1"));
+    assert_eq!(files(&url, "files").len(), files(&url, "hashes").len());
+}
+
+#[test]
+fn a_store_that_refuses_or_hangs_gets_no_backup() {
+    let s3 = S3::start();
+    let cluster = s3.serve(Cluster::start());
+    cluster.fill(100, 10);
+    for request in ["PUT running/", "PUT files/", "PUT hashes/", "PUT backups/"] {
+        s3.trouble(request, 0, Trouble::Refuses);
+        cluster.kv(&format!("backup {URL}")).fails(5, "AccessDenied");
+        assert_eq!((cluster.backups(URL), s3.count("running/")), (0, 0));
+    }
+    s3.heal();
+    cluster.ok(&format!("backup {URL}"));
+    s3.trouble("GET files/", 0, Trouble::Refuses);
+    cluster.kv(&format!("backup verify {URL}")).fails(5, "AccessDenied");
+    s3.trouble("", 0, Trouble::Hangs);
+    cluster.kv(&format!("backup {URL} --store-timeout 200ms")).fails(5, "no answer within 200ms");
+    assert_eq!(s3.count("backups/"), 1);
+}

@@ -1,0 +1,98 @@
+//! Backups and restores that stand still in the middle, because the store hangs, while something else happens.
+
+use kv_server::testing::TestCluster;
+use nix::sys::signal::Signal;
+
+use super::s3::{S3, Trouble, URL};
+use crate::cli_data::{Cluster, Running, until};
+
+fn hanging(s3: &S3, cluster: &Cluster, command: &str, request: &'static str, after: usize) -> Running {
+    s3.trouble(request, after, Trouble::Hangs);
+    let running = cluster.spawn(&format!("{command} {URL}"), None);
+    until(|| s3.is_troubled());
+    running
+}
+
+#[track_caller]
+fn ends(running: Running, code: i32, cause: &str) {
+    let end = running.end();
+    assert!(end.0 == code && end.1.contains(cause), "{end:?}");
+}
+
+#[test]
+fn a_backup_keeps_a_second_one_out_until_it_is_interrupted_or_a_minute_dead() {
+    let s3 = S3::start();
+    let cluster = s3.serve(Cluster::start());
+    cluster.fill(100, 10);
+    let first = hanging(&s3, &cluster, "backup", "PUT files/", 1);
+    cluster.kv(&format!("backup {URL}")).fails(5, "another backup is writing");
+    first.signal(Signal::SIGINT);
+    ends(first, 1, "No backup was made");
+    assert_eq!((cluster.backups(URL), s3.count("running/")), (0, 0));
+
+    drop(hanging(&s3, &cluster, "backup", "PUT files/", 0));
+    s3.heal();
+    cluster.kv(&format!("backup {URL}")).fails(5, "a minute if it was killed");
+    s3.pass_a_minute();
+    cluster.ok(&format!("backup {URL} --keep 1"));
+    assert!(cluster.ok(&format!("backup verify {URL}")).ends_with(": 100 keys\n"));
+}
+
+#[test]
+fn a_backup_outlives_the_nodes_that_it_reads() {
+    let s3 = S3::start();
+    let mut cluster = s3.serve(Cluster::of(TestCluster::start_with(3, None, |config| config.shards = 6)));
+    cluster.fill(100, 10);
+    let backup = hanging(&s3, &cluster, "backup", "PUT files/", 0);
+    (1..=3).for_each(|node| cluster.nodes.kill(node).unwrap());
+    (2..=3).for_each(|node| cluster.nodes.restart(node).unwrap());
+    s3.heal();
+    ends(backup, 0, "");
+    assert!(cluster.ok(&format!("backup verify {URL}")).ends_with(": 100 keys\n"));
+}
+
+/// The content of a backup, and a cluster whose restore of it was interrupted before the last shard.
+fn half_restored(s3: &S3) -> (Vec<String>, Cluster) {
+    let (old, new) = (s3.serve(Cluster::start()), s3.serve(Cluster::start()));
+    old.fill(100, 10);
+    old.ok(&format!("backup {URL}"));
+    // Each file is looked up once to verify it, and once more to restore it.
+    let restore = hanging(s3, &new, "restore", "HEAD files/", 2 * s3.count("files/") - 1);
+    restore.signal(Signal::SIGINT);
+    ends(restore, 1, "The same command goes on with it");
+    s3.heal();
+    (old.content(), new)
+}
+
+#[test]
+fn an_interrupted_restore_keeps_clients_out_and_goes_on_after_a_split_and_a_restart() {
+    let s3 = S3::start();
+    let (content, mut new) = half_restored(&s3);
+    until(|| new.kv("shard split 3").code == 0);
+    new.nodes.kill(1).unwrap();
+    new.nodes.restart(1).unwrap();
+    until(|| new.kv("status").out.contains("no key is served until backup"));
+    for line in ["get key-1", "get key-2 --consistency stale", "put key-3 early", "export"] {
+        until(|| {
+            let ran = new.kv(&format!("{line} --timeout 300ms"));
+            assert_ne!(ran.code, 0, "{ran:?}");
+            ran.err.contains("a restore is under way")
+        });
+    }
+    new.kv(&format!("backup {URL}")).fails(2, "a restore is under way");
+    assert!(!new.ok(&format!("restore {URL}")).contains("100 keys"), "it begins anew");
+    assert_eq!(new.content(), content);
+}
+
+#[test]
+fn an_interrupted_restore_takes_no_other_backup_and_can_be_cancelled() {
+    let s3 = S3::start();
+    let ((content, new), (_other, url)) = (half_restored(&s3), super::backed_up());
+    new.kv(&format!("restore {url}")).fails(2, "restoring another backup");
+    assert!(new.ok("restore --cancel").contains("is cancelled"));
+    assert!(new.ok("restore --cancel").contains("no restore"));
+    assert!((1..100).contains(&new.content().len()));
+    new.ok("del --all-keys --yes");
+    new.ok(&format!("restore {URL}"));
+    assert_eq!(new.content(), content);
+}
