@@ -17,6 +17,7 @@
 
 mod caller;
 pub mod data;
+pub mod drill;
 pub mod own_reads;
 mod tasks;
 

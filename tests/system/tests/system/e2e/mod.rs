@@ -3,6 +3,7 @@
 //! No test sleeps for a fixed time. Each waits for a condition, with a deadline that only a broken build reaches.
 
 mod any_node;
+mod backups;
 mod bad_frames;
 mod bad_requests;
 mod faults;

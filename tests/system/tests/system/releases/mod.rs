@@ -1,6 +1,7 @@
-//! Everything made with a release still works: its data directories open completely, and a program that uses its whole
-//! client API compiles and runs.
+//! Everything made with a release still works: its data directories and backups open completely, and a program that
+//! uses its whole client API compiles and runs.
 
+mod backups;
 mod client_admin;
 mod client_api;
 mod client_data;

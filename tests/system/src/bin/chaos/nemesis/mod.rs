@@ -3,6 +3,7 @@
 //! A fault of a process or its disk reserves the node, so that no two such faults affect it at once. Faults of the
 //! network add up. Every nemesis undoes its fault, also if the run ends meanwhile.
 
+mod backup;
 mod clock;
 mod damage;
 mod disk;
@@ -55,6 +56,7 @@ pub(crate) enum Nemesis {
     Join,
     Drain,
     Split,
+    Backup,
 }
 
 /// A requirement of a nemesis.
@@ -82,7 +84,7 @@ pub(crate) enum Need {
 }
 
 impl Nemesis {
-    pub(crate) const ALL: [Self; 27] = [
+    pub(crate) const ALL: [Self; 28] = [
         Self::Kill,
         Self::KillAll,
         Self::Pause,
@@ -110,6 +112,7 @@ impl Nemesis {
         Self::Join,
         Self::Drain,
         Self::Split,
+        Self::Backup,
     ];
 
     /// Its name on the command line and in histories.
@@ -142,6 +145,7 @@ impl Nemesis {
             Self::Join => "join",
             Self::Drain => "drain",
             Self::Split => "split",
+            Self::Backup => "backup",
         }
     }
 
@@ -179,6 +183,7 @@ impl Nemesis {
             Self::Join => "up to two more nodes join; then any node leaves, or its disk is lost and it is removed",
             Self::Drain => "a node is drained, until it is empty or for up to 20 s, and then filled again",
             Self::Split => "a shard is split in two",
+            Self::Backup => "a backup is taken among transactions, restored on five new nodes, and judged",
             Self::Upgrade => "nodes are upgraded one by one; now and then one goes back while an older one is left",
             Self::IndexLost => "a key index is deleted; the node must build it anew and answer for every key",
         }
@@ -192,7 +197,7 @@ impl Nemesis {
             Self::IndexLost => &[Need::Checkpoints],
             Self::Upgrade => &[Need::Older],
             Self::Replace | Self::Join => &[Need::Direct],
-            Self::Drain | Self::Split => &[],
+            Self::Drain | Self::Split | Self::Backup => &[],
             // Packets are dropped between namespaces. Without namespaces proxies hold bytes back.
             Self::Partition | Self::OneWay | Self::Bridge | Self::Flap => &[Need::Links],
             Self::Loss => &[Need::Root, Need::Namespaces],
@@ -239,6 +244,7 @@ impl Nemesis {
             Self::Join => members::join(world, random).await,
             Self::Drain => members::drain(world, random).await,
             Self::Split => split::split(world, random).await,
+            Self::Backup => backup::drill(world).await,
         }
     }
 }

@@ -1,0 +1,47 @@
+//! Takes a backup under the other faults, restores it on five new nodes, and judges them.
+//!
+//! *Can't produce* the loss of the run's own cluster, whose history goes on, nor faults of the new nodes.
+
+use std::time::Duration;
+
+use kv_client::backup::{Error, Store, StoreOptions};
+use kv_tests::{harness::LocalCluster, workloads::drill::Drill};
+
+use crate::world::{World, changes};
+
+/// Pause after a drill, since five more nodes take much of a small machine.
+const PAUSE: Duration = Duration::from_secs(10);
+
+/// The drill counts once the new nodes are judged. Under other faults a backup may fail, but never be wrong.
+pub(super) async fn drill(world: &World) -> Result<bool, String> {
+    let (server, directory, has_older) = {
+        let cluster = world.cluster.borrow();
+        (cluster.setup().server.clone(), cluster.setup().directory.clone(), cluster.setup().older.is_some())
+    };
+    if changes::possible(world).await.is_none() {
+        return Ok(false);
+    }
+    let store = Store::create(&directory.join("backups").to_string_lossy(), StoreOptions::default()).await;
+    let store = store.map_err(|error| error.to_string())?;
+    let (alone, from) = (world.alone().await, world.recorder.micros());
+    let drill = match Drill::back_up(&world.client, &store, &format!("drill/{from}/")).await {
+        Ok(drill) => drill,
+        Err(Error::Cluster(error)) => {
+            if alone.still(world) && !has_older {
+                world.violated(format!("a backup of a whole cluster failed: {error}"));
+            }
+            world.hold(PAUSE).await;
+            return Ok(false);
+        }
+        Err(error) => return Err(error.to_string()),
+    };
+    let data = tempfile::tempdir_in(&directory).map_err(|error| error.to_string())?;
+    let new = LocalCluster::start(&server, data.path(), 5, &["--shards", "5"]).await?;
+    match drill.restore(&new.client(Duration::from_secs(60)).await?, &store).await {
+        Ok(count) => world.record("backup", from, &[], format!("{count} transactions are restored")),
+        Err(error) => world.violated(format!("the drill with backup {} failed: {error}", drill.backup.id)),
+    }
+    drop(new);
+    world.hold(PAUSE).await;
+    Ok(true)
+}

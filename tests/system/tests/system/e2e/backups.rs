@@ -1,0 +1,98 @@
+//! The drill, through the library: a cluster is lost with all its disks, and comes back from its backup.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kv_client::{
+    ErrorKind,
+    backup::{At, BackupOptions, Store, StoreOptions},
+};
+use kv_core::level::Level;
+use kv_server::testing::TestCluster;
+use kv_tests::workloads::drill::Drill;
+use tokio::{
+    io::copy_bidirectional,
+    net::{TcpListener, TcpStream},
+    sync::watch,
+};
+
+use super::support::{address, client, cluster, until};
+
+async fn store() -> (tempfile::TempDir, Store) {
+    let directory = tempfile::tempdir().unwrap();
+    let store = Store::create(directory.path().to_str().unwrap(), StoreOptions::default()).await.unwrap();
+    (directory, store)
+}
+
+/// An address that outlives the node behind it.
+async fn host(at: usize, behind: watch::Receiver<Vec<String>>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        while let Ok((mut caller, _)) = listener.accept().await {
+            let Some(node) = behind.borrow().get(at).cloned() else { continue };
+            tokio::spawn(async move {
+                let mut node = TcpStream::connect(node).await?;
+                caller.set_nodelay(true).and(node.set_nodelay(true))?;
+                copy_bidirectional(&mut caller, &mut node).await
+            });
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn a_lost_cluster_comes_back_on_five_nodes_and_its_clients_are_told() {
+    let ((_directory, store), behind) = (store().await, watch::Sender::new(Vec::new()));
+    let mut hosts = join_all((0..3).map(|at| host(at, behind.subscribe()))).await.into_iter();
+    let take_the_hosts =
+        |cluster: &TestCluster| behind.send_replace((1..=3).map(|node| address(cluster, node)).collect());
+    let lost = TestCluster::start_with(3, None, |config| (config.shards, config.client_address) = (4, hosts.next()));
+    let lost = lost.await.unwrap();
+    take_the_hosts(&lost);
+    let old = client(&lost).await;
+    old.put("key", "kept").await.unwrap();
+    let drill = Drill::back_up(&old, &store, "drill/").await.unwrap();
+    old.put("key", "lost").await.unwrap();
+    let last = old.get("key").await.unwrap().unwrap().revision;
+    drop(lost);
+
+    let successor = TestCluster::start_with(5, None, |config| config.shards = 7).await.unwrap();
+    take_the_hosts(&successor);
+    let new = client(&successor).await;
+    drill.restore(&new, &store).await.unwrap();
+    let entry = new.get("key").await.unwrap().unwrap();
+    assert!(entry.value == "kept" && entry.revision.0 > last.0 + (1 << 30), "{entry:?} after {last}");
+    assert_eq!(new.put("key", "late").if_revision(last).await.unwrap_err().kind(), ErrorKind::Conflict);
+    let cause = format!("belongs to cluster {}, not {}", new.cluster_id().await.unwrap(), drill.backup.cluster);
+    until("the old client names the cause", || async {
+        let error = old.put("key", "stray").deadline(Duration::from_secs(1)).await.unwrap_err();
+        error.to_string().contains(&cause).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_cluster_that_is_held_at_an_older_level_is_backed_up() {
+    let (_directory, store) = store().await;
+    let held = TestCluster::start_with(3, None, |config| (config.shards, config.settings.level) = (3, Level::MEMBERS));
+    let held = held.await.unwrap();
+    let drill = Drill::back_up(&client(&held).await, &store, "drill/").await.unwrap();
+    let new = cluster(1).await;
+    drill.restore(&client(&new).await, &store).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_calls_on_backups_run_in_a_task_of_their_own() {
+    let ((_directory, store), nodes) = (store().await, cluster(1).await);
+    let client = client(&nodes).await;
+    let task = tokio::spawn(async move {
+        client.put("key", "value").await?;
+        store.back_up(&client, &BackupOptions::default()).await?;
+        client.delete("key").await?;
+        let verified = store.verify(&store.find(&At::Newest).await?).await?;
+        let (whole, preview) = (verified.restore(&client).await?, verified.preview(&client, b"k").await?);
+        kv_client::backup::Result::Ok([whole, preview.keys, verified.restore_prefix(&client, b"k").await?])
+    });
+    assert_eq!(task.await.unwrap().unwrap(), [1; 3]);
+}

@@ -1,0 +1,32 @@
+//! Backups that releases from 0.1.2 on wrote (`tests/system/releases/make-backup`).
+
+use std::fs;
+
+use kv_client::{
+    Client,
+    backup::{Store, StoreOptions},
+};
+use kv_server::testing::TestCluster;
+
+use super::data::{WAIT, check, unpack};
+
+#[tokio::test]
+async fn backups_of_0_1_2_are_restored_with_their_deadlines_and_users() {
+    let (folder, mut options) = (unpack("0.1.2/backups"), StoreOptions::default());
+    let text = |name| fs::read_to_string(folder.path().join(name)).unwrap();
+    options.identities = text("identity");
+    let store = Store::open(folder.path().join("store").to_str().unwrap(), options).await.unwrap();
+    let backups: Vec<_> = store.list().await.unwrap().into_iter().map(Result::unwrap).collect();
+    assert_eq!(backups.iter().map(|backup| backup.is_encrypted).collect::<Vec<_>>(), [false, true]);
+    for backup in backups {
+        let cluster = TestCluster::start_secure_with(1, None, |config| config.shards = 2).await.unwrap();
+        let connect =
+            |token: &str| Client::builder().url(&cluster.url()).unwrap().token(token).deadline(WAIT).connect();
+        let (admin, verified) = (connect("").await.unwrap(), store.verify(&backup).await.unwrap());
+        assert_eq!(verified.restore(&admin).await.unwrap(), 81);
+        assert_eq!(verified.restore_users(&admin).await.unwrap(), ["app", "nightly"]);
+        check(&connect(text("app.token").trim()).await.unwrap(), &backup.id).await;
+        let left = admin.scan_prefix("lasting").await.unwrap()[0].ttl.unwrap();
+        assert_eq!((left.as_secs_f64() / 86_400.0).round() as u64, 300);
+    }
+}
