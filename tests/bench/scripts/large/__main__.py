@@ -16,6 +16,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import backups
 import changes
 import results
 import storage
@@ -32,8 +33,9 @@ SETS: dict[str, list[Part]] = {
     "cluster": [storage.elections, changes.move],
     "tight": [changes.join],
     "whole": [changes.split, changes.busy_split],
+    "copied": [backups.backup],
     "little": [storage.in_turn],
-    "etcd": [Etcd.start, Etcd.gets, Etcd.member],
+    "etcd": [Etcd.start, Etcd.gets, backups.backup, Etcd.member],
 }
 
 
@@ -52,6 +54,7 @@ def system(name: str, size: str, options: Namespace) -> Cluster | Etcd:
         "cluster": (3, usual, 1024 * 1024, 1024),
         "tight": (3, tight, 320 * 1024, 1024),
         "whole": (3, f"{usual} --shards 1", 1024 * 1024, 1024),
+        "copied": (1, alone, 4096 * 1024, 1024),
         "little": (3, "", 100_000, 128),
     }[name]
     return Cluster(options, name, founders, flags, max(1, round(keys * scale)), value_bytes)
@@ -99,7 +102,7 @@ def parse() -> Namespace:
     if not options.plan:
         parser.error("these sets have none of these parts, or `in-turn` lacks --baseline")
     programs = [options.server, options.kv, options.baseline] if set(options.plan) != {"etcd"} else []
-    for program in ["cc", *programs, *(["etcd", options.peers] if "etcd" in options.plan else [])]:
+    for program in ["cc", *programs, *(["etcd", "etcdctl", options.peers] if "etcd" in options.plan else [])]:
         if program and not options.render and not shutil.which(program):
             parser.error(f"{program} is missing")
     return options
