@@ -133,6 +133,12 @@ groups:
         annotations:
           summary: "Nodes run {{ $value }} different builds for a day"
           action: "Finish the upgrade: `sum by (instance, version, commit) (kv_build_info)` shows which node runs what."
+      - alert: KvBackupOld
+        expr: max by (job) (kv_cluster_backup_age_seconds) > 26 * 3600
+        labels: { severity: warning }
+        annotations:
+          summary: "The last backup is {{ $value | humanizeDuration }} old"
+          action: "Read the output of the timer that runs `kv backup`, or run it by hand."
       - alert: KvCertificateExpires
         expr: kv_certificate_days_left < 14
         labels: { severity: warning }

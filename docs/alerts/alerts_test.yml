@@ -85,6 +85,7 @@ tests:
       - { series: 'kv_cluster_zones{job="kv",instance="a:7301"}', values: '1x40' }
       - { series: 'kv_cluster_shards_missing_replicas{job="kv",instance="a:7301"}', values: '13x40' }
       - { series: 'kv_authority_days_left{job="kv",instance="a:7301"}', values: '13x40' }
+      - { series: 'kv_cluster_backup_age_seconds{job="kv",instance="a:7301"}', values: '93000+60x40' }
     promql_expr_test:
       - expr: count(ALERTS{alertstate="firing"}) by (alertname)
         eval_time: 35m
@@ -93,3 +94,4 @@ tests:
           - { labels: '{alertname="KvNoFailureTolerated"}', value: 1 }
           - { labels: '{alertname="KvReplicasMissing"}', value: 1 }
           - { labels: '{alertname="KvAuthorityExpires"}', value: 1 }
+          - { labels: '{alertname="KvBackupOld"}', value: 1 }
