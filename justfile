@@ -20,6 +20,10 @@ long *steps:
 test:
     cargo test --locked --workspace
 
+# A tarball, a .deb and the image's build context, in target/packages. `just long packages` tests them.
+packages *args:
+    packaging/build {{args}}
+
 # A cluster of three in one process, with a prompt.
 playground:
     cargo run --bin kv-server -- playground
