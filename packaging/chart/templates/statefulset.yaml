@@ -1,0 +1,109 @@
+{{- if lt (int .Values.replicas) 3 }}{{ fail "replicas must be at least 3: the first three pods found the cluster" }}{{ end }}
+{{- $host := printf "$(POD).%s" (include "kv.domain" .) }}
+{{- $scheme := ternary "HTTPS" "HTTP" .Values.tls.enabled }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- include "kv.labels" . | nindent 4 }}
+spec:
+  serviceName: {{ .Release.Name }}-nodes
+  replicas: {{ .Values.replicas }}
+  # No founder is ready before all three run.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{- include "kv.nodeLabels" . | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "kv.nodeLabels" . | nindent 8 }}
+      annotations: {{ toJson .Values.podAnnotations }}
+    spec:
+      {{- include "kv.pod" . | nindent 6 }}
+      terminationGracePeriodSeconds: {{ add .Values.stop.waitSeconds .Values.stop.delaySeconds 20 }}
+      {{- if .Values.onePerMachine }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {{- include "kv.nodeLabels" . | nindent 18 }}
+      {{- end }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{- include "kv.nodeLabels" . | nindent 14 }}
+      containers:
+        - name: kv
+          {{- include "kv.container" . | nindent 10 }}
+          command: [kv-server, serve]
+          env:
+            - name: POD
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: KV_ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            - {name: KV_PEERS, value: {{ include "kv.founders" (dict "root" . "port" 7201) | quote }}}
+            - {name: KV_PEER, value: "{{ $host }}:7201"}
+            - {name: KV_CLIENT_ADDRESS, value: "{{ $host }}:7101"}
+            - {name: KV_STOP_DELAY_MS, value: "{{ mul .Values.stop.delaySeconds 1000 }}"}
+            - {name: KV_ENDPOINTS, value: {{ include "kv.endpoints" . | quote }}}
+            {{- with .Values.clusterId }}
+            - {name: KV_CLUSTER_ID, value: {{ quote . }}}
+            {{- end }}
+            {{- if .Values.tls.enabled }}
+            - {name: KV_TLS_CA, value: /etc/kv/node/ca.crt}
+            - {name: KV_TLS_CERT, value: /etc/kv/node/tls.crt}
+            - {name: KV_TLS_KEY, value: /etc/kv/node/tls.key}
+            {{- else }}
+            - {name: KV_INSECURE, value: "true"}
+            {{- end }}
+            {{- range .Values.env }}
+            - {{ toJson . }}
+            {{- end }}
+          ports:
+            - {name: client, containerPort: 7101}
+            - {name: peer, containerPort: 7201}
+            - {name: http, containerPort: 7301}
+          startupProbe:
+            httpGet: {path: /health, port: http, scheme: {{ $scheme }}}
+            periodSeconds: 2
+            failureThreshold: 300
+          livenessProbe:
+            httpGet: {path: /health, port: http, scheme: {{ $scheme }}}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /ready, port: http, scheme: {{ $scheme }}}
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 2
+          lifecycle:
+            # A rollout ignores the disruption budget, and can take one pod while another is down.
+            # Kubernetes expands no variables in a hook, so `kv` reads the node from KV_PEER.
+            preStop:
+              exec:
+                command: [kv, node, can-stop, --wait, {{ .Values.stop.waitSeconds }}s]
+          resources: {{ toJson .Values.resources }}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/kv}
+      {{- if .Values.tls.enabled }}
+            - {name: node, mountPath: /etc/kv/node, readOnly: true}
+            - {name: user, mountPath: /etc/kv/user, readOnly: true}
+      volumes:
+        - name: node
+          secret: {secretName: {{ .Values.tls.nodeSecret }}, defaultMode: 0440}
+        - name: user
+          secret: {secretName: {{ .Values.tls.adminSecret }}, defaultMode: 0440}
+      {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ .Values.storage.size }}}
