@@ -1,0 +1,151 @@
+"""The Helm chart: its variants before an API server, and the life of a cluster by the commands of the manual."""
+
+import json
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from control_plane import CORE, Json, api, api_server, control_plane
+from kubelet import NETWORK, Pod, kubelet
+from shell import IMAGE, PACKAGES, attempt, documented, run, succeeds, until
+
+VARIANTS = [
+    "replicas=3",
+    "tls.enabled=false,onePerMachine=false,backup.url=s3://bucket/kv,backup.envSecret=s3,backup.options={--keep,3}",
+    "replicas=5,clusterId=1234,storage.className=fast,env[0].name=KV_AUDIT,env[0].value=writes,nodeSelector.disk=ssd,"
+    "imagePullSecrets[0].name=pull,tolerations[0].operator=Exists,podAnnotations.team=a",
+]
+
+
+def test_helm_and_the_api_server_accept_each_variant() -> None:
+    validate = "kubectl create --dry-run=server --validate=strict --warnings-as-errors -f -"
+    with api_server():
+        for variant in VARIANTS:
+            chart = f"packaging/chart --set 'image={IMAGE},{variant}'"
+            run(f"helm lint --strict {chart}")
+            manifests = run(f"helm template other {chart}")
+            run(validate, manifests)
+        assert "unknown field" in attempt(validate, manifests.replace("preStop", "beforeStop")).stderr
+        assert "PodSecurity" in attempt(validate, manifests.replace("[ALL]", "[]")).stderr
+    assert "set image" in attempt("helm template packaging/chart").stderr
+    assert "at least 3" in attempt("helm template packaging/chart --set image=kv,replicas=2").stderr
+
+
+def follow(heading: str, cluster: str = "") -> None:
+    for _, command in documented(heading):
+        run(f"IMAGE={IMAGE} ID={cluster}; " + re.sub(r"kubectl exec (\S+) --", r"podman exec \1", command))
+
+
+def kv(arguments: str) -> str:
+    return run(f"podman exec kv-0 kv {arguments}")
+
+
+def members() -> dict[str, Json]:
+    """The nodes by the names of their pods, once nothing moves any more."""
+    kv("status --wait 4m --settled")
+    nodes = json.loads(kv("node list -o json"))["nodes"]
+    by_pod = {node["peer_address"].split(".")[0]: node for node in nodes}
+    assert len(by_pod) == len(nodes) and all(node["replicas"] for node in nodes), nodes
+    return by_pod
+
+
+def may_evict(pod: str) -> bool:
+    eviction = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}})
+    return succeeds(f"kubectl create --raw '{CORE}/pods/{pod}/eviction?dryRun=All' -f - <<< '{eviction}'")
+
+
+@contextmanager
+def application() -> Iterator[None]:
+    """A client of the service, whose calls must all succeed."""
+    run(
+        f"podman run -d --replace --name app {NETWORK} --user 0 --volume $PWD/certs:/c {IMAGE}"
+        " kv --endpoints 'kv.default.svc:7101?tls=/c/ca.pem&cert=/c/user-admin.pem&key=/c/user-admin.key'"
+        " bench --rate 20 --warm-up 0s --duration 1h -o json"
+    )
+    yield
+    report = json.loads(run("podman kill --signal INT app >&2; podman wait app >&2; podman logs app"))
+    assert report["errors"] == {} and report["operations"] > 0, report
+    print(report["operations"], "calls; latency of puts in µs:", report["put"]["latency_micros"])
+
+
+def rolling_restart(pods: list[Pod], cluster: str) -> None:
+    follow("Change settings", cluster)
+    assert len(pods) == 6
+    for pod in pods[:3]:
+        assert (pod.hook_exit_code, pod.exit_codes) == (0, [0]), pod.name
+        assert pod.seconds_unready_before_exit > 3, pod.name
+
+
+def lost_volume(pods: list[Pod]) -> None:
+    old, count = members()["kv-1"], len(pods)
+    until("the budget allows an eviction", lambda: may_evict("kv-2"))
+    follow("Replace a lost volume")
+    assert not may_evict("kv-2")
+    until("the new pod is ready", lambda: len(pods) > count and pods[-1].ready, 300)
+    # Kubernetes may now take the next pod.
+    run("podman exec kv-2 kv node can-stop")
+    assert members()["kv-1"]["node"] != old["node"]
+
+
+def stop_while_another_is_down(pods: list[Pod]) -> None:
+    second = next(pod for pod in reversed(pods) if pod.name == "kv-2")
+    run("kubectl cordon -l kubernetes.io/hostname; kubectl delete pod kv-1")
+    assert "timed out" in attempt("kubectl delete pod kv-2 --timeout 15s").stderr
+    run("kubectl uncordon -l kubernetes.io/hostname")
+    until("the second pod has stopped", lambda: second.exit_codes)
+    assert second.hook_exit_code == 0
+    assert len(members()) == 3
+
+
+def grow_and_shrink(pods: list[Pod]) -> None:
+    count = len(pods)
+    follow("Grow")
+    assert len(members()) == 5
+    follow("Shrink")
+    assert sorted(members()) == ["kv-0", "kv-1", "kv-2"]
+    assert len(pods) == count + 2, "scaling has restarted a pod"
+
+
+def backup_and_restore() -> None:
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    api(f"{CORE}/persistentvolumeclaims", "POST", {"metadata": {"name": "backups"}, "spec": spec})
+    follow("Back up with a CronJob")
+    kv("del --all-keys --yes")
+    follow("Restore with a job")
+
+
+def test_a_cluster_starts_without_tls() -> None:
+    run(f"podman build -t {IMAGE} {PACKAGES}/image")
+    with control_plane(), kubelet():
+        run(f"helm install kv packaging/chart --set image={IMAGE},tls.enabled=false --wait")
+        assert len(members()) == 3
+
+
+def test_the_life_of_a_cluster() -> None:
+    run(f"podman build -t {IMAGE} {PACKAGES}/image")
+    with control_plane(), kubelet() as pods:
+        follow("Install the chart")
+        assert {node["zone"] for node in members().values()} == {"a", "b", "c"}
+        cluster = json.loads(kv("status -o json"))["cluster"]
+        kv("bench --fill --prefix kept/ --keys 2000 --count 1")
+        kept = kv("scan kept/ | sha256sum")
+        assert kv("scan kept/ -o json | wc -l") == "2000"
+        until("the service has its name", lambda: succeeds("grep ' kv.default' names"))
+
+        with application():
+            rolling_restart(pods, cluster)
+        with application():
+            lost_volume(pods)
+        with application():
+            stop_while_another_is_down(pods)
+        with application():
+            grow_and_shrink(pods)
+
+        # All addresses change at once.
+        run("kubectl delete pod --all; kubectl rollout status statefulset kv")
+        assert len(members()) == 3
+        assert kv("scan kept/ | sha256sum") == kept
+        assert all(pod.exit_codes in ([], [0]) for pod in pods if pod.name < "kv-3"), "a node has crashed"
+
+        backup_and_restore()
+        assert kv("scan kept/ | sha256sum") == kept
