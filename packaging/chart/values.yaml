@@ -51,6 +51,8 @@ backup:
   options: [--keep, "7"]
   # Options of `kv restore`, for jobs from the CronJob RELEASE-restore.
   restoreOptions: []
+  # With --encrypt-to: a secret with the file backup.key. Only jobs that verify or restore mount it.
+  identitySecret: ""
   # A secret with the variables of the object store.
   envSecret: ""
   # A PersistentVolumeClaim to mount at /backup.

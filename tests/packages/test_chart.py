@@ -13,7 +13,8 @@ VARIANTS = [
     "replicas=3",
     "tls.enabled=false,onePerMachine=false,backup.url=s3://bucket/kv,backup.envSecret=s3,backup.options={--keep,3}",
     "replicas=5,clusterId=1234,storage.className=fast,env[0].name=KV_AUDIT,env[0].value=writes,nodeSelector.disk=ssd,"
-    "imagePullSecrets[0].name=pull,tolerations[0].operator=Exists,podAnnotations.team=a",
+    "imagePullSecrets[0].name=pull,tolerations[0].operator=Exists,podAnnotations.team=a,"
+    "backup.url=/backup,backup.claim=b,backup.identitySecret=key,backup.restoreOptions=null",
 ]
 
 
@@ -33,6 +34,8 @@ def test_helm_and_the_api_server_accept_each_variant() -> None:
 
 def follow(heading: str, cluster: str = "") -> None:
     for _, command in documented(heading):
+        # These two commands need a real kubelet.
+        command = command.replace("kubectl logs -f", "kubectl wait --for condition=complete --timeout 1m")
         run(f"IMAGE={IMAGE} ID={cluster}; " + re.sub(r"kubectl exec (\S+) --", r"podman exec \1", command))
 
 
@@ -106,12 +109,17 @@ def grow_and_shrink(pods: list[Pod]) -> None:
     assert len(pods) == count + 2, "scaling has restarted a pod"
 
 
-def backup_and_restore() -> None:
-    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
-    api(f"{CORE}/persistentvolumeclaims", "POST", {"metadata": {"name": "backups"}, "spec": spec})
-    follow("Back up with a CronJob")
-    kv("del --all-keys --yes")
-    follow("Restore with a job")
+def test_jobs_bring_deleted_keys_back() -> None:
+    run(f"podman build -t {IMAGE} {PACKAGES}/image")
+    with control_plane(), kubelet():
+        follow("Install the chart")
+        kv("put hello world")
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+        api(f"{CORE}/persistentvolumeclaims", "POST", {"metadata": {"name": "backups"}, "spec": spec})
+        follow("Back up with a CronJob")
+        kv("del --all-keys --yes")
+        follow("Restore with a job")
+        assert kv("get hello") == "world"
 
 
 def test_a_cluster_starts_without_tls() -> None:
@@ -146,6 +154,3 @@ def test_the_life_of_a_cluster() -> None:
         assert len(members()) == 3
         assert kv("scan kept/ | sha256sum") == kept
         assert all(pod.exit_codes in ([], [0]) for pod in pods if pod.name < "kv-3"), "a node has crashed"
-
-        backup_and_restore()
-        assert kv("scan kept/ | sha256sum") == kept

@@ -93,7 +93,7 @@ def test_a_scheduled_backup_brings_deleted_keys_back(hosts: None) -> None:
     on("host1", "systemctl start kv-backup.timer")
     until("the timer has made a backup", lambda: on("host1", "journalctl -u kv-backup").count("Finished kv-") == 2)
 
-    follow("Get deleted keys back")
+    follow("Try a restore")
     assert on("host1", "kv scan bench/ | sha256sum") == before
     assert on("host1", "kv scan bench/ -o json | wc -l") == "2000"
 

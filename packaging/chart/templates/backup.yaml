@@ -1,7 +1,11 @@
 {{- if .Values.backup.url }}
-{{- range $command := list "backup" "restore" }}
+{{- range $command := list "backup" "verify" "restore" }}
+{{- $reads := ne $command "backup" }}
+{{- $identity := and $reads $.Values.backup.identitySecret }}
 {{- $restore := eq $command "restore" }}
-{{- $options := ternary $.Values.backup.restoreOptions $.Values.backup.options $restore }}
+{{- $words := ternary (list "kv" "backup" "verify") (list "kv" $command) (eq $command "verify") }}
+{{- $options := get (dict "backup" $.Values.backup.options "restore" $.Values.backup.restoreOptions) $command | default list }}
+{{- if $identity }}{{ $options = append $options "--identity=/etc/kv/identity/backup.key" }}{{ end }}
 {{- with $ }}
 ---
 apiVersion: batch/v1
@@ -10,13 +14,16 @@ metadata:
   name: {{ .Release.Name }}-{{ $command }}
   labels: {{- include "kv.labels" . | nindent 4 }}
 spec:
-  schedule: {{ ternary "0 0 31 2 *" .Values.backup.schedule $restore | quote }}
+  schedule: {{ ternary "0 0 31 2 *" .Values.backup.schedule $reads | quote }}
   concurrencyPolicy: Forbid
-  # The restore is only a template for `kubectl create job --from`. Even if it is resumed, February 31 never comes.
-  suspend: {{ $restore }}
+  # Verify and restore are only templates for `kubectl create job --from`. Even if they are resumed, February 31 never comes.
+  {{- if $reads }}
+  suspend: true
+  {{- end }}
   jobTemplate:
     spec:
-      backoffLimit: {{ ternary 0 6 $restore }}
+      # Many backups of one night would crowd out the older ones.
+      backoffLimit: {{ ternary 0 1 $reads }}
       template:
         metadata:
           labels: {{- include "kv.labels" . | nindent 12 }}
@@ -26,7 +33,7 @@ spec:
           containers:
             - name: kv
               {{- include "kv.container" . | nindent 14 }}
-              command: {{ concat (list "kv" $command .Values.backup.url) $options | toStrings | toJson }}
+              command: {{ concat $words (list .Values.backup.url) $options | toStrings | toJson }}
               env:
                 - {name: KV_ENDPOINTS, value: {{ include "kv.endpoints" . | quote }}}
               {{- with .Values.backup.envSecret }}
@@ -35,6 +42,9 @@ spec:
               {{- end }}
               resources: {{ toJson .Values.backup.resources }}
               volumeMounts:
+                {{- if $identity }}
+                - {name: identity, mountPath: /etc/kv/identity, readOnly: true}
+                {{- end }}
                 {{- if .Values.tls.enabled }}
                 - {name: user, mountPath: /etc/kv/user, readOnly: true}
                 {{- end }}
@@ -42,6 +52,10 @@ spec:
                 - {name: backup, mountPath: /backup}
                 {{- end }}
           volumes:
+            {{- if $identity }}
+            - name: identity
+              secret: {secretName: {{ $identity }}, defaultMode: 0440}
+            {{- end }}
             {{- if .Values.tls.enabled }}
             - name: user
               secret: {secretName: {{ ternary .Values.tls.adminSecret .Values.tls.backupSecret $restore }}, defaultMode: 0440}
