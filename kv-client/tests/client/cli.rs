@@ -358,7 +358,8 @@ fn mistakes_about_members_are_told_with_their_cause() {
     for (args, cause) in [
         (&["node", "drain", "two"][..], "this is no number; write its number"),
         (&["node", "drain", "9"], "the cluster has nodes 1, 2, 3 and 4"),
-        (&["node", "remove", "host4:7201"], "this looks like an address"),
+        (&["node", "drain", "host4:7201"], "this looks like an address"),
+        (&["node", "remove", "host9:7201"], "no node has the address"),
         (&["shard", "move", "n2", "--from", "2", "--to", "4"], "this is a node, and a shard is wanted"),
         (&["shard", "move", "2", "--from", "1", "--to", "3"], "it has replicas on nodes 1, 2 and 3"),
         (&["node", "drain", "2", "--wait", "10M"], "M stands for months"),
