@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    codec::{CodecError, Reader, put_bytes, put_u8, put_varint},
+    codec::{CodecError, Reader, put_bytes, put_u8},
     shard_map::ADDRESS_BYTES_MAX,
 };
 
@@ -39,6 +39,7 @@ pub fn matches(pattern: &str, host: &str) -> bool {
     host.strip_prefix(before).and_then(|rest| rest.strip_suffix(after)).is_some_and(|any| !any.contains(['.', ':']))
 }
 
+#[cfg(feature = "node")]
 impl Policy {
     /// The policy after a change; `None` if it would have too many invitations.
     pub(crate) fn after(&self, change: &PolicyChange) -> Option<Self> {
@@ -54,7 +55,7 @@ impl Policy {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = vec![u8::from(self.holds_level)];
-        put_varint(&mut out, self.invited.len() as u64);
+        super::codec::put_varint(&mut out, self.invited.len() as u64);
         self.invited.iter().for_each(|pattern| put_bytes(&mut out, pattern.as_bytes()));
         out
     }

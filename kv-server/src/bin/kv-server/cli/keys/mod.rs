@@ -14,15 +14,6 @@ use super::{toml_values, typed};
 /// All settings. clap requires none of them: a missing one is reported with a message that says what to do.
 #[derive(Clone, Debug, Default, Args, Deserialize)]
 pub(crate) struct Keys {
-    /// Addresses for peers of the first nodes, the same at every node: HOST:PORT,HOST:PORT. These found the cluster, other
-    /// nodes join it, and an empty node replaces the silent member at its address. Needs --peer, and stands for --node,
-    /// --cluster and --join.
-    #[arg(long, env = "KV_PEERS")]
-    #[serde(default, deserialize_with = "toml_values::text_or_list")]
-    peers: Option<String>,
-    /// The id that `kv status` shows. The node then founds no cluster, and belongs to no other. Set it after the first start.
-    #[arg(long, env = "KV_CLUSTER_ID", value_name = "ID")]
-    cluster_id: Option<String>,
     /// This node's id, one of those in `cluster`.
     #[arg(long, env = "KV_NODE", value_parser = typed::number::<u64>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
@@ -37,6 +28,15 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_JOIN")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     join: Option<String>,
+    /// Addresses for peers of the first nodes, the same at every node: HOST:PORT,HOST:PORT. These found the cluster, other
+    /// nodes join it, and an empty node replaces the silent member at its address. Needs --peer, and stands for --node,
+    /// --cluster and --join.
+    #[arg(long, env = "KV_PEERS")]
+    #[serde(default, deserialize_with = "toml_values::text_or_list")]
+    peers: Option<String>,
+    /// The id that `kv status` shows. The node then founds no cluster, and belongs to no other. Set it after the first start.
+    #[arg(long, env = "KV_CLUSTER_ID", value_name = "ID")]
+    cluster_id: Option<String>,
     /// The address at which peers reach this node: HOST:PORT. Needed with --peers and --join; otherwise it is the one
     /// in `cluster`.
     #[arg(long, env = "KV_PEER")]
