@@ -115,7 +115,7 @@ impl MergeBounds {
                     > base.description.bytes.max(if small.is_some() || large.is_some() { 0 } else { WORTHWHILE_BYTES })
         };
         // A long merge pins its sources. With few places left above them, writes would soon wait for its end.
-        let lacks_places = files.len() > FILES_NEARLY_MAX && small.is_some();
+        let lacks_places = confirmed.len() > FILES_NEARLY_MAX && small.is_some();
         let base = (is_due && has_room && !lacks_places && !deltas.is_empty()).then_some(0..confirmed.len());
         // The base merge takes these deltas too. But it may have to wait for those of other replicas.
         let small = small.filter(|_| base.is_none() || is_crowded || is_full);
