@@ -22,7 +22,7 @@ const GETS_AT_ONCE: usize = 64;
 /// A preview names so many keys.
 const EXAMPLES_MAX: usize = 10;
 
-/// What the restore of a prefix would do now.
+/// The changes that the restore of a prefix would make now.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Preview {

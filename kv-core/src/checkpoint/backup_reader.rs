@@ -60,7 +60,7 @@ pub struct BackupEntry {
     pub ttl: Option<Ttl>,
 }
 
-/// What the first pass has found. It holds the locks of all shards in memory: at most 16 MiB for each.
+/// The result of the first pass. It holds the locks of all shards in memory: at most 16 MiB for each.
 #[derive(Debug, Default)]
 pub struct BackupReader {
     locks: Vec<Lock>,

@@ -1,4 +1,4 @@
-//! What a backup asks of the nodes, and what they answer.
+//! The requests of a backup to the nodes, and their answers.
 //!
 //! A backup is one checkpoint of each shard. Their marks form a *cut*, which tears no transaction:
 //!

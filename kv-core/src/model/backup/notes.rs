@@ -1,4 +1,4 @@
-//! What a shard's state notes of backups and restores, from level 3 on.
+//! A shard's state notes the last backup and restore, from level 3 on.
 //!
 //! The meta shard notes the time of the last backup, and decides which restore runs. That restore then closes every
 //! other shard to clients by the same note, and opens it again in the end. A split child inherits the note.

@@ -1,4 +1,4 @@
-//! What scans, watches, expiry, transactions and backups promise.
+//! Judges the promises of scans, watches, expiry, transactions and backups.
 
 pub mod atomic;
 pub mod backup;

@@ -1,4 +1,4 @@
-//! What the commands on backups share: the options of a store, the progress bar, Ctrl-C, and the exit codes.
+//! The commands on backups share the options of a store, the progress bar, Ctrl-C, and the exit codes.
 
 use std::{io::Read, path::Path, pin::pin, time::Duration};
 
