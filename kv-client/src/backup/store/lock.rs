@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use object_store::{ObjectStoreExt, path::Path};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Store, if_found, is_hex, path};
 use crate::backup::error::{Error, Result};
@@ -15,6 +15,9 @@ use crate::backup::error::{Error, Result};
 const FOLDER: &str = "running";
 const RENEW_EVERY: Duration = Duration::from_secs(10);
 const STALE_SECONDS: i64 = 60;
+/// The work ends so long after the last good renewal began. A write that hangs could otherwise bring back a marker that
+/// another backup has removed, and both would go on.
+const VALID_FOR: Duration = Duration::from_secs(45);
 /// Two backups may see each other, so each tries so many times, after random pauses.
 const ATTEMPTS: usize = 3;
 
@@ -33,11 +36,16 @@ impl<'a> Lock<'a> {
 
     /// Does the work while no other backup does. The caller must [`release`](Self::release) the lock in any case.
     pub(crate) async fn hold<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        self.acquire().await?;
+        let mut renewed = Instant::now();
+        timeout_at(renewed + VALID_FOR, self.acquire()).await.map_err(|_| self.expired())??;
         let renewals = async {
             loop {
-                sleep(RENEW_EVERY).await;
-                self.renew().await?;
+                let renewal = async {
+                    sleep(RENEW_EVERY).await;
+                    let began = Instant::now();
+                    self.renew().await.map(|()| began)
+                };
+                renewed = timeout_at(renewed + VALID_FOR, renewal).await.map_err(|_| self.expired())??;
             }
         };
         tokio::select! {
@@ -78,7 +86,43 @@ impl<'a> Lock<'a> {
         self.store.remove(&self.path).await
     }
 
+    fn expired(&self) -> Error {
+        Error::Store(format!("{} was too slow to keep the lock {}; run the command again", self.store.url, self.path))
+    }
+
     fn lost(&self) -> Error {
         Error::Store(format!("{} no longer has the lock {}: another backup has taken over", self.store.url, self.path))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use object_store::{
+        memory::InMemory,
+        throttle::{ThrottleConfig, ThrottledStore},
+    };
+
+    use super::*;
+
+    /// Works until others would take an unrenewed marker for stale, while each write of the store takes so long.
+    async fn work_with_writes_of(seconds: u64) -> Result<()> {
+        let objects = Arc::new(ThrottledStore::new(InMemory::new(), ThrottleConfig::default()));
+        let (directory, url, identities, tracker) = Default::default();
+        let timeout = Duration::from_secs(120);
+        let store = Store { objects: objects.clone(), directory, url, timeout, identities, tracker };
+        let work = async {
+            objects.config_mut(|config| config.wait_put_per_call = Duration::from_secs(seconds));
+            sleep(Duration::from_secs(STALE_SECONDS as u64)).await;
+            Ok(())
+        };
+        Lock::new(&store).hold(work).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn work_ends_before_its_marker_is_stale_if_a_renewal_hangs() {
+        work_with_writes_of(5).await.unwrap();
+        assert!(work_with_writes_of(70).await.is_err());
     }
 }
