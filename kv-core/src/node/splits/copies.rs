@@ -187,7 +187,8 @@ impl SplitCopies {
                 continue;
             }
             self.complete_at = None;
-            let may_still_be_copied = members.is_splitting(row.shard)
+            // Only the split that makes the shard counts. A later split of it may need this replica for its majority.
+            let may_still_be_copied = members.splits.values().any(|split| split.child == row.shard)
                 || cut_off_here(row.shard, scope.replicas).is_some()
                 || scope.lifecycle.is_copying(replica);
             if !may_still_be_copied {
