@@ -1,7 +1,7 @@
 # packaging/build makes the context: target/packages/image.
 FROM scratch
 COPY kv kv-server /usr/bin/
-COPY LICENSE /
+COPY LICENSE CRATES.gz /
 # For backups to object stores.
 COPY ca-certificates.crt /etc/ssl/certs/
 # A new volume takes the owner of /var/lib/kv.
