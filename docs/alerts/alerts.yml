@@ -139,6 +139,13 @@ groups:
         annotations:
           summary: "The last backup is {{ $value | humanizeDuration }} old"
           action: "Read the output of the timer that runs `kv backup`, or run it by hand."
+      - alert: KvNoBackup
+        expr: max by (job) (kv_cluster_backup_age_seconds) == 0
+        for: 26h
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster has never been backed up"
+          action: "Run `kv backup` from a timer. Remove this rule if the data need no backup."
       - alert: KvCertificateExpires
         expr: kv_certificate_days_left < 14
         labels: { severity: warning }

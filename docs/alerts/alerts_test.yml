@@ -95,3 +95,14 @@ tests:
           - { labels: '{alertname="KvReplicasMissing"}', value: 1 }
           - { labels: '{alertname="KvAuthorityExpires"}', value: 1 }
           - { labels: '{alertname="KvBackupOld"}', value: 1 }
+  # A cluster without any backup.
+  - interval: 1m
+    input_series:
+      - { series: 'kv_cluster_backup_age_seconds{job="kv",instance="a:7301"}', values: '0x1600' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing",alertname=~".*Backup.*"}) by (alertname)
+        eval_time: 25h
+      - expr: count(ALERTS{alertstate="firing",alertname=~".*Backup.*"}) by (alertname)
+        eval_time: 26h5m
+        exp_samples:
+          - { labels: '{alertname="KvNoBackup"}', value: 1 }
